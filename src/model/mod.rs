@@ -17,6 +17,7 @@ mod order;
 mod policy;
 mod rules;
 mod spec;
+pub mod submit_context;
 mod token;
 pub mod topology;
 mod unit;

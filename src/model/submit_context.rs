@@ -1,0 +1,1 @@
+//! The parts of the submitter's shell session that a job inherits.

@@ -1,0 +1,1 @@
+//! Programs give the same result by hand and as jobs.

@@ -1,0 +1,1 @@
+//! Name lookups never delay a caller that has another address to try.

@@ -1,0 +1,1 @@
+//! Job files and traces in the forms that users write.

@@ -1,0 +1,1 @@
+//! Requeue, state filters and run times.

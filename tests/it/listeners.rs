@@ -1,0 +1,1 @@
+//! Authentication for every listener, bind address and token setting.

@@ -1,0 +1,1 @@
+//! Ordinary shell and Python programs as jobs.
