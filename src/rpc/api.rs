@@ -254,6 +254,19 @@ pub enum JobAction {
     SetPriority(u32),
 }
 
+impl JobAction {
+    /// The action's name in audit records and permission errors.
+    pub const fn description(self) -> &'static str {
+        match self {
+            JobAction::Cancel => "cancel jobs",
+            JobAction::Hold => "hold jobs",
+            JobAction::Release => "release jobs",
+            JobAction::Requeue => "requeue jobs",
+            JobAction::SetPriority(_) => "update jobs",
+        }
+    }
+}
+
 /// Something that is to be done to a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActRequest {
