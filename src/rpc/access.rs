@@ -15,10 +15,9 @@ use crate::model::{
 };
 use crate::rpc::api::{
     ActRequest, Acted, Answer, Api, ApiError, BackupStream, ClusterView, Consistency, ErrorKind,
-    EventFilter, EventPage, GpuView, JobAction, JobDetail, JobFilter, JobPage, LogRequest,
-    LogStream, MemberAction, QueueView, StatusView, SubmitRequest, Submitted, TargetRef,
-    TaskFilter, TaskPage, TokenView, UsageFilter, UsageReport, WaitAnswer, WorkerAction,
-    WorkerView,
+    EventFilter, EventPage, GpuView, JobDetail, JobFilter, JobPage, LogRequest, LogStream,
+    MemberAction, QueueView, StatusView, SubmitRequest, Submitted, TargetRef, TaskFilter, TaskPage,
+    TokenView, UsageFilter, UsageReport, WaitAnswer, WorkerAction, WorkerView,
 };
 use crate::rpc::audit::{self, AuditBook, Audited, audit};
 
@@ -270,13 +269,7 @@ impl Api for Access {
     }
 
     fn act_once(&self, request: ActRequest) -> Answer<Acted> {
-        let what = match request.action {
-            JobAction::Cancel => audit::CANCEL,
-            JobAction::Hold => audit::HOLD,
-            JobAction::Release => "release jobs",
-            JobAction::Requeue => "requeue jobs",
-            JobAction::SetPriority(_) => "update jobs",
-        };
+        let what = request.action.description();
         let (this, target) = (self.clone(), request.target);
         let request = ActRequest { by: self.name(request.by), ..request };
         self.change(Role::User, what, target, |_| {

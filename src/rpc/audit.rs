@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tracing::info;
 
 use crate::model::{Timestamp, UserName};
-use crate::rpc::api::{ApiError, ErrorKind, TargetRef};
+use crate::rpc::api::{ApiError, ErrorKind, JobAction, TargetRef};
 
 /// Clones are the same one.
 #[derive(Clone)]
@@ -48,8 +48,8 @@ const KEPT: usize = 4096;
 
 /// What the cluster's log tells of, with who wanted it.
 pub const SUBMIT: &str = "submit jobs";
-pub const CANCEL: &str = "cancel jobs";
-pub const HOLD: &str = "hold jobs";
+pub const CANCEL: &str = JobAction::Cancel.description();
+pub const HOLD: &str = JobAction::Hold.description();
 
 /// Tells the log of something that was asked for and would change something.
 pub fn audit<T>(

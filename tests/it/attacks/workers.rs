@@ -224,13 +224,9 @@ pub async fn liar(scene: &Scene) -> Session {
 
 fn ended(attempt: AttemptId, epoch: Epoch) -> AttemptReport {
     let ending = Ending {
-        reason: EndReason::Success,
         exit_code: Some(0),
-        signal: None,
         message: Some(String::from("\u{1b}[2Jeve\nFORGED")),
-        at: Timestamp(0),
-        blameless: false,
-        tail: None,
+        ..Ending::new(EndReason::Success, Timestamp(0))
     };
     AttemptReport { attempt, epoch, phase: Phase::Ended(ending) }
 }
