@@ -18,6 +18,7 @@ mod policy;
 mod rules;
 mod spec;
 pub mod submit_context;
+pub mod text;
 mod token;
 pub mod topology;
 mod unit;
