@@ -226,6 +226,13 @@ async fn lead(
         warn!(term = number, %error, "the new leader's barrier is not committed yet");
         tokio::time::sleep(BARRIER_RETRY).await;
     }
+    tokio::select! {
+        () = raft.raise_level_of_new_cluster(&fence) => {}
+        () = ended.cancelled() => return End::Deposed,
+    }
+    if !still_leads(raft) {
+        return End::Deposed;
+    }
     info!(term = number, "leading");
     clock.catch_up(raft.read(|state| state.counters.now));
     let steady = clock.steady();

@@ -345,6 +345,10 @@ impl Local {
         if self.raft.lacks_quorum() {
             return Err(without());
         }
+        // A new cluster's first term begins only after the leader has set the feature level.
+        if self.terms.borrow().is_none() && self.raft.read(State::is_new_cluster) {
+            return Err(ApiError::new(ErrorKind::Unavailable, "the cluster is still starting"));
+        }
         let until_lost = async {
             while !self.raft.lacks_quorum() {
                 tokio::time::sleep(LOOK_FOR_QUORUM).await;
@@ -380,7 +384,7 @@ impl Local {
     async fn propose(&self, command: Command) -> Result<(Vec<Event>, Position), ApiError> {
         let needed = command.level();
         let present = || self.raft.read(|state| state.counters.feature_level);
-        // In a cluster that was founded or upgraded just now nobody may have looked yet.
+        // In a cluster that was upgraded just now nobody may have looked yet.
         if needed > present()
             && let Some(level) = self.raft.next_feature_level().await
         {

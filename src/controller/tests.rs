@@ -152,6 +152,9 @@ async fn answers_say_of_which_state_they_tell() {
         dry_run: false,
         user_is_meant: false,
     };
+    let too_early = one.local.submit(request("one")).await.unwrap_err();
+    assert_eq!(too_early.message, "the cluster is still starting");
+    one.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
     let first = one.local.submit(request("one")).await.unwrap();
     let (id, entered) = (first.job_id.unwrap(), first.at.unwrap());
     assert_eq!(entered.node, 1);

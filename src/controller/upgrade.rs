@@ -11,7 +11,7 @@ use crate::raft::Raft;
 use crate::state::Command;
 
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Once a leader begins its term: a new cluster can do little until then.
+/// Delay of the first check in a new term.
 const FIRST_LOOK: Duration = Duration::from_millis(200);
 
 pub async fn run(

@@ -4,11 +4,30 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::raft::{Raft, replica::others};
+use crate::raft::{Fence, Raft, replica::others};
+use crate::state::{Command, State};
 
 const PATIENCE: Duration = Duration::from_secs(1);
+/// How often the leader of a new cluster probes the members before it serves at a lower level.
+const INITIAL_PROBES: u32 = 3;
 
 impl Raft {
+    /// Raises an unused cluster to the highest level that all members support. A new leader calls this before it serves.
+    ///
+    /// Gives up after [`INITIAL_PROBES`] rounds, so that one unreachable member cannot block the cluster.
+    pub async fn raise_level_of_new_cluster(&self, fence: &Fence) {
+        for _ in 0..INITIAL_PROBES {
+            if !self.read(State::is_new_cluster) {
+                return;
+            }
+            let Some(level) = self.next_feature_level().await else { continue };
+            let raise = vec![Command::RaiseFeatureLevel { level }];
+            if let Err(error) = self.propose_fenced(fence.clone(), raise).await {
+                tracing::warn!(level, %error, "could not set the feature level of the new cluster");
+            }
+        }
+    }
+
     /// The level that the cluster may be raised to now; `None` when it is there, or a member does not answer.
     pub async fn next_feature_level(&self) -> Option<u32> {
         let present = self.read(|state| state.counters.feature_level);

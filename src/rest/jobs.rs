@@ -21,8 +21,8 @@ use super::{
 use crate::model::{Explanation, JobId, TaskState};
 use crate::rpc::{
     api::{
-        Api, ApiError, Consistency, ErrorKind, GpuView, JobAction, JobDetail, JobFilter, JobView,
-        TargetRef, TaskFilter,
+        ActRequest, Api, ApiError, Consistency, ErrorKind, GpuView, JobAction, JobDetail,
+        JobFilter, JobView, TargetRef, TaskFilter,
     },
     json,
 };
@@ -410,7 +410,9 @@ async fn act(
     action: JobAction,
     word: &str,
 ) -> Result<Json<Done>, Problem> {
-    api.act(target, action, site.entrance.default_user()).await?;
+    // No key: the controller adds one at the feature levels that deduplicate actions.
+    let by = site.entrance.default_user();
+    api.act_once(ActRequest { target, action, by, key: None }).await?;
     let job = api.job(target.job(), Consistency::Linearizable).await?.job;
     let status = match action {
         JobAction::Cancel => TaskState::Cancelled,

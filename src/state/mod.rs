@@ -156,6 +156,12 @@ impl State {
         }
     }
 
+    /// Whether the cluster is still at the first feature level and has never had a job or a worker.
+    pub fn is_new_cluster(&self) -> bool {
+        let Counters { feature_level, jobs_submitted, workers_registered, .. } = self.counters;
+        feature_level == FIRST_LEVEL && jobs_submitted == 0 && workers_registered == 0
+    }
+
     /// Puts the indexes in order after the tables were loaded row by row.
     pub fn rebuild(&mut self) {
         self.derived = Derived::of(self);
