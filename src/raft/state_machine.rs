@@ -420,7 +420,7 @@ impl Applier {
 }
 
 /// Of everything up to and with this entry. Two replicas that differ here have applied differently.
-fn next_hash(before: [u8; 32], index: u64, encoded: &[u8], rows: &Rows) -> [u8; 32] {
+pub(super) fn next_hash(before: [u8; 32], index: u64, encoded: &[u8], rows: &Rows) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&before);
     hasher.update(&index.to_le_bytes());

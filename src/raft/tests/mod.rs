@@ -4,5 +4,6 @@ mod harness;
 mod impostors;
 mod members;
 mod offline;
+mod recorded_logs;
 mod recovery;
 mod upgrade;

@@ -44,6 +44,19 @@ fn no_command_is_without_a_sample() {
     assert_eq!(kinds.len(), 28, "a new command needs a sample, and a golden file");
 }
 
+/// Also brings every field of a job spec into the recorded logs of `tests/releases`.
+#[test]
+fn every_sample_submission_is_accepted() {
+    for (name, command) in samples().into_iter().filter(|it| name_of(&it.1) == "submit_job") {
+        let mut world = crate::state::testing::World::default();
+        for line in ["queue night", "job a", "job b", "job c", "job d", "job e"] {
+            world.run(line);
+        }
+        assert!(world.apply(command).is_ok(), "{name}");
+        assert_eq!(world.run("cancel 6"), "job 6 is over: CANCELLED\n", "{name}");
+    }
+}
+
 #[test]
 fn parts_of_several_proposers_are_one_batch() {
     let commands: Vec<Command> = samples().into_iter().map(|(_, command)| command).collect();

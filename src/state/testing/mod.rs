@@ -12,6 +12,7 @@
 //! ```
 
 mod parse;
+mod recorder;
 mod show;
 
 use std::{borrow::Borrow, collections::BTreeMap};
@@ -19,6 +20,8 @@ use std::{borrow::Borrow, collections::BTreeMap};
 use expect_test::Expect;
 
 use self::parse::Line;
+pub(crate) use self::recorder::RECORD_DIR;
+use self::recorder::Recorder;
 use self::show::show_state;
 pub(crate) use self::show::{clock, show_slice};
 use crate::{
@@ -46,6 +49,7 @@ pub(crate) struct World {
     pub state: State,
     replica: State,
     stored: Stored,
+    recorder: Recorder,
     pub now: Timestamp,
 }
 
@@ -55,6 +59,7 @@ impl Default for World {
             state: State::default(),
             replica: State::default(),
             stored: Stored::default(),
+            recorder: Recorder::new(),
             now: NOON,
         };
         world.advance(NOON);
@@ -91,6 +96,7 @@ impl World {
 
     /// Applies the command everywhere, and checks that all agree and nothing is amiss.
     pub fn apply(&mut self, command: Command) -> Outcome {
+        self.recorder.record(self.now, &command);
         let before = self.state.clone();
         let may_overload =
             matches!(command, Command::RegisterWorker(_) | Command::UpdateGpus { .. });

@@ -1,0 +1,103 @@
+//! Replays the recorded logs of every feature level, so that `apply` cannot change within a level.
+//!
+//! `tests/releases/README.md` says how to record a new level.
+
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+};
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::Timestamp;
+use crate::raft::state_machine::next_hash;
+use crate::rpc::convert::{decode_batch, encode_commands, join_commands};
+use crate::state::{Command, FEATURE_LEVEL, State, testing::RECORD_DIR};
+use crate::store::Rows;
+
+/// Property tests produce hundreds of scenarios each; only the first are recorded.
+const MAX_SCENARIOS_PER_TEST: usize = 12;
+
+#[derive(Serialize, Deserialize)]
+struct RecordedLog {
+    /// The test that produced the commands.
+    source: String,
+    /// Log entries in their stored encoding. The first entry sets the feature level.
+    entries: Vec<Vec<u8>>,
+    result: ReplayResult,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct ReplayResult {
+    /// The hash that replicas compare. Covers every row that any entry wrote.
+    state_hash: String,
+    /// The final counters and rules, which the state hash does not cover.
+    counters: String,
+    /// Indices of the entries that `apply` rejected.
+    rejected: Vec<u64>,
+}
+
+fn replay(entries: &[Vec<u8>]) -> ReplayResult {
+    let (mut state, mut hash, mut rejected) = (State::default(), [0; 32], Vec::new());
+    for (index, entry) in (0..).zip(entries) {
+        let outcomes = state.apply_batch(decode_batch(entry).expect("a stored entry decodes"));
+        rejected.extend(outcomes.iter().any(Result::is_err).then_some(index));
+        let changes = state.take_changes();
+        hash = next_hash(hash, index, entry, &Rows::of(&state, changes));
+    }
+    let counters = serde_json::to_string(&state.counters).unwrap();
+    ReplayResult { state_hash: blake3::Hash::from(hash).to_string(), counters, rejected }
+}
+
+/// Builds the logs of `level` from the scenarios in `dir`, without the commands that a leader would not propose at that level.
+fn record(dir: &Path, level: u32) -> Vec<RecordedLog> {
+    let is_allowed = |entry: &Vec<u8>| {
+        // Property tests also generate commands that cannot enter a log.
+        let Ok(batch) = decode_batch(entry) else { return false };
+        batch.commands.iter().all(|command| {
+            command.level() <= level && !matches!(command, Command::RaiseFeatureLevel { .. })
+        })
+    };
+    let raise = encode_commands(&[Command::RaiseFeatureLevel { level }]);
+    let mut files: Vec<PathBuf> = fs::read_dir(dir).unwrap().map(|it| it.unwrap().path()).collect();
+    files.sort();
+    let mut logs = Vec::new();
+    for file in files {
+        for line in fs::read_to_string(&file).unwrap().lines().take(MAX_SCENARIOS_PER_TEST) {
+            let mut entries: Vec<Vec<u8>> = serde_json::from_str(line).unwrap();
+            entries.retain(is_allowed);
+            entries.insert(0, join_commands(Timestamp(0), [raise.as_slice()]).to_vec());
+            let source = file.file_name().unwrap().to_string_lossy().into_owned();
+            logs.push(RecordedLog { source, result: replay(&entries), entries });
+        }
+    }
+    logs
+}
+
+fn load(level: u32) -> Vec<RecordedLog> {
+    let name = format!("tests/releases/levels/{level}.json.zst");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(&name);
+    // An existing recording is never replaced.
+    if let Some(dir) = env::var_os(RECORD_DIR).filter(|_| !path.exists()) {
+        let json = serde_json::to_vec(&record(Path::new(&dir), level)).unwrap();
+        fs::write(&path, zstd::encode_all(json.as_slice(), 17).unwrap()).unwrap();
+    }
+    let file = fs::File::open(&path)
+        .unwrap_or_else(|error| panic!("{name}: {error}; see tests/releases/README.md"));
+    serde_json::from_slice(&zstd::decode_all(file).unwrap()).unwrap()
+}
+
+#[test]
+fn every_feature_level_applies_its_recorded_logs_unchanged() {
+    for level in 1..=FEATURE_LEVEL {
+        let logs = load(level);
+        assert!(logs.len() >= 150, "level {level} has only {} recorded logs", logs.len());
+        for RecordedLog { source, entries, result } in logs {
+            assert_eq!(
+                replay(&entries),
+                result,
+                "`apply` changed at feature level {level} (commands of {source}); put the change behind a new level"
+            );
+        }
+    }
+}
