@@ -16,10 +16,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::controller::{self, ControllerArgs};
-use crate::model::Millis;
+use crate::model::{Millis, Role};
 use crate::rpc::{secret::Secret, tls::TlsArgs};
 use crate::telemetry::{self, LogFormat, say};
-use crate::worker::{self, WorkerArgs, gpu::guard};
+use crate::worker::{
+    self, WorkerArgs,
+    account::{Account, RunAs},
+    gpu::guard,
+};
 
 /// Flags of `drigs server`: what one machine needs to say.
 #[derive(Args, Clone, Debug)]
@@ -163,10 +167,13 @@ pub fn server(args: ServerArgs) -> ExitCode {
     telemetry::init(args.log_format);
     let (controller, worker) = args.split();
     let checked = controller.check().and_then(|controller| Ok((controller, worker.check()?)));
-    let (controller, worker) = match checked {
+    let (mut controller, worker) = match checked {
         Ok(checked) => checked,
         Err(error) => return usage("drigs server", &error),
     };
+    if runs_jobs_as_admin(&worker.run_as) {
+        controller.local_user_role = controller.local_user_role.map(|_| Role::Viewer);
+    }
     until_told("drigs server", |shutdown| async move {
         let both = tokio::try_join!(
             controller::run(controller, shutdown.clone()),
@@ -174,6 +181,15 @@ pub fn server(args: ServerArgs) -> ExitCode {
         );
         both.map(|_| ())
     })
+}
+
+/// Whether jobs run as root or as the server's own user. Submitting a job then gives full access to the server.
+fn runs_jobs_as_admin(run_as: &RunAs) -> bool {
+    match run_as {
+        RunAs::Agent => true,
+        RunAs::SameName => false,
+        RunAs::User(name) => !matches!(Account::find(name), Ok(Some(account)) if account.uid != 0),
+    }
 }
 
 fn usage(program: &str, error: &anyhow::Error) -> ExitCode {

@@ -1,17 +1,20 @@
-//! Who a caller is: the cluster itself, by its secret, or whom one of the state's tokens lets in.
+//! Identifies a caller by the cluster secret, by a token, or by its uid.
 
 use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
+use crate::controller::authentication::Authentication;
 use crate::controller::toll::{Network, Toll, network};
-use crate::model::{Grant, TokenHash, TokenName};
+use crate::model::{Grant, Role, TokenHash, TokenName, UserName};
 use crate::raft::{Clock, Raft};
 use crate::rpc::{
     access::{Access, Admit, AdmitWorker, Caller, Voice},
+    account::{account, is_root_or_self},
     api::{Answer, Api, ApiError, ErrorKind},
     audit::AuditBook,
-    auth::{self, Auth},
+    auth,
+    peer::Peer,
 };
 
 /// What every way into this controller asks.
@@ -19,9 +22,10 @@ use crate::rpc::{
 pub struct Admission {
     raft: Raft,
     clock: Clock,
-    auth: Auth,
+    auth: Authentication,
     guesses: Toll<Network>,
     calls: Toll<TokenName>,
+    calls_by_uid: Toll<u32>,
 }
 
 /// The way in for people.
@@ -42,65 +46,80 @@ pub struct Inner {
 pub enum Bearer {
     Cluster,
     Token(TokenName, Grant),
+    LocalUser { uid: u32, role: Role },
 }
 
 /// Wrong tokens of one address, in each second.
 const GUESSES: u32 = 4;
 /// A token may be used a moment after it was created, and this controller hears of it with the next heartbeat.
 const HEARS_WITHIN: Duration = Duration::from_millis(250);
+/// Accounts may come from a directory service.
+const ACCOUNT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Admission {
     /// Each token lets its bearer ask `calls` times a second; any number of times if that is 0.
-    pub fn new(raft: Raft, clock: Clock, auth: Auth, calls: u32) -> Self {
+    pub fn new(raft: Raft, clock: Clock, auth: Authentication, calls: u32) -> Self {
+        let calls_by_uid = Toll::per_second(calls);
         let (guesses, calls) = (Toll::per_second(GUESSES), Toll::per_second(calls));
-        Admission { raft, clock, auth, guesses, calls }
+        Admission { raft, clock, auth, guesses, calls, calls_by_uid }
     }
 
     /// # Errors
     /// `Denied`: it lets nobody in (any more). `Overloaded`: who asks has asked too much lately.
-    pub async fn identify(
-        &self,
-        credential: Option<&str>,
-        from: Option<IpAddr>,
-    ) -> Result<Bearer, ApiError> {
-        let from = network(from);
-        if self.guesses.is_too_much(&from, Instant::now()) {
-            let message = "too many wrong tokens came from your address: ask again in a while";
-            return Err(ApiError::new(ErrorKind::Overloaded, message));
-        }
-        let bearer = self.recognise(credential).await;
-        let bearer = bearer.inspect_err(|_| {
-            if credential.is_some() {
-                self.guesses.charge(from, Instant::now());
-            }
-        })?;
-        if let Bearer::Token(name, _) = &bearer {
-            if self.calls.is_too_much(name, Instant::now()) {
-                let message = format!("the token `{name}` asks too often: ask again in a while");
-                return Err(ApiError::new(ErrorKind::Overloaded, message));
-            }
-            self.calls.charge(name.clone(), Instant::now());
+    pub async fn identify(&self, credential: Option<&str>, peer: Peer) -> Result<Bearer, ApiError> {
+        let bearer = match self.identify_without_token(peer) {
+            // A valid token overrides the uid. An invalid token, such as one for another cluster, is ignored.
+            Some(fallback) => match credential {
+                Some(token) if self.auth.grants_full_access(token) => Bearer::Cluster,
+                Some(token) => self.look_up(token).and_then(Result::ok).unwrap_or(fallback),
+                None => fallback,
+            },
+            None => self.require_token(credential, network(peer.address)).await?,
+        };
+        match &bearer {
+            Bearer::Cluster => {}
+            Bearer::Token(name, _) => count_call(&self.calls, name, "token")?,
+            Bearer::LocalUser { uid, .. } => count_call(&self.calls_by_uid, uid, "uid")?,
         }
         Ok(bearer)
     }
 
-    async fn recognise(&self, credential: Option<&str>) -> Result<Bearer, ApiError> {
-        let denied = match self.auth.check(credential) {
-            // Where anybody may do everything, a token still says who somebody is.
-            Ok(()) if self.auth.token.is_none() => {
-                return Ok(credential
-                    .and_then(|it| self.look_up(it)?.ok())
-                    .unwrap_or(Bearer::Cluster));
-            }
-            Ok(()) => return Ok(Bearer::Cluster),
-            Err(denied) => denied,
-        };
-        let Some(credential) = credential else { return Err(denied) };
+    /// Returns `None` if `peer` needs a token.
+    fn identify_without_token(&self, peer: Peer) -> Option<Bearer> {
+        if peer.cross_origin {
+            return None;
+        }
+        match self.auth {
+            Authentication::Secret(_) => None,
+            Authentication::Disabled => Some(Bearer::Cluster),
+            Authentication::LocalUsers { role, .. } => peer.uid.map(|uid| {
+                if is_root_or_self(uid) { Bearer::Cluster } else { Bearer::LocalUser { uid, role } }
+            }),
+        }
+    }
+
+    async fn require_token(
+        &self,
+        credential: Option<&str>,
+        from: Network,
+    ) -> Result<Bearer, ApiError> {
+        if self.guesses.is_too_much(&from, Instant::now()) {
+            let message = "too many wrong tokens came from your address: ask again in a while";
+            return Err(ApiError::new(ErrorKind::Overloaded, message));
+        }
+        let bearer = self.recognise(credential.ok_or_else(auth::missing)?).await;
+        bearer.inspect_err(|_| self.guesses.charge(from, Instant::now()))
+    }
+
+    async fn recognise(&self, credential: &str) -> Result<Bearer, ApiError> {
+        if self.auth.grants_full_access(credential) {
+            return Ok(Bearer::Cluster);
+        }
         let found = match TokenName::of(credential) {
             Some(_) => tokio::time::timeout(HEARS_WITHIN, self.hear_of(credential)).await.ok(),
             None => None,
         };
-        found.unwrap_or(Err(denied))
+        found.unwrap_or_else(|| Err(auth::wrong()))
     }
 
     async fn hear_of(&self, credential: &str) -> Result<Bearer, ApiError> {
@@ -118,9 +137,6 @@ impl Admission {
 
     /// Whether whoever was let in by `credential` still would be.
     fn still_admits(&self, credential: Option<&str>) -> Result<(), ApiError> {
-        if self.auth.check(credential).is_ok() {
-            return Ok(());
-        }
         let found = credential.and_then(|credential| self.look_up(credential));
         found.map_or_else(
             || {
@@ -148,6 +164,30 @@ impl Admission {
     }
 }
 
+/// Counts one call against the rate limit of `caller`. `kind` names the type of caller in the error.
+fn count_call<K: Ord + Clone + fmt::Display>(
+    limit: &Toll<K>,
+    caller: &K,
+    kind: &str,
+) -> Result<(), ApiError> {
+    if limit.is_too_much(caller, Instant::now()) {
+        let message = format!("the {kind} `{caller}` asks too often: ask again in a while");
+        return Err(ApiError::new(ErrorKind::Overloaded, message));
+    }
+    limit.charge(caller.clone(), Instant::now());
+    Ok(())
+}
+
+async fn user_name(uid: u32) -> Result<UserName, ApiError> {
+    let lookup = tokio::task::spawn_blocking(move || account(uid));
+    let Ok(Ok(name)) = tokio::time::timeout(ACCOUNT_LOOKUP_TIMEOUT, lookup).await else {
+        let message =
+            format!("looking up the account of uid {uid} timed out: check `getent passwd {uid}`");
+        return Err(ApiError::new(ErrorKind::Unavailable, message));
+    };
+    Ok(UserName::new(name))
+}
+
 impl fmt::Debug for Outer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Outer(…)")
@@ -156,12 +196,19 @@ impl fmt::Debug for Outer {
 
 impl Admit for Outer {
     fn admit(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Arc<dyn Api>> {
+        self.admit_peer(credential, from.into())
+    }
+
+    fn admit_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Arc<dyn Api>> {
         let (admission, front) = (self.admission.clone(), self.front.clone());
         let book = self.book.clone();
         let credential = credential.map(str::to_owned);
         Box::pin(async move {
-            let caller = match admission.identify(credential.as_deref(), from).await? {
+            let caller = match admission.identify(credential.as_deref(), peer).await? {
                 Bearer::Cluster => Caller::Cluster,
+                Bearer::LocalUser { uid, role } => {
+                    Caller::LocalUser { uid, user: user_name(uid).await?, role }
+                }
                 Bearer::Token(token, Grant::Person { user, role }) => {
                     Caller::Person { token, user, role }
                 }
@@ -172,18 +219,31 @@ impl Admit for Outer {
                     return Err(ApiError::new(ErrorKind::Denied, message));
                 }
             };
-            let pass = Arc::new(move || admission.still_admits(credential.as_deref()));
-            Ok(Arc::new(Access::new(front, caller, from, book, pass)) as Arc<dyn Api>)
+            let is_revocable = matches!(caller, Caller::Person { .. });
+            let pass = Arc::new(move || {
+                if is_revocable { admission.still_admits(credential.as_deref()) } else { Ok(()) }
+            });
+            Ok(Arc::new(Access::new(front, caller, peer.address, book, pass)) as Arc<dyn Api>)
         })
     }
 }
 
 impl AdmitWorker for Admission {
     fn admit_worker(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Voice> {
+        self.admit_worker_peer(credential, from.into())
+    }
+
+    fn admit_worker_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Voice> {
         let (this, credential) = (self.clone(), credential.map(str::to_owned));
         Box::pin(async move {
-            match this.identify(credential.as_deref(), from).await? {
+            match this.identify(credential.as_deref(), peer).await? {
                 Bearer::Cluster => Ok(Voice::Any),
+                Bearer::LocalUser { uid, .. } => {
+                    let message = format!(
+                        "a worker that runs as uid {uid} needs a join token: ask the controller's owner for one (`drigs token create --role worker`)"
+                    );
+                    Err(ApiError::new(ErrorKind::Denied, message))
+                }
                 Bearer::Token(_, Grant::Worker { uuid }) => Ok(Voice::Worker(uuid)),
                 Bearer::Token(name, Grant::Join { .. }) => Ok(Voice::Joining(name)),
                 Bearer::Token(name, Grant::Person { .. }) => {
@@ -199,12 +259,17 @@ impl AdmitWorker for Admission {
 
 impl Admit for Inner {
     fn admit(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Arc<dyn Api>> {
+        self.admit_peer(credential, from.into())
+    }
+
+    fn admit_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Arc<dyn Api>> {
         let (admission, local) = (self.admission.clone(), self.local.clone());
         let credential = credential.map(str::to_owned);
         Box::pin(async move {
-            match admission.identify(credential.as_deref(), from).await? {
+            match admission.identify(credential.as_deref(), peer).await? {
                 Bearer::Cluster => Ok(local),
                 Bearer::Token(..) => Err(auth::wrong()),
+                Bearer::LocalUser { .. } => Err(auth::missing()),
             }
         })
     }

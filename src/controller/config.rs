@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 
 use crate::controller::lease::Lease;
-use crate::model::{Millis, TokenName};
+use crate::model::{Millis, Role, TokenName};
 use crate::rpc::{
     secret::Secret,
     tls::{Tls, TlsArgs},
@@ -90,6 +90,8 @@ pub struct Config {
     pub listen: SocketAddr,
     pub http: SocketAddr,
     pub token: Option<String>,
+    /// Without `token`: the role of local users other than root and the controller's own. `None` disables authentication.
+    pub local_user_role: Option<Role>,
     pub tls: Option<Tls>,
     pub calls_per_second: u32,
     pub lease: Lease,
@@ -109,7 +111,7 @@ impl ControllerArgs {
     pub fn check(self) -> anyhow::Result<Config> {
         let token = self.secret.read()?;
         ensure!(
-            token.is_some() || self.insecure || self.listen.ip().is_loopback(),
+            token.is_some() || self.insecure || is_loopback(self.listen),
             "--listen {} is reachable from other machines: give a --token-file, or say --insecure to let anyone in",
             self.listen
         );
@@ -156,6 +158,8 @@ impl ControllerArgs {
             self.id,
             self.peers.as_deref().unwrap_or_default()
         );
+        // The workers of an ordinary user run every job as that user, so other users must not submit jobs.
+        let role = if rustix::process::geteuid().is_root() { Role::User } else { Role::Viewer };
         Ok(Config {
             id: self.id,
             peers,
@@ -163,6 +167,7 @@ impl ControllerArgs {
             listen: self.listen,
             http: self.http,
             token,
+            local_user_role: (!self.insecure).then_some(role),
             tls: self.tls.read()?,
             calls_per_second: self.calls_per_second,
             lease: Lease { length: self.lease },
@@ -176,6 +181,11 @@ impl ControllerArgs {
             otlp: self.otlp.or_else(|| std::env::var("OTEL_EXPORTER_OTLP_ENDPOINT").ok()),
         })
     }
+}
+
+/// Whether only this machine can reach `address`. Also true for IPv4-mapped loopback addresses.
+pub(super) fn is_loopback(address: SocketAddr) -> bool {
+    address.ip().to_canonical().is_loopback()
 }
 
 /// Reads `1=host:7070,2=host:7070`.

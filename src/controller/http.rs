@@ -36,10 +36,11 @@ use crate::controller::{
 };
 use crate::model::UserName;
 use crate::raft::Status;
-use crate::rest::{self, Entrance, Origin, Problem, Pulse};
+use crate::rest::{self, Entrance, Problem, Pulse};
 use crate::rpc::{
     access::Admit,
     api::{Answer, Api, ErrorKind},
+    peer::Peer,
     server::wire::Wire,
     tls::Tls,
 };
@@ -81,6 +82,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub struct Door {
     listener: TcpListener,
     tls: Option<Tls>,
+    look_up_uids: bool,
     patience: Duration,
 }
 
@@ -88,13 +90,14 @@ pub struct Door {
 #[derive(Debug)]
 pub struct Guest {
     stream: Wire,
+    peer: Peer,
     patience: Duration,
     leaves: Pin<Box<Sleep>>,
 }
 
 impl Door {
-    pub fn new(listener: TcpListener, tls: Option<Tls>) -> Door {
-        Door { listener, tls, patience: PATIENCE }
+    pub fn new(listener: TcpListener, tls: Option<Tls>, look_up_uids: bool) -> Door {
+        Door { listener, tls, look_up_uids, patience: PATIENCE }
     }
 }
 
@@ -104,9 +107,10 @@ impl Listener for Door {
 
     async fn accept(&mut self) -> (Guest, SocketAddr) {
         let (stream, address) = Listener::accept(&mut self.listener).await;
+        let peer = Peer::accepted(&stream, self.look_up_uids);
         let (stream, patience) =
             (Wire::strict(stream, self.tls.as_ref().and_then(Tls::http)), self.patience);
-        (Guest { stream, patience, leaves: Box::pin(sleep(patience)) }, address)
+        (Guest { stream, peer, patience, leaves: Box::pin(sleep(patience)) }, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -161,7 +165,7 @@ pub fn router(site: Site) -> Router {
 }
 
 async fn not_too_often(State(site): State<Site>, request: Request, next: Next) -> Response {
-    let from = request.extensions().get().map(|ConnectInfo(Origin(address))| *address);
+    let from = request.extensions().get::<ConnectInfo<Peer>>().and_then(|peer| peer.address);
     let (from, now) = (network(from), Instant::now());
     if site.toll.is_too_much(&from, now) {
         let detail = "your address asks too often: ask again in a while";
@@ -175,11 +179,15 @@ impl Admit for Site {
     fn admit(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Arc<dyn Api>> {
         self.people.admit(credential, from)
     }
+
+    fn admit_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Arc<dyn Api>> {
+        self.people.admit_peer(credential, peer)
+    }
 }
 
-impl Connected<IncomingStream<'_, Door>> for Origin {
-    fn connect_info(guest: IncomingStream<'_, Door>) -> Origin {
-        Origin(guest.remote_addr().ip())
+impl Connected<IncomingStream<'_, Door>> for Peer {
+    fn connect_info(guest: IncomingStream<'_, Door>) -> Peer {
+        guest.io().peer
     }
 }
 
@@ -253,7 +261,8 @@ mod tests {
     async fn a_request_that_never_ends_loses_its_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let door = Door { listener, tls: None, patience: Duration::from_millis(300) };
+        let door =
+            Door { listener, tls: None, look_up_uids: false, patience: Duration::from_millis(300) };
         let router = Router::new().route("/", get(|| async { "here" }));
         let serving = tokio::spawn(axum::serve(door, router).into_future());
 

@@ -7,6 +7,7 @@ pub mod lease;
 pub mod reconcile;
 
 mod admission;
+mod authentication;
 mod config;
 mod events;
 mod front;
@@ -44,14 +45,14 @@ pub use self::config::{CALLS_PER_SECOND, Config, ControllerArgs};
 pub use self::offline::Tools as OfflineTools;
 pub use self::seat::Seat;
 use self::{
+    authentication::Authentication,
     http::{Door, Site},
     metrics::Metrics,
     port::Port,
     toll::Toll,
 };
 use crate::raft::{self, Clock, Raft};
-use crate::rest::Origin;
-use crate::rpc::{account::present_user, server, ways::Ways};
+use crate::rpc::{account::present_user, peer::Peer, server, ways::Ways};
 use crate::telemetry::traces;
 
 /// How long a leader that shuts down waits for another to take over.
@@ -77,11 +78,13 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let (port, http) = (Port::take(config.listen).await?, Port::take(config.http).await?);
     let clock = Clock::start();
     let raft = Raft::open(raft_config(&config, clock.clone())).await?;
+    let authentication = Authentication::prepare(&config)?;
+    let look_up_uids = authentication.uses_uids();
     let (listener, http) = (port.open()?, http.open()?);
     let stopping = CancellationToken::new();
     let (ways, tls) = (Ways::from(config.tls.clone()), config.tls.clone());
-    let (lease, calls, token) = (config.lease, config.calls_per_second, config.token.clone());
-    let seat = Seat::take(raft.clone(), clock, lease, token, calls, ways, &stopping);
+    let (lease, calls) = (config.lease, config.calls_per_second);
+    let seat = Seat::start(raft.clone(), clock, lease, authentication, calls, ways, &stopping);
     let services = seat.services;
     let serving = tokio::spawn(server::serve(
         listener,
@@ -97,8 +100,8 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
         toll: Toll::per_second(LOOKS_PER_SECOND),
         user: present_user(),
     };
-    let site = http::router(site).into_make_service_with_connect_info::<Origin>();
-    let web = axum::serve(Door::new(http, tls), site)
+    let site = http::router(site).into_make_service_with_connect_info::<Peer>();
+    let web = axum::serve(Door::new(http, tls, look_up_uids), site)
         .with_graceful_shutdown(stopping.clone().cancelled_owned());
     let web = tokio::spawn(web.into_future());
     let (leading, upgrading) = (seat.leading, seat.upgrading);

@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::controller::{
     admission::{Admission, Inner, Outer},
+    authentication::Authentication,
     front::Front,
     hub::{Hub, Sessions},
     leader::{self, SharedPlanner},
@@ -17,7 +18,7 @@ use crate::controller::{
     upgrade,
 };
 use crate::raft::{Clock, Raft};
-use crate::rpc::{audit::AuditBook, auth::Auth, server::Services, ways::Ways};
+use crate::rpc::{audit::AuditBook, server::Services, ways::Ways};
 
 #[derive(Debug)]
 pub struct Seat {
@@ -42,6 +43,20 @@ impl Seat {
         ways: Ways,
         stopping: &CancellationToken,
     ) -> Seat {
+        let authentication = token.map_or(Authentication::Disabled, Authentication::Secret);
+        Seat::start(raft, clock, lease, authentication, calls, ways, stopping)
+    }
+
+    /// Like [`Seat::take`], with any authentication mode.
+    pub(super) fn start(
+        raft: Raft,
+        clock: Clock,
+        lease: Lease,
+        authentication: Authentication,
+        calls: u32,
+        ways: Ways,
+        stopping: &CancellationToken,
+    ) -> Seat {
         let metrics = Arc::new(Metrics::default());
         let (terms_sender, terms) = watch::channel(None);
         let planner = SharedPlanner::default();
@@ -58,11 +73,11 @@ impl Seat {
             planner: planner.clone(),
             book: book.clone(),
         };
-        let front = Arc::new(Front::new(local.clone(), token.clone(), ways));
-        let admission = Admission::new(raft.clone(), clock.clone(), Auth { token }, calls);
+        let front = Arc::new(Front::new(local.clone(), authentication.secret(), ways));
+        let admission = Admission::new(raft.clone(), clock.clone(), authentication.clone(), calls);
         let people = Arc::new(Outer { admission: admission.clone(), front: front.clone(), book });
         let inner = Inner { admission: admission.clone(), local: Arc::new(local.clone()) };
-        let services = Services::default()
+        let services = Services::new(authentication.uses_uids())
             .api(people.clone(), Arc::new(inner))
             .hub(Arc::new(Hub { sessions, front }), Arc::new(admission))
             .merge(raft.peer_service());

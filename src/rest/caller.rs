@@ -15,6 +15,7 @@ use super::{Origin, Problem, Site};
 use crate::rpc::{
     api::{Api, ErrorKind, TargetRef},
     auth,
+    peer::Peer,
 };
 
 /// What the caller may ask, by the token that came along.
@@ -35,19 +36,28 @@ impl FromRequestParts<Site> for Caller {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, site: &Site) -> Result<Caller, Problem> {
-        let from = parts.extensions.get().map(|ConnectInfo(Origin(address))| *address);
+        let peer = peer(parts);
         let credential = credential(&parts.headers);
-        if credential.is_none() && is_other_sites(&parts.headers, from) {
+        if credential.is_none() && peer.cross_origin {
             let detail = "a page of another site asks, and shows no token: say `localhost` or an address of this machine, or a token";
             return Err(Problem::new(ErrorKind::Denied, detail));
         }
-        let admitting = site.entrance.admit(credential, from);
+        let admitting = site.entrance.admit_peer(credential, peer);
         admitting.await.map(Caller).map_err(|error| match error.kind {
             // HTTP tells "who are you?" from "you may not".
             ErrorKind::Denied => Problem::unauthorized(auth::over_http(&error.message)),
             _ => Problem::from(error),
         })
     }
+}
+
+fn peer(parts: &Parts) -> Peer {
+    let connection = match parts.extensions.get::<ConnectInfo<Peer>>() {
+        Some(ConnectInfo(peer)) => *peer,
+        None => Peer::from(parts.extensions.get().map(|ConnectInfo(Origin(address))| *address)),
+    };
+    Peer { cross_origin: is_other_sites(&parts.headers, connection.address), ..connection }
+        .without_proxy_uid(|name| parts.headers.contains_key(name))
 }
 
 fn credential(headers: &HeaderMap) -> Option<&str> {
@@ -61,7 +71,7 @@ fn credential(headers: &HeaderMap) -> Option<&str> {
 }
 
 /// Whether a browser may be asking for a page that did not come from here. Where no token is needed, every page that somebody on
-/// this machine looks at could submit jobs otherwise. Tokens travel in headers, which such pages can not set.
+/// this machine looks at could submit jobs otherwise. After DNS rebinding a page can set any token header, so only a valid token counts.
 fn is_other_sites(headers: &HeaderMap, from: Option<IpAddr>) -> bool {
     let said = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = said(header::HOST.as_str()).unwrap_or_default();

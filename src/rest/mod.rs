@@ -51,7 +51,7 @@ pub struct Pulse {
     pub applied: Option<u64>,
 }
 
-/// Where a request comes from.
+/// Connection info for a server that knows only the address of a caller. A controller provides [`crate::rpc::peer::Peer`].
 #[derive(Clone, Copy, Debug)]
 pub struct Origin(pub IpAddr);
 

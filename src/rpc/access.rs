@@ -20,18 +20,29 @@ use crate::rpc::api::{
     TokenView, UsageFilter, UsageReport, WaitAnswer, WorkerAction, WorkerView,
 };
 use crate::rpc::audit::{self, AuditBook, Audited, audit};
+use crate::rpc::peer::Peer;
 
 /// What a way in for people asks for each call.
 pub trait Admit: Send + Sync + 'static {
     /// All that the bearer of `credential` may ask; what a role forbids is `Denied` when it is asked. The answer to a wrong
     /// credential may take a while.
     fn admit(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Arc<dyn Api>>;
+
+    /// Like [`Admit::admit`], with everything that the listener knows about the caller. Listeners call this method.
+    fn admit_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Arc<dyn Api>> {
+        self.admit(credential, peer.address)
+    }
 }
 
 /// What the way in for workers asks for each connection.
 pub trait AdmitWorker: Send + Sync + 'static {
     /// For whom the bearer of `credential` may speak.
     fn admit_worker(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Voice>;
+
+    /// Like [`AdmitWorker::admit_worker`], with everything that the listener knows about the caller. Listeners call this method.
+    fn admit_worker_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Voice> {
+        self.admit_worker(credential, peer.address)
+    }
 }
 
 /// For whom the other end of a worker's connection may speak.
@@ -47,10 +58,16 @@ pub enum Voice {
 /// Who asks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// Whoever has the cluster's own secret; anybody where there is none.
+    /// Full access: a holder of the cluster secret or, without a secret, root and the controller's own user.
     Cluster,
     Person {
         token: TokenName,
+        user: UserName,
+        role: Role,
+    },
+    /// A user of the controller's machine who presented no token.
+    LocalUser {
+        uid: u32,
         user: UserName,
         role: Role,
     },
@@ -118,7 +135,7 @@ impl Access {
         audit(&self.caller, self.from, what, on, answer);
         let user = match &self.caller {
             Caller::Cluster => None,
-            Caller::Person { user, .. } => Some(user.clone()),
+            Caller::Person { user, .. } | Caller::LocalUser { user, .. } => Some(user.clone()),
         };
         let asked = Audited {
             number: 0,
@@ -137,21 +154,25 @@ impl Access {
     fn name(&self, said: UserName) -> UserName {
         match &self.caller {
             Caller::Cluster => said,
-            Caller::Person { user, .. } => user.clone(),
+            Caller::Person { user, .. } | Caller::LocalUser { user, .. } => user.clone(),
         }
     }
 
     /// Whose job it becomes.
     fn owner(&self, request: &SubmitRequest) -> Result<UserName, ApiError> {
         // An admin may be a service that submits for others.
-        let Caller::Person { token, user, role: Role::User } = &self.caller else {
+        let Some(user) = self.caller.restricted_to() else {
             return Ok(request.user.clone());
         };
         if request.user_is_meant && request.user != *user {
             let (meant, needed) = (&request.user, Role::Admin);
-            let message = format!(
-                "the token `{token}` is {user}'s: to submit jobs for {meant} needs the role {needed}"
-            );
+            let identity = match &self.caller {
+                Caller::Person { token, .. } => format!("the token `{token}` is {user}'s"),
+                Caller::LocalUser { .. } | Caller::Cluster => {
+                    format!("you are the local user {user}")
+                }
+            };
+            let message = format!("{identity}: to submit jobs for {meant} needs the role {needed}");
             return Err(ApiError::new(ErrorKind::Denied, message));
         }
         Ok(user.clone())
@@ -159,7 +180,7 @@ impl Access {
 
     /// Whether the caller may act on this job.
     async fn check_owner(&self, id: JobId, what: &str) -> Result<(), ApiError> {
-        let Caller::Person { user, role: Role::User, .. } = &self.caller else { return Ok(()) };
+        let Some(user) = self.caller.restricted_to() else { return Ok(()) };
         let owner = self.api.job(id, Consistency::Linearizable).await?.job.user;
         if owner == *user {
             return Ok(());
@@ -192,6 +213,16 @@ fn while_valid<T: Send + 'static>(
 }
 
 impl Caller {
+    /// The only user for whom this caller may act. `None` for an admin.
+    fn restricted_to(&self) -> Option<&UserName> {
+        match self {
+            Caller::Cluster => None,
+            Caller::Person { user, role, .. } | Caller::LocalUser { user, role, .. } => {
+                (*role < Role::Admin).then_some(user)
+            }
+        }
+    }
+
     fn need(&self, needed: Role, what: &str) -> Result<(), ApiError> {
         match self {
             Caller::Person { token, role, .. } if *role < needed => Err(ApiError::new(
@@ -200,7 +231,13 @@ impl Caller {
                     "to {what} needs the role {needed}: the token `{token}` has the role {role}"
                 ),
             )),
-            Caller::Person { .. } | Caller::Cluster => Ok(()),
+            Caller::LocalUser { user, role, .. } if *role < needed => Err(ApiError::new(
+                ErrorKind::Denied,
+                format!(
+                    "the role {needed} is required to {what}, and the local user {user} has the role {role}. Ask the server's owner for a token (`drigs token create --user {user} --role {needed}`) and set DRIGS_TOKEN"
+                ),
+            )),
+            Caller::Person { .. } | Caller::LocalUser { .. } | Caller::Cluster => Ok(()),
         }
     }
 }
@@ -210,6 +247,7 @@ impl fmt::Display for Caller {
         match self {
             Caller::Cluster => f.write_str("cluster"),
             Caller::Person { token, user, .. } => write!(f, "{user} ({token})"),
+            Caller::LocalUser { uid, user, .. } => write!(f, "{user} (uid {uid})"),
         }
     }
 }

@@ -9,8 +9,13 @@ pub fn present_user() -> UserName {
     UserName::new(name.unwrap_or_else(|| account(rustix::process::getuid().as_raw())))
 }
 
+/// Whether `uid` is root or this process's own user. Both can read and change the process's data anyway.
+pub(crate) fn is_root_or_self(uid: u32) -> bool {
+    uid == 0 || uid == rustix::process::geteuid().as_raw()
+}
+
 /// The account's name, wherever this machine keeps its accounts (a file, a directory service).
-fn account(uid: u32) -> String {
+pub(crate) fn account(uid: u32) -> String {
     let known = nix::unistd::User::from_uid(uid.into());
     known.ok().flatten().map_or_else(|| format!("uid-{uid}"), |user| user.name)
 }

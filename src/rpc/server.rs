@@ -35,6 +35,7 @@ use uuid::Uuid;
 use crate::model::{TokenHash, TokenName};
 use crate::rpc::{
     access::{Admit, AdmitWorker, Voice},
+    account::is_root_or_self,
     api::{Answer, ApiError, ErrorKind, LogChunk},
     convert,
     proto::{controller_server::ControllerServer, hub_server::HubServer},
@@ -72,6 +73,7 @@ pub type LogUpload = BoxStream<'static, Result<LogChunk, ApiError>>;
 #[derive(Clone, Debug, Default)]
 pub struct Services {
     routes: Routes,
+    look_up_uids: bool,
 }
 
 /// Streams on one connection; a controller that passes calls on has all of its clients' on one.
@@ -82,6 +84,12 @@ const BEGINS_WITHIN: Duration = Duration::from_secs(10);
 const AFTER_CUT: Duration = Duration::from_secs(1);
 
 impl Services {
+    /// No services yet. With `look_up_uids`, the port finds the uid of each loopback caller, and serves the routes of
+    /// [`Services::merge`] only to root and to this process's own user.
+    pub fn new(look_up_uids: bool) -> Services {
+        Services { routes: Routes::default(), look_up_uids }
+    }
+
     /// Serves clients. `inner` is for what another controller has already passed on: it was looked at there, and is answered
     /// here, so that two controllers that take each other for the leader do not send a call round and round.
     pub fn api(self, outer: Arc<dyn Admit>, inner: Arc<dyn Admit>) -> Services {
@@ -110,7 +118,7 @@ impl Services {
         S::Response: IntoResponse,
         S::Future: Send + 'static,
     {
-        Services { routes: self.routes.add_service(service) }
+        Services { routes: self.routes.add_service(service), ..self }
     }
 
     /// For a network that needs no port.
@@ -121,8 +129,11 @@ impl Services {
     /// Mounts what controllers say to each other: on an encrypted connection, only to whoever shows a controller's certificate.
     pub fn merge(self, routes: Routes) -> Services {
         let others = routes.into_axum_router().reset_fallback();
-        let others = others.route_layer(from_fn(controllers_only));
-        Services { routes: self.routes.into_axum_router().merge(others).into() }
+        let mut others = others.route_layer(from_fn(controllers_only));
+        if self.look_up_uids {
+            others = others.route_layer(from_fn(root_or_self_only));
+        }
+        Services { routes: self.routes.into_axum_router().merge(others).into(), ..self }
     }
 }
 
@@ -134,6 +145,17 @@ async fn controllers_only(request: Call, next: Next) -> Response {
             refuse("only controllers may ask this, and you show no certificate of one")
         }
     }
+}
+
+async fn root_or_self_only(request: Call, next: Next) -> Response {
+    let caller = request.extensions().get::<Caller>();
+    let peer = caller.map(|caller| caller.peer(|name| request.headers().contains_key(name)));
+    if peer.is_some_and(|peer| !peer.cross_origin && peer.uid.is_some_and(is_root_or_self)) {
+        return next.run(request).await;
+    }
+    refuse(
+        "controllers without a secret must run as the same user on one machine: give all controllers the same --token-file",
+    )
 }
 
 async fn encrypted_only(request: Call, next: Next) -> Response {
@@ -168,6 +190,7 @@ pub async fn serve(
     let accepted = connection::accept(
         listener,
         tls.clone(),
+        services.look_up_uids,
         BEGINS_WITHIN,
         shutdown,
         closing.clone(),

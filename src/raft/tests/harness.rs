@@ -120,7 +120,8 @@ impl Cluster {
         let listener = TcpListener::from_std(self.listeners[&id].try_clone().unwrap()).unwrap();
         let stop = CancellationToken::new();
         let (never, closed) = (std::future::pending(), CancellationToken::new());
-        let connections = connection::accept(listener, None, DEADLINE, never, closed, stop.clone());
+        let connections =
+            connection::accept(listener, None, false, DEADLINE, never, closed, stop.clone());
         let server = tonic::transport::Server::builder()
             .add_routes(raft.peer_service())
             .serve_with_incoming(connections);

@@ -64,8 +64,10 @@ impl ApiService {
     {
         let passed_on = call.metadata().contains_key(PASSED_ON);
         let door = if passed_on { &self.inner } else { &self.outer };
-        let from = Caller::of(&call).and_then(|caller| Some(caller.address?.ip()));
-        let api = door.admit(credential(call.metadata()), from).await.map_err(status)?;
+        let api = door
+            .admit_peer(credential(call.metadata()), Caller::peer_of(&call))
+            .await
+            .map_err(status)?;
         let question = M::try_from(call.into_inner()).map_err(|fault| status(fault.into()))?;
         let mut response = Response::new(ask(&*api, question).await.map_err(status)?);
         if let Ok(members) = api.members().join(",").parse() {

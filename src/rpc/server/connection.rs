@@ -22,6 +22,7 @@ use tonic::{Request, transport::server::Connected};
 use tracing::warn;
 
 use crate::rpc::{
+    peer::Peer,
     server::wire::{Trust, Wire},
     tls::Tls,
 };
@@ -37,6 +38,7 @@ const PREFACE: usize = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
 pub(crate) fn accept(
     listener: TcpListener,
     tls: Option<Tls>,
+    look_up_uids: bool,
     patience: Duration,
     shutdown: impl Future<Output = ()> + Send + 'static,
     closed: CancellationToken,
@@ -56,8 +58,9 @@ pub(crate) fn accept(
                 closed.cancel();
                 return None;
             };
+            let peer = Peer::accepted(&stream, look_up_uids);
             Some((
-                Ok(Connection::new(stream, tls.as_ref(), patience, cut)),
+                Ok(Connection::new(stream, peer, tls.as_ref(), patience, cut)),
                 Some((listener, shutdown)),
             ))
         }
@@ -89,6 +92,7 @@ pub(crate) struct Connection {
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub address: Option<SocketAddr>,
+    peer: Peer,
     trust: Arc<OnceLock<Trust>>,
 }
 
@@ -100,6 +104,7 @@ struct Begins {
 impl Connection {
     fn new(
         stream: TcpStream,
+        peer: Peer,
         tls: Option<&Tls>,
         patience: Duration,
         cut: CancellationToken,
@@ -111,7 +116,7 @@ impl Connection {
         let until_cut = Box::pin(cut.clone().cancelled_owned());
         let address = stream.peer_addr().ok();
         let wire = Wire::new(stream, tls.and_then(Tls::grpc));
-        let caller = Caller { address, trust: wire.trust() };
+        let caller = Caller { address, peer, trust: wire.trust() };
         Connection { wire, caller, until_cut, cut, begins: Some(begins) }
     }
 
@@ -190,6 +195,17 @@ impl Caller {
         call.extensions().get()
     }
 
+    /// The source of `call`.
+    pub fn peer_of<T>(call: &Request<T>) -> Peer {
+        let has_header = |name: &str| call.metadata().contains_key(name);
+        Caller::of(call).map(|caller| caller.peer(has_header)).unwrap_or_default()
+    }
+
+    /// The source of one call on this connection. The gRPC port serves no pages, so every call from a browser is cross-origin.
+    pub fn peer(&self, has_header: impl Fn(&str) -> bool) -> Peer {
+        Peer { cross_origin: has_header("origin"), ..self.peer }.without_proxy_uid(has_header)
+    }
+
     pub fn trust(&self) -> Trust {
         self.trust.get().copied().unwrap_or(Trust::Plain)
     }
@@ -208,7 +224,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (closed, cut) = (CancellationToken::new(), CancellationToken::new());
-        let accepted = accept(listener, None, patience, std::future::pending(), closed, cut);
+        let accepted = accept(listener, None, false, patience, std::future::pending(), closed, cut);
         tokio::pin!(accepted);
         let mut buffer = [0; PREFACE];
 

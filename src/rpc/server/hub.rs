@@ -26,8 +26,8 @@ impl HubService {
     }
 
     async fn admit<T>(&self, call: &Request<T>) -> Result<Voice, Status> {
-        let from = address(call).map(|address| address.ip());
-        let admitting = self.door.admit_worker(credential(call.metadata()), from);
+        let admitting =
+            self.door.admit_worker_peer(credential(call.metadata()), Caller::peer_of(call));
         admitting.await.map_err(|denied| convert::to_status(&denied))
     }
 }

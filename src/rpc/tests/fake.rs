@@ -24,7 +24,7 @@ use crate::rpc::{
         TargetRef, TaskFilter, TaskPage, TokenView, UsageFilter, UsageReport, WaitAnswer,
         WorkerAction, WorkerView,
     },
-    auth::Auth,
+    auth,
     client::{Client, ClientConfig},
     server::{Services, serve},
 };
@@ -213,7 +213,7 @@ pub struct Gate;
 
 impl AdmitWorker for Gate {
     fn admit_worker(&self, credential: Option<&str>, _: Option<IpAddr>) -> Answer<Voice> {
-        std::future::ready(auth().check(credential).map(|()| Voice::Any)).boxed()
+        std::future::ready(check_token(credential).map(|()| Voice::Any)).boxed()
     }
 }
 
@@ -222,13 +222,17 @@ pub struct Door(pub Arc<Fake>);
 
 impl Admit for Door {
     fn admit(&self, credential: Option<&str>, _: Option<IpAddr>) -> Answer<Arc<dyn Api>> {
-        let admitted = auth().check(credential).map(|()| self.0.clone() as Arc<dyn Api>);
+        let admitted = check_token(credential).map(|()| self.0.clone() as Arc<dyn Api>);
         std::future::ready(admitted).boxed()
     }
 }
 
-pub fn auth() -> Auth {
-    Auth { token: Some(TOKEN.into()) }
+fn check_token(credential: Option<&str>) -> Result<(), ApiError> {
+    match credential {
+        Some(TOKEN) => Ok(()),
+        Some(_) => Err(auth::wrong()),
+        None => Err(auth::missing()),
+    }
 }
 
 pub async fn any_port() -> TcpListener {

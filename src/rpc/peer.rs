@@ -1,0 +1,43 @@
+//! What a server knows about a caller apart from its token.
+
+mod socket_owner;
+
+use std::net::IpAddr;
+
+use tokio::net::TcpStream;
+
+/// The source of a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Peer {
+    /// `None` on a simulated network.
+    pub address: Option<IpAddr>,
+    /// The owner of the client's socket. Known only for loopback connections, and only if the server looks it up.
+    pub uid: Option<u32>,
+    /// A browser may have sent the request for a page of another site. Only a valid token authenticates such a request.
+    pub cross_origin: bool,
+}
+
+/// Headers that reverse proxies and HTTP tunnels add.
+const PROXY_HEADERS: [&str; 5] =
+    ["forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-real-ip"];
+
+impl Peer {
+    /// The client of a connection that was just accepted.
+    pub(crate) fn accepted(stream: &TcpStream, look_up_uid: bool) -> Peer {
+        let address = stream.peer_addr().ok().map(|address| address.ip().to_canonical());
+        let is_local = address.is_some_and(|address| address.is_loopback());
+        let uid = if look_up_uid && is_local { socket_owner::client_uid(stream) } else { None };
+        Peer { address, uid, cross_origin: false }
+    }
+
+    /// Drops the uid if a proxy relayed the request: the socket then belongs to the proxy, not to the caller.
+    pub(crate) fn without_proxy_uid(self, has_header: impl Fn(&str) -> bool) -> Peer {
+        Peer { uid: self.uid.filter(|_| !PROXY_HEADERS.into_iter().any(has_header)), ..self }
+    }
+}
+
+impl From<Option<IpAddr>> for Peer {
+    fn from(address: Option<IpAddr>) -> Peer {
+        Peer { address, ..Peer::default() }
+    }
+}
