@@ -22,6 +22,7 @@ use crate::telemetry::{self, LogFormat, say};
 use crate::worker::{
     self, WorkerArgs,
     account::{Account, RunAs},
+    driver::gpu_env::GpuIds,
     gpu::guard,
 };
 
@@ -58,6 +59,12 @@ pub struct ServerArgs {
     /// GPUs to offer: auto (what the NVIDIA driver has), none, or simulated:SPEC such as simulated:2xT4
     #[arg(long, env = "DRIGS_GPUS", default_value = "auto")]
     pub gpus: String,
+    /// How CUDA_VISIBLE_DEVICES identifies a job's GPUs
+    #[arg(long, env = "DRIGS_GPU_IDS", value_enum, default_value_t)]
+    pub gpu_ids: GpuIds,
+    /// What happens to a job that exceeds its VRAM share or uses a GPU that it was not given
+    #[arg(long, env = "DRIGS_VRAM_GUARD", value_enum, default_value_t)]
+    pub vram_guard: guard::Mode,
     /// Whom jobs run as: same-name (the user of this machine who is called as whoever submitted the job), agent (the server's
     /// own user), or a user's name [default: same-name where root starts the server, or else agent]
     #[arg(long, env = "DRIGS_RUN_AS", value_name = "USER")]
@@ -110,7 +117,8 @@ impl ServerArgs {
             cpus: self.cpus,
             memory: self.memory,
             gpus: self.gpus,
-            vram_guard: guard::Mode::default(),
+            gpu_ids: self.gpu_ids,
+            vram_guard: self.vram_guard,
             labels: Vec::new(),
             topology: None,
             lifetime: None,

@@ -14,13 +14,14 @@ use std::{
 };
 
 use nvml_wrapper_sys::bindings::{
-    nvmlDevice_t, nvmlEventData_t, nvmlEventSet_t, nvmlMemory_t, nvmlMemory_v2_t, nvmlPciInfo_t,
-    nvmlProcessUtilizationSample_t, nvmlReturn_enum_NVML_ERROR_ARGUMENT_VERSION_MISMATCH,
+    field_id::NVML_FI_DEV_GET_GPU_RECOVERY_ACTION, nvmlDevice_t, nvmlEventData_t, nvmlEventSet_t,
+    nvmlFieldValue_t, nvmlMemory_t, nvmlMemory_v2_t, nvmlPciInfo_t, nvmlProcessUtilizationSample_t,
+    nvmlReturn_enum_NVML_ERROR_ARGUMENT_VERSION_MISMATCH,
     nvmlReturn_enum_NVML_ERROR_FUNCTION_NOT_FOUND, nvmlReturn_enum_NVML_ERROR_GPU_IS_LOST,
     nvmlReturn_enum_NVML_ERROR_INSUFFICIENT_SIZE, nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT,
     nvmlReturn_enum_NVML_ERROR_NOT_FOUND, nvmlReturn_enum_NVML_ERROR_NOT_SUPPORTED,
     nvmlReturn_enum_NVML_ERROR_TIMEOUT, nvmlReturn_enum_NVML_SUCCESS, nvmlReturn_t,
-    nvmlUtilization_t,
+    nvmlUtilization_t, nvmlValueType_enum_NVML_VALUE_TYPE_UNSIGNED_INT,
 };
 
 use self::state::{Gpu, Process, Slice, State};
@@ -156,7 +157,11 @@ library! {
 
 device! {
     nvmlDeviceGetIndex(out: *mut c_uint) => |it| put(out, it.whole(Some(it.index as c_uint))?);
-    nvmlDeviceGetMinorNumber(out: *mut c_uint) => |it| put(out, it.whole(Some(it.index as c_uint))?);
+    nvmlDeviceGetMinorNumber(out: *mut c_uint) => |it| put(out, it.whole(it.gpu.minor.or(Some(it.index as c_uint)))?);
+    nvmlDeviceGetNumaNodeId(out: *mut c_uint) => |it| put(out, it.whole(it.gpu.numa_node)?);
+    nvmlDeviceGetFieldValues(count: c_int, fields: *mut nvmlFieldValue_t) => |it| {
+        (0..count as isize).try_for_each(|place| fill_field(it, fields.wrapping_offset(place)))
+    };
     nvmlDeviceGetUUID(text: *mut c_char, room: c_uint) => |it| {
         put_text(text, room, it.slice.map_or(&it.gpu.uuid, |slice| &slice.uuid))
     };
@@ -188,11 +193,11 @@ device! {
     };
     nvmlDeviceGetTemperature(_sensor: c_uint, out: *mut c_uint) => |it| put(out, it.whole(it.gpu.temperature)?);
     nvmlDeviceGetPowerUsage(out: *mut c_uint) => |it| put(out, it.whole(it.gpu.power_mw)?);
-    nvmlDeviceGetComputeRunningProcesses_v2(count: *mut c_uint, out: *mut c_void) => |it| list(it, false, count, out);
-    nvmlDeviceGetComputeRunningProcesses_v3(count: *mut c_uint, out: *mut c_void) => |it| list(it, false, count, out);
-    nvmlDeviceGetGraphicsRunningProcesses_v2(count: *mut c_uint, out: *mut c_void) => |it| list(it, true, count, out);
-    nvmlDeviceGetGraphicsRunningProcesses_v3(count: *mut c_uint, out: *mut c_void) => |it| list(it, true, count, out);
-    nvmlDeviceGetMPSComputeRunningProcesses_v3(count: *mut c_uint, _out: *mut c_void) => |_| put(count, 0);
+    nvmlDeviceGetComputeRunningProcesses_v2(count: *mut c_uint, out: *mut c_void) => |it| list(it, Process::is_compute, count, out);
+    nvmlDeviceGetComputeRunningProcesses_v3(count: *mut c_uint, out: *mut c_void) => |it| list(it, Process::is_compute, count, out);
+    nvmlDeviceGetGraphicsRunningProcesses_v2(count: *mut c_uint, out: *mut c_void) => |it| list(it, |it| it.graphics, count, out);
+    nvmlDeviceGetGraphicsRunningProcesses_v3(count: *mut c_uint, out: *mut c_void) => |it| list(it, |it| it.graphics, count, out);
+    nvmlDeviceGetMPSComputeRunningProcesses_v3(count: *mut c_uint, out: *mut c_void) => |it| list(it, |it| it.mps, count, out);
     nvmlDeviceGetProcessUtilization(
         _out: *mut nvmlProcessUtilizationSample_t, _count: *mut c_uint, _since: c_ulonglong
     ) => |_| Err(NOT_FOUND);
@@ -252,6 +257,17 @@ fn find(state: &State, out: *mut nvmlDevice_t, is_it: impl Fn(usize, &Gpu) -> bo
     if gpu.lost { Err(LOST) } else { put(out, handle(index, 0)) }
 }
 
+/// Answers one entry of `nvmlDeviceGetFieldValues`. An unsupported field fails by itself, not the whole call.
+fn fill_field(device: &Device<'_>, out: *mut nvmlFieldValue_t) -> Answer {
+    let mut field = get(out)?;
+    let value =
+        device.gpu.recovery_action.filter(|_| field.fieldId == NVML_FI_DEV_GET_GPU_RECOVERY_ACTION);
+    field.nvmlReturn = if value.is_some() { nvmlReturn_enum_NVML_SUCCESS } else { UNSUPPORTED };
+    field.valueType = nvmlValueType_enum_NVML_VALUE_TYPE_UNSIGNED_INT;
+    field.value.uiVal = value.unwrap_or(0);
+    put(out, field)
+}
+
 /// Total, reserved, used.
 fn memory(device: &Device<'_>) -> Result<(u64, u64, u64), nvmlReturn_t> {
     match device.slice {
@@ -264,10 +280,15 @@ fn memory(device: &Device<'_>) -> Result<(u64, u64, u64), nvmlReturn_t> {
 }
 
 /// As a driver writes it whose entries may have another size than the caller believes.
-fn list(device: &Device<'_>, graphics: bool, count: *mut c_uint, out: *mut c_void) -> Answer {
+fn list(
+    device: &Device<'_>,
+    is_listed: fn(&Process) -> bool,
+    count: *mut c_uint,
+    out: *mut c_void,
+) -> Answer {
     let all = device.state.processes(device.index);
     let all: Vec<Process> =
-        all.into_iter().filter(|it| it.graphics == graphics && device.slice.is_none()).collect();
+        all.into_iter().filter(|it| is_listed(it) && device.slice.is_none()).collect();
     let room = get(count)? as usize;
     put(count, all.len() as c_uint)?;
     if room < all.len() {

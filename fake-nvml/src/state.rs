@@ -47,6 +47,12 @@ pub struct Gpu {
     pub uuid: String,
     pub name: String,
     pub bus: String,
+    /// The N of `/dev/nvidiaN`. Defaults to the index.
+    pub minor: Option<u32>,
+    /// Set if the GPU's memory is a NUMA node.
+    pub numa_node: Option<u32>,
+    /// 0 for none, 1 for a reset, 2 for a reboot.
+    pub recovery_action: Option<u32>,
     pub capability: [i32; 2],
     /// VRAM in bytes; `null` where the GPU shares the machine's memory.
     pub memory: Option<u64>,
@@ -92,6 +98,15 @@ pub struct Process {
     pub ghost: bool,
     #[serde(default)]
     pub graphics: bool,
+    /// The process appears only in the list of MPS clients.
+    #[serde(default)]
+    pub mps: bool,
+}
+
+impl Process {
+    pub fn is_compute(&self) -> bool {
+        !self.graphics && !self.mps
+    }
 }
 
 impl Default for State {
@@ -113,6 +128,9 @@ impl Default for Gpu {
             uuid: String::new(),
             name: String::from("NVIDIA A100-SXM4-40GB"),
             bus: String::new(),
+            minor: None,
+            numa_node: None,
+            recovery_action: None,
             capability: [8, 0],
             memory: Some(40 << 30),
             reserved: 600 << 20,
@@ -177,7 +195,7 @@ impl State {
             let (place, memory) = text.trim().split_once(' ')?;
             let is_here = place == self.gpus[gpu].uuid || place.parse() == Ok(gpu);
             let memory = Some(memory.parse().ok()?);
-            is_here.then_some(Process { pid, memory, ghost: false, graphics: false })
+            is_here.then_some(Process { pid, memory, ghost: false, graphics: false, mps: false })
         });
         let all = self.gpus[gpu].processes.iter().cloned().chain(registered);
         all.filter(|process| process.ghost || lives(process.pid)).collect()

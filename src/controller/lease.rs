@@ -67,7 +67,12 @@ impl Lease {
 /// What is not certainly somebody else's counts as ours: that makes a difference only where it is more than was given out.
 fn measured(usage: &GpuUsage) -> MeasuredVram {
     let grains = |bytes: Bytes| Bytes(bytes.0 / VRAM_GRAIN * VRAM_GRAIN);
-    MeasuredVram { ours: grains(usage.used - usage.foreign), others: grains(usage.foreign) }
+    MeasuredVram {
+        ours: grains(usage.used - usage.foreign),
+        others: grains(usage.foreign),
+        desktop: grains(usage.desktop.min(usage.foreign)),
+        reserved: Bytes::from_mib(usage.reserved.0 >> 20),
+    }
 }
 
 impl Leases {
@@ -246,6 +251,8 @@ mod tests {
                 gpu: gpu.clone(),
                 used,
                 foreign: Bytes::from_gib(2),
+                desktop: Bytes::from_gib(1),
+                reserved: Bytes::from_mib(450),
                 utilization: None,
                 temperature: None,
                 power: None,
@@ -255,7 +262,12 @@ mod tests {
             leases.vram().clone()
         };
         let first = tell(Some(Bytes::from_gib(5)));
-        let measured = MeasuredVram { ours: Bytes::from_gib(3), others: Bytes::from_gib(2) };
+        let measured = MeasuredVram {
+            ours: Bytes::from_gib(3),
+            others: Bytes::from_gib(2),
+            desktop: Bytes::from_gib(1),
+            reserved: Bytes::from_mib(450),
+        };
         assert_eq!(first.get(&gpu), Some(&measured));
         let second = tell(Some(Bytes::from_gib(5) + Bytes::from_mib(1)));
         assert!(Arc::ptr_eq(&first, &second));

@@ -35,6 +35,10 @@ pub struct GpuUsage {
     pub used: Bytes,
     /// The part of it that no job accounts for: it belongs to processes which DRIGS did not start, or to nobody.
     pub foreign: Bytes,
+    /// The part of `foreign` that a desktop session uses. It does not prevent giving the GPU out whole.
+    pub desktop: Bytes,
+    /// VRAM that the driver keeps for itself. It is part of the total, but not of `used`.
+    pub reserved: Bytes,
     /// In percent of the time.
     pub utilization: Option<u32>,
     /// In °C.
@@ -61,6 +65,23 @@ pub struct ComputeCapability {
 }
 
 impl Gpu {
+    /// Returns the size under which a card is sold whose driver reports `total` VRAM.
+    ///
+    /// Most cards report slightly less than a whole number of GiB (an 80 GB H100: 81559 MiB). ECC on GDDR memory takes another
+    /// sixteenth (a 16 GB T4: 15360 MiB).
+    pub fn advertised_size(total: Bytes) -> Bytes {
+        const GIB: u64 = 1 << 30;
+        const COMMON_SIZES: [u64; 8] = [16, 20, 24, 32, 48, 64, 96, 128];
+        let is_before_ecc = |size: &u64| (size / 100 * 92..=size / 100 * 94).contains(&total.0);
+        let before_ecc = COMMON_SIZES.iter().map(|gib| gib * GIB).find(is_before_ecc);
+        Bytes(before_ecc.unwrap_or_else(|| total.0.div_ceil(GIB).saturating_mul(GIB)))
+    }
+
+    /// Returns how much of `total` VRAM may be in use, by anything, while the GPU still counts as idle.
+    pub fn idle_allowance(total: Bytes) -> Bytes {
+        Bytes(total.0 / 20)
+    }
+
     pub fn is_healthy(&self) -> bool {
         self.health == GpuHealth::Healthy
     }

@@ -343,10 +343,15 @@ impl Default for JobSpec {
 }
 
 impl GpuRequest {
+    /// Returns the largest `memory` that a GPU with `total` VRAM satisfies: a whole card counts with its advertised size.
+    pub fn largest_on(&self, total: Bytes) -> Bytes {
+        if self.sharing { total } else { Gpu::advertised_size(total) }
+    }
+
     /// Whether `gpu` is of the kind asked for, with VRAM enough.
     pub fn suits(&self, gpu: &Gpu) -> bool {
         gpu.memory > Bytes(0)
-            && self.memory.is_none_or(|memory| memory <= gpu.memory)
+            && self.memory.is_none_or(|memory| memory <= self.largest_on(gpu.memory))
             && self.model.as_ref().is_none_or(|model| contains_ignoring_case(&gpu.model, model))
             && self
                 .min_compute_capability

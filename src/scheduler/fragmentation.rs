@@ -195,7 +195,10 @@ impl Demand {
 impl Hold {
     fn of(room: &Room) -> Hold {
         let left = room.gpus.iter().filter(|gpu| gpu.left > Bytes(0));
-        let mut gpus: Vec<(u64, u64)> = left.map(|gpu| (gpu.left.0, gpu.all.0)).collect();
+        // A GPU counts as whole below if both numbers are equal, whatever the driver or a desktop uses.
+        let sizes =
+            left.map(|gpu| (gpu.left.0, if gpu.is_whole() { gpu.left.0 } else { gpu.all.0 }));
+        let mut gpus: Vec<(u64, u64)> = sizes.collect();
         gpus.sort_unstable();
         Hold { cpus: room.cpus.0, memory: room.memory.0, gpus }
     }

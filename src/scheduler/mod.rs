@@ -61,13 +61,17 @@ pub struct MeasuredVram {
     pub ours: Bytes,
     /// By anybody else.
     pub others: Bytes,
+    /// The part of `others` that a desktop session uses.
+    pub desktop: Bytes,
+    /// Kept by the driver.
+    pub reserved: Bytes,
 }
 
 impl MeasuredVram {
     /// What can be given of `all` VRAM of a GPU, of which so much is `given`: what others use is gone, and what ours use
     /// beyond their word as well.
     pub fn left(self, all: Bytes, given: Bytes) -> Bytes {
-        all - self.others - given.max(self.ours)
+        all - self.reserved - self.others - given.max(self.ours)
     }
 }
 

@@ -5,7 +5,7 @@ use crate::{
         AttemptId, Bytes, Epoch, Gpu, GpuGrant, GpuSet, JobSpec, MilliCpus, Millis, QueueName,
         Request, Slice, StopReason, Timestamp, UserName, Worker, WorkerId,
     },
-    scheduler::{View, class::Class},
+    scheduler::{MeasuredVram, View, class::Class},
     state::State,
 };
 
@@ -31,6 +31,10 @@ pub(super) struct GpuRoom {
     pub given: Bytes,
     /// What others use: it does not come free with any attempt.
     pub others: Bytes,
+    /// The part of `others` that a desktop session uses.
+    pub desktop: Bytes,
+    /// Kept by the driver.
+    pub reserved: Bytes,
 }
 
 /// What one task takes of one worker.
@@ -73,7 +77,8 @@ impl Room {
             let given = gpu.memory - left;
             let measured = view.vram.get(&gpu.uuid).copied().unwrap_or_default();
             let left = measured.left(gpu.memory, given);
-            GpuRoom { left, all: gpu.memory, given, others: measured.others }
+            let MeasuredVram { others, desktop, reserved, .. } = measured;
+            GpuRoom { left, all: gpu.memory, given, others, desktop, reserved }
         });
         Some(Room {
             id,
@@ -106,7 +111,7 @@ impl Room {
     pub fn vacated(&self) -> Room {
         let mut room = self.emptied();
         for (gpu, now) in room.gpus.iter_mut().zip(&self.gpus) {
-            (gpu.left, gpu.others) = (now.all - now.others, now.others);
+            *gpu = GpuRoom { left: now.all - now.reserved - now.others, given: Bytes(0), ..*now };
         }
         room
     }
@@ -149,7 +154,7 @@ impl Room {
             let gpu = &mut self.gpus[place];
             let share = piece.share.unwrap_or(gpu.all);
             gpu.given = gpu.given - share;
-            let most = gpu.all - gpu.others - gpu.given;
+            let most = gpu.all - gpu.reserved - gpu.others - gpu.given;
             // The last one leaves what it used beyond its word as well.
             gpu.left = if gpu.is_held() { (gpu.left + share).min(most) } else { most };
         }
@@ -157,10 +162,16 @@ impl Room {
 }
 
 impl GpuRoom {
-    const NONE: GpuRoom =
-        GpuRoom { left: Bytes(0), all: Bytes(0), given: Bytes(0), others: Bytes(0) };
-    /// So small a part of a GPU may be in use by strangers (a desktop, a driver) while it counts as whole: one in this many.
-    const TRIFLE: u64 = 20;
+    const NONE: GpuRoom = GpuRoom {
+        left: Bytes(0),
+        all: Bytes(0),
+        given: Bytes(0),
+        others: Bytes(0),
+        desktop: Bytes(0),
+        reserved: Bytes(0),
+    };
+    /// How much of the VRAM that a job declared may be in use on a GPU that otherwise counts as whole.
+    const SHORTFALL_PERCENT: u64 = 7;
 
     /// Whether some attempt has it, or a part of it.
     pub fn is_held(&self) -> bool {
@@ -169,19 +180,31 @@ impl GpuRoom {
 
     /// What it would be if only so much of it were in use as was given.
     pub fn undisturbed(&self) -> GpuRoom {
-        GpuRoom { left: self.all - self.given, others: Bytes(0), ..*self }
+        GpuRoom {
+            left: self.all - self.reserved - self.given,
+            others: Bytes(0),
+            desktop: Bytes(0),
+            ..*self
+        }
     }
 
-    /// Whether nobody has any of it.
+    /// Whether no job holds the GPU, and almost nothing but the driver and a desktop session uses it.
     pub fn is_whole(&self) -> bool {
-        !self.is_held() && self.left.0 > 0 && self.left.0 >= self.all.0 - self.all.0 / Self::TRIFLE
+        let in_use = self.all - self.left - self.reserved - self.desktop;
+        !self.is_held() && self.left.0 > 0 && in_use <= Gpu::idle_allowance(self.all)
     }
 
-    /// All of it, or a share of its VRAM. What was declared has to be there in any case.
+    /// Whether the request can have this GPU, or its share of it, now. The GPU must suit the request.
     pub fn can_give(&self, request: &Request) -> bool {
-        let (share, declared) = (request.gpu_share(), request.gpus.memory);
-        match (share, declared) {
-            (Some(share), _) => share <= self.left,
+        // The driver's reservation is ignored for a job that is alone on the GPU. A request for the card's full size would
+        // otherwise wait forever.
+        let alone = self.left + self.reserved;
+        match (request.gpu_share(), request.gpus.memory) {
+            (Some(share), _) => share <= self.left || self.is_whole() && share <= alone,
+            (None, Some(declared)) if self.is_whole() => {
+                let needed = declared.min(self.all);
+                (needed - alone).0 <= needed.0 / 100 * Self::SHORTFALL_PERCENT
+            }
             (None, Some(declared)) => !self.is_held() && self.left.0 > 0 && declared <= self.left,
             (None, None) => self.is_whole(),
         }

@@ -74,9 +74,17 @@ impl Stage {
             [who @ ("strangers" | "jobs-use"), name, place, amount] => {
                 let (_, worker) = self.world.state.worker_named(name).unwrap();
                 let gpu = worker.gpus[place.parse::<usize>().unwrap()].uuid.clone();
-                let MeasuredVram { ours, others } = self.vram.entry(gpu).or_default();
+                let MeasuredVram { ours, others, .. } = self.vram.entry(gpu).or_default();
                 let used = if who == "strangers" { others } else { ours };
                 *used = Bytes::parse(amount, Bytes(1)).unwrap();
+                String::new()
+            }
+            ["overhead", name, "driver", reserved, "desktop", desktop] => {
+                let [reserved, desktop] =
+                    [reserved, desktop].map(|it| Bytes::parse(it, Bytes(1)).unwrap());
+                let measured = MeasuredVram { ours: Bytes(0), others: desktop, desktop, reserved };
+                let (_, worker) = self.world.state.worker_named(name).unwrap();
+                self.vram.extend(worker.gpus.iter().map(|gpu| (gpu.uuid.clone(), measured)));
                 String::new()
             }
             ["unwell", name, ref why @ ..] => {

@@ -5,13 +5,14 @@ mod cleaning;
 mod entry;
 mod health;
 mod leaving;
+mod session_end;
+mod startup;
 mod tails;
 mod tenants;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     net::IpAddr,
-    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
@@ -30,6 +31,8 @@ use self::{
     entry::Entry,
     health::Unwell,
     leaving::{Leaving, Notices},
+    session_end::Over,
+    startup::{find_groups, nothing_runs_from, restore_limits},
     tails::Allowance,
 };
 use crate::model::{
@@ -43,7 +46,7 @@ use crate::rpc::{
 };
 use crate::worker::{
     account::{Accounts, Refusal},
-    attempt_dir::{self, Ended, Exit, Found, FoundState, Held, Intent},
+    attempt_dir::{self, Ended, Exit, Held, Intent},
     cgroup::{self, Groups},
     clock::{self, BootTime},
     config::Config,
@@ -56,11 +59,10 @@ use crate::worker::{
         gang::{Gang, obstacle},
     },
     gpu::{Gpus, Sight, Told},
-    identity::{self, Identity},
-    link::{self, Joined, Link, Way},
+    identity::Identity,
+    link::{Joined, Link, Way},
     logs,
     reconcile::{self, Action, Capacity, StopCause},
-    strays::{self, Proof},
     supervisor::{Event, Events, Supervisor},
 };
 
@@ -94,19 +96,6 @@ pub struct Agent {
     leftovers_since: Option<BootTime>,
     sweeper: Option<JoinHandle<()>>,
     tails: Allowance,
-}
-
-/// Why a session was over, and where to go on.
-enum Over {
-    /// Its registration is no longer true.
-    Outdated,
-    Elsewhere(Option<String>),
-    Refused {
-        reason: String,
-        retry: bool,
-    },
-    Broken(String),
-    Shutdown,
 }
 
 /// The controllers may have answered fewer reports than these; then the next one waits and carries more.
@@ -147,6 +136,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let docker = tokio::task::spawn_blocking(move || Docker::find(has_gpus)).await?;
     let notices = Notices::open(&config).context("cannot listen for signals")?;
     let groups = find_groups(&supervisor, config.limits).await;
+    restore_limits(&found);
     let accounts = Accounts::new(config.name.clone(), config.run_as.clone());
     let mut agent = Agent {
         attempts: found
@@ -182,48 +172,6 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     }
     agent.supervisor.close().await;
     result
-}
-
-/// A new worker begins with an idle machine. What runs from a directory that was lost belongs to a worker that never comes back; what
-/// still has its records may belong to one that lives elsewhere.
-async fn nothing_runs_from(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
-    let is_live = |found: &&Found| {
-        matches!(found.state, FoundState::Running { .. } | FoundState::SupervisorLost { .. })
-    };
-    let live = found.iter().filter(is_live).count();
-    if live > 0 {
-        return Err(identity::Unclear::Orphans(root.display().to_string(), live).into());
-    }
-    let left = tokio::task::spawn_blocking(move || {
-        let shims = strays::shims_of(&root);
-        if !shims.is_empty() {
-            let jobs = shims.len();
-            warn!(jobs, "ending what runs from a data directory that was here before");
-        }
-        strays::end(Proof { prepared: None, known: &shims })
-    });
-    let left = left.await?.len();
-    anyhow::ensure!(
-        left == 0,
-        "a worker was here before, and what it ran does not end ({left} left)"
-    );
-    Ok(())
-}
-
-async fn find_groups(supervisor: &Supervisor, limits: bool) -> Arc<Groups> {
-    let root = supervisor.dir().root().to_owned();
-    let found = tokio::task::spawn_blocking(move || Groups::find(&root, limits)).await;
-    Arc::new(found.unwrap_or_default())
-}
-
-impl From<link::Refusal> for Over {
-    fn from(refusal: link::Refusal) -> Over {
-        match refusal {
-            link::Refusal::Elsewhere(leader) => Over::Elsewhere(leader),
-            link::Refusal::Refused { reason, retry } => Over::Refused { reason, retry },
-            link::Refusal::Broken(why) => Over::Broken(why),
-        }
-    }
 }
 
 fn end_reason(reason: StopReason) -> EndReason {
@@ -607,6 +555,7 @@ impl Agent {
             self.note_ending(attempt, ending);
             return None;
         }
+        let work = Work { gpu_indices: self.assign_gpus(order, &work.gpus), ..work };
         let container = order.spec.container.as_ref().filter(|_| order.spec.is_contained());
         let launch = match (container, &self.docker) {
             (None, _) => driver::native::launch(&work),
@@ -651,6 +600,7 @@ impl Agent {
             },
             files: spec.files.as_deref().cloned(),
             gpus: order.slice.gpus.iter().map(|grant| grant.gpu.to_string()).collect(),
+            gpu_indices: None,
             vram: order.slice.gpus.iter().find_map(|grant| grant.share),
             cpus: order.slice.cpus,
             memory: order.slice.memory,

@@ -21,6 +21,7 @@ use crate::worker::{
     account::RunAs,
     attempt_dir::{Hooks, Retention},
     clock,
+    driver::gpu_env::GpuIds,
     gpu::{Inventory, guard},
     machine,
 };
@@ -58,7 +59,10 @@ pub struct WorkerArgs {
     /// simulated:8xA100-80GB
     #[arg(long, env = "DRIGS_GPUS", default_value = "auto")]
     pub gpus: String,
-    /// What becomes of a job that uses more VRAM than its share of a GPU
+    /// How CUDA_VISIBLE_DEVICES identifies a job's GPUs
+    #[arg(long, env = "DRIGS_GPU_IDS", value_enum, default_value_t)]
+    pub gpu_ids: GpuIds,
+    /// What happens to a job that exceeds its VRAM share or uses a GPU that it was not given
     #[arg(long, env = "DRIGS_VRAM_GUARD", value_enum, default_value_t)]
     pub vram_guard: guard::Mode,
     /// A label that jobs can ask for; may be repeated, or hold several: zone=a,disk=nvme
@@ -141,6 +145,7 @@ pub struct Config {
     pub cpus: MilliCpus,
     pub memory: Bytes,
     pub gpus: Inventory,
+    pub gpu_ids: GpuIds,
     pub vram_guard: guard::Mode,
     pub labels: BTreeMap<String, String>,
     pub topology: Option<Topology>,
@@ -191,6 +196,7 @@ impl WorkerArgs {
             cpus: MilliCpus::from_cores(cpus),
             memory,
             gpus: self.gpus.parse::<Inventory>().context("--gpus")?,
+            gpu_ids: self.gpu_ids,
             vram_guard: self.vram_guard,
             labels: self
                 .labels

@@ -1,6 +1,9 @@
 //! GPUs behind a made-up NVIDIA driver: all of the way from its library to the planner. Numbers are those of the reports
 //! that are replayed here; the others stand beside the code that reads the driver.
 
+mod isolation;
+mod real_cards;
+
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -45,12 +48,27 @@ impl Driver {
     /// What a job's script does to use so much VRAM of its GPU, for as long as its shell lives.
     fn take(&self, memory: Bytes) -> String {
         let place = self.dir.join("procs").display().to_string();
-        format!("echo $CUDA_VISIBLE_DEVICES {} > '{place}'/$$", memory.0)
+        format!("echo $NVIDIA_VISIBLE_DEVICES {} > '{place}'/$$", memory.0)
     }
 
     fn heal(&self) {
         self.change(|state| state["faults"] = json!({}));
     }
+}
+
+/// Creates NVIDIA device nodes in `dir`, and returns a script that prints `denied N` for each node that a cgroup denies.
+pub fn device_probe(dir: &Path, minors: &[u32]) -> Result<String, String> {
+    use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
+
+    let mut script = String::new();
+    for minor in minors {
+        let node = dir.join(format!("nvidia{minor}"));
+        mknodat(CWD, &node, FileType::CharacterDevice, Mode::from(0o444), makedev(195, *minor))
+            .map_err(|error| format!("cannot create a device node: {error}"))?;
+        let open = format!("LC_ALL=C head -c0 '{}' 2>&1", node.display());
+        script += &format!("if {open} | grep -q 'not permitted'; then echo denied {minor}; fi\n");
+    }
+    Ok(script)
 }
 
 fn lab() -> Lab {
@@ -300,12 +318,6 @@ fn who_takes_more_vram_than_its_share_is_ended_and_a_neighbour_goes_on() {
     assert!(why.starts_with("it used 12G of VRAM on GPU-"), "{why}");
     assert!(said.contains(&format!("drigs: this job is ended: {why}")), "{said}");
     assert_eq!((state(&lab, calm), lab.task(calm, 0).attempt), (TaskState::Running, 1));
-
-    let gpu = gpus(&lab)[0].uuid.clone();
-    let script = format!("CUDA_VISIBLE_DEVICES={gpu}; {}", run(1));
-    let stray = lab.submit(shell("stray", &script));
-    let strays = || lab.drigs(&["logs", &stray.to_string()]).stdout;
-    wait_until("it is told", || String::from_utf8_lossy(&strays()).contains("it was not given"));
 }
 
 #[test]
@@ -347,12 +359,12 @@ fn report_54_who_is_to_blame_for_too_little_vram_decides_what_is_done() {
     let retry = |max| Retry { max, vram_percent: Some(150), ..Retry::default() };
 
     // Its own: there is next to nothing free, and what cuBLAS says means just that. No GPU has more.
-    let full = driver.take(Bytes::from_gib(16) - Bytes::from_mib(100));
+    let full = driver.take(Bytes::from_mib(14_700));
     let masked = "CUDA error: CUBLAS_STATUS_NOT_INITIALIZED when calling `cublasCreate(handle)`";
     let own = lab.submit(JobSpec { retry: retry(1), ..with_gpu("own", &failing(&full, masked)) });
     lab.wait_for_state(own, TaskState::Running);
     wait_until("what it uses is seen", || {
-        gpus(&lab).iter().any(|gpu| gpu.used_memory_bytes > Some(Bytes::from_gib(15)))
+        gpus(&lab).iter().any(|gpu| gpu.used_memory_bytes > Some(Bytes::from_gib(14)))
     });
     fs::write(&stop, "").unwrap();
     lab.wait_for_state(own, TaskState::Failed);
@@ -384,7 +396,7 @@ fn report_25_42_a_gpu_in_which_a_killed_process_hangs_gets_no_work() {
     let frozen = Path::new("/sys/fs/cgroup/freezer").join(format!("drigs-{}", std::process::id()));
     let put = |file: &str, text: &str| fs::write(frozen.join(file), text);
     if fs::create_dir(&frozen).and_then(|()| put("freezer.state", "THAWED")).is_err() {
-        eprintln!("SKIPPED: this needs root, and version 1 of cgroups");
+        crate::skip("this needs root, and version 1 of cgroups");
         return;
     }
     let lab = lab();
@@ -453,7 +465,7 @@ fn whoever_keeps_vram_of_a_job_that_is_over_is_ended_by_itself() {
     lab.wait_for_state(job, TaskState::Completed);
     let script = format!("{}; while :; do sleep 1; done", driver.take(Bytes::from_gib(10)));
     let mut left = Command::new("sh");
-    left.args(["-c", &script]).env("CUDA_VISIBLE_DEVICES", gpus(&lab)[0].uuid.as_str());
+    left.args(["-c", &script]).env("NVIDIA_VISIBLE_DEVICES", gpus(&lab)[0].uuid.as_str());
     left.env("DRIGS_ATTEMPT_ID", format!("{job}.0.1")).env("DRIGS_ATTEMPT_NONCE", &lines(&word)[0]);
     let mut left = left.spawn().unwrap();
     let began = Instant::now();
@@ -469,19 +481,19 @@ fn vram_that_nobody_is_named_for_is_not_free_and_explain_says_so() {
     let lab = lab();
     let driver = Driver::of(&lab, "worker-1");
     let leak = |memory: Bytes| driver.change(|state| state["gpus"][1]["leaked"] = memory.0.into());
-    leak(Bytes::from_gib(15));
+    leak(Bytes::from_gib(14));
     wait_until("it is known not to be a job's", || {
-        gpus(&lab)[1].foreign_memory_bytes == Some(Bytes::from_gib(15))
+        gpus(&lab)[1].foreign_memory_bytes == Some(Bytes::from_gib(14))
     });
     let free = gpus(&lab).into_iter().map(|gpu| gpu.available_memory_bytes);
-    assert!(free.eq([Bytes::from_gib(16), Bytes::from_gib(1)]));
+    assert!(free.eq([14_760, 424].map(Bytes::from_mib)), "the driver reserves 600 MiB");
     let mut pair = with_gpu("pair", "true");
     pair.request.gpus.count = 2;
     let pair = lab.submit(pair);
     let_others_pass(&lab);
     assert_eq!(state(&lab, pair), TaskState::Queued);
     let told = lab.done(&["explain", &pair.to_string()]);
-    assert!(told.contains("15G of gpu-1 on worker-1 is in use by others than jobs"), "{told}");
+    assert!(told.contains("14G of gpu-1 on worker-1 is in use by others than jobs"), "{told}");
     leak(Bytes(0));
     lab.wait_for_state(pair, TaskState::Completed);
 }

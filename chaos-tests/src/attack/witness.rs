@@ -110,7 +110,8 @@ impl Witness {
         let path = args.dir.join("witness.jsonl");
         let file = OpenOptions::new().append(true).create(true).open(&path);
         let file = file.with_context(|| format!("cannot write {}", path.display()))?;
-        let gpus = variable("CUDA_VISIBLE_DEVICES").unwrap_or_default();
+        let gpus =
+            variable("NVIDIA_VISIBLE_DEVICES").filter(|gpus| gpus != "void").unwrap_or_default();
         let gpus = gpus.split(',').filter(|gpu| !gpu.is_empty()).map(str::to_owned).collect();
         let worker = variable("DRIGS_WORKER_ID").context("DRIGS_WORKER_ID is not set")?;
         let of_worker = worker.trim_start_matches(|c: char| !c.is_ascii_digit());

@@ -340,6 +340,8 @@ pub fn gpu_usage() -> GpuUsage {
         gpu: "GPU-1".into(),
         used: Bytes(2),
         foreign: Bytes(1),
+        desktop: Bytes(1),
+        reserved: Bytes(3),
         utilization: Some(50),
         temperature: None,
         power: Some(300),
@@ -526,13 +528,12 @@ pub fn registration() -> RegisterWorker {
 
 pub fn ending() -> Ending {
     Ending {
-        reason: EndReason::Exit,
         exit_code: Some(-3),
         signal: None,
         message: Some("no".into()),
-        at: Timestamp(77),
         blameless: true,
         tail: Some(Box::new(Tail { text: "bye\n".into(), of: Bytes(90), rank: Some(1) })),
+        ..Ending::new(EndReason::Exit, Timestamp(77))
     }
 }
 

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use super::obstacle::kind_of_gpu;
 use crate::{
-    model::{Bytes, GpuRequest, JobSpec, Layout, MilliCpus, Request, UserName, Worker, counted},
+    model::{
+        Bytes, Gpu, GpuRequest, JobSpec, Layout, MilliCpus, Request, UserName, Worker, counted,
+    },
     scheduler::{
         class::Class,
         gang::{anywhere, network},
@@ -130,9 +132,11 @@ fn too_small(workers: &[&Worker], request: &Request) -> Option<String> {
     let of_any_size = GpuRequest { memory: None, ..request.gpus.clone() };
     let gpus = workers.iter().flat_map(|worker| &worker.gpus);
     let largest = gpus.filter(|gpu| of_any_size.suits(gpu)).map(|gpu| gpu.memory).max()?;
-    (memory > largest).then(|| {
+    (memory > request.gpus.largest_on(largest)).then(|| {
         let model = request.gpus.model.as_ref().map_or(String::new(), |model| format!("{model} "));
-        format!("asks for {memory} of one GPU's memory, the largest {model}GPU has {largest}")
+        let fits_whole = memory <= Gpu::advertised_size(largest);
+        let hint = if fits_whole { " (the job fits without --gpu-sharing)" } else { "" };
+        format!("asks for {memory} of one GPU's memory, the largest {model}GPU has {largest}{hint}")
     })
 }
 

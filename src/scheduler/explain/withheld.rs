@@ -71,7 +71,13 @@ fn on_worker(state: &State, view: &View, class: &Class, id: WorkerId) -> Vec<(St
 /// Who has what nobody was given.
 fn disturbance(left: &GpuRoom, gpu: &str) -> String {
     let by_jobs = left.undisturbed().left - left.left - left.others;
-    if left.others > Bytes(0) {
+    let free = Bytes::from_gib(left.left.0 >> 30);
+    if left.others > Bytes(0) && !left.is_held() && free > Bytes(0) {
+        format!(
+            "{} of {gpu} is in use by others than jobs; --gpu-mem {free} would fit",
+            left.others
+        )
+    } else if left.others > Bytes(0) {
         format!("{} of {gpu} is in use by others than jobs", left.others)
     } else if left.is_held() {
         format!("jobs use {by_jobs} more of {gpu} than they were given")

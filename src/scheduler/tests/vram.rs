@@ -2,7 +2,7 @@
 
 use expect_test::expect;
 
-use super::check;
+use super::{Stage, check};
 
 #[test]
 fn what_strangers_use_of_a_gpu_is_not_given_out() {
@@ -96,27 +96,27 @@ fn gpus_that_no_job_has_and_none_gets_are_named_with_the_cause() {
               1 worker (b): 0 GPUs free of 2 asked (2 sick)
               1 worker (a): 1 GPU free of 2 asked
               1 worker (c): has room
-              15G of gpu-1 on a is in use by others than jobs
+              15G of gpu-1 on a is in use by others than jobs; --gpu-mem 1G would fit
               2 GPUs on b are quarantined: Xid 79
             3: QUEUED NO_WORKERS, 2 ahead
               1 worker (b): 0 GPUs free (2 sick)
               1 worker (a): 1 GPU free
               1 worker (c): 2 GPUs free
-              15G of gpu-1 on a is in use by others than jobs
+              15G of gpu-1 on a is in use by others than jobs; --gpu-mem 1G would fit
               2 GPUs on b are quarantined: Xid 79
             1.0.1 placed
             4: QUEUED RESOURCES, 2 ahead
               1 worker (c): 0 GPUs free of 2 asked
               1 worker (b): 0 GPUs free of 2 asked (2 sick)
               1 worker (a): 1 GPU free of 2 asked
-              15G of gpu-1 on a is in use by others than jobs
+              15G of gpu-1 on a is in use by others than jobs; --gpu-mem 1G would fit
               2 GPUs on b are quarantined: Xid 79
               1.0.1 holds 2 GPUs, 1 CPU on c; no time limit
             5: QUEUED RESOURCES, 3 ahead
               1 worker (c): 0 GPUs free of 2 asked
               1 worker (b): 0 GPUs free of 2 asked (2 sick)
               1 worker (a): 1 GPU free of 2 asked
-              15G of gpu-1 on a is in use by others than jobs
+              15G of gpu-1 on a is in use by others than jobs; --gpu-mem 1G would fit
               2 GPUs on b are quarantined: Xid 79
               1.0.1 holds 2 GPUs, 1 CPU on c; no time limit
         "#]],
@@ -186,4 +186,35 @@ fn no_room_is_kept_for_a_job_that_waits_for_vram_of_strangers() {
             1 wait: RESOURCES
         "#]],
     );
+}
+
+#[test]
+fn a_card_fits_its_advertised_size_and_a_desktop_does_not_block_it() {
+    for (total, desktop, request, is_placed) in [
+        ("15360M", "0", "vram 16G", true),
+        ("15109M", "0", "vram 16G", true),
+        ("15360M", "0", "vram 17G", false),
+        ("16384M", "0", "vram 17G", false),
+        ("11264M", "0", "vram 12G", false),
+        ("23028M", "0", "vram 24G", true),
+        ("24564M", "0", "vram 24G", true),
+        ("46068M", "0", "vram 48G", true),
+        ("81559M", "0", "vram 80G", true),
+        ("81559M", "0", "vram 81G", false),
+        ("143771M", "0", "vram 141G", true),
+        ("4864M", "0", "vram 5G", true),
+        ("15360M", "0", "vram 15G shared", true),
+        ("15360M", "0", "vram 16G shared", false),
+        ("8192M", "1300M", "", true),
+        ("24564M", "1300M", "vram 24G", true),
+        ("24564M", "5G", "vram 22G", false),
+        ("24564M", "1300M", "vram 23G shared", false),
+    ] {
+        let mut stage = Stage::default();
+        stage.run(&format!("worker a cpus 8 gpus 1xCard:{total}"));
+        stage.run(&format!("overhead a driver 450M desktop {desktop}"));
+        stage.run(format!("job train gpus 1 {request}").trim());
+        let outcome = stage.run("follow");
+        assert_eq!(outcome.contains("1.0 -> a"), is_placed, "{request} on {total}: {outcome}");
+    }
 }

@@ -118,6 +118,8 @@ fn what_is_not_over_is_counted_as_if_it_were() {
         gpu: world.state.workers.get(&WorkerId(1)).unwrap().gpus[0].uuid.clone(),
         used: Bytes(0),
         foreign: Bytes(0),
+        desktop: Bytes(0),
+        reserved: Bytes(0),
         utilization: Some(25),
         temperature: None,
         power: None,

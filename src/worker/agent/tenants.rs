@@ -8,9 +8,10 @@ use crate::{
     worker::{
         attempt_dir::{Exit, Intent},
         clock::BootTime,
+        driver::gpu_env::Visibility,
         gpu::{
             Sight,
-            guard::{Tenant, Verdict},
+            guard::{Mode, Tenant, Verdict},
         },
         supervisor::Events,
     },
@@ -46,6 +47,16 @@ impl Agent {
         self.gpus.offer(
             living.flat_map(|(attempt, entry)| entry.held.gpus.iter().map(|gpu| (*attempt, gpu))),
         )
+    }
+
+    /// Restricts an attempt to its `gpus` where possible, and returns their indices inside the job (`None` for UUIDs).
+    pub(super) fn assign_gpus(&self, order: &Order, gpus: &[String]) -> Option<Vec<u32>> {
+        let seen = self.gpus.now();
+        let minors = seen.minors_of(gpus).filter(|_| self.config.vram_guard == Mode::Enforce);
+        let is_restricted = order.spec.is_contained()
+            || minors.is_some_and(|minors| self.groups.restrict_gpus(order.attempt, &minors));
+        let visible = if is_restricted { Visibility::OwnGpus } else { Visibility::AllGpus };
+        self.config.gpu_ids.indices(gpus, &seen, visible)
     }
 
     /// How it ended, unless its GPUs have to be looked at first.

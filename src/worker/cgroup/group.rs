@@ -21,7 +21,14 @@ pub struct Group {
     /// What its files are told once it is there.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
+    /// The agent has created the cgroup with a device filter. If the cgroup is missing, the job must not start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_device_filter: bool,
 }
+
+/// The swap limit files of cgroup v2 and v1. They exist only if the kernel accounts for swap.
+pub const SWAP_MAX: &str = "memory.swap.max";
+pub const MEMORY_AND_SWAP_LIMIT: &str = "memory.memsw.limit_in_bytes";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -62,14 +69,25 @@ impl Group {
     /// # Errors
     /// It cannot be made, or takes no such settings.
     pub fn create(&self) -> io::Result<()> {
-        match fs::create_dir(&self.path) {
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => {
-                return Err(self.named(&error));
-            }
-            _ => {}
+        if !self.has_device_filter
+            && let Err(error) = fs::create_dir(&self.path)
+            && error.kind() != ErrorKind::AlreadyExists
+        {
+            return Err(self.named(&error));
         }
+        self.apply_settings()
+    }
+
+    /// Writes the settings in the order of their names, which puts the memory limit before the swap limit, as cgroup v1 requires.
+    ///
+    /// # Errors
+    /// The cgroup does not exist, or rejects a setting.
+    pub fn apply_settings(&self) -> io::Result<()> {
         for (file, value) in &self.settings {
-            fs::write(self.path.join(file), value).map_err(|error| self.named(&error))?;
+            let path = self.path.join(file);
+            if ![SWAP_MAX, MEMORY_AND_SWAP_LIMIT].contains(&file.as_str()) || path.exists() {
+                fs::write(path, value).map_err(|error| self.named(&error))?;
+            }
         }
         Ok(())
     }

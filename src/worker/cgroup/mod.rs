@@ -11,6 +11,8 @@
 //! Where nothing works, the shim's own means are left: it is the parent of all, and knows them by a mark in their
 //! environment.
 
+mod bpf;
+mod devices;
 mod group;
 mod place;
 
@@ -28,7 +30,10 @@ use rustix::{
 };
 use tracing::{info, warn};
 
+use self::devices::DeviceFilter;
 pub use self::{
+    bpf::drop_ambient_capabilities,
+    devices::NVIDIA_MAJOR,
     group::{Door, Group, Kind},
     place::Place,
 };
@@ -41,11 +46,32 @@ use crate::{
 };
 
 /// Where this worker's attempts have their groups.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub struct Groups {
     places: Vec<Place>,
     /// Why there are not more.
     troubles: Vec<String>,
+    device_filter: Option<DeviceFilter>,
+    /// Why the preferred hierarchy supports no device filter.
+    device_filter_error: Option<String>,
+}
+
+/// What cgroups can do for a worker that is started like the current process.
+#[derive(Clone, Debug)]
+pub struct Support {
+    pub confinement: Confinement,
+    /// Whether jobs can be denied the GPUs of other jobs, or why not.
+    pub device_filter: Result<(), String>,
+    /// The hierarchies that cannot be used, each with the reason.
+    pub problems: Vec<String>,
+}
+
+/// Tests the machine's cgroups, and removes those that it created. Blocks for some milliseconds.
+pub fn probe() -> Support {
+    let name = format!("probe-{}", uuid::Uuid::new_v4());
+    let support = Groups::among(places(), Path::new(&name)).support();
+    clear(Path::new(&name));
+    support
 }
 
 const PROBE: &str = "probe";
@@ -63,13 +89,23 @@ impl Groups {
         let places = places().into_iter().map(|place| if limits { place } else { place.bare() });
         let groups = Groups::among(places, data);
         let Confinement { memory, cpus, how } = groups.confinement();
-        info!(memory, cpus, how, troubles = groups.troubles.join("; "), "how jobs are held");
+        let device_filter = groups.support().device_filter.err();
+        let device_filter = device_filter.as_deref().unwrap_or("available");
+        info!(
+            memory,
+            cpus,
+            how,
+            device_filter,
+            troubles = groups.troubles.join("; "),
+            "how jobs are held"
+        );
         groups
     }
 
     /// The same for some places only, better ones first.
     pub fn among(places: impl IntoIterator<Item = Place>, data: &Path) -> Groups {
         let mut groups = Groups::default();
+        let (v1_devices, places): (Vec<_>, Vec<_>) = places.into_iter().partition(|it| it.devices);
         for place in places {
             if !groups.lacks(&place) {
                 continue;
@@ -84,7 +120,43 @@ impl Groups {
                 }
             }
         }
+        let v2 = groups.places.iter().find(|place| place.kind == Kind::Unified).cloned().map(Ok);
+        let v1 = v1_devices.iter().map(|place| settle(place, &name_of(data)));
+        groups.device_filter = v2.into_iter().chain(v1).find_map(|place| {
+            let filter = place.and_then(DeviceFilter::probe);
+            filter.map_err(|error| groups.device_filter_error.get_or_insert(error.to_string())).ok()
+        });
         groups
+    }
+
+    pub fn support(&self) -> Support {
+        let error =
+            self.device_filter_error.as_deref().unwrap_or("no cgroup is delegated to the worker");
+        Support {
+            confinement: self.confinement(),
+            device_filter: self.device_filter.as_ref().map(|_| ()).ok_or_else(|| error.to_owned()),
+            problems: self.troubles.clone(),
+        }
+    }
+
+    /// Restricts an attempt to the GPUs with these minor device numbers, and returns whether that was possible. Must be called
+    /// before [`confine`](Self::confine).
+    pub fn restrict_gpus(&self, attempt: AttemptId, minors: &[u8]) -> bool {
+        let Some(filter) = &self.device_filter else { return false };
+        let installed = filter.install(attempt, minors);
+        installed
+            .inspect_err(|error| warn!(%attempt, %error, "cannot install the device filter"))
+            .is_ok()
+    }
+
+    fn filtered_group(&self, attempt: AttemptId) -> Option<Group> {
+        self.device_filter.as_ref()?.group_of(attempt)
+    }
+
+    /// Every hierarchy in which attempts may have a cgroup.
+    fn all_places(&self) -> impl Iterator<Item = &Place> {
+        let v1_devices = self.device_filter.iter().map(|it| &it.place).filter(|it| it.devices);
+        self.places.iter().chain(v1_devices)
     }
 
     fn lacks(&self, place: &Place) -> bool {
@@ -116,13 +188,23 @@ impl Groups {
         }
         let name = launch.attempt.to_string();
         let Held { cpus, memory, .. } = launch.held;
-        let groups = self.places.iter().map(|place| place.group(&name, cpus, memory)).collect();
+        let mut groups: Vec<Group> =
+            self.places.iter().map(|place| place.group(&name, cpus, memory)).collect();
+        if let Some(filtered) = self.filtered_group(launch.attempt) {
+            match groups.iter_mut().find(|group| group.path == filtered.path) {
+                Some(group) => group.has_device_filter = true,
+                None => groups.push(filtered),
+            }
+        }
         Launch { groups, ..launch }
     }
 
     /// Removes the groups of attempts of which nothing is needed any more.
     pub fn remove(&self, attempts: &[AttemptId]) {
-        for place in &self.places {
+        if let Some(filter) = &self.device_filter {
+            attempts.iter().for_each(|attempt| filter.forget(*attempt));
+        }
+        for place in self.all_places() {
             for attempt in attempts {
                 // What is still in use is met again by the sweeper.
                 let _ = group::remove(&place.dir.join(attempt.to_string()));
@@ -136,7 +218,7 @@ impl Groups {
         if !data.attempts().is_dir() {
             return;
         }
-        for place in &self.places {
+        for place in self.all_places() {
             for entry in fs::read_dir(&place.dir).into_iter().flatten().flatten() {
                 let name = entry.file_name();
                 let Some(attempt) = name.to_str().and_then(|name| name.parse().ok()) else {
@@ -144,7 +226,8 @@ impl Groups {
                 };
                 let dir = data.attempt(attempt);
                 let Ok(is_known) = dir.path().try_exists() else { continue };
-                if is_known && !dir.exit().is_some_and(|exit| exit.is_final()) {
+                let is_starting = !is_known && self.filtered_group(attempt).is_some();
+                if is_starting || is_known && !dir.exit().is_some_and(|exit| exit.is_final()) {
                     continue;
                 }
                 let group = place.group(&attempt.to_string(), MilliCpus(0), Bytes(0));

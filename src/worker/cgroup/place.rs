@@ -6,7 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Group, Kind};
+use super::{
+    Group, Kind,
+    group::{MEMORY_AND_SWAP_LIMIT, SWAP_MAX},
+};
 use crate::model::{Bytes, MilliCpus};
 
 /// A group below which others can be made, and what that is good for.
@@ -16,6 +19,8 @@ pub struct Place {
     pub kind: Kind,
     pub memory: bool,
     pub cpus: bool,
+    /// This is the `devices` hierarchy of cgroup v1.
+    pub devices: bool,
     /// Nobody else makes groups there.
     pub is_ours: bool,
 }
@@ -70,8 +75,14 @@ impl Place {
             }
         };
         let limit = memory + Bytes(memory.0 / PER_SLACK).max(LEAST_SLACK);
+        let (swap_file, swap_limit) = match self.kind {
+            Kind::Unified => (SWAP_MAX, 0),
+            Kind::Freezer | Kind::Limits => (MEMORY_AND_SWAP_LIMIT, limit.0),
+        };
+        let limits_memory = self.memory && memory > Bytes(0);
         let settings = [
-            (self.memory && memory > Bytes(0), memory_file, limit.0),
+            (limits_memory, memory_file, limit.0),
+            (limits_memory, swap_file, swap_limit),
             (self.cpus, cpus_file, cpus),
         ];
         let settings = settings.iter().filter(|(is_set, ..)| *is_set);
@@ -80,6 +91,7 @@ impl Place {
             path: self.dir.join(name),
             kind: self.kind,
             settings: BTreeMap::from_iter(settings),
+            has_device_filter: false,
         }
     }
 }
@@ -97,13 +109,14 @@ pub fn find(mounts: &str, own: &str, is_given: &dyn Fn(&Path) -> bool) -> Vec<Pl
         let mut telling = hierarchies.iter().filter(|it| it.is_for_processes());
         telling.any(|it| it.below_top() == group.below_top() && it.is_given(is_given))
     };
-    let separate = ["freezer", "memory", "cpu"].into_iter().filter_map(|controller| {
+    let separate = ["freezer", "memory", "cpu", "devices"].into_iter().filter_map(|controller| {
         let it = separate.iter().find(|it| it.controllers.iter().any(|it| it == controller))?;
         Some(Place {
             dir: it.own.clone(),
             kind: if controller == "freezer" { Kind::Freezer } else { Kind::Limits },
             memory: controller == "memory",
             cpus: controller == "cpu",
+            devices: controller == "devices",
             is_ours: it.is_given(is_given) || is_marked(it),
         })
     });
@@ -174,6 +187,7 @@ impl Hierarchy {
                 kind: Kind::Unified,
                 memory: false,
                 cpus: false,
+                devices: false,
                 is_ours,
             };
             if is_free && (has("memory") || has("cpu")) {
@@ -311,15 +325,16 @@ mod tests {
             kind,
             memory: true,
             cpus: true,
+            devices: false,
             is_ours: true,
         };
         let shown = |kind, cpus, memory| {
             let group = place(kind).group("7.0.1", MilliCpus(cpus), memory);
             format!("{} {:?}", group.path.display(), group.settings)
         };
-        expect![[r#"/cg/w/7.0.1 {"cpu.weight": "250", "memory.max": "9126805504"}"#]]
+        expect![[r#"/cg/w/7.0.1 {"cpu.weight": "250", "memory.max": "9126805504", "memory.swap.max": "0"}"#]]
             .assert_eq(&shown(Kind::Unified, 2500, Bytes::from_gib(8)));
-        expect![[r#"/cg/w/7.0.1 {"cpu.shares": "1024", "memory.limit_in_bytes": "335544320"}"#]]
+        expect![[r#"/cg/w/7.0.1 {"cpu.shares": "1024", "memory.limit_in_bytes": "335544320", "memory.memsw.limit_in_bytes": "335544320"}"#]]
             .assert_eq(&shown(Kind::Limits, 1000, Bytes::from_mib(256)));
         expect![[r#"/cg/w/7.0.1 {"cpu.weight": "50"}"#]].assert_eq(&shown(
             Kind::Unified,

@@ -3,6 +3,7 @@
 pub mod checkpoints;
 pub mod docker;
 pub mod gang;
+pub mod gpu_env;
 pub mod native;
 
 use std::collections::BTreeMap;
@@ -31,6 +32,8 @@ pub struct Work {
     pub working_dir: Option<String>,
     /// UUIDs, in the order in which the job shall number them.
     pub gpus: Vec<String>,
+    /// The CUDA index of each GPU inside the job, or `None` if the job gets UUIDs.
+    pub gpu_indices: Option<Vec<u32>>,
     /// What it has of each, where others use them too.
     pub vram: Option<Bytes>,
     pub cpus: MilliCpus,

@@ -2,13 +2,12 @@
 
 use std::{collections::BTreeMap, env};
 
-use super::{Work, checkpoints::Checkpoints, gang::Gang, named};
+use super::{Work, checkpoints::Checkpoints, gang::Gang, gpu_env, named};
 use crate::{
-    model::{Bytes, GpuUuid, TaskId},
+    model::{GpuUuid, TaskId},
     worker::{
         account::Account,
         attempt_dir::{Brought, Held, Hooks, Launch},
-        gpu::guard,
         strays::NONCE,
     },
 };
@@ -93,8 +92,7 @@ fn environment(
     env.extend(own.map(|(name, value)| (name.clone(), value.clone())));
     env.extend(identity(work, nonce));
     env.extend(work.user.clone().map(|user| named(("DRIGS_JOB_USER", user))));
-    env.extend(gpus(&work.gpus));
-    env.extend(work.vram.map(|share| mps_limit(&work.gpus, guard::limit(share))));
+    env.extend(gpu_env::variables(work));
     env.extend(work.checkpoints.iter().flat_map(Checkpoints::env));
     env.extend(work.gang.iter().flat_map(Gang::env));
     env
@@ -144,25 +142,6 @@ fn slurm(work: &Work) -> Vec<(String, String)> {
     env.into_iter().map(named).collect()
 }
 
-/// Empty means none to CUDA; unset would mean all. The container runtime's word for none is `void`.
-fn gpus(uuids: &[String]) -> [(String, String); 3] {
-    let list = uuids.join(",");
-    let for_containers = if uuids.is_empty() { "void".to_owned() } else { list.clone() };
-    [
-        ("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned()),
-        ("CUDA_VISIBLE_DEVICES", list),
-        ("NVIDIA_VISIBLE_DEVICES", for_containers),
-    ]
-    .map(named)
-}
-
-/// Where that service runs, it refuses VRAM beyond this to each process of the job; elsewhere it means nothing
-/// (<https://docs.nvidia.com/deploy/mps/>).
-fn mps_limit(uuids: &[String], limit: Bytes) -> (String, String) {
-    let each = uuids.iter().map(|uuid| format!("{uuid}={}M", limit.0 >> 20));
-    named(("CUDA_MPS_PINNED_DEVICE_MEM_LIMIT", each.collect::<Vec<_>>().join(",")))
-}
-
 #[cfg(test)]
 pub mod testing {
     use super::*;
@@ -193,6 +172,7 @@ pub mod testing {
             env: BTreeMap::new(),
             working_dir: None,
             gpus: Vec::new(),
+            gpu_indices: None,
             vram: None,
             cpus: MilliCpus(2500),
             memory: Bytes::from_gib(1),
@@ -221,7 +201,7 @@ mod tests {
         *,
     };
     use crate::{
-        model::{Master, MilliCpus},
+        model::{Bytes, Master, MilliCpus},
         worker::driver::gang::Start,
     };
 

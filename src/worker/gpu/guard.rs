@@ -11,7 +11,7 @@ use crate::{
     worker::process::Process,
 };
 
-/// What becomes of a job that uses more VRAM than its share.
+/// What becomes of a job that uses more VRAM than its share, or a GPU that it was not given.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Mode {
     /// It is ended
@@ -31,6 +31,8 @@ pub struct Reading {
     pub used: Bytes,
     pub free: Bytes,
     pub users: Vec<User>,
+    /// See [`GpuUsage::desktop`](crate::model::GpuUsage::desktop).
+    pub desktop: Bytes,
     /// In use, and by nobody whom the driver names.
     pub unclaimed: Bytes,
     /// Why `users` can not be relied on.
@@ -78,6 +80,8 @@ struct Watched {
 const LOOKS: u32 = 4;
 /// What CUDA takes for itself, and a program does not see.
 const CONTEXT: Bytes = Bytes::from_mib(512);
+/// OpenGL and Vulkan take a few MiB on each GPU that they enumerate, which only causes a warning. A CUDA context is larger.
+const MAX_STRAY_VRAM: Bytes = Bytes::from_mib(64);
 
 /// What a job may use that has this share.
 pub fn limit(share: Bytes) -> Bytes {
@@ -110,7 +114,7 @@ impl Guard {
         for tenant in tenants {
             let mut watched = before.remove(&tenant.attempt).unwrap_or_default();
             if self.mode != Mode::Off {
-                let stray = watched.stray(tenant, readings);
+                let stray = watched.stray(self.mode, tenant, readings);
                 let over = watched.judge(self.mode, tenant, tenants, readings);
                 verdicts.extend(stray.into_iter().chain(over).map(|it| (tenant.attempt, it)));
             }
@@ -121,19 +125,21 @@ impl Guard {
 }
 
 impl Watched {
-    /// A GPU that it uses and was not given. Without a container nothing keeps it off, so its owner has to know.
-    fn stray(&mut self, tenant: &Tenant, readings: &[Reading]) -> Option<Verdict> {
-        let is_strange = |reading: &&Reading| {
-            tenant.share_of(reading).is_none()
-                && tenant.uses(reading) > Bytes(0)
-                && !self.strayed.contains(&reading.gpu)
-        };
-        let reading = readings.iter().find(is_strange)?;
-        self.strayed.insert(reading.gpu.clone());
-        let (used, gpu) = (tenant.uses(reading), &reading.gpu);
-        Some(Verdict::Warn(format!(
-            "this job uses {used} of VRAM on {gpu}, which it was not given; CUDA_VISIBLE_DEVICES names those that it was"
-        )))
+    /// Judges a job that uses a GPU that it was not given, which is possible without a container or device filter.
+    fn stray(&mut self, mode: Mode, tenant: &Tenant, readings: &[Reading]) -> Option<Verdict> {
+        let others = readings.iter().filter(|reading| !tenant.is_on(reading));
+        let (used, gpu) = others.map(|reading| (tenant.uses(reading), &reading.gpu)).max()?;
+        if mode == Mode::Enforce && used > MAX_STRAY_VRAM {
+            return Some(Verdict::End(format!(
+                "the job used {used} of VRAM on {gpu}, which it was not given. Request GPUs with --gpus, and do not \
+                 override CUDA_VISIBLE_DEVICES (as `deepspeed --num_gpus` and Accelerate's `gpu_ids` do)"
+            )));
+        }
+        (used > Bytes(0) && self.strayed.insert(gpu.clone())).then(|| {
+            Verdict::Warn(format!(
+                "this job uses {used} of VRAM on {gpu}, which it was not given; CUDA_VISIBLE_DEVICES names those that it was"
+            ))
+        })
     }
 
     fn judge(
@@ -224,6 +230,8 @@ impl Tenant {
                 reading.unclaimed + Bytes(named)
             }
         };
+        // The scheduler gives out whole GPUs with the desktop on them.
+        let others = if self.is_sharing(reading) { others } else { others - reading.desktop };
         reading.total - others + tolerance(share) < share
     }
 }
@@ -273,7 +281,7 @@ pub(super) mod testing {
         let used = Bytes(used.chain(nameless).sum());
         let blind = users.iter().any(|user| user.memory.is_none()).then_some("it does not tell");
         let (gpu, free, unclaimed) = (GpuUuid::from(gpu), TOTAL - used, Bytes(0));
-        Reading { gpu, total: TOTAL, used, free, users, unclaimed, blind }
+        Reading { gpu, total: TOTAL, used, free, users, desktop: Bytes(0), unclaimed, blind }
     }
 }
 
@@ -370,8 +378,25 @@ mod tests {
     }
 
     #[test]
+    fn a_job_on_another_gpu_is_ended_unless_it_only_enumerated_that_gpu() {
+        let verdicts =
+            |mode, users| Guard::new(mode).look(&tenants("1:all"), &[reading("b", users)]);
+        assert!(matches!(verdicts(Mode::Enforce, "1:100M")[..], [(_, Verdict::End(_))]));
+        assert!(matches!(verdicts(Mode::Enforce, "1:6M")[..], [(_, Verdict::Warn(_))]));
+        assert_eq!(verdicts(Mode::Enforce, "2:8G x:8G"), []);
+        assert_eq!(verdicts(Mode::Off, "1:8G"), []);
+    }
+
+    #[test]
+    fn a_desktop_does_not_excuse_running_out_of_vram_on_a_whole_gpu() {
+        let (job, foreign) = (&tenants("1:all")[0], reading("a", "1:37G x:3G"));
+        assert!(job.is_robbed(&foreign));
+        assert!(!job.is_robbed(&Reading { desktop: Bytes::from_gib(3), ..foreign }));
+    }
+
+    #[test]
     fn a_gpu_that_a_job_was_not_given_is_said_once() {
-        let mut guard = Guard::default();
+        let mut guard = Guard::new(Mode::Warn);
         let look = [reading("a", "1:1G"), reading("b", "1:2G x:3G")];
         expect![[r#"
             [

@@ -62,6 +62,12 @@ pub struct Sight {
     pub topology: Option<Topology>,
     /// Which card each is, or is a slice of; also those that are no more.
     pub cards: BTreeMap<GpuUuid, String>,
+    /// The minor number of each GPU's `/dev/nvidiaN`, if that device node exists.
+    pub minors: BTreeMap<GpuUuid, u8>,
+    /// Whether [`Gpu::index`] is CUDA's index on this machine: every card answers, and none is in MIG mode.
+    pub order_is_certain: bool,
+    /// GPUs with leaked memory or a hung process, which are quarantined if the next readings confirm it.
+    pub suspected: Vec<GpuUuid>,
     /// Only of those that can be asked.
     pub usage: Vec<GpuUsage>,
     /// Of the same, who uses them.
@@ -73,6 +79,14 @@ pub struct Sight {
 }
 
 impl Sight {
+    /// Returns the minor device numbers of `gpus`, or `None` if device nodes do not control access to them (WSL, simulation).
+    pub fn minors_of(&self, gpus: &[String]) -> Option<Vec<u8>> {
+        if self.minors.is_empty() {
+            return None;
+        }
+        gpus.iter().map(|gpu| self.minors.get(&GpuUuid::from(gpu.as_str())).copied()).collect()
+    }
+
     /// Whether an operator has divided its card otherwise since it was seen (MIG).
     fn is_removed(&self, uuid: &GpuUuid) -> bool {
         self.cards.contains_key(uuid) && self.gpus.iter().all(|gpu| gpu.uuid != *uuid)
@@ -130,7 +144,7 @@ impl Gpus {
     }
 
     fn fixed(gpus: Vec<Gpu>) -> Gpus {
-        let (_, seen) = watch::channel(Sight { gpus, ..Sight::default() });
+        let (_, seen) = watch::channel(Sight { gpus, order_is_certain: true, ..Sight::default() });
         Gpus {
             seen,
             hurry: Arc::default(),
@@ -155,7 +169,8 @@ impl Gpus {
         grants.iter().map(|grant| &grant.gpu).find(|gpu| seen.is_removed(gpu))
     }
 
-    fn now(&self) -> Sight {
+    /// The result of the latest reading.
+    pub fn now(&self) -> Sight {
         let mut seen = self.seen.borrow().clone();
         for reading in &mut seen.readings {
             reading.unclaimed = self.unclaimed.of(&reading.gpu);

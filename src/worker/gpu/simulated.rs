@@ -24,22 +24,22 @@ struct Model {
     compute_capability: Option<ComputeCapability>,
 }
 
-/// Name, VRAM in GiB, compute capability. From the makers' data sheets.
+/// Name, VRAM in MiB as `nvidia-smi` reports it, and compute capability.
 const KNOWN: &[(&str, u64, (u32, u32))] = &[
-    ("P100", 16, (6, 0)),
-    ("V100", 16, (7, 0)),
-    ("T4", 16, (7, 5)),
-    ("RTX2080TI", 11, (7, 5)),
-    ("RTX3090", 24, (8, 6)),
-    ("A10", 24, (8, 6)),
-    ("A40", 48, (8, 6)),
-    ("A100", 40, (8, 0)),
-    ("RTX4090", 24, (8, 9)),
-    ("L4", 24, (8, 9)),
-    ("L40S", 48, (8, 9)),
-    ("H100", 80, (9, 0)),
-    ("H200", 141, (9, 0)),
-    ("B200", 180, (10, 0)),
+    ("P100", 16_384, (6, 0)),
+    ("V100", 16_384, (7, 0)),
+    ("T4", 15_360, (7, 5)),
+    ("RTX2080TI", 11_264, (7, 5)),
+    ("RTX3090", 24_576, (8, 6)),
+    ("A10", 23_028, (8, 6)),
+    ("A40", 46_068, (8, 6)),
+    ("A100", 40_960, (8, 0)),
+    ("RTX4090", 24_564, (8, 9)),
+    ("L4", 23_034, (8, 9)),
+    ("L40S", 46_068, (8, 9)),
+    ("H100", 81_559, (9, 0)),
+    ("H200", 143_771, (9, 0)),
+    ("B200", 183_359, (10, 0)),
 ];
 
 const MOST: usize = 64;
@@ -116,7 +116,10 @@ fn parse_model(name: &str) -> anyhow::Result<Model> {
         None => (name, None),
     };
     let known = KNOWN.iter().find(|(known, _, _)| known.eq_ignore_ascii_case(base));
-    let memory = size.or(known.map(|(_, gib, _)| Bytes::from_gib(*gib)));
+    let real = known.map(|(_, mib, _)| Bytes::from_mib(*mib));
+    // `H100-80GB` is the same card as `H100`.
+    let memory =
+        real.filter(|real| size.is_none_or(|size| size == Gpu::advertised_size(*real))).or(size);
     let Some(memory) = memory else {
         let names: Vec<&str> = KNOWN.iter().map(|(name, _, _)| *name).collect();
         bail!(
@@ -164,7 +167,7 @@ mod tests {
         check(
             "1xT4+1xA100-80GB",
             expect![[r#"
-            T4 16G Some("7.5")
+            T4 15G Some("7.5")
             A100-80GB 80G Some("8.0")
         "#]],
         );

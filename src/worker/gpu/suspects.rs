@@ -25,18 +25,22 @@ struct Suspect {
 
 /// A driver that takes longer is not waited for.
 const PATIENCE: Millis = Millis::from_secs(3);
+/// How long an ending waits for a suspected leak on its GPU to be confirmed or cleared.
+const LEAK_TIMEOUT: Millis = Millis::from_secs(10);
 const ROBBED: &str = "others had taken VRAM that it was given";
 
 impl Suspects {
-    /// Keeps the ending of an attempt that failed by itself; gives back any other.
+    /// Keeps the ending of an attempt that failed by itself or exceeded a limit; gives back any other.
     pub fn hold(&mut self, tenant: Tenant, exit: &Exit) -> Option<Ending> {
         let ending = exit.to_ending();
         let is_suspect = match ending.reason {
-            EndReason::Exit | EndReason::Signal | EndReason::OutOfMemoryGpu => true,
-            EndReason::Success
+            EndReason::Exit
+            | EndReason::Signal
+            | EndReason::OutOfMemoryGpu
             | EndReason::Timeout
             | EndReason::OutOfMemoryHost
-            | EndReason::VramLimit
+            | EndReason::VramLimit => true,
+            EndReason::Success
             | EndReason::GpuFault
             | EndReason::NodeLost
             | EndReason::Preempted
@@ -59,7 +63,11 @@ impl Suspects {
     pub fn judge(&mut self, seen: &Sight, plights: &Plights) -> Vec<(AttemptId, Ending)> {
         let now = BootTime::now();
         let is_ripe = |suspect: &mut Suspect| {
-            seen.looked_at > suspect.since || now.since(suspect.since) > PATIENCE
+            let waited = now.since(suspect.since);
+            match suspect.tenant.gpus.iter().any(|grant| seen.suspected.contains(&grant.gpu)) {
+                true => waited > LEAK_TIMEOUT,
+                false => seen.looked_at > suspect.since || waited > PATIENCE,
+            }
         };
         self.0.extract_if(.., is_ripe).map(|suspect| suspect.judge(seen, plights)).collect()
     }
@@ -73,8 +81,9 @@ impl Suspect {
             ending.reason = EndReason::OutOfMemoryGpu;
         }
         let lacked_vram = ending.reason == EndReason::OutOfMemoryGpu;
-        // One that has got over a fault may run out of VRAM like any other.
-        let past = plight.fault.filter(|_| !lacked_vram);
+        // A fault from which the GPU has recovered explains a crash, but not an exceeded limit.
+        let crashed = matches!(ending.reason, EndReason::Exit | EndReason::Signal);
+        let past = plight.fault.filter(|_| crashed);
         let fault = Fault::of(&tenant, seen).next().or(past);
         let is_robbed =
             plight.is_robbed || seen.readings.iter().any(|reading| tenant.is_robbed(reading));

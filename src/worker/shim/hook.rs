@@ -19,6 +19,7 @@ use crate::model::Millis;
 use crate::worker::{
     attempt_dir::{AttemptDir, Ended, Exit, Launch, Stopped},
     clock::{BootTime, wall_clock},
+    driver::gpu_env,
     sys::{self, Reaped, SingleThreaded, WaitStatus},
 };
 
@@ -141,6 +142,10 @@ fn as_launch(launch: &Launch, program: &str, more: BTreeMap<String, String>) -> 
     let told = launch.env.iter().filter(|(name, _)| is_told(name));
     let mut env: BTreeMap<String, String> =
         told.map(|(name, value)| (name.clone(), value.clone())).collect();
+    if let Some(devices) = env.get_mut("CUDA_VISIBLE_DEVICES") {
+        // The job's indices are not valid outside its cgroup or container.
+        *devices = gpu_env::uuid_list(&launch.held.gpus);
+    }
     env.insert("PATH".to_owned(), PATH.to_owned());
     env.extend(more);
     Launch {

@@ -8,9 +8,9 @@ use std::{
 };
 
 use drigs::{
-    model::{Bytes, MilliCpus},
+    model::{Bytes, MilliCpus, TaskState},
     worker::{
-        attempt_dir::{Ended, Held, Launch, Tree},
+        attempt_dir::{Ended, Held, Launch, Prepared, Tree},
         cgroup::{self, Group, Groups, Kind, Place},
         process::Process,
     },
@@ -19,6 +19,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::{Agent, attempt, intent, kill, shell, wait_until};
+use crate::{gpus::device_probe, lab::Lab};
 
 /// What is left of a test's groups is removed with this.
 struct Confined {
@@ -32,7 +33,7 @@ impl Confined {
         let places = cgroup::places().into_iter().filter(|place| place.kind == kind);
         let groups = Groups::among(places, root);
         if groups.confine(shell(1, "")).groups.is_empty() {
-            eprintln!("SKIPPED: no control groups of the kind {kind:?} here");
+            crate::skip(&format!("no control groups of the kind {kind:?} here"));
             return None;
         }
         Some(Confined { groups, root: root.to_owned() })
@@ -105,6 +106,7 @@ async fn report_57_without_usable_control_groups_jobs_run_all_the_same() {
         kind: Kind::Unified,
         memory: false,
         cpus: false,
+        devices: false,
         is_ours,
     };
     let places = [
@@ -194,4 +196,66 @@ async fn groups_of_attempts_that_are_over_are_swept() {
     assert_eq!(living.len(), 1);
     agent.stop(2, intent(100)).await;
     agent.ended(2).await;
+}
+
+/// Denies GPU 0 and GPU 12 to a job through the cgroup hierarchies that `is_used` selects.
+async fn check_device_filter(is_used: fn(&Place) -> bool) {
+    let [root, nodes] = [(); 2].map(|()| TempDir::new().unwrap());
+    let groups = Groups::among(cgroup::places().into_iter().filter(is_used), root.path());
+    let confined = Confined { groups, root: root.path().to_owned() };
+    let probe = confined
+        .groups
+        .support()
+        .device_filter
+        .and_then(|()| device_probe(nodes.path(), &[0, 1, 12, 255]));
+    let script = match probe {
+        Ok(script) => script,
+        Err(why) => return crate::skip(&why),
+    };
+    let mut agent = Agent::open(root.path()).await;
+    assert!(confined.groups.restrict_gpus(attempt(1), &[1]));
+    // The sweeper may run before the attempt has a directory.
+    confined.groups.sweep(agent.supervisor.dir());
+    let job = confined.groups.confine(shell(1, &script));
+    assert_eq!(agent.run(job.clone()).await.ended, Ended::Exit(0));
+    assert_eq!(agent.output(1), "denied 0\ndenied 12\n");
+    confined.groups.remove(&[attempt(1)]);
+    assert!(job.groups.iter().all(|group| !group.path.exists()));
+
+    assert!(confined.groups.restrict_gpus(attempt(2), &[1]));
+    let job = confined.groups.confine(shell(2, &script));
+    fs::remove_dir(&job.groups[0].path).unwrap();
+    let ended = agent.run(job).await.ended;
+    assert!(matches!(ended, Ended::WorkerFailed { .. }), "started without its filter: {ended:?}");
+}
+
+#[tokio::test]
+async fn cgroup_v1_denies_other_gpus() {
+    check_device_filter(|place| place.devices).await;
+}
+
+#[tokio::test]
+async fn cgroup_v2_denies_other_gpus() {
+    check_device_filter(|place| place.kind == Kind::Unified).await;
+}
+
+#[test]
+fn a_restarted_agent_restores_the_limits_of_running_jobs() {
+    if !cgroup::probe().confinement.cpus {
+        return crate::skip("no cgroup with the cpu controller here");
+    }
+    let mut lab = Lab::start_with(&["--workers", "1"], &[("DRIGS_LIMITS", "true")]);
+    let job = lab.submit(crate::lab::shell("long", "exec sleep 600"));
+    lab.wait_for_state(job, TaskState::Running);
+    let record = lab.place().join(format!("worker-1/attempts/{job}.0.1/launch.json"));
+    let Prepared { launch, .. } = serde_json::from_slice(&fs::read(record).unwrap()).unwrap();
+    let weight = launch.groups.iter().find_map(|group| {
+        let (file, value) = group.settings.iter().find(|(file, _)| file.starts_with("cpu."))?;
+        Some((group.path.join(file), value))
+    });
+    let (file, value) = weight.expect("the job has a CPU weight");
+    lab.kill("worker-1");
+    fs::write(&file, "7").unwrap();
+    lab.restart("worker-1");
+    wait_until("the weight is restored", || fs::read_to_string(&file).unwrap().trim() == value);
 }

@@ -6,6 +6,7 @@ use super::{
     owner::{Owner, Owners},
     reader::Card,
 };
+use crate::model::{Bytes, Gpu, GpuUuid};
 
 /// By the cards' UUIDs.
 #[derive(Debug, Default)]
@@ -27,6 +28,12 @@ pub const HUNG: &str = "a process that was killed hangs in it, and does not end"
 const KILL: u64 = 1 << 8;
 
 impl Leaks {
+    /// Returns the cards whose leak or hung process has been seen, but not yet often enough for a quarantine.
+    pub fn unconfirmed(&self) -> Vec<GpuUuid> {
+        let cards = self.0.iter().filter(|(_, seen)| (1..LOOKS).contains(&seen.looks));
+        cards.map(|(uuid, _)| GpuUuid::from(uuid.as_str())).collect()
+    }
+
     /// Why nothing new should begin on this card, if that is why.
     pub fn of(&mut self, card: &Card, owners: Owners) -> Option<String> {
         // Slices come and go with their memory.
@@ -38,7 +45,7 @@ impl Leaks {
         // A container may not be told of anybody outside.
         let is_leak = owners.knows_pids
             && seen.has_told
-            && part.used > TRIFLE
+            && part.used > TRIFLE.max(Gpu::idle_allowance(Bytes(part.total)).0)
             && holders.iter().all(|holder| is_gone(holder.pid));
         let is_hung = owners.knows_pids && holders.iter().any(|holder| is_dying(holder.pid));
         seen.looks = if is_leak || is_hung { seen.looks.saturating_add(1) } else { 0 };

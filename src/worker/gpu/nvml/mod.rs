@@ -9,6 +9,7 @@ mod raw;
 mod reader;
 mod silent;
 mod ward;
+mod xid;
 
 use std::{
     fs,
@@ -59,6 +60,7 @@ pub struct Watcher {
     records: Records,
     silent: Silent,
     leaks: Leaks,
+    order_is_certain: bool,
     usage: Vec<GpuUsage>,
     readings: Vec<Reading>,
     /// What is wrong with the driver itself, or with cards that were never seen.
@@ -95,6 +97,7 @@ impl Watcher {
             ward,
             records,
             leaks: Leaks::default(),
+            order_is_certain: false,
             usage: Vec::new(),
             readings: Vec::new(),
             trouble: None,
@@ -149,6 +152,7 @@ impl Watcher {
         let count: u32 = self.driver.ask(Request::Count).await?;
         let (mut round, mut usage, mut readings) = (Round::default(), Vec::new(), Vec::new());
         let mut answered = Vec::new();
+        let mut whole_cards = 0;
         for index in 0..count {
             let mut card = self.card(index, in_doubt).await?;
             if let Ok(card) = &mut card {
@@ -162,7 +166,8 @@ impl Watcher {
             let Ok(card) = card else { continue };
             for part in &card.parts {
                 let reading = self.read(part);
-                usage.push(usage_of(&card, &reading));
+                whole_cards += usize::from(part.uuid == card.uuid);
+                usage.push(usage_of(&card, part, &reading));
                 readings.push(reading);
             }
             answered.push((index, card.uuid));
@@ -172,6 +177,8 @@ impl Watcher {
         }
         self.connect(&answered).await;
         self.trouble = round.close(&mut self.ward);
+        self.order_is_certain =
+            whole_cards == count as usize && whole_cards == self.ward.gpus().len();
         (self.usage, self.readings, self.looked_at) = (usage, readings, began);
         Ok(())
     }
@@ -230,6 +237,7 @@ impl Watcher {
             warn!(why, "the GPUs can not be used for now");
         }
         self.ward.quarantine_all(why);
+        self.order_is_certain = false;
         self.usage.clear();
         self.readings.clear();
         self.trouble = Some(why.to_owned());
@@ -241,7 +249,11 @@ impl Watcher {
             owner: self.owners.of(holder.pid),
             memory: holder.memory.map(Bytes),
         };
-        let users: Vec<User> = holders.map(user).collect();
+        let users: Vec<User> = holders.clone().map(user).collect();
+        let desktop = holders
+            .zip(&users)
+            .filter(|(holder, user)| holder.graphics && user.owner == Owner::Stranger);
+        let desktop = Bytes(desktop.filter_map(|(holder, _)| holder.memory).sum());
         let blind = if part.holders.is_none() {
             Some("its driver does not say who has VRAM")
         } else if !self.owners.knows_pids {
@@ -257,6 +269,7 @@ impl Watcher {
             used: Bytes(part.used),
             free: Bytes(part.free),
             users,
+            desktop: desktop.min(max_desktop_vram(Bytes(part.total))),
             unclaimed: Bytes(0),
             blind,
         }
@@ -267,6 +280,9 @@ impl Watcher {
             gpus: self.ward.gpus(),
             topology: self.ward.topology(),
             cards: self.ward.cards(),
+            minors: self.ward.minors(),
+            order_is_certain: self.order_is_certain,
+            suspected: self.leaks.unconfirmed(),
             usage: self.usage.clone(),
             readings: self.readings.clone(),
             trouble: self.trouble.clone(),
@@ -291,13 +307,21 @@ impl Watcher {
     }
 }
 
-fn usage_of(card: &Card, reading: &Reading) -> GpuUsage {
+/// The most graphics memory that counts as a desktop session, and not as a game or a renderer: a quarter of the card or 2 GiB,
+/// whichever is more, but at most half of the card.
+fn max_desktop_vram(total: Bytes) -> Bytes {
+    Bytes::from_gib(2).clamp(Bytes(total.0 / 4), Bytes(total.0 / 2))
+}
+
+fn usage_of(card: &Card, part: &Part, reading: &Reading) -> GpuUsage {
     let strangers = reading.users.iter().filter(|user| user.owner == Owner::Stranger);
     let foreign = strangers.filter_map(|user| user.memory).map(|memory| memory.0).sum();
     GpuUsage {
         gpu: reading.gpu.clone(),
         used: reading.used,
         foreign: Bytes(foreign).min(reading.used),
+        desktop: reading.desktop,
+        reserved: Bytes(part.reserved),
         utilization: card.utilization,
         temperature: card.temperature,
         power: card.power.map(|milliwatts| milliwatts.div_ceil(1000)),

@@ -16,6 +16,8 @@ pub struct Holder {
     pub pid: u32,
     /// In bytes; not every platform can tell.
     pub memory: Option<u64>,
+    /// The process has a graphics context, as a display server or a browser does.
+    pub graphics: bool,
 }
 
 /// Rows of a GPU's memory that were replaced.
@@ -67,11 +69,17 @@ pub fn holders(nvml: &Nvml, device: &Device<'_>, total: u64) -> Option<Vec<Holde
         ask!(nvmlDeviceGetComputeRunningProcesses_v3, nvmlDeviceGetComputeRunningProcesses_v2);
     let graphics =
         ask!(nvmlDeviceGetGraphicsRunningProcesses_v3, nvmlDeviceGetGraphicsRunningProcesses_v2);
+    let mps = ask!(
+        nvmlDeviceGetMPSComputeRunningProcesses_v3,
+        nvmlDeviceGetMPSComputeRunningProcesses_v2
+    );
     let mut holders = compute.ok()?;
-    // Whoever does both is in both lists, with the same memory. Slices of a GPU have no graphics at all.
-    for holder in graphics.unwrap_or_default() {
-        if !holders.iter().any(|known| known.pid == holder.pid) {
-            holders.push(holder);
+    // A process may be in several lists, with the same memory. MIG slices have no graphics list.
+    let graphics = graphics.into_iter().flatten().map(|it| Holder { graphics: true, ..it });
+    for holder in graphics.chain(mps.into_iter().flatten()) {
+        match holders.iter_mut().find(|known| known.pid == holder.pid) {
+            Some(known) => known.graphics |= holder.graphics,
+            None => holders.push(holder),
         }
     }
     let most = fs::read_to_string("/proc/sys/kernel/pid_max").ok()?.trim().parse().ok()?;
@@ -119,5 +127,6 @@ fn entry(bytes: &[u8]) -> Holder {
     Holder {
         pid: u32::from_ne_bytes(pid.expect("they are four")),
         memory: (memory != u64::MAX).then_some(memory),
+        graphics: false,
     }
 }

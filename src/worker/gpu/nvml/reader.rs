@@ -1,20 +1,31 @@
 //! What the driver says, in plain words. Any call here may block for ever.
 
-use std::{collections::BTreeMap, ffi::OsStr, path::Path};
+use std::{
+    collections::BTreeMap,
+    ffi::OsStr,
+    fs,
+    os::unix::fs::{FileTypeExt, MetadataExt},
+    path::{Path, PathBuf},
+};
 
 use nvml_wrapper::{
     Device, EventSet, Nvml,
     bitmasks::event::EventTypes,
     enum_wrappers::device::{EccCounter, MemoryError, TemperatureSensor, TopologyLevel},
-    enums::event::XidError,
+    enums::{device::SampleValue, event::XidError},
     error::NvmlError,
+    structs::device::FieldId,
+    sys_exports::field_id::NVML_FI_DEV_GET_GPU_RECOVERY_ACTION,
 };
 use serde::{Deserialize, Serialize};
 
-use super::raw::{self, Holder};
+use super::{
+    raw::{self, Holder},
+    xid,
+};
 use crate::{
     model::{ComputeCapability, topology::Link},
-    worker::machine,
+    worker::{cgroup::NVIDIA_MAJOR, machine},
 };
 
 /// What a maker's driver is asked of its cards. NVIDIA's is the only one so far. Who asks, and what becomes of the answers (or
@@ -38,6 +49,8 @@ pub trait Cards {
 /// NVIDIA's library, for as long as the process lives.
 pub struct Reader {
     nvml: &'static Nvml,
+    /// Where the device nodes are: `/dev`, or the directory of a mock library.
+    device_dir: PathBuf,
     /// By the card's UUID: one that is lost takes a set that it is in with it.
     events: BTreeMap<String, EventSet<'static>>,
 }
@@ -56,6 +69,8 @@ pub struct Card {
     pub uuid: String,
     /// Such as `0000:07:00.0`.
     pub bus: String,
+    /// The N of `/dev/nvidiaN`, if that device node exists.
+    pub minor: Option<u8>,
     pub capability: Option<ComputeCapability>,
     /// What jobs can have of it: the whole, or its slices in MIG mode.
     pub parts: Vec<Part>,
@@ -69,6 +84,8 @@ pub struct Card {
     pub ecc_errors: Option<u64>,
     /// Since the last look.
     pub xids: Vec<u64>,
+    /// Whether the driver says when this card needs a reset. Older drivers do not.
+    pub reports_recovery_action: bool,
     /// Why nothing new should begin on it.
     pub sick: Option<String>,
 }
@@ -82,6 +99,8 @@ pub struct Part {
     pub used: u64,
     /// Less than the rest: the driver keeps some to itself.
     pub free: u64,
+    /// VRAM that the driver keeps for itself: `total` minus `used` minus `free`.
+    pub reserved: u64,
     /// `None` when that is not known for certain.
     pub holders: Option<Vec<Holder>>,
 }
@@ -123,7 +142,8 @@ impl Reader {
             NvmlError::LibloadingError(missing) => Unavailable::Absent(missing.to_string()),
             _ => Unavailable::Broken(why(&error)),
         })?;
-        Ok(Reader { nvml: Box::leak(Box::new(nvml)), events: BTreeMap::new() })
+        let device_dir = library.and_then(Path::parent).unwrap_or(Path::new("/dev")).to_owned();
+        Ok(Reader { nvml: Box::leak(Box::new(nvml)), device_dir, events: BTreeMap::new() })
     }
 }
 
@@ -170,9 +190,11 @@ impl Reader {
             minor: it.minor.unsigned_abs(),
         });
         let ecc = device.total_ecc_errors(MemoryError::Uncorrected, EccCounter::Volatile);
+        let action = recovery_action(device);
         Ok(Card {
             uuid: device.uuid()?,
             bus: bus(device)?,
+            minor: self.minor(device),
             capability,
             parts: self.parts(device)?,
             utilization: known(device.utilization_rates())?.map(|it| it.gpu),
@@ -180,8 +202,19 @@ impl Reader {
             power: known(device.power_usage())?,
             ecc_errors: ecc.ok(),
             xids: Vec::new(),
-            sick: self.sickness(device).map(str::to_owned),
+            reports_recovery_action: action.is_some(),
+            sick: self
+                .sickness(device)
+                .or(action.and_then(xid::recovery_reason))
+                .map(str::to_owned),
         })
+    }
+
+    fn minor(&self, device: &Device<'_>) -> Option<u8> {
+        let minor = u8::try_from(device.minor_number().ok()?).ok()?;
+        let node = fs::metadata(self.device_dir.join(format!("nvidia{minor}"))).ok()?;
+        let expected = rustix::fs::makedev(NVIDIA_MAJOR.into(), minor.into());
+        (node.file_type().is_char_device() && node.rdev() == expected).then_some(minor)
     }
 
     fn parts(&self, device: &Device<'_>) -> Result<Vec<Part>, NvmlError> {
@@ -216,7 +249,14 @@ impl Reader {
         };
         let used = used.min(total);
         let free = memory.map_or(total - used, |memory| memory.free);
-        Ok(Part { uuid, model, total, used, free, holders })
+        let reserved = (total - used).saturating_sub(free);
+        // The kernel manages the memory of a GPU that is a NUMA node (GH200, GB200). Pages that no process holds are cache.
+        let is_numa_node = device.numa_node_id().is_ok_and(|node| node != u32::MAX);
+        let is_attributed =
+            holders.as_ref().is_some_and(|all| all.iter().all(|it| it.memory.is_some()));
+        let cached = if is_numa_node && is_attributed { used.saturating_sub(held) } else { 0 };
+        let (used, free) = (used - cached, free.saturating_add(cached));
+        Ok(Part { uuid, model, total, used, free, reserved, holders })
     }
 
     fn memory(&self, device: &Device<'_>) -> Result<Memory, NvmlError> {
@@ -260,6 +300,18 @@ impl Reader {
             XidError::Unknown => 999,
         };
         events.filter_map(|event| event.event_data.map(code)).collect()
+    }
+}
+
+/// Returns the card's `nvmlDeviceGpuRecoveryAction_t`, if the driver reports one.
+fn recovery_action(device: &Device<'_>) -> Option<u64> {
+    let mut samples =
+        device.field_values_for(&[FieldId(NVML_FI_DEV_GET_GPU_RECOVERY_ACTION)]).ok()?;
+    match samples.pop()?.ok()?.value.ok()? {
+        SampleValue::U32(action) => Some(action.into()),
+        SampleValue::U64(action) => Some(action),
+        SampleValue::I64(action) => action.try_into().ok(),
+        SampleValue::F64(_) => None,
     }
 }
 

@@ -218,7 +218,7 @@ fn report_14_15_errors_of_programs_are_theirs_and_others_pass_after_a_rest() {
     let mut machine = Machine::new(json!({ "gpus": gpus("a") }));
     machine.look();
     let mut state = |xids: &[u64], after: Millis| {
-        machine.set(json!({ "gpus": [{ "uuid": "a", "xids": xids }] }));
+        machine.set(json!({ "gpus": [{ "uuid": "a", "xids": xids, "recovery_action": 0 }] }));
         machine.now = machine.now + after;
         machine.look()
     };
@@ -247,7 +247,7 @@ fn report_14_15_errors_of_programs_are_theirs_and_others_pass_after_a_rest() {
 fn report_16_30_what_was_known_outlives_the_agent_but_not_the_machines_boot() {
     let mut machine = Machine::new(json!({ "gpus": gpus("a") }));
     machine.look();
-    machine.set(json!({ "gpus": [{ "uuid": "a", "xids": [79] }] }));
+    machine.set(json!({ "gpus": [{ "uuid": "a", "xids": [79], "recovery_action": 0 }] }));
     machine.look();
     let dir = machine.dir.path();
     Records::new(dir, "this boot").write(&machine.ward);
@@ -376,4 +376,56 @@ fn links_are_told_as_nvidia_smi_does() {
         NODE NODE
         SYS SYS NV2"#]]
     .assert_eq(&machine.ward.topology().unwrap().to_string());
+}
+
+#[test]
+fn a_gpu_that_needs_a_reset_stays_quarantined() {
+    // XIDs, the driver's recovery action, and whether the GPU is healthy at once and after a day.
+    let cases: [(&[u64], Option<u32>, [bool; 2]); 7] = [
+        (&[79, 95, 110, 136, 140, 143, 155, 156, 158], None, [false, false]),
+        (&[74, 144, 150, 154], None, [false, true]),
+        (&[13, 31, 43, 45, 109], None, [true, true]),
+        (&[140], Some(0), [false, true]),
+        (&[145, 154], Some(0), [true, true]),
+        (&[109, 145], Some(1), [false, false]),
+        (&[154], Some(2), [false, false]),
+    ];
+    for (xids, action, expected) in cases {
+        for xid in xids {
+            let mut machine = Machine::new(json!({ "gpus": gpus("a") }));
+            machine.look();
+            machine.set(
+                json!({ "gpus": [{ "uuid": "a", "xids": [xid], "recovery_action": action }] }),
+            );
+            let healthy = [0, 24].map(|hours| {
+                machine.now = machine.now + Millis::from_hours(hours);
+                machine.look().contains("healthy")
+            });
+            assert_eq!(healthy, expected, "XID {xid}, action {action:?}");
+        }
+    }
+}
+
+#[test]
+fn cached_pages_and_small_leftovers_are_not_leaks() {
+    for (numa_node, leaked, is_leak) in
+        [(None, 300 << 20, false), (None, 9 * GIB, true), (Some(1), 9 * GIB, false)]
+    {
+        let mut machine = Machine::new(processes(24, json!([ghost(100, GIB)])));
+        let mut leaks = Leaks::default();
+        leaks.of(&machine.reader.card(0).unwrap(), Owners::new(true));
+        machine.set(json!({ "gpus": [{ "uuid": "a", "numa_node": numa_node, "leaked": leaked }] }));
+        let card = machine.reader.card(0).unwrap();
+        let found = (0..5).any(|_| leaks.of(&card, Owners::new(true)).is_some());
+        assert_eq!(found, is_leak, "{card:?}");
+        assert_eq!(card.parts[0].used, if numa_node.is_some() { 0 } else { leaked });
+    }
+}
+
+#[test]
+fn mps_clients_are_listed_once() {
+    let client = |pid: u32| json!({ "pid": pid, "memory": GIB, "ghost": true, "mps": true });
+    let shown =
+        Machine::new(processes(24, json!([ghost(100, GIB), client(100), client(101)]))).look();
+    assert!(shown.ends_with("G 100:1G 101:1G\n") && shown.matches("100:").count() == 1, "{shown}");
 }

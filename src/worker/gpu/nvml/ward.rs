@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     links::{self, Connected},
     reader::{Card, Links},
+    xid::{self, Remedy},
 };
 use crate::model::{Bytes, Gpu, GpuHealth, GpuUuid, Millis, Timestamp, topology::Topology};
 
@@ -26,6 +27,8 @@ struct Known {
     /// The UUID of the card that it is, or is a slice of.
     card: String,
     bus: String,
+    #[serde(default)]
+    minor: Option<u8>,
     /// Among the slices of its card.
     place: usize,
     /// Of the card, when it was last seen.
@@ -41,6 +44,9 @@ struct Rest {
     reason: String,
     until: Timestamp,
     times: u32,
+    /// The quarantine does not expire: the GPU needs a reset, and its driver cannot report that the reset was done.
+    #[serde(default)]
+    needs_reset: bool,
 }
 
 /// One look at all cards.
@@ -51,18 +57,8 @@ pub struct Round {
     unknown: Vec<String>,
 }
 
-/// Errors of the GPU itself, by NVIDIA's numbers ("XID errors"). All others are its programs' doing, or end with them.
-const FATAL: &[(u64, &str)] = &[
-    (46, "it has stopped working"),
-    (48, "its memory has an error that can not be corrected"),
-    (62, "its power management has failed"),
-    (64, "its memory can not be repaired"),
-    (74, "an NVLink has failed"),
-    (79, "it has fallen off the bus"),
-    (95, "its memory has an error that was not contained"),
-    (119, "its system processor does not answer"),
-    (120, "its system processor has failed"),
-];
+const RESET_HINT: &str =
+    "reboot, or stop the worker, run `nvidia-smi -r` and delete gpus.json in its data directory";
 const FIRST_REST: Millis = Millis::from_secs(30);
 const LONGEST_REST: Millis = Millis::from_secs(600);
 const NOT_LISTED: &str = "the NVIDIA driver does not list it any more";
@@ -80,6 +76,11 @@ impl Ward {
     pub fn cards(&self) -> BTreeMap<GpuUuid, String> {
         let known = self.known.iter().map(|known| (known.gpu.uuid.clone(), known.card.clone()));
         self.removed.clone().into_iter().chain(known).collect()
+    }
+
+    /// The minor device number of each GPU that has a device node. MIG slices have that of their card.
+    pub fn minors(&self) -> BTreeMap<GpuUuid, u8> {
+        self.known.iter().filter_map(|known| Some((known.gpu.uuid.clone(), known.minor?))).collect()
     }
 
     pub fn topology(&self) -> Option<Topology> {
@@ -112,7 +113,7 @@ impl Ward {
             let known = self.known.iter().position(|known| known.gpu.uuid.as_str() == part.uuid);
             let old = known.map(|known| self.known.swap_remove(known));
             let rest = rest(card, old.as_ref(), now);
-            let resting = rest.as_ref().filter(|rest| rest.until > now);
+            let resting = rest.as_ref().filter(|rest| rest.needs_reset || rest.until > now);
             let reason = card.sick.clone().or_else(|| resting.map(|rest| rest.reason.clone()));
             let gpu = Gpu {
                 uuid: GpuUuid::from(part.uuid.as_str()),
@@ -127,6 +128,7 @@ impl Ward {
                 gpu,
                 card: card.uuid.clone(),
                 bus: card.bus.clone(),
+                minor: card.minor,
                 place,
                 index,
                 links: old.and_then(|old| old.links),
@@ -195,10 +197,19 @@ impl Known {
 
 fn rest(card: &Card, old: Option<&Known>, now: Timestamp) -> Option<Rest> {
     let before = old.and_then(|old| old.rest.clone());
-    let fatal = card.xids.iter().find_map(|xid| FATAL.iter().find(|(code, _)| code == xid));
+    if before.as_ref().is_some_and(|rest| rest.needs_reset) {
+        return before;
+    }
+    let classify = |code: &u64| {
+        let (meaning, remedy) = xid::classify(*code, card.reports_recovery_action)?;
+        Some((format!("{meaning} (XID {code})"), remedy))
+    };
+    let fatal = card.xids.iter().filter_map(classify).min_by_key(|(_, it)| *it != Remedy::Reset);
+    let needs_reset = matches!(fatal, Some((_, Remedy::Reset))) && !card.reports_recovery_action;
     let errors = old.and_then(|old| old.ecc_errors).zip(card.ecc_errors);
     let reason = match (fatal, errors) {
-        (Some((code, meaning)), _) => format!("{meaning} (XID {code})"),
+        (Some((reason, _)), _) if needs_reset => format!("{reason}; {RESET_HINT}"),
+        (Some((reason, _)), _) => reason,
         (None, Some((old, new))) if new > old => {
             String::from("its memory has an error that can not be corrected")
         }
@@ -206,5 +217,5 @@ fn rest(card: &Card, old: Option<&Known>, now: Timestamp) -> Option<Rest> {
     };
     let times = before.map_or(0, |rest| rest.times.min(8));
     let length = Millis(FIRST_REST.0 << times).min(LONGEST_REST);
-    Some(Rest { reason, until: now + length, times: times + 1 })
+    Some(Rest { reason, until: now + length, times: times + 1, needs_reset })
 }

@@ -1,0 +1,103 @@
+//! Denies a job the device nodes of GPUs that it was not given.
+//!
+//! The agent installs the filter, not the shim: only the agent has the capabilities, and the job's GPU indices depend on
+//! whether the installation succeeded.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, OpenOptions},
+    io::{self, ErrorKind, Write},
+    process::{Command, Stdio},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use super::{Group, Kind, PROBE, Place, bpf, group};
+use crate::model::{AttemptId, Bytes, MilliCpus};
+
+/// Major device number of `/dev/nvidia*`.
+pub const NVIDIA_MAJOR: u8 = 195;
+/// The higher minor numbers are `nvidia-modeset` and `nvidiactl`, which every job may open.
+const MAX_GPU_MINOR: u8 = 253;
+/// Major and minor number of `/dev/full`.
+const DEV_FULL: (u8, u8) = (1, 7);
+
+/// A cgroup hierarchy in which device filters are known to work.
+#[derive(Debug)]
+pub struct DeviceFilter {
+    pub place: Place,
+    /// Attempts that have a filter. Their cgroups exist before their directories do, so the sweeper must not remove them.
+    installed: Mutex<BTreeSet<AttemptId>>,
+}
+
+impl DeviceFilter {
+    /// Tests `place` by denying `/dev/full` to a child process.
+    pub fn probe(place: Place) -> io::Result<DeviceFilter> {
+        let filter = DeviceFilter { place, installed: Mutex::default() };
+        let group = filter.group(PROBE);
+        let denied = deny(&group, DEV_FULL.0, &[DEV_FULL.1]).and_then(|()| denies_dev_full(&group));
+        group::remove(&group.path)?;
+        match denied? {
+            true => Ok(filter),
+            false => Err(io::Error::other("the device filter has no effect")),
+        }
+    }
+
+    /// Creates the attempt's cgroup, and denies it all GPUs except those with the `allowed` minor numbers.
+    pub fn install(&self, attempt: AttemptId, allowed: &[u8]) -> io::Result<()> {
+        self.installed().insert(attempt);
+        let group = self.group(&attempt.to_string());
+        let denied: Vec<u8> = (0..=MAX_GPU_MINOR).filter(|it| !allowed.contains(it)).collect();
+        deny(&group, NVIDIA_MAJOR, &denied).inspect_err(|_| self.forget(attempt))
+    }
+
+    /// Returns the cgroup that has the attempt's filter, if one was installed.
+    pub fn group_of(&self, attempt: AttemptId) -> Option<Group> {
+        self.installed().contains(&attempt).then(|| self.group(&attempt.to_string()))
+    }
+
+    pub fn forget(&self, attempt: AttemptId) {
+        self.installed().remove(&attempt);
+    }
+
+    fn group(&self, name: &str) -> Group {
+        let group = self.place.clone().bare().group(name, MilliCpus(0), Bytes(0));
+        Group { has_device_filter: true, ..group }
+    }
+
+    fn installed(&self) -> MutexGuard<'_, BTreeSet<AttemptId>> {
+        self.installed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Creates `group` with a filter that denies the character devices `major:minors`.
+fn deny(group: &Group, major: u8, minors: &[u8]) -> io::Result<()> {
+    // Filters add up, so a cgroup that an earlier agent left behind must not be reused.
+    group::remove(&group.path)?;
+    fs::create_dir(&group.path)?;
+    match group.kind {
+        Kind::Unified => {
+            bpf::deny_devices(&group.path, major, minors).map_err(|error| match error.kind() {
+                ErrorKind::PermissionDenied => {
+                    io::Error::other("a device filter needs root, or CAP_BPF and CAP_NET_ADMIN")
+                }
+                _ => error,
+            })
+        }
+        Kind::Freezer | Kind::Limits => {
+            // Below an allow list, cgroup v1 silently ignores a denial that a wildcard entry covers.
+            if fs::read_to_string(group.path.join("devices.list"))?.trim() != "a *:* rwm" {
+                return Err(io::Error::other("the worker itself runs under a device allow list"));
+            }
+            let mut file = OpenOptions::new().write(true).open(group.path.join("devices.deny"))?;
+            let mut rules = minors.iter().map(|minor| format!("c {major}:{minor} rwm"));
+            rules.try_for_each(|rule| file.write_all(rule.as_bytes()))
+        }
+    }
+}
+
+fn denies_dev_full(group: &Group) -> io::Result<bool> {
+    let script = r#"echo $$ >"$0" && (: </dev/null) && ! (: </dev/full)"#;
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", script]).arg(group.path.join("cgroup.procs"));
+    Ok(shell.stdin(Stdio::null()).stderr(Stdio::null()).status()?.success())
+}

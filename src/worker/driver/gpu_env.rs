@@ -1,0 +1,118 @@
+//! The environment variables that tell a job which GPUs it has.
+
+use super::{Work, named};
+use crate::{
+    model::GpuUuid,
+    worker::gpu::{Sight, guard},
+};
+
+/// How `CUDA_VISIBLE_DEVICES` identifies GPUs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum GpuIds {
+    /// The indices that are valid inside the job; UUIDs for MIG slices and when the order is uncertain
+    #[default]
+    Index,
+    /// Always UUIDs
+    Uuid,
+}
+
+/// Which GPUs a job's processes can open. CUDA numbers only those, starting at 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Visibility {
+    AllGpus,
+    /// The job runs in a container or a device cgroup.
+    OwnGpus,
+}
+
+impl GpuIds {
+    /// Returns the CUDA index of each `granted` GPU inside the job, or `None` if the job must get UUIDs.
+    pub fn indices(
+        self,
+        granted: &[String],
+        seen: &Sight,
+        visible: Visibility,
+    ) -> Option<Vec<u32>> {
+        let host_index = |uuid: &String| {
+            let gpu = seen.gpus.iter().find(|gpu| gpu.uuid.as_str() == uuid)?;
+            let is_mig_slice = seen.cards.get(&gpu.uuid).is_some_and(|card| card != uuid);
+            (!is_mig_slice).then_some(gpu.index)
+        };
+        let on_host: Vec<u32> = granted.iter().map(host_index).collect::<Option<_>>()?;
+        match (self, visible) {
+            (GpuIds::Uuid, Visibility::AllGpus | Visibility::OwnGpus) => None,
+            (GpuIds::Index, Visibility::AllGpus) => seen.order_is_certain.then_some(on_host),
+            (GpuIds::Index, Visibility::OwnGpus) => {
+                let rank = |index| on_host.iter().filter(|other| *other < index).count() as u32;
+                Some(on_host.iter().map(rank).collect())
+            }
+        }
+    }
+}
+
+/// Returns the GPU variables of a job. A job without GPUs gets them too, because CUDA uses all GPUs if they are unset.
+pub fn variables(work: &Work) -> Vec<(String, String)> {
+    let uuids = work.gpus.join(",");
+    let for_cuda = work.gpu_indices.as_ref().map_or_else(|| uuids.clone(), comma_separated);
+    let for_containers = if uuids.is_empty() { "void".to_owned() } else { uuids };
+    let mut variables = vec![
+        ("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned()),
+        ("CUDA_VISIBLE_DEVICES", for_cuda),
+        ("NVIDIA_VISIBLE_DEVICES", for_containers),
+    ];
+    if let Some(share) = work.vram {
+        // A per-process limit that only NVIDIA's Multi-Process Service reads.
+        let mib = guard::limit(share).0 >> 20;
+        let limits = work.gpus.iter().map(|uuid| format!("{uuid}={mib}M"));
+        variables.push(("CUDA_MPS_PINNED_DEVICE_MEM_LIMIT", comma_separated(limits)));
+    }
+    variables.into_iter().map(named).collect()
+}
+
+/// Returns a `CUDA_VISIBLE_DEVICES` value that is also valid outside the job's container or cgroup.
+pub fn uuid_list(gpus: &[GpuUuid]) -> String {
+    comma_separated(gpus)
+}
+
+fn comma_separated(items: impl IntoIterator<Item = impl ToString>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        Visibility::{AllGpus, OwnGpus},
+        *,
+    };
+    use crate::model::{Bytes, Gpu, GpuHealth};
+
+    #[test]
+    fn indices_are_those_that_cuda_uses_inside_the_job() {
+        let gpu = |(index, uuid): (u32, &str)| Gpu {
+            uuid: uuid.into(),
+            index,
+            model: String::from("A100"),
+            memory: Bytes::from_gib(40),
+            compute_capability: None,
+            health: GpuHealth::Healthy,
+        };
+        for (granted, visible, order_is_certain, expected) in [
+            ("b d", AllGpus, true, Some(vec![1, 3])),
+            ("b d", AllGpus, false, None),
+            ("b d", OwnGpus, false, Some(vec![0, 1])),
+            ("d b", OwnGpus, true, Some(vec![1, 0])),
+            ("a slice", OwnGpus, false, None),
+            ("unknown", OwnGpus, true, None),
+            ("", AllGpus, true, Some(vec![])),
+        ] {
+            let seen = Sight {
+                gpus: (0..).zip(["a", "b", "c", "d", "slice"]).map(gpu).collect(),
+                cards: [("b".into(), "b".into()), ("slice".into(), "e".into())].into(),
+                order_is_certain,
+                ..Sight::default()
+            };
+            let granted: Vec<String> = granted.split_whitespace().map(String::from).collect();
+            assert_eq!(GpuIds::Index.indices(&granted, &seen, visible), expected, "{granted:?}");
+            assert_eq!(GpuIds::Uuid.indices(&granted, &seen, visible), None);
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Which XID errors quarantine a GPU, following NVIDIA's XID catalogue. Unlisted errors are caused by applications, or end
+//! with them.
+
+/// What the catalogue prescribes after an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Remedy {
+    /// A GPU reset or a reboot.
+    Reset,
+    /// Depends on details that NVML events do not carry.
+    Unknown,
+}
+
+/// Returns the description and remedy of an error of the GPU itself.
+///
+/// A driver that `reports_recovery_action` says itself whether errors 144 to 150 and 154 matter; many of them are harmless.
+/// Error 109 is always left to the recovery action, because applications can cause it.
+pub fn classify(xid: u64, reports_recovery_action: bool) -> Option<(&'static str, Remedy)> {
+    use Remedy::{Reset, Unknown};
+
+    Some(match xid {
+        46 => ("it has stopped working", Reset),
+        48 | 140 => ("its memory has an error that can not be corrected", Reset),
+        62 => ("its power management has failed", Reset),
+        64 => ("its memory can not be repaired", Reset),
+        74 => ("an NVLink has failed", Unknown),
+        79 => ("it has fallen off the bus", Reset),
+        95 => ("its memory has an error that was not contained", Reset),
+        110 => ("security fault", Reset),
+        119 => ("its system processor does not answer", Reset),
+        120 => ("its system processor has failed", Reset),
+        136 => ("link training failed", Reset),
+        143 => ("GPU initialization failed", Reset),
+        144..=150 if !reports_recovery_action => ("NVLink error", Unknown),
+        154 if !reports_recovery_action => ("the driver requested a recovery action", Unknown),
+        155 => ("NVLink error", Reset),
+        156 => ("a hardware resource was retired", Reset),
+        158 => ("fatal GPU timeout", Reset),
+        _ => return None,
+    })
+}
+
+/// Returns the quarantine reason for a value of `nvmlDeviceGpuRecoveryAction_t`, or `None` if no action is needed.
+pub fn recovery_reason(action: u64) -> Option<&'static str> {
+    match action {
+        0 => None,
+        1 | 4 => Some("the driver requires a GPU reset: stop the worker and run `nvidia-smi -r`"),
+        2 => Some("the driver requires a reboot of the machine"),
+        3 => Some("the driver requires all peer-to-peer traffic on this GPU to stop"),
+        _ => Some("the driver requires a recovery action: see `nvidia-smi -q`"),
+    }
+}
