@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
 from urllib.parse import quote
 
+from drigs.context import with_context
 from drigs.errors import JobFailed, Unavailable, Unreachable
 from drigs.models import ComputeDevice, Job, JobStatus, WorkerInfo, read
 from drigs.spec import Work, job_file
@@ -41,6 +42,7 @@ class Client:
         url = url or os.environ.get("DRIGS_URL") or DEFAULT_URL
         token = token or os.environ.get("DRIGS_API_KEY") or os.environ.get("DRIGS_TOKEN")
         ca = ca or os.environ.get("DRIGS_TLS_CA")
+        self._access_token = token
         self._transport = Transport(url.split(",") if isinstance(url, str) else url, token, ca, patience)
 
     def submit(
@@ -61,11 +63,15 @@ class Client:
         more: Mapping[str, Any] | None = None,
         strict: bool = False,
         key: str | None = None,
+        export: str | None = None,
     ) -> str:
         """Returns the job's id, once the cluster will not lose it any more.
 
         `more` holds what else a job file may say: `{"retry": 3, "depends_on": "afterok:12"}`. With `strict`, what no worker could run
         is refused rather than left waiting. Submissions with the same `key` are one job.
+
+        The job gets this process's umask and its venv or conda environment. `export="NONE"` leaves the environment out, and
+        `export="ALL"` passes all variables.
         """
         said = {
             "name": name,
@@ -83,6 +89,7 @@ class Client:
         }
         headers = {"Idempotency-Key": key or str(uuid.uuid4())}
         job = job_file(work, {name: it for name, it in said.items() if it is not None})
+        job["execution"]["env"] = with_context(job["execution"]["env"], export, self._access_token)
         answer = self._json("POST", "/v1/jobs", body=job, headers=headers, query={"strict": strict or None, "default_user": present_user()})
         for warning in answer.get("warnings", ()):
             warnings.warn(f"job {answer['job_id']}: {warning}", stacklevel=2)

@@ -195,7 +195,7 @@ fn dependencies(spec: &JobSpec) -> String {
     joined(each.map(|on| format!("{}:{}", on.kind.as_str(), on.job)))
 }
 
-fn needs(spec: &JobSpec) -> String {
+pub(super) fn needs(spec: &JobSpec) -> String {
     let request = &spec.request;
     let mut parts = vec![counted(request.cpus, "CPU")];
     if request.memory.0 > 0 {

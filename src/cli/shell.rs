@@ -131,6 +131,9 @@ async fn begin(
         user_is_meant: false,
     };
     let submitted = session.api.submit(request).await?;
+    for warning in &submitted.warnings {
+        session.screen.note(format!("drigs: warning: {warning}"));
+    }
     submitted.job_id.ok_or_else(|| Failure::new(code::FAILED, "the cluster took no job"))
 }
 

@@ -1,5 +1,7 @@
 //! `drigs submit`.
 
+mod context;
+mod dry_run;
 mod words;
 
 use std::{fs, io::Read as _, path::Path};
@@ -8,7 +10,7 @@ use clap::Args;
 use uuid::Uuid;
 
 use crate::cli::{Session, failure::Failure, screen::Screen, wait};
-use crate::model::{IdempotencyKey, JobSpec, UserName, check_user};
+use crate::model::{IdempotencyKey, JobSpec, UserName, check_user, submit_context};
 use crate::rpc::api::{Api, ApiError, ErrorKind, SubmitRequest, Submitted};
 use crate::spec::{self, Draft, Fault, Place, SpecFlags, Surroundings};
 
@@ -33,7 +35,7 @@ pub struct SubmitArgs {
     /// Print nothing but the job's id
     #[arg(long)]
     parsable: bool,
-    /// Check and say what would happen, but submit nothing
+    /// Print the resolved command, resources, directory and variable names without submitting
     #[arg(long, alias = "test-only")]
     dry_run: bool,
     /// Refuse what no present worker could ever run
@@ -58,7 +60,8 @@ Examples:
   drigs submit job.yaml --wait
 
 A script says its flags in `#DRIGS` lines (`#DRIGS -G 2 -t 1h`); `#SBATCH` lines are understood too.
-Flags of the command line win over those. The job gets no variable of this shell but those named with -e.";
+Flags of the command line win over those.
+The job gets your umask and your active venv or conda environment. Pass other variables with -e or --export.";
 
 fn key(text: &str) -> Result<String, String> {
     match text.is_empty() || text.len() > 200 || text.chars().any(char::is_control) {
@@ -73,8 +76,12 @@ fn user(text: &str) -> Result<String, String> {
 }
 
 fn is_spec_file(name: &str) -> bool {
-    let extension = Path::new(name).extension().and_then(|extension| extension.to_str());
-    matches!(extension, Some("yaml" | "yml" | "json"))
+    has_extension(name, &["yaml", "yml", "json"])
+}
+
+fn has_extension(name: &str, known: &[&str]) -> bool {
+    let extension = Path::new(name).extension().unwrap_or_default();
+    known.iter().any(|known| extension.eq_ignore_ascii_case(known))
 }
 
 pub async fn run(args: SubmitArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
@@ -86,7 +93,7 @@ pub async fn run(args: SubmitArgs, session: &mut Session<'_, impl Api>) -> Resul
     }
     let key = args.key.clone().unwrap_or_else(|| Uuid::new_v4().to_string());
     let request = SubmitRequest {
-        spec,
+        spec: spec.clone(),
         user: args
             .user
             .as_ref()
@@ -96,7 +103,6 @@ pub async fn run(args: SubmitArgs, session: &mut Session<'_, impl Api>) -> Resul
         dry_run: args.dry_run,
         user_is_meant: args.user.is_some(),
     };
-    let queue = request.spec.queue.clone();
     let submitted = session.api.submit(request).await.map_err(|error| maybe_taken(error, &key))?;
     for warning in &submitted.warnings {
         session.screen.note(format!("drigs: warning: {warning}"));
@@ -104,9 +110,8 @@ pub async fn run(args: SubmitArgs, session: &mut Session<'_, impl Api>) -> Resul
     let of_tasks =
         if submitted.tasks > 1 { format!(", {}", tasks(&submitted)) } else { String::new() };
     let Some(id) = submitted.job_id else {
-        return session.screen.show(&submitted, |_| {
-            format!("this would be taken: {} in queue {queue}\n", tasks(&submitted))
-        });
+        let dry_run = dry_run::DryRun::new(&spec, &submitted);
+        return session.screen.show(&dry_run, |_| dry_run.text());
     };
     match args.parsable {
         true => session.screen.print(&format!("{id}\n"))?,
@@ -153,7 +158,7 @@ pub fn read_command(
     let mut flags = flags.into_draft(&environment, Place::new)?;
     flags.command = Some(words);
     flags.places.insert("command", Place::new("submit"));
-    Ok(flags.over(Draft::default()).finish(&around)?)
+    Ok(context::capture(flags).finish(&around)?)
 }
 
 fn around(screen: &Screen<'_>) -> Surroundings {
@@ -181,7 +186,7 @@ fn read(
         }
         Some(file) => read_source(file, &args.words, environment)?,
     };
-    Ok((flags.over(below).finish(around)?, warnings))
+    Ok((context::capture(flags.over(below)).finish(around)?, warnings))
 }
 
 fn read_source(
@@ -193,10 +198,10 @@ fn read_source(
         "-" => ("stdin", read_text("stdin", &mut std::io::stdin())?),
         file => (file, read_named(file)?),
     };
-    let is_script =
-        spec::unmarked(&text).starts_with("#!") || file.ends_with(".sh") || file.ends_with(".bash");
+    let is_script = spec::unmarked(&text).starts_with("#!") || has_extension(file, &["sh", "bash"]);
     if is_script && !is_spec_file(file) {
-        let script = spec::read_script(name, &text, args, environment)?;
+        let mut script = spec::read_script(name, &text, args, environment)?;
+        script.draft.env.insert(submit_context::SCRIPT.to_owned(), context::script_path(file));
         return Ok((script.draft, script.warnings));
     }
     if !is_spec_file(file) && file != "-" {

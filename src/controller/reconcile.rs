@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::controller::lease::{Lease, Leases};
 use crate::model::{
     Attempt, AttemptId, AttemptReport, Backend, LostAfter, Master, Order, PartStatus, Phase,
-    Timestamp, Worker, WorkerId,
+    Timestamp, Worker, WorkerId, submit_context,
 };
 use crate::scheduler::{Planner, View};
 use crate::state::{Command, State};
@@ -159,7 +159,10 @@ fn master(state: &State, id: AttemptId, attempt: &Attempt) -> Option<Master> {
     let address = asked.and_then(|it| it.master_addr.clone());
     Some(Master {
         address: address.unwrap_or_else(|| first.address.clone()),
-        port: asked.and_then(|it| it.master_port).unwrap_or_else(|| port_of(id, first)),
+        port: asked
+            .and_then(|it| it.master_port)
+            .or_else(|| submit_context::master_port(spec))
+            .unwrap_or_else(|| port_of(id, first)),
     })
 }
 

@@ -1,1 +1,313 @@
-//! The parts of the submitter's shell session that a job inherits.
+//! The submitter's context: directory, umask, Python environment, script path and captured variables.
+//!
+//! The context is stored as reserved `DRIGS_*` entries of [`JobSpec::env`], so it needs no feature level. Workers that do not
+//! know an entry drop it. `python/drigs/context.py` writes the same entries.
+
+pub mod script;
+
+use std::{collections::BTreeMap, fmt::Write as _};
+
+use crate::model::{Backend, JobSpec, Layout};
+
+pub type Variables = BTreeMap<String, String>;
+
+/// The submitter's working directory. The only context entry that the job sees.
+pub const SUBMIT_DIR: &str = "DRIGS_SUBMIT_DIR";
+/// The submitter's umask, in octal.
+pub const UMASK: &str = "DRIGS_UMASK";
+/// The root of the active virtual environment.
+pub const VIRTUAL_ENV: &str = "DRIGS_VIRTUAL_ENV";
+/// The root of the active conda environment.
+pub const CONDA_PREFIX: &str = "DRIGS_CONDA_PREFIX";
+/// The path of a submitted script, absolute or relative to [`SUBMIT_DIR`], or [`STDIN_SCRIPT`].
+pub const SCRIPT: &str = "DRIGS_SCRIPT";
+/// The value of [`SCRIPT`] for a script that has no file.
+pub const STDIN_SCRIPT: &str = "-";
+/// Entries that the shim resolves against the worker's file system, as the job's user.
+pub const RESOLVED_AT_START: [&str; 3] = [VIRTUAL_ENV, CONDA_PREFIX, SCRIPT];
+/// Replaces a captured value for callers who may not read it.
+pub const REDACTED: &str = "<redacted>";
+
+const RESERVED_PREFIX: &str = "DRIGS_";
+const CAPTURED_PREFIX: &str = "DRIGS_EXPORT_";
+const TOKEN_VARIABLES: [&str; 2] = ["DRIGS_TOKEN", "DRIGS_API_KEY"];
+/// Shorter tokens occur inside unrelated values by chance, so only whole values are compared with them.
+const MIN_EMBEDDED_TOKEN_LEN: usize = 16;
+const GPU_VARIABLES: [&str; 3] =
+    ["CUDA_DEVICE_ORDER", "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES"];
+const RANK_VARIABLES: [&str; 13] = [
+    "GROUP_RANK",
+    "GROUP_WORLD_SIZE",
+    "LOCAL_RANK",
+    "LOCAL_WORLD_SIZE",
+    "RANK",
+    "ROLE_NAME",
+    "ROLE_RANK",
+    "ROLE_WORLD_SIZE",
+    "TORCHELASTIC_MAX_RESTARTS",
+    "TORCHELASTIC_RESTART_COUNT",
+    "TORCHELASTIC_RUN_ID",
+    "TORCHELASTIC_USE_AGENT_STORE",
+    "WORLD_SIZE",
+];
+/// Variables that describe the submitter's login session and would be wrong on a worker.
+const SESSION_VARIABLES: [&str; 12] = [
+    "_",
+    "DBUS_SESSION_BUS_ADDRESS",
+    "DISPLAY",
+    "HOME",
+    "HOSTNAME",
+    "LOGNAME",
+    "OLDPWD",
+    "PWD",
+    "SHELL",
+    "SHLVL",
+    "USER",
+    "XDG_RUNTIME_DIR",
+];
+const UNCAPTURED_PREFIXES: [&str; 5] =
+    [RESERVED_PREFIX, "SLURM_", "SLURMD_", "SSH_", "XDG_SESSION_"];
+
+/// How much of the submitter's environment a job gets, in addition to the variables named explicitly.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Export {
+    None,
+    /// The active venv or conda environment.
+    #[default]
+    ActiveEnvironment,
+    All,
+}
+
+/// Records the submitting process's variables (`shell`) in a job's `env`. Existing entries of `env` take precedence.
+pub fn capture(env: &mut Variables, shell: &Variables, export: Export) {
+    let mut context = Variables::new();
+    // Setting one of these variables explicitly chooses the interpreter.
+    let is_chosen = ["PATH", "VIRTUAL_ENV", "CONDA_PREFIX", VIRTUAL_ENV, CONDA_PREFIX]
+        .iter()
+        .any(|name| env.contains_key(*name));
+    if export != Export::None && !is_chosen {
+        context.extend(active_environments(shell));
+    }
+    if export == Export::All {
+        for (name, value) in shell {
+            if is_capturable(name) && !env.contains_key(name) && !contains_token(value, shell) {
+                context.insert(format!("{CAPTURED_PREFIX}{name}"), escape(value));
+            }
+        }
+    }
+    context.append(env);
+    *env = context;
+}
+
+fn active_environments(shell: &Variables) -> impl Iterator<Item = (String, String)> {
+    let root = |name: &str| shell.get(name).filter(|root| root.starts_with('/'));
+    let (venv, conda) = (root("VIRTUAL_ENV"), root("CONDA_PREFIX"));
+    let path_index = |root: Option<&String>| {
+        let bin = format!("{}/bin", root?);
+        shell.get("PATH")?.split(':').position(|dir| dir == bin)
+    };
+    let conda_shadows_venv =
+        path_index(conda).zip(path_index(venv)).is_some_and(|(conda, venv)| conda < venv);
+    [(VIRTUAL_ENV, venv.filter(|_| !conda_shadows_venv)), (CONDA_PREFIX, conda)]
+        .into_iter()
+        .filter_map(|(name, root)| Some((name.to_owned(), root?.clone())))
+}
+
+fn is_capturable(name: &str) -> bool {
+    !name.is_empty()
+        && !name.contains(|c: char| c == '=' || c.is_whitespace() || c.is_control())
+        && !SESSION_VARIABLES.contains(&name)
+        && !UNCAPTURED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+fn contains_token(value: &str, shell: &Variables) -> bool {
+    let tokens = TOKEN_VARIABLES.iter().filter_map(|name| shell.get(*name));
+    tokens.filter(|token| !token.is_empty()).any(|token| {
+        value == token || (token.len() >= MIN_EMBEDDED_TOKEN_LEN && value.contains(token))
+    })
+}
+
+/// Writes `%` and control characters as `%XX`. A spec may not contain line breaks, but exported shell functions do.
+fn escape(value: &str) -> String {
+    let mut escaped = String::new();
+    for c in value.chars() {
+        if c == '%' || c.is_control() {
+            let _ = write!(escaped, "%{:02X}", u32::from(c));
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
+fn unescape(escaped: &str) -> String {
+    let mut parts = escaped.split('%');
+    let mut value = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let code = part.get(..2).and_then(|hex| u8::from_str_radix(hex, 16).ok());
+        value.push(code.map_or('%', char::from));
+        value.push_str(if code.is_some() { &part[2..] } else { part });
+    }
+    value
+}
+
+/// The variables captured by `--export ALL`, under their original names.
+pub fn captured(env: &Variables) -> impl Iterator<Item = (String, String)> + '_ {
+    env.iter().filter(|(_, value)| *value != REDACTED).filter_map(|(name, value)| {
+        let name = name.strip_prefix(CAPTURED_PREFIX).filter(|name| is_capturable(name))?;
+        Some((name.to_owned(), unescape(value)))
+    })
+}
+
+/// The variables that the user set by name, and [`SUBMIT_DIR`].
+pub fn explicit(env: &Variables) -> impl Iterator<Item = (String, String)> + '_ {
+    env.iter()
+        .filter(|(name, _)| !name.starts_with(RESERVED_PREFIX) || *name == SUBMIT_DIR)
+        .map(|(name, value)| (name.clone(), value.clone()))
+}
+
+pub fn umask(env: &Variables) -> Option<u32> {
+    u32::from_str_radix(env.get(UMASK)?, 8).ok().filter(|mask| *mask <= 0o777)
+}
+
+/// Hides the values captured by `--export ALL`, for callers other than the job's owner and admins.
+pub fn redact(spec: &mut JobSpec) {
+    for (_, value) in spec.env.iter_mut().filter(|(name, _)| name.starts_with(CAPTURED_PREFIX)) {
+        REDACTED.clone_into(value);
+    }
+}
+
+/// The sorted names of the explicit and captured variables, without the other context entries.
+pub fn variable_names(spec: &JobSpec) -> Vec<&str> {
+    let mut names: Vec<&str> = spec
+        .env
+        .keys()
+        .map(|name| name.strip_prefix(CAPTURED_PREFIX).unwrap_or(name))
+        .filter(|name| ![SUBMIT_DIR, UMASK].contains(name) && !RESOLVED_AT_START.contains(name))
+        .collect();
+    names.sort_unstable();
+    names.dedup();
+    names
+}
+
+/// The command as a user would type it: for a script, its interpreter, path and arguments instead of its text.
+pub fn display_command(spec: &JobSpec) -> Vec<&str> {
+    let (mut words, args) =
+        match spec.env.get(SCRIPT).zip(script::ScriptCommand::decode(&spec.command)) {
+            Some((path, script)) => {
+                ([script.interpreter(), vec![path.as_str()]].concat(), script.args)
+            }
+            None => (Vec::new(), spec.command.as_slice()),
+        };
+    words.extend(args.iter().map(String::as_str));
+    words
+}
+
+/// The rendezvous port that the user chose by setting `MASTER_PORT` explicitly.
+pub fn master_port(spec: &JobSpec) -> Option<u16> {
+    spec.env.get("MASTER_PORT")?.parse().ok().filter(|port| *port != 0)
+}
+
+/// One warning for each variable of `spec` that the worker will replace or drop.
+pub fn override_warnings(spec: &JobSpec) -> Vec<String> {
+    let warning = |name| Some(format!("your {name} is ignored: {}", override_reason(spec, name)?));
+    variable_names(spec).into_iter().filter_map(warning).collect()
+}
+
+fn override_reason(spec: &JobSpec, name: &str) -> Option<&'static str> {
+    let has_ranks = spec.backend == Backend::Distributed;
+    let is_gang = has_ranks || spec.layout != Layout::Single;
+    let has_port_setting = spec.distribution.as_ref().is_some_and(|it| it.master_port.is_some());
+    Some(match name {
+        "CUDA_DEVICE_ORDER" if spec.env.get(name).is_some_and(|it| it == "PCI_BUS_ID") => {
+            return None;
+        }
+        "CUDA_MPS_PINNED_DEVICE_MEM_LIMIT" if spec.request.gpus.sharing => {
+            "DRIGS sets it from --gpu-mem"
+        }
+        "MASTER_ADDR" if is_gang => {
+            "DRIGS sets it to `distribution.master_addr`, or else to the worker of rank 0"
+        }
+        "MASTER_PORT" if is_gang && has_port_setting => {
+            "`distribution.master_port` takes precedence"
+        }
+        "MASTER_PORT" if is_gang && master_port(spec).is_none() => {
+            "to choose the port, pass -e MASTER_PORT=N with N from 1 to 65535"
+        }
+        _ if GPU_VARIABLES.contains(&name) => {
+            "DRIGS sets it for the allocated GPUs; request GPUs with --gpus"
+        }
+        _ if has_ranks && RANK_VARIABLES.contains(&name) => {
+            "DRIGS sets it for each rank; choose the number of ranks with --ranks"
+        }
+        _ if name.starts_with(RESERVED_PREFIX) => {
+            "names that start with DRIGS_ are reserved; use another name"
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn variables(pairs: &[(&str, &str)]) -> Variables {
+        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+    }
+
+    fn spec(explicit: &[(&str, &str)], shell: &[(&str, &str)], export: Export) -> JobSpec {
+        let mut env = variables(explicit);
+        capture(&mut env, &variables(shell), export);
+        JobSpec { env, ..JobSpec::default() }
+    }
+
+    #[test]
+    fn captured_values_round_trip_without_the_token() {
+        let kept =
+            [("BASH_FUNC_f%%", "() { :\n}"), ("PS1", "\u{1b}[1m%41 ü\u{85}%"), ("EMPTY", "")];
+        let skipped = [
+            ("DRIGS_TOKEN", "0123456789abcdef"),
+            ("AUTH", "Bearer 0123456789abcdef"),
+            ("PWD", "/"),
+            ("SEED", "1"),
+        ];
+        let mut spec = spec(&[("SEED", "2")], &[&kept[..], &skipped[..]].concat(), Export::All);
+        assert_eq!(spec.check(), Ok(()));
+        assert_eq!(captured(&spec.env).collect::<Variables>(), variables(&kept));
+        redact(&mut spec);
+        assert_eq!(spec.env.values().collect::<Vec<_>>(), [REDACTED, REDACTED, REDACTED, "2"]);
+        assert_eq!(captured(&spec.env).count(), 0);
+    }
+
+    #[test]
+    fn a_captured_entry_cannot_set_a_reserved_variable() {
+        assert_eq!(captured(&variables(&[("DRIGS_EXPORT_DRIGS_JOB_USER", "root")])).count(), 0);
+    }
+
+    #[test]
+    fn the_environment_that_is_first_in_path_is_recorded() {
+        let roots = |explicit: &[(&str, &str)], path, export| {
+            let shell = [("VIRTUAL_ENV", "/v"), ("CONDA_PREFIX", "/c"), ("PATH", path)];
+            spec(explicit, &shell, export).env.into_values().collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(roots(&[], "/v/bin:/c/bin", Export::default()), "/c /v");
+        assert_eq!(roots(&[], "/c/bin:/v/bin", Export::default()), "/c");
+        assert_eq!(roots(&[], "/v/bin", Export::None), "");
+        assert_eq!(roots(&[("PATH", "/bin")], "/v/bin", Export::default()), "/bin");
+    }
+
+    #[test]
+    fn only_replaced_variables_cause_warnings() {
+        let explicit = [("RANK", "0"), ("MASTER_PORT", "29999"), ("DRIGS_X", ""), (UMASK, "077")];
+        let mut spec = spec(&explicit, &[("CUDA_VISIBLE_DEVICES", "3")], Export::All);
+        let names = |spec: &JobSpec| -> Vec<String> {
+            override_warnings(spec)
+                .iter()
+                .map(|it| it.split(' ').nth(1).unwrap().to_owned())
+                .collect()
+        };
+        assert_eq!(names(&spec), ["CUDA_VISIBLE_DEVICES", "DRIGS_X"]);
+        spec.backend = Backend::Distributed;
+        assert_eq!(names(&spec), ["CUDA_VISIBLE_DEVICES", "DRIGS_X", "RANK"]);
+    }
+}

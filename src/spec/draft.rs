@@ -9,6 +9,7 @@ use crate::model::{
     Array, Backend, Bytes, Checkpoint, ComputeCapability, Container, Dependency, Distribution,
     Files, GpuRequest, JobSpec, Launcher, Layout, LostAfter, MilliCpus, Millis, Notice, Pull,
     QueueName, Request, Retry, RetryCause, Stop,
+    submit_context::{Export, SUBMIT_DIR},
 };
 use crate::spec::{
     Fault, Place, Surroundings, files,
@@ -38,6 +39,8 @@ pub struct Draft {
     /// Follow the command.
     pub args: Option<Vec<String>>,
     pub env: BTreeMap<String, String>,
+    /// Applied by the client, which has the environment to capture.
+    pub export: Option<Export>,
     pub working_dir: Option<String>,
     pub container: ContainerDraft,
     pub distribution: DistributionDraft,
@@ -94,10 +97,6 @@ pub struct CheckpointDraft {
 /// How often checkpoints are made unless a spec says otherwise, as in the original DRIGS.
 const CHECKPOINT_INTERVAL: Millis = Millis::from_secs(300);
 
-/// Tells a job where it was submitted. The worker starts it there if that directory exists on its machine and the spec names
-/// none, for there need not be a shared file system.
-pub const SUBMIT_DIR: &str = "DRIGS_SUBMIT_DIR";
-
 impl Draft {
     /// Lays this draft over a weaker one. Environments, labels and volumes are joined.
     pub fn over(self, below: Draft) -> Draft {
@@ -119,6 +118,7 @@ impl Draft {
             args: self.args.or(if self.command.is_some() { None } else { below.args }),
             command: self.command.or(below.command),
             env: joined(below.env, self.env),
+            export: self.export.or(below.export),
             working_dir: self.working_dir.or(below.working_dir),
             container: self.container.over(below.container),
             distribution: self.distribution.over(below.distribution),

@@ -6,7 +6,7 @@ use clap::{Parser, error::ErrorKind};
 
 use crate::model::{
     Array, Backend, Bytes, ComputeCapability, Dependency, Launcher, LostAfter, MilliCpus, Millis,
-    Notice, Pull, RetryCause,
+    Notice, Pull, RetryCause, submit_context::Export,
 };
 use crate::spec::{
     Draft, Fault, Place,
@@ -72,10 +72,10 @@ pub struct SpecFlags {
     #[arg(long, value_name = "GPUS", value_parser = value::gpus, allow_negative_numbers = true, help_heading = "Resources")]
     gpus_per_node: Option<Gpus>,
 
-    /// Set a variable; NAME alone copies its present value. Jobs inherit nothing else from here
+    /// Set a variable; NAME alone copies its current value
     #[arg(short = 'e', long = "env", value_name = "NAME[=VALUE]", help_heading = "Running")]
     env: Vec<String>,
-    /// Variables to set or copy, by commas: PATH,HF_HOME=/data (NONE: the default)
+    /// Variables to pass: ALL, NONE, or a list such as ALL,HF_HOME=/data [default: the active venv or conda environment]
     #[arg(long, value_name = "LIST", help_heading = "Running")]
     export: Option<String>,
     /// Where to run [default: the present directory, where the worker has it too]
@@ -198,9 +198,20 @@ impl SpecFlags {
                 variable(text, environment).map_err(|it| place("--env").fault(it))?;
             draft.env.insert(name, value);
         }
-        if let Some(list) = &self.export {
-            let exported = exported(list, environment).map_err(|it| place("--export").fault(it))?;
-            draft.env.extend(exported);
+        for word in self.export.iter().flat_map(|list| list.split(',')).map(str::trim) {
+            let mode = match word.to_ascii_uppercase().as_str() {
+                "ALL" => Export::All,
+                "NONE" => Export::None,
+                _ => {
+                    let (name, value) =
+                        variable(word, environment).map_err(|it| place("--export").fault(it))?;
+                    draft.env.insert(name, value);
+                    continue;
+                }
+            };
+            if draft.export.replace(mode).is_some_and(|earlier| earlier != mode) {
+                return Err(place("--export").fault("ALL and NONE conflict; use only one"));
+            }
         }
         let gpus = self.gpus.unwrap_or_default();
         let each = self.gpus_per_node.unwrap_or_default();
@@ -299,16 +310,6 @@ fn variable(text: &str, environment: Environment<'_>) -> Result<(String, String)
     match environment(text) {
         Some(value) => Ok((text.to_owned(), value)),
         None => Err(format!("`{text}` is not set here; give it a value ({text}=…)")),
-    }
-}
-
-fn exported(list: &str, environment: Environment<'_>) -> Result<Vec<(String, String)>, String> {
-    match list {
-        "NONE" => Ok(Vec::new()),
-        _ if list.split(',').any(|word| word == "ALL") => Err(String::from(
-            "`ALL` would carry every secret of this shell along; name what the job needs",
-        )),
-        _ => list.split(',').map(|word| variable(word.trim(), environment)).collect(),
     }
 }
 

@@ -5,8 +5,11 @@ mod sbatch;
 mod slurm;
 
 pub use self::slurm::Slurm;
-use crate::model::{Bytes, JobSpec};
-use crate::spec::{Draft, Fault, MAX_TEXT, Place, SpecFlags, flags::Environment, unmarked};
+use crate::model::{
+    Bytes, JobSpec,
+    submit_context::script::{ScriptCommand, normalize},
+};
+use crate::spec::{Draft, Fault, MAX_TEXT, Place, SpecFlags, flags::Environment};
 
 /// A script's draft, and what a person should know about it.
 #[derive(Clone, Debug)]
@@ -14,13 +17,6 @@ pub struct Script {
     pub draft: Draft,
     pub warnings: Vec<String>,
 }
-
-/// Runs an interpreter on a text that was handed over as an argument: the text goes into a file that is already deleted
-/// when the interpreter opens it, so nothing is left behind, and `exec` keeps signals and exit codes as they are.
-const FROM_DELETED_FILE: &str = r#"f=$(mktemp) && printf %s "$1" >"$f" && exec 3<"$f" && rm -f "$f" && shift && exec "$@" || exit 126"#;
-
-/// Interpreters that take a text after `-c` and `$0` after that.
-const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ksh", "zsh", "ash"];
 
 /// Reads a script's text; `file` is what its faults call it, `args` are its own arguments.
 ///
@@ -38,7 +34,7 @@ pub fn read_script(
             "is {size} in size; a script of at most 128K can travel with its job"
         )));
     }
-    let text = unmarked(text);
+    let text = &normalize(text);
     let name = file.rsplit('/').next().unwrap_or(file);
     let mut script = Script { draft: Draft::default(), warnings: Vec::new() };
     let mut slurm: Option<Slurm> = None;
@@ -68,7 +64,7 @@ pub fn read_script(
     }
     script.draft.slurm = slurm;
     script.draft.name.get_or_insert_with(|| name.to_owned());
-    script.draft.command = Some(command(name, text, args));
+    script.draft.command = Some(ScriptCommand { name, text, args }.encode());
     script.draft.places.insert("command", Place::new(file));
     Ok(script)
 }
@@ -98,39 +94,4 @@ fn directives(text: &str) -> impl Iterator<Item = (usize, Line<'_>)> {
 /// The words of a directive, quoted as in a shell; ` #` begins a comment.
 fn words_of(rest: &str, place: &Place) -> Result<Vec<String>, Fault> {
     shlex::split(rest).ok_or_else(|| place.fault("a quotation mark is never closed"))
-}
-
-fn command(name: &str, text: &str, args: &[String]) -> Vec<String> {
-    let interpreter = interpreter(text);
-    let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
-    let mut command = if is_shell(&interpreter) {
-        [owned(&interpreter), owned(&["-c", text, name])].concat()
-    } else {
-        let bootstrap = owned(&["/bin/sh", "-c", FROM_DELETED_FILE, name, text]);
-        [bootstrap, owned(&interpreter), owned(&["/dev/fd/3"])].concat()
-    };
-    command.extend_from_slice(args);
-    command
-}
-
-/// As the kernel reads a `#!` line: a program, and the rest of the line as one argument.
-fn interpreter(text: &str) -> Vec<&str> {
-    let line = text.strip_prefix("#!").and_then(|rest| rest.lines().next()).unwrap_or("");
-    let line = line.trim();
-    match line.split_once([' ', '\t']) {
-        Some((program, argument)) => vec![program, argument.trim()],
-        None if line.is_empty() => vec!["/bin/sh"],
-        None => vec![line],
-    }
-}
-
-fn is_shell(interpreter: &[&str]) -> bool {
-    let base = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
-    let mut program = base(interpreter.first().copied().unwrap_or_default());
-    if program == "env" {
-        let rest = interpreter.get(1).copied().unwrap_or_default();
-        let rest = rest.strip_prefix("-S").unwrap_or(rest);
-        program = base(rest.split_whitespace().next().unwrap_or_default());
-    }
-    SHELLS.contains(&program.as_str())
 }

@@ -86,7 +86,7 @@ impl Position {
     fn look(&self) -> Result<(Chunk, Vec<Printed>, bool), ApiError> {
         loop {
             let dir = self.dir.find(self.attempt).ok_or_else(|| gone(self.attempt.task))?;
-            let chunk = output::read_of(&dir, self.rank, self.offset, CHUNK)
+            let chunk = output::read_with_head(&dir, self.rank, self.offset, CHUNK)
                 .map_err(|error| internal(&error))?;
             let end = chunk.offset + chunk.bytes.len() as u64;
             let times = match self.times {

@@ -84,13 +84,22 @@ impl Process {
 
     /// Whether it handles `signal`, or holds it back to take it later. Most signals end whoever does neither.
     pub fn listens_to(self, signal: Signal) -> bool {
+        self.has_in_masks(signal, &["SigCgt:", "SigBlk:"])
+    }
+
+    /// Whether the process has a handler for `signal`. Also works for a zombie.
+    pub fn catches(self, signal: Signal) -> bool {
+        self.has_in_masks(signal, &["SigCgt:"])
+    }
+
+    fn has_in_masks(self, signal: Signal, masks: &[&str]) -> bool {
         let status = fs::read_to_string(self.proc_dir().join("status")).unwrap_or_default();
         let has_it = |kind: &str| {
             let mask = status.lines().find_map(|line| line.strip_prefix(kind)).map(str::trim);
             let mask = mask.and_then(|mask| u64::from_str_radix(mask, 16).ok());
             mask.is_some_and(|mask| (mask >> (signal.as_raw() - 1)) & 1 == 1)
         };
-        ["SigCgt:", "SigBlk:"].into_iter().any(has_it)
+        masks.iter().copied().any(has_it)
     }
 
     /// Where the kernel tells of whoever has this pid now.

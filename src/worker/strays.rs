@@ -75,7 +75,8 @@ pub struct ByOutput {
 
 pub fn by_output(attempt: &AttemptDir) -> ByOutput {
     let outputs = attempt.outputs().into_iter().filter_map(|path| path.canonicalize().ok());
-    let outputs: Vec<PathBuf> = outputs.collect();
+    let outputs: Vec<PathBuf> =
+        outputs.flat_map(|path| [shim::pipe::proc_link(&path), path]).collect();
     let all = Stat::read_all();
     let living = all.iter().filter(|stat| !stat.zombie).map(|stat| stat.process);
     let mut found = ByOutput::default();

@@ -6,7 +6,7 @@ use std::{
     convert::Infallible,
     ffi::{CStr, CString},
     io, mem,
-    os::fd::{AsRawFd, BorrowedFd, RawFd},
+    os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd},
     os::unix::net::UnixStream,
     ptr,
     time::Duration,
@@ -165,14 +165,36 @@ pub fn duplicate_onto(descriptor: BorrowedFd<'_>, number: RawFd) -> io::Result<(
 /// # Errors
 /// As `poll(2)`, but an interruption counts as waiting too long.
 pub fn wait_readable(descriptor: BorrowedFd<'_>, timeout: Duration) -> io::Result<bool> {
-    let mut poll = libc::pollfd { fd: descriptor.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-    let millis = timeout.as_millis().try_into().unwrap_or(i32::MAX);
-    // SAFETY: the one entry lives on this stack frame for the whole call.
-    match check(unsafe { libc::poll(&raw mut poll, 1, millis) }) {
-        Ok(ready) => Ok(ready > 0),
-        Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(false),
-        Err(error) => Err(error),
+    Ok(poll_readable(&[descriptor], timeout)?[0])
+}
+
+/// Like [`wait_readable`] for several descriptors. Returns which of them are readable.
+///
+/// # Errors
+/// As for [`wait_readable`].
+pub fn poll_readable(descriptors: &[BorrowedFd<'_>], timeout: Duration) -> io::Result<Vec<bool>> {
+    let entry =
+        |fd: &BorrowedFd<'_>| libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+    let mut entries: Vec<libc::pollfd> = descriptors.iter().map(entry).collect();
+    let millis = timeout.as_micros().div_ceil(1000).try_into().unwrap_or(i32::MAX);
+    // SAFETY: the pointer and the length describe `entries`, which outlives the call.
+    match check(unsafe { libc::poll(entries.as_mut_ptr(), entries.len() as libc::nfds_t, millis) })
+    {
+        Err(error) if error.kind() != io::ErrorKind::Interrupted => Err(error),
+        Ok(_) | Err(_) => Ok(entries.iter().map(|entry| entry.revents != 0).collect()),
     }
+}
+
+/// A descriptor that is readable while [`wait_signal`] has a signal to return.
+///
+/// # Errors
+/// As `signalfd(2)`.
+pub fn signal_fd() -> io::Result<OwnedFd> {
+    let signals = every_signal();
+    // SAFETY: the set is valid for the whole call.
+    let fd = check(unsafe { libc::signalfd(-1, &raw const signals, libc::SFD_CLOEXEC) })?;
+    // SAFETY: the descriptor is new, so nothing else owns it.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 /// The user that the other side of a connection ran as when it connected.

@@ -453,9 +453,14 @@ fn submissions() {
     "#]],
     );
     asks(
-        "submit --dry-run -a 0-9 -G 101 -- true",
+        "submit --dry-run --export NONE -C /data -a 0-9 -G 101 -- true",
         expect![[r#"
         this would be taken: 10 tasks in queue default
+        Name         true
+        Command      true
+        Resources    1 CPU, 101 GPUs
+        Directory    /data
+        Variables    none
         ! drigs: warning: no worker has 101 GPUs
         ? submit ["true"] as ada dry
     "#]],

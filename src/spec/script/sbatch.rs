@@ -17,7 +17,6 @@ enum Meaning {
     Switch(&'static str),
     Gres,
     Signal,
-    Export,
     /// Some of its values mean that there is no limit.
     Time,
     /// `COUNT`; a range asks for its least.
@@ -31,9 +30,7 @@ enum Meaning {
     Ignored(&'static str),
 }
 
-use Meaning::{
-    Export, Flag, Gres, Ignored, NodeList, Nodes, Signal, Switch, Tasks, TasksPerNode, Time,
-};
+use Meaning::{Flag, Gres, Ignored, NodeList, Nodes, Signal, Switch, Tasks, TasksPerNode, Time};
 
 /// Long name, short name, meaning.
 const OPTIONS: &[(&str, char, Meaning)] = &[
@@ -55,7 +52,7 @@ const OPTIONS: &[(&str, char, Meaning)] = &[
     ("chdir", 'D', Flag("--chdir")),
     ("workdir", ' ', Flag("--chdir")),
     ("signal", ' ', Signal),
-    ("export", ' ', Export),
+    ("export", ' ', Flag("--export")),
     ("requeue", ' ', Ignored("an attempt that the cluster lost is always tried again")),
     ("no-requeue", ' ', Ignored("an attempt that the cluster lost is always tried again")),
     ("output", 'o', Ignored("`drigs logs` shows what the job writes")),
@@ -136,7 +133,6 @@ impl Translated {
             Time => self.flag("--time", value),
             Gres => self.gres(word, value),
             Signal => self.signal(value),
-            Export => self.export(value),
             Tasks => {
                 self.tasks = value.parse().ok();
                 self.ignore(word, ONCE);
@@ -170,18 +166,5 @@ impl Translated {
     /// `B:USR1@60`: to whom, the signal, and how many seconds before the end. Here it goes to whoever listens to it.
     fn signal(&mut self, value: &str) {
         self.flag("--checkpoint-signal", value.rsplit(':').next().unwrap_or(value));
-    }
-
-    /// `ALL` is so common in scripts that it is no error, but secrets do not travel along.
-    fn export(&mut self, value: &str) {
-        let named: Vec<&str> = value.split(',').filter(|word| *word != "ALL").collect();
-        if named.len() < value.split(',').count() {
-            self.warnings.push(String::from(
-                "`--export=ALL` is ignored: jobs inherit only what is named (`#DRIGS --export NAME,…`)",
-            ));
-        }
-        if !named.is_empty() {
-            self.flag("--export", &named.join(","));
-        }
     }
 }

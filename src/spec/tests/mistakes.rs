@@ -178,7 +178,6 @@ fn scripts() {
             request.gpus.model = "a100"
             request.memory = 8589934592
             time_limit = "86400s"
-            ! bin/job.sh:6: `--export=ALL` is ignored: jobs inherit only what is named (`#DRIGS --export NAME,…`)
             ! bin/job.sh:7: `--output` is ignored: `drigs logs` shows what the job writes
             ! bin/job.sh:8: `-n` is ignored: the script runs once on each node
             ! bin/job.sh:8: `--mail-type` is ignored: no mail is sent

@@ -465,12 +465,7 @@ fn flags_for_running_and_ending() {
     flags("-e NOT_SET", expect!["--env: `NOT_SET` is not set here; give it a value (NOT_SET=…)"]);
     flags("-e =1", expect!["--env: `=1` has no name before its `=`"]);
     flags("-e 'A B=1'", expect![[r#"--env: the name "A B" has ' ' in it"#]]);
-    flags(
-        "--export ALL",
-        expect![
-            "--export: `ALL` would carry every secret of this shell along; name what the job needs"
-        ],
-    );
+    flags("--export ALL,NONE", expect!["--export: ALL and NONE conflict; use only one"]);
     flags("--retry 1000", expect!["--retry: is 1000; at most 100"]);
     flags(
         "--retry-on exit:0",

@@ -12,7 +12,8 @@
 //!                           else the two files below would say
 //!     intent.json           by the agent, before it signals the shim: why to stop, and how soon
 //!     files/                by the agent: what the job has brought with it, and where it runs then
-//!     output                by the job: stdout and stderr; output-3 by rank 3 of a distributed one
+//!     output                by the shim: the job's stdout and stderr; output-3 for rank 3 of a distributed job
+//!     output.head           by the shim: the beginning of an output that exceeded its limit
 //!     exit.json             by the shim: how it ended, and what is left of its tree
 //!   finished/12.0.1/        settled; kept for a while for its output
 //! ```
@@ -117,7 +118,11 @@ impl DataDir {
         }
         let mut builder = DirBuilder::new();
         // Others may have to pass what lies above, and until the end of this nothing is in it.
+        let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+        let missing: Vec<&Path> = root.ancestors().take_while(is_missing).collect();
         builder.recursive(true).mode(0o711).create(root)?;
+        // The umask may have removed the search permission.
+        missing.into_iter().try_for_each(files::let_pass)?;
         builder.mode(0o700);
         let dir = DataDir { root: root.canonicalize()? };
         // Whoever was let through to the files of his job may still need them.

@@ -41,7 +41,7 @@ pub struct Launch {
     /// Of a job that may span workers, which part of it runs here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub portion: Option<Portion>,
-    /// The whole environment; nothing is added.
+    /// The whole environment. The shim resolves the submit context entries in it, and adds `PWD` and the checkpoint to restore.
     pub env: BTreeMap<String, String>,
     pub working_dir: String,
     /// Entered instead where it exists on this machine: there need not be a shared filesystem.
@@ -296,6 +296,13 @@ impl Exit {
         }
     }
 
+    /// Records that the machine's shutdown ended the job, whatever its exit status.
+    pub fn blame_shutdown(&mut self) {
+        self.stopped =
+            Some(Stopped { cause: StopCause::Shutdown, by: "the machine's shutdown".to_owned() });
+        self.finding = None;
+    }
+
     pub fn is_final(&self) -> bool {
         match self.tree {
             Tree::Empty | Tree::Unkillable(_) => true,
@@ -341,6 +348,9 @@ impl Exit {
             && matches!(cause, StopCause::Stall | StopCause::Intent(EndReason::VramLimit))
         {
             return Some(by.clone());
+        }
+        if self.stopped.as_ref().is_some_and(|stopped| stopped.cause == StopCause::Shutdown) {
+            return Some("the machine was shut down".to_owned());
         }
         let killed = self.oom_killed.then(|| OOM_KILLED.to_owned());
         let finding = self.finding.as_ref().filter(|_| killed.is_none()).map(Finding::explain);
@@ -392,6 +402,15 @@ impl Exit {
             (Ended::Signal(_) | Ended::Stuck, None) => EndReason::Signal,
             (Ended::SupervisorLost, None) => EndReason::SupervisorLost,
         }
+    }
+}
+
+impl Ended {
+    /// Whether SIGTERM or SIGHUP ended the job, directly or as a shell reports it (128 + signal).
+    pub fn is_termination(&self) -> bool {
+        [libc::SIGTERM, libc::SIGHUP]
+            .into_iter()
+            .any(|signal| [Ended::Signal(signal), Ended::Exit(128 + signal)].contains(self))
     }
 }
 

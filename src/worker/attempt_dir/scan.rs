@@ -176,8 +176,26 @@ fn find_state(attempt: &AttemptDir, boot_id: &str) -> io::Result<FoundState> {
             Status::Void => FoundState::NeverStarted,
             Status::Running { shim, main } => FoundState::Running { shim, main },
             Status::SupervisorLost { main } => FoundState::SupervisorLost { main },
-            Status::Rebooted => FoundState::Ended(attempt.conclude(Ended::Rebooted, vec![])?),
-            Status::Ended(exit) => FoundState::Ended(exit),
+            Status::Rebooted => {
+                let exit = attempt.conclude(Ended::Rebooted, vec![])?;
+                FoundState::Ended(attribute_to_reboot(attempt, exit, boot_id))
+            }
+            Status::Ended(exit) => FoundState::Ended(attribute_to_reboot(attempt, exit, boot_id)),
         });
     }
+}
+
+/// Blames the shutdown for a job that was terminated during an earlier boot and whose end was never settled. Its shim may have
+/// been killed before it could tell.
+fn attribute_to_reboot(attempt: &AttemptDir, mut exit: Exit, boot_id: &str) -> Exit {
+    let was_killed = exit.ended == Ended::Signal(libc::SIGKILL) && !exit.oom_killed;
+    if exit.stopped.is_none()
+        && (exit.ended.is_termination() || was_killed)
+        && attempt.prepared().is_ok_and(|prepared| prepared.boot_id != boot_id)
+    {
+        exit.blame_shutdown();
+        // If the write fails, the next scan comes to the same conclusion.
+        let _ = attempt.write_exit(&exit);
+    }
+    exit
 }

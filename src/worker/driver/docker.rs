@@ -115,7 +115,7 @@ impl Docker {
 
     /// What the shim is to do for `work`.
     pub fn launch(&self, work: &Work, container: &Container) -> Launch {
-        self.contain(native::launch(work), work, container)
+        self.contain(native::launch_in_container(work), work, container)
     }
 
     fn contain(&self, launch: Launch, work: &Work, container: &Container) -> Launch {
@@ -202,7 +202,7 @@ impl Docker {
     }
 }
 
-fn is_obeyed(name: &str) -> bool {
+pub(super) fn is_obeyed(name: &str) -> bool {
     OBEYED.iter().any(|begins| name.starts_with(begins))
         || name.to_ascii_uppercase().ends_with("_PROXY")
 }

@@ -78,10 +78,10 @@ impl Gang {
 
     /// What a user may set otherwise.
     pub fn defaults(&self) -> impl Iterator<Item = (String, String)> + '_ {
-        let families = ["GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"];
-        let interface = self.interface.iter();
-        let interfaces =
-            interface.flat_map(move |interface| families.map(|name| (name, interface.clone())));
+        // Without `=`, NCCL treats the name as a prefix: `eth1` would also match `eth10`.
+        let interfaces = self.interface.iter().flat_map(|name| {
+            [("GLOO_SOCKET_IFNAME", name.clone()), ("NCCL_SOCKET_IFNAME", format!("={name}"))]
+        });
         // A peer that is gone ends the others, instead of being waited for.
         let watched = ("TORCH_NCCL_ASYNC_ERROR_HANDLING", String::from("1"));
         interfaces.chain([watched]).map(named)
@@ -177,6 +177,13 @@ impl Gang {
         };
         self.first_rank == 0 && everywhere.iter().any(is_taken)
     }
+}
+
+/// Splits a result of [`Gang::command`] into the `torchrun` invocation, if there is one, and the job's own command.
+pub fn split_launcher(argv: &[String]) -> (&[String], &[String]) {
+    let is_torchrun = argv.first().is_some_and(|program| program == "torchrun");
+    let options = argv.windows(TORCHRUN.len()).position(|words| words == TORCHRUN);
+    argv.split_at(options.filter(|_| is_torchrun).map_or(0, |at| at + TORCHRUN.len()))
 }
 
 /// How an attempt ends whose ranks cannot be started here.

@@ -1,10 +1,16 @@
 //! Runs a job as plain processes of this machine.
 
+mod container;
+
 use std::{collections::BTreeMap, env};
 
+pub use self::container::launch_in_container;
 use super::{Work, checkpoints::Checkpoints, gang::Gang, gpu_env, named};
 use crate::{
-    model::{GpuUuid, TaskId},
+    model::{
+        GpuUuid, TaskId,
+        submit_context::{self, RESOLVED_AT_START, SUBMIT_DIR},
+    },
     worker::{
         account::Account,
         attempt_dir::{Brought, Held, Hooks, Launch},
@@ -15,13 +21,16 @@ use crate::{
 /// What a job may see of the agent's own environment, beside `LC_*`. Everything else stays behind: secrets, what would
 /// change how programs load (`LD_PRELOAD`, `PYTHONHOME`), and what an outer scheduler or launcher has set
 /// (`CUDA_*`, `NCCL_*`, `SLURM_*`, `RANK`, …).
-const INHERITED: [&str; 10] =
-    ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "TZ", "TERM", "TMPDIR", MPS];
+const INHERITED: [&str; 11] =
+    ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "TZ", "TERM", "TMPDIR", LIBRARY_PATH, MPS];
+/// Hosted notebooks provide the GPU driver through this variable.
+const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
+/// Inherited from the agent in lower or upper case.
+const PROXIES: [&str; 5] = ["http_proxy", "https_proxy", "ftp_proxy", "all_proxy", "no_proxy"];
 /// Where NVIDIA's Multi-Process Service is found that this machine's owner has started.
 const MPS: &str = "CUDA_MPS_PIPE_DIRECTORY";
-const UMASK: u32 = 0o022;
-/// Where the client stood. A job that names no working directory starts there, where that exists.
-const SUBMIT_DIR: &str = "DRIGS_SUBMIT_DIR";
+/// For hooks, and for jobs whose client sent no umask.
+pub const DEFAULT_UMASK: u32 = 0o022;
 
 /// What the shim is to do for `work`, with the agent's own environment and a nonce made now.
 pub fn launch(work: &Work) -> Launch {
@@ -51,7 +60,7 @@ fn launch_with(
         working_dir: work.working_dir.clone().unwrap_or_else(home),
         preferred_dir: submitted_from.cloned(),
         env,
-        umask: UMASK,
+        umask: submit_context::umask(&work.env).unwrap_or(DEFAULT_UMASK),
         time_limit: work.limits.time,
         lost_after: work.limits.lost_after,
         stop_signal: work.limits.stop_signal,
@@ -80,16 +89,33 @@ fn environment(
     inherited: impl Iterator<Item = (String, String)>,
     nonce: &str,
 ) -> BTreeMap<String, String> {
-    let mut env: BTreeMap<String, String> =
-        inherited.filter(|(name, _)| is_inherited(name)).collect();
+    let captured: BTreeMap<String, String> = submit_context::captured(&work.env).collect();
+    // Programs prefer `https_proxy` to `HTTPS_PROXY`, so the user's variable replaces both spellings.
+    let is_users =
+        |name: &str| work.env.keys().chain(captured.keys()).any(|it| it.eq_ignore_ascii_case(name));
+    let mut env: BTreeMap<String, String> = inherited
+        .filter(|(name, _)| is_inherited(name) || (is_proxy(name) && !is_users(name)))
+        .collect();
+    env.insert("PYTHONUNBUFFERED".to_owned(), "1".to_owned());
     let processes = work.gang.as_ref().map_or(1, |gang| u64::from(gang.ranks.max(1)));
     let threads = (work.cpus.0 / 1000 / processes).max(1);
     env.insert("OMP_NUM_THREADS".to_owned(), threads.to_string());
     env.extend(work.gang.iter().flat_map(Gang::defaults));
     env.extend(slurm(work));
-    let is_own = |name: &str| !name.starts_with("DRIGS_") || name == SUBMIT_DIR;
-    let own = work.env.iter().filter(|(name, _)| is_own(name));
-    env.extend(own.map(|(name, value)| (name.clone(), value.clone())));
+    for (name, value) in captured {
+        let value = match env.get(&name) {
+            // The submitter's machine does not know where this worker's driver is.
+            Some(workers) if name == LIBRARY_PATH && *workers != value => {
+                format!("{value}:{workers}").trim_matches(':').to_owned()
+            }
+            Some(_) | None => value,
+        };
+        env.insert(name, value);
+    }
+    env.extend(submit_context::explicit(&work.env));
+    for name in RESOLVED_AT_START {
+        env.extend(work.env.get(name).map(|value| named((name, value.clone()))));
+    }
     env.extend(identity(work, nonce));
     env.extend(work.user.clone().map(|user| named(("DRIGS_JOB_USER", user))));
     env.extend(gpu_env::variables(work));
@@ -101,6 +127,10 @@ fn environment(
 /// Whether a job has it from the agent, if nobody said otherwise.
 pub fn is_inherited(name: &str) -> bool {
     INHERITED.contains(&name) || name.starts_with("LC_")
+}
+
+fn is_proxy(name: &str) -> bool {
+    PROXIES.iter().any(|proxy| proxy.eq_ignore_ascii_case(name))
 }
 
 fn identity(work: &Work, nonce: &str) -> [(String, String); 7] {
@@ -255,6 +285,7 @@ mod tests {
             NVIDIA_VISIBLE_DEVICES=void
             OMP_NUM_THREADS=2
             PATH=/bin
+            PYTHONUNBUFFERED=1
         "#]],
         );
     }
@@ -294,6 +325,7 @@ mod tests {
             NVIDIA_VISIBLE_DEVICES=GPU-a,GPU-b
             OMP_NUM_THREADS=1
             PATH=/opt/bin
+            PYTHONUNBUFFERED=1
         "#]],
         );
     }
@@ -346,6 +378,7 @@ mod tests {
                 NVIDIA_VISIBLE_DEVICES=void
                 OMP_NUM_THREADS=2
                 PATH=/bin
+                PYTHONUNBUFFERED=1
                 SHELL=/bin/zsh
                 USER=ann
             "#]],
@@ -389,9 +422,10 @@ mod tests {
                 LOCAL_WORLD_SIZE=4
                 MASTER_ADDR=10.0.0.7
                 MASTER_PORT=20001
-                NCCL_SOCKET_IFNAME=eth1
+                NCCL_SOCKET_IFNAME==eth1
                 NVIDIA_VISIBLE_DEVICES=void
                 OMP_NUM_THREADS=2
+                PYTHONUNBUFFERED=1
                 ROLE_NAME=default
                 ROLE_WORLD_SIZE=8
                 TORCHELASTIC_MAX_RESTARTS=3

@@ -15,11 +15,11 @@ use super::{
     start::{self, StartError},
     tree,
 };
-use crate::model::Millis;
+use crate::model::{Millis, submit_context::RESOLVED_AT_START};
 use crate::worker::{
     attempt_dir::{AttemptDir, Ended, Exit, Launch, Stopped},
     clock::{BootTime, wall_clock},
-    driver::gpu_env,
+    driver::{gpu_env, native::DEFAULT_UMASK},
     sys::{self, Reaped, SingleThreaded, WaitStatus},
 };
 
@@ -146,6 +146,8 @@ fn as_launch(launch: &Launch, program: &str, more: BTreeMap<String, String>) -> 
         // The job's indices are not valid outside its cgroup or container.
         *devices = gpu_env::uuid_list(&launch.held.gpus);
     }
+    // A hook may run as root, so it must not activate the submitter's environment.
+    env.retain(|name, _| !RESOLVED_AT_START.contains(&name.as_str()));
     env.insert("PATH".to_owned(), PATH.to_owned());
     env.extend(more);
     Launch {
@@ -154,6 +156,7 @@ fn as_launch(launch: &Launch, program: &str, more: BTreeMap<String, String>) -> 
         env,
         working_dir: "/".to_owned(),
         preferred_dir: None,
+        umask: DEFAULT_UMASK,
         container: None,
         groups: Vec::new(),
         account: None,

@@ -3,14 +3,15 @@
 
 use std::{
     io,
-    os::unix::fs::{FileExt, fchown},
-    time::Duration,
+    os::{fd::BorrowedFd, unix::fs::FileExt},
+    time::{Duration, Instant},
 };
 
 use rustix::process::Signal;
 
 use super::{
     output::Output,
+    pipe,
     start::{self, Main, StartError},
     tree,
 };
@@ -22,7 +23,7 @@ use crate::{
         driver::{checkpoints::Checkpoints, docker},
         process::Process,
         symptom::{self, Finding},
-        sys::{SingleThreaded, WaitStatus},
+        sys::{self, SingleThreaded, WaitStatus},
         tail,
     },
 };
@@ -94,8 +95,9 @@ impl Members {
         let is_it = |member: &&mut Member| member.lives && member.main.process.pid == pid;
         let Some(member) = self.all.iter_mut().find(is_it) else { return };
         member.lives = false;
+        member.output.copy_from_pipe();
         let ended = match status {
-            WaitStatus::Exited(code) => match member.main.check_start(launch) {
+            WaitStatus::Exited(code) => match member.main.check_start() {
                 Ok(()) if code == docker::REFUSED && launch.container.is_some() => {
                     member.refusal().unwrap_or(Ended::Exit(code))
                 }
@@ -163,10 +165,30 @@ impl Members {
         }
     }
 
-    /// Drops what is too much of each output, and says when to look again.
-    pub fn keep_to_limits(&mut self, now: BootTime) -> Duration {
-        let waits = self.all.iter_mut().map(|member| member.output.keep_to_limit(now));
-        waits.min().expect("there is at least one")
+    /// Copies what is waiting in the pipes to the output files.
+    pub fn copy_output(&mut self) {
+        self.all.iter_mut().for_each(|member| member.output.copy_from_pipe());
+    }
+
+    /// Copies output as it arrives, until `signals` is readable or `timeout` has passed.
+    pub fn copy_output_until(&mut self, signals: BorrowedFd<'_>, timeout: Duration) {
+        let began = Instant::now();
+        while let Some(left) = timeout.checked_sub(began.elapsed()) {
+            let pipes = self.all.iter().map(|member| member.output.pipe());
+            let descriptors: Vec<_> = pipes.chain([signals]).collect();
+            let Ok(readable) = sys::poll_readable(&descriptors, left) else { return };
+            for (member, _) in self.all.iter_mut().zip(&readable).filter(|(_, ready)| **ready) {
+                member.output.copy_from_pipe();
+            }
+            if readable.last() == Some(&true) {
+                return;
+            }
+        }
+    }
+
+    /// Whether a main process that has not been reaped yet has a handler for `signal`.
+    pub fn any_handles(&self, signal: Signal) -> bool {
+        self.all.iter().any(|member| member.lives && member.main.process.catches(signal))
     }
 
     /// When one of them printed something last.
@@ -184,11 +206,8 @@ impl Member {
         rank: Option<u32>,
     ) -> Result<Member, StartError> {
         let output = Output::create(dir, rank, launch.log_limit)?;
-        if let Some(account) = &launch.account {
-            // Programs open it again as /dev/stdout.
-            fchown(output.file(), Some(account.uid), Some(account.gid))?;
-        }
-        let main = start::start(proof, launch, output.file(), || {
+        let stdout = pipe::open_writer(output.pipe())?;
+        let main = start::start(proof, launch, &stdout, || {
             // What a container calls so is a place of its own.
             let checkpoints = launch.checkpoints.as_ref().filter(|_| launch.container.is_none());
             checkpoints.into_iter().for_each(Checkpoints::make_dir);

@@ -2,16 +2,29 @@
 //! limit and the limit of lost contact by itself, and writes down how the attempt ended. It has one thread and no async
 //! runtime, and is forked by the launcher.
 
+mod activate;
 mod hook;
 mod members;
 mod oom_kills;
 pub mod output;
+pub(super) mod pipe;
+pub(super) mod script;
+mod shutdown;
 mod start;
 mod stop;
 pub mod times;
 mod tree;
 
-use std::{ffi::CStr, fs::File, io, os::unix::net::UnixDatagram, time::Duration};
+use std::{
+    ffi::CStr,
+    fs::File,
+    io,
+    os::{
+        fd::{AsFd, OwnedFd},
+        unix::net::UnixDatagram,
+    },
+    time::Duration,
+};
 
 use rustix::{
     process::{Signal, getpid, set_child_subreaper, setpgid},
@@ -65,6 +78,9 @@ const LEAST_OOM_VICTIM: u64 = 64 << 20;
 const KILL: i32 = Signal::KILL.as_raw();
 /// What a shell makes of a program that was killed.
 const KILLED: i32 = FIRST_SIGNAL + KILL;
+/// The longest time between two checks of the limits.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const AGENT_SOCKET: &str = "agent.sock";
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
@@ -89,6 +105,12 @@ struct Shim {
     /// It was asked for a checkpoint ahead of its time limit.
     notified: bool,
     ladder: Option<Ladder>,
+    /// Readable while a signal is pending.
+    signals: OwnedFd,
+    /// The job was seen with a SIGTERM handler, so any exit code may be its response to that signal.
+    handles_sigterm: bool,
+    /// When the shim first got a termination signal that the agent had not announced.
+    shutdown_signal_at: Option<BootTime>,
 }
 
 /// Runs one attempt to its end, in a process just forked by the launcher, whose working directory is the data directory.
@@ -166,7 +188,7 @@ fn notify(data: &DataDir, attempt: AttemptId) {
     let send = || {
         let socket = UnixDatagram::unbound()?;
         socket.set_write_timeout(Some(NOTIFY_PATIENCE))?;
-        socket.send_to(attempt.to_string().as_bytes(), data.root().join("agent.sock"))
+        socket.send_to(attempt.to_string().as_bytes(), data.root().join(AGENT_SOCKET))
     };
     let _ = send();
 }
@@ -182,7 +204,9 @@ impl Shim {
         let (started, started_at) = (BootTime::now(), wall_clock());
         launch.groups.iter().try_for_each(Group::create).map_err(StartError::group)?;
         let oom_kills = OomKills::watch(launch.groups.iter().map(|group| &*group.path), started);
-        let members = Members::start(proof, dir, &launch)?;
+        let signals = sys::signal_fd()?;
+        let members = Members::start(proof, dir, &launch)
+            .inspect_err(|_| start::remove_script_copies(proof, &launch))?;
         Ok(Shim {
             data: data.clone(),
             dir: dir.clone(),
@@ -201,6 +225,9 @@ impl Shim {
             stalled: false,
             notified: false,
             ladder: None,
+            signals,
+            handles_sigterm: false,
+            shutdown_signal_at: None,
         })
     }
 
@@ -213,10 +240,12 @@ impl Shim {
         // An agent that wanted to stop it before the claim was there could signal nobody.
         self.obey_intent(None);
         loop {
+            self.handles_sigterm = self.handles_sigterm || self.members.any_handles(Signal::TERM);
             let has_children = self.reap();
             let now = BootTime::now();
-            let next_look = self.members.keep_to_limits(now);
+            self.members.copy_output();
             if !has_children {
+                self.attribute_to_shutdown();
                 let tree = self.remove_container();
                 return self.finish(proof, tree);
             }
@@ -225,10 +254,41 @@ impl Shim {
             if self.climb_ladder(now) == Some(Rung::GiveUp) {
                 return self.finish(proof, Tree::Unkillable(pids_alive()));
             }
-            let signal = sys::wait_signal(self.wait_at_most(next_look));
-            if matches!(signal.and_then(Signal::from_named_raw), Some(Signal::TERM | Signal::INT)) {
-                self.obey_intent(Some(StopCause::Shutdown));
+            self.wait_for_signal(self.wait_at_most(CHECK_INTERVAL));
+        }
+    }
+
+    /// Copies output until a signal arrives or `timeout` has passed, then handles the next pending signal.
+    fn wait_for_signal(&mut self, timeout: Duration) {
+        self.members.copy_output_until(self.signals.as_fd(), timeout);
+        let signal = sys::wait_signal(Duration::ZERO).and_then(Signal::from_named_raw);
+        if matches!(signal, Some(Signal::TERM | Signal::INT)) {
+            self.obey_intent(Some(StopCause::Shutdown));
+        }
+    }
+
+    /// Marks a job that seemed to end by itself as stopped if the machine turns out to be shutting down.
+    fn attribute_to_shutdown(&mut self) {
+        let Some(exit) = self.exit.as_ref().filter(|exit| exit.stopped.is_none()) else { return };
+        let agent =
+            UnixDatagram::unbound().and_then(|it| it.connect(self.data.root().join(AGENT_SOCKET)));
+        let window = shutdown::attribution_window(exit, self.handles_sigterm, agent.is_err());
+        let deadline = self.started + exit.ran_for + window;
+        self.wait_for_signal(Duration::ZERO);
+        let is_stopping = window > Millis(0)
+            && self.shutdown_signal_at.is_none()
+            && shutdown::system_is_stopping();
+        if window > Millis(0) && !is_stopping && self.shutdown_signal_at.is_none() {
+            // Keeps the exit status if the shim is killed while it waits.
+            let _ = self.publish_exit(Tree::Draining(Vec::new()));
+            while self.shutdown_signal_at.is_none() && BootTime::now() < deadline {
+                self.wait_for_signal(deadline.since(BootTime::now()).to_duration());
             }
+        }
+        let was_signalled =
+            self.shutdown_signal_at.is_some_and(|at| at <= deadline + shutdown::SHORT_WINDOW);
+        if let Some(exit) = self.exit.as_mut().filter(|_| is_stopping || was_signalled) {
+            exit.blame_shutdown();
         }
     }
 
@@ -247,6 +307,7 @@ impl Shim {
         };
         if self.judged < self.members.count_ended() {
             self.judged = self.members.count_ended();
+            self.members.copy_output();
             self.judge(has_children);
         }
         has_children
@@ -342,6 +403,7 @@ impl Shim {
         if self.exit.is_none() {
             self.exit = Some(self.describe_end(Ended::Stuck));
         }
+        start::remove_script_copies(proof, &self.launch);
         if self.launch.hooks.epilog.is_some() {
             // Not the last word, so a failure costs nothing yet.
             let _ = self.publish_exit(Tree::Draining(Vec::new())).and_then(Unsynced::sync);
@@ -444,6 +506,7 @@ impl Shim {
                 self.stop(cause, &intent.by, intent.notice, intent.grace);
             }
             (None, Some(cause)) => {
+                self.shutdown_signal_at.get_or_insert_with(BootTime::now);
                 self.stop(cause, "a signal to its shim", Millis(0), self.launch.grace);
             }
             (None, None) => {}

@@ -1,11 +1,12 @@
-//! What a job prints: one file, kept to a limit by punching holes over its oldest part. So an offset in the output is an
-//! offset in the file for ever, and nothing that is written meanwhile can be lost, as it would by rotation.
+//! A job's output file. The shim copies the job's pipe into it, and enforces the size limit by punching holes over the oldest
+//! part, so offsets never change. Before the first hole, the beginning of the output is saved as `output.head`.
 //!
-//! Where a filesystem has no holes, the file is cut to nothing instead, and `output.dropped` says how much went before.
+//! On a file system without holes, the file is truncated instead, and `output.dropped` holds the offset at which it begins.
 
 use std::{
     fs::{self, File, OpenOptions},
-    io::{self, ErrorKind, Write},
+    io::{self, ErrorKind, Read, Write},
+    os::fd::{AsFd, BorrowedFd},
     os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
     path::Path,
     time::Duration,
@@ -16,9 +17,9 @@ use rustix::{
     io::Errno,
 };
 
-use super::times::Times;
+use super::{CHECK_INTERVAL, pipe, times::Times};
 use crate::{
-    model::Millis,
+    model::Bytes,
     worker::{
         attempt_dir::{AttemptDir, Exit, create_private},
         clock::BootTime,
@@ -27,8 +28,14 @@ use crate::{
 
 /// Of the file beside the output that counts what was cut.
 const DROPPED: &str = "dropped";
-const LONGEST_WAIT: Duration = Duration::from_secs(1);
-const SHORTEST_WAIT: Duration = Duration::from_millis(5);
+/// Extension of the file with the beginning of an output that exceeded its limit.
+const HEAD: &str = "head";
+/// The most that is copied when the head, or the tail of a truncated file, is saved.
+const MAX_SAVED_BYTES: u64 = 8 << 20;
+/// The most that is read from the pipe before the shim attends to signals: the largest pipe that a user can request.
+const MAX_READ_BYTES: u64 = 1 << 20;
+/// Output kept in memory while the disk is full.
+const MAX_UNWRITTEN_BYTES: usize = 4 << 20;
 /// A reader that is overtaken by the limit this often takes what it gets.
 const READ_TRIES: usize = 3;
 
@@ -52,12 +59,16 @@ pub struct Output {
     attempt: AttemptDir,
     rank: Option<u32>,
     file: File,
+    pipe: File,
+    /// Read from the pipe, but not in the file yet.
+    unwritten: Vec<u8>,
+    /// Bytes discarded because `unwritten` was full.
+    lost: u64,
     limit: u64,
     has_holes: bool,
     /// The file is a hole, or was cut, up to here.
     dropped: u64,
     last_size: u64,
-    last_look: BootTime,
     /// When something new was seen.
     pub grown_at: BootTime,
     times: Times,
@@ -67,7 +78,7 @@ pub struct Output {
 
 impl Output {
     /// # Errors
-    /// The file cannot be made.
+    /// The file or the pipe cannot be created.
     pub fn create(attempt: &AttemptDir, rank: Option<u32>, limit: u64) -> io::Result<Output> {
         let file = OpenOptions::new()
             .read(true)
@@ -76,15 +87,18 @@ impl Output {
             .mode(0o600)
             .open(attempt.output_of(rank))?;
         let now = BootTime::now();
+        let pipe = pipe::create(&attempt.output_of(rank))?;
         Ok(Output {
             attempt: attempt.clone(),
             rank,
             file,
+            pipe,
+            unwritten: Vec::new(),
+            lost: 0,
             limit,
             has_holes: true,
             dropped: 0,
             last_size: 0,
-            last_look: now,
             grown_at: now,
             times: Times::new(&attempt.output_of(rank), now),
             base: 0,
@@ -95,23 +109,82 @@ impl Output {
         &self.file
     }
 
-    /// Drops the oldest part if there is too much, and says when to look again: the sooner, the faster it grows.
+    pub fn pipe(&self) -> BorrowedFd<'_> {
+        self.pipe.as_fd()
+    }
+
+    /// Appends what is waiting in the pipe to the file. A full disk neither blocks nor fails the job.
+    pub fn copy_from_pipe(&mut self) {
+        let now = BootTime::now();
+        self.flush();
+        let before = self.unwritten.len();
+        // Ends with `WouldBlock` when the pipe is empty.
+        let _ = (&self.pipe).take(MAX_READ_BYTES).read_to_end(&mut self.unwritten);
+        if self.unwritten.len() > before {
+            self.grown_at = now;
+        }
+        let capacity = if self.lost > 0 { before } else { MAX_UNWRITTEN_BYTES };
+        self.lost += self.unwritten.len().saturating_sub(capacity) as u64;
+        self.unwritten.truncate(capacity);
+        self.flush();
+        self.keep_to_limit(now);
+    }
+
+    fn flush(&mut self) {
+        while !self.unwritten.is_empty() {
+            let Ok(written @ 1..) = self.file.write(&self.unwritten) else { return };
+            self.unwritten.drain(..written);
+            if self.unwritten.is_empty() && self.lost > 0 {
+                let lost = Bytes(std::mem::take(&mut self.lost));
+                self.unwritten = format!(
+                    "\ndrigs: {lost} of output lost: the worker's disk was full or failing\n"
+                )
+                .into_bytes();
+            }
+        }
+    }
+
+    /// Records when the file grew, and drops its oldest part if the file and the head exceed the limit.
+    /// Returns the longest time until the next call.
     pub fn keep_to_limit(&mut self, now: BootTime) -> Duration {
         let Ok(size) = self.file.metadata().map(|metadata| metadata.len()) else {
-            return LONGEST_WAIT;
+            return CHECK_INTERVAL;
         };
-        let grown = size.saturating_sub(self.last_size);
-        if grown > 0 {
+        if size > self.last_size {
             self.grown_at = now;
         }
         self.times.look(now, self.base + size, self.grown_at);
-        let wait = wait_for_growth(grown, now.since(self.last_look), self.limit / 2);
-        (self.last_size, self.last_look) = (size, now);
+        self.last_size = size;
         self.dropped = self.dropped.min(size);
-        if size - self.dropped > self.limit {
+        let is_whole = self.base + self.dropped == 0;
+        let head = if is_whole { 0 } else { self.max_head_bytes() };
+        if head + size - self.dropped > self.limit {
+            if is_whole {
+                // The limit holds even if the disk has no space for the head.
+                let _ = self.save_head();
+            }
             self.drop_oldest(size);
         }
-        wait
+        CHECK_INTERVAL
+    }
+
+    fn max_head_bytes(&self) -> u64 {
+        (self.limit / 8).min(MAX_SAVED_BYTES)
+    }
+
+    fn save_head(&self) -> io::Result<()> {
+        let mut head = vec![0; self.max_head_bytes() as usize];
+        self.file.read_exact_at(&mut head, 0)?;
+        let last_line_end = head.iter().rposition(|byte| *byte == b'\n');
+        let length = last_line_end.filter(|at| *at >= head.len() / 2).unwrap_or(head.len());
+        self.replace_sidecar(HEAD, &head[..length])
+    }
+
+    fn replace_sidecar(&self, extension: &str, contents: &[u8]) -> io::Result<()> {
+        let output = self.attempt.output_of(self.rank);
+        let draft = output.with_extension("draft");
+        create_private(&draft)?.write_all(contents)?;
+        fs::rename(draft, output.with_extension(extension))
     }
 
     /// Errors are left for the next look: the disk may be in trouble, the job is not.
@@ -142,23 +215,15 @@ impl Output {
 
     /// The count comes after the cut: between the two a reader finds its place to lie ahead, and waits.
     fn cut(&mut self, size: u64) -> io::Result<()> {
+        let kept = (self.limit / 2).min(MAX_SAVED_BYTES);
+        let mut tail = vec![0; kept as usize];
+        self.file.read_exact_at(&mut tail, size - kept)?;
         self.file.set_len(0)?;
-        (self.dropped, self.last_size) = (0, 0);
-        self.base += size;
-        let output = self.attempt.output_of(self.rank);
-        let (path, draft) = (output.with_extension(DROPPED), output.with_extension("draft"));
-        create_private(&draft)?.write_all(self.base.to_string().as_bytes())?;
-        fs::rename(draft, path)
+        (self.dropped, self.last_size) = (0, kept);
+        self.base += size - kept;
+        self.replace_sidecar(DROPPED, self.base.to_string().as_bytes())?;
+        self.file.write_all(&tail)
     }
-}
-
-fn wait_for_growth(grown: u64, during: Millis, room: u64) -> Duration {
-    if grown == 0 {
-        return LONGEST_WAIT;
-    }
-    let millis = u128::from(room) * u128::from(during.0.max(1)) / u128::from(grown);
-    let wait = Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX));
-    wait.clamp(SHORTEST_WAIT, LONGEST_WAIT)
 }
 
 /// How much a filesystem without holes has lost by cuts.
@@ -195,6 +260,38 @@ pub fn read_of(
     };
     chunk.complete = over && chunk.offset + chunk.bytes.len() as u64 >= chunk.end;
     Ok(chunk)
+}
+
+/// Like [`read_of`], but returns the saved head for offsets within it, and a line that says how much is omitted after it.
+/// That line occupies the last offsets of the gap, so readers can resume as usual.
+///
+/// # Errors
+/// As for [`read`].
+pub fn read_with_head(
+    attempt: &AttemptDir,
+    rank: Option<u32>,
+    offset: u64,
+    max: usize,
+) -> io::Result<Chunk> {
+    let tail = read_of(attempt, rank, offset, max)?;
+    if tail.offset <= offset {
+        return Ok(tail);
+    }
+    let Ok(head) = File::open(attempt.output_of(rank).with_extension(HEAD)) else {
+        return Ok(tail);
+    };
+    let mut bytes = vec![0; max];
+    let read = head.read_at(&mut bytes, offset)?;
+    bytes.truncate(read);
+    let mut start = offset;
+    if bytes.is_empty() {
+        let omitted = Bytes(tail.offset - offset);
+        bytes =
+            format!("\ndrigs: {omitted} of output omitted here; see the worker's --log-limit\n")
+                .into_bytes();
+        start = tail.offset.saturating_sub(bytes.len() as u64).max(offset);
+    }
+    Ok(Chunk { offset: start, bytes, end: tail.end, dropped_before: 0, complete: false })
 }
 
 /// `base` is the output's offset at which the file begins.
@@ -280,15 +377,15 @@ mod tests {
     fn without_holes_the_file_is_cut_and_offsets_go_on() {
         let (_root, mut output) = output();
         output.has_holes = false;
-        for begin in [0, 10] {
+        for (begin, tail) in [(0, "ghij"), (10, "qrst")] {
             print(&output, begin..begin + 10);
             output.keep_to_limit(BootTime::now());
             let end = u64::from(begin) + 10;
-            assert_eq!(read_letters(&output, 0), (end, String::new(), end));
+            assert_eq!(read_letters(&output, 0), (end - 4, tail.to_owned(), end - 4));
         }
         print(&output, 20..22);
         output.keep_to_limit(BootTime::now());
-        assert_eq!(read_letters(&output, 21 * BLOCK as u64), (21, "v".to_owned(), 20));
+        assert_eq!(read_letters(&output, 21 * BLOCK as u64), (21, "v".to_owned(), 16));
     }
 
     #[test]
@@ -303,11 +400,43 @@ mod tests {
     }
 
     #[test]
-    fn the_faster_it_grows_the_sooner_it_is_looked_at() {
-        let wait = |grown, during| wait_for_growth(grown, Millis(during), 32 << 20).as_millis();
-        assert_eq!(wait(0, 1000), 1000);
-        assert_eq!(wait(1000, 1000), 1000);
-        assert_eq!(wait(1 << 30, 1000), 31);
-        assert_eq!(wait(64 << 30, 1000), 5);
+    fn the_head_is_followed_by_a_notice_and_the_tail() {
+        for (has_holes, omitted, tail) in [(true, "52K", "opqrst"), (false, "60K", "qrst")] {
+            let (_root, mut output) = output();
+            output.has_holes = has_holes;
+            for blocks in [0..10, 10..20] {
+                print(&output, blocks);
+                output.keep_to_limit(BootTime::now());
+            }
+            let read = |offset| read_with_head(&output.attempt, None, offset, 1 << 20).unwrap();
+            assert_eq!(read(0).bytes, [b'a'; BLOCK]);
+            let notice = read(BLOCK as u64);
+            assert!(
+                notice
+                    .bytes
+                    .starts_with(format!("\ndrigs: {omitted} of output omitted").as_bytes())
+            );
+            let rest = read(notice.offset + notice.bytes.len() as u64).bytes;
+            assert_eq!(rest.into_iter().step_by(BLOCK).map(char::from).collect::<String>(), tail);
+        }
+    }
+
+    #[test]
+    fn output_is_buffered_while_the_disk_is_full() {
+        let (_root, mut output) = output();
+        output.limit = u64::MAX;
+        let disk = std::mem::replace(&mut output.file, File::create("/dev/full").unwrap());
+        for _ in 0..MAX_UNWRITTEN_BYTES / BLOCK + 2 {
+            output.pipe.write_all(&[b'a'; BLOCK]).unwrap();
+            output.copy_from_pipe();
+        }
+        output.file = disk;
+        output.pipe.write_all(b"end").unwrap();
+        output.copy_from_pipe();
+        let text = fs::read_to_string(output.attempt.output()).unwrap();
+        assert_eq!(
+            &text[MAX_UNWRITTEN_BYTES - 1..],
+            "a\ndrigs: 8K of output lost: the worker's disk was full or failing\nend"
+        );
     }
 }

@@ -2,8 +2,7 @@
 
 use std::{
     ffi::{CStr, CString},
-    fmt::Write as _,
-    fs::{self, File, OpenOptions},
+    fs::{File, OpenOptions},
     io::{self, ErrorKind, PipeReader, PipeWriter, Read, Write},
     os::{fd::AsFd, unix::ffi::OsStrExt},
     path::Path,
@@ -11,7 +10,7 @@ use std::{
 };
 
 use rustix::{
-    fs::{Mode, fstat, ftruncate},
+    fs::Mode,
     io::Errno,
     process::{
         Gid, Pid, Resource, Rlimit, Signal, Uid, WaitOptions, chdir, getpid, getppid, getrlimit,
@@ -19,7 +18,10 @@ use rustix::{
     },
     thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid},
 };
+use serde::{Deserialize, Serialize};
 
+use super::{activate::activate, script::Script};
+use crate::model::submit_context::SCRIPT;
 use crate::worker::{
     account::Account,
     attempt_dir::{Ended, Exit, Launch},
@@ -35,7 +37,9 @@ use crate::worker::{
 const START_PATIENCE: Duration = Duration::from_secs(10);
 /// Open files that a job may have, where its worker may have as many. Programs that try each number take time for more.
 const FILES: u64 = 65_536;
-const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
+/// How long the end of an attempt waits for its script's copies to be removed.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
+pub const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
 /// The job's main process.
 #[derive(Debug)]
@@ -46,7 +50,7 @@ pub struct Main {
 }
 
 /// Why a job could not be started, for the one who wrote it.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct StartError {
     message: String,
     errno: Option<i32>,
@@ -57,11 +61,12 @@ pub struct StartError {
 /// The steps in the new process that can fail.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    Prepare = 1,
-    WorkingDir = 2,
-    Exec = 3,
-    Confine = 4,
-    User = 5,
+    Prepare,
+    WorkingDir,
+    Script,
+    Exec,
+    Confine,
+    User,
 }
 
 /// Starts the job with its output in `output`. As whom it runs, `first` is done before.
@@ -74,7 +79,8 @@ pub fn start(
     output: &File,
     first: impl FnOnce(),
 ) -> Result<Main, StartError> {
-    let mut program = Program::new(launch)?;
+    // Reject an invalid command before forking.
+    Program::new(launch)?;
     let (trouble, report) = io::pipe().map_err(StartError::from)?;
     let no_input = File::open("/dev/null").map_err(StartError::from)?;
     let shim = getpid();
@@ -95,8 +101,7 @@ pub fn start(
             if prepared.is_ok() {
                 first();
             }
-            program.tell(launch.checkpoints.iter().flat_map(Checkpoints::restore));
-            become_job(&program, launch, prepared, report)
+            become_job(launch, prepared, report)
         }
         Fork::Parent(pid) => {
             drop(report);
@@ -104,7 +109,7 @@ pub fn start(
                 .ok_or_else(|| io::Error::other("/proc cannot be read"))?;
             let mut main = Main { process, trouble };
             if sys::wait_readable(main.trouble.as_fd(), START_PATIENCE).unwrap_or(true) {
-                main.check_start(launch).inspect_err(|_| take_note_of(pid))?;
+                main.check_start().inspect_err(|_| take_note_of(pid))?;
             }
             Ok(main)
         }
@@ -124,12 +129,10 @@ impl Main {
     ///
     /// # Errors
     /// It could not.
-    pub fn check_start(&mut self, launch: &Launch) -> Result<(), StartError> {
-        let mut report = [0; 8];
-        match self.trouble.read_exact(&mut report) {
-            Ok(()) => Err(StartError::reported(report, launch)),
-            Err(_) => Ok(()),
-        }
+    pub fn check_start(&mut self) -> Result<(), StartError> {
+        let mut report = Vec::new();
+        let _ = self.trouble.read_to_end(&mut report);
+        serde_json::from_slice(&report).map_or(Ok(()), Err)
     }
 }
 
@@ -159,32 +162,30 @@ impl StartError {
         StartError { message: message.into(), errno: None, is_workers_fault: false }
     }
 
-    fn reported(report: [u8; 8], launch: &Launch) -> Self {
-        let [step, barred, _, _, errno @ ..] = report;
-        let errno = i32::from_le_bytes(errno);
-        let error = io::Error::from_raw_os_error(errno);
-        let (command, dir) = (&launch.argv[0], &launch.working_dir);
-        let mut message = if step == Step::WorkingDir as u8 {
-            format!("cannot enter the working directory `{dir}`: {}", plain(&error))
-        } else if step == Step::Exec as u8 {
-            explain_exec(command, &error, launch)
-        } else if step == Step::Confine as u8 {
-            format!("cannot put `{command}` into its control group: {}", plain(&error))
-        } else if step == Step::User as u8 {
-            let name = launch.account.as_ref().map_or("", |account| &account.name);
-            format!("cannot run `{command}` as {name}: {}", plain(&error))
-        } else {
-            format!("cannot prepare a process for `{command}`: {}", plain(&error))
+    fn failed(step: Step, error: &io::Error, launch: &Launch) -> Self {
+        let (command, dir, cause) = (&launch.argv[0], &launch.working_dir, plain(error));
+        let message = match step {
+            Step::WorkingDir => format!("cannot enter the working directory `{dir}`: {cause}"),
+            Step::Script => {
+                format!("cannot write the script to a temporary directory: {cause}; check TMPDIR")
+            }
+            Step::Exec => explain_exec(command, error, launch),
+            Step::Confine => format!("cannot put `{command}` into its control group: {cause}"),
+            Step::User => {
+                let name = launch.account.as_ref().map_or("", |account| &account.name);
+                format!("cannot run `{command}` as {name}: {cause}")
+            }
+            Step::Prepare => format!("cannot prepare a process for `{command}`: {cause}"),
         };
-        if barred != 0 {
-            let _ = write!(message, "; {}", explain_dir(barred, launch));
-        }
-        let is_steps =
-            [Step::Prepare, Step::Confine, Step::User].iter().any(|it| step == *it as u8);
-        // What the job has brought was put there by the worker.
-        let is_barred = step == Step::WorkingDir as u8 && launch.runs_in_its_files();
-        let is_workers_fault = is_steps || is_barred || is_of_the_machine(errno);
-        StartError { message, errno: Some(errno), is_workers_fault }
+        let is_workers_step = match step {
+            Step::Prepare | Step::Confine | Step::User => true,
+            // What the job has brought was put there by the worker.
+            Step::WorkingDir => launch.runs_in_its_files(),
+            Step::Script | Step::Exec => false,
+        };
+        let errno = error.raw_os_error();
+        let is_workers_fault = is_workers_step || errno.is_some_and(is_of_the_machine);
+        StartError { message, errno, is_workers_fault }
     }
 }
 
@@ -205,7 +206,7 @@ fn is_of_the_machine(errno: i32) -> bool {
 
 fn explain_exec(command: &str, error: &io::Error, launch: &Launch) -> String {
     match error.kind() {
-        ErrorKind::NotFound if command.contains('/') && exists(command, launch) => format!(
+        ErrorKind::NotFound if command.contains('/') && Path::new(command).exists() => format!(
             "cannot run `{command}`: the interpreter in its first line, or its loader, was not found"
         ),
         ErrorKind::NotFound if command.contains('/') => format!("`{command}` was not found"),
@@ -226,9 +227,9 @@ fn explain_exec(command: &str, error: &io::Error, launch: &Launch) -> String {
 }
 
 /// Why it runs elsewhere than where the client stood, and what to do about it.
-fn explain_dir(barred: u8, launch: &Launch) -> String {
+fn explain_dir(barred: Errno, launch: &Launch) -> String {
     let preferred = launch.preferred_dir.as_deref().unwrap_or_default();
-    let why = plain(&io::Error::from_raw_os_error(barred.into()));
+    let why = plain(&barred.into());
     let dir = &launch.working_dir;
     format!(
         "this worker cannot enter `{preferred}`, where the job was submitted ({why}), so it runs in `{dir}`: \
@@ -236,12 +237,8 @@ fn explain_dir(barred: u8, launch: &Launch) -> String {
     )
 }
 
-fn exists(command: &str, launch: &Launch) -> bool {
-    fs::exists(Path::new(&launch.working_dir).join(command)).unwrap_or(false)
-}
-
 /// An error without Rust's `(os error 2)`.
-fn plain(error: &io::Error) -> String {
+pub fn plain(error: &io::Error) -> String {
     let text = error.to_string();
     match text.split_once(" (os error") {
         Some((text, _)) => text.to_lowercase(),
@@ -249,14 +246,12 @@ fn plain(error: &io::Error) -> String {
     }
 }
 
-/// What exec needs, made before the fork.
+/// The arguments of `exec`.
 struct Program {
     /// Where the command may be, in the order of the job's own PATH.
     candidates: Vec<CString>,
     argv: Vec<CString>,
     env: Vec<CString>,
-    working_dir: CString,
-    preferred_dir: Option<CString>,
 }
 
 impl Program {
@@ -279,33 +274,7 @@ impl Program {
             .map(|word| c_string("an argument", word))
             .collect::<Result<_, _>>()?;
         let env = launch.env.iter().map(|(name, value)| c_string(name, &format!("{name}={value}")));
-        Ok(Program {
-            candidates,
-            argv,
-            env: env.collect::<Result<_, _>>()?,
-            working_dir: c_string("the working directory", &launch.working_dir)?,
-            preferred_dir: launch
-                .preferred_dir
-                .as_deref()
-                .map(|dir| c_string("the working directory", dir))
-                .transpose()?,
-        })
-    }
-
-    fn tell(&mut self, variables: impl Iterator<Item = (String, String)>) {
-        let entries = variables.map(|(name, value)| CString::new(format!("{name}={value}")));
-        self.env.extend(entries.flatten());
-    }
-
-    /// Says what kept it out of the directory that it prefers.
-    fn enter_dir(&self) -> io::Result<Option<Errno>> {
-        let barred = match self.preferred_dir.as_ref().map(|dir| chdir(dir.as_c_str())) {
-            Some(Ok(())) => return Ok(None),
-            Some(Err(errno)) => Some(errno),
-            None => None,
-        };
-        chdir(self.working_dir.as_c_str())?;
-        Ok(barred)
+        Ok(Program { candidates, argv, env: env.collect::<Result<_, _>>()? })
     }
 
     /// Like `execvp`: goes on where the command is not, and tells of a denial only if it is nowhere else.
@@ -349,42 +318,79 @@ fn take_note_of(child: Pid) {
 }
 
 /// In the new process: never returns, and tells `report` if it fails.
-fn become_job(
-    program: &Program,
-    launch: &Launch,
-    prepared: Result<(), Fault>,
-    mut report: PipeWriter,
-) -> ! {
-    let mut barred = 0;
-    let (step, error) = match prepared {
-        Err(fault) => fault,
-        Ok(()) => match program.enter_dir() {
-            Err(error) => (Step::WorkingDir, error),
-            Ok(None) => (Step::Exec, program.exec()),
-            Ok(Some(errno)) => {
-                barred = u8::try_from(errno.raw_os_error()).unwrap_or(u8::MAX);
-                (Step::Exec, exec_elsewhere(program, &explain_dir(barred, launch), launch))
-            }
-        },
+fn become_job(launch: &Launch, prepared: Result<(), Fault>, mut report: PipeWriter) -> ! {
+    let mut notices = Vec::new();
+    let mut error = match prepared.and_then(|()| resolve(launch, &mut notices)) {
+        Ok(resolved) => exec_with_notices(&resolved, &notices),
+        Err((step, error)) => StartError::failed(step, &error, launch),
     };
-    let mut message = [step as u8, barred, 0, 0, 0, 0, 0, 0];
-    message[4..].copy_from_slice(&error.raw_os_error().unwrap_or(0).to_le_bytes());
-    let _ = report.write_all(&message);
+    // The output of a failed start is discarded, so the notices become part of the reason.
+    notices.insert(0, error.message);
+    error.message = notices.join("; ");
+    let _ = report.write_all(&serde_json::to_vec(&error).unwrap_or_default());
     sys::exit_now(127)
 }
 
-/// The job's output begins with `why`. Where the program cannot be run at all, that goes with the reason instead.
-fn exec_elsewhere(program: &Program, why: &str, launch: &Launch) -> io::Error {
-    // Of several ranks on this worker, one says it for all.
-    if launch.env.get("LOCAL_RANK").is_some_and(|rank| rank != "0") {
-        return program.exec();
+/// Enters the working directory, and completes the parts of `launch` that depend on which files the job's user can access.
+fn resolve(launch: &Launch, notices: &mut Vec<String>) -> Result<Launch, Fault> {
+    let mut resolved = launch.clone();
+    let dir = enter_dir(launch, notices).map_err(|error| (Step::WorkingDir, error))?;
+    resolved.env.entry("PWD".to_owned()).or_insert_with(|| dir.to_owned());
+    resolved.env.extend(launch.checkpoints.iter().flat_map(Checkpoints::restore));
+    resolved.env.remove(SCRIPT);
+    notices.extend(activate(&mut resolved.env));
+    if let Some(script) = Script::of(launch) {
+        notices.extend(script.install(&mut resolved).map_err(|error| (Step::Script, error))?);
     }
-    let mut output = io::stderr();
-    let length = fstat(&output).map(|stat| stat.st_size as u64);
-    let _ = output.write_all(format!("drigs: {why}\n").as_bytes());
-    let error = program.exec();
-    let _ = length.and_then(|length| ftruncate(&output, length));
-    error
+    Ok(resolved)
+}
+
+/// Returns the directory that was entered.
+fn enter_dir<'a>(launch: &'a Launch, notices: &mut Vec<String>) -> io::Result<&'a str> {
+    let barred = match launch.preferred_dir.as_deref().map(|dir| (dir, chdir(dir))) {
+        Some((dir, Ok(()))) => return Ok(dir),
+        Some((_, Err(errno))) => Some(errno),
+        None => None,
+    };
+    chdir(&launch.working_dir)?;
+    notices.extend(barred.map(|errno| explain_dir(errno, launch)));
+    Ok(&launch.working_dir)
+}
+
+/// Prints `notices` to the job's output and executes the job. Returns only on failure.
+fn exec_with_notices(launch: &Launch, notices: &[String]) -> StartError {
+    // Only the first rank on a worker prints them.
+    if launch.ranks.is_empty() || launch.env.get("LOCAL_RANK").is_none_or(|rank| rank == "0") {
+        for notice in notices {
+            let _ = io::stderr().write_all(format!("drigs: {notice}\n").as_bytes());
+        }
+    }
+    match Program::new(launch) {
+        Ok(program) => StartError::failed(Step::Exec, &program.exec(), launch),
+        Err(error) => error,
+    }
+}
+
+/// Removes the copies of the job's script. A child process does so as the job's user, so that the shim neither follows the
+/// user's links as root nor hangs on a network file system.
+pub fn remove_script_copies(proof: &SingleThreaded, launch: &Launch) {
+    let Some(script) = Script::of(launch) else { return };
+    let Ok((exited, held_by_child)) = io::pipe() else { return };
+    match proof.fork() {
+        Ok(Fork::Child) => {
+            if become_user(launch.account.as_ref()).is_ok() {
+                script.remove_copies();
+            }
+            sys::exit_now(0)
+        }
+        Ok(Fork::Parent(child)) => {
+            drop(held_by_child);
+            if sys::wait_readable(exited.as_fd(), CLEANUP_TIMEOUT).unwrap_or(false) {
+                take_note_of(child);
+            }
+        }
+        Err(_) => {}
+    }
 }
 
 /// What failed in the new process, and where.
@@ -475,9 +481,7 @@ mod tests {
             "log_limit": 1, "held": {"epoch": 1, "cpus": 1, "memory": 1},
         }))
         .unwrap();
-        let mut report = [step as u8, 0, 0, 0, 0, 0, 0, 0];
-        report[4..].copy_from_slice(&errno.to_le_bytes());
-        StartError::reported(report, &launch)
+        StartError::failed(step, &io::Error::from_raw_os_error(errno), &launch)
     }
 
     fn check(error: StartError, expected: Expect) {

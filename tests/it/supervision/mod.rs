@@ -7,6 +7,7 @@ mod full_disk;
 mod jobs;
 mod notice;
 mod ranks;
+mod shutdown;
 
 use std::{
     collections::BTreeMap,

@@ -1,0 +1,62 @@
+"""The submitter's umask and environment, as the reserved variables that `src/model/submit_context.rs` defines."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+#: Setting one of these explicitly chooses the interpreter.
+INTERPRETER_VARIABLES = ("PATH", "VIRTUAL_ENV", "CONDA_PREFIX", "DRIGS_VIRTUAL_ENV", "DRIGS_CONDA_PREFIX")
+#: Names that are reserved, or that describe the submitter's login session.
+NOT_CAPTURED = re.compile(
+    r"(DRIGS|SLURMD?|SSH|XDG_SESSION)_.*"
+    r"|_|DBUS_SESSION_BUS_ADDRESS|DISPLAY|HOME|HOSTNAME|LOGNAME|OLDPWD|PWD|SHELL|SHLVL|USER|XDG_RUNTIME_DIR"
+)
+#: Shorter tokens occur inside unrelated values by chance, so only whole values are compared with them.
+MIN_EMBEDDED_TOKEN_LENGTH = 16
+
+
+def with_context(env: Mapping[str, str], export: str | None, token: str | None) -> dict[str, str]:
+    """Returns `env` with this process's context added. Values that contain an access token are never captured."""
+    mode = None if export is None else export.upper()
+    if mode not in (None, "ALL", "NONE"):
+        raise ValueError(f"export must be 'ALL', 'NONE' or None, not {export!r}; pass single variables in `env`")
+    context = _umask()
+    if mode != "NONE" and not any(name in env for name in INTERPRETER_VARIABLES):
+        context.update(_active_environments())
+    if mode == "ALL":
+        tokens = [it for it in (token, os.environ.get("DRIGS_TOKEN"), os.environ.get("DRIGS_API_KEY")) if it]
+        for name, value in os.environ.items():
+            if name not in env and _is_capturable(name, value, tokens):
+                context[f"DRIGS_EXPORT_{name}"] = re.sub(r"[%\x00-\x1f\x7f-\x9f]", lambda it: f"%{ord(it[0]):02X}", value)
+    return {**context, **env}
+
+
+def _is_capturable(name: str, value: str, tokens: list[str]) -> bool:
+    has_token = any(value == it or (len(it) >= MIN_EMBEDDED_TOKEN_LENGTH and it in value) for it in tokens)
+    is_utf8 = not re.search("[\ud800-\udfff]", value)
+    is_valid_name = name.isprintable() and re.fullmatch(r"[^\s=]+", name) is not None
+    return is_valid_name and is_utf8 and not has_token and not NOT_CAPTURED.fullmatch(name)
+
+
+def _umask() -> dict[str, str]:
+    """Uses /proc, because `os.umask` cannot read the mask without changing it for all threads."""
+    try:
+        found = re.search(rb"^Umask:\s*(\d+)", Path("/proc/self/status").read_bytes(), re.MULTILINE)
+    except OSError:
+        return {}
+    return {"DRIGS_UMASK": found[1].decode()} if found else {}
+
+
+def _active_environments() -> dict[str, str]:
+    """The interpreter's own environment comes first: notebook kernels and IDEs use one without activating it."""
+    venv, conda = os.environ.get("VIRTUAL_ENV", ""), os.environ.get("CONDA_PREFIX", "")
+    if sys.prefix != sys.base_prefix:
+        venv = sys.prefix
+    elif Path(sys.prefix, "conda-meta").is_dir():
+        venv, conda = "", sys.prefix
+    roots = {"DRIGS_VIRTUAL_ENV": venv, "DRIGS_CONDA_PREFIX": conda}
+    return {name: root for name, root in roots.items() if root.startswith("/")}

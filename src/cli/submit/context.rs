@@ -1,0 +1,36 @@
+//! Records the context of the `drigs` process in a job (see [`submit_context`]).
+
+use std::{env, fs, os::unix::fs::PermissionsExt as _};
+
+use crate::model::submit_context::{self, STDIN_SCRIPT};
+use crate::spec::Draft;
+
+/// Adds the umask, and the part of the environment that `--export` selects. Skips variables that are not UTF-8.
+pub fn capture(mut draft: Draft) -> Draft {
+    let shell = env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect();
+    submit_context::capture(&mut draft.env, &shell, draft.export.unwrap_or_default());
+    if let Some(umask) = umask() {
+        draft.env.entry(submit_context::UMASK.to_owned()).or_insert(umask);
+    }
+    draft
+}
+
+/// Uses `/proc`, because `umask(2)` cannot read the mask without changing it for all threads.
+fn umask() -> Option<String> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    Some(status.lines().find_map(|line| line.strip_prefix("Umask:"))?.trim().to_owned())
+}
+
+/// The script's `$0`: the path as typed, with `./` before the bare name of an executable, as a shell requires.
+pub fn script_path(file: &str) -> String {
+    let is_descriptor = file == "-" || file == "/dev/stdin" || file.starts_with("/dev/fd/");
+    match fs::metadata(file).ok().filter(|it| it.is_file() && !is_descriptor) {
+        None => STDIN_SCRIPT.to_owned(),
+        Some(it) if !file.contains('/') && it.permissions().mode() & 0o111 != 0 => {
+            format!("./{file}")
+        }
+        Some(_) => file.to_owned(),
+    }
+}

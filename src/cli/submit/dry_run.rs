@@ -1,0 +1,73 @@
+//! What `drigs submit --dry-run` prints.
+
+use std::{borrow::Cow, fmt::Write as _};
+
+use serde::Serialize;
+
+use crate::cli::inspect::needs;
+use crate::model::{
+    JobSpec,
+    submit_context::{self, CONDA_PREFIX, SUBMIT_DIR, VIRTUAL_ENV},
+};
+use crate::rpc::api::Submitted;
+
+/// The controller's answer and the resolved job. Contains no values of variables.
+#[derive(Serialize)]
+pub struct DryRun<'a> {
+    #[serde(flatten)]
+    submitted: &'a Submitted,
+    command: Vec<&'a str>,
+    resources: String,
+    /// `None` for a job that runs in its `--files` or in its image's working directory.
+    directory: Option<&'a String>,
+    python_environment: Option<&'a String>,
+    variables: Vec<&'a str>,
+    #[serde(skip)]
+    spec: &'a JobSpec,
+}
+
+impl<'a> DryRun<'a> {
+    pub fn new(spec: &'a JobSpec, submitted: &'a Submitted) -> Self {
+        let on_host = |name| spec.env.get(name).filter(|_| !spec.is_contained());
+        let submit_dir = on_host(SUBMIT_DIR).filter(|_| spec.files.is_none());
+        DryRun {
+            submitted,
+            command: submit_context::display_command(spec),
+            resources: needs(spec),
+            directory: spec.working_dir.as_ref().or(submit_dir),
+            python_environment: on_host(VIRTUAL_ENV).or(on_host(CONDA_PREFIX)),
+            variables: submit_context::variable_names(spec),
+            spec,
+        }
+    }
+
+    pub fn text(&self) -> String {
+        let spec = self.spec;
+        let quote = |word: &&'a str| shlex::try_quote(word).unwrap_or(Cow::Borrowed(*word));
+        let directory = match (self.directory, &spec.files) {
+            (Some(directory), _) => directory.clone(),
+            (None, Some(files)) => format!("a copy of --files ({} compressed)", files.size),
+            (None, None) => String::from("the image's working directory"),
+        };
+        let variables =
+            if self.variables.is_empty() { String::from("none") } else { self.variables.join(" ") };
+        let rows = [
+            ("Name", Some(spec.name.clone())),
+            ("Command", Some(self.command.iter().map(quote).collect::<Vec<_>>().join(" "))),
+            ("Image", spec.container.as_ref().map(|container| container.image.clone())),
+            ("Resources", Some(self.resources.clone())),
+            ("Time limit", spec.time_limit.map(|limit| limit.to_string())),
+            ("Directory", Some(directory)),
+            ("Python env", self.python_environment.cloned()),
+            ("Variables", Some(variables)),
+        ];
+        let tasks = super::tasks(self.submitted);
+        let mut text = format!("this would be taken: {tasks} in queue {}\n", spec.queue);
+        for (label, value) in rows {
+            if let Some(value) = value {
+                let _ = writeln!(text, "{label:<12} {value}");
+            }
+        }
+        text
+    }
+}

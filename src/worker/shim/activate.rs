@@ -1,0 +1,103 @@
+//! Activates the submitter's venv or conda environment. Runs in the job's process, as the job's user, before `exec`.
+
+use std::{
+    fs,
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use serde::Deserialize;
+
+use super::start::{SHELL_PATH, plain};
+use crate::model::submit_context::{CONDA_PREFIX, VIRTUAL_ENV, Variables};
+
+/// Sources the activation scripts of conda packages and prints the resulting environment.
+const RUN_CONDA_HOOKS: &str = r#"for hook in "$CONDA_PREFIX"/etc/conda/activate.d/*.sh; do [ -r "$hook" ] && . "$hook" >&2; done; exec /usr/bin/env -0 -u SHLVL -u _"#;
+
+/// `conda-meta/state`, written by `conda env config vars set`.
+#[derive(Default, Deserialize)]
+struct CondaState {
+    env_vars: Variables,
+}
+
+/// Replaces the context entries in `env` by the variables that activation sets. Returns notices for the job's output.
+pub fn activate(env: &mut Variables) -> Vec<String> {
+    let mut notices = Vec::new();
+    // The venv comes last, so that it is first in PATH.
+    for (entry, variable, kind) in
+        [(CONDA_PREFIX, "CONDA_PREFIX", "conda"), (VIRTUAL_ENV, "VIRTUAL_ENV", "virtual")]
+    {
+        let Some(root) = env.remove(entry) else { continue };
+        if let Err(cause) = check_usable(Path::new(&root)) {
+            notices.push(format!(
+                "the {kind} environment `{root}` is missing on this worker ({cause}), so the job runs without it: \
+                 create it at the same path, or submit with `--export NONE`"
+            ));
+            continue;
+        }
+        // `--export ALL` brings the variables of the activated environment along.
+        if env.get(variable) == Some(&root) {
+            continue;
+        }
+        let path = format!("{root}/bin:{}", env.get("PATH").map_or(SHELL_PATH, String::as_str));
+        env.insert("PATH".to_owned(), path);
+        env.insert(variable.to_owned(), root.clone());
+        if entry == CONDA_PREFIX {
+            notices.extend(add_conda_variables(env, Path::new(&root)).err());
+        }
+    }
+    notices
+}
+
+fn check_usable(root: &Path) -> Result<(), String> {
+    fs::metadata(root.join(".")).map_err(|error| plain(&error))?;
+    // A venv on a shared disk links to an interpreter that each machine must have.
+    let python = root.join("bin/python");
+    match fs::metadata(&python) {
+        Err(error) if python.is_symlink() => {
+            Err(format!("the target of bin/python: {}", plain(&error)))
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+fn add_conda_variables(env: &mut Variables, root: &Path) -> Result<(), String> {
+    let state = fs::read(root.join("conda-meta/state")).unwrap_or_default();
+    let state: CondaState = serde_json::from_slice(&state).unwrap_or_default();
+    let name = if root.join("condabin").exists() {
+        "base".into()
+    } else {
+        root.file_name().unwrap_or_default().to_string_lossy()
+    };
+    merge(env, "CONDA_DEFAULT_ENV", &name);
+    for (name, value) in state.env_vars.iter().filter(|(_, value)| *value != "***unset***") {
+        merge(env, name, value);
+    }
+    let hooks = root.join("etc/conda/activate.d");
+    if !hooks.is_dir() {
+        return Ok(());
+    }
+    let failed = |cause: String| format!("the scripts in `{}` failed: {cause}", hooks.display());
+    let output = Command::new("/bin/bash")
+        .args(["-c", RUN_CONDA_HOOKS])
+        .env_clear()
+        .envs(&*env)
+        .stderr(Stdio::inherit())
+        .output()
+        .map_err(|error| failed(format!("/bin/bash: {}", plain(&error))))?;
+    if !output.status.success() {
+        return Err(failed(output.status.to_string()));
+    }
+    let printed = String::from_utf8_lossy(&output.stdout);
+    for (name, value) in printed.split('\0').filter_map(|entry| entry.split_once('=')) {
+        merge(env, name, value);
+    }
+    Ok(())
+}
+
+/// Adds a variable or extends a search path, but never replaces a value that the job already has.
+fn merge(env: &mut Variables, name: &str, value: &str) {
+    if env.get(name).is_none_or(|old| name.ends_with("PATH") && value.contains(old)) {
+        env.insert(name.to_owned(), value.to_owned());
+    }
+}

@@ -1,0 +1,43 @@
+//! The pipe that is a job's stdout and stderr. Unlike a file, it cannot be truncated by `>/dev/stderr`.
+
+use std::{
+    fs::{self, File, OpenOptions, Permissions},
+    io,
+    os::fd::{AsRawFd as _, BorrowedFd},
+    os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
+    path::{Path, PathBuf},
+};
+
+use rustix::fs::{CWD, FileType, Mode, mknodat};
+
+/// Returns the shim's non-blocking end of a new pipe for the file `output`.
+///
+/// The pipe is a deleted FIFO, so that `/proc` shows to which attempt a process prints.
+///
+/// # Errors
+/// The FIFO cannot be created or opened.
+pub fn create(output: &Path) -> io::Result<File> {
+    let path = output.with_extension("pipe");
+    mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
+    // With write access, the shim's end never reports end-of-file, so it can always be polled.
+    let reader =
+        OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(&path);
+    fs::remove_file(&path)?;
+    let reader = reader?;
+    // The job must be able to open /dev/stderr under any uid. Other users have no path to the deleted FIFO.
+    reader.set_permissions(Permissions::from_mode(0o666))?;
+    Ok(reader)
+}
+
+/// Opens the job's blocking end of `pipe`.
+///
+/// # Errors
+/// The process has too many open files.
+pub fn open_writer(pipe: BorrowedFd<'_>) -> io::Result<File> {
+    OpenOptions::new().write(true).open(format!("/proc/self/fd/{}", pipe.as_raw_fd()))
+}
+
+/// The target of `/proc/PID/fd/1` for a process that prints to `output`.
+pub fn proc_link(output: &Path) -> PathBuf {
+    output.with_extension("pipe (deleted)")
+}

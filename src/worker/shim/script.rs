@@ -1,0 +1,267 @@
+//! Runs a submitted script from a file. All file access happens as the job's user.
+//!
+//! Two requirements conflict: the job must run the submitted text whatever happens to the original file, and `$0` or `__file__`
+//! must lead to the original's directory. So shells and Python read a snapshot but report the original path. If the original has
+//! changed, or for other interpreters, the path is that of a hidden copy beside the original. See `docs/JOBS.md`.
+
+use std::{
+    fs::{self, DirBuilder, OpenOptions},
+    io::{self, ErrorKind, Write as _},
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _},
+    path::{Path, PathBuf},
+};
+
+use rustix::process::geteuid;
+
+use crate::model::{
+    JobSpec,
+    submit_context::{
+        SCRIPT, STDIN_SCRIPT, SUBMIT_DIR,
+        script::{ScriptCommand, normalize},
+    },
+};
+use crate::worker::{attempt_dir::Launch, driver::gang};
+
+/// `python -c THIS SNAPSHOT ORIGINAL PATH ARG…` runs SNAPSHOT as the script PATH, with imports from the directory of ORIGINAL.
+/// It leaves no name in `__main__` and, from Python 3.11 on, no frame in tracebacks.
+const PYTHON_BOOTSTRAP: &str = "\
+def _load():
+    import os, sys
+    from _frozen_importlib_external import SourceFileLoader
+    snapshot, original = sys.argv[1:3]
+    del sys.argv[:3], globals()['_load']
+    if sys.path[0] == '':
+        sys.path[0] = os.path.dirname(os.path.realpath(original))
+    path = os.path.join(os.getcwd(), sys.argv[0])
+    globals().update(__file__=path, __cached__=None, __loader__=SourceFileLoader('__main__', path))
+    with open(snapshot, 'rb') as file:
+        return file.read(), path, 'exec'
+try:
+    exec(compile(*_load()))
+except BaseException as _error:
+    _error.__traceback__ = _error.__traceback__.tb_next
+    raise
+";
+const BASH: &str = "/bin/bash";
+/// The snapshot that bash reads, in the temporary directory.
+const BASH_SNAPSHOT: &str = ".drigs-snapshot";
+/// Expressions with which a script looks up its own location.
+const SELF_REFERENCES: [&str; 5] = ["$0", "${0", "BASH_SOURCE", "__file__", "__dirname"];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Language {
+    Bash,
+    OtherShell,
+    Python,
+    Other,
+}
+
+/// The script of an attempt and the locations of its copies.
+pub struct Script<'a> {
+    launch: &'a Launch,
+    command: ScriptCommand<'a>,
+    /// The words before the script's command, such as `torchrun` and its options.
+    launcher: &'a [String],
+    /// The path as the user typed it.
+    typed: &'a str,
+    /// Where the original would be on this worker. `None` for a script from standard input.
+    original: Option<PathBuf>,
+}
+
+impl<'a> Script<'a> {
+    /// Returns `None` if the job is not a script. Does not access the file system.
+    pub fn of(launch: &'a Launch) -> Option<Self> {
+        let typed = launch.env.get(SCRIPT)?;
+        let (launcher, command) = gang::split_launcher(&launch.argv);
+        let command = ScriptCommand::decode(command)?;
+        let files = launch.runs_in_its_files().then_some(launch.working_dir.as_str());
+        let original = original_path(typed, launch.env.get(SUBMIT_DIR), files);
+        Some(Script { launch, command, launcher, typed, original })
+    }
+
+    /// Writes the script's files, and sets the command of `resolved` to run them. Call it in the job's working directory.
+    /// Returns a notice for the job's output if the script may miss its original directory.
+    ///
+    /// # Errors
+    /// No temporary directory is writable.
+    pub fn install(&self, resolved: &mut Launch) -> io::Result<Option<String>> {
+        let (interpreter, language) = self.interpreter();
+        let text = self.command.text;
+        let dir = self.create_temporary_dir()?;
+        let snapshot = dir.join(self.command.name);
+        write_once(&snapshot, text)?;
+        let in_place = self.path_in_original_dir(language);
+        let path = path_text(in_place.as_ref().unwrap_or(&snapshot));
+        let words = match language {
+            Language::Bash => {
+                let snapshot = dir.join(BASH_SNAPSHOT);
+                write_once(&snapshot, &(bash_prelude(&path)? + text))?;
+                // Bash allows assignments to BASH_SOURCE only if it inherits the variable.
+                resolved.env.insert("BASH_SOURCE".to_owned(), String::new());
+                vec![path_text(&snapshot)]
+            }
+            Language::OtherShell => vec!["-c".to_owned(), text.to_owned(), path.clone()],
+            Language::Python => {
+                let original = self.original.as_deref().filter(|path| has_directory(path));
+                let original = path_text(original.unwrap_or(Path::new(self.command.name)));
+                vec![
+                    "-c".to_owned(),
+                    PYTHON_BOOTSTRAP.to_owned(),
+                    path_text(&snapshot),
+                    original,
+                    path.clone(),
+                ]
+            }
+            Language::Other => vec![path.clone()],
+        };
+        resolved.argv = [self.launcher, &interpreter, &words, self.command.args].concat();
+        let is_displaced = in_place.is_none() && self.original.is_some();
+        Ok((is_displaced && SELF_REFERENCES.iter().any(|it| text.contains(it))).then(|| {
+            format!(
+                "`{}` runs as `{path}`, because its directory is missing or read-only on this worker; \
+                 submit with `--files` if the script needs the files beside it",
+                self.typed
+            )
+        }))
+    }
+
+    /// Removes the copies that `install` may have made. Files that the job wrote beside them stay.
+    pub fn remove_copies(&self) {
+        for dir in self.temporary_dirs().filter(|dir| is_owned(dir)) {
+            let _ = fs::remove_file(dir.join(self.command.name));
+            let _ = fs::remove_file(dir.join(BASH_SNAPSHOT));
+            let _ = fs::remove_dir(dir);
+        }
+        if let Some(original) = &self.original {
+            let _ = fs::remove_file(self.hidden_copy(original));
+        }
+    }
+
+    fn interpreter(&self) -> (Vec<String>, Language) {
+        // An interactive bash also runs a script without a `#!` line in bash.
+        if !self.command.text.starts_with("#!") && Path::new(BASH).exists() {
+            return (vec![BASH.to_owned()], Language::Bash);
+        }
+        let (words, name) = (self.command.interpreter(), self.command.interpreter_name());
+        let links_to_bash = fs::canonicalize(words[0]).is_ok_and(|path| path.ends_with("bash"));
+        let runs_module = words.iter().flat_map(|it| it.split(' ')).any(|it| it.starts_with("-m"));
+        let language = if name == "bash" || links_to_bash {
+            Language::Bash
+        } else if self.command.is_shell() {
+            Language::OtherShell
+        } else if (name == "python" || name.starts_with("python3")) && !runs_module {
+            Language::Python
+        } else {
+            Language::Other
+        };
+        // `#!/bin/sh -` ends the options, which would turn `-c` into a file name.
+        let words = words.into_iter().filter(|word| !["-", "--"].contains(word));
+        (words.map(str::to_owned).collect(), language)
+    }
+
+    /// The path that the script sees as its own, unless its original directory is unusable.
+    fn path_in_original_dir(&self, language: Language) -> Option<PathBuf> {
+        let (original, text) = (self.original.as_deref()?, self.command.text);
+        let is_private = self.launch.runs_in_its_files();
+        if is_private && fs::create_dir_all(original.parent()?).is_ok() {
+            // The script need not be among the `--files`. On failure, the fallbacks below apply.
+            let _ = write_once(original, text);
+        }
+        let typed = Path::new(self.typed);
+        let path = if is_same_directory(typed, original) { typed } else { original };
+        let current = read_script(path);
+        let is_identical = current.as_deref() == Some(text);
+        let is_unchanged = current.is_some_and(|current| normalize(&current) == text);
+        let (prefers_original, accepts_original) = match language {
+            Language::Bash | Language::OtherShell => (is_unchanged, has_directory(original)),
+            // `multiprocessing` imports `__file__` again, so the file must have the submitted text.
+            Language::Python => (is_unchanged, false),
+            Language::Other => (is_identical && is_private, is_identical),
+        };
+        let copy = self.hidden_copy(path);
+        if !prefers_original && write_once(&copy, text).is_ok() {
+            return Some(copy);
+        }
+        (prefers_original || accepts_original).then(|| path.to_owned())
+    }
+
+    fn hidden_copy(&self, original: &Path) -> PathBuf {
+        original.with_file_name(format!(".{}-{}", self.unique_name(), self.command.name))
+    }
+
+    /// Differs between the workers of one attempt, which may share a file system.
+    fn unique_name(&self) -> String {
+        format!("drigs-{}-{:.12}", self.launch.attempt, self.launch.nonce)
+    }
+
+    fn temporary_dirs(&self) -> impl Iterator<Item = PathBuf> {
+        let tmpdir = self.launch.env.get("TMPDIR").map(String::as_str);
+        let parents =
+            tmpdir.filter(|dir| dir.starts_with('/')).into_iter().chain(["/tmp", "/dev/shm"]);
+        parents.map(|parent| Path::new(parent).join(self.unique_name()))
+    }
+
+    fn create_temporary_dir(&self) -> io::Result<PathBuf> {
+        let mut last_error = ErrorKind::NotFound.into();
+        for dir in self.temporary_dirs() {
+            match DirBuilder::new().mode(0o700).create(&dir) {
+                Err(error) if !is_owned(&dir) => last_error = error,
+                Ok(()) | Err(_) => return Ok(dir),
+            }
+        }
+        Err(last_error)
+    }
+}
+
+/// Where a script that was submitted as `typed` is on a worker. `files` is the directory with the job's `--files`.
+pub fn original_path(
+    typed: &str,
+    submit_dir: Option<&String>,
+    files: Option<&str>,
+) -> Option<PathBuf> {
+    let submit_dir = Path::new(submit_dir.filter(|_| typed != STDIN_SCRIPT)?);
+    let path: PathBuf = submit_dir.join(typed).components().collect();
+    let Some(files) = files else { return Some(path) };
+    let inside = path.strip_prefix(submit_dir).ok().filter(|it| it.iter().all(|part| part != ".."));
+    Some(Path::new(files).join(inside.or(path.file_name().map(Path::new))?))
+}
+
+/// Commands that set `$0` and `BASH_SOURCE` to `path`. They share the script's first line, so line numbers do not change.
+/// The two values stay equal even in a bash before 5.0, which cannot set `$0`.
+fn bash_prelude(path: &str) -> io::Result<String> {
+    let path = shlex::try_quote(path).map_err(io::Error::other)?;
+    Ok(format!(
+        "{{ export -n BASH_SOURCE; BASH_SOURCE[0]={path}; BASH_ARGV0=$BASH_SOURCE; BASH_SOURCE[0]=$0; }} 2>/dev/null; "
+    ))
+}
+
+/// Creates an executable file, unless an earlier rank of the attempt has created it.
+fn write_once(path: &Path, text: &str) -> io::Result<()> {
+    match OpenOptions::new().write(true).create_new(true).mode(0o700).open(path) {
+        Ok(mut file) => file.write_all(text.as_bytes()),
+        Err(_) if is_owned(path) && read_script(path).as_deref() == Some(text) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+fn read_script(path: &Path) -> Option<String> {
+    fs::metadata(path).ok().filter(|it| it.is_file() && it.len() <= JobSpec::MAX_SIZE as u64)?;
+    fs::read_to_string(path).ok()
+}
+
+fn is_owned(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|it| it.uid() == geteuid().as_raw() && !it.is_symlink())
+}
+
+fn has_directory(file: &Path) -> bool {
+    file.with_file_name(".").is_dir()
+}
+
+fn is_same_directory(file: &Path, other_file: &Path) -> bool {
+    let directory = |file: &Path| fs::canonicalize(file.with_file_name(".")).ok();
+    directory(file).is_some_and(|it| Some(it) == directory(other_file))
+}
+
+fn path_text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
