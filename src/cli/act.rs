@@ -4,8 +4,10 @@ use clap::Args;
 use serde::Serialize;
 
 use crate::cli::{Session, failure::Failure};
-use crate::model::{JobId, TaskState};
-use crate::rpc::api::{Acted, Api, ApiError, ErrorKind, JobAction, JobFilter, TargetRef};
+use crate::model::{JobId, StateSet, TaskId, TaskState};
+use crate::rpc::api::{
+    Api, ApiError, ErrorKind, JobAction, JobFilter, JobView, TargetRef, TaskFilter,
+};
 use crate::spec;
 
 #[derive(Args, Clone, Debug)]
@@ -31,9 +33,9 @@ pub struct CancelArgs {
     /// All of this user's that are not over
     #[arg(short, long, value_name = "USER")]
     user: Option<String>,
-    /// All in these states
+    /// Only tasks in these states, comma-separated; `waiting` selects all that have not started
     #[arg(short, long = "state", value_name = "STATES", value_delimiter = ',')]
-    states: Vec<TaskState>,
+    states: Vec<StateSet>,
     /// All with this in their name
     #[arg(long, value_name = "TEXT")]
     name: Option<String>,
@@ -62,14 +64,17 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_, impl Api>) -> Re
     if !by_filter {
         return all("cancelled", args.targets, JobAction::Cancel, session).await;
     }
-    if !args.targets.is_empty() {
+    let has_tasks = args.targets.iter().any(|target| matches!(target, TargetRef::Task(_)));
+    if has_tasks || (!args.targets.is_empty() && args.states.is_empty()) {
         return Err(Failure::usage("cancel: name jobs, or say which ones by a filter, not both"));
     }
-    if let Some(state) = args.states.iter().find(|state| state.is_final()) {
+    let states: Vec<TaskState> = args.states.into_iter().flat_map(StateSet::iter).collect();
+    if let Some(state) = states.iter().find(|state| state.is_final()) {
         return Err(Failure::usage(format!("--state: jobs that are {state} cannot be cancelled")));
     }
     let filter = JobFilter {
-        states: args.states,
+        ids: args.targets.iter().map(|target| target.job()).collect(),
+        states: states.clone(),
         user: args.user,
         name: args.name,
         queue: args.queue,
@@ -81,18 +86,61 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_, impl Api>) -> Re
         session.screen.note("no job that is not over matches");
         return Ok(());
     }
-    all("cancelled", chosen, JobAction::Cancel, session).await
+    let states = if states.is_empty() { StateSet::ALL } else { states.into() };
+    let actions = chosen.iter().map(|job| (TargetRef::Job(job.job_id), cancel_action(job, states)));
+    perform_all("cancelled", actions.collect(), session).await
+}
+
+/// Returns the action that cancels the tasks of `job` in `states` and no others.
+fn cancel_action(job: &JobView, states: StateSet) -> JobAction {
+    let mut others = StateSet::ALL.iter().filter(|it| !it.is_final() && !states.contains(*it));
+    match others.any(|state| job.matches_state(state)) {
+        true => JobAction::CancelInStates(states),
+        false => JobAction::Cancel,
+    }
+}
+
+/// Performs one action. Before feature level 8, cancelling by state takes one call for each task.
+async fn perform(
+    target: TargetRef,
+    action: JobAction,
+    session: &Session<'_, impl Api>,
+) -> Result<(), ApiError> {
+    let act = |target, action| session.api.act(target, action, session.user.clone());
+    let Err(error) = act(target, action).await else { return Ok(()) };
+    let (JobAction::CancelInStates(states), ErrorKind::Invalid | ErrorKind::Conflict) =
+        (action, error.kind)
+    else {
+        return Err(error);
+    };
+    let job = target.job();
+    let mut filter =
+        TaskFilter { job, index: None, states: states.into(), limit: PAGE, after: None };
+    // List first: cancelling a running task lets a waiting task start, which must not be selected too.
+    let mut indices = Vec::new();
+    loop {
+        let page = session.api.tasks(filter.clone(), session.consistency).await?;
+        indices.extend(page.tasks.iter().map(|task| task.index));
+        filter.after = page.next;
+        if page.next.is_none() {
+            break;
+        }
+    }
+    for index in indices {
+        act(TargetRef::Task(TaskId { job, index }), JobAction::Cancel).await?;
+    }
+    Ok(())
 }
 
 /// Every job that matches, over all pages.
 async fn matching(
     mut filter: JobFilter,
     session: &Session<'_, impl Api>,
-) -> Result<Vec<TargetRef>, Failure> {
+) -> Result<Vec<JobView>, Failure> {
     let mut chosen = Vec::new();
     loop {
         let page = session.api.jobs(filter.clone(), session.consistency).await?;
-        chosen.extend(page.jobs.iter().map(|job| TargetRef::Job(job.job_id)));
+        chosen.extend(page.jobs);
         match page.next {
             Some(next) => filter.before = Some(next),
             None => return Ok(chosen),
@@ -109,7 +157,10 @@ pub async fn release(args: WholeJobs, session: &mut Session<'_, impl Api>) -> Re
 }
 
 pub async fn requeue(args: Targets, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
-    all("requeued", args.targets, JobAction::Requeue, session).await
+    // A job depends only on jobs with lower ids, which must be requeued first.
+    let mut targets = args.targets;
+    targets.sort_by_key(|target| target.job());
+    all("requeued", targets, JobAction::Requeue, session).await
 }
 
 pub async fn update(args: UpdateArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
@@ -132,13 +183,25 @@ async fn all(
     action: JobAction,
     session: &mut Session<'_, impl Api>,
 ) -> Result<(), Failure> {
+    perform_all(done, targets.into_iter().map(|target| (target, action)).collect(), session).await
+}
+
+async fn perform_all(
+    done: &str,
+    actions: Vec<(TargetRef, JobAction)>,
+    session: &mut Session<'_, impl Api>,
+) -> Result<(), Failure> {
     let mut deeds = Vec::new();
     let mut failed: Option<Failure> = None;
-    for target in targets {
+    for (target, action) in actions {
         let shown = target.to_string();
-        match session.api.act(target, action, session.user.clone()).await {
-            Ok(Acted { at: _ }) => {
-                session.screen.note(format!("{done} {shown}"));
+        match perform(target, action, session).await {
+            Ok(()) => {
+                if let JobAction::CancelInStates(states) = action {
+                    session.screen.note(format!("{done} the {states} tasks of {shown}"));
+                } else {
+                    session.screen.note(format!("{done} {shown}"));
+                }
                 deeds.push(Deed { id: shown, done });
             }
             Err(error) if ends_it_all(&error) => {

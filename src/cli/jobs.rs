@@ -8,7 +8,7 @@ use crate::cli::{
     screen::{Cell, Screen, Table},
     watch::Watch,
 };
-use crate::model::{JobId, Millis, TaskState};
+use crate::model::{JobId, Millis, StateSet, TaskState};
 use crate::rpc::api::{Api, EndingView, JobFilter, JobPage, JobView};
 
 #[derive(Args, Clone, Debug)]
@@ -19,9 +19,9 @@ pub struct JobsArgs {
     /// Also those that are over
     #[arg(short, long)]
     all: bool,
-    /// Only in these states: R, PD, failed, … by commas
+    /// Only jobs with a task in these states, comma-separated: waiting, running, failed, …
     #[arg(short, long = "state", value_name = "STATES", value_delimiter = ',')]
-    states: Vec<TaskState>,
+    states: Vec<StateSet>,
     /// Only this user's
     #[arg(short, long, value_name = "USER")]
     user: Option<String>,
@@ -41,7 +41,7 @@ pub struct JobsArgs {
 pub async fn run(args: JobsArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let filter = JobFilter {
         ids: args.ids,
-        states: args.states,
+        states: args.states.into_iter().flat_map(StateSet::iter).collect(),
         user: args.user,
         queue: args.queue,
         name: args.name,

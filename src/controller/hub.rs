@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use crate::controller::{leader::Term, logs::LogBroker, meter::Meter, reconcile};
 use crate::model::{
-    GpuUsage, OrderStamp, Orders, TokenChange, TokenHash, TokenName, WorkerId,
+    GpuUsage, OrderStamp, Orders, Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
     lineage::{Kinship, kinship},
 };
 use crate::raft::Raft;
@@ -120,7 +120,8 @@ impl Sessions {
             return;
         }
         let joining = term.joining(uuid);
-        let welcome = match self.admit(&term, &hello).await {
+        let clock = ClockOffset::between(Timestamp(hello.clock), term.now());
+        let welcome = match self.admit(&term, &hello, clock).await {
             Ok(welcome) => welcome,
             Err(refusal) => {
                 let _ = outbound.send(refusal).await;
@@ -132,6 +133,7 @@ impl Sessions {
             worker,
             welcome: welcome.clone(),
             voice,
+            clock,
             incarnation: hello.incarnation,
             hub: self.clone(),
             term: term.clone(),
@@ -166,7 +168,12 @@ impl Sessions {
     }
 
     /// Registers the worker, or says why not.
-    async fn admit(&self, term: &Term, hello: &Hello) -> Result<Welcome, ControllerMessage> {
+    async fn admit(
+        &self,
+        term: &Term,
+        hello: &Hello,
+        clock: ClockOffset,
+    ) -> Result<Welcome, ControllerMessage> {
         let refuse = |reason: String, retry: bool| ControllerMessage::Refused { reason, retry };
         let cluster_id = self.raft.cluster_id();
         if let Some(theirs) = &hello.cluster_id {
@@ -182,6 +189,7 @@ impl Sessions {
             ));
         }
         let mut commands = self.owed(hello);
+        clock.correct_end_times(&mut commands);
         let level = self.raft.read(|state| state.counters.feature_level);
         let lease = self.raft.read(notes_leases).then_some(term.leases().lease().length);
         let registration = hello.registration.clone().for_level(level);
@@ -303,6 +311,7 @@ struct Session {
     worker: WorkerId,
     welcome: Welcome,
     voice: Voice,
+    clock: ClockOffset,
     incarnation: Uuid,
     hub: Arc<Sessions>,
     term: Arc<Term>,
@@ -389,6 +398,7 @@ impl Session {
             commands.extend(reconcile::settlement(state, self.worker, report.settled));
             commands
         });
+        self.clock.correct_end_times(&mut commands);
         if let Some(gpus) = &report.gpus
             && raft
                 .read(|state| state.workers.get(&self.worker).is_some_and(|row| row.gpus != *gpus))
@@ -452,6 +462,25 @@ impl Session {
             && live.incarnation == self.incarnation
         {
             live.heard = Instant::now();
+        }
+    }
+}
+
+/// The cluster's time minus a worker's wall clock, in milliseconds, measured when the worker connects.
+#[derive(Clone, Copy)]
+struct ClockOffset(i64);
+
+impl ClockOffset {
+    fn between(worker: Timestamp, cluster: Timestamp) -> Self {
+        ClockOffset(cluster.0.wrapping_sub(worker.0).cast_signed())
+    }
+
+    /// Converts the end times in `commands` from the worker's clock to the cluster's time.
+    fn correct_end_times(self, commands: &mut [Command]) {
+        for command in commands {
+            if let Command::EndPart { ending, .. } = command {
+                ending.at = Timestamp(ending.at.0.saturating_add_signed(self.0));
+            }
         }
     }
 }

@@ -1,5 +1,7 @@
 //! The API, answered from this controller's own state. Whoever must be up to date asks on the leader; see `front`.
 
+mod tasks;
+
 use std::{
     io,
     sync::{Arc, MutexGuard, PoisonError},
@@ -460,7 +462,10 @@ impl Local {
                 .rev()
                 .filter(|(id, job)| may_match(&filter, **id, job))
                 .map(|(id, job)| (views::job(state, &reasons, *id, job), ran_again(*id, job)))
-                .filter(|(job, _)| filter.states.is_empty() || filter.states.contains(&job.status))
+                .filter(|(job, _)| {
+                    filter.states.is_empty()
+                        || filter.states.iter().any(|it| job.matches_state(*it))
+                })
                 .take(limit + 1)
                 .collect::<Vec<_>>()
         });
@@ -543,54 +548,23 @@ impl Local {
     }
 
     async fn list_tasks(&self, filter: TaskFilter) -> Result<TaskPage, ApiError> {
-        let limit = filter.limit.clamp(1, 10_000) as usize;
         let now = self.clock.now();
-        let wanted = |index: u32| {
-            filter.index.is_none_or(|only| only == index)
-                && filter.after.is_none_or(|after| index > after)
+        let look =
+            |state: &State| Some(tasks::page(state, state.jobs.get(&filter.job)?, &filter, now));
+        let mut page = match self.find_job(filter.job, look).await?.0 {
+            Found::InMemory(page) => page,
+            Found::Stored(job) => self.raft.read(|state| tasks::page(state, &job, &filter, now)),
         };
-        let in_state =
-            |status: TaskState| filter.states.is_empty() || filter.states.contains(&status);
-        let (known, mut tasks) = self.raft.read(|state| {
-            let started = state
-                .tasks_of(filter.job)
-                .filter(|(id, _)| wanted(id.index))
-                .map(|(id, task)| views::task(state, *id, task))
-                .filter(|task| in_state(task.status))
-                .take(limit + 1)
-                .collect::<Vec<_>>();
-            let job = state.jobs.get(&filter.job);
-            let waiting = job.into_iter().flat_map(|job| {
-                let status = match state.is_eligible(job, now) {
-                    true => TaskState::Queued,
-                    false => TaskState::Pending,
-                };
-                let waits = job.queued.iter().filter(|index| wanted(*index));
-                let id = |index| TaskId { job: filter.job, index };
-                waits
-                    .filter(move |_| in_state(status))
-                    .map(move |index| views::waiting_task(id(index), status))
-                    .take(limit + 1)
-                    .collect::<Vec<_>>()
-            });
-            (job.is_some(), started.into_iter().chain(waiting).collect::<Vec<_>>())
-        });
-        let stored = self.raft.history().tasks(filter.clone()).await.map_err(unread)?;
-        let known = known || !stored.is_empty();
-        let shown = self.raft.read(|state| {
-            stored.iter().map(|(id, task)| views::task(state, *id, task)).collect::<Vec<_>>()
-        });
-        tasks.extend(shown.into_iter().filter(|task| in_state(task.status)));
-        tasks.sort_by_key(|task| task.index);
-        // A task that is run again has an old row in the store as well; the living one is named first.
-        tasks.dedup_by_key(|task| task.index);
-        if !known && self.raft.history().job(filter.job).await.map_err(unread)?.is_none() {
-            return Err(Rejection::UnknownJob(filter.job).into());
+        // Requeued tasks keep their old rows, so the rows of one page can take several reads.
+        let finished = page.tasks.iter().filter(|task| task.status.is_final());
+        let mut missing: Vec<u32> = finished.map(|task| task.index).collect();
+        while let Some(first) = missing.first() {
+            let query = TaskFilter { after: first.checked_sub(1), ..filter.clone() };
+            let stored = self.raft.history().tasks(query).await.map_err(unread)?;
+            self.raft.read(|state| tasks::add_details(state, &mut page, &stored));
+            missing.retain(|index| stored.last().is_some_and(|(last, _)| *index > last.index));
         }
-        let more = tasks.len() > limit;
-        tasks.truncate(limit);
-        let next = if more { tasks.last().map(|task| task.index) } else { None };
-        Ok(TaskPage { tasks, next })
+        Ok(page)
     }
 
     async fn explain_target(&self, target: TargetRef) -> Result<Explanation, ApiError> {
@@ -710,6 +684,7 @@ fn command_for(target: TargetRef, action: JobAction, by: UserName) -> Result<Com
     };
     Ok(match action {
         JobAction::Cancel => Command::CancelTasks { target, by },
+        JobAction::CancelInStates(states) => Command::CancelInStates { target, states, by },
         JobAction::Requeue => Command::RequeueTasks { target },
         JobAction::Hold => Command::HoldJob { job: whole_job("held", "hold")?, by },
         JobAction::Release => Command::ReleaseJob { job: whole_job("released", "release")? },

@@ -85,6 +85,9 @@ pub struct Ending {
     /// Of a part: what it printed last, for when its worker is gone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tail: Option<Box<Tail>>,
+    /// How long the processes ran, measured by the worker. Set only in reports: `apply` turns the duration into a start time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ran_for: Option<Millis>,
 }
 
 /// The last lines of an output.
@@ -213,6 +216,7 @@ impl Ending {
             at,
             blameless: false,
             tail: None,
+            ran_for: None,
         }
     }
 

@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{DependencyKind, Ending, IndexSet, JobId, JobSpec, Millis, Timestamp, UserName};
+use crate::model::{
+    DependencyKind, Ending, GpuUuid, IndexSet, JobId, JobSpec, Millis, Timestamp, UserName,
+};
 
 /// One row per job, whatever the size of its array: tasks that wait or are over are ranges here, and only those in
 /// between have rows of their own.
@@ -34,6 +36,24 @@ pub struct Job {
     pub served: Millis,
     /// The first task that failed for good, which is what `drigs wait` reports.
     pub first_failure: Option<Box<FirstFailure>>,
+    /// The latest end time of any task so far; becomes `finished_at`. After an outage, workers report ends out of order.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub latest_end: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu_faults: Option<Box<GpuFaults>>,
+}
+
+/// The GPU faults under a job's attempts since the job was submitted or requeued.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum GpuFaults {
+    One {
+        at: Timestamp,
+        /// The attempt's GPU, if the attempt had exactly one.
+        only_gpu: Option<GpuUuid>,
+    },
+    /// No task of the job starts any more.
+    LimitReached,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

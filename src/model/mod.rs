@@ -17,6 +17,7 @@ mod order;
 mod policy;
 mod rules;
 mod spec;
+mod state_set;
 pub mod submit_context;
 pub mod text;
 mod token;
@@ -41,7 +42,7 @@ pub use self::id::{
     WorkerId, WorkerName,
 };
 pub use self::index_set::{IndexSet, ParseIndexSetError};
-pub use self::job::{FirstFailure, Hold, Job};
+pub use self::job::{FirstFailure, GpuFaults, Hold, Job};
 pub use self::key::IdempotencyKey;
 pub use self::order::{AttemptReport, Master, Order, OrderStamp, Orders, Phase};
 pub use self::policy::{ParsePolicyError, PlacementRule, Policy, QueueOrder};
@@ -50,6 +51,7 @@ pub use self::spec::{
     Array, Backend, Checkpoint, Container, Dependency, DependencyKind, Distribution, GpuRequest,
     JobSpec, Launcher, Layout, LostAfter, Notice, Pull, Request, Retry, RetryCause, Stop,
 };
+pub use self::state_set::StateSet;
 pub use self::token::{Grant, Role, Token, TokenChange, TokenHash};
 pub use self::unit::{Bytes, MilliCpus, Millis, ParseUnitError, Timestamp, counted};
 pub use self::usage::{Account, Usage, UsageBy, quarter_from, quarter_of, quarters};

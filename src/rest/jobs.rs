@@ -18,7 +18,7 @@ use super::{
     polled::polled,
     shapes::{Details, Job, Task},
 };
-use crate::model::{Explanation, JobId, TaskState};
+use crate::model::{Explanation, JobId, StateSet, TaskState};
 use crate::rpc::{
     api::{
         ActRequest, Api, ApiError, Consistency, ErrorKind, GpuView, JobAction, JobDetail,
@@ -30,9 +30,9 @@ use crate::rpc::{
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct ListQuery {
-    /// Only in these states, by commas: `RUNNING`, `QUEUED,PENDING`.
+    /// Only jobs with a task in one of these comma-separated states. `WAITING` is `PENDING,QUEUED,SCHEDULED`. `COMPLETED` requires all tasks.
     #[param(
-        pattern = "^((PENDING|QUEUED|SCHEDULED|RUNNING|RECOVERING|COMPLETED|FAILED|CANCELLED)(,(PENDING|QUEUED|SCHEDULED|RUNNING|RECOVERING|COMPLETED|FAILED|CANCELLED))*)?$"
+        pattern = "^((WAITING|PENDING|QUEUED|SCHEDULED|RUNNING|RECOVERING|COMPLETED|FAILED|CANCELLED)(,(WAITING|PENDING|QUEUED|SCHEDULED|RUNNING|RECOVERING|COMPLETED|FAILED|CANCELLED))*)?$"
     )]
     status: Option<String>,
     user: Option<String>,
@@ -126,12 +126,10 @@ impl ListQuery {
 
 fn states(text: Option<&str>) -> Result<Vec<TaskState>, Problem> {
     let words = text.unwrap_or_default().split(',').map(str::trim).filter(|it| !it.is_empty());
-    words
-        .map(|word| {
-            word.parse()
-                .map_err(|fault| Problem::new(ErrorKind::Invalid, format!("status: {fault}")))
-        })
-        .collect()
+    let sets: Result<Vec<StateSet>, _> = words.map(str::parse).collect();
+    let sets =
+        sets.map_err(|fault| Problem::new(ErrorKind::Invalid, format!("status: {fault}")))?;
+    Ok(sets.into_iter().flat_map(StateSet::iter).collect())
 }
 
 fn cursor(text: &str) -> Result<JobId, Problem> {
@@ -206,7 +204,7 @@ impl Target {
 pub(super) struct TasksQuery {
     /// Only in these states, by commas.
     #[param(
-        pattern = "^((PENDING|QUEUED|SCHEDULED|RUNNING|RECOVERING|COMPLETED|FAILED|CANCELLED)(,(PENDING|QUEUED|SCHEDULED|RUNNING|RECOVERING|COMPLETED|FAILED|CANCELLED))*)?$"
+        pattern = "^((WAITING|PENDING|QUEUED|SCHEDULED|RUNNING|RECOVERING|COMPLETED|FAILED|CANCELLED)(,(WAITING|PENDING|QUEUED|SCHEDULED|RUNNING|RECOVERING|COMPLETED|FAILED|CANCELLED))*)?$"
     )]
     status: Option<String>,
     #[param(minimum = 1, maximum = 10_000, default = 100)]
@@ -416,9 +414,11 @@ async fn act(
     let job = api.job(target.job(), Consistency::Linearizable).await?.job;
     let status = match action {
         JobAction::Cancel => TaskState::Cancelled,
-        JobAction::Hold | JobAction::Release | JobAction::Requeue | JobAction::SetPriority(_) => {
-            job.status
-        }
+        JobAction::CancelInStates(_)
+        | JobAction::Hold
+        | JobAction::Release
+        | JobAction::Requeue
+        | JobAction::SetPriority(_) => job.status,
     };
     Ok(Json(Done {
         job_id: target.to_string(),

@@ -9,8 +9,8 @@ use uuid::Uuid;
 
 use crate::model::{
     AttemptId, Bytes, ComputeCapability, Confinement, Explanation, Grant, IdempotencyKey, JobId,
-    JobSpec, MilliCpus, ParseIdError, Queue, Role, RuleChange, Rules, TaskId, TaskState, Timestamp,
-    TokenChange, TokenName, Usage, UsageBy, UserName, WaitReason,
+    JobSpec, MilliCpus, ParseIdError, Queue, Role, RuleChange, Rules, StateSet, TaskId, TaskState,
+    Timestamp, TokenChange, TokenName, Usage, UsageBy, UserName, WaitReason,
 };
 
 use crate::state::Rejection;
@@ -89,6 +89,7 @@ pub struct Submitted {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobFilter {
     pub ids: Vec<JobId>,
+    /// Jobs that match one of these states; see [`JobView::matches_state`].
     pub states: Vec<TaskState>,
     pub user: Option<String>,
     pub queue: Option<String>,
@@ -149,6 +150,23 @@ pub struct TaskCountsView {
     pub completed: u64,
     pub failed: u64,
     pub cancelled: u64,
+}
+
+impl JobView {
+    /// Whether the job has a task in `state`. `Completed` requires all tasks, because programs take that state for success.
+    pub fn matches_state(&self, state: TaskState) -> bool {
+        let count = match state {
+            TaskState::Pending => self.tasks.pending,
+            TaskState::Queued => self.tasks.queued,
+            TaskState::Scheduled => self.tasks.scheduled,
+            TaskState::Running => self.tasks.running,
+            TaskState::Recovering => self.tasks.recovering,
+            TaskState::Completed => return self.status == state,
+            TaskState::Failed => self.tasks.failed,
+            TaskState::Cancelled => self.tasks.cancelled,
+        };
+        count > 0
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -252,13 +270,15 @@ pub enum JobAction {
     Release,
     Requeue,
     SetPriority(u32),
+    /// Cancels only the tasks in these states. Needs feature level 8.
+    CancelInStates(StateSet),
 }
 
 impl JobAction {
     /// The action's name in audit records and permission errors.
     pub const fn description(self) -> &'static str {
         match self {
-            JobAction::Cancel => "cancel jobs",
+            JobAction::Cancel | JobAction::CancelInStates(_) => "cancel jobs",
             JobAction::Hold => "hold jobs",
             JobAction::Release => "release jobs",
             JobAction::Requeue => "requeue jobs",
@@ -656,6 +676,7 @@ impl From<Rejection> for ApiError {
             | Rejection::JobFinished(_)
             | Rejection::NothingToRequeue(_)
             | Rejection::BeingCancelled(_)
+            | Rejection::DependencyNotSatisfied { .. }
             | Rejection::StaleEpoch(_)
             | Rejection::StaleAttempt(_)
             | Rejection::NoSuchPart(..)

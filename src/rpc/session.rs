@@ -27,7 +27,7 @@ pub struct Hello {
     pub cluster_id: Option<String>,
     /// Ends that earlier lives of it still owe; they are recorded before the new life begins.
     pub owed: Vec<AttemptReport>,
-    /// Milliseconds since the Unix epoch by the worker's clock: only to tell an operator of a clock that is far off.
+    /// Milliseconds since the Unix epoch by the worker's clock: used to convert reported end times, and to warn of a wrong clock.
     pub clock: u64,
 }
 

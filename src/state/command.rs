@@ -7,8 +7,8 @@ use uuid::Uuid;
 
 use crate::model::{
     AttemptId, Backend, Bytes, Ending, Epoch, Gpu, IdempotencyKey, JobId, JobSpec, Launcher,
-    MilliCpus, Millis, Placement, Queue, QueueName, RetryCause, RuleChange, TaskId, Timestamp,
-    TokenChange, UserName, WorkerId, WorkerName, topology::Topology,
+    MilliCpus, Millis, Placement, Queue, QueueName, RetryCause, RuleChange, StateSet, TaskId,
+    Timestamp, TokenChange, UserName, WorkerId, WorkerName, topology::Topology,
 };
 
 /// One log entry: commands that were proposed together, and when. A leader's fence covers all of them.
@@ -25,6 +25,12 @@ pub enum Command {
     SubmitJob(Box<SubmitJob>),
     CancelTasks {
         target: Target,
+        by: UserName,
+    },
+    /// Cancels only the tasks of `target` that are in one of `states` when the command is applied.
+    CancelInStates {
+        target: Target,
+        states: StateSet,
         by: UserName,
     },
     HoldJob {
@@ -182,6 +188,12 @@ impl RegisterWorker {
 impl Command {
     /// The feature level from which on this may be said.
     pub fn level(&self) -> u32 {
+        if let Command::Once { command, .. } = self {
+            return command.level();
+        }
+        if matches!(self, Command::CancelInStates { .. }) {
+            return CANCEL_BY_STATE;
+        }
         if let Command::SubmitJob(submission) = self {
             let JobSpec { retry, checkpoint, files, container, .. } = &submission.spec;
             if container.as_ref().is_some_and(|it| it.is_tuned()) {
@@ -253,6 +265,14 @@ pub(super) const KEYS_OF_USERS: u32 = 7;
 pub(super) const ATTEMPTS_FROM_ONE: u32 = 7;
 /// The one from which on attempts that were lost count only if they are lost in a row.
 pub(super) const GOOD_RUNS: u32 = 7;
+/// First feature level with [`Command::CancelInStates`].
+const CANCEL_BY_STATE: u32 = 8;
+/// First feature level at which a requeued job waits for its dependencies again.
+pub(super) const REQUEUE_DEPENDENCIES: u32 = 8;
+/// First feature level at which start and end times come from the worker's report instead of the log entry.
+pub(super) const WORKER_TIMES: u32 = 8;
+/// First feature level at which a job fails at its second GPU fault.
+pub(super) const GPU_FAULT_LIMIT: u32 = 8;
 
 impl Target {
     pub fn job(self) -> JobId {

@@ -1,8 +1,8 @@
 //! What a command caused, or why it no longer fits.
 
 use crate::model::{
-    AttemptId, Bytes, Ending, IdempotencyKey, IndexSet, JobId, QueueName, TaskId, TaskState,
-    TokenName, UserName, WorkerId, WorkerName,
+    AttemptId, Bytes, DependencyKind, Ending, IdempotencyKey, IndexSet, JobId, QueueName, TaskId,
+    TaskState, TokenName, UserName, WorkerId, WorkerName,
 };
 
 /// What a command caused, in order.
@@ -66,6 +66,11 @@ pub enum Rejection {
     JobFinished(JobId),
     #[error("{0} is not over and not running: there is nothing to run again")]
     NothingToRequeue(JobId),
+    #[error(
+        "job {job} depends on {}:{on}, which is not satisfied; requeue both (`drigs requeue {on} {job}`), or submit the job again without the dependency",
+        kind.as_str()
+    )]
+    DependencyNotSatisfied { job: JobId, on: JobId, kind: DependencyKind },
     #[error("task {0} is being cancelled; once it is over it can be requeued")]
     BeingCancelled(TaskId),
     #[error("worker {0} is in a newer life than this speaks of")]

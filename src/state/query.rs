@@ -178,6 +178,11 @@ impl State {
             && job.spec.begin.is_none_or(|begin| begin <= now)
     }
 
+    /// The state of the tasks in `job.queued`.
+    pub fn unstarted_state(&self, job: &Job, now: Timestamp) -> TaskState {
+        if self.is_eligible(job, now) { TaskState::Queued } else { TaskState::Pending }
+    }
+
     pub fn worker_named(&self, name: &str) -> Option<(WorkerId, &Worker)> {
         let id = *self.derived.names.get(&WorkerName::from(name))?;
         self.workers.get(&id).map(|worker| (id, worker))

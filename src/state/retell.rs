@@ -90,6 +90,10 @@ impl State {
             Command::CancelTasks { target, by: who } => {
                 by(job("CANCEL", target.job(), format!("{} by {who}", name(*target))), who)
             }
+            Command::CancelInStates { target, states, by: who } => {
+                let text = format!("{} (tasks in state {states}) by {who}", name(*target));
+                by(job("CANCEL", target.job(), text), who)
+            }
             Command::HoldJob { job: id, by: who } => {
                 by(job("HOLD", *id, format!("job {id} by {who}")), who)
             }

@@ -6,6 +6,7 @@ mod dependencies;
 mod gangs;
 mod generations;
 mod jobs;
+mod lifecycle;
 mod memory;
 mod scale;
 mod streams;

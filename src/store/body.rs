@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::model::{
     Array, Backend, Checkpoint, Container, Dependency, DependencyKind, Distribution, Files,
-    FirstFailure, Hold, IndexSet, Job, JobId, JobSpec, Layout, LostAfter, Millis, Queue, QueueName,
-    Request, Retry, Stop, Task, Timestamp, Token, UserName, Worker,
+    FirstFailure, GpuFaults, Hold, IndexSet, Job, JobId, JobSpec, Layout, LostAfter, Millis, Queue,
+    QueueName, Request, Retry, Stop, Task, Timestamp, Token, UserName, Worker,
 };
 use crate::state::KeyUse;
 
@@ -119,6 +119,10 @@ struct ShortJob {
     served: Millis,
     #[serde(default, skip_serializing_if = "is_default")]
     first_failure: Option<Box<FirstFailure>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    latest_end: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    gpu_faults: Option<Box<GpuFaults>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -243,6 +247,8 @@ mod tests {
             attempt_base: 0,
             served: Millis(0),
             first_failure: None,
+            latest_end: None,
+            gpu_faults: None,
         }
     }
 

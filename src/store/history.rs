@@ -198,10 +198,12 @@ impl Asked {
     fn jobs(&self, query: &JobQuery) -> Result<Vec<(JobId, Job)>, Error> {
         let ids: Vec<i64> = query.ids.iter().map(|id| id.0 as i64).collect();
         let states: Vec<&str> = query.states.iter().map(|state| state.as_str()).collect();
-        // Empty lists match everything, and so do absent values.
+        // Empty lists match everything, and so do absent values. A failed array can also have cancelled tasks.
         let select = "SELECT id, body FROM jobs WHERE archived = 1 AND id < ?1 \
              AND (?2 = '[]' OR id IN (SELECT value FROM json_each(?2))) \
-             AND (?3 = '[]' OR state IN (SELECT value FROM json_each(?3))) \
+             AND (?3 = '[]' OR state IN (SELECT value FROM json_each(?3)) \
+                  OR ('CANCELLED' IN (SELECT value FROM json_each(?3)) AND state = 'FAILED' \
+                      AND json_extract(body, '$.cancelled') <> '')) \
              AND (?4 IS NULL OR user = ?4) AND (?5 IS NULL OR queue = ?5) \
              AND (?6 IS NULL OR instr(name, ?6) > 0) ORDER BY id DESC LIMIT ?7";
         let before = query.before.map_or(i64::MAX, |id| id.0 as i64);

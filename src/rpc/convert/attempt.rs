@@ -1,8 +1,8 @@
 //! Where something runs, and how it ended.
 
 use crate::model::{
-    AttemptId, Bytes, Ending, Epoch, GpuGrant, GpuUuid, JobId, MilliCpus, Placement, Slice, Tail,
-    TaskId, Timestamp, WorkerId,
+    AttemptId, Bytes, Ending, Epoch, GpuGrant, GpuUuid, JobId, MilliCpus, Millis, Placement, Slice,
+    Tail, TaskId, Timestamp, WorkerId,
 };
 use crate::rpc::{
     convert::{Malformed, all, required, same_variants},
@@ -154,6 +154,7 @@ impl From<&Ending> for proto::Ending {
             signal: ending.signal,
             message: ending.message.clone(),
             at_ms: ending.at.0,
+            ran_for_ms: ending.ran_for.map(|length| length.0),
             blameless: ending.blameless,
             tail: ending.tail.as_deref().map(|tail| proto::Tail {
                 text: tail.text.clone(),
@@ -174,6 +175,7 @@ impl TryFrom<proto::Ending> for Ending {
             signal: ending.signal,
             message: ending.message,
             at: Timestamp(ending.at_ms),
+            ran_for: ending.ran_for_ms.map(Millis),
             blameless: ending.blameless,
             tail: ending.tail.map(|proto::Tail { text, of_bytes, rank }| {
                 Box::new(Tail { text, of: Bytes(of_bytes), rank })

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::model::{IdempotencyKey, JobId, JobSpec, TaskId, TaskState, UserName};
+use crate::model::{IdempotencyKey, JobId, JobSpec, StateSet, TaskId, TaskState, UserName};
 use crate::rpc::{
     api::{
         ActRequest, Consistency, JobAction, JobFilter, LogRequest, SubmitRequest, TargetRef,
@@ -142,6 +142,7 @@ impl From<ActRequest> for proto::ActOnJobRequest {
         let (target, keyed_target) = if key.is_some() { (None, target) } else { (target, None) };
         let action = match action {
             JobAction::Cancel => Action::Cancel(proto::Nothing {}),
+            JobAction::CancelInStates(states) => Action::CancelInStates(states.into()),
             JobAction::Hold => Action::Hold(proto::Nothing {}),
             JobAction::Release => Action::Release(proto::Nothing {}),
             JobAction::Requeue => Action::Requeue(proto::Nothing {}),
@@ -163,6 +164,7 @@ impl TryFrom<proto::ActOnJobRequest> for ActRequest {
     fn try_from(request: proto::ActOnJobRequest) -> Result<Self, Malformed> {
         let action = match request.action.ok_or(Malformed::Missing("action"))? {
             Action::Cancel(proto::Nothing {}) => JobAction::Cancel,
+            Action::CancelInStates(states) => JobAction::CancelInStates(states.try_into()?),
             Action::Hold(proto::Nothing {}) => JobAction::Hold,
             Action::Release(proto::Nothing {}) => JobAction::Release,
             Action::Requeue(proto::Nothing {}) => JobAction::Requeue,
@@ -269,6 +271,20 @@ impl From<Consistency> for bool {
 impl From<bool> for Consistency {
     fn from(stale: bool) -> Self {
         if stale { Consistency::Stale } else { Consistency::Linearizable }
+    }
+}
+
+impl From<StateSet> for proto::StateSet {
+    fn from(states: StateSet) -> Self {
+        proto::StateSet { states: states_out(&Vec::from(states)) }
+    }
+}
+
+impl TryFrom<proto::StateSet> for StateSet {
+    type Error = Malformed;
+
+    fn try_from(set: proto::StateSet) -> Result<Self, Malformed> {
+        states_in(set.states).map(StateSet::from)
     }
 }
 

@@ -53,6 +53,13 @@ impl From<&Command> for proto::Command {
                 target: Some((*target).into()),
                 by: by.to_string(),
             }),
+            Command::CancelInStates { target, states, by } => {
+                Kind::CancelInStates(wire::CancelInStates {
+                    target: Some((*target).into()),
+                    states: Some((*states).into()),
+                    by: by.to_string(),
+                })
+            }
             Command::HoldJob { job, by } => {
                 Kind::HoldJob(wire::HoldJob { job: job.0, by: by.to_string() })
             }
@@ -148,6 +155,13 @@ impl TryFrom<proto::Command> for Command {
                 target: required(target, "cancel_tasks.target")?,
                 by: UserName::new(by),
             },
+            Kind::CancelInStates(wire::CancelInStates { target, states, by }) => {
+                Command::CancelInStates {
+                    target: required(target, "cancel_in_states.target")?,
+                    states: required(states, "cancel_in_states.states")?,
+                    by: UserName::new(by),
+                }
+            }
             Kind::HoldJob(wire::HoldJob { job, by }) => {
                 Command::HoldJob { job: JobId(job), by: UserName::new(by) }
             }

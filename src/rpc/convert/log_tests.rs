@@ -41,7 +41,7 @@ fn no_command_is_without_a_sample() {
     }
     let mut kinds = named;
     kinds.dedup();
-    assert_eq!(kinds.len(), 28, "a new command needs a sample, and a golden file");
+    assert_eq!(kinds.len(), 29, "a new command needs a sample, and a golden file");
 }
 
 /// Also brings every field of a job spec into the recorded logs of `tests/releases`.
@@ -104,6 +104,14 @@ fn samples() -> Vec<(&'static str, Command)> {
         ),
         ("hold_job", Command::HoldJob { job: JobId(12), by: ada() }),
         ("release_job", Command::ReleaseJob { job: JobId(12) }),
+        (
+            "cancel_in_states",
+            Command::CancelInStates {
+                target: Target::Task(task),
+                states: "waiting".parse().unwrap(),
+                by: UserName::from("ada"),
+            },
+        ),
         ("requeue_tasks", Command::RequeueTasks { target: Target::Task(task) }),
         ("set_priority", Command::SetPriority { job: JobId(12), priority: 500 }),
         ("once", once(Command::RequeueTasks { target: Target::Task(task) })),
@@ -124,6 +132,15 @@ fn samples() -> Vec<(&'static str, Command)> {
             }),
         ),
         ("start_part", Command::StartPart { attempt, worker, epoch }),
+        (
+            "end_part_with_run_time",
+            Command::EndPart {
+                attempt,
+                worker,
+                epoch,
+                ending: Ending { ran_for: Some(Millis(3_000)), ..ending() },
+            },
+        ),
         ("end_part", Command::EndPart { attempt, worker, epoch, ending: ending() }),
         (
             "end_part_blameless",
@@ -186,6 +203,7 @@ fn name_of(command: &Command) -> &'static str {
     match command {
         Command::SubmitJob(_) => "submit_job",
         Command::CancelTasks { .. } => "cancel_tasks",
+        Command::CancelInStates { .. } => "cancel_in_states",
         Command::HoldJob { .. } => "hold_job",
         Command::ReleaseJob { .. } => "release_job",
         Command::RequeueTasks { .. } => "requeue_tasks",
@@ -437,6 +455,7 @@ fn ending() -> Ending {
         at: Timestamp(1_700_000_000_123),
         blameless: false,
         tail: None,
+        ran_for: None,
     }
 }
 

@@ -3,14 +3,16 @@
 use std::collections::BTreeSet;
 
 use crate::model::{
-    Attempt, AttemptId, EndReason, Ending, Epoch, Job, JobId, Millis, Part, PartStatus, Placement,
-    Retry, RetryCause, Slice, StopReason, Tail, Task, TaskId, TaskStatus, Timestamp, Worker,
-    WorkerId,
+    Attempt, AttemptId, EndReason, Ending, Epoch, GpuFaults, Job, JobId, Millis, Part, PartStatus,
+    Placement, Retry, RetryCause, Slice, StopReason, Tail, Task, TaskId, TaskStatus, Timestamp,
+    Worker, WorkerId,
 };
 use crate::state::{
     Event, Rejection, State,
-    apply::{Outcome, vram::Demand},
-    command::{ATTEMPTS_FROM_ONE, CAUSES, GANGS, GOOD_RUNS, RULES, TAILS},
+    apply::{Outcome, gpu_faults, vram::Demand},
+    command::{
+        ATTEMPTS_FROM_ONE, CAUSES, GANGS, GOOD_RUNS, GPU_FAULT_LIMIT, RULES, TAILS, WORKER_TIMES,
+    },
 };
 
 /// How often in a row a task is run again after ends that were not its own fault.
@@ -252,11 +254,14 @@ impl State {
     ) {
         let mut task = self.tasks.get(&id.task).expect("a live attempt has a row").clone();
         let TaskStatus::Active(attempt) = &mut task.status else { unreachable!("it is live") };
-        // Workers' clocks may be wrong; the log's is the same for all.
         let level = self.counters.feature_level;
         let blameless = ending.blameless && level >= CAUSES;
         let tail = ending.tail.filter(|it| level >= TAILS && it.text.len() <= Tail::MOST);
-        let ending = Ending { at: self.now(), blameless, tail, ..ending };
+        let ran_for = ending.ran_for.filter(|_| level >= WORKER_TIMES);
+        let run =
+            ran_for.map(|length| run_interval(length, ending.at, attempt.placed_at, self.now()));
+        let at = run.map_or(self.now(), |(_, end)| end);
+        let ending = Ending { at, blameless, tail, ran_for: None, ..ending };
         let failed = ending.reason != EndReason::Success;
         // What has an exit code or died of a signal did run, also where its end is the first that is heard of it.
         let has_run = ending.exit_code.or(ending.signal).is_some();
@@ -266,6 +271,9 @@ impl State {
                 self.tell_start(id, attempt);
             }
             self.note_start(id.task.job);
+        }
+        if let Some((start, _)) = run {
+            self.correct_start(id.task.job, attempt, start);
         }
         part_mut(attempt, worker).status = PartStatus::Ended(ending);
         if attempt.parts.iter().any(Part::is_live) {
@@ -280,6 +288,34 @@ impl State {
         self.close_attempt(id, attempt, events);
     }
 
+    /// Replaces the time at which the start was logged with the worker's `start`. Gangs and arrays keep their earliest start.
+    fn correct_start(&mut self, id: JobId, attempt: &mut Attempt, start: Timestamp) {
+        let Some(logged) = attempt.started_at else { return };
+        let start = if attempt.parts.len() == 1 { start } else { start.min(logged) };
+        attempt.started_at = Some(start);
+        let job = self.jobs.get(&id).expect("a task's job is in memory");
+        let is_only_run = job.spec.tasks() == 1 && job.started_at == Some(logged);
+        if is_only_run || job.started_at > Some(start) {
+            self.put_job(id, Job { started_at: Some(start), ..job.clone() });
+        }
+    }
+
+    /// Counts a GPU fault under `attempt`, if there was one. Returns whether that fault ends the job.
+    fn count_gpu_fault(&mut self, id: JobId, attempt: &Attempt) -> bool {
+        let mut endings = attempt.parts.iter().filter_map(Part::ending);
+        let is_counted = self.counters.feature_level >= GPU_FAULT_LIMIT
+            && !matches!(attempt.stop, Some(StopReason::User | StopReason::Requeue))
+            && endings.any(|ending| ending.reason == EndReason::GpuFault);
+        if !is_counted {
+            return false;
+        }
+        let job = self.jobs.get(&id).expect("a task's job is in memory");
+        let faults = gpu_faults::record(job.gpu_faults.as_deref(), attempt, self.now());
+        let is_fatal = faults == GpuFaults::LimitReached;
+        self.put_job(id, Job { gpu_faults: Some(Box::new(faults)), ..job.clone() });
+        is_fatal
+    }
+
     /// The attempt is over on every worker: the task ends with it, or waits for the next one.
     fn close_attempt(&mut self, id: AttemptId, attempt: Attempt, events: &mut Vec<Event>) {
         let level = self.counters.feature_level;
@@ -289,11 +325,16 @@ impl State {
         if attempt.stop == Some(StopReason::User) && !succeeded {
             ending.reason = EndReason::User;
         }
+        let is_fatal = self.count_gpu_fault(id.task.job, &attempt);
+        if is_fatal {
+            ending.remark("two GPUs failed under this job, so the job is not retried; if the hardware was at fault, use `drigs requeue`");
+        }
         let mut task = self.tasks.get(&id.task).expect("put by the caller").clone();
         let job = self.jobs.get(&id.task.job).expect("a task's job is in memory");
         let demand = self.demand_after(&ending, &attempt, &job.spec);
         let retry = &job.spec.retry;
         let next = next_try(&mut task, &attempt, &ending, retry, demand, self.now(), level);
+        let next = next.filter(|_| !is_fatal);
         self.charge(id.task.job, &attempt, next.is_some() || ending.is_clusters_fault());
         self.tell_end(id, &attempt, &ending, next.is_some());
         match next {
@@ -314,6 +355,7 @@ impl State {
                 self.end_task(id.task, Some(attempt), ending, events);
             }
         }
+        self.fail_blocked_tasks(id.task.job, events);
     }
 
     /// Room came free on `worker`: those that wait there get it in their order.
@@ -358,6 +400,19 @@ impl State {
     }
 }
 
+/// Returns the start and end of a run that took `length` and ended at `reported_end`. A worker's clock may be wrong, so the
+/// interval is moved, and shortened if necessary, to lie between `placed_at` and `now`.
+fn run_interval(
+    length: Millis,
+    reported_end: Timestamp,
+    placed_at: Timestamp,
+    now: Timestamp,
+) -> (Timestamp, Timestamp) {
+    let length = length.min(now.since(placed_at));
+    let end = reported_end.max(placed_at + length).min(now);
+    (Timestamp(end.0 - length.0), end)
+}
+
 fn part_mut(attempt: &mut Attempt, worker: WorkerId) -> &mut Part {
     attempt
         .parts
@@ -376,9 +431,11 @@ fn ending_of(attempt: &Attempt, level: u32) -> Ending {
         _ => 0,
     };
     let endings = attempt.parts.iter().filter_map(Part::ending);
-    let says_most = endings.min_by_key(|ending| (rank(ending), ending.at));
+    let last_end = endings.clone().map(|ending| ending.at).max().filter(|_| level >= WORKER_TIMES);
+    let says_most =
+        endings.min_by_key(|ending| (rank(ending), ending.at)).expect("every part ended");
     // What was printed stays with the part: millions may wait for another try, with how the last one ended.
-    Ending { tail: None, ..says_most.expect("every part ended").clone() }
+    Ending { tail: None, at: last_end.unwrap_or(says_most.at), ..says_most.clone() }
 }
 
 /// When the task may be tried again, if at all; counts the failure.
@@ -391,6 +448,7 @@ fn next_try(
     now: Timestamp,
     level: u32,
 ) -> Option<Timestamp> {
+    let end = if level >= WORKER_TIMES { ending.at } else { now };
     match attempt.stop {
         Some(StopReason::User) => return None,
         Some(StopReason::Requeue) => return Some(now),
@@ -398,7 +456,7 @@ fn next_try(
             // One that was only recalled had not begun.
             if let Some(started) = attempt.started_at.filter(|_| level >= RULES) {
                 task.preemptions += 1;
-                task.served = Millis(task.served.0 + now.since(started).0);
+                task.served = Millis(task.served.0 + end.since(started).0);
             }
             return Some(now);
         }
@@ -406,7 +464,7 @@ fn next_try(
     }
     let port_taken = level >= GANGS && ending.reason == EndReason::Rendezvous;
     if ending.is_clusters_fault() || port_taken {
-        let ran = attempt.started_at.map_or(Millis(0), |started| now.since(started));
+        let ran = attempt.started_at.map_or(Millis(0), |started| end.since(started));
         if level >= GOOD_RUNS && ran >= GOOD_RUN {
             task.cluster_failures = 0;
         }

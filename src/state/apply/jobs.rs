@@ -1,19 +1,19 @@
 //! What people do to jobs.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
 };
 
 use crate::model::{
-    Attempt, AttemptId, Bytes, DependencyKind, EndReason, Ending, FirstFailure, Hold,
-    IdempotencyKey, IndexSet, Job, JobId, JobSpec, Millis, Queue, QueueName, StopReason, Task,
-    TaskId, TaskState, TaskStatus, UserName,
+    Attempt, AttemptId, Bytes, DependencyKind, EndReason, Ending, FirstFailure, GpuFaults, Hold,
+    IdempotencyKey, IndexSet, Job, JobId, JobSpec, Millis, Queue, QueueName, StateSet, StopReason,
+    Task, TaskId, TaskState, TaskStatus, UserName,
 };
 use crate::state::{
     Command, Digest, Event, KeyUse, Rejection, State, SubmitJob, Target, Touched,
     apply::Outcome,
-    command::{KEYS_OF_USERS, RULES},
+    command::{KEYS_OF_USERS, REQUEUE_DEPENDENCIES, RULES, WORKER_TIMES},
 };
 
 /// From this feature level on, a task that is being cancelled can not be requeued; before, it was said to be, and was not.
@@ -61,6 +61,8 @@ impl State {
             attempt_base: 0,
             served: Millis(0),
             first_failure: None,
+            latest_end: None,
+            gpu_faults: None,
         };
         let awaited: Vec<JobId> = job.waits_for.keys().copied().collect();
         self.put_job(id, job);
@@ -89,7 +91,7 @@ impl State {
         Ok(events)
     }
 
-    pub(super) fn cancel_tasks(&mut self, target: Target) -> Outcome {
+    pub(super) fn cancel_tasks(&mut self, target: Target, states: StateSet) -> Outcome {
         let id = target.job();
         let job = self.job(id)?;
         if job.is_finished() {
@@ -97,8 +99,14 @@ impl State {
         }
         let targets = self.targets(target)?;
         let mut events = Vec::new();
-        let never_started = job.queued.intersection(&targets);
-        let started: Vec<TaskId> = self.started_among(id, &targets);
+        let never_started = match states.contains(self.unstarted_state(job, self.now())) {
+            true => job.queued.intersection(&targets),
+            false => IndexSet::new(),
+        };
+        let mut started: Vec<TaskId> = self.started_among(id, &targets);
+        started.retain(|id| {
+            self.tasks.get(id).is_some_and(|task| states.contains(self.state_of(*id, task)))
+        });
         for task in started {
             self.cancel_started(task, &mut events);
         }
@@ -189,6 +197,10 @@ impl State {
         if job.is_finished() && job.spec.files.is_some() {
             return Err(Rejection::FilesGone(id));
         }
+        let restored = match self.counters.feature_level >= REQUEUE_DEPENDENCIES {
+            true => Some(self.unfinished_dependencies(id, job)?),
+            false => None,
+        };
         let mut events = Vec::new();
         for task in active {
             self.stop_attempt(task, StopReason::Requeue, &mut events);
@@ -196,7 +208,67 @@ impl State {
         if !over.is_empty() {
             self.queue_again(id, &over, &mut events);
         }
+        if let Some(waits_for) = restored {
+            let job = self.jobs.get(&id).expect("looked up above").clone();
+            self.put_job(id, Job { waits_for, gpu_faults: None, ..job });
+        }
         Ok(events)
+    }
+
+    /// Returns the dependencies that `job` must wait for if it runs again. Fails if a finished dependency is not satisfied.
+    fn unfinished_dependencies(
+        &self,
+        id: JobId,
+        job: &Job,
+    ) -> Result<BTreeMap<JobId, DependencyKind>, Rejection> {
+        let mut dependencies: BTreeMap<_, _> =
+            job.spec.dependencies.iter().map(|it| (it.job, it.kind)).collect();
+        if let Some((on, kind)) = self.failed_dependency(&dependencies) {
+            return Err(Rejection::DependencyNotSatisfied { job: id, on, kind });
+        }
+        dependencies.retain(|on, _| self.outcome_of(*on).is_none());
+        Ok(dependencies)
+    }
+
+    fn failed_dependency(
+        &self,
+        dependencies: &BTreeMap<JobId, DependencyKind>,
+    ) -> Option<(JobId, DependencyKind)> {
+        let mut all = dependencies.iter().map(|(on, kind)| (*on, *kind));
+        all.find(|(on, kind)| self.outcome_of(*on).is_some_and(|ok| !is_satisfied(*kind, ok)))
+    }
+
+    fn dependency_failure(&self, on: JobId, kind: DependencyKind) -> Ending {
+        let mut ending = Ending::new(EndReason::DependencyFailed, self.now());
+        if self.counters.feature_level >= 3 {
+            ending.message = Some(format!("it depends on job {on} ({})", kind.as_str()));
+        }
+        ending
+    }
+
+    /// Fails the waiting tasks of a job that can start nothing any more: the job reached the GPU fault limit, or a dependency
+    /// failed while an attempt was still running. Neither happens before feature level 8.
+    pub(super) fn fail_blocked_tasks(&mut self, id: JobId, events: &mut Vec<Event>) {
+        let job = self.jobs.get(&id).expect("looked up by the caller");
+        let ending = if job.gpu_faults.as_deref() == Some(&GpuFaults::LimitReached) {
+            let message = Some(String::from("not started: two GPUs failed under this job"));
+            Ending { message, ..Ending::new(EndReason::GpuFault, self.now()) }
+        } else if let Some((on, kind)) = self.failed_dependency(&job.waits_for) {
+            self.dependency_failure(on, kind)
+        } else {
+            return;
+        };
+        self.fail_waiting_tasks(id, ending, events);
+        self.finish_if_over(id, events);
+    }
+
+    /// Ends every task of the job that has no attempt. The caller finishes the job.
+    fn fail_waiting_tasks(&mut self, id: JobId, ending: Ending, events: &mut Vec<Event>) {
+        for task in self.requeued_of(id).collect::<Vec<_>>() {
+            self.record_task_end(task, None, ending.clone(), events);
+        }
+        let never_started = self.jobs.get(&id).expect("looked up by the caller").queued.clone();
+        self.end_never_started(id, &never_started, ending);
     }
 
     fn queue_again(&mut self, id: JobId, over: &IndexSet, events: &mut Vec<Event>) {
@@ -225,19 +297,31 @@ impl State {
         ending: Ending,
         events: &mut Vec<Event>,
     ) {
+        self.record_task_end(id, attempt, ending, events);
+        self.finish_if_over(id.job, events);
+    }
+
+    fn record_task_end(
+        &mut self,
+        id: TaskId,
+        attempt: Option<Attempt>,
+        ending: Ending,
+        events: &mut Vec<Event>,
+    ) {
         let task = self.tasks.get(&id).expect("only tasks with rows end here").clone();
         let (task_served, last_run) = (task.served, attempt.as_ref().and_then(|it| it.started_at));
         let status = TaskStatus::Ended { attempt, ending: ending.clone() };
         self.put_task(id, Task { status, ..task });
         let mut job = self.jobs.get(&id.job).expect("a task's job is in memory").clone();
         self.record_ending(&mut job, id.index, &ending);
+        let end = (self.counters.feature_level >= WORKER_TIMES).then_some(ending.at);
+        job.latest_end = job.latest_end.max(end);
         if self.counters.feature_level >= RULES {
-            let ran = last_run.map_or(0, |from| self.now().since(from).0);
+            let ran = last_run.map_or(0, |from| end.unwrap_or(self.now()).since(from).0);
             job.served = Millis(job.served.0 + task_served.0 + ran);
         }
         events.push(Event::TaskEnded(id, ending));
         self.put_job(id.job, job);
-        self.finish_if_over(id.job, events);
     }
 
     /// Ends tasks that never had an attempt: ranges, whatever their number.
@@ -246,6 +330,9 @@ impl State {
         let mut job = self.jobs.get(&id).expect("looked up by the caller").clone();
         for (first, last) in indices.ranges() {
             job.queued.remove_range(first, last);
+        }
+        if self.counters.feature_level >= WORKER_TIMES {
+            job.latest_end = Some(self.now());
         }
         match ending.reason {
             EndReason::User => {
@@ -302,7 +389,7 @@ impl State {
             return false;
         }
         let mut job = job.clone();
-        job.finished_at = Some(self.now());
+        job.finished_at = Some(job.latest_end.take().unwrap_or(self.now()));
         job.waits_for.clear();
         job.hold = None;
         if job.spec.files.is_some() {
@@ -324,18 +411,8 @@ impl State {
     ) {
         let Some(job) = self.jobs.get(&id) else { return };
         let Some(kind) = job.waits_for.get(&on).copied() else { return };
-        let met = match kind {
-            DependencyKind::AfterOk => succeeded,
-            DependencyKind::AfterAny => true,
-            DependencyKind::AfterNotOk => !succeeded,
-        };
-        if !met {
-            let all = job.queued.clone();
-            let mut ending = Ending::new(EndReason::DependencyFailed, self.now());
-            if self.counters.feature_level >= 3 {
-                ending.message = Some(format!("it depends on job {on} ({})", kind.as_str()));
-            }
-            return self.end_never_started(id, &all, ending);
+        if !is_satisfied(kind, succeeded) {
+            return self.fail_waiting_tasks(id, self.dependency_failure(on, kind), events);
         }
         let mut job = job.clone();
         job.waits_for.remove(&on);
@@ -436,6 +513,15 @@ impl State {
         }
         self.counters.feature_level = level;
         Ok(vec![Event::FeatureLevelRaised(level)])
+    }
+}
+
+/// Whether a dependency on a finished job is satisfied.
+fn is_satisfied(kind: DependencyKind, succeeded: bool) -> bool {
+    match kind {
+        DependencyKind::AfterOk => succeeded,
+        DependencyKind::AfterAny => true,
+        DependencyKind::AfterNotOk => !succeeded,
     }
 }
 

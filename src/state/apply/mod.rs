@@ -2,6 +2,7 @@
 
 mod attempts;
 mod generation;
+mod gpu_faults;
 mod jobs;
 mod rules;
 mod tokens;
@@ -10,7 +11,8 @@ mod workers;
 
 pub use self::attempts::MOST_PREFETCHED;
 use crate::model::{
-    IdempotencyKey, Job, JobId, Millis, Task, TaskId, TaskStatus, Timestamp, Worker, WorkerId,
+    IdempotencyKey, Job, JobId, Millis, StateSet, Task, TaskId, TaskStatus, Timestamp, Worker,
+    WorkerId,
 };
 use crate::state::{Batch, Command, Event, KeyUse, Rejection, State, Touched};
 
@@ -51,7 +53,8 @@ impl State {
     pub fn apply(&mut self, command: Command) -> Outcome {
         match command {
             Command::SubmitJob(submission) => self.submit_job(*submission),
-            Command::CancelTasks { target, by: _ } => self.cancel_tasks(target),
+            Command::CancelTasks { target, by: _ } => self.cancel_tasks(target, StateSet::ALL),
+            Command::CancelInStates { target, states, by: _ } => self.cancel_tasks(target, states),
             Command::HoldJob { job, by } => self.hold_job(job, by),
             Command::ReleaseJob { job } => self.release_job(job),
             Command::RequeueTasks { target } => self.requeue_tasks(target),

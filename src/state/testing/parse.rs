@@ -102,7 +102,12 @@ pub(super) fn line(line: &str, world: &World) -> Line {
         "end" => {
             let attempt = words.parse();
             let (worker, epoch) = part(&mut words, state, attempt);
-            Command::EndPart { attempt, worker, epoch, ending: ending(&mut words) }
+            let mut ending = ending(&mut words);
+            ending.ran_for = words.take("ran").then(|| words.millis());
+            if words.take("until") {
+                ending.at = Timestamp(words.millis().0);
+            }
+            Command::EndPart { attempt, worker, epoch, ending }
         }
         "silence" => {
             let worker = words.worker(state);
@@ -142,6 +147,11 @@ pub(super) fn line(line: &str, world: &World) -> Line {
             let target = target(&mut words);
             once(&mut words, target, Command::CancelTasks { target, by: UserName::from("ann") })
         }
+        "cancel-in" => Command::CancelInStates {
+            target: target(&mut words),
+            states: words.parse(),
+            by: UserName::from("ann"),
+        },
         "requeue" => {
             let target = target(&mut words);
             once(&mut words, target, Command::RequeueTasks { target })

@@ -11,7 +11,7 @@ use crate::{
         TokenChange, TokenHash, TokenName, WorkerId,
     },
     scheduler::{Planner, View},
-    state::{Command, RegisterWorker, SubmitJob, Target, testing::World},
+    state::{Command, FEATURE_LEVEL, RegisterWorker, SubmitJob, Target, testing::World},
 };
 
 #[derive(Clone, Debug)]
@@ -188,7 +188,7 @@ fn placement() -> impl Strategy<Value = Command> {
 }
 
 fn ending(reason: EndReason) -> Ending {
-    Ending::new(reason, Timestamp(7))
+    Ending { ran_for: Some(Millis(5_000)), ..Ending::new(reason, Timestamp(7)) }
 }
 
 fn token() -> impl Strategy<Value = Command> {
@@ -224,9 +224,12 @@ fn people() -> impl Strategy<Value = Command> {
         1 => job_id().prop_map(|job| Command::ReleaseJob { job }),
         2 => target().prop_map(|target| Command::RequeueTasks { target }),
         1 => (job_id(), 0u32..3).prop_map(|(job, priority)| Command::SetPriority { job, priority }),
+        1 => (target(), "waiting|running|pending").prop_map(|(target, states)| Command::CancelInStates {
+            target, states: states.parse().unwrap(), by: "ann".into()
+        }),
         1 => queue,
         1 => token(),
-        1 => (0u32..6).prop_map(|level| Command::RaiseFeatureLevel { level }),
+        1 => (0..=FEATURE_LEVEL).prop_map(|level| Command::RaiseFeatureLevel { level }),
     ]
 }
 
@@ -331,8 +334,11 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn nothing_that_must_hold_ever_breaks(steps in prop::collection::vec(step(), 1..80)) {
+    fn nothing_that_must_hold_ever_breaks(steps in prop::collection::vec(step(), 1..80), upgraded: bool) {
         let mut world = World::default();
+        if upgraded {
+            world.apply(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).unwrap();
+        }
         for step in steps {
             take(&mut world, step);
         }
