@@ -20,7 +20,7 @@ use crate::controller::{
 use crate::model::{
     Booking, Explanation, Job, JobId, Millis, Queue, QueueName, RuleChange, Rules, SpecError,
     TaskId, TaskState, TokenChange, UserName, Worker, WorkerId, check_queue, check_token,
-    check_user,
+    check_user, submit_context,
 };
 use crate::raft::{Clock, Raft};
 use crate::rpc::{
@@ -428,7 +428,8 @@ impl Local {
                 format!("not submitted, as it would only wait: {why}"),
             ));
         }
-        let warnings = infeasible.into_iter().collect();
+        let warnings =
+            infeasible.into_iter().chain(submit_context::override_warnings(&spec)).collect();
         if dry_run {
             self.raft.read(|state| state.check_job(&spec, &user))?;
             return Ok(Submitted { job_id: None, tasks, warnings, at: None });
