@@ -52,11 +52,11 @@ def _umask() -> dict[str, str]:
 
 
 def _active_environments() -> dict[str, str]:
-    """The interpreter's own environment comes first: notebook kernels and IDEs use one without activating it."""
+    """Without an active venv, returns the interpreter's environment: notebook kernels and IDEs do not activate theirs."""
     venv, conda = os.environ.get("VIRTUAL_ENV", ""), os.environ.get("CONDA_PREFIX", "")
-    if sys.prefix != sys.base_prefix:
+    if not venv and sys.prefix != sys.base_prefix:
         venv = sys.prefix
-    elif Path(sys.prefix, "conda-meta").is_dir():
-        venv, conda = "", sys.prefix
+    elif not venv and Path(sys.prefix, "conda-meta").is_dir():
+        conda = sys.prefix
     roots = {"DRIGS_VIRTUAL_ENV": venv, "DRIGS_CONDA_PREFIX": conda}
     return {name: root for name, root in roots.items() if root.startswith("/")}

@@ -313,6 +313,7 @@ impl Exit {
     /// The same in the words that the controllers use.
     pub fn to_ending(&self) -> Ending {
         let mut ending = Ending::new(self.reason(), self.ended_at);
+        ending.ran_for = Some(self.ran_for).filter(|it| it.0 > 0);
         ending.tail = self.tail.clone();
         match &self.ended {
             Ended::Exit(code) => {
