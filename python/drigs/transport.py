@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlencode, urlsplit
 
 from drigs.errors import Unavailable, Unreachable, of_status
+from drigs.resolver import HEAD_START, LookupPending, connect, resolve
 
 Query = Mapping[str, str | int | bool | None]
 T = TypeVar("T")
@@ -19,6 +20,8 @@ T = TypeVar("T")
 CONNECT = 3.0
 #: … as is whoever says nothing for so long.
 SILENCE = 10.0
+#: Seconds to wait for DNS when there is no other controller to try.
+LOOKUP_TIMEOUT = 30.0
 #: Between two rounds through all controllers, none of which could answer.
 PAUSE = 0.2
 #: How to ask for server-sent events.
@@ -78,12 +81,19 @@ class Transport:
         if body is not None:
             headers["Content-Type"] = "application/json"
             content = json.dumps(body).encode()
-        deadline = time.monotonic() + (self.patience if patience is None else patience)
+        started = time.monotonic()
+        deadline = started + (self.patience if patience is None else patience)
+        urls = self.urls
+        failure: Unreachable | Unavailable | None = None
         while True:
             pause = PAUSE
-            for url in list(self.urls):
+            unresolved = []
+            for url in urls:
                 try:
                     answer = self._ask(take, url, method, target, content, headers, silence)
+                except LookupPending as error:
+                    unresolved.append(url)
+                    failure = failure or NotSent(f"{url} does not answer: {error}")
                 except (Unreachable, Unavailable) as error:
                     if not twice and not isinstance(error, NotSent):
                         raise
@@ -92,8 +102,13 @@ class Transport:
                 else:
                     self._prefer(url)
                     return answer
-            if time.monotonic() + pause >= deadline:
-                raise failure
+            if time.monotonic() + pause < deadline:
+                urls = self.urls
+            elif unresolved and time.monotonic() < started + CONNECT:
+                # Each controller gets one attempt, even with no patience at all.
+                urls, pause = unresolved, HEAD_START
+            else:
+                raise failure or NotSent("no controller is named")
             time.sleep(pause)
 
     def _ask(
@@ -108,7 +123,13 @@ class Transport:
     ) -> T:
         connection = self._connection(url)
         try:
-            connection.connect()
+            addresses = resolve((connection.host, connection.port), HEAD_START if len(self.urls) > 1 else LOOKUP_TIMEOUT)
+            connection.sock = connect(addresses, CONNECT)
+            if isinstance(connection, http.client.HTTPSConnection):
+                trust = self._trust or ssl.create_default_context()
+                connection.sock = trust.wrap_socket(connection.sock, server_hostname=connection.host)
+        except LookupPending:
+            raise
         except OSError as error:
             raise NotSent(f"{url} does not answer: {error}") from error
         try:

@@ -19,6 +19,7 @@ pub mod ways;
 
 pub(crate) mod auth;
 pub(crate) mod convert;
+pub(crate) mod dns;
 mod transport;
 
 /// Generated from `proto/`. Named only by this room and by those that carry it (raft, and the services).

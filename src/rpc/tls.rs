@@ -200,8 +200,7 @@ impl Tls {
     /// # Errors
     /// Nobody answers there, or somebody who is no controller of this cluster.
     pub(super) async fn connect(&self, address: &str) -> io::Result<TlsStream<TcpStream>> {
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
+        let stream = super::dns::connect(address).await?;
         let connector = TlsConnector::from(self.configs().client);
         connector.connect(CONTROLLER_NAME.clone(), stream).await
     }

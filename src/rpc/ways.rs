@@ -14,7 +14,7 @@ use tonic::{
 };
 use tower::{Service, ServiceExt as _, service_fn, util::BoxCloneSyncService};
 
-use crate::rpc::tls::Tls;
+use crate::rpc::{dns, tls::Tls};
 
 #[derive(Clone, Default)]
 pub enum Ways {
@@ -47,7 +47,7 @@ pub trait Simulated: Send + Sync {
 impl Ways {
     pub fn open(&self, endpoint: &Endpoint) -> Way {
         match self {
-            Ways::Tcp => way(endpoint.connect_lazy()),
+            Ways::Tcp => way(endpoint.connect_with_connector_lazy(service_fn(connect_plain))),
             Ways::Encrypted(tls) => way(endpoint.connect_with_connector_lazy(dialling(tls))),
             Ways::Simulated(network) => {
                 let address = endpoint.uri().authority().map_or("", |authority| authority.as_str());
@@ -62,7 +62,7 @@ impl Ways {
     /// Nobody does, or somebody who is no controller.
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Way, transport::Error> {
         match self {
-            Ways::Tcp => endpoint.connect().await.map(way),
+            Ways::Tcp => endpoint.connect_with_connector(service_fn(connect_plain)).await.map(way),
             Ways::Encrypted(tls) => endpoint.connect_with_connector(dialling(tls)).await.map(way),
             Ways::Simulated(_) => Ok(self.open(endpoint)),
         }
@@ -80,7 +80,7 @@ impl Ways {
     pub async fn is_refused(&self, address: &str, patience: Duration) -> bool {
         match self {
             Ways::Tcp | Ways::Encrypted(_) => {
-                let connected = timeout(patience, TcpStream::connect(address)).await;
+                let connected = timeout(patience, dns::connect(address)).await;
                 matches!(connected, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
             }
             Ways::Simulated(network) => {
@@ -98,6 +98,11 @@ impl From<Option<Tls>> for Ways {
 
 fn way(channel: Channel) -> Way {
     BoxCloneSyncService::new(channel.map_err(NoAnswer::from))
+}
+
+async fn connect_plain(uri: http::Uri) -> io::Result<TokioIo<TcpStream>> {
+    let address = uri.authority().map_or("", |authority| authority.as_str());
+    dns::connect(address).await.map(TokioIo::new)
 }
 
 fn dialling(

@@ -6,6 +6,7 @@ use futures::StreamExt;
 use rand::RngExt;
 
 use crate::rpc::{
+    dns::{self, LookupError},
     hub_client::{HubClient, Session},
     session::{ControllerMessage, Hello, Welcome, WorkerMessage},
 };
@@ -53,6 +54,8 @@ pub struct Way {
 
 /// How long a controller may take to welcome a worker: its registration must be committed first.
 const WELCOME_DEADLINE: Duration = Duration::from_secs(5);
+/// How long a worker waits for DNS before it tries another controller. A later attempt uses the result of the lookup.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(100);
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 /// A new leader waits a whole lease for its workers: this is well within.
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
@@ -78,6 +81,9 @@ impl Link {
 
     async fn join(mut self) -> Result<(Joined, Welcome), Refusal> {
         let broken = |error: &dyn std::fmt::Display| Refusal::Broken(error.to_string());
+        if dns::resolve(&self.address, LOOKUP_TIMEOUT).await == Err(LookupError::Pending) {
+            return Err(Refusal::Broken(format!("DNS has not answered for {} yet", self.address)));
+        }
         let opened = self.credential.open(&self.address).await;
         let (hub, mut stream) = opened.map_err(|error| broken(&error))?;
         let own_address = match self.own_address {
@@ -115,14 +121,23 @@ impl Way {
     }
 
     /// The leader, as far as known; otherwise one after the other: those of `--join`, and `members`, which a leader named
-    /// last.
+    /// last. Names that DNS has not answered for are skipped while there are others.
     pub fn next(&mut self, members: &[String]) -> String {
+        self.next_preferring(members, dns::is_answered)
+    }
+
+    fn next_preferring(
+        &mut self,
+        members: &[String],
+        is_answered: impl Fn(&str) -> bool,
+    ) -> String {
         if let Some(leader) = self.leader.take() {
             return leader;
         }
         let others = members.iter().filter(|member| !self.named.contains(member));
         let all: Vec<&String> = self.named.iter().chain(others).collect();
-        self.turn = (self.turn + 1) % all.len();
+        let step = (1..=all.len()).find(|step| is_answered(all[(self.turn + step) % all.len()]));
+        self.turn = (self.turn + step.unwrap_or(1)) % all.len();
         all[self.turn].clone()
     }
 
@@ -160,7 +175,9 @@ mod tests {
         let name = |name: &str| name.to_owned();
         let mut way = Way::new(vec![name("a"), name("b")]);
         let mut asked = |members: &[String]| {
-            let mut round: Vec<String> = (0..12).map(|_| way.next(members)).collect();
+            let mut round: Vec<String> = (0..12)
+                .map(|_| way.next_preferring(members, |name| name != "unanswered"))
+                .collect();
             round.sort();
             round.dedup();
             round
@@ -168,5 +185,6 @@ mod tests {
         assert_eq!(asked(&[]), ["a", "b"]);
         assert_eq!(asked(&[name("b"), name("c"), name("d")]), ["a", "b", "c", "d"]);
         assert_eq!(asked(&[name("d"), name("e")]), ["a", "b", "d", "e"], "c is gone");
+        assert_eq!(asked(&[name("unanswered"), name("d")]), ["a", "b", "d"]);
     }
 }

@@ -7,10 +7,12 @@ use std::{
 };
 
 use anyhow::Context as _;
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
 use tokio::net::UdpSocket;
 
 use crate::model::Bytes;
+use crate::rpc::dns;
 
 pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
@@ -23,11 +25,16 @@ const LOOK_UP: Duration = Duration::from_millis(500);
 /// can use only if it reaches all of them there.
 pub async fn address_towards(controllers: &[&str]) -> IpAddr {
     let mut found = None;
-    for controller in controllers {
-        match tokio::time::timeout(LOOK_UP, source_towards(controller)).await {
-            Ok(Ok(source)) if !source.is_loopback() => return source,
-            Ok(Ok(source)) => found = found.or(Some(source)),
-            Ok(Err(_)) | Err(_) => {}
+    // The first controller is the connected one. The names of the others are looked up together, and only if needed.
+    let (connected, others) = controllers.split_at(controllers.len().min(1));
+    for group in [connected, others] {
+        let mut sources: FuturesUnordered<_> = group.iter().copied().map(source_towards).collect();
+        while let Some(source) = sources.next().await {
+            match source {
+                Ok(source) if !source.is_loopback() => return source,
+                Ok(source) => found = found.or(Some(source)),
+                Err(_) => {}
+            }
         }
     }
     found.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
@@ -35,8 +42,8 @@ pub async fn address_towards(controllers: &[&str]) -> IpAddr {
 
 /// Nothing is sent for this: the kernel only chooses the way.
 async fn source_towards(address: &str) -> io::Result<IpAddr> {
-    let mut addresses = tokio::net::lookup_host(address).await?;
-    let target = addresses.next().ok_or(io::ErrorKind::NotFound)?;
+    let addresses = dns::resolve(address, LOOK_UP).await.map_err(io::Error::other)?;
+    let target = *addresses.first().ok_or(io::ErrorKind::NotFound)?;
     let any: IpAddr = match target {
         std::net::SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         std::net::SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),

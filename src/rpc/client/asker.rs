@@ -81,7 +81,7 @@ impl Asker {
         A: TryFrom<P, Error = Malformed>,
         F: Future<Output = Result<Response<P>, Status>>,
     {
-        let line = self.route.line().await.map_err(Miss::into_error)?;
+        let line = self.route.line(drop).await.map_err(Miss::into_error)?;
         let end = Tries::new(self.deadline).end();
         let answer = self.answer_over(&line, question, Duration::ZERO, end, &method).await;
         let answer = answer.map_err(|miss| match miss.into_error() {
@@ -169,7 +169,7 @@ impl Asker {
         F: Future<Output = Result<Response<P>, Status>>,
     {
         let mut asked = FuturesUnordered::new();
-        let mut latest = self.route.line().await?;
+        let mut latest = self.route.line(|skipped| tries.remember(skipped)).await?;
         let mut refused = false;
         let end = tries.end();
         asked.push(self.call_over(latest.clone(), question, patience, end, &method));
@@ -187,7 +187,7 @@ impl Asker {
                 },
                 () = self.doubt(&latest, refused, patience), if asked.len() < self.route.names() => {
                     self.route.leave(&latest);
-                    latest = self.route.line().await?;
+                    latest = self.route.line(|skipped| tries.remember(skipped)).await?;
                     refused = false;
                     asked.push(self.call_over(latest.clone(), question, patience, end, &method));
                 }

@@ -13,8 +13,9 @@ use tokio::time::Instant;
 use crate::rpc::{
     api::{ApiError, ErrorKind},
     client::tries::{Contact, Miss, Tried},
+    dns::{self, LookupError},
     proto::controller_client::ControllerClient,
-    transport::{self, CONNECT_TIMEOUT, MESSAGE_LIMIT},
+    transport::{self, MESSAGE_LIMIT},
     ways::{Way, Ways},
 };
 
@@ -101,7 +102,8 @@ impl Route {
     }
 
     /// The last good line, or the next one to try. It connects when it is first used.
-    pub(super) async fn line(&self) -> Result<Line, Miss> {
+    /// `skipped` is called for each name that is passed over because it did not resolve.
+    pub(super) async fn line(&self, skipped: impl FnMut(Tried)) -> Result<Line, Miss> {
         if let Some(line) = &*self.lock() {
             return Ok(line.clone());
         }
@@ -110,7 +112,7 @@ impl Route {
             return Ok(line.clone());
         }
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let line = search.next(&members).await?;
+        let line = search.next(&members, skipped).await?;
         *self.lock() = Some(line.clone());
         Ok(line)
     }
@@ -142,12 +144,11 @@ impl Route {
 }
 
 impl Search {
-    async fn next(&mut self, members: &str) -> Result<Line, Miss> {
+    async fn next(&mut self, members: &str, skipped: impl FnMut(Tried)) -> Result<Line, Miss> {
         if self.addresses.is_empty() {
-            self.name = self.next_name(members);
-            self.addresses = resolve(&self.name).await?;
+            self.resolve_next(members, skipped).await?;
         }
-        let unknown = || unreachable(&self.name, "the name has no address");
+        let unknown = || Miss::Unavailable(unresolved(&self.name, LookupError::Unknown));
         let address = self.addresses.pop_front().ok_or_else(unknown)?;
         let endpoint = transport::endpoint(&address.to_string()).map_err(Miss::Final)?;
         self.lines += 1;
@@ -161,12 +162,35 @@ impl Search {
         })
     }
 
-    fn next_name(&mut self, members: &str) -> String {
+    /// Advances to the next name that resolves.
+    async fn resolve_next(
+        &mut self,
+        members: &str,
+        mut skipped: impl FnMut(Tried),
+    ) -> Result<(), Miss> {
         if self.heard.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
             self.tried = 0;
         }
         let is_new = |member: &&str| !member.is_empty() && self.names.iter().all(|it| it != member);
         let others: Vec<&str> = members.split(',').filter(is_new).collect();
+        let position = (self.turn, self.tried);
+        let round: Vec<String> =
+            (0..self.names.len() + others.len()).map(|_| self.next_name(&others)).collect();
+        (self.turn, self.tried) = position;
+        let mut outcome = Ok(());
+        for result in dns::resolve_first(&round).await {
+            if let Err(previous) = outcome {
+                skipped(previous);
+            }
+            self.name = self.next_name(&others);
+            outcome = result
+                .map(|addresses| self.addresses = addresses.into())
+                .map_err(|error| unresolved(&self.name, error));
+        }
+        outcome.map_err(Miss::Unavailable)
+    }
+
+    fn next_name(&mut self, others: &[&str]) -> String {
         let place = self.tried % (self.names.len() + others.len());
         self.tried += 1;
         if let Some(other) = place.checked_sub(self.names.len()) {
@@ -178,24 +202,8 @@ impl Search {
     }
 }
 
-async fn resolve(name: &str) -> Result<VecDeque<SocketAddr>, Miss> {
-    // Numbers need nobody to look them up.
-    if let Ok(address) = name.parse() {
-        return Ok(VecDeque::from([address]));
-    }
-    match tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::lookup_host(name)).await {
-        Ok(Ok(addresses)) => Ok(addresses.collect()),
-        Ok(Err(_)) => Err(unreachable(name, "the name is not known")),
-        Err(_) => Err(unreachable(name, "the name was not resolved in time")),
-    }
-}
-
-fn unreachable(name: &str, reason: &str) -> Miss {
-    Miss::Unavailable(Tried {
-        address: name.to_owned(),
-        reason: reason.to_owned(),
-        contact: Contact::Unreachable,
-    })
+fn unresolved(name: &str, error: LookupError) -> Tried {
+    Tried { address: name.to_owned(), reason: error.to_string(), contact: Contact::Unreachable }
 }
 
 fn label(name: &str, address: SocketAddr) -> String {
