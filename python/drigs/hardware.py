@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -41,7 +42,7 @@ class CUDABackend:
 def sweep(data_dir: str | Path | None = None) -> list[int]:
     """Of the worker that keeps its files in `data_dir`, or else of those that this program has started."""
     workers = [Path(data_dir)] if data_dir else own_workers
-    flags = [["--data-dir", str(worker)] for worker in workers] or [[]]
+    flags = [["--data-dir", str(worker)] for worker in workers or _default_workers()]
     ended: list[int] = []
     for flag in flags:
         done = subprocess.run([program.find(), "worker", "sweep", *flag], capture_output=True, text=True)
@@ -50,6 +51,12 @@ def sweep(data_dir: str | Path | None = None) -> list[int]:
         left = [line for line in done.stdout.splitlines() if " has left " in line]
         ended += [int(pid) for line in left for pid in re.findall(r"\(pid (\d+)\)", line)]
     return ended
+
+
+def _default_workers() -> list[Path]:
+    """Returns the default data directory of `drigs worker` or `drigs server`, if a worker has ever run in it."""
+    root = Path(os.environ.get("DRIGS_DATA_DIR") or "drigs-data")
+    return [path for path in (root, root / "worker") if os.path.isdir(path / "attempts")]
 
 
 def _device(row: list[str]) -> ComputeDevice:
