@@ -55,7 +55,7 @@ use crate::worker::{
     driver::{
         self, Limits, Work,
         checkpoints::Checkpoints,
-        docker::Docker,
+        docker,
         gang::{Gang, obstacle},
     },
     gpu::{Gpus, Sight, Told},
@@ -82,7 +82,7 @@ pub struct Agent {
     stop_part: Millis,
     /// By which others reach this machine.
     own_address: Option<IpAddr>,
-    docker: Option<Docker>,
+    docker: docker::Monitor,
     groups: Arc<Groups>,
     accounts: Accounts,
     /// Something is not yet reported.
@@ -133,10 +133,12 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let gpus = Gpus::open(&config.gpus, config.vram_guard, root, identity.uuid, &boot_id).await?;
     info!(name = %config.name, uuid = %identity.uuid, epoch = %identity.epoch, found = found.len(), "worker starts");
     let has_gpus = config.gpus.is_real();
-    let docker = tokio::task::spawn_blocking(move || Docker::find(has_gpus)).await?;
+    let docker = docker::Monitor::start(has_gpus).await;
     let notices = Notices::open(&config).context("cannot listen for signals")?;
     let groups = find_groups(&supervisor, config.limits).await;
     restore_limits(&found);
+    let run_as = config.run_as.clone();
+    tokio::task::spawn_blocking(move || super::logind::warn_about_remove_ipc(&run_as)).await?;
     let accounts = Accounts::new(config.name.clone(), config.run_as.clone());
     let mut agent = Agent {
         attempts: found
@@ -269,7 +271,7 @@ impl Agent {
     }
 
     fn backends(&self) -> BTreeSet<Backend> {
-        let docker = self.docker.is_some().then_some(Backend::Docker);
+        let docker = self.docker.current().map(|_| Backend::Docker);
         [Backend::Native, Backend::Distributed].into_iter().chain(docker).collect()
     }
 
@@ -390,6 +392,7 @@ impl Agent {
                     self.end_judged(events).await;
                     self.dirty = true;
                 }
+                () = self.docker.changed() => return Over::Outdated,
                 _ = tick.tick() => {
                     if self.has_left() {
                         return Over::Shutdown;
@@ -557,11 +560,11 @@ impl Agent {
         }
         let work = Work { gpu_indices: self.assign_gpus(order, &work.gpus), ..work };
         let container = order.spec.container.as_ref().filter(|_| order.spec.is_contained());
-        let launch = match (container, &self.docker) {
+        let launch = match (container, self.docker.current()) {
             (None, _) => driver::native::launch(&work),
             (Some(container), Some(docker)) => docker.launch(&work, container),
             (Some(_), None) => {
-                // It was ordered before this agent started anew, and found no Docker.
+                // The attempt was placed before the controllers learned that Docker is gone.
                 let message = Some(String::from("this machine's Docker does not answer"));
                 let ending = Ending::new(EndReason::NodeLost, clock::wall_clock());
                 self.note_ending(attempt, Ending { message, ..ending });
@@ -718,6 +721,7 @@ impl Agent {
             Event::Ended { attempt, exit } => {
                 if let Ended::WorkerFailed { message } = &exit.ended {
                     self.fail(attempt, message);
+                    self.docker.recheck();
                 }
                 let ending = self.release_gpus(attempt, &exit);
                 self.end(attempt, ending);

@@ -17,6 +17,7 @@ pub mod gpu;
 pub mod identity;
 pub mod launcher;
 mod link;
+pub(crate) mod logind;
 mod logs;
 mod machine;
 pub mod process;
@@ -28,10 +29,12 @@ mod sweep;
 pub mod symptom;
 mod sys;
 mod tail;
+pub(crate) mod tool;
 
 pub use self::agent::run;
 pub use self::config::WorkerAction;
 pub use self::config::{Config, WorkerArgs};
+pub(crate) use self::machine::host_name;
 pub use self::machine::outer_address;
 
 /// Every program that may run jobs calls this first of all, before there is a second thread: it may have been started to

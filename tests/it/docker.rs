@@ -29,16 +29,14 @@ impl Daemon {
     /// `None` where none can run.
     fn start() -> Option<Daemon> {
         if !rustix::process::geteuid().is_root() || !Path::new("/bin/busybox").exists() {
-            eprintln!(
-                "SKIPPED: a Docker daemon needs root and busybox (apt-get install docker.io busybox-static)"
+            crate::skip(
+                "a Docker daemon needs root and busybox (apt-get install docker.io busybox-static)",
             );
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
         let Ok(process) = serve(dir.path()) else {
-            eprintln!(
-                "SKIPPED: there is no dockerd here (apt-get install docker.io busybox-static)"
-            );
+            crate::skip("there is no dockerd here (apt-get install docker.io busybox-static)");
             return None;
         };
         let mut daemon = Daemon { dir, process };
@@ -47,10 +45,10 @@ impl Daemon {
         });
         if daemon.docker(&["version"]).is_none() {
             let log = fs::read_to_string(daemon.dir.path().join("log")).unwrap_or_default();
-            eprintln!(
-                "SKIPPED: dockerd can not run here: {}",
+            crate::skip(&format!(
+                "dockerd can not run here: {}",
                 log.lines().last().unwrap_or("it ended")
-            );
+            ));
             return None;
         }
         daemon.import_busybox();
@@ -100,7 +98,9 @@ impl Daemon {
     }
 
     fn end(&mut self) {
-        crate::lab::signal(self.process.id(), "TERM");
+        if self.process.try_wait().unwrap().is_none() {
+            crate::lab::signal(self.process.id(), "TERM");
+        }
         self.process.wait().unwrap();
     }
 }
@@ -250,4 +250,48 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
     let job = hungry("busybox tail /dev/zero; exit 0");
     lab.wait_for_state(job, TaskState::Completed);
     assert!(lab.task(job, 0).ended.unwrap().message.unwrap().contains("for want of memory"));
+}
+
+#[test]
+fn a_container_of_a_uid_without_an_account_has_a_name_and_a_home() {
+    let Some(daemon) = Daemon::start() else { return };
+    let env = [("DOCKER_HOST", &*daemon.host()), ("DRIGS_RUN_AS", "nobody")];
+    let lab = Lab::start_with(&["--workers", "1"], &env);
+    let job = lab.submit(contained(
+        &lab,
+        "busybox cp /bin/busybox $HOME && $HOME/busybox echo $USER $LOGNAME",
+    ));
+    lab.wait_for_state(job, TaskState::Completed);
+    assert_eq!(lab.done(&["logs", &job.to_string()]), "nobody nobody\n");
+}
+
+#[test]
+fn only_a_failure_of_the_daemon_is_the_workers() {
+    let Some(mut daemon) = Daemon::start() else { return };
+    let lab = daemon.lab();
+    let failure = |spec| {
+        let job = lab.submit(spec);
+        lab.wait_for_state(job, TaskState::Failed);
+        lab.task(job, 0).ended.unwrap()
+    };
+
+    let mut spec = contained(&lab, "true");
+    spec.container.as_mut().unwrap().image = format!("{}/image", crate::lab::free_address());
+    let ended = failure(spec);
+    assert_eq!(ended.reason, "START_FAILED");
+    assert!(ended.message.unwrap().contains("connection refused"));
+
+    for code in [1, 125] {
+        let script = format!("echo failed to connect to the docker API; exit {code}");
+        let ended = failure(contained(&lab, &script));
+        assert_eq!((ended.reason.as_str(), ended.exit_code), ("EXIT", Some(code)));
+    }
+
+    daemon.end();
+    let job = lab.submit(contained(&lab, "echo $DRIGS_ATTEMPT"));
+    wait_until("the worker notices", || lab.log("worker-1").contains("cannot use Docker"));
+    lab.wait_for_state(lab.submit(shell("native", "true")), TaskState::Completed);
+    daemon.restart();
+    lab.wait_for_state(job, TaskState::Completed);
+    assert!(lab.done(&["logs", &job.to_string()]).trim().parse::<u32>().unwrap() > 1);
 }

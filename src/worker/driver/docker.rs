@@ -2,21 +2,32 @@
 //! exit code, and lives on while the agent is restarted. What can outlive it is the container, so that is removed before the
 //! attempt counts as over.
 
+mod failure;
+mod monitor;
+
 use std::{
     env, fs, io,
-    path::PathBuf,
-    process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
 };
 
+use nix::unistd::{Uid, User};
 use rustix::process::{getegid, geteuid};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
+pub use self::{
+    failure::{Cause, RunFailure},
+    monitor::Monitor,
+};
 use super::{Work, checkpoints::RESTORE, native};
 use crate::{
     model::{Bytes, Container, Pull},
-    worker::attempt_dir::Launch,
+    worker::{
+        attempt_dir::Launch,
+        tool::{self, on_path},
+    },
 };
 
 /// How this machine's Docker is asked.
@@ -25,6 +36,10 @@ pub struct Docker {
     /// The program and what goes before each of its commands.
     client: Vec<String>,
     gpus: Access,
+    /// The name of the agent's own user.
+    agent_user: String,
+    /// A rootless daemon cannot raise a container's limits above its own.
+    is_rootless: bool,
 }
 
 /// How containers get GPUs.
@@ -47,11 +62,18 @@ pub struct Contained {
 
 /// What `docker run` exits with when it is not the job that failed.
 pub const REFUSED: i32 = 125;
+/// What Docker 29 exits with instead when it cannot connect to the daemon.
+const CLIENT_ERROR: i32 = 1;
+/// `HOME` in a container. The image has no account, and so no home directory, for the job's uid.
+const HOME: &str = "/home/drigs-job";
+/// `HOME` is in memory, so downloaded models go to the container's disk instead.
+const CACHE: &str = "/tmp/.cache";
+const INFINIBAND_DEVICES: &str = "/dev/infiniband";
+const CPU_SHARES_PER_CORE: u64 = 1024;
 const LABEL: &str = "drigs.attempt";
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 /// Docker's own 64M are too little for the workers of PyTorch's data loaders. Only what is used is taken.
 const SHARED_MEMORY: Bytes = Bytes::from_gib(8);
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
 /// With which the names of variables begin that Docker's client obeys, or whatever loads it. It has the agent's rights, so none of
 /// them may be the job's.
 const OBEYED: [&str; 28] = [
@@ -87,30 +109,48 @@ const OBEYED: [&str; 28] = [
 /// Docker finds it when it starts, and knows no `--gpus` without it.
 const HOOK: &str = "nvidia-container-runtime-hook";
 const KIND: &str = "nvidia.com/gpu";
-/// What Docker says of `--gpus` then.
-const NO_HOOK: &str = "could not select device driver";
 
 impl Docker {
-    /// `None` where there is none, or its daemon does not answer. What was left behind for an hour is cleared away.
+    /// Returns `None` if Docker is not installed or its daemon does not answer.
     pub fn find(has_gpus: bool) -> Option<Docker> {
-        let program = on_path("docker")?;
-        let mut client = vec![program.to_str()?.to_owned()];
-        // Jobs have an environment of their own, but the daemon is the agent's.
-        client.extend(env::var("DOCKER_HOST").map(|host| format!("--host={host}")));
+        Docker::connect(has_gpus)?.ok()
+    }
+
+    /// As [`Docker::probe`], and removes stopped job containers that are more than an hour old.
+    fn connect(has_gpus: bool) -> Option<io::Result<Docker>> {
+        let (docker, version) = match Docker::probe(has_gpus)? {
+            Ok(found) => found,
+            Err(error) => return Some(Err(error)),
+        };
         // One that was only just created is about to start, and counts as stopped.
         let (ours, old) = (format!("label={LABEL}"), "until=1h");
         let prune = ["container", "prune", "--force", "--filter", &ours, "--filter", old];
-        match ask(&client, &prune, ANSWERS_WITHIN) {
-            Ok(()) => {
-                let gpus = if has_gpus { Access::find(&client) } else { Access::None };
-                info!(program = client[0], ?gpus, "docker jobs can run here");
-                Some(Docker { client, gpus })
-            }
-            Err(error) => {
-                warn!(program = client[0], %error, "no docker jobs: its daemon is asked again when this agent starts anew");
-                None
-            }
+        if let Err(error) = run(&docker.client, &prune, ANSWERS_WITHIN) {
+            warn!(%error, "cannot remove old containers");
         }
+        info!(program = docker.client[0], version, gpus = ?docker.gpus, "docker jobs can run here");
+        Some(Ok(docker))
+    }
+
+    /// Connects to the daemon without changing anything, and also returns the daemon's version.
+    /// Returns `None` if there is no `docker` in `PATH`.
+    pub(crate) fn probe(has_gpus: bool) -> Option<io::Result<(Docker, String)>> {
+        let mut client = vec![on_path("docker")?.to_str()?.to_owned()];
+        // Jobs have an environment of their own, but the daemon is the agent's.
+        client.extend(env::var("DOCKER_HOST").map(|host| format!("--host={host}")));
+        Some(daemon_version(&client).map(|version| {
+            let gpus = if has_gpus { Access::find(&client) } else { Access::None };
+            let security = run(&client, &["info", "--format={{.SecurityOptions}}"], ANSWERS_WITHIN);
+            let is_rootless = security.is_ok_and(|options| options.contains("rootless"));
+            let user = User::from_uid(Uid::effective()).ok().flatten();
+            let agent_user = user.map_or_else(|| String::from("drigs"), |user| user.name);
+            (Docker { client, gpus, agent_user, is_rootless }, version)
+        }))
+    }
+
+    /// Whether the machine has GPUs that Docker cannot pass to containers.
+    pub(crate) fn lacks_gpu_toolkit(&self) -> bool {
+        self.gpus == Access::Hook && on_path(HOOK).is_none()
     }
 
     /// What the shim is to do for `work`.
@@ -125,7 +165,11 @@ impl Docker {
         let mut flag = |name: &str, value: String| words.push(format!("--{name}={value}"));
         flag("name", name.clone());
         flag("label", format!("{LABEL}={}", launch.attempt));
-        flag("cpus", format!("{}.{:03}", work.cpus.0 / 1000, work.cpus.0 % 1000));
+        // A weight and no quota, as for native jobs: idle cores are free to use. The bounds are the kernel's.
+        flag(
+            "cpu-shares",
+            (work.cpus.0 * CPU_SHARES_PER_CORE / 1000).clamp(2, 262_144).to_string(),
+        );
         if work.memory > Bytes(0) {
             flag("memory", work.memory.0.to_string());
         }
@@ -184,6 +228,8 @@ impl Docker {
         if checkpoints.is_some() {
             RESTORE.iter().for_each(|name| flag("env", (*name).to_owned()));
         }
+        words.extend(self.login_flags(work, container, (user, group)));
+        words.extend(self.infiniband_flags(Path::new(INFINIBAND_DEVICES), container));
         words.push(container.image.clone());
         words.extend(launch.argv);
         let others = launch.env.into_iter().filter(|(name, _)| !is_obeyed(name));
@@ -199,6 +245,45 @@ impl Docker {
             checkpoints,
             ..launch
         }
+    }
+
+    /// Flags for the user name and a writable home directory. The job's own variables take precedence.
+    fn login_flags(
+        &self,
+        work: &Work,
+        container: &Container,
+        (uid, gid): (u32, u32),
+    ) -> Vec<String> {
+        let name = work.account.as_ref().map_or(&self.agent_user, |account| &account.name);
+        let mut variables = vec![("USER", name.as_str()), ("LOGNAME", name.as_str())];
+        let mut flags = Vec::new();
+        // Root's containers run as the image's own user, who has a home directory.
+        if uid != 0 && !work.env.contains_key("HOME") {
+            variables.push(("HOME", HOME));
+            let mut targets = container.volumes.values().filter_map(|it| it.split(':').next());
+            if !targets.any(|target| Path::new(target) == Path::new(HOME)) {
+                // `exec`, because Triton and `pip install --user` put libraries there.
+                flags.push(format!("--tmpfs={HOME}:exec,uid={uid},gid={gid}"));
+                variables.push(("XDG_CACHE_HOME", CACHE));
+            }
+        }
+        variables.retain(|(name, _)| !work.env.contains_key(*name));
+        flags.extend(variables.iter().map(|(name, value)| format!("--env={name}={value}")));
+        flags
+    }
+
+    /// Flags that pass the RDMA devices in `dir`. Without the devices, NCCL silently falls back to TCP.
+    fn infiniband_flags(&self, dir: &Path, container: &Container) -> Vec<String> {
+        let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        let devices = paths.filter(|path| !path.is_dir());
+        let mut flags: Vec<_> =
+            devices.map(|path| format!("--device={}", path.display())).collect();
+        flags.sort();
+        // RDMA buffers are locked memory.
+        if !flags.is_empty() && !self.is_rootless && !container.ulimits.contains_key("memlock") {
+            flags.push(String::from("--ulimit=memlock=-1"));
+        }
+        flags
     }
 }
 
@@ -216,7 +301,7 @@ impl Access {
         };
         let described = || {
             // Older ones know nothing of them.
-            let dirs = answer(client, &words, ANSWERS_WITHIN).unwrap_or_default();
+            let dirs = run(client, &words, ANSWERS_WITHIN).unwrap_or_default();
             let files = dirs.lines().filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten();
             files.map(|file| file.path()).any(|path| is_description(&path))
         };
@@ -227,90 +312,54 @@ impl Access {
     }
 }
 
-fn on_path(program: &str) -> Option<PathBuf> {
-    env::split_paths(&env::var_os("PATH")?).map(|dir| dir.join(program)).find(|path| path.is_file())
-}
-
 impl Contained {
     /// Ends it, if it still runs. There is nothing to do where there is none.
     ///
     /// # Errors
     /// Docker did not do it, or not within `patience`.
     pub fn remove(&self, patience: Duration) -> io::Result<()> {
-        ask(&self.client, &["rm", "--force", "--volumes", &self.name], patience)
+        run(&self.client, &["rm", "--force", "--volumes", &self.name], patience).map(drop)
     }
 
     /// Whether the kernel killed something in it for want of memory. What Docker does not say is taken for no.
     pub fn was_oom_killed(&self, patience: Duration) -> bool {
         let words = ["inspect", "--format={{.State.OOMKilled}}", &self.name];
-        answer(&self.client, &words, patience).is_some_and(|answer| answer.trim() == "true")
+        run(&self.client, &words, patience).is_ok_and(|answer| answer.trim() == "true")
     }
-}
 
-fn answer(client: &[String], words: &[&str], patience: Duration) -> Option<String> {
-    let child = run(client, words, Stdio::piped(), patience).ok()?;
-    io::read_to_string(child.stdout?).ok()
-}
-
-fn ask(client: &[String], words: &[&str], patience: Duration) -> io::Result<()> {
-    run(client, words, Stdio::null(), patience).map(drop)
-}
-
-/// Returns once it has succeeded; what it printed may still be read.
-fn run(client: &[String], words: &[&str], output: Stdio, patience: Duration) -> io::Result<Child> {
-    let mut command = Command::new(&client[0]);
-    command.args(&client[1..]).args(words);
-    command.stdin(Stdio::null()).stdout(output).stderr(Stdio::null());
-    let mut child = command.spawn()?;
-    let began = Instant::now();
-    loop {
-        match child.try_wait()? {
-            Some(status) if status.success() => return Ok(child),
-            Some(status) => {
-                return Err(io::Error::other(format!("`docker {}` failed: {status}", words[0])));
+    /// Explains an exit of `docker run` with `code` and `output`. Returns `None` if the code is the job's own.
+    ///
+    /// A job can print and return whatever the client can, and the client's wording changes between versions, so the
+    /// daemon's own answer counts first.
+    pub fn failure(&self, code: i32, output: &str) -> Option<RunFailure> {
+        if code != REFUSED && code != CLIENT_ERROR {
+            return None;
+        }
+        let words = ["inspect", "--format={{.State.Status}} {{.State.ExitCode}}", &self.name];
+        let state = run(&self.client, &words, ANSWERS_WITHIN);
+        if state.is_ok_and(|state| state.trim() == format!("exited {code}")) {
+            return None;
+        }
+        let reported = RunFailure::find(output);
+        if reported.as_ref().is_some_and(|failure| failure.cause != Cause::Rejected) {
+            return reported;
+        }
+        match daemon_version(&self.client) {
+            Err(error) if error.kind() != io::ErrorKind::TimedOut => {
+                Some(RunFailure::new(Cause::DaemonLost, &error.to_string()))
             }
-            None if began.elapsed() > patience => {
-                child.kill()?;
-                child.wait()?;
-                return Err(io::Error::new(
-                    io::ErrorKind::TimedOut,
-                    format!("`docker {}` took more than {} s", words[0], patience.as_secs()),
-                ));
-            }
-            None => std::thread::sleep(LOOK_AGAIN_AFTER),
+            _ => reported,
         }
     }
 }
 
-/// Why `docker run` started nothing, or lost what it had started, from what it printed last.
-pub fn complaint(output: &str) -> Option<Complaint> {
-    let lines = output.lines().rev();
-    lines.filter_map(Complaint::read).next()
+fn daemon_version(client: &[String]) -> io::Result<String> {
+    let version = run(client, &["version", "--format={{.Server.Version}}"], ANSWERS_WITHIN)?;
+    Ok(version.trim().to_owned())
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Complaint {
-    pub message: String,
-    /// The daemon has gone: another worker's may do it.
-    pub is_daemons: bool,
-}
-
-impl Complaint {
-    fn read(line: &str) -> Option<Complaint> {
-        const GONE: [&str; 3] =
-            ["Cannot connect to the Docker daemon", "unexpected EOF", "connection refused"];
-        let is_daemons = GONE.iter().any(|text| line.contains(text));
-        let message = line.strip_prefix("docker: ").or(is_daemons.then_some(line))?;
-        let message = message.strip_prefix("Error response from daemon: ").unwrap_or(message);
-        let message = message.trim_end_matches('.');
-        let hint = match message.starts_with(NO_HOOK) {
-            true => {
-                "containers get no GPUs here before the NVIDIA Container Toolkit is installed: "
-            }
-            false => "",
-        };
-        Some(Complaint { message: format!("docker: {hint}{message}"), is_daemons })
-    }
+fn run(client: &[String], words: &[&str], timeout: Duration) -> io::Result<String> {
+    tool::output(Command::new(&client[0]).args(&client[1..]).args(words), timeout)
 }
 
 #[cfg(test)]
@@ -328,12 +377,17 @@ mod tests {
         },
     };
 
+    fn docker() -> Docker {
+        let (client, agent_user) = (vec!["docker".to_owned()], "drigs".to_owned());
+        Docker { client, gpus: Access::None, agent_user, is_rootless: false }
+    }
+
     #[test]
     fn a_container_has_the_user_whom_other_jobs_run_as() {
         let files = Some(Files::new(bytes::Bytes::new()));
         let work = Work { account: Some(account()), files, ..work() };
         let container = Container { image: "busybox".to_owned(), ..Container::default() };
-        let docker = Docker { client: vec!["docker".to_owned()], gpus: Access::None };
+        let docker = docker();
         let launch = docker.contain(native::launch(&work), &work, &container);
         let is_of_users = |word: &&String| word.contains("-user=") || word.contains("-group-add=");
         let words: Vec<&String> = launch.argv.iter().filter(is_of_users).collect();
@@ -360,7 +414,8 @@ mod tests {
             shm_size: Some(Bytes::from_gib(1)),
             ulimits: BTreeMap::from([("memlock".to_owned(), -1)]),
         };
-        let docker = Docker { client: vec!["/usr/bin/docker".to_owned()], gpus: Access::Hook };
+        let docker =
+            Docker { client: vec!["/usr/bin/docker".to_owned()], gpus: Access::Hook, ..docker() };
         let launch = docker.contain(
             Launch { nonce: "0123456789abcdef".to_owned(), ..native::launch(&work) },
             &work,
@@ -371,7 +426,16 @@ mod tests {
             .iter()
             .map(String::as_str)
             .filter(|word| {
-                !["--user", "--security-opt", "--env=LC_"].iter().any(|it| word.starts_with(it))
+                let host_specific = [
+                    "--user",
+                    "--security-opt",
+                    "--env=LC_",
+                    "--tmpfs",
+                    "--env=HOME",
+                    "--env=XDG_",
+                    "--device",
+                ];
+                !host_specific.iter().any(|it| word.starts_with(it))
             })
             .collect();
         expect![[r#"
@@ -380,7 +444,7 @@ mod tests {
             --init
             --name=drigs-12.3.1-01234567
             --label=drigs.attempt=12.3.1
-            --cpus=2.500
+            --cpu-shares=2560
             --memory=1073741824
             --pull=always
             --shm-size=1073741824
@@ -402,6 +466,8 @@ mod tests {
             --env=NVIDIA_VISIBLE_DEVICES
             --env=OMP_NUM_THREADS
             --env=PATH=/opt/bin
+            --env=USER=drigs
+            --env=LOGNAME=drigs
             pytorch/pytorch:2.4
             python
             train.py"#]]
@@ -414,7 +480,7 @@ mod tests {
         let docker = Docker { gpus: Access::Described, ..docker };
         let launch = docker.contain(native::launch(&work), &work, &container);
         let devices: Vec<&String> =
-            launch.argv.iter().filter(|word| word.starts_with("--device")).collect();
+            launch.argv.iter().filter(|word| word.starts_with("--device=nvidia")).collect();
         assert_eq!(devices, ["--device=nvidia.com/gpu=GPU-a", "--device=nvidia.com/gpu=GPU-b"]);
     }
 
@@ -435,7 +501,7 @@ mod tests {
             interface: None,
         };
         let container = Container { image: "busybox".to_owned(), ..Container::default() };
-        let docker = Docker { client: vec!["docker".to_owned()], gpus: Access::None };
+        let docker = docker();
         let has_network = |work: &Work| {
             let launch = docker.contain(native::launch(work), work, &container);
             launch.argv.contains(&"--network=host".to_owned())
@@ -453,29 +519,47 @@ mod tests {
     }
 
     #[test]
-    fn what_docker_says_is_told() {
-        let told = |output: &str| complaint(output).map(|it| (it.message, it.is_daemons));
-        let gpus = "docker: Error response from daemon: could not select device driver \"\" with capabilities: [[gpu]].\ntime=\"2026\" level=error msg=\"error waiting for container: context canceled\"\n";
-        expect![[r#"
-            [
-                Some(
-                    (
-                        "docker: containers get no GPUs here before the NVIDIA Container Toolkit is installed: could not select device driver \"\" with capabilities: [[gpu]]",
-                        false,
-                    ),
-                ),
-                Some(
-                    (
-                        "docker: time=\"2026\" level=error msg=\"error waiting for container: unexpected EOF\"",
-                        true,
-                    ),
-                ),
-                None,
-            ]
-        "#]].assert_debug_eq(&[
-            told(gpus),
-            told("epoch 1\nepoch 2\ntime=\"2026\" level=error msg=\"error waiting for container: unexpected EOF\""),
-            told("the job itself exits with 125"),
-        ]);
+    fn a_container_gets_a_user_name_and_a_home_unless_the_job_has_its_own() {
+        let flags = |env: &[&str], target: &str| {
+            let env = env.iter().map(|name| ((*name).to_owned(), "own".to_owned())).collect();
+            let work = Work { account: Some(account()), env, ..work() };
+            let volumes = [("/data".to_owned(), target.to_owned())].into();
+            let container = Container { volumes, ..Container::default() };
+            docker().login_flags(&work, &container, (1001, 44)).join(" ")
+        };
+        expect!["--tmpfs=/home/drigs-job:exec,uid=1001,gid=44 --env=USER=ann --env=LOGNAME=ann --env=HOME=/home/drigs-job --env=XDG_CACHE_HOME=/tmp/.cache"]
+            .assert_eq(&flags(&[], "/data"));
+        assert_eq!(flags(&["HOME", "USER"], "/data"), "--env=LOGNAME=ann");
+        assert_eq!(flags(&["LOGNAME", "USER"], HOME), "--env=HOME=/home/drigs-job");
+    }
+
+    #[test]
+    fn infiniband_devices_come_with_unlimited_locked_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let (dir, plain) = (dir.path(), Container::default());
+        fs::create_dir(dir.join("by-path")).unwrap();
+        assert!(docker().infiniband_flags(dir, &plain).is_empty());
+        fs::write(dir.join("uverbs0"), "").unwrap();
+        let device = format!("--device={}/uverbs0", dir.display());
+        assert_eq!(docker().infiniband_flags(dir, &plain), [&*device, "--ulimit=memlock=-1"]);
+        let rootless = Docker { is_rootless: true, ..docker() };
+        assert_eq!(rootless.infiniband_flags(dir, &plain), [&*device]);
+        let limited = Container { ulimits: [("memlock".to_owned(), 4096)].into(), ..plain };
+        assert_eq!(docker().infiniband_flags(dir, &limited), [&*device]);
+    }
+
+    #[test]
+    fn the_daemon_decides_whether_an_exit_code_is_the_jobs() {
+        let cause = |client: &str, code, output| {
+            let client = ["/bin/sh", "-c", client].map(str::to_owned).to_vec();
+            Contained { client, name: String::new() }.failure(code, output).map(|it| it.cause)
+        };
+        let docker_29 = "failed to connect to the docker API at unix:///d.sock";
+        assert_eq!(cause("exit 1", 1, docker_29), Some(Cause::DaemonUnreachable));
+        assert_eq!(cause("echo exited 1", 1, docker_29), None);
+        assert_eq!(cause("exit 1", 1, "unknown wording"), Some(Cause::DaemonLost));
+        assert_eq!(cause("[ $0 = version ]", 125, "docker: unexpected EOF"), Some(Cause::Rejected));
+        assert_eq!(cause("exit 1", 125, "docker: unexpected EOF"), Some(Cause::DaemonLost));
+        assert_eq!(cause("exit 1", 3, docker_29), None);
     }
 }

@@ -20,7 +20,10 @@ use crate::{
     worker::{
         attempt_dir::{AttemptDir, Ended, Launch, RankEnd},
         clock::BootTime,
-        driver::{checkpoints::Checkpoints, docker},
+        driver::{
+            checkpoints::Checkpoints,
+            docker::{Cause, RunFailure},
+        },
         process::Process,
         symptom::{self, Finding},
         sys::{self, SingleThreaded, WaitStatus},
@@ -35,6 +38,8 @@ pub struct Members {
     ends: Vec<End>,
     /// What ends from now on may have been asked to.
     pub asked: bool,
+    /// `docker run` could not connect to the daemon, so there is no container to remove.
+    pub container_never_started: bool,
 }
 
 #[derive(Debug)]
@@ -98,10 +103,16 @@ impl Members {
         member.output.copy_from_pipe();
         let ended = match status {
             WaitStatus::Exited(code) => match member.main.check_start() {
-                Ok(()) if code == docker::REFUSED && launch.container.is_some() => {
-                    member.refusal().unwrap_or(Ended::Exit(code))
-                }
-                Ok(()) => Ended::Exit(code),
+                Ok(()) => match member.docker_failure(code, launch) {
+                    None => Ended::Exit(code),
+                    Some(RunFailure { cause: Cause::Rejected, message }) => {
+                        Ended::StartFailed { message, errno: None }
+                    }
+                    Some(RunFailure { cause, message }) => {
+                        self.container_never_started = cause == Cause::DaemonUnreachable;
+                        Ended::WorkerFailed { message }
+                    }
+                },
                 Err(error) => error.into_ended(),
             },
             WaitStatus::Signaled(signal) => Ended::Signal(signal),
@@ -215,14 +226,9 @@ impl Member {
         Ok(Member { rank, main, output, lives: true })
     }
 
-    /// What kept Docker from running it, if anything did.
-    fn refusal(&self) -> Option<Ended> {
-        let complaint = docker::complaint(&self.last_words().ok()?)?;
-        let message = complaint.message;
-        Some(match complaint.is_daemons {
-            true => Ended::WorkerFailed { message },
-            false => Ended::StartFailed { message, errno: None },
-        })
+    /// The failure of Docker behind the exit `code`, if the code is not the job's own.
+    fn docker_failure(&self, code: i32, launch: &Launch) -> Option<RunFailure> {
+        launch.container.as_ref()?.failure(code, &self.last_words().ok()?)
     }
 
     fn last_words(&self) -> io::Result<String> {

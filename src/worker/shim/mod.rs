@@ -371,6 +371,9 @@ impl Shim {
     /// Its client has ended, but whether the container has is for Docker to say.
     fn remove_container(&mut self) -> Tree {
         let Some(container) = self.launch.container.clone() else { return Tree::Empty };
+        if self.members.container_never_started {
+            return Tree::Empty;
+        }
         // Not the last word, so a failure costs nothing yet.
         let _ = self.publish_exit(Tree::Draining(Vec::new())).and_then(Unsynced::sync);
         if let Some(exit) = self.exit.as_mut().filter(|exit| exit.stopped.is_none()) {
