@@ -17,6 +17,7 @@ pub mod state;
 // The shells.
 pub mod cli;
 pub mod controller;
+mod doctor;
 pub mod hands;
 pub mod raft;
 pub mod rest;

@@ -6,6 +6,7 @@ mod act;
 mod cluster;
 mod completions;
 mod connect;
+mod doctor;
 mod events;
 mod explain;
 mod failure;
@@ -133,6 +134,8 @@ enum Command {
     Top(top::TopArgs),
     /// Show the cluster at a glance
     Status(status::StatusArgs),
+    /// Check this machine's setup, and print a fix for each problem
+    Doctor(doctor::DoctorArgs),
     /// Show what happened: jobs, workers, GPUs, controllers, and who asked for what
     Events(events::EventsArgs),
     /// Try policies on a history before switching to one; needs no cluster
@@ -286,6 +289,7 @@ async fn carry_out(command: Command, mut session: Session<'_, impl Api>) -> Resu
         Command::Reservations => rules::reservations(session).await,
         Command::Token(args) => token::run(args, session).await,
         Command::Status(args) => status::run(args, session).await,
+        Command::Doctor(args) => doctor::run(args, session).await,
         Command::Simulate(args) => simulate::run(*args, session),
         Command::Top(args) => top::run(args, session).await,
         Command::Usage(args) => usage::run(args, session).await,

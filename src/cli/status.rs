@@ -1,10 +1,21 @@
 //! `drigs status`.
 
+use std::time::Duration;
+
 use clap::Args;
 
-use crate::cli::{Session, failure::Failure, watch::Watch};
+use crate::cli::{Session, failure::Failure, screen::Format, watch::Watch};
+use crate::doctor::describe_gpus;
 use crate::model::counted;
 use crate::rpc::api::{Api, StatusView};
+
+/// How long to wait for a controller that runs but has no leader.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const HOW_TO_START: &str = "\
+To start a cluster on this machine:  drigs server
+To try DRIGS with simulated GPUs:    drigs lab
+To use an existing cluster:          export DRIGS_CONTROLLERS=HOST:7070
+To check this machine:               drigs doctor --local";
 
 #[derive(Args, Clone, Debug)]
 pub struct StatusArgs {
@@ -13,12 +24,28 @@ pub struct StatusArgs {
 }
 
 pub async fn run(args: StatusArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
-    args.watch
+    let result = args
+        .watch
         .run(session, async |session: &mut Session<'_, _>| {
             let status = session.api.status(session.consistency).await?;
             session.screen.show(&status, |_| text(&status))
         })
-        .await
+        .await;
+    let is_table = matches!(session.screen.format, Format::Table | Format::Wide);
+    if is_table
+        && result.as_ref().is_err_and(Failure::is_unreachable)
+        && !has_controller(&session.api).await
+    {
+        let gpus = describe_gpus().await.join("\n             ");
+        let text = format!("Cluster      not reachable\nLocal GPUs   {gpus}\n\n{HOW_TO_START}\n\n");
+        // A closed stdout must not replace the exit code for an unreachable cluster.
+        let _ = session.screen.print(&text);
+    }
+    result
+}
+
+async fn has_controller(api: &impl Api) -> bool {
+    matches!(tokio::time::timeout(PROBE_TIMEOUT, api.cluster()).await, Ok(Ok(_)))
 }
 
 fn text(status: &StatusView) -> String {

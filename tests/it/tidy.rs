@@ -22,7 +22,8 @@ const MAY_NAME: &[(&str, &[&str])] = &[
         &["model", "state", "scheduler", "hands", "rpc", "store", "raft", "rest", "telemetry"],
     ),
     ("worker", &["model", "rpc", "telemetry"]),
-    ("cli", &["model", "spec", "replay", "rpc", "telemetry"]),
+    ("doctor", &["model", "rpc", "worker"]),
+    ("cli", &["doctor", "model", "spec", "replay", "rpc", "telemetry"]),
     ("telemetry", &[]),
     ("role", &["controller", "worker", "rpc", "model", "telemetry"]),
 ];

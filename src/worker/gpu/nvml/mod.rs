@@ -8,6 +8,7 @@ mod owner;
 mod raw;
 mod reader;
 mod silent;
+pub(crate) mod snapshot;
 mod ward;
 mod xid;
 

@@ -1,0 +1,47 @@
+//! `drigs doctor`.
+
+use clap::Args;
+
+use crate::cli::{
+    Session,
+    failure::{Failure, code},
+};
+use crate::doctor::{self, Check, Cluster, Status};
+use crate::model::counted;
+use crate::rpc::api::Api;
+
+#[derive(Args, Clone, Debug)]
+pub struct DoctorArgs {
+    /// Check only this machine, and do not contact the controllers
+    #[arg(long)]
+    local: bool,
+    /// Name of this machine's worker [default: the host name]
+    #[arg(long, env = "DRIGS_NAME")]
+    name: Option<String>,
+}
+
+pub async fn run(args: DoctorArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+    let cluster = match args.local {
+        true => Cluster::default(),
+        false => Cluster::query(&session.api, args.name).await,
+    };
+    let checks = doctor::run(cluster).await;
+    let count = |status| checks.iter().filter(|check| check.status == status).count();
+    let (errors, warnings) = (count(Status::Error), count(Status::Warning));
+    session.screen.show(&checks, |_| {
+        let lines: String = checks.iter().map(text).collect();
+        format!("{lines}\n{}, {}\n", counted(errors, "error"), counted(warnings, "warning"))
+    })?;
+    if errors == 0 { Ok(()) } else { Err(Failure::quiet(code::FAILED)) }
+}
+
+fn text(check: &Check) -> String {
+    let status = match check.status {
+        Status::Ok => "ok",
+        Status::Skipped => "skipped",
+        Status::Warning => "WARNING",
+        Status::Error => "ERROR",
+    };
+    let fix = check.fix.as_ref().map(|fix| format!("{:21} fix: {fix}\n", ""));
+    format!("{status:<8} {:<12} {}\n{}", check.name, check.message, fix.unwrap_or_default())
+}

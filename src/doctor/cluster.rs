@@ -1,0 +1,92 @@
+//! Checks the controllers, and what they know about this machine's worker.
+
+use super::Check;
+use crate::{
+    rpc::api::{Api, ApiError, ClusterView, Consistency, ErrorKind, WorkerView},
+    worker::host_name,
+};
+
+const CONTROLLERS: &str = "controllers";
+const WORKER: &str = "worker";
+
+/// What the cluster reported. The default is for a cluster that was not asked.
+#[derive(Debug, Default)]
+pub struct Cluster {
+    pub(super) checks: Vec<Check>,
+    pub(super) worker: Option<WorkerView>,
+}
+
+impl Cluster {
+    /// Asks the controllers about themselves and about the worker `name`, by default the host name.
+    pub async fn query(api: &impl Api, name: Option<String>) -> Cluster {
+        let check = api.cluster().await.map_or_else(failed, |view| controllers(&view));
+        let is_down = check.status == super::Status::Error;
+        let mut cluster = Cluster { checks: vec![check], worker: None };
+        if is_down {
+            return cluster;
+        }
+        match api.workers(Consistency::Linearizable).await {
+            Ok(workers) => {
+                let name = name.unwrap_or_else(host_name);
+                cluster.worker = workers.into_iter().find(|worker| worker.name == name);
+                cluster.checks.push(worker(&name, cluster.worker.as_ref()));
+            }
+            Err(error) => cluster.checks = vec![failed(error)],
+        }
+        cluster
+    }
+}
+
+fn failed(error: ApiError) -> Check {
+    let fix = match error.kind == ErrorKind::Denied {
+        true => "set DRIGS_TOKEN_FILE to a file with a valid token",
+        false => {
+            "start a cluster with `drigs server`, or set DRIGS_CONTROLLERS=HOST:7070 and open that port; `--local` skips this check"
+        }
+    };
+    Check::error(CONTROLLERS, error.message, fix)
+}
+
+fn controllers(view: &ClusterView) -> Check {
+    let down = view.members.iter().filter(|member| member.reachable == Some(false));
+    let down: Vec<&str> = down.map(|member| member.address.as_str()).collect();
+    let total = view.members.len();
+    let reachable = format!("{} of {total} reachable", total - down.len());
+    match view.leader {
+        None => Check::error(
+            CONTROLLERS,
+            format!("{reachable}, and there is no leader"),
+            "start a majority of the controllers; `drigs cluster status` lists them",
+        ),
+        Some(leader) if down.is_empty() => {
+            Check::ok(CONTROLLERS, format!("{reachable}; the leader is {leader}"))
+        }
+        Some(_) => Check::warning(
+            CONTROLLERS,
+            reachable,
+            format!("start drigs-controller at {}, or use `drigs cluster remove`", down.join(", ")),
+        ),
+    }
+}
+
+fn worker(name: &str, view: Option<&WorkerView>) -> Check {
+    let Some(WorkerView { status, reason, .. }) = view else {
+        let message = format!(
+            "the cluster has no worker `{name}`; use --name if this machine's worker has another name"
+        );
+        return Check::skipped(WORKER, message);
+    };
+    let detail = reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+    let message = format!("{name} is {status}{detail}");
+    let read_log = "correct the cause in the worker's log: journalctl -u drigs-worker";
+    match status.as_str() {
+        "READY" if reason.is_none() => Check::ok(WORKER, message),
+        "READY" => Check::warning(WORKER, message, read_log),
+        "DRAINING" | "DRAINED" => {
+            let name = shlex::try_quote(name).unwrap_or_default();
+            Check::warning(WORKER, message, format!("drigs worker resume {name}"))
+        }
+        "SILENT" => Check::error(WORKER, message, "systemctl restart drigs-worker"),
+        _ => Check::error(WORKER, message, read_log),
+    }
+}

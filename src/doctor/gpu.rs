@@ -1,0 +1,104 @@
+//! Checks the NVIDIA driver and each GPU.
+
+use std::{fs, io, path::Path};
+
+use super::{Check, blocking, smi};
+use crate::{
+    model::counted,
+    worker::{
+        gpu::nvml::snapshot::{Card, Unavailable, read_cards},
+        tool::on_path,
+    },
+};
+
+const DRIVER: &str = "driver";
+const GPU: &str = "gpu";
+
+/// Returns one line for each GPU of this machine, or one line that says why there is none.
+pub async fn describe_gpus() -> Vec<String> {
+    match read_cards().await {
+        Ok(cards) if cards.is_empty() => vec![String::from("none")],
+        Ok(cards) => cards.iter().enumerate().map(|(index, it)| card(index, it).message).collect(),
+        Err(unavailable) => vec![format!("none ({})", no_driver(unavailable).message)],
+    }
+}
+
+/// Returns the checks, and whether any GPU is readable.
+pub(super) async fn checks() -> (Vec<Check>, bool) {
+    let cards = match read_cards().await {
+        Ok(cards) => cards,
+        Err(unavailable) => return (vec![no_driver(unavailable)], false),
+    };
+    let mut checks = vec![Check::ok(DRIVER, format!("NVML lists {}", counted(cards.len(), "GPU")))];
+    checks.extend(cards.iter().enumerate().map(|(index, it)| card(index, it)));
+    let mut readings: Vec<Card> = cards.into_iter().flatten().collect();
+    let has_gpus = !readings.is_empty();
+    match blocking(smi::Report::query).await {
+        Ok(report) => {
+            readings.extend(read_cards().await.into_iter().flatten().flatten());
+            checks.extend(report.compare(&readings));
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            checks
+                .push(Check::skipped(smi::NAME, "not in PATH, so the readings were not compared"));
+        }
+        Err(error) => checks.push(Check::warning(
+            smi::NAME,
+            format!("cannot compare the readings: {error}"),
+            "install the nvidia-smi that belongs to the loaded driver",
+        )),
+    }
+    (checks, has_gpus)
+}
+
+fn no_driver(unavailable: Unavailable) -> Check {
+    match unavailable {
+        Unavailable::Broken(error) => Check::error(
+            DRIVER,
+            error,
+            "check that this user can open /dev/nvidiactl; otherwise load the driver (modprobe nvidia), or reboot",
+        ),
+        Unavailable::Absent(error) if has_nvidia_card() || on_path(smi::NAME).is_some() => {
+            Check::error(
+                DRIVER,
+                format!("cannot load the NVIDIA driver's library: {error}"),
+                "install the NVIDIA driver, or add the directory of libnvidia-ml.so.1 to LD_LIBRARY_PATH",
+            )
+        }
+        Unavailable::Absent(_) => Check::skipped(DRIVER, "no NVIDIA GPU or driver found"),
+    }
+}
+
+/// Whether a display controller made by NVIDIA is on the PCI bus.
+fn has_nvidia_card() -> bool {
+    let starts = |device: &Path, file: &str, prefix: &str| {
+        fs::read_to_string(device.join(file)).is_ok_and(|text| text.starts_with(prefix))
+    };
+    let devices = fs::read_dir("/sys/bus/pci/devices").into_iter().flatten().flatten();
+    devices
+        .map(|entry| entry.path())
+        .any(|it| starts(&it, "vendor", "0x10de") && starts(&it, "class", "0x03"))
+}
+
+fn card(index: usize, card: &Result<Card, String>) -> Check {
+    match card {
+        Err(problem) | Ok(Card { sick: Some(problem), .. }) => Check::error(
+            GPU,
+            format!("GPU {index}: {problem}"),
+            format!(
+                "check this user's access to /dev/nvidia*; otherwise stop the worker and run `nvidia-smi --gpu-reset -i {index}`, or reboot"
+            ),
+        ),
+        Ok(card) if card.parts.is_empty() => Check::warning(
+            GPU,
+            format!("GPU {index}: MIG is enabled, but there are no instances"),
+            format!("create instances, or stop the worker and run `nvidia-smi -i {index} -mig 0`"),
+        ),
+        Ok(card) => {
+            let parts = card.parts.iter().map(|part| {
+                format!("{}, {} of {} MiB in use", part.model, part.used >> 20, part.total >> 20)
+            });
+            Check::ok(GPU, format!("GPU {index}: {}", parts.collect::<Vec<_>>().join("; ")))
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! The running `drigs-worker.service`. Jobs inherit the service's limits and groups, not those of the user's shell.
+
+use std::{fs, os::unix::fs::MetadataExt as _};
+
+use super::tool_output;
+
+pub struct Service {
+    pub pid: u32,
+    pub uid: u32,
+    groups: Vec<u32>,
+}
+
+impl Service {
+    /// Returns `None` if the service is not running, or its process is hidden from this user.
+    pub fn find() -> Option<Service> {
+        let arguments = ["show", "--value", "--property=MainPID", "drigs-worker.service"];
+        let pid = tool_output("systemctl", &arguments).ok()?.trim().parse().ok()?;
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let ids = |field: &str| -> Vec<u32> {
+            let line = status.lines().find_map(|line| line.strip_prefix(field));
+            line.unwrap_or_default().split_whitespace().filter_map(|id| id.parse().ok()).collect()
+        };
+        let groups = [ids("Gid:"), ids("Groups:")].concat();
+        Some(Service { pid, uid: *ids("Uid:").first()?, groups })
+    }
+
+    /// Whether the mode of `file` lets the service write to the file.
+    pub fn can_write(&self, file: &fs::Metadata) -> bool {
+        let bit = if file.uid() == self.uid {
+            0o200
+        } else if self.groups.contains(&file.gid()) {
+            0o020
+        } else {
+            0o002
+        };
+        self.uid == 0 || file.mode() & bit != 0
+    }
+}
