@@ -40,6 +40,7 @@ pub use self::machine::outer_address;
 /// Every program that may run jobs calls this first of all, before there is a second thread: it may have been started to
 /// become one of a worker's own processes, and then this does not return.
 pub fn run_if_asked() {
+    cgroup::drop_ambient_capabilities();
     launcher::run_if_asked();
     gpu::nvml::run_if_asked();
 }

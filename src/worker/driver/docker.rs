@@ -172,6 +172,8 @@ impl Docker {
         );
         if work.memory > Bytes(0) {
             flag("memory", work.memory.0.to_string());
+            // The sum of memory and swap: no swap, as for native jobs.
+            flag("memory-swap", work.memory.0.to_string());
         }
         // Older versions know no other way than this one.
         if container.pull != Pull::Missing {
@@ -446,6 +448,7 @@ mod tests {
             --label=drigs.attempt=12.3.1
             --cpu-shares=2560
             --memory=1073741824
+            --memory-swap=1073741824
             --pull=always
             --shm-size=1073741824
             --ulimit=memlock=-1
