@@ -92,7 +92,7 @@ class ResourceRequirements:
 
 @dataclass(frozen=True)
 class WorkloadExecutionConfig:
-    """A text as `entrypoint` is split into words as a shell would, though no shell runs it."""
+    """An `entrypoint` string with shell syntax (`&&`, `|`, `$NAME`) runs in a shell that stops at the first failure. A list never does."""
 
     entrypoint: str | Sequence[str]
     backend: ExecutionBackendType | None = None
@@ -155,6 +155,8 @@ class WorkloadSpec:
     @classmethod
     def of(cls, job_file: Mapping[str, Any]) -> WorkloadSpec:
         """The other way round."""
+        for key in ("memory", "gpu_memory"):
+            _check_unit(key, (job_file.get("resources") or {}).get(key))
         parts: dict[str, Any] = {"name": job_file.get("name") or ""}
         more = {name: value for name, value in job_file.items() if name not in (*parts, *PARTS)}
         for name, kind in PARTS.items():
@@ -165,6 +167,21 @@ class WorkloadSpec:
             if said.keys() - known:
                 more[name] = {key: value for key, value in said.items() if key not in known}
         return cls(**parts, more=more)
+
+
+#: A smaller size without a unit is taken for a mistake.
+MIN_BARE_BYTES = 1_000_000
+
+
+def _check_unit(key: str, size: object) -> None:
+    """Rejects `memory: 16` as the server does. The server cannot, once the key is renamed to `memory_bytes`."""
+    try:
+        number = float(str(size))
+    except ValueError:
+        return
+    if 0 < number < MIN_BARE_BYTES:
+        unit = "G" if number < 500 else "M"
+        raise ValueError(f"{key}: `{size}` has no unit, so it means {size} bytes; did you mean {size}{unit}?")
 
 
 #: The parts of a job file that have keys of their own.

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import codecs
 import importlib
 import json
 import os
 import re
+import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -25,6 +27,8 @@ PART_OF = {
     "working_dir": "execution",
     "container": "runtime",
 }
+#: Keys whose values are text, even where they look like numbers, booleans or dates.
+TEXT_KEYS = ("name", "queue", "entrypoint", "args", "env", "labels", "gpu", "depends_on", "begin", "time_limit", "grace", "lost_after", "stall_after")
 
 
 class SpecParseError(ValueError):
@@ -56,6 +60,16 @@ def job_file(work: Work, settings: Mapping[str, Any]) -> dict[str, Any]:
     return job
 
 
+def command_words(command: Sequence[str] | str) -> list[str]:
+    """The words of a single command. Raises `ValueError` for a string with unquoted shell operators, which would become arguments."""
+    if not isinstance(command, str):
+        return list(command)
+    unquoted = re.sub(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*["]""", "", command.strip(), flags=re.DOTALL)
+    if operator := re.search(r"[;&|<>\n]+", unquoted):
+        raise ValueError(f"""{operator[0]!r} needs a shell; pass a list such as ["sh", "-ec", 'first "$1" && second', "sh", "{{}}"]""")
+    return shlex.split(command)
+
+
 def parse_memory_bytes(value: str | float) -> int:
     """`16GB` and `512M` in bytes; K, M, G and T count by 1024."""
     if isinstance(value, (int, float)):
@@ -78,7 +92,9 @@ def parse_workload_spec(content: str | Mapping[str, Any]) -> WorkloadSpec:
 
 
 def load_workload_spec(filepath: str | Path) -> WorkloadSpec:
-    return parse_workload_spec(Path(filepath).read_text(encoding="utf-8-sig"))
+    data = Path(filepath).read_bytes()
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return parse_workload_spec(data.decode("utf-16" if is_utf16 else "utf-8-sig"))
 
 
 def dump_workload_spec(spec: WorkloadSpec) -> str:
@@ -96,6 +112,34 @@ def _parsed(text: str) -> object:
     except ImportError:
         raise SpecParseError("reading YAML here needs PyYAML; `LocalController.submit_job` takes the text as it is") from None
     try:
-        return yaml.safe_load(text)
+        return yaml.load(text, _loader(yaml))
     except yaml.YAMLError as error:
         raise SpecParseError(f"not YAML: {error}") from error
+
+
+def _loader(yaml: Any) -> Any:
+    """A safe loader that keeps keys, and the values of `TEXT_KEYS`, as typed, as `drigs submit` does.
+
+    PyYAML by itself reads `1:30:00` as 5400, `3.10` as 3.1, `007` as 7, and the key `on` as True.
+    """
+
+    def value(loader: Any, node: Any, *, is_text: bool) -> object:
+        if is_text and isinstance(node, yaml.MappingNode):
+            loader.flatten_mapping(node)
+            return {str(key.value): as_typed(loader, item) for key, item in node.value}
+        if is_text and isinstance(node, yaml.SequenceNode):
+            return [as_typed(loader, item) for item in node.value]
+        return as_typed(loader, node) if is_text else loader.construct_object(node, deep=True)
+
+    def as_typed(loader: Any, node: Any) -> object:
+        parsed = loader.construct_object(node, deep=True)
+        is_exact = parsed is None or (isinstance(parsed, (int, float)) and json.dumps(parsed) == node.value)
+        return node.value if isinstance(node, yaml.ScalarNode) and not is_exact else parsed
+
+    def mapping(loader: Any, node: Any) -> dict[str, object]:
+        loader.flatten_mapping(node)
+        return {str(key.value): value(loader, item, is_text=key.value in TEXT_KEYS) for key, item in node.value}
+
+    job_loader: Any = type("JobLoader", (yaml.SafeLoader,), {})
+    job_loader.add_constructor("tag:yaml.org,2002:map", mapping)
+    return job_loader

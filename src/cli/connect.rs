@@ -6,6 +6,7 @@ use clap::Args;
 use serde::Deserialize;
 
 use crate::cli::{failure::Failure, screen::Format};
+use crate::model::text::{decode, normalize};
 use crate::model::{Millis, UserName};
 use crate::rpc::{
     account::present_user,
@@ -15,7 +16,7 @@ use crate::rpc::{
     tls::{self, Tls},
     ways::Ways,
 };
-use crate::spec::{parse_error, unmarked};
+use crate::spec::parse_error;
 
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Global options")]
@@ -160,8 +161,10 @@ impl Config {
                 None => return Ok(Config::default()),
             },
         };
-        let text = match fs::read_to_string(&path) {
-            Ok(text) => text,
+        let text = match fs::read(&path) {
+            Ok(bytes) => decode(&bytes).map_err(|error| {
+                Failure::usage(format!("{}:{}: {error}", path.display(), error.line))
+            })?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound && !must_exist => {
                 return Ok(Config::default());
             }
@@ -173,7 +176,7 @@ impl Config {
             return Ok(Config::default());
         }
         let file = path.display().to_string();
-        serde_saphyr::from_str(unmarked(&text))
+        serde_saphyr::from_str(&normalize(&text))
             .map_err(|error| Failure::from(parse_error(&file, &error)))
     }
 }

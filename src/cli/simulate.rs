@@ -10,7 +10,7 @@ use crate::cli::{
     failure::{Failure, code},
     screen::{Cell, Screen, Table},
 };
-use crate::model::{Millis, PlacementRule, Policy, QueueOrder, counted};
+use crate::model::{Millis, PlacementRule, Policy, QueueOrder, counted, text::decode};
 use crate::replay::{self, Filled, Machine, Report, Trace, WaitBySize};
 use crate::spec;
 
@@ -197,14 +197,16 @@ impl SimulateArgs {
 }
 
 fn read(file: &Path) -> Result<Trace, Failure> {
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let read = match file.as_os_str() == "-" {
-        true => std::io::stdin().read_to_string(&mut text).map(|_| ()),
-        false => fs::read_to_string(file).map(|read| text = read),
+        true => std::io::stdin().read_to_end(&mut bytes).map(|_| ()),
+        false => fs::read(file).map(|read| bytes = read),
     };
     let name = file.display();
     read.map_err(|error| Failure::usage(format!("cannot read {name}: {error}")))?;
-    let trace = replay::read(spec::unmarked(&text));
+    let text = decode(&bytes)
+        .map_err(|error| Failure::usage(format!("{name}:{}: {error}", error.line)))?;
+    let trace = replay::read(&text);
     trace.map_err(|error| Failure::usage(format!("{name}:{}: {}", error.line, error.message)))
 }
 

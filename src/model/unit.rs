@@ -71,7 +71,7 @@ impl Millis {
         Duration::from_millis(self.0)
     }
 
-    /// Reads `90`, `90s`, `1.5h`, `2h30m`, `500ms`, and Slurm's `minutes`-first clock forms `1:30:00`, `30:00`,
+    /// Reads `90`, `90s`, `1.5h`, `2h30m`, `2 hours`, `500ms`, and Slurm's `minutes`-first clock forms `1:30:00`, `30:00`,
     /// `1-12`, `1-12:30`. A bare number means `bare` of these.
     ///
     /// # Errors
@@ -120,7 +120,7 @@ fn parse_suffixed(text: &str, bare: Millis) -> Option<f64> {
     while !rest.is_empty() {
         let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
         let number: f64 = rest[..digits].parse().ok()?;
-        rest = &rest[digits..];
+        rest = rest[digits..].trim_start();
         let letters = rest.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(rest.len());
         let factor = match &rest[..letters] {
             "" if total == 0.0 && rest.is_empty() => bare.0 as f64,
@@ -132,7 +132,7 @@ fn parse_suffixed(text: &str, bare: Millis) -> Option<f64> {
             "w" | "week" | "weeks" => 7.0 * 86_400_000.0,
             _ => return None,
         };
-        rest = &rest[letters..];
+        rest = rest[letters..].trim_start();
         total += number * factor;
     }
     Some(total)
@@ -173,7 +173,7 @@ impl Bytes {
         Bytes(gib << 30)
     }
 
-    /// Reads `16GB`, `16G`, `16GiB`, `1.5T`, `512M`: every multiple is of 1024. A bare number means `bare` of these.
+    /// Reads `16GB`, `16G`, `16GiB`, `16Gi`, `1.6e10`, `1.5T`, `512M`: every multiple is of 1024. A bare number means `bare` of these.
     ///
     /// # Errors
     /// The text is none of these, or exceeds an exbibyte.
@@ -182,15 +182,17 @@ impl Bytes {
             text: text.to_owned(),
             expected: "an amount of memory (such as 512M, 16GB or 1.5T)",
         };
-        let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-        let number: f64 = text[..digits].parse().map_err(|_| fault())?;
+        let digits =
+            text.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c.is_whitespace()).len();
+        let number: f64 =
+            text[..digits].parse().ok().filter(|number| *number >= 0.0).ok_or_else(fault)?;
         let factor = match text[digits..].trim_start().to_ascii_uppercase().as_str() {
             "" => bare.0 as f64,
             "B" => 1.0,
-            "K" | "KB" | "KIB" => 1024.0,
-            "M" | "MB" | "MIB" => 1024.0 * 1024.0,
-            "G" | "GB" | "GIB" => (1u64 << 30) as f64,
-            "T" | "TB" | "TIB" => (1u64 << 40) as f64,
+            "K" | "KB" | "KI" | "KIB" => 1024.0,
+            "M" | "MB" | "MI" | "MIB" => 1024.0 * 1024.0,
+            "G" | "GB" | "GI" | "GIB" => (1u64 << 30) as f64,
+            "T" | "TB" | "TI" | "TIB" => (1u64 << 40) as f64,
             _ => return Err(fault()),
         };
         let bytes = number * factor;

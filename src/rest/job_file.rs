@@ -83,7 +83,8 @@ pub struct Resources {
 pub struct Execution {
     /// NATIVE, DOCKER or DISTRIBUTED.
     backend: Option<String>,
-    /// The program with its arguments: a list, or text that is split as a shell would, though none runs it.
+    /// The program with its arguments: a list, which runs as it is, or a string. A string with shell syntax (`&&`, `|`, `>`, `$NAME`, several
+    /// lines) runs in a shell that stops at the first failure.
     entrypoint: Entrypoint,
     args: Option<Vec<String>>,
     env: Option<BTreeMap<String, String>>,

@@ -1,7 +1,12 @@
 //! A job as a YAML or JSON file: the fields of the original DRIGS with their aliases, and what was added since.
 
+mod entrypoint;
+
 use std::collections::BTreeMap;
 
+use self::entrypoint::Entrypoint;
+pub use self::entrypoint::shell_entrypoint;
+use crate::model::text::whole_number;
 use crate::spec::{
     Draft, Fault, Place, nearest,
     node::{self, Node, Value},
@@ -16,6 +21,10 @@ type Key = (&'static str, &'static str, fn(&mut Draft, &Node) -> Result<(), Faul
 /// # Errors
 /// Names line and column of the first mistake; for an unknown key, the nearest known one.
 pub fn read_file(file: &str, text: &str) -> Result<Draft, Fault> {
+    read_job(file, text).map_err(|fault| node::copy_paste_error(file, text).unwrap_or(fault))
+}
+
+fn read_job(file: &str, text: &str) -> Result<Draft, Fault> {
     let root = node::parse(file, text)?;
     let mut draft = Draft::default();
     if matches!(root.value, Value::Null) {
@@ -31,7 +40,8 @@ pub fn read_file(file: &str, text: &str) -> Result<Draft, Fault> {
 /// # Errors
 /// As [`read_file`].
 pub fn read_request(source: &str, text: &str) -> Result<Draft, Fault> {
-    let root = node::parse(source, text)?;
+    let root = node::parse(source, text)
+        .map_err(|fault| node::copy_paste_error(source, text).unwrap_or(fault))?;
     let Value::Table(entries) = &root.value else { return read_file(source, text) };
     let Some((_, place, spec)) = entries.iter().find(|(name, ..)| name == "spec") else {
         return read_file(source, text);
@@ -55,7 +65,7 @@ const JOB: &[Key] = &[
     ("queue", "queue", |draft, it| set(&mut draft.queue, it.text())),
     ("priority", "priority", |draft, it| set(&mut draft.priority, it.parse(value::priority))),
     ("resources", "resources", |draft, it| it.read_into(draft, RESOURCES)),
-    ("execution", "execution", |draft, it| it.read_into(draft, EXECUTION)),
+    ("execution", "execution", execution),
     ("distribution", "distribution", |draft, it| it.read_into(draft, DISTRIBUTION)),
     ("runtime", "runtime", |draft, it| it.read_into(draft, RUNTIME)),
     ("checkpoint", "checkpoint", |draft, it| it.read_into(draft, CHECKPOINT)),
@@ -104,12 +114,12 @@ const RESOURCES: &[Key] = &[
         set(&mut draft.gpu_memory, it.parse(value::memory_in_file))
     }),
     ("gpu_memory_bytes", "gpu_memory", |draft, it| {
-        set(&mut draft.gpu_memory, it.parse(value::memory_in_file))
+        set(&mut draft.gpu_memory, it.parse(value::bytes))
     }),
     ("gpu_sharing", "gpu_sharing", |draft, it| set(&mut draft.gpu_sharing, it.boolean())),
     ("cpus", "cpus", |draft, it| set(&mut draft.cpus, it.parse(value::cpus))),
     ("memory", "memory", |draft, it| set(&mut draft.memory, it.parse(value::memory_in_file))),
-    ("memory_bytes", "memory", |draft, it| set(&mut draft.memory, it.parse(value::memory_in_file))),
+    ("memory_bytes", "memory", |draft, it| set(&mut draft.memory, it.parse(value::bytes))),
     ("topology_aware", "topology_aware", |draft, it| set(&mut draft.topology_aware, it.boolean())),
     ("min_compute_capability", "min_compute_capability", |draft, it| {
         set(&mut draft.min_compute_capability, it.parse(value::compute_capability))
@@ -118,7 +128,8 @@ const RESOURCES: &[Key] = &[
 
 const EXECUTION: &[Key] = &[
     ("backend", "container", |draft, it| set(&mut draft.backend, it.parse(value::backend))),
-    ("entrypoint", "command", entrypoint),
+    // Read by `execution`, once `args` is known.
+    ("entrypoint", "command", |_, _| Ok(())),
     ("args", "args", |draft, it| set(&mut draft.args, it.texts())),
     ("env", "env", |draft, it| {
         draft.env = it.pairs()?;
@@ -224,15 +235,21 @@ fn container(draft: &mut Draft, node: &Node) -> Result<(), Fault> {
     }
 }
 
-/// A list of words, or a text that is split as a shell would, though no shell runs it.
-fn entrypoint(draft: &mut Draft, node: &Node) -> Result<(), Fault> {
-    let words = match &node.value {
-        Value::List(_) => node.texts()?,
-        _ => shlex::split(&node.text()?)
-            .ok_or_else(|| node.place.fault("a quotation mark is never closed"))?,
-    };
-    draft.command = Some(words);
-    Ok(())
+/// Reads the `execution` table. An `entrypoint` list is the exact command; [`Entrypoint`] interprets a string.
+fn execution(draft: &mut Draft, table: &Node) -> Result<(), Fault> {
+    table.read_into(draft, EXECUTION)?;
+    let Some(node) = table.get("entrypoint") else { return Ok(()) };
+    if let Value::List(_) = node.value {
+        return set(&mut draft.command, node.texts());
+    }
+    let text = node.text()?.replace("\r\n", "\n");
+    let entrypoint = Entrypoint::new(&text);
+    draft.name = draft.name.take().or_else(|| entrypoint.job_name());
+    let command = entrypoint.command(draft.args.as_ref().is_some_and(|args| !args.is_empty()));
+    set(
+        &mut draft.command,
+        command.ok_or_else(|| node.place.fault("a quotation mark is never closed")),
+    )
 }
 
 /// `afterok:12,afterany:13`, `12`, or a list of such.
@@ -250,8 +267,8 @@ fn depends_on(draft: &mut Draft, node: &Node) -> Result<(), Fault> {
 }
 
 fn port(text: &str) -> Result<u16, String> {
-    match text.parse() {
-        Ok(port) if port > 0 => Ok(port),
+    match whole_number::<u16>(text) {
+        Some(port) if port > 0 => Ok(port),
         _ => Err(format!("`{text}` is not a port (1 to 65535)")),
     }
 }
@@ -262,11 +279,11 @@ fn set<T>(field: &mut Option<T>, value: Result<T, Fault>) -> Result<(), Fault> {
 }
 
 impl Node {
-    /// Reads a table of known keys. A key without a value says nothing.
+    /// Reads a table of known keys. A key without a value is ignored, and so are `x-` keys, which hold YAML anchors.
     fn read_into(&self, draft: &mut Draft, keys: &[Key]) -> Result<(), Fault> {
         let Value::Table(entries) = &self.value else { return Err(self.wrong("a table of keys")) };
         let mut said: BTreeMap<&str, &str> = BTreeMap::new();
-        for (name, place, node) in entries {
+        for (name, place, node) in entries.iter().filter(|(name, ..)| !name.starts_with("x-")) {
             let known = keys.iter().find(|(key, ..)| key == name);
             let Some((key, field, apply)) = known else { return Err(unknown(name, place, keys)) };
             if matches!(node.value, Value::Null) {
@@ -283,6 +300,13 @@ impl Node {
         Ok(())
     }
 
+    /// The value of `key` in a table, unless it is null.
+    fn get(&self, key: &str) -> Option<&Node> {
+        let Value::Table(entries) = &self.value else { return None };
+        let (.., node) = entries.iter().find(|(name, ..)| name == key)?;
+        (!matches!(node.value, Value::Null)).then_some(node)
+    }
+
     fn wrong(&self, expected: &str) -> Fault {
         self.place.fault(format!("{} where {expected} belongs", self.value.kind()))
     }
@@ -296,12 +320,14 @@ impl Node {
     }
 
     fn parse<T>(&self, parse: fn(&str) -> Result<T, String>) -> Result<T, Fault> {
-        parse(&self.text()?).map_err(|message| self.place.fault(message))
+        parse(self.text()?.trim()).map_err(|message| self.place.fault(message))
     }
 
     fn boolean(&self) -> Result<bool, Fault> {
-        match self.value {
-            Value::Boolean(value, _) => Ok(value),
+        match &self.value {
+            Value::Boolean(value, _) => Ok(*value),
+            Value::Text(text) if text.eq_ignore_ascii_case("true") => Ok(true),
+            Value::Text(text) if text.eq_ignore_ascii_case("false") => Ok(false),
             _ => Err(self.wrong("true or false")),
         }
     }
@@ -331,7 +357,7 @@ impl Node {
 fn unknown(name: &str, place: &Place, keys: &[Key]) -> Fault {
     let elsewhere = SECTIONS.iter().find(|(_, keys)| keys.iter().any(|(key, ..)| *key == name));
     let known = keys.iter().map(|(key, ..)| *key);
-    let advice = match (elsewhere, nearest(name, known.clone())) {
+    let advice = match (elsewhere, nearest(&name.to_lowercase(), known.clone())) {
         (Some(("", _)), _) => String::from(" here; it belongs at the top"),
         (Some((section, _)), _) => format!(" here; it belongs under `{section}`"),
         (None, Some(nearest)) => format!("; did you mean `{nearest}`?"),

@@ -17,7 +17,7 @@ use std::fmt;
 use crate::model::{JobSpec, Timestamp};
 
 pub use self::draft::Draft;
-pub use self::file::{known_keys, read_file, read_request};
+pub use self::file::{known_keys, read_file, read_request, shell_entrypoint};
 pub use self::files::pack_texts;
 pub use self::flags::{SpecFlags, condensed};
 pub use self::node::parse_error;

@@ -8,8 +8,8 @@ use serde::{
 };
 use serde_saphyr::{Location, Spanned};
 
-use crate::model::Bytes;
-use crate::spec::{Fault, MAX_TEXT, Place, unmarked};
+use crate::model::{Bytes, text::normalize};
+use crate::spec::{Fault, MAX_TEXT, Place};
 
 #[derive(Clone, Debug)]
 pub struct Node {
@@ -39,7 +39,7 @@ pub fn parse(file: &str, text: &str) -> Result<Node, Fault> {
         let size = Bytes(text.len() as u64);
         return Err(Place::new(file).fault(format!("is {size} in size; at most 1M is read")));
     }
-    let text = unmarked(text);
+    let text = &normalize(text);
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! { max_depth: DEEPEST, flow_nesting_limit: DEEPEST },
         alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: MOST_REPEATED },
@@ -48,6 +48,25 @@ pub fn parse(file: &str, text: &str) -> Result<Node, Fault> {
         .map_err(|error| parse_error(file, &error))?;
     let lines: Vec<&str> = text.lines().collect();
     Ok(Source { file, lines: &lines }.node(spanned))
+}
+
+/// Looks in a rejected text for a cause that the parser's own message would not name.
+pub fn copy_paste_error(file: &str, text: &str) -> Option<Fault> {
+    (1u32..).zip(normalize(text).lines()).find_map(|(number, line)| {
+        let content = line.trim_start_matches([' ', '\t']);
+        let message = if content.starts_with('#') {
+            return None;
+        } else if content.starts_with("//") || content.starts_with("/*") {
+            "JSON and YAML have no `//` or `/*` comments; remove the comment, or start it with `#`"
+        } else if content.starts_with('\u{a0}') || content.contains(":\u{a0}") {
+            "contains a no-break space (U+00A0); replace it with an ordinary space"
+        } else if content.contains("”:") {
+            "contains typographic quotes; replace them with straight quotes"
+        } else {
+            return None;
+        };
+        Some(Place::new(format!("{file}:{number}")).fault(message))
+    })
 }
 
 /// A parser's complaint about `file`.
@@ -62,6 +81,11 @@ fn message_of(error: &serde_saphyr::Error) -> String {
     let line = text.lines().next().unwrap_or_default();
     if ["budget breached", "recursion limit", "alias replay"].iter().any(|it| line.contains(it)) {
         return String::from("is nested too deeply, or repeats itself too often");
+    }
+    if line.contains("multiple YAML documents") {
+        return String::from(
+            "contains several YAML documents, separated by `---`; put each in a file of its own",
+        );
     }
     // Neither the place nor advice to programmers.
     let end = [" at line ", ", set DuplicateKeyPolicy"].iter().filter_map(|it| line.find(it)).min();

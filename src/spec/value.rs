@@ -7,6 +7,7 @@ use jiff::{civil, tz::TimeZone};
 use crate::model::{
     Array, Backend, Bytes, ComputeCapability, Dependency, DependencyKind, IndexSet, JobId, JobSpec,
     Launcher, LostAfter, MilliCpus, Millis, Notice, Pull, RetryCause, Timestamp,
+    text::whole_number,
 };
 
 type Parsed<T> = Result<T, String>;
@@ -30,7 +31,7 @@ pub enum Nodes {
 const ONE_LEASE: Millis = Millis::from_secs(20);
 
 pub fn count(text: &str) -> Parsed<u32> {
-    text.parse().map_err(|_| format!("`{text}` is not a whole number of 0 or more"))
+    whole_number(text).ok_or_else(|| format!("`{text}` is not a whole number of 0 or more"))
 }
 
 pub fn cpus(text: &str) -> Parsed<MilliCpus> {
@@ -47,8 +48,22 @@ pub fn memory(text: &str) -> Parsed<Bytes> {
     Bytes::parse(text, Bytes::from_mib(1)).map_err(|fault| fault.to_string())
 }
 
-/// As the original DRIGS reads it in files: a bare number is of bytes.
+/// A size with a unit, or a plausible number of bytes. Rejects `16`, which is a size whose unit was forgotten.
 pub fn memory_in_file(text: &str) -> Parsed<Bytes> {
+    const MIN_BARE_BYTES: f64 = 1e6;
+    match text.parse::<f64>() {
+        Ok(number) if number > 0.0 && number < MIN_BARE_BYTES => {
+            let unit = if number < 500.0 { 'G' } else { 'M' };
+            Err(format!(
+                "`{text}` has no unit, so it means {number} bytes; did you mean {number}{unit}?"
+            ))
+        }
+        _ => bytes(text),
+    }
+}
+
+/// A size with a unit, or any number of bytes: for keys that end in `_bytes`.
+pub fn bytes(text: &str) -> Parsed<Bytes> {
     Bytes::parse(text, Bytes(1)).map_err(|fault| fault.to_string())
 }
 
@@ -109,16 +124,15 @@ pub fn compute_capability(text: &str) -> Parsed<ComputeCapability> {
 pub fn nodes(text: &str) -> Parsed<Nodes> {
     match text {
         "any" => Ok(Nodes::Any),
-        _ => text
-            .parse()
+        _ => whole_number(text)
             .map(Nodes::Count)
-            .map_err(|_| format!("`{text}` is not a number of nodes (such as 2), nor `any`")),
+            .ok_or_else(|| format!("`{text}` is not a number of nodes (such as 2), nor `any`")),
     }
 }
 
 pub fn priority(text: &str) -> Parsed<u32> {
-    match text.parse() {
-        Ok(priority) if priority <= JobSpec::MAX_PRIORITY => Ok(priority),
+    match whole_number::<u32>(text) {
+        Some(priority) if priority <= JobSpec::MAX_PRIORITY => Ok(priority),
         _ => Err(format!("`{text}` is not a priority (0 to {})", JobSpec::MAX_PRIORITY)),
     }
 }
@@ -264,8 +278,8 @@ pub fn on_disconnect(text: &str) -> Parsed<LostAfter> {
 }
 
 pub fn world_size(text: &str) -> Parsed<u32> {
-    match text.parse() {
-        Ok(size) if (1..=65_536).contains(&size) => Ok(size),
+    match whole_number::<u32>(text) {
+        Some(size) if (1..=65_536).contains(&size) => Ok(size),
         _ => Err(format!("`{text}` is not a world size (1 to 65536)")),
     }
 }

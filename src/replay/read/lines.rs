@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use crate::{
     model::{
         Array, Bytes, ComputeCapability, GpuRequest, JobSpec, Layout, MilliCpus, Millis, QueueName,
-        Request, Timestamp, UserName,
+        Request, Timestamp, UserName, text::whole_number,
     },
     replay::{
         read::{MOST_GPUS, Names, ReadError},
@@ -41,7 +41,7 @@ struct GpuLine {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     compute_capability: Option<ComputeCapability>,
     /// So many of its kind.
-    #[serde(default = "one", skip_serializing_if = "is_one")]
+    #[serde(default = "one", skip_serializing_if = "is_one", deserialize_with = "count")]
     count: u32,
 }
 
@@ -57,14 +57,14 @@ struct JobLine {
     user: Option<UserName>,
     #[serde(skip_serializing_if = "Option::is_none")]
     queue: Option<QueueName>,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_zero", deserialize_with = "count")]
     priority: u32,
     /// On each node, as the memory.
     cpus: Option<Cores>,
     #[serde(skip_serializing_if = "Option::is_none")]
     memory: Option<Amount>,
     /// On all nodes together.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_zero", deserialize_with = "count")]
     gpus: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     gpu_memory: Option<Amount>,
@@ -89,18 +89,32 @@ struct JobLine {
     labels: BTreeMap<String, String>,
 }
 
+pub(super) fn is_blank_or_comment(line: &str) -> bool {
+    let line = line.trim_start();
+    line.is_empty() || line.starts_with('#') || line.starts_with("//")
+}
+
 pub(super) fn read(text: &str) -> Result<Trace, ReadError> {
     let mut trace = Trace::default();
     let mut names = Names::default();
     for (number, line) in (1..).zip(text.lines()) {
-        if line.trim().is_empty() {
+        if is_blank_or_comment(line) {
             continue;
         }
         let fault = |error: serde_json::Error| {
             let text = error.to_string();
             // The line that it counts is always the first.
             let message = text.rsplit_once(" at line 1 ").map_or(text.as_str(), |(start, _)| start);
-            ReadError::new(number, message)
+            let column = error.column();
+            ReadError::new(
+                number,
+                match error.is_data() {
+                    true => message.to_owned(),
+                    false => format!(
+                        "invalid JSON at column {column}: {message}; each line must be one JSON object"
+                    ),
+                },
+            )
         };
         // Both kinds forbid unknown names, so which one it is has to be known before.
         let fields: BTreeMap<String, serde::de::IgnoredAny> =
@@ -291,7 +305,7 @@ struct Tasks(Array);
 struct OneOrMore<T>(Vec<T>);
 
 #[derive(Deserialize)]
-#[serde(untagged)]
+#[serde(untagged, expecting = "expected a number or a string")]
 enum Word {
     Number(f64),
     Text(String),
@@ -305,7 +319,13 @@ fn parse<'de, D: Deserializer<'de>, T, E: Display>(
         Word::Number(number) => number.to_string(),
         Word::Text(text) => text,
     };
-    parse(&text).map_err(D::Error::custom)
+    parse(text.trim()).map_err(D::Error::custom)
+}
+
+fn count<'de, D: Deserializer<'de>>(from: D) -> Result<u32, D::Error> {
+    parse(from, |text| {
+        whole_number(text).ok_or_else(|| format!("`{text}` is not a whole number of 0 or more"))
+    })
 }
 
 impl<'de> Deserialize<'de> for Amount {

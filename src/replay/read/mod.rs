@@ -8,6 +8,8 @@ mod table;
 
 use std::collections::BTreeSet;
 
+use self::table::Table;
+use crate::model::text::normalize;
 use crate::replay::trace::Trace;
 
 /// How a trace is written down.
@@ -49,20 +51,34 @@ impl Names {
     }
 }
 
+/// A CSV format, the columns that identify it, and its reader.
+type CsvFormat = (Format, [&'static str; 2], fn(&Table<'_>) -> Result<Trace, ReadError>);
+
+const CSV_FORMATS: [CsvFormat; 3] = [
+    (Format::OpenbNodes, ["sn", "gpu"], openb::nodes),
+    (Format::OpenbPods, ["num_gpu", "gpu_milli"], openb::pods),
+    (Format::Muri, ["num_gpu", "submit_time"], muri::read),
+];
+
 impl Format {
-    /// By the first line that says something.
+    /// Detects the format from the first lines.
     pub fn of(text: &str) -> Option<Format> {
-        let first = text.lines().map(str::trim).find(|line| !line.is_empty())?;
-        let has = |column: &str| first.split(',').any(|name| name.trim() == column);
-        match first.chars().next()? {
-            '{' => Some(Format::Lines),
-            ';' => Some(Format::Swf),
-            _ if has("sn") && has("gpu") => Some(Format::OpenbNodes),
-            _ if has("num_gpu") && has("gpu_milli") => Some(Format::OpenbPods),
-            _ if has("num_gpu") && has("submit_time") => Some(Format::Muri),
-            _ => (first.split_whitespace().count() == swf::FIELDS).then_some(Format::Swf),
+        let first = text.lines().map(str::trim).find(|line| !lines::is_blank_or_comment(line))?;
+        if first.starts_with('{') {
+            return Some(Format::Lines);
         }
+        let is_swf = first.starts_with(';') || first.split_whitespace().count() == swf::FIELDS;
+        known_table(text).map(|(_, (format, ..))| format).or(is_swf.then_some(Format::Swf))
     }
+}
+
+fn known_table(text: &str) -> Option<(Table<'_>, CsvFormat)> {
+    Table::candidates(text).find_map(|table| {
+        let format = CSV_FORMATS
+            .into_iter()
+            .find(|(_, columns, _)| columns.iter().all(|column| table.has(column)))?;
+        Some((table, format))
+    })
 }
 
 /// Reads a trace in whatever format it is.
@@ -70,19 +86,33 @@ impl Format {
 /// # Errors
 /// The format is not known, or a line breaks it.
 pub fn read(text: &str) -> Result<Trace, ReadError> {
-    // Some programs begin a text with the mark of its encoding.
-    let text = text.trim_start_matches('\u{feff}');
+    let text = &normalize(text);
     match Format::of(text) {
         Some(Format::Lines) => lines::read(text),
-        Some(Format::OpenbNodes) => openb::nodes(text),
-        Some(Format::OpenbPods) => openb::pods(text),
-        Some(Format::Muri) => muri::read(text),
         Some(Format::Swf) => swf::read(text),
-        None => Err(ReadError::new(
-            1,
-            "this is no trace that drigs knows: JSON lines (as `drigs usage --export` writes them), CSV of openb or Muri \
-             with its line of names, or SWF",
-        )),
+        Some(Format::OpenbNodes | Format::OpenbPods | Format::Muri) | None => {
+            let (table, (.., read_table)) =
+                known_table(text).ok_or_else(|| ReadError::new(1, unknown_format(text)))?;
+            read_table(&table)
+        }
+    }
+}
+
+fn unknown_format(text: &str) -> String {
+    const MAX_SHOWN_CHARS: usize = 200;
+    match (text.trim_start().chars().next(), Table::candidates(text).next()) {
+        (None, _) => String::from("the file is empty"),
+        (Some('['), _) => String::from(
+            "this is a JSON array; a trace has one JSON object per line (convert it with `jq -c '.[]'`)",
+        ),
+        (_, Some(table)) => format!(
+            "unknown CSV columns: {:.MAX_SHOWN_CHARS$}. Expected num_gpu, submit_time and duration (Muri), num_gpu and gpu_milli \
+             (openb pods), or sn and gpu (openb nodes)",
+            table.names.join(", ")
+        ),
+        (_, None) => String::from(
+            "unknown trace format; expected JSON lines from `drigs usage --export`, CSV with a header row, or SWF",
+        ),
     }
 }
 

@@ -3,15 +3,15 @@
 use crate::{
     model::{GpuRequest, JobSpec, MilliCpus, Millis, Request, Timestamp, UserName},
     replay::{
-        read::{ReadError, table::rows},
+        read::{ReadError, table::Table},
         trace::{Job, Trace},
     },
 };
 
 /// Published results know how long each job runs, so that is its time limit.
-pub(super) fn read(text: &str) -> Result<Trace, ReadError> {
+pub(super) fn read(table: &Table<'_>) -> Result<Trace, ReadError> {
     let mut trace = Trace::default();
-    rows(text, |row| {
+    table.rows(|row| {
         let count = row.number("num_gpu", "a number of GPUs")?;
         let submitted_at = Timestamp(row.number("submit_time", "a number of milliseconds")?);
         let run_time = Millis(row.number("duration", "a number of milliseconds")?);

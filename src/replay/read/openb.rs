@@ -11,7 +11,7 @@ use crate::{
     replay::{
         read::{
             MOST_GPUS, Names, ReadError,
-            table::{Row, rows},
+            table::{Row, Table},
         },
         trace::{Job, Machine, Model, Trace},
     },
@@ -21,10 +21,10 @@ use crate::{
 const WHOLE: u64 = 1000;
 const LIST: &str = "gpu_spec:";
 
-pub(super) fn nodes(text: &str) -> Result<Trace, ReadError> {
+pub(super) fn nodes(table: &Table<'_>) -> Result<Trace, ReadError> {
     let mut trace = Trace::default();
     let mut names = Names::default();
-    rows(text, |row| {
+    table.rows(|row| {
         let node = node(row)?;
         names.enter(&node.name).map_err(|message| row.fault(message))?;
         trace.machines.push(node);
@@ -33,9 +33,9 @@ pub(super) fn nodes(text: &str) -> Result<Trace, ReadError> {
     Ok(trace)
 }
 
-pub(super) fn pods(text: &str) -> Result<Trace, ReadError> {
+pub(super) fn pods(table: &Table<'_>) -> Result<Trace, ReadError> {
     let mut trace = Trace::default();
-    rows(text, |row| {
+    table.rows(|row| {
         trace.jobs.push(pod(row)?);
         Ok(())
     })?;

@@ -17,6 +17,8 @@ use crate::{
 };
 
 pub(super) const FIELDS: usize = 18;
+/// Excludes NaN, infinity and values that would overflow as milliseconds.
+const MAX_VALUE: f64 = 1e15;
 
 pub(super) fn read(text: &str) -> Result<Trace, ReadError> {
     let (mut trace, mut processors, mut start) = (Trace::default(), None, 0);
@@ -58,11 +60,15 @@ fn job(line: u64, text: &str, start: u64) -> Result<Option<Job>, ReadError> {
     }
     // Some archives write whole numbers with a fraction.
     let field = |place: usize, name: &str| {
-        let fault = |_| {
+        let fault = || {
             let word = words[place - 1];
             ReadError::new(line, format!("field {place} ({name}) `{word}` is not a number"))
         };
-        let number: f64 = words[place - 1].parse().map_err(fault)?;
+        let number: f64 = words[place - 1]
+            .parse()
+            .ok()
+            .filter(|it: &f64| it.abs() < MAX_VALUE)
+            .ok_or_else(fault)?;
         Ok((number >= 0.0).then_some(number))
     };
     let submitted = field(2, "submit time")?.unwrap_or(0.0);

@@ -1,57 +1,143 @@
-//! CSV whose first line names the columns.
-
-use std::str::FromStr;
+//! CSV with a header row, as programs and spreadsheets write it.
 
 use csv::StringRecord;
 
+use crate::model::text::{has_thousands_separators, whole_number};
 use crate::replay::read::ReadError;
+
+const DELIMITERS: [u8; 4] = *b",;\t|";
+/// The header is among the first lines; titles and export details may stand above it.
+const MAX_HEADER_LINE: u64 = 20;
+
+/// A text, read with one of its lines as the header.
+pub(super) struct Table<'a> {
+    /// Lowercase, with `_` for spaces and hyphens.
+    pub names: Vec<String>,
+    header_line: u64,
+    delimiter: u8,
+    /// The text below the header.
+    body: &'a str,
+}
 
 /// One row, with the names of its columns.
 pub(super) struct Row<'a> {
-    names: &'a StringRecord,
+    table: &'a Table<'a>,
     record: StringRecord,
     line: u64,
 }
 
-/// Hands every row to `each`.
-pub(super) fn rows(
-    text: &str,
-    mut each: impl FnMut(&Row<'_>) -> Result<(), ReadError>,
-) -> Result<(), ReadError> {
-    let mut reader =
-        csv::ReaderBuilder::new().trim(csv::Trim::All).flexible(true).from_reader(text.as_bytes());
-    let fault = |error: csv::Error| {
-        let line = error.position().map_or(1, csv::Position::line);
-        ReadError::new(line, format!("this is no CSV: {error}"))
-    };
-    let names = reader.headers().map_err(fault)?.clone();
-    for record in reader.into_records() {
-        let record = record.map_err(fault)?;
-        let line = record.position().map_or(1, csv::Position::line);
-        let row = Row { names: &names, record, line };
-        if row.record.len() != names.len() {
-            let (has, wants) = (row.record.len(), names.len());
-            return Err(row.fault(format!("{has} fields, but the first line names {wants}")));
-        }
-        each(&row)?;
+fn records(text: &str, delimiter: u8) -> csv::StringRecordsIntoIter<&[u8]> {
+    let mut builder = csv::ReaderBuilder::new();
+    builder.delimiter(delimiter).has_headers(false).trim(csv::Trim::All).flexible(true);
+    builder.from_reader(text.as_bytes()).into_records()
+}
+
+/// Removes the quotes that the CSV reader keeps when a space follows the delimiter.
+fn unquoted(field: &str) -> &str {
+    field.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(field)
+}
+
+impl<'a> Table<'a> {
+    /// The possible readings of `text`: each of its first lines as the header, with the delimiter that gives most columns.
+    pub fn candidates(text: &'a str) -> impl Iterator<Item = Table<'a>> {
+        let mut body = text;
+        (1..=MAX_HEADER_LINE).zip(text.split_inclusive('\n')).filter_map(
+            move |(header_line, line)| {
+                body = &body[line.len()..];
+                let split = |delimiter| Some((delimiter, records(line, delimiter).next()?.ok()?));
+                let (delimiter, header) = DELIMITERS
+                    .into_iter()
+                    .filter_map(split)
+                    .max_by_key(|(_, header)| header.len())?;
+                let names = header
+                    .iter()
+                    .map(|name| unquoted(name).to_lowercase().replace([' ', '\u{a0}', '-'], "_"));
+                (header.len() > 1).then(|| Table {
+                    names: names.collect(),
+                    header_line,
+                    delimiter,
+                    body,
+                })
+            },
+        )
     }
-    Ok(())
+
+    pub fn has(&self, column: &str) -> bool {
+        self.names.iter().any(|name| name == column)
+    }
+
+    /// Calls `each` for every row that is not blank.
+    pub fn rows(
+        &self,
+        mut each: impl FnMut(&Row<'_>) -> Result<(), ReadError>,
+    ) -> Result<(), ReadError> {
+        let columns =
+            self.names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
+        for record in records(self.body, self.delimiter) {
+            let record = record.map_err(|error| {
+                ReadError::new(self.line_at(error.position()), format!("invalid CSV: {error}"))
+            })?;
+            if record.iter().all(str::is_empty) {
+                continue;
+            }
+            let row = Row { table: self, line: self.line_at(record.position()), record };
+            if ["total", "totals", "grand total"]
+                .iter()
+                .any(|word| row.record[0].trim_end_matches(':').eq_ignore_ascii_case(word))
+            {
+                return Err(row.fault("this is a row of totals; remove it"));
+            }
+            let fields = row.record.len();
+            if fields < columns
+                || row.record.iter().skip(self.names.len()).any(|field| !field.is_empty())
+            {
+                return Err(
+                    row.fault(format!("{fields} fields, but the header has {columns} columns"))
+                );
+            }
+            each(&row)?;
+        }
+        Ok(())
+    }
+
+    /// The line of a record. The reader's position lies before the empty lines that it skipped.
+    fn line_at(&self, position: Option<&csv::Position>) -> u64 {
+        let Some(position) = position else { return self.header_line };
+        let rest = self.body.get(position.byte() as usize..).unwrap_or_default();
+        self.header_line
+            + position.line()
+            + rest.bytes().take_while(|byte| *byte == b'\n').count() as u64
+    }
 }
 
 impl Row<'_> {
     /// Empty where there is no such column.
     pub fn text(&self, name: &str) -> &str {
-        let place = self.names.iter().position(|known| known == name);
-        place.and_then(|place| self.record.get(place)).unwrap_or_default()
+        let place = self.table.names.iter().position(|known| known == name);
+        unquoted(place.and_then(|place| self.record.get(place)).unwrap_or_default())
     }
 
-    /// `what` says what the column holds.
-    pub fn number<T: FromStr>(&self, name: &str, what: &str) -> Result<T, ReadError> {
-        if !self.names.iter().any(|known| known == name) {
-            return Err(ReadError::new(1, format!("there is no column `{name}` ({what})")));
+    /// A whole number. `what` says what the column holds.
+    pub fn number<T: TryFrom<u64>>(&self, name: &str, what: &str) -> Result<T, ReadError> {
+        let header_error = |message| Err(ReadError::new(self.table.header_line, message));
+        match self.table.names.iter().filter(|known| *known == name).count() {
+            0 => return header_error(format!("there is no column `{name}` ({what})")),
+            1 => {}
+            _ => return header_error(format!("several columns are named `{name}`; keep one")),
         }
         let text = self.text(name);
-        text.parse().map_err(|_| self.fault(format!("{name} `{text}` is not {what}")))
+        whole_number(&text.replace(',', ".")).ok_or_else(|| {
+            self.fault(match text {
+                "" => format!("{name} is empty; expected {what}"),
+                _ if has_thousands_separators(text) => format!(
+                    "{name} `{text}` is ambiguous; write whole numbers without thousands separators"
+                ),
+                _ if !text.is_ascii() => {
+                    format!("{name} `{text}` is not {what}; use the digits 0 to 9")
+                }
+                _ => format!("{name} `{text}` is not {what}"),
+            })
+        })
     }
 
     pub fn fault(&self, message: impl Into<String>) -> ReadError {

@@ -1,0 +1,309 @@
+//! Turns an `entrypoint` string into a command. A plain command runs directly; shell syntax runs in a shell.
+
+use std::{iter::Peekable, str::CharIndices};
+
+/// Runs the script that follows with bash, or with sh in images that have no bash. Both stop at the first failure.
+const SHELL: [&str; 4] = [
+    "/bin/sh",
+    "-c",
+    r#"command -v bash >/dev/null && exec bash -eo pipefail -c "$@"; (set -o pipefail) 2>/dev/null && exec /bin/sh -eo pipefail -c "$@"; exec /bin/sh -ec "$@""#,
+    "sh",
+];
+/// `$0` of the script, which starts the shell's error messages.
+const SCRIPT_NAME: &str = "entrypoint";
+/// Commands that exist only in a shell.
+const BUILTINS: &[&str] =
+    &[".", "!", "cd", "command", "eval", "exec", "exit", "export", "source", "ulimit", "umask"];
+/// First words of commands that contain other commands.
+const COMPOUND: &[&str] = &["if", "for", "while", "until", "case", "select", "function", "{"];
+/// First words of commands whose status is an answer and not a failure, as in `[ -f x ] && rm x`.
+const CONDITIONS: &[&str] = &["[", "[[", "test", "!", "command", "which", "type", "grep"];
+
+/// An `entrypoint` string, split into tokens.
+///
+/// This is not a shell parser. The tokens are exact up to the first here-document, subshell or command substitution, and the shell
+/// interprets the text itself.
+pub struct Entrypoint<'a> {
+    text: &'a str,
+    tokens: Vec<Token<'a>>,
+}
+
+struct Token<'a> {
+    kind: Kind,
+    /// As written, with quotes.
+    text: &'a str,
+    /// Byte offset after the token.
+    end: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Literal,
+    /// A word with `$NAME` or a command substitution in double quotes.
+    QuotedExpansion,
+    /// A word with an unquoted variable, command substitution, wildcard or `~`.
+    Expansion,
+    /// `&&`, `|`, `>` and the like.
+    Operator,
+    /// `;`, or a line break that ends a command.
+    Separator,
+}
+
+/// The script and its arguments, if `command` is an `entrypoint` string that runs in a shell.
+pub fn shell_entrypoint(command: &[String]) -> Option<(&str, &[String])> {
+    match command.split_at_checked(SHELL.len())? {
+        (shell, [script, _name, args @ ..]) if shell == SHELL => Some((script, args)),
+        _ => None,
+    }
+}
+
+impl<'a> Entrypoint<'a> {
+    pub fn new(text: &'a str) -> Self {
+        Entrypoint { text, tokens: tokenize(text) }
+    }
+
+    /// The command, to which the caller appends `args`. `None` if a plain command has an unclosed quote.
+    pub fn command(&self, has_args: bool) -> Option<Vec<String>> {
+        if self.needs_shell() {
+            let script = self.script(has_args);
+            return Some(
+                SHELL
+                    .into_iter()
+                    .chain([script.as_str(), SCRIPT_NAME])
+                    .map(str::to_owned)
+                    .collect(),
+            );
+        }
+        // Split word by word: shlex makes an empty argument of an indented line continuation.
+        let words: Option<Vec<_>> =
+            self.tokens.iter().map(|token| shlex::split(token.text)).collect();
+        Some(words?.concat())
+    }
+
+    /// Default job name of a shell command: the first script file that it mentions, else its first plain word.
+    pub fn job_name(&self) -> Option<String> {
+        let is_plain = |name: &&str| {
+            (1..=64).contains(&name.len())
+                && name.chars().all(|c| c.is_alphanumeric() || "._-".contains(c))
+        };
+        let mut names =
+            self.tokens.iter().filter_map(|token| token.text.rsplit('/').next()).filter(is_plain);
+        let script = names.clone().find(|name| name.ends_with(".py") || name.ends_with(".sh"));
+        script.or_else(|| names.next()).filter(|_| self.needs_shell()).map(str::to_owned)
+    }
+
+    fn needs_shell(&self) -> bool {
+        let Some(first) = self.tokens.first().map(|token| token.text) else { return false };
+        let is_assignment = first
+            .split_once('=')
+            .is_some_and(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'));
+        let is_shell_syntax = |(index, token): (usize, &Token<'_>)| match token.kind {
+            Kind::Literal => false,
+            // In `sh -c "for i in 1 2; do echo $i; done"`, the variable belongs to the inner program.
+            Kind::QuotedExpansion => {
+                !self.tokens[..index].last().is_some_and(|flag| is_inline_code_flag(flag.text))
+            }
+            Kind::Expansion | Kind::Operator | Kind::Separator => true,
+        };
+        is_assignment
+            || first.starts_with('(')
+            || BUILTINS.contains(&first)
+            || self.tokens.iter().enumerate().any(is_shell_syntax)
+    }
+
+    fn script(&self, has_args: bool) -> String {
+        let mut script = self.text.to_owned();
+        if let Some(end) = self.args_offset().filter(|_| has_args) {
+            script.insert_str(end, r#" "$@""#);
+        }
+        for end in self.unchecked_list_ends().into_iter().rev() {
+            script.insert_str(end, " || exit");
+        }
+        script
+    }
+
+    /// The end of the last command, unless the script reads its arguments itself or cannot take more words.
+    fn args_offset(&self) -> Option<usize> {
+        let reads_args = |token: &Token<'_>| {
+            !token.text.starts_with('\'')
+                && ["$@", "$*", "$1", "${@", "${1"].iter().any(|it| token.text.contains(it))
+        };
+        if self.tokens.iter().any(|token| reads_args(token) || token.text == "<<") {
+            return None;
+        }
+        let command = self
+            .tokens
+            .rsplit(|token| token.kind == Kind::Separator)
+            .find(|tokens| !tokens.is_empty())?;
+        let last = command.iter().rfind(|token| token.kind != Kind::Operator)?;
+        (!["done", "fi", "esac", "}"].contains(&command[0].text)).then_some(last.end)
+    }
+
+    /// Ends of the `a && b` lists that other commands follow. `set -e` alone would continue after a failure of `a`.
+    fn unchecked_list_ends(&self) -> Vec<usize> {
+        let is_simple = |list: &&[Token<'_>]| {
+            list.first().is_some_and(|first| !COMPOUND.contains(&first.text))
+                && list.iter().all(|token| {
+                    !["<<", "+e", "{"].contains(&token.text) && !token.may_contain_commands()
+                })
+        };
+        let lists = self.tokens.split_inclusive(|token| token.kind == Kind::Separator);
+        let end = |list: &[Token<'_>]| {
+            let [first, .., last, separator] = list else { return None };
+            let is_unchecked = separator.kind == Kind::Separator
+                && last.kind != Kind::Operator
+                && last.text != "exit"
+                && list.iter().any(|token| token.text == "&&")
+                && !CONDITIONS.contains(&first.text);
+            is_unchecked.then_some(last.end)
+        };
+        let mut ends: Vec<usize> = lists.take_while(is_simple).filter_map(end).collect();
+        // The status of the last list is the script's status anyway.
+        let last_word = self.tokens.iter().rfind(|token| token.kind != Kind::Separator);
+        ends.retain(|end| Some(*end) != last_word.map(|token| token.end));
+        ends
+    }
+}
+
+impl Token<'_> {
+    fn may_contain_commands(&self) -> bool {
+        let is_quoted_text = self.kind == Kind::Literal && self.text.starts_with(['\'', '"']);
+        let has_open_brace = self.text.matches("${").count() > self.text.matches('}').count();
+        !is_quoted_text
+            && (self.text.contains(['(', '`']) || self.text.contains("$'") || has_open_brace)
+    }
+}
+
+/// `-c`, `-lc`, `-euc` and the like.
+fn is_inline_code_flag(word: &str) -> bool {
+    word.starts_with('-') && !word.starts_with("--") && word.ends_with('c')
+}
+
+fn tokenize(text: &str) -> Vec<Token<'_>> {
+    let mut tokens: Vec<Token<'_>> = Vec::new();
+    let mut chars = text.char_indices().peekable();
+    while let Some((start, first)) = chars.next() {
+        let kind = match first {
+            ' ' | '\t' => continue,
+            '\\' if chars.next_if(|(_, c)| *c == '\n').is_some() => continue,
+            '#' => {
+                while chars.next_if(|(_, c)| *c != '\n').is_some() {}
+                continue;
+            }
+            '\n' if tokens
+                .last()
+                .is_none_or(|last| ["\n", ";", "&&", "||", "|"].contains(&last.text)) =>
+            {
+                continue;
+            }
+            '\n' | ';' => Kind::Separator,
+            '&' | '|' | '<' | '>' => {
+                while chars.next_if(|(_, c)| *c == first).is_some() {}
+                Kind::Operator
+            }
+            _ => read_word(first, &mut chars),
+        };
+        let end = chars.peek().map_or(text.len(), |(offset, _)| *offset);
+        tokens.push(Token { kind, text: &text[start..end], end });
+    }
+    tokens.pop_if(|last| last.text == "\n");
+    tokens
+}
+
+/// Consumes the rest of the word that starts with `first`.
+fn read_word(first: char, chars: &mut Peekable<CharIndices<'_>>) -> Kind {
+    let mut kind = if first == '~' { Kind::Expansion } else { Kind::Literal };
+    let (mut current, mut quote) = (first, None);
+    loop {
+        let starts_name =
+            chars.peek().is_some_and(|(_, c)| c.is_ascii_alphabetic() || "_{(@*".contains(*c));
+        let expands = current == '`' || (current == '$' && starts_name);
+        match (quote, current) {
+            (Some(open), _) if open == current => quote = None,
+            (Some('\''), _) => {}
+            (_, '\\') => _ = chars.next(),
+            (None, '\'' | '"') => quote = Some(current),
+            (None, _) if expands || matches!(current, '*' | '?') => kind = Kind::Expansion,
+            (Some(_), _) if expands => kind = kind.max(Kind::QuotedExpansion),
+            _ => {}
+        }
+        match chars.next_if(|(_, c)| quote.is_some() || !" \t\n;&|<>".contains(*c)) {
+            Some((_, next)) => current = next,
+            None => return kind,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn a_plain_command_runs_without_a_shell() {
+        let cases: &[(&str, &[&str])] = &[
+            (
+                r#"echo 'a && b' "c | d" \; '$HOME' "$100""#,
+                &["echo", "a && b", "c | d", ";", "$HOME", "$100"],
+            ),
+            (
+                "# it's a comment\npython a.py \\\n  --lr=1 # a; b\n\n",
+                &["python", "a.py", "--lr=1"],
+            ),
+            ("python -c print(1)", &["python", "-c", "print(1)"]),
+            ("python -c 'a\nb' ''", &["python", "-c", "a\nb", ""]),
+            (r#"sh -c "i=1; echo $i""#, &["sh", "-c", "i=1; echo $i"]),
+        ];
+        for (text, words) in cases {
+            assert_eq!(Entrypoint::new(text).command(false).unwrap(), *words);
+        }
+    }
+
+    #[test]
+    fn shell_syntax_runs_in_a_shell_that_stops_at_the_first_failure() {
+        let cases: &[(&str, &[&str], &str, i32)] = &[
+            ("echo a&&echo b", &[], "a\nb\n", 0),
+            ("echo a\nsh -c 'exit 3'\necho b\n", &[], "a\n", 3),
+            ("false; echo b", &[], "", 1),
+            ("false | cat", &[], "", 1),
+            ("false || echo b", &[], "b\n", 0),
+            ("sh -c 'exit 4' &&\n echo a # why\necho b", &[], "", 4),
+            ("[ -f /missing ] && echo a\necho b", &[], "b\n", 0),
+            ("set +e\nfalse && echo a\necho b", &[], "b\n", 0),
+            ("if false && true; then echo a; fi; echo b", &[], "b\n", 0),
+            ("cat <<E\na && b\nit's\nE\n", &["x"], "a && b\nit's\n", 0),
+            ("echo $(false && true; echo a); echo b", &[], "a\nb\n", 0),
+            ("source /dev/null && echo a", &[], "a\n", 0),
+            ("A=1 printenv A", &[], "1\n", 0),
+            (r#"echo "$HOME/a""#, &[], "/home/test/a\n", 0),
+            ("echo ~ /dev/nul?", &[], "/home/test /dev/null\n", 0),
+            ("exit 5", &[], "", 5),
+            ("cd / && echo a # why\n", &["$HOME;  b"], "a $HOME;  b\n", 0),
+            (r#"echo "$1"; echo b"#, &["a"], "a\nb\n", 0),
+        ];
+        for (text, args, stdout, code) in cases {
+            let command = Entrypoint::new(text).command(!args.is_empty()).unwrap();
+            assert!(shell_entrypoint(&command).is_some(), "{text}");
+            let output = Command::new(&command[0])
+                .args(&command[1..])
+                .args(*args)
+                .env("HOME", "/home/test")
+                .output()
+                .unwrap();
+            assert_eq!(
+                (&*String::from_utf8_lossy(&output.stdout), output.status.code()),
+                (*stdout, Some(*code)),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn sh_stands_in_where_bash_is_missing() {
+        let command = Entrypoint::new("echo a; false; echo b").command(false).unwrap();
+        let output =
+            Command::new(&command[0]).args(&command[1..]).env("PATH", "/missing").output().unwrap();
+        assert_eq!((&output.stdout[..], output.status.code()), (&b"a\n"[..], Some(1)));
+    }
+}
