@@ -112,7 +112,11 @@ fn show_more(events: &[EventView], screen: &mut Screen<'_>) -> Result<(), Failur
 
 /// What comes later is written below it, so the columns do not depend on what is in them.
 fn lines(events: &[EventView], screen: &Screen<'_>) -> String {
-    let line = |time: &str, event: &str, what: &str| format!("{time:<12}  {event:<16}  {what}\n");
+    // Only dates of another year are wider, and later events are never older.
+    let width =
+        events.iter().map(|event| screen.moment(event.happened_at).len()).fold(12, usize::max);
+    let line =
+        |time: &str, event: &str, what: &str| format!("{time:<width$}  {event:<16}  {what}\n");
     let mut text = if screen.header { line("TIME", "EVENT", "WHAT") } else { String::new() };
     for event in events {
         let what = event.text.lines().next().unwrap_or_default();

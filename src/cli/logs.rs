@@ -10,14 +10,14 @@ use std::time::Duration;
 use clap::Args;
 use futures::StreamExt as _;
 
-use self::ranks::Part;
 use crate::cli::{
     Session,
     failure::{Failure, code},
 };
-use crate::model::{Backend, Bytes, JobSpec, Launcher, TaskId};
+use crate::model::{Bytes, JobSpec, TaskId};
 use crate::rpc::{
     api::{Api, ApiError, ErrorKind, LogRequest, TargetRef},
+    output::{Part, parts},
     stamps::Stamps,
 };
 
@@ -158,16 +158,6 @@ async fn read(
         }
         resumptions += 1;
         tokio::time::sleep(RESUME_AFTER).await;
-    }
-}
-
-/// What has an output of its own, and how many there are. Ranks that `torchrun` starts print where it does.
-fn parts(spec: &JobSpec) -> (Part, u32) {
-    match (spec.backend, spec.launcher()) {
-        (Backend::Distributed, Launcher::Drigs) => (Part::Rank, spec.world_size()),
-        (Backend::Distributed, Launcher::Torchrun) | (Backend::Native | Backend::Docker, _) => {
-            (Part::Node, spec.nodes())
-        }
     }
 }
 

@@ -11,7 +11,10 @@ use axum::{
         sse::{Event, KeepAlive, Sse},
     },
 };
-use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use futures::{
+    Stream, StreamExt as _,
+    stream::{self, BoxStream},
+};
 use jiff::tz::TimeZone;
 use serde::Deserialize;
 use tokio::time::sleep;
@@ -24,6 +27,7 @@ use super::{
 use crate::model::{Role, TaskId, TaskState};
 use crate::rpc::{
     api::{Api, ApiError, Consistency, ErrorKind, LogRequest, LogStream, TargetRef, TaskFilter},
+    output::{self, Merger, Piece, Redraws},
     stamps::Stamps,
 };
 
@@ -45,6 +49,13 @@ pub(super) struct LogsQuery {
     /// Say before each line when it was printed, in UTC.
     #[serde(default)]
     timestamps: bool,
+    /// Merge all ranks or nodes (at most 64), with `[N] ` before each line. Has no effect together with `rank` or `node`.
+    #[serde(default)]
+    all_ranks: bool,
+    /// With server-sent events: also send `progress` events. Each holds a JSON array of the unfinished lines, such as progress bars,
+    /// and replaces the previous one.
+    #[serde(default)]
+    progress: bool,
 }
 
 /// How often a task that waits is looked at by those who wait for its output.
@@ -80,16 +91,27 @@ pub(super) async fn read(
         from: 0,
         times: query.timestamps,
     };
-    let chunks = match api.logs(request.clone()).await {
-        Err(error) if query.follow && error.kind == ErrorKind::Conflict => {
-            once_it_runs(api, request).await?
-        }
-        opened => begun(opened?).await?,
+    let parts = match query.all_ranks && query.rank.or(query.node).is_none() {
+        true => Some(output::parts(&api.job(task.job, Consistency::Linearizable).await?.spec))
+            .filter(|(_, count)| *count > 1),
+        false => None,
     };
-    let mut stamps = Stamps::new(&TimeZone::UTC, query.timestamps);
-    let texts = chunks.map(move |chunk| {
+    let pieces = open(api, request, parts).await?.inspect(move |_| {
         let _taken = &seat;
-        chunk.map(|chunk| stamps.put(chunk))
+    });
+    let merger = |redraws| Merger::new(redraws, &TimeZone::UTC, query.timestamps);
+    if wants_events(&headers) && (query.progress || parts.is_some()) {
+        let events = merged_events(pieces.boxed(), merger(Redraws::InPlace), query.progress);
+        return Ok(Sse::new(events).keep_alive(KeepAlive::default()).into_response());
+    }
+    let mut merger =
+        parts.map(|_| merger(if query.follow { Redraws::AsLines } else { Redraws::Verbatim }));
+    let mut stamps = Stamps::new(&TimeZone::UTC, query.timestamps);
+    let texts = pieces.map(move |(label, piece)| {
+        piece.transpose().map(|chunk| match &mut merger {
+            Some(merger) => merger.push(&label, chunk),
+            None => chunk.map(|chunk| stamps.put(chunk)).unwrap_or_default(),
+        })
     });
     if wants_events(&headers) {
         return Ok(Sse::new(events(texts)).keep_alive(KeepAlive::default()).into_response());
@@ -101,6 +123,33 @@ pub(super) async fn read(
     Ok(response)
 }
 
+/// Opens the output that `request` names, or all `parts` of its task. A follower of a waiting task gets the output once the task runs.
+async fn open(
+    api: Arc<dyn Api>,
+    request: LogRequest,
+    parts: Option<(output::Part, u32)>,
+) -> Result<BoxStream<'static, Piece>, ApiError> {
+    let opened = api.logs(request.clone()).await;
+    let is_waiting =
+        request.follow && opened.as_ref().is_err_and(|error| error.kind == ErrorKind::Conflict);
+    if !is_waiting || task_state(&*api, request.task).await?.is_none_or(|state| state.is_final()) {
+        let chunks = if is_waiting { api.logs(request.clone()).await? } else { opened? };
+        return Ok(match parts {
+            Some((part, count)) => output::all_parts(api, &request, part, count),
+            None => output::pieces(String::new(), begun(chunks).await?),
+        });
+    }
+    let once_started = async move {
+        wait_for_start(&*api, request.task).await?;
+        Ok::<_, ApiError>(match parts {
+            Some((part, count)) => output::all_parts(api, &request, part, count),
+            None => output::pieces(String::new(), api.logs(request).await?),
+        })
+    };
+    let failed = |error| output::pieces(String::new(), stream::iter([Err(error)]));
+    Ok(stream::once(async move { once_started.await.unwrap_or_else(failed) }).flatten().boxed())
+}
+
 /// The same output, once its first part is there: what goes wrong at once can be told as such; later, the text just breaks off.
 ///
 /// # Errors
@@ -110,31 +159,55 @@ async fn begun(mut chunks: LogStream) -> Result<LogStream, ApiError> {
     Ok(stream::iter(first.map(Ok)).chain(chunks).boxed())
 }
 
-/// The output of a task that still waits.
-///
-/// # Errors
-/// It ended without ever having started.
-async fn once_it_runs(api: Arc<dyn Api>, request: LogRequest) -> Result<LogStream, ApiError> {
-    let TaskId { job, index } = request.task;
+async fn task_state(
+    api: &dyn Api,
+    TaskId { job, index }: TaskId,
+) -> Result<Option<TaskState>, ApiError> {
     let filter = TaskFilter { job, index: Some(index), states: Vec::new(), limit: 1, after: None };
-    let state = api.tasks(filter.clone(), Consistency::Linearizable).await?;
-    if state.tasks.first().is_none_or(|task| task.status.is_final()) {
-        return api.logs(request).await;
-    }
-    let opened = stream::once(async move {
-        loop {
-            sleep(LOOK_EVERY).await;
-            api.allows(Role::Viewer, "read output")?;
-            let page = api.tasks(filter.clone(), Consistency::Linearizable).await?;
-            let waits = |state| {
-                matches!(state, TaskState::Pending | TaskState::Queued | TaskState::Scheduled)
-            };
-            if !page.tasks.first().is_some_and(|task| waits(task.status)) {
-                return api.logs(request).await;
-            }
+    let page = api.tasks(filter, Consistency::Linearizable).await?;
+    Ok(page.tasks.first().map(|task| task.status))
+}
+
+/// Returns when `task` has started, or has ended without starting.
+async fn wait_for_start(api: &dyn Api, task: TaskId) -> Result<(), ApiError> {
+    loop {
+        sleep(LOOK_EVERY).await;
+        api.allows(Role::Viewer, "read output")?;
+        if !matches!(
+            task_state(api, task).await?,
+            Some(TaskState::Pending | TaskState::Queued | TaskState::Scheduled)
+        ) {
+            return Ok(());
         }
+    }
+}
+
+/// As [`events`], for merged outputs. With `progress`, an event of that name follows each change of the unfinished lines.
+fn merged_events(
+    pieces: BoxStream<'static, Piece>,
+    merger: Merger,
+    progress: bool,
+) -> impl Stream<Item = Result<Event, Infallible>> {
+    let batches = stream::unfold(Some((pieces, merger)), move |state| async move {
+        let (mut pieces, mut merger) = state?;
+        let (label, chunk) = match pieces.next().await {
+            None => return Some((vec![Event::default().event("end").data("")], None)),
+            Some((_, Some(Err(error)))) => return Some((vec![broken(&error)], None)),
+            Some((label, piece)) => (label, piece.and_then(Result::ok)),
+        };
+        let before = merger.unfinished();
+        let complete = merger.push(&label, chunk);
+        let mut events: Vec<Event> =
+            complete.split_inclusive(|byte| *byte == b'\n').map(line).collect();
+        let unfinished = merger.unfinished();
+        if progress && unfinished != before {
+            events.push(
+                Event::default().event("progress").data(serde_json::json!(unfinished).to_string()),
+            );
+        }
+        Some((events, Some((pieces, merger))))
     });
-    Ok(opened.try_flatten().boxed())
+    batches.flat_map(stream::iter).map(Ok)
 }
 
 pub(super) fn wants_events(headers: &HeaderMap) -> bool {

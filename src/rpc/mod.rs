@@ -6,6 +6,7 @@ pub mod api;
 pub mod audit;
 pub mod json;
 pub mod offline;
+pub mod output;
 pub mod peer;
 pub mod secret;
 pub mod session;

@@ -82,6 +82,26 @@ class Lab(unittest.TestCase):
         self.assertTrue(self.page.run("globalThis.isSamePage"))
         self.assertEqual(self.page.complaints, [])
 
+    def test_progress_bars_of_all_ranks_are_live(self) -> None:
+        script = 'echo start; i=0; while [ $i -lt 1000 ]; do i=$((i+1)); printf "\\rstep $i" >&2; sleep 0.2; done'
+        job = self.submit("-G", "2", "--backend", "distributed", "--", "sh", "-c", script)
+        self.addCleanup(self.drigs, "cancel", job)
+        self.open(self.lab["controllers"][-1], f"jobs/{job}")
+        output = "document.querySelector('job-output pre')?.innerText"
+        self.page.wait(rf"/start\n\[0\] step \d\d+\n\[1\] step \d\d+$/.test({output})")
+        self.page.run(f"location.hash = '#/jobs/{job}?rank=1'")
+        self.page.wait(rf"/start\nstep \d+$/.test({output})")
+        self.assertEqual(self.page.complaints, [])
+
+    def test_figures_name_their_units_and_dates_show_their_time(self) -> None:
+        job = self.submit("--begin", "2099-01-04T11:37", "--", "true")
+        for view, text in {f"jobs/{job}": "11:37", "queues": "Waiting jobs", "": "VRAM allocated"}.items():
+            self.open(self.lab["controllers"][-1], view)
+            self.page.sees(text)
+        self.page.wait("/^\\d+ tasks?$/.test(document.querySelector('#nav .note')?.textContent)")
+        # The chart starts at its left edge, with usage from before the tab was opened.
+        self.page.wait("document.querySelector('usage-chart path.held')?.getAttribute('d').startsWith('M0.0 ')")
+
     def test_every_view_knows_what_controllers_answer(self):
         self.submit("-a", "0-2", "--hold", "--", "true")
         for view, text in {"": "What waits, and why", "jobs": "on hold", "workers": "worker-1", "gpus": "T4", "queues": "default", "cluster": "answers this page"}.items():

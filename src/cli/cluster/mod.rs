@@ -205,7 +205,8 @@ fn text(cluster: &ClusterView, screen: &Screen<'_>) -> String {
             Cell::health(&role(member, cluster.last_log), "LEADER"),
             reachable,
             number(member.applied).into(),
-            number(member.lag).into(),
+            // The last acknowledgement of an unreachable controller says nothing about its present state.
+            number(member.lag.filter(|_| member.reachable != Some(false))).into(),
             hash.into(),
             member.version.as_deref().unwrap_or_default().into(),
             number(member.feature_level.map(u64::from)).into(),

@@ -2,13 +2,16 @@
 
 use futures::{StreamExt as _, stream};
 
-use super::{marked, parts, ranks};
+use super::marked;
 use crate::cli::{
     Session,
     failure::{Failure, code},
 };
 use crate::model::{JobSpec, TaskId};
-use crate::rpc::api::{Api, ErrorKind, LogRequest};
+use crate::rpc::{
+    api::{Api, ErrorKind, LogRequest},
+    output::{self, parts, pieces},
+};
 
 /// Outputs that are asked for at one time; all but the first wait for their turn.
 const AT_ONCE: usize = 8;
@@ -28,7 +31,7 @@ pub async fn show(
     let open = |(index, number): (u32, u32)| {
         let task = TaskId { index, ..request.task };
         let request = part.of(LogRequest { task, ..request.clone() }, number);
-        async move { (task, number, ranks::open(api, request).await) }
+        async move { (task, number, output::open(api, request).await) }
     };
     let mut outputs = stream::iter(places).map(open).buffered(AT_ONCE).boxed();
     let (mut waiting, mut missing) = (0, 0);
@@ -38,7 +41,7 @@ pub async fn show(
             _ => format!("{:>width$}:{number}", task.index),
         };
         let shown = match output {
-            Ok(output) => marked::print(marked::pieces(mark, output), request.times, screen).await,
+            Ok(output) => marked::print(pieces(mark, output), &request, screen).await,
             Err(error) => Err(error.into()),
         };
         match shown {

@@ -1,66 +1,86 @@
-//! Several outputs on one screen: before each line stands whose it is.
+//! Prints several outputs with a label before each line. On a terminal, progress bars are redrawn below the complete lines.
 
-use std::{collections::BTreeMap, future::ready};
-
-use futures::{
-    Stream, StreamExt as _,
-    stream::{self, BoxStream},
-};
+use futures::{StreamExt as _, stream::BoxStream};
 
 use super::Trouble;
 use crate::cli::screen::Screen;
 use crate::rpc::{
-    api::{ApiError, LogChunk},
-    stamps::Stamps,
+    api::LogRequest,
+    output::{Merger, Piece, Redraws},
 };
 
-/// What comes of the output with this mark; `None` when that is all.
-pub type Piece = (String, Option<Result<LogChunk, ApiError>>);
+/// Assumed when the terminal does not report its size.
+const DEFAULT_ROWS: u16 = 24;
 
-pub fn pieces<'a>(
-    mark: String,
-    chunks: impl Stream<Item = Result<LogChunk, ApiError>> + Send + 'a,
-) -> BoxStream<'a, Piece> {
-    let all = chunks.map(Some).chain(stream::once(ready(None)));
-    all.map(move |piece| (mark.clone(), piece)).boxed()
-}
-
-/// Whole lines only, as they come. Says which attempt it was.
+/// Returns the number of the attempt that was printed.
 pub async fn print(
     mut pieces: BoxStream<'_, Piece>,
-    times: bool,
+    request: &LogRequest,
     screen: &mut Screen<'_>,
 ) -> Result<u32, Trouble> {
+    let redraws = match (screen.width, request.follow) {
+        (Some(_), _) => Redraws::InPlace,
+        (None, true) => Redraws::AsLines,
+        (None, false) => Redraws::Verbatim,
+    };
+    let mut merger = Merger::new(redraws, &screen.time_zone, request.times);
+    let mut area = ProgressArea::default();
     let mut attempt = 0;
-    let mut begun: BTreeMap<String, (Stamps, Vec<u8>)> = BTreeMap::new();
-    while let Some((mark, piece)) = pieces.next().await {
-        let Some(chunk) = piece.transpose()? else {
-            let (_, mut rest) = begun.remove(&mark).unwrap_or_else(|| fresh(times, screen));
-            if !rest.is_empty() {
-                rest.push(b'\n');
-                screen.write(&marked(&mark, &rest))?;
-            }
-            continue;
-        };
-        attempt = attempt.max(chunk.attempt.number);
-        let (stamps, line) = begun.entry(mark.clone()).or_insert_with(|| fresh(times, screen));
-        line.extend(stamps.put(chunk));
-        let whole = line.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-        let rest = line.split_off(whole);
-        screen.write(&marked(&mark, line))?;
-        *line = rest;
+    while let Some((label, piece)) = pieces.next().await {
+        let chunk = piece.transpose()?;
+        attempt = attempt.max(chunk.as_ref().map_or(0, |chunk| chunk.attempt.number));
+        let complete = merger.push(&label, chunk);
+        let unfinished = if request.follow { merger.unfinished() } else { Vec::new() };
+        screen.write(&area.redraw(&complete, unfinished))?;
     }
     Ok(attempt)
 }
 
-fn fresh(times: bool, screen: &Screen<'_>) -> (Stamps, Vec<u8>) {
-    (Stamps::new(&screen.time_zone, times), Vec::new())
+/// The rows above the cursor that show unfinished lines.
+#[derive(Default)]
+struct ProgressArea {
+    rows: usize,
 }
 
-fn marked(mark: &str, lines: &[u8]) -> Vec<u8> {
-    let mark = format!("[{mark}] ");
-    lines
-        .split_inclusive(|byte| *byte == b'\n')
-        .flat_map(|line| [mark.as_bytes(), line].concat())
-        .collect()
+impl ProgressArea {
+    /// The bytes that erase the area, print `complete`, and draw the area again.
+    fn redraw(&mut self, complete: &[u8], mut unfinished: Vec<String>) -> Vec<u8> {
+        let mut bytes = match self.rows {
+            0 => Vec::new(),
+            rows => format!("\r\x1b[{rows}A\x1b[J").into_bytes(),
+        };
+        bytes.extend_from_slice(complete);
+        if !unfinished.is_empty() {
+            // The cursor cannot return to rows that have scrolled off the screen.
+            let height = crossterm::terminal::window_size()
+                .map(|size| size.rows)
+                .ok()
+                .filter(|rows| *rows > 2);
+            let max_rows = usize::from(height.unwrap_or(DEFAULT_ROWS) - 2);
+            if unfinished.len() > max_rows {
+                let hidden = unfinished.split_off(max_rows).len();
+                unfinished.push(format!("({hidden} more)"));
+            }
+            // With wrapping turned off, each line takes exactly one row.
+            bytes.extend(
+                format!("\x1b[?7l{}\x1b[0m\x1b[?7h\n", unfinished.join("\x1b[0m\n")).into_bytes(),
+            );
+        }
+        self.rows = unfinished.len();
+        bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn complete_lines_are_printed_above_the_progress_bars() {
+        let mut area = ProgressArea::default();
+        let bars = vec![String::from("[0] 1%"), String::from("[1] 2%")];
+        assert_eq!(area.redraw(b"a\n", bars), b"a\n\x1b[?7l[0] 1%\x1b[0m\n[1] 2%\x1b[0m\x1b[?7h\n");
+        assert_eq!(area.redraw(b"b\n", Vec::new()), b"\r\x1b[2A\x1b[Jb\n");
+        assert_eq!(area.redraw(b"c\n", Vec::new()), b"c\n");
+    }
 }

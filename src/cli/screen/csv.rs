@@ -11,7 +11,9 @@ pub fn text(value: &Value, header: bool) -> String {
     let mut lines = csv::Writer::from_writer(Vec::new());
     let names = rows.first().and_then(Value::as_object).map(columns).unwrap_or_default();
     if header && !names.is_empty() {
-        lines.write_record(&names).expect("it is written to memory");
+        lines
+            .write_record(names.iter().map(|name| escape_formulas(name)))
+            .expect("it is written to memory");
     }
     for row in rows {
         let cells: Vec<String> = match row {
@@ -37,9 +39,20 @@ fn columns(fields: &Map<String, Value>) -> Vec<&str> {
 fn cell(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
-        Value::String(text) => text.clone(),
-        Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_) => value.to_string(),
+        Value::String(text) => escape_formulas(text),
+        Value::Bool(_) | Value::Number(_) => value.to_string(),
+        Value::Array(_) | Value::Object(_) => escape_formulas(&value.to_string()),
     }
+}
+
+/// Puts `'` before text that a spreadsheet would evaluate. In many locales, a semicolon, tab or line break also starts a new cell.
+fn escape_formulas(text: &str) -> String {
+    let escape = |part: &str| {
+        let start = part.trim_start_matches(|c: char| c.is_whitespace() || c == '"');
+        let is_formula = start.starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠']);
+        if is_formula { format!("'{part}") } else { part.to_owned() }
+    };
+    text.split_inclusive([';', '\t', '\r', '\n']).map(escape).collect()
 }
 
 #[cfg(test)]
@@ -48,6 +61,13 @@ mod tests {
     use serde_json::json;
 
     use super::text;
+
+    #[test]
+    fn text_never_becomes_a_formula() {
+        let cells = json!(["=1+1", "+1", "-1", "@A1", " =1", "a;=1", "a=1", -1]);
+        assert_eq!(text(&cells, false), "'=1+1\n'+1\n'-1\n'@A1\n' =1\na;'=1\na=1\n-1\n");
+        assert_eq!(text(&json!({"=key": 1}), true), "'=key\n1\n");
+    }
 
     #[test]
     fn a_line_for_each() {

@@ -4,7 +4,7 @@ use jiff::tz::TimeZone;
 
 use crate::model::Timestamp;
 
-/// The clock for today, the day for this year, else the date.
+/// The time of day, preceded by the day unless it is today, and by the year unless it is this year.
 pub fn short(at: Timestamp, now: Timestamp, zone: &TimeZone) -> String {
     let local = |at: Timestamp| {
         let millis = i64::try_from(at.0).ok()?;
@@ -16,7 +16,7 @@ pub fn short(at: Timestamp, now: Timestamp, zone: &TimeZone) -> String {
     } else if at.year() == now.year() {
         "%b %d %H:%M"
     } else {
-        "%Y-%m-%d"
+        "%Y-%m-%d %H:%M"
     };
     at.strftime(form).to_string()
 }

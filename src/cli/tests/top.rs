@@ -18,6 +18,10 @@ use crate::rpc::api::{Consistency, ErrorKind};
 
 /// What is on a terminal of 100 columns after these keys, and what the cluster was asked to do.
 fn screen_after(fake: &Fake, keys: &str) -> String {
+    screen_of_height(fake, keys, 16)
+}
+
+fn screen_of_height(fake: &Fake, keys: &str, height: u16) -> String {
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let screen = Screen {
         out: &mut out,
@@ -34,7 +38,7 @@ fn screen_after(fake: &Fake, keys: &str) -> String {
     let reach = |_| Ok(fake.other());
     let consistency = Consistency::Linearizable;
     let session = Session { api, reach: &reach, screen, user, consistency, offline: &FakeFiles };
-    let mut terminal = Terminal::new(TestBackend::new(100, 16)).unwrap();
+    let mut terminal = Terminal::new(TestBackend::new(100, height)).unwrap();
     let press = |letter| {
         let key = match letter {
             '\n' => KeyCode::Enter,
@@ -319,4 +323,14 @@ fn a_change_of_leaders_is_sat_out() {
         "                                                                                                    "
         ! the cluster says Denied
     "#]].assert_eq(&screen_after(&fake, "j"));
+}
+
+#[test]
+fn gpus_use_the_rows_that_jobs_leave_and_hidden_ones_are_counted() {
+    let fits = screen_of_height(&Fake::default(), "", 10);
+    assert!(fits.contains("gpu-box-2") && !fits.contains("to scroll"), "{fits}");
+    let short = screen_of_height(&Fake::default(), "", 9);
+    assert!(short.contains("2 more of 3 rows (0 above)"), "{short}");
+    let scrolled = screen_of_height(&Fake::default(), "\t↓↓", 9);
+    assert!(scrolled.contains("gpu-box-2"), "{scrolled}");
 }

@@ -20,7 +20,7 @@ use crate::rpc::api::{GpuView, JobView, WorkerView};
 
 /// Cells of a bar.
 const BAR: usize = 10;
-/// Of the lines between head and foot, machines get so many in a hundred at most.
+/// Percentage of the body that machines get when the jobs need all the rest.
 const MACHINES: u16 = 40;
 
 pub fn draw(frame: &mut Frame<'_>, app: &mut App, screen: &Screen<'_>) {
@@ -36,7 +36,8 @@ pub fn draw(frame: &mut Frame<'_>, app: &mut App, screen: &Screen<'_>) {
         Mode::Closer(job, known) => frame.render_widget(closer(*job, known.as_ref(), body), body),
         Mode::List | Mode::Filter | Mode::Cancel(_) => {
             let machines = machines(seen);
-            let most = body.height * MACHINES / 100;
+            let job_rows = u16::try_from(app.jobs().len().max(1) + 1).unwrap_or(u16::MAX);
+            let most = (body.height * MACHINES / 100).max(body.height.saturating_sub(job_rows));
             let height = (machines.len() as u16).saturating_add(1).min(most.max(3));
             let parts = Layout::vertical([Constraint::Length(height), Constraint::Min(0)]);
             let [above, below] = parts.areas(body);
@@ -154,6 +155,9 @@ fn gpu_cells(gpu: &GpuView, owners: &BTreeMap<JobId, UserName>, why: &str) -> [C
 }
 
 fn draw_machines(frame: &mut Frame<'_>, app: &mut App, machines: Vec<Row<'static>>, area: Rect) {
+    let overflows = machines.len() >= usize::from(area.height);
+    let [area, footer] =
+        Layout::vertical([Constraint::Min(0), Constraint::Length(overflows.into())]).areas(area);
     let room = usize::from(area.height.saturating_sub(1));
     app.skipped = app.skipped.min(machines.len().saturating_sub(room));
     let hidden = machines.len().saturating_sub(room);
@@ -166,8 +170,14 @@ fn draw_machines(frame: &mut Frame<'_>, app: &mut App, machines: Vec<Row<'static
         Constraint::Length(11),
         Constraint::Fill(1),
     ];
-    let busy = if hidden > 0 { "BUSY ↕" } else { "BUSY" };
-    let names = ["WORKER", "STATE", "GPU", "VRAM", busy, "HEALTH", "HELD BY"];
+    let keys = if app.focus == Focus::Machines { "↑↓" } else { "tab, then ↑↓" };
+    let hint = format!(
+        "{hidden} more of {} rows ({} above); {keys} to scroll",
+        machines.len(),
+        app.skipped
+    );
+    frame.render_widget(Line::from(hint.yellow()), footer);
+    let names = ["WORKER", "STATE", "GPU", "VRAM", "BUSY", "HEALTH", "HELD BY"];
     let rows = machines.into_iter().skip(app.skipped);
     let table = Table::new(rows, widths).header(header(&names, app.focus == Focus::Machines));
     frame.render_widget(table, area);
@@ -237,7 +247,10 @@ fn closer(job: JobId, known: Option<&Closer>, area: Rect) -> Paragraph<'static> 
     lines.push(Line::from(""));
     let room = usize::from(area.height).saturating_sub(lines.len() + 1);
     // As a terminal shows it: what a carriage return goes back over is gone.
-    let printed = known.output.lines().map(|line| line.rsplit('\r').next().unwrap_or_default());
+    let printed = known
+        .output
+        .lines()
+        .map(|line| line.rsplit('\r').find(|part| !part.is_empty()).unwrap_or_default());
     let printed: Vec<&str> = printed.collect();
     let last = &printed[printed.len().saturating_sub(room)..];
     lines.extend(last.iter().map(|line| Line::from((*line).to_owned())));

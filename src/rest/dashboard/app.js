@@ -4,7 +4,7 @@ import { get } from "./api.js";
 import * as cluster from "./cluster.js";
 import { help, say } from "./dialog.js";
 import { h, patch } from "./dom.js";
-import { count, now, percent } from "./format.js";
+import { many, now, percent } from "./format.js";
 import * as gpus from "./gpus.js";
 import * as job from "./job.js";
 import * as jobs from "./jobs.js";
@@ -101,7 +101,7 @@ async function sample({ gpus, gpus_used: held, tasks }) {
 
 function drawNavigation() {
   const tasks = news.status?.tasks;
-  const notes = { jobs: tasks && count(tasks.running + tasks.queued) };
+  const notes = { jobs: tasks && many(tasks.running + tasks.queued, "task") };
   patch(document.getElementById("nav"), Object.entries(VIEWS).map(([name, view]) =>
     h("a", { key: name, href: place(name), "aria-current": visit.name === name && "page" }, view.title(visit), notes[name] && h("span.note", { title: "Tasks that run or are queued" }, notes[name]))));
 }

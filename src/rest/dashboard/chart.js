@@ -1,12 +1,35 @@
 // How the cluster was used over time: two small charts above one time line.
 
+import { get } from "./api.js";
 import { h, patch } from "./dom.js";
-import { clock, count, now } from "./format.js";
+import { clock, count, now, percent } from "./format.js";
 import { onSample, seenSamples } from "./memory.js";
 
 const WIDTH = 1000;
 const HEIGHT = 100;
 const SHORTEST = 15 * 60_000;
+const HOUR = 60 * 60_000;
+/** The controllers keep usage per quarter of an hour. */
+const QUARTER = HOUR / 4;
+const HISTORY_QUARTERS = 8;
+
+/** Samples from before this tab was opened, oldest first. They have no count of waiting tasks. */
+const earlierSamples = [];
+let historyLoaded = null;
+
+/** Reads the average of each recent quarter, as a percentage of the GPUs that the cluster has now. */
+async function loadHistory() {
+  const { gpus } = await get("v1/status");
+  const latest = Math.floor((seenSamples()[0]?.at ?? now()) / QUARTER) * QUARTER;
+  for (let at = latest; at >= latest - HISTORY_QUARTERS * QUARTER; at -= QUARTER) {
+    const [since, until] = [at, at + QUARTER].map((time) => new Date(time).toISOString());
+    const report = await get(`v1/usage?${new URLSearchParams({ since, until, limit: 1 })}`);
+    const capacity = (gpus * (Date.parse(report.until_at) - at)) / HOUR;
+    const share = (hours) => Math.min(percent(hours, capacity), 100);
+    const { gpu_hours_asked: held, gpu_hours_measured: measured, gpu_hours_used: busy } = report.total;
+    earlierSamples.unshift({ at, held: share(held), busy: measured > 0 ? share(busy) : null, waiting: null });
+  }
+}
 
 class UsageChart extends HTMLElement {
   /** Where the pointer is, from 0 to 1. */
@@ -14,6 +37,9 @@ class UsageChart extends HTMLElement {
   #forget;
 
   connectedCallback() {
+    // Without the history, the chart still shows the live samples.
+    historyLoaded ??= loadHistory().catch(console.warn);
+    historyLoaded.then(() => this.#draw());
     this.#forget = onSample(() => this.#draw());
     this.onpointermove = ({ clientX }) => {
       const plot = this.querySelector("svg")?.getBoundingClientRect();
@@ -36,8 +62,9 @@ class UsageChart extends HTMLElement {
 customElements.define("usage-chart", UsageChart);
 
 function content(pointed) {
-  const samples = seenSamples();
-  if (!samples.length) return h("p.quiet", {}, "Nothing was seen yet.");
+  const live = seenSamples();
+  if (!live.length) return h("p.quiet", {}, "Nothing was seen yet.");
+  const samples = [...earlierSamples, ...live];
   const to = samples.at(-1).at;
   const from = Math.min(samples[0].at, to - SHORTEST);
   const span = to - from;
@@ -52,13 +79,14 @@ function content(pointed) {
       h("span.when", {}, pointed === null ? "Now" : clock(shown.at)),
       figure("held", "GPUs given out", `${shown.held} %`),
       shown.busy !== null && figure("busy", "GPUs at work", `${shown.busy} %`),
-      figure("waiting", "tasks waiting", count(shown.waiting))),
+      shown.waiting !== null && figure("waiting", "tasks waiting", count(shown.waiting))),
     plot("GPUs given out and at work, in percent", cursor, ["100 %", "0"],
       h("path.held.area", { d: area(samples, x, "held", percents) }),
       h("path.busy.line", { d: line(samples, x, "busy", percents) })),
     plot("Tasks waiting", cursor, [count(mostWaiting), "0"],
-      h("path.waiting.area", { d: area(samples, x, "waiting", tasks) })),
+      h("path.waiting.area", { d: area(live, x, "waiting", tasks) })),
     h("p.axis", {}, h("span", {}, clock(from)), h("span", {}, to > now() - 2 * span / samples.length - 60_000 ? "now" : clock(to))),
+    h("p.under", {}, `Before ${clock(live[0].at)}, when this tab was opened: 15-minute averages, without waiting tasks.`),
   ];
 }
 

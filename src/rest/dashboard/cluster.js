@@ -44,7 +44,7 @@ function row({ id, address, role, reachable, lag, version, state_hash: hash }, h
     h("td.name", {}, `Controller ${id}`, h("span.under", {}, address, id === here && " · answers this page")),
     h("td", {}, badge(role)),
     h("td", {}, reachable === null ? "not known" : reachable ? "yes" : h("strong.bad", {}, "no")),
-    h("td.number.from-medium", {}, lag === null ? "–" : lag ? `${count(lag)} ${lag === 1 ? "entry" : "entries"}` : "nothing"),
+    h("td.number.from-medium", {}, lag === null || reachable === false ? "–" : lag ? `${count(lag)} ${lag === 1 ? "entry" : "entries"}` : "nothing"),
     h("td.from-medium", {}, version ?? "–"),
     h("td.from-wide", {}, h("code", {}, hash?.slice(0, 10) ?? "–")));
 }

@@ -9,6 +9,7 @@ const DAY = 24 * HOUR;
 // Made once: each costs more than a hundred uses.
 const EXACTLY = new Intl.DateTimeFormat(undefined, { dateStyle: "full", timeStyle: "long" });
 const CLOCK = new Intl.DateTimeFormat(undefined, { hour: "2-digit", minute: "2-digit" });
+const DATE_TIME = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "short" });
 const NUMBER = new Intl.NumberFormat("en");
 
 /** How far this machine's clock is behind the cluster's, where that is more than a moment. */
@@ -54,7 +55,14 @@ export function duration(milliseconds) {
   return rest ? `${whole} ${rest} ${smallUnit}` : whole;
 }
 
-export const clock = (time) => CLOCK.format(time);
+/** The time of day, with the date unless it is today. */
+export function clock(time) {
+  const isToday = new Date(time).toDateString() === new Date(now()).toDateString();
+  return (isToday ? CLOCK : DATE_TIME).format(time);
+}
+
+/** `Jan 4, 2027, 2:30 PM (in 10 d)` */
+export const clockAndAge = (time) => h("span", {}, `${clock(moment(time))} (`, ago(time), ")");
 
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
 

@@ -3,13 +3,14 @@
 import { get, getPage, post } from "./api.js";
 import { question, say } from "./dialog.js";
 import { h } from "./dom.js";
-import { ago, bytes, capital, count, duration, many, moment, now } from "./format.js";
+import { ago, bytes, capital, clockAndAge, count, duration, many, moment, now } from "./format.js";
 import { listShown } from "./jobs.js";
 import "./output.js";
 import { badge, hasFailed, howItEnded, isOver, place, rowLink, section, table, whyItWaits } from "./parts.js";
 import { yaml } from "./yaml.js";
 
 const TASKS = 50;
+const MAX_MERGED_PARTS = 64;
 
 export const title = ({ id }) => `Job ${id}`;
 
@@ -32,7 +33,7 @@ export async function read(visit, signal) {
 
 export function draw({ job, explanation, tasks, next, chosen }, { query }, refresh) {
   const hasLeft = chosen || job.is_array;
-  const jobFile = section("Job file", h("pre.spec", { tabindex: 0 }, yaml({ name: job.spec.name, ...job.spec })));
+  const jobFile = section("Job file", h("pre.spec", { tabindex: 0 }, yaml(jobFileOf(job.spec))));
   return [
     h("p.crumbs", {}, h("a", { href: listShown(), "data-key": "Escape" }, "Jobs"), ` / ${job.job_id}`),
     h("div.head", {}, h("h1", {}, job.name || `Job ${job.job_id}`, " ", badge(job.status)), actions(job, refresh)),
@@ -55,13 +56,14 @@ function explanationOf(job, { lines = [], ahead, earliest_start: start }) {
     text.push(h("p.lead", {}, others || "", others ? whyItWaits(reason) : capital(whyItWaits(reason))));
     text.push(h("ul", {}, lines.map((line) => h("li", {}, capital(line)))));
     if (ahead !== null) text.push(h("p", {}, ahead ? `${many(ahead, "job")} ${ahead === 1 ? "is" : "are"} served before it.` : "No job is served before it."));
-    if (start) text.push(h("p", {}, "By known time limits it starts ", ago(start), "."));
+    if (start) text.push(h("p", {}, "By known time limits it starts ", clockAndAge(start), "."));
   }
   return text.length > 0 && h(`div.explanation.${status.toLowerCase()}`, {}, text);
 }
 
 function outputOf(job, task, query) {
-  const { attempt = task.attempt, node = 0 } = query;
+  const [part, parts] = outputParts(job);
+  const { attempt = task.attempt, [part]: number = "all" } = query;
   const attempts = Array.from({ length: task.attempt }, (_, index) => index + 1);
   const show = (change) => place(`jobs/${job.job_id}`, { ...query, task: task.index, ...change });
   const select = (label, name, values, value) =>
@@ -70,8 +72,22 @@ function outputOf(job, task, query) {
     h("div.choices", {},
       job.is_array && h("span", {}, `Task ${task.index}`),
       attempts.length > 1 && select("Attempt", "attempt", attempts, attempt),
-      job.nodes > 1 && select("Node", "node", Array.from({ length: job.nodes }, (_, index) => index), node)),
-    h("job-output", { key: [task.index, attempt, node].join("."), task: `${job.job_id}.${task.index}`, attempt, node }));
+      parts > 1 && select(capital(part), part, ["all", ...Array(parts).keys()], number),
+      parts > MAX_MERGED_PARTS && number === "all" && h("span", {}, `Showing the first ${MAX_MERGED_PARTS} ${part}s`)),
+    h("job-output", { key: [task.index, attempt, number].join("."), task: `${job.job_id}.${task.index}`, attempt, ...(number !== "all" && { [part]: number }) }));
+}
+
+/** The kind and number of a job's outputs. Ranks that `torchrun` starts share the output of their node. */
+function outputParts({ spec: { execution, distribution }, nodes, gpus }) {
+  if (execution?.backend !== "DISTRIBUTED" || distribution?.launcher === "torchrun") return ["node", nodes];
+  return ["rank", distribution?.launcher ? distribution.world_size : Math.max(gpus, nodes)];
+}
+
+/** The job file, with a shell `entrypoint` as the string that it was made from. */
+function jobFileOf(spec) {
+  const [shell, , launcher, , script, name, ...args] = spec.execution?.entrypoint ?? [];
+  const isShell = shell === "/bin/sh" && name === "entrypoint" && launcher.startsWith("command -v bash");
+  return { name: spec.name, ...spec, ...(isShell && { execution: { ...spec.execution, entrypoint: script, args } }) };
 }
 
 function tasksOf(job, tasks, next, chosen, query) {
@@ -106,9 +122,10 @@ function about(job) {
     ["Asks for", [job.gpus_per_node && many(job.gpus_per_node, "GPU"), many(job.cpus, "CPU"), job.memory && `${bytes(job.memory)} of memory`].filter(Boolean).join(", ") + each],
     ["Runs on", job.workers.length > 0 && job.workers.map((worker, index) => [index > 0 && ", ", h("a", { href: place("gpus", { worker }) }, worker)])],
     ["GPUs", !job.is_array && job.allocation?.assigned_device_ids?.join(", ")],
-    ["Submitted", ago(job.submitted_at)],
-    ["Started", job.started_at && ago(job.started_at)],
-    ["Ended", job.completed_at && ago(job.completed_at)],
+    ["Submitted", clockAndAge(job.submitted_at)],
+    ["Begins", job.spec.begin && clockAndAge(job.spec.begin)],
+    ["Started", job.started_at && clockAndAge(job.started_at)],
+    ["Ended", job.completed_at && clockAndAge(job.completed_at)],
     ["Run time", ran > 0 && `${duration(ran)}${job.time_limit ? ` of ${duration(job.time_limit * 1000)}` : ""}`],
     ["Held by", job.held_by],
     ["Waits for", job.waits_for?.length > 0 && job.waits_for.map((id) => h("a", { href: place(`jobs/${id}`) }, `${id} `))],

@@ -10,7 +10,7 @@ const RETRY_AFTER = 1000;
 /** Colours and cursor movements, which mean nothing here. */
 const ESCAPES = /\x1b(?:\[[0-9;?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])/g;
 
-/** `<job-output task="12.0" attempt="1" node="0">` follows until the attempt is over, or the element is gone. */
+/** `<job-output task="12.0" attempt="1">` (all ranks, or one `rank` or `node`) follows until the attempt is over, or the element is gone. */
 class JobOutput extends HTMLElement {
   #text = h("pre.wraps", { tabindex: 0, "aria-label": "Output" });
   #state = h("span", { role: "status" });
@@ -38,8 +38,9 @@ class JobOutput extends HTMLElement {
   }
 
   async #follow(signal) {
-    const [task, attempt, node] = ["task", "attempt", "node"].map((name) => this.getAttribute(name));
-    const search = new URLSearchParams({ attempt, node, tail: TAIL, follow: true, timestamps: this.#times.checked });
+    const [task, attempt] = ["task", "attempt"].map((name) => this.getAttribute(name));
+    const search = new URLSearchParams({ attempt, tail: TAIL, follow: true, timestamps: this.#times.checked, all_ranks: true, progress: true });
+    for (const name of ["rank", "node"]) if (this.hasAttribute(name)) search.set(name, this.getAttribute(name));
     this.#state.textContent = "Reading …";
     while (!signal.aborted) {
       const paper = new Paper(this.#text);
@@ -53,6 +54,7 @@ class JobOutput extends HTMLElement {
             return;
           }
           if (type === "message") paper.print(data);
+          if (type === "progress") paper.showProgress(JSON.parse(data));
         }
       } catch (error) {
         if (signal.aborted) return;
@@ -73,6 +75,10 @@ class Paper {
   #element;
   #waiting = [];
   #count = 0;
+  /** The unfinished lines, such as progress bars: always the last child of the element. */
+  #progress = document.createTextNode("");
+  #progressLines = [];
+  #isDrawPending = false;
   isEmpty = true;
 
   constructor(element) {
@@ -80,23 +86,37 @@ class Paper {
   }
 
   print(line) {
-    if (!this.#waiting.length) requestAnimationFrame(() => this.#draw());
+    this.#requestDraw();
     this.#waiting.push(line.replace(ESCAPES, ""));
     // Nothing is drawn in a tab that nobody sees.
     if (this.#waiting.length > 2 * MOST_LINES) this.#waiting.splice(0, MOST_LINES);
     this.isEmpty = false;
   }
 
+  showProgress(lines) {
+    this.#requestDraw();
+    this.#progressLines = lines;
+  }
+
+  #requestDraw() {
+    if (!this.#isDrawPending) requestAnimationFrame(() => this.#draw());
+    this.#isDrawPending = true;
+  }
+
   #draw() {
+    this.#isDrawPending = false;
     const followsEnd = isAtEnd(this.#element);
     // What an earlier stream told stays until there is something new.
-    if (!this.#count) this.#element.replaceChildren();
-    const block = document.createTextNode(`${this.#waiting.join("\n")}\n`);
-    block.count = this.#waiting.length;
-    this.#count += block.count;
-    this.#waiting = [];
-    this.#element.append(block);
-    while (this.#count > MOST_LINES && this.#element.childNodes.length > 1) {
+    if (!this.#progress.parentNode) this.#element.replaceChildren(this.#progress);
+    this.#progress.data = this.#progressLines.join("\n").replace(ESCAPES, "");
+    if (this.#waiting.length) {
+      const block = document.createTextNode(`${this.#waiting.join("\n")}\n`);
+      block.count = this.#waiting.length;
+      this.#count += block.count;
+      this.#waiting = [];
+      this.#progress.before(block);
+    }
+    while (this.#count > MOST_LINES && this.#element.childNodes.length > 2) {
       this.#count -= this.#element.firstChild.count;
       this.#element.firstChild.remove();
     }

@@ -68,14 +68,17 @@ function jobTroubles(waiting) {
 function figures(status, workers, gpus) {
   const sum = (list, field) => list.reduce((total, item) => total + (item[field] ?? 0), 0);
   const vram = sum(gpus, "total_memory_bytes");
-  const vramUsed = gpus.reduce((total, gpu) => total + (gpu.used_memory_bytes ?? gpu.total_memory_bytes - gpu.available_memory_bytes), 0);
+  // Measured use and allocation are different quantities, so the sum never mixes them.
+  const online = gpus.filter((gpu) => gpu.state === "HEALTHY" || gpu.held_by.length > 0);
+  const isMeasured = online.every((gpu) => Number.isFinite(gpu.used_memory_bytes));
+  const vramUsed = isMeasured ? sum(online, "used_memory_bytes") : sum(online, "total_memory_bytes") - sum(online, "available_memory_bytes");
   const [cpus, cpusUsed] = [sum(workers, "total_cpus"), sum(workers, "cpus_used")];
   const { tasks } = status;
   const figure = (name, number, ...rest) => h("div", {}, h("dt", {}, name), h("dd", {}, h("b", {}, number), rest));
   const part = (name, used, total, [number, whole] = [count(used), count(total)]) => figure(name, number, ` of ${whole}`, meter(used, total, name));
   return h("dl.figures", {},
     part("GPUs given out", status.gpus_used, status.gpus),
-    part("VRAM in use", vramUsed, vram, bytesBeside(vramUsed, vram)),
+    part(isMeasured ? "VRAM in use" : "VRAM allocated", vramUsed, vram, bytesBeside(vramUsed, vram)),
     part("CPUs given out", cpusUsed, cpus),
     figure("Running", count(tasks.running), h("small", {}, tasks.running === 1 ? "task" : "tasks", tasks.recovering > 0 && `, ${count(tasks.recovering)} recovering`)),
     figure("Waiting", count(tasks.queued), h("small", {}, tasks.queued === 1 ? "task" : "tasks", tasks.pending > 0 && `, and ${count(tasks.pending)} held or blocked`)));
@@ -102,7 +105,7 @@ function tank(gpu, worker) {
   const used = measured ?? total - free;
   const job = holders.length && jobOf(holders[0]);
   const closed = !isWell(worker) && !job;
-  const text = `${device} of ${worker.name}, ${state.toLowerCase()}: ${bytesOf(used, total)} of VRAM in use, ${toWhom(gpu, worker, job)}`;
+  const text = `${device} of ${worker.name}, ${state.toLowerCase()}: ${bytesOf(used, total)} of VRAM ${Number.isFinite(measured) ? "in use" : "allocated"}, ${toWhom(gpu, worker, job)}`;
   return h(`a.tank.${state.toLowerCase()}${job ? ".held" : ""}${closed ? ".closed" : ""}`, { key: device, href: job ? place(`jobs/${job}`) : place("gpus", { worker: worker.name }), title: text, "aria-label": text },
     h("span", { style: { height: `${(100 * used) / total}%` } }));
 }

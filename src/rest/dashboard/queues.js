@@ -2,10 +2,10 @@
 
 import { get } from "./api.js";
 import { h } from "./dom.js";
-import { ago, count, duration, many } from "./format.js";
+import { clockAndAge, count, duration, many } from "./format.js";
 import { badge, place, rowLink, section, table } from "./parts.js";
 
-const COLUMNS = [["Queue"], ["State"], ["Waiting", "number"], ["Running", "number"], ["Priority", "number from-medium"], ["Weight", "number from-medium"], ["GPUs of its own", "number from-wide"], ["Most GPUs", "number from-wide"]];
+const COLUMNS = [["Queue"], ["State"], ["Waiting jobs", "number"], ["Running tasks", "number"], ["Priority", "number from-medium"], ["Weight", "number from-medium"], ["GPUs of its own", "number from-wide"], ["Most GPUs", "number from-wide"]];
 
 const USAGE = [["User"], ["GPU hours", "number"], ["Used", "number from-medium"], ["In vain", "number"], ["Waited for", "number from-medium"], ["CPU hours", "number from-wide"]];
 
@@ -80,5 +80,5 @@ function facts({ placement, ageing, preemptions }) {
 }
 
 function booking([name, { workers, users, from, until }]) {
-  return h("li", { key: name }, h("b", {}, name), `: ${workers.join(", ")} for ${users.join(", ")}, from `, ago(from), " until ", ago(until));
+  return h("li", { key: name }, h("b", {}, name), `: ${workers.join(", ")} for ${users.join(", ")}, from `, clockAndAge(from), " until ", clockAndAge(until));
 }

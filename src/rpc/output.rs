@@ -1,0 +1,116 @@
+//! Reads the outputs of all ranks or nodes of a task as one stream, for `drigs logs` and the HTTP API.
+
+mod merger;
+mod terminal;
+
+use std::{future::ready, ops::Deref, time::Duration};
+
+use futures::{
+    Stream, StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream, select_all},
+};
+
+pub use self::merger::{Merger, Redraws};
+use crate::model::{Backend, JobSpec, Launcher};
+use crate::rpc::api::{Api, ApiError, ErrorKind, LogChunk, LogRequest, LogStream};
+
+/// The most outputs that are merged.
+pub const MAX_PARTS: u32 = 64;
+/// Parts on other workers may start a little later than the first, so opening is retried.
+const MAX_OPEN_TRIES: u32 = 20;
+const OPEN_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// The unit of a job that has an output of its own.
+#[derive(Clone, Copy, Debug)]
+pub enum Part {
+    Rank,
+    Node,
+}
+
+/// The label of an output and its next chunk; `None` at its end.
+pub type Piece = (String, Option<Result<LogChunk, ApiError>>);
+
+impl Part {
+    pub fn name(self) -> &'static str {
+        match self {
+            Part::Rank => "rank",
+            Part::Node => "node",
+        }
+    }
+
+    /// `request`, restricted to the part with this number.
+    pub fn of(self, request: LogRequest, number: u32) -> LogRequest {
+        match self {
+            Part::Rank => LogRequest { rank: Some(number), ..request },
+            Part::Node => LogRequest { node: number, ..request },
+        }
+    }
+}
+
+/// The kind and number of a job's outputs. Ranks that `torchrun` starts share the output of their node.
+pub fn parts(spec: &JobSpec) -> (Part, u32) {
+    match (spec.backend, spec.launcher()) {
+        (Backend::Distributed, Launcher::Drigs) => (Part::Rank, spec.world_size()),
+        (Backend::Distributed, Launcher::Torchrun) | (Backend::Native | Backend::Docker, _) => {
+            (Part::Node, spec.nodes())
+        }
+    }
+}
+
+/// Labels each of `chunks`, and marks their end.
+pub fn pieces<'a>(
+    label: String,
+    chunks: impl Stream<Item = Result<LogChunk, ApiError>> + Send + 'a,
+) -> BoxStream<'a, Piece> {
+    let all = chunks.map(Some).chain(stream::once(ready(None)));
+    all.map(move |piece| (label.clone(), piece)).boxed()
+}
+
+/// The first [`MAX_PARTS`] of `count` outputs: interleaved when `request` follows them, else one after the other.
+pub fn all_parts<'a, A: Api + ?Sized + 'a>(
+    api: impl Deref<Target = A> + Clone + Send + 'a,
+    request: &LogRequest,
+    part: Part,
+    count: u32,
+) -> BoxStream<'a, Piece> {
+    let count = count.min(MAX_PARTS);
+    let width = count.saturating_sub(1).to_string().len();
+    let read = |number| {
+        let (api, request) = (api.clone(), part.of(request.clone(), number));
+        let chunks = stream::once(async move { open(&*api, request).await }).try_flatten();
+        pieces(format!("{number:>width$}"), chunks)
+    };
+    let streams: Vec<_> = (0..count).map(read).collect();
+    match request.follow {
+        true => select_all(streams).boxed(),
+        false => stream::iter(streams).flatten().boxed(),
+    }
+}
+
+/// Opens one output and waits for its first chunk.
+///
+/// # Errors
+/// The output does not exist or cannot be read.
+pub async fn open(api: &(impl Api + ?Sized), request: LogRequest) -> Result<LogStream, ApiError> {
+    let mut tries = 0;
+    loop {
+        tries += 1;
+        let opened = match api.logs(request.clone()).await {
+            Ok(mut stream) => match stream.next().await.transpose() {
+                Ok(first) => Ok(stream::iter(first.map(Ok)).chain(stream).boxed()),
+                Err(error) => Err(error),
+            },
+            Err(error) => Err(error),
+        };
+        match opened {
+            Err(error)
+                if error.kind == ErrorKind::NotFound
+                    && request.follow
+                    && tries < MAX_OPEN_TRIES =>
+            {
+                tokio::time::sleep(OPEN_RETRY_DELAY).await;
+            }
+            opened => return opened,
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Merges several outputs line by line, with a label such as `[3]` before each line.
+
+use std::collections::BTreeMap;
+
+use jiff::tz::TimeZone;
+
+use super::terminal::TerminalLines;
+use crate::rpc::{api::LogChunk, stamps::Stamps};
+
+/// How much of an unfinished line is shown until the line is complete.
+const MAX_PREVIEW_BYTES: usize = 2048;
+
+/// What happens to a line that a program redraws, such as a progress bar.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Redraws {
+    /// The line is passed on byte for byte, once it is complete.
+    Verbatim,
+    /// Each update is passed on at once, as a line of its own. For pipes and files.
+    AsLines,
+    /// Only the final state is passed on; [`Merger::unfinished`] has the current one. For displays.
+    InPlace,
+}
+
+#[derive(Debug)]
+pub struct Merger {
+    redraws: Redraws,
+    zone: TimeZone,
+    timestamps: bool,
+    sources: BTreeMap<String, (Stamps, Buffer)>,
+}
+
+#[derive(Debug)]
+enum Buffer {
+    Verbatim(Vec<u8>),
+    AsLines(Updates),
+    InPlace(TerminalLines),
+}
+
+/// Splits output at carriage returns as well as at line feeds.
+#[derive(Debug, Default)]
+struct Updates {
+    text: Vec<u8>,
+    /// How many bytes of `text` were already passed on.
+    sent: usize,
+    /// `text` follows a carriage return.
+    is_redraw: bool,
+    /// Something of the current line was passed on.
+    line_was_sent: bool,
+}
+
+impl Merger {
+    pub fn new(redraws: Redraws, zone: &TimeZone, timestamps: bool) -> Merger {
+        Merger { redraws, zone: zone.clone(), timestamps, sources: BTreeMap::new() }
+    }
+
+    /// Returns the lines that `chunk` completes. `None` ends the output with this label. An empty label adds no prefix.
+    pub fn push(&mut self, label: &str, chunk: Option<LogChunk>) -> Vec<u8> {
+        let lines = match chunk {
+            Some(chunk) => {
+                let new = || (Stamps::new(&self.zone, self.timestamps), Buffer::new(self.redraws));
+                let (stamps, buffer) = self.sources.entry(label.to_owned()).or_insert_with(new);
+                buffer.push(&stamps.put(chunk))
+            }
+            None => {
+                self.sources.remove(label).map(|(_, buffer)| buffer.finish()).unwrap_or_default()
+            }
+        };
+        let prefix = prefix(label);
+        lines.iter().flat_map(|line| [prefix.as_bytes(), line, b"\n"]).collect::<Vec<_>>().concat()
+    }
+
+    /// The current state of all unfinished lines, ordered by label. Empty except with [`Redraws::InPlace`].
+    pub fn unfinished(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for (label, (_, buffer)) in &self.sources {
+            if let Buffer::InPlace(terminal) = buffer {
+                let previews =
+                    terminal.unfinished().map(|line| &line[..line.len().min(MAX_PREVIEW_BYTES)]);
+                lines.extend(previews.map(|line| prefix(label) + &String::from_utf8_lossy(line)));
+            }
+        }
+        lines
+    }
+}
+
+fn prefix(label: &str) -> String {
+    if label.is_empty() { String::new() } else { format!("[{label}] ") }
+}
+
+impl Buffer {
+    fn new(redraws: Redraws) -> Buffer {
+        match redraws {
+            Redraws::Verbatim => Buffer::Verbatim(Vec::new()),
+            Redraws::AsLines => Buffer::AsLines(Updates::default()),
+            Redraws::InPlace => Buffer::InPlace(TerminalLines::default()),
+        }
+    }
+
+    fn push(&mut self, bytes: &[u8]) -> Vec<Vec<u8>> {
+        match self {
+            Buffer::Verbatim(line) => {
+                let mut parts = bytes.split(|byte| *byte == b'\n');
+                line.extend(parts.next().unwrap_or_default());
+                parts.map(|next| std::mem::replace(line, next.to_vec())).collect()
+            }
+            Buffer::AsLines(updates) => updates.push(bytes),
+            Buffer::InPlace(terminal) => terminal.push(bytes),
+        }
+    }
+
+    fn finish(self) -> Vec<Vec<u8>> {
+        match self {
+            Buffer::Verbatim(line) => Vec::from_iter((!line.is_empty()).then_some(line)),
+            Buffer::AsLines(mut updates) => Vec::from_iter(updates.unsent()),
+            Buffer::InPlace(terminal) => terminal.unfinished().map(<[u8]>::to_vec).collect(),
+        }
+    }
+}
+
+impl Updates {
+    fn push(&mut self, bytes: &[u8]) -> Vec<Vec<u8>> {
+        let mut lines = Vec::new();
+        for &byte in bytes {
+            match byte {
+                b'\r' => {
+                    lines.extend(self.unsent());
+                    *self = Updates {
+                        is_redraw: true,
+                        line_was_sent: self.line_was_sent,
+                        ..Updates::default()
+                    };
+                }
+                b'\n' => {
+                    lines.extend(self.unsent().or_else(|| (!self.line_was_sent).then(Vec::new)));
+                    *self = Updates::default();
+                }
+                _ => self.text.push(byte),
+            }
+        }
+        // tqdm writes the carriage return before an update, so nothing marks the end of the latest one.
+        if self.is_redraw
+            && self.text.len() <= MAX_PREVIEW_BYTES
+            && str::from_utf8(&self.text).is_ok()
+        {
+            lines.extend(self.unsent());
+        }
+        lines
+    }
+
+    /// The current update, if it has grown since it was last passed on.
+    fn unsent(&mut self) -> Option<Vec<u8>> {
+        (self.text.len() > self.sent).then(|| {
+            (self.sent, self.line_was_sent) = (self.text.len(), true);
+            // A nested bar ends with "cursor up", which would overwrite the line of another rank.
+            let mut text = self.text.as_slice();
+            while let Some(rest) = text.strip_suffix(b"\x1b[A") {
+                text = rest;
+            }
+            text.to_vec()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_mode_passes_on_every_line() {
+        let cases = [
+            (Redraws::Verbatim, "ab\r||\r1%\r2%|end"),
+            (Redraws::AsLines, "ab||1%|2%|end"),
+            (Redraws::InPlace, "ab||2%|end"),
+        ];
+        for (redraws, expected) in cases {
+            let mut buffer = Buffer::new(redraws);
+            let chunks = ["a", "b\r", "\n\n\r1%", "\r2%", "\nend"];
+            let mut lines = chunks.map(|chunk| buffer.push(chunk.as_bytes())).concat();
+            lines.extend(buffer.finish());
+            assert_eq!(String::from_utf8(lines.join(&b'|')).unwrap(), expected);
+        }
+    }
+}
