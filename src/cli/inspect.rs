@@ -11,10 +11,11 @@ use crate::cli::{
     screen::{Cell, Format, Screen, Table},
     workers,
 };
-use crate::model::{Backend, JobSpec, Layout, LostAfter, Millis, counted};
+use crate::model::{Backend, JobSpec, Layout, LostAfter, Millis, counted, submit_context};
 use crate::rpc::api::{
     Api, EndingView, GpuView, JobDetail, TargetRef, TaskFilter, TaskView, WorkerView,
 };
+use crate::spec::shell_entrypoint;
 
 #[derive(Args, Clone, Debug)]
 pub struct InspectArgs {
@@ -105,8 +106,13 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
     line("State", state(detail));
     line("User", job.user.to_string());
     line("Queue", format!("{}, priority {}", job.queue, job.priority));
-    line("Command", spec.command.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" "));
+    let context = |name: &str| spec.env.get(name).cloned();
+    line("Command", command(spec));
     line("Directory", spec.working_dir.clone().unwrap_or_default());
+    line("Submitted in", context(submit_context::SUBMIT_DIR).unwrap_or_default());
+    line("Virtual env", context(submit_context::VIRTUAL_ENV).unwrap_or_default());
+    line("Conda env", context(submit_context::CONDA_PREFIX).unwrap_or_default());
+    line("Umask", context(submit_context::UMASK).unwrap_or_default());
     line("Needs", needs(spec));
     line("VRAM guard", unguarded(detail, gpus));
     line("Labels", pairs(&spec.labels));
@@ -119,12 +125,24 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
     line("Submitted", screen.moment_and_age(job.submitted_at));
     line("Started", job.started_at.map(|at| screen.moment_and_age(at)).unwrap_or_default());
     line("Ended", job.completed_at.map(|at| screen.moment_and_age(at)).unwrap_or_default());
-    line("Environment", spec.env.keys().cloned().collect::<Vec<_>>().join(" "));
+    line("Environment", submit_context::variable_names(spec).join(" "));
     if !detail.task_list.is_empty() {
         text.push('\n');
         text.push_str(&tasks(&detail.task_list, gpus, screen));
     }
     text
+}
+
+/// The command as the user wrote it, without the wrappers for scripts and shell entrypoints.
+fn command(spec: &JobSpec) -> String {
+    let Some((script, args)) = shell_entrypoint(&spec.command) else {
+        return joined(submit_context::display_command(spec).into_iter().map(quoted));
+    };
+    let mut lines: Vec<String> = script.lines().map(str::to_owned).collect();
+    if !args.is_empty() {
+        lines.push(format!("(arguments: {})", joined(args.iter().map(|word| quoted(word)))));
+    }
+    lines.join(&format!("\n{:13}", ""))
 }
 
 /// Where nobody is held to a share of a GPU that the job shares with others.

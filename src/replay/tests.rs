@@ -287,7 +287,7 @@ fn openb() {
     reads(
         &format!("{pods}c,1,1"),
         expect![[r#"
-        line 2: 3 fields, but the first line names 11
+        line 2: 3 fields, but the header has 11 columns
     "#]],
     );
     reads(
@@ -367,13 +367,13 @@ fn strange_files_are_refused() {
     reads(
         "",
         expect![[r#"
-        line 1: this is no trace that drigs knows: JSON lines (as `drigs usage --export` writes them), CSV of openb or Muri with its line of names, or SWF
+        line 1: the file is empty
     "#]],
     );
     reads(
         "a,b\n1,2",
         expect![[r#"
-        line 1: this is no trace that drigs knows: JSON lines (as `drigs usage --export` writes them), CSV of openb or Muri with its line of names, or SWF
+        line 1: unknown CSV columns: a, b. Expected num_gpu, submit_time and duration (Muri), num_gpu and gpu_milli (openb pods), or sn and gpu (openb nodes)
     "#]],
     );
     let cluster =

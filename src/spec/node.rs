@@ -39,7 +39,10 @@ pub fn parse(file: &str, text: &str) -> Result<Node, Fault> {
         let size = Bytes(text.len() as u64);
         return Err(Place::new(file).fault(format!("is {size} in size; at most 1M is read")));
     }
-    let text = &normalize(text);
+    let text = normalize(text);
+    // A final `---` would start a second, empty document.
+    let text =
+        text.trim_end().strip_suffix("---").filter(|rest| rest.ends_with('\n')).unwrap_or(&text);
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! { max_depth: DEEPEST, flow_nesting_limit: DEEPEST },
         alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: MOST_REPEATED },

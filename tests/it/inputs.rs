@@ -153,6 +153,12 @@ fn an_entrypoint_string_runs_all_its_commands_and_a_list_never_uses_a_shell() {
             assert_eq!(lab.job(id).job.name, "echo");
         }
     }
+    let shown = lab.done(&["inspect", "1"]);
+    assert!(
+        shown.contains("Command      echo one && echo two\n") && shown.contains("Umask"),
+        "{shown}"
+    );
+    assert!(!shown.contains("DRIGS_"), "{shown}");
 }
 
 #[test]

@@ -11,6 +11,8 @@ import { yaml } from "./yaml.js";
 
 const TASKS = 50;
 const MAX_MERGED_PARTS = 64;
+/** Entries of `env` that each submission captures anew. "About" summarizes them, so exported secrets are never on the screen. */
+const SESSION_ENTRY = /^DRIGS_(UMASK$|VIRTUAL_ENV$|CONDA_PREFIX$|EXPORT_)/;
 
 export const title = ({ id }) => `Job ${id}`;
 
@@ -87,7 +89,8 @@ function outputParts({ spec: { execution, distribution }, nodes, gpus }) {
 function jobFileOf(spec) {
   const [shell, , launcher, , script, name, ...args] = spec.execution?.entrypoint ?? [];
   const isShell = shell === "/bin/sh" && name === "entrypoint" && launcher.startsWith("command -v bash");
-  return { name: spec.name, ...spec, ...(isShell && { execution: { ...spec.execution, entrypoint: script, args } }) };
+  const env = Object.fromEntries(Object.entries(spec.execution?.env ?? {}).filter(([variable]) => !SESSION_ENTRY.test(variable)));
+  return { name: spec.name, ...spec, execution: { ...spec.execution, env, ...(isShell && { entrypoint: script, args }) } };
 }
 
 function tasksOf(job, tasks, next, chosen, query) {
@@ -115,6 +118,8 @@ function about(job) {
   const started = moment(job.started_at);
   const ran = started && (moment(job.completed_at) ?? now()) - started;
   const each = job.nodes > 1 ? ` on each of ${job.nodes} machines` : "";
+  const env = job.spec.execution?.env ?? {};
+  const exported = Object.keys(env).filter((name) => name.startsWith("DRIGS_EXPORT_")).length;
   const facts = [
     ["User", h("a", { href: place("jobs", { tab: "all", user: job.user }) }, job.user)],
     ["Queue", h("a", { href: place("jobs", { queue: job.queue }) }, job.queue)],
@@ -127,6 +132,12 @@ function about(job) {
     ["Started", job.started_at && clockAndAge(job.started_at)],
     ["Ended", job.completed_at && clockAndAge(job.completed_at)],
     ["Run time", ran > 0 && `${duration(ran)}${job.time_limit ? ` of ${duration(job.time_limit * 1000)}` : ""}`],
+    ["Script", env.DRIGS_SCRIPT],
+    ["Submitted in", env.DRIGS_SUBMIT_DIR],
+    ["Virtual env", env.DRIGS_VIRTUAL_ENV],
+    ["Conda env", env.DRIGS_CONDA_PREFIX],
+    ["Umask", env.DRIGS_UMASK],
+    ["Exported", exported > 0 && many(exported, "variable")],
     ["Held by", job.held_by],
     ["Waits for", job.waits_for?.length > 0 && job.waits_for.map((id) => h("a", { href: place(`jobs/${id}`) }, `${id} `))],
   ];
