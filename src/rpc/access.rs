@@ -11,7 +11,8 @@ use tokio::time::sleep;
 use uuid::Uuid;
 
 use crate::model::{
-    Explanation, JobId, Queue, Role, RuleChange, Rules, Timestamp, TokenChange, TokenName, UserName,
+    Explanation, JobId, Queue, Role, RuleChange, Rules, Timestamp, TokenChange, TokenName,
+    UserName, submit_context,
 };
 use crate::rpc::api::{
     ActRequest, Acted, Answer, Api, ApiError, BackupStream, ClusterView, Consistency, ErrorKind,
@@ -294,8 +295,16 @@ impl Api for Access {
         self.api.jobs(filter, consistency)
     }
 
+    /// The only reply that contains a job spec, apart from backups, which are for admins.
     fn job(&self, id: JobId, consistency: Consistency) -> Answer<JobDetail> {
-        self.api.job(id, consistency)
+        let (reply, user) = (self.api.job(id, consistency), self.caller.restricted_to().cloned());
+        Box::pin(async move {
+            let mut detail = reply.await?;
+            if user.is_some_and(|user| user != detail.job.user) {
+                submit_context::redact(&mut detail.spec);
+            }
+            Ok(detail)
+        })
     }
 
     fn tasks(&self, filter: TaskFilter, consistency: Consistency) -> Answer<TaskPage> {

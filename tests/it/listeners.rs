@@ -307,3 +307,34 @@ fn web_pages_and_proxied_callers_do_not_inherit_the_local_users_rights() {
         check_grpc(&machine, "root", "127.0.0.1", flags, Rights::None);
     }
 }
+
+#[test]
+fn exported_values_are_shown_only_to_the_owner_and_admins() {
+    let Some(mut machine) = Namespace::new() else { return };
+    start_server(&mut machine, "root", "");
+    let submit = "PRIVATE=hunter2 timeout 60 drigs submit --wait --export ALL -C / -- sh -c 'test ${#PRIVATE} = 7'";
+    machine.expect(0, "daemon", submit);
+    let read_everything = r#"
+        for command in 'inspect 1' 'inspect 1.0' 'inspect 1 --stale' 'jobs --all' 'explain 1' events; do drigs $command -o json; done
+        for path in jobs jobs/1 jobs/1/tasks jobs/1/explain jobs/1/diagnose jobs/1/wait events; do
+            curl -fsS -H "X-API-Key: $DRIGS_TOKEN" 127.0.0.1:8000/v1/$path
+        done"#;
+    for (user, token_flags, is_shown) in [
+        ("daemon", None, true),
+        ("root", None, true),
+        ("nobody", None, false),
+        ("nobody", Some("--user daemon"), true),
+        ("nobody", Some("--user ann --role admin"), true),
+        ("root", Some("--user ann"), false),
+        ("root", Some("--user ann --role viewer"), false),
+    ] {
+        let token = token_flags.map_or_else(String::new, |flags| {
+            machine.expect(0, "root", &format!("drigs token create {flags} 2>/dev/null"))
+        });
+        let shown =
+            machine.expect(0, user, &format!("export DRIGS_TOKEN={token}{read_everything}"));
+        assert!(shown.contains("PRIVATE"), "{shown}");
+        assert_eq!(shown.contains("hunter2"), is_shown, "{user} with {token_flags:?}: {shown}");
+    }
+    machine.stop("server", "TERM");
+}
