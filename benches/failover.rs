@@ -17,6 +17,7 @@ use common::{
     etcd::{Etcd, EtcdClient},
     lab::{self, Lab, Shape, Witness},
     spread::Spread,
+    stall::Stall,
     table::{self, Figures},
     wait_until,
 };
@@ -36,6 +37,8 @@ use tokio::{sync::watch, task::JoinSet};
 struct Options {
     #[command(flatten)]
     harness: Harness,
+    #[command(flatten)]
+    stall: Stall,
     /// How often it is done [default: 50; 2 in a test]
     #[arg(long)]
     times: Option<usize>,
@@ -88,6 +91,7 @@ async fn compare(options: Options) -> anyhow::Result<()> {
     let times = options.times.unwrap_or(options.harness.pick(50, 2));
     let plan = Plan {
         harm: options.harm,
+        stall: options.stall,
         clients: options.clients,
         pause: Duration::from_millis(options.pause),
         settle_ms: options.harness.pick(800, 200),
@@ -109,6 +113,7 @@ async fn compare(options: Options) -> anyhow::Result<()> {
         println!("{} of {times} done", first + turn);
     }
     print_comparison(&plan, &ours, etcd.is_some().then_some(&theirs));
+    options.stall.check(ours.gaps().max())?;
     let verdict = drigs.check(&ours).await?;
     println!("{verdict}");
     if matches!(options.harm, Harm::Term | Harm::Rolling) {
@@ -159,6 +164,7 @@ fn print_comparison(plan: &Plan, ours: &Outcome, theirs: Option<&Outcome>) {
 
 /// What is done to a cluster, whichever it is.
 struct Plan {
+    stall: Stall,
     harm: Harm,
     clients: u64,
     pause: Duration,
@@ -179,6 +185,10 @@ trait Cluster {
     async fn wait_until_caught_up(&mut self, id: u64) -> anyhow::Result<()>;
     /// Until all that hangs on the leader has found the present one; `false` where nothing does.
     async fn wait_until_followed(&self) -> anyhow::Result<bool>;
+    /// Stalls are planted only in DRIGS.
+    fn plant(&mut self, _: Stall) -> anyhow::Result<()> {
+        Ok(())
+    }
 }
 
 /// One client of it.
@@ -268,14 +278,14 @@ impl Plan {
             Harm::Kill | Harm::Term => {
                 let how = if self.harm == Harm::Kill { Signal::KILL } else { Signal::TERM };
                 cluster.signal(leader, how)?;
-                self.wait_until_writes_flow(harmed, journal).await?;
+                self.wait_until_writes_flow(cluster, harmed, journal).await?;
                 let healed = Instant::now();
                 cluster.start_again(leader).await?;
                 healed
             }
             Harm::Stop => {
                 cluster.signal(leader, Signal::STOP)?;
-                self.wait_until_writes_flow(harmed, journal).await?;
+                self.wait_until_writes_flow(cluster, harmed, journal).await?;
                 if cluster.wait_until_followed().await? {
                     followed = Some(Instant::now());
                 }
@@ -290,7 +300,7 @@ impl Plan {
                     cluster.signal(id, Signal::TERM)?;
                     cluster.start_again(id).await?;
                 }
-                self.wait_until_writes_flow(Instant::now(), journal).await?;
+                self.wait_until_writes_flow(cluster, Instant::now(), journal).await?;
                 Instant::now()
             }
         };
@@ -300,12 +310,19 @@ impl Plan {
     /// What the harmed one had still acknowledged comes at once; every client asks again after its pause.
     async fn wait_until_writes_flow(
         &self,
+        cluster: &mut impl Cluster,
         harmed: Instant,
         journal: &Journal,
     ) -> anyhow::Result<()> {
         let quiet = harmed + self.pause + Duration::from_millis(20);
         let flows = async || journal.last_asked().is_some_and(|asked| asked > quiet);
-        wait_until("writes go on without the leader", WRITE_DEADLINE, flows).await
+        wait_until("writes go on without the leader", WRITE_DEADLINE, flows).await?;
+        if self.stall.is_planted() {
+            // The hardest case: the stall begins after the first acknowledgement and outlasts the measured interval.
+            cluster.plant(self.stall)?;
+            tokio::time::sleep(self.pause + Duration::from_millis(200)).await;
+        }
+        Ok(())
     }
 }
 
@@ -393,12 +410,14 @@ impl Outcome {
         self.rounds.iter().filter_map(|it| Some(it.followed? - it.harmed)).collect()
     }
 
-    /// A time in which nobody asked does not count.
+    /// A time in which nobody asked does not count. A gap that is still open at `to` counts until its end.
     fn longest_silence(&self, from: Instant, to: Instant) -> Duration {
         let first = self.acknowledged.partition_point(|it| it.at < from);
         let last = self.acknowledged.partition_point(|it| it.at <= to);
+        let last = (last + 1).min(self.acknowledged.len());
         let mut longest = Duration::ZERO;
-        let mut asked = self.acknowledged[last..].iter().map(|it| it.asked).min().unwrap_or(to);
+        let mut asked =
+            self.acknowledged[last..].iter().map(|it| it.asked).min().unwrap_or_else(Instant::now);
         for next in (first..last).rev() {
             let it = &self.acknowledged[next];
             // By all that were acknowledged from here on: the first of them waited the longest.
@@ -409,12 +428,12 @@ impl Outcome {
         longest
     }
 
-    /// For each client, the longest it waited for one acknowledgement in each round.
+    /// For each client, the longest it waited for one acknowledgement in each round. A write that spans two rounds counts in both.
     fn waits(&self) -> Spread {
         let mut longest: BTreeMap<(usize, u64), Duration> = BTreeMap::new();
         for (number, round) in self.rounds.iter().enumerate() {
             let first = self.acknowledged.partition_point(|it| it.at < round.harmed);
-            for it in self.acknowledged[first..].iter().take_while(|it| it.at <= round.over) {
+            for it in self.acknowledged[first..].iter().filter(|it| it.asked <= round.over) {
                 let wait = longest.entry((number, it.client)).or_default();
                 *wait = (*wait).max(it.at - it.asked);
             }
@@ -532,6 +551,10 @@ impl Drigs {
 
 impl Cluster for Drigs {
     type Client = DrigsClient;
+
+    fn plant(&mut self, stall: Stall) -> anyhow::Result<()> {
+        stall.plant(&mut self.lab, Duration::ZERO)
+    }
 
     fn connect(&self, _: u64) -> anyhow::Result<DrigsClient> {
         Ok(DrigsClient { client: self.lab.client()?, witness: self.witness.clone() })

@@ -19,6 +19,7 @@ use common::{
     lab::{self, Lab, Shape, Start, Witness},
     load::closed_loop,
     spread::ms,
+    stall::Stall,
     table, wait_until,
 };
 use drigs::{
@@ -27,12 +28,15 @@ use drigs::{
 };
 use rustix::process::Signal;
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 /// Kills all controllers, and looks at what is left when they return.
 #[derive(Parser, Debug)]
 struct Options {
     #[command(flatten)]
     harness: Harness,
+    #[command(flatten)]
+    stall: Stall,
     /// How long the controllers stay away, in seconds [default: 60; 5 in a test]
     #[arg(long)]
     pause: Option<u64>,
@@ -89,7 +93,11 @@ async fn survive(options: Options) -> anyhow::Result<()> {
     }
     let first = stubborn.first_after(back).await?;
     println!("first acknowledgement {} ms after the restart", ms(first));
-    acknowledged.extend(stubborn.finish().await?);
+    options.stall.plant(&mut lab, Duration::ZERO)?;
+    let (submitted, gap) = stubborn.finish(back + first).await?;
+    println!("longest time without an acknowledgement after that: {} ms", ms(gap));
+    options.stall.check(gap)?;
+    acknowledged.extend(submitted);
 
     check_nothing_moved(&client, &witness, &long_jobs, &acknowledged).await?;
     println!(
@@ -177,6 +185,7 @@ async fn fill_queue(lab: &Lab, witness: &Witness, count: usize) -> anyhow::Resul
 
 /// Clients that do not give up while nobody answers.
 struct Stubborn {
+    stop: CancellationToken,
     tasks: JoinSet<anyhow::Result<()>>,
     taken: Arc<Mutex<Vec<(String, JobId, Instant)>>>,
 }
@@ -185,10 +194,12 @@ impl Stubborn {
     fn start(lab: &Lab, witness: &Witness) -> anyhow::Result<Stubborn> {
         let taken = Arc::new(Mutex::new(Vec::new()));
         let mut tasks = JoinSet::new();
+        let stop = CancellationToken::new();
         for client in 0..STUBBORN {
+            let stop = stop.clone();
             let (connection, witness, taken) = (lab.client()?, witness.clone(), taken.clone());
             tasks.spawn(async move {
-                for number in 0_u64.. {
+                for number in (0_u64..).take_while(|_| !stop.is_cancelled()) {
                     let name = format!("stubborn-{client}-{number}");
                     let job = submit_stubbornly(&connection, short_job(&witness, &name)).await?;
                     let now = Instant::now();
@@ -198,7 +209,7 @@ impl Stubborn {
                 Ok(())
             });
         }
-        Ok(Stubborn { tasks, taken })
+        Ok(Stubborn { stop, tasks, taken })
     }
 
     async fn first_after(&self, back: Instant) -> anyhow::Result<Duration> {
@@ -212,18 +223,21 @@ impl Stubborn {
         Ok(first.context("nothing was taken")? - back)
     }
 
-    /// What they were acknowledged. A submission under way may or may not be taken.
-    async fn finish(mut self) -> anyhow::Result<Vec<(String, JobId)>> {
-        // Everyone gets a second to be acknowledged once more, so that none of them hangs.
+    /// Stops the clients after one more second, and waits for their last submissions. Returns all acknowledged jobs, and the
+    /// longest time without an acknowledgement from `since` on.
+    async fn finish(mut self, since: Instant) -> anyhow::Result<(Acknowledged, Duration)> {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        self.tasks.abort_all();
+        self.stop.cancel();
         while let Some(ended) = self.tasks.join_next().await {
-            if let Ok(failed) = ended {
-                failed?;
-            }
+            ended.context("a client panicked")??;
         }
         let taken = std::mem::take(&mut *self.taken.lock().unwrap_or_else(PoisonError::into_inner));
-        Ok(taken.into_iter().map(|(name, job, _)| (name, job)).collect())
+        let mut times: Vec<Instant> =
+            taken.iter().map(|(.., at)| *at).filter(|at| *at >= since).collect();
+        times.push(Instant::now());
+        times.sort();
+        let gap = times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+        Ok((taken.into_iter().map(|(name, job, _)| (name, job)).collect(), gap))
     }
 }
 

@@ -61,7 +61,8 @@ async fn measure(options: Options) -> anyhow::Result<()> {
 
     table::print_machine(options.harness.dir())?;
 
-    let mut commits = Figures::new(["proposers", "commits/s", "a log entry", "p50 ms", "p99 ms"]);
+    let mut commits =
+        Figures::new(["proposers", "commits/s", "a log entry", "p50 ms", "p99 ms", "max ms"]);
     for proposers in PROPOSERS {
         commits.row(&proposers.to_string(), cluster.load(proposers, length).await?);
     }
@@ -150,7 +151,7 @@ impl Cluster {
     }
 
     /// Cells of the table: what `proposers` that each wait for their answer commit.
-    async fn load(&self, proposers: usize, length: Duration) -> anyhow::Result<[String; 4]> {
+    async fn load(&self, proposers: usize, length: Duration) -> anyhow::Result<[String; 5]> {
         let raft = self.nodes[&self.leader().await?].raft.clone();
         let over = Arc::new(AtomicBool::new(false));
         let before = raft.status().last_log.unwrap_or(0);
@@ -172,6 +173,7 @@ impl Cluster {
             format!("{per_entry:.1}"),
             ms(took.median()),
             ms(took.p99()),
+            ms(took.max()),
         ])
     }
 

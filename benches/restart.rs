@@ -21,6 +21,7 @@ use common::{
     fill::{self, Jobs},
     lab::{self, Lab, Shape},
     spread::ms,
+    stall::Stall,
     table, wait_until,
 };
 use drigs::{
@@ -41,6 +42,8 @@ use tokio::task::JoinSet;
 struct Options {
     #[command(flatten)]
     harness: Harness,
+    #[command(flatten)]
+    stall: Stall,
     /// Jobs that wait, each a submission of its own [default: 1000000; 200 in a test]
     #[arg(long)]
     queued: Option<u64>,
@@ -115,7 +118,9 @@ async fn restart(options: Options) -> anyhow::Result<()> {
     end_all(&mut lab, Signal::KILL).await?;
     let back = Instant::now();
     start_all(&mut lab)?;
+    options.stall.plant(&mut lab, Duration::ZERO)?;
     let first = first_acknowledgement(&client, "first-with-all", back).await?;
+    options.stall.check(first)?;
     println!("first acknowledgement {} ms after all were killed and restarted", ms(first));
     for id in lab.ids() {
         lab.wait_until_caught_up(id).await?;

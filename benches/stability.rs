@@ -13,6 +13,7 @@ use common::{
     Harness,
     lab::{self, Lab, Shape},
     load::{Load, closed_loop},
+    stall::Stall,
     table::{self, Figures},
 };
 use drigs::{
@@ -28,6 +29,8 @@ use drigs::{
 struct Options {
     #[command(flatten)]
     harness: Harness,
+    #[command(flatten)]
+    stall: Stall,
     /// How long, in seconds [default: 600; 5 in a test]
     #[arg(long)]
     seconds: Option<u64>,
@@ -53,8 +56,9 @@ async fn endure(options: Options) -> anyhow::Result<()> {
     let harness = &options.harness;
     table::print_machine(harness.dir())?;
     let length = Duration::from_secs(options.seconds.unwrap_or(harness.pick(600, 5)));
-    let lab = Lab::start(harness.dir(), Shape { workers: WORKERS, cpus: CPUS }).await?;
+    let mut lab = Lab::start(harness.dir(), Shape { workers: WORKERS, cpus: CPUS }).await?;
     let before = lab.cluster().await?;
+    options.stall.plant(&mut lab, length.mul_f64(0.8))?;
     let (run, churn, read, changes) = tokio::try_join!(
         run_arrays(lab.client()?, length),
         churn(lab.client()?, length),
@@ -72,6 +76,10 @@ async fn endure(options: Options) -> anyhow::Result<()> {
         changes,
         after.term - before.term
     );
+    if options.stall.is_planted() {
+        // A stall is a fault, so the leadership may change.
+        return options.stall.check(churn.latency.max());
+    }
     ensure!(
         changes == 0 && after.term == before.term,
         "the leadership changed without a fault: term {} became {}",

@@ -18,6 +18,7 @@ use common::{
     load::{Load, closed_loop},
     process::Memory,
     spread::{Spread, ms, ratio},
+    stall::Stall,
     table::{self, Figures},
 };
 use drigs::{
@@ -31,6 +32,8 @@ use tokio::sync::Mutex;
 struct Options {
     #[command(flatten)]
     harness: Harness,
+    #[command(flatten)]
+    stall: Stall,
     /// How long each load runs [default: 10; 1 in a test]
     #[arg(long)]
     seconds: Option<u64>,
@@ -41,7 +44,7 @@ struct Options {
     #[arg(long)]
     submissions_only: bool,
     /// Only the tasks, not the submissions
-    #[arg(long)]
+    #[arg(long, conflicts_with = "plant_stall")]
     tasks_only: bool,
     /// Only submissions, over HTTP beside gRPC
     #[arg(long, conflicts_with_all = ["submissions_only", "tasks_only"])]
@@ -81,6 +84,11 @@ async fn measure(options: Options) -> anyhow::Result<()> {
 struct Runs(Vec<Load>);
 
 impl Runs {
+    /// The slowest request of all rounds. The median round would hide a stall in another round.
+    fn max_latency(&self) -> Duration {
+        self.0.iter().map(|load| load.latency.max()).max().unwrap_or_default()
+    }
+
     /// The one in the middle by speed.
     fn median(&self) -> Option<&Load> {
         let mut runs: Vec<&Load> = self.0.iter().collect();
@@ -111,20 +119,19 @@ impl Options {
 async fn compare_ways(options: &Options) -> anyhow::Result<()> {
     let (mut grpc, mut rest) = (Side::default(), Side::default());
     for round in 1..=options.rounds() {
-        submit_to_lab(&options.harness, options.length(), true, &mut grpc).await?;
+        submit_to_lab(options, options.length(), true, &mut grpc).await?;
         submit_over_http(&options.harness, options.length(), &mut rest).await?;
         println!("round {round} of {} done", options.rounds());
     }
     let mut figures =
         Figures::new(["", "per second", "p50 ms", "p99 ms", "max ms", "of gRPC's rate"]);
     for (clients, grpc, rest) in [(FEW, &grpc.few, &rest.few), (MANY, &grpc.many, &rest.many)] {
-        let (Some(grpc), Some(rest)) = (grpc.median(), rest.median()) else { continue };
-        for (name, load) in [("gRPC", grpc), ("HTTP", rest)] {
-            figures.row(&format!("{clients} clients: {name}"), cells(load, Some(grpc)));
+        for (name, runs) in [("gRPC", grpc), ("HTTP", rest)] {
+            figures.row(&format!("{clients} clients: {name}"), cells(runs, grpc.median()));
         }
     }
-    figures.print("Durable submissions of held jobs (medians by speed)");
-    Ok(())
+    figures.print("Durable submissions of held jobs (median round by speed; max of all rounds)");
+    options.stall.check(grpc.few.max_latency())
 }
 
 async fn submit_over_http(
@@ -158,8 +165,8 @@ async fn compare_submissions(options: &Options) -> anyhow::Result<()> {
     let (mut held, mut queued, mut etcd) = (Side::default(), Side::default(), Side::default());
     for round in 1..=rounds {
         // Each cluster is alone on the machine while it is measured.
-        submit_to_lab(&options.harness, length, true, &mut held).await?;
-        submit_to_lab(&options.harness, length, false, &mut queued).await?;
+        submit_to_lab(options, length, true, &mut held).await?;
+        submit_to_lab(options, length, false, &mut queued).await?;
         if has_etcd {
             put_to_etcd(&options.harness, length, &mut etcd).await?;
         }
@@ -167,20 +174,23 @@ async fn compare_submissions(options: &Options) -> anyhow::Result<()> {
     }
     print_submissions(&held, &queued, has_etcd.then_some(&etcd));
     print_memory(&held, &queued, has_etcd.then_some(&etcd));
-    Ok(())
+    options.stall.check(held.few.max_latency())
 }
 
 async fn submit_to_lab(
-    harness: &Harness,
+    options: &Options,
     length: Duration,
     held: bool,
     side: &mut Side,
 ) -> anyhow::Result<()> {
-    let lab = Lab::start(harness.dir(), Shape { workers: 1, cpus: 1 }).await?;
+    let mut lab = Lab::start(options.harness.dir(), Shape { workers: 1, cpus: 1 }).await?;
     let clients: Vec<Client> =
         (0..CONNECTIONS).map(|_| lab.client()).collect::<anyhow::Result<_>>()?;
     if !held {
         occupy(&clients[0]).await?;
+    }
+    if held && side.few.0.is_empty() {
+        options.stall.plant(&mut lab, length.mul_f64(0.8))?;
     }
     let mut writes = 0.0;
     for (count, runs) in [(FEW, &mut side.few), (MANY, &mut side.many)] {
@@ -257,20 +267,23 @@ fn print_submissions(held: &Side, queued: &Side, etcd: Option<&Side>) {
         let sides =
             [("drigs, held", Some(held)), ("drigs, queued", Some(queued)), ("etcd puts", etcd)];
         for (name, side) in sides {
-            let Some(load) = side.and_then(|side| of(side).median()) else { continue };
-            figures.row(&format!("{clients} clients: {name}"), cells(load, peer));
+            let Some(runs) = side.map(of) else { continue };
+            figures.row(&format!("{clients} clients: {name}"), cells(runs, peer));
         }
     }
-    figures.print("Durable submissions beside puts of 256 bytes (medians by speed)");
+    figures.print(
+        "Durable submissions beside puts of 256 bytes (median round by speed; max of all rounds)",
+    );
 }
 
-fn cells(load: &Load, peer: Option<&Load>) -> [String; 5] {
+fn cells(runs: &Runs, peer: Option<&Load>) -> [String; 5] {
+    let Some(load) = runs.median() else { return Default::default() };
     let latency = &load.latency;
     [
         format!("{:.0}", load.per_second),
         ms(latency.median()),
         ms(latency.p99()),
-        ms(latency.max()),
+        ms(runs.max_latency()),
         peer.map_or(String::from("-"), |peer| ratio(load.per_second, peer.per_second)),
     ]
 }

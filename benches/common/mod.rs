@@ -9,6 +9,7 @@ pub mod load;
 pub mod process;
 pub mod rest;
 pub mod spread;
+pub mod stall;
 pub mod table;
 
 use std::{

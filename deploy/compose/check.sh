@@ -1,6 +1,9 @@
 #!/usr/bin/env bash
 # Proves the lab: starts it, submits without a pause, kills the leader's container, cuts the next leader off the network,
 # and compares what ran with what was promised. Everything it made is gone at its end; --keep leaves the lab running.
+# It fails if clients get no acknowledgement for more than MAX_GAP_MS after a fault. To test the check itself, set PLANT_STALL_S:
+# every client then hangs for that many seconds once submissions work again.
+# shellcheck disable=SC2016 # Single-quoted programs are expanded in the containers.
 set -euo pipefail
 cd "$(dirname "$0")"
 
@@ -11,6 +14,8 @@ readonly SUBMITTERS=4
 readonly ARRAY_TASKS=40
 readonly TICKS=150
 readonly DEADLINE_S=60
+readonly MAX_GAP_MS=${MAX_GAP_MS:-5000}
+readonly PLANT_STALL_S=${PLANT_STALL_S:-}
 SCRATCH=$(mktemp -d)
 
 main() {
@@ -68,6 +73,7 @@ while [ ! -e /tmp/stop ]; do
     if drigs submit --parsable -J \$name -- sh -c "echo \$name >>/tmp/starts" >/dev/null 2>>/tmp/errors; then
         echo "\$(date +%s%3N) \$name" >>/tmp/acknowledged
     fi
+    if [ -e /tmp/stall ] && mkdir /tmp/stalled-$1 2>/dev/null; then sleep $PLANT_STALL_S; fi
     n=\$((n + 1))
     sleep 0.05
 done
@@ -154,16 +160,21 @@ check_replicas() {
     done
 }
 
-# The longest time without an acknowledgement, from half a second before the fault on.
+# The longest time without an acknowledgement, from the last one before the fault until three seconds after the recovery.
 measure_gap() {
     local at=$1 what=$2
     until_true "submissions are acknowledged again" acknowledges_after "$at"
+    [ -z "$PLANT_STALL_S" ] || client touch /tmp/stall
     sleep 3
+    # A gap that is still open counts in full, so wait for its end.
+    until_true "submissions are still acknowledged" acknowledges_after "$(now_ms)"
     local gap
-    gap=$(client sort -n /tmp/acknowledged | awk -v from="$((at - 500))" '
-        $1 >= from { if (last && $1 - last > gap) gap = $1 - last; last = $1 }
+    gap=$(client sort -n /tmp/acknowledged | awk -v from="$at" '
+        $1 >= from && last && $1 - last > gap { gap = $1 - last }
+        { last = $1 }
         END { print gap + 0 }')
     figure "$what: longest time without an acknowledgement" "$gap ms"
+    ((gap <= MAX_GAP_MS)) || fail "clients stalled for $gap ms; the limit is $MAX_GAP_MS ms (MAX_GAP_MS)"
 }
 
 # ---- conditions

@@ -55,18 +55,20 @@ pub async fn run(
     say(&format!(
         "{SUBMITTERS} clients submit all the time. The leader, controller {leader} (pid {pid}), is killed with SIGKILL."
     ));
-    processes.kill_controller(leader)?;
     let killed = Instant::now();
+    processes.kill_controller(leader)?;
     tokio::time::sleep(Duration::from_millis(2500)).await;
     stop.send_replace(true);
     let mut acknowledged = Vec::new();
     for submitter in submitters {
         acknowledged.extend(submitter.await.context("a submitting client panicked")??);
     }
-    let gap = gap_around(killed, &acknowledged)?;
+    let gap =
+        longest_gap(killed, Instant::now(), acknowledged.iter().map(|submission| submission.at))
+            .context("nothing was acknowledged after the kill")?;
     let new_leader = demo.leader().await?;
     say(&format!(
-        "Controller {new_leader} leads now. Submissions were acknowledged again after {} ms.",
+        "Controller {new_leader} leads now. The longest time without an acknowledged submission was {} ms.",
         gap.as_millis()
     ));
 
@@ -295,10 +297,34 @@ async fn submit_until(
     Ok(acknowledged)
 }
 
-/// From the kill to the first acknowledgement that a new leader gave. What the old one had still acknowledged comes
-/// within a moment of the kill; an election takes longer than that.
-fn gap_around(killed: Instant, acknowledged: &[Acknowledged]) -> anyhow::Result<Duration> {
-    let later = acknowledged.iter().filter(|it| it.at > killed + Duration::from_millis(20));
-    let first = later.map(|it| it.at).min();
-    first.map(|at| at - killed).context("nothing was acknowledged after the kill")
+/// The longest time without an acknowledgement between `start` and `end`, including a gap that is still open at `end`.
+/// Returns `None` if nothing was acknowledged after `start`.
+fn longest_gap(
+    start: Instant,
+    end: Instant,
+    acknowledged: impl Iterator<Item = Instant>,
+) -> Option<Duration> {
+    let mut times: Vec<Instant> = acknowledged.filter(|at| *at > start).collect();
+    if times.is_empty() {
+        return None;
+    }
+    times.extend([start, end]);
+    times.sort();
+    times.windows(2).map(|pair| pair[1] - pair[0]).max()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stall_counts_at_the_start_in_the_middle_and_at_the_end() {
+        let origin = Instant::now();
+        let at = |seconds: u64| origin + Duration::from_secs(seconds);
+        let gap = |times: &[u64]| longest_gap(at(20), at(32), times.iter().copied().map(at));
+        for times in [[1, 30, 31], [1, 31, 21], [1, 21, 22]] {
+            assert_eq!(gap(&times), Some(Duration::from_secs(10)), "{times:?}");
+        }
+        assert_eq!(gap(&[1]), None);
+    }
 }
