@@ -273,6 +273,8 @@ pub(super) const REQUEUE_DEPENDENCIES: u32 = 8;
 pub(super) const WORKER_TIMES: u32 = 8;
 /// First feature level at which a job fails at its second GPU fault.
 pub(super) const GPU_FAULT_LIMIT: u32 = 8;
+/// First feature level at which a fault of one machine decides how a gang ends, whatever its other parts report.
+pub(super) const MACHINE_FAULT_FIRST: u32 = 8;
 
 impl Target {
     pub fn job(self) -> JobId {

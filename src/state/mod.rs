@@ -137,7 +137,8 @@ pub struct Changes {
 /// 7: queues that take the jobs of some users only. What an attempt printed last is kept with its end. Containers have limits of
 /// their own. Each user has idempotency keys of their own. New jobs count their attempts from 1 after a restore or a recovery as well.
 /// Attempts that the cluster lost are counted only in a row.
-/// 8: requeue restores dependencies; run times come from workers; tasks can be cancelled by state; a job fails at its second GPU fault.
+/// 8: requeue restores dependencies; run times come from workers; tasks can be cancelled by state; a job fails at its second GPU fault;
+/// a fault of one machine decides how a gang ends.
 pub const FEATURE_LEVEL: u32 = 8;
 /// Where every cluster begins, whoever founds it: a replica that reads the log from its first entry has to rise where the
 /// others did.

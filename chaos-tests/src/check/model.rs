@@ -538,6 +538,7 @@ impl Model {
         let rank = |end: &&End| match end.ending.reason.as_str() {
             "SUCCESS" => 2,
             "GANG_FAILED" => 1,
+            "NODE_LOST" | "GPU_FAULT" | "SUPERVISOR_LOST" => -1,
             _ => 0,
         };
         let first = ends.min_by_key(|end| (rank(end), end.index)).expect("each has ended");

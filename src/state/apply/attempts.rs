@@ -11,7 +11,8 @@ use crate::state::{
     Event, Rejection, State,
     apply::{Outcome, gpu_faults, vram::Demand},
     command::{
-        ATTEMPTS_FROM_ONE, CAUSES, GANGS, GOOD_RUNS, GPU_FAULT_LIMIT, RULES, TAILS, WORKER_TIMES,
+        ATTEMPTS_FROM_ONE, CAUSES, GANGS, GOOD_RUNS, GPU_FAULT_LIMIT, MACHINE_FAULT_FIRST, RULES,
+        TAILS, WORKER_TIMES,
     },
 };
 
@@ -428,6 +429,12 @@ fn ending_of(attempt: &Attempt, level: u32) -> Ending {
         EndReason::Success => 3,
         EndReason::GangFailed => 2,
         EndReason::Exit if level >= GANGS && ending.exit_code == Some(1) => 1,
+        // Other ranks often abort before the failure of a machine is reported.
+        EndReason::NodeLost | EndReason::GpuFault | EndReason::SupervisorLost
+            if level >= MACHINE_FAULT_FIRST =>
+        {
+            -1
+        }
         _ => 0,
     };
     let endings = attempt.parts.iter().filter_map(Part::ending);

@@ -139,3 +139,12 @@ fn one_hardware_failure_counts_as_one_gpu_fault() {
         assert!(job(&world, 1).failed.is_empty(), "{script}");
     }
 }
+
+#[test]
+fn a_gang_is_not_blamed_for_ranks_that_abort_because_a_machine_failed() {
+    for fault in ["NODE_LOST", "GPU_FAULT", "SUPERVISOR_LOST"] {
+        let aborted = "job j nodes 2; place 1.0 on a on b; end 1.0.1 on a signal 6";
+        let world = world(&format!("{aborted}; +5s; end 1.0.1 on b {fault}"));
+        assert_eq!(status(&world, 1), TaskState::Recovering, "{fault}");
+    }
+}
