@@ -469,6 +469,7 @@ mod tests {
             --env=NVIDIA_VISIBLE_DEVICES
             --env=OMP_NUM_THREADS
             --env=PATH=/opt/bin
+            --env=PYTHONUNBUFFERED
             --env=USER=drigs
             --env=LOGNAME=drigs
             pytorch/pytorch:2.4
