@@ -177,6 +177,12 @@ impl SimulateArgs {
             trace.machines.clone_from(machines);
         } else if let Some(file) = &self.machines {
             trace.machines = read(file)?.machines;
+            if trace.machines.is_empty() {
+                return Err(Failure::usage(format!(
+                    "--machines {} lists no machines",
+                    file.display()
+                )));
+            }
         }
         let missing = match () {
             () if trace.jobs.is_empty() => "has no jobs; is it the file of the machines?",

@@ -186,7 +186,7 @@ fn lists_of_jobs() {
     shows(
         "jobs -s gone",
         expect![[r#"
-        usage: --state: `gone` is not a state: pending, queued, scheduled, running, recovering, completed, failed or cancelled
+        usage: --state: `gone` is not a state: pending, queued, scheduled, running, recovering, completed, failed or cancelled; waiting selects the first three
     "#]],
     );
     shows(

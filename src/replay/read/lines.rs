@@ -305,7 +305,10 @@ struct Tasks(Array);
 struct OneOrMore<T>(Vec<T>);
 
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "expected a number or a string")]
+#[serde(
+    untagged,
+    expecting = "a value is null, a boolean, a list or an object; expected a number or a string"
+)]
 enum Word {
     Number(f64),
     Text(String),

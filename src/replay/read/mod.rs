@@ -46,6 +46,7 @@ impl Names {
     fn enter(&mut self, name: &str) -> Result<(), String> {
         match self.0.insert(name.to_owned()) {
             true => Ok(()),
+            false if name.is_empty() => Err(String::from("several machines have no name")),
             false => Err(format!("there is a machine `{name}` already")),
         }
     }

@@ -76,7 +76,7 @@ function outputOf(job, task, query) {
       attempts.length > 1 && select("Attempt", "attempt", attempts, attempt),
       parts > 1 && select(capital(part), part, ["all", ...Array(parts).keys()], number),
       parts > MAX_MERGED_PARTS && number === "all" && h("span", {}, `Showing the first ${MAX_MERGED_PARTS} ${part}s`)),
-    h("job-output", { key: [task.index, attempt, number].join("."), task: `${job.job_id}.${task.index}`, attempt, ...(number !== "all" && { [part]: number }) }));
+    task.attempt === 0 && isOver(task.status) ? h("p.quiet", {}, "This task never started.") : h("job-output", { key: [task.index, attempt, number].join("."), task: `${job.job_id}.${task.index}`, attempt, ...(number !== "all" && { [part]: number }) }));
 }
 
 /** The kind and number of a job's outputs. Ranks that `torchrun` starts share the output of their node. */

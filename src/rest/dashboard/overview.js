@@ -16,19 +16,22 @@ export const title = () => "Overview";
 
 export async function read(_, signal) {
   const jobs = (query) => get(`v1/jobs?${new URLSearchParams({ spec: false, ...query })}`, signal);
-  const [status, queued, pending, failed, workers, gpus] = await Promise.all([
+  const [status, waiting, withFailedTasks, workers, gpus] = await Promise.all([
     get("v1/status", signal),
-    jobs({ status: "QUEUED", limit: LOOKED_AT }),
-    jobs({ status: "PENDING", limit: LOOKED_AT }),
+    Promise.all(["QUEUED", "PENDING"].map((status) => jobs({ status, limit: LOOKED_AT }))).then(distinct),
     jobs({ status: "FAILED", limit: LOOKED_AT }),
     get("v1/workers", signal),
     get("v1/gpus", signal),
   ]);
+  const failed = withFailedTasks.filter((job) => job.completed_at);
   // They come by when they were submitted, and whoever ran for days fails late.
   failed.sort((one, other) => moment(other.completed_at) - moment(one.completed_at));
   workers.sort(byName);
-  return { status, waiting: [...queued, ...pending], failed: failed.slice(0, FAILURES), workers, gpus };
+  return { status, waiting, failed: failed.slice(0, FAILURES), workers, gpus };
 }
+
+/** A state filter matches any task of a job, so an array can be in several lists. */
+const distinct = (lists) => [...new Map(lists.flat().map((job) => [job.job_id, job])).values()];
 
 export function draw({ status, waiting, failed, workers, gpus }) {
   const troubles = [...controllerTroubles(status), ...workerTroubles(workers), ...gpuTroubles(gpus), ...jobTroubles(waiting)];
