@@ -15,7 +15,7 @@ from urllib.parse import quote
 from drigs.context import with_context
 from drigs.errors import JobFailed, Unavailable, Unreachable
 from drigs.models import ComputeDevice, Job, JobStatus, WorkerInfo, read
-from drigs.spec import Work, job_file
+from drigs.spec import Work, command_words, job_file
 from drigs.transport import EVENTS, QUIET, Transport, events
 
 DEFAULT_URL = "http://127.0.0.1:8000"
@@ -100,7 +100,7 @@ class Client:
 
         The value takes the place of each `{}` in the command, or follows it. `settings` are those of `submit`.
         """
-        words = shlex.split(command) if isinstance(command, str) else list(command)
+        words = command_words(command)
         texts = [str(value) for value in values]
         if not texts:
             raise ValueError("there is no value to run the command for")

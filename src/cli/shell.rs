@@ -15,7 +15,7 @@ use rand::RngExt as _;
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, WriteHalf},
-    net::{TcpListener, TcpStream, lookup_host},
+    net::{TcpListener, TcpStream},
     signal::unix::{SignalKind, signal},
     sync::mpsc,
     time::{sleep, timeout},
@@ -30,7 +30,7 @@ use crate::cli::{
 use crate::model::{IdempotencyKey, JobId, Millis, TaskState};
 use crate::rpc::{
     api::{Api, JobAction, SubmitRequest, TargetRef},
-    tls,
+    dns, tls,
 };
 use crate::spec::{self, SpecFlags};
 
@@ -140,8 +140,9 @@ async fn begin(
 /// The one that faces the controllers: workers are where these are.
 async fn own_address(api: &impl Api) -> Result<IpAddr, Failure> {
     let cluster = api.cluster().await?;
-    for member in &cluster.members {
-        let addresses = lookup_host(&member.address).await.into_iter().flatten();
+    let names: Vec<String> = cluster.members.into_iter().map(|member| member.address).collect();
+    for start in 0..names.len() {
+        let addresses = dns::resolve_first(&names[start..]).await.into_iter().flatten().flatten();
         for address in addresses.filter(SocketAddr::is_ipv4) {
             // Nothing is sent: it only asks which way it would go.
             let way = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0));

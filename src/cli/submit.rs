@@ -10,7 +10,7 @@ use clap::Args;
 use uuid::Uuid;
 
 use crate::cli::{Session, failure::Failure, screen::Screen, wait};
-use crate::model::{IdempotencyKey, JobSpec, UserName, check_user, submit_context};
+use crate::model::{IdempotencyKey, JobSpec, UserName, check_user, submit_context, text};
 use crate::rpc::api::{Api, ApiError, ErrorKind, SubmitRequest, Submitted};
 use crate::spec::{self, Draft, Fault, Place, SpecFlags, Surroundings};
 
@@ -239,13 +239,8 @@ fn read_text(name: &str, source: &mut dyn std::io::Read) -> Result<String, Fault
     if bytes.len() as u64 > limit {
         return Err(place.fault("is larger than 1M, the most that is read"));
     }
-    String::from_utf8(bytes).map_err(|error| {
-        let line = 1 + error.as_bytes()[..error.utf8_error().valid_up_to()]
-            .iter()
-            .filter(|byte| **byte == b'\n')
-            .count();
-        Place::new(format!("{name}:{line}")).fault("is not UTF-8 text")
-    })
+    text::decode(&bytes)
+        .map_err(|error| Place::new(format!("{name}:{}", error.line)).fault(error.to_string()))
 }
 
 /// As the shell shows it where possible: with the symbolic links that were followed.

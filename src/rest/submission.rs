@@ -15,7 +15,7 @@ use super::{
     caller::{Asked, Caller},
     job_file::JobFile,
 };
-use crate::model::{IdempotencyKey, JobSpec, TaskState, Timestamp, UserName, check_user};
+use crate::model::{IdempotencyKey, JobSpec, TaskState, Timestamp, UserName, check_user, text};
 use crate::rpc::api::{ErrorKind, SubmitRequest, new_key};
 use crate::spec::{self, Surroundings};
 
@@ -106,10 +106,10 @@ pub(super) async fn submit(
 
 fn read(body: &[u8]) -> Result<JobSpec, Problem> {
     let wrong = |detail: String| Problem::new(ErrorKind::Invalid, detail);
-    let text = std::str::from_utf8(body).map_err(|_| wrong("the body is not UTF-8 text".into()))?;
+    let text = text::decode(body).map_err(|error| wrong(format!("the body {error}")))?;
     let now = u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default();
     let around = Surroundings { now: Timestamp(now), time_zone: TimeZone::UTC, directory: None };
-    let draft = spec::read_request("body", text).map_err(|fault| wrong(fault.to_string()))?;
+    let draft = spec::read_request("body", &text).map_err(|fault| wrong(fault.to_string()))?;
     draft.finish(&around).map_err(|fault| wrong(fault.to_string()))
 }
 

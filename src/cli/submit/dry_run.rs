@@ -10,6 +10,7 @@ use crate::model::{
     submit_context::{self, CONDA_PREFIX, SUBMIT_DIR, VIRTUAL_ENV},
 };
 use crate::rpc::api::Submitted;
+use crate::spec::shell_entrypoint;
 
 /// The controller's answer and the resolved job. Contains no values of variables.
 #[derive(Serialize)]
@@ -43,7 +44,10 @@ impl<'a> DryRun<'a> {
 
     pub fn text(&self) -> String {
         let spec = self.spec;
-        let quote = |word: &&'a str| shlex::try_quote(word).unwrap_or(Cow::Borrowed(*word));
+        let entrypoint = shell_entrypoint(&spec.command);
+        let command = entrypoint
+            .map_or_else(|| quoted(&self.command), |(script, _)| script.trim_end().to_owned());
+        let arguments = entrypoint.map(|(_, args)| quoted(args)).filter(|args| !args.is_empty());
         let directory = match (self.directory, &spec.files) {
             (Some(directory), _) => directory.clone(),
             (None, Some(files)) => format!("a copy of --files ({} compressed)", files.size),
@@ -53,7 +57,9 @@ impl<'a> DryRun<'a> {
             if self.variables.is_empty() { String::from("none") } else { self.variables.join(" ") };
         let rows = [
             ("Name", Some(spec.name.clone())),
-            ("Command", Some(self.command.iter().map(quote).collect::<Vec<_>>().join(" "))),
+            ("Command", Some(command)),
+            ("Arguments", arguments),
+            ("Shell", entrypoint.map(|_| String::from("stops at the first failure"))),
             ("Image", spec.container.as_ref().map(|container| container.image.clone())),
             ("Resources", Some(self.resources.clone())),
             ("Time limit", spec.time_limit.map(|limit| limit.to_string())),
@@ -65,9 +71,15 @@ impl<'a> DryRun<'a> {
         let mut text = format!("this would be taken: {tasks} in queue {}\n", spec.queue);
         for (label, value) in rows {
             if let Some(value) = value {
+                let value = value.replace('\n', &format!("\n{:13}", ""));
                 let _ = writeln!(text, "{label:<12} {value}");
             }
         }
         text
     }
+}
+
+fn quoted(words: &[impl AsRef<str>]) -> String {
+    let quote = |word| shlex::try_quote(word).unwrap_or(Cow::Borrowed(word));
+    words.iter().map(AsRef::as_ref).map(quote).collect::<Vec<_>>().join(" ")
 }

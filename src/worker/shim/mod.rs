@@ -61,6 +61,9 @@ pub const NAME: &CStr = c"drigs-shim";
 const LOST_CONTACT_GRACE: Millis = LostAfter::GRACE;
 /// Between the first failure of a rank and the end of the others: whoever is to blame may end later than those who noticed.
 const LAST_WORDS: Millis = Millis::from_secs(1);
+/// How long background processes may continue after the main process, such as a `tee` that still has output to write.
+const BACKGROUND_GRACE: Millis = Millis::from_secs(2);
+const BACKGROUND_NOTICE: &str = "stopping background processes that outlived the job's command; end the script with `wait` to let them finish";
 /// Ranks meet when they start; what is said of their port later has another reason.
 const RENDEZVOUS_WITHIN: Millis = Millis::from_secs(600);
 /// The agent may be busy; it looks by itself each second anyway.
@@ -364,7 +367,7 @@ impl Shim {
             None if self.members.any_lives() => {
                 self.ladder = Some(Ladder::for_leftovers(now + LAST_WORDS));
             }
-            None => self.ladder = Some(Ladder::for_leftovers(now)),
+            None => self.ladder = Some(Ladder::for_leftovers(now + BACKGROUND_GRACE)),
         }
     }
 
@@ -535,7 +538,12 @@ impl Shim {
         match rung {
             Rung::AskMain => self.members.ask(signal),
             Rung::AskTree if self.members.any_lives() => tree::ask(signal),
-            Rung::AskTree => tree::ask(Signal::TERM),
+            Rung::AskTree => {
+                if self.stopped.is_none() && self.members.verdict() == Some(Ended::Exit(0)) {
+                    let _ = self.dir.remark(BACKGROUND_NOTICE);
+                }
+                tree::ask(Signal::TERM);
+            }
             Rung::KillTree => {
                 self.launch.groups.iter().for_each(Group::kill);
                 tree::kill();

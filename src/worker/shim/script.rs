@@ -138,15 +138,17 @@ impl<'a> Script<'a> {
     }
 
     fn interpreter(&self) -> (Vec<String>, Language) {
+        // Startup files run before the prelude, so they would see the inherited, empty BASH_SOURCE.
+        let bash = if self.bash_reads_startup_files() { Language::Other } else { Language::Bash };
         // An interactive bash also runs a script without a `#!` line in bash.
         if !self.command.text.starts_with("#!") && Path::new(BASH).exists() {
-            return (vec![BASH.to_owned()], Language::Bash);
+            return (vec![BASH.to_owned()], bash);
         }
         let (words, name) = (self.command.interpreter(), self.command.interpreter_name());
         let links_to_bash = fs::canonicalize(words[0]).is_ok_and(|path| path.ends_with("bash"));
         let runs_module = words.iter().flat_map(|it| it.split(' ')).any(|it| it.starts_with("-m"));
         let language = if name == "bash" || links_to_bash {
-            Language::Bash
+            bash
         } else if self.command.is_shell() {
             Language::OtherShell
         } else if (name == "python" || name.starts_with("python3")) && !runs_module {
@@ -157,6 +159,12 @@ impl<'a> Script<'a> {
         // `#!/bin/sh -` ends the options, which would turn `-c` into a file name.
         let words = words.into_iter().filter(|word| !["-", "--"].contains(word));
         (words.map(str::to_owned).collect(), language)
+    }
+
+    fn bash_reads_startup_files(&self) -> bool {
+        let mut words = self.command.interpreter().into_iter().flat_map(str::split_whitespace);
+        self.launch.env.contains_key("BASH_ENV")
+            || words.any(|word| word.starts_with('-') && word.contains(['l', 'i']))
     }
 
     /// The path that the script sees as its own, unless its original directory is unusable.

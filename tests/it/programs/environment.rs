@@ -112,7 +112,20 @@ fn a_dry_run_prints_the_resolved_job_without_values() {
     .assert_eq(&project.run(&format!(
         "{ACTIVATE}; drigs submit --dry-run -e KEY=secret job.sh 'a b' | sed 's/ SLURM_.*//'"
     )));
+    project.write("two.yaml", "name: a\nexecution: {entrypoint: nproc | cat}\n");
+    let output = project.run("iconv -t UTF-16 two.yaml | drigs submit --dry-run -");
+    assert!(output.contains("Command      nproc | cat\nShell "), "{output}");
     project.write("job.YAML", "name: a\nexecution: {entrypoint: [nproc], env: {KEY: secret}}\n");
     let json = project.run("drigs submit --dry-run -o json job.YAML");
     assert!(json.contains("nproc") && json.contains("KEY") && !json.contains("secret"), "{json}");
+}
+
+#[test]
+fn the_submission_warns_about_a_replaced_variable() {
+    let output = Project::new()
+        .run("job -e CUDA_VISIBLE_DEVICES=3 -- sh -c 'echo \"[$CUDA_VISIBLE_DEVICES]\"'");
+    assert!(
+        output.contains("your CUDA_VISIBLE_DEVICES is ignored") && output.ends_with("\n[]\n"),
+        "{output}"
+    );
 }

@@ -37,3 +37,12 @@ fn output_beyond_the_limit_keeps_its_beginning_and_its_end() {
     assert!(head.len() > 100_000 && whole.starts_with(head));
     assert!(tail.len() > 500_000 && whole.ends_with(tail));
 }
+
+#[test]
+fn background_processes_finish_their_output_or_are_reported() {
+    let project = Project::new();
+    project.write("job.sh", "#!/bin/bash\nexec > >(sort) 2>&1\necho b; echo a\n");
+    assert_eq!(project.run("job job.sh"), "a\nb\n");
+    let output = project.run("job -- sh -c 'sleep 600 &'");
+    assert!(output.starts_with("drigs: stopping background processes"), "{output}");
+}

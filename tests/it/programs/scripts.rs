@@ -126,3 +126,14 @@ fn all_ranks_share_one_copy() {
     let output = project.run("job --backend distributed --ranks 3 src/job.pl x");
     assert_eq!(output.matches("trained found x").count(), 3, "{output}");
 }
+
+#[test]
+fn startup_files_of_bash_find_themselves() {
+    let project = Project::new();
+    project.write(".bash_profile", "echo \"${BASH_SOURCE[0]}\"\n");
+    for (option, variable) in [("-l", "HOME=$PWD"), ("", "BASH_ENV=$PWD/.bash_profile")] {
+        project.write("src/job.sh", &format!("#!/bin/bash {option}\ndirname \"$BASH_SOURCE\"\n"));
+        let output = project.run(&format!("job -e \"{variable}\" src/job.sh"));
+        assert!(output.ends_with("~/.bash_profile\nsrc\n"), "{output}");
+    }
+}
