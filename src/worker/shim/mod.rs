@@ -112,8 +112,6 @@ struct Shim {
     signals: OwnedFd,
     /// The job was seen with a SIGTERM handler, so any exit code may be its response to that signal.
     handles_sigterm: bool,
-    /// When the shim first got a termination signal that the agent had not announced.
-    shutdown_signal_at: Option<BootTime>,
 }
 
 /// Runs one attempt to its end, in a process just forked by the launcher, whose working directory is the data directory.
@@ -230,7 +228,6 @@ impl Shim {
             ladder: None,
             signals,
             handles_sigterm: false,
-            shutdown_signal_at: None,
         })
     }
 
@@ -248,8 +245,13 @@ impl Shim {
             let now = BootTime::now();
             self.members.copy_output();
             if !has_children {
-                self.attribute_to_shutdown();
+                let deadline = self.shutdown_deadline();
+                if deadline.is_some() && shutdown::system_is_stopping() {
+                    self.blame_shutdown();
+                }
+                // The container goes first: a restart of Docker is only noticed while its daemon is down.
                 let tree = self.remove_container();
+                self.await_shutdown_signal(deadline);
                 return self.finish(proof, tree);
             }
             self.check_limits(now);
@@ -270,27 +272,30 @@ impl Shim {
         }
     }
 
-    /// Marks a job that seemed to end by itself as stopped if the machine turns out to be shutting down.
-    fn attribute_to_shutdown(&mut self) {
-        let Some(exit) = self.exit.as_ref().filter(|exit| exit.stopped.is_none()) else { return };
+    /// Until when to wait for a shutdown signal after the job's end. `None` if nothing suggests a shutdown.
+    fn shutdown_deadline(&self) -> Option<BootTime> {
+        let exit = self.exit.as_ref().filter(|exit| exit.stopped.is_none())?;
         let agent =
             UnixDatagram::unbound().and_then(|it| it.connect(self.data.root().join(AGENT_SOCKET)));
         let window = shutdown::attribution_window(exit, self.handles_sigterm, agent.is_err());
-        let deadline = self.started + exit.ran_for + window;
+        (window > Millis(0)).then(|| self.started + exit.ran_for + window)
+    }
+
+    fn await_shutdown_signal(&mut self, deadline: Option<BootTime>) {
         self.wait_for_signal(Duration::ZERO);
-        let is_stopping = window > Millis(0)
-            && self.shutdown_signal_at.is_none()
-            && shutdown::system_is_stopping();
-        if window > Millis(0) && !is_stopping && self.shutdown_signal_at.is_none() {
-            // Keeps the exit status if the shim is killed while it waits.
-            let _ = self.publish_exit(Tree::Draining(Vec::new()));
-            while self.shutdown_signal_at.is_none() && BootTime::now() < deadline {
-                self.wait_for_signal(deadline.since(BootTime::now()).to_duration());
-            }
+        let Some(deadline) = deadline else { return };
+        // Keeps the exit status if the shim is killed while it waits.
+        let _ = self.publish_exit(Tree::Draining(Vec::new()));
+        while self.exit.as_ref().is_some_and(|exit| exit.stopped.is_none())
+            && BootTime::now() < deadline
+        {
+            self.wait_for_signal(deadline.since(BootTime::now()).to_duration());
         }
-        let was_signalled =
-            self.shutdown_signal_at.is_some_and(|at| at <= deadline + shutdown::SHORT_WINDOW);
-        if let Some(exit) = self.exit.as_mut().filter(|_| is_stopping || was_signalled) {
+    }
+
+    /// Marks a job that seemed to have ended by itself as stopped by the shutdown.
+    fn blame_shutdown(&mut self) {
+        if let Some(exit) = self.exit.as_mut().filter(|exit| exit.stopped.is_none()) {
             exit.blame_shutdown();
         }
     }
@@ -512,7 +517,7 @@ impl Shim {
                 self.stop(cause, &intent.by, intent.notice, intent.grace);
             }
             (None, Some(cause)) => {
-                self.shutdown_signal_at.get_or_insert_with(BootTime::now);
+                self.blame_shutdown();
                 self.stop(cause, "a signal to its shim", Millis(0), self.launch.grace);
             }
             (None, None) => {}

@@ -15,7 +15,7 @@ use std::{
 use crate::model::Millis;
 use crate::worker::{attempt_dir::Exit, sys};
 
-pub const SHORT_WINDOW: Millis = Millis(500);
+const SHORT_WINDOW: Millis = Millis(500);
 const LONG_WINDOW: Millis = Millis::from_secs(2);
 /// From this run time on, the short window adds at most 1 %, so it applies without any sign of a shutdown.
 const LONG_JOB: Millis = Millis::from_secs(50);
