@@ -27,8 +27,9 @@ PART_OF = {
     "working_dir": "execution",
     "container": "runtime",
 }
+TIME_KEYS = ("begin", "time_limit", "grace", "lost_after", "stall_after")
 #: Keys whose values are text, even where they look like numbers, booleans or dates.
-TEXT_KEYS = ("name", "queue", "entrypoint", "args", "env", "labels", "gpu", "depends_on", "begin", "time_limit", "grace", "lost_after", "stall_after")
+TEXT_KEYS = ("name", "queue", "entrypoint", "args", "env", "labels", "gpu", "depends_on", *TIME_KEYS)
 
 
 class SpecParseError(ValueError):

@@ -115,7 +115,7 @@ class Lab(unittest.TestCase):
         script = "set -e\n# a comment: with {braces}\n  echo 'indented' \"quoted\"\n"
         job = self.submit("-G", "1", "-t", "1h", "--env", "EMPTY=", "--env", "NUMBER=007", "--", "sh", "-c", script, "yes", "- no", "1.5", "")
         self.open(self.lab["controllers"][-1], f"jobs/{job}")
-        self.page.wait("!!document.querySelector('pre.spec')")
+        self.page.sees(f"Jobs / {job}")
         file = self.dir / "again.yaml"
         file.write_text(self.page.run("document.querySelector('pre.spec').textContent"))
         again = self.submit(file)
