@@ -9,10 +9,11 @@ use crate::worker::{
 };
 
 /// `sh -c THIS NAME TEXT ORIGINAL INTERPRETER OPTION ARG…` runs ORIGINAL if the container has it with the same text, and
-/// otherwise a copy in a temporary directory.
+/// otherwise a copy in a temporary directory. Minimal images have no `/tmp`, but every container has its own `/dev/shm`.
 const SCRIPT_BOOTSTRAP: &str = r#"_file=$2 _interpreter=$3 _option=$4
 if ! [ -f "$2" ] || [ "$(cat "$2"; echo .)" != "$1." ]; then
-  _file=$(mktemp -d)/$0 && printf %s "$1" >"$_file" && chmod u+x "$_file" || exit 126
+  _file=$(mktemp -d 2>/dev/null || echo /dev/shm)/$0 && printf %s "$1" >"$_file" || exit 126
+  chmod u+x "$_file" 2>/dev/null
   if [ -d "${2%/*}" ]; then export PYTHONPATH="${2%/*}${PYTHONPATH:+:$PYTHONPATH}"; fi
 fi
 shift 4
