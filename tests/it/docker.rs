@@ -266,6 +266,17 @@ fn a_container_of_a_uid_without_an_account_has_a_name_and_a_home() {
 }
 
 #[test]
+fn a_slow_docker_that_is_installed_later_is_used() {
+    let tools = tempfile::tempdir().unwrap();
+    let lab = Lab::start_with(&["--workers", "1"], &[("PATH", tools.path().to_str().unwrap())]);
+    let job = lab.submit(contained(&lab, "true"));
+    let docker = tools.path().join("docker");
+    fs::write(&docker, "#!/bin/sh\ncase $* in *Server.Version*) /bin/sleep 6;; esac\n").unwrap();
+    fs::set_permissions(docker, fs::Permissions::from_mode(0o755)).unwrap();
+    lab.wait_for_state(job, TaskState::Completed);
+}
+
+#[test]
 fn only_a_failure_of_the_daemon_is_the_workers() {
     let Some(mut daemon) = Daemon::start() else { return };
     let lab = daemon.lab();

@@ -72,6 +72,8 @@ const INFINIBAND_DEVICES: &str = "/dev/infiniband";
 const CPU_SHARES_PER_CORE: u64 = 1024;
 const LABEL: &str = "drigs.attempt";
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+/// Probes run in the background, so they can wait for a daemon on a busy machine.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Docker's own 64M are too little for the workers of PyTorch's data loaders. Only what is used is taken.
 const SHARED_MEMORY: Bytes = Bytes::from_gib(8);
 /// With which the names of variables begin that Docker's client obeys, or whatever loads it. It has the agent's rights, so none of
@@ -138,9 +140,9 @@ impl Docker {
         let mut client = vec![on_path("docker")?.to_str()?.to_owned()];
         // Jobs have an environment of their own, but the daemon is the agent's.
         client.extend(env::var("DOCKER_HOST").map(|host| format!("--host={host}")));
-        Some(daemon_version(&client).map(|version| {
+        Some(daemon_version(&client, PROBE_TIMEOUT).map(|version| {
             let gpus = if has_gpus { Access::find(&client) } else { Access::None };
-            let security = run(&client, &["info", "--format={{.SecurityOptions}}"], ANSWERS_WITHIN);
+            let security = run(&client, &["info", "--format={{.SecurityOptions}}"], PROBE_TIMEOUT);
             let is_rootless = security.is_ok_and(|options| options.contains("rootless"));
             let user = User::from_uid(Uid::effective()).ok().flatten();
             let agent_user = user.map_or_else(|| String::from("drigs"), |user| user.name);
@@ -303,7 +305,7 @@ impl Access {
         };
         let described = || {
             // Older ones know nothing of them.
-            let dirs = run(client, &words, ANSWERS_WITHIN).unwrap_or_default();
+            let dirs = run(client, &words, PROBE_TIMEOUT).unwrap_or_default();
             let files = dirs.lines().filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten();
             files.map(|file| file.path()).any(|path| is_description(&path))
         };
@@ -346,7 +348,7 @@ impl Contained {
         if reported.as_ref().is_some_and(|failure| failure.cause != Cause::Rejected) {
             return reported;
         }
-        match daemon_version(&self.client) {
+        match daemon_version(&self.client, ANSWERS_WITHIN) {
             Err(error) if error.kind() != io::ErrorKind::TimedOut => {
                 Some(RunFailure::new(Cause::DaemonLost, &error.to_string()))
             }
@@ -355,8 +357,8 @@ impl Contained {
     }
 }
 
-fn daemon_version(client: &[String]) -> io::Result<String> {
-    let version = run(client, &["version", "--format={{.Server.Version}}"], ANSWERS_WITHIN)?;
+fn daemon_version(client: &[String], timeout: Duration) -> io::Result<String> {
+    let version = run(client, &["version", "--format={{.Server.Version}}"], timeout)?;
     Ok(version.trim().to_owned())
 }
 

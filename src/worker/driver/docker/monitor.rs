@@ -2,12 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
 use super::Docker;
 
+const STARTUP_WAIT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Probes an unusable Docker every few seconds, and a usable one only on request.
@@ -19,26 +20,31 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Returns after the first probe.
+    /// Waits briefly for the first probe. A later result is reported by [`Monitor::changed`].
     pub async fn start(has_gpus: bool) -> Monitor {
-        let mut logged_error = None;
-        let (sender, current) = watch::channel(probe(has_gpus, &mut logged_error).await);
+        let (sender, mut current) = watch::channel(None);
+        let (first_done, first_probe) = oneshot::channel();
         let recheck = Arc::new(Notify::new());
         let requested = recheck.clone();
         let task = tokio::spawn(async move {
+            let (mut first_done, mut logged_error) = (Some(first_done), None);
             loop {
-                let is_usable = sender.borrow().is_some();
+                let found = probe(has_gpus, &mut logged_error).await;
+                let is_usable = found.is_some();
+                sender.send_if_modified(|docker| {
+                    std::mem::replace(docker, found).is_some() != is_usable
+                });
+                if let Some(done) = first_done.take() {
+                    let _ = done.send(());
+                }
                 match is_usable {
                     true => requested.notified().await,
                     false => tokio::time::sleep(RETRY_INTERVAL).await,
                 }
-                let found = probe(has_gpus, &mut logged_error).await;
-                sender.send_if_modified(|docker| {
-                    *docker = found;
-                    docker.is_some() != is_usable
-                });
             }
         });
+        let _ = tokio::time::timeout(STARTUP_WAIT, first_probe).await;
+        current.mark_unchanged();
         Monitor { current, recheck, _task: AbortOnDropHandle::new(task) }
     }
 
@@ -59,7 +65,10 @@ impl Monitor {
 
 /// Logs an error only if it differs from `logged_error`.
 async fn probe(has_gpus: bool, logged_error: &mut Option<String>) -> Option<Docker> {
-    let result = tokio::task::spawn_blocking(move || Docker::connect(has_gpus)).await.ok()??;
+    // Not `spawn_blocking`: the runtime would wait for a hanging daemon when the worker stops.
+    let (sender, receiver) = oneshot::channel();
+    std::thread::Builder::new().spawn(move || drop(sender.send(Docker::connect(has_gpus)))).ok()?;
+    let result = receiver.await.ok()??;
     let error = result.as_ref().err().map(ToString::to_string);
     if error.is_some() && error != *logged_error {
         warn!(error, "cannot use Docker; retrying in the background (see `drigs doctor`)");
