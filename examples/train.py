@@ -29,7 +29,8 @@ if os.path.exists(options.checkpoint):
     model.module.load_state_dict(saved["model"])
     optimizer.load_state_dict(saved["optimizer"])
     first = saved["epoch"] + 1
-print(f"rank {rank} of {world_size} begins with epoch {first}", flush=True)
+# Each line is one write, so that lines of ranks that share an output do not mix.
+print(f"rank {rank} of {world_size} begins with epoch {first}\n", end="", flush=True)
 
 for epoch in range(first, options.epochs):
     torch.manual_seed(epoch * world_size + rank)
@@ -44,8 +45,8 @@ for epoch in range(first, options.epochs):
         torch.save(state, options.checkpoint + ".tmp")
         os.replace(options.checkpoint + ".tmp", options.checkpoint)
     if epoch % 10 == 9:
-        print(f"epoch {epoch}: loss {loss.item():.4f}", flush=True)
+        print(f"epoch {epoch}: loss {loss.item():.4f}\n", end="", flush=True)
 
 # Nobody leaves while another still needs the store of rank 0.
 dist.barrier()
-print(f"rank {rank} is done", flush=True)
+print(f"rank {rank} is done\n", end="", flush=True)
