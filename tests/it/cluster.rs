@@ -422,6 +422,11 @@ fn a_leader_whose_process_is_gone_is_not_waited_for() {
     // Longer than anybody here waits for anything.
     let env = [("DRIGS_ELECTION_MIN", "5m"), ("DRIGS_ELECTION_MAX", "10m")];
     let mut lab = Lab::start_with(&["--workers", "0", "--lease", "1h"], &env);
+    // The lab serves once a majority has the log, but both followers are needed after the kill.
+    wait_until("every controller has caught up", || {
+        let cluster = lab.wait(lab.client.cluster());
+        cluster.is_ok_and(|it| it.members.iter().all(|member| member.applied == it.last_log))
+    });
     let gone = lab.leader();
     lab.kill(&format!("controller-{gone}"));
     let held = JobSpec { held: true, ..shell("after", "true") };
@@ -446,6 +451,8 @@ fn one_that_is_left_alone_says_what_it_knows_and_what_is_missing() {
     let last = format!("controller-{}", others[0]);
     lab.restart(&last);
     wait_until("there is a quorum again", || lab.drigs(&["status"]).status.success());
+    // The restarted controller may have won an election.
+    let leader = lab.leader();
     lab.kill(&format!("controller-{leader}"));
     wait_until("a client hears that nobody leads", || {
         let refused = lab.drigs(&submit);

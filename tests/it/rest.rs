@@ -252,7 +252,7 @@ fn mistakes_are_told_in_one_line() {
             GET /v1/jobs/seven
                 404 `seven` is not a job (such as 12) or a task (such as 12.3)
             GET /v1/jobs?status=walking
-                400 status: `walking` is not a state: pending, queued, scheduled, running, recovering, completed, failed or cancelled
+                400 status: `walking` is not a state: pending, queued, scheduled, running, recovering, completed, failed or cancelled; waiting selects the first three
             GET /v1/jobs?limit=many
                 400 in the address after `?`: limit: is not a whole number of 0 or more
             GET /v1/jobs?limit=0
