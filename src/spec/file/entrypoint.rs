@@ -41,7 +41,8 @@ enum Kind {
     Literal,
     /// A word with `$NAME` or a command substitution in double quotes.
     QuotedExpansion,
-    /// A word with an unquoted variable, command substitution, wildcard or `~`.
+    /// A word with an unquoted variable, command substitution or `~`. Wildcards do not count: released job files pass
+    /// patterns to programs that expand them.
     Expansion,
     /// `&&`, `|`, `>` and the like.
     Operator,
@@ -99,6 +100,7 @@ impl<'a> Entrypoint<'a> {
             .is_some_and(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'));
         let is_shell_syntax = |(index, token): (usize, &Token<'_>)| match token.kind {
             Kind::Literal => false,
+            Kind::QuotedExpansion | Kind::Expansion if is_config_interpolation(token.text) => false,
             // In `sh -c "for i in 1 2; do echo $i; done"`, the variable belongs to the inner program.
             Kind::QuotedExpansion => {
                 !self.tokens[..index].last().is_some_and(|flag| is_inline_code_flag(flag.text))
@@ -174,6 +176,13 @@ impl Token<'_> {
     }
 }
 
+/// Whether every `$` in `word` starts a lower-case `${name}`, which Hydra and similar libraries resolve themselves.
+fn is_config_interpolation(word: &str) -> bool {
+    let is_key =
+        |rest: &str| rest.strip_prefix('{').is_some_and(|key| key.starts_with(char::is_lowercase));
+    word.contains('$') && word.split('$').skip(1).all(is_key)
+}
+
 /// `-c`, `-lc`, `-euc` and the like.
 fn is_inline_code_flag(word: &str) -> bool {
     word.starts_with('-') && !word.starts_with("--") && word.ends_with('c')
@@ -223,7 +232,7 @@ fn read_word(first: char, chars: &mut Peekable<CharIndices<'_>>) -> Kind {
             (Some('\''), _) => {}
             (_, '\\') => _ = chars.next(),
             (None, '\'' | '"') => quote = Some(current),
-            (None, _) if expands || matches!(current, '*' | '?') => kind = Kind::Expansion,
+            (None, _) if expands => kind = Kind::Expansion,
             (Some(_), _) if expands => kind = kind.max(Kind::QuotedExpansion),
             _ => {}
         }
@@ -251,6 +260,8 @@ mod tests {
                 "# it's a comment\npython a.py \\\n  --lr=1 # a; b\n\n",
                 &["python", "a.py", "--lr=1"],
             ),
+            ("train --shards *.tar", &["train", "--shards", "*.tar"]),
+            ("train out=${model.name}", &["train", "out=${model.name}"]),
             ("python -c print(1)", &["python", "-c", "print(1)"]),
             ("python -c 'a\nb' ''", &["python", "-c", "a\nb", ""]),
             (r#"sh -c "i=1; echo $i""#, &["sh", "-c", "i=1; echo $i"]),
