@@ -391,7 +391,11 @@ impl Shim {
         while let Err(error) = container.remove(REMOVED_WITHIN) {
             say(format_args!("the container of {} remains: {error}", self.launch.attempt));
             self.excuse_job();
-            if BootTime::now().since(began) > GIVE_UP_CONTAINER {
+            // During a shutdown the daemon does not come back, and systemd waits for this process.
+            self.wait_for_signal(Duration::ZERO);
+            let stopped = self.exit.as_ref().and_then(|exit| exit.stopped.as_ref());
+            let is_shutdown = stopped.is_some_and(|stopped| stopped.cause == StopCause::Shutdown);
+            if is_shutdown || BootTime::now().since(began) > GIVE_UP_CONTAINER {
                 return Tree::Unkillable(Vec::new());
             }
             std::thread::sleep(FIRST_PAUSE);
