@@ -67,7 +67,7 @@ pub enum Rejection {
     #[error("{0} is not over and not running: there is nothing to run again")]
     NothingToRequeue(JobId),
     #[error(
-        "job {job} depends on {}:{on}, which is not satisfied; requeue both (`drigs requeue {on} {job}`), or submit the job again without the dependency",
+        "job {job} depends on {}:{on}, which is not satisfied; add job {on} to the `drigs requeue` command, or submit job {job} again without the dependency",
         kind.as_str()
     )]
     DependencyNotSatisfied { job: JobId, on: JobId, kind: DependencyKind },

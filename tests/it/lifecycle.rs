@@ -33,7 +33,7 @@ fn a_requeued_chain_runs_in_order() {
     submit(&lab, &["-d", "afterok:1"], "echo train >>order");
     lab.wait_for_state(JobId(2), TaskState::Failed);
     let alone = lab.drigs(&["requeue", "2"]);
-    assert!(!alone.status.success() && text(&alone).contains("drigs requeue 1 2"));
+    assert!(!alone.status.success() && text(&alone).contains("add job 1 to"));
 
     fs::write(file("fixed"), "").unwrap();
     lab.done(&["requeue", "2", "1"]);

@@ -24,7 +24,8 @@ const CONDITIONS: &[&str] = &["[", "[[", "test", "!", "command", "which", "type"
 /// This is not a shell parser. The tokens are exact up to the first here-document, subshell or command substitution, and the shell
 /// interprets the text itself.
 pub struct Entrypoint<'a> {
-    text: &'a str,
+    /// The text with spaces in place of the line breaks that continue a command. Offsets are unchanged.
+    text: String,
     tokens: Vec<Token<'a>>,
 }
 
@@ -60,7 +61,34 @@ pub fn shell_entrypoint(command: &[String]) -> Option<(&str, &[String])> {
 
 impl<'a> Entrypoint<'a> {
     pub fn new(text: &'a str) -> Self {
-        Entrypoint { text, tokens: tokenize(text) }
+        let mut this = Entrypoint { text: text.to_owned(), tokens: tokenize(text) };
+        this.join_argument_lines();
+        this
+    }
+
+    /// Appends lines of arguments to the command before them: lines that start with `-`, and `key=value` lines at the end.
+    fn join_argument_lines(&mut self) {
+        if self.tokens.iter().any(|token| ["<<", "case"].contains(&token.text)) {
+            return;
+        }
+        let mut joined = vec![false; self.tokens.len()];
+        let (mut line_end, mut is_last_command) = (self.tokens.len(), true);
+        for index in (1..self.tokens.len()).rev().filter(|index| self.tokens[*index].text == "\n") {
+            let (before, line) = (&self.tokens[index - 1], &self.tokens[index + 1..line_end]);
+            line_end = index;
+            let Some(first) = line.first() else { continue };
+            let is_override =
+                |token: &Token<'_>| token.text.contains('=') && !token.may_contain_commands();
+            joined[index] =
+                first.text.starts_with('-') || (is_last_command && line.iter().all(is_override));
+            is_last_command &= joined[index];
+            if joined[index] {
+                let gap = before.end..first.end - first.text.len();
+                self.text.replace_range(gap.clone(), &" ".repeat(gap.len()));
+            }
+        }
+        let mut joined = joined.into_iter();
+        self.tokens.retain(|_| joined.next() == Some(false));
     }
 
     /// The command, to which the caller appends `args`. `None` if a plain command has an unclosed quote.
@@ -102,9 +130,7 @@ impl<'a> Entrypoint<'a> {
             Kind::Literal => false,
             Kind::QuotedExpansion | Kind::Expansion if is_config_interpolation(token.text) => false,
             // In `sh -c "for i in 1 2; do echo $i; done"`, the variable belongs to the inner program.
-            Kind::QuotedExpansion => {
-                !self.tokens[..index].last().is_some_and(|flag| is_inline_code_flag(flag.text))
-            }
+            Kind::QuotedExpansion => !expects_inline_code(&self.tokens[..index]),
             Kind::Expansion | Kind::Operator | Kind::Separator => true,
         };
         is_assignment
@@ -114,7 +140,7 @@ impl<'a> Entrypoint<'a> {
     }
 
     fn script(&self, has_args: bool) -> String {
-        let mut script = self.text.to_owned();
+        let mut script = self.text.clone();
         if let Some(end) = self.args_offset().filter(|_| has_args) {
             script.insert_str(end, r#" "$@""#);
         }
@@ -145,9 +171,11 @@ impl<'a> Entrypoint<'a> {
     fn unchecked_list_ends(&self) -> Vec<usize> {
         let is_simple = |list: &&[Token<'_>]| {
             list.first().is_some_and(|first| !COMPOUND.contains(&first.text))
-                && list.iter().all(|token| {
-                    !["<<", "+e", "{"].contains(&token.text) && !token.may_contain_commands()
-                })
+                && !list[0].text.starts_with('(')
+                && list
+                    .iter()
+                    .all(|token| !["<<", "+e"].contains(&token.text) && !token.text.ends_with('{'))
+                && is_balanced(list)
         };
         let lists = self.tokens.split_inclusive(|token| token.kind == Kind::Separator);
         let end = |list: &[Token<'_>]| {
@@ -183,9 +211,27 @@ fn is_config_interpolation(word: &str) -> bool {
     word.contains('$') && word.split('$').skip(1).all(is_key)
 }
 
-/// `-c`, `-lc`, `-euc` and the like.
-fn is_inline_code_flag(word: &str) -> bool {
-    word.starts_with('-') && !word.starts_with("--") && word.ends_with('c')
+/// Whether every substitution that opens in `list` also closes there.
+fn is_balanced(list: &[Token<'_>]) -> bool {
+    let count =
+        |pattern: &str| list.iter().map(|token| token.text.matches(pattern).count()).sum::<usize>();
+    !list.iter().any(Token::may_contain_commands)
+        || (count("(") == count(")") && count("{") == count("}") && count("`") + count("$'") == 0)
+}
+
+/// Whether the word after `words` is code for an interpreter, as after `bash -lc` or `python -c`.
+fn expects_inline_code(words: &[Token<'_>]) -> bool {
+    let mut words = words.iter().rev().map(|token| token.text);
+    let is_flag =
+        |word: &str| word.starts_with('-') && !word.starts_with("--") && word.ends_with('c');
+    let is_interpreter = |word: &str| {
+        let name = word.rsplit('/').next().unwrap_or(word);
+        name.starts_with("python") || (name.ends_with("sh") && !name.contains('.'))
+    };
+    words.next().is_some_and(is_flag)
+        && words
+            .find(|word| !word.starts_with('-') && *word != "pipefail")
+            .is_some_and(is_interpreter)
 }
 
 fn tokenize(text: &str) -> Vec<Token<'_>> {
@@ -262,6 +308,7 @@ mod tests {
             ),
             ("train --shards *.tar", &["train", "--shards", "*.tar"]),
             ("train out=${model.name}", &["train", "out=${model.name}"]),
+            ("train # why\n  --lr 3\n  a=1 b=2\n", &["train", "--lr", "3", "a=1", "b=2"]),
             ("python -c print(1)", &["python", "-c", "print(1)"]),
             ("python -c 'a\nb' ''", &["python", "-c", "a\nb", ""]),
             (r#"sh -c "i=1; echo $i""#, &["sh", "-c", "i=1; echo $i"]),
@@ -289,6 +336,9 @@ mod tests {
             ("A=1 printenv A", &[], "1\n", 0),
             (r#"echo "$HOME/a""#, &[], "/home/test/a\n", 0),
             ("echo ~ /dev/nul?", &[], "/home/test /dev/null\n", 0),
+            ("echo a # why\n  --lr 3\nB=b\necho $B", &[], "a --lr 3\nb\n", 0),
+            (r#"echo a.py -c "$HOME""#, &[], "a.py -c /home/test\n", 0),
+            ("Y=$(echo a b)\nfalse && echo a\necho b", &[], "", 1),
             ("exit 5", &[], "", 5),
             ("cd / && echo a # why\n", &["$HOME;  b"], "a $HOME;  b\n", 0),
             (r#"echo "$1"; echo b"#, &["a"], "a\nb\n", 0),

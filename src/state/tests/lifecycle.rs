@@ -50,7 +50,7 @@ fn a_requeued_job_waits_for_its_dependencies_again() {
 #[test]
 fn requeue_checks_finished_dependencies() {
     let refusal = world(FAILED_CHAIN).run("requeue 2");
-    assert!(refusal.contains("afterok:1") && refusal.contains("`drigs requeue 1 2`"), "{refusal}");
+    assert!(refusal.contains("afterok:1") && refusal.contains("add job 1 to"), "{refusal}");
     let world = world(&format!("{RUNNING_CHAIN}; end 2.0.1 exit 1; retire 1; requeue 2"));
     assert_eq!(status(&world, 2), TaskState::Queued);
 }

@@ -43,7 +43,8 @@ pub fn activate(env: &mut Variables) -> Vec<String> {
         env.insert("PATH".to_owned(), path);
         env.insert(variable.to_owned(), root.clone());
         if entry == CONDA_PREFIX {
-            notices.extend(add_conda_variables(env, Path::new(&root)).err());
+            let failure = add_conda_variables(env, Path::new(&root), &mut notices).err();
+            notices.extend(failure);
         }
     }
     notices
@@ -61,7 +62,11 @@ fn check_usable(root: &Path) -> Result<(), String> {
     }
 }
 
-fn add_conda_variables(env: &mut Variables, root: &Path) -> Result<(), String> {
+fn add_conda_variables(
+    env: &mut Variables,
+    root: &Path,
+    notices: &mut Vec<String>,
+) -> Result<(), String> {
     let state = fs::read(root.join("conda-meta/state")).unwrap_or_default();
     let state: CondaState = serde_json::from_slice(&state).unwrap_or_default();
     let name = if root.join("condabin").exists() {
@@ -71,7 +76,7 @@ fn add_conda_variables(env: &mut Variables, root: &Path) -> Result<(), String> {
     };
     merge(env, "CONDA_DEFAULT_ENV", &name);
     for (name, value) in state.env_vars.iter().filter(|(_, value)| *value != "***unset***") {
-        merge(env, name, value);
+        notices.extend(merge(env, name, value));
     }
     let hooks = root.join("etc/conda/activate.d");
     if !hooks.is_dir() {
@@ -90,14 +95,18 @@ fn add_conda_variables(env: &mut Variables, root: &Path) -> Result<(), String> {
     }
     let printed = String::from_utf8_lossy(&output.stdout);
     for (name, value) in printed.split('\0').filter_map(|entry| entry.split_once('=')) {
-        merge(env, name, value);
+        // bash rewrites these entries itself.
+        if !["PWD", "OLDPWD"].contains(&name) && !name.starts_with("BASH_FUNC_") {
+            notices.extend(merge(env, name, value));
+        }
     }
     Ok(())
 }
 
-/// Adds a variable or extends a search path, but never replaces a value that the job already has.
-fn merge(env: &mut Variables, name: &str, value: &str) {
+/// Adds a variable or extends a search path, but never replaces a value that the job already has: returns a notice instead.
+fn merge(env: &mut Variables, name: &str, value: &str) -> Option<String> {
     if env.get(name).is_none_or(|old| name.ends_with("PATH") && value.contains(old)) {
         env.insert(name.to_owned(), value.to_owned());
     }
+    (env[name] != value).then(|| format!("conda's {name} is not used, because the job has its own; `-e {name}` passes your shell's"))
 }

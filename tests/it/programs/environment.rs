@@ -34,7 +34,9 @@ fn conda_activation_does_not_replace_the_users_variables() {
     project.write("ml/conda-meta/state", r#"{"env_vars": {"DATA": "/data"}}"#);
     project.write("ml/bin/tool", "#!/bin/sh\necho $CONDA_DEFAULT_ENV $CUDA_HOME $CC $DATA\n");
     let output = project.run("chmod +x ml/bin/tool; CONDA_PREFIX=$PWD/ml job -e CC=cc -- tool");
-    assert_eq!(output, "ml ~/ml cc /data\n");
+    let notice =
+        "drigs: conda's CC is not used, because the job has its own; `-e CC` passes your shell's";
+    assert_eq!(output, format!("{notice}\nml ~/ml cc /data\n"));
 }
 
 #[test]
