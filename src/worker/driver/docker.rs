@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
 pub use self::{
-    failure::{Cause, RunFailure},
+    failure::{Cause, Complaint, RunFailure, complaint},
     monitor::Monitor,
 };
 use super::{Work, checkpoints::RESTORE, native};

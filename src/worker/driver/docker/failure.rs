@@ -66,6 +66,21 @@ impl RunFailure {
     }
 }
 
+/// The released form of [`RunFailure`].
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Complaint {
+    pub message: String,
+    pub is_daemons: bool,
+}
+
+/// Returns the last error of the Docker client in `output`, in its released form.
+#[doc(hidden)]
+pub fn complaint(output: &str) -> Option<Complaint> {
+    let RunFailure { cause, message } = RunFailure::find(output)?;
+    Some(Complaint { message, is_daemons: cause != Cause::Rejected })
+}
+
 #[cfg(test)]
 mod tests {
     use super::{
