@@ -101,7 +101,7 @@ fn the_published_client_works_while_the_leader_dies() {
         $ drigs gpus
         DRIGS GPU Devices
         Device ID Model Name VRAM (Total) State
-        gpu-0 T4 16.0 GB HEALTHY
+        gpu-0 T4 15.0 GB HEALTHY
         $ drigs diagnose 1
         Diagnostic Report for Job: 1
         Status: RUNNING
