@@ -13,7 +13,7 @@ use drigs::model::TaskState;
 
 use crate::{
     access::token,
-    lab::{Lab, lines, signal, wait_until},
+    lab::{Lab, exit_code, lines, signal, wait_until},
     tls::certificates,
 };
 
@@ -28,7 +28,9 @@ fn script(name: &str) -> PathBuf {
 fn begin(lab: &Lab, name: &str, invitation: &str, tools: &Path) -> Child {
     let programs = Path::new(env!("CARGO_BIN_EXE_drigs-worker")).parent().unwrap();
     let path = std::env::var("PATH").unwrap();
-    Command::new("sh")
+    // A test run that was started in the background ignores SIGINT, and a shell cannot trap an ignored signal.
+    Command::new("env")
+        .args(["--default-signal=INT", "sh"])
         .arg(script("worker.sh"))
         .env("PATH", format!("{}:{}:{path}", tools.display(), programs.display()))
         .env("DRIGS_JOIN", &lab.controllers)
@@ -76,7 +78,7 @@ fn a_notebook_joins_with_one_line_and_the_next_one_goes_on_with_its_model_server
     let job = job.unwrap_or_else(|| panic!("{said}"));
 
     for (name, attempt) in [("first", 1), ("second", 2)] {
-        let mut notebook = begin(&lab, name, &invitation, &tools);
+        let notebook = begin(&lab, name, &invitation, &tools);
         wait_until("the model answers", || answers(port));
         let task = lab.task(job, 0);
         assert_eq!((task.worker_names, task.attempt), (vec![name.to_owned()], attempt));
@@ -87,7 +89,7 @@ fn a_notebook_joins_with_one_line_and_the_next_one_goes_on_with_its_model_server
         });
         // The cell is interrupted.
         signal(notebook.id(), "INT");
-        assert!(notebook.wait().unwrap().success());
+        assert_eq!(exit_code(notebook), Some(0));
         assert!(!answers(port), "nothing is left");
         assert_eq!(lab.job(job).job.status, TaskState::Queued, "it waits for the next notebook");
     }
