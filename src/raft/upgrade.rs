@@ -14,7 +14,7 @@ const INITIAL_PROBES: u32 = 3;
 impl Raft {
     /// Raises an unused cluster to the highest level that all members support. A new leader calls this before it serves.
     ///
-    /// Gives up after [`INITIAL_PROBES`] rounds, so that one unreachable member cannot block the cluster.
+    /// Gives up after a few rounds, so that one unreachable member cannot block the cluster.
     pub async fn raise_level_of_new_cluster(&self, fence: &Fence) {
         for _ in 0..INITIAL_PROBES {
             if !self.read(State::is_new_cluster) {
