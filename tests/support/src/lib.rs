@@ -1,0 +1,26 @@
+//! Skip reporting and sweep sizes for all tests in the workspace.
+
+use std::{env, fs::File, io::Write as _};
+
+/// Reports that the current test, or a part of it, cannot run on this machine. Call it on the test's own thread.
+///
+/// Prints the reason, and appends `test<TAB>reason` to the file named by `DRIGS_SKIP_LOG`, if that is set. `.ci/skips` fails on
+/// a reason that is not in `.ci/expected-skips`.
+pub fn skip(reason: &str) {
+    let thread = std::thread::current();
+    let test = thread.name().unwrap_or("unnamed thread");
+    let reason = reason.split_whitespace().collect::<Vec<_>>().join(" ");
+    // The test harness captures `eprintln!`, but not direct writes. One write per line keeps parallel tests from interleaving.
+    let line = format!("SKIPPED {test}: {reason}\n");
+    std::io::stderr().write_all(line.as_bytes()).expect("stderr is writable");
+    if let Some(path) = env::var_os("DRIGS_SKIP_LOG") {
+        let log = File::options().create(true).append(true).open(path);
+        log.and_then(|mut log| log.write_all(format!("{test}\t{reason}\n").as_bytes()))
+            .expect("DRIGS_SKIP_LOG names a writable file");
+    }
+}
+
+/// Returns whether long sweeps run at their full size. `.ci/extended` requests this with `DRIGS_TEST_EXTENDED=1`.
+pub fn is_extended() -> bool {
+    env::var_os("DRIGS_TEST_EXTENDED").is_some_and(|value| value == "1")
+}
