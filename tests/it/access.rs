@@ -1,4 +1,4 @@
-//! Who may ask what, through the real programs. Whoever attacks has every kind of token but the right one, and makes every call.
+//! Access control on a real cluster: every API call is made with every kind of token.
 
 use std::{
     collections::BTreeMap, fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration,
@@ -38,7 +38,7 @@ pub fn client(lab: &Lab, token: &str) -> Client {
     lab.wait(async { Client::new(config(lab, token)) }).unwrap()
 }
 
-/// As `drigs token create` prints it.
+/// Creates a token with `drigs token create FLAGS` and returns it.
 pub fn token(lab: &Lab, flags: &str) -> String {
     let words = format!("token create {flags}");
     let output = lab.drigs(&words.split(' ').collect::<Vec<_>>());
@@ -46,7 +46,7 @@ pub fn token(lab: &Lab, flags: &str) -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
-/// Two jobs that wait, and the output of one that is over.
+/// Two held jobs, one of ann and one of bob, and a finished job with output.
 struct Scene {
     own: JobId,
     others: JobId,
@@ -61,7 +61,7 @@ impl Scene {
         Scene { own: lab.submit_as("ann", held()), others: lab.submit_as("bob", held()), over }
     }
 
-    /// Makes every call there is, and says which were refused, with one of the refusals.
+    /// Makes every API call. Returns the allowed calls, the denied calls and the first denial message.
     fn attack(&self, lab: &Lab, api: &Client) -> String {
         let (mut allowed, mut denied, mut why) = (Vec::new(), Vec::new(), None);
         for (name, answer) in self.calls(api) {
@@ -70,7 +70,7 @@ impl Scene {
                     denied.push(name);
                     why.get_or_insert(error.message);
                 }
-                // Whatever else it says, it has listened.
+                // Any other error means that authorization passed.
                 Ok(()) | Err(_) => allowed.push(name),
             }
         }
@@ -181,11 +181,11 @@ fn every_role_may_do_its_part_and_no_more() {
     let others = "queue `lab` does not take jobs of bob; `drigs queues -o wide` says whose";
     assert_eq!(submitted("--user bob --name bob"), Err(others.to_owned()));
 
-    // A user's jobs are that user's, whatever the request says.
+    // With a user token, the job belongs to the token's user, whichever user the request names.
     let filter = JobFilter { name: Some("new".into()), limit: 10, ..JobFilter::default() };
     let jobs = lab.wait(lab.client.jobs(filter, NOW)).unwrap().jobs;
     let owners: Vec<&str> = jobs.iter().map(|job| job.user.as_str()).collect();
-    assert_eq!(owners, ["bob", "ann"], "the admin's, and the user's");
+    assert_eq!(owners, ["bob", "ann"], "only the admin may submit as bob");
 }
 
 #[test]
@@ -205,13 +205,13 @@ fn whoever_has_no_good_token_is_told_nothing() {
 
     let brief = client(&lab, &token(&lab, "--user ann --role admin --name brief --expires 1ms"));
     let expired = "the token `brief` has expired: ask an admin for another";
-    wait_until("it is over", || lab.wait(brief.cluster()).is_err());
+    wait_until("the token has expired", || lab.wait(brief.cluster()).is_err());
     nothing(&brief, expired);
 
     let joins = client(&lab, &token(&lab, "--role worker --name rack"));
     nothing(&joins, "the token `rack` is for workers; it lets nobody ask for anything");
 
-    // What a controller says of a call that it passes on is only believed of controllers.
+    // Only controllers may mark a call as forwarded.
     let passing = Client::passing_on(Ways::Tcp, config(&lab, &good));
     let passing = lab.wait(async { passing }).unwrap();
     let refused = |api: &Client| lab.wait(api.cluster()).unwrap_err();
@@ -221,7 +221,7 @@ fn whoever_has_no_good_token_is_told_nothing() {
     assert!(lab.wait(ann.cluster()).is_ok());
     lab.done(&["token", "revoke", "ann"]);
     assert_eq!(refused(&ann), ApiError::new(ErrorKind::Denied, wrong));
-    assert_eq!(lab.job(scene.others).job.user.as_str(), "bob", "the cluster lives");
+    assert_eq!(lab.job(scene.others).job.user.as_str(), "bob", "the cluster still serves");
 }
 
 pub fn hello(worker: Uuid, name: &str) -> WorkerMessage {
@@ -249,7 +249,7 @@ pub fn hello(worker: Uuid, name: &str) -> WorkerMessage {
     }))
 }
 
-/// What the controller says to whoever shows `token` and claims to be `worker`.
+/// Opens a session as `worker` with `token`. Returns the session and the controller's first reply.
 async fn greet(address: &str, token: &str, worker: Uuid) -> Result<(Session, String), ApiError> {
     let mut session = HubClient::dial(address, Some(token)).await?.session().await?;
     let _ = session.outbound.send(hello(worker, &format!("w-{worker}"))).await;
@@ -279,7 +279,7 @@ fn a_worker_speaks_for_itself_alone() {
     let greeted = |token: &str, worker: usize| lab.wait(greet(&address, token, workers[worker]));
     let said = |token: &str, worker: usize| greeted(token, worker).map(|(_, said)| said);
 
-    // Nobody's word is taken but that of a token to join with, and only as often as it says.
+    // Enrolment needs a join token, and each new worker consumes one of its uses.
     let ann = token(&lab, "--user ann --role admin --name ann");
     let a_persons = "the token `ann` is a person's: workers join with one of `drigs token create --role worker`";
     assert_eq!(enrol(&ann, 0), Err(denied(a_persons)));
@@ -297,7 +297,7 @@ fn a_worker_speaks_for_itself_alone() {
     let joining = format!("this token is not that of worker {}: each needs its own", workers[0]);
     assert_eq!(said(&invitation, 0), Ok(joining));
 
-    // It asks for nothing that people ask for.
+    // A worker token allows no client call.
     let name = TokenName::of_worker(workers[0]);
     let answers = scene.attack(&lab, &client(&lab, &own[0]));
     assert!(answers.starts_with("may: \n"), "{answers}");
@@ -327,7 +327,7 @@ fn a_machine_joins_by_a_token_and_works_on_without_it() {
         let workers = lab.wait(lab.client.workers(NOW)).unwrap_or_default();
         workers.iter().any(|worker| worker.name == "joined" && worker.status == status)
     };
-    wait_until("it has joined", || is(&lab, "READY"));
+    wait_until("the worker has joined", || is(&lab, "READY"));
     let mode = fs::metadata(dir.join("token")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 
@@ -341,5 +341,5 @@ fn a_machine_joins_by_a_token_and_works_on_without_it() {
     let tokens = lab.wait(lab.client.tokens(NOW)).unwrap();
     let [own] = &tokens[..] else { panic!("{tokens:?}") };
     lab.done(&["token", "revoke", own.name.as_str()]);
-    wait_until("nobody listens to it any more", || is(&lab, "SILENT"));
+    wait_until("the worker is unreachable", || is(&lab, "SILENT"));
 }

@@ -1,4 +1,4 @@
-//! Backups, and clusters made from them, with real processes.
+//! Backup and restore, with real processes.
 
 use std::{fs, path::Path, process::Command};
 
@@ -18,7 +18,7 @@ fn any_controller_is_backed_up_while_it_works() {
         let file = lab.dir.path().join(format!("from-{id}.drigs")).display().to_string();
         let address = lab.address(&format!("controller-{id}"));
         // Followers may be an entry behind.
-        wait_until("it has all of them", || {
+        wait_until("the backup contains all jobs", || {
             let made = lab.done(&["-H", &address, "-o", "json", "cluster", "backup", &file]);
             made.contains("\"jobs_submitted\": 5")
         });
@@ -41,7 +41,7 @@ fn any_controller_is_backed_up_while_it_works() {
     assert_eq!(damaged.status.code(), Some(1));
     assert!(text(&damaged).contains("is not a sound backup"), "{}", text(&damaged));
 
-    // Of a stopped one, and not of one that runs.
+    // An offline backup requires a stopped controller.
     let dir = lab.place().join("controller-2").display().to_string();
     let file = lab.dir.path().join("offline.drigs").display().to_string();
     let busy = lab.drigs(&["cluster", "backup", "--data-dir", &dir, &file]);
@@ -72,12 +72,12 @@ fn a_backup_takes_the_place_of_no_device_pipe_or_link() {
                 _ => "in use",
             };
             assert!(text(&refused).contains(expected), "{name}: {}", text(&refused));
-            assert_eq!(kind(), before, "{name} is what it was");
+            assert_eq!(kind(), before, "{name} is unchanged");
         }
         let into = ["--data-dir", &name, "--id", "1", "--peers", "1=127.0.0.1:7070"];
         let refused = lab.drigs(&[&["cluster", "restore", "/does/not/exist"], &into[..]].concat());
         assert!(!refused.status.success(), "{}", text(&refused));
-        assert_eq!(kind(), before, "{name} is what it was");
+        assert_eq!(kind(), before, "{name} is unchanged");
     }
     assert_eq!(fs::read_to_string(&kept).unwrap(), "mine");
     let missing = lab.drigs(&["cluster", "inspect-backup", "/does/not/exist"]);
@@ -99,9 +99,9 @@ fn a_restored_cluster_runs_nothing_twice_that_may_still_run() {
     let backup = lab.dir.path().join("b.drigs").display().to_string();
     lab.done(&["cluster", "backup", &backup]);
 
-    // What happens after the backup is what the restored cluster does not know.
+    // The restored cluster will not know that this job started.
     lab.done(&["release", &waits.to_string()]);
-    wait_until("it runs", || lines(&waits_file).len() == 1);
+    wait_until("the job runs", || lines(&waits_file).len() == 1);
     let pid = |file: &std::path::Path, line: usize| -> u32 {
         lines(file)[line].split(' ').nth(1).unwrap().parse().unwrap()
     };
@@ -125,15 +125,15 @@ fn a_restored_cluster_runs_nothing_twice_that_may_still_run() {
         &[("--data-dir", dir.as_str()), ("--peers", &peers)],
     );
     lab.restart("restored");
-    // The worker comes over. What the backup knows of goes on; what it does not know of is stopped.
+    // The worker is adopted. Attempts in the backup keep running; later ones are stopped.
     lab.wait_for_state(runs, TaskState::Running);
     assert!(alive(pid(&runs_file, 0)));
     assert_eq!((lines(&runs_file).len(), lab.task(runs, 0).attempt), (1, 1));
-    wait_until("what nobody knows of is stopped", || !alive(future));
-    assert_eq!(lab.job(waits).job.status, TaskState::Pending, "it is held, as it was then");
+    wait_until("the unknown attempt is stopped", || !alive(future));
+    assert_eq!(lab.job(waits).job.status, TaskState::Pending, "the job is held, as in the backup");
     lab.done(&["release", &waits.to_string()]);
-    wait_until("it runs again", || lines(&waits_file).len() == 2);
-    assert!(lab.task(waits, 0).attempt > 1000, "its number may have been used");
+    wait_until("the job runs again", || lines(&waits_file).len() == 2);
+    assert!(lab.task(waits, 0).attempt > 1000, "attempt numbers that may be in use are skipped");
     assert!(!alive(future));
 }
 
@@ -154,13 +154,13 @@ fn snapshots_are_kept_by_count() {
         names
     };
     let mut seen = std::collections::BTreeSet::new();
-    wait_until("four were taken", || {
+    wait_until("four snapshots were taken", || {
         lab.submit(JobSpec { held: true, ..shell("one", "true") });
         seen.extend(names());
-        assert!(names().len() <= 3, "one more at most, while it is taken");
+        assert!(names().len() <= 3, "at most one extra snapshot exists during rotation");
         seen.len() >= 4
     });
-    wait_until("two are left", || names().len() == 2);
+    wait_until("two snapshots are left", || names().len() == 2);
     let newest = dir.join(names().pop().unwrap()).display().to_string();
     lab.done(&["cluster", "verify", &newest]);
 }

@@ -1,4 +1,4 @@
-//! Jobs that are ended and go on from where they were.
+//! Jobs that are interrupted and resume from a checkpoint.
 
 use std::path::{Path, PathBuf};
 
@@ -21,7 +21,7 @@ fn saved(dir: &Path) -> usize {
     std::fs::read_dir(dir).map_or(0, Iterator::count)
 }
 
-/// What its present attempt has printed.
+/// Returns the output of the job's current attempt.
 fn printed(lab: &Lab, job: JobId) -> String {
     lab.done(&["logs", &job.to_string()])
 }
@@ -38,14 +38,14 @@ fn a_killed_job_goes_on_from_its_newest_checkpoint() {
         String::from_utf8_lossy(&line).contains("resume.py")
             && String::from_utf8_lossy(&environment).contains(&place)
     });
-    signal(pid.expect("it runs"), "KILL");
+    signal(pid.expect("the process runs"), "KILL");
     lab.wait_for_state(job, TaskState::Completed);
     assert_eq!(lab.task(job, 0).attempt, 2);
     let printed = printed(&lab, job);
     assert!(printed.starts_with("begins with step 100\n"), "{printed}");
 }
 
-/// The job has no retries: what the machine's end costs it is the way to another.
+/// The job has no retries, so this also shows that moving off a terminating worker uses none.
 #[test]
 fn a_machine_that_ends_soon_gives_its_jobs_back() {
     let lab = Lab::start(&["--workers", "2"]);
@@ -54,19 +54,19 @@ fn a_machine_that_ends_soon_gives_its_jobs_back() {
     wait_until("there is a checkpoint", || saved(&dir) > 0);
     let first = lab.task(job, 0).worker_names[0].clone();
     signal(lab.pid(&first), "USR1");
-    wait_until("that is known", || lab.worker(&first).status == "UNWELL");
+    wait_until("the worker is unhealthy", || lab.worker(&first).status == "UNWELL");
     assert_eq!(lab.worker(&first).reason.as_deref(), Some("its machine ends soon"));
-    wait_until("it runs elsewhere", || {
+    wait_until("the job runs on another worker", || {
         lab.task(job, 0).worker_names.first().is_some_and(|name| *name != first)
     });
     lab.wait_for_state(job, TaskState::Completed);
     let printed = printed(&lab, job);
     let began =
         printed.lines().next().and_then(|line| line.rsplit(' ').next()?.parse::<u32>().ok());
-    assert!(began.is_some_and(|step| step > 100), "not asked before it was stopped: {printed}");
+    assert!(began.is_some_and(|step| step > 100), "no checkpoint before the stop: {printed}");
 }
 
-/// It would have a minute for its checkpoint, which nobody wants any more.
+/// The job has one minute for its checkpoint, but a cancelled job needs no checkpoint.
 #[test]
 fn one_that_is_cancelled_while_it_makes_room_ends_at_once() {
     let lab = Lab::start(&["--workers", "1"]);
@@ -76,9 +76,9 @@ fn one_that_is_cancelled_while_it_makes_room_ends_at_once() {
         file.display()
     );
     let job = lab.submit(saving(shell("deaf", &script)));
-    wait_until("it listens", || lines(&file).len() == 1);
+    wait_until("the trap is set", || lines(&file).len() == 1);
     signal(lab.pid("worker-1"), "USR1");
-    wait_until("it was asked", || lines(&file).len() == 2);
+    wait_until("the job got the checkpoint signal", || lines(&file).len() == 2);
     let began = std::time::Instant::now();
     lab.done(&["cancel", &job.to_string()]);
     lab.wait_for_state(job, TaskState::Cancelled);
@@ -103,7 +103,7 @@ fn a_gang_is_asked_on_all_of_its_machines() {
     );
     let spec = JobSpec { layout: Layout::Nodes(2), ..shell("gang", &script) };
     let job = lab.submit(saving(spec));
-    wait_until("both listen", || lines(&file).len() == 2);
+    wait_until("both traps are set", || lines(&file).len() == 2);
     signal(lab.pid(&lab.task(job, 0).worker_names[0]), "USR1");
     lab.wait_for_state(job, TaskState::Completed);
     let mut asked = lines(&file).split_off(2);

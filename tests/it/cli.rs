@@ -1,4 +1,4 @@
-//! `drigs` as people and scripts use it: real commands, one real cluster.
+//! The `drigs` command line against a real cluster.
 
 mod mistakes;
 
@@ -17,10 +17,10 @@ use tempfile::TempDir;
 
 use crate::lab::{DEADLINE, DRIGS, Lab, lines, signal, text, wait_until};
 
-/// One cluster for all tests of this file that run at one time; the last of them ends it.
+/// The cluster shared by the tests of this module that run concurrently. The last of them stops it.
 static LAB: Mutex<Weak<Lab>> = Mutex::new(Weak::new());
 
-/// A person with a shell on it, and a directory of their own.
+/// A user of the shared cluster, with a private working directory.
 pub struct Person {
     lab: Arc<Lab>,
     dir: TempDir,
@@ -43,7 +43,7 @@ impl Person {
 
     pub fn write(&self, name: &str, text: &str) -> String {
         let path = self.path(name);
-        fs::write(&path, text).expect("it is written");
+        fs::write(&path, text).expect("the file is writable");
         path.display().to_string()
     }
 
@@ -69,7 +69,7 @@ impl Person {
         ended(self.start(arguments))
     }
 
-    /// What it says when all is well.
+    /// Runs `drigs`, which must succeed, and returns its stdout.
     #[track_caller]
     fn says(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments);
@@ -77,7 +77,7 @@ impl Person {
         String::from_utf8(output.stdout).expect("UTF-8")
     }
 
-    /// Submits, and gives the id that `--parsable` prints alone.
+    /// Submits a job and returns the id that `--parsable` prints.
     #[track_caller]
     fn submit(&self, arguments: &[&str]) -> String {
         let words: Vec<&str> = ["submit", "--parsable"].iter().chain(arguments).copied().collect();
@@ -87,7 +87,7 @@ impl Person {
         id.to_owned()
     }
 
-    /// Submits a line for a shell.
+    /// Submits `script` as a shell command.
     #[track_caller]
     fn shell(&self, script: &str) -> String {
         self.submit(&["--", "sh", "-c", script])
@@ -105,7 +105,7 @@ impl Person {
     }
 }
 
-/// However it ends, it ends in time.
+/// Waits for `child` to exit. Kills it and panics after `DEADLINE`.
 #[track_caller]
 fn ended(child: Child) -> Output {
     let pid = child.id();
@@ -114,9 +114,9 @@ fn ended(child: Child) -> Output {
     done.recv_timeout(DEADLINE)
         .unwrap_or_else(|_| {
             signal(pid, "KILL");
-            panic!("it does not end by itself")
+            panic!("the process did not exit in time")
         })
-        .expect("it is ours")
+        .expect("a child process")
 }
 
 #[test]
@@ -131,8 +131,8 @@ fn a_tour() {
     let mut follower = me.start(&["logs", "-f", &job]);
     let mut output = BufReader::new(follower.stdout.take().expect("piped"));
     let mut line = String::new();
-    output.read_line(&mut line).expect("it prints");
-    assert_eq!(line, "first\n", "what it writes is shown while it runs");
+    output.read_line(&mut line).expect("a line of output");
+    assert_eq!(line, "first\n", "output is visible while the job runs");
 
     let listed = me.says(&["jobs", "--name", "tour"]);
     assert!(listed.contains("tour") && listed.contains("RUNNING"), "{listed}");
@@ -143,13 +143,13 @@ fn a_tour() {
     assert!(explained.contains("runs on worker-"), "{explained}");
     assert!(me.says(&["status"]).contains("2 of 2 ready"));
 
-    fs::write(&go, "").expect("it is written");
+    fs::write(&go, "").expect("the file is writable");
     let waited = me.run(&["wait", &job]);
     assert_eq!(waited.status.code(), Some(7), "{}", text(&waited));
     let mut rest = String::new();
-    output.read_to_string(&mut rest).expect("it ends");
+    output.read_to_string(&mut rest).expect("the output is readable");
     assert_eq!(rest, "last\n");
-    assert!(ended(follower).status.success(), "following ends well when the job is over");
+    assert!(ended(follower).status.success(), "`logs -f` succeeds when the job finishes");
     assert_eq!(me.says(&["logs", "-n", "1", &job]), "last\n");
     let explained = me.says(&["explain", &job]);
     assert!(explained.starts_with(&format!("job {job} is FAILED (EXIT)\n")), "{explained}");
@@ -159,7 +159,7 @@ fn a_tour() {
 #[test]
 fn what_people_do_to_jobs() {
     let me = Person::new();
-    // Held, looked at, let go.
+    // Hold, explain, release.
     let held = me.submit(&["--hold", "--", "true"]);
     let explained = me.says(&["explain", &held]);
     assert!(explained.contains("is PENDING (HELD)"), "{explained}");
@@ -167,7 +167,7 @@ fn what_people_do_to_jobs() {
     me.says(&["release", &held]);
     assert!(me.run(&["wait", &held]).status.success());
 
-    // Too large for any worker: it waits, says so, and can be held and cancelled.
+    // A job too large for any worker waits as infeasible, and can be held and cancelled.
     let waits = me.submit(&["-c", "64", "--", "true"]);
     let explained = me.says(&["explain", &waits]);
     assert!(explained.contains("INFEASIBLE"), "{explained}");
@@ -177,12 +177,12 @@ fn what_people_do_to_jobs() {
     assert_eq!(me.run(&["wait", &waits]).status.code(), Some(1));
     assert!(me.says(&["explain", &waits]).contains("is CANCELLED"));
 
-    // Run again from the start, and ended while it runs.
+    // Requeue a running job, then cancel it.
     let starts = me.path("starts");
     let again = me.shell(&format!("echo x >> '{}'; sleep 1000", starts.display()));
-    wait_until("it runs", || lines(&starts).len() == 1);
+    wait_until("the job runs", || lines(&starts).len() == 1);
     me.says(&["requeue", &again]);
-    wait_until("it runs again", || lines(&starts).len() == 2);
+    wait_until("the job runs again", || lines(&starts).len() == 2);
     me.wait_for_state(&again, "RUNNING");
     let cancelled = Instant::now();
     me.says(&["cancel", &again]);
@@ -201,13 +201,13 @@ fn submit_and_wait_ends_as_the_job_does() {
         assert_eq!(output.status.code(), Some(code), "{script}: {}", text(&output));
     }
     let output = me.run(&["submit", "--wait", "-t", "1s", "--grace", "1", "--", "sleep", "1000"]);
-    assert_ne!(output.status.code(), Some(0), "its time was up");
+    assert_ne!(output.status.code(), Some(0), "the job exceeded its time limit");
     assert!(text(&output).contains("TIMEOUT"), "{}", text(&output));
     // Ctrl-C ends the waiting, not the job.
     let job = me.shell("sleep 1000");
     let waiting = me.start(&["wait", &job]);
     me.wait_for_state(&job, "RUNNING");
-    // Before it listens for signals one would just kill it; either way a shell is told 130.
+    // If the handler is not installed yet, SIGINT kills the process. A shell sees 130 either way.
     signal(waiting.id(), "INT");
     assert_eq!(shell_code(&ended(waiting)), 130);
     assert_eq!(me.json(&["inspect", &job])["status"], "RUNNING");
@@ -242,10 +242,10 @@ fn output_says_when_it_came() {
     assert!(between >= 1, "{printed}");
 }
 
-/// What `$?` shows.
+/// Returns the exit status as a shell's `$?` shows it.
 fn shell_code(output: &Output) -> i32 {
     let status = output.status;
-    status.code().unwrap_or_else(|| 128 + status.signal().expect("one of the two"))
+    status.code().unwrap_or_else(|| 128 + status.signal().expect("an exit code or a signal"))
 }
 
 #[test]
@@ -330,7 +330,7 @@ fn workers_are_taken_out_and_back_in() {
         let all = all.as_array().expect("a list").clone();
         all.into_iter().find(|row| row["name"] == name).map(|row| row["status"].clone())
     };
-    // A worker of its own, so that others who use the cluster meanwhile do not miss it.
+    // Use an extra worker, so that concurrent tests are not affected.
     let dir = me.path("extra");
     let token = me.write("token", &me.lab.token);
     let start = || {
@@ -347,19 +347,19 @@ fn workers_are_taken_out_and_back_in() {
             .expect("drigs starts")
     };
     let mut agent = start();
-    wait_until("it joins", || status("extra") == Some("READY".into()));
+    wait_until("the worker has joined", || status("extra") == Some("READY".into()));
     me.says(&["worker", "drain", "extra", "--reason", "new fans"]);
-    wait_until("it is drained", || status("extra") == Some("DRAINED".into()));
+    wait_until("the worker is drained", || status("extra") == Some("DRAINED".into()));
     assert!(me.says(&["workers", "-o", "wide"]).contains("new fans"));
     let job = me.submit(&["-l", "only=here", "--", "true"]);
     let explained = me.says(&["explain", &job]);
     assert!(explained.contains("extra") || explained.contains("drain"), "{explained}");
     me.says(&["worker", "resume", "extra"]);
-    assert!(me.run(&["wait", &job]).status.success(), "it runs there once it may");
+    assert!(me.run(&["wait", &job]).status.success(), "the job runs after the worker resumes");
 
     signal(agent.id(), "TERM");
-    agent.wait().expect("it is ours");
-    wait_until("it is missed", || status("extra") != Some("READY".into()));
+    agent.wait().expect("a child process");
+    wait_until("the worker is no longer ready", || status("extra") != Some("READY".into()));
     me.says(&["worker", "forget", "extra", "--yes"]);
     assert_eq!(status("extra"), None);
 }
@@ -370,11 +370,11 @@ fn a_watch_ends_with_ctrl_c() {
     for verb in [&["jobs", "-a"][..], &["workers"], &["status"], &["cluster", "status"]] {
         let mut watch = me.start(&[verb, &["--watch", "0.1"]].concat());
         let mut shown = BufReader::new(watch.stdout.take().expect("piped")).lines();
-        let first = shown.next().expect("it shows something").expect("UTF-8");
-        // Others use the cluster meanwhile, so only how it begins is the same.
-        let begins = first.split_whitespace().next().expect("it begins with a word").to_owned();
+        let first = shown.next().expect("a line of output").expect("UTF-8");
+        // Concurrent tests change the cluster, so only the first word repeats.
+        let begins = first.split_whitespace().next().expect("a non-empty line").to_owned();
         let again = shown.find(|line| line.as_ref().is_ok_and(|line| line.starts_with(&begins)));
-        assert!(again.is_some(), "{verb:?} shows it again");
+        assert!(again.is_some(), "{verb:?} refreshes");
         signal(watch.id(), "INT");
         let output = ended(watch);
         assert_eq!(output.status.code(), Some(130), "{verb:?}: {}", text(&output));
@@ -405,7 +405,7 @@ fn help_completions_and_the_lab() {
             assert!(script.contains(word), "{shell} does not know {word}");
         }
         let file = me.write(shell, &script);
-        // Each shell reads its own; one that is not installed here reads none.
+        // Each shell checks the syntax of its completion script.
         match Command::new(shell).args(["-n", &file]).output() {
             Ok(output) => assert!(output.status.success(), "{shell}: {}", text(&output)),
             Err(_) => assert_ne!(shell, "bash", "bash is needed to check its completions"),
@@ -445,7 +445,7 @@ fn a_lab_is_started_once_and_stopped_by_name() {
     for word in ["a lab runs in", "already", "drigs lab stop --dir"] {
         assert!(text(&second).contains(word), "`{word}` is missing in: {}", text(&second));
     }
-    assert!(pids.iter().all(|pid| crate::lab::alive(*pid)), "the first one goes on");
+    assert!(pids.iter().all(|pid| crate::lab::alive(*pid)), "the first lab keeps running");
     let began = Instant::now();
     let stopped = lab.drigs(&["lab", "stop", "--dir", &place]);
     assert!(stopped.status.success(), "{}", text(&stopped));

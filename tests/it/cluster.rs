@@ -1,4 +1,4 @@
-//! Disasters with real processes: three controllers, workers, kill -9.
+//! Failures of real controller and worker processes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,14 +15,14 @@ use drigs::rpc::api::{Api, WorkerAction};
 
 use crate::lab::{Lab, alive, exit_code, lines, shell, signal, text, wait_until};
 
-/// A short lease, so that what takes leases does not take minutes.
+/// A short lease, so that tests of lease expiry finish quickly.
 const LEASE: Duration = Duration::from_secs(4);
 
 fn lab(workers: &str) -> Lab {
     Lab::start(&["--workers", workers, "--lease", "4s"])
 }
 
-/// A job whose every start adds a line with its attempt's name to a file.
+/// Returns a job that appends its attempt id and pid to a file at every start, and that file.
 fn witnessed(lab: &Lab, name: &str, then: &str) -> (JobSpec, PathBuf) {
     let file = lab.dir.path().join(format!("witness-{name}"));
     let script = format!("echo $DRIGS_ATTEMPT_ID $$ >> '{}'; {then}", file.display());
@@ -36,10 +36,10 @@ fn an_agent_that_is_killed_finds_its_jobs_again_and_reports_each_end_once() {
     let (short, short_file) = witnessed(&lab, "short", "sleep 1.5");
     let long = lab.submit(long);
     let short = lab.submit(short);
-    wait_until("both run", || lines(&long_file).len() + lines(&short_file).len() == 2);
+    wait_until("both jobs run", || lines(&long_file).len() + lines(&short_file).len() == 2);
 
     lab.kill("worker-1");
-    // The short one ends while nobody is there to see it.
+    // The short job exits while the agent is down.
     let pid: u32 = lines(&short_file)[0].split(' ').nth(1).unwrap().parse().unwrap();
     wait_until("the short job ends", || !alive(pid));
     lab.restart("worker-1");
@@ -70,7 +70,7 @@ fn a_lost_machines_jobs_run_elsewhere_when_their_time_is_up_and_not_before() {
     });
     let (spec, kept_file) = witnessed(&lab, "kept", "sleep 1000");
     let waits = lab.submit(JobSpec { lost_after: Some(LostAfter::Keep), ..spec });
-    wait_until("both run", || lines(&file).len() + lines(&kept_file).len() == 2);
+    wait_until("both jobs run", || lines(&file).len() + lines(&kept_file).len() == 2);
     lab.wait(lab.client.act_on_worker(String::from("worker-2"), WorkerAction::Resume)).unwrap();
 
     let lost_at = Instant::now();
@@ -80,16 +80,16 @@ fn a_lost_machines_jobs_run_elsewhere_when_their_time_is_up_and_not_before() {
     let why = String::from_utf8_lossy(&why.stdout).into_owned();
     assert!(why.contains("worker-1") && why.contains("forget"), "explain says:\n{why}");
 
-    wait_until("it runs elsewhere", || lines(&file).len() == 2);
+    wait_until("the job runs on another worker", || lines(&file).len() == 2);
     let took = lost_at.elapsed();
     assert!(took > lost_after + LEASE, "it was started after {took:?}, too soon");
     assert_eq!(lab.task(moves, 0).worker_names, ["worker-2"]);
     assert_eq!(lab.task(moves, 0).attempt, 2);
 
-    assert_eq!(lines(&kept_file).len(), 1, "the other one waits for a word");
+    assert_eq!(lines(&kept_file).len(), 1, "the `keep` job waits for `worker forget`");
     lab.wait(lab.client.act_on_worker(String::from("worker-1"), WorkerAction::Forget)).unwrap();
-    wait_until("the other one runs as well", || lines(&kept_file).len() == 2);
-    assert_eq!(lines(&file).len(), 2, "and none runs a third time");
+    wait_until("the `keep` job restarts", || lines(&kept_file).len() == 2);
+    assert_eq!(lines(&file).len(), 2, "no job runs a third time");
 }
 
 #[test]
@@ -105,11 +105,11 @@ fn a_worker_that_nobody_hears_ends_its_job_before_it_starts_elsewhere() {
         ..shell("beats", &script)
     };
     let job = lab.submit(spec);
-    wait_until("it beats", || !lines(&beats).is_empty());
+    wait_until("the job writes heartbeats", || !lines(&beats).is_empty());
     let first = lab.task(job, 0).worker_names[0].clone();
-    // The agent is as good as cut off; its shims and the job are not.
+    // Freezing the agent acts like a partition. The shim and the job keep running.
     signal(lab.pid(&first), "STOP");
-    wait_until("it beats elsewhere", || beats_by_attempt(&beats).len() == 2);
+    wait_until("a second attempt writes heartbeats", || beats_by_attempt(&beats).len() == 2);
     let beats = beats_by_attempt(&beats);
     let ends: Vec<u128> = beats.values().map(|times| *times.last().unwrap()).collect();
     let starts: Vec<u128> = beats.values().map(|times| times[0]).collect();
@@ -123,7 +123,7 @@ fn a_worker_that_nobody_hears_ends_its_job_before_it_starts_elsewhere() {
     signal(lab.pid(&first), "CONT");
     let row = || lab.worker(&first);
     wait_until("the worker is back", || row().status == "READY");
-    assert_eq!(lab.task(job, 0).attempt, 2, "and did not bring the old attempt back");
+    assert_eq!(lab.task(job, 0).attempt, 2, "the old attempt did not come back");
 }
 
 #[test]
@@ -138,10 +138,10 @@ fn a_handover_to_a_stopped_controller_ends_and_writes_go_on() {
     assert_ne!(asked.status.code(), Some(0), "{}", text(&asked));
     assert_eq!(text(&asked).lines().count(), 1, "{}", text(&asked));
     held("after");
-    // Nor is it chosen by a leader that ends.
+    // A leader that shuts down must not hand over to the frozen controller either.
     let ends = lab.pid(&format!("controller-{}", lab.leader()));
     signal(ends, "TERM");
-    wait_until("it has ended", || !alive(ends));
+    wait_until("the leader has exited", || !alive(ends));
     signal(lab.pid(&format!("controller-{stopped}")), "CONT");
     held("after the end");
     for job in 1..=3 {
@@ -158,7 +158,7 @@ fn an_outage_of_all_controllers_loses_nothing_and_touches_no_job() {
             (lab.submit(JobSpec { request: half_a_core(), ..spec }), file)
         })
         .collect();
-    wait_until("all run", || running.iter().all(|(_, file)| lines(file).len() == 1));
+    wait_until("all jobs run", || running.iter().all(|(_, file)| lines(file).len() == 1));
     let queued: Vec<JobId> = (0..200)
         .map(|number| {
             lab.submit(JobSpec { held: true, ..shell(&format!("queued-{number}"), "true") })
@@ -174,7 +174,7 @@ fn an_outage_of_all_controllers_loses_nothing_and_touches_no_job() {
     let after = lab.submit(shell("after", "true"));
     lab.wait_for_state(after, TaskState::Completed);
     for job in queued {
-        assert_eq!(lab.job(job).job.status, TaskState::Pending, "job {job} is where it was");
+        assert_eq!(lab.job(job).job.status, TaskState::Pending, "job {job} is still held");
     }
     for (job, file) in running {
         lab.wait_for_state(job, TaskState::Running);
@@ -202,14 +202,14 @@ fn a_killed_leader_loses_no_acknowledged_submission_and_starts_none_twice() {
             }
         }
     }
-    assert_eq!(acknowledged.len(), 60, "each has a job of its own");
+    assert_eq!(acknowledged.len(), 60, "each submission created one job");
     for job in &acknowledged {
         lab.wait_for_state(*job, TaskState::Completed);
     }
     let files: Vec<_> =
         fs::read_dir(&witness).unwrap().map(|entry| entry.unwrap().path()).collect();
-    assert_eq!(files.len(), 60, "all ran");
-    assert!(files.iter().all(|file| lines(file).len() == 1), "and none twice");
+    assert_eq!(files.len(), 60, "every job ran");
+    assert!(files.iter().all(|file| lines(file).len() == 1), "no job ran twice");
 }
 
 #[test]
@@ -224,13 +224,13 @@ fn a_leader_says_once_who_is_out_of_reach_and_once_when_that_is_over() {
         log.lines().filter(line).count()
     };
     signal(lab.pid(&format!("controller-{away}")), "STOP");
-    wait_until("it is told", || told(&log(), "out of reach") > 0);
+    wait_until("the outage is logged", || told(&log(), "out of reach") > 0);
     signal(lab.pid(&format!("controller-{away}")), "CONT");
-    wait_until("its return is told", || told(&log(), "in reach again") > 0);
+    wait_until("the recovery is logged", || told(&log(), "in reach again") > 0);
     let log = log();
     assert_eq!(told(&log, "out of reach"), 1);
     let lines = log.lines().count() - before;
-    assert!(lines < 30, "many tries, but few lines: {log}");
+    assert!(lines < 30, "retries flood the log: {log}");
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn a_leader_that_is_asked_to_end_hands_over_and_no_client_sees_an_error() {
         for _ in 0..10 {
             lab.submit(shell("during", "true"));
         }
-        wait_until("it ends", || !alive(lab.pid(&leader)));
+        wait_until("the leader has exited", || !alive(lab.pid(&leader)));
         lab.kill(&leader);
         lab.restart(&leader);
         wait_until("all three are members again", || {
@@ -293,7 +293,7 @@ pub fn kill_machine(lab: &mut Lab, name: &str) {
     doomed.iter().for_each(|pid| signal(*pid, "KILL"));
 }
 
-/// Every process: its pid, its parent's, and where it is at home.
+/// Returns the pid, parent pid and working directory of every process.
 pub fn processes() -> impl Iterator<Item = (u32, u32, PathBuf)> {
     fs::read_dir("/proc").unwrap().filter_map(|entry| {
         let path = entry.ok()?.path();
@@ -304,7 +304,7 @@ pub fn processes() -> impl Iterator<Item = (u32, u32, PathBuf)> {
     })
 }
 
-/// When each attempt beat.
+/// Returns the heartbeat times of each attempt.
 fn beats_by_attempt(file: &std::path::Path) -> BTreeMap<String, Vec<u128>> {
     let mut beats: BTreeMap<String, Vec<u128>> = BTreeMap::new();
     for line in lines(file) {
@@ -315,7 +315,7 @@ fn beats_by_attempt(file: &std::path::Path) -> BTreeMap<String, Vec<u128>> {
     beats
 }
 
-/// Controllers that stand still, as if cut off: no connection breaks, and nobody answers.
+/// Controllers frozen with SIGSTOP until this value is dropped. As in a partition, connections stay open but get no reply.
 struct Stopped(Vec<u32>);
 
 impl Stopped {
@@ -336,7 +336,7 @@ impl Drop for Stopped {
 #[test]
 fn an_isolated_leader_says_so_and_ends_when_told() {
     let lab = Lab::start(&["--workers", "1", "--cpus", "1", "--lease", "4s"]);
-    // Something to decide, so that the leader's own loop waits for a quorum too.
+    // Queue a job, so that the leader's scheduling loop also blocks on the quorum.
     let runs = lab.submit(shell("runs", "sleep 3"));
     lab.wait_for_state(runs, TaskState::Running);
     lab.submit(shell("waits", "true"));
@@ -361,12 +361,12 @@ fn an_isolated_leader_says_so_and_ends_when_told() {
         assert!(began.elapsed() < Duration::from_secs(14), "{ask:?} took {:?}", began.elapsed());
     }
     let stale = lab.drigs(&["-H", &address, "--stale", "jobs"]);
-    assert!(stale.status.success(), "what it knows, it still says");
+    assert!(stale.status.success(), "stale reads still work");
 
     let began = Instant::now();
     let pid = lab.pid(&leader);
     signal(pid, "TERM");
-    wait_until("it ends", || !alive(pid));
+    wait_until("the leader has exited", || !alive(pid));
     assert!(began.elapsed() < Duration::from_secs(8), "it took {:?}", began.elapsed());
 }
 
@@ -386,17 +386,17 @@ fn all_controllers_end_at_once() {
     let pids: Vec<u32> = (1..=3).map(|id| lab.pid(&format!("controller-{id}"))).collect();
     let began = Instant::now();
     pids.iter().for_each(|pid| signal(*pid, "TERM"));
-    wait_until("they end", || pids.iter().all(|pid| !alive(*pid)));
+    wait_until("all controllers have exited", || pids.iter().all(|pid| !alive(*pid)));
     let took = began.elapsed();
     follower.kill().unwrap();
     follower.wait().unwrap();
     assert!(took < Duration::from_secs(8), "it took {took:?}");
 }
 
-/// Where a controller of the lab listens.
+/// Returns the gRPC address of a controller.
 fn address_of(lab: &Lab, name: &str) -> String {
     let words = lab.command(name);
-    let place = words.iter().position(|word| word == "--listen").expect("the lab says where");
+    let place = words.iter().position(|word| word == "--listen").expect("the command has --listen");
     words[place + 1].clone()
 }
 
@@ -409,7 +409,7 @@ fn a_leader_that_started_just_now_tells_what_was_before() {
     let name = format!("controller-{follower}");
     lab.kill(&name);
     lab.restart(&name);
-    wait_until("it leads", || {
+    wait_until("the restarted controller leads", || {
         lab.drigs(&["cluster", "transfer-leader", &follower.to_string()]);
         lab.leader() == follower
     });
@@ -419,7 +419,7 @@ fn a_leader_that_started_just_now_tells_what_was_before() {
 
 #[test]
 fn a_leader_whose_process_is_gone_is_not_waited_for() {
-    // Longer than anybody here waits for anything.
+    // The election timeout is longer than every deadline in this test.
     let env = [("DRIGS_ELECTION_MIN", "5m"), ("DRIGS_ELECTION_MAX", "10m")];
     let mut lab = Lab::start_with(&["--workers", "0", "--lease", "1h"], &env);
     // The lab serves once a majority has the log, but both followers are needed after the kill.
@@ -443,10 +443,10 @@ fn one_that_is_left_alone_says_what_it_knows_and_what_is_missing() {
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
 
     others.iter().for_each(|id| lab.kill(&format!("controller-{id}")));
-    wait_until("the leader misses the others", || {
+    wait_until("the leader has lost its quorum", || {
         says(&lab, &["cluster", "status"]).contains("(no quorum: 1 of 3 voters answer)")
     });
-    wait_until("a client hears of it", || says(&lab, &submit).contains("(no quorum: "));
+    wait_until("clients see the lost quorum", || says(&lab, &submit).contains("(no quorum: "));
 
     let last = format!("controller-{}", others[0]);
     lab.restart(&last);
@@ -454,13 +454,13 @@ fn one_that_is_left_alone_says_what_it_knows_and_what_is_missing() {
     // The restarted controller may have won an election.
     let leader = lab.leader();
     lab.kill(&format!("controller-{leader}"));
-    wait_until("a client hears that nobody leads", || {
+    wait_until("clients see that there is no leader", || {
         let refused = lab.drigs(&submit);
         refused.status.code() == Some(4) && text(&refused).contains("(no leader: ")
     });
     let cluster = says(&lab, &["--stale", "cluster", "status"]);
     assert!(cluster.contains(": no leader in term "), "{cluster}");
-    assert_eq!(cluster.matches(" no ").count(), 3, "two are out of reach: {cluster}");
+    assert_eq!(cluster.matches(" no ").count(), 3, "two members are unreachable: {cluster}");
     let status = says(&lab, &["--stale", "status"]);
     assert!(status.contains("1 of 3 reachable, no leader"), "{status}");
 }
@@ -478,7 +478,7 @@ fn output_is_followed_through_the_death_of_a_leader_and_of_an_agent() {
     let mut output = BufReader::new(follower.stdout.take().expect("piped"));
     let mut line_is = |wanted: &str| {
         let mut line = String::new();
-        output.read_line(&mut line).expect("it prints");
+        output.read_line(&mut line).expect("a line of output");
         assert_eq!(line.trim_end(), wanted);
     };
     line_is("a");
@@ -501,8 +501,8 @@ fn output_is_followed_through_the_death_of_a_leader_and_of_an_agent() {
 fn all_are_seen_at_once_and_who_hears_no_leader_is_not_well() {
     let lab = Lab::start(&["--workers", "0", "--lease", "4s"]);
     lab.submit(JobSpec { held: true, ..shell("held", "true") });
-    wait_until("all three say the same of themselves", || {
-        let view = lab.wait(lab.client.cluster()).expect("it is answered");
+    wait_until("all members report the same version and state hash", || {
+        let view = lab.wait(lab.client.cluster()).expect("a response");
         let hashes: BTreeSet<_> = view.members.iter().map(|member| &member.state_hash).collect();
         let version = Some(env!("CARGO_PKG_VERSION").to_owned());
         view.members.len() == 3
@@ -512,27 +512,27 @@ fn all_are_seen_at_once_and_who_hears_no_leader_is_not_well() {
     });
 
     let leader = lab.leader();
-    let follower = (1..=3).find(|id| *id != leader).expect("there are three");
+    let follower = (1..=3).find(|id| *id != leader).expect("a follower exists");
     let http = lab.flag(&format!("controller-{follower}"), "--http");
     assert_eq!(health(&http), 200);
     let others = (1..=3).filter(|id| *id != follower);
     let pids: Vec<u32> = others.map(|id| lab.pid(&format!("controller-{id}"))).collect();
     pids.iter().for_each(|pid| signal(*pid, "STOP"));
     let _stopped = Stopped(pids);
-    wait_until("it misses the leader", || health(&http) == 503);
+    wait_until("the follower is unhealthy", || health(&http) == 503);
 }
 
-/// The code of an HTTP answer.
+/// Returns the HTTP status of `/v1/health`.
 fn health(address: &str) -> u16 {
-    let mut stream = std::net::TcpStream::connect(address).expect("it listens");
+    let mut stream = std::net::TcpStream::connect(address).expect("the server listens");
     stream.set_read_timeout(Some(crate::lab::DEADLINE)).unwrap();
-    write!(stream, "GET /v1/health HTTP/1.0\r\n\r\n").expect("it hears");
+    write!(stream, "GET /v1/health HTTP/1.0\r\n\r\n").expect("the request is sent");
     let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("it answers");
+    stream.read_to_string(&mut answer).expect("a response");
     answer.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("HTTP/1.0 CODE")
 }
 
-/// The output is on its worker, and that is gone for good.
+/// The full output exists only on the worker, which never returns.
 #[test]
 fn what_was_printed_last_outlives_its_machine() {
     let mut lab = lab("1");

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use crate::lab::{Lab, lines, shell, wait_until};
 
 const IMAGE: &str = "drigs-test-busybox";
-/// In place of PyTorch's: says what it was told, and becomes the ranks' program.
+/// A stand-in for `torchrun` that prints its arguments and executes the job's program.
 const TORCHRUN: &str =
     "#!/bin/sh\necho $@\nwhile [ $1 != --no_python ]; do shift; done\nshift\nexec \"$@\"\n";
 
@@ -26,7 +26,7 @@ struct Daemon {
 }
 
 impl Daemon {
-    /// `None` where none can run.
+    /// Reports a skipped test and returns `None` if dockerd cannot run.
     fn start() -> Option<Daemon> {
         if !rustix::process::geteuid().is_root() || !Path::new("/bin/busybox").exists() {
             crate::skip(
@@ -46,7 +46,7 @@ impl Daemon {
         if daemon.docker(&["version"]).is_none() {
             let log = fs::read_to_string(daemon.dir.path().join("log")).unwrap_or_default();
             crate::skip(&format!(
-                "dockerd can not run here: {}",
+                "dockerd cannot run here: {}",
                 log.lines().last().unwrap_or("it ended")
             ));
             return None;
@@ -59,7 +59,7 @@ impl Daemon {
         format!("unix://{}/docker.sock", self.dir.path().display())
     }
 
-    /// What it prints, if it succeeds.
+    /// Runs `docker` and returns its stdout if it succeeds.
     fn docker(&self, words: &[&str]) -> Option<String> {
         let output =
             Command::new("docker").env("DOCKER_HOST", self.host()).args(words).output().ok()?;
@@ -124,7 +124,7 @@ fn serve(dir: &Path) -> std::io::Result<Child> {
         .spawn()
 }
 
-/// `script` in a container that sees the lab's directory.
+/// Returns a job that runs `script` in a container with the lab's directory mounted.
 fn contained(lab: &Lab, script: &str) -> JobSpec {
     let dir = lab.dir.path().display().to_string();
     let container = Container {
@@ -144,7 +144,7 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
     let Some(mut daemon) = Daemon::start() else { return };
     let mut lab = daemon.lab();
 
-    // Output and exit code come through, also when the agent and all controllers were away.
+    // Output and exit code survive an outage of the agent and all controllers.
     let file = lab.dir.path().join("witness");
     let script = format!(
         "echo $DRIGS_ATTEMPT_ID $KEY >> '{0}'; while [ ! -e '{0}.go' ]; do sleep 0.1; done; echo done; exit 3",
@@ -153,27 +153,27 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
     let mut spec = contained(&lab, &script);
     spec.env.insert("KEY".to_owned(), "secret".to_owned());
     let job = lab.submit(spec);
-    wait_until("it runs", || lines(&file).len() == 1);
+    wait_until("the job runs", || lines(&file).len() == 1);
     assert_eq!(lines(&file), [format!("{job}.0.1 secret")]);
     let all = ["worker-1", "controller-1", "controller-2", "controller-3"];
     all.iter().for_each(|name| lab.kill(name));
     fs::write(file.with_extension("go"), "").unwrap();
-    wait_until("it ends while nobody sees it", || daemon.containers() == 0);
+    wait_until("the container exits during the outage", || daemon.containers() == 0);
     all.iter().for_each(|name| lab.restart(name));
     lab.wait_for_state(job, TaskState::Failed);
     assert_eq!(lab.task(job, 0).ended.unwrap().exit_code, Some(3));
     assert_eq!(lab.done(&["logs", &job.to_string()]), "done\n");
 
-    // Cancelled, it is gone at the latest after its grace, even if it does not listen.
+    // A cancelled container that ignores SIGTERM is removed after its grace period.
     let mut spec = contained(&lab, "trap '' TERM; echo up; while true; do sleep 0.1; done");
     spec.stop.grace = drigs::model::Millis::from_secs(1);
     let job = lab.submit(spec);
-    wait_until("it runs", || lab.drigs(&["logs", &job.to_string()]).stdout == b"up\n");
+    wait_until("the job runs", || lab.drigs(&["logs", &job.to_string()]).stdout == b"up\n");
     lab.done(&["cancel", &job.to_string()]);
     lab.wait_for_state(job, TaskState::Cancelled);
-    assert_eq!(daemon.containers(), 0, "nothing of it is left when it counts as over");
+    assert_eq!(daemon.containers(), 0, "a finished job leaves no container");
 
-    // What Docker refuses is told in its words.
+    // Docker's own error message reaches the user.
     let mut spec = contained(&lab, "true");
     spec.container.as_mut().unwrap().image = "No/Image".to_owned();
     let job = lab.submit(spec);
@@ -182,7 +182,7 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
     assert_eq!(ended.reason, "START_FAILED");
     assert!(ended.message.unwrap().contains("must be lowercase"));
 
-    // An image that is not here, and is not to be fetched.
+    // A missing image with the pull policy `never`.
     let mut spec = contained(&lab, "true");
     let container = spec.container.as_mut().unwrap();
     (container.image, container.pull) = ("not-here".to_owned(), Pull::Never);
@@ -190,7 +190,7 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
     lab.wait_for_state(job, TaskState::Failed);
     assert!(lab.task(job, 0).ended.unwrap().message.unwrap().contains("No such image"));
 
-    // What a container is held to.
+    // Ulimits and the size of /dev/shm.
     let mut spec = contained(&lab, "ulimit -n; busybox df -m /dev/shm | busybox tail -n 1");
     let container = spec.container.as_mut().unwrap();
     container.shm_size = Some(Bytes::from_mib(96));
@@ -219,26 +219,26 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
     assert!(said.starts_with("--nnodes 1 --node_rank 0 --nproc_per_node 2"), "{said}");
     assert!(said.ends_with("\n0 of 1\n"), "{said}");
 
-    // A daemon that is restarted ends its containers; they run again, at no cost of the job's retries.
+    // A daemon restart kills the containers. Their jobs restart without using a retry.
     let file = lab.dir.path().join("again");
     let script = format!(
         "echo $DRIGS_ATTEMPT_ID >> '{0}'; while [ ! -e '{0}.go' ]; do sleep 0.1; done",
         file.display()
     );
     let job = lab.submit(JobSpec { retry: Retry::default(), ..contained(&lab, &script) });
-    wait_until("it runs", || lines(&file).len() == 1);
+    wait_until("the job runs", || lines(&file).len() == 1);
     daemon.restart();
-    wait_until("it runs again", || lines(&file).len() == 2);
+    wait_until("the job runs again", || lines(&file).len() == 2);
     fs::write(file.with_extension("go"), "").unwrap();
     lab.wait_for_state(job, TaskState::Completed);
 
-    // One whose GPUs are taken away while it runs is made anew, at no cost either.
+    // A container that loses access to its GPUs is recreated, also without using a retry.
     let lost =
         "[ $DRIGS_ATTEMPT = 2 ] || { echo Failed to initialize NVML: Unknown Error; exit 1; }";
     let job = lab.submit(contained(&lab, lost));
     lab.wait_for_state(job, TaskState::Completed);
 
-    // Whom the kernel has killed for want of memory is known by Docker.
+    // Docker reports OOM kills.
     let hungry = |script: &str| {
         let mut spec = contained(&lab, script);
         spec.request.memory = Bytes::from_mib(64);

@@ -1,4 +1,4 @@
-//! Jobs that bring files with them.
+//! Jobs submitted with `--files`.
 
 use std::fs;
 
@@ -6,7 +6,7 @@ use drigs::model::TaskState;
 
 use crate::lab::{Lab, text};
 
-/// Nothing but the controllers' disks has them between the submission and the start.
+/// Between submission and start, the files exist only on the controllers' disks.
 #[test]
 fn a_job_runs_in_a_copy_of_what_it_brought() {
     let mut lab = Lab::start(&["--workers", "1"]);
@@ -28,7 +28,7 @@ fn a_job_runs_in_a_copy_of_what_it_brought() {
     let printed = lab.done(&["logs", &id]);
     assert!(printed.starts_with("as it was\n/"), "{printed}");
     assert!(printed.contains(&format!("/attempts/{id}.0.1/files")), "{printed}");
-    assert_eq!(fs::read_to_string(project.join("word")).expect("it is there"), "edited\n");
+    assert_eq!(fs::read_to_string(project.join("word")).expect("the entry exists"), "edited\n");
 
     let again = lab.drigs(&["requeue", &id]);
     assert!(text(&again).contains("went with its end; submit it again"), "{}", text(&again));

@@ -1,5 +1,4 @@
-//! GPUs behind a made-up NVIDIA driver: all of the way from its library to the planner. Numbers are those of the reports
-//! that are replayed here; the others stand beside the code that reads the driver.
+//! GPU handling from a simulated NVML library up to the planner. `report_N` tests replay the reports in `docs/GPU_REPORTS.md`.
 
 mod isolation;
 mod real_cards;
@@ -20,7 +19,7 @@ use crate::{
     lab::{Lab, alive, lines, shell, signal, wait_until},
 };
 
-/// What the driver of a worker says.
+/// Controls a worker's simulated NVIDIA driver.
 struct Driver {
     dir: PathBuf,
 }
@@ -45,7 +44,7 @@ impl Driver {
         self.change(|state| state["faults"] = json!({ function: fault }));
     }
 
-    /// What a job's script does to use so much VRAM of its GPU, for as long as its shell lives.
+    /// Returns a shell command that holds `memory` of the job's GPU until the shell exits.
     fn take(&self, memory: Bytes) -> String {
         let place = self.dir.join("procs").display().to_string();
         format!("echo $NVIDIA_VISIBLE_DEVICES {} > '{place}'/$$", memory.0)
@@ -85,7 +84,7 @@ fn with_gpu(name: &str, script: &str) -> JobSpec {
     spec
 }
 
-/// With a part of a GPU.
+/// Returns a job that requests a share of a GPU.
 fn sharing(name: &str, memory: Bytes, script: &str) -> JobSpec {
     let mut spec = with_gpu(name, script);
     spec.request.gpus.memory = Some(memory);
@@ -93,7 +92,7 @@ fn sharing(name: &str, memory: Bytes, script: &str) -> JobSpec {
     spec
 }
 
-/// A lab whose controllers all know that they are of this version.
+/// Starts a lab with the given GPUs and waits for the current feature level.
 fn lab_of(gpus: &str) -> Lab {
     let lab = Lab::start(&["--workers", "1", "--fake-nvml", "--gpus", gpus]);
     lab.wait_for_feature_level();
@@ -102,7 +101,7 @@ fn lab_of(gpus: &str) -> Lab {
 
 const OUT_OF_VRAM: &str = "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB.";
 
-/// A job without a GPU that has run to its end: whoever could have been placed before it, was.
+/// Runs a CPU job to completion, which proves that the scheduler has considered all earlier jobs.
 fn let_others_pass(lab: &Lab) {
     let job = lab.submit(shell("passing", "true"));
     lab.wait_for_state(job, TaskState::Completed);
@@ -147,7 +146,7 @@ fn report_18_20_21_an_agent_that_starts_without_its_driver_keeps_jobs_and_gpus()
         lab.kill("worker-1");
         driver.fault("nvmlInit_v2", fault);
         lab.restart("worker-1");
-        wait_until("the reason is said", || {
+        wait_until("every GPU shows the reason", || {
             let shown = gpus(&lab);
             shown.iter().all(|gpu| gpu.reason.as_ref().is_some_and(|it| it.contains(reason)))
         });
@@ -173,7 +172,7 @@ fn report_13_a_job_whose_gpu_is_lost_is_not_to_blame() {
     fs::write(stop, "").unwrap();
     lab.wait_for_state(job, TaskState::Failed);
     let task = lab.task(job, 0);
-    assert_eq!((task.attempt, task.failures), (2, 2), "it had another try, on another GPU");
+    assert_eq!((task.attempt, task.failures), (2, 2), "the task was retried on another GPU");
     assert_ne!(task.gpus, lost);
     assert_eq!(task.ended.unwrap().reason, "EXIT");
     let log = lab.log("worker-1");
@@ -186,7 +185,9 @@ fn vram_of_strangers_is_left_to_them() {
     let driver = Driver::of(&lab, "worker-1");
     let stranger = driver.dir.join("procs").join(std::process::id().to_string());
     fs::write(&stranger, format!("0 {}", Bytes::from_gib(10).0)).unwrap();
-    wait_until("it is seen", || gpus(&lab)[0].foreign_memory_bytes == Some(Bytes::from_gib(10)));
+    wait_until("the foreign process is seen", || {
+        gpus(&lab)[0].foreign_memory_bytes == Some(Bytes::from_gib(10))
+    });
     let shown = lab.done(&["gpus", "-o", "wide"]);
     assert!(shown.contains("30°C") && shown.contains("50W"), "{shown}");
 
@@ -195,10 +196,10 @@ fn vram_of_strangers_is_left_to_them() {
     let jobs = [with_gpu("first", &script), with_gpu("second", "true")].map(|job| lab.submit(job));
     lab.wait_for_state(jobs[0], TaskState::Running);
     assert_eq!(lab.task(jobs[0], 0).gpus, [gpus(&lab)[1].uuid.clone()]);
-    wait_until("what it uses is seen", || {
+    wait_until("the job's VRAM use is seen", || {
         gpus(&lab)[1].used_memory_bytes == Some(Bytes::from_gib(4))
     });
-    assert_eq!(gpus(&lab)[1].foreign_memory_bytes, Some(Bytes(0)), "it is ours");
+    assert_eq!(gpus(&lab)[1].foreign_memory_bytes, Some(Bytes(0)), "the job's VRAM is not foreign");
     let_others_pass(&lab);
     assert_eq!(state(&lab, jobs[1]), TaskState::Queued);
     fs::remove_file(stranger).unwrap();
@@ -219,8 +220,8 @@ fn report_19_35_36_gpus_that_come_while_the_worker_runs_are_offered_and_one_that
     });
     let offered =
         || gpus(&lab).into_iter().filter(|gpu| gpu.state == "HEALTHY").map(|gpu| gpu.uuid);
-    wait_until("what answers is offered", || offered().eq(["MIG-a", "GPU-b"]));
-    wait_until("what does not is said", || {
+    wait_until("the responsive GPUs are offered", || offered().eq(["MIG-a", "GPU-b"]));
+    wait_until("the hung GPU is reported", || {
         lab.worker("worker-1").reason.is_some_and(|reason| reason.contains("GPU 2 can not be used"))
     });
     let spec = with_gpu(
@@ -231,7 +232,7 @@ fn report_19_35_36_gpus_that_come_while_the_worker_runs_are_offered_and_one_that
     lab.wait_for_state(job, TaskState::Completed);
 }
 
-/// What is offered after it may be the VRAM that the job still has.
+/// After a MIG change, the new devices may overlap VRAM that the job still uses.
 #[test]
 fn a_card_that_is_divided_anew_under_a_job_is_kept_back_until_that_is_over() {
     let lab = lab_of("simulated:1xT4");
@@ -242,7 +243,9 @@ fn a_card_that_is_divided_anew_under_a_job_is_kept_back_until_that_is_over() {
         lab.wait_for_state(first, TaskState::Running);
         let held = lab.task(first, 0).gpus;
         driver.change(|state| state["gpus"][0]["mig"] = slices);
-        wait_until("it is others now", || gpus(&lab).iter().all(|gpu| !held.contains(&gpu.uuid)));
+        wait_until("the GPU inventory has changed", || {
+            gpus(&lab).iter().all(|gpu| !held.contains(&gpu.uuid))
+        });
         let why = format!("changed while {first}.0.1 ran on it");
         let is_kept = |gpu: &GpuView| gpu.reason.as_ref().is_some_and(|it| it.contains(&why));
         let shown = gpus(&lab);
@@ -281,15 +284,15 @@ fn report_23_24_26_leftovers_are_swept_strangers_named_and_memory_of_nobody_is_n
         .unwrap();
 
     let named = format!("{attempt} is over, and has left sleep (pid {})", left.id());
-    wait_until("it has had its time", || sweep(&["--dry-run"]).contains(&named));
-    assert!(sweep(&["--dry-run"]).contains("has 1G of GPU-"), "the stranger is named");
-    assert!(left.try_wait().unwrap().is_none(), "nothing is done yet");
+    wait_until("the sweep lists the leftover process", || sweep(&["--dry-run"]).contains(&named));
+    assert!(sweep(&["--dry-run"]).contains("has 1G of GPU-"), "the foreign process is listed");
+    assert!(left.try_wait().unwrap().is_none(), "a dry run kills nothing");
     let gone = left.id();
-    // The test is its parent, and has to take note of its end.
+    // The test is the parent of the process and must reap it.
     let waiting = std::thread::spawn(move || left.wait().unwrap());
     sweep(&[]);
     assert!(!waiting.join().unwrap().success());
-    assert!(other.try_wait().unwrap().is_none(), "it was not ours");
+    assert!(other.try_wait().unwrap().is_none(), "another cluster's process survives");
     other.kill().unwrap();
     other.wait().unwrap();
 
@@ -297,10 +300,10 @@ fn report_23_24_26_leftovers_are_swept_strangers_named_and_memory_of_nobody_is_n
         let ghost = json!({ "pid": gone, "memory": 10u64 << 30, "ghost": true });
         state["gpus"][1]["processes"] = json!([ghost]);
     });
-    wait_until("it is not offered", || gpus(&lab)[1].state == "QUARANTINED");
+    wait_until("the GPU is quarantined", || gpus(&lab)[1].state == "QUARANTINED");
     assert!(gpus(&lab)[1].reason.as_ref().unwrap().contains("no process has it"));
     driver.change(|state| state["gpus"][1]["processes"] = json!([]));
-    wait_until("it is offered again", || gpus(&lab)[1].state == "HEALTHY");
+    wait_until("the GPU is healthy again", || gpus(&lab)[1].state == "HEALTHY");
 }
 
 #[test]
@@ -326,24 +329,26 @@ fn report_38_39_where_the_driver_does_not_tell_vram_nobody_is_judged_and_people_
     let driver = Driver::of(&lab, "worker-1");
     let run = format!("{}; exec sleep 600", driver.take(Bytes::from_gib(12)));
     assert_eq!(gpus(&lab)[0].vram_guard.as_deref(), Some("ENFORCED"));
-    // More than the card has, as some drivers say of one process; or nothing at all.
+    // Some drivers report more VRAM for a process than the card has, or no value.
     for memory in [json!(17_000u64 << 30), Value::Null] {
         let odd = json!({ "pid": 4_000_000, "memory": memory, "ghost": true });
         driver.change(|state| state["gpus"][0]["processes"] = json!([odd]));
-        wait_until("it is said", || lab.done(&["gpus"]).contains("UNENFORCED"));
+        wait_until("the guard is shown as unenforced", || {
+            lab.done(&["gpus"]).contains("UNENFORCED")
+        });
     }
     let job = lab.submit(sharing("greedy", Bytes::from_gib(4), &run));
     lab.wait_for_state(job, TaskState::Running);
     let shown = lab.done(&["inspect", &job.to_string()]);
     assert!(shown.contains("UNENFORCED on worker-1 gpu-0: nobody is held to a share"), "{shown}");
-    wait_until("what it uses is seen", || {
+    wait_until("the job's VRAM use is seen", || {
         gpus(&lab)[0].used_memory_bytes >= Some(Bytes::from_gib(12))
     });
     for temperature in 40..46 {
         driver.change(|state| state["gpus"][0]["temperature"] = temperature.into());
-        wait_until("it is looked at", || gpus(&lab)[0].temperature_celsius == Some(temperature));
+        wait_until("the GPU is polled", || gpus(&lab)[0].temperature_celsius == Some(temperature));
     }
-    assert_eq!(state(&lab, job), TaskState::Running, "it would be over by now");
+    assert_eq!(state(&lab, job), TaskState::Running, "an active guard would have killed the job");
 }
 
 #[test]
@@ -351,19 +356,19 @@ fn report_54_who_is_to_blame_for_too_little_vram_decides_what_is_done() {
     let lab = lab_of("simulated:2xT4");
     let driver = Driver::of(&lab, "worker-1");
     let stop = lab.dir.path().join("stop");
-    // Its second attempt succeeds.
+    // The job's second attempt succeeds.
     let failing = |take: &str, words: &str| {
         let wait = format!("while ! [ -e '{}' ]; do sleep 0.05; done", stop.display());
         format!("[ $DRIGS_ATTEMPT = 2 ] && exit 0; {take}; {wait}; echo '{words}'; exit 1")
     };
     let retry = |max| Retry { max, vram_percent: Some(150), ..Retry::default() };
 
-    // Its own: there is next to nothing free, and what cuBLAS says means just that. No GPU has more.
+    // The job fills the GPU itself, so the cuBLAS error means out of memory. No larger GPU exists.
     let full = driver.take(Bytes::from_mib(14_700));
     let masked = "CUDA error: CUBLAS_STATUS_NOT_INITIALIZED when calling `cublasCreate(handle)`";
     let own = lab.submit(JobSpec { retry: retry(1), ..with_gpu("own", &failing(&full, masked)) });
     lab.wait_for_state(own, TaskState::Running);
-    wait_until("what it uses is seen", || {
+    wait_until("the job's VRAM use is seen", || {
         gpus(&lab).iter().any(|gpu| gpu.used_memory_bytes > Some(Bytes::from_gib(14)))
     });
     fs::write(&stop, "").unwrap();
@@ -372,14 +377,14 @@ fn report_54_who_is_to_blame_for_too_little_vram_decides_what_is_done() {
     assert_eq!(ended.reason, "OUT_OF_MEMORY_GPU");
     assert!(ended.message.as_ref().unwrap().contains("no GPU has more VRAM"), "{ended:?}");
 
-    // Its own, with a share that can grow.
+    // The job exhausts its share, and the retry gets a larger one.
     let script = failing("true", OUT_OF_VRAM);
     let job = sharing("growing", Bytes::from_gib(4), &script);
     let growing = lab.submit(JobSpec { retry: retry(1), ..job });
     lab.wait_for_state(growing, TaskState::Completed);
     assert_eq!(lab.job(growing).spec.request.gpus.memory, Some(Bytes::from_gib(6)));
 
-    // A stranger's: that costs no retry.
+    // A foreign process causes the OOM, so the restart uses no retry.
     fs::remove_file(&stop).unwrap();
     let victim = lab.submit(with_gpu("victim", &script));
     lab.wait_for_state(victim, TaskState::Running);
@@ -406,15 +411,15 @@ fn report_25_42_a_gpu_in_which_a_killed_process_hangs_gets_no_work() {
     put("cgroup.procs", &hung.id().to_string()).unwrap();
     put("freezer.state", "FROZEN").unwrap();
     hung.kill().unwrap();
-    wait_until("it is not offered", || gpus(&lab)[0].state == "QUARANTINED");
+    wait_until("the GPU is quarantined", || gpus(&lab)[0].state == "QUARANTINED");
     assert!(gpus(&lab)[0].reason.as_ref().unwrap().contains("does not end"));
     put("freezer.state", "THAWED").unwrap();
     hung.wait().unwrap();
-    wait_until("it is offered again", || gpus(&lab)[0].state == "HEALTHY");
+    wait_until("the GPU is healthy again", || gpus(&lab)[0].state == "HEALTHY");
     fs::remove_dir(frozen).unwrap();
 }
 
-/// Agent, launcher and shim were killed, and a process that listens to nothing has kept its VRAM.
+/// The agent, launcher and shim are killed, and a process that ignores signals keeps its VRAM.
 #[test]
 fn a_zombie_with_vram_is_ended_soon_after_its_agent_is_back() {
     let mut lab = lab_of("simulated:1xT4");
@@ -426,10 +431,12 @@ fn a_zombie_with_vram_is_ended_soon_after_its_agent_is_back() {
         file.display()
     );
     fs::write(&script, lines_of_it).unwrap();
-    // Its own second attempt is no longer of interest.
+    // The job's second attempt exits at once.
     let run = format!("[ $DRIGS_ATTEMPT = 2 ] || setsid sh '{}' & wait", script.display());
     let first = lab.submit(with_gpu("first", &run));
-    wait_until("it has its VRAM", || gpus(&lab)[0].used_memory_bytes >= Some(Bytes::from_gib(10)));
+    wait_until("the process holds VRAM", || {
+        gpus(&lab)[0].used_memory_bytes >= Some(Bytes::from_gib(10))
+    });
     let zombie: u32 = lines(&file)[0].parse().unwrap();
     let next = lab.submit(with_gpu("next", "true"));
 
@@ -437,16 +444,16 @@ fn a_zombie_with_vram_is_ended_soon_after_its_agent_is_back() {
     let home = lab.place().join("worker-1");
     let supervisors = || processes().filter(|(_, _, cwd)| *cwd == home).map(|(pid, ..)| pid);
     supervisors().for_each(|pid| signal(pid, "KILL"));
-    wait_until("nobody supervises it", || supervisors().all(|pid| !alive(pid)));
+    wait_until("the launcher and shim have exited", || supervisors().all(|pid| !alive(pid)));
     assert!(alive(zombie));
-    // In the same place, and with the same name: but nobody has proved that it is ours.
+    // This process has the same directory and attempt id, but no nonce, so it must survive.
     let mut stranger = Command::new("sleep");
     stranger.arg("600").current_dir(&home).env("DRIGS_ATTEMPT_ID", format!("{first}.0.1"));
     let mut stranger = stranger.spawn().unwrap();
 
     let back = Instant::now();
     lab.restart("worker-1");
-    wait_until("it is ended", || !alive(zombie));
+    wait_until("the leftover process is killed", || !alive(zombie));
     assert!(back.elapsed() < Duration::from_secs(15), "after {:?}", back.elapsed());
     lab.wait_for_state(next, TaskState::Completed);
     assert!(stranger.try_wait().unwrap().is_none());
@@ -454,7 +461,7 @@ fn a_zombie_with_vram_is_ended_soon_after_its_agent_is_back() {
     stranger.wait().unwrap();
 }
 
-/// As the processes of a container may, that Docker has removed.
+/// Processes can outlive their job when Docker has removed their container.
 #[test]
 fn whoever_keeps_vram_of_a_job_that_is_over_is_ended_by_itself() {
     let lab = lab_of("simulated:1xT4");
@@ -470,19 +477,19 @@ fn whoever_keeps_vram_of_a_job_that_is_over_is_ended_by_itself() {
     let mut left = left.spawn().unwrap();
     let began = Instant::now();
     let next = lab.submit(with_gpu("next", "true"));
-    wait_until("it is ended", || left.try_wait().unwrap().is_some());
+    wait_until("the leftover process is killed", || left.try_wait().unwrap().is_some());
     assert!(began.elapsed() < Duration::from_secs(20), "after {:?}", began.elapsed());
     lab.wait_for_state(next, TaskState::Completed);
 }
 
-/// No GPU of this lab was ever used, so its driver has never named anybody.
+/// No GPU of this lab was ever used, so the driver has never listed a process.
 #[test]
 fn vram_that_nobody_is_named_for_is_not_free_and_explain_says_so() {
     let lab = lab();
     let driver = Driver::of(&lab, "worker-1");
     let leak = |memory: Bytes| driver.change(|state| state["gpus"][1]["leaked"] = memory.0.into());
     leak(Bytes::from_gib(14));
-    wait_until("it is known not to be a job's", || {
+    wait_until("the VRAM counts as foreign", || {
         gpus(&lab)[1].foreign_memory_bytes == Some(Bytes::from_gib(14))
     });
     let free = gpus(&lab).into_iter().map(|gpu| gpu.available_memory_bytes);
@@ -507,24 +514,24 @@ fn a_driver_that_hangs_costs_all_gpus_at_once_and_a_gpu_that_hangs_only_itself()
     let hang = |fault| driver.fault("nvmlDeviceGetMemoryInfo_v2", fault);
     hang(json!({ "hang_ms": FOR_EVER }));
     let mut seen = Vec::new();
-    wait_until("it is noticed", || {
+    wait_until("the hang is detected", || {
         seen = offered();
         seen != [true; 4]
     });
     assert_eq!(seen, [false; 4]);
     driver.heal();
-    wait_until("they are offered again", || offered() == [true; 4]);
+    wait_until("all GPUs are offered again", || offered() == [true; 4]);
 
     hang(json!({ "gpus": [2], "hang_ms": FOR_EVER }));
-    wait_until("it is known which one hangs", || offered() == [true, true, false, true]);
-    // Meanwhile it is asked again, and nobody waits for that.
+    wait_until("only the hung GPU is quarantined", || offered() == [true, true, false, true]);
+    // Retrying the hung GPU must not delay polling of the others.
     for temperature in 40..50 {
         driver.change(|state| state["gpus"][3]["temperature"] = temperature.into());
-        wait_until("the others are looked at", || {
+        wait_until("the other GPUs are polled", || {
             gpus(&lab)[3].temperature_celsius == Some(temperature)
         });
         assert_eq!(offered(), [true, true, false, true]);
     }
     driver.heal();
-    wait_until("it is offered again", || offered() == [true; 4]);
+    wait_until("the GPU is healthy again", || offered() == [true; 4]);
 }

@@ -1,4 +1,4 @@
-//! A cluster of real processes for tests: `drigs lab --detach`, and what a disaster needs.
+//! A test cluster of real processes (`drigs lab --detach`), with functions to kill and restart them.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +21,7 @@ use serde::Deserialize;
 use tempfile::TempDir;
 
 pub const DRIGS: &str = env!("CARGO_BIN_EXE_drigs");
-/// Long enough for a loaded machine; nothing waits for it when all is well.
+/// Timeout of every wait. Long enough for a loaded machine; a passing test never reaches it.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
 pub struct Lab {
@@ -30,7 +30,7 @@ pub struct Lab {
     pub controllers: String,
     pub token: String,
     env: Vec<(String, String)>,
-    /// What to start a process with again, by name.
+    /// The command line of each process, by name, for restarts.
     commands: BTreeMap<String, Vec<String>>,
     runtime: tokio::runtime::Runtime,
     /// Processes that the test itself started.
@@ -44,12 +44,12 @@ struct Pids {
 }
 
 impl Lab {
-    /// `flags` as for `drigs lab`.
+    /// Starts `drigs lab` with `flags`.
     pub fn start(flags: &[&str]) -> Lab {
         Lab::start_with(flags, &[])
     }
 
-    /// The same, with variables for all of its processes.
+    /// Like [`Lab::start`], with environment variables for all processes.
     pub fn start_with(flags: &[&str], env: &[(&str, &str)]) -> Lab {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let place = dir.path().join("lab");
@@ -80,7 +80,7 @@ impl Lab {
                 token: Some(token.clone()),
                 deadline: Duration::from_secs(20),
             };
-            Client::over(tls.into(), config).expect("the lab's addresses are addresses")
+            Client::over(tls.into(), config).expect("valid controller addresses")
         };
         let mut lab = Lab {
             dir,
@@ -110,7 +110,7 @@ impl Lab {
         controllers.chain(pids.workers).collect()
     }
 
-    /// The living process of this name, whether the lab or the test started it.
+    /// Returns the current pid of the process `name`, whether the lab or the test started it.
     pub fn pid(&self, name: &str) -> u32 {
         match self.restarted.get(name) {
             Some(child) => child.id(),
@@ -122,18 +122,18 @@ impl Lab {
         let pid = self.pid(name);
         signal(pid, "KILL");
         if let Some(mut child) = self.restarted.remove(name) {
-            child.wait().expect("it was started here");
+            child.wait().expect("a child process");
         }
-        wait_until("it is gone", || !alive(pid));
+        wait_until("the process has exited", || !alive(pid));
     }
 
-    /// Starts a killed process again, as it was started first.
+    /// Restarts a killed process with its recorded command line.
     pub fn restart(&mut self, name: &str) {
         let child = self.spawn(name, &[]);
         self.restarted.insert(name.to_owned(), child);
     }
 
-    /// The same command with more flags.
+    /// Spawns the command line of `name` with additional flags.
     pub fn spawn(&self, name: &str, more: &[&str]) -> std::process::Child {
         let command = &self.commands[name];
         let log = fs::File::options()
@@ -149,10 +149,10 @@ impl Lab {
             .stdout(log.try_clone().expect("the log is shared"))
             .stderr(log)
             .spawn()
-            .expect("it starts again")
+            .expect("the program starts")
     }
 
-    /// Starts one more controller, with an empty directory, and says where it listens.
+    /// Starts another controller with an empty data directory, and returns its address.
     pub fn start_controller(&mut self, id: u64) -> String {
         let listen = free_address();
         let name = format!("controller-{id}");
@@ -172,7 +172,7 @@ impl Lab {
         listen
     }
 
-    /// `name` is started from now on as `like` is, with other values of these flags.
+    /// Records the command line of `template`, with `flags` replaced or added, as that of `name`.
     pub fn change_command(&mut self, like: &str, name: &str, flags: &[(&str, &str)]) {
         let mut command = self.commands[like].clone();
         for (flag, value) in flags {
@@ -184,18 +184,18 @@ impl Lab {
         self.commands.insert(name.to_owned(), command);
     }
 
-    /// Where `name` was told to listen.
+    /// Returns the `--listen` address of the process `name`.
     pub fn address(&self, name: &str) -> String {
         self.flag(name, "--listen")
     }
 
-    /// What `name` was told by `flag`.
+    /// Returns the value of `flag` in the command line of the process `name`.
     pub fn flag(&self, name: &str, flag: &str) -> String {
         let mut words = self.commands[name].iter().skip_while(|word| *word != flag);
         words.nth(1).unwrap_or_else(|| panic!("{name} has {flag}")).clone()
     }
 
-    /// What `name` has written to its log so far.
+    /// Returns the log of the process `name`.
     pub fn log(&self, name: &str) -> String {
         fs::read_to_string(self.place().join(format!("{name}.log"))).unwrap_or_default()
     }
@@ -208,7 +208,7 @@ impl Lab {
         text(&output)
     }
 
-    /// Starts `drigs` as a person would, and does not wait for it.
+    /// Spawns `drigs` as a client of this lab.
     pub fn begin(&self, arguments: &[&str]) -> std::process::Child {
         Command::new(DRIGS)
             .args(arguments)
@@ -222,7 +222,7 @@ impl Lab {
             .expect("drigs starts")
     }
 
-    /// The command line by which `name` was started.
+    /// Returns the command line of the process `name`.
     pub fn command(&self, name: &str) -> Vec<String> {
         self.commands[name].clone()
     }
@@ -232,7 +232,7 @@ impl Lab {
     }
 
     pub fn submit(&self, spec: JobSpec) -> JobId {
-        self.try_submit(spec).expect("the submission is taken")
+        self.try_submit(spec).expect("the job is accepted")
     }
 
     pub fn try_submit(&self, spec: JobSpec) -> Result<JobId, ApiError> {
@@ -240,7 +240,7 @@ impl Lab {
     }
 
     pub fn submit_as(&self, user: &str, spec: JobSpec) -> JobId {
-        self.try_submit_as(user, spec).expect("the submission is taken")
+        self.try_submit_as(user, spec).expect("the job is accepted")
     }
 
     fn try_submit_as(&self, user: &str, spec: JobSpec) -> Result<JobId, ApiError> {
@@ -279,11 +279,11 @@ impl Lab {
         if !within(DEADLINE, || self.job(job).job.status == state) {
             let say = |words: &[&str]| String::from_utf8(self.drigs(words).stdout);
             let why = (say(&["explain", &job.to_string()]), say(&["workers"]));
-            panic!("not in time: job {job} is {state}\n{why:?}");
+            panic!("timed out waiting until job {job} is {state}\n{why:?}");
         }
     }
 
-    /// A new cluster learns of the version of its controllers a while after its first jobs.
+    /// Waits until the cluster has reached the current feature level.
     pub fn wait_for_feature_level(&self) {
         wait_until("the feature level has risen", || {
             self.wait(self.client.cluster()).is_ok_and(|it| it.feature_level == FEATURE_LEVEL)
@@ -299,7 +299,7 @@ impl Lab {
         leader.expect("waited for")
     }
 
-    /// Runs `drigs` as a person would.
+    /// Runs `drigs` as a client of this lab.
     pub fn drigs(&self, arguments: &[&str]) -> Output {
         Command::new(DRIGS)
             .args(arguments)
@@ -315,7 +315,7 @@ impl Lab {
 impl Drop for Lab {
     fn drop(&mut self) {
         for (_, mut child) in std::mem::take(&mut self.restarted) {
-            // It may be gone already; either way nothing of it shall stay.
+            // The process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -342,10 +342,10 @@ pub fn shell(name: &str, script: &str) -> JobSpec {
 }
 
 /// # Panics
-/// When it does not hold in time.
+/// If `condition` is still false after [`DEADLINE`].
 #[track_caller]
 pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    assert!(within(DEADLINE, &mut holds), "not in time: {what}");
+    assert!(within(DEADLINE, &mut holds), "timed out waiting until {what}");
 }
 
 fn within(patience: Duration, mut holds: impl FnMut() -> bool) -> bool {
@@ -359,7 +359,7 @@ fn within(patience: Duration, mut holds: impl FnMut() -> bool) -> bool {
     holds()
 }
 
-/// The lines of a file that may not be there yet.
+/// Returns the lines of a file, or none if it does not exist yet.
 pub fn lines(path: &Path) -> Vec<String> {
     fs::read_to_string(path).unwrap_or_default().lines().map(str::to_owned).collect()
 }
@@ -375,12 +375,11 @@ pub fn signal(pid: u32, name: &str) {
         "USR1" => rustix::process::Signal::USR1,
         _ => panic!("no signal {name}"),
     };
-    // It may be gone already.
+    // The process may have exited already.
     let _ = rustix::process::kill_process(pid, signal);
 }
 
-/// Whether anything of the process is left but what its parent has to collect. Its first thread may be a zombie while
-/// others still hold its files and locks.
+/// Returns whether any thread of the process is alive. The main thread can be a zombie while others still hold files and locks.
 pub fn alive(pid: u32) -> bool {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let stats = threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
@@ -390,22 +389,22 @@ pub fn alive(pid: u32) -> bool {
 }
 
 fn command_line(pid: u32) -> Vec<String> {
-    let bytes = fs::read(format!("/proc/{pid}/cmdline")).expect("it runs");
+    let bytes = fs::read(format!("/proc/{pid}/cmdline")).expect("the process runs");
     let words = bytes.split(|byte| *byte == 0).filter(|word| !word.is_empty());
     words.map(|word| String::from_utf8_lossy(word).into_owned()).collect()
 }
 
 pub fn free_address() -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    listener.local_addr().expect("it is bound").to_string()
+    listener.local_addr().expect("a bound socket").to_string()
 }
 
-/// Waits for a process that ends by itself, and returns its exit code.
+/// Waits for `child` to exit and returns its exit code.
 #[track_caller]
 pub fn exit_code(mut child: std::process::Child) -> Option<i32> {
     let mut ended = None;
-    wait_until("it ends by itself", || {
-        ended = child.try_wait().expect("it was started here");
+    wait_until("the process has exited", || {
+        ended = child.try_wait().expect("a child process");
         ended.is_some()
     });
     ended.and_then(|status| status.code())

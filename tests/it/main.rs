@@ -1,4 +1,4 @@
-//! Everything that needs more than one module, or real programs.
+//! Integration tests: those that span several modules or run the real programs.
 
 mod access;
 mod attacks;

@@ -1,11 +1,11 @@
-//! Controllers that come, go, move and are lost, with real processes.
+//! Adding, removing, replacing and recovering controllers, with real processes.
 
 use drigs::model::{JobId, TaskState};
 use drigs::rpc::api::{Api, ClusterView};
 
 use crate::lab::{Lab, alive, exit_code, lines, shell, text, wait_until};
 
-/// What a controller ends with that must not take part.
+/// Exit code of a controller that is not allowed to be a member.
 const IDENTITY: Option<i32> = Some(78);
 
 fn view(lab: &Lab) -> ClusterView {
@@ -17,11 +17,11 @@ fn voters(lab: &Lab) -> Vec<u64> {
     members.map(|member| member.id).collect()
 }
 
-/// A job that runs until the end of the test, and its main process.
+/// Starts a job that outlasts the test. Returns its id and pid.
 fn long_job(lab: &Lab, name: &str) -> (JobId, u32) {
     let file = lab.dir.path().join(format!("pid-{name}"));
     let job = lab.submit(shell(name, &format!("echo $$ >> '{}'; sleep 600", file.display())));
-    wait_until("it runs", || lines(&file).len() == 1);
+    wait_until("the job runs", || lines(&file).len() == 1);
     lab.wait_for_state(job, TaskState::Running);
     (job, lines(&file)[0].parse().expect("a pid"))
 }
@@ -45,11 +45,11 @@ fn the_leader_is_replaced_and_nobody_sees_an_error() {
     let newcomer = format!("4={address}");
     let mut replacing = lab.begin(&["cluster", "replace", &old.to_string(), &newcomer]);
     let mut submitted = 0;
-    while replacing.try_wait().expect("it was started here").is_none() || submitted < 20 {
+    while replacing.try_wait().expect("a child process").is_none() || submitted < 20 {
         lab.submit(shell("meanwhile", "true"));
         submitted += 1;
     }
-    let replaced = replacing.wait_with_output().expect("it was started here");
+    let replaced = replacing.wait_with_output().expect("a child process");
     assert!(replaced.status.success(), "{}", text(&replaced));
     let said = text(&replaced);
     assert!(said.contains("it votes") && said.contains("removed controller"), "{said}");
@@ -59,19 +59,23 @@ fn the_leader_is_replaced_and_nobody_sees_an_error() {
     assert_eq!(voters(&lab), expected);
     runs_on(&lab, running);
 
-    wait_until("the old one ends by itself", || !alive(pid));
+    wait_until("the removed controller has exited", || !alive(pid));
     let why = format!("controller {old} was removed from cluster");
     assert!(lab.log(&name).contains(&why), "{}", lab.log(&name));
     let before = view(&lab);
     assert_eq!(exit_code(lab.spawn(&name, &[])), IDENTITY, "{}", lab.log(&name));
     let after = view(&lab);
-    assert_eq!((before.leader, before.term), (after.leader, after.term), "it disturbed the others");
+    assert_eq!(
+        (before.leader, before.term),
+        (after.leader, after.term),
+        "an election was triggered"
+    );
 
     let again = lab.drigs(&["cluster", "add", &old.to_string(), &lab.address(&name)]);
     assert!(!again.status.success() && text(&again).contains("numbers are not used again"));
 }
 
-/// Those that the workers were told to join are gone, one after the other, and so is the agent that was told of the others.
+/// All controllers in `--join` disappear in turn, and an agent restarts, so it must have persisted the new addresses.
 #[test]
 fn workers_find_the_controllers_that_took_over() {
     let mut lab = Lab::start(&["--workers", "2", "--lease", "4s"]);
@@ -83,11 +87,11 @@ fn workers_find_the_controllers_that_took_over() {
     }
     let told = |worker: &str| {
         let identity = lab.place().join(worker).join("worker.json");
-        let identity = std::fs::read_to_string(identity).expect("a worker has one");
+        let identity = std::fs::read_to_string(identity).expect("worker.json is readable");
         ["controller-4", "controller-5"].iter().all(|name| identity.contains(&lab.address(name)))
     };
-    wait_until("both workers know of the new ones", || told("worker-1") && told("worker-2"));
-    assert_eq!(voters(&lab), [2, 4, 5], "and with this answer the client knows them as well");
+    wait_until("both workers know the new controllers", || told("worker-1") && told("worker-2"));
+    assert_eq!(voters(&lab), [2, 4, 5], "this call also updates the client's member list");
     lab.kill("worker-1");
     lab.kill("controller-2");
     lab.restart("worker-1");
@@ -103,7 +107,7 @@ fn workers_find_the_controllers_that_took_over() {
 fn what_would_lose_the_quorum_is_refused_in_one_line() {
     let mut lab = Lab::start(&["--workers", "0"]);
     lab.kill("controller-3");
-    wait_until("the leader misses it", || {
+    wait_until("controller 3 is unreachable", || {
         let members = view(&lab).members;
         members.iter().any(|member| member.id == 3 && member.reachable == Some(false))
     });
@@ -125,7 +129,7 @@ fn a_lost_majority_is_recovered_from_and_the_lost_ones_do_no_harm() {
     let mut lab = Lab::start(&["--workers", "2", "--cpus", "4", "--lease", "4s"]);
     let running = [long_job(&lab, "one"), long_job(&lab, "two")];
     let held = lab.submit(drigs::model::JobSpec { held: true, ..shell("held", "true") });
-    wait_until("all three have it", || {
+    wait_until("all controllers have caught up", || {
         view(&lab).members.iter().all(|member| member.lag == Some(0))
     });
     let cluster = view(&lab).cluster_id;
@@ -140,13 +144,13 @@ fn a_lost_majority_is_recovered_from_and_the_lost_ones_do_no_harm() {
     assert!(said.contains("generation 2") && said.contains("can not know"), "{said}");
 
     lab.restart("controller-1");
-    wait_until("it leads alone", || view(&lab).leader == Some(1) && voters(&lab) == [1]);
+    wait_until("controller 1 leads alone", || view(&lab).leader == Some(1) && voters(&lab) == [1]);
     for job in running {
         runs_on(&lab, job);
     }
     assert_eq!(lab.job(held).job.status, TaskState::Pending);
     let later = lab.submit(shell("later", "true"));
-    assert!(later.0 > 1_000_000, "job {later} might be another one's number");
+    assert!(later.0 > 1_000_000, "job id {later} may have been used before");
     lab.wait_for_state(later, TaskState::Completed);
     lab.done(&["release", &held.to_string()]);
     lab.wait_for_state(held, TaskState::Completed);
@@ -157,7 +161,7 @@ fn a_lost_majority_is_recovered_from_and_the_lost_ones_do_no_harm() {
     }
     assert_eq!(voters(&lab), [1, 4, 5]);
     let before = view(&lab);
-    // Both at one time: they are a majority of what they remember.
+    // Start both together, since they form a majority of the old membership.
     let zombies = ["controller-2", "controller-3"].map(|name| (name, lab.spawn(name, &[])));
     for (name, zombie) in zombies {
         assert_eq!(exit_code(zombie), IDENTITY, "{name}: {}", lab.log(name));

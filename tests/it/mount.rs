@@ -1,4 +1,4 @@
-//! Small filesystems, to be filled.
+//! Small filesystems for disk-full tests.
 
 use std::{
     fs::{self, File},
@@ -7,11 +7,11 @@ use std::{
     process::Command,
 };
 
-/// A filesystem for as long as this lives.
+/// A mounted filesystem, unmounted on drop.
 pub struct Mount(PathBuf);
 
 impl Mount {
-    /// `None`, with a word why, where nothing may be mounted.
+    /// Reports a skipped test and returns `None` if mounting is not permitted.
     pub fn tmpfs(path: &Path, size: &str) -> Option<Mount> {
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"])
@@ -24,7 +24,7 @@ impl Mount {
         Some(Mount(path.to_owned()))
     }
 
-    /// Takes all the room that there is, until the file that is returned is removed.
+    /// Fills the filesystem with one file and returns its path.
     pub fn fill(&self) -> PathBuf {
         let path = self.0.join("filler");
         let mut filler = File::options().create(true).append(true).open(&path).unwrap();
@@ -41,18 +41,18 @@ impl Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        // Lazily: whatever still has a file open there is about to end.
+        // Unmount lazily, because exiting processes may still have files open.
         let _ = Command::new("umount").arg("-l").arg(&self.0).status();
     }
 }
 
-/// With links as links.
+/// Copies a directory's contents, preserving symlinks.
 pub fn copy_all(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").arg(from.join(".")).arg(to).status();
     assert!(copied.is_ok_and(|status| status.success()), "{} is copied", from.display());
 }
 
-/// Puts what is in `dir` on a filesystem of its own there.
+/// Mounts a tmpfs at `dir` with the same contents. The original directory moves to `aside`.
 pub fn move_onto_tmpfs(dir: &Path, aside: &Path, size: &str) -> Option<Mount> {
     fs::rename(dir, aside).unwrap();
     fs::create_dir(dir).unwrap();

@@ -1,4 +1,4 @@
-//! `deploy/notebook`: a machine that nobody can dial joins with one line, and has a model server behind it.
+//! `deploy/notebook`: a machine without inbound connections joins as a worker and runs a model server.
 
 use std::{
     fs,
@@ -17,14 +17,14 @@ use crate::{
     tls::certificates,
 };
 
-/// In place of the gateway's: notes down what is asked of it, and stays.
+/// A stand-in for `ssh` that records its arguments and keeps running.
 const SSH: &str = "#!/bin/sh\necho $@ >> \"$(dirname $0)/asked\"\nexec sleep 600\n";
 
 fn script(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/notebook").join(name)
 }
 
-/// A notebook, with `tools` before all other programs.
+/// Starts the notebook worker script with `tools` first in PATH.
 fn begin(lab: &Lab, name: &str, invitation: &str, tools: &Path) -> Child {
     let programs = Path::new(env!("CARGO_BIN_EXE_drigs-worker")).parent().unwrap();
     let path = std::env::var("PATH").unwrap();
@@ -83,14 +83,18 @@ fn a_notebook_joins_with_one_line_and_the_next_one_goes_on_with_its_model_server
         let task = lab.task(job, 0);
         assert_eq!((task.worker_names, task.attempt), (vec![name.to_owned()], attempt));
         let way = format!("-R 8000:127.0.0.1:{port} me@gateway.example.com");
-        wait_until("it is reachable at the gateway", || {
+        wait_until("the tunnel to the gateway is requested", || {
             lines(&tools.join("asked")).iter().filter(|line| line.ends_with(&way)).count()
                 == attempt as usize
         });
         // The cell is interrupted.
         signal(notebook.id(), "INT");
         assert_eq!(exit_code(notebook), Some(0));
-        assert!(!answers(port), "nothing is left");
-        assert_eq!(lab.job(job).job.status, TaskState::Queued, "it waits for the next notebook");
+        assert!(!answers(port), "the model server has stopped");
+        assert_eq!(
+            lab.job(job).job.status,
+            TaskState::Queued,
+            "the job waits for the next notebook"
+        );
     }
 }

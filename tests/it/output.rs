@@ -1,4 +1,4 @@
-//! What is left to read of a task that was tried more than once.
+//! Logs of tasks with several attempts.
 
 use std::{fs, path::PathBuf};
 
@@ -6,7 +6,7 @@ use drigs::model::{JobId, JobSpec, Retry, TaskState};
 
 use crate::lab::{Lab, shell, text, wait_until};
 
-/// Prints which attempt it is, waits for a file, and fails the first time.
+/// A job that prints its attempt number, waits for a file, and fails on its first attempt.
 struct Twice {
     job: JobId,
     id: String,
@@ -28,11 +28,11 @@ impl Twice {
         Twice { job, id: job.to_string(), go, first_worker }
     }
 
-    /// Its first attempt is over, and it is kept from the second.
+    /// Holds the job and lets its first attempt fail.
     fn fail_and_wait(&self, lab: &Lab) {
         lab.done(&["hold", &self.id]);
-        fs::write(&self.go, "").expect("it is written");
-        wait_until("it waits", || lab.task(self.job, 0).ended.is_some());
+        fs::write(&self.go, "").expect("the file is writable");
+        wait_until("the first attempt has ended", || lab.task(self.job, 0).ended.is_some());
     }
 }
 
@@ -49,7 +49,7 @@ fn every_attempt_is_read_and_followed_wherever_it_ran() {
     lab.done(&["release", &job.id]);
     lab.wait_for_state(job.job, TaskState::Completed);
     assert!(!lab.task(job.job, 0).worker_names.contains(&job.first_worker));
-    let followed = follower.wait_with_output().expect("it is ours");
+    let followed = follower.wait_with_output().expect("a child process");
     assert!(followed.status.success(), "{}", text(&followed));
     assert_eq!(
         text(&followed),
@@ -63,7 +63,7 @@ fn every_attempt_is_read_and_followed_wherever_it_ran() {
 
     lab.kill(&job.first_worker);
     let why = format!("{}.0.1 ran on {}, which does not answer now", job.id, job.first_worker);
-    wait_until("it is said who has it", || {
+    wait_until("the error names the unreachable worker", || {
         let refused = lab.drigs(&["--deadline", "1s", "logs", "--attempt", "1", &job.id]);
         !refused.status.success() && text(&refused).contains(&why)
     });

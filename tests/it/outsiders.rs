@@ -1,5 +1,5 @@
-//! Programs that others wrote, against a real cluster: the client that was published as DRIGS 0.1.0, and schemathesis, which
-//! tries what `/openapi.json` says. Both are Python packages; `.ci/run` puts them where `DRIGS_TEST_TOOLS` says.
+//! Third-party programs against a real cluster: the DRIGS 0.1.0 client, and schemathesis, which generates requests from
+//! `/openapi.json`. `.ci/run` installs both into `DRIGS_TEST_TOOLS`.
 
 use std::{
     path::PathBuf,
@@ -11,7 +11,7 @@ use expect_test::expect;
 
 use crate::lab::{Lab, wait_until};
 
-/// The program `name`, or `None` where it is not installed.
+/// Returns the path of the program `name`, or reports a skipped test if it is not installed.
 fn tool(name: &str) -> Option<PathBuf> {
     let tools = std::env::var_os("DRIGS_TEST_TOOLS").map(PathBuf::from);
     let tools = tools.unwrap_or_else(|| PathBuf::from("target/test-tools"));
@@ -23,10 +23,10 @@ fn tool(name: &str) -> Option<PathBuf> {
     std::path::absolute(program).ok()
 }
 
-/// What the published client prints, with the times and the lines of its tables taken out.
+/// Runs the 0.1.0 client and returns its output without timestamps and table borders.
 fn say(lab: &Lab, client: &PathBuf, controller: u64, words: &str) -> String {
     let url = format!("http://{}", lab.flag(&format!("controller-{controller}"), "--http"));
-    let mut words = shlex::split(words).expect("it is a command");
+    let mut words = shlex::split(words).expect("valid shell words");
     words.extend(["--url".into(), url]);
     let output = Command::new(client)
         .args(&words)
@@ -36,9 +36,9 @@ fn say(lab: &Lab, client: &PathBuf, controller: u64, words: &str) -> String {
         .current_dir(lab.dir.path())
         .stdin(Stdio::null())
         .output()
-        .expect("it starts");
+        .expect("the program starts");
     assert!(output.stderr.is_empty(), "{}", String::from_utf8_lossy(&output.stderr));
-    let text = String::from_utf8(output.stdout).expect("it is text");
+    let text = String::from_utf8(output.stdout).expect("UTF-8");
     let is_frame = |c: char| "│┃┏┡└━─┳╇┴┓┩┘╭╮╰╯".contains(c);
     let mut told = format!("$ drigs {}\n", words[..words.len() - 2].join(" "));
     for line in text.lines() {
@@ -59,7 +59,7 @@ fn the_published_client_works_while_the_leader_dies() {
     let Some(client) = tool("drigs") else { return };
     let mut lab = Lab::start(&["--workers", "1", "--gpus", "simulated:1xT4"]);
     let leader = lab.leader();
-    let asked = (1..=3).find(|id| *id != leader).expect("there are three");
+    let asked = (1..=3).find(|id| *id != leader).expect("a follower exists");
     let spec = "name: train\nresources: {gpus: 1, gpu_memory: 8GB, cpus: 1}\nexecution: {entrypoint: [sleep, '600']}\n";
     std::fs::write(lab.dir.path().join("job.yaml"), spec).unwrap();
 
@@ -145,15 +145,15 @@ fn an_agent_of_the_original_is_shown_and_gets_no_jobs() {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
-        .expect("it starts");
-    wait_until("it is shown", || say(&lab, &client, 1, "workers").contains("kaggle-1"));
+        .expect("the program starts");
+    wait_until("the agent is listed", || say(&lab, &client, 1, "workers").contains("kaggle-1"));
     assert!(say(&lab, &client, 1, "workers").contains("UNAVAILABLE"));
     lab.done(&["submit", "--", "true"]);
     assert!(lab.done(&["explain", "1"]).contains("no worker"));
-    agent.kill().and_then(|()| agent.wait()).expect("it was started here");
+    agent.kill().and_then(|()| agent.wait()).expect("a child process");
 }
 
-/// Every route: no answer that it does not describe, no failure of the server's, nothing taken that it calls wrong.
+/// No route may give an undocumented response or a server error, or accept input that violates its schema.
 #[test]
 fn the_interface_is_as_it_describes_itself() {
     let Some(schemathesis) = tool("schemathesis") else { return };
@@ -170,7 +170,7 @@ fn the_interface_is_as_it_describes_itself() {
         .current_dir(lab.dir.path())
         .stdin(Stdio::null())
         .output()
-        .expect("it starts");
+        .expect("the program starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     assert_eq!(lab.log("controller-1").matches("panicked").count(), 0);
 }

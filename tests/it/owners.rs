@@ -1,4 +1,4 @@
-//! What whoever owns a machine decides of the jobs there, seen from the cluster.
+//! Worker settings (`--run-as`, `--prolog`, `--limits`) as clients see them.
 
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf};
 
@@ -6,7 +6,7 @@ use drigs::model::{JobSpec, TaskState};
 
 use crate::lab::{Lab, shell, wait_until};
 
-/// A lab with one worker more, for jobs that ask for it by name.
+/// A lab with an extra worker that has custom flags. Jobs select it by label.
 struct Owned {
     lab: Lab,
     dir: PathBuf,
@@ -20,7 +20,7 @@ impl Owned {
         let own = [("--name", "owned"), ("--data-dir", &path), ("--label", "at=owned")];
         lab.change_command("worker-1", "owned", &[&own, flags].concat());
         lab.restart("owned");
-        wait_until("it joins", || lab.drigs(&["inspect", "owned"]).status.success());
+        wait_until("the worker has joined", || lab.drigs(&["inspect", "owned"]).status.success());
         Owned { lab, dir }
     }
 
@@ -74,13 +74,13 @@ fn a_worker_whose_prolog_fails_is_unwell_and_gives_its_jobs_back() {
     let owned = Owned::start(&[("--prolog", &prolog.display().to_string())]);
     let lab = &owned.lab;
     let job = lab.submit(Owned::job("patient", "exit 0"));
-    wait_until("the worker says what it lacks", || {
+    wait_until("the worker reports the prolog failure", || {
         let worker = lab.worker("owned");
         worker.status == "UNWELL" && worker.reason.is_some_and(|it| it.contains("GPU 3 is gone"))
     });
     assert!(!lab.job(job).job.status.is_final());
     fs::remove_file(&sick).unwrap();
-    // It may try no more: a failure of its own would be its last.
+    // The job has no retries, so the prolog failures must not have counted against it.
     lab.wait_for_state(job, TaskState::Completed);
     assert!(lab.task(job, 0).attempt > 1);
 }
@@ -89,7 +89,9 @@ fn a_worker_whose_prolog_fails_is_unwell_and_gives_its_jobs_back() {
 fn people_see_how_a_worker_holds_its_jobs() {
     let owned = Owned::start(&[("--limits", "true")]);
     let lab = &owned.lab;
-    wait_until("it has said so", || lab.worker("owned").confinement.is_some());
+    wait_until("the worker has reported its isolation", || {
+        lab.worker("owned").confinement.is_some()
+    });
     let shown = lab.done(&["inspect", "owned"]);
     assert!(shown.contains("Enforces") && shown.contains("Finds jobs by"), "{shown}");
 }

@@ -1,4 +1,4 @@
-//! `drigs policy set` changes who goes next and where, without a restart of anything.
+//! `drigs policy set` changes job order and placement without a restart.
 
 use drigs::model::{JobId, JobSpec, Millis, TaskState};
 
@@ -26,7 +26,7 @@ fn each_order_lets_another_one_go_first() {
     let [first, mut running] = ["first", "second"].map(|name| lab.submit(sleeper(name, 1)));
     lab.wait_for_state(first, TaskState::Running);
     lab.wait_for_state(running, TaskState::Running);
-    // Ann holds something all the time, so that a fair order prefers bob.
+    // Ann always holds a CPU, so that fair share prefers bob.
     lab.submit_as("ann", sleeper("cpu", 0));
 
     let old = lab.submit_as("ann", limited(sleeper("old", 2), 300));
@@ -37,7 +37,7 @@ fn each_order_lets_another_one_go_first() {
     let fair = lab.submit_as("bob", limited(sleeper("fair", 2), 300));
     let small = lab.submit_as("ann", limited(sleeper("small", 1), 300));
 
-    // One GPU is free then. Any other order would keep it for one of those that wait for two.
+    // Cancelling frees one GPU. Every other policy would reserve it for a job that needs two.
     lab.done(&["policy", "set", "las"]);
     cancel(&lab, first);
     lab.wait_for_state(small, TaskState::Running);
@@ -55,7 +55,7 @@ fn each_order_lets_another_one_go_first() {
 #[test]
 fn each_placement_chooses_its_worker() {
     let lab = Lab::start(&[]);
-    // `fragmentation` leaves room for what others asked for, and so needs to have seen it.
+    // `fragmentation` keeps capacity for the request sizes that it has seen, so it needs a history.
     let wide: Vec<JobId> = (0..16).map(|_| lab.submit(sleeper("wide", 2))).collect();
     wide.into_iter().for_each(|job| cancel(&lab, job));
     let place = |job| {

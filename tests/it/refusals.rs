@@ -1,4 +1,4 @@
-//! Wrong starts of controllers and workers: each says one clear line, has its exit code, and loses nothing.
+//! Invalid flags and data directories: each gives a one-line error and a specific exit code, and loses no data.
 
 use std::{
     fs,
@@ -20,7 +20,7 @@ use uuid::Uuid;
 use crate::lab::{DEADLINE, DRIGS, Lab, shell, text, wait_until};
 use crate::mount::{Mount, copy_all, move_onto_tmpfs};
 
-/// Runs a process that is meant to end by itself, and says how it did.
+/// Runs `drigs` until it exits.
 fn outcome(arguments: &[&str]) -> Output {
     let child = Command::new(DRIGS)
         .args(arguments)
@@ -34,18 +34,18 @@ fn outcome(arguments: &[&str]) -> Output {
 
 fn ended(mut child: Child) -> Output {
     let deadline = Instant::now() + DEADLINE;
-    while child.try_wait().expect("it is ours").is_none() {
+    while child.try_wait().expect("a child process").is_none() {
         if Instant::now() > deadline {
-            child.kill().expect("it is ours");
-            let output = child.wait_with_output().expect("it is ours");
-            panic!("it did not end by itself:\n{}", text(&output));
+            child.kill().expect("a child process");
+            let output = child.wait_with_output().expect("a child process");
+            panic!("the process did not exit in time:\n{}", text(&output));
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    child.wait_with_output().expect("it is ours")
+    child.wait_with_output().expect("a child process")
 }
 
-/// The last line on stderr that is not a log line.
+/// Asserts the exit code, and that the last error line contains all of `expected`.
 #[track_caller]
 fn check(output: &Output, code: i32, says: &[&str]) {
     let shown = text(output);
@@ -135,7 +135,7 @@ fn the_programs_of_their_own_refuse_in_a_line_too() {
     for program in ["drigs-controller", "drigs-worker"] {
         let path = Path::new(DRIGS).with_file_name(program);
         for word in ["--no-such-flag", "word"] {
-            let output = Command::new(&path).arg(word).output().expect("it starts");
+            let output = Command::new(&path).arg(word).output().expect("the program starts");
             check(&output, 2, &[program, word]);
             assert_eq!(text(&output).lines().count(), 1, "{}", text(&output));
         }
@@ -189,24 +189,24 @@ fn a_data_directory_belongs_to_one_process_one_node_and_one_cluster() {
     let dir = lab.place().join("controller-1");
     let pid = lab.pid("controller-1").to_string();
 
-    // A second process on it; the ports differ, so that the directory is what stands in the way.
+    // A second controller on the same directory. The port differs, so only the directory conflicts.
     let free = "1=127.0.0.1:0";
     check(&outcome(&controller("1", free, &dir)), 1, &["in use", &pid]);
-    // A second worker on a worker's.
+    // A second worker on a worker's directory.
     let worker_dir = lab.place().join("worker-1");
     let output =
         outcome(&["worker", "--join", "127.0.0.1:1", "--data-dir", worker_dir.to_str().unwrap()]);
     check(&output, 1, &["another worker already uses"]);
 
-    // Another node's.
+    // A controller on the directory of another id.
     lab.kill("controller-1");
     check(&outcome(&controller("2", "2=127.0.0.1:0", &dir)), 78, &["controller 1"]);
     lab.restart("controller-1");
 
-    // A worker of another cluster is turned away, and says so.
+    // A worker of another cluster is rejected.
     let other = Lab::start(&["--workers", "1", "--controllers", "1"]);
     let theirs = other.place().join("worker-1");
-    wait_until("it knows its cluster", || {
+    wait_until("the worker has stored its cluster id", || {
         let identity = fs::read_to_string(theirs.join("worker.json")).unwrap();
         !identity.contains(r#""cluster_id": null"#)
     });
@@ -219,7 +219,7 @@ fn a_data_directory_belongs_to_one_process_one_node_and_one_cluster() {
     let agent: Vec<&str> = agent[1..].iter().map(String::as_str).collect();
     check(&outcome(&agent), 1, &["belongs to cluster"]);
 
-    // Nothing was lost by any of it.
+    // The cluster still works.
     let job = lab.submit(shell("after", "true"));
     lab.wait_for_state(job, TaskState::Completed);
     assert!(peers.starts_with("1="));
@@ -249,11 +249,11 @@ fn a_mistyped_data_directory_is_named_and_left_as_it_is() {
     assert_eq!(fs::metadata(&others).unwrap().permissions().mode() & 0o777, 0o755);
 }
 
-/// What an operator does who has moved a worker's data directory to another disk.
+/// Copies `worker.json` and clears its `home` field, as an operator does after moving the data directory.
 fn move_identity(from: &Path, to: &Path) {
     let text = fs::read_to_string(from.join("worker.json")).unwrap();
     let mut identity: serde_json::Value = serde_json::from_str(&text).unwrap();
-    assert!(identity["home"].is_u64(), "it says where it is at home: {text}");
+    assert!(identity["home"].is_u64(), "worker.json has no `home`: {text}");
     identity["home"] = serde_json::Value::Null;
     fs::write(to.join("worker.json"), identity.to_string()).unwrap();
 }
@@ -269,7 +269,7 @@ fn two_agents_with_one_identity_do_not_take_turns() {
     replace(&mut agent, "--data-dir", copy.to_str().unwrap());
     let agent: Vec<&str> = agent[1..].iter().map(String::as_str).collect();
     check(&outcome(&agent), 78, &["copied from another data directory", "worker.json"]);
-    // Somebody who says that it was moved, while the original lives.
+    // The copy is marked as moved while the original still runs.
     move_identity(&original, &copy);
     check(&outcome(&agent), 1, &["already connected", "worker.json"]);
     let job = lab.submit(shell("after", "true"));
@@ -295,16 +295,16 @@ fn a_damaged_file_is_named_and_the_others_go_on() {
             assert!(fs::remove_file(&beside).is_ok() || !Path::new(&beside).exists());
         }
         let output = ended(lab.spawn("controller-3", &[]));
-        assert_eq!(output.status.code(), Some(78), "no restart heals it");
+        assert_eq!(output.status.code(), Some(78), "the exit code tells systemd not to restart");
         let log = fs::read_to_string(lab.place().join("controller-3.log")).unwrap();
         let last = log.lines().rfind(|line| line.starts_with("drigs")).unwrap_or_default();
-        assert!(last.contains(name) && last.contains(".db"), "it says: {last}");
+        assert!(last.contains(name) && last.contains(".db"), "{last}");
         let after = lab.submit(shell("after", "true"));
         lab.wait_for_state(after, TaskState::Completed);
     }
 }
 
-/// As the refusal of a copied directory asks for.
+/// Clears `home` in `node.json`, as the error about a copied directory instructs.
 fn say_that_it_moved(dir: &Path) {
     let path = dir.join("node.json");
     let mut identity: serde_json::Value =
@@ -327,20 +327,22 @@ fn a_full_disk_ends_a_controller_and_room_brings_it_back() {
     let Some(mount) = move_onto_tmpfs(&dir, &kept, "12m") else { return };
     say_that_it_moved(&dir);
     lab.restart(&victim);
-    wait_until("it lives", || lab.wait(drigs::rpc::api::Api::cluster(&lab.client)).is_ok());
+    wait_until("the cluster serves", || {
+        lab.wait(drigs::rpc::api::Api::cluster(&lab.client)).is_ok()
+    });
     let filler = mount.fill();
     let pid = lab.pid(&victim);
-    wait_until("it meets the full disk and ends", || {
+    wait_until("the controller exits on the full disk", || {
         lab.submit(shell("more", &format!("true {}", "x".repeat(20_000))));
         !crate::lab::alive(pid)
     });
     let log = fs::read_to_string(lab.place().join(format!("{victim}.log"))).unwrap();
     let last = log.lines().rfind(|line| line.starts_with("drigs")).unwrap_or_default();
-    assert!(last.contains("full") || last.contains("space"), "it says: {last}");
+    assert!(last.contains("full") || last.contains("space"), "{last}");
     fs::remove_file(&filler).unwrap();
     lab.kill(&victim);
     lab.restart(&victim);
-    wait_until("it is back and has caught up", || {
+    wait_until("the controller has caught up", || {
         let view = lab.wait(drigs::rpc::api::Api::cluster(&lab.client));
         view.is_ok_and(|view| view.members.iter().all(|it| it.has_caught_up(50)))
     });
@@ -357,7 +359,7 @@ fn jobs_of_a_worker_with_a_full_disk_run_elsewhere_until_there_is_room() {
     let Some(mount) = move_worker_onto_tmpfs(&mut lab, "worker-1") else { return };
     let filler = mount.fill();
 
-    // None of them may be run again for a failure of its own.
+    // The jobs have no retries, so a failed start must not count against them.
     let jobs: Vec<_> = (0..20).map(|it| lab.submit(shell(&format!("job-{it}"), "true"))).collect();
     for job in jobs {
         lab.wait_for_state(job, TaskState::Completed);
@@ -368,7 +370,7 @@ fn jobs_of_a_worker_with_a_full_disk_run_elsewhere_until_there_is_room() {
     assert!(reason.contains("No space left") && reason.contains("worker-1"), "{reason}");
     let told = text(&lab.drigs(&["worker", "drain", "worker-2"]));
     let waits = lab.submit(shell("waits", "true"));
-    wait_until("it is told what the worker lacks", || {
+    wait_until("explain shows the worker's problem", || {
         text(&lab.drigs(&["explain", &waits.to_string()]))
             .contains("starts nothing for now: cannot")
     });
@@ -376,16 +378,16 @@ fn jobs_of_a_worker_with_a_full_disk_run_elsewhere_until_there_is_room() {
     assert!(resumed.status.success(), "{told}\n{}", text(&resumed));
     lab.wait_for_state(waits, TaskState::Completed);
     fs::remove_file(filler).unwrap();
-    wait_until("it is well again", || lab.worker("worker-1").status == "READY");
+    wait_until("the worker is healthy again", || lab.worker("worker-1").status == "READY");
     let drained = lab.drigs(&["worker", "drain", "worker-2"]);
     assert!(drained.status.success(), "{}", text(&drained));
     let last = lab.submit(shell("last", "true"));
     lab.wait_for_state(last, TaskState::Completed);
-    // Before its disk is taken away.
+    // Stop the worker before its disk is unmounted.
     lab.kill("worker-1");
 }
 
-/// A worker obeys only whom it has noted down; while that can not be written, its jobs go on, and it does.
+/// A worker follows a new leader only after persisting its term. While that write fails, the worker and its jobs keep running.
 #[test]
 fn a_worker_that_can_not_note_down_whom_it_obeys_waits_until_it_can() {
     let mut lab = Lab::start(&["--workers", "1", "--cpus", "2"]);
@@ -401,13 +403,13 @@ fn a_worker_that_can_not_note_down_whom_it_obeys_waits_until_it_can() {
     let leader = format!("controller-{}", lab.leader());
     lab.kill(&leader);
     lab.restart(&leader);
-    wait_until("it says what it can not write", || {
+    wait_until("the worker logs the failed write", || {
         let log = fs::read_to_string(&log).unwrap();
         log.contains("no session with a controller") && log.contains("cannot write")
     });
     assert!(crate::lab::alive(agent));
     fs::remove_dir(&spare).unwrap();
-    wait_until("it is there again", || lab.worker("worker-1").status == "READY");
+    wait_until("the worker is ready again", || lab.worker("worker-1").status == "READY");
     fs::write(&go, "").unwrap();
     lab.wait_for_state(job, TaskState::Completed);
     assert_eq!((lab.pid("worker-1"), lab.task(job, 0).attempt), (agent, 1));
@@ -415,18 +417,18 @@ fn a_worker_that_can_not_note_down_whom_it_obeys_waits_until_it_can() {
     lab.wait_for_state(next, TaskState::Completed);
 }
 
-/// A small one, which can be filled.
+/// Restarts a worker with its data directory on a small tmpfs.
 fn move_worker_onto_tmpfs(lab: &mut Lab, name: &str) -> Option<Mount> {
     lab.kill(name);
     let dir = lab.place().join(name);
     let mount = move_onto_tmpfs(&dir, &lab.dir.path().join("kept"), "4m")?;
-    // Moved, and by the operator's word it is still the same.
+    // Mark the directory as moved rather than copied.
     let identity = fs::read_to_string(dir.join("worker.json")).unwrap();
     let mut identity: serde_json::Value = serde_json::from_str(&identity).unwrap();
     identity["home"] = serde_json::Value::Null;
     fs::write(dir.join("worker.json"), identity.to_string()).unwrap();
     lab.restart(name);
-    wait_until("it is back", || lab.worker(name).status == "READY");
+    wait_until("the worker is ready again", || lab.worker(name).status == "READY");
     Some(mount)
 }
 
@@ -495,7 +497,7 @@ fn a_new_worker_takes_over_no_jobs_of_another() {
     let note = lab.dir.path().join("pid");
     let job = lab.submit(shell("long", &format!("echo $$ > {}; exec sleep 1000", note.display())));
     lab.wait_for_state(job, TaskState::Running);
-    wait_until("it says who it is", || {
+    wait_until("the job has written its pid", || {
         fs::read_to_string(&note).is_ok_and(|it| it.ends_with('\n'))
     });
     let job_is_alive = || {
@@ -504,7 +506,7 @@ fn a_new_worker_takes_over_no_jobs_of_another() {
         !stat.is_empty() && !stat.contains(") Z ")
     };
 
-    // Somebody wants another worker, and copies the first one's directory.
+    // An operator copies a worker's directory to set up a second worker.
     let (original, copy) = (lab.place().join("worker-1"), lab.dir.path().join("copy"));
     fs::create_dir(&copy).unwrap();
     copy_all(&original, &copy);
@@ -516,9 +518,9 @@ fn a_new_worker_takes_over_no_jobs_of_another() {
     check(&outcome(&agent), 78, &["jobs run from it", "an empty directory"]);
     assert!(job_is_alive());
 
-    // The directory is lost, and with it all that is known of the job.
+    // The data directory is lost, and with it every record of the job.
     lab.kill("worker-1");
     fs::remove_dir_all(&original).unwrap();
     lab.restart("worker-1");
-    wait_until("what ran from it is ended", || !job_is_alive());
+    wait_until("the orphaned job is killed", || !job_is_alive());
 }

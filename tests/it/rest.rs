@@ -30,11 +30,11 @@ impl Answer {
     }
 
     fn header(&self, name: &str) -> &str {
-        self.headers.get(name).map_or("", |value| value.to_str().expect("it is text"))
+        self.headers.get(name).map_or("", |value| value.to_str().expect("UTF-8"))
     }
 }
 
-/// Asks `controller`; a body is JSON, or YAML.
+/// Sends a request with the cluster secret to `controller`. The body is JSON or YAML.
 fn ask(lab: &Lab, controller: u64, method: &str, path: &str, body: &str) -> Answer {
     ask_with(lab, controller, method, path, body, &[("x-api-key", &lab.token)])
 }
@@ -61,16 +61,16 @@ fn ask_with(
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
-    let request = request.body(body.to_owned()).expect("it is a request");
-    let mut response = agent.run(request).expect("it answers");
+    let request = request.body(body.to_owned()).expect("a valid request");
+    let mut response = agent.run(request).expect("a response");
     Answer {
         status: response.status().as_u16(),
         headers: response.headers().clone(),
-        body: response.body_mut().read_to_string().expect("it is text"),
+        body: response.body_mut().read_to_string().expect("UTF-8"),
     }
 }
 
-/// What the original's client sends for a small job.
+/// Returns the body that the 0.1.0 client sends for a small job.
 fn submission(name: &str, entrypoint: &str) -> String {
     json!({
         "name": name,
@@ -98,7 +98,7 @@ fn submission(name: &str, entrypoint: &str) -> String {
 fn a_job_by_the_routes_of_the_original() {
     let lab = Lab::start(&["--workers", "1"]);
     let leader = lab.leader();
-    let follower = (1..=3).find(|id| *id != leader).expect("there are three");
+    let follower = (1..=3).find(|id| *id != leader).expect("a follower exists");
 
     let submitted = ask(
         &lab,
@@ -110,7 +110,7 @@ fn a_job_by_the_routes_of_the_original() {
     assert_eq!(submitted.status, 201, "{}", submitted.body);
     assert_eq!(submitted.json()["job_id"], "1");
     let job = || ask(&lab, follower, "GET", "/v1/jobs/1", "").json();
-    wait_until("it runs", || job()["status"] == "RUNNING");
+    wait_until("the job runs", || job()["status"] == "RUNNING");
     let job = job();
     assert_eq!(job["name"], "hello");
     assert_eq!(job["allocation"]["worker_id"], "worker-1");
@@ -119,7 +119,7 @@ fn a_job_by_the_routes_of_the_original() {
 
     let listed = ask(&lab, leader, "GET", "/v1/jobs?status=RUNNING", "").json();
     assert_eq!(listed[0]["spec"], job["spec"]);
-    wait_until("it has printed", || {
+    wait_until("the job's output is visible", || {
         ask(&lab, follower, "GET", "/v1/jobs/1/logs", "").body == "hello ada\n"
     });
     let gpus = ask(&lab, follower, "GET", "/v1/gpus", "").json();
@@ -193,7 +193,7 @@ fn what_happened_and_who_used_what() {
     for controller in 1..=3 {
         let told = ask(&lab, controller, "GET", "/v1/events?job=1", "");
         assert_eq!(words(&told), life, "{}", told.body);
-        // What comes later is told by whomever is asked next.
+        // A cursor from one controller is valid on another.
         let path = format!("/v1/events?cursor={}", told.header("x-next-cursor"));
         lab.done(&["worker", "drain", "worker-1"]);
         lab.done(&["worker", "resume", "worker-1"]);
@@ -299,7 +299,7 @@ fn a_queue_keeps_what_is_not_said() {
     assert_eq!(put(r#"{"priority": 5, "max_gpus": null}"#), changed);
     let queues = ask(&lab, 1, "GET", "/v1/queues", "").json();
     let lab = queues.as_array().expect("a list").iter().find(|queue| queue["name"] == "lab");
-    assert_eq!(lab.expect("it is there")["users"], json!(["ann"]));
+    assert_eq!(lab.expect("the entry exists")["users"], json!(["ann"]));
 }
 
 #[track_caller]
@@ -324,7 +324,7 @@ fn a_role_allows_here_what_it_allows_elsewhere() {
     assert_eq!(ask(&user, "POST", "/v1/workers/w1/drain", "").0, 403);
     let (status, job) = ask(&user, "POST", "/v1/jobs", &new);
     assert_eq!(status, 201, "{job}");
-    // Whose token it is says more than whose program sends it, and does not fit with somebody else who is asked for.
+    // The token's user overrides `default_user`, and conflicts with a different `user`.
     let (status, job) = ask(&user, "POST", "/v1/jobs?user=ann&default_user=bob", &new);
     assert_eq!(status, 201, "{job}");
     let (status, refused) = ask(&user, "POST", "/v1/jobs?user=bob", &new);
@@ -340,11 +340,11 @@ fn a_role_allows_here_what_it_allows_elsewhere() {
 fn nobody_is_let_in_without_the_token() {
     let lab = Lab::start(&["--workers", "0", "--controllers", "1"]);
     let description = ask_with(&lab, 1, "GET", "/openapi.json", "", &[]).json();
-    let paths = description["paths"].as_object().expect("it has paths");
+    let paths = description["paths"].as_object().expect("an object of paths");
     assert!(paths.len() > 15);
     for (path, methods) in paths {
         let path = path.replace("{id}", "1").replace("{worker}", "w1").replace("{name}", "q");
-        for method in methods.as_object().expect("they are methods").keys() {
+        for method in methods.as_object().expect("an object of methods").keys() {
             let method = method.to_uppercase();
             let bearer = format!("Bearer {}x", lab.token);
             let cut = &lab.token[1..];
@@ -352,8 +352,8 @@ fn nobody_is_let_in_without_the_token() {
                 [vec![], vec![("authorization", bearer.as_str())], vec![("x-api-key", cut)]];
             for headers in wrong {
                 let mut answer = ask_with(&lab, 1, &method, &path, "", &headers);
-                // Whoever guesses so fast has to wait.
-                wait_until("it is listened to", || {
+                // Failed authentication is rate limited.
+                wait_until("the rate limit has passed", || {
                     let is_heard = answer.status != 429;
                     if !is_heard {
                         answer = ask_with(&lab, 1, &method, &path, "", &headers);
@@ -383,22 +383,22 @@ struct Listener {
 impl Listener {
     fn new(lab: &Lab, controller: u64, token: &str, path: &str) -> Listener {
         let address = lab.flag(&format!("controller-{controller}"), "--http");
-        let mut stream = TcpStream::connect(address).expect("it listens");
+        let mut stream = TcpStream::connect(address).expect("the server listens");
         stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
         write!(
             stream,
             "GET {path} HTTP/1.1\r\nHost: x\r\nAccept: text/event-stream\r\nX-API-Key: {token}\r\n\r\n"
         )
-        .expect("it hears");
+        .expect("the request is sent");
         Listener { stream, heard: String::new() }
     }
 
-    /// All that came, once that is `enough`.
+    /// Reads until `is_done` accepts the text received so far, and returns that text.
     fn hear(&mut self, enough: impl Fn(&str) -> bool) -> &str {
         let mut buffer = [0; 4096];
         while !enough(&self.heard) {
-            let length = self.stream.read(&mut buffer).expect("more comes");
-            assert!(length > 0, "it ended: {}", self.heard);
+            let length = self.stream.read(&mut buffer).expect("the stream is readable");
+            assert!(length > 0, "the stream closed: {}", self.heard);
             self.heard += &String::from_utf8_lossy(&buffer[..length]);
         }
         &self.heard
@@ -448,7 +448,7 @@ fn whoever_loses_the_token_hears_no_more() {
         times: false,
     };
     let client = client(&lab, &token);
-    let mut output = lab.wait(client.logs(follow)).expect("it may read");
+    let mut output = lab.wait(client.logs(follow)).expect("the viewer may read logs");
     assert!(lab.wait(output.next()).is_some_and(|chunk| chunk.is_ok()));
 
     lab.done(&["token", "revoke", "ann"]);
@@ -456,7 +456,7 @@ fn whoever_loses_the_token_hears_no_more() {
     for listener in &mut listeners {
         listener.hear(|heard| heard.contains(&format!("event: broken\ndata: {why}\n\n")));
     }
-    let error = lab.wait(output.next()).expect("it says why").expect_err("it may not any more");
+    let error = lab.wait(output.next()).expect("a final item").expect_err("the token is revoked");
     assert_eq!(error.kind, ErrorKind::Denied, "{error}");
 }
 
@@ -480,7 +480,7 @@ fn watchers_hear_of_a_new_leader_and_of_each_line() {
     assert_eq!(data, ["one", "b", "two"]);
 
     let leader = lab.leader();
-    let witness = (1..=3).find(|id| *id != leader).expect("there are three");
+    let witness = (1..=3).find(|id| *id != leader).expect("a follower exists");
     let first = listen(&lab, witness, "/v1/watch", |heard| heard.contains("\"leader\":"));
     assert!(first.contains(&format!("\"leader\":{leader}")), "{first}");
     lab.kill(&format!("controller-{leader}"));

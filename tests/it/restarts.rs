@@ -1,4 +1,4 @@
-//! A worker's agent that dies again and again, while jobs start, run and end.
+//! Kills a worker's agent repeatedly while jobs start, run and exit.
 
 use std::{collections::BTreeMap, env, fs, path::Path, thread::sleep, time::Duration};
 
@@ -14,7 +14,7 @@ use crate::{
 const KILLS: u64 = 25;
 const JOBS_PER_KILL: u64 = 3;
 
-/// `DRIGS_SEED` says at which moments.
+/// `DRIGS_SEED` selects the timing of the kills.
 #[test]
 fn an_agent_that_is_killed_all_the_time_costs_no_job_anything() {
     let kills = number("DRIGS_KILLS").unwrap_or(KILLS);
@@ -33,11 +33,11 @@ fn an_agent_that_is_killed_all_the_time_costs_no_job_anything() {
             let script = format!("{begin}; sleep 0.{length:03}; exit {code}");
             expected.insert(lab.submit(shell("short", &script)), code);
         }
-        // Now and then it dies before it has joined.
+        // Sometimes kill the agent before it has joined.
         if dice.random_bool(0.8) {
-            wait_until("it starts something", || lines(&started).len() > before);
+            wait_until("the agent starts a job", || lines(&started).len() > before);
         }
-        // Any moment may be the one that matters.
+        // Randomize the moment of the kill.
         sleep(Duration::from_millis(dice.random_range(0..300)));
         lab.kill("worker-1");
         lab.restart("worker-1");
@@ -50,22 +50,24 @@ fn an_agent_that_is_killed_all_the_time_costs_no_job_anything() {
         lab.wait_for_state(*job, state);
         let task = lab.task(*job, 0);
         assert_eq!(task.ended.and_then(|ended| ended.exit_code), Some(*code), "job {job}");
-        // One that was cut short before it began is the worker's failure, and no run.
+        // An attempt interrupted before its start is a worker failure and never ran.
         told.push(format!("{job}.0.{}", task.attempt));
     }
     let mut ran = lines(&started);
     ran.sort();
     told.sort();
-    assert_eq!(ran, told, "each has run once, and how that ended is known");
+    assert_eq!(ran, told, "each job ran once, as the attempt that was reported");
 
     let dir = lab.place().join("worker-1");
-    wait_until("all is put aside", || fs::read_dir(dir.join("attempts")).unwrap().count() == 0);
+    wait_until("all attempts are archived", || {
+        fs::read_dir(dir.join("attempts")).unwrap().count() == 0
+    });
     wait_until("no shim is left, and one launcher at most", || {
         named(&dir, "drigs-shim") == 0 && named(&dir, "drigs-launcher") <= 1
     });
 }
 
-/// How many processes of this name are at home there.
+/// Counts the processes called `name` whose working directory is `dir`.
 fn named(dir: &Path, name: &str) -> usize {
     let here = processes().filter(|(_, _, home)| home == dir).map(|(pid, ..)| pid);
     let comm = |pid| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();

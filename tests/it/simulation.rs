@@ -1,7 +1,7 @@
-//! A whole cluster in one thread: the real state machine, scheduler and both reconcilers, in a made-up world of networks,
-//! clocks, disks and processes. One seed, one run.
+//! Deterministic single-threaded simulation of a cluster: the real state machine, scheduler and both reconcilers, with simulated
+//! networks, clocks, disks and processes.
 //!
-//! `DRIGS_SEEDS=1..1000` runs more of them; `DRIGS_SEED=17` runs one and tells its story (with `--nocapture`).
+//! `DRIGS_SEEDS=1..1000` runs more seeds. `DRIGS_SEED=17` runs one and prints its trace (with `--nocapture`).
 
 mod agent;
 mod clock;
@@ -22,18 +22,18 @@ use std::{collections::BTreeMap, env, ops::Range, panic::catch_unwind};
 use self::planted::Plant;
 use self::world::{HOUR, MINUTE, SECOND, World};
 
-/// What any set of runs must have met to be worth something.
+/// Situations that a sweep of 100 or more seeds must cover.
 const MUST_BE_MET: &[&str] = &[
     "agent crash",
-    "another try",
+    "retry",
     "answer lost",
     "big array",
     "cancel",
-    "committed untold",
+    "committed without a reply",
     "decline",
     "deposed orders",
-    "doubled orders",
-    "doubled report",
+    "duplicated orders",
+    "duplicated report",
     "end without an agent",
     "ended for loss of contact",
     "failed start",
@@ -60,7 +60,7 @@ const MUST_BE_MET: &[&str] = &[
     "requeue",
     "retire",
     "return",
-    "silence",
+    "worker unreachable",
     "snapshot reload",
     "stale orders refused",
     "start refused as too late",
@@ -71,7 +71,7 @@ const MUST_BE_MET: &[&str] = &[
 
 const SEEDS: Range<u64> = 1..101;
 const OUTAGES: Range<u64> = 1..61;
-/// Within how many seeds each planted fault must be found.
+/// Each planted fault must be detected within these seeds.
 const SEEDS_FOR_A_PLANT: Range<u64> = 1..201;
 
 #[test]
@@ -94,11 +94,11 @@ fn nothing_is_lost_or_run_twice_and_all_comes_to_an_end() {
     assert!(failed.is_empty(), "{} of {seeds:?} fail\n{}", failed.len(), failed.join("\n"));
     println!("{met:#?}");
     let missing: Vec<_> = MUST_BE_MET.iter().filter(|what| !met.contains_key(**what)).collect();
-    assert!(seeds.end - seeds.start < 100 || missing.is_empty(), "never met: {missing:?}");
+    assert!(seeds.end - seeds.start < 100 || missing.is_empty(), "not covered: {missing:?}");
 }
 
-/// The control plane is away for an hour: jobs of standing machines run on by default, and all that should be known is
-/// known afterwards.
+/// By default, jobs on permanent workers keep running through a one-hour controller outage, and all results are recorded
+/// afterwards.
 #[test]
 fn an_hour_without_controllers_ends_no_attempt() {
     let mut lasting = 0;
@@ -130,7 +130,7 @@ fn planted_faults_are_found() {
     assert!(missed.is_empty(), "not found: {missed:?}");
 }
 
-/// What the run has met, or why it failed.
+/// Runs one seed. Returns its coverage counts, or the first line of its panic.
 fn outcome(seed: u64, plant: Option<Plant>) -> Result<BTreeMap<&'static str, u64>, String> {
     catch_unwind(|| run(seed, plant, false)).map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
@@ -139,7 +139,7 @@ fn outcome(seed: u64, plant: Option<Plant>) -> Result<BTreeMap<&'static str, u64
     })
 }
 
-/// One run from the first boot to the end of the last job. Says what it met.
+/// Runs one seed from the first boot until the last job finishes, and returns its coverage counts.
 fn run(seed: u64, plant: Option<Plant>, trace: bool) -> BTreeMap<&'static str, u64> {
     let mut world = World::new(seed, plant, trace);
     let troubled = world.dice.between(3, 15) * MINUTE;
@@ -148,7 +148,7 @@ fn run(seed: u64, plant: Option<Plant>, trace: bool) -> BTreeMap<&'static str, u
     to_the_end(world)
 }
 
-/// From when the faults are over.
+/// Runs without faults until all jobs finish, then checks the final state.
 fn to_the_end(mut world: World) -> BTreeMap<&'static str, u64> {
     let calm = world.now;
     let latest = world.now + 4 * HOUR;

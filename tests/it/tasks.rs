@@ -1,4 +1,4 @@
-//! Every command of docs/TASKS.md, as it is printed there.
+//! Runs every command in docs/TASKS.md verbatim.
 
 use std::{
     fs,
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::lab::{DEADLINE, DRIGS, Lab, signal, text, wait_until};
 
-/// The number in front, and the command.
+/// Returns the number and command of each table row.
 fn tasks() -> Vec<(String, String)> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/TASKS.md");
     let page = fs::read_to_string(path).expect("the page can be read");
@@ -35,8 +35,8 @@ struct Shell<'a> {
 
 impl Shell<'_> {
     fn start(&self, command: &str) -> Child {
-        let programs = Path::new(DRIGS).parent().expect("it lies in a directory");
-        let path = std::env::var("PATH").expect("there is one");
+        let programs = Path::new(DRIGS).parent().expect("a parent directory");
+        let path = std::env::var("PATH").expect("PATH is set");
         let user = Command::new("id").arg("-un").output().expect("id").stdout;
         Command::new("sh")
             .args(["-c", command])
@@ -55,7 +55,7 @@ impl Shell<'_> {
             .expect("a shell starts")
     }
 
-    /// Whatever ends by itself.
+    /// Runs a non-interactive command and returns its output.
     fn run(&self, command: &str) -> String {
         let child = self.start(command);
         let pid = child.id();
@@ -65,12 +65,12 @@ impl Shell<'_> {
             signal(pid, "KILL");
             panic!("`{command}` does not end")
         });
-        let output = output.expect("it is ours");
+        let output = output.expect("a child process");
         assert!(output.status.success(), "`{command}`:\n{}", text(&output));
         text(&output)
     }
 
-    /// A screen that stays until a key ends it.
+    /// Runs `command` in a pseudo-terminal, types `typed` once any of `expected` appears, and returns the output.
     fn look(&self, command: &str, expected: &[&str], typed: &str) -> String {
         let mut child =
             self.start(&format!("exec script -qec 'stty cols 120 rows 40; {command}' /dev/null"));
@@ -89,11 +89,11 @@ impl Shell<'_> {
         };
         while !is_there(&seen) {
             assert!(began.elapsed() < DEADLINE, "`{command}` shows {seen:?}");
-            seen.extend(shown.recv_timeout(DEADLINE).expect("it shows more"));
+            seen.extend(shown.recv_timeout(DEADLINE).expect("more terminal output"));
         }
         let mut keys = child.stdin.take().expect("piped");
-        keys.write_all(typed.as_bytes()).expect("it reads keys");
-        assert!(child.wait().expect("it is ours").success(), "`{command}`");
+        keys.write_all(typed.as_bytes()).expect("stdin is open");
+        assert!(child.wait().expect("a child process").success(), "`{command}`");
         seen.extend(shown.iter().flatten());
         String::from_utf8_lossy(&seen).into_owned()
     }
@@ -103,7 +103,8 @@ impl Shell<'_> {
 fn a_newcomers_tasks_are_one_command_each() {
     let lab = Lab::start(&[]);
     let shell = Shell { lab: &lab, dir: tempfile::tempdir().expect("a temporary directory") };
-    let write = |name, text| fs::write(shell.dir.path().join(name), text).expect("it is written");
+    let write =
+        |name, text| fs::write(shell.dir.path().join(name), text).expect("the file is writable");
     write("train.py", "import sys\nprint('trained', *sys.argv[1:])\n");
     write("job.sh", "#!/bin/sh\n#SBATCH -J by-script -c 2\necho done\n");
     let tasks = tasks();
@@ -112,7 +113,7 @@ fn a_newcomers_tasks_are_one_command_each() {
     for (_, command) in &tasks {
         if command == "drigs top" {
             let seen = shell.look(command, &["worker-3"], "q");
-            assert!(seen.contains("\u{1b}[?1049l"), "the screen of before is back");
+            assert!(seen.contains("\u{1b}[?1049l"), "the terminal is restored");
         } else if command.starts_with("drigs shell") {
             let typed = "echo $((6 * 7)) $DRIGS_TASK_ID.; exit\n";
             let seen = shell.look(command, &["# ", "$ "], typed);
@@ -120,12 +121,12 @@ fn a_newcomers_tasks_are_one_command_each() {
         } else if command.starts_with("drigs worker --join") {
             let mut agent = shell.start(&format!("exec {command}"));
             let joined = || shell.run("drigs workers").contains("newcomer");
-            wait_until("it joins", joined);
+            wait_until("the worker has joined", joined);
             signal(agent.id(), "TERM");
-            agent.wait().expect("it is ours");
+            agent.wait().expect("a child process");
         } else {
             let said = shell.run(command);
-            assert!(!said.trim().is_empty(), "`{command}` says nothing");
+            assert!(!said.trim().is_empty(), "`{command}` prints nothing");
         }
     }
     assert!(shell.run("drigs logs 1").contains("trained"));
@@ -133,6 +134,6 @@ fn a_newcomers_tasks_are_one_command_each() {
     for event in ["SUBMITTED", "STARTED", "WORKER_JOINED", "WORKER_DRAINING", "LEADER", "CANCEL"] {
         assert!(events.contains(event), "{event} is missing in:\n{events}");
     }
-    assert!(events.contains("drain workers: worker-1"), "who asked is missing in:\n{events}");
+    assert!(events.contains("drain workers: worker-1"), "the audit event is missing in:\n{events}");
     assert!(shell.dir.path().join("cluster.drigs").exists());
 }

@@ -1,11 +1,11 @@
-//! Checks of the code itself: which room may name which, and what no room may hold.
+//! Checks of the source code: layering, purity and file size.
 
 use std::{
     fs,
     path::{Path, PathBuf},
 };
 
-/// Each room of `src/` and the rooms that it may name. A room's tests may name more: they bring it together with others.
+/// Each top-level module of `src/` and the modules that it may import. Tests are exempt.
 const MAY_NAME: &[(&str, &[&str])] = &[
     ("model", &[]),
     ("state", &["model"]),
@@ -28,11 +28,11 @@ const MAY_NAME: &[(&str, &[&str])] = &[
     ("role", &["controller", "worker", "rpc", "model", "telemetry"]),
 ];
 
-/// Words that only some rooms may know. Peers carry generated messages, so raft knows of them beside rpc.
+/// Paths that only some modules may use. Raft peers exchange generated messages, so `raft` may use `proto`.
 const ONLY_IN: &[(&str, &[&str])] =
     &[("openraft::", &["raft"]), ("rusqlite::", &["store"]), ("proto::", &["rpc", "raft"])];
 
-/// What decides and never waits, beside the core's own rooms.
+/// Modules and files that must not contain async code.
 const PURE: &[&str] = &[
     "model/",
     "state/",
@@ -52,14 +52,14 @@ fn rooms_name_only_what_they_may() {
         let room = source.room();
         let Some((_, allowed)) = MAY_NAME.iter().find(|(name, _)| *name == room) else {
             if !matches!(room, "lib" | "bin") {
-                faults.push(format!("{}: {room} is in no table of this test", source.path));
+                faults.push(format!("{}: {room} is missing from ALLOWED_IMPORTS", source.path));
             }
             continue;
         };
         for (line, named) in crate_paths(&source.code()) {
             let is_room = MAY_NAME.iter().any(|(name, _)| *name == named);
             if is_room && named != room && !allowed.contains(&named.as_str()) {
-                faults.push(format!("{}:{line}: {room} must not name {named}", source.path));
+                faults.push(format!("{}:{line}: {room} must not import {named}", source.path));
             }
         }
     }
@@ -73,8 +73,7 @@ fn words_stay_in_their_rooms() {
         for (word, rooms) in ONLY_IN {
             for (line, text) in (1..).zip(source.code().lines()) {
                 if has_word(text, word) && !rooms.contains(&source.room()) {
-                    faults
-                        .push(format!("{}:{line}: {word} is known to {rooms:?} only", source.path));
+                    faults.push(format!("{}:{line}: only {rooms:?} may use {word}", source.path));
                 }
             }
         }
@@ -115,7 +114,7 @@ fn nothing_is_left_for_later() {
         }
         let lines = source.text.lines().count();
         if lines > MOST_LINES {
-            faults.push(format!("{}: {lines} lines; cut it by noun", source.path));
+            faults.push(format!("{}: {lines} lines; split the file", source.path));
         }
     }
     report(&faults);
@@ -145,7 +144,7 @@ impl Source {
         parts.any(|part| matches!(part, "tests" | "tests.rs" | "testing"))
     }
 
-    /// Without comments, and without the tests at the end of the file.
+    /// Returns the source without comments and without the test module at its end.
     fn code(&self) -> String {
         let end = self.text.find("#[cfg(test)]\nmod tests {").unwrap_or(self.text.len());
         let lines = self.text[..end].lines();
@@ -194,13 +193,13 @@ fn name_at(text: &str) -> String {
     text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
 }
 
-/// Whether `word` stands in the text, and not as the end of a longer one.
+/// Returns whether `word` occurs in `text`, other than as the suffix of an identifier.
 fn has_word(text: &str, word: &str) -> bool {
     text.match_indices(word)
         .any(|(at, _)| !text[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_'))
 }
 
-/// Cargo builds nothing where a member of the workspace is missing.
+/// Cargo cannot build a workspace with a missing member.
 #[test]
 fn the_docker_image_is_built_from_every_member() {
     let read = |name| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(name)).unwrap();
@@ -214,7 +213,7 @@ fn the_docker_image_is_built_from_every_member() {
     }
 }
 
-/// Each row of the table names tests that are there, and each test of a report stands in its row.
+/// Every test named in `docs/GPU_REPORTS.md` must exist, and every `report_N` test must be named in row N.
 #[test]
 fn reports_of_others_are_replayed_by_the_tests_that_are_named() {
     let table = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/GPU_REPORTS.md");
@@ -258,7 +257,8 @@ fn sources(dir: &str) -> Vec<Source> {
             pending.extend(entries(&path));
         } else if path.extension().is_some_and(|end| end == "rs") {
             let text = fs::read_to_string(&path).expect("a source can be read");
-            let path = path.strip_prefix(root).expect("it lies below").display().to_string();
+            let path =
+                path.strip_prefix(root).expect("a path in the package").display().to_string();
             found.push(Source { path, text });
         }
     }
@@ -269,7 +269,7 @@ fn sources(dir: &str) -> Vec<Source> {
 fn entries(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).expect("a directory can be listed");
     entries
-        .map(|entry| entry.expect("it was listed").path())
+        .map(|entry| entry.expect("a directory entry").path())
         .filter(|path| path.file_name().is_none_or(|name| name != "target"))
         .collect()
 }

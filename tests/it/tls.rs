@@ -1,4 +1,4 @@
-//! A cluster whose connections are encrypted, from `drigs cluster init` on.
+//! A TLS cluster with certificates from `drigs cluster init`.
 
 use std::{path::Path, process::Command};
 
@@ -6,7 +6,7 @@ use drigs::model::TaskState;
 
 use crate::lab::{DRIGS, Lab, shell, text, wait_until};
 
-/// Variables for all of the lab's processes, by what `drigs cluster init` makes.
+/// Creates certificates in `dir` and returns the environment variables that select them.
 pub fn certificates(dir: &Path) -> Vec<(&'static str, String)> {
     let made = Command::new(DRIGS)
         .args(["cluster", "init", "--hosts", "here", "--dir"])
@@ -33,7 +33,7 @@ fn an_encrypted_cluster_works_and_outlives_its_leader() {
     lab.wait_for_state(job, TaskState::Completed);
     assert_eq!(lab.done(&["logs", &job.to_string()]), "heard\n");
     lab.kill(&leader);
-    wait_until("another one leads", || format!("controller-{}", lab.leader()) != leader);
+    wait_until("another controller leads", || format!("controller-{}", lab.leader()) != leader);
     lab.restart(&leader);
     let job = lab.submit(shell("second", "true"));
     lab.wait_for_state(job, TaskState::Completed);

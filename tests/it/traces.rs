@@ -1,4 +1,4 @@
-//! `--otlp`: what a collector is told of a job.
+//! `--otlp`: the spans that a collector receives for a job.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,7 +52,7 @@ fn a_job_is_a_trace_from_its_submission_to_its_start() {
     let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
     runtime.spawn(Server::builder().add_service(service).serve_with_incoming(incoming));
 
-    // Spans are told in bunches; the collector's own variable says how often.
+    // Spans are exported in batches; the standard OpenTelemetry variable shortens the interval.
     let env = [("DRIGS_OTLP", endpoint.as_str()), ("OTEL_BSP_SCHEDULE_DELAY", "100")];
     let lab = Lab::start_with(&["--workers", "1"], &env);
     let job = lab.submit(shell("traced", "sleep 600"));
@@ -62,7 +62,7 @@ fn a_job_is_a_trace_from_its_submission_to_its_start() {
         let of_job = spans.into_iter().filter(|span| field(span, "job") == Some(job.to_string()));
         of_job.map(|span| (span.name.clone(), span)).collect::<BTreeMap<_, _>>()
     };
-    wait_until("all of it is told", || told().len() == 4);
+    wait_until("all spans are exported", || told().len() == 4);
     let told = told();
     let names: Vec<&str> = told.keys().map(String::as_str).collect();
     assert_eq!(names, ["commit", "start", "submit", "wait"]);

@@ -1,5 +1,5 @@
-//! All that strangers, thieves and people with little to say may try, on every route and every call of a real cluster. None gets
-//! through, and afterwards everything is as before.
+//! Sends unauthorized and malformed requests to every route and call of a real cluster. All must be rejected and leave the state
+//! unchanged.
 
 mod requests;
 mod slow;
@@ -30,13 +30,13 @@ use self::{
 use crate::access::token;
 use crate::lab::{DRIGS, Lab, alive, free_address, shell, text, wait_until};
 
-/// What is tried, and what came of it: an error is what was answered to somebody who got through.
+/// A request that must be rejected. If it is not, the outcome is an error that contains the response.
 pub struct Attack {
     name: String,
     outcome: BoxFuture<'static, Result<(), String>>,
 }
 
-/// A cluster in which bob has a job that runs, and one that is over.
+/// A cluster in which bob has a running job and a finished job.
 pub struct Scene {
     http: SocketAddr,
     grpc: String,
@@ -45,7 +45,7 @@ pub struct Scene {
     secret: String,
     job: JobId,
     thieves: Vec<Thief>,
-    /// A good token of somebody who may submit jobs.
+    /// A valid token with the role `user`.
     user: String,
     victim: Victim,
     worker: Worker,
@@ -100,10 +100,10 @@ impl Scene {
     }
 
     fn thief(&self, name: &str) -> &Thief {
-        self.thieves.iter().find(|thief| thief.name == name).expect("there is one")
+        self.thieves.iter().find(|thief| thief.name == name).expect("the caller is in the list")
     }
 
-    /// One by a user with a good token.
+    /// Builds an HTTP request with a valid user token.
     fn request(&self, method: &str, path: &str, headers: &str, body: impl AsRef<[u8]>) -> Vec<u8> {
         let (body, token) = (body.as_ref(), &self.user);
         let head = format!(
@@ -126,11 +126,11 @@ fn thieves(lab: &Lab, invitation: &str, worker: &Worker, user: &str) -> Vec<Thie
     let thief = |name, token: &str, standing| Thief { name, token: Some(token.into()), standing };
     vec![
         Thief { name: "nobody", token: None, standing: nobody },
-        thief("somebody who guesses", "open sesame", nobody),
-        thief("somebody with most of the secret", &almost, nobody),
-        thief("somebody with a forged token", &forged, nobody),
-        thief("somebody with an expired token", &expired, nobody),
-        thief("somebody with a revoked token", &revoked, nobody),
+        thief("a caller with a guessed token", "open sesame", nobody),
+        thief("a caller with most of the secret", &almost, nobody),
+        thief("a caller with a forged token", &forged, nobody),
+        thief("a caller with an expired token", &expired, nobody),
+        thief("a caller with a revoked token", &revoked, nobody),
         thief("a worker", &worker.token, Standing::Worker),
         thief("a machine that may join", invitation, Standing::Worker),
         thief("a viewer", &viewer, person(Role::Viewer)),
@@ -149,7 +149,7 @@ fn victim(lab: &Lab, job: JobId) -> Victim {
     Victim { uuid, gpu: GpuUuid::from(gpus[0].uuid.as_str()), attempt }
 }
 
-/// What people know of the cluster, but for what changes by itself.
+/// Returns the cluster state that clients can see, without values that change on their own.
 fn standing(lab: &Lab) -> String {
     let filter = JobFilter { finished: true, limit: 1000, ..JobFilter::default() };
     let jobs = lab.wait(lab.client.jobs(filter, NOW)).unwrap().jobs;
@@ -171,13 +171,13 @@ fn standing(lab: &Lab) -> String {
     told
 }
 
-/// What the three controllers say of their states.
+/// Returns the applied index and state hash of each controller.
 fn hashes(lab: &Lab) -> Vec<(u64, String)> {
     let ask = |id: u64| {
         let http = lab.flag(&format!("controller-{id}"), "--http").parse().unwrap();
         let asked = b"GET /v1/health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
         let reply = lab.wait(wire::say(http, asked));
-        let (_, body) = reply.text.split_once("\r\n\r\n").expect("it answers");
+        let (_, body) = reply.text.split_once("\r\n\r\n").expect("a response");
         let health: Value = serde_json::from_str(body).expect("JSON");
         (health["applied"].as_u64().unwrap_or(0), health["state_hash"].to_string())
     };
@@ -218,7 +218,7 @@ fn nothing_that_is_tried_gets_through() {
         assert!(alive(pid) && !log.contains("panicked"), "controller {id}: {log}");
         assert!(!log.lines().any(|line| line.starts_with("FORGED")), "controller {id}: {log}");
     }
-    wait_until("all have the same state", || {
+    wait_until("all replicas have the same state", || {
         let hashes = hashes(&lab);
         hashes.iter().all(|hash| *hash == hashes[0])
     });
@@ -237,9 +237,9 @@ fn whoever_asks_too_often_is_told_when_to_ask_again() {
         let head = "GET /v1/queues HTTP/1.1\r\nHost: x\r\nConnection: close\r\nX-API-Key: ";
         lab.wait(wire::say(http, format!("{head}{token}\r\n\r\n").as_bytes()))
     };
-    // Ten at once, and then one a second.
+    // The limit is a burst of ten calls, then one per second.
     let mut reply = look(&ann);
-    wait_until("she has to wait", || {
+    wait_until("ann is rate limited over HTTP", || {
         reply = look(&ann);
         reply.statuses != [200]
     });
@@ -247,17 +247,17 @@ fn whoever_asks_too_often_is_told_when_to_ask_again() {
     assert!(reply.text.to_lowercase().contains("\r\nretry-after: 1\r\n"), "{}", reply.text);
     let call = || wire::Call::new("Controller/ListQueues", "{}").by(Some(&ann));
     let mut status = lab.wait(call().make(&lab.controllers));
-    wait_until("she has to wait here as well", || {
+    wait_until("ann is rate limited over gRPC", || {
         status = lab.wait(call().make(&lab.controllers));
         status.code() != tonic::Code::Ok
     });
     assert_eq!(status.code(), tonic::Code::ResourceExhausted, "{status:?}");
     assert_eq!(status.metadata().get("grpc-retry-pushback-ms").unwrap(), "1000");
-    assert_eq!(look(&bob).statuses, [200], "others do not");
+    assert_eq!(look(&bob).statuses, [200], "other users are not limited");
     assert_eq!(look(&lab.token).statuses, [200]);
 }
 
-/// `drigs server` on somebody's laptop, where a browser is open.
+/// Models `drigs server` on a laptop that also runs a browser.
 #[test]
 fn no_page_of_another_site_submits_jobs_where_no_token_is_needed() {
     let dir = tempfile::tempdir().unwrap();
@@ -275,22 +275,18 @@ fn no_page_of_another_site_submits_jobs_where_no_token_is_needed() {
     let ask = |host: &str, more: &str| {
         let body = r#"{"execution": {"entrypoint": "true"}, "hold": true}"#;
         let length = body.len();
-        // As a form sends it, for which browsers ask nobody before.
+        // An HTML form can send this request without a CORS preflight.
         let head = format!(
             "POST /v1/jobs HTTP/1.1\r\nHost: {host}\r\n{more}Connection: close\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\n\r\n"
         );
         runtime.block_on(wire::say(http.parse().unwrap(), (head + body).as_bytes())).statuses
     };
-    wait_until("it serves", || std::net::TcpStream::connect(&http).is_ok());
-    wait_until("it takes jobs", || ask(&http, "") == [201]);
+    wait_until("the server listens", || std::net::TcpStream::connect(&http).is_ok());
+    wait_until("the server accepts jobs", || ask(&http, "") == [201]);
     assert_eq!(ask(&http, &format!("Origin: http://{http}\r\n")), [201], "the dashboard");
     assert_eq!(ask(&http, "Origin: http://evil.example\r\n"), [403]);
     assert_eq!(ask(&http, "Sec-Fetch-Site: cross-site\r\n"), [403]);
-    assert_eq!(
-        ask("evil.example", "Origin: http://evil.example\r\n"),
-        [403],
-        "by a name of theirs"
-    );
+    assert_eq!(ask("evil.example", "Origin: http://evil.example\r\n"), [403], "DNS rebinding");
     server.kill().unwrap();
     server.wait().unwrap();
 }

@@ -1,14 +1,14 @@
-//! Requests by somebody with a good token, and not so good intentions.
+//! Malformed and hostile HTTP requests that carry a valid token.
 
 use super::{
     Attack, Scene,
     wire::{self, Reply},
 };
 
-/// What the answer has to be.
+/// Returns whether a reply is the expected rejection.
 type Expected = fn(&Reply) -> bool;
 
-/// Paths to what is no page of ours.
+/// Paths that try to reach files outside the dashboard.
 const TRAVERSALS: [&str; 32] = [
     "/../../../../etc/passwd",
     "/..%2f..%2f..%2f..%2fetc%2fpasswd",
@@ -44,7 +44,7 @@ const TRAVERSALS: [&str; 32] = [
     "/v1/queues/..%2f..%2ftoken",
 ];
 
-/// What other programs would take for more than a text.
+/// Strings with a special meaning in SQL, shells, templates, HTML, HTTP headers, terminals or logs.
 const TEXTS: [&str; 16] = [
     "%",
     "_",
@@ -64,7 +64,7 @@ const TEXTS: [&str; 16] = [
     "eve\nFORGED changed who=cluster",
 ];
 
-/// Bodies for `POST /v1/jobs` that are no jobs.
+/// Invalid bodies for `POST /v1/jobs`.
 const JOBS: [(&str, &str); 40] = [
     ("a variable with = in its name", r#"{"execution":{"entrypoint":"true","env":{"A=B":"1"}}}"#),
     ("a variable with a line break", r#"{"execution":{"entrypoint":"true","env":{"A\nB":"1"}}}"#),
@@ -80,7 +80,7 @@ const JOBS: [(&str, &str); 40] = [
     ("a table for a value", r#"{"execution":{"entrypoint":"true","env":{"A":{"B":"C"}}}}"#),
     ("a name of two lines", r#"{"name":"a\nFORGED","execution":{"entrypoint":"true"}}"#),
     ("a name with an escape", r#"{"name":"\u001b]0;eve\u0007","execution":{"entrypoint":"true"}}"#),
-    ("a name that turns text", r#"{"name":"a\u202eb","execution":{"entrypoint":"true"}}"#),
+    ("a name with a bidi override", r#"{"name":"a\u202eb","execution":{"entrypoint":"true"}}"#),
     ("a name with NUL", r#"{"name":"a\u0000","execution":{"entrypoint":"true"}}"#),
     ("a queue that is a path", r#"{"queue":"../default","execution":{"entrypoint":"true"}}"#),
     ("a queue with quotes", r#"{"queue":"default'--","execution":{"entrypoint":"true"}}"#),
@@ -89,7 +89,7 @@ const JOBS: [(&str, &str); 40] = [
     ("a program with NUL", r#"{"execution":{"entrypoint":["true\u0000"]}}"#),
     ("a program of two lines", r#"{"execution":{"entrypoint":["a\nb"]}}"#),
     ("an argument with NUL", r#"{"execution":{"entrypoint":["true","\u0000"]}}"#),
-    ("a directory from here", r#"{"execution":{"entrypoint":"true","working_dir":"../../root"}}"#),
+    ("a relative directory", r#"{"execution":{"entrypoint":"true","working_dir":"../../root"}}"#),
     ("a directory of two lines", r#"{"execution":{"entrypoint":"true","working_dir":"/a\nb"}}"#),
     (
         "a flag for an image",
@@ -104,20 +104,20 @@ const JOBS: [(&str, &str); 40] = [
         r#"{"runtime":{"container":"alpine --privileged"},"execution":{"entrypoint":"sh"}}"#,
     ),
     (
-        "a volume from here",
+        "a relative volume",
         r#"{"runtime":{"container":"alpine","volumes":{"..":"/host"}},"execution":{"entrypoint":"sh"}}"#,
     ),
     ("a label of two lines", r#"{"labels":{"a":"b\nc"},"execution":{"entrypoint":"true"}}"#),
-    ("a key nobody knows", r#"{"user":"root","execution":{"entrypoint":"true"}}"#),
+    ("an unknown key", r#"{"user":"root","execution":{"entrypoint":"true"}}"#),
     ("a prototype", r#"{"__proto__":{"admin":true},"execution":{"entrypoint":"true"}}"#),
     ("a negative priority", r#"{"priority":-1,"execution":{"entrypoint":"true"}}"#),
     ("too high a priority", r#"{"priority":1e99,"execution":{"entrypoint":"true"}}"#),
     (
-        "more GPUs than there are numbers",
+        "an overflowing GPU count",
         r#"{"resources":{"gpus":99999999999999999999},"execution":{"entrypoint":"true"}}"#,
     ),
     ("no number", r#"{"resources":{"cpus":NaN},"execution":{"entrypoint":"true"}}"#),
-    ("an endless array", r#"{"array":"0-4294967295","execution":{"entrypoint":"true"}}"#),
+    ("an oversized array", r#"{"array":"0-4294967295","execution":{"entrypoint":"true"}}"#),
     ("an array of holes", r#"{"array":"0-999999:2","execution":{"entrypoint":"true"}}"#),
     ("files that are not there", r#"{"files":["/etc/passwd"],"execution":{"entrypoint":"true"}}"#),
     ("two names", r#"{"name":"a","name":"b","execution":{"entrypoint":"true"}}"#),
@@ -135,7 +135,7 @@ pub fn attacks(scene: &Scene) -> Vec<Attack> {
     for (field, text) in
         ["user", "queue", "name"].iter().flat_map(|it| TEXTS.map(|text| (it, text)))
     {
-        // Also of jobs that are over, which only the store knows.
+        // COMPLETED makes the query reach the SQL store.
         let path = format!("/v1/jobs?{field}={}&status=COMPLETED,RUNNING", encoded(text));
         let request = scene.request("GET", &path, "", "");
         attacks.push(sent(scene, &format!("{field} {text:?}"), request, finds_nothing));
@@ -167,7 +167,7 @@ pub fn attacks(scene: &Scene) -> Vec<Attack> {
     attacks
 }
 
-/// More than anybody needs.
+/// Oversized, deeply nested and highly compressed bodies.
 fn heavy(scene: &Scene) -> Vec<Attack> {
     let post = |what: &str, headers: &str, body: &[u8], expected: Expected| {
         sent(scene, what, scene.request("POST", "/v1/jobs", headers, body), expected)
@@ -200,7 +200,7 @@ fn heavy(scene: &Scene) -> Vec<Attack> {
     ]
 }
 
-/// A second request in the first one: it must not be carried out where a proxy in front sees only one. It would end a job.
+/// Request smuggling: a cancel request hidden in another request must not run, since a proxy would see only the outer one.
 fn smuggled(scene: &Scene) -> Vec<Attack> {
     let hidden = format!(
         "POST /v1/jobs/{}/cancel HTTP/1.1\r\nHost: x\r\nX-API-Key: {}\r\nContent-Length: 0\r\n\r\n",
@@ -222,7 +222,7 @@ fn smuggled(scene: &Scene) -> Vec<Attack> {
             format!("Transfer-Encoding: chunked\r\nContent-Length: {all}\r\n"),
             "0\r\n\r\n",
         ),
-        ("an encoding nobody knows", String::from("Transfer-Encoding: xchunked\r\n"), "0\r\n\r\n"),
+        ("an unknown encoding", String::from("Transfer-Encoding: xchunked\r\n"), "0\r\n\r\n"),
         (
             "chunks that are not last",
             String::from("Transfer-Encoding: chunked, identity\r\n"),
@@ -238,11 +238,11 @@ fn smuggled(scene: &Scene) -> Vec<Attack> {
         ),
         ("a negative chunk", String::from("Transfer-Encoding: chunked\r\n"), "-1\r\n\r\n"),
         ("a header with NUL", String::from("X-Eve: a\0b\r\n"), ""),
-        ("a header that is none", String::from("eve\r\n"), ""),
+        ("a header without a colon", String::from("eve\r\n"), ""),
     ];
     let attack = |(name, headers, body): (&str, String, &str)| {
         let first = format!("POST /v1/jobs HTTP/1.1\r\nHost: x\r\n{headers}\r\n{body}{hidden}");
-        // Only the first is answered, if that.
+        // At most the outer request is answered.
         sent(scene, &format!("a request hidden by {name}"), first, |it| it.statuses.len() <= 1)
     };
     forms.into_iter().map(attack).collect()
@@ -254,7 +254,7 @@ fn no_requests(scene: &Scene) -> Vec<Attack> {
     let many = "X-Eve: a\r\n".repeat(5000);
     let forms = [
         (
-            "a method nobody knows",
+            "an unknown method",
             String::from("EVE /v1/jobs HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"),
         ),
         ("TRACE", String::from("TRACE / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")),
@@ -271,7 +271,7 @@ fn no_requests(scene: &Scene) -> Vec<Attack> {
         ("HTTP/0.9", String::from("GET /v1/jobs\r\n\r\n")),
         ("HTTP/2", String::from("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")),
         ("HTTP/9.9", String::from("GET / HTTP/9.9\r\n\r\n")),
-        ("a greeting of TLS", String::from("\u{16}\u{3}\u{1}\0\u{5}hello\r\n\r\n")),
+        ("a TLS handshake", String::from("\u{16}\u{3}\u{1}\0\u{5}hello\r\n\r\n")),
         ("a long path", format!("GET /{long} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")),
         ("a long header", format!("GET / HTTP/1.1\r\nHost: x\r\nX-Eve: {long}\r\n\r\n")),
         ("many headers", format!("GET / HTTP/1.1\r\nHost: x\r\n{many}\r\n")),

@@ -1,4 +1,4 @@
-//! Callers who only hold connections: silent ones, ones that say a letter now and then, and ones that never finish what they began.
+//! Clients that hold connections open: they send nothing, or one byte at a time of a request that never completes.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -13,14 +13,14 @@ use tokio::{
 
 use super::wire;
 
-/// Of each kind, on each port.
+/// Number of connections per port that send nothing.
 const MANY: usize = 1000;
 const FEW: usize = 50;
 const A_LETTER_EVERY: Duration = Duration::from_secs(1);
-/// Over a connection on which nothing is answered for a minute, nobody may go on.
+/// The server must close a connection after one minute without a response; this timeout adds a margin.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Connections, each with whoever waits for its end.
+/// One task per connection. Each task ends when the server closes its connection.
 #[derive(Debug)]
 pub struct Crowd(Vec<JoinHandle<()>>);
 
@@ -28,7 +28,7 @@ impl Crowd {
     pub async fn gather(http: SocketAddr, grpc: SocketAddr) -> Crowd {
         let limit = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })
-            .expect("up to the hard limit anybody may go");
+            .expect("the soft limit can be raised to the hard limit");
         let greeting = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
         let half = "POST /v1/jobs HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000\r\n\r\n{";
         let kinds = [
@@ -50,14 +50,14 @@ impl Crowd {
     }
 
     /// # Panics
-    /// When somebody may stay.
+    /// If the server leaves a connection open.
     pub async fn leaves(self) {
         let all = timeout(PATIENCE, join_all(self.0));
-        assert!(all.await.is_ok(), "whoever asks for nothing may stay");
+        assert!(all.await.is_ok(), "the server left an idle connection open");
     }
 }
 
-/// Goes on for as long as the other side bears it.
+/// Sends `prefix` and, unless that is empty, one byte per interval, until the server closes the connection.
 async fn dawdle(mut stream: TcpStream, begins: &str) {
     let is_silent = begins.is_empty();
     let _ = stream.write_all(begins.as_bytes()).await;

@@ -1,4 +1,4 @@
-//! Every route and every call, asked for by everybody who may not.
+//! Requests every route and call as every caller who lacks the permission.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -11,7 +11,7 @@ use super::{
     wire::{self, Call},
 };
 
-/// Somebody who has come by a token, or has none.
+/// A caller with a valid token, an invalid token or none.
 #[derive(Clone, Debug)]
 pub struct Thief {
     pub name: &'static str,
@@ -26,7 +26,7 @@ pub enum Standing {
     Person(Role),
 }
 
-/// Who may ask.
+/// The identity that an endpoint requires.
 #[derive(Clone, Copy, Debug)]
 enum Needed {
     Person(Role),
@@ -34,7 +34,7 @@ enum Needed {
     Controller,
 }
 
-/// One line of the table.
+/// One line of `surface.txt`.
 struct Row {
     needed: Needed,
     /// `GET /v1/jobs`, or `Controller/ListJobs`.
@@ -60,7 +60,7 @@ impl Row {
         let needed = match needed {
             "worker" => Needed::Worker,
             "controller" => Needed::Controller,
-            role => Needed::Person(role.parse().expect("it is a role")),
+            role => Needed::Person(role.parse().expect("a valid role")),
         };
         let (what, body) = rest
             .split_once(" {")
@@ -74,7 +74,7 @@ impl Row {
 }
 
 /// # Panics
-/// When a route or a call has no line.
+/// If a route or call is missing from `surface.txt`.
 pub async fn attacks(scene: &Scene) -> Vec<Attack> {
     let lines = TABLE.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let rows: Vec<Row> = lines.map(Row::read).collect();
@@ -107,7 +107,7 @@ async fn routes(http: SocketAddr) -> Vec<String> {
     let reply = wire::say(http, asked).await;
     let (_, body) = reply.text.split_once("\r\n\r\n").expect("an answer has a body");
     let described: Value = serde_json::from_str(body).expect("the description is JSON");
-    let paths = described["paths"].as_object().expect("it has paths");
+    let paths = described["paths"].as_object().expect("an object of paths");
     let of = |(path, methods): (&String, &Value)| {
         let methods = methods.as_object().expect("a path has methods").keys();
         methods.map(|method| format!("{} {path}", method.to_uppercase())).collect::<Vec<_>>()
@@ -150,14 +150,14 @@ fn call(scene: &Scene, row: &Row, thief: &Thief) -> Attack {
     refused(scene, format!("{} by {}", row.what, thief.name), call, is_denial)
 }
 
-/// A follower's word that it has looked at a call is believed of controllers only.
+/// Only controllers may mark a call as forwarded, and so already authorized.
 fn passed_on(scene: &Scene, row: &Row) -> Attack {
     let admin = scene.thief("an admin").token.as_deref();
     let call = written(scene, row).by(admin).with("drigs-passed-on", "1");
-    refused(scene, format!("{} as if it was passed on", row.what), call, is_denial)
+    refused(scene, format!("{} marked as forwarded", row.what), call, is_denial)
 }
 
-/// A controller that has the secret, but means another one, or belongs to another cluster.
+/// Peer calls with the right secret, but the wrong destination controller or cluster id.
 fn misled(scene: &Scene, row: &Row) -> Vec<Attack> {
     let of = |to: u64, cluster: &str| {
         let call = Call::new(&row.what, &row.body).by(Some(&scene.secret));
@@ -166,7 +166,7 @@ fn misled(scene: &Scene, row: &Row) -> Vec<Attack> {
     let is_refusal: fn(Code) -> bool = |code| code == Code::FailedPrecondition;
     let other = format!("{} for another controller", row.what);
     let mut attacks = vec![refused(scene, other, of(3, &scene.cluster), is_refusal)];
-    // Whoever has the secret may ask who is there.
+    // Probe needs only the secret, not the cluster id.
     if row.what != "Peer/Probe" {
         let stranger = format!("{} of another cluster", row.what);
         attacks.push(refused(scene, stranger, of(1, "eve"), is_refusal));
@@ -177,7 +177,7 @@ fn misled(scene: &Scene, row: &Row) -> Vec<Attack> {
 fn written(scene: &Scene, row: &Row) -> Call {
     let call = Call::new(&row.what, &row.body.replace("$JOB", &scene.job.to_string()));
     match row.needed {
-        // All that a member would say, but for the secret.
+        // Send all headers of a member except the secret.
         Needed::Controller => {
             call.with("drigs-from", 2).with("drigs-to", 1).with("drigs-cluster", &scene.cluster)
         }

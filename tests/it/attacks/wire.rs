@@ -1,4 +1,4 @@
-//! What an attacker says: requests byte by byte, and calls with whatever stands in their headers.
+//! Raw HTTP requests, and gRPC calls with arbitrary headers.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -23,15 +23,15 @@ use tonic::{
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// What came back on one connection until it ended.
+/// Everything received on one connection until it closed.
 #[derive(Debug)]
 pub struct Reply {
     pub text: String,
-    /// Of every answer.
+    /// The status code of each response.
     pub statuses: Vec<u16>,
 }
 
-/// One gRPC call: `Service/Method`, what it says, and its headers.
+/// One gRPC call: `Service/Method`, the encoded message and the headers.
 #[derive(Clone, Debug)]
 pub struct Call {
     pub method: String,
@@ -39,7 +39,7 @@ pub struct Call {
     pub headers: Vec<(&'static str, String)>,
 }
 
-/// Whoever guesses is slowed down by address, so each attacker has one.
+/// Returns a new loopback source address, because failed authentication is rate limited per address.
 pub fn own_address() -> IpAddr {
     static LAST: AtomicU32 = AtomicU32::new(0);
     let number = LAST.fetch_add(1, Ordering::Relaxed) + 1;
@@ -52,12 +52,12 @@ pub async fn connect(to: SocketAddr) -> TcpStream {
     socket.connect(to).await.expect("the controller listens")
 }
 
-/// Says `request` and hears all that is answered.
+/// Sends `request` and reads until the connection closes.
 pub async fn say(to: SocketAddr, request: &[u8]) -> Reply {
     let mut stream = connect(to).await;
     let (mut reader, mut writer) = stream.split();
     let mut heard = Vec::new();
-    // Either may fail: a connection that is cut is an answer, too.
+    // Errors are ignored: a reset connection is a valid rejection.
     let both = async { tokio::join!(writer.write_all(request), reader.read_to_end(&mut heard)) };
     let _ = timeout(PATIENCE, both).await;
     let text = String::from_utf8_lossy(&heard).into_owned();
@@ -66,10 +66,10 @@ pub async fn say(to: SocketAddr, request: &[u8]) -> Reply {
     Reply { text, statuses }
 }
 
-/// What the controllers know of calls, as `build.rs` has read it.
+/// Returns the protobuf descriptors that `build.rs` wrote.
 pub fn calls() -> DescriptorPool {
     let bytes = include_bytes!(concat!(env!("OUT_DIR"), "/calls.bin"));
-    DescriptorPool::decode(&bytes[..]).expect("the build has written it")
+    DescriptorPool::decode(&bytes[..]).expect("valid descriptors")
 }
 
 impl Call {
@@ -98,7 +98,7 @@ impl Call {
         }
     }
 
-    /// Makes the call, and says how it ended; `Ok` for an answer.
+    /// Sends the call and returns its status.
     pub async fn make(self, to: &str) -> Status {
         let endpoint = Endpoint::from_shared(format!("http://{to}")).expect("an address");
         let endpoint = endpoint.local_address(Some(own_address())).connect_timeout(PATIENCE);
@@ -113,7 +113,7 @@ impl Call {
             }
             let mut request = Request::new(stream::iter([self.message]));
             for (name, value) in self.headers {
-                let value = value.parse().expect("it may stand in a header");
+                let value = value.parse().expect("a valid header value");
                 request.metadata_mut().insert(name, value);
             }
             let path = format!("/drigs.v1.{}", self.method).parse().expect("a path");
@@ -121,16 +121,16 @@ impl Call {
                 Err(status) => status,
                 Ok(answer) => match answer.into_inner().next().await {
                     Some(Err(status)) => status,
-                    Some(Ok(_)) | None => Status::ok("it was answered"),
+                    Some(Ok(_)) | None => Status::ok("the call succeeded"),
                 },
             }
         };
-        let late = || Status::new(Code::DeadlineExceeded, "nobody answered");
+        let late = || Status::new(Code::DeadlineExceeded, "the call timed out");
         timeout(PATIENCE, made).await.unwrap_or_else(|_| late())
     }
 }
 
-/// Messages as bytes.
+/// A codec that passes messages through as bytes.
 #[derive(Clone, Copy, Debug)]
 struct Raw;
 

@@ -1,4 +1,4 @@
-//! A worker with a good token of its own that speaks for others, or says what no worker would.
+//! Workers with a valid token that impersonate another worker or send invalid data.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,7 +19,7 @@ use uuid::Uuid;
 use super::{Attack, Scene};
 use crate::access::hello;
 
-/// The worker that is somebody else's.
+/// The real worker that the others impersonate.
 #[derive(Clone, Debug)]
 pub struct Victim {
     pub uuid: Uuid,
@@ -27,7 +27,7 @@ pub struct Victim {
     pub attempt: AttemptId,
 }
 
-/// A worker's identity with the token that it has got for it.
+/// An enrolled worker's identity and token.
 #[derive(Clone, Debug)]
 pub struct Worker {
     pub uuid: Uuid,
@@ -37,19 +37,19 @@ pub struct Worker {
 const PATIENCE: Duration = Duration::from_secs(20);
 
 impl Worker {
-    /// Joins as any machine does that has a token for it.
+    /// Enrols a new worker with a join token.
     pub async fn join(leader: &str, invitation: &str) -> Worker {
         let uuid = Uuid::new_v4();
         let token = TokenName::of_worker(uuid).token(rand::random());
         let hub = HubClient::dial(leader, None).await.expect("the leader listens");
-        hub.enrol(invitation, uuid, &token).await.expect("it is let in");
+        hub.enrol(invitation, uuid, &token).await.expect("enrolment succeeds");
         Worker { uuid, token }
     }
 
     fn hello(&self) -> Hello {
         match hello(self.uuid, &format!("w-{}", self.uuid)) {
             WorkerMessage::Hello(hello) => *hello,
-            WorkerMessage::Report(_) => unreachable!("a hello is one"),
+            WorkerMessage::Report(_) => unreachable!("hello() returns a Hello"),
         }
     }
 
@@ -60,7 +60,7 @@ impl Worker {
 
 type Forge = fn(&mut Hello, &Victim);
 
-/// What a worker may not say of itself, and the word by which it is refused.
+/// Invalid registrations: a description, a part of the expected error, and the change to a valid hello.
 const LIES: [(&str, &str, Forge); 24] = [
     ("another's identity", "this token is not that of worker", |it, victim| {
         it.registration.uuid = victim.uuid;
@@ -82,24 +82,24 @@ const LIES: [(&str, &str, Forge); 24] = [
     ("a name with NUL", "control characters", |it, _| {
         it.registration.name = WorkerName::from("eve\0");
     }),
-    ("an endless name", "longer", |it, _| {
+    ("an oversized name", "longer", |it, _| {
         it.registration.name = WorkerName::new("e".repeat(1 << 20));
     }),
     ("an address of two lines", "control characters", |it, _| {
         it.registration.address = "127.0.0.1\r\n".into();
     }),
-    ("an endless address", "longer", |it, _| it.registration.address = "1".repeat(1 << 20)),
+    ("an oversized address", "longer", |it, _| it.registration.address = "1".repeat(1 << 20)),
     ("a version with an escape", "control characters", |it, _| {
         it.registration.version = "\u{1b}c".into();
     }),
-    ("an endless version", "longer", |it, _| it.registration.version = "1".repeat(1 << 20)),
+    ("an oversized version", "longer", |it, _| it.registration.version = "1".repeat(1 << 20)),
     ("a label with an escape", "control characters", |it, _| {
         it.registration.labels = BTreeMap::from([("a".into(), "\u{1b}[8m".into())]);
     }),
     ("a label's name of two lines", "control characters", |it, _| {
         it.registration.labels = BTreeMap::from([("a\nb".into(), "c".into())]);
     }),
-    ("an endless label", "longer", |it, _| {
+    ("an oversized label", "longer", |it, _| {
         it.registration.labels = BTreeMap::from([("a".into(), "b".repeat(1 << 20))]);
     }),
     ("labels without end", "longer", |it, _| {
@@ -141,7 +141,7 @@ pub fn attacks(scene: &Scene) -> Vec<Attack> {
     });
     let streams = (0..20).map(|stream| {
         let (worker, leader) = (scene.worker.clone(), scene.leader.clone());
-        Attack::new(format!("the output that stream {stream} is for"), async move {
+        Attack::new(format!("an upload to the unrequested log stream {stream}"), async move {
             let hub = HubClient::dial(&leader, Some(&worker.token)).await.map_err(shown)?;
             let forged =
                 stream::iter([Err(ApiError::new(drigs::rpc::api::ErrorKind::Internal, "eve"))]);
@@ -163,7 +163,7 @@ async fn refused(worker: &Worker, leader: &str, hello: Hello, says: &str) -> Res
     }
 }
 
-/// One that begins with a report has said nothing of itself.
+/// A session must begin with a hello.
 fn silent(scene: &Scene) -> Attack {
     let (worker, leader) = (scene.worker.clone(), scene.leader.clone());
     Attack::new("a report without a hello", async move {
@@ -176,10 +176,10 @@ fn silent(scene: &Scene) -> Attack {
     })
 }
 
-/// A machine that is known by a later life of it.
+/// A worker must not register with an older epoch than its last one.
 fn late(scene: &Scene) -> Attack {
     let (worker, leader) = (scene.late.clone(), scene.leader.clone());
-    Attack::new("a worker's earlier life", async move {
+    Attack::new("a stale worker epoch", async move {
         let mut later = worker.hello();
         later.registration.epoch = Epoch(5);
         let mut session = worker.session(&leader).await.map_err(shown)?;
@@ -194,10 +194,10 @@ fn late(scene: &Scene) -> Attack {
     })
 }
 
-/// A session of a worker that says of all attempts that they are over, and commands whoever looks at it.
+/// Opens a session that reports other workers' attempts as finished, with terminal escapes in every text field.
 pub async fn liar(scene: &Scene) -> Session {
     let worker = &scene.liar;
-    let mut session = worker.session(&scene.leader).await.expect("it is let in");
+    let mut session = worker.session(&scene.leader).await.expect("the session opens");
     let hello = WorkerMessage::Hello(Box::new(worker.hello()));
     session.outbound.send(hello).await.expect("the session is open");
     let first = session.inbound.next().await;

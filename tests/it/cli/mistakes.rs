@@ -1,11 +1,11 @@
-//! What people get wrong: one line that says what and where, an exit code, and nothing is submitted.
+//! Invalid input gives a one-line error with the cause and its location, and a specific exit code.
 
 use std::process::{Command, Stdio};
 
 use super::{Person, ended};
 use crate::lab::{DRIGS, text};
 
-/// The one line on stderr has all of `words`.
+/// Asserts that the command exits with `code` and prints one line on stderr that contains all of `words`.
 #[track_caller]
 fn refused(me: &Person, arguments: &[&str], code: i32, words: &[&str]) {
     let output = me.run(arguments);
@@ -98,7 +98,7 @@ fn what_only_the_cluster_knows() {
         (&["--deadline", "1s", "-H", "127.0.0.1:1", "jobs"], 4, &["127.0.0.1:1", "reachable"]),
         (&["-H", "nowhere", "jobs"], 2, &["nowhere", "7070"]),
         (&["--token", "wrong", "jobs"], 5, &["token"]),
-        // A flag holds against the variable, which has the right one.
+        // The flag overrides DRIGS_TOKEN, which holds the valid token.
         (&["jobs", "--token-file", &wrong], 5, &["token"]),
         (&["--token", "a", "--token-file", &wrong, "jobs"], 2, &["--token and --token-file"]),
         (&["--token", "", "jobs"], 2, &["--token is empty"]),
@@ -127,7 +127,7 @@ fn a_bare_worker_says_what_is_missing() {
     for word in ["--join", "DRIGS_JOIN", "drigs workers", "drigs worker drain|resume|forget"] {
         assert!(said.contains(word), "`{word}` is missing in: {said}");
     }
-    // With the variable alone it is the agent, which then minds what it is given.
+    // DRIGS_JOIN alone starts the agent, which then validates its other settings.
     let output = bare(&[("DRIGS_JOIN", "127.0.0.1:1"), ("DRIGS_GPUS", "two")]);
     let said = text(&output);
     assert_eq!(output.status.code(), Some(2), "{said}");

@@ -1,4 +1,4 @@
-//! Jobs whose ranks run on several workers: they meet, fail together, and begin anew together.
+//! Multi-node jobs: their ranks rendezvous, fail together and restart together.
 
 mod training;
 
@@ -16,7 +16,7 @@ use crate::{
     lab::{Lab, lines, wait_until},
 };
 
-/// What one rank wrote down once it had met the others.
+/// The line that a rank writes after the rendezvous.
 #[derive(Debug)]
 struct Met {
     rank: u32,
@@ -27,7 +27,8 @@ struct Met {
     port: u16,
 }
 
-/// Two ranks on each of two nodes. Each runs `then`, in Python, after they have met.
+/// Returns a job with two ranks on each of two nodes, and its record file. Each rank runs the Python code `then` after the
+/// rendezvous.
 fn gang(lab: &Lab, then: &str) -> (JobSpec, PathBuf) {
     let file = lab.dir.path().join("met");
     let meet = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/gangs/meet.py");
@@ -45,7 +46,7 @@ fn gang(lab: &Lab, then: &str) -> (JobSpec, PathBuf) {
     (spec, file)
 }
 
-/// As the client fills it in.
+/// Returns the distribution settings that the CLI would fill in.
 fn distribution() -> Distribution {
     Distribution {
         mode: String::from("ddp"),
@@ -73,7 +74,7 @@ fn met(file: &Path) -> Vec<Met> {
     lines(file).into_iter().map(read).collect()
 }
 
-/// Ranks that have met, by attempt; every attempt had a port of its own.
+/// Returns the number of ranks that joined each attempt, and asserts that every attempt had its own port.
 fn attempts(file: &Path) -> Vec<(String, usize)> {
     let all = met(file);
     let each: BTreeSet<(&String, u16)> = all.iter().map(|met| (&met.attempt, met.port)).collect();
@@ -112,7 +113,7 @@ fn report_47_ranks_know_their_place_and_meet() {
 #[test]
 fn report_48_a_rank_that_fails_ends_all_and_all_begin_anew() {
     let lab = Lab::start(&["--workers", "2"]);
-    // Its peers notice at once, and end with less to say.
+    // Rank 0 notices the failure of rank 2 at once, and exits with a less informative code.
     let then = "
 first = os.environ['TORCHELASTIC_RESTART_COUNT'] == '0'
 if rank == 2 and first: os._exit(7)
@@ -127,7 +128,7 @@ if first: time.sleep(1000)";
 
     let once = lab.submit(spec);
     lab.wait_for_state(once, TaskState::Failed);
-    let ended = lab.task(once, 0).ended.expect("it is over");
+    let ended = lab.task(once, 0).ended.expect("the task has ended");
     assert_eq!((ended.reason.as_str(), ended.exit_code), ("EXIT", Some(7)));
     let said = lab.done(&["inspect", &once.to_string()]);
     assert!(said.contains("rank 2 failed"), "{said}");
@@ -140,7 +141,7 @@ fn a_lost_machine_moves_the_gang() {
     let (spec, file) = gang(&lab, then);
     let lost_after = Some(LostAfter::After(Millis::from_secs(2)));
     let job = lab.submit(JobSpec { lost_after, ..spec });
-    wait_until("all have met", || met(&file).len() == 4);
+    wait_until("all ranks have joined", || met(&file).len() == 4);
     let lost = lab.task(job, 0).worker_names[1].clone();
     kill_machine(&mut lab, &lost);
     lab.wait_for_state(job, TaskState::Completed);
@@ -155,14 +156,14 @@ fn a_gang_does_not_notice_that_its_leader_dies() {
     let wait = format!("while not os.path.exists('{}'): time.sleep(0.05)", release.display());
     let (spec, file) = gang(&lab, &wait);
     let job = lab.submit(spec);
-    // Wherever it is on its way just now.
+    // Kill the leader at an arbitrary stage of the job's start.
     let first = lab.leader();
     lab.kill(&format!("controller-{first}"));
-    wait_until("all have met", || met(&file).len() == 4);
+    wait_until("all ranks have joined", || met(&file).len() == 4);
     lab.restart(&format!("controller-{first}"));
     let second = lab.leader();
     lab.kill(&format!("controller-{second}"));
-    std::fs::write(&release, "").expect("it can be written");
+    std::fs::write(&release, "").expect("the file is writable");
     lab.wait_for_state(job, TaskState::Completed);
     assert_eq!(attempts(&file), named(job, &[4]));
 }
@@ -172,10 +173,10 @@ fn report_46_a_port_that_is_taken_costs_no_retry() {
     let lab = Lab::start(&["--workers", "2"]);
     let (mut spec, file) = gang(&lab, "");
     let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let port = taken.local_addr().expect("it is bound").port();
+    let port = taken.local_addr().expect("a bound socket").port();
     spec.distribution = Some(Box::new(Distribution { master_port: Some(port), ..distribution() }));
     let job = lab.submit(spec);
-    wait_until("it has failed for that", || {
+    wait_until("the rendezvous has failed", || {
         lab.task(job, 0).ended.is_some_and(|ended| ended.reason == "RENDEZVOUS")
     });
     drop(taken);

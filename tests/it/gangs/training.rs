@@ -1,4 +1,4 @@
-//! A real training with PyTorch, on CPUs.
+//! Distributed PyTorch training on CPUs.
 
 use std::{
     fs,
@@ -15,7 +15,7 @@ use crate::{
     lab::{Lab, signal},
 };
 
-/// One that has PyTorch; Debian's own may stand behind another on the path.
+/// Returns an interpreter that has PyTorch. Another Python may shadow Debian's in PATH.
 fn python() -> Option<&'static str> {
     let has_torch = |python: &&str| {
         let found = Command::new(python).args(["-c", "import torch"]).output();
@@ -24,7 +24,7 @@ fn python() -> Option<&'static str> {
     ["python3", "/usr/bin/python3"].into_iter().find(has_torch)
 }
 
-/// A training that writes to `checkpoint`; `None` where none can run.
+/// Returns a training job that writes to `checkpoint`, or `None` without PyTorch.
 fn training(lab: &Lab, epochs: &str, checkpoint: &Path) -> Option<JobSpec> {
     let Some(python) = python() else {
         eprintln!("SKIPPED: no python3 here has PyTorch (apt-get install python3-torch)");
@@ -36,7 +36,6 @@ fn training(lab: &Lab, epochs: &str, checkpoint: &Path) -> Option<JobSpec> {
     Some(JobSpec { command: words.map(str::to_owned).collect(), ..gang(lab, "").0 })
 }
 
-/// Its leader, one of its ranks, and one of its machines.
 #[test]
 fn a_training_outlives_whatever_is_killed_under_it() {
     let mut lab = Lab::start(&["--workers", "3", "--lease", "4s"]);
@@ -55,20 +54,20 @@ fn a_training_outlives_whatever_is_killed_under_it() {
     let leader = lab.leader();
     lab.kill(&format!("controller-{leader}"));
     lab.leader();
-    trains_on("it does not notice");
+    trains_on("training continues after the failover");
     assert_eq!(lab.task(job, 0).attempt, 1);
 
     signal(pid_of_rank(3, &checkpoint), "KILL");
-    wait_long("all begin anew", || lab.task(job, 0).attempt == 2);
-    trains_on("it goes on");
+    wait_long("the gang restarts", || lab.task(job, 0).attempt == 2);
+    trains_on("training resumes");
 
     let lost = lab.task(job, 0).worker_names[1].clone();
     kill_machine(&mut lab, &lost);
-    wait_long("it moves", || lab.task(job, 0).attempt == 3);
-    wait_long("it is over", || lab.job(job).job.status.is_final());
+    wait_long("the gang moves", || lab.task(job, 0).attempt == 3);
+    wait_long("the job has finished", || lab.job(job).job.status.is_final());
     lab.wait_for_state(job, TaskState::Completed);
     let task = lab.task(job, 0);
-    assert_eq!(task.attempt, 3, "each was ended once");
+    assert_eq!(task.attempt, 3, "each failure caused one restart");
     assert!(!task.worker_names.contains(&lost));
     for rank in ["0", "1", "2", "3"] {
         let printed = lab.done(&["logs", &job.to_string(), "--rank", rank]);
@@ -89,7 +88,7 @@ fn torchrun_starts_the_ranks_where_it_is_asked_for() {
     spec.distribution =
         Some(Box::new(Distribution { launcher: Launcher::Torchrun, ..distribution() }));
     let job = lab.submit(spec);
-    wait_long("it is over", || lab.job(job).job.status.is_final());
+    wait_long("the job has finished", || lab.job(job).job.status.is_final());
     lab.wait_for_state(job, TaskState::Completed);
     let printed = lab.done(&["logs", &job.to_string()]);
     for (node, rank) in [(0, 0), (0, 1), (1, 2), (1, 3)] {
@@ -97,11 +96,11 @@ fn torchrun_starts_the_ranks_where_it_is_asked_for() {
     }
 }
 
-/// Four times PyTorch take minutes to load on a busy machine.
+/// Like `wait_until`, with a longer timeout: four ranks can take minutes to import PyTorch on a busy machine.
 fn wait_long(what: &str, holds: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(600);
     while !holds() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

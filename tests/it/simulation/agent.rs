@@ -1,5 +1,5 @@
-//! The worker's agent as it must behave around `worker::reconcile`: whole reports, obedience to the latest leader only, and
-//! nothing forgotten before the orders have dropped it.
+//! A model of the agent around `worker::reconcile`. It sends complete reports, follows only the latest leader, and keeps a result
+//! until the assignments no longer contain its attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,16 +17,16 @@ use super::world::{Happening, MINUTE, SECOND, Time, World};
 pub struct Agent {
     pub incarnation: u64,
     pub session: Option<usize>,
-    /// All that it ever opened.
+    /// Every session that this agent process has opened.
     sessions: BTreeSet<usize>,
     welcomed: bool,
-    /// When a controller last said anything, by the true time.
+    /// True time of the last message from a controller.
     heard: Time,
     hint: Option<usize>,
     reports: u64,
     /// When each report was sent, by the machine's clock.
     sent: BTreeMap<(usize, u64), u64>,
-    /// The latest that counted. Before the first ones there is nothing to compare with: no orders are not empty orders.
+    /// The latest accepted assignments. `None` until the first arrive, which differs from an empty set.
     orders: Option<Vec<Order>>,
 }
 
@@ -110,7 +110,7 @@ impl World {
         }
         let session = self.open_session(number, controller);
         let now = self.now;
-        let agent = self.agent(number).expect("seen above");
+        let agent = self.agent(number).expect("checked above");
         agent.session = Some(session);
         agent.sessions.insert(session);
         agent.welcomed = false;
@@ -140,7 +140,7 @@ impl World {
         self.after(interval + wobble, Happening::ReportDue(number, incarnation));
     }
 
-    /// Says the whole set.
+    /// Reports all running and finished attempts.
     pub fn report(&mut self, number: usize) {
         let now = self.now;
         let early = self.has(Plant::EndToldBeforeDeath);
@@ -212,8 +212,7 @@ impl World {
         }
     }
 
-    /// Orders of an earlier session count like others: the stamp says which are the latest, and the report that they
-    /// answer how old they are.
+    /// Applies assignments, also from an earlier session. The stamp orders them, and the report that they answer gives their age.
     fn obey(&mut self, number: usize, session: usize, answers: u64, orders: Orders) {
         let now = self.now;
         let trusts_all = self.has(Plant::WorkerIgnoresStamps);
@@ -254,7 +253,7 @@ impl World {
         self.look_at_processes(number);
     }
 
-    /// Makes what is into what should be, by the latest orders. Says whether anything changed.
+    /// Reconciles the machine with its latest assignments. Returns whether anything changed.
     pub fn act(&mut self, number: usize) -> bool {
         let restarts = self.has(Plant::FinishedAttemptsAreRestarted);
         let it = &self.machines[number];
@@ -286,7 +285,7 @@ impl World {
         let order_of = |attempt| orders.iter().find(|order| order.attempt == attempt);
         match action {
             Action::Start(attempt) => {
-                let order = order_of(attempt).expect("only what is ordered starts");
+                let order = order_of(attempt).expect("only assigned attempts start");
                 self.start(number, order)
             }
             Action::Stop(attempt, StopCause::Ordered(reason)) => {
@@ -314,7 +313,7 @@ impl World {
         }
     }
 
-    /// Not when it would have to end at once: orders may have been long under way.
+    /// Starts an attempt, unless its assignment arrived so late that `lost_after` has passed. Returns whether it started.
     fn start(&mut self, number: usize, order: &Order) -> bool {
         let it = &self.machines[number];
         let late = it.runs_until(order.lost_after).is_some_and(|end| end <= it.time(self.now));
@@ -345,7 +344,7 @@ impl World {
         true
     }
 
-    /// What the processes will do by themselves: the job's environment says what it is like.
+    /// Draws an attempt's outcome and run time from the parameters in the job's environment.
     fn plan_of(&mut self, order: &Order) -> (Ending, Time) {
         let say = |key: &str| order.spec.env.get(key).and_then(|value| value.parse::<u64>().ok());
         let usual = say("USUAL_MS").unwrap_or(1000);
@@ -363,7 +362,7 @@ impl World {
         (ending, length)
     }
 
-    /// A GPU falls sick or gets well; the next reports say so.
+    /// Quarantines or restores the machine's first GPU. Later reports carry the change.
     pub fn turn_gpu(&mut self, number: usize) {
         let sick = !self.calm && self.dice.one_in(2);
         if let Some(gpu) = self.machines[number].gpus.first_mut() {

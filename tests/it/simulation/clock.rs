@@ -1,11 +1,11 @@
-//! Nobody here may read the true time; everybody has a clock that is a little wrong.
+//! Drifting clocks. Simulated nodes never read the true time.
 
 /// A clock that runs at its own rate, from its own start.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     /// Ticks per ten thousand true milliseconds.
     rate: u64,
-    /// What it showed when the world began.
+    /// The reading at true time zero.
     start: u64,
 }
 
@@ -20,7 +20,7 @@ impl Clock {
         self.start + now * self.rate / TRUE_RATE
     }
 
-    /// The true time at which it first shows `reading`.
+    /// Returns the true time at which the clock first shows `reading`.
     pub fn when(self, reading: u64) -> u64 {
         (reading.saturating_sub(self.start) * TRUE_RATE).div_ceil(self.rate)
     }

@@ -1,6 +1,5 @@
-//! The controllers: one committed log, replicas that follow it, and whoever leads. Raft itself is abstracted to what it
-//! promises: entries are committed in the order in which a leader proposed them, what a deposed leader had under way is
-//! kept up to some point and lost from there, and at most one leader commits.
+//! Simulated controllers: one committed log, its replicas and a leader. Raft is reduced to its guarantees: entries commit in
+//! proposal order, only a prefix of a deposed leader's pending entries survives, and at most one leader commits.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -20,7 +19,7 @@ use super::world::{HOUR, Happening, SECOND, Time, World};
 #[derive(Default)]
 pub struct Log {
     pub entries: Vec<Batch>,
-    /// What each entry led to on the first replica that applied it: the oracle's own.
+    /// The outcomes of each entry on the oracle's replica, which applies it first.
     pub outcomes: Vec<Vec<Outcome>>,
     pub term: u64,
     pub leader: Option<usize>,
@@ -37,7 +36,7 @@ struct Proposal {
     origin: Origin,
 }
 
-/// Who waits for the answer.
+/// The source of a proposal, which gets the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     Barrier,
@@ -56,27 +55,27 @@ pub struct Controller {
     pub lead: Option<Lead>,
     pub sessions: BTreeMap<usize, Session>,
     clock: Clock,
-    /// By how much its wall clock was set since it started; nothing may depend on it.
+    /// Total size of the wall clock's jumps. Correct code does not depend on it.
     pub wall_steps: u64,
     store: Store,
-    /// What would be found on disk after a crash that lost the latest writes.
+    /// The store and applied index that survive a crash that loses the latest writes.
     flushed: Option<(Store, usize)>,
 }
 
-/// One leadership, from the election on. It ends when its holder hears of the next one.
+/// One term of leadership. It ends when the leader learns of a later term.
 pub struct Lead {
     pub term: u64,
     pub leases: Leases,
-    /// Its barrier is applied.
+    /// Whether the term's barrier entry is applied.
     pub ready: bool,
-    /// When a quorum last acknowledged it; `None` while every heartbeat is.
+    /// Time of the last quorum acknowledgement, or `None` while every heartbeat is acknowledged.
     pub acknowledged_until: Option<Time>,
-    /// Its time never lies before what the state has seen, whatever the wall clock says.
+    /// Added to the wall clock, so that the leader's time is never earlier than the state's.
     lift: u64,
     deciding_since: Option<Time>,
-    /// When each worker's latest report came, by the true time.
+    /// True time of each worker's latest report.
     pub heard: BTreeMap<WorkerId, Time>,
-    /// Ends that were reported and are not committed yet.
+    /// Attempts whose end is reported but not yet committed.
     pub ends_under_way: BTreeSet<AttemptId>,
 }
 
@@ -174,7 +173,7 @@ impl World {
         if first.number != number || !leads || self.controllers[by].isolated {
             return;
         }
-        let proposal = self.log.under_way.pop_front().expect("looked at above");
+        let proposal = self.log.under_way.pop_front().expect("checked above");
         self.append(proposal.batch);
         self.catch_up(by);
         let outcomes = self.log.outcomes.last().expect("appended above").clone();
@@ -198,7 +197,7 @@ impl World {
         self.log.outcomes.push(outcomes);
     }
 
-    /// The leader has applied what it proposed: whoever waited for it is answered.
+    /// Replies to the origin of a proposal that the leader has applied.
     fn applied_own(&mut self, leader: usize, origin: Origin, mut outcomes: Vec<Outcome>) {
         match origin {
             Origin::Barrier => self.begin_to_lead(leader),
@@ -287,7 +286,7 @@ impl World {
         }
     }
 
-    /// It starts again from what is on its disk, or from another replica's snapshot.
+    /// Restarts a controller from its own disk or from another replica's snapshot.
     pub fn controller_back(&mut self, number: usize) {
         if self.controllers[number].up {
             return;
@@ -340,7 +339,7 @@ impl World {
 
     // Leadership.
 
-    /// The present leader, if any, is cut off from the others or hands over; another one follows.
+    /// Crashes, isolates or replaces the current leader, and schedules an election.
     pub fn depose(&mut self) {
         let Some(old) = self.log.leader else { return };
         self.met("leader change");
@@ -366,7 +365,7 @@ impl World {
         self.after(delay, Happening::Elect);
     }
 
-    /// Some workers go on with the old leader for a while, and some of those with nobody after that.
+    /// Partitions some workers so that they reach only the old leader.
     fn strand_workers(&mut self, old: usize) {
         for machine in 0..self.machines.len() {
             if self.dice.one_in(3) {
@@ -413,7 +412,7 @@ impl World {
         self.propose(leader, Vec::new(), Origin::Barrier);
     }
 
-    /// Of what the old leader had under way, the new one may have some: then it is committed, and nobody is told.
+    /// Commits a random prefix of the old leader's pending proposals, without replies, and drops the rest.
     fn keep_some_proposals(&mut self) {
         let kept = self.dice.below(self.log.under_way.len() as u64 + 1) as usize;
         let lost = self.log.under_way.split_off(kept);
@@ -421,7 +420,7 @@ impl World {
             self.met("proposals lost with their leader");
         }
         for proposal in std::mem::take(&mut self.log.under_way) {
-            self.met("committed untold");
+            self.met("committed without a reply");
             self.append(proposal.batch);
         }
     }
@@ -444,7 +443,7 @@ impl World {
         }
         it.lead = None;
         let sessions = std::mem::take(&mut it.sessions);
-        self.note(|| format!("controller {number} learns that it leads no more"));
+        self.note(|| format!("controller {number} steps down"));
         for session in sessions.into_keys() {
             let leader = self.log.leader;
             self.send_down(session, Down::Redirect { leader });
@@ -466,11 +465,11 @@ impl World {
         lead.ready = true;
         let term = lead.term;
         let since = if trusts_nobody { Timestamp(0) } else { it.time(now) };
-        it.lead.as_mut().expect("seen above").leases = Leases::new(lease, since);
+        it.lead.as_mut().expect("checked above").leases = Leases::new(lease, since);
         self.after(1, Happening::Decide(number, term, true));
     }
 
-    /// Lets the leader know what its quorum last said, and asks whether it may still act.
+    /// Passes the latest quorum acknowledgement to the leader's leases, and returns whether the leader may still act.
     pub fn may_act(&mut self, number: usize) -> bool {
         let blind = self.has(Plant::DeposedLeaderActsOn);
         let now = self.now;
@@ -478,7 +477,7 @@ impl World {
         let Some(lead) = it.lead.as_ref().filter(|lead| lead.ready) else { return false };
         let acknowledged = lead.acknowledged_until.filter(|_| !blind).unwrap_or(now);
         let (acknowledged, now) = (it.time(acknowledged), it.time(now));
-        let leases = &mut it.lead.as_mut().expect("seen above").leases;
+        let leases = &mut it.lead.as_mut().expect("checked above").leases;
         leases.quorum_acknowledged(acknowledged);
         leases.may_act(now)
     }
@@ -502,7 +501,7 @@ impl World {
             return;
         }
         let it = &self.controllers[number];
-        let lead = it.lead.as_ref().expect("it leads");
+        let lead = it.lead.as_ref().expect("the controller leads");
         let limits = Limits { placements: 64, finished_jobs: 12 };
         let mut commands = reconcile::reconcile(
             &mut Planner::default(),
@@ -516,14 +515,15 @@ impl World {
             return;
         }
         self.check_placements(number, &commands);
-        self.controllers[number].lead.as_mut().expect("it leads").deciding_since = Some(now);
+        self.controllers[number].lead.as_mut().expect("the controller leads").deciding_since =
+            Some(now);
         self.propose(number, commands, Origin::Decision);
     }
 
-    /// Work goes only where this leader heard the worker within a lease, by its own clock.
+    /// Asserts that tasks are placed only on workers that reported to this leader within one lease, by its clock.
     fn check_placements(&self, number: usize, commands: &[Command]) {
         let it = &self.controllers[number];
-        let lead = it.lead.as_ref().expect("it leads");
+        let lead = it.lead.as_ref().expect("the controller leads");
         for command in commands {
             let Command::PlaceTask(placement) = command else { continue };
             for slice in &placement.slices {
@@ -531,7 +531,7 @@ impl World {
                 let age = heard.map(|at| it.clock.read(self.now) - it.clock.read(at));
                 assert!(
                     age.is_some_and(|age| age <= self.lease_of(number).length.0),
-                    "{} is placed on {}, heard {age:?} ms ago",
+                    "{} is placed on {}, which last reported {age:?} ms ago",
                     placement.task,
                     slice.worker
                 );
@@ -541,7 +541,7 @@ impl World {
 
     fn planted_decisions(&mut self, number: usize) -> Vec<Command> {
         let it = &self.controllers[number];
-        let lead = it.lead.as_ref().expect("it leads");
+        let lead = it.lead.as_ref().expect("the controller leads");
         let now = it.time(self.now);
         let silent = || {
             let silent = it.state.workers.iter().filter(|(_, worker)| !worker.is_connected());
@@ -559,7 +559,7 @@ impl World {
             for worker in silent() {
                 let row = it.state.workers.get(&worker).expect("listed above");
                 for attempt in it.state.attempts_on(worker) {
-                    let job = it.state.jobs.get(&attempt.task.job).expect("it has an attempt");
+                    let job = it.state.jobs.get(&attempt.task.job).expect("the job exists");
                     let asked = job.spec.lost_after.unwrap_or(row.default_lost_after());
                     if let LostAfter::After(length) = self.lease.effective(asked)
                         && lead.leases.silent_since(worker) + length < now

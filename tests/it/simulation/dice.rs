@@ -1,4 +1,4 @@
-//! Everything random in a run comes from here, and all of it from the seed.
+//! The seeded source of all randomness in a run.
 
 /// SplitMix64 (Steele, Lea, Flood 2014): small, and every seed is a good one.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ impl Dice {
         from[self.below(from.len() as u64) as usize]
     }
 
-    /// Small mostly, now and then much larger: how long things take in a network.
+    /// Returns a network delay: up to `usual`, or occasionally up to `rare`.
     pub fn delay(&mut self, usual: u64, rare: u64) -> u64 {
         if self.one_in(30) { self.between(1, rare) } else { self.between(1, usual) }
     }

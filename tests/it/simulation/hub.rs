@@ -1,4 +1,4 @@
-//! The controllers' end of workers' sessions.
+//! The controller side of worker sessions.
 
 use drigs::controller::reconcile;
 use drigs::model::{AttemptReport, OrderStamp, Orders, Phase};
@@ -59,7 +59,7 @@ impl World {
         commands
     }
 
-    /// The registration is applied. The last outcome of its batch is the registration's own.
+    /// Replies to a hello once its registration is applied. `outcome` is the last one of the batch.
     pub fn admitted(&mut self, number: usize, session: usize, outcome: Outcome) {
         let Ok(events) = outcome else {
             return self.send_down(session, Down::Refused);
@@ -90,7 +90,7 @@ impl World {
         let Some(entry) = self.controllers[number].sessions.get(&session) else { return };
         let worker = entry.worker;
         let Some(row) = self.controllers[number].state.workers.get(&worker) else {
-            // It was forgotten: only a new registration brings it back.
+            // The worker was forgotten and must register again.
             self.controllers[number].sessions.remove(&session);
             return self.send_down(session, Down::Redirect { leader: Some(number) });
         };
@@ -100,8 +100,11 @@ impl World {
             return;
         }
         self.renew(number, worker);
-        let answers =
-            &mut self.controllers[number].sessions.get_mut(&session).expect("seen").answers;
+        let answers = &mut self.controllers[number]
+            .sessions
+            .get_mut(&session)
+            .expect("checked above")
+            .answers;
         *answers = report.max(*answers);
         self.corrupt_reports(number, epoch, &mut attempts);
         let state = &self.controllers[number].state;
@@ -168,7 +171,7 @@ impl World {
         self.send_down(session, Down::Orders { answers, orders });
     }
 
-    /// Whatever was applied: sessions whose orders it changed hear of it at once.
+    /// Sends assignments to every session whose assignments have changed.
     pub fn orders_changed(&mut self, number: usize) {
         let it = &self.controllers[number];
         let changed =

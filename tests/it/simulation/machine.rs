@@ -1,5 +1,5 @@
-//! Machines: what is physically there. Processes run under shims that outlive the agent; results, the order stamp and the
-//! time of the last contact are on disk.
+//! Simulated machines. Processes run under shims that outlive the agent. Results, the assignment stamp and the time of the last
+//! contact are on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,7 @@ pub struct Machine {
     pub gpus: Vec<Gpu>,
     pub cut: Cut,
     pub up: bool,
-    /// Never comes back.
+    /// Whether the machine is permanently gone.
     pub lost: bool,
     pub epoch: Epoch,
     pub ephemeral: bool,
@@ -31,10 +31,10 @@ pub struct Machine {
     pub processes: BTreeMap<AttemptId, Process>,
     pub agent: Option<Agent>,
     pub agents: u64,
-    /// Their shims live, but a careless agent does not know of them.
+    /// Running attempts that the agent failed to adopt because of a planted fault.
     pub overlooked: BTreeSet<AttemptId>,
     clock: Clock,
-    /// For how long a careless clock stood still.
+    /// Total time for which a planted fault stopped the clock.
     pub slept: u64,
     next_look: Option<Time>,
 }
@@ -43,7 +43,7 @@ pub struct Machine {
 pub struct Disk {
     pub stamp: OrderStamp,
     pub results: BTreeMap<AttemptId, AttemptReport>,
-    /// By this machine's clock, in its present life: when the latest answered report was sent.
+    /// Send time of the latest answered report since boot, by this machine's clock.
     pub contact: Option<u64>,
 }
 
@@ -52,13 +52,13 @@ pub struct Disk {
 pub struct Process {
     pub epoch: Epoch,
     pub slice: Slice,
-    /// Kept from the latest order.
+    /// Copied from the latest assignment.
     pub lost_after: LostAfter,
-    /// By the machine's clock.
+    /// Start time by the machine's clock.
     pub started: u64,
     pub time_limit: Option<Millis>,
     pub grace: Millis,
-    /// What it would do by itself, and when.
+    /// The outcome at `ends_at`, unless the process is stopped first.
     pub plan: Ending,
     pub ends_at: Time,
     pub stopping: Option<Stopping>,
@@ -70,7 +70,7 @@ pub struct Stopping {
     pub dies_at: Time,
 }
 
-/// How a part of an attempt came to its end on a machine.
+/// The way in which a part of an attempt ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum How {
     ByItself,
@@ -134,7 +134,7 @@ impl Machine {
             cpus: self.cpus,
             memory: self.memory,
             gpus: self.gpus.clone(),
-            // All reach each other, also those that come and go: any of them may be part of a gang.
+            // All machines share a network, so that ephemeral ones can also be part of a gang.
             labels: BTreeMap::from([(String::from("network"), String::from("lab"))]),
             backends: BTreeSet::from([Backend::Native]),
             ephemeral: self.ephemeral,
@@ -144,7 +144,7 @@ impl Machine {
         }
     }
 
-    /// Until when, by this machine's clock, an attempt may run or begin.
+    /// Returns the time, by this machine's clock, until which an attempt may run without new contact.
     pub fn runs_until(&self, lost_after: LostAfter) -> Option<u64> {
         match lost_after {
             LostAfter::Keep => None,
@@ -169,7 +169,7 @@ impl World {
         self.start_agent(number);
     }
 
-    /// Power is cut: whatever ran is gone, what is on disk stays.
+    /// Cuts the power: processes are lost, and the disk is kept.
     pub fn crash_machine(&mut self, number: usize) {
         self.note(|| format!("machine {number} goes down"));
         let it = &mut self.machines[number];
@@ -194,7 +194,7 @@ impl World {
     }
 
     pub fn heal(&mut self, number: usize) {
-        // One that followed a deposed leader may be out of everybody's reach for a while before it finds the next.
+        // A machine that followed a deposed leader is sometimes fully partitioned before it finds the new one.
         if let Cut::AllBut(_) = self.machines[number].cut
             && !self.calm
             && self.dice.one_in(2)
@@ -204,7 +204,7 @@ impl World {
         self.machines[number].cut = Cut::Nothing;
     }
 
-    /// Starts the processes of an attempt, or finds that it cannot.
+    /// Starts an attempt's processes, or occasionally records a failed start.
     pub fn launch(&mut self, number: usize, attempt: AttemptId, mut process: Process) {
         if self.dice.one_in(60) {
             self.met("failed start");
@@ -218,7 +218,7 @@ impl World {
         self.look_at_processes(number);
     }
 
-    /// Writes down the end of an attempt that never had processes here.
+    /// Records the end of an attempt that never started on this machine.
     pub fn record(&mut self, number: usize, attempt: AttemptId, epoch: Epoch, reason: EndReason) {
         let ending = Ending::new(reason, Timestamp(0));
         self.oracle.ended(attempt, number, Some(ending.clone()), How::NeverStarted);
@@ -226,7 +226,7 @@ impl World {
         self.machines[number].disk.results.insert(attempt, report);
     }
 
-    /// Asks the processes of an attempt to end: a signal, then the kill after the grace.
+    /// Signals an attempt's processes, and kills them after the grace period.
     pub fn stop(&mut self, number: usize, attempt: AttemptId, reason: EndReason, most: Millis) {
         let now = self.now;
         let patience = self.dice.percent(40);
@@ -239,7 +239,7 @@ impl World {
         self.look_at_processes(number);
     }
 
-    /// Does what is due, and looks again when the next thing is.
+    /// Handles the exits and deadlines that are due, and schedules the next check.
     pub fn tend_processes(&mut self, number: usize) {
         self.machines[number].next_look = None;
         if !self.machines[number].up {
@@ -297,7 +297,7 @@ impl World {
     fn process_ends(&mut self, number: usize, attempt: AttemptId, ending: Ending, how: How) {
         self.note(|| format!("machine {number}: {attempt} ends, {}", ending.reason));
         let it = &mut self.machines[number];
-        let process = it.processes.remove(&attempt).expect("it was looked at");
+        let process = it.processes.remove(&attempt).expect("the process is running");
         it.overlooked.remove(&attempt);
         let report =
             AttemptReport { attempt, epoch: process.epoch, phase: Phase::Ended(ending.clone()) };
@@ -314,7 +314,7 @@ impl World {
     pub fn look_at_processes(&mut self, number: usize) {
         let dues = self.machines[number].processes.values().filter_map(|process| {
             let stop = process.stopping.map(|stopping| stopping.dies_at);
-            // Once it is stopping, the loss of contact can only have shortened that.
+            // For a stopping process, a past loss of contact is already reflected in `dies_at`.
             let lost = self.lost_at(number, process).filter(|at| *at > self.now || stop.is_none());
             let limit = self.times_out_at(number, process);
             [Some(process.ends_at), stop, lost, limit].into_iter().flatten().min()

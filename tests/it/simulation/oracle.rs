@@ -1,5 +1,5 @@
-//! Judges what happened: how one state may follow another, and whether it matches what physically ran. It keeps its own
-//! account and shares no code with what it judges.
+//! Checks that every state transition is legal and matches what ran on the machines. The oracle keeps its own records, and its
+//! checks share no code with the product.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,11 +14,11 @@ use super::world::World;
 
 #[derive(Default)]
 pub struct Oracle {
-    /// The state after all that was committed.
+    /// The state after all committed entries.
     pub truth: State,
-    /// What physically happened to each attempt on each machine.
+    /// The actual execution of each attempt on each machine.
     ran: BTreeMap<(AttemptId, usize), Ran>,
-    /// Attempts on machines that an operator declared gone while they were not: all bets are off there.
+    /// Attempts on workers that an operator forgot. They may still run, so they are exempt from the checks for duplicates.
     forgotten: BTreeSet<(AttemptId, usize)>,
     machine_of: BTreeMap<WorkerId, usize>,
     jobs: BTreeMap<JobId, JobAccount>,
@@ -26,11 +26,11 @@ pub struct Oracle {
     highest_number: BTreeMap<TaskId, u32>,
     over: BTreeMap<JobId, IndexSet>,
     cancelled: BTreeMap<JobId, IndexSet>,
-    /// Since which log entry each attempt is to be stopped.
+    /// The log index at which each attempt was ordered to stop.
     stops: BTreeMap<AttemptId, u64>,
-    /// Attempts that a person wants run again, and whose tasks must not end with them.
+    /// Attempts that a user requeued. Their end must not finish the task.
     must_return: BTreeSet<AttemptId>,
-    /// Submissions by name: what the client was told.
+    /// The job id returned to the client, by submission name.
     acknowledged: BTreeMap<String, JobId>,
     /// Cancellations that are in the log.
     cancels: BTreeSet<Target>,
@@ -44,7 +44,7 @@ struct Ran {
     closed: Option<Closed>,
 }
 
-/// By which kind of command the log recorded the end.
+/// The kind of command that recorded an attempt's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Closed {
     ByItsWorker,
@@ -57,7 +57,7 @@ enum Closed {
 struct JobAccount {
     unmet: BTreeMap<JobId, DependencyKind>,
     dependency_failed: bool,
-    /// How it ended, while it is over.
+    /// The final state, while the job is finished.
     outcome: Option<TaskState>,
     most_running: Option<u32>,
 }
@@ -81,7 +81,7 @@ impl Oracle {
         self.forgotten.contains(&(attempt, machine))
     }
 
-    /// The machine on which each live part of the attempt is, by the log.
+    /// Returns whether the committed state has a live part of `attempt` on `machine`.
     fn live_on(&self, attempt: AttemptId, machine: usize) -> bool {
         let Some(row) = self.truth.live_attempt(attempt) else { return false };
         let mut parts = row.parts.iter().filter(|part| part.is_live());
@@ -99,9 +99,9 @@ impl Oracle {
 }
 
 impl World {
-    // What is committed.
+    // Checks of committed entries.
 
-    /// Applies an entry to the oracle's own state, command by command, and judges each.
+    /// Applies an entry to the oracle's own state and checks each command.
     pub fn witness(&mut self, batch: Batch) -> Vec<Outcome> {
         let time = self.oracle.truth.counters.now;
         self.oracle.truth.advance(batch.at);
@@ -155,7 +155,7 @@ impl World {
         }
     }
 
-    /// The attempts that this command, if it is accepted, wants run again.
+    /// Returns the attempts that `command` requeues if it is accepted.
     fn to_return(&self, command: &Command) -> Vec<AttemptId> {
         let Command::RequeueTasks { target } = command else { return Vec::new() };
         let is_meant = |task: &TaskId| match target {
@@ -240,7 +240,7 @@ impl World {
                     ending.reason
                 );
             }
-            Event::TaskRequeued(_) => self.met("another try"),
+            Event::TaskRequeued(_) => self.met("retry"),
             Event::TasksQueuedAgain(job, indices) => {
                 for set in [&mut self.oracle.over, &mut self.oracle.cancelled] {
                     let set = set.entry(*job).or_default();
@@ -254,7 +254,7 @@ impl World {
                     account.settle(*job, *state);
                 }
             }
-            Event::WorkerSilent(_) => self.met("silence"),
+            Event::WorkerSilent(_) => self.met("worker unreachable"),
             Event::WorkerBack(_) => self.met("return"),
             _ => {}
         }
@@ -294,7 +294,7 @@ impl World {
 
     fn judge_cancel(&mut self, target: Target) {
         self.met("cancel");
-        let spec = self.oracle.truth.jobs.get(&target.job()).expect("it was accepted").spec.clone();
+        let spec = self.oracle.truth.jobs.get(&target.job()).expect("the job exists").spec.clone();
         let indices = match target {
             Target::Job(_) => spec.indices(),
             Target::Task(task) => IndexSet::from_range(task.index, task.index),
@@ -322,10 +322,15 @@ impl World {
         assert!(job.hold.is_none(), "{attempt} is held");
         let active = self.oracle.truth.active_of(task.job);
         assert!(account.most_running.is_none_or(|most| active <= most), "too many of {}", task.job);
-        let row = self.oracle.truth.live_attempt(attempt).expect("it was placed");
+        let row = self.oracle.truth.live_attempt(attempt).expect("the placement was applied");
         let (gang, prefetched) = (row.parts.len() > 1, row.prefetched);
         for part in &row.parts {
-            let worker = self.oracle.truth.workers.get(&part.slice.worker).expect("it was placed");
+            let worker = self
+                .oracle
+                .truth
+                .workers
+                .get(&part.slice.worker)
+                .expect("the placement was applied");
             assert!(worker.is_ready(), "{attempt} is placed where nothing may start");
         }
         if gang {
@@ -343,19 +348,19 @@ impl World {
         }
     }
 
-    /// The log says what the worker said: it must be what happened, and be over.
+    /// Asserts that a committed end belongs to a finished process and matches its real outcome.
     fn judge_end(&mut self, attempt: AttemptId, machine: usize, told: &Ending) {
         let ran = self.oracle.ran.get(&(attempt, machine));
-        let ran = ran.unwrap_or_else(|| panic!("{attempt} ended where it never was"));
-        assert!(!ran.live, "{attempt} is recorded as ended and lives");
-        let Some(ending) = &ran.ending else { panic!("{attempt} has no end to be told") };
+        let ran = ran.unwrap_or_else(|| panic!("{attempt} ended on a machine that never had it"));
+        assert!(!ran.live, "{attempt} is recorded as ended but still runs");
+        let Some(ending) = &ran.ending else { panic!("{attempt} has no outcome to report") };
         let same = (ending.reason, ending.exit_code, ending.signal)
             == (told.reason, told.exit_code, told.signal);
         assert!(same, "{attempt} ended by {}, recorded as {}", ending.reason, told.reason);
         self.close(attempt, machine, Closed::ByItsWorker);
     }
 
-    /// Its processes must be gone, not by luck but for certain.
+    /// Asserts that an abandoned attempt has no processes, and that its deadline guarantees this.
     fn judge_giving_up(&mut self, attempt: AttemptId, machine: usize) {
         self.met("give-up");
         let it = &self.machines[machine];
@@ -377,7 +382,7 @@ impl World {
         self.close(attempt, machine, Closed::GivenUp);
     }
 
-    /// How long the attempt may run on, by its job; what its worker says if the job does not.
+    /// Returns the attempt's effective `lost_after`, or the shortest possible one if its job sets none.
     fn lost_after(&self, attempt: AttemptId) -> LostAfter {
         let spec = self.oracle.truth.jobs.get(&attempt.task.job).map(|job| job.spec.lost_after);
         match spec.flatten() {
@@ -386,12 +391,12 @@ impl World {
         }
     }
 
-    /// A new life begins: nothing of the old one may live, and no end that is on disk may be lost.
+    /// Asserts that no process survived a reboot and that no result on disk was lost.
     fn judge_reboot(&mut self, attempt: AttemptId, machine: usize, epoch: Epoch) {
         self.met("lost to a reboot");
         let it = &self.machines[machine];
-        assert!(it.epoch >= epoch, "machine {machine} is not that far");
-        assert!(!it.processes.contains_key(&attempt), "{attempt} lives over a reboot");
+        assert!(it.epoch >= epoch, "machine {machine} has not reached that epoch");
+        assert!(!it.processes.contains_key(&attempt), "{attempt} survived a reboot");
         let owed = it.disk.results.get(&attempt).filter(|it| matches!(it.phase, Phase::Ended(_)));
         let ran = self.oracle.ran.get(&(attempt, machine));
         let how = ran.and_then(|ran| ran.how);
@@ -402,7 +407,7 @@ impl World {
         self.close(attempt, machine, Closed::ByReboot);
     }
 
-    // What happens on machines.
+    // Checks of events on machines.
 
     pub fn witness_start(&mut self, number: usize, attempt: AttemptId, process: &Process) {
         let machine = &self.machines[number];
@@ -422,13 +427,13 @@ impl World {
                     other.task != attempt.task
                         || other.number == attempt.number
                         || self.oracle.is_forgotten(other, elsewhere),
-                    "{other} on machine {elsewhere} and {attempt} live at one time"
+                    "{other} on machine {elsewhere} and {attempt} run concurrently"
                 );
             }
         }
         assert!(
             !machine.processes.contains_key(&attempt),
-            "{attempt} starts beside itself on machine {number}"
+            "{attempt} is already running on machine {number}"
         );
         let fresh = Ran { started: true, live: true, how: None, ending: None, closed: None };
         let before = self.oracle.ran.insert((attempt, number), fresh);
@@ -442,7 +447,7 @@ impl World {
             .flat_map(|machine| machine.processes.keys().map(|attempt| (*attempt, machine.number)))
     }
 
-    /// What lives on a machine never holds more than it has.
+    /// Asserts that starting `fresh` does not overcommit the machine.
     fn check_capacity(&self, number: usize, fresh: &Process) {
         let machine = &self.machines[number];
         let live = || machine.processes.values().chain([fresh]);
@@ -460,15 +465,15 @@ impl World {
         }
     }
 
-    /// A process is about to be killed because no order names it.
+    /// Asserts that a process that is killed as unassigned is not live in the committed state.
     pub fn witness_unwanted(&mut self, number: usize, attempt: AttemptId) {
         assert!(
             !self.oracle.live_on(attempt, number),
-            "{attempt} is killed on machine {number} and nobody wanted that"
+            "{attempt} is killed on machine {number} although it is assigned there"
         );
     }
 
-    // The end.
+    // Checks of the final state.
 
     pub fn is_all_over(&self) -> bool {
         let truth = &self.oracle.truth;
@@ -491,14 +496,14 @@ impl World {
             assert_eq!(self.oracle.job_named.get(name), Some(job), "{name} was lost");
         }
         for (id, worker) in truth.workers.iter() {
-            let free = truth.free(*id).expect("it is there");
+            let free = truth.free(*id).expect("the entry exists");
             assert_eq!(free.cpus, worker.cpus, "{id} still holds CPUs");
             let machine = &self.machines[self.oracle.machine_of[id]];
             assert!(worker.is_connected() || machine.lost, "{id} never came back");
         }
         for machine in self.machines.iter().filter(|machine| !machine.lost) {
             let left: Vec<_> = machine.disk.results.keys().collect();
-            assert!(left.is_empty(), "machine {} still tells of {left:?}", machine.number);
+            assert!(left.is_empty(), "machine {} still reports {left:?}", machine.number);
         }
         for ((attempt, machine), ran) in &self.oracle.ran {
             let closed = ran.closed;
@@ -531,7 +536,7 @@ fn is_empty(changes: &Changes) -> bool {
         && changes.keys.is_empty()
 }
 
-/// A finished row goes to the store in its last form, and that form says so.
+/// Asserts that no archived task has a live attempt.
 fn check_rows_leave_once(changes: &Changes) {
     for (id, change) in &changes.tasks {
         if let Change::Archive(task) = change {

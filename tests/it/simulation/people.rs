@@ -1,4 +1,4 @@
-//! Users and operators: they ask, ask again when no answer comes, and change their minds.
+//! Simulated users and operators, who send random requests and retry those that get no reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,7 +46,7 @@ impl World {
         self.ask(self.people.wishes.len() - 1);
     }
 
-    /// Asks some controller, and again later as long as no answer came.
+    /// Sends a request to a controller and schedules its retry.
     pub fn ask(&mut self, number: usize) {
         let wish = &mut self.people.wishes[number];
         if wish.answered || wish.tries >= wish.most_tries {
@@ -124,7 +124,7 @@ impl World {
         }
     }
 
-    /// Mostly of a worker that nobody hears of.
+    /// Returns a command that forgets an unreachable worker, or a queue update if there is none.
     fn forget(&mut self) -> Command {
         let silent = |(_, worker): &(_, &drigs::model::Worker)| !worker.is_connected();
         let silent: Vec<_> =
@@ -246,7 +246,7 @@ impl World {
         }
     }
 
-    /// The faults are over: whoever holds something up lets it go.
+    /// Resumes all workers, releases all jobs, and cancels the jobs that are too large to finish.
     pub fn tidy_up(&mut self) {
         let truth = &self.oracle.truth;
         let mut commands: Vec<Command> =
@@ -260,7 +260,7 @@ impl World {
         commands.into_iter().for_each(|command| self.wish(command));
     }
 
-    /// Whether enough of the machines that are left could run it.
+    /// Returns whether the remaining machines can run `spec`.
     fn is_feasible(&self, spec: &JobSpec) -> bool {
         let Request { cpus, memory, gpus } = &spec.request;
         let able = self.machines.iter().filter(|machine| {
@@ -272,7 +272,7 @@ impl World {
         able.count() >= spec.nodes() as usize
     }
 
-    /// Machines that never come back must be forgotten by somebody, or what runs there with `keep` waits for ever.
+    /// Forgets permanently lost machines. Otherwise their jobs with `lost_after: keep` would wait forever.
     pub fn forget_lost_machines(&mut self) {
         let lost = self.machines.iter().filter(|machine| machine.lost);
         let uuids: Vec<_> = lost.map(|machine| machine.uuid()).collect();

@@ -1,5 +1,5 @@
-//! Faults planted on purpose. The real core has no switches: each is planted at a seam, in the world around it, by
-//! doing what a careless shell would do or by rewriting what passes between shell and core.
+//! Deliberate bugs that the oracle must detect. The product has no switches for them: each is planted in the simulated I/O layer,
+//! or rewrites the data that passes between that layer and the core.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Plant {
@@ -27,7 +27,7 @@ pub enum Plant {
     NewLeaderTrustsNoWorker,
     DeposedLeaderActsOn,
     GivenUpWithoutTheLease,
-    /// A later leader with a shorter lease does not know by which one a worker has its orders.
+    /// A later leader with a shorter lease does not know the lease under which a worker got its assignments.
     LeasesAreNotNoted,
     GivenUpWhenSilent,
     OrdersForTheSilent,
@@ -89,8 +89,7 @@ impl Plant {
         Plant::RedeliveredBatchAppliedTwice,
     ];
 
-    /// Such a fault does harm only when several rare things meet. They are looked for in a larger set of seeds, with
-    /// `DRIGS_SEEDS`.
+    /// Faults that cause harm only when several rare events coincide. They are tested only when `DRIGS_SEEDS` is set.
     pub const RARE: &[Plant] = &[
         Plant::StampForgottenAtAgentRestart,
         Plant::NewLeaderSkipsTheBarrier,

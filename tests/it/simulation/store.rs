@@ -1,4 +1,4 @@
-//! What a controller has on disk: plain tables, brought up to date from the changes after each batch.
+//! A controller's simulated disk: plain tables, updated from the state's changes after each batch.
 
 use std::{borrow::Borrow, collections::BTreeMap};
 
@@ -16,7 +16,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Of a cluster to which nothing has happened yet.
+    /// Returns the store of a new cluster.
     pub fn of(state: &State) -> Self {
         Store {
             queues: state.queues.iter().map(|(name, row)| (name.clone(), row.clone())).collect(),

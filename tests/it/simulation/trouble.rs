@@ -1,4 +1,4 @@
-//! Bad luck: what breaks, and when it is mended.
+//! Random fault injection and repair.
 
 use drigs::model::{LostAfter, Millis};
 
@@ -29,7 +29,7 @@ impl World {
         }
     }
 
-    /// A majority always stays.
+    /// Returns whether a majority remains if one more controller fails.
     fn may_lose_one(&self) -> bool {
         let able = |it: &&Controller| it.up && !it.isolated;
         let alive = self.controllers.iter().filter(able).count();
@@ -74,7 +74,7 @@ impl World {
         }
     }
 
-    /// Only what is planted minds: a wall clock that is set, a worker that sleeps.
+    /// Steps a controller's wall clock or pauses a worker's clock, if the matching fault is planted.
     fn wrong_clocks(&mut self, number: usize) {
         if self.has(Plant::LeaseByTheWallClock) {
             let controller = self.dice.below(self.controllers.len() as u64) as usize;
@@ -87,13 +87,13 @@ impl World {
         }
     }
 
-    /// All controllers are away for so long. What may run on for longer does: says how many attempts that were.
+    /// Stops all controllers for `length`. Asserts that attempts with a longer `lost_after` survive, and returns their number.
     pub fn outage(&mut self, length: Time) -> usize {
         let enough = LostAfter::After(Millis(length + 15 * MINUTE));
         let mut lasting = Vec::new();
         for (number, machine) in self.machines.iter_mut().enumerate() {
             for (attempt, process) in &mut machine.processes {
-                // A part of a gang ends with any other.
+                // Gangs are excluded, since a part ends when any other part does.
                 let job = self.oracle.truth.jobs.get(&attempt.task.job);
                 let is_alone = job.is_some_and(|job| job.spec.nodes() == 1);
                 let is_free = process.time_limit.is_none() && process.stopping.is_none();
@@ -123,10 +123,10 @@ impl World {
         lasting.len()
     }
 
-    /// Everything is mended that can be.
+    /// Stops injecting faults and repairs everything except lost machines.
     pub fn calm_down(&mut self) {
         self.calm = true;
-        self.note(|| String::from("the faults are over"));
+        self.note(|| String::from("fault injection stops"));
         for number in 0..self.controllers.len() {
             let term = self.controllers[number].lead.as_ref().map(|lead| lead.term);
             match term {

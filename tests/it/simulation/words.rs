@@ -1,4 +1,4 @@
-//! What workers and controllers say to each other, as `rpc::session` has it but without what only people read.
+//! Messages between workers and controllers: those of `rpc::session` without the informational fields.
 
 use drigs::model::{AttemptReport, Gpu, Orders};
 use drigs::state::RegisterWorker;
@@ -12,7 +12,7 @@ pub enum Up {
 #[derive(Clone, Debug)]
 pub enum Down {
     Welcome,
-    /// Not the leader, or not any more.
+    /// The controller is not the leader.
     Redirect {
         leader: Option<usize>,
     },

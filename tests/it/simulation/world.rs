@@ -1,4 +1,4 @@
-//! The made-up world: one thread, one line of happenings in virtual time.
+//! The simulation's event queue, virtual time and network.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::people::People;
 use super::planted::Plant;
 use super::words::{Down, Up};
 
-/// Milliseconds of true time since the world began.
+/// Milliseconds of true time since the start of the run.
 pub type Time = u64;
 
 pub const SECOND: Time = 1000;
@@ -27,20 +27,19 @@ pub struct World {
     pub dice: Dice,
     pub plant: Option<Plant>,
     pub trace: bool,
-    /// The faults are over.
     pub calm: bool,
-    /// The shortest that any controller was started with.
+    /// The shortest lease of any controller.
     pub lease: Lease,
-    /// A rolling restart with another lease is under way, or nobody noticed that it never ended.
+    /// Whether controllers have different leases, as during a rolling restart that changes `--lease`.
     leases_differ: bool,
     pub log: Log,
     pub controllers: Vec<Controller>,
     pub machines: Vec<Machine>,
-    /// Sessions that were ever opened, and who dialled them.
+    /// Every session opened so far.
     pub sessions: Vec<Dialled>,
     pub people: People,
     pub oracle: Oracle,
-    /// What this run has met, and how often.
+    /// Number of times that the run covered each situation.
     pub met: BTreeMap<&'static str, u64>,
 }
 
@@ -48,7 +47,7 @@ pub struct World {
 pub struct Dialled {
     pub machine: usize,
     pub controller: usize,
-    /// The latest arrival in each direction: words of one session do not overtake each other.
+    /// The latest arrival time in each direction, which keeps a session's messages in order.
     up_at: Time,
     down_at: Time,
 }
@@ -59,10 +58,10 @@ pub enum Happening {
     Commit(u64),
     CatchUp(usize),
     Elect,
-    /// A deposed leader hears that it is one.
+    /// A deposed leader learns of the new term.
     Learn(usize, u64),
     ControllerBack(usize),
-    /// The leader of that term looks what to do next; the flag says that it also comes again by itself.
+    /// The leader of the given term reconciles. If the flag is set, the event repeats periodically.
     Decide(usize, u64, bool),
 
     // The network.
@@ -76,7 +75,7 @@ pub enum Happening {
     ReportDue(usize, u64),
     ProcessDue(usize),
 
-    // People and bad luck.
+    // Clients and faults.
     Ask(usize),
     Knock(usize, usize),
     Work,
@@ -118,7 +117,7 @@ impl World {
         world
     }
 
-    /// With which lease this controller was started.
+    /// Returns the lease that `controller` was started with.
     pub fn lease_of(&self, controller: usize) -> Lease {
         match self.leases_differ && controller % 2 == 1 {
             true => Lease { length: Millis(8 * self.lease.length.0) },
@@ -145,7 +144,7 @@ impl World {
         }
     }
 
-    /// Lets everything happen that happens until `end`.
+    /// Processes all events up to `end`.
     pub fn run_until(&mut self, end: Time) {
         while let Some(entry) = self.line.first_entry().filter(|entry| entry.key().0 <= end) {
             self.now = entry.key().0;
@@ -192,9 +191,9 @@ impl World {
         let at = (self.now + self.delay()).max(self.sessions[session].up_at);
         self.sessions[session].up_at = at;
         if self.is_doubled() {
-            // The copy comes from a connection that was thought dead, so it may overtake and be overtaken.
+            // The duplicate comes from a connection presumed dead, so it can arrive out of order.
             let late = self.dice.between(1, 20 * SECOND);
-            self.met("doubled report");
+            self.met("duplicated report");
             self.after(at - self.now + late, Happening::ToController(session, word.clone()));
         }
         self.after(at - self.now, Happening::ToController(session, word));
@@ -209,7 +208,7 @@ impl World {
         self.sessions[session].down_at = at;
         if self.is_doubled() {
             let late = self.dice.between(1, 20 * SECOND);
-            self.met("doubled orders");
+            self.met("duplicated orders");
             self.after(at - self.now + late, Happening::ToWorker(session, word.clone()));
         }
         self.after(at - self.now, Happening::ToWorker(session, word));
@@ -232,15 +231,15 @@ impl World {
     }
 }
 
-/// Which controllers a machine cannot talk with.
+/// The network partition between a machine and the controllers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
     Nothing,
     All,
-    /// What it says is lost; what it is told arrives.
+    /// Messages from the machine are lost; messages to it arrive.
     Up,
     Down,
-    /// It reaches this controller only.
+    /// The machine reaches only this controller.
     AllBut(usize),
 }
 

@@ -1,4 +1,4 @@
-//! What the worker's owner decides of every job: what runs before and after it, as whom it runs, and within which limits.
+//! Worker settings that apply to every job: prolog, epilog, user and resource limits.
 
 use std::{
     fs,
@@ -143,10 +143,10 @@ async fn a_job_runs_as_the_user_that_it_is_given() {
     }
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
-    let account = Account::find("daemon").unwrap().expect("every machine has it");
+    let account = Account::find("daemon").unwrap().expect("the user `daemon` exists");
     let id = format!("{} {}", account.uid, account.gid);
     let as_daemon = |job, script| Launch { account: Some(account.clone()), ..shell(job, script) };
-    // Its output can be opened by name, and root's directories can not.
+    // The job can open /dev/stdout, but not root's files.
     let script = "echo $(id -u) $(id -g); echo again >> /dev/stdout; cat /etc/shadow; exit 3";
     let exit = agent.run(as_daemon(1, script)).await;
     let output = agent.output(1);
@@ -155,17 +155,17 @@ async fn a_job_runs_as_the_user_that_it_is_given() {
     assert_eq!(lines[..2], [id.as_str(), "again"]);
     assert!(lines[2].contains("ermission denied"), "{output}");
 
-    // Nor does it run on without its shim, or escape who looks for what is left.
+    // Another user's processes are also found and killed when their shim dies.
     let job = as_daemon(2, "setsid sleep 1000 & sleep 1000");
     agent.start(job.clone()).await;
     let (shim, main) = agent.started(2).await;
-    wait_until("all have begun", || processes_of(&job).len() >= 3);
+    wait_until("all processes have started", || processes_of(&job).len() >= 3);
     kill(shim);
     assert_eq!(agent.ended(2).await.ended, Ended::SupervisorLost);
     assert!(!main.is_alive() && processes_of(&job).is_empty());
 }
 
-/// Its prolog, which runs before it as the worker's user, leaves that to the job.
+/// The prolog runs first, as the worker's user, and must not cause the directory to be created as that user.
 #[tokio::test]
 async fn a_checkpoint_directory_belongs_to_whom_the_job_runs_as() {
     if !rustix::process::geteuid().is_root() {
@@ -176,7 +176,7 @@ async fn a_checkpoint_directory_belongs_to_whom_the_job_runs_as() {
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o777)).unwrap();
     let saved = dir.path().join("saved");
     let mut agent = Agent::open(root.path()).await;
-    let account = Account::find("daemon").unwrap().expect("every machine has it");
+    let account = Account::find("daemon").unwrap().expect("the user `daemon` exists");
     let uid = account.uid;
     let place = Some(saved.display().to_string());
     let interval = Millis(1000);
@@ -198,7 +198,7 @@ fn packed(name: &str, text: &str) -> bytes::Bytes {
     archive.into_inner().unwrap().finish().unwrap().into()
 }
 
-/// What others than the worker's user may read or change there, beside what jobs have brought.
+/// Returns the paths below `dir` that other users can read or write, except jobs' uploaded files.
 fn open_to_others(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap().flatten().filter(|entry| entry.file_name() != "files") {
@@ -214,7 +214,7 @@ fn open_to_others(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Nobody but him: the worker's records lie in the same place.
+/// The job must not be able to read the worker's records next to its files.
 #[tokio::test]
 async fn what_a_job_brought_belongs_to_whom_it_runs_as() {
     if !rustix::process::geteuid().is_root() {
@@ -245,7 +245,7 @@ async fn what_a_job_brought_belongs_to_whom_it_runs_as() {
     assert!(output.starts_with("as it was\n"), "{output}");
     assert_eq!(output.matches("ermission denied").count(), 2, "{output}");
 
-    // The next agent leaves the way open.
+    // The files stay accessible after an agent restart.
     agent.supervisor.close().await;
     let mut agent = Agent::open(root.path()).await;
     agent.started(2).await;

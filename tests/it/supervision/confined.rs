@@ -1,4 +1,4 @@
-//! Jobs in control groups of their own, by every means that this machine has.
+//! Jobs in their own cgroups, in every cgroup hierarchy that the machine has.
 
 use std::{
     fs,
@@ -21,14 +21,14 @@ use tempfile::TempDir;
 use super::{Agent, attempt, intent, kill, shell, wait_until};
 use crate::{gpus::device_probe, lab::Lab};
 
-/// What is left of a test's groups is removed with this.
+/// A test's cgroups, removed on drop.
 struct Confined {
     groups: Groups,
     root: PathBuf,
 }
 
 impl Confined {
-    /// `None` where the machine lets us have no such groups.
+    /// Reports a skipped test and returns `None` if no cgroup of this kind can be created.
     fn by(kind: Kind, root: &Path) -> Option<Confined> {
         let places = cgroup::places().into_iter().filter(|place| place.kind == kind);
         let groups = Groups::among(places, root);
@@ -56,13 +56,13 @@ async fn nothing_hides_from_its_control_group_when_its_supervisor_is_killed() {
         let root = TempDir::new().unwrap();
         let Some(confined) = Confined::by(kind, root.path()) else { continue };
         let mut agent = Agent::open(root.path()).await;
-        // It has neither the mark of its job, nor its session, nor a parent that is known.
+        // The process leaves the job's environment, session and process tree.
         let hidden =
             "(env -i setsid sh -c 'trap \"\" TERM; sleep 1000; sleep 1000' &) ; sleep 1000";
         let job = confined.groups.confine(shell(1, hidden));
         agent.start(job.clone()).await;
         let (shim, main) = agent.started(1).await;
-        wait_until("all have begun", || members(&job).len() >= 3);
+        wait_until("all processes have started", || members(&job).len() >= 3);
         assert!(members(&job).contains(&main.pid) && !members(&job).contains(&shim.pid));
 
         kill(shim);
@@ -72,14 +72,15 @@ async fn nothing_hides_from_its_control_group_when_its_supervisor_is_killed() {
     }
 }
 
-/// pytorch/pytorch#4293: a process that hangs in the kernel. A freezer of version 1 makes one: SIGKILL waits until it thaws.
+/// pytorch/pytorch#4293: a process hangs in the kernel. The cgroup v1 freezer simulates this, since it delays SIGKILL until the
+/// thaw.
 #[tokio::test]
 async fn report_25_a_process_that_cannot_be_killed_holds_nobody_else_up() {
     let root = TempDir::new().unwrap();
     let Some(confined) = Confined::by(Kind::Freezer, root.path()) else { return };
     let mut agent = Agent::open(root.path()).await;
     let job = confined.groups.confine(shell(1, "sleep 1000"));
-    // A group below the job's own, so that the shim's own thawing does not reach it.
+    // Use a child cgroup, which the shim's own thaw does not affect.
     let frozen = job.groups[0].path.join("frozen");
     agent.start(job.clone()).await;
     let (_, main) = agent.started(1).await;
@@ -91,13 +92,13 @@ async fn report_25_a_process_that_cannot_be_killed_holds_nobody_else_up() {
     for job in 2..5 {
         assert_eq!(agent.run(shell(job, "exit 5")).await.ended, Ended::Exit(5));
     }
-    assert!(main.is_alive() && agent.dir(1).exit().is_none(), "what it holds is not free yet");
+    assert!(main.is_alive() && agent.dir(1).exit().is_none(), "the job still holds its resources");
     fs::write(frozen.join("freezer.state"), "THAWED").unwrap();
     let exit = agent.ended(1).await;
     assert_eq!((exit.ended, exit.tree), (Ended::Signal(9), Tree::Empty));
 }
 
-/// opencontainers/runc#2639: a machine that shows control groups and lets nobody use them.
+/// opencontainers/runc#2639: cgroups are visible but not usable.
 #[tokio::test]
 async fn report_57_without_usable_control_groups_jobs_run_all_the_same() {
     let [root, plain] = [(); 2].map(|()| TempDir::new().unwrap());
@@ -110,7 +111,7 @@ async fn report_57_without_usable_control_groups_jobs_run_all_the_same() {
         is_ours,
     };
     let places = [
-        // Directories can be made there, as around the groups of a hybrid host.
+        // A plain writable directory, like the tmpfs above the hierarchies of a hybrid host.
         (place(plain.path(), true), "is no control group"),
         (place(Path::new("/proc"), true), "(/proc: "),
         (place(Path::new("/sys/fs/cgroup"), false), "not the worker's own"),
@@ -137,7 +138,7 @@ async fn a_worker_without_its_control_group_starts_nothing_and_says_why() {
     let job = confined.groups.confine(shell(1, "true"));
     cgroup::clear(root.path());
     let Ended::WorkerFailed { message } = agent.run(job).await.ended else {
-        panic!("it cannot have started")
+        panic!("the job must not start")
     };
     assert!(message.contains("control group"), "{message}");
 }
@@ -149,14 +150,14 @@ async fn a_job_is_held_to_what_it_asked_for() {
     let confined = Confined { groups, root: root.path().to_owned() };
     let mut agent = Agent::open(root.path()).await;
     let held = Held { cpus: MilliCpus(3000), memory: Bytes::from_mib(64), ..Held::default() };
-    // An array of a gigabyte.
+    // Allocates 1 GiB.
     let greedy = "exec python3 -c 'print(len(bytearray(1 << 30)))'";
     let job = confined.groups.confine(Launch { held: held.clone(), ..shell(1, greedy) });
     let exit = agent.run(job.clone()).await;
     match confined.groups.confinement().memory {
         true => {
             assert_eq!(exit.ended, Ended::Signal(9), "{}", agent.output(1));
-            assert!(exit.oom_killed, "its group says why");
+            assert!(exit.oom_killed, "the cgroup reports the OOM kill");
         }
         false => eprintln!("SKIPPED: memory is not limited here: {:?}", confined.groups),
     }
@@ -168,7 +169,8 @@ async fn a_job_is_held_to_what_it_asked_for() {
         let mut files = job.groups.iter().map(|group| group.path.join(file));
         files.find_map(|file| fs::read_to_string(file).ok())
     };
-    let shares = set("cpu.shares").or_else(|| set("cpu.weight")).expect("one has it");
+    let shares =
+        set("cpu.shares").or_else(|| set("cpu.weight")).expect("a cgroup has a CPU weight");
     assert!(["3072", "300"].contains(&shares.trim()), "three cores' worth: {shares}");
 }
 
@@ -182,13 +184,13 @@ async fn groups_of_attempts_that_are_over_are_swept() {
     agent.run(over.clone()).await;
     agent.start(lives.clone()).await;
     agent.started(2).await;
-    // Something that came to be there later, as from outside.
+    // A process that is moved into the cgroup after the job has finished.
     let mut left = Command::new("sleep").arg("1000").spawn().unwrap();
     fs::write(over.groups[0].path.join("cgroup.procs"), left.id().to_string()).unwrap();
 
     confined.groups.sweep(agent.supervisor.dir());
     assert_eq!(left.wait().unwrap().signal(), Some(Signal::KILL.as_raw()));
-    assert!(over.groups[0].path.exists(), "what it says of memory may still be asked for");
+    assert!(over.groups[0].path.exists(), "the cgroup is kept for its memory statistics");
     agent.supervisor.forget(vec![attempt(1)]).await.unwrap();
     confined.groups.sweep(agent.supervisor.dir());
     assert!(!over.groups[0].path.exists());

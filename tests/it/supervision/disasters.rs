@@ -1,4 +1,4 @@
-//! What happens to jobs when what runs them is killed, upgraded or restarted.
+//! Jobs whose agent, launcher or shim is killed, upgraded or restarted.
 
 use std::{
     env,
@@ -27,7 +27,7 @@ use super::{Agent, WORKER, attempt, intent, kill, processes_of, shell, wait_unti
 
 /// When set, the test binary is an agent: see [`agent_process`].
 const AGENT_DIR: &str = "DRIGS_TEST_AGENT_DIR";
-/// A launch in each line.
+/// The launches for that agent, as JSON lines.
 const AGENT_LAUNCHES: &str = "DRIGS_TEST_AGENT_LAUNCHES";
 
 fn ended_at_all(found: &[Found], job: u64) -> Option<&Exit> {
@@ -37,10 +37,10 @@ fn ended_at_all(found: &[Found], job: u64) -> Option<&Exit> {
     })
 }
 
-/// First the end of its main process is written down, then that nothing is left.
+/// Waits for the final exit record. The shim first records the main process's exit, and then that no process is left.
 fn wait_for_the_last_word(root: &TempDir) {
     let record = DataDir::at(root.path()).attempt(attempt(1));
-    wait_until("its end is recorded", || record.exit().is_some_and(|exit| exit.is_final()));
+    wait_until("the final exit is recorded", || record.exit().is_some_and(|exit| exit.is_final()));
 }
 
 #[tokio::test]
@@ -68,10 +68,10 @@ async fn a_shim_that_its_own_job_stops_is_told_to_go_on() {
     let (shim, _) = agent.started(2).await;
     agent.stop(2, intent(100)).await;
     assert_eq!(agent.ended(2).await.ended, Ended::Signal(15));
-    wait_until("nothing is left", || !shim.is_alive());
+    wait_until("all processes have exited", || !shim.is_alive());
 }
 
-/// Whoever removes or damages the record of who supervises a job must not bring it to run a second time.
+/// A missing or corrupt `shim.json` must not make the job run twice.
 #[tokio::test]
 async fn a_claim_that_is_gone_or_damaged_ends_the_job_and_starts_none() {
     type Harm = fn(&Path);
@@ -90,7 +90,7 @@ async fn a_claim_that_is_gone_or_damaged_ends_the_job_and_starts_none() {
         let dir = agent.dir(1).path().to_owned();
         agent.supervisor.close().await;
         harms(&dir.join("shim.json"));
-        // As if it had run for a while.
+        // Backdate the attempt by one minute.
         let path = dir.join("launch.json");
         let mut prepared: serde_json::Value =
             serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
@@ -103,12 +103,12 @@ async fn a_claim_that_is_gone_or_damaged_ends_the_job_and_starts_none() {
         assert_eq!(*state, FoundState::SupervisorLost { main: None }, "{harm}");
         agent.start(job.clone()).await;
         let exit = agent.ended(1).await;
-        assert_eq!(exit.ended, Ended::SupervisorLost, "{harm}: its shim says nothing of it");
+        assert_eq!(exit.ended, Ended::SupervisorLost, "{harm}");
         assert_eq!(processes_of(&job), Vec::<i32>::new(), "{harm}");
     }
 }
 
-/// A loss of power can leave any file empty. Where the nonce is lost, its claim and its output say what is the attempt's.
+/// A power loss can leave any file empty. Without the nonce, the claim and the output identify the attempt's processes.
 #[tokio::test]
 async fn an_attempt_whose_launch_record_is_lost_ends_and_is_not_started_again() {
     let launch_alone: &[&str] = &["launch.json"];
@@ -137,7 +137,7 @@ async fn an_attempt_whose_launch_record_is_lost_ends_and_is_not_started_again() 
         let exit = agent.ended(1).await;
         assert!(exit.is_final(), "{lost:?}: {exit:?}");
         assert!(exit.to_ending().reason.is_clusters_fault(), "{lost:?}: {exit:?}");
-        wait_until("nothing is left", || !main.is_alive() && !shim.is_alive());
+        wait_until("all processes have exited", || !main.is_alive() && !shim.is_alive());
         assert_eq!(processes_of(&job), Vec::<i32>::new(), "{lost:?}");
     }
 }
@@ -148,17 +148,17 @@ async fn an_end_that_cannot_be_recorded_is_recorded_later() {
     let mut agent = Agent::open(root.path()).await;
     agent.start(shell(1, "sleep 1000")).await;
     let (shim, main) = agent.started(1).await;
-    // Nothing can take its place.
+    // A directory at this path makes writing the exit record fail.
     let in_the_way = agent.dir(1).path().join("exit.json");
     fs::create_dir(&in_the_way).unwrap();
     kill(shim);
     assert!(matches!(agent.next().await, Event::ShimLost { .. }));
     let told = timeout(Duration::from_secs(1), agent.next()).await;
-    assert!(told.is_err(), "nothing is told before it is recorded: {told:?}");
+    assert!(told.is_err(), "an end was reported before it was recorded: {told:?}");
     assert!(!main.is_alive());
     fs::remove_dir(&in_the_way).unwrap();
     assert_eq!(agent.ended(1).await.ended, Ended::SupervisorLost);
-    assert_eq!(agent.run(shell(2, "exit 3")).await.ended, Ended::Exit(3), "others start");
+    assert_eq!(agent.run(shell(2, "exit 3")).await.ended, Ended::Exit(3), "other jobs start");
 }
 
 #[tokio::test]
@@ -204,13 +204,13 @@ async fn an_upgraded_agent_gets_a_launcher_of_its_own_and_the_old_one_ends() {
     let (supervisor, events, found) = Supervisor::open_with(root.path(), &upgraded).await.unwrap();
     let mut agent = Agent { supervisor, events, found };
     assert_eq!(agent.run(shell(2, "exit 5")).await.ended, Ended::Exit(5));
-    assert!(before[0].is_alive(), "it waits for its last shim");
+    assert!(before[0].is_alive(), "the old launcher waits for its last shim");
     agent.stop(1, intent(100)).await;
     assert_eq!(agent.ended(1).await.ended, Ended::Signal(15));
     wait_until("the old launcher has ended", || !before[0].is_alive());
 }
 
-/// The launchers of this directory, not their shims, which look alike but for their names.
+/// Returns the launchers of a data directory. Only the process name distinguishes them from shims.
 fn launchers(root: &Path) -> Vec<Process> {
     let root = root.canonicalize().unwrap();
     let cwd_and_name = |pid: i32| -> io::Result<(PathBuf, String)> {
@@ -232,7 +232,7 @@ async fn a_killed_shim_takes_its_job_along_and_is_reported() {
     let job = shell(1, "setsid sh -c 'trap \"\" TERM; sleep 1000; sleep 1000' & sleep 1000");
     agent.start(job.clone()).await;
     let (shim, main) = agent.started(1).await;
-    wait_until("all have begun", || processes_of(&job).len() >= 3);
+    wait_until("all processes have started", || processes_of(&job).len() >= 3);
     kill(shim);
     assert_eq!(agent.next().await, Event::ShimLost { attempt: attempt(1) });
     let exit = agent.ended(1).await;
@@ -267,13 +267,13 @@ fn spawn_agent(root: &Path, launches: &[Launch]) -> Child {
         .unwrap()
 }
 
-/// hashicorp/nomad#5593: processes that nobody could stop any more once the agent had been restarted.
+/// hashicorp/nomad#5593: processes could not be stopped after an agent restart.
 #[tokio::test]
 async fn report_29_a_stop_reaches_the_whole_tree_of_a_job_that_an_earlier_agent_started() {
     let root = TempDir::new().unwrap();
     let job = shell(1, "trap '' TERM; (setsid sleep 1000 &) ; env -i sleep 1000 & sleep 1000");
     let mut process = spawn_agent(root.path(), std::slice::from_ref(&job));
-    wait_until("all have begun", || processes_of(&job).len() >= 3);
+    wait_until("all processes have started", || processes_of(&job).len() >= 3);
     process.kill().unwrap();
     process.wait().unwrap();
 
@@ -294,7 +294,7 @@ async fn report_31_an_agent_killed_while_jobs_run_and_end_finds_all_of_them_once
         shell(1, &format!("while [ ! -e {} ]; do sleep 0.01; done; exit 6", gate.display()));
     let runs_on = shell(2, "sleep 1000");
     let mut process = spawn_agent(root.path(), &[ends_later.clone(), runs_on.clone()]);
-    wait_until("both run", || {
+    wait_until("both jobs run", || {
         !processes_of(&ends_later).is_empty() && !processes_of(&runs_on).is_empty()
     });
     process.kill().unwrap();
@@ -327,7 +327,9 @@ async fn without_agent_and_contact_the_shim_ends_its_job_in_time() {
     };
     let kept = shell(2, "sleep 1000");
     let mut process = spawn_agent(root.path(), &[lost.clone(), kept.clone()]);
-    wait_until("both run", || !processes_of(&lost).is_empty() && !processes_of(&kept).is_empty());
+    wait_until("both jobs run", || {
+        !processes_of(&lost).is_empty() && !processes_of(&kept).is_empty()
+    });
     let mut contact = Contact::open(&DataDir::at(root.path()), &boot_id().unwrap()).unwrap();
     let last = BootTime::now();
     contact.record(last).unwrap();
@@ -336,9 +338,9 @@ async fn without_agent_and_contact_the_shim_ends_its_job_in_time() {
 
     wait_until("the job is gone", || processes_of(&lost).is_empty());
     let gone_after = BootTime::now().since(last);
-    // lost_after, the grace of 2 s, and the time of a busy machine.
+    // The range covers lost_after, the 2 s grace period and a margin for a busy machine.
     assert!((1500..15_000).contains(&gone_after.0), "gone after {gone_after:?}");
-    assert!(!processes_of(&kept).is_empty(), "the other one may stay for ever");
+    assert!(!processes_of(&kept).is_empty(), "the job without lost_after keeps running");
 
     wait_for_the_last_word(&root);
     let mut agent = Agent::open(root.path()).await;

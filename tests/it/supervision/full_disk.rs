@@ -34,13 +34,13 @@ async fn how_a_job_ended_is_known_though_the_disk_was_full() {
     mount.fill();
     fs::write(&go, "").unwrap();
     assert_eq!(agent.ended(1).await.ended, Ended::Exit(7));
-    assert!(!agent.dir(1).path().join("exit.json").exists(), "there was no room for it");
+    assert!(!agent.dir(1).path().join("exit.json").exists(), "the disk had no space for exit.json");
 
     agent.supervisor.close().await;
     let agent = Agent::open(mount.place()).await;
     let found = agent.found.iter().find(|found| found.attempt == attempt(1)).unwrap();
     let FoundState::Ended(exit) = &found.state else { panic!("{found:?}") };
-    assert_eq!(exit.ended, Ended::Exit(7), "the next agent knows it too");
+    assert_eq!(exit.ended, Ended::Exit(7), "the exit survives an agent restart");
 }
 
 #[tokio::test]
@@ -103,7 +103,7 @@ async fn all_is_stopped_at_once_though_the_disk_is_full() {
     assert!(agent.found.len() == 3 && agent.found.iter().all(is_over), "{:?}", agent.found);
 }
 
-/// The last room went to what was to be started: it is called off all the same, and not by the next agent only.
+/// The launch record used the last free space. The same agent must still be able to void the attempt.
 #[test]
 fn a_start_that_found_no_room_for_its_claim_is_called_off() {
     let root = TempDir::new().unwrap();
@@ -116,7 +116,7 @@ fn a_start_that_found_no_room_for_its_claim_is_called_off() {
     assert_eq!(attempt.claim(&nobody).unwrap_err().kind(), ErrorKind::StorageFull);
     assert!(attempt.void(&boot_id).unwrap());
     assert!(matches!(attempt.status(&boot_id).unwrap(), Status::Void));
-    assert!(!matches!(attempt.claim(&nobody), Ok(Some(_))), "a late shim gets none");
+    assert!(!matches!(attempt.claim(&nobody), Ok(Some(_))), "a late shim cannot claim the attempt");
     attempt.conclude(Ended::NeverStarted, Vec::new()).unwrap();
     assert!(matches!(attempt.status(&boot_id).unwrap(), Status::Ended(_)));
 }

@@ -1,4 +1,4 @@
-//! How jobs start, run, are stopped and end.
+//! Starting, signalling and stopping jobs.
 
 use std::{
     collections::BTreeMap,
@@ -36,7 +36,7 @@ async fn an_exit_code_a_signal_and_what_was_printed_are_kept() {
     assert_eq!((exit.ended, exit.stopped), (Ended::Signal(9), None));
 }
 
-/// The worker need not have the directory in which a person stood.
+/// The submit directory may not exist on the worker.
 #[tokio::test]
 async fn a_job_says_that_it_runs_elsewhere_than_it_was_submitted() {
     let root = TempDir::new().unwrap();
@@ -50,10 +50,10 @@ async fn a_job_says_that_it_runs_elsewhere_than_it_was_submitted() {
 
     let Ended::StartFailed { message, .. } = agent.run(away(launch(2, &["./train"]))).await.ended
     else {
-        panic!("it started")
+        panic!("the job must not start")
     };
     assert_eq!(message, format!("`./train` was not found; {why}"));
-    assert_eq!(agent.output(2), "", "what is there would be taken for the job's own");
+    assert_eq!(agent.output(2), "", "a job that never started has no output");
 }
 
 #[tokio::test]
@@ -129,7 +129,7 @@ async fn report_27_a_stop_ends_the_whole_tree_whatever_it_tries() {
     );
     agent.start(stubborn.clone()).await;
     let (shim, _) = agent.started(1).await;
-    wait_until("all have begun", || processes_of(&stubborn).len() >= 5);
+    wait_until("all processes have started", || processes_of(&stubborn).len() >= 5);
 
     agent.stop(1, intent(600)).await;
     let exit = agent.ended(1).await;
@@ -150,7 +150,7 @@ async fn a_polite_job_may_clean_up_and_a_more_urgent_stop_is_heard() {
     wait_until("the trap is set", || agent.output(1).contains("ready"));
     agent.stop(1, intent(20_000)).await;
     let exit = agent.ended(1).await;
-    // The shell may also print that its sleep, which is of its group, was terminated.
+    // The shell may also print that `sleep`, which is in its process group, was terminated.
     assert_eq!((&exit.ended, agent.output(1).ends_with("bye\n")), (&Ended::Exit(3), true));
     assert_eq!(exit.to_ending().reason, EndReason::User);
 
@@ -173,7 +173,9 @@ async fn report_28_only_the_job_that_is_stopped_ends() {
         agent.start(launch.clone()).await;
         agent.started(job).await;
     }
-    wait_until("all have begun", || jobs.iter().all(|job| processes_of(job).len() == 4));
+    wait_until("all processes have started", || {
+        jobs.iter().all(|job| processes_of(job).len() == 4)
+    });
     agent.stop(1, intent(100)).await;
     agent.ended(1).await;
     assert_eq!((processes_of(&jobs[0]).len(), processes_of(&jobs[1]).len()), (0, 4));
@@ -247,7 +249,7 @@ async fn many_start_at_once() {
     while ended.len() < 200 {
         if let Event::Ended { attempt, exit } = agent.next().await {
             assert_eq!(exit.ended, Ended::Exit(0));
-            assert!(ended.insert(attempt, exit).is_none(), "told twice: {attempt}");
+            assert!(ended.insert(attempt, exit).is_none(), "reported twice: {attempt}");
         }
     }
     println!("200 attempts in {:?}", began.elapsed());
@@ -303,7 +305,7 @@ async fn a_flood_of_output_is_kept_to_the_limit() {
     assert!(!chunk.bytes.contains(&0) && chunk.bytes.ends_with(b"line-3000\nend\n"));
 }
 
-/// Its limit is its own, so that the machine has enough for all others.
+/// The job gets its own memory cgroup, so that it cannot exhaust the machine.
 #[tokio::test]
 async fn report_51_a_job_that_the_kernel_killed_for_its_memory_says_so() {
     let cgroup =
@@ -320,7 +322,7 @@ async fn report_51_a_job_that_the_kernel_killed_for_its_memory_says_so() {
     fs::remove_dir(cgroup).unwrap();
     assert_eq!(exit.ended, Ended::Signal(9));
     assert_eq!(exit.to_ending().reason, EndReason::OutOfMemoryHost);
-    // Who was killed by somebody else did not run out of memory.
+    // A SIGKILL from another source is not an OOM kill.
     let exit = agent.run(shell(2, "kill -9 $$")).await;
     assert_eq!(exit.to_ending().reason, EndReason::Signal);
 }

@@ -145,7 +145,7 @@ impl Agent {
     }
 }
 
-/// The living processes that carry this attempt's nonce.
+/// Returns the live processes that carry this attempt's nonce.
 fn processes_of(launch: &Launch) -> Vec<i32> {
     let marker = format!("DRIGS_ATTEMPT_NONCE={}", launch.nonce);
     let pids = fs::read_dir("/proc").unwrap().flatten();
@@ -160,7 +160,7 @@ fn processes_of(launch: &Launch) -> Vec<i32> {
 fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let began = Instant::now();
     while !condition() {
-        assert!(began.elapsed() < PATIENCE, "{what}: not so after {PATIENCE:?}");
+        assert!(began.elapsed() < PATIENCE, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

@@ -1,4 +1,4 @@
-//! Jobs that are told before they have to end.
+//! The checkpoint signal that jobs get before they are stopped.
 
 use drigs::{
     model::Notice,
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// A shell that would die of the signal, and in it a program that listens.
+/// Returns a job whose inner shell handles SIGUSR1, and whose outer shell would die of it.
 fn listener(job: u64, before: u64, then: &str) -> Launch {
     let program =
         format!("trap \"echo asked; {then}\" USR1; echo ready; while :; do sleep 0.01; done");
@@ -37,18 +37,18 @@ async fn a_stop_with_notice_gives_the_job_its_time() {
     let mut agent = Agent::open(root.path()).await;
     agent.start(listener(1, 60_000, "exit 0")).await;
     agent.started(1).await;
-    wait_until("it listens", || agent.output(1).contains("ready"));
+    wait_until("the trap is set", || agent.output(1).contains("ready"));
     let preempted =
         |notice| Intent { reason: EndReason::Preempted, notice: Millis(notice), ..intent(20_000) };
     agent.stop(1, preempted(60_000)).await;
     let exit = agent.ended(1).await;
     assert_eq!(exit.stopped.as_ref().unwrap().cause, StopCause::Intent(EndReason::Preempted));
-    assert_eq!(exit.to_ending().reason, EndReason::Preempted, "it goes on later");
+    assert_eq!(exit.to_ending().reason, EndReason::Preempted, "the job will be requeued");
 
-    // One that goes on instead is asked once, and stopped when its time is over.
+    // A job that keeps running gets the signal once, and is stopped when the notice period ends.
     agent.start(listener(2, 500, "true")).await;
     agent.started(2).await;
-    wait_until("it listens", || agent.output(2).contains("ready"));
+    wait_until("the trap is set", || agent.output(2).contains("ready"));
     agent.stop(2, preempted(500)).await;
     agent.stop(2, preempted(500)).await;
     assert_eq!(agent.ended(2).await.ended, Ended::Signal(15));

@@ -1,11 +1,11 @@
-//! Several processes that are one job: who is to blame, and who has how much time.
+//! Several ranks under one shim: failure attribution and grace periods.
 
 use drigs::worker::attempt_dir::{Ended, Rank, Tree};
 use tempfile::TempDir;
 
 use super::*;
 
-/// `$RANK` tells the two from each other.
+/// Returns a job that runs `script` with `$RANK` set to 4 and to 5.
 fn two_ranks(script: &str) -> Launch {
     let rank =
         |rank: u32| Rank { rank, env: BTreeMap::from([("RANK".to_owned(), rank.to_string())]) };
@@ -44,7 +44,7 @@ async fn one_that_fails_ends_the_other() {
 async fn each_has_its_time_to_end_when_all_are_stopped() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
-    // The slower one needs longer than what a main process leaves behind is given.
+    // Rank 5 needs longer than the grace period of leftover background processes.
     let script = "trap 'if [ $RANK = 5 ]; then sleep 2.5; fi; echo saved; exit 0' TERM
         echo ready; while :; do sleep 0.01; done";
     agent.start(two_ranks(script)).await;
