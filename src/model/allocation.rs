@@ -2,16 +2,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{Bytes, Epoch, GpuUuid, MilliCpus, TaskId, WorkerId};
 
-/// What one attempt holds on one worker. An attempt's allocation is a list of these, one per worker.
+/// The resources that one attempt holds on one worker. An attempt has one slice per worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slice {
     pub worker: WorkerId,
-    /// The life of the worker this was planned for; on a later one it holds nothing.
+    /// The worker epoch that the slice was planned for. The slice is void in later epochs.
     pub epoch: Epoch,
     pub cpus: MilliCpus,
     pub memory: Bytes,
     pub gpus: Vec<GpuGrant>,
-    /// The first rank that runs here, and how many do.
+    /// The worker runs the ranks `first_rank..first_rank + ranks`.
     pub first_rank: u32,
     pub ranks: u32,
 }
@@ -19,16 +19,16 @@ pub struct Slice {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GpuGrant {
     pub gpu: GpuUuid,
-    /// `None` holds the whole GPU; otherwise so much of its VRAM, beside others.
+    /// The VRAM allocated on a shared GPU, or `None` for exclusive use.
     pub share: Option<Bytes>,
 }
 
-/// The scheduler's answer for one task: its next attempt runs on these slices, all or none.
+/// The scheduler's decision to run a task's next attempt on `slices`. Applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     pub task: TaskId,
     pub slices: Vec<Slice>,
-    /// Handed out ahead of its turn: it holds nothing until an attempt of the same job on the same worker ends, so
-    /// that a stream of short tasks does not wait for a round trip between two of them.
+    /// Queues the attempt on the worker, where it holds no resources until another attempt of its job ends. This saves a round
+    /// trip between short tasks.
     pub prefetch: bool,
 }

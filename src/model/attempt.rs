@@ -1,4 +1,4 @@
-//! Tasks that have left their job's queue, and their attempts.
+//! Tasks that have been placed at least once, their attempts and their outcomes.
 
 use std::{collections::BTreeSet, fmt, str::FromStr};
 
@@ -6,21 +6,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{Bytes, Millis, ParseIdError, Slice, Timestamp, WorkerId};
 
-/// A task that was started at least once. Tasks that never were live as ranges in their [`Job`](crate::model::Job).
+/// A task that has been placed at least once. Other tasks are stored as index ranges in their [`Job`](crate::model::Job).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
     /// The highest attempt number given so far.
     pub attempts: u32,
-    /// Ends that count against the job's own retries.
+    /// Number of failures that count against the job's retry limit.
     pub failures: u32,
-    /// Ends that were the cluster's fault; capped too, but apart from the job's own.
+    /// Number of failures caused by the cluster. These have a separate limit.
     pub cluster_failures: u32,
-    /// Where it failed to run through no fault of its own: other workers are preferred.
+    /// Workers whose faults ended an attempt of this task. The scheduler prefers other workers.
     pub avoid: BTreeSet<WorkerId>,
-    /// How often it was stopped to make room.
+    /// Number of times the task was preempted.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub preemptions: u32,
-    /// How long it ran before that, all times together.
+    /// Total run time of the task's preempted attempts.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub served: Millis,
     pub status: TaskStatus,
@@ -29,31 +29,31 @@ pub struct Task {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TaskStatus {
-    /// Its last attempt ended in a way that gives it another one, not before the time given.
+    /// The task is waiting for a retry, which starts no earlier than `not_before`.
     Queued {
         not_before: Timestamp,
         last: Option<Ending>,
     },
     Active(Attempt),
-    /// Over for good. Such a row leaves memory at once and stays in the store.
+    /// The task has finished. Its row is evicted from memory immediately and kept in the store.
     Ended {
         attempt: Option<Attempt>,
         ending: Ending,
     },
 }
 
-/// One try of a task, and what it holds while it lasts.
+/// One run of a task, with its allocation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
     pub number: u32,
     pub placed_at: Timestamp,
-    /// When its first part reported that it runs.
+    /// Time at which the attempt's first part started.
     pub started_at: Option<Timestamp>,
-    /// One per worker; more than one for a gang.
+    /// One part per worker. Only a gang has more than one.
     pub parts: Vec<Part>,
-    /// Set once it was decided that this attempt must end; its workers are ordered to stop it.
+    /// Set once the attempt must stop; its workers are then told to stop it.
     pub stop: Option<StopReason>,
-    /// Waits on its worker for an earlier attempt to end; holds nothing until then.
+    /// The attempt is queued on its worker behind an earlier attempt, and holds no resources yet.
     pub prefetched: bool,
 }
 
@@ -71,7 +71,7 @@ pub enum PartStatus {
     Ended(Ending),
 }
 
-/// How a part, an attempt or a task ended.
+/// The outcome of a part, an attempt or a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ending {
     pub reason: EndReason,
@@ -79,10 +79,10 @@ pub struct Ending {
     pub signal: Option<i32>,
     pub message: Option<String>,
     pub at: Timestamp,
-    /// Others are to blame: it costs none of the job's own retries.
+    /// The job did not cause the failure, so the failure does not count against the job's retry limit.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub blameless: bool,
-    /// Of a part: what it printed last, for when its worker is gone.
+    /// The last lines of a part's output, shown when the worker is unavailable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tail: Option<Box<Tail>>,
     /// How long the processes ran, measured by the worker. Set only in reports: `apply` turns the duration into a start time.
@@ -90,74 +90,74 @@ pub struct Ending {
     pub ran_for: Option<Millis>,
 }
 
-/// The last lines of an output.
+/// The last lines of a task's output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tail {
     pub text: String,
-    /// How long the output was.
+    /// Size of the complete output.
     pub of: Bytes,
-    /// Whose it is, where each rank has its own.
+    /// The rank that wrote the lines, if ranks have separate outputs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rank: Option<u32>,
 }
 
-/// Why it ended. Kept apart from the exit code and the signal, which say how.
+/// The reason why a part, an attempt or a task ended. [`Ending`] records the exit code and signal separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum EndReason {
-    /// Exit code 0.
+    /// The process exited with code 0.
     Success,
-    /// Ended by itself with another exit code.
+    /// The process exited with a non-zero code.
     Exit,
-    /// Ended by a signal that DRIGS did not send.
+    /// The process was killed by a signal that DRIGS did not send.
     Signal,
-    /// Ran into its time limit.
+    /// The task reached its time limit.
     Timeout,
-    /// The machine ran out of memory, by the kernel's own evidence.
+    /// The kernel reported an out-of-memory kill.
     OutOfMemoryHost,
     OutOfMemoryGpu,
     VramLimit,
     GpuFault,
-    /// Its worker is gone: given up, rebooted or forgotten.
+    /// The worker was unreachable for too long, rebooted, or was removed with `drigs worker forget`.
     NodeLost,
     Preempted,
-    /// It could not be started at all (no such command, no such directory, …).
+    /// The command could not be started, for example because the program or directory does not exist.
     StartFailed,
-    /// Its supervisor died under it.
+    /// The attempt's supervisor process died.
     SupervisorLost,
-    /// The port at which its ranks were to meet was taken.
+    /// The rendezvous port of a distributed job was in use.
     Rendezvous,
-    /// Another part of its gang ended.
+    /// Another part of the same gang failed.
     GangFailed,
-    /// A person cancelled it.
+    /// A user cancelled the task.
     User,
-    /// A job that it depended on did not end as asked.
+    /// A dependency of the job can no longer be satisfied.
     DependencyFailed,
 }
 
-/// Why an attempt was ordered to stop.
+/// The reason why the controller is stopping an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum StopReason {
     User,
     Preempted,
-    /// A person wants it run again from the start.
+    /// A user requeued the task.
     Requeue,
-    /// Another part of its gang ended.
+    /// Another part of the same gang failed.
     GangFailed,
 }
 
-/// What a person sees of a task or a job, in the words of the original DRIGS.
+/// The user-visible state of a task or job. The names match DRIGS 0.1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum TaskState {
-    /// Held, or waits for a dependency or its begin time.
+    /// The job is held, or is waiting for a dependency or its begin time.
     Pending,
     Queued,
-    /// Has an allocation, not yet started.
+    /// The task has an allocation but has not started.
     Scheduled,
     Running,
-    /// Its worker is out of touch, or its attempt was lost and it will run again.
+    /// The task's worker is unreachable, or the attempt was lost and will be retried.
     Recovering,
     Completed,
     Failed,
@@ -197,10 +197,10 @@ impl Part {
 }
 
 impl Tail {
-    /// The longest text, in bytes. Replicas of two versions must agree on it.
+    /// Maximum size of a log tail, in bytes. `apply` checks this limit, so all versions must agree on it.
     pub const MOST: usize = 2048;
 
-    /// Whether nothing of the output is missing.
+    /// Whether the tail contains the complete output.
     pub fn is_whole(&self) -> bool {
         self.text.len() as u64 == self.of.0
     }
@@ -220,7 +220,7 @@ impl Ending {
         }
     }
 
-    /// Adds to what it says already.
+    /// Appends `text` to the outcome's message.
     pub fn remark(&mut self, text: &str) {
         self.message = Some(match self.message.take() {
             Some(message) => format!("{message}; {text}"),
@@ -228,14 +228,14 @@ impl Ending {
         });
     }
 
-    /// Whether the cluster, not the job, is to blame: such an end does not count against the job's retries.
+    /// Whether the cluster caused the failure, which then does not count against the job's retry limit.
     pub fn is_clusters_fault(&self) -> bool {
         self.blameless || self.reason.is_clusters_fault()
     }
 }
 
 impl EndReason {
-    /// Whether it is always the cluster's fault.
+    /// Whether this reason is always attributed to the cluster instead of the job.
     pub fn is_clusters_fault(self) -> bool {
         match self {
             EndReason::NodeLost
@@ -257,7 +257,7 @@ impl EndReason {
         }
     }
 
-    /// The task's state once it ended so for good.
+    /// Returns the state of a task that ended for this reason and is not retried.
     pub fn final_state(self) -> TaskState {
         match self {
             EndReason::Success => TaskState::Completed,
@@ -327,7 +327,7 @@ impl TaskState {
     }
 }
 
-/// `EXIT (exit code 3)`, `START_FAILED: no such command`.
+/// Formats an outcome like `EXIT (exit code 3)` or `START_FAILED: no such command`.
 impl fmt::Display for Ending {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.reason)?;
@@ -346,7 +346,7 @@ impl fmt::Display for EndReason {
     }
 }
 
-/// By its name, or by Slurm's two letters.
+/// Parses a state's name or its Slurm abbreviation.
 impl FromStr for TaskState {
     type Err = ParseIdError;
 

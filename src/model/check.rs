@@ -1,5 +1,5 @@
-//! What a finished spec must satisfy, whoever wrote it: the client checks so that a person hears of a mistake at once, the
-//! controller so that nothing else gets into the log.
+//! Validation of job specs, queues, rules and tokens. Clients validate to report errors early; controllers validate to keep
+//! invalid data out of the Raft log.
 
 use std::collections::BTreeSet;
 
@@ -8,11 +8,11 @@ use crate::model::{
     LostAfter, MilliCpus, Millis, Notice, Queue, RetryCause, RuleChange, TokenName,
 };
 
-/// What is wrong with a spec: one field, one line.
+/// A validation error in one field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {message}")]
 pub struct SpecError {
-    /// As the field is called in a spec file (`gpu_memory`, `time_limit`, …).
+    /// The field's name, such as `gpu_memory` or `time_limit`.
     pub field: &'static str,
     pub message: String,
 }
@@ -20,15 +20,15 @@ pub struct SpecError {
 type Check = Result<(), SpecError>;
 
 impl JobSpec {
-    /// All texts of a spec together: command, environment, labels and the rest.
+    /// Maximum combined size of a spec's command, environment, labels and volumes, in bytes.
     pub const MAX_SIZE: usize = 1 << 20;
-    /// The kernel starts no program with a longer argument or variable (`MAX_ARG_STRLEN`, with its final NUL).
+    /// The kernel's size limit for one argument or environment variable: `MAX_ARG_STRLEN` minus the final NUL.
     pub const MAX_WORD: usize = (128 << 10) - 1;
     pub const MAX_NAME: usize = 200;
     pub const MAX_NODES: u32 = 1024;
-    /// Of one node.
+    /// Maximum number of GPUs per node.
     pub const MAX_GPUS: u32 = 1024;
-    /// Of one node.
+    /// Maximum number of ranks per node.
     pub const MAX_RANKS: u32 = 1024;
     pub const MAX_CPUS: MilliCpus = MilliCpus::from_cores(100_000);
     pub const MAX_MEMORY: Bytes = Bytes(1 << 50);
@@ -36,15 +36,15 @@ impl JobSpec {
     pub const MAX_GRACE: Millis = Millis::from_hours(24);
     pub const MAX_DEPENDENCIES: usize = 1000;
 
-    /// Whether this spec can be run at all, by a cluster of any size.
+    /// Validates the spec, without regard to the cluster's size.
     ///
     /// # Errors
-    /// Names the first field that is wrong, and what would be right.
+    /// Reports the first invalid field.
     pub fn check(&self) -> Check {
         self.check_size()?;
         check_name("name", "the job's name", &self.name)?;
         check_queue(self.queue.as_str())?;
-        at_most("priority", u64::from(self.priority), u64::from(Self::MAX_PRIORITY))?;
+        at_most("priority", self.priority, Self::MAX_PRIORITY)?;
         self.check_request()?;
         self.check_layout()?;
         self.check_command()?;
@@ -69,7 +69,7 @@ impl JobSpec {
             self.container.iter().flat_map(|it| it.volumes.keys().chain(it.volumes.values()));
         let size: usize = texts.chain(labels).chain(volumes).map(String::len).sum();
         match size > Self::MAX_SIZE {
-            true => wrong("spec", format!("is {} in size; at most 1M", Bytes(size as u64))),
+            true => wrong("spec", format!("size {} exceeds the limit of 1M", Bytes(size as u64))),
             false => Ok(()),
         }
     }
@@ -77,23 +77,19 @@ impl JobSpec {
     fn check_request(&self) -> Check {
         let request = &self.request;
         if request.cpus == MilliCpus(0) {
-            return wrong("cpus", "must be more than 0 (fractions such as 0.5 are fine)");
+            return wrong("cpus", "must be greater than 0; fractions such as 0.5 are allowed");
         }
-        if request.cpus > Self::MAX_CPUS {
-            return wrong("cpus", format!("is {}; at most {}", request.cpus, Self::MAX_CPUS));
-        }
-        if request.memory > Self::MAX_MEMORY {
-            return wrong("memory", format!("is {}; at most {}", request.memory, Self::MAX_MEMORY));
-        }
+        at_most("cpus", request.cpus, Self::MAX_CPUS)?;
+        at_most("memory", request.memory, Self::MAX_MEMORY)?;
         check_gpus(&request.gpus)
     }
 
     fn check_layout(&self) -> Check {
         match self.layout {
             Layout::Nodes(0) => wrong("nodes", "must be at least 1"),
-            Layout::Nodes(nodes) => at_most("nodes", u64::from(nodes), u64::from(Self::MAX_NODES)),
+            Layout::Nodes(nodes) => at_most("nodes", nodes, Self::MAX_NODES),
             Layout::Anywhere if self.request.gpus.count == 0 => {
-                wrong("nodes", "`any` spreads GPUs, but the job asks for none")
+                wrong("nodes", "`any` is only valid for jobs that request GPUs")
             }
             Layout::Single | Layout::Anywhere => Ok(()),
         }
@@ -101,26 +97,21 @@ impl JobSpec {
 
     fn check_command(&self) -> Check {
         let Some(program) = self.command.first() else {
-            return wrong("command", "is empty");
+            return wrong("command", "the command is empty");
         };
         if program.trim().is_empty() {
             return wrong("command", "the program's name is empty");
         }
         if let Some(what) = control(program) {
-            return wrong("command", format!("the program's name has a {what} in it"));
+            return wrong("command", format!("the program's name contains a {what}"));
         }
         for (place, word) in self.command.iter().enumerate() {
             if word.contains('\0') {
-                return wrong("command", format!("argument {place} has a NUL byte in it"));
+                return wrong("command", format!("argument {place} contains a NUL byte"));
             }
             if word.len() > Self::MAX_WORD {
                 let size = Bytes(word.len() as u64);
-                return wrong(
-                    "command",
-                    format!(
-                        "argument {place} is {size} long; no program can be started with one over 128K"
-                    ),
-                );
+                return wrong("command", format!("argument {place} is {size}; the limit is 128K"));
             }
         }
         Ok(())
@@ -129,24 +120,19 @@ impl JobSpec {
     fn check_env(&self) -> Check {
         for (name, value) in &self.env {
             if name.is_empty() {
-                return wrong("env", "a variable has no name");
+                return wrong("env", "an environment variable has no name");
             }
             if let Some(odd) =
                 name.chars().find(|c| *c == '=' || c.is_whitespace() || c.is_control())
             {
-                return wrong("env", format!("the name {name:?} has {odd:?} in it"));
+                return wrong("env", format!("variable name {name:?} cannot contain {odd:?}"));
             }
             if let Some(what) = control(value) {
-                return wrong("env", format!("the value of `{name}` has a {what} in it"));
+                return wrong("env", format!("the value of `{name}` contains a {what}"));
             }
             if name.len() + 1 + value.len() > Self::MAX_WORD {
                 let size = Bytes(value.len() as u64);
-                return wrong(
-                    "env",
-                    format!(
-                        "`{name}` is {size} long; no program can be started with one over 128K"
-                    ),
-                );
+                return wrong("env", format!("variable `{name}` is {size}; the limit is 128K"));
             }
         }
         Ok(())
@@ -155,28 +141,25 @@ impl JobSpec {
     fn check_container(&self) -> Check {
         match (self.container.as_deref(), self.backend) {
             (None, Backend::Docker) => {
-                wrong("container", "the docker backend needs an image, but none is named")
+                wrong("container", "the docker backend requires a container image")
             }
             (None, Backend::Native | Backend::Distributed) => Ok(()),
             (Some(_), Backend::Distributed) if self.launcher() == Launcher::Drigs => {
-                wrong("launcher", "must be `torchrun` for ranks in a container")
+                wrong("launcher", "must be `torchrun` for a distributed job in a container")
             }
             (Some(Container { image, volumes, shm_size, ulimits, .. }), _) => {
                 check_name("container", "the image's name", image)?;
                 if image.contains(' ') {
-                    return wrong(
-                        "container",
-                        format!("the image's name {image:?} has a space in it"),
-                    );
+                    return wrong("container", format!("image name {image:?} contains a space"));
                 }
                 if image.starts_with('-') {
-                    return wrong("container", format!("{image:?} is a flag, and not an image"));
+                    return wrong("container", format!("image name {image:?} starts with `-`"));
                 }
                 for path in volumes.iter().flat_map(|(host, inside)| [host, inside]) {
                     check_path("volumes", path)?;
                 }
                 if *shm_size == Some(Bytes(0)) {
-                    return wrong("shm_size", "must be more than 0");
+                    return wrong("shm_size", "must be greater than 0");
                 }
                 let is_wrong = |(name, limit): &(&String, &i64)| {
                     **limit < -1 || !name.chars().all(|c| c.is_ascii_lowercase()) || name.is_empty()
@@ -184,7 +167,9 @@ impl JobSpec {
                 match ulimits.iter().find(is_wrong) {
                     Some((name, limit)) => wrong(
                         "ulimits",
-                        format!("`{name}={limit}` is no limit such as memlock=-1 or nofile=65536"),
+                        format!(
+                            "invalid ulimit `{name}={limit}`; examples: memlock=-1, nofile=65536"
+                        ),
                     ),
                     None => Ok(()),
                 }
@@ -196,11 +181,19 @@ impl JobSpec {
         let Some(files) = &self.files else { return Ok(()) };
         if files.size > Files::MOST {
             let (size, most) = (files.size, Files::MOST);
-            return wrong("files", format!("are {size} packed; at most {most}: leave data out"));
+            return wrong(
+                "files",
+                format!(
+                    "the upload is {size} compressed; the limit is {most}. Leave out data files"
+                ),
+            );
         }
         match (&files.packed, &self.working_dir) {
-            (None, _) => wrong("files", "are named, but not there"),
-            (Some(_), Some(_)) => wrong("files", "are where it runs; leave `working_dir` out"),
+            (None, _) => wrong("files", "the request does not include the file archive"),
+            (Some(_), Some(_)) => wrong(
+                "files",
+                "cannot be combined with `working_dir`; the job runs in a copy of the uploaded files",
+            ),
             (Some(_), None) => Ok(()),
         }
     }
@@ -214,21 +207,21 @@ impl JobSpec {
         match self.backend {
             Backend::Distributed if self.layout == Layout::Anywhere && size != gpus => wrong(
                 "world_size",
-                format!("is {size}, but with nodes `any` there is one for each GPU, so {gpus}"),
+                format!("must be {gpus}, not {size}: with `nodes: any` there is one rank per GPU"),
             ),
             Backend::Distributed if size < self.nodes() => wrong(
                 "world_size",
-                format!("is {size}, but there is one on each node at least, so {}", self.nodes()),
+                format!("must be at least {} (one rank per node), not {size}", self.nodes()),
             ),
             Backend::Distributed if size / self.nodes().max(1) > Self::MAX_RANKS => wrong(
                 "world_size",
-                format!("is {size}, more than {} on each node", Self::MAX_RANKS),
+                format!("{size} exceeds the limit of {} ranks per node", Self::MAX_RANKS),
             ),
             Backend::Native | Backend::Docker if distribution.launcher != Launcher::Drigs => {
-                wrong("launcher", "is for the backend `distributed`")
+                wrong("launcher", "requires the `distributed` backend")
             }
             Backend::Native | Backend::Docker if distribution.stall_after.is_some() => {
-                wrong("stall_after", "is for the backend `distributed`")
+                wrong("stall_after", "requires the `distributed` backend")
             }
             Backend::Native | Backend::Docker | Backend::Distributed => Ok(()),
         }
@@ -238,9 +231,7 @@ impl JobSpec {
         if self.time_limit == Some(Millis(0)) {
             return wrong("time_limit", "must be longer than 0");
         }
-        if self.stop.grace > Self::MAX_GRACE {
-            return wrong("grace", format!("is {}; at most {}", self.stop.grace, Self::MAX_GRACE));
-        }
+        at_most("grace", self.stop.grace, Self::MAX_GRACE)?;
         self.check_checkpoint()?;
         match self.lost_after {
             Some(LostAfter::After(length)) if length < Millis::from_secs(1) => {
@@ -261,24 +252,24 @@ impl JobSpec {
         let Some(Notice { signal, before }) = checkpoint.notice else { return Ok(()) };
         let fault = |message: String| wrong("checkpoint_signal", message);
         match self.time_limit {
-            _ if !(1..=64).contains(&signal) => fault(format!("{signal} is not one of 1 to 64")),
-            _ if before == Millis(0) => fault(String::from("must come some time before the end")),
+            _ if !(1..=64).contains(&signal) => fault(format!("signal {signal} is not in 1-64")),
+            _ if before == Millis(0) => fault(String::from("the lead time must be longer than 0")),
             _ if before > Self::MAX_GRACE => {
-                fault(format!("comes {before} before the end; at most {}", Self::MAX_GRACE))
+                fault(format!("lead time {before} exceeds the limit of {}", Self::MAX_GRACE))
             }
             Some(limit) if before >= limit => {
-                fault(format!("comes {before} before the end, but the time limit is {limit}"))
+                fault(format!("lead time {before} must be shorter than the time limit of {limit}"))
             }
             Some(_) | None => Ok(()),
         }
     }
 
     fn check_ends(&self) -> Check {
-        at_most("retry", u64::from(self.retry.max), u64::from(Self::MAX_RETRIES))?;
+        at_most("retry", self.retry.max, Self::MAX_RETRIES)?;
         for cause in &self.retry.on {
             match cause {
                 RetryCause::ExitCode(code) if !(1..=255).contains(code) => {
-                    return wrong("retry", format!("exit code {code} is not one of 1 to 255"));
+                    return wrong("retry", format!("exit code {code} is not in 1-255"));
                 }
                 RetryCause::ExitCode(_)
                 | RetryCause::Failure
@@ -293,19 +284,19 @@ impl JobSpec {
         }
         match self.retry.vram_percent {
             Some(_) if self.request.gpus.count == 0 => {
-                return wrong("retry_gpu_memory", "is for jobs that ask for GPUs");
+                return wrong("retry_gpu_memory", "is only valid for jobs that request GPUs");
             }
             Some(_) if self.retry.max == 0 => {
-                return wrong("retry_gpu_memory", "needs `retry`, which says how often");
+                return wrong("retry_gpu_memory", "requires a retry count (`retry`)");
             }
             Some(percent) if !(101..=10_000).contains(&percent) => {
-                return wrong("retry_gpu_memory", format!("is {percent}%; 101% to 10000%"));
+                return wrong("retry_gpu_memory", format!("must be 101-10000%, not {percent}%"));
             }
             Some(_) | None => {}
         }
         match self.stop.signal {
             1..=64 => Ok(()),
-            signal => wrong("signal", format!("{signal} is not one of 1 to 64")),
+            signal => wrong("signal", format!("signal {signal} is not in 1-64")),
         }
     }
 
@@ -313,23 +304,26 @@ impl JobSpec {
         let Some(array) = &self.array else { return Ok(()) };
         let tasks = array.indices.len();
         if tasks == 0 {
-            return wrong("array", "has no task in it");
+            return wrong("array", "the array has no tasks");
         }
         if tasks > Self::MAX_TASKS {
-            return wrong("array", format!("has {tasks} tasks; at most {}", Self::MAX_TASKS));
+            return wrong(
+                "array",
+                format!("{tasks} tasks exceed the limit of {}", Self::MAX_TASKS),
+            );
         }
         let ranges = array.indices.ranges().count();
         if ranges > Self::MAX_RANGES {
             return wrong(
                 "array",
                 format!(
-                    "its indices are {ranges} separate ranges; at most {} (0-9 is one, 0-9:2 is five)",
+                    "the indices form {ranges} separate ranges; the limit is {} (0-9 is one range, 0-9:2 is five)",
                     Self::MAX_RANGES
                 ),
             );
         }
         match array.max_running {
-            Some(0) => wrong("array", "lets 0 tasks run at a time; at least 1"),
+            Some(0) => wrong("array", "the concurrency limit after `%` must be at least 1"),
             Some(_) | None => Ok(()),
         }
     }
@@ -339,7 +333,7 @@ impl JobSpec {
             let count = self.dependencies.len();
             return wrong(
                 "depends_on",
-                format!("names {count} jobs; at most {}", Self::MAX_DEPENDENCIES),
+                format!("{count} dependencies exceed the limit of {}", Self::MAX_DEPENDENCIES),
             );
         }
         let mut seen = BTreeSet::new();
@@ -348,10 +342,7 @@ impl JobSpec {
                 return wrong("depends_on", "there is no job 0");
             }
             if !seen.insert(dependency.job) {
-                return wrong(
-                    "depends_on",
-                    format!("names job {} twice; one condition each", dependency.job),
-                );
+                return wrong("depends_on", format!("job {} is listed twice", dependency.job));
             }
         }
         Ok(())
@@ -359,20 +350,20 @@ impl JobSpec {
 }
 
 fn check_gpus(gpus: &GpuRequest) -> Check {
-    at_most("gpus", u64::from(gpus.count), u64::from(JobSpec::MAX_GPUS))?;
+    at_most("gpus", gpus.count, JobSpec::MAX_GPUS)?;
     if let Some(memory) = gpus.memory {
         if gpus.count == 0 {
-            return wrong("gpu_memory", "is asked for, but `gpus` is 0");
+            return wrong("gpu_memory", "GPU memory is requested, but `gpus` is 0");
         }
         if memory == Bytes(0) || memory > JobSpec::MAX_MEMORY {
             return wrong(
                 "gpu_memory",
-                format!("is {memory}; more than 0, at most {}", JobSpec::MAX_MEMORY),
+                format!("must be greater than 0 and at most {}, not {memory}", JobSpec::MAX_MEMORY),
             );
         }
     }
     if gpus.sharing && gpus.memory.is_none() {
-        return wrong("gpu_sharing", "needs `gpu_memory`, which says how much of the GPU is taken");
+        return wrong("gpu_sharing", "requires `gpu_memory` (--gpu-mem), the size of the share");
     }
     match &gpus.model {
         Some(model) => check_name("gpu", "the GPU's model", model),
@@ -380,16 +371,16 @@ fn check_gpus(gpus: &GpuRequest) -> Check {
     }
 }
 
-/// What would make a line of a table show something else than it says.
+/// Unicode bidirectional control characters, which could disguise a row in a table.
 const TURNS_TEXT: [char; 9] = [
     '\u{202a}', '\u{202b}', '\u{202c}', '\u{202d}', '\u{202e}', '\u{2066}', '\u{2067}', '\u{2068}',
     '\u{2069}',
 ];
 
-/// Whether jobs may be submitted in this name.
+/// Validates a user name.
 ///
 /// # Errors
-/// Says what is wrong with it.
+/// The name is empty, too long, or contains control characters.
 pub fn check_user(name: &str) -> Check {
     check_name("user", "the user's name", name)
 }
@@ -399,63 +390,60 @@ fn check_name(field: &'static str, what: &str, name: &str) -> Check {
         return wrong(field, format!("{what} is empty"));
     }
     if let Some(control) = control(name) {
-        return wrong(field, format!("{what} has a {control} in it"));
+        return wrong(field, format!("{what} contains a {control}"));
     }
     if name.contains(TURNS_TEXT) {
-        return wrong(
-            field,
-            format!("{what} has a character in it that turns the direction of text"),
-        );
+        return wrong(field, format!("{what} contains a bidirectional control character"));
     }
     if name.len() > JobSpec::MAX_NAME {
         let most = JobSpec::MAX_NAME;
-        return wrong(field, format!("{what} is {} bytes long; at most {most}", name.len()));
+        return wrong(field, format!("{what} is {} bytes long; the limit is {most}", name.len()));
     }
     Ok(())
 }
 
-/// Whether a queue may be called so.
+/// Validates a queue name.
 ///
 /// # Errors
-/// What is wrong with the name.
+/// The name is empty, too long, or contains an invalid character.
 pub fn check_queue(name: &str) -> Check {
     check_name("queue", "the queue's name", name)?;
     let odd = name.chars().find(|c| !c.is_alphanumeric() && !"-_.".contains(*c));
     match odd {
         Some(odd) => wrong(
             "queue",
-            format!(
-                "the name `{name}` has {odd:?} in it; letters, digits, `-`, `_` and `.` are fine"
-            ),
+            format!("the name `{name}` contains {odd:?}; use letters, digits, `-`, `_` and `.`"),
         ),
         None => Ok(()),
     }
 }
 
-/// Whether an operator may create such a token.
+/// Validates a token that an operator wants to create.
 ///
 /// # Errors
-/// What is wrong with its name, or with whom it would let in.
+/// The name or the grant is invalid.
 pub fn check_token(name: &TokenName, grant: &Grant) -> Check {
     let name = name.as_str();
     check_name("name", "the token's name", name)?;
     if let Some(odd) = name.chars().find(|c| !c.is_ascii_alphanumeric() && !"-_.".contains(*c)) {
-        let fine = "letters, digits, `-`, `_` and `.` are fine";
-        return wrong("name", format!("the name `{name}` has {odd:?} in it; {fine}"));
+        let fine = "use letters, digits, `-`, `_` and `.`";
+        return wrong("name", format!("the name `{name}` contains {odd:?}; {fine}"));
     }
     match grant {
         Grant::Person { user, .. } => check_user(user.as_str()),
-        Grant::Join { uses: Some(0) } => wrong("uses", "0 would let nobody in"),
+        Grant::Join { uses: Some(0) } => wrong("uses", "must be at least 1"),
         Grant::Join { .. } => Ok(()),
-        Grant::Worker { .. } => wrong("role", "a worker gets its own token when it joins"),
+        Grant::Worker { .. } => {
+            wrong("role", "worker tokens are issued on joining; use a join token")
+        }
     }
 }
 
 impl Queue {
     /// # Errors
-    /// Names the first number that is out of range.
+    /// Reports the first invalid setting of the queue.
     pub fn check(&self) -> Check {
-        at_most("priority", self.priority.into(), JobSpec::MAX_PRIORITY.into())?;
+        at_most("priority", self.priority, JobSpec::MAX_PRIORITY)?;
         at_most("max_gpus", self.max_gpus.unwrap_or_default().into(), MOST_GPUS)?;
         at_most("guaranteed_gpus", self.guaranteed_gpus.into(), MOST_GPUS)?;
         at_most("users", self.users.len() as u64, MOST_USERS)?;
@@ -466,7 +454,7 @@ impl Queue {
 
 impl RuleChange {
     /// # Errors
-    /// Names the first thing that is wrong with it, whatever the state.
+    /// Reports the first invalid field. `apply` does the checks that depend on cluster state.
     pub fn check(&self) -> Check {
         match self {
             RuleChange::Policy(_) | RuleChange::Unbook { .. } => Ok(()),
@@ -482,22 +470,22 @@ impl RuleChange {
     }
 }
 
-/// Of a whole cluster.
+/// Upper bound for a queue's GPU limit and guarantee.
 const MOST_GPUS: u64 = 1_000_000;
-/// Of one queue.
+/// Maximum length of a queue's list of allowed users.
 const MOST_USERS: u64 = 1000;
 
-/// Of a queue or a user, beside others under a fair order.
+/// Validates the fair-share weight of a queue or user.
 fn check_weight(weight: u32) -> Check {
     match weight {
-        0 => wrong("weight", "is 0; at least 1"),
-        weight => at_most("weight", weight.into(), 1_000_000),
+        0 => wrong("weight", "must be at least 1"),
+        weight => at_most("weight", weight, 1_000_000),
     }
 }
 
 fn check_path(field: &'static str, path: &str) -> Check {
     if let Some(control) = control(path) {
-        return wrong(field, format!("the path {path:?} has a {control} in it"));
+        return wrong(field, format!("the path {path:?} contains a {control}"));
     }
     match path.starts_with('/') {
         true => Ok(()),
@@ -508,12 +496,12 @@ fn check_path(field: &'static str, path: &str) -> Check {
 fn check_label(key: &str, value: &str) -> Check {
     check_name("labels", "a label's name", key)?;
     match control(value) {
-        Some(control) => wrong("labels", format!("the value of `{key}` has a {control} in it")),
+        Some(control) => wrong("labels", format!("the value of `{key}` contains a {control}")),
         None => Ok(()),
     }
 }
 
-/// The first character that belongs into no name and no variable, in words.
+/// Describes the first control character in `text` other than a tab.
 fn control(text: &str) -> Option<&'static str> {
     text.chars().find(|c| c.is_control() && *c != '\t').map(|c| match c {
         '\0' => "NUL byte",
@@ -522,9 +510,9 @@ fn control(text: &str) -> Option<&'static str> {
     })
 }
 
-fn at_most(field: &'static str, value: u64, most: u64) -> Check {
+fn at_most<T: PartialOrd + std::fmt::Display>(field: &'static str, value: T, most: T) -> Check {
     match value > most {
-        true => wrong(field, format!("is {value}; at most {most}")),
+        true => wrong(field, format!("{value} exceeds the limit of {most}")),
         false => Ok(()),
     }
 }

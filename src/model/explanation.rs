@@ -1,4 +1,4 @@
-//! Why somebody waits, and what would end the wait.
+//! Explanations of why a job or task is waiting.
 
 use std::fmt;
 
@@ -6,50 +6,51 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{EndReason, TaskState, Timestamp};
 
-/// The answer to `drigs explain`.
+/// The result of `drigs explain`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Explanation {
-    /// The job or task that was asked about.
+    /// The id of the explained job or task.
     pub target: String,
     pub state: TaskState,
-    /// One word: why it waits, …
+    /// The reason for waiting, if the job or task is waiting.
     pub reason: Option<WaitReason>,
-    /// … or how it ended.
+    /// The end reason, if the job or task has finished.
     pub ended: Option<EndReason>,
-    /// The whole answer for a person, a sentence a line: what is missing, how many workers said so, who holds it.
+    /// The explanation for users, one sentence per line: which resources are missing, on how many workers, and which jobs hold
+    /// them.
     pub lines: Vec<String>,
-    /// How many waiting jobs are served before this one.
+    /// Number of waiting jobs ahead of this job.
     pub ahead: Option<u64>,
-    /// The earliest start that follows from known time limits.
+    /// The earliest start time, estimated from the time limits of other jobs.
     pub earliest_start: Option<Timestamp>,
 }
 
-/// Why a task is not running.
+/// The reason why a task is not running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum WaitReason {
     Held,
     Dependency,
     BeginTime,
-    /// Its queue is at a limit.
+    /// Starting the task would exceed a GPU quota.
     Quota,
-    /// Its array runs as many tasks as it may.
+    /// The job array is at its concurrency limit.
     MaxRunning,
-    /// Waits a while before it is tried again.
+    /// The task is waiting for its retry delay.
     Backoff,
-    /// Somebody holds what it needs.
+    /// The requested resources are in use.
     Resources,
-    /// Others are served first.
+    /// Other jobs are ahead in the queue.
     Priority,
-    /// There is room, but it is kept for a job that has waited longer.
+    /// The free resources are reserved for a job that has waited longer.
     Reserved,
-    /// No worker of this cluster could ever run it.
+    /// No worker in the cluster can satisfy the request, even when idle.
     Infeasible,
-    /// No worker is there that takes work.
+    /// No worker is accepting jobs.
     NoWorkers,
-    /// Its worker is out of touch, and it may still run there.
+    /// The task's worker is unreachable, and the task may still be running there.
     Recovering,
-    /// It has its allocation and starts in a moment.
+    /// The task has an allocation and is about to start.
     Starting,
 }
 

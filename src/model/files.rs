@@ -1,4 +1,4 @@
-//! A small directory that a job brings with it.
+//! Files uploaded with a job.
 
 use std::fmt;
 
@@ -6,19 +6,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::Bytes;
 
-/// Known by their hash. What is in them is not part of any row: it has a place of its own.
+/// An archive of uploaded files, identified by its hash. The contents are stored separately from the job's row.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Files {
-    /// BLAKE3, in hexadecimal.
+    /// The archive's BLAKE3 hash, in hexadecimal.
     pub hash: String,
     pub size: Bytes,
-    /// A tar archive, compressed with zstd. `None` once the job is over, and for those who only want to know of it.
+    /// The zstd-compressed tar archive. `None` after the job has finished, and in responses that only describe the job.
     #[serde(skip)]
     pub packed: Option<bytes::Bytes>,
 }
 
 impl Files {
-    /// An entry of the replicated log holds up those behind it.
+    /// Maximum compressed size of an upload. A large Raft log entry delays the entries after it.
     pub const MOST: Bytes = Bytes::from_mib(4);
 
     pub fn new(packed: bytes::Bytes) -> Files {

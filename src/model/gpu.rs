@@ -4,11 +4,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{Bytes, GpuUuid, ParseUnitError};
 
-/// A GPU (or a MIG slice, which is handed out like one) as its worker found it.
+/// A GPU as reported by its worker. A MIG instance counts as a separate GPU.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gpu {
     pub uuid: GpuUuid,
-    /// The place in the machine's PCI order. May change over a reboot; the UUID does not.
+    /// The GPU's position in PCI order. Unlike the UUID, the index can change after a reboot.
     pub index: u32,
     pub model: String,
     /// Total VRAM.
@@ -21,42 +21,42 @@ pub struct Gpu {
 #[serde(rename_all = "snake_case")]
 pub enum GpuHealth {
     Healthy,
-    /// Gets no new work until the reason is gone.
+    /// The GPU gets no new jobs until the fault is cleared.
     Quarantined {
         reason: String,
     },
 }
 
-/// What is done with a GPU just now, as its driver says. It is told every second, and never replicated.
+/// Live GPU telemetry from the driver. Reported every second and never replicated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GpuUsage {
     pub gpu: GpuUuid,
-    /// VRAM in use, by whomever.
+    /// VRAM used by all processes.
     pub used: Bytes,
-    /// The part of it that no job accounts for: it belongs to processes which DRIGS did not start, or to nobody.
+    /// The part of `used` that belongs to no DRIGS job.
     pub foreign: Bytes,
     /// The part of `foreign` that a desktop session uses. It does not prevent giving the GPU out whole.
     pub desktop: Bytes,
     /// VRAM that the driver keeps for itself. It is part of the total, but not of `used`.
     pub reserved: Bytes,
-    /// In percent of the time.
+    /// GPU utilization in percent.
     pub utilization: Option<u32>,
-    /// In °C.
+    /// GPU temperature in °C.
     pub temperature: Option<u32>,
-    /// In watts.
+    /// Power draw in watts.
     pub power: Option<u32>,
-    /// Older workers do not say.
+    /// Whether VRAM limits are enforced. Older workers do not report this.
     pub guard: Option<VramGuard>,
 }
 
-/// Whether jobs are held to their shares of a GPU's VRAM.
+/// Whether the worker enforces the VRAM limits of jobs that share a GPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VramGuard {
     Enforced,
     Unenforced { why: String },
 }
 
-/// What the chip can do, as `major.minor` (8.0 is an A100, 9.0 an H100).
+/// A CUDA compute capability, such as 8.0 (A100) or 9.0 (H100).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Hash)]
 #[serde(try_from = "String", into = "String")]
 pub struct ComputeCapability {

@@ -1,13 +1,11 @@
-//! Some of a machine's GPUs, by their places there.
-
 use std::fmt;
 
-/// At most 64, which is more than a machine has, its MIG slices counted.
+/// A bit set of GPU indices on one machine. Its 64 bits are enough for all GPUs and MIG instances.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GpuSet(pub u64);
 
 impl GpuSet {
-    /// Places from here on are never in a set.
+    /// Capacity of the set. Indices at or above the capacity are ignored.
     pub const MOST: usize = 64;
 
     pub fn len(self) -> usize {
@@ -22,7 +20,7 @@ impl GpuSet {
         place < Self::MOST && self.0 >> place & 1 == 1
     }
 
-    /// The places in the set, the lowest first.
+    /// Returns the GPU indices in ascending order.
     pub fn iter(self) -> impl Iterator<Item = usize> {
         let mut left = self.0;
         std::iter::from_fn(move || {

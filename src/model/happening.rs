@@ -1,4 +1,4 @@
-//! What happened in the cluster, for people who want to know.
+//! Cluster events, as shown by `drigs events`.
 
 use std::fmt;
 
@@ -7,12 +7,12 @@ use crate::model::{AttemptId, Ending, JobId, TaskState, Timestamp, UserName, Wor
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Happening {
     pub at: Timestamp,
-    /// Whose job it was.
+    /// The owner of the job that the event is about.
     pub user: Option<UserName>,
     pub what: What,
 }
 
-/// There are many of the first ones, so they are put into words only when somebody asks.
+/// The content of a cluster event. Frequent events have their own variants, so they are only formatted on demand.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum What {
     Submitted {
@@ -25,7 +25,7 @@ pub enum What {
         attempt: AttemptId,
         workers: Vec<WorkerName>,
     },
-    /// `again`: the task has to run once more.
+    /// An attempt ended. `again` is set if the task will be retried.
     Ended {
         attempt: AttemptId,
         workers: Vec<WorkerName>,
@@ -36,20 +36,20 @@ pub enum What {
         job: JobId,
         state: TaskState,
     },
-    /// Somebody else leads from here on; who, each controller knows for itself.
+    /// A new leader took over. Each controller looks up the leader's name itself.
     Led {
         term: u64,
     },
     Other(Note),
 }
 
-/// What happens seldom.
+/// An infrequent cluster event, stored as text.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Note {
     pub event: &'static str,
     pub job: Option<JobId>,
     pub worker: Option<WorkerName>,
-    /// Who asked for it.
+    /// The user who requested the change.
     pub by: Option<UserName>,
     pub text: String,
 }
@@ -61,7 +61,7 @@ impl Note {
 }
 
 impl What {
-    /// In a word.
+    /// Returns the event's type, such as `SUBMITTED`.
     pub fn event(&self) -> &'static str {
         match self {
             What::Submitted { .. } => "SUBMITTED",
@@ -102,7 +102,6 @@ impl What {
     }
 }
 
-/// One line.
 impl fmt::Display for What {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -113,16 +112,16 @@ impl fmt::Display for What {
             What::Started { attempt, workers } => write!(f, "{attempt} on {}", Names(workers)),
             What::Ended { attempt, workers, ending, again } => {
                 write!(f, "{attempt} on {}: {ending}", Names(workers))?;
-                f.write_str(if *again { "; it runs again" } else { "" })
+                f.write_str(if *again { "; will be retried" } else { "" })
             }
             What::Finished { job, state: _ } => write!(f, "job {job}"),
-            What::Led { term } => write!(f, "another controller leads since term {term}"),
+            What::Led { term } => write!(f, "new leader elected in term {term}"),
             What::Other(note) => f.write_str(&note.text),
         }
     }
 }
 
-/// The first few of a large gang.
+/// Formats a list of workers, abbreviated for large gangs.
 struct Names<'a>(&'a [WorkerName]);
 
 const MOST_NAMES: usize = 4;

@@ -1,4 +1,4 @@
-//! What things are called. A type per id, so that two of them cannot be swapped.
+//! Ids and names. Each has its own type, so that they cannot be mixed up.
 
 use std::{
     fmt,
@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Deserializer, Serialize, de::Visitor};
 
-/// Why a text is not an id.
+/// An error from parsing an id or a keyword.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` is not {expected}")]
 pub struct ParseIdError {
@@ -80,14 +80,14 @@ macro_rules! text {
     };
 }
 
-/// Reads a text without a copy in between, as a start does for millions of them.
+/// Deserializes a string without an intermediate copy. A controller reads millions of names at startup.
 struct Text;
 
 impl Visitor<'_> for Text {
     type Value = Arc<str>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a text")
+        f.write_str("a string")
     }
 
     fn visit_str<E>(self, text: &str) -> Result<Arc<str>, E> {
@@ -100,25 +100,25 @@ number!(
     JobId, "", "a job id (a number such as 12)"
 );
 number!(
-    /// A worker, numbered in the order of first registration. People may also use its name.
+    /// A worker's id, assigned in order of first registration. Commands also accept the worker's name.
     WorkerId, "w", "a worker id (such as w3)"
 );
 number!(
-    /// One life of a worker: the next one begins only when what ran in this one is gone.
+    /// A worker's incarnation number. It increases only when all jobs of the previous epoch are gone, as after a reboot.
     Epoch, "e", "an epoch"
 );
 
 text!(
-    /// What people call a worker; unique in the cluster.
+    /// A worker's name, unique in the cluster.
     WorkerName
 );
 text!(QueueName);
 text!(
-    /// Who submitted a job and is charged for it.
+    /// The name of a user, for job ownership and accounting.
     UserName
 );
 text!(
-    /// By which operators know a token; not secret.
+    /// The public name by which operators manage a token.
     TokenName
 );
 text!(
@@ -128,7 +128,7 @@ text!(
 
 impl Default for QueueName {
     fn default() -> Self {
-        // Most jobs are in it.
+        // Most jobs use the default queue, so they share one allocation.
         static NAME: LazyLock<QueueName> = LazyLock::new(|| QueueName::from("default"));
         NAME.clone()
     }
@@ -141,7 +141,7 @@ pub struct TaskId {
     pub index: u32,
 }
 
-/// One try of a task. Numbers start at 1 and are never used twice.
+/// Identifies one run of a task. Attempt numbers start at 1 and are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AttemptId {
     pub task: TaskId,
@@ -163,7 +163,7 @@ impl fmt::Display for AttemptId {
 impl FromStr for TaskId {
     type Err = ParseIdError;
 
-    /// Reads `12.3`, and Slurm's `12_3`.
+    /// Parses a task id written as `12.3`, or as `12_3` like in Slurm.
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
         let fault = || ParseIdError { text: text.to_owned(), expected: "a task id (such as 12.3)" };
         let (job, index) = text.split_once(['.', '_']).ok_or_else(fault)?;

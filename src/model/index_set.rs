@@ -56,13 +56,13 @@ impl IndexSet {
         self.insert_range(index, index);
     }
 
-    /// Adds `first..=last`; nothing when `first > last`.
+    /// Inserts the indices `first..=last`. Does nothing if `first > last`.
     pub fn insert_range(&mut self, first: u32, last: u32) {
         if first > last {
             return;
         }
         let (mut first, mut last) = (first, last);
-        // Every range that touches or overlaps the new one melts into it.
+        // Merge all adjacent and overlapping ranges into the new range.
         while let Some((known_first, known_last)) = self.ranges.up_to(last.saturating_add(1)) {
             if known_last.saturating_add(1) < first {
                 break;
@@ -74,7 +74,7 @@ impl IndexSet {
         self.ranges.insert(first, last);
     }
 
-    /// Takes `index` out; says whether it was in.
+    /// Removes `index` and returns whether it was present.
     pub fn remove(&mut self, index: u32) -> bool {
         let Some((first, last)) = self.ranges.up_to(index) else { return false };
         if last < index {
@@ -90,7 +90,7 @@ impl IndexSet {
         true
     }
 
-    /// Takes `first..=last` out, as far as it is in.
+    /// Removes all indices in `first..=last`.
     pub fn remove_range(&mut self, first: u32, last: u32) {
         while let Some((known_first, known_last)) = self.ranges.up_to(last) {
             if known_last < first {
@@ -107,7 +107,6 @@ impl IndexSet {
         }
     }
 
-    /// What is in both.
     pub fn intersection(&self, other: &IndexSet) -> IndexSet {
         let mut common = IndexSet::new();
         let (mut ours, mut theirs) = (self.ranges().peekable(), other.ranges().peekable());
@@ -115,7 +114,7 @@ impl IndexSet {
             (ours.peek().copied(), theirs.peek().copied())
         {
             common.insert_range(first.max(other_first), last.min(other_last));
-            // Whichever ends first has nothing more in common with the other.
+            // The range that ends first cannot overlap any later range.
             match last < other_last {
                 true => ours.next(),
                 false => theirs.next(),
@@ -130,7 +129,7 @@ impl IndexSet {
         }
     }
 
-    /// The ranges in order, both ends inclusive.
+    /// Returns the inclusive ranges in ascending order.
     pub fn ranges(&self) -> impl Iterator<Item = (u32, u32)> + '_ {
         self.ranges.from(0)
     }
@@ -139,7 +138,7 @@ impl IndexSet {
         self.ranges().flat_map(|(first, last)| first..=last)
     }
 
-    /// Those from `index` on.
+    /// Returns the indices that are at least `index`, in ascending order.
     pub fn iter_from(&self, index: u32) -> impl Iterator<Item = u32> + '_ {
         let before = index.checked_sub(1).and_then(|before| self.ranges.up_to(before));
         let around = before.filter(|(_, last)| *last >= index);
@@ -174,7 +173,7 @@ impl fmt::Display for IndexSet {
 impl FromStr for IndexSet {
     type Err = ParseIndexSetError;
 
-    /// Reads `0-99`, `1,5,9`, `0-100:10` (every tenth) and mixtures; the empty text is the empty set.
+    /// Parses `0-99`, `1,5,9`, `0-100:10` (step 10) and combinations. An empty string is the empty set.
     fn from_str(text: &str) -> Result<Self, ParseIndexSetError> {
         let mut set = IndexSet::new();
         if text.is_empty() {
@@ -188,7 +187,7 @@ impl FromStr for IndexSet {
     }
 }
 
-/// An explicit step may name a million single indices; more is refused before it costs memory.
+/// Maximum number of indices in a range with a step. Each is stored separately, so the limit is checked before allocating.
 const MOST_STEPPED: u32 = 1_000_000;
 
 fn insert_part(set: &mut IndexSet, part: &str) -> Option<()> {

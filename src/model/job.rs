@@ -1,4 +1,4 @@
-//! A job and where its tasks stand.
+//! A job and the progress of its tasks.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -8,16 +8,16 @@ use crate::model::{
     DependencyKind, Ending, GpuUuid, IndexSet, JobId, JobSpec, Millis, Timestamp, UserName,
 };
 
-/// One row per job, whatever the size of its array: tasks that wait or are over are ranges here, and only those in
-/// between have rows of their own.
+/// A job's row. Unstarted and finished tasks are stored here as index ranges, so a large array stays small; only the other tasks
+/// have their own rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
-    /// Never changes but for its priority, so readers share it.
+    /// The job's spec, shared with readers because it rarely changes.
     pub spec: Arc<JobSpec>,
     pub user: UserName,
     pub submitted_at: Timestamp,
     pub hold: Option<Hold>,
-    /// The jobs whose end it still waits for.
+    /// The job's unresolved dependencies.
     pub waits_for: BTreeMap<JobId, DependencyKind>,
     /// Tasks that were never started.
     pub queued: IndexSet,
@@ -27,14 +27,14 @@ pub struct Job {
     pub started_at: Option<Timestamp>,
     /// Set when the last task ended.
     pub finished_at: Option<Timestamp>,
-    /// The highest attempt number any of its tasks had: a task that is run again after its end starts above it.
+    /// The highest attempt number of any task. Requeued tasks continue above this number.
     pub highest_attempt: u32,
-    /// What tasks from `queued` count their attempts from.
+    /// Attempts of the tasks in `queued` are numbered from `attempt_base + 1`.
     pub attempt_base: u32,
-    /// How long its tasks ran that ended, all together.
+    /// Total run time of the job's finished tasks.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub served: Millis,
-    /// The first task that failed for good, which is what `drigs wait` reports.
+    /// The first task that failed permanently, as reported by `drigs wait`.
     pub first_failure: Option<Box<FirstFailure>>,
     /// The latest end time of any task so far; becomes `finished_at`. After an outage, workers report ends out of order.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -52,7 +52,7 @@ pub enum GpuFaults {
         /// The attempt's GPU, if the attempt had exactly one.
         only_gpu: Option<GpuUuid>,
     },
-    /// No task of the job starts any more.
+    /// The job reached the GPU fault limit, and no more of its tasks start.
     LimitReached,
 }
 
@@ -77,7 +77,7 @@ impl Job {
         self.finished_at.is_some()
     }
 
-    /// How many of its tasks are over.
+    /// Returns the number of finished tasks.
     pub fn ended(&self) -> u64 {
         self.completed.len() + self.failed.len() + self.cancelled.len()
     }

@@ -5,20 +5,20 @@ use uuid::{Uuid, fmt::Hyphenated};
 
 use crate::model::UserName;
 
-/// Chosen by the client for one submission, so that a retry finds the job instead of making a second one.
+/// A client-chosen key that makes a request safe to retry: a repeated submission returns the existing job.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub struct IdempotencyKey(Form);
 
-/// Any text will do. Nearly all are UUIDs, of which there may be millions, and those take half the memory as what they are.
+/// The in-memory form of an idempotency key. Most of the millions of keys are UUIDs, which take half the memory in binary.
 #[derive(Clone, PartialEq, Eq)]
 enum Form {
-    /// Whose usual text (lower case, with hyphens) is the key.
+    /// A key that is a UUID in canonical form (lower case, with hyphens).
     Uuid([u8; 16]),
     Text(Arc<str>),
 }
 
-/// Room for the text of a key that is not kept as one.
+/// A buffer for formatting a UUID key.
 type Buffer = [u8; Hyphenated::LENGTH];
 const BUFFER: Buffer = [0; Hyphenated::LENGTH];
 
@@ -33,12 +33,12 @@ impl IdempotencyKey {
         })
     }
 
-    /// What `user` means by it: another user's `nightly` is another key. Nobody comes upon somebody else's UUID by chance.
+    /// Scopes the key to `user`, so that two users can both use `nightly`. UUIDs do not collide and stay unchanged.
     #[must_use]
     pub fn of(&self, user: &UserName) -> Self {
         match &self.0 {
             Form::Uuid(_) => self.clone(),
-            // Neither has a line break.
+            // The separator is unambiguous: user names and keys contain no line breaks.
             Form::Text(text) => IdempotencyKey(Form::Text(format!("{user}\n{text}").into())),
         }
     }
@@ -51,7 +51,7 @@ impl IdempotencyKey {
     }
 }
 
-/// As their texts: replicas hash rows in this order.
+/// Keys sort by their string form. Replicas hash rows in this order.
 impl Ord for IdempotencyKey {
     fn cmp(&self, other: &Self) -> Ordering {
         match (&self.0, &other.0) {

@@ -1,25 +1,25 @@
-//! Where a cluster comes from, as its id tells.
+//! Cluster ids, which encode a cluster's recovery history.
 //!
-//! A founded or restored cluster has an id of its own: a UUID. One that was recovered from a survivor keeps it and adds
-//! its generation, and for each recovery a mark that no other has: `UUID-g3-1a2b3c4d-5e6f7081`. So members of an earlier
-//! generation are strangers to everyone who compares ids, and those who look closer see that they were left behind.
+//! A new or restored cluster gets a fresh UUID. A cluster recovered from a surviving controller keeps the UUID and appends its
+//! generation and one random tag per recovery: `UUID-g3-1a2b3c4d-5e6f7081`. Members of an earlier generation therefore fail an id
+//! comparison, and can tell from the id that they have been superseded.
 
 use std::cmp::Ordering;
 
-/// What another cluster's id is to one's own.
+/// The relation of another cluster id to the local cluster id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kinship {
     Same,
-    /// The same cluster, recovered since: who belongs to the own one was left behind.
+    /// The other id is a later recovery of this cluster, which is therefore superseded.
     Newer,
-    /// The same cluster, before it was recovered.
+    /// The other id is this cluster's id from before a recovery.
     Older,
-    /// The same cluster, recovered twice, from two survivors; either may have been recovered again since.
+    /// The two clusters were recovered separately from the same original cluster.
     Rival,
     Stranger,
 }
 
-/// Terms of one generation; the next one's are all higher, whatever the earlier one comes to.
+/// Number of Raft terms reserved per generation, so that an earlier generation can never reach the terms of a later one.
 const TERMS_PER_GENERATION: u64 = 1 << 40;
 
 pub fn kinship(own: &str, other: &str) -> Kinship {
@@ -37,39 +37,39 @@ pub fn kinship(own: &str, other: &str) -> Kinship {
     }
 }
 
-/// 1 until the cluster is recovered for the first time.
+/// Returns the generation in a cluster id: 1 plus the number of recoveries.
 pub fn generation(id: &str) -> u64 {
     parts(id).generation
 }
 
-/// The id of the cluster that is recovered from this one. `mark` is drawn for it.
+/// Returns the id that the cluster gets after a recovery. `tag` must be random.
 pub fn next_generation(id: &str, mark: u32) -> String {
     let Parts { root, generation, marks } = parts(id);
     let marks: String = marks.iter().map(|mark| format!("{mark}-")).collect();
     format!("{root}-g{}-{marks}{mark:08x}", generation + 1)
 }
 
-/// A term that no leader of this generation, or of one before, can have had.
+/// Returns the first Raft term of the generation after the one that contains `term`.
 pub fn first_term_after(term: u64) -> u64 {
     (term / TERMS_PER_GENERATION + 1) * TERMS_PER_GENERATION
 }
 
-/// What an id says.
+/// A parsed cluster id.
 struct Parts<'a> {
     root: &'a str,
     generation: u64,
-    /// Of the last generations, the latest last. Earlier versions wrote only that one.
+    /// The recovery tags, oldest first. Older versions wrote only the latest tag.
     marks: Vec<&'a str>,
 }
 
 impl Parts<'_> {
-    /// Of this generation, or the one before it that `generation` names; the first has none.
+    /// Returns the recovery tag of `generation`, if the id includes it. Generation 1 has no tag.
     fn mark(&self, generation: u64) -> Option<&str> {
         let later = usize::try_from(self.generation.checked_sub(generation)?).ok()?;
         self.marks.iter().rev().nth(later).copied()
     }
 
-    /// Whether it was recovered from `earlier`, as far as the two ids tell.
+    /// Whether the tags are consistent with this cluster having been recovered from `earlier`.
     fn descends_from(&self, earlier: &Parts<'_>) -> bool {
         let marks = self.mark(earlier.generation).zip(earlier.mark(earlier.generation));
         marks.is_none_or(|(own, theirs)| own == theirs)
@@ -101,7 +101,7 @@ mod tests {
         let second = next_generation(FOUNDED, 0x1a2b);
         let third = next_generation(&second, 7);
         let rival = next_generation(FOUNDED, 0x1a2c);
-        // As a version wrote it that named only the last recovery.
+        // Older versions wrote only the latest recovery tag.
         let short = format!("{FOUNDED}-g3-00000007");
         assert_eq!(second, format!("{FOUNDED}-g2-00001a2b"));
         assert_eq!(third, format!("{FOUNDED}-g3-00001a2b-00000007"));

@@ -1,4 +1,4 @@
-//! The nouns: what every other room speaks of. Plain data, no behaviour beyond its own arithmetic.
+//! The data types that all other modules share. No I/O.
 
 mod allocation;
 mod attempt;

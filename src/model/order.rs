@@ -1,5 +1,5 @@
-//! What a leader tells a worker, and what the worker answers. Both are whole sets, never changes to one: a lost message
-//! heals itself with the next.
+//! Assignments from the leader to a worker, and the worker's reports. Both always carry the complete state, so the next message
+//! makes up for a lost one.
 
 use std::sync::Arc;
 
@@ -9,22 +9,22 @@ use crate::model::{
     AttemptId, Ending, Epoch, JobSpec, LostAfter, Millis, Slice, StopReason, UserName,
 };
 
-/// All attempts that a worker should have now, in the order in which waiting ones get their turn.
+/// A worker's desired state: all its attempts, with prefetched attempts in start order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Orders {
     pub stamp: OrderStamp,
     pub orders: Vec<Order>,
-    /// How long the worker may go on without hearing from a leader before it must assume itself forgotten, at least.
+    /// The minimum time without contact before the leader considers the worker unreachable.
     pub lease: Millis,
 }
 
-/// Which leader speaks, and from which state. A worker never goes back to an earlier one.
+/// The version of a worker's assignments. A worker rejects versions older than the last one that it accepted.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct OrderStamp {
     pub term: u64,
-    /// The index of the last log entry applied to the state that these orders follow from.
+    /// Index of the last log entry that was applied when the assignments were computed.
     pub index: u64,
 }
 
@@ -33,32 +33,33 @@ pub struct Order {
     pub attempt: AttemptId,
     pub slice: Slice,
     pub spec: Arc<JobSpec>,
-    /// How long it runs on when no leader is heard from.
+    /// How long the attempt keeps running without contact with a leader.
     pub lost_after: LostAfter,
-    /// Set: end it.
+    /// If set, the worker must stop the attempt.
     pub stop: Option<StopReason>,
-    /// Starts when those before it leave room, not at once.
+    /// The attempt starts only when earlier attempts free their resources.
     pub prefetched: bool,
-    /// Which of the attempt's nodes this worker is, and of how many.
+    /// This worker's index among the attempt's nodes.
     pub node: u32,
     pub nodes: u32,
     pub world_size: u32,
-    /// Where the members of a gang meet; `None` for what runs alone.
+    /// The gang's rendezvous address, or `None` for a standalone task.
     pub master: Option<Master>,
-    /// Placed before the cluster was recovered or restored: it runs or has ended here, or is lost. Never started anew.
+    /// The attempt was placed before a recovery or restore. The worker must report it as running, ended or lost, and never start
+    /// it.
     pub begun: bool,
-    /// Who submitted the job; unknown to controllers of before.
+    /// The job's owner. Older controllers do not send this field.
     pub user: Option<UserName>,
 }
 
-/// Where rank 0 of an attempt listens for the others.
+/// The rendezvous address at which rank 0 listens for the other ranks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Master {
     pub address: String,
     pub port: u16,
 }
 
-/// What a worker says about one attempt it has, until its orders no longer name the attempt.
+/// A worker's status report for one attempt, repeated until the attempt leaves the worker's assignments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AttemptReport {
     pub attempt: AttemptId,

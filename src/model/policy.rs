@@ -1,4 +1,4 @@
-//! How the cluster decides who goes next, and where: one policy for all, which operators change while it runs.
+//! The cluster-wide scheduling policy, which operators can change at run time.
 
 use std::{fmt, str::FromStr};
 
@@ -10,55 +10,54 @@ use crate::model::Millis;
 pub struct Policy {
     pub order: QueueOrder,
     pub placement: PlacementRule,
-    /// Under [`QueueOrder::Priority`]: so much waiting is worth one point of priority. `None`: a job of higher priority
-    /// goes first however long others have waited.
+    /// With [`QueueOrder::Priority`], the waiting time that earns a job one priority point. `None` disables ageing.
     pub ageing: Option<Millis>,
-    /// How often one task may be stopped to make room for others; 0: nobody is.
+    /// Maximum number of preemptions per task. 0 disables preemption.
     pub preemptions: u32,
 }
 
-/// Who goes first. Queues of higher priority do so under every order.
+/// The order in which waiting jobs are scheduled. Queue priority always takes precedence.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum QueueOrder {
-    /// Whoever was submitted first.
+    /// Jobs are scheduled in submission order.
     Fifo,
     #[default]
     Priority,
-    /// Dominant resource fairness: the queue, and in it the user, that holds the least of what it holds most of.
+    /// Dominant resource fairness: the queue, and then the user, with the smallest dominant share goes first.
     Drf,
-    /// Shortest remaining service first, by time limits.
+    /// Shortest remaining service first, estimated from time limits.
     Srsf,
-    /// Least attained service first, where run times are not known.
+    /// Least attained service first, for jobs with unknown run times.
     Las,
 }
 
-/// Which worker, and which of its GPUs, among those with room.
+/// The rule for choosing among the workers and GPUs that can fit a task.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum PlacementRule {
-    /// The worker that joined first.
+    /// Prefers the worker that registered first.
     FirstFit,
-    /// Where the least is left over.
+    /// Prefers the worker with the least capacity left after the placement.
     #[default]
     BestFit,
-    /// The worker that is fullest already, so that others stay empty.
+    /// Prefers the most loaded worker, to keep other workers empty.
     BinPack,
-    /// The emptiest worker.
+    /// Prefers the least loaded worker.
     Spread,
-    /// Where the VRAM that is measured to be free fits best.
+    /// Prefers the best fit by measured free VRAM.
     MemoryAware,
-    /// The best-connected GPUs, and of these the ones that leave the best for others.
+    /// Prefers the best-connected GPUs. Ties go to the set that leaves the best-connected GPUs free.
     TopologyAware,
-    /// Where what is left stays useful for what is usually asked.
+    /// Prefers the placement whose leftover capacity is most usable for typical requests.
     Fragmentation,
 }
 
-/// Why a text names no policy.
+/// An error from parsing a scheduling policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` is not {expected}")]
 pub struct ParsePolicyError {
@@ -122,12 +121,12 @@ impl PlacementRule {
 }
 
 impl Policy {
-    /// This policy with what `text` names changed: an order (`drf`), a placement (`topology-aware`), both (`drf,
-    /// bin-pack`), or a scheduler of the original DRIGS (`MemoryAwareScheduler`). Gangs start whole or not at all under
-    /// every policy, so `gang(best-fit)` says no more than `best-fit`.
+    /// Returns the policy updated from `text`: a queue order (`drf`), a placement rule (`topology-aware`), both (`drf,
+    /// bin-pack`), or a DRIGS 0.1 scheduler name (`MemoryAwareScheduler`). Gang scheduling is always on, so `gang(best-fit)`
+    /// equals `best-fit`.
     ///
     /// # Errors
-    /// A word names neither, or two of them name the same kind.
+    /// A name is unknown, or `text` contains two orders or two placement rules.
     pub fn with(self, text: &str) -> Result<Policy, ParsePolicyError> {
         let refuse = |expected| ParsePolicyError { text: text.to_owned(), expected };
         let (mut order, mut placement) = (None, None);
@@ -142,7 +141,7 @@ impl Policy {
                 _ => return Err(refuse(all_names())),
             };
             if let Some(kind) = earlier {
-                return Err(refuse(format!("one policy: it names two {kind}")));
+                return Err(refuse(format!("a valid policy: it contains two {kind}")));
             }
         }
         Ok(Policy {
@@ -153,7 +152,7 @@ impl Policy {
     }
 }
 
-/// `gang(x)` is `x`; nothing where only `gang` is said.
+/// Unwraps the policy name `gang(x)` to `x`. Returns `None` for a bare `gang`.
 fn inside_gang(word: &str) -> Option<&str> {
     let plain = plain(word);
     if plain == "gang" {
@@ -165,7 +164,7 @@ fn inside_gang(word: &str) -> Option<&str> {
     }
 }
 
-/// `BIN_PACK`, `BinPackScheduler` and `bin-pack` are the same word.
+/// Normalizes a policy name, so that `BIN_PACK`, `BinPackScheduler` and `bin-pack` are equal.
 fn plain(word: &str) -> String {
     let word = word.trim_end_matches("Scheduler").trim_end_matches("Policy");
     word.chars().filter(|it| !matches!(it, '-' | '_')).collect::<String>().to_ascii_lowercase()
@@ -193,7 +192,7 @@ impl FromStr for PlacementRule {
 
     fn from_str(text: &str) -> Result<Self, ParsePolicyError> {
         let found = PlacementRule::ALL.into_iter().find(|it| plain(it.as_str()) == plain(text));
-        // The original's name for the emptiest worker.
+        // DRIGS 0.1 calls `spread` worst-fit.
         let found = found.or((plain(text) == "worstfit").then_some(PlacementRule::Spread));
         let names = PlacementRule::ALL.map(PlacementRule::as_str).join(", ");
         let expected = format!("a placement ({names})");
@@ -201,7 +200,7 @@ impl FromStr for PlacementRule {
     }
 }
 
-/// `priority best-fit, ageing 10m, preemptions 3`
+/// Formats a policy like `priority best-fit, ageing 10m, preemptions 3`.
 impl fmt::Display for Policy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Policy { order, placement, ageing, preemptions } = self;

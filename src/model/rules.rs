@@ -1,4 +1,4 @@
-//! What operators lay down for the whole cluster, beside its queues.
+//! Cluster-wide settings: the scheduling policy, user quotas and reservations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,23 +10,23 @@ use crate::model::{Policy, Timestamp, UserName, WorkerId};
 pub struct Rules {
     #[serde(default)]
     pub policy: Policy,
-    /// By user; the others have the default.
+    /// Per-user quotas. Unlisted users get the default.
     #[serde(default)]
     pub users: BTreeMap<UserName, UserRule>,
     #[serde(default)]
     pub bookings: BTreeMap<String, Booking>,
 }
 
-/// What one user may have.
+/// One user's GPU quota and fair-share weight.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserRule {
-    /// How many GPUs the user's running tasks may hold together, in all queues.
+    /// Maximum number of GPUs allocated to the user, across all queues.
     pub max_gpus: Option<u32>,
-    /// The user's share beside others under a fair order; 1 to 1,000,000.
+    /// The user's fair-share weight, from 1 to 1,000,000.
     pub weight: u32,
 }
 
-/// An advance reservation: workers that only some may use for a while.
+/// An advance reservation: only the listed users can use the workers during the period.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Booking {
     pub workers: BTreeSet<WorkerId>,
@@ -35,7 +35,7 @@ pub struct Booking {
     pub until: Timestamp,
 }
 
-/// One change of the rules.
+/// A change to the policy, a user quota or a reservation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RuleChange {
     Policy(Policy),
@@ -47,7 +47,7 @@ pub enum RuleChange {
         name: String,
         booking: Booking,
     },
-    /// Gives a booking up before its end.
+    /// Deletes a reservation.
     Unbook {
         name: String,
     },
@@ -64,7 +64,7 @@ impl Rules {
         self.users.get(user).cloned().unwrap_or_default()
     }
 
-    /// Another booking that keeps somebody out whom `booking` is for, with who that is.
+    /// Finds an overlapping reservation that excludes one of this reservation's users. Also returns that user.
     pub fn in_the_way(&self, name: &str, booking: &Booking) -> Option<(&str, &Booking, UserName)> {
         let overlaps = |other: &Booking| {
             other.from < booking.until
@@ -79,7 +79,7 @@ impl Rules {
         in_the_way.next()
     }
 
-    /// When `user` has to be gone from `worker`, by what is booked from `now` on. `None`: nothing is.
+    /// Returns the name and start of the earliest unexpired reservation that excludes `user` from `worker`.
     pub fn booked_from(
         &self,
         worker: WorkerId,

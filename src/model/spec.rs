@@ -1,4 +1,4 @@
-//! What a user asks for. Complete and checked: every default is filled in before a spec enters the log.
+//! Job specs. Defaults are filled in and the spec is validated before it enters the Raft log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,14 +8,14 @@ use crate::model::{
     Bytes, ComputeCapability, Files, Gpu, IndexSet, JobId, MilliCpus, Millis, QueueName, Timestamp,
 };
 
-/// There may be millions of them, so what few have is boxed.
+/// A complete job specification. Rarely used fields are boxed, because millions of specs can be in memory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSpec {
     pub name: String,
     pub queue: QueueName,
-    /// 0 to 1,000,000; higher goes first.
+    /// Job priority from 0 to 1,000,000. Higher priorities run first.
     pub priority: u32,
-    /// What each node of the layout needs.
+    /// Resources requested per node.
     pub request: Request,
     pub layout: Layout,
     pub backend: Backend,
@@ -32,21 +32,21 @@ pub struct JobSpec {
     pub array: Option<Box<Array>>,
     pub dependencies: Vec<Dependency>,
     pub begin: Option<Timestamp>,
-    /// `None` leaves it to the worker: 75 minutes on standing machines, two minutes on ephemeral ones.
+    /// How long a task keeps running without a controller. Defaults to 75 minutes, or two minutes on ephemeral workers.
     pub lost_after: Option<LostAfter>,
-    /// Submitted on hold.
+    /// Whether the job was submitted on hold.
     pub held: bool,
-    /// Only workers that carry all of these labels.
+    /// Labels that a worker must have to run the job.
     pub labels: BTreeMap<String, String>,
-    /// It may be stopped to make room, and goes on later.
+    /// Whether the job can be preempted and requeued.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub preemptible: bool,
-    /// It runs in a copy of them.
+    /// Uploaded files. The job runs in a copy of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<Box<Files>>,
 }
 
-/// What one node must give.
+/// The resources that a job requests per node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Hash)]
 pub struct Request {
     pub cpus: MilliCpus,
@@ -57,26 +57,26 @@ pub struct Request {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Hash)]
 pub struct GpuRequest {
     pub count: u32,
-    /// Declared VRAM of each: the least a GPU must have, and with `sharing` what is taken of it.
+    /// Minimum VRAM per GPU. With `sharing`, the amount of VRAM to allocate.
     pub memory: Option<Bytes>,
-    /// Others may use the same GPU beside it.
+    /// Whether other jobs can use the same GPU.
     pub sharing: bool,
-    /// Part of the model's name, without regard to case.
+    /// A case-insensitive substring of the GPU model name.
     pub model: Option<String>,
     pub min_compute_capability: Option<ComputeCapability>,
-    /// Asks for well-connected GPUs.
+    /// Whether to prefer GPUs with fast interconnects.
     pub topology_aware: bool,
 }
 
-/// How an attempt spreads over workers.
+/// The distribution of an attempt over workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Hash)]
 #[serde(rename_all = "snake_case")]
 pub enum Layout {
-    /// On one worker.
+    /// The attempt runs on one worker.
     Single,
-    /// On exactly so many workers, each giving the whole request.
+    /// The attempt runs on exactly this many workers, each of which provides the full request.
     Nodes(u32),
-    /// The request's GPUs anywhere within one reachability group.
+    /// The requested GPUs are spread over any workers that can reach each other.
     Anywhere,
 }
 
@@ -91,19 +91,19 @@ pub enum Backend {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Container {
     pub image: String,
-    /// Host path → path in the container.
+    /// Bind mounts, from host path to container path.
     pub volumes: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub pull: Pull,
-    /// How much `/dev/shm` may hold, unless the worker decides.
+    /// Size of `/dev/shm`. `None` uses the worker's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shm_size: Option<Bytes>,
-    /// By Docker's names, such as `memlock`; -1 is no limit.
+    /// Resource limits by their Docker names, such as `memlock`. -1 means unlimited.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ulimits: BTreeMap<String, i64>,
 }
 
-/// When a worker fetches an image.
+/// The image pull policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Pull {
@@ -117,17 +117,17 @@ pub enum Pull {
 pub struct Distribution {
     pub mode: String,
     pub world_size: u32,
-    /// Where rank 0 is met; chosen for each attempt unless said.
+    /// The rendezvous address of rank 0. Chosen per attempt by default.
     pub master_addr: Option<String>,
     pub master_port: Option<u16>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub launcher: Launcher,
-    /// It is ended once no rank has printed anything for so long.
+    /// Stops the attempt if no rank writes output for this long.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stall_after: Option<Millis>,
 }
 
-/// Who starts the ranks of a distributed job.
+/// The program that starts the ranks of a distributed job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Launcher {
@@ -140,29 +140,29 @@ pub enum Launcher {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     pub interval: Millis,
-    /// Where the job keeps them. Each task of an array has a directory of its own in there.
+    /// The checkpoint directory. Each array task gets its own subdirectory.
     pub dir: Option<String>,
-    /// What asks for one before the job has to end.
+    /// The signal that requests a checkpoint before the job is stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notice: Option<Notice>,
 }
 
-/// A signal ahead of the one that asks a job to end.
+/// A checkpoint signal, sent some time before the stop signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notice {
     pub signal: i32,
-    /// How long before that one.
+    /// Time from the checkpoint signal to the stop signal.
     pub before: Millis,
 }
 
-/// How often, and after which ends, a task is tried again. Ends that are the cluster's fault are retried anyway.
+/// A job's retry policy. Failures caused by the cluster are retried regardless.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retry {
-    /// 0 to 100.
+    /// Maximum number of retries per task, from 0 to 100.
     pub max: u32,
-    /// Empty: after every failure, but not after a limit of VRAM, which the same request meets again.
+    /// The failures to retry. If empty, all are retried except `VRAM_LIMIT`, which the same request would hit again.
     pub on: BTreeSet<RetryCause>,
-    /// What a task asks for that has run out of VRAM, in percent of what it had. Then it is retried whatever `on` says.
+    /// If set, a task that runs out of VRAM is retried with this percentage of its previous VRAM, regardless of `on`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vram_percent: Option<u32>,
 }
@@ -170,11 +170,11 @@ pub struct Retry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RetryCause {
-    /// Any exit code but 0.
+    /// The task exited with a non-zero code.
     Failure,
     ExitCode(i32),
     Signal,
-    /// Of either kind.
+    /// The task ran out of host memory or VRAM.
     OutOfMemory,
     Timeout,
     StartFailed,
@@ -183,19 +183,19 @@ pub enum RetryCause {
     VramLimit,
 }
 
-/// How a running task is asked to end.
+/// The signal and grace period for stopping a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stop {
-    /// A signal number; 15 (SIGTERM) unless said otherwise.
+    /// The stop signal's number. Defaults to 15 (SIGTERM).
     pub signal: i32,
-    /// From the signal to SIGKILL.
+    /// Time from the stop signal to SIGKILL.
     pub grace: Millis,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Array {
     pub indices: IndexSet,
-    /// How many of its tasks may run at one time.
+    /// Maximum number of array tasks that run concurrently.
     pub max_running: Option<u32>,
 }
 
@@ -208,39 +208,39 @@ pub struct Dependency {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DependencyKind {
-    /// Every task of it completed.
+    /// All tasks of the other job succeeded.
     AfterOk,
-    /// It is over, however it ended.
+    /// The other job finished, with any outcome.
     AfterAny,
-    /// At least one task of it failed or was cancelled.
+    /// At least one task of the other job failed or was cancelled.
     AfterNotOk,
 }
 
-/// For how long an attempt runs on while its worker hears from no leader.
+/// How long an attempt keeps running while its worker cannot reach a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LostAfter {
     After(Millis),
-    /// Without limit: only the worker's own word, or `drigs worker forget`, ends it.
+    /// No limit. The attempt counts as running until the worker reports its end or an operator runs `drigs worker forget`.
     Keep,
 }
 
 impl LostAfter {
-    /// The most that passes, once an attempt has run on for as long as it may, between the signal and the kill. What its
-    /// spec grants for other stops may be hours; here somebody waits for certainty.
+    /// Maximum time from the stop signal to SIGKILL once `lost_after` has expired. The job's own grace period can be hours, which
+    /// is too long here: the controller must wait for it before starting a replacement.
     pub const GRACE: Millis = Millis::from_secs(5);
 }
 
 impl JobSpec {
-    /// The most tasks that one array may have.
+    /// Maximum number of tasks in a job array.
     pub const MAX_TASKS: u64 = 1_000_000;
-    /// The most ranges that its indices may fall into: every event of a job writes them all.
+    /// Maximum number of index ranges in a job array. Every update of the job writes all ranges.
     pub const MAX_RANGES: usize = 1_000;
     pub const MAX_PRIORITY: u32 = 1_000_000;
     pub const DEFAULT_GRACE: Millis = Millis::from_secs(30);
     pub const SIGTERM: i32 = 15;
 
-    /// The indices of all its tasks.
+    /// Returns the indices of all the job's tasks.
     pub fn indices(&self) -> IndexSet {
         match &self.array {
             Some(array) => array.indices.clone(),
@@ -248,20 +248,20 @@ impl JobSpec {
         }
     }
 
-    /// What it may take to make room: the time for a checkpoint, and that for the end.
+    /// Returns the longest time that stopping a task takes: the checkpoint lead time plus the grace period.
     pub fn time_to_leave(&self) -> Millis {
         let notice = self.checkpoint.as_ref().and_then(|it| it.notice);
         notice.map_or(Millis(0), |notice| notice.before) + self.stop.grace
     }
 
-    /// Without what is in its files.
+    /// Returns a copy of the spec without the contents of its uploaded files.
     pub fn described(&self) -> JobSpec {
         let mut spec = self.clone();
         spec.files.iter_mut().for_each(|files| files.packed = None);
         spec
     }
 
-    /// Whether it runs in containers: to plain processes an image means nothing.
+    /// Whether the job runs in containers. The native backend ignores the image.
     pub fn is_contained(&self) -> bool {
         match self.backend {
             Backend::Native => false,
@@ -269,17 +269,17 @@ impl JobSpec {
         }
     }
 
-    /// Who starts its ranks, if it has any.
+    /// Returns the launcher that starts the job's ranks.
     pub fn launcher(&self) -> Launcher {
         self.distribution.as_ref().map(|it| it.launcher).unwrap_or_default()
     }
 
-    /// How many tasks it has.
+    /// Returns the number of tasks in the job.
     pub fn tasks(&self) -> u64 {
         self.array.as_ref().map_or(1, |array| array.indices.len())
     }
 
-    /// How many ranks one attempt has, on all of its workers together.
+    /// Returns the number of ranks of one attempt, across all workers.
     pub fn world_size(&self) -> u32 {
         let (nodes, gpus) = (self.nodes().max(1), self.request.gpus.count);
         match (&self.distribution, self.backend, self.layout) {
@@ -290,7 +290,7 @@ impl JobSpec {
         }
     }
 
-    /// How many workers one attempt needs at least.
+    /// Returns the minimum number of workers that one attempt needs.
     pub fn nodes(&self) -> u32 {
         match self.layout {
             Layout::Single | Layout::Anywhere => 1,
@@ -311,7 +311,7 @@ impl Default for Stop {
     }
 }
 
-/// A minimal spec: what is not said here is what a user gets who says nothing.
+/// A job that runs `true`, with the default value for every optional setting.
 impl Default for JobSpec {
     fn default() -> Self {
         JobSpec {
@@ -348,7 +348,7 @@ impl GpuRequest {
         if self.sharing { total } else { Gpu::advertised_size(total) }
     }
 
-    /// Whether `gpu` is of the kind asked for, with VRAM enough.
+    /// Whether `gpu` has the requested VRAM, model and compute capability.
     pub fn suits(&self, gpu: &Gpu) -> bool {
         gpu.memory > Bytes(0)
             && self.memory.is_none_or(|memory| memory <= self.largest_on(gpu.memory))
@@ -369,7 +369,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl Container {
-    /// Whether it says more than an image and what is seen in it.
+    /// Whether a pull policy, `/dev/shm` size or ulimit is set.
     pub fn is_tuned(&self) -> bool {
         self.pull != Pull::default() || self.shm_size.is_some() || !self.ulimits.is_empty()
     }

@@ -1,4 +1,4 @@
-//! What lets people and workers in, beside the cluster's own secret. Of a token only its hash is ever kept.
+//! Access tokens for users and workers. Only a token's hash is stored.
 
 use std::{fmt, str::FromStr};
 
@@ -7,18 +7,18 @@ use uuid::Uuid;
 
 use crate::model::{Millis, ParseIdError, Timestamp, TokenName, UserName};
 
-/// What a person may do; each may do what the ones before it may.
+/// A user's role. Each role includes the permissions of the roles before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Sees everything, and changes nothing.
+    /// A viewer has read-only access.
     Viewer,
-    /// Submits jobs, and acts on those.
+    /// A user can submit jobs and manage their own jobs.
     User,
     Admin,
 }
 
-/// Whom a token lets in.
+/// The identity and permissions that a token grants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Grant {
@@ -26,12 +26,12 @@ pub enum Grant {
         user: UserName,
         role: Role,
     },
-    /// New workers, each of which gets a token of its own in exchange.
+    /// A join token, which each new worker exchanges for its own token.
     Join {
-        /// How many more; `None` for any number.
+        /// Number of remaining uses, or `None` for unlimited.
         uses: Option<u32>,
     },
-    /// The worker with this identity, and no other.
+    /// A token that is valid only for the worker with this UUID.
     Worker {
         uuid: Uuid,
     },
@@ -45,7 +45,7 @@ pub struct Token {
     pub expires_at: Option<Timestamp>,
 }
 
-/// One change of who is let in.
+/// A change to the set of access tokens.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TokenChange {
     Create {
@@ -57,7 +57,7 @@ pub enum TokenChange {
     Revoke {
         name: TokenName,
     },
-    /// Whoever had the token `by` exchanges it for one of this worker's own.
+    /// Exchanges the join token `by` for a worker token.
     Enrol {
         by: TokenName,
         worker: Uuid,
@@ -65,7 +65,7 @@ pub enum TokenChange {
     },
 }
 
-/// Compares in constant time, so that a guess learns nothing from how long its refusal took.
+/// A token's hash. Compared in constant time to prevent timing attacks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct TokenHash(blake3::Hash);
 
@@ -78,12 +78,12 @@ impl Token {
 }
 
 impl TokenName {
-    /// The whole token, which says its name so that the row is found without a search for its secret.
+    /// Builds the token string. It includes the name, so the token's row can be found without searching by secret.
     pub fn token(&self, secret: [u8; 32]) -> String {
         format!("{PREFIX}{self}_{}", blake3::Hash::from_bytes(secret).to_hex())
     }
 
-    /// Whose name a token says; `None` where it does not look like one.
+    /// Extracts the name from a token string. Returns `None` if the format is wrong.
     pub fn of(token: &str) -> Option<TokenName> {
         let (name, _secret) = token.strip_prefix(PREFIX)?.rsplit_once('_')?;
         Some(TokenName::from(name))

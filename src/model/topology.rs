@@ -1,4 +1,4 @@
-//! How the GPUs of one machine are connected, as `nvidia-smi topo -m` tells it.
+//! The GPU interconnect topology of one machine, as reported by `nvidia-smi topo -m`.
 
 use std::{fmt, num::NonZeroU8, str::FromStr};
 
@@ -6,15 +6,15 @@ use serde::{Deserialize, Serialize};
 
 /// The link between every two GPUs of a machine. GPUs are counted from 0, in the order of `nvidia-smi`.
 ///
-/// As text it is a mileage chart: a line for each GPU but the first, with its links to those before it.
+/// The text form is a lower triangular matrix: one line per GPU after the first, with its links to the preceding GPUs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Topology {
-    /// Only what lies below the diagonal, so that a link cannot differ between its two ends.
+    /// The lower triangle of the link matrix, which makes links symmetric by construction.
     rows: Vec<Vec<Link>>,
 }
 
-/// What lies between two GPUs, the slowest first. Words and meanings are those of `nvidia-smi topo -m`.
+/// The link between two GPUs, slowest first. Names and meanings follow `nvidia-smi topo -m`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Link {
     /// The interconnect between NUMA nodes.
@@ -27,28 +27,27 @@ pub enum Link {
     Pxb,
     /// At most one PCIe bridge.
     Pix,
-    /// So many NVLinks, bonded.
+    /// A bond of this many NVLinks.
     Nv(NonZeroU8),
 }
 
-/// Why a text is not a topology: where, what is wrong and what would be right.
+/// An error from parsing a GPU topology.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {problem}")]
 pub struct ParseTopologyError {
-    /// Counted from 1.
+    /// The line of the error, counted from 1.
     pub line: usize,
     pub problem: String,
 }
 
 impl Topology {
-    /// A set of GPUs fits in the bits of a `u64`.
+    /// Maximum number of GPUs per machine, so that a set of GPUs fits in a `u64`.
     pub const MAX_GPUS: usize = 64;
 
-    /// Reads what `nvidia-smi topo -m` prints, whatever stands around the matrix. Network cards and affinities are
-    /// passed over.
+    /// Parses the output of `nvidia-smi topo -m`, ignoring network cards, affinities and surrounding text.
     ///
     /// # Errors
-    /// There is no matrix of GPUs, or it is not square, not symmetric, or has a word in it that is no link.
+    /// The GPU matrix is missing, not square or not symmetric, or contains an unknown link type.
     pub fn from_nvidia_smi(text: &str) -> Result<Topology, ParseTopologyError> {
         let text = without_escapes(text);
         let mut lines = (1..)
@@ -56,29 +55,32 @@ impl Topology {
             .map(|(line, text)| (line, text.split_whitespace().collect::<Vec<_>>()))
             .filter(|(_, words)| words.first().is_some_and(|word| is_gpu(word)));
         let Some((header, columns)) = lines.next() else {
-            return wrong(1, "no GPU in this text; all that `nvidia-smi topo -m` prints is needed");
+            return wrong(
+                1,
+                "no GPU matrix found; provide the full output of `nvidia-smi topo -m`",
+            );
         };
         let mut matrix = Matrix::new(header, &columns)?;
         for (line, words) in lines {
             matrix.add_row(line, &words)?;
         }
         match matrix.next_gpu() {
-            Some(gpu) => wrong(header, format!("{gpu} has a column but no row; it needs both")),
+            Some(gpu) => wrong(header, format!("{gpu} has a column but no row")),
             None => Ok(matrix.into_topology()),
         }
     }
 
-    /// How many there are.
+    /// Returns the number of GPUs.
     pub fn gpus(&self) -> usize {
         self.rows.len()
     }
 
-    /// `None` between a GPU and itself.
+    /// Returns the link between two GPUs, or `None` if the indices are equal or out of range.
     pub fn link(&self, one: usize, other: usize) -> Option<Link> {
         self.rows.get(one.max(other))?.get(one.min(other)).copied()
     }
 
-    /// Each link once.
+    /// Returns the link of every pair of GPUs, once per pair.
     pub fn links(&self) -> impl Iterator<Item = Link> + '_ {
         self.rows.iter().flatten().copied()
     }
@@ -97,7 +99,7 @@ impl fmt::Display for Topology {
 impl FromStr for Topology {
     type Err = ParseTopologyError;
 
-    /// Reads what `Display` writes. The empty text is a machine with one GPU.
+    /// Parses a topology in its `Display` format. An empty string is a machine with one GPU.
     fn from_str(text: &str) -> Result<Self, ParseTopologyError> {
         let mut rows = vec![Vec::new()];
         for (line, words) in (1..).zip(text.lines()) {
@@ -107,7 +109,7 @@ impl FromStr for Topology {
                 .collect::<Result<_, _>>()?;
             if row.len() != line {
                 let found = row.len();
-                return wrong(line, format!("{found} instead of {line} links for GPU{line}"));
+                return wrong(line, format!("expected {line} links for GPU{line}, found {found}"));
             }
             rows.push(row);
         }
@@ -143,17 +145,17 @@ impl fmt::Display for Link {
     }
 }
 
-/// What was read of the output of `nvidia-smi`: the names of its GPU columns, and as many of their rows as were seen.
+/// A partially parsed `nvidia-smi` matrix: the GPU column names and the rows read so far.
 struct Matrix<'a> {
     gpus: &'a [&'a str],
-    /// `None` between a GPU and itself.
+    /// The links of each GPU. The diagonal is `None`.
     rows: Vec<Vec<Option<Link>>>,
 }
 
 impl<'a> Matrix<'a> {
     fn new(line: usize, columns: &'a [&'a str]) -> Result<Self, ParseTopologyError> {
         if columns.get(1) == Some(&"X") {
-            return wrong(line, "a row without a header; `GPU0 GPU1 …` belongs above it");
+            return wrong(line, "the header line `GPU0 GPU1 …` is missing");
         }
         let gpus = columns.iter().take_while(|word| is_gpu(word)).count();
         check_size(line, gpus)?;
@@ -169,7 +171,7 @@ impl<'a> Matrix<'a> {
         self.check_name(line, name)?;
         let Some(links) = words.get(1..=size) else {
             let found = words.len() - 1;
-            return wrong(line, format!("{found} instead of {size} links for {name}"));
+            return wrong(line, format!("expected {size} links for {name}, found {found}"));
         };
         let row = links.iter().map(|word| match *word {
             "X" => Ok(None),
@@ -185,10 +187,10 @@ impl<'a> Matrix<'a> {
         match self.next_gpu() {
             Some(next) if next == name => Ok(()),
             _ if self.gpus[..self.rows.len()].contains(&name) => {
-                wrong(line, format!("a second row for {name}; each GPU has one"))
+                wrong(line, format!("duplicate row for {name}"))
             }
-            Some(next) => wrong(line, format!("a row for {name}; that of {next} belongs here")),
-            None => wrong(line, format!("a row for {name}, which has no column; it needs both")),
+            Some(next) => wrong(line, format!("expected the row of {next}, found {name}")),
+            None => wrong(line, format!("{name} has a row but no column")),
         }
     }
 
@@ -200,13 +202,16 @@ impl<'a> Matrix<'a> {
             if link.is_none() != (this == other) {
                 return wrong(
                     line,
-                    format!("{from} to {to} is {found}; X is for a GPU and itself"),
+                    format!("{from} to {to} is {found}; X must mark exactly the diagonal"),
                 );
             }
             let back = self.rows.get(other).map_or(link, |row| &row[this]);
             if back != link {
                 let back = show(back);
-                return wrong(line, format!("{from} to {to} is {found}, but {back} the other way"));
+                return wrong(
+                    line,
+                    format!("{from} to {to} is {found}, but the reverse is {back}"),
+                );
             }
         }
         Ok(())
@@ -219,7 +224,7 @@ impl<'a> Matrix<'a> {
     }
 }
 
-/// `nvidia-smi` underlines its header, even for a reader that is a program. An escape ends with its first letter.
+/// Removes ANSI escapes, each up to its first letter. `nvidia-smi` underlines its header even when piped.
 fn without_escapes(text: &str) -> String {
     let mut parts = text.split('\x1b');
     let mut plain = String::from(parts.next().unwrap_or_default());
@@ -235,7 +240,7 @@ fn is_gpu(word: &str) -> bool {
 
 fn read_link(line: usize, word: &str) -> Result<Link, ParseTopologyError> {
     match word {
-        // Old drivers say SOC.
+        // Old drivers print SOC instead of SYS.
         "SYS" | "SOC" => Ok(Link::Sys),
         "NODE" => Ok(Link::Node),
         "PHB" => Ok(Link::Phb),
@@ -245,7 +250,9 @@ fn read_link(line: usize, word: &str) -> Result<Link, ParseTopologyError> {
             Some(count) => Ok(Link::Nv(count)),
             None => wrong(
                 line,
-                format!("`{word}` is no link; NV1, NV2, …, PIX, PXB, PHB, NODE, SYS are"),
+                format!(
+                    "unknown link type `{word}`; expected NV1, NV2, …, PIX, PXB, PHB, NODE or SYS"
+                ),
             ),
         },
     }
@@ -253,7 +260,7 @@ fn read_link(line: usize, word: &str) -> Result<Link, ParseTopologyError> {
 
 fn check_size(line: usize, gpus: usize) -> Result<(), ParseTopologyError> {
     match gpus > Topology::MAX_GPUS {
-        true => wrong(line, format!("{gpus} GPUs; at most {} can be handled", Topology::MAX_GPUS)),
+        true => wrong(line, format!("{gpus} GPUs exceed the limit of {}", Topology::MAX_GPUS)),
         false => Ok(()),
     }
 }
@@ -274,7 +281,7 @@ mod tests {
 
     use super::{Link, Topology};
 
-    /// Reads a matrix, or says why it is none.
+    /// Parses `nvidia-smi` output and compares the topology or the error.
     #[track_caller]
     fn check(text: &str, expected: Expect) {
         expected.assert_eq(&match Topology::from_nvidia_smi(text) {

@@ -1,4 +1,4 @@
-//! Quantities, each with its unit in its type, and how people write them.
+//! Typed quantities (times, sizes and CPUs), with parsing and formatting.
 
 use std::{
     fmt,
@@ -8,14 +8,14 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-/// Milliseconds since the Unix epoch, stamped by whoever proposes a command.
+/// A point in time, in milliseconds since the Unix epoch.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(transparent)]
 pub struct Timestamp(pub u64);
 
-/// A length of time in milliseconds.
+/// A duration in milliseconds.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -35,7 +35,7 @@ pub struct Bytes(pub u64);
 #[serde(transparent)]
 pub struct MilliCpus(pub u64);
 
-/// Why a text is not a quantity, and what would be one.
+/// An error from parsing a quantity, with the expected format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` is not {expected}")]
 pub struct ParseUnitError {
@@ -44,7 +44,7 @@ pub struct ParseUnitError {
 }
 
 impl Timestamp {
-    /// How long ago `earlier` was; zero when it lies ahead.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     pub fn since(self, earlier: Timestamp) -> Millis {
         Millis(self.0.saturating_sub(earlier.0))
     }
@@ -71,15 +71,15 @@ impl Millis {
         Duration::from_millis(self.0)
     }
 
-    /// Reads `90`, `90s`, `1.5h`, `2h30m`, `2 hours`, `500ms`, and Slurm's `minutes`-first clock forms `1:30:00`, `30:00`,
-    /// `1-12`, `1-12:30`. A bare number means `bare` of these.
+    /// Parses a duration: `90s`, `1.5h`, `2h30m`, `2 hours`, `500ms`, or Slurm's `1:30:00`, `30:00`, `1-12` and `1-12:30`. A
+    /// number without a unit is multiplied by `default_unit`.
     ///
     /// # Errors
-    /// The text is none of these, or exceeds ten years.
+    /// The format is invalid, or the duration exceeds ten years.
     pub fn parse(text: &str, bare: Millis) -> Result<Millis, ParseUnitError> {
         let fault = || ParseUnitError {
             text: text.to_owned(),
-            expected: "a length of time (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)",
+            expected: "a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)",
         };
         let parsed =
             if text.contains([':', '-']) { parse_clock(text) } else { parse_suffixed(text, bare) };
@@ -91,7 +91,7 @@ impl Millis {
     }
 }
 
-/// `[days-]hours:minutes[:seconds]` with days, `minutes:seconds` without hours, as Slurm reads them.
+/// Parses Slurm's `days-hours[:minutes[:seconds]]` and `[hours:]minutes:seconds` into milliseconds.
 fn parse_clock(text: &str) -> Option<f64> {
     let (days, clock) = match text.split_once('-') {
         Some((days, clock)) => (Some(days.parse::<u32>().ok()?), clock),
@@ -139,7 +139,7 @@ fn parse_suffixed(text: &str, bare: Millis) -> Option<f64> {
 }
 
 impl fmt::Display for Millis {
-    /// The two largest units: `2d4h`, `1h30m`, `12s`, `350ms`.
+    /// Formats a duration with its two largest units: `2d4h`, `1h30m`, `12s`, `350ms`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = self.0 / 1000;
         let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
@@ -173,10 +173,11 @@ impl Bytes {
         Bytes(gib << 30)
     }
 
-    /// Reads `16GB`, `16G`, `16GiB`, `16Gi`, `1.6e10`, `1.5T`, `512M`: every multiple is of 1024. A bare number means `bare` of these.
+    /// Parses a size such as `16GB`, `16G`, `16GiB`, `16Gi`, `1.6e10` or `1.5T`. All units are powers of 1024. A number without a
+    /// unit is multiplied by `default_unit`.
     ///
     /// # Errors
-    /// The text is none of these, or exceeds an exbibyte.
+    /// The format is invalid, or the size exceeds 1 EiB.
     pub fn parse(text: &str, bare: Bytes) -> Result<Bytes, ParseUnitError> {
         let fault = || ParseUnitError {
             text: text.to_owned(),
@@ -234,7 +235,7 @@ impl fmt::Display for MilliCpus {
     }
 }
 
-/// `1 GPU`, `2 GPUs`, `1.5 CPUs`.
+/// Formats a count with its noun in singular or plural: `1 GPU`, `2 GPUs`, `1.5 CPUs`.
 pub fn counted(count: impl fmt::Display, one: &str) -> String {
     let count = count.to_string();
     match (count.as_str(), one) {
@@ -260,7 +261,7 @@ macro_rules! arithmetic {
             }
         }
 
-        /// Saturates at zero: what is left is never negative.
+        /// Subtraction saturates at zero.
         impl Sub for $name {
             type Output = $name;
 

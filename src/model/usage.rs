@@ -1,4 +1,4 @@
-//! Who held how much, and for how long.
+//! Usage accounting: GPU and CPU hours in 15-minute buckets.
 
 use std::ops::AddAssign;
 
@@ -6,67 +6,67 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::model::{Millis, QueueName, Timestamp, UserName};
 
-/// On whose account something is, and when it was.
+/// The key under which usage is recorded.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Account {
-    /// When the quarter of an hour began that it lies in. Everywhere on earth the days begin with one.
+    /// Start of the 15-minute bucket. Midnight is a bucket boundary in every time zone.
     pub quarter: Timestamp,
     pub user: UserName,
     pub queue: QueueName,
-    /// The job's.
+    /// The job's name.
     pub name: String,
 }
 
-/// What attempts held, in GPU hours and CPU hours: two GPUs for half an hour are one. A part of a GPU counts as that part.
+/// Resource usage in GPU hours and CPU hours. A share of a GPU counts proportionally.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Usage {
-    /// Those that ended, and those that run now.
+    /// Number of finished and running attempts.
     pub attempts: u64,
-    /// What was asked for, for as long as it was held.
+    /// Allocated GPU time.
     #[serde(serialize_with = "hours")]
     pub gpu_hours_asked: Millis,
-    /// The part of it in which the GPUs' drivers told how busy they were, …
+    /// The allocated GPU time for which utilization was measured.
     #[serde(serialize_with = "hours")]
     pub gpu_hours_measured: Millis,
-    /// … and the part of that in which they were busy.
+    /// The measured GPU time during which the GPUs were busy.
     #[serde(serialize_with = "hours")]
     pub gpu_hours_used: Millis,
-    /// What was asked for by attempts that were lost, or after which the task had to run again.
+    /// GPU time allocated to attempts that were lost or retried.
     #[serde(serialize_with = "hours")]
     pub gpu_hours_wasted: Millis,
-    /// For how long tasks waited for what they asked for.
+    /// Time spent waiting in the queue, multiplied by the requested GPUs.
     #[serde(serialize_with = "hours")]
     pub gpu_hours_waited: Millis,
     #[serde(serialize_with = "hours")]
     pub cpu_hours: Millis,
 }
 
-/// By what it is added up.
+/// The grouping of a usage report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UsageBy {
     #[default]
     User,
     Queue,
-    /// The jobs' names.
+    /// Groups usage by job name.
     Name,
 }
 
 const QUARTER: u64 = 15 * 60_000;
-/// Of what went on for longer than about a year only the last one is counted: a clock may have been far off.
+/// Only the last year of a longer interval is counted, because a clock may have been wrong.
 const MOST_QUARTERS: u64 = 4 * 24 * 366;
 
-/// The quarter of an hour that `at` lies in.
+/// Returns the start of the 15-minute bucket that contains `at`.
 pub fn quarter_of(at: Timestamp) -> Timestamp {
     Timestamp(at.0 - at.0 % QUARTER)
 }
 
-/// The first one that begins at `at` or later.
+/// Returns the start of the first 15-minute bucket at or after `at`.
 pub fn quarter_from(at: Timestamp) -> Timestamp {
     Timestamp(at.0.checked_next_multiple_of(QUARTER).unwrap_or(u64::MAX))
 }
 
-/// How much of the time between the two lies in which quarter of an hour.
+/// Splits an interval into 15-minute buckets. Yields each bucket's start and its overlap with the interval.
 pub fn quarters(from: Timestamp, to: Timestamp) -> impl Iterator<Item = (Timestamp, Millis)> {
     let mut at = from.0.max(to.0.saturating_sub(MOST_QUARTERS * QUARTER));
     std::iter::from_fn(move || {
@@ -99,7 +99,7 @@ impl AddAssign for Usage {
     }
 }
 
-/// To a third of a second.
+/// Serializes a duration as hours with four decimals.
 fn hours<S: Serializer>(length: &Millis, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_f64((length.0 as f64 / 360.0).round() / 10_000.0)
 }

@@ -4,22 +4,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::UserName;
 
-/// A named line with its own limits, weight and priority (what others call a partition).
+/// A job queue with its own limits, weight and priority, like a Slurm partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Queue {
-    /// Queues of higher priority are served first, whatever their jobs' own priorities.
+    /// Queues with higher priority are scheduled first, regardless of job priorities.
     pub priority: u32,
-    /// Its share beside other queues under a fair order; 1 to 1,000,000.
+    /// The queue's fair-share weight, from 1 to 1,000,000.
     pub weight: u32,
-    /// How many GPUs its running tasks may hold together.
+    /// Maximum number of GPUs allocated to the queue's tasks.
     pub max_gpus: Option<u32>,
-    /// So many GPUs are its own: while it holds fewer, it gets them back from whoever borrowed them, as far as those jobs
-    /// may be preempted. Others may use them until then.
+    /// Number of GPUs guaranteed to the queue. Other queues can borrow them, and the queue reclaims them from preemptible jobs.
     #[serde(default, skip_serializing_if = "is_none")]
     pub guaranteed_gpus: u32,
-    /// A closed queue takes no new jobs; what it has runs on.
+    /// Whether the queue accepts new jobs. Closing a queue does not affect its existing jobs.
     pub open: bool,
-    /// Whose jobs it takes; everybody's where none is named.
+    /// The users who can submit to the queue. Empty means everyone.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub users: BTreeSet<UserName>,
 }

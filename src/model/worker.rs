@@ -8,10 +8,10 @@ use crate::model::{
     topology::Topology,
 };
 
-/// A machine's agent, as the cluster knows it.
+/// A registered worker in the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Worker {
-    /// Made by the worker at its first start and kept in its data directory.
+    /// The worker's identity, generated at its first start and stored in its data directory.
     pub uuid: Uuid,
     pub name: WorkerName,
     pub epoch: Epoch,
@@ -21,23 +21,23 @@ pub struct Worker {
     pub memory: Bytes,
     pub gpus: Vec<Gpu>,
     pub labels: BTreeMap<String, String>,
-    /// What it can run; a job that needs more is never sent there.
+    /// The backends that the worker supports.
     pub backends: BTreeSet<Backend>,
-    /// Announced to come and go (a notebook, a spot machine).
+    /// Whether the worker can disappear at any time, like a notebook or a spot instance.
     pub ephemeral: bool,
     pub mode: Mode,
     pub link: Link,
     pub registered_at: Timestamp,
-    /// How its GPUs are connected, where it knows.
+    /// The worker's GPU interconnect topology, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topology: Option<Topology>,
-    /// When it goes away, where it has announced that.
+    /// The time at which the worker has announced that it will shut down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaves_at: Option<Timestamp>,
-    /// Not heard since the cluster was recovered or restored: what runs there, under whose orders, is not known.
+    /// Whether the worker is unreconciled: since the last recovery or restore, it has not confirmed which attempts it runs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub estranged: bool,
-    /// The longest lease by which any leader gave orders for what may run there. None at all before feature level 3.
+    /// The longest lease under which any leader assigned the worker's current attempts. Zero before feature level 3.
     #[serde(default, skip_serializing_if = "no_lease")]
     pub lease: Millis,
 }
@@ -46,46 +46,46 @@ fn no_lease(lease: &Millis) -> bool {
     lease.0 == 0
 }
 
-/// How a worker holds its jobs to what they asked for, as it says itself.
+/// The resource isolation that a worker reports for its jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confinement {
-    /// None gets more memory than it asked for.
+    /// Whether memory limits are enforced.
     pub memory: bool,
-    /// None gets less of the CPUs than it asked for, whatever others do.
+    /// Whether each job is guaranteed its requested CPU share.
     pub cpus: bool,
-    /// By what all processes of a job are found.
+    /// The mechanism that tracks a job's processes.
     pub how: String,
 }
 
-/// What the operator wants of it.
+/// A worker's scheduling mode, as set by an operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mode {
     Active,
-    /// What runs there may end; nothing new starts.
+    /// Running tasks continue, but the worker gets no new tasks.
     Draining {
         reason: String,
         since: Timestamp,
     },
 }
 
-/// Whether a leader hears from it.
+/// The state of a worker's connection to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Link {
     Connected,
-    /// Its lease ran out. Its attempts may still run: nothing is decided from silence alone.
+    /// The worker is unreachable: its lease expired. Its attempts may still be running, so this state alone does not end them.
     Silent {
         since: Timestamp,
     },
 }
 
 impl Worker {
-    /// An hour without controllers, and a quarter for the way back.
+    /// Default `lost_after` on permanent workers: a one-hour controller outage plus 15 minutes to reconnect.
     pub const STANDING_LOST_AFTER: LostAfter = LostAfter::After(Millis::from_secs(75 * 60));
     pub const EPHEMERAL_LOST_AFTER: LostAfter = LostAfter::After(Millis::from_secs(120));
 
-    /// Whether new work may go there.
+    /// Whether the worker accepts new tasks.
     pub fn is_ready(&self) -> bool {
         self.mode == Mode::Active && self.link == Link::Connected
     }
@@ -98,7 +98,7 @@ impl Worker {
         self.gpus.iter().find(|gpu| gpu.uuid == *uuid)
     }
 
-    /// How long attempts here run on without a leader when their job does not say.
+    /// Returns the `lost_after` for jobs on this worker that do not set one.
     pub fn default_lost_after(&self) -> LostAfter {
         if self.ephemeral { Self::EPHEMERAL_LOST_AFTER } else { Self::STANDING_LOST_AFTER }
     }

@@ -1,13 +1,13 @@
 use std::collections::BTreeMap;
 
-/// Ranges by their first index. Nearly every job has one at most, and there may be millions of jobs.
+/// Index ranges, keyed by their start. Zero or one range needs no allocation, which matters with millions of jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::box_collection, reason = "unboxed, it would make all the others twice as large")]
+#[expect(clippy::box_collection, reason = "an unboxed map would double the enum's size")]
 pub(super) enum Ranges {
     #[default]
     None,
     One(u32, u32),
-    /// Two at least.
+    /// Two or more ranges.
     Many(Box<BTreeMap<u32, u32>>),
 }
 
@@ -16,7 +16,7 @@ impl Ranges {
         self.up_to(u32::MAX).is_none()
     }
 
-    /// The last one that begins at `index` or before it.
+    /// Returns the last range that starts at or before `index`.
     pub fn up_to(&self, index: u32) -> Option<(u32, u32)> {
         match self {
             Ranges::None => None,
@@ -27,7 +27,7 @@ impl Ranges {
         }
     }
 
-    /// In order, those that begin at `index` or behind it.
+    /// Returns the ranges that start at or after `index`, in ascending order.
     pub fn from(&self, index: u32) -> impl Iterator<Item = (u32, u32)> + '_ {
         let (one, many) = match self {
             Ranges::None => (None, None),
