@@ -1,4 +1,4 @@
-//! All that may enter the log.
+//! The commands in the Raft log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,17 +11,17 @@ use crate::model::{
     Timestamp, TokenChange, UserName, WorkerId, WorkerName, topology::Topology,
 };
 
-/// One log entry: commands that were proposed together, and when. A leader's fence covers all of them.
+/// One Raft log entry: commands that were proposed together. One leadership check covers the whole batch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
-    /// Stamped by the proposer. `State` never lets its own time go backwards.
+    /// The proposer's time. The state's clock ignores times in its past.
     pub at: Timestamp,
     pub commands: Vec<Command>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    // People.
+    // Requests from users.
     SubmitJob(Box<SubmitJob>),
     CancelTasks {
         target: Target,
@@ -48,14 +48,14 @@ pub enum Command {
         priority: u32,
     },
 
-    /// One of these things, asked for under a key: whoever asks again, because the answer was lost, changes nothing more.
+    /// Applies a job command once per idempotency key, so that clients can retry safely.
     Once {
         key: IdempotencyKey,
         job: JobId,
         command: Box<Command>,
     },
 
-    // Workers, in their own words.
+    // Reports from workers.
     RegisterWorker(RegisterWorker),
     StartPart {
         attempt: AttemptId,
@@ -84,30 +84,30 @@ pub enum Command {
         worker: WorkerId,
         epoch: Epoch,
     },
-    /// This worker was silent for longer than the attempt would run on there: its part on it is over.
+    /// Marks an attempt's part as lost, because its worker has been unreachable for longer than `lost_after`.
     GiveUpAttempt {
         attempt: AttemptId,
         worker: WorkerId,
     },
-    /// This attempt waits on its worker for a turn that does not come: its task is to be placed elsewhere.
+    /// Takes back a prefetched attempt that has not started, so that its task can be placed elsewhere.
     RecallAttempt {
         attempt: AttemptId,
     },
-    /// This attempt has to make room for others; its task goes on later.
+    /// Stops an attempt to free its resources, and requeues its task.
     PreemptAttempt {
         attempt: AttemptId,
     },
-    /// The worker's machine ends soon: what runs there goes on elsewhere, also what has other parts on others.
+    /// Preempts all attempts on a worker that is about to shut down, including their parts on other workers.
     VacateWorker {
         worker: WorkerId,
         epoch: Epoch,
     },
-    /// Finished jobs leave memory; their rows stay in the store.
+    /// Evicts finished jobs from memory. Their rows stay in the store.
     RetireJobs {
         jobs: BTreeSet<JobId>,
     },
 
-    // Operators.
+    // Cluster administration.
     DrainWorker {
         worker: WorkerId,
         reason: String,
@@ -115,7 +115,7 @@ pub enum Command {
     ResumeWorker {
         worker: WorkerId,
     },
-    /// An operator's word that the worker and all that ran on it are gone.
+    /// Removes a worker after an operator has confirmed that the machine and its jobs are gone.
     ForgetWorker {
         worker: WorkerId,
     },
@@ -125,17 +125,17 @@ pub enum Command {
     },
     ChangeRules(RuleChange),
     ChangeTokens(TokenChange),
-    /// The first entry after a recovery or a restoration: what followed elsewhere is not known.
+    /// The first command after a recovery or restore, when later log entries may have been lost.
     BeginGeneration {
-        /// The cluster whose workers may come over by themselves.
+        /// The id of the previous cluster, if its workers are adopted automatically.
         adopted: Option<String>,
     },
-    /// This worker was estranged, and runs nothing now that the state does not know of.
+    /// Marks a worker as reconciled after a recovery or restore: it runs only known attempts.
     SettleWorker {
         worker: WorkerId,
         epoch: Epoch,
     },
-    /// Every member has announced that it understands commands up to this level.
+    /// Raises the feature level, once every controller supports the new level.
     RaiseFeatureLevel {
         level: u32,
     },
@@ -168,15 +168,15 @@ pub struct RegisterWorker {
     pub labels: BTreeMap<String, String>,
     pub backends: BTreeSet<Backend>,
     pub ephemeral: bool,
-    /// The leader's word, not the worker's: by which lease it will give it orders. Said from feature level 3 on.
+    /// The lease that the leader grants the worker. Set by the leader, from feature level 3.
     pub lease: Option<Millis>,
-    /// From feature level 3 on, as is the next.
+    /// The GPU topology. Like `leaves_at`, it requires feature level 3.
     pub topology: Option<Topology>,
     pub leaves_at: Option<Timestamp>,
 }
 
 impl RegisterWorker {
-    /// As a cluster at this feature level takes it.
+    /// Clears the registration fields that feature level `level` does not support.
     pub fn for_level(self, level: u32) -> Self {
         match level >= RULES {
             true => self,
@@ -186,7 +186,7 @@ impl RegisterWorker {
 }
 
 impl Command {
-    /// The feature level from which on this may be said.
+    /// Returns the minimum feature level at which the command can be proposed.
     pub fn level(&self) -> u32 {
         if let Command::Once { command, .. } = self {
             return command.level();
@@ -243,27 +243,27 @@ impl Command {
     }
 }
 
-/// The feature level that brought rules and preemption.
+/// First feature level with policies, quotas, reservations and preemption.
 pub(super) const RULES: u32 = 3;
-/// The one that brought distributed jobs.
+/// First feature level with distributed jobs.
 pub(super) const GANGS: u32 = 4;
-/// The one that tells whose fault it was that memory ran out.
+/// First feature level that attributes out-of-memory failures to the job or to other processes.
 pub(super) const CAUSES: u32 = 5;
-/// The one from which on jobs are told before they have to end, and bring files.
+/// First feature level with checkpoint signals, file uploads and [`Command::VacateWorker`].
 pub(super) const NOTICES: u32 = 5;
-/// The one that brought tokens of people and of workers.
+/// First feature level with user and worker tokens.
 pub(super) const TOKENS: u32 = 6;
-/// The one from which on a queue may be for some users only.
+/// First feature level at which a queue can be restricted to certain users.
 pub(super) const QUEUES_FOR_SOME: u32 = 7;
-/// The one from which on what was printed last is kept.
+/// First feature level that stores log tails.
 pub(super) const TAILS: u32 = 7;
-/// The one that brought limits of containers, and when their images are fetched.
+/// First feature level with container limits and pull policies.
 pub(super) const TUNED_CONTAINERS: u32 = 7;
-/// The one from which on two users may use the same idempotency key.
+/// First feature level at which idempotency keys are scoped to a user.
 pub(super) const KEYS_OF_USERS: u32 = 7;
-/// The one from which on only jobs of before a restore or a recovery skip numbers of attempts.
+/// First feature level at which jobs submitted after a restore or recovery number their attempts from 1.
 pub(super) const ATTEMPTS_FROM_ONE: u32 = 7;
-/// The one from which on attempts that were lost count only if they are lost in a row.
+/// First feature level at which a long run resets a task's count of cluster failures.
 pub(super) const GOOD_RUNS: u32 = 7;
 /// First feature level with [`Command::CancelInStates`].
 const CANCEL_BY_STATE: u32 = 8;

@@ -1,5 +1,5 @@
-//! Indexes that follow from the rows. Never stored; kept in step by the only two functions that change rows of jobs
-//! and tasks, and compared with a fresh build by `check_invariants`.
+//! In-memory indexes over the state's rows. `put_job`, `put_task` and `put_worker` update them, and `check_invariants` compares
+//! them with a rebuild.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,7 +11,7 @@ use crate::model::{
 };
 use crate::state::State;
 
-/// What is held on one worker.
+/// The allocated resources of one worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Used {
     pub cpus: MilliCpus,
@@ -26,12 +26,12 @@ pub(super) struct GpuUse {
     pub shared: Bytes,
 }
 
-/// What is left on one worker.
+/// The unallocated resources of one worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Free {
     pub cpus: MilliCpus,
     pub memory: Bytes,
-    /// Per GPU the VRAM that may still be shared out. A whole GPU is free when all of it is.
+    /// Unallocated VRAM per GPU. Exclusive use of a GPU requires all its VRAM.
     pub gpus: BTreeMap<GpuUuid, Bytes>,
 }
 
@@ -40,29 +40,29 @@ pub(super) struct Derived {
     pub used: BTreeMap<WorkerId, Used>,
     /// Active attempts on each worker, prefetched ones included.
     pub on_worker: BTreeMap<WorkerId, BTreeSet<AttemptId>>,
-    /// Of those, the ones that wait for their turn, in the order in which they get it.
+    /// Prefetched attempts on each worker, in start order.
     pub prefetched: BTreeMap<WorkerId, BTreeSet<(Timestamp, AttemptId)>>,
-    /// Workers by what no two living ones share.
+    /// Workers by their unique name.
     pub names: BTreeMap<WorkerName, WorkerId>,
     pub uuids: BTreeMap<Uuid, WorkerId>,
-    /// Those that have each GPU, or had it when they fell silent.
+    /// The workers that registered each GPU, including unreachable workers.
     pub gpu_hosts: BTreeMap<GpuUuid, BTreeSet<WorkerId>>,
-    /// Active attempts that were told to stop.
+    /// Active attempts that are being stopped.
     pub stopping: BTreeSet<AttemptId>,
-    /// Active tasks per job, and the GPUs that each queue's tasks hold.
+    /// Number of active tasks per job.
     pub active: BTreeMap<JobId, u32>,
     /// Tasks that wait for another attempt.
     pub requeued: BTreeSet<TaskId>,
     /// Jobs with at least one task that waits to be started.
     pub pending: BTreeSet<JobId>,
     pub dependents: BTreeMap<JobId, BTreeSet<JobId>>,
-    /// Jobs that may be stopped to make room and are not over.
+    /// Unfinished preemptible jobs.
     pub preemptible: BTreeSet<JobId>,
-    /// The size of what jobs that are not over have brought with them.
+    /// Total size of the uploaded files of unfinished jobs.
     pub files: Bytes,
     /// Finished jobs still in memory, oldest end first.
     pub finished: BTreeSet<(Timestamp, JobId)>,
-    /// Idempotency keys in the order of their age, oldest first, and those of the same age in their own.
+    /// Idempotency keys, sorted by creation time and then by key.
     pub key_ages: VecDeque<(Timestamp, IdempotencyKey)>,
 }
 
@@ -75,7 +75,7 @@ impl Derived {
         for (id, task) in state.tasks.iter() {
             derived.add_task(*id, task);
         }
-        // There may be millions of jobs and of keys. They come in order, and what is in order becomes a whole set at once.
+        // There can be millions of jobs and keys. Collecting sorted input is much faster than inserting one at a time.
         let waiting = state.jobs.iter().filter(|(_, job)| !job.queued.is_empty());
         derived.pending = waiting.map(|(id, _)| *id).collect();
         for (id, job) in state.jobs.iter() {
@@ -143,7 +143,7 @@ impl Derived {
         }
     }
 
-    /// Whether it is pending depends on its tasks as well: that is for the caller to say.
+    /// Indexes a job. The caller must update `pending`, which also depends on the job's tasks.
     pub fn add_job(&mut self, id: JobId, job: &Job) {
         self.files += files_of(job);
         for on in job.waits_for.keys() {
@@ -156,7 +156,7 @@ impl Derived {
         }
     }
 
-    /// The state's clock never goes back, so its place is among the last.
+    /// Indexes an idempotency key. The state's clock is monotonic, so the insertion is near the end and cheap.
     pub fn add_key(&mut self, at: Timestamp, key: IdempotencyKey) {
         let aged = (at, key);
         let place = self.key_ages.partition_point(|other| *other < aged);
@@ -214,7 +214,7 @@ impl Used {
         }
     }
 
-    /// What `worker` has beyond this. Sick GPUs are left out: they have nothing to give.
+    /// Returns the resources of `worker` minus these allocations. Unhealthy GPUs are omitted.
     pub fn left_of(&self, worker: &Worker) -> Free {
         let left = |uuid: &GpuUuid, total: Bytes| match self.gpus.get(uuid) {
             None => total,
@@ -235,7 +235,7 @@ impl Used {
 }
 
 impl Free {
-    /// Whether the whole slice still fits on `worker`, of which this is left.
+    /// Whether `slice` fits into these free resources of `worker`.
     pub fn has_room_for(&self, slice: &Slice, worker: &Worker) -> bool {
         let mut left = self.gpus.clone();
         slice.cpus <= self.cpus
@@ -245,7 +245,7 @@ impl Free {
                 let Some(free) = left.get_mut(&grant.gpu) else { return false };
                 let fits = match grant.share {
                     None => *free == gpu.memory && gpu.memory > Bytes(0),
-                    // A share of nothing would leave the GPU looking free.
+                    // A zero-sized share would leave the GPU looking unallocated.
                     Some(share) => share > Bytes(0) && share <= *free,
                 };
                 *free = grant.share.map_or(Bytes(0), |share| *free - share);
@@ -253,7 +253,7 @@ impl Free {
             })
     }
 
-    /// Takes the slice out of what is left.
+    /// Subtracts `slice` from the free resources.
     pub fn take(&mut self, slice: &Slice) {
         self.cpus = self.cpus - slice.cpus;
         self.memory = self.memory - slice.memory;

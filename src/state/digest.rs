@@ -1,16 +1,16 @@
 use serde::{Deserialize, Serialize};
 
-/// Of what was asked for under a key; the same on every replica because all maps in it are ordered.
+/// The hash of a request made under an idempotency key. Equal on all replicas, because requests contain only ordered maps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "&str")]
 pub struct Digest(u128);
 
 impl Digest {
     pub fn of(asked: &impl Serialize) -> Self {
-        let text = serde_json::to_vec(asked).expect("it is plain data");
+        let text = serde_json::to_vec(asked).expect("requests serialize to JSON");
         let hash = blake3::hash(&text);
         let (first, _) = hash.as_bytes().split_at(size_of::<u128>());
-        Digest(u128::from_be_bytes(first.try_into().expect("as long as it says")))
+        Digest(u128::from_be_bytes(first.try_into().expect("the slice has 16 bytes")))
     }
 }
 
@@ -24,7 +24,7 @@ impl TryFrom<&str> for Digest {
     type Error = std::num::ParseIntError;
 
     fn try_from(text: &str) -> Result<Self, Self::Error> {
-        // A start reads millions of them, and half the width is read much faster.
+        // Startup parses millions of digests, and two `u64` halves parse much faster than one `u128`.
         let (high, low) =
             text.split_at_checked(text.len().saturating_sub(16)).unwrap_or((text, ""));
         let half = |text| u64::from_str_radix(text, 16).map(u128::from);
@@ -39,7 +39,7 @@ mod tests {
     use crate::state::{Command, Target};
     use expect_test::expect;
 
-    /// Rows keep it, and a submission is repeated after an upgrade too.
+    /// Digests are stored, and a client can retry a submission across an upgrade.
     #[test]
     fn it_is_written_as_ever() {
         let digest = Digest::of(&(&JobSpec::default(), &UserName::from("ann")));

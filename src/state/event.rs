@@ -1,32 +1,32 @@
-//! What a command caused, or why it no longer fits.
+//! The results of commands: events and rejections.
 
 use crate::model::{
     AttemptId, Bytes, DependencyKind, Ending, IdempotencyKey, IndexSet, JobId, QueueName, TaskId,
     TaskState, TokenName, UserName, WorkerId, WorkerName,
 };
 
-/// What a command caused, in order.
+/// An effect of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Also the answer to a repeated submission, with the first one's id.
+    /// A job was submitted. A repeated submission produces this event with the existing job's id.
     JobSubmitted(JobId),
     JobHeld(JobId),
     JobReleased(JobId),
-    /// Every dependency ended as asked.
+    /// All dependencies of the job are satisfied.
     JobUnblocked(JobId),
     JobFinished(JobId, TaskState),
     JobRetired(JobId),
     PriorityChanged(JobId),
     TaskRequeued(TaskId),
-    /// Tasks that were over wait again, because a person wants it.
+    /// A user requeued finished tasks.
     TasksQueuedAgain(JobId, IndexSet),
     TaskEnded(TaskId, Ending),
     AttemptPlaced(AttemptId),
-    /// Its turn came: it now holds what it was promised.
+    /// A prefetched attempt received its resources.
     AttemptPromoted(AttemptId),
     AttemptStarted(AttemptId),
     AttemptEnded(AttemptId, Ending),
-    /// Its workers are ordered to stop it.
+    /// The controller requested a stop of the attempt.
     AttemptStopping(AttemptId),
     WorkerRegistered(WorkerId),
     WorkerSilent(WorkerId),
@@ -43,7 +43,7 @@ pub enum Event {
     WorkerSettled(WorkerId),
 }
 
-/// Why a command does not fit the state. Every replica rejects it alike, and it changed nothing.
+/// The reason why a command was rejected. A rejected command changes nothing, on any replica.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     #[error("no job {0}; `drigs jobs -a` lists them")]
@@ -56,77 +56,75 @@ pub enum Rejection {
     UnknownQueue(QueueName),
     #[error("queue `{0}` is closed to new jobs")]
     QueueClosed(QueueName),
-    #[error("queue `{queue}` does not take jobs of {user}; `drigs queues -o wide` says whose")]
+    #[error("user {user} cannot submit to queue `{queue}`; see `drigs queues -o wide`")]
     QueueOfOthers { queue: QueueName, user: UserName },
-    #[error("no job {0} to depend on")]
+    #[error("cannot depend on job {0}: no such job")]
     UnknownDependency(JobId),
-    #[error("the idempotency key `{key}` was already used, for another submission (job {job})")]
+    #[error("the idempotency key `{key}` was already used for a different request (job {job})")]
     KeyReused { key: IdempotencyKey, job: JobId },
     #[error("job {0} is already finished")]
     JobFinished(JobId),
-    #[error("{0} is not over and not running: there is nothing to run again")]
+    #[error("job {0} has no finished or running tasks to requeue")]
     NothingToRequeue(JobId),
     #[error(
         "job {job} depends on {}:{on}, which is not satisfied; add job {on} to the `drigs requeue` command, or submit job {job} again without the dependency",
         kind.as_str()
     )]
     DependencyNotSatisfied { job: JobId, on: JobId, kind: DependencyKind },
-    #[error("task {0} is being cancelled; once it is over it can be requeued")]
+    #[error("task {0} is being cancelled; requeue it after it has stopped")]
     BeingCancelled(TaskId),
-    #[error("worker {0} is in a newer life than this speaks of")]
+    #[error("the request is for a stale epoch of worker {0}")]
     StaleEpoch(WorkerId),
-    #[error("attempt {0} is over or was replaced")]
+    #[error("attempt {0} has ended or was replaced")]
     StaleAttempt(AttemptId),
     #[error("attempt {0} has no part on worker {1}")]
     NoSuchPart(AttemptId, WorkerId),
     #[error("task {0} is not waiting for a placement")]
     TaskNotQueued(TaskId),
-    #[error("the room planned for task {task} on worker {worker} is taken")]
+    #[error("worker {worker} does not have enough free resources for task {task}")]
     NoRoom { task: TaskId, worker: WorkerId },
-    #[error("worker {0} takes no new work")]
+    #[error("worker {0} is not accepting new tasks")]
     WorkerNotReady(WorkerId),
-    #[error("job {0} already runs as many tasks as it may")]
+    #[error("job array {0} is at its concurrency limit")]
     AtMaxRunning(JobId),
     #[error(
-        "another worker is called `{0}`; choose another --name; or, if its machine is gone and nothing runs there any more, `drigs worker forget {0}`"
+        "the worker name `{0}` is already in use; choose another --name, or run `drigs worker forget {0}` if that machine and its jobs are gone"
     )]
     NameTaken(WorkerName),
-    #[error("worker {0} is connected; only one that is gone can be forgotten")]
+    #[error("worker {0} is connected; only an unreachable worker can be forgotten")]
     WorkerConnected(WorkerId),
-    #[error("worker {0} is in touch: nothing of it is given up")]
+    #[error("worker {0} is connected, so its attempts cannot be marked as lost")]
     WorkerNotSilent(WorkerId),
     #[error(
-        "worker {0} was not heard since the cluster was recovered or restored: nothing of it is given up by itself"
+        "worker {0} has not reconnected since the cluster was recovered or restored, so its attempts cannot time out"
     )]
     WorkerEstranged(WorkerId),
     #[error(
-        "job {0} may run already, on a worker that was not heard since the cluster was recovered or restored"
+        "job {0} may already be running on a worker that has not reconnected since the cluster was recovered or restored"
     )]
     InDoubt(JobId),
     #[error("GPU {0} is claimed by two workers")]
     GpuClaimed(String),
-    #[error("attempt {0} is not one that may be preempted")]
+    #[error("attempt {0} cannot be preempted")]
     NotPreemptible(AttemptId),
-    #[error("no booking `{0}`; `drigs reservations` lists them")]
+    #[error("no reservation `{0}`; `drigs reservations` lists them")]
     UnknownBooking(String),
-    #[error("the reservation would end before it begins, or is over already; say a later end")]
+    #[error("the reservation must end in the future and after its start; choose a later end")]
     BookingInThePast,
     #[error(
-        "jobs that are not over have brought {kept} of files, and no more is kept; try again when some are over, or bring less"
+        "upload storage is full: unfinished jobs hold {kept} of files; wait for jobs to finish, or upload less"
     )]
     NoRoomForFiles { kept: Bytes },
-    #[error("the files that job {0} brought went with its end; submit it again")]
+    #[error("the uploaded files of job {0} were deleted when it finished; submit the job again")]
     FilesGone(JobId),
     #[error("no token `{0}`; `drigs token list` lists them")]
     UnknownToken(TokenName),
-    #[error(
-        "there is a token `{0}` already: choose another --name, or `drigs token revoke {0}` first"
-    )]
+    #[error("token `{0}` already exists; choose another --name, or run `drigs token revoke {0}`")]
     TokenNameTaken(TokenName),
-    #[error("the token `{0}` lets nobody in any more: ask for another")]
+    #[error("join token `{0}` is invalid, expired or used up; ask an admin for a new one")]
     TokenSpent(TokenName),
-    #[error("there are {0} tokens already: revoke what nobody needs")]
+    #[error("the limit of {0} tokens is reached; revoke unused tokens")]
     TooManyTokens(usize),
-    #[error("feature level {0} is not above the present one")]
+    #[error("feature level {0} is not above the current level")]
     StaleFeatureLevel(u32),
 }

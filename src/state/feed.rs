@@ -1,34 +1,34 @@
-//! What changed lately, for those who keep an index of their own beside the state.
+//! A change feed for code that maintains its own indexes of the state, such as the scheduler.
 
 use std::{collections::VecDeque, sync::Arc};
 
 use crate::model::{JobId, WorkerId};
 
-/// Changes kept. Whoever is further behind begins anew, which costs no more than to read so many.
+/// Number of changes that the feed retains. A reader that falls further behind rebuilds its index, at a similar cost.
 const KEPT: usize = 1 << 18;
 
-/// Something whose rows, or what they lead to, are no longer what they were.
+/// An object in the state that has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Touched {
-    /// The job or one of its tasks.
+    /// The job or one of its tasks changed.
     Job(JobId),
-    /// What the worker is, or whether it is there at all.
+    /// The worker was added, updated or removed.
     Worker(WorkerId),
-    /// What is held on it.
+    /// The allocations on the worker changed.
     Room(WorkerId),
 }
 
-/// How far somebody has followed the changes of one state.
+/// A reader's position in one state's change feed.
 #[derive(Clone, Debug)]
 pub struct Bookmark {
     of: Arc<()>,
     next: u64,
 }
 
-/// The latest changes in order. Not part of what replicas agree on.
+/// The most recent state changes, in order. Not replicated.
 #[derive(Debug, Default)]
 pub(super) struct Feed {
-    /// Tells it from the feed of any other state.
+    /// Distinguishes this feed from the feeds of other `State` values.
     identity: Arc<()>,
     dropped: u64,
     latest: VecDeque<Touched>,
@@ -54,7 +54,7 @@ impl Feed {
     }
 }
 
-/// A copy of a state goes its own way, so nobody has followed it yet.
+/// A cloned state diverges from the original, so it gets a new, empty feed.
 impl Clone for Feed {
     fn clone(&self) -> Self {
         Feed::default()

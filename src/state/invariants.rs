@@ -4,12 +4,12 @@ use crate::model::{Bytes, IndexSet, JobId, MilliCpus, TaskStatus, Worker, Worker
 use crate::state::{MOST_PREFETCHED, State, derived::Derived, derived::Used};
 
 impl State {
-    /// What must hold after every command. Called by tests and simulations.
+    /// Checks the invariants that hold after every command. Used by tests and simulations.
     ///
     /// # Panics
-    /// When something does not hold: then there is a bug in `apply`.
+    /// An invariant is violated, which means that `apply` has a bug.
     pub fn check_invariants(&self) {
-        assert_eq!(self.derived, Derived::of(self), "an index does not follow from the rows");
+        assert_eq!(self.derived, Derived::of(self), "an index does not match the rows");
         self.check_every_task_is_in_one_place();
         self.check_allocations();
         self.check_waiting_lines();
@@ -37,9 +37,13 @@ impl State {
                 all.extend(set);
                 total += set.len();
             }
-            assert_eq!(all, job.spec.indices(), "job {id} lost or invented a task");
-            assert_eq!(total, all.len(), "a task of job {id} is in two places");
-            assert_eq!(job.is_finished(), job.ended() == total, "job {id} is over, or is not");
+            assert_eq!(all, job.spec.indices(), "job {id} has missing or extra tasks");
+            assert_eq!(total, all.len(), "a task of job {id} is in two states");
+            assert_eq!(
+                job.is_finished(),
+                job.ended() == total,
+                "job {id} has a wrong `finished_at`"
+            );
             assert!(!job.is_finished() || job.waits_for.is_empty(), "job {id} ended while blocked");
         }
     }
@@ -49,18 +53,18 @@ impl State {
         for (id, task) in self.tasks.iter() {
             let attempt = match &task.status {
                 TaskStatus::Queued { .. } => continue,
-                TaskStatus::Ended { .. } => panic!("{id} is over and still in memory"),
+                TaskStatus::Ended { .. } => panic!("finished task {id} is still in memory"),
                 TaskStatus::Active(attempt) => attempt,
             };
             assert_eq!(attempt.number, task.attempts, "{id} runs an old attempt");
-            assert!(attempt.parts.iter().any(|part| part.is_live()), "{id} runs nowhere");
+            assert!(attempt.parts.iter().any(|part| part.is_live()), "{id} has no live part");
             for part in attempt.parts.iter().filter(|part| part.is_live()) {
                 let slice = &part.slice;
                 let worker = self.workers.get(&slice.worker);
-                let worker = worker.unwrap_or_else(|| panic!("{id} sits on a forgotten worker"));
+                let worker = worker.unwrap_or_else(|| panic!("{id} is on a removed worker"));
                 assert_eq!(
                     slice.epoch, worker.epoch,
-                    "{id} sits on a past life of {}",
+                    "{id} is on an old epoch of {}",
                     slice.worker
                 );
                 if !attempt.prefetched {
@@ -72,39 +76,39 @@ impl State {
             let worker = self.workers.get(id).expect("looked up above");
             for (gpu, usage) in &used.gpus {
                 assert!(usage.whole <= 1, "{gpu} has two owners");
-                assert!(usage.whole == 0 || usage.shares == 0, "{gpu} is owned and shared");
+                assert!(usage.whole == 0 || usage.shares == 0, "{gpu} is exclusive and shared");
             }
             let added = self.added(*id, worker);
             let fits = used.cpus <= worker.cpus || added.cpus == MilliCpus(0);
-            assert!(fits, "the CPUs of {id} are given out twice");
+            assert!(fits, "the CPUs of {id} are overcommitted");
             let fits = used.memory <= worker.memory || added.memory == Bytes(0);
-            assert!(fits, "the memory of {id} is given out twice");
+            assert!(fits, "the memory of {id} is overcommitted");
         }
     }
 
-    /// What was placed there since the agent came back last. It may have come back with less to give than its attempts held
-    /// already; of what it lacks, nothing may be added to them then.
+    /// Returns the resources allocated since the worker last registered. A worker can re-register with less capacity than its
+    /// attempts hold; no more of an overcommitted resource may be allocated then.
     fn added(&self, id: WorkerId, worker: &Worker) -> Used {
         let mut added = Used::default();
         let attempts = self.attempts_on(id).filter_map(|attempt| self.live_attempt(attempt));
         for attempt in attempts.filter(|it| !it.prefetched && it.placed_at > worker.registered_at) {
-            added.add(&attempt.part_on(id).expect("it is among this worker's").slice);
+            added.add(&attempt.part_on(id).expect("the attempt is on this worker").slice);
         }
         added
     }
 
-    /// Whoever waits on a worker for a turn waits behind its own job, and only while there is no room.
+    /// Checks that each worker's prefetched attempts belong to one job, and wait only while they do not fit.
     fn check_waiting_lines(&self) {
         for (id, worker) in self.workers.iter() {
             let mut jobs = BTreeSet::new();
             for waiting in self.prefetched(*id) {
                 jobs.insert(waiting.task.job);
             }
-            assert!(jobs.len() <= 1, "two jobs wait on {id} for their turn: {jobs:?}");
-            assert!(self.prefetched_on(*id) <= MOST_PREFETCHED, "too many wait on {id}");
+            assert!(jobs.len() <= 1, "several jobs are prefetched on {id}: {jobs:?}");
+            assert!(self.prefetched_on(*id) <= MOST_PREFETCHED, "too many prefetches on {id}");
             let Some(first) = self.prefetched(*id).next() else { continue };
             let part = self.live_attempt(first).and_then(|attempt| attempt.part_on(*id));
-            let slice = &part.expect("it is in the line of this worker").slice;
+            let slice = &part.expect("the attempt is prefetched on this worker").slice;
             let free = self.free(*id).expect("listed by the loop");
             assert!(!free.has_room_for(slice, worker), "{first} waits on {id} although it fits");
         }

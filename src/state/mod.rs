@@ -1,4 +1,4 @@
-//! The replicated state machine: what every controller agrees on.
+//! The state machine that Raft replicates to every controller.
 
 mod apply;
 mod command;
@@ -32,7 +32,7 @@ use crate::model::{
     TaskId, Timestamp, Token, TokenName, Usage, Worker, WorkerId,
 };
 
-/// Everything the cluster knows. Changed only by [`State::apply`].
+/// The replicated cluster state. Changed only by [`State::apply`].
 #[derive(Clone, Debug)]
 pub struct State {
     pub jobs: Table<JobId, Job>,
@@ -41,45 +41,45 @@ pub struct State {
     pub workers: Table<WorkerId, Worker>,
     pub queues: Table<QueueName, Queue>,
     pub keys: Table<IdempotencyKey, KeyUse, KeyUse>,
-    /// Who is let in beside those who have the cluster's own secret.
+    /// Access tokens, in addition to the cluster secret.
     pub tokens: Table<TokenName, Token>,
     pub counters: Counters,
     derived: Derived,
-    /// Counts the changes of each worker's orders since this replica started, so that whoever sends them need not
-    /// compare. Not part of what replicas agree on.
+    /// Counts changes to each worker's assignments since this replica started, so that sessions need not compare them. Not
+    /// replicated.
     orders_versions: BTreeMap<WorkerId, u64>,
     feed: Feed,
     spent: Spent,
     told: Vec<Happening>,
 }
 
-/// The numbers that only grow, and the state's own clock.
+/// Cluster-wide counters, settings and the state's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
-    /// The number of the latest job.
+    /// The id of the most recently submitted job.
     pub jobs_submitted: u64,
     pub workers_registered: u64,
-    /// Tasks that ended for good, for the counters that people scrape.
+    /// Total number of successful tasks. Exported as a metric, like the failed and cancelled totals.
     pub tasks_completed: u64,
     pub tasks_failed: u64,
     pub tasks_cancelled: u64,
-    /// The latest time any proposer stamped. Never goes backwards.
+    /// The state's clock: the latest timestamp of any applied batch.
     pub now: Timestamp,
-    /// Commands up to this level may be proposed.
+    /// The cluster's feature level, which limits the commands that can be proposed.
     pub feature_level: u32,
-    /// Jobs that completed and left memory, for those that may still name them as a dependency.
+    /// Successful jobs that were evicted from memory. Needed to resolve later dependencies on them.
     pub retired_ok: IndexSet,
-    /// Jobs up to this one may run where nobody sees it, as long as a worker is estranged.
+    /// Jobs up to this id may be running on unreconciled workers.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub doubtful_jobs: u64,
     /// Attempts up to this number were placed before the cluster was recovered or restored; later ones have higher
     /// numbers.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub doubtful_attempts: u32,
-    /// The cluster of the backup that this one was restored from, if its workers may come over by themselves.
+    /// The id of the cluster whose backup was restored, if that cluster's workers are adopted automatically.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted_cluster: Option<String>,
-    /// Numbers that no job has: new generations began behind them.
+    /// Job ids that were skipped after a recovery or restore.
     #[serde(default, skip_serializing_if = "IndexSet::is_empty")]
     pub skipped_jobs: IndexSet,
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -87,27 +87,27 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// How many jobs there ever were.
+    /// Returns the total number of jobs ever submitted.
     pub fn jobs_taken(&self) -> u64 {
         self.jobs_submitted.saturating_sub(self.skipped_jobs.len())
     }
 }
 
-/// Rows look as before where nothing was ever recovered.
+/// Default values are omitted, so that rows keep the encoding of older versions.
 fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
     *number == T::default()
 }
 
-/// What an idempotency key was used for.
+/// The request for which an idempotency key was first used.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyUse {
     pub job: JobId,
     pub at: Timestamp,
-    /// Of the submission, so that the same key for another one is noticed.
+    /// The request's hash, to detect reuse of the key for a different request.
     pub digest: Digest,
 }
 
-/// All rows changed since the last call, table by table.
+/// All changes since the last call of [`State::take_changes`].
 #[derive(Debug, Default)]
 pub struct Changes {
     pub jobs: BTreeMap<JobId, Change<Job>>,
@@ -116,32 +116,26 @@ pub struct Changes {
     pub queues: BTreeMap<QueueName, Change<Queue>>,
     pub keys: BTreeMap<IdempotencyKey, Change<KeyUse>>,
     pub tokens: BTreeMap<TokenName, Change<Token>>,
-    /// What was held meanwhile, to be added to what was.
+    /// New usage, to be added to the stored totals.
     pub usage: BTreeMap<Account, Usage>,
-    /// What there is to tell of them.
+    /// New cluster events for `drigs events`.
     pub told: Vec<Happening>,
 }
 
-/// The feature level that this program understands.
+/// The highest feature level that this build supports. Each level adds:
 ///
-/// 2: bodies of jobs' rows leave out what nobody said.
-/// 3: a new generation notes which jobs' numbers it skips, and no job depends on those; a job whose start was never told apart
-/// from its end has started; jobs that fail with another one name it.
-/// Workers' rows say by which lease they have their orders; what people do to jobs is done once for its key.
-/// Rules, preemption, guaranteed GPUs, connections between GPUs.
-/// 4: a gang ends as the part that says most does, and a port that was taken is no failure of the job; `torchrun`, and an end for
-/// ranks that have fallen silent.
-/// 5: an end may be others' fault; jobs that ran out of VRAM ask for more. Jobs are told before they have to end, and bring files; what a
-/// worker gives back because its machine ends costs no retry.
-/// 6: tokens of people and of workers.
-/// 7: queues that take the jobs of some users only. What an attempt printed last is kept with its end. Containers have limits of
-/// their own. Each user has idempotency keys of their own. New jobs count their attempts from 1 after a restore or a recovery as well.
-/// Attempts that the cluster lost are counted only in a row.
-/// 8: requeue restores dependencies; run times come from workers; tasks can be cancelled by state; a job fails at its second GPU fault;
-/// a fault of one machine decides how a gang ends.
+/// - 2: job rows omit default values.
+/// - 3: rules, preemption, guaranteed GPUs, GPU topology, per-worker leases and idempotent job actions. Skipped job ids are
+///   recorded, an exit implies a start, and dependency failures name the dependency.
+/// - 4: `torchrun` and stall detection. A gang reports its most informative failure; a busy rendezvous port costs no retry.
+/// - 5: blameless failures, retries with more VRAM, checkpoint signals and file uploads. A worker shutdown costs no retry.
+/// - 6: user and worker tokens.
+/// - 7: restricted queues, log tails, container limits and per-user idempotency keys. New jobs number their attempts from 1 after
+///   a restore or recovery, and only consecutive cluster failures count.
+/// - 8: requeue restores dependencies; run times come from workers; tasks can be cancelled by state; a job fails at its second
+///   GPU fault; a fault of one machine decides how a gang ends.
 pub const FEATURE_LEVEL: u32 = 8;
-/// Where every cluster begins, whoever founds it: a replica that reads the log from its first entry has to rise where the
-/// others did.
+/// The feature level of every new cluster, in any version. A replica that replays the log must change levels at the same entries.
 const FIRST_LEVEL: u32 = 1;
 
 impl State {
@@ -164,14 +158,14 @@ impl State {
         feature_level == FIRST_LEVEL && jobs_submitted == 0 && workers_registered == 0
     }
 
-    /// Puts the indexes in order after the tables were loaded row by row.
+    /// Rebuilds the indexes after the tables were loaded from the store.
     pub fn rebuild(&mut self) {
         self.derived = Derived::of(self);
         self.feed = Feed::default();
     }
 }
 
-/// A new cluster: nothing but the default queue.
+/// The state of a new cluster, which contains only the default queue.
 impl Default for State {
     fn default() -> Self {
         let mut state = State::empty();
@@ -181,7 +175,7 @@ impl Default for State {
 }
 
 impl State {
-    /// Not even the default queue: what the store fills row by row.
+    /// Returns a state without any rows, for loading from the store.
     pub fn empty() -> Self {
         State {
             jobs: Table::default(),
@@ -200,7 +194,7 @@ impl State {
     }
 }
 
-/// Two replicas are equal when their rows are: the indexes follow from those.
+/// Compares only the replicated data, because the indexes are derived from it.
 impl PartialEq for State {
     fn eq(&self, other: &Self) -> bool {
         self.jobs == other.jobs

@@ -1,4 +1,4 @@
-//! Questions about the state.
+//! Read-only queries of the state.
 
 use std::ops::RangeInclusive;
 
@@ -13,7 +13,7 @@ use crate::state::{
     derived::{Free, Used},
 };
 
-/// How many tasks of a job are in each state.
+/// The number of a job's tasks in each state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TaskCounts {
     pub pending: u64,
@@ -32,28 +32,27 @@ impl State {
         self.derived.pending.iter().copied()
     }
 
-    /// What operators laid down.
+    /// Returns the scheduling policy, user quotas and reservations.
     pub fn rules(&self) -> &Rules {
         &self.counters.rules
     }
 
-    /// How the cluster decides who goes next, and where.
     pub fn policy(&self) -> Policy {
         self.counters.rules.policy
     }
 
-    /// Where the changes stand now, for whoever wants to follow them.
+    /// Returns the current position of the change feed.
     pub fn bookmark(&self) -> Bookmark {
         self.feed.end()
     }
 
-    /// What was touched since, some of it more than once. `None` when that was another state or too long ago: then all may
-    /// have changed.
+    /// Returns the objects changed since `bookmark`, possibly with duplicates. Returns `None` if the bookmark is too old or from
+    /// another state; the caller must then assume that everything changed.
     pub fn touched_since(&self, bookmark: &Bookmark) -> Option<impl Iterator<Item = Touched> + '_> {
         self.feed.since(bookmark)
     }
 
-    /// Every task of `job` that was started and is not over.
+    /// Returns the unfinished tasks of `job` that have been placed at least once.
     pub fn tasks_of(&self, job: JobId) -> impl Iterator<Item = (&TaskId, &Task)> {
         self.tasks.range(task_range(job))
     }
@@ -63,29 +62,28 @@ impl State {
         self.derived.requeued.range(task_range(job)).copied()
     }
 
-    /// Whether a worker that was not heard since the cluster was recovered or restored may run `job` already.
+    /// Whether `job` may already be running on a worker that is unreconciled since a recovery or restore.
     pub fn is_in_doubt(&self, job: JobId) -> bool {
         job.0 <= self.counters.doubtful_jobs && self.estranged().next().is_some()
     }
 
-    /// The workers that were not heard since.
+    /// Returns the workers that have not been reconciled since the last recovery or restore.
     pub fn estranged(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
         let estranged = self.workers.iter().filter(|(_, worker)| worker.estranged);
         estranged.map(|(id, worker)| (*id, worker))
     }
 
-    /// Whether the attempt was placed before the cluster was recovered or restored, so that its worker may know more of
-    /// it than the state.
+    /// Whether the attempt was placed before the last recovery or restore, so the state's record of it may be outdated.
     pub fn is_of_before(&self, id: AttemptId) -> bool {
         id.number <= self.counters.doubtful_attempts && !self.is_of_this_history(id.task.job)
     }
 
-    /// Whether `job` was submitted after the cluster was recovered or restored, so that no other history has one of its number.
+    /// Whether `job` was submitted after the last recovery or restore, so lost log entries cannot have used its id.
     pub fn is_of_this_history(&self, job: JobId) -> bool {
         self.counters.skipped_jobs.last().is_some_and(|last| job.0 > u64::from(last))
     }
 
-    /// How many tasks of `job` have an attempt now.
+    /// Returns the number of tasks of `job` that have an active attempt.
     pub fn active_of(&self, job: JobId) -> u32 {
         self.derived.active.get(&job).copied().unwrap_or(0)
     }
@@ -95,49 +93,49 @@ impl State {
         self.derived.on_worker.get(&worker).into_iter().flatten().copied()
     }
 
-    /// Grows whenever what `worker` is ordered to run changes.
+    /// Returns a counter that increases whenever the assignments of `worker` change.
     pub fn orders_version(&self, worker: WorkerId) -> u64 {
         self.orders_versions.get(&worker).copied().unwrap_or(0)
     }
 
-    /// How many attempts wait on `worker` for their turn.
+    /// Returns the number of prefetched attempts on `worker`.
     pub fn prefetched_on(&self, worker: WorkerId) -> usize {
         self.derived.prefetched.get(&worker).map_or(0, |waiting| waiting.len())
     }
 
-    /// The jobs with running tasks that may be stopped to make room for others.
+    /// Returns the preemptible jobs that have active tasks.
     pub fn yielding(&self) -> impl Iterator<Item = &Job> + '_ {
         let running = self.derived.preemptible.iter().filter(|id| self.active_of(**id) > 0);
         running.filter_map(|id| self.jobs.get(id))
     }
 
-    /// The attempts that were told to stop.
+    /// Returns the attempts that are being stopped.
     pub fn stopping(&self) -> impl Iterator<Item = AttemptId> + '_ {
         self.derived.stopping.iter().copied()
     }
 
-    /// The workers on which attempts wait for their turn.
+    /// Returns the workers that have prefetched attempts.
     pub fn with_prefetched(&self) -> impl Iterator<Item = WorkerId> + '_ {
         self.derived.prefetched.keys().copied()
     }
 
-    /// The attempts that wait on `worker` for their turn, in the order in which they get it.
+    /// Returns the prefetched attempts on `worker`, in start order.
     pub fn prefetched(&self, worker: WorkerId) -> impl Iterator<Item = AttemptId> + '_ {
         self.derived.prefetched.get(&worker).into_iter().flatten().map(|(_, attempt)| *attempt)
     }
 
-    /// Every task with an attempt, in the order of ids.
+    /// Returns all tasks with an active attempt, sorted by id.
     pub fn active_tasks(&self) -> impl Iterator<Item = (TaskId, &Task, &Attempt)> {
         self.tasks.iter().filter_map(|(id, task)| Some((*id, task, task.attempt()?)))
     }
 
-    /// What nobody holds on `worker`, whether or not it takes new work.
+    /// Returns the unallocated resources of `worker`, even if it does not accept new tasks.
     pub fn free(&self, worker: WorkerId) -> Option<Free> {
         let row = self.workers.get(&worker)?;
         Some(self.derived.used.get(&worker).unwrap_or(&Used::default()).left_of(row))
     }
 
-    /// CPU and memory held on `worker`.
+    /// Returns the CPUs and memory allocated on `worker`.
     pub fn held(&self, worker: WorkerId) -> (MilliCpus, Bytes) {
         self.derived
             .used
@@ -145,7 +143,7 @@ impl State {
             .map_or_else(Default::default, |used| (used.cpus, used.memory))
     }
 
-    /// The attempts that hold `gpu` of `worker`, with the share of each (`None` = the whole).
+    /// Returns the attempts that hold `gpu`, each with its VRAM share or `None` for exclusive use.
     pub fn holders_of(&self, worker: WorkerId, gpu: &GpuUuid) -> Vec<(AttemptId, Option<Bytes>)> {
         self.attempts_on(worker)
             .filter_map(|id| {
@@ -157,7 +155,7 @@ impl State {
             .collect()
     }
 
-    /// The attempt, if it is its task's present one.
+    /// Returns the attempt if it is its task's active attempt.
     pub fn live_attempt(&self, id: AttemptId) -> Option<&Attempt> {
         self.tasks.get(&id.task)?.attempt().filter(|attempt| attempt.number == id.number)
     }
@@ -171,7 +169,7 @@ impl State {
         self.derived.finished.len()
     }
 
-    /// Whether nothing but room (and its turn) keeps the job's waiting tasks from starting.
+    /// Whether the job can be scheduled: it is not held, and not waiting for a dependency or its begin time.
     pub fn is_eligible(&self, job: &Job, now: Timestamp) -> bool {
         job.hold.is_none()
             && job.waits_for.is_empty()
@@ -193,10 +191,10 @@ impl State {
         self.workers.get(&id).map(|worker| (id, worker))
     }
 
-    /// What a person is told about a started task.
+    /// Returns the user-visible state of a task, ignoring holds and dependencies of its job.
     pub fn task_state(&self, task: &Task) -> TaskState {
         match &task.status {
-            // Whoever was stopped to make room, or to be run again, has lost nothing that is to be recovered.
+            // A preempted or requeued task was not lost, so it is not RECOVERING.
             TaskStatus::Queued { last: Some(ending), .. }
                 if ending.is_clusters_fault() && ending.reason != EndReason::Preempted =>
             {
@@ -208,7 +206,7 @@ impl State {
         }
     }
 
-    /// The same, and PENDING while its job is kept back.
+    /// Returns the user-visible state of a task. A queued task is PENDING while its job is not eligible.
     pub fn state_of(&self, id: TaskId, task: &Task) -> TaskState {
         let job = self.jobs.get(&id.job);
         let kept_back = job.is_some_and(|job| !self.is_eligible(job, self.counters.now));
@@ -232,7 +230,7 @@ impl State {
         }
     }
 
-    /// How the tasks of `job` stand, at `now` (which decides whether its begin time has come).
+    /// Counts the tasks of `job` by state. `now` is compared with the job's begin time.
     pub fn counts(&self, id: JobId, job: &Job, now: Timestamp) -> TaskCounts {
         let mut counts = TaskCounts {
             completed: job.completed.len(),
@@ -265,7 +263,7 @@ impl TaskCounts {
         }
     }
 
-    /// One word for the whole job: what is most alive, and at the end the worst that happened.
+    /// Returns the job's overall state: the most active state of any task, or the worst outcome once all have finished.
     pub fn summary(&self) -> TaskState {
         let order = [
             (self.running, TaskState::Running),

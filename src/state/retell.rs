@@ -1,4 +1,5 @@
-//! What people may want to hear of all that commands cause. All replicas tell the same, but nothing is decided by it.
+//! Projects commands and their effects into cluster events for `drigs events`. All replicas produce the same events, and no
+//! decision depends on them.
 
 use crate::model::{
     Attempt, AttemptId, Ending, Gpu, GpuHealth, Grant, Happening, JobId, Note, RuleChange,
@@ -6,14 +7,14 @@ use crate::model::{
 };
 use crate::state::{Command, Event, Outcome, State, Target};
 
-/// How it was before a command, as far as that tells what the command changed.
+/// Values saved before a command is applied, to detect what the command changed.
 struct Before {
     jobs_submitted: u64,
     worker: Option<Worker>,
 }
 
 impl State {
-    /// Applies `command`, and keeps what there is to tell of it until the changes are taken.
+    /// Applies `command` and buffers its cluster events until [`State::take_changes`].
     pub(super) fn apply_and_tell(&mut self, command: Command) -> Outcome {
         let before = self.before(&command);
         let begin = self.told.len();
@@ -47,7 +48,7 @@ impl State {
         again: bool,
     ) {
         let workers = self.names_of(parts);
-        // Without what it printed last: many are kept.
+        // Omit the log tail, because many events are kept in memory.
         let ending = Ending {
             exit_code: ending.exit_code,
             signal: ending.signal,
@@ -76,7 +77,7 @@ impl State {
         Before { jobs_submitted: self.counters.jobs_submitted, worker }
     }
 
-    /// What a person wants, in so far as it does not show by itself.
+    /// Returns the cluster event that records a user's or operator's request, if `command` has one.
     fn asked(&self, command: &Command) -> Option<Note> {
         let job = |event, job: JobId, text| Note { job: Some(job), ..Note::new(event, text) };
         let by = |note, by: &_| Note { by: Some(Clone::clone(by)), ..note };
@@ -108,14 +109,14 @@ impl State {
             Command::ResumeWorker { worker: id } => worker("WORKER_RESUMED", id, ""),
             Command::ForgetWorker { worker: id } => worker("WORKER_FORGOTTEN", id, ""),
             Command::VacateWorker { worker: id, .. } => {
-                let more = ": its machine ends soon, so what runs there goes on elsewhere";
+                let more = ": the machine is shutting down; its tasks are requeued";
                 worker("WORKER_LEAVING", id, more)
             }
             Command::PutQueue { name, .. } => Note::new("QUEUE", format!("queue {name}")),
             Command::ChangeRules(change) => Note::new("RULES", rule(change)),
             Command::ChangeTokens(change) => Note::new("TOKEN", token(change)),
             Command::BeginGeneration { .. } => {
-                Note::new("RECOVERED", "the cluster goes on from what was left, or from a backup")
+                Note::new("RECOVERED", "the cluster was recovered, or restored from a backup")
             }
             Command::RaiseFeatureLevel { level } => {
                 Note::new("UPGRADED", format!("feature level {level}"))
@@ -138,7 +139,7 @@ impl State {
 
     fn retell(&mut self, before: &Before, event: &Event) {
         match event {
-            // An earlier one is the answer to a submission that was repeated.
+            // A lower id belongs to a repeated submission.
             Event::JobSubmitted(id) if id.0 > before.jobs_submitted => {
                 let Some(job) = self.jobs.get(id) else { return };
                 let (name, user) = (job.spec.name.clone(), job.user.clone());
@@ -155,7 +156,7 @@ impl State {
             Event::GpusUpdated(id) => self.tell_health(*id, before.worker.as_ref()),
             Event::WorkerSilent(id) => self.tell_of_worker(*id, "WORKER_SILENT", ""),
             Event::WorkerBack(id) => self.tell_of_worker(*id, "WORKER_BACK", ""),
-            // What a person wanted is told already, what became of attempts too, and the rest is of no interest.
+            // Requests and attempt changes were already emitted. The other events are internal.
             Event::JobSubmitted(_)
             | Event::JobHeld(_)
             | Event::JobReleased(_)
@@ -182,7 +183,7 @@ impl State {
         }
     }
 
-    /// Workers register with every new leader: that is no news.
+    /// Emits an event when a worker joins or returns, but not when it only re-registers with a new leader.
     fn tell_arrival(&mut self, id: WorkerId, before: Option<&Worker>) {
         let Some(worker) = self.workers.get(&id) else { return };
         match before {
@@ -192,7 +193,7 @@ impl State {
                 self.tell_of_worker(id, "WORKER_JOINED", &more);
             }
             Some(before) if before.epoch < worker.epoch => {
-                self.tell_of_worker(id, "WORKER_BACK", ": its machine started anew");
+                self.tell_of_worker(id, "WORKER_BACK", ": the machine rebooted");
             }
             Some(before) if !before.is_connected() => {
                 self.tell_of_worker(id, "WORKER_BACK", "");
@@ -207,7 +208,7 @@ impl State {
         self.tell(None, What::Other(Note { worker: Some(name), ..Note::new(event, text) }));
     }
 
-    /// Which GPUs get no work any more, or get some again.
+    /// Emits an event for each GPU that entered or left quarantine.
     fn tell_health(&mut self, id: WorkerId, before: Option<&Worker>) {
         let Some(worker) = self.workers.get(&id) else { return };
         let mut notes = Vec::new();
@@ -240,19 +241,19 @@ fn rule(change: &RuleChange) -> String {
         RuleChange::Policy(policy) => format!("policy {policy}"),
         RuleChange::User { name, .. } => format!("quota of {name}"),
         RuleChange::Book { name, .. } => format!("reservation {name}"),
-        RuleChange::Unbook { name } => format!("reservation {name} is given up"),
+        RuleChange::Unbook { name } => format!("reservation {name} deleted"),
     }
 }
 
 fn token(change: &TokenChange) -> String {
     match change {
         TokenChange::Create { name, grant: Grant::Person { user, role }, .. } => {
-            format!("{name} is made for {user} ({role})")
+            format!("{name} created for {user} ({role})")
         }
         TokenChange::Create { name, grant: Grant::Join { .. } | Grant::Worker { .. }, .. } => {
-            format!("{name} is made for workers")
+            format!("{name} created for workers")
         }
-        TokenChange::Revoke { name } => format!("{name} is revoked"),
-        TokenChange::Enrol { by, worker, .. } => format!("worker {worker} is let in by {by}"),
+        TokenChange::Revoke { name } => format!("{name} revoked"),
+        TokenChange::Enrol { by, worker, .. } => format!("worker {worker} joined with token {by}"),
     }
 }

@@ -1,21 +1,20 @@
 use std::{borrow::Borrow, collections::BTreeMap, ops::RangeBounds};
 
-/// An ordered map that remembers what changed, so that the store writes exactly those rows and no caller can forget to
-/// say so.
+/// An ordered map that tracks its changed rows, so that the store writes exactly those.
 ///
-/// Rows are boxed, because a tree that was filled in order is half empty. Small ones may lie in it as they are: `S` is `V`.
+/// Rows are boxed by default, because a B-tree filled in key order is half empty. Set `S = V` to store small rows inline.
 #[derive(Clone, Debug)]
 pub struct Table<K, V, S = Box<V>> {
     rows: BTreeMap<K, S>,
     changes: BTreeMap<K, Change<V>>,
 }
 
-/// What the store has to do about one row.
+/// A pending write of one row to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change<V> {
-    /// Write the row as it stands in the table.
+    /// Write the row's current value.
     Put,
-    /// The row left memory but stays in the store, as history, in this last form.
+    /// Write this final value as history; the row was evicted from memory.
     Archive(V),
     Delete,
 }
@@ -53,12 +52,12 @@ impl<K: Ord + Clone, V, S: Borrow<V> + From<V>> Table<K, V, S> {
         self.rows.is_empty()
     }
 
-    /// The changes since the last call, in key order.
+    /// Returns and clears the table's pending changes.
     pub fn take_changes(&mut self) -> BTreeMap<K, Change<V>> {
         std::mem::take(&mut self.changes)
     }
 
-    /// Fills the table from the store: rows that need no writing back. Cheap when they come in order.
+    /// Replaces the rows with those from the store, without marking them as changed. Fastest for sorted input.
     pub fn load(&mut self, rows: Vec<(K, S)>) {
         self.rows = rows.into_iter().collect();
     }

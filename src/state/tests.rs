@@ -1,4 +1,4 @@
-//! What each command does, and when it is refused.
+//! Tests of each command's effects and rejections.
 
 mod any_command;
 mod attempts;

@@ -1,5 +1,5 @@
-//! What jobs held, counted where attempts end. Every replica counts alike, but it is no part of what they agree on: nothing is
-//! decided by it.
+//! Usage accounting, updated when attempts are placed and when they end. Every replica computes the same totals, but they are not
+//! in the state hash and no decision depends on them.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +9,11 @@ use crate::model::{
 };
 use crate::state::State;
 
-/// What was counted and not yet written down.
+/// Usage that has not been written to the store yet.
 pub(super) type Spent = BTreeMap<Account, Usage>;
 
 impl State {
-    /// Counts what `attempt` held, now that it is over. `in_vain`: it brought its task no further.
+    /// Records the usage of a finished attempt. `wasted` means that the attempt was lost or will be retried.
     pub(super) fn charge(&mut self, id: JobId, attempt: &Attempt, in_vain: bool) {
         let Some(job) = self.jobs.get(&id) else { return };
         let now = self.counters.now;
@@ -25,7 +25,7 @@ impl State {
         self.note(account(job), parts);
     }
 
-    /// Counts for how long a task has waited for the GPUs that it gets now, on `slices`.
+    /// Records how long a task waited for the GPUs in `slices`.
     pub(super) fn charge_wait(&mut self, job: &Job, task: &Task, slices: &[Slice]) {
         let gpus: u64 = slices.iter().map(|slice| self.thousandths(slice)).sum();
         if gpus == 0 {
@@ -47,8 +47,8 @@ impl State {
         }
     }
 
-    /// What those hold that run now, and how long others wait already; of the time between `since` and `until`. Added up by
-    /// `key`, for those jobs that have one.
+    /// Returns the usage of running tasks between `since` and `until`, and the waiting time of queued tasks. Groups by `key`, and
+    /// skips jobs for which `key` returns `None`.
     pub fn usage_of_unfinished(
         &self,
         since: Timestamp,
@@ -84,8 +84,7 @@ impl State {
         found.0
     }
 
-    /// Since when nothing but room keeps a task from starting, as far as the rows tell: while it was held, it waited as well.
-    /// `None` for one that a person wanted to run again.
+    /// Returns the time since which a task has been waiting for resources, including time on hold. `None` after a manual requeue.
     fn waits_since(&self, job: &Job, last: Option<&Ending>) -> Option<Timestamp> {
         if let Some(last) = last {
             return Some(last.at);
@@ -96,7 +95,7 @@ impl State {
         (job.attempt_base == 0).then_some(job.submitted_at.max(begin))
     }
 
-    /// What it is worth that `gpu` was so busy all the time between the two: to each that holds it.
+    /// Attributes the utilization of `gpu` between `from` and `to` to the attempts that hold the GPU.
     pub fn measured(
         &self,
         worker: WorkerId,
@@ -130,12 +129,12 @@ impl State {
         }
     }
 
-    /// Of a GPU.
+    /// Returns the slice's GPU allocation in thousandths of a GPU.
     fn thousandths(&self, slice: &Slice) -> u64 {
         slice.gpus.iter().map(|grant| self.part_of_gpu(slice.worker, grant)).sum()
     }
 
-    /// In thousandths. A share of its VRAM is that share of it.
+    /// Returns the grant's size in thousandths of a GPU, in proportion to its VRAM.
     fn part_of_gpu(&self, worker: WorkerId, grant: &GpuGrant) -> u64 {
         let gpus = self.workers.get(&worker).map_or(&[][..], |worker| &worker.gpus);
         let gpu = gpus.iter().find(|gpu| gpu.uuid == grant.gpu);
@@ -146,7 +145,7 @@ impl State {
     }
 }
 
-/// Usage by names, of which there are far fewer than jobs.
+/// Usage totals by group name. Allocates a name once per group instead of once per job.
 #[derive(Default)]
 struct Groups(BTreeMap<String, Usage>);
 
@@ -159,7 +158,8 @@ impl Groups {
     }
 }
 
-/// What it held, from when to when. What needs no GPU may have waited on its worker for its turn, and counts from its start.
+/// Returns each slice of `attempt` with its allocation period. Slices without GPUs may have been prefetched, so they count from
+/// the attempt's start.
 fn held(attempt: &Attempt, now: Timestamp) -> impl Iterator<Item = (&Slice, Timestamp, Timestamp)> {
     attempt.parts.iter().map(move |part| {
         let end = match &part.status {
@@ -174,7 +174,7 @@ fn held(attempt: &Attempt, now: Timestamp) -> impl Iterator<Item = (&Slice, Time
     })
 }
 
-/// Of the attempt after which it waits for another.
+/// Returns the outcome of a requeued task's previous attempt.
 fn last_ending(task: &Task) -> Option<&Ending> {
     match &task.status {
         TaskStatus::Queued { last, .. } => last.as_ref(),
@@ -191,7 +191,7 @@ fn account(job: &Job) -> Account {
     }
 }
 
-/// `thousandths` of something, for so long.
+/// Multiplies a duration by `thousandths / 1000`, saturating.
 fn times(length: Millis, thousandths: u64) -> Millis {
     Millis((u128::from(length.0) * u128::from(thousandths) / 1000).try_into().unwrap_or(u64::MAX))
 }

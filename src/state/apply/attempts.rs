@@ -1,4 +1,4 @@
-//! From a placement to its end.
+//! Commands for the lifecycle of an attempt: placement, start, end and retry.
 
 use std::collections::BTreeSet;
 
@@ -16,11 +16,11 @@ use crate::state::{
     },
 };
 
-/// How often in a row a task is run again after ends that were not its own fault.
+/// Maximum number of consecutive retries after failures caused by the cluster.
 const MOST_CLUSTER_FAILURES: u32 = 16;
-/// An attempt that ran for so long begins another row: a job of weeks may lose many machines.
+/// An attempt that runs this long resets the count of cluster failures, because a long job can outlive many machines.
 const GOOD_RUN: Millis = Millis::from_secs(600);
-/// How many attempts may wait on one worker for their turn.
+/// Maximum number of prefetched attempts per worker.
 pub const MOST_PREFETCHED: usize = 256;
 
 impl State {
@@ -60,7 +60,7 @@ impl State {
         Ok(vec![Event::AttemptPlaced(AttemptId { task: id, number })])
     }
 
-    /// The task as it waits: its row, or a fresh one for a task that was never started.
+    /// Returns the row of a waiting task, or a new row if the task has never been placed.
     fn waiting_task(&self, id: TaskId, job: &Job) -> Result<Task, Rejection> {
         if !self.is_eligible(job, self.now()) {
             return Err(Rejection::TaskNotQueued(id));
@@ -81,8 +81,8 @@ impl State {
         }
     }
 
-    /// All of it fits, or none of it is taken. Says whether it has to wait for its turn: room that came free meanwhile is
-    /// taken at once.
+    /// Checks that all slices fit, and returns whether the attempt must wait as prefetched. A prefetch request that fits by now
+    /// becomes a normal placement.
     fn check_slices(
         &self,
         task: TaskId,
@@ -114,8 +114,8 @@ impl State {
         }
     }
 
-    /// A task may wait on a worker only behind one of its own job that holds as much, and with no other job's: then its
-    /// turn surely comes.
+    /// Whether a task can be prefetched. To guarantee that it starts, the worker must run an attempt of the same job that is at
+    /// least as large, and have no other job's attempts prefetched.
     fn may_wait_on(&self, task: TaskId, slice: &Slice) -> bool {
         let ahead = |id: AttemptId| {
             let Some(attempt) = self.live_attempt(id) else { return false };
@@ -154,7 +154,7 @@ impl State {
         Ok(if first { vec![Event::AttemptStarted(id)] } else { Vec::new() })
     }
 
-    /// Something of the job runs by now, or has run.
+    /// Sets the job's start time, unless it is already set.
     fn note_start(&mut self, id: JobId) {
         let job = self.jobs.get(&id).expect("a task's job is in memory");
         if job.started_at.is_none() {
@@ -176,7 +176,7 @@ impl State {
         Ok(events)
     }
 
-    /// Only the part on `worker`: another part's worker may be silent as well, but not for long enough yet.
+    /// Marks only the part on `worker` as lost. Other parts' workers may not have been unreachable for long enough.
     pub(super) fn give_up_attempt(&mut self, id: AttemptId, worker: WorkerId) -> Outcome {
         let attempt = self.live_attempt(id).ok_or(Rejection::StaleAttempt(id))?;
         if !attempt.part_on(worker).is_some_and(Part::is_live) {
@@ -195,8 +195,7 @@ impl State {
         Ok(events)
     }
 
-    /// Only one that still waits for its turn can be recalled. Should its worker have begun it meanwhile and bring it to
-    /// a good end, that end counts.
+    /// Recalls a prefetched attempt. If the worker has already started the attempt and it succeeds, the success counts.
     pub(super) fn recall_attempt(&mut self, id: AttemptId) -> Outcome {
         let attempt = self.live_attempt(id).filter(|attempt| attempt.prefetched);
         attempt.ok_or(Rejection::StaleAttempt(id))?;
@@ -205,7 +204,7 @@ impl State {
         Ok(events)
     }
 
-    /// It is told to stop as its spec says, and goes on later. Not more often than the policy allows.
+    /// Stops an attempt gracefully and requeues its task, within the policy's preemption limit.
     pub(super) fn preempt_attempt(&mut self, id: AttemptId) -> Outcome {
         let attempt = self.live_attempt(id).ok_or(Rejection::StaleAttempt(id))?;
         let may_stop = attempt.stop.is_none() && !attempt.prefetched;
@@ -219,7 +218,7 @@ impl State {
         Ok(events)
     }
 
-    /// All that runs there is told to stop as its spec says, and goes on later.
+    /// Preempts all attempts on a worker that is about to shut down.
     pub(super) fn vacate_worker(&mut self, worker: WorkerId, epoch: Epoch) -> Outcome {
         self.worker_in(worker, epoch)?;
         let mut events = Vec::new();
@@ -229,7 +228,7 @@ impl State {
         Ok(events)
     }
 
-    /// Everything on `worker` is gone for certain.
+    /// Marks all parts on `worker` as lost. The caller must be certain that their processes are gone.
     pub(super) fn lose_attempts_on(
         &mut self,
         worker: WorkerId,
@@ -245,7 +244,7 @@ impl State {
         Ending { message: Some(why.to_owned()), ..Ending::new(EndReason::NodeLost, self.now()) }
     }
 
-    /// Records the end of one part and, when it was the last, of the attempt.
+    /// Records the end of one part, and ends the attempt if no other part is live.
     fn close_part(
         &mut self,
         id: AttemptId,
@@ -254,7 +253,9 @@ impl State {
         events: &mut Vec<Event>,
     ) {
         let mut task = self.tasks.get(&id.task).expect("a live attempt has a row").clone();
-        let TaskStatus::Active(attempt) = &mut task.status else { unreachable!("it is live") };
+        let TaskStatus::Active(attempt) = &mut task.status else {
+            unreachable!("the attempt is live")
+        };
         let level = self.counters.feature_level;
         let blameless = ending.blameless && level >= CAUSES;
         let tail = ending.tail.filter(|it| level >= TAILS && it.text.len() <= Tail::MOST);
@@ -264,7 +265,7 @@ impl State {
         let at = run.map_or(self.now(), |(_, end)| end);
         let ending = Ending { at, blameless, tail, ran_for: None, ..ending };
         let failed = ending.reason != EndReason::Success;
-        // What has an exit code or died of a signal did run, also where its end is the first that is heard of it.
+        // A part with an exit code or signal did run, even if its start was never reported.
         let has_run = ending.exit_code.or(ending.signal).is_some();
         if has_run && level >= 3 {
             if attempt.started_at.is_none() {
@@ -317,7 +318,7 @@ impl State {
         is_fatal
     }
 
-    /// The attempt is over on every worker: the task ends with it, or waits for the next one.
+    /// Finishes or requeues the task after all parts of its attempt have ended.
     fn close_attempt(&mut self, id: AttemptId, attempt: Attempt, events: &mut Vec<Event>) {
         let level = self.counters.feature_level;
         let mut ending = ending_of(&attempt, level);
@@ -359,12 +360,14 @@ impl State {
         self.fail_blocked_tasks(id.task.job, events);
     }
 
-    /// Room came free on `worker`: those that wait there get it in their order.
+    /// Allocates freed resources on `worker` to its prefetched attempts, in order.
     pub(super) fn promote_prefetched(&mut self, worker: WorkerId, events: &mut Vec<Event>) {
         loop {
             let Some(id) = self.prefetched(worker).next() else { return };
             let mut task = self.tasks.get(&id.task).expect("a live attempt has a row").clone();
-            let TaskStatus::Active(attempt) = &mut task.status else { unreachable!("it is live") };
+            let TaskStatus::Active(attempt) = &mut task.status else {
+                unreachable!("the attempt is live")
+            };
             if !self.fits_now(part_mut(attempt, worker)) {
                 return;
             }
@@ -374,7 +377,7 @@ impl State {
         }
     }
 
-    /// Whether what the part needs is free on its worker.
+    /// Whether the part's resources are free on its worker.
     fn fits_now(&self, part: &Part) -> bool {
         let id = part.slice.worker;
         let (Some(worker), Some(free)) = (self.workers.get(&id), self.free(id)) else {
@@ -419,11 +422,11 @@ fn part_mut(attempt: &mut Attempt, worker: WorkerId) -> &mut Part {
         .parts
         .iter_mut()
         .find(|part| part.slice.worker == worker)
-        .expect("the caller found it there")
+        .expect("the caller checked that the part exists")
 }
 
-/// An attempt ended as its first part to fail by itself did; parts that only followed say less. So does exit code 1: it is
-/// what becomes of ranks whose peer is gone.
+/// Returns an attempt's outcome: that of the part that most likely failed first. Exit code 1 ranks below other failures, because
+/// ranks exit with 1 when they lose a peer.
 fn ending_of(attempt: &Attempt, level: u32) -> Ending {
     let rank = |ending: &&Ending| match ending.reason {
         EndReason::Success => 3,
@@ -441,11 +444,11 @@ fn ending_of(attempt: &Attempt, level: u32) -> Ending {
     let last_end = endings.clone().map(|ending| ending.at).max().filter(|_| level >= WORKER_TIMES);
     let says_most =
         endings.min_by_key(|ending| (rank(ending), ending.at)).expect("every part ended");
-    // What was printed stays with the part: millions may wait for another try, with how the last one ended.
+    // The log tail stays with the part, because millions of requeued tasks can keep their last outcome in memory.
     Ending { tail: None, at: last_end.unwrap_or(says_most.at), ..says_most.clone() }
 }
 
-/// When the task may be tried again, if at all; counts the failure.
+/// Counts the failure and returns the earliest retry time, or `None` if the task is not retried.
 fn next_try(
     task: &mut Task,
     attempt: &Attempt,
@@ -460,7 +463,7 @@ fn next_try(
         Some(StopReason::User) => return None,
         Some(StopReason::Requeue) => return Some(now),
         Some(StopReason::Preempted) if ending.reason != EndReason::Success => {
-            // One that was only recalled had not begun.
+            // A recalled attempt never started, so it does not count as preempted.
             if let Some(started) = attempt.started_at.filter(|_| level >= RULES) {
                 task.preemptions += 1;
                 task.served = Millis(task.served.0 + end.since(started).0);
@@ -483,7 +486,7 @@ fn next_try(
     let is_wanted = match demand {
         Demand::AsBefore => is_retried(ending, retry, level),
         Demand::More(_) => true,
-        // The same again would end the same.
+        // A retry with the same VRAM would fail again.
         Demand::TooMuch => false,
     };
     if ending.reason == EndReason::Success || !is_wanted {
@@ -493,7 +496,7 @@ fn next_try(
     (task.failures <= retry.max).then(|| now + backoff(task.failures, 500, 60_000))
 }
 
-/// Whether the part's worker is better avoided the next time.
+/// Whether the part failed because of its worker, which the next attempt should then avoid.
 fn failed_there(part: &&Part) -> bool {
     part.ending().is_some_and(|ending| {
         ending.blameless
@@ -504,7 +507,7 @@ fn failed_there(part: &&Part) -> bool {
     })
 }
 
-/// Nothing for zero failures, then doubling from `first` up to `most` milliseconds.
+/// Returns the retry delay: zero without failures, then doubling from `first` up to `max` milliseconds.
 fn backoff(failures: u32, first: u64, most: u64) -> Millis {
     match failures {
         0 => Millis(0),

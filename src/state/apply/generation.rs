@@ -1,14 +1,15 @@
-//! A history that goes on from a survivor's log, or from a backup: what happened beyond it elsewhere is not known.
+//! Starts a new generation after a recovery or restore, when the end of the log may have been lost.
 //!
-//! Three things keep what may still run from being run twice. Every worker of before counts as estranged until it has
-//! connected and is known to run nothing but what this history knows of; until then what it has is not given up by time.
-//! Jobs of before are not placed while any worker is estranged, because it may run them already. And new jobs and
-//! attempts get numbers that the other history can not have given.
+//! Three rules prevent a task from running twice:
+//! - Existing workers are unreconciled until they confirm that they run only known attempts. Until then, their attempts never
+//!   time out.
+//! - Existing jobs are not placed while any worker is unreconciled, because that worker may already be running them.
+//! - New jobs and attempts get numbers that the lost log entries cannot have used.
 
 use crate::model::{Epoch, JobId, Link, Worker, WorkerId};
 use crate::state::{Event, Rejection, State, apply::Outcome};
 
-/// New jobs are numbered from a multiple of this.
+/// Job ids of a new generation start after a multiple of this number.
 const JOBS_SKIPPED: u64 = 1_000_000;
 const ATTEMPTS_SKIPPED: u32 = 1000;
 
@@ -30,7 +31,7 @@ impl State {
         let highest = highest.unwrap_or(0).max(counters.doubtful_attempts);
         counters.doubtful_attempts = highest.saturating_add(ATTEMPTS_SKIPPED);
         counters.doubtful_jobs = counters.jobs_submitted;
-        // At least half of the step is left for the other history.
+        // Leave at least half a step of ids for jobs in the lost log entries.
         let steps = (counters.jobs_submitted + JOBS_SKIPPED / 2) / JOBS_SKIPPED + 1;
         let next = steps * JOBS_SKIPPED;
         if counters.feature_level >= 3 {
@@ -45,7 +46,7 @@ impl State {
         Ok(vec![Event::GenerationBegun])
     }
 
-    /// It has connected, and runs nothing that this history does not know of.
+    /// Marks a worker as reconciled: it has connected and runs only known attempts.
     pub(super) fn settle_worker(&mut self, id: WorkerId, epoch: Epoch) -> Outcome {
         let worker = self.worker_in(id, epoch)?;
         if !worker.estranged {
@@ -56,7 +57,7 @@ impl State {
         Ok(vec![Event::WorkerSettled(id)])
     }
 
-    /// Once nobody is estranged, nothing of before can run where nobody sees it.
+    /// Unblocks the previous generation's jobs once all workers are reconciled.
     pub(super) fn settle_doubts(&mut self) {
         if !self.workers.values().any(|worker| worker.estranged) {
             self.counters.doubtful_jobs = 0;

@@ -1,4 +1,4 @@
-//! What people do to jobs.
+//! Commands that submit and manage jobs.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -16,10 +16,10 @@ use crate::state::{
     command::{KEYS_OF_USERS, REQUEUE_DEPENDENCIES, RULES, WORKER_TIMES},
 };
 
-/// From this feature level on, a task that is being cancelled can not be requeued; before, it was said to be, and was not.
+/// First feature level that rejects requeueing a task that is being cancelled. Earlier levels accept the command without effect.
 const NO_REQUEUE_OF_CANCELLED: u32 = 3;
 
-/// Of all jobs that are not over.
+/// Maximum total size of the uploaded files of all unfinished jobs.
 const MOST_FILES: Bytes = Bytes::from_mib(256);
 
 impl State {
@@ -30,7 +30,7 @@ impl State {
             true => (key.of(&user), digest_without_begin(&spec, &user).unwrap_or(whole)),
             false => (key.clone(), whole),
         };
-        // By itself a key was kept before each user had keys of their own.
+        // Keys stored before feature level 7 are not scoped to a user.
         if let Some(first) = self.keys.get(&own_key).or_else(|| self.keys.get(&key)) {
             return match [digest, whole].contains(&first.digest) {
                 true => Ok(vec![Event::JobSubmitted(first.job)]),
@@ -76,7 +76,7 @@ impl State {
         Ok(events)
     }
 
-    /// Nothing happens under a key that is known: it happened.
+    /// Applies `command` once per key. A repeat does nothing; another command under the same key is rejected.
     pub(super) fn do_once(&mut self, key: IdempotencyKey, job: JobId, command: Command) -> Outcome {
         let digest = Digest::of(&command);
         if let Some(first) = self.keys.get(&key) {
@@ -127,7 +127,7 @@ impl State {
         }
     }
 
-    /// Orders the present attempt of `id` to stop. A later reason replaces only a lesser one.
+    /// Requests a stop of the task's current attempt. An existing stop reason is replaced only by one with higher precedence.
     pub(super) fn stop_attempt(&mut self, id: TaskId, reason: StopReason, events: &mut Vec<Event>) {
         let mut task = self.tasks.get(&id).expect("listed by the caller").clone();
         let TaskStatus::Active(attempt) = &mut task.status else { return };
@@ -168,7 +168,7 @@ impl State {
         Ok(vec![Event::PriorityChanged(id)])
     }
 
-    /// Ended tasks wait again; running ones are stopped first.
+    /// Requeues finished tasks immediately, and running tasks after stopping them.
     pub(super) fn requeue_tasks(&mut self, target: Target) -> Outcome {
         let id = target.job();
         let job = self.job(id)?;
@@ -280,7 +280,7 @@ impl State {
         }
         events.push(Event::TasksQueuedAgain(id, over.clone()));
         job.queued.extend(over);
-        // A number that was used stays used, also by tasks whose rows have left memory.
+        // Attempt numbers are never reused, even for tasks whose rows were evicted from memory.
         job.attempt_base = job.highest_attempt;
         job.finished_at = None;
         if job.first_failure.as_ref().is_some_and(|failure| over.contains(failure.index)) {
@@ -289,7 +289,7 @@ impl State {
         self.put_job(id, job);
     }
 
-    /// Records the end of a task that was started, and of its job with it.
+    /// Records the end of a task that has a row, and finishes the job if this was its last task.
     pub(super) fn end_task(
         &mut self,
         id: TaskId,
@@ -324,7 +324,7 @@ impl State {
         self.put_job(id.job, job);
     }
 
-    /// Ends tasks that never had an attempt: ranges, whatever their number.
+    /// Ends tasks that never had an attempt. The cost depends on the number of ranges, not of tasks.
     fn end_never_started(&mut self, id: JobId, indices: &IndexSet, ending: Ending) {
         let Some(first) = indices.first() else { return };
         let mut job = self.jobs.get(&id).expect("looked up by the caller").clone();
@@ -368,13 +368,13 @@ impl State {
         }
     }
 
-    /// Records the end of a job, and of those that depended on it and can never run now. Such chains may be long, so
-    /// they are followed step by step, not by recursion.
+    /// Finishes the job if all its tasks have ended, then resolves its dependents. Iterates instead of recursing, because
+    /// dependency chains can be long.
     fn finish_if_over(&mut self, id: JobId, events: &mut Vec<Event>) {
         let mut over = VecDeque::new();
         over.extend(self.close_job(id, events).then_some(id));
         while let Some(id) = over.pop_front() {
-            let succeeded = self.outcome_of(id).expect("it was closed");
+            let succeeded = self.outcome_of(id).expect("the job has just finished");
             for dependent in self.derived.dependents.get(&id).cloned().unwrap_or_default() {
                 self.settle_dependency(dependent, id, succeeded, events);
                 over.extend(self.close_job(dependent, events).then_some(dependent));
@@ -382,7 +382,7 @@ impl State {
         }
     }
 
-    /// Says whether the job is over with this.
+    /// Marks the job as finished if all its tasks have ended. Returns whether this call finished the job.
     fn close_job(&mut self, id: JobId, events: &mut Vec<Event>) -> bool {
         let job = self.jobs.get(&id).expect("looked up by the caller");
         if job.is_finished() || job.ended() < job.spec.tasks() {
@@ -401,7 +401,7 @@ impl State {
         true
     }
 
-    /// `on` is over: `id` waits for one job less, or can never run.
+    /// Resolves the dependency of job `id` on the finished job `on`. If it is not satisfied, the waiting tasks of `id` fail.
     fn settle_dependency(
         &mut self,
         id: JobId,
@@ -422,7 +422,7 @@ impl State {
         self.put_job(id, job);
     }
 
-    /// Whether every task of a job that is over completed; `None` while it is not over.
+    /// Returns whether all tasks of a job succeeded, or `None` if the job is unfinished.
     fn outcome_of(&self, id: JobId) -> Option<bool> {
         match self.jobs.get(&id) {
             Some(job) if job.is_finished() => {
@@ -433,10 +433,10 @@ impl State {
         }
     }
 
-    /// Whether this would be taken now, if `user` submitted it.
+    /// Checks a submission's queue and dependencies without submitting the job.
     ///
     /// # Errors
-    /// What would be said to it.
+    /// Returns the rejection that the submission would get.
     pub fn check_job(&self, spec: &JobSpec, user: &UserName) -> Result<(), Rejection> {
         self.check_queue(&spec.queue, user)?;
         spec.dependencies.iter().try_for_each(|dependency| self.check_dependency(dependency.job))
@@ -453,7 +453,7 @@ impl State {
         Ok(())
     }
 
-    /// Every controller keeps them in its memory until their job is over.
+    /// Enforces the total upload limit. Every controller keeps uploaded files in memory until their job finishes.
     fn check_room_for_files(&self, spec: &JobSpec) -> Result<(), Rejection> {
         let kept = self.derived.files;
         match spec.files.as_ref().is_some_and(|files| kept + files.size > MOST_FILES) {
@@ -525,7 +525,7 @@ fn is_satisfied(kind: DependencyKind, succeeded: bool) -> bool {
     }
 }
 
-/// What a person said stands above what the scheduler wants, and that above what merely follows from another end.
+/// Ranks stop reasons: user requests override preemption, which overrides a gang failure.
 fn weight(reason: StopReason) -> u32 {
     match reason {
         StopReason::User => 3,
@@ -535,7 +535,7 @@ fn weight(reason: StopReason) -> u32 {
     }
 }
 
-/// `now+1h` is another moment each time it is sent, and still the same submission.
+/// Hashes a submission without its begin time, because `now+1h` resolves differently on each retry.
 fn digest_without_begin(spec: &JobSpec, user: &UserName) -> Option<Digest> {
     spec.begin.map(|_| Digest::of(&(JobSpec { begin: None, ..spec.clone() }, user)))
 }

@@ -1,4 +1,4 @@
-//! What each command does, a file per family.
+//! Applies commands to the state. Each file handles one family of commands.
 
 mod attempts;
 mod generation;
@@ -16,12 +16,12 @@ use crate::model::{
 };
 use crate::state::{Batch, Command, Event, KeyUse, Rejection, State, Touched};
 
-/// What one command led to.
+/// The result of applying one command.
 pub type Outcome = Result<Vec<Event>, Rejection>;
 
-/// For how long a repeated submission finds the first one.
+/// Retention time of idempotency keys.
 const KEY_LIFE: Millis = Millis::from_hours(24);
-/// Old keys go a few at a time, so that no batch pays for a whole day's.
+/// Maximum number of idempotency keys expired per batch, to bound the batch's latency.
 const MOST_KEYS_EXPIRED: usize = 256;
 
 impl State {
@@ -31,7 +31,7 @@ impl State {
         batch.commands.into_iter().map(|command| self.apply_and_tell(command)).collect()
     }
 
-    /// Moves the state's clock forward, never back, and drops what has aged out.
+    /// Advances the state's clock monotonically and expires old idempotency keys.
     pub fn advance(&mut self, at: Timestamp) {
         self.counters.now = self.counters.now.max(at);
         for _ in 0..MOST_KEYS_EXPIRED {
@@ -46,10 +46,8 @@ impl State {
 
     /// Applies one command.
     ///
-    /// Never fails: a command that no longer fits is rejected and changes nothing, on every replica alike.
-    ///
     /// # Errors
-    /// Says why the command does not fit.
+    /// The command is invalid in the current state. It changes nothing, and every replica rejects it in the same way.
     pub fn apply(&mut self, command: Command) -> Outcome {
         match command {
             Command::SubmitJob(submission) => self.submit_job(*submission),
@@ -96,7 +94,7 @@ impl State {
         self.jobs.get(&id).ok_or(Rejection::UnknownJob(id))
     }
 
-    /// The only way a job's row changes, so that no index can be forgotten.
+    /// Writes a job's row and updates the indexes. All job updates must use this function.
     fn put_job(&mut self, id: JobId, job: Job) {
         if let Some(old) = self.jobs.get(&id) {
             self.derived.remove_job(id, old);
@@ -106,7 +104,7 @@ impl State {
         self.refresh_pending(id);
     }
 
-    /// The only way a task's row changes. One that is over goes to the store and out of memory.
+    /// Writes a task's row and updates the indexes; a finished task is archived. All task updates must use this function.
     fn put_task(&mut self, id: TaskId, task: Task) {
         let old = self.tasks.get(&id);
         if let Some(old) = old {
@@ -128,7 +126,7 @@ impl State {
         self.refresh_pending(id.job);
     }
 
-    /// The only way a worker's row changes.
+    /// Writes a worker's row and updates the indexes. All worker updates must use this function.
     fn put_worker(&mut self, id: WorkerId, worker: Worker) {
         if let Some(before) = self.workers.get(&id) {
             self.derived.remove_worker(id, before);

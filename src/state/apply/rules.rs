@@ -1,4 +1,4 @@
-//! What operators lay down.
+//! Commands that change the policy, user quotas and reservations.
 
 use crate::model::RuleChange;
 use crate::state::{Event, Rejection, State, apply::Outcome};
@@ -15,7 +15,7 @@ impl State {
             }
         }
         let rules = &mut self.counters.rules;
-        // What is over concerns nobody any more.
+        // Drop expired reservations.
         rules.bookings.retain(|_, booking| booking.until > now);
         match change {
             RuleChange::Policy(policy) => rules.policy = policy,

@@ -1,13 +1,13 @@
-//! Who is let in.
+//! Commands that create and revoke access tokens.
 
 use uuid::Uuid;
 
 use crate::model::{Grant, Millis, Timestamp, Token, TokenChange, TokenHash, TokenName};
 use crate::state::{Event, Rejection, State, apply::Outcome};
 
-/// Workers bring in their own tokens: whoever may make them do so must not fill the memory.
+/// Maximum number of tokens. Each join creates one, so the holder of a join token could otherwise exhaust memory.
 const MOST_TOKENS: usize = 100_000;
-/// For so long one that is over can still be told from one that never was, and a worker's waits for it to come back.
+/// Minimum retention of expired tokens (to report them as expired, not unknown) and of tokens whose worker is not registered.
 const KEPT: Millis = Millis::from_hours(30 * 24);
 
 impl State {
@@ -29,7 +29,7 @@ impl State {
         }
     }
 
-    /// Whoever asks again, because the answer was lost, changes nothing more.
+    /// Adds a token. Repeating the same request does nothing, so clients can retry.
     fn add_token(&mut self, name: TokenName, token: Token) -> Outcome {
         match self.tokens.get(&name) {
             Some(known) if known.hash == token.hash => return Ok(Vec::new()),

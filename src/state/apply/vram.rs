@@ -1,4 +1,4 @@
-//! Tasks that ran out of VRAM, and ask for more of it.
+//! Raises the VRAM request of tasks that ran out of VRAM.
 
 use std::sync::Arc;
 
@@ -7,13 +7,13 @@ use crate::model::{
 };
 use crate::state::{State, command::CAUSES};
 
-/// What a task asks for once its attempt has ended.
+/// The VRAM that a task needs for its next attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Demand {
     AsBefore,
-    /// So much VRAM of each GPU.
+    /// The next attempt requests this much VRAM per GPU.
     More(Bytes),
-    /// More than any GPU has.
+    /// No suitable GPU has more VRAM than the failed attempt had.
     TooMuch,
 }
 
@@ -41,13 +41,13 @@ impl State {
         if wanted > had { Demand::More(wanted) } else { Demand::TooMuch }
     }
 
-    /// What the attempt had of it; nothing is known of a GPU whose worker is gone.
+    /// Returns the VRAM granted: the share, or else the GPU's total. `None` if that GPU is no longer known.
     fn vram_of(&self, worker: WorkerId, grant: &GpuGrant) -> Option<Bytes> {
         let gpu = || self.workers.get(&worker)?.gpu(&grant.gpu);
         grant.share.or_else(|| gpu().map(|gpu| gpu.memory))
     }
 
-    /// What one task has shown to need, the others of its job that still wait need as well.
+    /// Raises the VRAM request of the whole job, assuming that its other tasks need as much as the failed task.
     pub(super) fn raise_vram(&mut self, id: JobId, memory: Bytes) {
         let job = self.jobs.get(&id).expect("a task's job is in memory");
         let request = &job.spec.request;

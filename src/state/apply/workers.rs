@@ -1,4 +1,4 @@
-//! Machines that come, fall silent, return and go.
+//! Commands for worker registration, connectivity, draining and removal.
 
 use std::collections::BTreeSet;
 
@@ -35,13 +35,13 @@ impl State {
             Some((_, worker)) => (worker.mode, worker.epoch, worker.ephemeral, worker.estranged),
             None => (Mode::Active, registration.epoch, true, false),
         };
-        // After a new start of its machine nothing of before runs there.
+        // A new epoch means that the machine rebooted, so no unknown attempt can be running there.
         let estranged = was_estranged && registration.epoch == old_epoch;
         if registration.epoch > old_epoch {
             self.lose_attempts_on(id, "its machine started anew", &mut events);
         }
-        // What runs there may still go by the longer time that a standing worker, or an earlier leader, granted: it must
-        // not be given up sooner.
+        // Running attempts may still use a permanent worker's longer `lost_after` or an earlier leader's longer lease, so neither
+        // is shortened until the worker is idle.
         let is_idle = self.attempts_on(id).next().is_none();
         let lease = registration.lease.unwrap_or_default();
         let worker = Worker {
@@ -71,7 +71,7 @@ impl State {
         Ok(events)
     }
 
-    /// Silent, with nothing left that might still run there: its name and its GPUs are free to be claimed.
+    /// Whether the worker is unreachable and cannot be running anything, so another worker can claim its name and GPUs.
     pub(in crate::state) fn is_abandoned(&self, id: WorkerId) -> bool {
         self.workers.get(&id).is_none_or(|worker| !worker.is_connected() && !worker.estranged)
             && self.attempts_on(id).next().is_none()
@@ -114,7 +114,7 @@ impl State {
         if worker.is_connected() {
             return Ok(Vec::new());
         }
-        // While it was away, and nothing of it ran, another worker may have come with its GPUs.
+        // Another worker may have registered the same GPUs while this one was unreachable and idle.
         self.check_gpus(Some(id), &worker.gpus)?;
         self.put_worker(id, Worker { link: Link::Connected, ..worker });
         Ok(vec![Event::WorkerBack(id)])

@@ -1,5 +1,5 @@
-//! A small language for tests of the state and of what is decided from it: a line is a command, what it caused is printed,
-//! and after every command everything that must always hold is checked.
+//! A script language for state and scheduler tests. Each line is a command; its events are printed and all invariants are
+//! checked.
 //!
 //! ```text
 //! worker a cpus 8 mem 16G gpus 2xA100:80G label rack=1
@@ -29,10 +29,10 @@ use crate::{
     state::{Change, Changes, Command, Outcome, State, Table},
 };
 
-/// Noon, to begin with.
+/// The start time of every test scenario.
 pub(crate) const NOON: Timestamp = Timestamp(12 * 3_600_000);
 
-/// Runs the script and compares what it printed.
+/// Runs a test script and compares its output.
 #[track_caller]
 pub(crate) fn check(script: &str, expected: Expect) {
     let mut world = World::default();
@@ -43,7 +43,7 @@ pub(crate) fn check(script: &str, expected: Expect) {
     expected.assert_eq(&printed);
 }
 
-/// Two replicas and a store that live through the same commands.
+/// Two replicas and a simulated store that all receive the same commands.
 #[derive(Debug)]
 pub(crate) struct World {
     pub state: State,
@@ -68,7 +68,7 @@ impl Default for World {
 }
 
 impl World {
-    /// Runs one line and says what came of it; nothing when a plain piece of scenery was accepted.
+    /// Runs one script line and returns its output. Accepted setup commands print nothing.
     pub fn run(&mut self, line: &str) -> String {
         match parse::line(line, self) {
             Line::Command { command, scenery } => match self.apply(*command) {
@@ -94,16 +94,16 @@ impl World {
         self.check();
     }
 
-    /// Applies the command everywhere, and checks that all agree and nothing is amiss.
+    /// Applies the command to both replicas, and checks that they agree and that the invariants hold.
     pub fn apply(&mut self, command: Command) -> Outcome {
         self.recorder.record(self.now, &command);
         let before = self.state.clone();
         let may_overload =
             matches!(command, Command::RegisterWorker(_) | Command::UpdateGpus { .. });
         let outcome = self.state.apply_and_tell(command.clone());
-        assert_eq!(outcome, self.replica.apply(command.clone()), "replicas answer differently");
+        assert_eq!(outcome, self.replica.apply(command.clone()), "replica results differ");
         if outcome.is_err() {
-            assert!(self.state == before, "rejected, and yet it changed something: {command:?}");
+            assert!(self.state == before, "a rejected command changed the state: {command:?}");
         }
         if !may_overload {
             check_nothing_is_overloaded(&before, &self.state);
@@ -122,19 +122,19 @@ impl World {
         loaded.counters = self.state.counters.clone();
         loaded.rebuild();
         loaded.check_invariants();
-        assert!(loaded == self.state, "a change was not written down");
+        assert!(loaded == self.state, "a change did not reach the store");
     }
 }
 
-/// What only new facts from a worker may do: leave it with less than what its attempts hold.
+/// Checks that no worker became more overcommitted. Only a worker's own report of less capacity may cause that.
 fn check_nothing_is_overloaded(before: &State, after: &State) {
     for id in after.workers.keys() {
         let (was, is) = (overload(before, *id), overload(after, *id));
-        assert!(is.0 <= was.0 && is.1 <= was.1, "{id} was given more than it has");
+        assert!(is.0 <= was.0 && is.1 <= was.1, "{id} was overcommitted");
     }
 }
 
-/// CPUs, and bytes of memory and VRAM, that are held beyond what the worker has.
+/// Returns the overcommitted CPUs, and the overcommitted bytes of memory plus VRAM.
 fn overload(state: &State, id: WorkerId) -> (MilliCpus, u64) {
     let Some(worker) = state.workers.get(&id) else { return Default::default() };
     let (cpus, memory) = state.held(id);
@@ -147,7 +147,7 @@ fn overload(state: &State, id: WorkerId) -> (MilliCpus, u64) {
     (cpus - worker.cpus, bytes)
 }
 
-/// The tables as a store would have them that knows nothing but the changes.
+/// A simulated store, built only from the changes that the state reports.
 #[derive(Debug, Default)]
 struct Stored {
     rows: Option<State>,
@@ -185,7 +185,7 @@ fn write<K: Ord + Clone, V: Clone, S: Borrow<V> + From<V>>(
     for (key, change) in changes {
         match change {
             Change::Put => {
-                stored.insert(key.clone(), table.get(&key).expect("put, so it is there").clone());
+                stored.insert(key.clone(), table.get(&key).expect("a written row exists").clone());
             }
             Change::Archive(_) | Change::Delete => {
                 archived += usize::from(matches!(change, Change::Archive(_)));

@@ -1,4 +1,4 @@
-//! Lines to commands. A line that makes no sense is a mistake in the test.
+//! Parses test script lines into commands. Panics on invalid lines.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,20 +20,20 @@ use crate::{
 };
 
 pub(super) enum Line {
-    /// Scenery needs no mention when it is accepted.
+    /// A command to apply. Accepted setup commands print nothing.
     Command {
         command: Box<Command>,
         scenery: bool,
     },
     Time(Timestamp),
     Show,
-    /// What was held so far.
+    /// Prints the usage recorded so far.
     Usage,
-    /// What there was to tell since the last time.
+    /// Prints the cluster events that have not been printed yet.
     Told,
 }
 
-/// The words of one line, taken from the front.
+/// The remaining words of a script line.
 struct Words<'a> {
     line: &'a str,
     rest: std::iter::Peekable<std::str::SplitWhitespace<'a>>,
@@ -41,12 +41,12 @@ struct Words<'a> {
 
 impl<'a> Words<'a> {
     fn next(&mut self) -> &'a str {
-        self.rest.next().unwrap_or_else(|| panic!("`{}` breaks off", self.line))
+        self.rest.next().unwrap_or_else(|| panic!("`{}` is incomplete", self.line))
     }
 
     fn parse<T: FromStr>(&mut self) -> T {
         let word = self.next();
-        word.parse().unwrap_or_else(|_| panic!("`{word}` in `{}` makes no sense", self.line))
+        word.parse().unwrap_or_else(|_| panic!("invalid value `{word}` in `{}`", self.line))
     }
 
     fn take(&mut self, word: &str) -> bool {
@@ -58,7 +58,7 @@ impl<'a> Words<'a> {
     }
 
     fn millis(&mut self) -> Millis {
-        Millis::parse(self.next(), Millis(1000)).expect("a length of time")
+        Millis::parse(self.next(), Millis(1000)).expect("a duration")
     }
 
     fn cpus(&mut self) -> MilliCpus {
@@ -121,7 +121,7 @@ pub(super) fn line(line: &str, world: &World) -> Line {
             let worker = words.worker(state);
             let row = state.workers.get(&worker);
             let gpus = match words.take("sick") {
-                true => sicken(&mut words, row.expect("it has GPUs").gpus.clone()),
+                true => sicken(&mut words, row.expect("the worker exists").gpus.clone()),
                 false => {
                     let name = row.map_or("none", |row| row.name.as_str()).to_owned();
                     gpus(&mut words, &name)
@@ -187,13 +187,13 @@ pub(super) fn line(line: &str, world: &World) -> Line {
             Command::SettleWorker { worker, epoch: epoch(&mut words, state, worker) }
         }
         "level" => Command::RaiseFeatureLevel { level: words.parse() },
-        _ => panic!("`{line}` is no command"),
+        _ => panic!("unknown command `{line}`"),
     };
-    assert_eq!(words.rest.next(), None, "`{line}` says too much");
+    assert_eq!(words.rest.next(), None, "extra words in `{line}`");
     Line::Command { command: Box::new(command), scenery }
 }
 
-/// `key k` after what is done once for it.
+/// Wraps the command in [`Command::Once`] if `key KEY` follows.
 fn once(words: &mut Words, target: Target, command: Command) -> Command {
     match words.take("key") {
         true => Command::Once {
@@ -232,7 +232,7 @@ fn worker(words: &mut Words, state: &State) -> Command {
             "label" => registration.labels.extend([label(words)]),
             "docker" => drop(registration.backends.insert(Backend::Docker)),
             "ephemeral" => registration.ephemeral = true,
-            // Rows of a mileage chart, such as `NV2/SYS,PIX`.
+            // Rows of a lower triangular matrix, such as `NV2/SYS,PIX`.
             "topology" => {
                 let chart = words.next().replace('/', "\n").replace(',', " ");
                 registration.topology = Some(chart.parse().expect("a topology"));
@@ -241,13 +241,13 @@ fn worker(words: &mut Words, state: &State) -> Command {
             "epoch" => registration.epoch = Epoch(words.parse()),
             "lease" => registration.lease = Some(words.millis()),
             "uuid" => registration.uuid = Uuid::from_u128(words.parse()),
-            word => panic!("`{word}` is nothing of a worker"),
+            word => panic!("unknown worker option `{word}`"),
         }
     }
     Command::RegisterWorker(registration)
 }
 
-/// `2xA100:80G`, and after it `of NAME` for the GPUs of that worker.
+/// Parses GPUs such as `2xA100:80G`. A following `of NAME` reuses that worker's GPU UUIDs.
 fn gpus(words: &mut Words, name: &str) -> Vec<Gpu> {
     let text = words.next();
     let name = if words.take("of") { words.next() } else { name };
@@ -272,7 +272,7 @@ fn gpus(words: &mut Words, name: &str) -> Vec<Gpu> {
 
 fn sicken(words: &mut Words, mut gpus: Vec<Gpu>) -> Vec<Gpu> {
     for index in words.next().split(',') {
-        let index: usize = index.parse().expect("the place of a GPU");
+        let index: usize = index.parse().expect("a GPU index");
         gpus[index].health = GpuHealth::Quarantined { reason: String::from("Xid 79") };
     }
     gpus
@@ -336,11 +336,11 @@ fn describe(spec: &mut JobSpec, word: &str, words: &mut Words) {
                 "ok" => DependencyKind::AfterOk,
                 "any" => DependencyKind::AfterAny,
                 "notok" => DependencyKind::AfterNotOk,
-                kind => panic!("`after {kind}` makes no sense"),
+                kind => panic!("unknown dependency type `{kind}`"),
             };
             spec.dependencies.push(Dependency { kind, job: words.parse() });
         }
-        word => panic!("`{word}` is nothing of a job"),
+        word => panic!("unknown job option `{word}`"),
     }
 }
 
@@ -380,13 +380,13 @@ fn queue(words: &mut Words) -> Command {
             "weight" => queue.weight = words.parse(),
             "closed" => queue.open = false,
             "for" => queue.users = words.next().split(',').map(UserName::from).collect(),
-            word => panic!("`{word}` is nothing of a queue"),
+            word => panic!("unknown queue option `{word}`"),
         }
     }
     Command::PutQueue { name, queue }
 }
 
-/// `token ann SECRET for 1h`, `join box SECRET for 1h uses 2`
+/// Parses `token ann SECRET for 1h` or `join box SECRET for 1h uses 2`.
 fn token(words: &mut Words, verb: &str) -> TokenChange {
     let (name, secret) = (words.next(), words.next());
     let lifetime = words.take("for").then(|| words.millis());
@@ -398,7 +398,7 @@ fn token(words: &mut Words, verb: &str) -> TokenChange {
     TokenChange::Create { name, hash, grant, lifetime }
 }
 
-/// `policy drf, bin-pack ageing 1h preemptions 5`
+/// Parses `policy drf, bin-pack ageing 1h preemptions 5`.
 fn policy(text: &str, old: Policy) -> Policy {
     let mut policy = old;
     let mut words = text.split([' ', ',']).filter(|word| !word.is_empty());
@@ -424,13 +424,13 @@ fn user(words: &mut Words) -> RuleChange {
         match words.next() {
             "max-gpus" => rule.max_gpus = Some(words.parse()),
             "weight" => rule.weight = words.parse(),
-            word => panic!("`{word}` is nothing of a user"),
+            word => panic!("unknown user option `{word}`"),
         }
     }
     RuleChange::User { name, rule }
 }
 
-/// `book demo a,b for ann from 13:00:00 until 14:00:00`
+/// Parses a reservation: `book demo a,b for ann from 13:00:00 until 14:00:00`.
 fn booking(words: &mut Words, state: &State) -> RuleChange {
     let name = words.next().to_owned();
     let id = |name: &str| state.worker_named(name).expect("a worker").0;
@@ -442,13 +442,13 @@ fn booking(words: &mut Words, state: &State) -> RuleChange {
             "for" => booking.users = words.next().split(',').map(UserName::from).collect(),
             "from" => booking.from = Timestamp(words.millis().0),
             "until" => booking.until = Timestamp(words.millis().0),
-            word => panic!("`{word}` is nothing of a booking"),
+            word => panic!("unknown reservation option `{word}`"),
         }
     }
     RuleChange::Book { name, booking }
 }
 
-/// `place 1.0 on a gpu 0,1 on b gpu 2 prefetch`: what is not said is as the job asks.
+/// Parses `place 1.0 on a gpu 0,1 on b gpu 2 prefetch`. CPUs and memory default to the job's request.
 fn place(words: &mut Words, state: &State) -> Command {
     let task: TaskId = words.parse();
     let request = state.jobs.get(&task.job).map(|job| job.spec.request.clone()).unwrap_or_default();
@@ -481,7 +481,7 @@ fn place(words: &mut Words, state: &State) -> Command {
             "gpu" => {
                 let worker = state.workers.get(&slice.worker).expect("a known worker");
                 let uuid = |place: &str| {
-                    worker.gpus[place.parse::<usize>().expect("a place")].uuid.clone()
+                    worker.gpus[place.parse::<usize>().expect("a GPU index")].uuid.clone()
                 };
                 let grants = words.next().split(',');
                 slice.gpus =
@@ -491,13 +491,13 @@ fn place(words: &mut Words, state: &State) -> Command {
                 let share = Some(words.bytes());
                 slice.gpus.iter_mut().for_each(|grant| grant.share = share);
             }
-            word => panic!("`{word}` is nothing of a placement"),
+            word => panic!("unknown placement option `{word}`"),
         }
     }
     Command::PlaceTask(Placement { task, slices, prefetch })
 }
 
-/// `on WORKER` and `epoch N` where they are said; otherwise the attempt's first live part.
+/// Parses an optional `on WORKER` and `epoch N`. Defaults to the attempt's first live part.
 fn part(words: &mut Words, state: &State, attempt: AttemptId) -> (WorkerId, Epoch) {
     let live = state.live_attempt(attempt).and_then(|it| it.parts.iter().find(|it| it.is_live()));
     let worker = match words.take("on") {
@@ -522,7 +522,7 @@ fn ending(words: &mut Words) -> Ending {
         "signal" => Ending { signal: Some(words.parse()), ..ending(EndReason::Signal) },
         word => {
             let reason = serde_json::from_str(&format!("\"{word}\""));
-            let reason = reason.unwrap_or_else(|_| panic!("`{word}` is no way to end"));
+            let reason = reason.unwrap_or_else(|_| panic!("unknown end reason `{word}`"));
             Ending { blameless: words.take("blameless"), ..ending(reason) }
         }
     }

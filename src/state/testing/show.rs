@@ -1,4 +1,4 @@
-//! Events and the state, each in a line.
+//! Formats events and state rows for snapshot tests.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -10,7 +10,7 @@ use crate::{
     state::{Event, State},
 };
 
-/// The time of day.
+/// Formats a timestamp as a time of day.
 pub(crate) fn clock(at: Timestamp) -> String {
     let seconds = at.0 / 1000;
     let day = match seconds / 86_400 {
@@ -58,7 +58,7 @@ pub(super) fn event(event: &Event, state: &State) -> String {
     }
 }
 
-/// In minutes.
+/// Formats usage in minutes.
 pub(super) fn usage(usage: &BTreeMap<Account, Usage>) -> String {
     let mut text = String::new();
     for (Account { quarter, user, queue, name }, usage) in usage {
@@ -97,7 +97,7 @@ fn worker_name(state: &State, id: WorkerId) -> String {
     state.workers.get(&id).map_or_else(|| id.to_string(), |worker| worker.name.to_string())
 }
 
-/// Everything that is in memory, a line for each row.
+/// Formats all jobs, tasks and workers, one per line.
 pub(super) fn show_state(state: &State) -> String {
     let mut text = String::new();
     for (id, job) in state.jobs.iter() {

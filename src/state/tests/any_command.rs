@@ -1,4 +1,4 @@
-//! Any command in any order, valid and absurd: nothing that must always hold ever breaks.
+//! Property test: the invariants hold for any sequence of valid and invalid commands.
 
 use proptest::prelude::*;
 use uuid::Uuid;
@@ -18,9 +18,9 @@ use crate::{
 enum Step {
     Command(Box<Command>),
     Wait(Millis),
-    /// The scheduler's own placements and recalls: what a leader would propose now.
+    /// Applies the placements and recalls that the scheduler would propose now.
     Plan,
-    /// The worker of some attempt says that it runs, or how it ended.
+    /// A worker reports the start or end of an attempt.
     Report {
         place: usize,
         ending: Option<EndReason>,
@@ -291,7 +291,7 @@ fn take(world: &mut World, step: Step) {
     }
 }
 
-/// A plan made from the present state is accepted as it is: nothing of it is refused.
+/// Checks that `apply` accepts a whole plan made from the current state.
 fn follow_the_plan(world: &mut World) {
     let view = View {
         now: world.now,
@@ -300,12 +300,12 @@ fn follow_the_plan(world: &mut World) {
     };
     let plan = Planner::default().plan(&world.state, &view, 5);
     for attempt in plan.recalls {
-        world.apply(Command::RecallAttempt { attempt }).expect("what is recalled waits");
+        world.apply(Command::RecallAttempt { attempt }).expect("the recall is accepted");
     }
     for placement in plan.placements {
         let shown = format!("{placement:?}");
         let outcome = world.apply(Command::PlaceTask(placement));
-        assert!(outcome.is_ok(), "{shown} is refused: {outcome:?}");
+        assert!(outcome.is_ok(), "{shown} was rejected: {outcome:?}");
     }
 }
 

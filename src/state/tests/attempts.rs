@@ -1,4 +1,4 @@
-//! Placements, starts, ends and second tries.
+//! Tests of placing, starting, ending and retrying attempts.
 
 use expect_test::expect;
 
@@ -473,7 +473,7 @@ fn what_is_run_again_at_a_persons_word_is_not_recovering() {
     );
 }
 
-/// A short one's end may be the first that is heard of it.
+/// A short task's end can be reported without a prior start.
 #[test]
 fn whatever_ended_by_itself_has_started() {
     let mut world = World::default();
@@ -488,15 +488,15 @@ fn whatever_ended_by_itself_has_started() {
         ] {
             world.run(line);
         }
-        let job = world.state.jobs.get(&JobId(job)).expect("it was submitted");
+        let job = world.state.jobs.get(&JobId(job)).expect("the job exists");
         (job.started_at, job.finished_at)
     };
-    assert_eq!(times("worker a").0, None, "older versions would not say so");
+    assert_eq!(times("worker a").0, None, "older levels record no start");
     let (started, finished) = times("level 3");
     assert!(started.is_some() && started == finished);
 }
 
-/// Millions of tasks may wait for another try, and thousands of jobs are remembered with how they failed first.
+/// Log tails must not be copied into requeued tasks or a job's first failure, which stay in memory in large numbers.
 #[test]
 fn what_was_printed_last_stays_with_its_part_alone() {
     for (level, is_kept) in [(6, false), (7, true)] {
@@ -514,7 +514,7 @@ fn what_was_printed_last_stays_with_its_part_alone() {
         let count = |text: String| text.matches("bye").count();
         world.run("place 1.0 on a");
         world.apply(end("1.0.1")).unwrap();
-        assert_eq!(count(format!("{:?}", world.state.tasks)), 0, "it is tried again");
+        assert_eq!(count(format!("{:?}", world.state.tasks)), 0, "a requeued task has no tail");
         world.run("+1m");
         world.run("place 1.0 on a");
         let mut state = world.state.clone();

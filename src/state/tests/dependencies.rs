@@ -1,4 +1,4 @@
-//! Jobs that wait for others.
+//! Tests of job dependencies.
 
 use expect_test::expect;
 
@@ -190,7 +190,7 @@ fn a_job_that_can_never_run_says_on_whose_account() {
     for line in ["level 3", "job one", "job two after ok 1", "cancel 1"] {
         world.run(line);
     }
-    let two = world.state.jobs.get(&JobId(2)).expect("it was submitted");
-    let failure = two.first_failure.as_ref().expect("it can not run");
+    let two = world.state.jobs.get(&JobId(2)).expect("the job exists");
+    let failure = two.first_failure.as_ref().expect("the job failed");
     assert_eq!(failure.ending.to_string(), "DEPENDENCY_FAILED: it depends on job 1 (afterok)");
 }

@@ -1,4 +1,4 @@
-//! Attempts with parts on several workers: they start whole or not at all, and end whole.
+//! Tests of gangs: attempts on several workers that are placed and ended as a unit.
 
 use expect_test::expect;
 
@@ -55,7 +55,7 @@ fn a_gang_is_placed_whole_or_not_at_all() {
     );
 }
 
-/// As a person's word would, and no retry is used up.
+/// Like a manual requeue, vacating a worker uses no retry.
 #[test]
 fn what_runs_on_a_machine_that_ends_soon_goes_on_elsewhere() {
     check_three(
@@ -308,7 +308,7 @@ fn two_lost_workers_are_given_up_one_by_one() {
     );
 }
 
-/// Ranks whose peer is gone end with exit code 1, and often sooner than the one that took them with it.
+/// Ranks that lose a peer exit with code 1, often before the peer's own failure is reported.
 #[test]
 fn the_part_that_says_most_is_how_a_gang_ended() {
     let ends = "end 1.0.1 on a exit 1
@@ -320,7 +320,7 @@ fn the_part_that_says_most_is_how_a_gang_ended() {
             .lines()
             .map(|line| world.run(line.trim()))
             .collect::<String>();
-        printed.lines().find(|line| line.starts_with("1.0.1 ended")).expect("it is over").to_owned()
+        printed.lines().find(|line| line.starts_with("1.0.1 ended")).expect("ended").to_owned()
     };
     assert_eq!(how("level 3"), "1.0.1 ended: EXIT 1");
     assert_eq!(how("level 4"), "1.0.1 ended: SIGNAL 9");

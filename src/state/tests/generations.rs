@@ -1,4 +1,4 @@
-//! What a recovered or restored cluster does with what it can not know.
+//! Tests of a cluster after a recovery or restore.
 
 use expect_test::expect;
 

@@ -1,4 +1,4 @@
-//! What people do to jobs.
+//! Tests of submitting and managing jobs.
 
 use expect_test::expect;
 

@@ -1,11 +1,10 @@
-//! Tasks that ran out of memory: whether that costs a retry, and what they ask for next.
+//! Tests of retries after out-of-memory failures.
 
 use expect_test::{Expect, expect};
 
 use crate::{model::JobId, state::testing::World};
 
-/// Job 1 as it is described, on a cluster with a GPU of 16G and one of 40G. Each of its attempts is placed and ends as one of
-/// `tries` says.
+/// Runs `job` on a cluster with a 16G and a 40G GPU. `tries` gives the placement and outcome of each attempt.
 fn check(job: &str, tries: &[(&str, &str)], expected: Expect) {
     check_at(5, job, tries, expected);
 }

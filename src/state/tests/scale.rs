@@ -1,4 +1,4 @@
-//! What must stay cheap, and what must not break, at the largest sizes that are allowed.
+//! Tests of very large job arrays and dependency chains.
 
 use crate::{
     model::{Array, Dependency, DependencyKind, IndexSet, JobId, JobSpec, TaskState},
@@ -41,8 +41,7 @@ fn an_array_with_half_a_million_gaps_is_cancelled_in_linear_time() {
     assert!(job.is_finished());
 }
 
-/// A chain is followed without recursion: a stack that overflows would take every controller down, and again at
-/// each replay.
+/// Dependency chains must not use recursion: a stack overflow would crash every controller, again on each log replay.
 #[test]
 fn a_chain_of_fifty_thousand_jobs_fails_from_end_to_end() {
     let mut state = State::default();

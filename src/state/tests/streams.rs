@@ -1,4 +1,4 @@
-//! Short tasks that are handed out ahead of their turn.
+//! Tests of prefetching short tasks to workers.
 
 use expect_test::expect;
 

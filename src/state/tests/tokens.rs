@@ -1,4 +1,4 @@
-//! Who is let in, and for how long.
+//! Tests of creating, exchanging and revoking access tokens.
 
 use expect_test::expect;
 

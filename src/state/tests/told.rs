@@ -1,4 +1,4 @@
-//! What people are told of all that happens.
+//! Tests of the cluster events that commands produce.
 
 use expect_test::expect;
 

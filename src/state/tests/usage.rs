@@ -1,4 +1,4 @@
-//! Who held how much.
+//! Tests of usage accounting.
 
 use std::collections::BTreeMap;
 
@@ -81,7 +81,7 @@ fn a_share_of_a_gpu_is_a_part_of_it() {
     );
 }
 
-/// It ran up to now, and the others have waited up to now.
+/// Running and waiting tasks are counted up to the current time.
 #[test]
 fn what_is_not_over_is_counted_as_if_it_were() {
     let mut world = World::default();
@@ -128,7 +128,7 @@ fn what_is_not_over_is_counted_as_if_it_were() {
     let measured = world.state.measured(WorkerId(1), &gpu, NOON, world.now);
     let [(account, usage)] = measured.as_slice() else { panic!("{measured:?}") };
     assert_eq!((account.user.as_str(), account.name.as_str()), ("ann", "train"));
-    // Not of the time before it was placed.
+    // Time before the placement is not counted.
     assert_eq!(usage.gpu_hours_measured, minutes(6));
     assert_eq!(usage.gpu_hours_used, Millis::from_secs(90));
 }

@@ -1,4 +1,4 @@
-//! Machines that come, fall silent, return and go.
+//! Tests of worker registration, connectivity, draining and removal.
 
 use expect_test::expect;
 
