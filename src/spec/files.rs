@@ -1,4 +1,4 @@
-//! Packs what a job brings with it.
+//! Packs the files that are uploaded with a job.
 
 use std::{
     ffi::OsStr,
@@ -10,26 +10,26 @@ use std::{
 
 use crate::model::{Bytes, Files};
 
-/// Read at most, before it is packed.
+/// Maximum uncompressed size of an upload.
 const MOST_READ: Bytes = Bytes::from_mib(256);
 const LEVEL: i32 = 9;
 
-/// Packs `paths`, which begin with a `/`. What lies below `directory` keeps its place there.
+/// Archives the absolute `paths`. Files under `directory` keep their relative paths.
 ///
 /// # Errors
-/// Something cannot be read, or is too much.
+/// A file cannot be read, or the files are too large.
 pub fn pack(paths: &[PathBuf], directory: &Path) -> Result<Files, String> {
-    let unpackable = |error: io::Error| format!("cannot be packed: {error}");
+    let unpackable = |error: io::Error| format!("cannot create the archive: {error}");
     let packer = zstd::Encoder::new(Vec::new(), LEVEL).map_err(unpackable)?;
     let mut archive = tar::Builder::new(packer);
-    // The same files are the same archive.
+    // Identical files must give an identical hash.
     archive.mode(tar::HeaderMode::Deterministic);
     archive.follow_symlinks(false);
     let mut read = Bytes(0);
     for path in paths {
         let unreadable = |error: io::Error| match error.kind() {
-            io::ErrorKind::NotFound => format!("there is no `{}`", path.display()),
-            _ => format!("`{}` cannot be read: {error}", path.display()),
+            io::ErrorKind::NotFound => format!("`{}` does not exist", path.display()),
+            _ => format!("cannot read `{}`: {error}", path.display()),
         };
         let base = match path.starts_with(directory) {
             true => directory,
@@ -38,9 +38,9 @@ pub fn pack(paths: &[PathBuf], directory: &Path) -> Result<Files, String> {
         for (file, size) in list(path).map_err(unreadable)? {
             read += size;
             if read > MOST_READ {
-                return Err(format!("hold more than {MOST_READ}; leave out what is no code"));
+                return Err(format!("the upload exceeds {MOST_READ}; leave out data files"));
             }
-            let name = file.strip_prefix(base).expect("it lies below");
+            let name = file.strip_prefix(base).expect("listed files are under the base");
             archive.append_path_with_name(&file, name).map_err(unreadable)?;
         }
     }
@@ -48,12 +48,12 @@ pub fn pack(paths: &[PathBuf], directory: &Path) -> Result<Files, String> {
     Ok(Files::new(packed.into()))
 }
 
-/// Packs files that are nowhere on a disk: what each is called, and what it says.
+/// Archives in-memory files, given as pairs of name and contents.
 ///
 /// # Errors
-/// There is no room for them in memory.
+/// The archive cannot be created.
 pub fn pack_texts(texts: &[(&str, &str)]) -> Result<Files, String> {
-    let unpackable = |error: io::Error| format!("cannot be packed: {error}");
+    let unpackable = |error: io::Error| format!("cannot create the archive: {error}");
     let mut archive = tar::Builder::new(Vec::new());
     for (name, text) in texts {
         let mut header = tar::Header::new_gnu();
@@ -65,7 +65,7 @@ pub fn pack_texts(texts: &[(&str, &str)]) -> Result<Files, String> {
     Ok(Files::new(packed.map_err(unpackable)?.into()))
 }
 
-/// Files and links at `path` with their sizes, in order. In a repository without what Git ignores.
+/// Returns the sorted files and symlinks under `path` with their sizes, except those that Git ignores.
 fn list(path: &Path) -> io::Result<Vec<(PathBuf, Bytes)>> {
     let mut pending = match fs::metadata(path)?.is_dir() {
         true => known_to_git(path).unwrap_or_else(|| vec![path.to_owned()]),
@@ -74,7 +74,7 @@ fn list(path: &Path) -> io::Result<Vec<(PathBuf, Bytes)>> {
     let mut found = Vec::new();
     while let Some(path) = pending.pop() {
         let metadata = match fs::symlink_metadata(&path) {
-            // Git still knows what was removed.
+            // Git also lists deleted files.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             other => other?,
         };
@@ -90,7 +90,7 @@ fn list(path: &Path) -> io::Result<Vec<(PathBuf, Bytes)>> {
     Ok(found)
 }
 
-/// `None` outside of a repository, and where all is ignored.
+/// Lists the files that Git does not ignore. Returns `None` outside a repository, or if all files are ignored.
 fn known_to_git(directory: &Path) -> Option<Vec<PathBuf>> {
     let mut git = Command::new("git");
     git.arg("-C").arg(directory);
@@ -132,6 +132,6 @@ mod tests {
         fs::write(here.join("main.py"), "changed").unwrap();
         assert_ne!(pack(std::slice::from_ref(&here), &here).unwrap(), all);
         let fault = pack(&[here.join("none")], &here).unwrap_err();
-        assert!(fault.starts_with("there is no `/") && fault.ends_with("/here/none`"), "{fault}");
+        assert_eq!(fault, format!("`{}/none` does not exist", here.display()));
     }
 }

@@ -1,7 +1,7 @@
-//! Reading what a person submits (flags, a file, a script) into one complete, checked [`JobSpec`].
+//! Parses flags, job files and scripts into a validated [`JobSpec`].
 //!
-//! Each source becomes a [`Draft`]: what it said, and where. Drafts are laid over one another, flags over directives over
-//! defaults, and only the result is completed and checked; so a mistake found late still names the line it came from.
+//! Each source becomes a [`Draft`], which records values and their locations. Drafts are merged (flags override directives, which
+//! override defaults) and then validated, so that every error can name its flag or line.
 
 mod draft;
 mod file;
@@ -25,7 +25,7 @@ pub use self::script::read_script;
 pub use self::value::{Begin, begin, moment, priority, seconds, some_seconds};
 pub use self::written::written;
 
-/// What is wrong with a submission, in one line that starts with the place: a flag, or `file:line:column`.
+/// An error in a submission, with its location.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{place}: {message}")]
 pub struct Fault {
@@ -33,20 +33,20 @@ pub struct Fault {
     pub message: String,
 }
 
-/// Where something was said: `--gpus`, `job.yaml:4:3`, `job.sh:2`.
+/// The location of a value in a submission: `--gpus`, `job.yaml:4:3` or `job.sh:2`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place(String);
 
-/// What a spec may depend on beside its own text.
+/// The context for resolving relative times and paths in a submission.
 #[derive(Clone, Debug)]
 pub struct Surroundings {
     pub now: Timestamp,
     pub time_zone: jiff::tz::TimeZone,
-    /// Where relative paths start, and where the job runs unless it says otherwise. `None` where it comes from afar.
+    /// The submitter's working directory: the base of relative paths and the job's default directory. `None` for HTTP requests.
     pub directory: Option<String>,
 }
 
-/// The largest file or script that is read at all.
+/// Maximum size of a job file or script, in bytes.
 pub const MAX_TEXT: usize = JobSpec::MAX_SIZE;
 
 impl Place {
@@ -65,12 +65,12 @@ impl fmt::Display for Place {
     }
 }
 
-/// `text` without the mark that some editors put before UTF-8, where neither a shell nor a directive would be found behind it.
+/// Removes a UTF-8 byte order mark, which would hide a `#!` line or a directive.
 pub fn unmarked(text: &str) -> &str {
     text.strip_prefix('\u{feff}').unwrap_or(text)
 }
 
-/// The known word that is close enough to `word` to have been meant.
+/// Returns the known word of which `word` is most likely a misspelling.
 fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let distance = |candidate: &str| strsim::damerau_levenshtein(word, candidate);
     known

@@ -1,4 +1,4 @@
-//! A YAML (or JSON) text as a tree whose every node knows its line and column.
+//! Parses YAML or JSON into a tree whose nodes record their line and column.
 
 use std::fmt;
 
@@ -21,23 +21,23 @@ pub struct Node {
 pub enum Value {
     Null,
     Boolean(bool, String),
-    /// As it was written: `1e3` stays `1e3`.
+    /// A number in its source form: `1e3` stays `1e3`.
     Number(String),
     Text(String),
     List(Vec<Node>),
     Table(Vec<(String, Place, Node)>),
 }
 
-/// No job file has more tables in each other. Controllers read those of others, and each level takes of their stack.
+/// Maximum nesting depth of a job file. Controllers parse untrusted files, and each level uses stack space.
 const DEEPEST: usize = 16;
-/// What aliases may add: a few lines of them can stand for more than any memory holds.
+/// Maximum number of parser events from YAML aliases, which could otherwise expand to exhaust memory.
 const MOST_REPEATED: usize = 10_000;
 
-/// Reads one document. `file` is what its faults call it.
+/// Parses one YAML document. `file` is the name used in errors.
 pub fn parse(file: &str, text: &str) -> Result<Node, Fault> {
     if text.len() > MAX_TEXT {
         let size = Bytes(text.len() as u64);
-        return Err(Place::new(file).fault(format!("is {size} in size; at most 1M is read")));
+        return Err(Place::new(file).fault(format!("the file is {size}; the limit is 1M")));
     }
     let text = normalize(text);
     // A final `---` would start a second, empty document.
@@ -72,25 +72,25 @@ pub fn copy_paste_error(file: &str, text: &str) -> Option<Fault> {
     })
 }
 
-/// A parser's complaint about `file`.
+/// Converts a YAML parser error into an error with a location in `file`.
 pub fn parse_error(file: &str, error: &serde_saphyr::Error) -> Fault {
     let place = error.location().map_or_else(|| Place::new(file), |it| place(file, it));
     place.fault(message_of(error))
 }
 
-/// The parser's own complaint without its place, which stands in front already.
+/// Returns the YAML parser's message without its location.
 fn message_of(error: &serde_saphyr::Error) -> String {
     let text = error.without_snippet().to_string();
     let line = text.lines().next().unwrap_or_default();
     if ["budget breached", "recursion limit", "alias replay"].iter().any(|it| line.contains(it)) {
-        return String::from("is nested too deeply, or repeats itself too often");
+        return String::from("the file is nested too deeply or expands too many YAML aliases");
     }
     if line.contains("multiple YAML documents") {
         return String::from(
             "contains several YAML documents, separated by `---`; put each in a file of its own",
         );
     }
-    // Neither the place nor advice to programmers.
+    // Cut off the location and hints about parser options.
     let end = [" at line ", ", set DuplicateKeyPolicy"].iter().filter_map(|it| line.find(it)).min();
     let end = end.unwrap_or(line.len());
     let line = line[..end].trim_end_matches([',', ':', ' ']);
@@ -102,20 +102,20 @@ fn place(file: &str, location: Location) -> Place {
 }
 
 impl Value {
-    /// For messages: what stands there.
+    /// Describes the value's type for error messages.
     pub fn kind(&self) -> &'static str {
         match self {
-            Value::Null => "nothing",
-            Value::Boolean(..) => "a yes or no",
+            Value::Null => "null",
+            Value::Boolean(..) => "a boolean",
             Value::Number(_) => "a number",
-            Value::Text(_) => "a text",
+            Value::Text(_) => "a string",
             Value::List(_) => "a list",
-            Value::Table(_) => "a table of keys",
+            Value::Table(_) => "a mapping",
         }
     }
 }
 
-/// What the parser hands over, before places are made readable.
+/// A YAML value from the parser, before its spans are converted to locations.
 enum Raw {
     Null,
     Boolean(bool),
@@ -153,7 +153,7 @@ impl Source<'_> {
         (key.value, place(self.file, key.referenced), self.node(value))
     }
 
-    /// A plain scalar's text; it never spans lines.
+    /// Returns the source text of a number or boolean, which never spans lines.
     fn written(&self, location: Location) -> String {
         let line = (location.line() as usize).checked_sub(1).and_then(|line| self.lines.get(line));
         let start = (location.column() as usize).saturating_sub(1);

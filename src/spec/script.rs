@@ -1,5 +1,5 @@
-//! A job as a script, with its flags in `#DRIGS` lines or, from Slurm, `#SBATCH` lines. The script's text travels with the
-//! job: no shared file system is needed, and later edits change nothing.
+//! Parses job scripts with `#DRIGS` or `#SBATCH` directives. The script is stored in the job, so it needs no shared file system
+//! and later edits have no effect.
 
 mod sbatch;
 mod slurm;
@@ -11,17 +11,17 @@ use crate::model::{
 };
 use crate::spec::{Draft, Fault, MAX_TEXT, Place, SpecFlags, flags::Environment};
 
-/// A script's draft, and what a person should know about it.
+/// A parsed job script, with warnings for the user.
 #[derive(Clone, Debug)]
 pub struct Script {
     pub draft: Draft,
     pub warnings: Vec<String>,
 }
 
-/// Reads a script's text; `file` is what its faults call it, `args` are its own arguments.
+/// Parses a job script that will run with `args`. `file` is the name used in errors.
 ///
 /// # Errors
-/// Names the line of a directive that is wrong.
+/// The script is too large, or a directive is invalid.
 pub fn read_script(
     file: &str,
     text: &str,
@@ -30,9 +30,7 @@ pub fn read_script(
 ) -> Result<Script, Fault> {
     if text.len() > MAX_TEXT.min(JobSpec::MAX_WORD) {
         let size = Bytes(text.len() as u64);
-        return Err(Place::new(file).fault(format!(
-            "is {size} in size; a script of at most 128K can travel with its job"
-        )));
+        return Err(Place::new(file).fault(format!("the script is {size}; the limit is 128K")));
     }
     let text = &normalize(text);
     let name = file.rsplit('/').next().unwrap_or(file);
@@ -54,7 +52,7 @@ pub fn read_script(
         };
         let flags = SpecFlags::from_directive(&words, &place)?;
         let at = |flag: &'static str| Place::new(format!("{place}: {flag}"));
-        // As in Slurm, of two lines that say the same the later one holds.
+        // As in Slurm, a later directive overrides an earlier one.
         script.draft = flags.into_draft(environment, at)?.over(script.draft);
     }
     if let Some(slurm) = &mut slurm {
@@ -74,7 +72,7 @@ enum Line<'a> {
     Sbatch(&'a str),
 }
 
-/// The directives with their line numbers. As in Slurm they end with the first line that is neither empty nor a comment.
+/// Returns the directives with their line numbers. As in Slurm, directives after the first command are ignored.
 fn directives(text: &str) -> impl Iterator<Item = (usize, Line<'_>)> {
     let head = text.lines().enumerate().take_while(|(_, line)| {
         let line = line.trim_start();
@@ -91,7 +89,7 @@ fn directives(text: &str) -> impl Iterator<Item = (usize, Line<'_>)> {
     })
 }
 
-/// The words of a directive, quoted as in a shell; ` #` begins a comment.
+/// Splits a directive into words, with shell quoting and comments.
 fn words_of(rest: &str, place: &Place) -> Result<Vec<String>, Fault> {
-    shlex::split(rest).ok_or_else(|| place.fault("a quotation mark is never closed"))
+    shlex::split(rest).ok_or_else(|| place.fault("unclosed quote"))
 }

@@ -1,4 +1,4 @@
-//! Single values as people write them, the same in flags, directives and files. Each says in one line what would be right.
+//! Parsers for the values in flags, directives and job files. Each error describes the expected format.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::model::{
 
 type Parsed<T> = Result<T, String>;
 
-/// `MODEL:VRAM:COUNT`, any of them left out: `2`, `a100:2`, `A100:80GB:2`, `24GB`.
+/// A GPU request as `MODEL:VRAM:COUNT`, where each part is optional: `2`, `a100:2`, `A100:80GB:2`, `24GB`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Gpus {
     pub count: Option<u32>,
@@ -23,11 +23,11 @@ pub struct Gpus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Nodes {
     Count(u32),
-    /// Wherever GPUs are free within one reachability group.
+    /// Any number of nodes that have free GPUs and can reach each other.
     Any,
 }
 
-/// The cluster's default lease: what `on_disconnect: stop` stands for.
+/// The `lost_after` that `on_disconnect: stop` sets. Equals the default lease.
 const ONE_LEASE: Millis = Millis::from_secs(20);
 
 pub fn count(text: &str) -> Parsed<u32> {
@@ -43,7 +43,7 @@ pub fn cpus(text: &str) -> Parsed<MilliCpus> {
     }
 }
 
-/// As Slurm reads it: a bare number is of mebibytes.
+/// Parses a memory size. As in Slurm, the default unit is MiB.
 pub fn memory(text: &str) -> Parsed<Bytes> {
     Bytes::parse(text, Bytes::from_mib(1)).map_err(|fault| fault.to_string())
 }
@@ -67,17 +67,17 @@ pub fn bytes(text: &str) -> Parsed<Bytes> {
     Bytes::parse(text, Bytes(1)).map_err(|fault| fault.to_string())
 }
 
-/// As Slurm reads it: a bare number is of minutes.
+/// Parses a time limit. As in Slurm, the default unit is minutes.
 pub fn time_limit(text: &str) -> Parsed<Millis> {
     Millis::parse(text, Millis::from_secs(60)).map_err(|fault| fault.to_string())
 }
 
-/// A bare number is of seconds.
+/// Parses a duration. The default unit is seconds.
 pub fn seconds(text: &str) -> Parsed<Millis> {
     Millis::parse(text, Millis::from_secs(1)).map_err(|fault| fault.to_string())
 }
 
-/// As [`seconds`], for what takes some time at least.
+/// Parses a non-zero duration. The default unit is seconds.
 pub fn some_seconds(text: &str) -> Parsed<Millis> {
     match seconds(text)? {
         Millis(0) => Err(format!("`{text}`: must be longer than 0, such as 10s")),
@@ -94,7 +94,7 @@ pub fn gpus(text: &str) -> Parsed<Gpus> {
         if let (true, Ok(count)) = (last, word.parse()) {
             gpus.count = Some(count);
         } else if last && is_number(word) {
-            return Err(format!("`{word}` is no number of GPUs: a whole one, at most 1024"));
+            return Err(format!("`{word}` is not a GPU count (a whole number up to 1024)"));
         } else if let (None, Some(memory)) = (gpus.memory, amount(word)) {
             gpus.memory = Some(memory);
         } else if place == 0 && !word.is_empty() && !word.starts_with(['-', '.']) {
@@ -106,12 +106,12 @@ pub fn gpus(text: &str) -> Parsed<Gpus> {
     Ok(gpus)
 }
 
-/// No model is called so.
+/// Whether `word` looks like a number instead of a GPU model.
 fn is_number(word: &str) -> bool {
     !word.is_empty() && word.bytes().all(|it| it.is_ascii_digit() || matches!(it, b'.' | b','))
 }
 
-/// An amount of memory with its unit: in a GPU request a bare number is a count.
+/// Parses a VRAM size. The unit is required, because a plain number in a GPU request is a count.
 fn amount(word: &str) -> Option<Bytes> {
     let has_unit = word.ends_with(|c: char| c.is_ascii_alphabetic());
     has_unit.then(|| Bytes::parse(word, Bytes(1)).ok()).flatten()
@@ -126,7 +126,7 @@ pub fn nodes(text: &str) -> Parsed<Nodes> {
         "any" => Ok(Nodes::Any),
         _ => whole_number(text)
             .map(Nodes::Count)
-            .ok_or_else(|| format!("`{text}` is not a number of nodes (such as 2), nor `any`")),
+            .ok_or_else(|| format!("`{text}` is not a number of nodes (such as 2) or `any`")),
     }
 }
 
@@ -137,7 +137,7 @@ pub fn priority(text: &str) -> Parsed<u32> {
     }
 }
 
-/// `0-99`, `1,5,9`, `0-100:10`, each with `%4` for at most four at a time.
+/// Parses array indices such as `0-99`, `1,5,9` or `0-100:10`, with an optional concurrency limit such as `%4`.
 pub fn array(text: &str) -> Parsed<Array> {
     let (indices, most) = match text.split_once('%') {
         Some((indices, most)) => (indices, Some(most)),
@@ -155,7 +155,7 @@ pub fn array(text: &str) -> Parsed<Array> {
     Ok(Array { indices, max_running })
 }
 
-/// `afterok:12:13,afterany:14`; a bare number means `afterok`.
+/// Parses dependencies such as `afterok:12:13,afterany:14`. A job id alone means `afterok`.
 pub fn dependencies(text: &str) -> Parsed<Vec<Dependency>> {
     let mut dependencies = Vec::new();
     for part in text.split(',') {
@@ -183,7 +183,7 @@ fn dependency(part: &str) -> Parsed<Vec<Dependency>> {
     words.next();
     let jobs: Vec<Dependency> = words.map(|id| job(part, kind, id)).collect::<Parsed<_>>()?;
     match jobs.is_empty() {
-        true => Err(format!("`{part}` names no job (such as {first}:12)")),
+        true => Err(format!("`{part}` needs a job id (such as {first}:12)")),
         false => Ok(jobs),
     }
 }
@@ -195,7 +195,7 @@ fn job(part: &str, kind: DependencyKind, id: &str) -> Parsed<Dependency> {
     }
 }
 
-/// How many times as much, in percent.
+/// Parses a factor such as `1.5` into a percentage.
 pub fn factor(text: &str) -> Parsed<u32> {
     match text.parse::<f64>() {
         Ok(factor) if (1.01..=100.0).contains(&factor) => Ok((factor * 100.0).round() as u32),
@@ -203,7 +203,7 @@ pub fn factor(text: &str) -> Parsed<u32> {
     }
 }
 
-/// `failure,signal,oom,timeout,start-failed,exit:75`.
+/// Parses a list of retry conditions such as `failure,oom,exit:75`.
 pub fn retry_causes(text: &str) -> Parsed<BTreeSet<RetryCause>> {
     text.split(',').map(|word| retry_cause(word.trim())).collect()
 }
@@ -212,7 +212,7 @@ pub fn retry_cause(word: &str) -> Parsed<RetryCause> {
     if let Some(code) = word.strip_prefix("exit:") {
         return match code.parse() {
             Ok(code) if (1..=255).contains(&code) => Ok(RetryCause::ExitCode(code)),
-            _ => Err(format!("`{code}` in `{word}` is not an exit code of 1 to 255")),
+            _ => Err(format!("`{code}` in `{word}` is not an exit code from 1 to 255")),
         };
     }
     match word.to_ascii_lowercase().replace('_', "-").as_str() {
@@ -225,12 +225,12 @@ pub fn retry_cause(word: &str) -> Parsed<RetryCause> {
         "timeout" => Ok(RetryCause::Timeout),
         "start-failed" => Ok(RetryCause::StartFailed),
         _ => Err(format!(
-            "`{word}` is not a cause to retry: failure, signal, oom, host-oom, vram-oom, vram-limit, timeout, start-failed or exit:CODE"
+            "`{word}` is not a retry condition: failure, signal, oom, host-oom, vram-oom, vram-limit, timeout, start-failed or exit:CODE"
         )),
     }
 }
 
-/// By name, with or without `SIG`, or by number.
+/// Parses a signal number, or a signal name with or without `SIG`.
 pub fn signal(text: &str) -> Parsed<i32> {
     const NAMES: [(&str, i32); 12] = [
         ("HUP", libc::SIGHUP),
@@ -254,7 +254,7 @@ pub fn signal(text: &str) -> Parsed<i32> {
         .ok_or_else(|| format!("`{text}` is not a signal (such as TERM, USR1 or 15)"))
 }
 
-/// `USR1@2m`; as Slurm reads it, a bare number is of seconds, and without one it is a minute.
+/// Parses a checkpoint signal such as `USR1@2m`. As in Slurm, the lead time is in seconds by default, and 60 if omitted.
 pub fn notice(text: &str) -> Parsed<Notice> {
     let (name, before) = text.split_once('@').unwrap_or((text, "60"));
     Ok(Notice { signal: signal(name)?, before: some_seconds(before)? })
@@ -266,7 +266,7 @@ pub fn lost_after(text: &str) -> Parsed<LostAfter> {
     }
     seconds(text)
         .map(LostAfter::After)
-        .map_err(|_| format!("`{text}` is not a length of time (such as 5m or 1h), nor `keep`"))
+        .map_err(|_| format!("`{text}` is not a duration (such as 5m or 1h) or `keep`"))
 }
 
 pub fn on_disconnect(text: &str) -> Parsed<LostAfter> {
@@ -299,7 +299,7 @@ pub fn backend(text: &str) -> Parsed<Backend> {
     }
 }
 
-/// `NAME=VALUE`.
+/// Parses `NAME=VALUE`.
 pub fn pair(text: &str) -> Parsed<(String, String)> {
     match text.split_once('=') {
         Some(("", _)) => Err(format!("`{text}` has no name before its `=`")),
@@ -308,7 +308,7 @@ pub fn pair(text: &str) -> Parsed<(String, String)> {
     }
 }
 
-/// `HOST:CONTAINER`.
+/// Parses a bind mount written as `HOST:CONTAINER`.
 pub fn volume(text: &str) -> Parsed<(String, String)> {
     match text.split_once(':') {
         Some((host, inside)) if !host.is_empty() && !inside.is_empty() => {
@@ -321,12 +321,10 @@ pub fn volume(text: &str) -> Parsed<(String, String)> {
 pub fn pull(text: &str) -> Parsed<Pull> {
     let all = [Pull::Missing, Pull::Always, Pull::Never];
     let named = all.into_iter().find(|pull| pull.as_str().eq_ignore_ascii_case(text));
-    named.ok_or_else(|| {
-        format!("`{text}` does not say when to fetch an image: missing, always or never")
-    })
+    named.ok_or_else(|| format!("`{text}` is not a pull policy: missing, always or never"))
 }
 
-/// `NAME=LIMIT`, as Docker takes it.
+/// Parses a ulimit in Docker's `NAME=LIMIT` format.
 pub fn ulimit(text: &str) -> Parsed<(String, i64)> {
     let parts = text.split_once('=').and_then(|(name, limit)| Some((name, limit.parse().ok()?)));
     let named = parts.filter(|(name, _): &(&str, i64)| !name.is_empty());
@@ -335,17 +333,17 @@ pub fn ulimit(text: &str) -> Parsed<(String, i64)> {
         .ok_or_else(|| format!("`{text}` is not NAME=LIMIT, such as memlock=-1"))
 }
 
-/// When to begin. What depends on the clock is settled by [`Begin::at`].
+/// A job's begin time as the user wrote it. [`Begin::at`] resolves it to a timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Begin {
     In(Millis),
     At(Timestamp),
     Local(civil::DateTime),
-    /// The next time that the clock shows this.
+    /// The next occurrence of this local time of day.
     Next(civil::Time),
 }
 
-/// `now+1h`, `16:00`, `2026-01-31`, `2026-01-31T16:00`, or a time with its zone.
+/// Parses a begin time: `now+1h`, `16:00`, `2026-01-31`, `2026-01-31T16:00`, or a time with a UTC offset.
 pub fn begin(text: &str) -> Parsed<Begin> {
     let fault = || {
         format!(
@@ -370,23 +368,23 @@ pub fn begin(text: &str) -> Parsed<Begin> {
     clock(text).map(Begin::Next).ok_or_else(fault)
 }
 
-/// `16:00`, or `9:00`.
+/// Parses a time of day such as `16:00` or `9:00`.
 fn clock(text: &str) -> Option<civil::Time> {
     let text = if text.find(':') == Some(1) { format!("0{text}") } else { text.to_owned() };
     text.parse().ok()
 }
 
-/// A time that is over: `30d` ago, the last time that the clock showed `09:00`, a day, or an exact time.
+/// Parses a time in the past: an age (`30d`), the latest occurrence of a time of day (`09:00`), a date, or a timestamp.
 ///
 /// # Errors
-/// It is none of these.
+/// The format is invalid.
 pub fn moment(text: &str, now: Timestamp, zone: &TimeZone) -> Parsed<Timestamp> {
     let fault =
-        || format!("`{text}` is no length of time (30d), time of day (09:00) or day (2026-01-31)");
+        || format!("`{text}` is not a duration (30d), time of day (09:00) or date (2026-01-31)");
     if text.parse::<f64>().is_ok() {
         return Err(fault());
     }
-    // What is a length for a time limit is none here: nobody means nine minutes by it.
+    // Here `09:00` is a time of day, although it means nine minutes in a time limit.
     if text.split_once(':').is_some_and(|(hours, _)| hours.bytes().all(|it| it.is_ascii_digit())) {
         return last(clock(text).ok_or_else(fault)?, now, zone);
     }
@@ -399,7 +397,7 @@ pub fn moment(text: &str, now: Timestamp, zone: &TimeZone) -> Parsed<Timestamp> 
     }
 }
 
-/// When the clock showed `time` for the last time.
+/// Returns the most recent occurrence of a local time of day.
 fn last(time: civil::Time, now: Timestamp, zone: &TimeZone) -> Parsed<Timestamp> {
     let zoned = zoned(now, zone)?;
     let day = match time <= zoned.time() {
@@ -420,7 +418,7 @@ fn out_of_range(_: jiff::Error) -> String {
 
 impl Begin {
     /// # Errors
-    /// The time does not exist, or lies before 1970.
+    /// The time does not exist or is before 1970.
     pub fn at(self, now: Timestamp, zone: &TimeZone) -> Parsed<Timestamp> {
         match self {
             Begin::In(length) => Ok(now + length),
@@ -429,7 +427,7 @@ impl Begin {
                 let zoned = moment.to_zoned_datetime(zone.clone()).map_err(out_of_range)?;
                 u64::try_from(zoned.timestamp().as_millisecond())
                     .map(Timestamp)
-                    .map_err(|_| String::from("the time lies before 1970"))
+                    .map_err(|_| String::from("the time is before 1970"))
             }
             Begin::Next(time) => {
                 let zoned = zoned(now, zone)?;

@@ -1,6 +1,6 @@
-//! Slurm's options in ours. What has no counterpart is warned about, never silently dropped and never fatal.
+//! Translates `sbatch` options into DRIGS flags. Unsupported options cause a warning, never an error.
 
-/// One line's options, translated.
+/// The translation of one `#SBATCH` line.
 #[derive(Debug, Default)]
 pub struct Translated {
     pub flags: Vec<String>,
@@ -9,30 +9,30 @@ pub struct Translated {
     pub tasks_per_node: Option<u32>,
 }
 
-/// How one of Slurm's options is to be understood.
+/// The rule for translating one `sbatch` option.
 enum Meaning {
-    /// The same under another (or the same) name.
+    /// The option maps to this DRIGS flag, with the same value.
     Flag(&'static str),
-    /// One that takes no value.
+    /// The option maps to this DRIGS flag, which takes no value.
     Switch(&'static str),
     Gres,
     Signal,
-    /// Some of its values mean that there is no limit.
+    /// A time limit. Values such as `UNLIMITED` mean no limit.
     Time,
-    /// `COUNT`; a range asks for its least.
+    /// A node count. For a range, the minimum is used.
     Nodes,
-    /// One machine by its name.
+    /// A node list. Only a single name is supported.
     NodeList,
-    /// How many processes `srun` would start, in all or on each node. The script may want to know.
+    /// The number of processes that `srun` would start. Only used to set `SLURM_NTASKS`.
     Tasks,
     TasksPerNode,
-    /// Has no meaning here, for the reason given.
+    /// The option is ignored, with this reason in the warning.
     Ignored(&'static str),
 }
 
 use Meaning::{Flag, Gres, Ignored, NodeList, Nodes, Signal, Switch, Tasks, TasksPerNode, Time};
 
-/// Long name, short name, meaning.
+/// The known `sbatch` options: long name, short name and translation.
 const OPTIONS: &[(&str, char, Meaning)] = &[
     ("job-name", 'J', Flag("--job-name")),
     ("partition", 'p', Flag("--queue")),
@@ -53,27 +53,27 @@ const OPTIONS: &[(&str, char, Meaning)] = &[
     ("workdir", ' ', Flag("--chdir")),
     ("signal", ' ', Signal),
     ("export", ' ', Flag("--export")),
-    ("requeue", ' ', Ignored("an attempt that the cluster lost is always tried again")),
-    ("no-requeue", ' ', Ignored("an attempt that the cluster lost is always tried again")),
-    ("output", 'o', Ignored("`drigs logs` shows what the job writes")),
-    ("error", 'e', Ignored("`drigs logs` shows what the job writes")),
-    ("open-mode", ' ', Ignored("`drigs logs` shows what the job writes")),
+    ("requeue", ' ', Ignored("tasks are always requeued after a node failure")),
+    ("no-requeue", ' ', Ignored("tasks are always requeued after a node failure")),
+    ("output", 'o', Ignored("use `drigs logs` to read the job's output")),
+    ("error", 'e', Ignored("use `drigs logs` to read the job's output")),
+    ("open-mode", ' ', Ignored("use `drigs logs` to read the job's output")),
     ("ntasks", 'n', Tasks),
     ("ntasks-per-node", ' ', TasksPerNode),
-    ("mail-type", ' ', Ignored("no mail is sent")),
-    ("mail-user", ' ', Ignored("no mail is sent")),
+    ("mail-type", ' ', Ignored("DRIGS does not send email")),
+    ("mail-user", ' ', Ignored("DRIGS does not send email")),
     ("account", 'A', Ignored("jobs are charged to their user")),
-    ("qos", 'q', Ignored("queues and priorities take its place")),
-    ("constraint", ' ', Ignored("say `#DRIGS --label KEY=VALUE`")),
-    ("exclusive", ' ', Ignored("GPUs are exclusive anyway; ask for the CPUs and memory needed")),
-    ("mem-per-cpu", ' ', Ignored("say `#DRIGS --mem` for the whole node")),
-    ("mem-per-gpu", ' ', Ignored("say `#DRIGS --mem` for the whole node")),
-    ("cpus-per-gpu", ' ', Ignored("say `#DRIGS --cpus-per-task`")),
+    ("qos", 'q', Ignored("use queues and priorities instead")),
+    ("constraint", ' ', Ignored("use `#DRIGS --label KEY=VALUE`")),
+    ("exclusive", ' ', Ignored("GPUs are exclusive by default; request CPUs and memory")),
+    ("mem-per-cpu", ' ', Ignored("use `#DRIGS --mem` for the whole node")),
+    ("mem-per-gpu", ' ', Ignored("use `#DRIGS --mem` for the whole node")),
+    ("cpus-per-gpu", ' ', Ignored("use `#DRIGS --cpus-per-task`")),
 ];
 
 const ONCE: &str = "the script runs once on each node";
 
-/// Slurm's options that stand alone; every other one takes a value.
+/// The known `sbatch` options that take no value.
 const ALONE: [&str; 4] = ["hold", "requeue", "no-requeue", "exclusive"];
 
 pub fn translate(words: &[String]) -> Translated {
@@ -89,7 +89,7 @@ pub fn translate(words: &[String]) -> Translated {
             if value.is_some_and(|next| !next.starts_with('-')) {
                 words.next();
             }
-            translated.warnings.push(format!("`{word}` is not supported, and ignored"));
+            translated.warnings.push(format!("unsupported option `{word}` is ignored"));
             continue;
         };
         let value = match attached {
@@ -102,7 +102,7 @@ pub fn translate(words: &[String]) -> Translated {
     translated
 }
 
-/// The option that `word` begins, and the value that is attached to it.
+/// Looks up the `sbatch` option in `word`. Also returns an attached value, as in `-c4` or `--mem=8G`.
 fn option(word: &str) -> Option<(&'static str, &'static Meaning, Option<&str>)> {
     if let Some(long) = word.strip_prefix("--") {
         let (name, value) = match long.split_once('=') {
@@ -126,7 +126,7 @@ impl Translated {
             Switch(flag) => self.flags.push((*flag).to_owned()),
             Nodes => self.flag("--nodes", value.split('-').next().unwrap_or(value)),
             NodeList if value.contains([',', '[']) => {
-                self.ignore(word, "only one worker can be named")
+                self.ignore(word, "only a single node name is supported")
             }
             NodeList => self.flag("--label", &format!("worker={value}")),
             Time if ["0", "-1", "UNLIMITED", "INFINITE"].contains(&value) => {}
@@ -154,16 +154,17 @@ impl Translated {
         self.flags.push(format!("{flag}={value}"));
     }
 
-    /// `gpu:a100:2` on each node.
+    /// Translates `--gres=gpu:a100:2` into GPUs per node.
     fn gres(&mut self, word: &str, value: &str) {
         match value.strip_prefix("gpu:") {
             Some(gpus) => self.flag("--gpus-per-node", gpus),
             None if value == "gpu" => self.flag("--gpus-per-node", "1"),
-            None => self.warnings.push(format!("`{word}` is ignored: only `gpu` is known")),
+            None => self.warnings.push(format!("`{word}` is ignored: only `gpu` is supported")),
         }
     }
 
-    /// `B:USR1@60`: to whom, the signal, and how many seconds before the end. Here it goes to whoever listens to it.
+    /// Translates `--signal=B:USR1@60` into a checkpoint signal. The `B:` prefix, which selects the recipient in Slurm, is
+    /// dropped.
     fn signal(&mut self, value: &str) {
         self.flag("--checkpoint-signal", value.rsplit(':').next().unwrap_or(value));
     }

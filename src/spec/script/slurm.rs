@@ -1,23 +1,23 @@
-//! What a script for Slurm expects when it runs. The variables that mean the same here are set as Slurm sets them; of the others,
-//! and of Slurm's own commands, its author is told what takes their place.
+//! Slurm compatibility for `#SBATCH` scripts: sets the `SLURM_*` variables that have an equivalent, and warns about other
+//! variables and Slurm commands.
 //!
-//! Their meaning is that of <https://slurm.schedmd.com/sbatch.html>, "output environment variables". What only the worker knows, it
-//! adds to them (`worker::driver::native`).
+//! The variables follow "output environment variables" in <https://slurm.schedmd.com/sbatch.html>. `worker::driver::native` adds
+//! those that depend on the placement.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::{JobSpec, Layout};
 
-/// What a script with `#SBATCH` lines says that no flag of ours does.
+/// The `#SBATCH` settings that have no DRIGS flag.
 #[derive(Clone, Debug, Default)]
 pub struct Slurm {
     pub tasks: Option<u32>,
     pub tasks_per_node: Option<u32>,
-    /// Whether the script itself reads how many there are.
+    /// Whether the script reads `SLURM_NTASKS`.
     pub reads_tasks: bool,
 }
 
-/// Those that come with the job or from its worker.
+/// The Slurm variables that DRIGS sets, at submission or on the worker.
 const SET: [&str; 20] = [
     "SLURM_ARRAY_JOB_ID",
     "SLURM_ARRAY_TASK_COUNT",
@@ -40,37 +40,37 @@ const SET: [&str; 20] = [
     "SLURM_RESTART_COUNT",
     "SLURM_SUBMIT_DIR",
 ];
-/// PyTorch Lightning takes this one for a sign that `srun` has started a process for each GPU, and then starts none itself. So only
-/// scripts that ask for it get it.
+/// If `SLURM_NTASKS` is set, PyTorch Lightning assumes that `srun` started one process per GPU and starts none itself. The
+/// variable is therefore only set for scripts that read it.
 const TASKS: &str = "SLURM_NTASKS";
 
-/// What takes the place of a variable. Open MPI believes in a whole Slurm where it finds `SLURM_JOBID`, so that one is not set.
+/// Hints for unsupported Slurm variables. `SLURM_JOBID` is left unset because it makes Open MPI assume a real Slurm cluster.
 const INSTEAD: [(&str, &str); 7] = [
-    ("SLURM_JOBID", "`$SLURM_JOB_ID` is the same"),
+    ("SLURM_JOBID", "use `$SLURM_JOB_ID`"),
     ("SLURM_JOB_NODELIST", "`$MASTER_ADDR` is the first node"),
-    ("SLURM_LOCALID", "`$LOCAL_RANK` is the same with `#DRIGS --backend distributed`"),
+    ("SLURM_LOCALID", "use `$LOCAL_RANK` with `#DRIGS --backend distributed`"),
     ("SLURM_NODELIST", "`$MASTER_ADDR` is the first node"),
-    ("SLURM_NPROCS", "`$SLURM_NTASKS` is the same"),
-    ("SLURM_PROCID", "`$RANK` is the same with `#DRIGS --backend distributed`"),
-    ("SLURM_TMPDIR", "make one with `mktemp -d`"),
+    ("SLURM_NPROCS", "use `$SLURM_NTASKS`"),
+    ("SLURM_PROCID", "use `$RANK` with `#DRIGS --backend distributed`"),
+    ("SLURM_TMPDIR", "create a directory with `mktemp -d`"),
 ];
 
-/// What takes the place of a command.
+/// Hints for replacing Slurm commands.
 const COMMANDS: [(&str, &str); 7] = [
     (
         "srun",
-        "leave it out: the script runs once on each node, and once for each GPU with `#DRIGS --backend distributed`",
+        "remove it; the script runs once on each node, and once for each GPU with `#DRIGS --backend distributed`",
     ),
-    ("sbatch", "`drigs submit` takes its place"),
-    ("salloc", "`drigs shell` takes its place"),
-    ("scancel", "`drigs cancel` takes its place"),
-    ("squeue", "`drigs jobs` takes its place"),
-    ("sacct", "`drigs jobs -a` and `drigs usage` take its place"),
+    ("sbatch", "use `drigs submit` instead"),
+    ("salloc", "use `drigs shell` instead"),
+    ("scancel", "use `drigs cancel` instead"),
+    ("squeue", "use `drigs jobs` instead"),
+    ("sacct", "use `drigs jobs -a` and `drigs usage` instead"),
     ("scontrol", "`$MASTER_ADDR` is the first node, and `drigs requeue` runs a job again"),
 ];
 
 impl Slurm {
-    /// What Slurm would set for the job before it has a place.
+    /// Returns the Slurm variables that are known at submission.
     pub fn variables(
         &self,
         spec: &JobSpec,
@@ -91,7 +91,7 @@ impl Slurm {
         if request.gpus.count > 0 {
             set.push(("SLURM_GPUS", (request.gpus.count * nodes).to_string()));
         }
-        // Otherwise it is known only once it has its place.
+        // With `nodes: any`, these values depend on the placement.
         if spec.layout != Layout::Anywhere {
             set.push(("SLURM_GPUS_ON_NODE", request.gpus.count.to_string()));
             set.extend(
@@ -114,22 +114,22 @@ impl Slurm {
     }
 }
 
-/// Whether a script reads how many tasks there are.
+/// Whether the script reads `SLURM_NTASKS` or `SLURM_NTASKS_PER_NODE`.
 pub fn reads_tasks(text: &str) -> bool {
     code(text).any(|(_, line)| words(line).any(|(word, _)| word.starts_with(TASKS)))
 }
 
-/// A line for each thing that the script will miss, with the number of the first line that wants it.
+/// Returns a warning for each unsupported Slurm variable or command, with the line of its first use.
 pub fn missed(text: &str) -> Vec<(usize, String)> {
     let mut seen = BTreeSet::new();
     let mut missed = Vec::new();
     for (number, line) in code(text) {
         for (word, rest) in words(line) {
             if rest.starts_with('=') {
-                // It sets the variable itself.
+                // The script sets the variable itself.
                 seen.insert(word);
             }
-            // It knows what to do without.
+            // The script handles an unset variable.
             let is_ready = [":-", ":=", ":+"].iter().any(|next| rest.starts_with(next));
             let complaint = complaint(word).filter(|_| !is_ready && seen.insert(word));
             missed.extend(complaint.map(|complaint| (number, complaint)));
@@ -140,30 +140,30 @@ pub fn missed(text: &str) -> Vec<(usize, String)> {
 
 fn complaint(word: &str) -> Option<String> {
     if let Some((_, instead)) = COMMANDS.iter().find(|(command, _)| *command == word) {
-        return Some(format!("`{word}` is a command of Slurm's: {instead}"));
+        return Some(format!("`{word}` is a Slurm command: {instead}"));
     }
     if !word.starts_with("SLURM_") || word == "SLURM_" || SET.contains(&word) {
         return None;
     }
     let known = INSTEAD.iter().find(|(variable, _)| *variable == word);
-    let instead = known.map_or("docs/TASKS.md lists what a job is told", |(_, instead)| *instead);
+    let instead = known.map_or("docs/TASKS.md lists the job variables", |(_, instead)| *instead);
     Some(format!("`{word}` is not set: {instead}"))
 }
 
-/// The lines with their numbers, without what is a comment.
+/// Returns the script's numbered lines without comments.
 fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim_start().starts_with('#'));
     lines.map(|(number, line)| (number, line.split(" #").next().unwrap_or(line)))
 }
 
-/// The words of a line, as commands and variables are written, each with what follows it.
+/// Splits a line into command and variable names, each with the rest of the line.
 fn words(line: &str) -> impl Iterator<Item = (&str, &str)> {
     let is_part = |letter: char| letter.is_ascii_alphanumeric() || "_./-".contains(letter);
     let mut rest = line;
     std::iter::from_fn(move || {
         rest = rest.trim_start_matches(|letter| !is_part(letter));
         let whole = rest.find(|letter| !is_part(letter)).unwrap_or(rest.len());
-        // The name of a variable ends sooner: `$SLURM_JOB_ID/out`, `${SLURM_PROCID-0}`.
+        // Variable names also end at `/`, `.` and `-`: `$SLURM_JOB_ID/out`, `${SLURM_PROCID-0}`.
         let is_variable = rest.starts_with("SLURM_");
         let name = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
         let end = match is_variable {

@@ -1,4 +1,4 @@
-//! Mistakes in files, and scripts.
+//! Tests of job file errors and job scripts.
 
 use super::*;
 
@@ -287,7 +287,7 @@ fn flags_lie_over_directives() {
     .assert_eq(&shown(spec));
 }
 
-/// Tests have as little room as the threads of a controller, which reads everybody's files.
+/// Test threads have the same small stack as the controller threads that parse untrusted job files.
 #[test]
 fn no_file_is_too_much_for_its_reader() {
     let aliases = (1..30).fold(String::from("a0: &a0 [x, x]\n"), |text, number| {
@@ -296,7 +296,7 @@ fn no_file_is_too_much_for_its_reader() {
     });
     for text in ["- ".repeat(100_000), "[".repeat(100_000), "{a: ".repeat(100_000), aliases] {
         let fault = read_request("body", &text).unwrap_err().to_string();
-        assert!(fault.ends_with("nested too deeply, or repeats itself too often"), "{fault}");
+        assert!(fault.ends_with("nested too deeply or expands too many YAML aliases"), "{fault}");
     }
 }
 

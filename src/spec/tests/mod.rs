@@ -23,7 +23,7 @@ fn environment(name: &str) -> Option<String> {
     (name == "HF_HOME").then(|| String::from("/data/hf"))
 }
 
-/// What of a spec differs from one of which nothing was said, a line each.
+/// Formats the fields that differ from a default spec, one per line.
 fn shown(spec: Result<JobSpec, Fault>) -> String {
     let spec = match spec {
         Ok(spec) => {
@@ -40,7 +40,7 @@ fn shown(spec: Result<JobSpec, Fault>) -> String {
     lines
 }
 
-/// What is shown of a spec is a job file that says the same, also where nothing is known of its directory.
+/// Checks that a spec, written as a job file, parses back to the same spec without a working directory.
 fn submits_again(spec: &JobSpec) {
     let text = written(spec).to_string();
     let afar = Surroundings { directory: None, ..around() };
@@ -487,7 +487,7 @@ fn flags_for_running_and_ending() {
     flags("--lost-after 0", expect!["--lost-after: must be at least 1s"]);
 }
 
-/// Every key of the original DRIGS, with its aliases.
+/// Covers every job file key of DRIGS 0.1, including aliases.
 #[test]
 fn files_of_the_original() {
     file(
@@ -705,7 +705,7 @@ fn a_command_on_two_nodes_is_not_shown_as_a_single_process() {
 fn times_that_are_over() {
     let zone = jiff::tz::TimeZone::fixed(jiff::tz::offset(2));
     let mut told = String::new();
-    // It is 14:00 there.
+    // The local time is 14:00.
     for text in [
         "30m",
         "09:00",
