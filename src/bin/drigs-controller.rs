@@ -1,9 +1,9 @@
-//! `drigs-controller`: one of the three or more that replicate the queue.
+//! The `drigs-controller` program.
 
 use clap::Parser;
 use drigs::controller::ControllerArgs;
 
-/// A DRIGS controller: replicates jobs and allocations, and leads when elected.
+/// Run a DRIGS controller, which replicates the cluster state and schedules jobs while it is the leader.
 #[derive(Parser)]
 #[command(version)]
 struct Arguments {

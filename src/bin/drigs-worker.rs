@@ -1,9 +1,9 @@
-//! `drigs-worker`: the agent of one machine.
+//! The `drigs-worker` program.
 
 use clap::Parser;
 use drigs::worker::WorkerArgs;
 
-/// A DRIGS worker: joins a cluster and runs what it orders on this machine.
+/// Run a DRIGS worker, which joins a cluster and runs jobs on this machine.
 #[derive(Parser)]
 #[command(version)]
 struct Arguments {

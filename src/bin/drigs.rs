@@ -1,4 +1,4 @@
-//! `drigs`: what people type, and every role in one program.
+//! The `drigs` program: the command-line client, with the controller and the worker as subcommands.
 
 use std::{ffi::OsString, process::ExitCode};
 
@@ -11,17 +11,17 @@ use drigs::{
     worker::WorkerArgs,
 };
 
-/// The words that make this program something other than a client.
+/// Subcommands that run a service instead of the client.
 #[derive(Parser)]
 #[command(name = "drigs", version, disable_help_subcommand = true)]
 enum Role {
-    /// A controller of a cluster
+    /// Run a controller
     Controller(ControllerArgs),
-    /// The agent of one machine
+    /// Run the worker agent on this machine
     Worker(Box<WorkerArgs>),
-    /// One controller and one worker, for a single machine
+    /// Run a single-machine cluster: one controller and one worker
     Server(ServerArgs),
-    /// A whole cluster on this machine, to try things out
+    /// Run a local test cluster with simulated GPUs
     Lab(LabArgs),
 }
 
@@ -40,8 +40,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// `drigs worker drain NAME` asks the cluster; `drigs worker --join …` is the agent itself, as is a bare `drigs worker`: it
-/// finds what it needs in its variables, or says what is missing.
+/// Returns whether the arguments start a service. `drigs worker drain NAME` is a client command, while `drigs worker --join …`
+/// starts the agent. So does a bare `drigs worker`, which takes its settings from environment variables.
 fn is_role(words: &[OsString], joins: bool) -> bool {
     let words: Vec<&str> = words.iter().skip(1).filter_map(|word| word.to_str()).collect();
     let Some((role, rest)) = words.split_first() else { return false };

@@ -1,4 +1,4 @@
-//! `drigs cancel`, `hold`, `release`, `requeue` and `update`: what people do to jobs.
+//! Job actions: `drigs cancel`, `hold`, `release`, `requeue` and `update`.
 
 use clap::Args;
 use serde::Serialize;
@@ -12,48 +12,49 @@ use crate::spec;
 
 #[derive(Args, Clone, Debug)]
 pub struct Targets {
-    /// Jobs, or tasks of them: 12, 12.3
+    /// Job or task IDs, such as 12 or 12.3
     #[arg(value_name = "ID", required = true)]
     targets: Vec<TargetRef>,
 }
 
 #[derive(Args, Clone, Debug)]
 pub struct WholeJobs {
-    /// Whole jobs: 12. Of an array all tasks are meant; single ones can only be cancelled or run again
-    // What a person writes for a task is understood, so that the answer can say what would be right.
+    /// Job IDs. Applies to all tasks of an array
+    // Task IDs are parsed too, so that the controller can explain why it rejects them.
     #[arg(value_name = "JOB", required = true)]
     targets: Vec<TargetRef>,
 }
 
 #[derive(Args, Clone, Debug)]
 pub struct CancelArgs {
-    /// Jobs, or tasks of them: 12, 12.3
+    /// Job or task IDs, such as 12 or 12.3
     #[arg(value_name = "ID", required_unless_present_any = ["user", "states", "name", "queue"])]
     targets: Vec<TargetRef>,
-    /// All of this user's that are not over
+    /// Cancel this user's unfinished jobs
     #[arg(short, long, value_name = "USER")]
     user: Option<String>,
-    /// Only tasks in these states, comma-separated; `waiting` selects all that have not started
+    /// Cancel only tasks in these states, comma-separated; `waiting` selects all that have not started
     #[arg(short, long = "state", value_name = "STATES", value_delimiter = ',')]
     states: Vec<StateSet>,
-    /// All with this in their name
+    /// Cancel jobs whose name contains this text
     #[arg(long, value_name = "TEXT")]
     name: Option<String>,
-    /// All in this queue
+    /// Cancel jobs in this queue
     #[arg(short = 'p', long, alias = "partition", value_name = "QUEUE")]
     queue: Option<String>,
 }
 
 #[derive(Args, Clone, Debug)]
 pub struct UpdateArgs {
+    /// Job IDs
     #[arg(value_name = "ID", required = true)]
     ids: Vec<JobId>,
-    /// 0 to 1000000; higher goes first
+    /// New priority, 0 to 1000000; higher runs first
     #[arg(long, value_name = "N", required = true, value_parser = spec::priority, allow_negative_numbers = true)]
     priority: Option<u32>,
 }
 
-/// How many jobs are looked up at a time when they are chosen by what they are.
+/// Page size for listing the jobs or tasks that match a filter.
 const PAGE: u32 = 1000;
 
 pub async fn cancel(args: CancelArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
@@ -66,7 +67,7 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_, impl Api>) -> Re
     }
     let has_tasks = args.targets.iter().any(|target| matches!(target, TargetRef::Task(_)));
     if has_tasks || (!args.targets.is_empty() && args.states.is_empty()) {
-        return Err(Failure::usage("cancel: name jobs, or say which ones by a filter, not both"));
+        return Err(Failure::usage("cancel: specify job IDs or filters, not both"));
     }
     let states: Vec<TaskState> = args.states.into_iter().flat_map(StateSet::iter).collect();
     if let Some(state) = states.iter().find(|state| state.is_final()) {
@@ -83,7 +84,7 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_, impl Api>) -> Re
     };
     let chosen = matching(filter, session).await?;
     if chosen.is_empty() {
-        session.screen.note("no job that is not over matches");
+        session.screen.note("no unfinished job matches the filters");
         return Ok(());
     }
     let states = if states.is_empty() { StateSet::ALL } else { states.into() };
@@ -132,7 +133,7 @@ async fn perform(
     Ok(())
 }
 
-/// Every job that matches, over all pages.
+/// Returns all jobs that match `filter`, across all pages.
 async fn matching(
     mut filter: JobFilter,
     session: &Session<'_, impl Api>,
@@ -169,14 +170,14 @@ pub async fn update(args: UpdateArgs, session: &mut Session<'_, impl Api>) -> Re
     all("updated", targets, JobAction::SetPriority(priority), session).await
 }
 
-/// One line of what was done, for programs.
+/// One successful action in machine-readable output.
 #[derive(Debug, Serialize)]
 struct Deed<'a> {
     id: String,
     done: &'a str,
 }
 
-/// Does `action` to each; one that fails does not keep the others from it.
+/// Applies `action` to each target, continuing after errors that concern only one job.
 async fn all(
     done: &str,
     targets: Vec<TargetRef>,
@@ -209,7 +210,7 @@ async fn perform_all(
                 break;
             }
             Err(error) => {
-                // The last one is said by whoever gets it.
+                // Print earlier errors here; the caller prints the last one.
                 let failure = Failure::from(error);
                 if let Some(earlier) = failed.replace(failure) {
                     session.screen.note(format!("drigs: {}", earlier.message));
@@ -224,7 +225,7 @@ async fn perform_all(
     }
 }
 
-/// Whether the next job would fare no better.
+/// Returns whether `error` would also occur for all remaining jobs.
 fn ends_it_all(error: &ApiError) -> bool {
     match error.kind {
         ErrorKind::Unavailable | ErrorKind::Denied => true,

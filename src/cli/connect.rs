@@ -1,4 +1,4 @@
-//! Which cluster is meant and how answers shall look: flags over the environment over the config file over defaults.
+//! Connection and output settings. Precedence: flags, environment variables, config file, defaults.
 
 use std::{fs, path::PathBuf, time::Duration};
 
@@ -21,29 +21,29 @@ use crate::spec::parse_error;
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Global options")]
 pub struct Global {
-    /// Controllers to ask, any of them: host:7070,host:7070
+    /// Controller addresses, comma-separated [default: 127.0.0.1:7070]
     #[arg(short = 'H', long, global = true, env = "DRIGS_CONTROLLERS", value_name = "LIST")]
     controllers: Option<String>,
     #[command(flatten)]
     secret: Secret<true>,
-    /// The certificate of the authority that vouches for the controllers, whose connections are encrypted
+    /// CA certificate for verifying the controllers; enables TLS
     #[arg(long, global = true, env = "DRIGS_TLS_CA", value_name = "FILE")]
     tls_ca: Option<PathBuf>,
-    /// How answers look
+    /// Output format
     #[arg(short, long, global = true, value_enum, value_name = "FORMAT")]
     pub(super) output: Option<Format>,
-    /// Leave out the names of columns
+    /// Omit column headers
     #[arg(long, global = true)]
     pub(super) no_header: bool,
-    /// Be content with what the asked controller knows, even without a leader
+    /// Allow stale reads, which work without a leader
     #[arg(long, global = true)]
     stale: bool,
-    /// How long to try [default: 10s]
+    /// Timeout for each request, including retries [default: 10s]
     #[arg(long, global = true, value_name = "TIME", value_parser = crate::spec::some_seconds)]
     deadline: Option<Millis>,
 }
 
-/// `$DRIGS_CONFIG`, or `drigs/config.yaml` where the desktop keeps such files.
+/// The client's config file: `$DRIGS_CONFIG`, or `drigs/config.yaml` in the XDG config directory.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Config {
@@ -64,7 +64,7 @@ enum Controllers {
 
 const DEFAULT_CONTROLLER: &str = "127.0.0.1:7070";
 
-/// Everything settled.
+/// The resolved connection and output settings.
 pub struct Connection {
     client: ClientConfig,
     ways: Ways,
@@ -85,7 +85,7 @@ impl Connection {
         self.client.controllers.join(", ")
     }
 
-    /// To one controller and no other, with the same secret.
+    /// Returns a client for the single controller at `address`, with the same credentials.
     ///
     /// # Errors
     /// The address is malformed.
@@ -97,14 +97,14 @@ impl Connection {
 
 impl Global {
     /// # Errors
-    /// The config file or the token file cannot be read, or says something wrong.
+    /// The config file or the token file is unreadable or invalid.
     pub fn connect(self) -> Result<Connection, Failure> {
         let config = Config::load()?;
         let format = match (self.output, &config.output) {
             (Some(format), _) => format,
             (None, Some(name)) => clap::ValueEnum::from_str(name, true).map_err(|_| {
                 Failure::usage(format!(
-                    "the config file's output `{name}` is not table, wide, json, yaml or csv"
+                    "invalid output format `{name}` in the config file; use table, wide, json, yaml or csv"
                 ))
             })?,
             (None, None) => Format::default(),
@@ -146,10 +146,10 @@ impl Global {
     }
 }
 
-/// For a person who waits for an answer.
+/// Formats the notice shown on a terminal while a request is being retried.
 pub fn still_trying(whom: &str, left: Duration) -> String {
     let left = Millis::from_secs(left.as_secs_f64().round() as u64);
-    format!("drigs: no answer yet from {whom}; trying for {left} more")
+    format!("drigs: no response from {whom}; retrying for another {left}")
 }
 
 impl Config {
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn who_waits_hears_for_whom_and_for_how_long() {
-        expect!["drigs: no answer yet from a:7070, b:7070; trying for 8s more"]
+        expect!["drigs: no response from a:7070, b:7070; retrying for another 8s"]
             .assert_eq(&still_trying("a:7070, b:7070", Duration::from_millis(7998)));
     }
 }

@@ -18,32 +18,32 @@ use crate::spec;
 
 #[derive(Args, Clone, Debug)]
 pub struct EventsArgs {
-    /// Go on as things happen
+    /// Stream new events
     #[arg(short, long)]
     follow: bool,
-    /// Only since: so long ago (1h), a time of day (09:00), or a day (2026-01-31)
+    /// Show events since a duration ago (1h), a time of day (09:00) or a date (2026-01-31)
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Only about this job
+    /// Filter by job
     #[arg(short, long, value_name = "ID")]
     job: Option<JobId>,
-    /// Only about this worker
+    /// Filter by worker
     #[arg(short, long, value_name = "NAME")]
     worker: Option<String>,
-    /// Only about this user's jobs, or what this user asked for
+    /// Show only this user's jobs and requests
     #[arg(short, long, value_name = "USER")]
     user: Option<String>,
-    /// Leave out what became of jobs: only workers, GPUs, controllers, rules
+    /// Omit job events; show only worker, GPU, controller and policy events
     #[arg(long, conflicts_with = "job")]
     no_jobs: bool,
-    /// At most so many, the latest
+    /// Maximum number of events; the most recent are shown
     #[arg(short = 'n', long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     limit: u32,
 }
 
-/// How long one question waits for news.
+/// Timeout of one long poll for new events.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Where much happens, it is shown together.
+/// Pause between polls, so that bursts of events arrive in batches.
 const PACE: Duration = Duration::from_millis(100);
 
 pub async fn run(args: EventsArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
@@ -65,7 +65,7 @@ pub async fn run(args: EventsArgs, session: &mut Session<'_, impl Api>) -> Resul
         let has_room = page.events.len() < filter.limit as usize;
         if (since.is_some() || has_room) && since.unwrap_or_default() < page.known_since_at {
             let since = session.screen.moment(page.known_since_at);
-            session.screen.note(format!("(of what was before {since}, some may be forgotten)"));
+            session.screen.note(format!("(events before {since} may no longer be available)"));
         }
         return Ok(());
     }
@@ -74,14 +74,14 @@ pub async fn run(args: EventsArgs, session: &mut Session<'_, impl Api>) -> Resul
         let mut filter = EventFilter { patience: PATIENCE, ..filter };
         loop {
             show_more(&page.events, &mut session.screen)?;
-            // The names of columns are said once.
+            // Print the header only once.
             session.screen.header = false;
             filter.after = Some(page.next);
             tokio::time::sleep(PACE).await;
             page = loop {
                 match session.api.events(filter.clone(), session.consistency).await {
                     Ok(page) => break page,
-                    // Also while nobody leads it goes on, once somebody answers.
+                    // Keep following while the cluster has no leader.
                     Err(error) => match Failure::from(error) {
                         failure if failure.is_unreachable() => session.screen.note(failure.message),
                         failure => return Err(failure),
@@ -96,7 +96,7 @@ pub async fn run(args: EventsArgs, session: &mut Session<'_, impl Api>) -> Resul
     }
 }
 
-/// Each as a line of its own, also as JSON: whoever reads a list would wait for its end.
+/// Prints a batch of streamed events. JSON has one object per line, because a parser would wait for the end of an array.
 fn show_more(events: &[EventView], screen: &mut Screen<'_>) -> Result<(), Failure> {
     if events.is_empty() {
         return Ok(());
@@ -110,7 +110,7 @@ fn show_more(events: &[EventView], screen: &mut Screen<'_>) -> Result<(), Failur
     }
 }
 
-/// What comes later is written below it, so the columns do not depend on what is in them.
+/// Formats events with fixed column widths, so that later batches line up.
 fn lines(events: &[EventView], screen: &Screen<'_>) -> String {
     // Only dates of another year are wider, and later events are never older.
     let width =

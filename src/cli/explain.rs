@@ -10,7 +10,7 @@ use crate::rpc::api::{Api, TargetRef};
 
 #[derive(Args, Clone, Debug)]
 pub struct ExplainArgs {
-    /// A job, or one of its tasks: 12, 12.3
+    /// Job or task ID, such as 12 or 12.3
     #[arg(value_name = "ID")]
     target: TargetRef,
     #[command(flatten)]
@@ -29,7 +29,7 @@ pub async fn run(args: ExplainArgs, session: &mut Session<'_, impl Api>) -> Resu
 pub fn text(explanation: &Explanation, screen: &Screen<'_>) -> String {
     let what = if explanation.target.contains('.') { "task" } else { "job" };
     let mut text = format!("{what} {} is {}", explanation.target, explanation.state);
-    // `RECOVERING` is a state and a reason in one; the lines below say which worker is out of touch.
+    // Omit a reason that repeats the state (`RECOVERING`). The detail lines name the unreachable worker.
     if let Some(reason) = explanation.reason.filter(|it| it.as_str() != explanation.state.as_str())
     {
         let _ = write!(text, " ({reason})");
@@ -42,14 +42,17 @@ pub fn text(explanation: &Explanation, screen: &Screen<'_>) -> String {
         let _ = writeln!(text, "  {line}");
     }
     match explanation.ahead {
-        Some(0) => text.push_str("  No job is served before it.\n"),
-        Some(1) => text.push_str("  One job is served before it.\n"),
-        Some(ahead) => drop(writeln!(text, "  {ahead} jobs are served before it.")),
+        Some(0) => text.push_str("  No job is ahead of it in the queue.\n"),
+        Some(1) => text.push_str("  1 job is ahead of it in the queue.\n"),
+        Some(ahead) => drop(writeln!(text, "  {ahead} jobs are ahead of it in the queue.")),
         None => {}
     }
     if let Some(start) = explanation.earliest_start {
-        let _ =
-            writeln!(text, "  By known time limits it starts at {}.", screen.moment_and_age(start));
+        let _ = writeln!(
+            text,
+            "  Estimated start, based on time limits: {}.",
+            screen.moment_and_age(start)
+        );
     }
     text
 }

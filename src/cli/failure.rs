@@ -1,19 +1,19 @@
-//! Why a command did not do what it was asked, and the exit code that says so.
+//! Command errors and exit codes.
 
 use std::io;
 
 use crate::rpc::api::{ApiError, ErrorKind};
 use crate::spec::Fault;
 
-/// One line for a person, and a code for a script.
+/// A command's error message and exit code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub code: u8,
-    /// Empty when everything was said already.
+    /// Empty if the command has already printed the error.
     pub message: String,
 }
 
-/// The codes that scripts may rely on.
+/// Stable exit codes that scripts may rely on.
 pub mod code {
     pub const FAILED: u8 = 1;
     pub const USAGE: u8 = 2;
@@ -33,7 +33,7 @@ impl Failure {
         Failure::new(code::USAGE, message)
     }
 
-    /// Ends with `code` and says nothing more.
+    /// Returns a failure that exits with `code` without printing a message.
     pub fn quiet(code: u8) -> Failure {
         Failure::new(code, "")
     }
@@ -62,12 +62,12 @@ impl From<Fault> for Failure {
     }
 }
 
-/// A reader that went away (`| head`) has had enough: that is no failure.
+/// A closed pipe (`| head`) exits with code 0.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
         match error.kind() {
             io::ErrorKind::BrokenPipe => Failure::quiet(0),
-            _ => Failure::new(code::FAILED, format!("cannot write: {error}")),
+            _ => Failure::new(code::FAILED, format!("cannot write output: {error}")),
         }
     }
 }

@@ -12,10 +12,10 @@ use crate::rpc::api::{Api, GpuView};
 
 #[derive(Args, Clone, Debug)]
 pub struct GpusArgs {
-    /// Only those of this worker
+    /// Filter by worker
     #[arg(short, long, value_name = "NAME")]
     worker: Option<String>,
-    /// Only those that a job can have whole
+    /// Show only GPUs that are available for exclusive use
     #[arg(long)]
     free: bool,
     #[command(flatten)]
@@ -41,20 +41,20 @@ pub async fn run(args: GpusArgs, session: &mut Session<'_, impl Api>) -> Result<
         .await
 }
 
-/// Others than jobs may use a little of it, such as a desktop.
+/// Returns whether the GPU is healthy and unallocated. Foreign processes, such as a desktop, may use up to 5% of its VRAM.
 fn is_free(gpu: &GpuView) -> bool {
     let (free, total) = (gpu.available_memory_bytes.0, gpu.total_memory_bytes.0);
     gpu.held_by.is_empty() && gpu.state == "HEALTHY" && free >= total - total / 20
 }
 
-/// A worker without GPUs is one all the same.
+/// Distinguishes an unknown worker from a worker without GPUs.
 async fn must_exist(name: &str, session: &Session<'_, impl Api>) -> Result<(), Failure> {
     let workers = session.api.workers(session.consistency).await?;
     if workers.iter().any(|worker| worker.name == name) {
         return Ok(());
     }
     let names: Vec<&str> = workers.iter().map(|worker| worker.name.as_str()).collect();
-    let message = format!("no worker `{name}`; there are: {}", names.join(", "));
+    let message = format!("no worker `{name}`; known workers: {}", names.join(", "));
     Err(Failure::new(code::NOT_FOUND, message))
 }
 
@@ -62,7 +62,7 @@ fn table(gpus: &[GpuView], screen: &Screen<'_>) -> Table {
     let narrow = ["~WORKER", "GPU", "~MODEL", ">FREE", ">MEMORY", ">USED", "STATE", "~HELD BY"];
     let wide = [">FOREIGN", ">BUSY", ">TEMP", ">POWER", ">CC", "UUID", "REASON"];
     let more = if screen.is_wide() { &wide[..] } else { &[] };
-    // Where all is as it should be, it needs no room.
+    // Show the VRAM GUARD column only if some GPU's limits are not enforced.
     let has_gaps = gpus.iter().any(|gpu| gpu.vram_guard.as_deref() == Some("UNENFORCED"));
     let guard = has_gaps.then_some("VRAM GUARD");
     let columns = narrow.into_iter().chain(guard).chain(more.iter().copied());
@@ -98,7 +98,7 @@ fn table(gpus: &[GpuView], screen: &Screen<'_>) -> Table {
     table
 }
 
-/// What its driver says; nothing where it says nothing.
+/// Formats a driver reading with its unit. The cell is empty if the driver reported none.
 fn told(value: Option<impl std::fmt::Display>, unit: &str) -> Cell {
     value.map(|value| format!("{value}{unit}")).unwrap_or_default().into()
 }

@@ -19,7 +19,7 @@ use crate::spec::shell_entrypoint;
 
 #[derive(Args, Clone, Debug)]
 pub struct InspectArgs {
-    /// A job, one of its tasks, or a worker by its name or id: 12, 12.3, gpu-box-1, w3
+    /// Job ID, task ID, worker name or worker ID, such as 12, 12.3, gpu-box-1 or w3
     #[arg(value_name = "ID", value_parser = subject)]
     subject: Subject,
 }
@@ -30,7 +30,7 @@ enum Subject {
     Worker(String),
 }
 
-/// What begins with a digit is a job's unless it can not be.
+/// Parses a job or task ID. Other text that starts with a letter names a worker.
 fn subject(text: &str) -> Result<Subject, String> {
     match text.parse::<TargetRef>() {
         Ok(target) => Ok(Subject::Jobs(target)),
@@ -75,14 +75,14 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_, impl Api>) -> Resu
                 ));
             };
             let gpus = gpus_of(&page.tasks, session).await?;
-            // Whoever asks for a single line wants all of it.
+            // Do not truncate the row of a single task.
             session.screen.width = None;
             session.screen.show(task, |screen| tasks(&page.tasks, &gpus, screen))
         }
     }
 }
 
-/// Those of the cluster, where a table names what tasks had.
+/// Fetches the cluster's GPUs if the task table needs their names.
 async fn gpus_of(
     tasks: &[TaskView],
     session: &Session<'_, impl Api>,
@@ -113,7 +113,7 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
     line("Virtual env", context(submit_context::VIRTUAL_ENV).unwrap_or_default());
     line("Conda env", context(submit_context::CONDA_PREFIX).unwrap_or_default());
     line("Umask", context(submit_context::UMASK).unwrap_or_default());
-    line("Needs", needs(spec));
+    line("Resources", needs(spec));
     line("VRAM guard", unguarded(detail, gpus));
     line("Labels", pairs(&spec.labels));
     line("Array", array(detail));
@@ -145,7 +145,7 @@ fn command(spec: &JobSpec) -> String {
     lines.join(&format!("\n{:13}", ""))
 }
 
-/// Where nobody is held to a share of a GPU that the job shares with others.
+/// Lists the job's shared GPUs on which VRAM limits are not enforced.
 fn unguarded(detail: &JobDetail, gpus: &[GpuView]) -> String {
     if !detail.spec.request.gpus.sharing || detail.job.status.is_final() {
         return String::new();
@@ -171,7 +171,7 @@ fn worker(worker: &WorkerView, screen: &Screen<'_>) -> String {
     };
     line("Worker", format!("{} ({})", worker.worker_id, worker.name));
     line("State", worker.status.clone());
-    line("Because", joined(worker.reason.iter().flat_map(|reason| reason.lines())));
+    line("Reason", joined(worker.reason.iter().flat_map(|reason| reason.lines())));
     line("Address", worker.address.clone());
     line("Version", worker.version.clone());
     line("CPUs", used(&worker.cpus_used, &worker.cpus));
@@ -181,13 +181,11 @@ fn worker(worker: &WorkerView, screen: &Screen<'_>) -> String {
     line("Labels", pairs(&worker.labels));
     if let Some(confinement) = &worker.confinement {
         let enforced = match workers::limits(confinement) {
-            "nothing" => {
-                "nothing: jobs may use more memory and CPUs than they asked for".to_owned()
-            }
+            "nothing" => "nothing: jobs can exceed their memory and CPU requests".to_owned(),
             limits => limits.replace(',', ", "),
         };
         line("Enforces", enforced);
-        line("Finds jobs by", confinement.how.clone());
+        line("Job tracking", confinement.how.clone());
     }
     line("Registered", screen.moment_and_age(worker.registered_at));
     text
@@ -197,7 +195,7 @@ fn state(detail: &JobDetail) -> String {
     let job = &detail.job;
     let mut text = job.status.to_string();
     if let (false, Some(reason)) = (job.status.is_final(), job.reason) {
-        let _ = write!(text, " ({reason}; `drigs explain {}` says more)", job.job_id);
+        let _ = write!(text, " ({reason}; see `drigs explain {}`)", job.job_id);
     }
     if let (true, Some(ended)) = (job.status.is_final(), &job.ended) {
         let _ = write!(text, " ({})", jobs::ending(ended));
@@ -237,7 +235,7 @@ pub(super) fn needs(spec: &JobSpec) -> String {
     let all = match spec.layout {
         Layout::Single => each,
         Layout::Nodes(nodes) => format!("{nodes} nodes, each {each}"),
-        Layout::Anywhere => format!("{each}, wherever they are"),
+        Layout::Anywhere => format!("{each}, on any number of nodes"),
     };
     match spec.backend {
         Backend::Distributed => format!("{all}; {}", counted(spec.world_size(), "rank")),
@@ -266,20 +264,20 @@ fn array(detail: &JobDetail) -> String {
 
 fn limits(spec: &JobSpec) -> String {
     let mut parts = Vec::new();
-    parts.extend(spec.time_limit.map(|limit| format!("{limit} of time")));
+    parts.extend(spec.time_limit.map(|limit| format!("time limit {limit}")));
     if spec.retry.max > 0 {
         let more = spec.retry.vram_percent.map(|percent| {
-            format!(", with {} times the VRAM once that ran out", f64::from(percent) / 100.0)
+            format!(", with {} times the VRAM after running out of it", f64::from(percent) / 100.0)
         });
         let tries = match spec.retry.max {
-            1 => String::from("one more try"),
-            most => format!("up to {most} more tries"),
+            1 => String::from("1 retry"),
+            most => format!("up to {most} retries"),
         };
         parts.push(tries + &more.unwrap_or_default());
     }
     parts.extend(spec.lost_after.map(|lost| match lost {
-        LostAfter::After(length) => format!("given up {length} after its worker fell silent"),
-        LostAfter::Keep => String::from("kept however long its worker is silent"),
+        LostAfter::After(length) => format!("lost after {length} without worker contact"),
+        LostAfter::Keep => String::from("keeps running without worker contact"),
     }));
     parts.join(", ")
 }
@@ -306,7 +304,8 @@ fn tasks(tasks: &[TaskView], gpus: &[GpuView], screen: &Screen<'_>) -> String {
     table.draw(screen)
 }
 
-/// As `drigs gpus` calls them, after the worker's name if there are several; the beginning of its UUID for one that is gone.
+/// Formats a task's GPUs as in `drigs gpus`, prefixed by the worker if there are several. A removed GPU is shown by its UUID
+/// prefix.
 fn gpu_names(task: &TaskView, gpus: &[GpuView]) -> String {
     let found = |uuid: &String| match gpus.iter().find(|gpu| gpu.uuid == *uuid) {
         Some(gpu) => (gpu.worker.as_str(), gpu.device_id.clone()),
@@ -335,7 +334,7 @@ fn end(ended: &EndingView) -> String {
     }
 }
 
-/// A word as a shell would take it; long ones are cut, for a whole script may be one.
+/// Shell-quotes an argument. Truncates long ones, because an argument can be a whole script.
 fn quoted(word: &str) -> String {
     let short: String = word.lines().next().unwrap_or_default().chars().take(60).collect();
     let cut = if short.len() < word.len() { format!("{short}…") } else { short };

@@ -13,25 +13,25 @@ use crate::rpc::api::{Api, EndingView, JobFilter, JobPage, JobView};
 
 #[derive(Args, Clone, Debug)]
 pub struct JobsArgs {
-    /// Only these
+    /// Show only these jobs
     #[arg(value_name = "ID")]
     ids: Vec<JobId>,
-    /// Also those that are over
+    /// Include finished jobs
     #[arg(short, long)]
     all: bool,
-    /// Only jobs with a task in these states, comma-separated: waiting, running, failed, …
+    /// Show jobs with a task in these states, comma-separated: waiting, running, failed, …
     #[arg(short, long = "state", value_name = "STATES", value_delimiter = ',')]
     states: Vec<StateSet>,
-    /// Only this user's
+    /// Filter by user
     #[arg(short, long, value_name = "USER")]
     user: Option<String>,
-    /// Only in this queue
+    /// Filter by queue
     #[arg(short = 'p', long, alias = "partition", value_name = "QUEUE")]
     queue: Option<String>,
-    /// Only with this in their name
+    /// Show jobs whose name contains this text
     #[arg(long, value_name = "TEXT")]
     name: Option<String>,
-    /// At most so many, the newest
+    /// Maximum number of jobs; the newest are shown
     #[arg(short = 'n', long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     limit: u32,
     #[command(flatten)]
@@ -63,7 +63,7 @@ pub async fn run(args: JobsArgs, session: &mut Session<'_, impl Api>) -> Result<
         .await
 }
 
-/// Whoever names jobs means to see them.
+/// Fails if a job that was requested by ID does not exist.
 fn all_known(asked: &[JobId], page: &JobPage) -> Result<(), Failure> {
     let is_shown = |id: &&JobId| page.jobs.iter().any(|job| job.job_id == **id);
     let unknown: Vec<String> =
@@ -80,7 +80,7 @@ fn all_known(asked: &[JobId], page: &JobPage) -> Result<(), Failure> {
 fn note_omissions<A>(page: &JobPage, session: &mut Session<'_, A>) {
     if page.next.is_some() {
         let shown = page.jobs.len();
-        session.screen.note(format!("({shown} shown, there are more: -n raises the limit)"));
+        session.screen.note(format!("(showing the newest {shown} jobs; use -n to show more)"));
     }
 }
 
@@ -152,7 +152,7 @@ fn common(job: &JobView, screen: &Screen<'_>) -> [Cell; 9] {
     ]
 }
 
-/// Done of all, for an array.
+/// Formats an array's task counts as `finished/total`. Empty for other jobs.
 fn tasks(job: &JobView) -> String {
     let it = &job.tasks;
     let over = it.completed + it.failed + it.cancelled;
@@ -160,7 +160,7 @@ fn tasks(job: &JobView) -> String {
     if job.is_array { format!("{over}/{all}") } else { String::new() }
 }
 
-/// How long it ran, or has run so far. One that waits to run again counts no time.
+/// Formats the job's run time so far. Empty while the job waits, including for a retry.
 pub fn time(job: &JobView, screen: &Screen<'_>) -> String {
     let waits = match job.status {
         TaskState::Pending | TaskState::Queued | TaskState::Scheduled => true,
@@ -188,7 +188,7 @@ pub fn reason_or_worker(job: &JobView) -> String {
     }
 }
 
-/// `EXIT 3`, `SIGNAL 9`, `TIMEOUT`: a number only where the word says what it counts.
+/// Formats an outcome as `EXIT 3`, `SIGNAL 9` or a bare reason such as `TIMEOUT`.
 pub fn ending(ended: &EndingView) -> String {
     let number = match ended.reason.as_str() {
         "EXIT" => ended.exit_code,

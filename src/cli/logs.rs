@@ -23,33 +23,33 @@ use crate::rpc::{
 
 #[derive(Args, Clone, Debug)]
 pub struct LogsArgs {
-    /// A job (its first task), or one of its tasks: 12, 12.3
+    /// Job or task ID, such as 12 or 12.3; a job ID selects the first task
     #[arg(value_name = "ID")]
     target: TargetRef,
-    /// All tasks of an array, one after the other, with the task before each line
+    /// Show all tasks of an array in order, prefixing each line with the task index
     #[arg(short, long, conflicts_with_all = ["follow", "attempt", "node", "rank"])]
     all: bool,
-    /// Go on as it is written, until it is over
+    /// Stream the output until the task finishes
     #[arg(short, long)]
     follow: bool,
-    /// Which attempt [default: the latest; with --follow, also those that come after it]
+    /// Attempt number [default: the latest; --follow continues with later attempts]
     #[arg(long, value_name = "N")]
     attempt: Option<u32>,
-    /// Which node of a job that spans several [default: all, with the node before each line]
+    /// Node of a multi-node job [default: all, prefixing each line with the node]
     #[arg(long, value_name = "N")]
     node: Option<u32>,
-    /// Which rank of a distributed job [default: all, likewise]
+    /// Rank of a distributed job [default: all, prefixing each line with the rank]
     #[arg(long, value_name = "N", conflicts_with = "node")]
     rank: Option<u32>,
-    /// Only the last so many lines
+    /// Show only the last LINES lines
     #[arg(short = 'n', long, alias = "lines", value_name = "LINES")]
     tail: Option<u64>,
-    /// Say before each line when it was printed, to the second
+    /// Prefix each line with a timestamp (one-second resolution)
     #[arg(short, long)]
     timestamps: bool,
 }
 
-/// How long a broken stream is taken up again before it is given up.
+/// Maximum number of times that an interrupted log stream is resumed.
 const MOST_RESUMPTIONS: u32 = 20;
 const RESUME_AFTER: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(500);
@@ -61,7 +61,9 @@ pub async fn run(args: LogsArgs, session: &mut Session<'_, impl Api>) -> Result<
         ended = show(args, session) => return ended,
         Ok(()) = tokio::signal::ctrl_c(), if follow => {}
     }
-    session.screen.note(format!("\n{shown} goes on; `drigs logs -f {shown}` follows it again"));
+    session
+        .screen
+        .note(format!("\n{shown} was not cancelled; resume with `drigs logs -f {shown}`"));
     Err(Failure::quiet(code::INTERRUPTED))
 }
 
@@ -108,10 +110,10 @@ async fn show(args: LogsArgs, session: &mut Session<'_, impl Api>) -> Result<(),
     Ok(())
 }
 
-/// Why an output breaks off.
+/// An error that interrupts a log stream.
 struct Trouble {
     failure: Failure,
-    /// `None` where it came, but could not be written.
+    /// The kind of API error, or `None` if writing to stdout failed.
     kind: Option<ErrorKind>,
 }
 
@@ -127,7 +129,7 @@ impl From<Failure> for Trouble {
     }
 }
 
-/// Shows one attempt, and says which it was; 0 where nobody said it.
+/// Prints the output of one attempt. Returns the attempt's number, or 0 if it is unknown.
 async fn read(
     mut request: LogRequest,
     parts: Option<(Part, u32)>,
@@ -143,7 +145,7 @@ async fn read(
             return Ok(request.attempt.unwrap_or(0));
         };
         let broken = matches!(trouble.kind, Some(ErrorKind::Unavailable | ErrorKind::Overloaded));
-        // Whoever can not have it now was asked for as long as `--deadline` allows.
+        // If no output has arrived, the client has already retried until the request timeout.
         let is_elsewhere = !request.follow && request.from == 0;
         if !broken
             || is_elsewhere
@@ -154,14 +156,14 @@ async fn read(
         }
         if resumptions == 0 && request.follow {
             let why = &trouble.failure.message;
-            session.screen.note(format!("({why}; going on as soon as it can)"));
+            session.screen.note(format!("({why}; reconnecting)"));
         }
         resumptions += 1;
         tokio::time::sleep(RESUME_AFTER).await;
     }
 }
 
-/// A job without an array has task 0; of an array, the first one is meant. With its spec, unless it is said whose output it is.
+/// Resolves the target to a task; a job means its first task. Also returns the job spec, unless a rank or node was selected.
 async fn task(
     args: &LogsArgs,
     session: &mut Session<'_, impl Api>,
@@ -188,7 +190,7 @@ async fn task(
     }
 }
 
-/// Copies one stream to stdout, and remembers in `request` where to go on.
+/// Copies one stream to stdout, and updates `request` with the position to resume from.
 async fn stream(
     request: &mut LogRequest,
     stamps: &mut Stamps,
@@ -200,7 +202,7 @@ async fn stream(
             let dropped = Bytes(chunk.dropped);
             session
                 .screen
-                .note(format!("({dropped} before this were dropped to keep within the limit)"));
+                .note(format!("(log size limit: {dropped} of earlier output was dropped)"));
         }
         request.from = chunk.offset + chunk.bytes.len() as u64;
         request.attempt = Some(chunk.attempt.number);

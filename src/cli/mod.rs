@@ -1,4 +1,4 @@
-//! `drigs`: what people type. A file per noun; `screen` shows what they asked for.
+//! The `drigs` command-line client. Each command has a module; `screen` formats the output.
 
 pub mod lab;
 
@@ -49,7 +49,7 @@ use crate::rpc::{
 use crate::spec;
 use crate::telemetry::tame::tame;
 
-/// Runs GPU jobs on the machines of a cluster that outlives its controllers.
+/// A highly available job scheduler for GPU clusters.
 #[derive(Debug, Parser)]
 #[command(
     name = "drigs",
@@ -84,83 +84,84 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Submit a command, a script or a file
+    /// Submit a command, script or job file
     Submit(Box<submit::SubmitArgs>),
-    /// Work by hand on a machine, with GPUs held for it
+    /// Start an interactive shell on a worker
     Shell(Box<shell::ShellArgs>),
-    /// List jobs: those that are not over, unless asked otherwise
+    /// List jobs
     #[command(visible_alias = "queue")]
     Jobs(jobs::JobsArgs),
-    /// Show everything about a job
+    /// Show details of a job, task or worker
     Inspect(inspect::InspectArgs),
-    /// Say why a job waits, or how it ended
+    /// Explain why a job is waiting or how it finished
     #[command(visible_alias = "diagnose")]
     Explain(explain::ExplainArgs),
-    /// Show what a job writes
+    /// Print a job's output
     Logs(logs::LogsArgs),
-    /// Wait until jobs are over; ends with their exit code
+    /// Wait for jobs to finish and exit with their exit code
     Wait(wait::WaitArgs),
-    /// End jobs or tasks
+    /// Cancel jobs or tasks
     Cancel(act::CancelArgs),
-    /// Keep jobs from starting
+    /// Prevent waiting jobs from starting
     Hold(act::WholeJobs),
-    /// Let held jobs start
+    /// Release held jobs
     Release(act::WholeJobs),
-    /// Run jobs or tasks again from the start
+    /// Restart jobs or tasks
     Requeue(act::Targets),
-    /// Change a job that is not over
+    /// Change the priority of unfinished jobs
     Update(act::UpdateArgs),
-    /// List the machines that run jobs
+    /// List workers
     Workers(workers::WorkersArgs),
-    /// Take a machine out of service, or back in
+    /// Run, drain, resume or forget a worker
     Worker(workers::WorkerArgs),
-    /// List GPUs, and who holds them
+    /// List GPUs and their allocations
     Gpus(gpus::GpusArgs),
     /// List queues
     Queues(queues::QueuesArgs),
-    /// Create or change a queue
+    /// Create or update a queue
     QueueSet(queues::QueueSetArgs),
-    /// Show how the cluster decides who goes next and where, or change it
+    /// Show or set the scheduling policy
     Policy(rules::PolicyArgs),
-    /// Show what users may hold, or change it
+    /// Show or set user quotas
     Quota(rules::QuotaArgs),
-    /// Keep workers free for some users for a while
+    /// Create or cancel a reservation of workers
     Reserve(rules::ReserveArgs),
-    /// List what is reserved
+    /// List reservations
     Reservations,
-    /// Let people and workers in, or no longer
+    /// Manage access tokens
     Token(token::TokenArgs),
-    /// Show machines, GPUs and jobs on one screen, as they are now
+    /// Show a live view of workers, GPUs and jobs
     Top(top::TopArgs),
-    /// Show the cluster at a glance
+    /// Show a cluster summary
     Status(status::StatusArgs),
-    /// Check this machine's setup, and print a fix for each problem
+    /// Check this machine's setup and suggest fixes
     Doctor(doctor::DoctorArgs),
-    /// Show what happened: jobs, workers, GPUs, controllers, and who asked for what
+    /// List cluster events
     Events(events::EventsArgs),
-    /// Try policies on a history before switching to one; needs no cluster
+    /// Compare scheduling policies on a job trace, without a cluster
     Simulate(Box<simulate::SimulateArgs>),
-    /// Show who used how much; or write down what ran, for `drigs simulate`
+    /// Report GPU and CPU usage, or export a job trace
     Usage(usage::UsageArgs),
-    /// Look after the controllers
+    /// Manage controllers, certificates and backups
     Cluster(cluster::ClusterArgs),
-    /// Print a script that completes `drigs` in a shell
+    /// Print a shell completion script
     Completions(completions::CompletionsArgs),
 }
 
-/// What every command works with.
+/// The API client, output streams and settings that every command uses.
 struct Session<'a, A> {
     api: A,
-    /// To a controller that the user did not name.
+    /// Creates a client for one controller address, which need not be a configured one.
     reach: &'a dyn Fn(String) -> Result<A, Failure>,
     screen: Screen<'a>,
     user: UserName,
     consistency: Consistency,
-    /// For what is done with files.
+    /// Operations on local backup files and data directories.
     offline: &'a dyn Offline,
 }
 
-/// Runs `drigs` with these words; the first one is the program's own name. `roles` are what else it understands.
+/// Runs the `drigs` client. The first argument is the program name. `roles` describes the service subcommands, such as `drigs
+/// lab`.
 pub fn main(
     words: impl IntoIterator<Item = OsString>,
     offline: &dyn Offline,
@@ -197,10 +198,10 @@ pub fn run_lab(args: lab::LabArgs) -> ExitCode {
     }
 }
 
-/// The words of another program of ours, refused as those of `drigs` are.
+/// Parses the arguments of another DRIGS program, reporting errors in the same format as `drigs`.
 ///
 /// # Errors
-/// With what the program ends.
+/// Returns the exit code after printing help or a usage error.
 pub fn parse<P: Parser>(
     program: &str,
     words: impl IntoIterator<Item = OsString>,
@@ -208,7 +209,7 @@ pub fn parse<P: Parser>(
     P::try_parse_from(words).map_err(|error| refuse(program, &error))
 }
 
-/// Help was asked for, or the words make no sense.
+/// Prints help or a usage error, and returns the exit code.
 fn refuse(program: &str, error: &clap::Error) -> ExitCode {
     if !error.use_stderr() {
         let _ = error.print();
@@ -227,10 +228,10 @@ fn run(arguments: Arguments, offline: &dyn Offline, roles: &clap::Command) -> Re
         return completions::run(&args, roles, &mut io::stdout());
     }
     let connection = arguments.global.connect()?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| Failure::new(code::FAILED, format!("cannot start: {error}")))?;
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| {
+            Failure::new(code::FAILED, format!("cannot start the runtime: {error}"))
+        })?;
     let (mut out, mut err) = (io::stdout(), io::stderr());
     let on_terminal = out.is_terminal();
     let screen = Screen {
@@ -245,10 +246,10 @@ fn run(arguments: Arguments, offline: &dyn Offline, roles: &clap::Command) -> Re
         clear: false,
     };
     let consistency = connection.consistency;
-    // Scripts read of it when it is over; and nobody writes across a full screen.
+    // No retry notices for scripts, which need only the final error, or for the full-screen `top`.
     let tells = io::stderr().is_terminal() && !matches!(arguments.command, Command::Top(_));
     let reach = |address| connection.client_of(address);
-    // The client's connections belong to the runtime, so it is made inside.
+    // Create the client inside the runtime that owns its connections.
     runtime.block_on(async {
         let api = connection.client()?;
         if tells {

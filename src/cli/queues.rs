@@ -22,27 +22,27 @@ pub struct QueuesArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct QueueSetArgs {
-    /// The queue
+    /// Queue name
     name: String,
-    /// Queues of higher priority are served first, whatever their jobs' own
+    /// Queue priority; higher runs first, regardless of job priority
     #[arg(long, value_name = "N", value_parser = spec::priority, allow_negative_numbers = true)]
     priority: Option<u32>,
-    /// Its share beside other queues under a fair order
+    /// Fair-share weight relative to other queues
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000), allow_negative_numbers = true)]
     weight: Option<u32>,
-    /// How many GPUs its running tasks may hold together; `none` for no limit
+    /// Maximum GPUs allocated to the queue at once; `none` for no limit
     #[arg(long, value_name = "N", value_parser = max_gpus)]
     max_gpus: Option<MaxGpus>,
-    /// GPUs of its own: others may use them until it needs them back
+    /// GPUs guaranteed to the queue; other queues may borrow them while they are idle
     #[arg(long, value_name = "N")]
     guaranteed_gpus: Option<u32>,
-    /// Take the jobs of these users only (ann,bob); `all` for everybody's
+    /// Users allowed to submit, comma-separated; `all` for everyone
     #[arg(long, value_name = "USERS", value_parser = users)]
     users: Option<Users>,
-    /// Take no new jobs; what it has runs on
+    /// Reject new jobs; existing jobs still run
     #[arg(long, conflicts_with = "open")]
     close: bool,
-    /// Take jobs (again)
+    /// Accept new jobs
     #[arg(long)]
     open: bool,
 }
@@ -50,7 +50,7 @@ pub struct QueueSetArgs {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MaxGpus(pub(super) Option<u32>);
 
-/// None for everybody.
+/// The users allowed in a queue. An empty set allows everyone.
 #[derive(Clone, Debug)]
 struct Users(BTreeSet<UserName>);
 
@@ -62,7 +62,7 @@ fn users(text: &str) -> Result<Users, String> {
     names
         .map(|name| match check_user(name) {
             Ok(()) if name == "all" => {
-                Err(String::from("`all` means everybody, so it goes with no other name"))
+                Err(String::from("`all` cannot be combined with user names"))
             }
             Ok(()) => Ok(UserName::from(name)),
             Err(fault) => Err(fault.message),
@@ -75,7 +75,7 @@ pub(super) fn max_gpus(text: &str) -> Result<MaxGpus, String> {
     match (text, text.parse()) {
         ("none", _) => Ok(MaxGpus(None)),
         (_, Ok(most)) => Ok(MaxGpus(Some(most))),
-        (_, Err(_)) => Err(format!("`{text}` is not a number of GPUs, nor `none`")),
+        (_, Err(_)) => Err(format!("expected a number of GPUs or `none`, got `{text}`")),
     }
 }
 
@@ -120,21 +120,21 @@ fn table(queues: &[QueueView], screen: &Screen<'_>) -> Table {
     table
 }
 
-/// More than there is can not be kept to.
+/// Warns if the queues' guarantees add up to more GPUs than the cluster has.
 async fn warn_of_guarantees(session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let queues = session.api.queues(session.consistency).await?;
     let guaranteed: u64 = queues.iter().map(|view| u64::from(view.queue.guaranteed_gpus)).sum();
     let gpus = session.api.gpus(session.consistency).await?.len() as u64;
     if guaranteed > gpus {
         session.screen.note(format!(
-            "drigs: warning: queues are guaranteed {}, and the cluster has {gpus}",
+            "drigs: warning: queues are guaranteed {}, but the cluster has only {gpus}",
             counted(guaranteed, "GPU")
         ));
     }
     Ok(())
 }
 
-/// What is not said stays as it is.
+/// Creates or updates a queue. Settings without a flag keep their values.
 pub async fn set(args: QueueSetArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let known = session.api.queues(session.consistency).await?;
     let known = known.into_iter().find(|view| view.name == args.name);
@@ -151,7 +151,7 @@ pub async fn set(args: QueueSetArgs, session: &mut Session<'_, impl Api>) -> Res
     if let Some(most) = queue.max_gpus.filter(|most| *most < queue.guaranteed_gpus) {
         let guaranteed = counted(queue.guaranteed_gpus, "GPU");
         return Err(Failure::usage(format!(
-            "queue {} can not be guaranteed {guaranteed} and hold at most {most}: say --guaranteed-gpus or --max-gpus as well",
+            "queue {} cannot be guaranteed {guaranteed} with a limit of {most}; lower --guaranteed-gpus or raise --max-gpus",
             args.name
         )));
     }

@@ -1,4 +1,4 @@
-//! `drigs policy`, `drigs quota` and `drigs reserve`: what operators lay down for the whole cluster.
+//! Cluster-wide scheduling rules: `drigs policy`, `quota`, `reserve` and `reservations`.
 
 use clap::{Args, Subcommand};
 
@@ -19,20 +19,20 @@ pub struct PolicyArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 enum PolicyAction {
-    /// Change it, at once and without a restart: drf, topology-aware, gang(best-fit), MemoryAwareScheduler
+    /// Set the scheduling policy; takes effect immediately
     Set(PolicySet),
 }
 
 #[derive(Args, Clone, Debug)]
 struct PolicySet {
-    /// An order (fifo, priority, drf, srsf, las), a placement (first-fit, best-fit, bin-pack, spread, memory-aware,
-    /// topology-aware, fragmentation), or both
+    /// A queue order (fifo, priority, drf, srsf, las), a placement rule (first-fit, best-fit, bin-pack, spread, memory-aware,
+    /// topology-aware, fragmentation), or both. Also accepts DRIGS 0.1 names, such as gang(best-fit) or MemoryAwareScheduler
     #[arg(value_name = "POLICY")]
     words: Vec<String>,
-    /// So much waiting is worth one point of priority; `none`: a higher priority always goes first
+    /// Waiting time that raises a job's priority by one; `none` disables ageing
     #[arg(long, value_name = "TIME", value_parser = ageing)]
     ageing: Option<Ageing>,
-    /// How often one task may be stopped to make room for others; 0: nobody is
+    /// Maximum number of times a task can be preempted; 0 disables preemption
     #[arg(long, value_name = "N")]
     preemptions: Option<u32>,
 }
@@ -48,39 +48,39 @@ pub struct QuotaArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 enum QuotaAction {
-    /// Limit what a user may hold, or weigh a user under a fair order
+    /// Set a user's GPU limit or fair-share weight
     Set(QuotaSet),
 }
 
 #[derive(Args, Clone, Debug)]
 struct QuotaSet {
-    /// The user
+    /// User name
     user: String,
-    /// How many GPUs the user's running tasks may hold together; `none` for no limit
+    /// Maximum GPUs allocated to the user at once; `none` for no limit
     #[arg(long, value_name = "N", value_parser = crate::cli::queues::max_gpus)]
     max_gpus: Option<crate::cli::queues::MaxGpus>,
-    /// The user's share beside others under a fair order
+    /// Fair-share weight relative to other users
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000), allow_negative_numbers = true)]
     weight: Option<u32>,
 }
 
 #[derive(Args, Clone, Debug)]
 pub struct ReserveArgs {
-    /// What to call it
+    /// Reservation name
     name: String,
-    /// The workers that it keeps free
+    /// Workers to reserve, comma-separated
     #[arg(long, value_name = "NAMES", value_delimiter = ',', required_unless_present = "cancel")]
     workers: Vec<String>,
-    /// Who may use them meanwhile
+    /// Users allowed on the reserved workers, comma-separated
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     users: Vec<String>,
-    /// When it begins: now+1h, 16:00, 2026-01-31T16:00 [default: now]
+    /// Start time, such as now+1h, 16:00 or 2026-01-31T16:00 [default: now]
     #[arg(long, value_name = "TIME", value_parser = spec::begin)]
     from: Option<spec::Begin>,
-    /// How long it lasts: 4h, 2d
+    /// Duration, such as 4h or 2d
     #[arg(long = "for", value_name = "TIME", value_parser = length, required_unless_present = "cancel")]
     length: Option<Millis>,
-    /// Give it up
+    /// Cancel the reservation
     #[arg(long, conflicts_with_all = ["workers", "users", "from", "length"])]
     cancel: bool,
 }
@@ -141,9 +141,9 @@ pub async fn quota(args: QuotaArgs, session: &mut Session<'_, impl Api>) -> Resu
     rule.weight = set.weight.unwrap_or(rule.weight);
     let most = match rule.max_gpus {
         Some(most) => {
-            format!("at most {} together (what runs is not stopped)", counted(most, "GPU"))
+            format!("at most {} (running jobs continue)", counted(most, "GPU"))
         }
-        None => String::from("as many GPUs as there are"),
+        None => String::from("no GPU limit"),
     };
     let note = format!("changed the quota of {name}: {most}, weight {}", rule.weight);
     let done = serde_json::json!({ "user": name, "done": "changed" });
@@ -168,7 +168,7 @@ pub async fn reserve(
     let name = args.name;
     if args.cancel {
         session.api.change_rules(RuleChange::Unbook { name: name.clone() }).await?;
-        session.screen.note(format!("gave up reservation {name}"));
+        session.screen.note(format!("cancelled reservation {name}"));
         return session
             .screen
             .report(&serde_json::json!({ "reservation": name, "done": "given up" }));
@@ -199,7 +199,7 @@ async fn worker_id(name: &str, session: &Session<'_, impl Api>) -> Result<Worker
     let id = found.and_then(|worker| worker.worker_id.parse().ok());
     id.ok_or_else(|| {
         let names: Vec<&str> = workers.iter().map(|worker| worker.name.as_str()).collect();
-        let message = format!("no worker `{name}`; there are: {}", names.join(", "));
+        let message = format!("no worker `{name}`; known workers: {}", names.join(", "));
         Failure::new(code::NOT_FOUND, message)
     })
 }

@@ -1,7 +1,7 @@
-//! `drigs shell`: a terminal on a worker, which holds for it what was asked for.
+//! `drigs shell`: an interactive terminal on a worker, with allocated resources.
 //!
-//! A job runs at the far end, and dials back to this machine. What it needs for that travels as a file that it brings, which nobody
-//! else is shown: the certificate that it has to meet here, and by what it is known.
+//! The command submits a job that connects back to this machine. The certificate to expect and the secret to present travel in
+//! the job's files, which other users cannot read.
 
 use std::{
     io::{self, IsTerminal as _, Read as _, Write as _},
@@ -37,10 +37,10 @@ use crate::spec::{self, SpecFlags};
 #[derive(Args, Clone, Debug)]
 #[command(
     override_usage = "drigs shell [OPTIONS] [-- COMMAND [ARG]…]",
-    after_help = "Workers dial back to this machine, and need python3.\n\nExamples:\n  drigs shell -G 1 -t 2h\n  drigs shell -G 1 -- python3 -i model.py"
+    after_help = "The worker needs python3 and must be able to connect to this machine.\n\nExamples:\n  drigs shell -G 1 -t 2h\n  drigs shell -G 1 -- python3 -i model.py"
 )]
 pub struct ShellArgs {
-    /// What to run there [default: your shell]
+    /// Command to run on the worker [default: your shell]
     #[arg(value_name = "COMMAND", last = true)]
     words: Vec<String>,
     #[command(flatten)]
@@ -51,18 +51,18 @@ type Line = TlsStream<TcpStream>;
 
 const FAR_END: &str = include_str!("shell/far_end.py");
 const SECRET: usize = 32;
-/// Who dials and does not say who he is does not keep the right one out.
+/// Time allowed for a connection to authenticate, so that an idle one cannot block the job's connection.
 const GREETING: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// The job ends with its command.
+/// Time to wait for the job to finish after its connection closes.
 const ENDS_WITHIN: Millis = Millis::from_secs(30);
-/// Keys that may wait to be sent.
+/// Capacity of the channel that buffers keyboard input.
 const BACKLOG: usize = 64;
 
 pub async fn run(args: ShellArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     if !io::stdin().is_terminal() || session.screen.width.is_none() {
         return Err(Failure::usage(
-            "this needs a terminal; `drigs submit --wait -- COMMAND` does not",
+            "shell needs a terminal; in scripts, use `drigs submit --wait -- COMMAND`",
         ));
     }
     let cannot = |error: io::Error| Failure::new(code::FAILED, format!("cannot listen: {error}"));
@@ -70,7 +70,7 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_, impl Api>) -> Result
     let listener = TcpListener::bind((host, 0)).await.map_err(cannot)?;
     let port = listener.local_addr().map_err(cannot)?.port();
     let (acceptor, certificate) = tls::passing().map_err(|error| {
-        Failure::new(code::FAILED, format!("cannot make a certificate: {error:#}"))
+        Failure::new(code::FAILED, format!("cannot create a certificate: {error:#}"))
     })?;
     let secret: [u8; SECRET] = rand::rng().random();
     let how = json!({
@@ -92,7 +92,7 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_, impl Api>) -> Result
         Err(failure) => Err(failure),
     };
     if let Err(failure) = talked {
-        // Nobody would use what it holds. It may be over already.
+        // Free the job's resources. Ignore errors, because the job may already have finished.
         let by = session.user.clone();
         let _ = session.api.act(TargetRef::Job(id), JobAction::Cancel, by).await;
         return Err(failure);
@@ -105,7 +105,7 @@ fn in_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Submits the job that dials back.
+/// Submits the job that connects back to this machine.
 async fn begin(
     args: ShellArgs,
     how: &str,
@@ -114,11 +114,11 @@ async fn begin(
     let words = ["python3", "drigs-shell.py"].map(str::to_owned);
     let mut spec = submit::read_command(words.into(), args.spec, &session.screen)?;
     if spec.files.is_some() || spec.array.is_some() || spec.container.is_some() {
-        return Err(Failure::usage("a shell has no --files, --array or --container"));
+        return Err(Failure::usage("shell does not support --files, --array or --container"));
     }
     let files = spec::pack_texts(&[("drigs-shell.py", FAR_END), ("drigs-shell.json", how)]);
     spec.files = Some(Box::new(files.map_err(|error| Failure::new(code::FAILED, error))?));
-    // The program's own name says nothing.
+    // Replace the default job name, which is that of the helper script.
     if spec.name.starts_with("python3") || spec.name.starts_with("drigs-shell") {
         spec.name = String::from("shell");
     }
@@ -134,17 +134,17 @@ async fn begin(
     for warning in &submitted.warnings {
         session.screen.note(format!("drigs: warning: {warning}"));
     }
-    submitted.job_id.ok_or_else(|| Failure::new(code::FAILED, "the cluster took no job"))
+    submitted.job_id.ok_or_else(|| Failure::new(code::FAILED, "the controller returned no job ID"))
 }
 
-/// The one that faces the controllers: workers are where these are.
+/// Returns the local IP address on the route to the controllers, assuming that workers are on the same network.
 async fn own_address(api: &impl Api) -> Result<IpAddr, Failure> {
     let cluster = api.cluster().await?;
     let names: Vec<String> = cluster.members.into_iter().map(|member| member.address).collect();
     for start in 0..names.len() {
         let addresses = dns::resolve_first(&names[start..]).await.into_iter().flatten().flatten();
         for address in addresses.filter(SocketAddr::is_ipv4) {
-            // Nothing is sent: it only asks which way it would go.
+            // Connecting a UDP socket only looks up the route; no packet is sent.
             let way = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0));
             let own = way.and_then(|way| way.connect(address).and_then(|()| way.local_addr()));
             if let Ok(own) = own {
@@ -152,10 +152,10 @@ async fn own_address(api: &impl Api) -> Result<IpAddr, Failure> {
             }
         }
     }
-    Err(Failure::new(code::FAILED, "this machine has no way to the controllers' machines"))
+    Err(Failure::new(code::FAILED, "this machine has no IPv4 route to any controller"))
 }
 
-/// The first one that knows the secret.
+/// Returns the first connection that presents `secret`.
 async fn accept(
     listener: &TcpListener,
     acceptor: &TlsAcceptor,
@@ -178,31 +178,33 @@ async fn accept(
     }
 }
 
-/// Says why it waits, and returns when it is over without having dialled.
+/// Prints why the job is waiting. Returns an error if the job finishes without connecting.
 async fn never_comes(id: JobId, session: &mut Session<'_, impl Api>) -> Failure {
     let mut told = None;
     loop {
         sleep(LOOK_EVERY).await;
         let explained = session.api.explain(TargetRef::Job(id), session.consistency).await;
-        // While nobody leads it is asked again.
+        // Retry, for example during a leader election.
         let Ok(explained) = explained else { continue };
         if explained.state.is_final() {
             let why = explained.lines.first().cloned().unwrap_or_default();
             let message = format!(
-                "job {id} ended before it reached this machine: {why}; `drigs logs {id}` may say more"
+                "job {id} finished before connecting to this machine: {why}; see `drigs logs {id}`"
             );
             return Failure::new(code::FAILED, message);
         }
         let waits = matches!(explained.state, TaskState::Queued | TaskState::Pending);
         let why = explained.lines.first().cloned().filter(|_| waits);
         if why.is_some() && why != told {
-            session.screen.note(format!("job {id} waits: {}", why.clone().unwrap_or_default()));
+            session
+                .screen
+                .note(format!("job {id} is waiting: {}", why.clone().unwrap_or_default()));
             told = why;
         }
     }
 }
 
-/// Gives every key to the far end as it is pressed, until that has nothing more to show.
+/// Relays keyboard input, window sizes and output until the worker closes the connection.
 async fn talk(line: Line) -> io::Result<()> {
     let (mut shown, mut keys) = tokio::io::split(line);
     let mut resized = signal(SignalKind::window_change())?;
@@ -220,7 +222,7 @@ async fn talk(line: Line) -> io::Result<()> {
                     out.flush()?;
                 }
             },
-            // Without any more keys there is still something to see.
+            // Keep printing output after stdin has closed.
             Some(typed) = pressed.recv() => tell(&mut keys, &frame(0, &typed)).await?,
             _ = resized.recv() => tell(&mut keys, &size()).await?,
         }
@@ -232,7 +234,7 @@ async fn tell(line: &mut WriteHalf<Line>, frame: &[u8]) -> io::Result<()> {
     line.flush().await
 }
 
-/// A thread reads them: one that waits for a key can not be stopped, and ends with the process.
+/// Reads stdin on a detached thread, because a blocking read cannot be cancelled.
 fn pressed_keys() -> mpsc::Receiver<Vec<u8>> {
     let (sender, keys) = mpsc::channel(BACKLOG);
     std::thread::spawn(move || {
@@ -247,17 +249,17 @@ fn pressed_keys() -> mpsc::Receiver<Vec<u8>> {
 }
 
 fn frame(kind: u8, data: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(data.len()).expect("no more than was read at once");
+    let length = u32::try_from(data.len()).expect("a frame holds at most one read buffer");
     [&[kind][..], &length.to_be_bytes(), data].concat()
 }
 
 fn size() -> Vec<u8> {
     let (columns, rows) = terminal::size().unwrap_or((80, 24));
-    // As the kernel has it.
+    // Same layout as the kernel's `struct winsize`.
     frame(1, &[rows.to_ne_bytes(), columns.to_ne_bytes()].concat())
 }
 
-/// While it lives, the terminal hands on each key as it is.
+/// Keeps the terminal in raw mode until dropped.
 struct Raw;
 
 impl Raw {
@@ -268,7 +270,7 @@ impl Raw {
 
 impl Drop for Raw {
     fn drop(&mut self) {
-        // One that is gone needs no repair.
+        // Ignore errors: a closed terminal does not need restoring.
         let _ = terminal::disable_raw_mode();
     }
 }

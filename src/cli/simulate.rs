@@ -1,4 +1,4 @@
-//! `drigs simulate TRACE`: what a policy would have made of a history, beside others.
+//! `drigs simulate TRACE`: replays a job trace under several scheduling policies and compares them.
 
 use std::{fs, io::Read as _, path::Path, path::PathBuf};
 
@@ -17,43 +17,42 @@ use crate::spec;
 #[derive(Args, Clone, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct SimulateArgs {
-    /// Jobs with their times: what `drigs usage --export` wrote, SWF, or CSV of openb or Muri; - for stdin
+    /// Job trace: output of `drigs usage --export`, SWF, or CSV in openb or Muri format; - for stdin
     trace: PathBuf,
-    /// The machines, where the trace has none or others are meant
+    /// File that lists the machines; overrides those in the trace
     #[arg(long, value_name = "FILE")]
     machines: Option<PathBuf>,
-    /// Machines that are only described by their GPUs: so many, with so many each, of this model
+    /// Simulate identical machines: machine count, GPUs per machine and GPU model
     #[arg(long, value_name = "8x8xV100", conflicts_with = "machines", value_parser = cluster)]
     cluster: Option<Cluster>,
-    /// Who goes first
+    /// Queue order: fifo, priority, drf, srsf or las
     #[arg(long, value_name = "ORDER", value_parser = parsed::<QueueOrder>)]
     order: Option<QueueOrder>,
-    /// Which machine gets it
+    /// Placement rule, such as best-fit, bin-pack or spread
     #[arg(long, value_name = "RULE", value_parser = parsed::<PlacementRule>)]
     placement: Option<PlacementRule>,
-    /// Several policies, the present one first: fifo,drf,srsf+bin-pack [default: all orders]
+    /// Policies to compare, baseline first, such as fifo,drf,srsf+bin-pack [default: all queue orders]
     #[arg(long, value_name = "POLICIES", value_delimiter = ',')]
     compare: Vec<String>,
-    /// How often one task may be stopped to make room, of all jobs [default: as the cluster does, and only jobs that are
-    /// marked preemptible]
+    /// Make all jobs preemptible, up to N times per task [default: only jobs marked preemptible, with the default limit]
     #[arg(long, value_name = "N")]
     preemptions: Option<u32>,
-    /// What a task loses each time that it was stopped
+    /// Run time that a task loses at each preemption
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = spec::seconds)]
     restart_cost: Millis,
-    /// Let jobs come so many times as fast
+    /// Multiply the job arrival rate by this factor
     #[arg(long, value_name = "X", value_parser = load)]
     scale_load: Option<f64>,
-    /// Draw what was in use, and who waited, over time
+    /// Plot utilization and queue length over time
     #[arg(long, value_name = "FILE.svg", conflicts_with = "protocol")]
     plot: Option<PathBuf>,
-    /// Fill the machines instead, with jobs that never end, and see how much of the GPUs is used in the end
+    /// Measure fragmentation instead: fill the machines with endless jobs and report the GPU allocation
     #[arg(long, value_enum)]
     protocol: Option<Protocol>,
-    /// Until the jobs have asked for so much of all GPUs
+    /// With --protocol: add jobs until they request this percentage of all GPUs
     #[arg(long, value_name = "PERCENT", default_value_t = 130, requires = "protocol", value_parser = clap::value_parser!(u64).range(1..=1000))]
     fill: u64,
-    /// How often, each time in another random order
+    /// With --protocol: number of runs, each with a different random job order
     #[arg(long, value_name = "N", default_value_t = 10, requires = "protocol", value_parser = clap::value_parser!(u64).range(1..=1000))]
     seeds: u64,
 }
@@ -62,8 +61,8 @@ const EXAMPLES: &str = "\
 Examples:
   drigs usage --export history.jsonl --since 30d
   drigs simulate history.jsonl --compare priority,drf,srsf --plot out.svg
-  drigs simulate history.jsonl --scale-load 1.5          what if half as much again is asked for?
-  drigs simulate history.jsonl --cluster 6x8xH100        what if we had these machines?";
+  drigs simulate history.jsonl --scale-load 1.5          # 50% more load
+  drigs simulate history.jsonl --cluster 6x8xH100        # different hardware";
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Protocol {
@@ -73,7 +72,7 @@ enum Protocol {
 #[derive(Clone, Debug)]
 struct Cluster(Vec<Machine>);
 
-/// One policy's row.
+/// The simulation result of one policy.
 #[derive(Debug, Serialize)]
 struct Simulated {
     policy: String,
@@ -84,7 +83,7 @@ struct Simulated {
 #[derive(Debug, Serialize)]
 struct Packed {
     policy: String,
-    /// Per cent of all GPUs, the mean of all seeds.
+    /// Percentage of GPUs allocated, averaged over all seeds.
     allocation: f64,
     seeds: Vec<Filled>,
 }
@@ -100,11 +99,11 @@ fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T,
 fn load(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(load) if (0.001..=1000.0).contains(&load) => Ok(load),
-        _ => Err(format!("`{text}` is not a factor (such as 1.5)")),
+        _ => Err(format!("`{text}` is not a factor from 0.001 to 1000")),
     }
 }
 
-/// Needs no cluster.
+/// Runs the simulation locally, without contacting a cluster.
 pub fn run<A>(args: SimulateArgs, session: &mut Session<'_, A>) -> Result<(), Failure> {
     let policies = args.policies()?;
     let trace = args.trace()?;
@@ -113,7 +112,7 @@ pub fn run<A>(args: SimulateArgs, session: &mut Session<'_, A>) -> Result<(), Fa
         let reads = std::iter::once(&args.trace).chain(&args.machines);
         if plot.exists() && reads.into_iter().any(is_read) {
             let plot = plot.display();
-            return Err(Failure::usage(format!("--plot {plot} would overwrite what is read")));
+            return Err(Failure::usage(format!("--plot {plot} would overwrite an input file")));
         }
     }
     if args.protocol.is_some() {
@@ -121,7 +120,7 @@ pub fn run<A>(args: SimulateArgs, session: &mut Session<'_, A>) -> Result<(), Fa
     }
     if !trace.has_times() {
         return Err(Failure::usage(format!(
-            "{} does not say how long jobs ran: it only serves for --protocol fragmentation",
+            "{} has no job run times, so it can only be used with --protocol fragmentation",
             args.trace.display()
         )));
     }
@@ -185,9 +184,9 @@ impl SimulateArgs {
             }
         }
         let missing = match () {
-            () if trace.jobs.is_empty() => "has no jobs; is it the file of the machines?",
+            () if trace.jobs.is_empty() => "has no jobs; pass a machine list with --machines",
             () if trace.machines.is_empty() => {
-                "has no machines: say --machines FILE, or --cluster 8x8xV100"
+                "has no machines: pass --machines FILE or --cluster 8x8xV100"
             }
             () => "",
         };
@@ -271,16 +270,16 @@ fn wait_of(report: &Report, at_most: Option<u64>) -> String {
     row.map(|row| row.mean_ms.to_string()).unwrap_or_default()
 }
 
-/// What the table is to say to somebody who decides.
+/// Returns the table's legend and a comparison of the best policy with the baseline.
 fn notes(simulated: &[Simulated], unit: &str) -> Vec<String> {
     let Some(first) = simulated.first() else { return Vec::new() };
     let mut notes = vec![format!(
-        "(JCT: from submission to end. WAIT: to the first start; SMALL is up to 1 {unit}, MEDIUM up to 8. USED: of all {unit}s. \
-         FAIR: 1 when all users are slowed down alike)"
+        "(JCT: job completion time. WAIT: time to first start; SMALL is up to 1 {unit}, MEDIUM up to 8. USED: {unit} allocation. \
+         FAIR: 1 means equal slowdown for all users)"
     )];
     if first.report.left > 0 {
         let left = counted(first.report.left, "task");
-        notes.push(format!("{left} never ran, for want of a machine that could take it"));
+        notes.push(format!("{left} never ran, because no machine meets the requirements"));
     }
     let mean = |it: &&Simulated| it.report.jct_ms.mean;
     let Some(best) = simulated.iter().min_by_key(mean).filter(|best| mean(best) < mean(&first))
@@ -289,7 +288,7 @@ fn notes(simulated: &[Simulated], unit: &str) -> Vec<String> {
     };
     let times = mean(&first).0 as f64 / mean(&best).0.max(1) as f64;
     let mut note = format!(
-        "Under {} jobs are done {times:.1} times as soon as under {}, on average",
+        "With {}, jobs complete {times:.1} times as fast as with {}, on average",
         best.policy, first.policy
     );
     let rows = || first.report.waits.iter().zip(&best.report.waits);
@@ -302,7 +301,7 @@ fn notes(simulated: &[Simulated], unit: &str) -> Vec<String> {
             Some(_) => "medium",
             None => "large",
         };
-        note += &format!("; {size} ones wait {} instead of {}", after.mean_ms, before.mean_ms);
+        note += &format!("; {size} jobs wait {} instead of {}", after.mean_ms, before.mean_ms);
     }
     notes.push(note);
     notes

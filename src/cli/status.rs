@@ -51,7 +51,7 @@ async fn has_controller(api: &impl Api) -> bool {
 fn text(status: &StatusView) -> String {
     let leader = status.leader.map_or_else(
         || String::from("no leader: nothing starts until one is elected"),
-        |leader| format!("{leader} leads"),
+        |leader| format!("leader is {leader}"),
     );
     let tasks = &status.tasks;
     let mut text = String::new();
@@ -77,7 +77,7 @@ fn text(status: &StatusView) -> String {
         ),
     );
     line(
-        "Over",
+        "Finished",
         format!(
             "{} completed, {} failed, {} cancelled",
             tasks.completed, tasks.failed, tasks.cancelled

@@ -25,26 +25,26 @@ pub struct SubmitArgs {
     /// A job file (YAML or JSON), a script, or `-` for standard input
     #[arg(value_name = "FILE")]
     file: Option<String>,
-    /// The command; after a script its arguments
+    /// Command to run, or the script's arguments
     #[arg(value_name = "COMMAND", last = true)]
     words: Vec<String>,
 
-    /// Wait until it is over; ends with its exit code
+    /// Wait for the job to finish and exit with its exit code
     #[arg(short = 'W', long)]
     wait: bool,
-    /// Print nothing but the job's id
+    /// Print only the job ID
     #[arg(long)]
     parsable: bool,
     /// Print the resolved command, resources, directory and variable names without submitting
     #[arg(long, alias = "test-only")]
     dry_run: bool,
-    /// Refuse what no present worker could ever run
+    /// Reject the job if no current worker could ever run it
     #[arg(long)]
     strict: bool,
-    /// Submissions with the same key within a day are one [default: a random one]
+    /// Idempotency key: repeating it within a day returns the same job [default: random]
     #[arg(long, value_name = "KEY", value_parser = key)]
     key: Option<String>,
-    /// On whose account
+    /// Submit as this user
     #[arg(short, long, value_name = "USER", value_parser = user)]
     user: Option<String>,
     #[command(flatten)]
@@ -59,13 +59,13 @@ Examples:
   drigs submit -d afterok:12 --retry 3 --retry-on oom,exit:75 job.sh data/
   drigs submit job.yaml --wait
 
-A script says its flags in `#DRIGS` lines (`#DRIGS -G 2 -t 1h`); `#SBATCH` lines are understood too.
-Flags of the command line win over those.
+A script can set flags in `#DRIGS` lines (`#DRIGS -G 2 -t 1h`) or `#SBATCH` lines.
+Command-line flags override them.
 The job gets your umask and your active venv or conda environment. Pass other variables with -e or --export.";
 
 fn key(text: &str) -> Result<String, String> {
     match text.is_empty() || text.len() > 200 || text.chars().any(char::is_control) {
-        true => Err(String::from("a key is 1 to 200 characters, without line breaks")),
+        true => Err(String::from("must be 1 to 200 characters, without line breaks")),
         false => Ok(text.to_owned()),
     }
 }
@@ -134,20 +134,20 @@ fn tasks(submitted: &Submitted) -> String {
     }
 }
 
-/// Without an answer nobody knows whether the job was taken, but asking again with the same key cannot submit it twice.
+/// Adds the idempotency key to an `Unavailable` error. The job may have been accepted, and a retry with the same key is safe.
 fn maybe_taken(error: ApiError, key: &str) -> Failure {
     let unknown = error.kind == ErrorKind::Unavailable;
     let mut failure = Failure::from(error);
     if unknown {
-        failure.message += &format!("; to ask again without submitting twice, add --key {key}");
+        failure.message += &format!("; to retry without submitting twice, add --key {key}");
     }
     failure
 }
 
-/// What these words and flags make.
+/// Builds a job spec from a command and flags.
 ///
 /// # Errors
-/// A flag is wrong, or does not fit another one.
+/// A flag is invalid or conflicts with another.
 pub fn read_command(
     words: Vec<String>,
     flags: SpecFlags,
@@ -169,7 +169,7 @@ fn around(screen: &Screen<'_>) -> Surroundings {
     }
 }
 
-/// The complete spec, and what a person should know about it.
+/// Builds the job spec from the arguments. Also returns warnings for the user.
 fn read(
     args: &SubmitArgs,
     around: &Surroundings,
@@ -211,7 +211,7 @@ fn read_source(
     }
     if let Some(extra) = args.first() {
         return Err(
-            Place::new(file).fault(format!("`{extra}` follows, but a job file takes no arguments"))
+            Place::new(file).fault(format!("a job file takes no arguments, but got `{extra}`"))
         );
     }
     Ok((spec::read_file(name, &text)?, Vec::new()))
@@ -237,13 +237,13 @@ fn read_text(name: &str, source: &mut dyn std::io::Read) -> Result<String, Fault
         .read_to_end(&mut bytes)
         .map_err(|error| place.fault(format!("cannot be read: {error}")))?;
     if bytes.len() as u64 > limit {
-        return Err(place.fault("is larger than 1M, the most that is read"));
+        return Err(place.fault("is larger than the limit of 1 MiB"));
     }
     text::decode(&bytes)
         .map_err(|error| Place::new(format!("{name}:{}", error.line)).fault(error.to_string()))
 }
 
-/// As the shell shows it where possible: with the symbolic links that were followed.
+/// Returns the working directory. Prefers a valid `$PWD`, which preserves symbolic links.
 fn present_directory() -> String {
     let physical = std::env::current_dir().ok();
     let logical = std::env::var("PWD")

@@ -1,4 +1,4 @@
-//! `drigs token`: who is let in beside those who have the cluster's own secret.
+//! `drigs token`: manages the access tokens of users and workers.
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
@@ -19,13 +19,13 @@ pub struct TokenArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 enum TokenAction {
-    /// Create one for a person, or for new workers. It is printed once, and nobody can tell it again
+    /// Create a user token or a worker join token; it is printed only once
     Create(CreateArgs),
-    /// List them
+    /// List tokens
     List,
-    /// Let nobody in with it any more
+    /// Revoke tokens
     Revoke {
-        /// As `drigs token list` shows it
+        /// Token names, as shown by `drigs token list`
         #[arg(required = true)]
         names: Vec<String>,
     },
@@ -33,36 +33,36 @@ enum TokenAction {
 
 #[derive(Args, Clone, Debug)]
 struct CreateArgs {
-    /// Whose it is: the name under which its bearer's jobs run
+    /// User that the token authenticates, and that owns the jobs submitted with it
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// What its bearer may do
+    /// Role that the token grants
     #[arg(long, value_enum, default_value_t = Bearer::User)]
     role: Bearer,
-    /// For how long it is good: 12h, 30d [default: for ever; 1h for workers to join]
+    /// Lifetime, such as 12h or 30d [default: unlimited; 1h for --role worker]
     #[arg(long, value_name = "TIME", value_parser = lifetime)]
     expires: Option<Millis>,
-    /// How many workers may join with it [default: any number]
+    /// Maximum number of workers that can join with the token [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     uses: Option<u32>,
-    /// What to call the token
+    /// Token name [default: generated]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Bearer {
-    /// See everything
+    /// Read-only access
     Viewer,
-    /// Also submit jobs, and act on those
+    /// Also submit and manage own jobs
     User,
-    /// Do everything
+    /// Full access
     Admin,
-    /// Join as a worker, which gets a token of its own
+    /// Join as a worker, which then receives its own token
     Worker,
 }
 
-/// A token to join with is for the next few minutes' work.
+/// Default lifetime of a join token. It is short because the token is needed only during setup.
 const TO_JOIN: Millis = Millis::from_hours(1);
 
 fn lifetime(text: &str) -> Result<Millis, String> {
@@ -96,7 +96,7 @@ pub async fn run(args: TokenArgs, session: &mut Session<'_, impl Api>) -> Result
     }
 }
 
-/// The token is made here, so that the cluster only ever sees its hash, and whoever asks twice gets one.
+/// Generates the token on the client, so that only its hash is sent and a retried request creates no second token.
 async fn create(args: CreateArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let grant = grant(&args)?;
     let secret: [u8; 32] = rand::random();
@@ -117,8 +117,8 @@ async fn create(args: CreateArgs, session: &mut Session<'_, impl Api>) -> Result
     let hash = TokenHash::of(&token);
     let change = TokenChange::Create { name: name.clone(), hash, grant, lifetime };
     session.api.change_tokens(change).await?;
-    let until = lifetime.map_or(String::from("until it is revoked"), |it| format!("for {it}"));
-    session.screen.note(format!("created {name}, good {until}; it is shown only now:"));
+    let until = lifetime.map_or(String::from("until revoked"), |it| format!("for {it}"));
+    session.screen.note(format!("created {name}, valid {until}; it will not be shown again:"));
     let shown = json!({ "name": name, "token": token });
     session.screen.show(&shown, |_| format!("{token}\n"))
 }
@@ -129,18 +129,16 @@ fn grant(args: &CreateArgs) -> Result<Grant, Failure> {
         Bearer::User => Role::User,
         Bearer::Admin => Role::Admin,
         Bearer::Worker if args.user.is_some() => {
-            return Err(Failure::usage("--user: a worker's token is nobody's; leave it out"));
+            return Err(Failure::usage("--user cannot be used with --role worker"));
         }
         Bearer::Worker => return Ok(Grant::Join { uses: args.uses }),
     };
     if args.uses.is_some() {
-        return Err(Failure::usage("--uses is for --role worker"));
+        return Err(Failure::usage("--uses requires --role worker"));
     }
     match &args.user {
         Some(user) => Ok(Grant::Person { user: UserName::new(user.as_str()), role }),
-        None => {
-            Err(Failure::usage(format!("whose token is it? --user NAME, beside --role {role}")))
-        }
+        None => Err(Failure::usage(format!("--role {role} requires --user NAME"))),
     }
 }
 

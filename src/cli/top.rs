@@ -1,4 +1,4 @@
-//! `drigs top`: the cluster on one screen, as it is now.
+//! `drigs top`: a live, full-screen view of the cluster.
 
 mod app;
 mod draw;
@@ -27,31 +27,31 @@ use crate::rpc::api::{
 
 #[derive(Args, Clone, Debug)]
 pub struct TopArgs {
-    /// Look again every so many seconds
+    /// Refresh interval in seconds
     #[arg(long, value_name = "SECONDS", default_value = "2", value_parser = clap::value_parser!(u64).range(1..=3600))]
     every: u64,
 }
 
-/// Jobs that are shown; of more, the newest.
+/// Maximum number of jobs listed; the newest are shown.
 const MOST_JOBS: u32 = 1000;
 const MOST_LINES: u64 = 200;
-/// How long a worker may take to send the end of a job's output.
+/// Timeout for fetching a job's log tail from its worker.
 const OUTPUT_WITHIN: Duration = Duration::from_secs(2);
 
 pub async fn run(args: TopArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     if session.screen.width.is_none() {
         return Err(Failure::usage(
-            "this needs a terminal; `drigs status` and `drigs jobs` write to files",
+            "top needs a terminal; in scripts, use `drigs status` or `drigs jobs`",
         ));
     }
-    let cannot = |error: io::Error| Failure::new(code::FAILED, format!("no terminal: {error}"));
+    let cannot = |error: io::Error| Failure::new(code::FAILED, format!("terminal error: {error}"));
     let mut ended = signal(SignalKind::terminate()).map_err(cannot)?;
-    // From here on also a panic gives the terminal back first.
+    // `try_init` installs a panic hook that restores the terminal.
     let mut terminal = ratatui::try_init().map_err(cannot)?;
     let every = Duration::from_secs(args.every);
     let shown = tokio::select! {
         shown = watch(&mut terminal, EventStream::new(), every, session) => shown,
-        // Ctrl-C is a key here; both come from elsewhere.
+        // In raw mode Ctrl-C is a key press, so these signals come from other processes.
         _ = ended.recv() => Err(Failure::quiet(code::INTERRUPTED)),
         Ok(()) = tokio::signal::ctrl_c() => Err(Failure::quiet(code::INTERRUPTED)),
     };
@@ -59,7 +59,7 @@ pub async fn run(args: TopArgs, session: &mut Session<'_, impl Api>) -> Result<(
     shown
 }
 
-/// Until a key ends it, or there are no more.
+/// Runs the event loop until the user quits or the input ends.
 pub async fn watch<B: Backend>(
     terminal: &mut Terminal<B>,
     mut keys: impl Stream<Item = io::Result<Event>> + Unpin,
@@ -79,7 +79,7 @@ pub async fn watch<B: Backend>(
             seen = &mut looking => {
                 match seen {
                     Ok(seen) => app.see(seen),
-                    // It may be that nobody leads just now. What was seen stays on the screen.
+                    // The cluster may be electing a leader. Keep showing the last snapshot.
                     Err(error) if app.has_seen() || Failure::from(error.clone()).is_unreachable() => {
                         app.trouble = Some(error.message);
                     }
@@ -90,7 +90,7 @@ pub async fn watch<B: Backend>(
                 }
                 looking = look(api, consistency, every);
             }
-            done = async { doing.as_mut().expect("checked").await }, if doing.is_some() => {
+            done = async { doing.as_mut().expect("guarded below").await }, if doing.is_some() => {
                 doing = None;
                 match done {
                     Done::Closer(closer) => app.look_closer(closer),
@@ -109,10 +109,10 @@ pub async fn watch<B: Backend>(
                     Some(Wish::Cancel(job)) => doing = Some(cancel(api, job, user.clone())),
                     None => {}
                 },
-                // Such as another size: it is drawn anew in any case.
+                // Other events, such as a resize, need only the redraw at the top of the loop.
                 Some(Ok(_)) => {}
                 Some(Err(error)) => {
-                    return Err(Failure::new(code::FAILED, format!("no more keys: {error}")));
+                    return Err(Failure::new(code::FAILED, format!("cannot read input: {error}")));
                 }
                 None => return Ok(()),
             },
@@ -120,13 +120,13 @@ pub async fn watch<B: Backend>(
     }
 }
 
-/// What was done meanwhile.
+/// The result of a background request that a key press started.
 enum Done {
     Closer(Closer),
     Said(String),
 }
 
-/// Everything that the list shows, `after` a while.
+/// Fetches a cluster snapshot after the delay `after`.
 fn look(
     api: &impl Api,
     consistency: Consistency,
@@ -156,7 +156,7 @@ fn cancel(api: &impl Api, job: JobId, user: UserName) -> LocalBoxFuture<'_, Done
     })
 }
 
-/// Why it waits, or how it does; and the end of what it printed.
+/// Fetches a job's explanation and log tail.
 fn look_closer<'a>(
     api: &'a impl Api,
     screen: &'a Screen<'_>,
@@ -191,10 +191,10 @@ async fn output(api: &impl Api, detail: &JobDetail) -> Result<String, ApiError> 
     };
     let deadline = Instant::now() + OUTPUT_WITHIN;
     let Ok(chunks) = timeout_at(deadline, api.logs(request)).await else {
-        return Ok(String::from("(its worker does not send it just now)"));
+        return Ok(String::from("(timed out fetching the output from the worker)"));
     };
     let (mut chunks, mut bytes) = (chunks?, Vec::new());
-    // Whatever came in time is shown.
+    // Show the output that arrives before the deadline.
     while let Ok(Some(Ok(chunk))) = timeout_at(deadline, chunks.next()).await {
         bytes.extend(chunk.bytes);
     }

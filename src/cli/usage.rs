@@ -1,4 +1,4 @@
-//! `drigs usage`: who held how much.
+//! `drigs usage`: GPU and CPU accounting.
 
 mod export;
 
@@ -17,22 +17,22 @@ use crate::spec;
 
 #[derive(Args, Clone, Debug)]
 pub struct UsageArgs {
-    /// Add it up by this
+    /// Group by user, queue or job name
     #[arg(long, value_enum, default_value_t = By::User)]
     by: By,
-    /// Only since: so long ago (7d), or a day (2026-01-31) [default: 30d; all of it for --export]
+    /// Start of the period: a duration ago (7d) or a date (2026-01-31) [default: 30d; all history with --export]
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Only until then [default: now]
+    /// End of the period [default: now]
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
-    /// Only this user's
+    /// Filter by user
     #[arg(short, long, value_name = "USER")]
     user: Option<String>,
-    /// At most so many lines, those with most
+    /// Maximum number of rows, highest usage first
     #[arg(short = 'n', long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     limit: u32,
-    /// Write machines and jobs as JSON lines instead, which `drigs simulate` reads; - for stdout
+    /// Instead of a report, write a JSON Lines trace for `drigs simulate`; - for stdout
     #[arg(long, value_name = "FILE", conflicts_with_all = ["by", "until", "user", "limit"])]
     export: Option<PathBuf>,
 }
@@ -41,7 +41,6 @@ pub struct UsageArgs {
 enum By {
     User,
     Queue,
-    /// The name of the jobs
     Name,
 }
 
@@ -65,11 +64,11 @@ pub async fn run(args: UsageArgs, session: &mut Session<'_, impl Api>) -> Result
         limit: args.limit,
     };
     if filter.until.unwrap_or(now) <= filter.since {
-        return Err(Failure::usage("that time ends before it begins: see --since and --until"));
+        return Err(Failure::usage("--until must be later than --since"));
     }
     let report = session.api.usage(filter, session.consistency).await?;
     match session.screen.format {
-        // There the sums would be one more row among the others.
+        // CSV omits the total, which would look like an ordinary row.
         Format::Csv => session.screen.show(&report.rows, |_| String::new())?,
         _ => session.screen.show(&report, |screen| table(&report, screen).draw(screen))?,
     }
@@ -110,7 +109,7 @@ fn table(report: &UsageReport, screen: &Screen<'_>) -> Table {
     table
 }
 
-/// What the numbers do not say by themselves.
+/// Prints the report's period and any gaps in its data to stderr.
 fn notes<A>(report: &UsageReport, session: &mut Session<'_, A>) {
     let screen = &mut session.screen;
     if matches!(screen.format, Format::Json | Format::Yaml) {
@@ -119,14 +118,14 @@ fn notes<A>(report: &UsageReport, session: &mut Session<'_, A>) {
     let known = report.known_since_at.filter(|known| *known > report.since_at);
     if let Some(known) = known.filter(|known| *known >= report.until_at) {
         let begun = screen.moment(known);
-        return screen.note(format!("(nothing is known of that time: counting began {begun})"));
+        return screen.note(format!("(no data for this period: accounting began {begun})"));
     }
     let since = screen.moment(known.unwrap_or(report.since_at));
     let more = match report.more {
         0 => String::new(),
-        more => format!("; {more} more with less, -n raises the limit"),
+        more => format!("; {more} more not shown, use -n to show more"),
     };
-    let nothing_before = if known.is_some() { ", when counting began" } else { "" };
+    let nothing_before = if known.is_some() { ", when accounting began" } else { "" };
     screen.note(format!(
         "(since {since}{nothing_before}, until {}{more})",
         screen.moment(report.until_at)
@@ -134,13 +133,13 @@ fn notes<A>(report: &UsageReport, session: &mut Session<'_, A>) {
     if !report.unheard.is_empty() {
         let silent: Vec<String> = report.unheard.iter().map(u64::to_string).collect();
         let silent = silent.join(", ");
-        screen.note(format!("(what controller {silent} measured while it led is missing in USED)"));
+        screen.note(format!("(USED lacks measurements from unreachable controller {silent})"));
     }
 }
 
 fn hours(length: Millis) -> String {
     let hours = length.0 as f64 / 3_600_000.0;
-    // Little is told more exactly: a few seconds are not nothing.
+    // Use more decimals for small values, so that short jobs do not round to zero.
     if hours < 10.0 { format!("{hours:.2}") } else { format!("{hours:.1}") }
 }
 

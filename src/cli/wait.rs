@@ -1,4 +1,4 @@
-//! `drigs wait ID…`, and what `submit --wait` does.
+//! `drigs wait ID…` and `drigs submit --wait`.
 
 use std::time::Duration;
 
@@ -16,19 +16,20 @@ use crate::spec;
 
 #[derive(Args, Clone, Debug)]
 pub struct WaitArgs {
+    /// Job IDs
     #[arg(value_name = "ID", required = true)]
     ids: Vec<JobId>,
-    /// Give up after: 90s, 30m, 4h
+    /// Maximum time to wait, such as 90s, 30m or 4h
     #[arg(long, value_name = "TIME", value_parser = spec::seconds)]
     timeout: Option<Millis>,
 }
 
-/// How long one question to the cluster stays open.
+/// Timeout of one long poll for the jobs' completion.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// A cluster may be out of reach for so long before waiting is given up.
+/// Waiting fails once the cluster has been unreachable for this long.
 const MOST_SILENCE: Duration = Duration::from_secs(600);
 const ASK_AGAIN: Duration = Duration::from_secs(1);
-/// An answer that was asked for until the end of the time may come a little later.
+/// Extra time after `--timeout` for the response to the last long poll to arrive.
 const LAST_ANSWER: Duration = Duration::from_secs(1);
 
 pub async fn run(args: WaitArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
@@ -37,10 +38,10 @@ pub async fn run(args: WaitArgs, session: &mut Session<'_, impl Api>) -> Result<
     outcome(&finished)
 }
 
-/// Waits until all of `ids` are over. Ctrl-C ends the waiting, not the jobs.
+/// Waits until all jobs in `ids` have finished. Ctrl-C stops waiting but does not cancel the jobs.
 ///
 /// # Errors
-/// The time is up, a job does not exist, or the cluster was out of reach for too long.
+/// The timeout expires, a job does not exist, or the cluster is unreachable for too long.
 pub async fn until_over(
     ids: &[JobId],
     timeout: Option<Millis>,
@@ -53,7 +54,7 @@ pub async fn until_over(
         Ok(()) = tokio::signal::ctrl_c() => {}
     }
     session.screen.note(format!(
-        "\njob {names} goes on; `drigs wait {names}` waits again, `drigs cancel {names}` ends it"
+        "\njob {names} was not cancelled; use `drigs wait {names}` to keep waiting or `drigs cancel {names}` to cancel"
     ));
     Err(Failure::quiet(code::INTERRUPTED))
 }
@@ -72,7 +73,7 @@ async fn ask_until_over(
         let answer = match deadline {
             Some(deadline) => {
                 timeout_at(deadline + LAST_ANSWER, asked).await.unwrap_or_else(|_| {
-                    let message = "the time is up, and no controller has answered";
+                    let message = "timed out: no controller responded";
                     Err(ApiError::new(ErrorKind::Unavailable, message))
                 })
             }
@@ -93,7 +94,7 @@ async fn ask_until_over(
                 if is_over {
                     return Err(error.into());
                 }
-                session.screen.note(format!("{}; trying again", error.message));
+                session.screen.note(format!("{}; retrying", error.message));
                 tokio::time::sleep(ASK_AGAIN).await;
             }
             Err(error) => return Err(error.into()),
@@ -105,10 +106,10 @@ fn not_yet(jobs: &[JobView]) -> Failure {
     let still = jobs.iter().filter(|job| !job.status.is_final());
     let still: Vec<String> =
         still.map(|job| format!("job {} is {}", job.job_id, job.status)).collect();
-    Failure::new(code::FAILED, format!("the time is up: {}", still.join(", ")))
+    Failure::new(code::FAILED, format!("timed out: {}", still.join(", ")))
 }
 
-/// The first code that is not 0, in the order in which the jobs were named.
+/// Fails with the first non-zero exit code among `jobs`.
 pub fn outcome(jobs: &[JobView]) -> Result<(), Failure> {
     match jobs.iter().map(own_code).find(|code| *code != 0) {
         Some(code) => Err(Failure::quiet(code)),
@@ -116,7 +117,7 @@ pub fn outcome(jobs: &[JobView]) -> Result<(), Failure> {
     }
 }
 
-/// The job's own exit code: as a shell would report it, and 1 when it has none of its own.
+/// Returns the job's exit code as a shell would report it, or 1 for an unsuccessful job without one.
 fn own_code(job: &JobView) -> u8 {
     if job.status == TaskState::Completed {
         return 0;
@@ -131,7 +132,7 @@ fn own_code(job: &JobView) -> u8 {
         .unwrap_or(code::FAILED)
 }
 
-/// One line for a person about how `job` ended.
+/// Formats the job's outcome as one line.
 pub fn epitaph(job: &JobView) -> String {
     let mut text = format!("job {} {}", job.job_id, job.status);
     if let Some(ended) = &job.ended {

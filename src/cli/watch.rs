@@ -1,4 +1,4 @@
-//! `--watch`: the same answer again and again.
+//! `--watch`: repeats a command at an interval.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::cli::{
 
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Watch {
-    /// Show it again every SECONDS
+    /// Refresh every SECONDS [default: 2]
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2", value_parser = interval)]
     watch: Option<f64>,
 }
@@ -22,10 +22,10 @@ fn interval(text: &str) -> Result<f64, String> {
 }
 
 impl Watch {
-    /// Runs `show` once, or until Ctrl-C. While watching, a cluster out of reach is said and tried again.
+    /// Runs `show` once, or repeatedly until Ctrl-C. While watching, an unreachable cluster is reported and retried.
     ///
     /// # Errors
-    /// Those of `show`.
+    /// `show` fails.
     pub async fn run<A>(
         self,
         session: &mut Session<'_, A>,

@@ -28,39 +28,43 @@ pub struct WorkerArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 enum Verb {
-    /// Let what runs there end, and start nothing new
+    /// Stop scheduling jobs on a worker; running jobs continue
     Drain {
-        /// Its name or id: gpu-box-1, w3
+        /// Worker name or ID, such as gpu-box-1 or w3
         name: String,
-        /// Shown to everyone who asks why
+        /// Reason, shown to all users
         #[arg(short, long, default_value = "drained by an operator")]
         reason: String,
     },
-    /// Start jobs there again
-    Resume { name: String },
-    /// Assert that a silent machine is gone, so that its jobs may run elsewhere at once
+    /// Resume scheduling jobs on a drained worker
+    Resume {
+        /// Worker name or ID
+        name: String,
+    },
+    /// Remove an unreachable worker and reschedule its jobs immediately
     #[command(long_about = FORGET)]
     Forget {
+        /// Worker name or ID
         name: String,
-        /// Do not ask
+        /// Skip the confirmation prompt
         #[arg(short, long)]
         yes: bool,
     },
 }
 
-/// Those are words of the agent's own program, which `drigs worker` is too.
+/// Help for the agent's commands, which share the name `drigs worker`.
 const AGENT: &str = "\
 On a worker's own machine (each has its own --help):
-  drigs worker --join HOST:PORT          The agent, which runs jobs there
-  drigs worker sweep --data-dir DIR      End what is left of jobs that are over, and name strangers that have VRAM
-  drigs worker stop-all --data-dir DIR   End everything that still runs there, once the agent is stopped";
+  drigs worker --join HOST:PORT          Run the worker agent
+  drigs worker sweep --data-dir DIR      Kill leftover job processes; list other GPU processes
+  drigs worker stop-all --data-dir DIR   Stop all jobs, after the agent has been stopped";
 
 const FORGET: &str = "\
-Assert that a silent machine is gone, so that its jobs may run elsewhere at once.
+Remove an unreachable worker and reschedule its jobs immediately.
 
-A worker that is out of touch may still be running its jobs, so they are not started elsewhere before their \
-`--lost-after` has passed. With `forget` you take it upon you that nothing runs there any more: the machine is off, \
-or you have ended its jobs. If that is not so, jobs run twice until it comes back and is told to end them.";
+An unreachable worker may still be running its jobs, so they are normally rescheduled only after their \
+`--lost-after` time. Use `forget` only if the machine is off or you have stopped its jobs. \
+Otherwise the jobs run twice until the worker reconnects and stops them.";
 
 pub async fn list(args: WorkersArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     args.watch
@@ -104,7 +108,7 @@ fn table(workers: &[WorkerView], screen: &Screen<'_>) -> Table {
     table
 }
 
-/// Which of the things that a job asks for it gets no more of.
+/// Lists the resource limits that the worker enforces on jobs.
 pub fn limits(confinement: &Confinement) -> &'static str {
     match (confinement.memory, confinement.cpus) {
         (true, true) => "memory,cpus",
@@ -130,16 +134,16 @@ pub async fn act(args: WorkerArgs, session: &mut Session<'_, impl Api>) -> Resul
     session.screen.report(&serde_json::json!({ "worker": name, "done": done }))
 }
 
-/// Asks a person; scripts have read what it means.
+/// Prompts for confirmation of `worker forget`. Non-interactive callers are not prompted.
 fn confirm<A>(name: &str, session: &mut Session<'_, A>) -> Result<(), Failure> {
     session.screen.note(format!(
-        "This asserts that nothing runs on {name} any more: it is off, or its jobs were ended.\n\
-         If that is not so, its jobs run twice until it comes back. Forget it? [y/N]"
+        "Continue only if {name} is off or its jobs have been stopped.\n\
+         Otherwise its jobs will run twice until it reconnects. Forget it? [y/N]"
     ));
     let mut answer = String::new();
     let _ = io::stdin().lock().read_line(&mut answer);
     match answer.trim().to_ascii_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(Failure::new(code::FAILED, "nothing was done")),
+        _ => Err(Failure::new(code::FAILED, "aborted; the worker was not removed")),
     }
 }

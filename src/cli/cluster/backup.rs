@@ -24,29 +24,30 @@ use crate::rpc::{
 
 #[derive(Args, Clone, Debug)]
 pub struct BackupArgs {
-    /// Where it goes; - for stdout
+    /// Output file, or - for stdout
     file: PathBuf,
-    /// Of a controller that does not run: its data directory
+    /// Back up a stopped controller from its data directory
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 }
 
 #[derive(Args, Clone, Debug)]
 pub struct RestoreArgs {
+    /// Backup file
     file: PathBuf,
-    /// Where the new cluster's first controller keeps its data: an empty directory, or none yet
+    /// Data directory of the new cluster's first controller; must be empty or not exist
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// The number of that controller
+    /// ID of the first controller
     #[arg(long)]
     id: u64,
-    /// Where it will listen, as for drigs-controller: 1=host:7070. Others are added once it runs
+    /// Address of the first controller, such as 1=host:7070. Add the others after it has started
     #[arg(long)]
     peers: String,
-    /// My word that the cluster of the backup is gone for good: its workers may come over by themselves
+    /// Let the original cluster's workers join. Use only if that cluster is permanently gone
     #[arg(long)]
     adopt_workers: bool,
-    /// Take the address of a controller whose cluster lives
+    /// Reuse a controller address of the original cluster even if that cluster is still running
     #[arg(long)]
     abandon_majority: bool,
 }
@@ -55,7 +56,7 @@ pub async fn backup(args: BackupArgs, session: &mut Session<'_, impl Api>) -> Re
     let to_stdout = args.file.as_os_str() == "-";
     match args.data_dir {
         Some(_) if to_stdout => Err(Failure::usage(
-            "with --data-dir the backup goes to a file, so that it can be read back: name one",
+            "--data-dir needs an output file, because a backup on stdout cannot be verified",
         )),
         Some(data_dir) => {
             let view = session.offline.backup(&data_dir, &args.file)?;
@@ -66,7 +67,9 @@ pub async fn backup(args: BackupArgs, session: &mut Session<'_, impl Api>) -> Re
             while let Some(chunk) = chunks.next().await {
                 session.screen.write(&chunk?)?;
             }
-            session.screen.note("the backup is complete; `drigs cluster inspect-backup FILE` checks it where it lies");
+            session.screen.note(
+                "backup complete; verify the saved file with `drigs cluster inspect-backup FILE`",
+            );
             Ok(())
         }
         None => {
@@ -81,7 +84,7 @@ pub fn inspect(file: &Path, session: &mut Session<'_, impl Api>) -> Result<(), F
     show(&view, session)
 }
 
-/// To a draft beside the file first: what has that name already stays until the new one is known to be sound.
+/// Downloads a backup to a temporary file, which replaces `file` only after it has been verified.
 async fn fetch(file: &Path, session: &Session<'_, impl Api>) -> Result<BackupView, Failure> {
     let draft = session.offline.draft_of(file)?;
     let fetched = fetch_into(&draft, file, session).await;
@@ -99,7 +102,7 @@ async fn fetch_into(
     let cannot = |error: std::io::Error| {
         Failure::new(code::FAILED, format!("cannot write {}: {error}", file.display()))
     };
-    // Jobs' commands and variables are for nobody else's eyes.
+    // Mode 0600, because job commands and environment variables can contain secrets.
     let private = File::options().write(true).create(true).truncate(true).mode(0o600).open(draft);
     let mut out = private.map_err(cannot)?;
     let mut chunks = session.api.backup().await?;
@@ -111,7 +114,8 @@ async fn fetch_into(
 }
 
 fn broken(error: ApiError) -> Failure {
-    ApiError::new(error.kind, format!("the backup broke off, ask again: {}", error.message)).into()
+    ApiError::new(error.kind, format!("the backup was interrupted; try again: {}", error.message))
+        .into()
 }
 
 fn show(view: &BackupView, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
@@ -123,19 +127,19 @@ fn text(view: &BackupView, screen: &Screen<'_>) -> String {
     let beyond = match view.entries_beyond {
         0 => String::new(),
         count => format!(
-            "\nNot in it    {} that this controller had not applied: start it and back it up again to have all",
+            "\nMissing      {} that this controller had not applied; start it and repeat the backup",
             match count {
-                1 => String::from("one entry of the log"),
-                many => format!("{many} entries of the log"),
+                1 => String::from("1 log entry"),
+                many => format!("{many} log entries"),
             }
         ),
     };
     format!(
-        "Backup       {file}, {} bytes, sound\n\
+        "Backup       {file}, {} bytes, verified\n\
          Cluster      {cluster_id}\n\
          Taken        {} by controller {controller}, version {version}\n\
          State        entry {} of term {}, hash {}, feature level {}\n\
-         Jobs         {} submitted; {} had a place on {}{beyond}\n",
+         Jobs         {} submitted; {} running on {}{beyond}\n",
         view.file_bytes,
         screen.moment_and_age(view.taken_at),
         view.applied_index,
@@ -162,7 +166,8 @@ pub async fn restore(
     session.screen.show(&restored, |screen| restored_text(&restored, adopt_workers, screen))
 }
 
-/// Whoever knows the living cluster by that address would submit to the restored one, and lose what it takes.
+/// Fails if `address` belongs to the original cluster and that cluster is running. Its clients would submit to the restored
+/// cluster by mistake, and those jobs would be lost.
 async fn takes_nobodys_place(
     file: &Path,
     address: &str,
@@ -177,8 +182,8 @@ async fn takes_nobodys_place(
         Some((LostMember { id, address: there }, _)) => Err(Failure::new(
             code::FAILED,
             format!(
-                "nothing was done: the cluster of the backup lives (so says controller {id} at {there}), and its clients know {address}: \
-                 they would submit to the restored one. Give that an address of its own, or say --abandon-majority"
+                "restore aborted: the original cluster is still running (controller {id} at {there} responded), and its clients use {address}, \
+                 so they would submit to the restored cluster. Choose another address, or pass --abandon-majority"
             ),
         )),
     }
@@ -190,7 +195,7 @@ fn address_of(id: u64, peers: &str) -> Result<String, Failure> {
     match own.next() {
         Some((_, address)) if address.contains(':') => Ok(address.to_owned()),
         _ => Err(Failure::usage(format!(
-            "--peers {peers} does not say where controller {id} listens: write {id}=HOST:PORT"
+            "--peers {peers} has no address for controller {id}; add {id}=HOST:PORT"
         ))),
     }
 }
@@ -198,27 +203,26 @@ fn address_of(id: u64, peers: &str) -> Result<String, Failure> {
 fn restored_text(restored: &RestoredView, adopts: bool, screen: &Screen<'_>) -> String {
     let RestoredView { cluster_id, controller, address, data_dir, backup } = restored;
     let workers = match adopts {
-        true => format!(
-            "Workers of cluster {} may come over by themselves, by your word that it is gone for good",
-            backup.cluster_id
-        ),
+        true => {
+            format!("Workers of cluster {} will be adopted when they connect", backup.cluster_id)
+        }
         false => format!(
-            "Workers of cluster {} are refused: it may live. If it is gone for good, restore with --adopt-workers",
+            "Workers of cluster {} are rejected, because it may still be running. If it is permanently gone, restore with --adopt-workers",
             backup.cluster_id
         ),
     };
     format!(
-        "Restored cluster {cluster_id} (a new one) in {data_dir}, from {} of {}.\n\n\
-         It can not know what happened since:\n\
-         - What had a place on a worker ({}) is RECOVERING until that worker connects and says how it stands,\n  \
-           or `drigs worker forget NAME` says that it is gone. Nothing of it is given up by time.\n\
-         - Jobs that waited then may have run since. None of them starts before every worker of that time ({}) has\n  \
-           connected or was forgotten; what is over by then runs again all the same.\n\
-         - Jobs submitted since are not in it. What workers still run of them is stopped when they connect.\n\
+        "Restored new cluster {cluster_id} in {data_dir} from {}, taken {}.\n\n\
+         Changes made after the backup are lost:\n\
+         - Work that was running ({}) stays RECOVERING, without a timeout, until its worker reconnects\n  \
+         or you run `drigs worker forget NAME`.\n\
+         - Jobs that were waiting may have run since. They start only after every worker in the backup ({}) has\n  \
+         reconnected or been forgotten. Jobs that finished in the meantime run again.\n\
+         - Jobs submitted after the backup are unknown. Workers stop them on reconnecting.\n\
          - {workers}.\n\n\
          Next:\n  \
            drigs-controller --id {controller} --peers {controller}={address} --data-dir {data_dir} …\n  \
-           drigs cluster add NUMBER HOST:7070      for each further controller, started with an empty directory\n",
+           drigs cluster add ID HOST:7070      for each additional controller, started with an empty data directory\n",
         backup.file,
         screen.moment(backup.taken_at),
         counted(backup.active_tasks, "task"),

@@ -1,4 +1,4 @@
-//! `drigs cluster init`: the cluster's own certificate authority, and what it says of each controller.
+//! `drigs cluster init`: creates the cluster's certificate authority (CA) and the controllers' TLS certificates.
 
 use std::{
     fs::{self, OpenOptions},
@@ -23,17 +23,17 @@ use crate::rpc::{api::Api, tls::CONTROLLER};
 
 #[derive(Args, Clone, Debug)]
 pub struct InitArgs {
-    /// Where the files go. An authority that is there already is kept, and says new certificates
+    /// Output directory. If it already has a CA, that CA signs the new certificates
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// The controllers' machines, by the names or addresses under which browsers reach them
+    /// Host names or IP addresses of the controllers as browsers use them, comma-separated
     #[arg(long, value_name = "NAMES", value_delimiter = ',', required = true)]
     hosts: Vec<String>,
 }
 
 const AUTHORITY: &str = "DRIGS cluster authority";
 const AUTHORITY_DAYS: u64 = 3650;
-/// Some programs accept no longer ones.
+/// Validity of controller certificates. Some TLS clients reject longer periods.
 const CONTROLLER_DAYS: u64 = 820;
 
 pub fn init(args: &InitArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
@@ -41,7 +41,7 @@ pub fn init(args: &InitArgs, session: &mut Session<'_, impl Api>) -> Result<(), 
     if let Some(odd) =
         hosts.iter().find(|host| host.is_empty() || *host == "ca" || host.contains(['/', ' ']))
     {
-        return Err(Failure::usage(format!("--hosts: `{odd}` is no machine's name")));
+        return Err(Failure::usage(format!("--hosts: `{odd}` is not a valid host name")));
     }
     fs::create_dir_all(dir).map_err(|error| unwritten(dir, error))?;
     let now = session.screen.now();
@@ -53,7 +53,7 @@ pub fn init(args: &InitArgs, session: &mut Session<'_, impl Api>) -> Result<(), 
     }
     let place = dir.display();
     session.screen.note(format!(
-        "{place}/ca.key can vouch for anybody: keep it off the machines. Each controller needs three files:"
+        "{place}/ca.key can sign any certificate; do not copy it to cluster machines. Start each controller with its flags:"
     ));
     let shown = json!({ "ca": format!("{place}/ca.pem"), "hosts": hosts });
     session.screen.show(&shown, |_| {
@@ -64,7 +64,7 @@ pub fn init(args: &InitArgs, session: &mut Session<'_, impl Api>) -> Result<(), 
     })
 }
 
-/// The one that is there, or a new one.
+/// Loads the CA from `dir`, or creates one there.
 fn authority(dir: &Path, now: Timestamp) -> Result<Issuer<'static, KeyPair>, Failure> {
     let (path, secret) = (dir.join("ca.pem"), dir.join("ca.key"));
     let mut params = valid(Vec::new(), now, AUTHORITY_DAYS).map_err(refused)?;
@@ -73,7 +73,10 @@ fn authority(dir: &Path, now: Timestamp) -> Result<Issuer<'static, KeyPair>, Fai
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     if let Ok(text) = fs::read_to_string(&secret) {
         let key = KeyPair::from_pem(&text).map_err(|error| {
-            Failure::new(code::FAILED, format!("{} is no key: {error}", secret.display()))
+            Failure::new(
+                code::FAILED,
+                format!("{} is not a valid private key: {error}", secret.display()),
+            )
         })?;
         return Ok(Issuer::new(params, key));
     }
@@ -83,7 +86,7 @@ fn authority(dir: &Path, now: Timestamp) -> Result<Issuer<'static, KeyPair>, Fai
     Ok(Issuer::new(params, key))
 }
 
-/// Its certificate, and its key.
+/// Returns a controller's certificate and private key in PEM format.
 fn controller(
     host: &str,
     authority: &Issuer<'_, KeyPair>,
@@ -93,7 +96,7 @@ fn controller(
     let mut params = valid(names.into(), now, CONTROLLER_DAYS)?;
     params.distinguished_name.push(DnType::CommonName, host);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    // Controllers call each other.
+    // Controllers are also TLS clients of each other.
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
@@ -101,7 +104,7 @@ fn controller(
     Ok((params.signed_by(&key, authority)?.pem(), key.serialize_pem()))
 }
 
-/// From yesterday on, for not all clocks agree.
+/// Returns certificate parameters valid for `days`, backdated by one day to allow for clock skew.
 fn valid(names: Vec<String>, now: Timestamp, days: u64) -> Result<CertificateParams, rcgen::Error> {
     let day = Millis::from_hours(24);
     let date = |at: Timestamp| {
@@ -116,7 +119,7 @@ fn valid(names: Vec<String>, now: Timestamp, days: u64) -> Result<CertificatePar
     Ok(params)
 }
 
-/// Whole or not at all: a controller may read it at any moment.
+/// Replaces the file atomically, because a controller may reload it at any time.
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
     let draft = path.with_extension("new");
     let written = OpenOptions::new()
@@ -135,5 +138,5 @@ fn unwritten(path: &Path, error: std::io::Error) -> Failure {
 }
 
 fn refused(error: rcgen::Error) -> Failure {
-    Failure::new(code::FAILED, format!("cannot make a certificate: {error}"))
+    Failure::new(code::FAILED, format!("cannot create a certificate: {error}"))
 }

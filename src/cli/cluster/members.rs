@@ -1,4 +1,4 @@
-//! Changing who takes part, one step at a time. Every step can be asked for again: what is done already stays done.
+//! Raft membership changes. Each step is idempotent, so an interrupted command can be repeated.
 
 use std::time::Duration;
 
@@ -14,24 +14,24 @@ use crate::spec;
 
 #[derive(clap::Args, Clone, Copy, Debug)]
 pub struct CatchUp {
-    /// How long the new controller may take to catch up before it votes
+    /// Maximum time to wait for the new controller to catch up
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = spec::seconds)]
     wait: Millis,
 }
 
-/// `4=ctl4:7070`
+/// ID and address of a controller to add, written as `4=ctl4:7070`.
 #[derive(Clone, Debug)]
 pub struct Newcomer {
     pub id: u64,
     pub address: String,
 }
 
-/// A learner that lacks no more than this is sent the rest in a moment.
+/// A learner counts as caught up when it lags by at most this many log entries.
 const CLOSE_ENOUGH: u64 = 128;
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const SAY_EVERY: Duration = Duration::from_secs(2);
 
-/// `ctl4:7070`
+/// Validates a `HOST:PORT` argument.
 pub fn address(text: &str) -> Result<String, String> {
     match text.rsplit_once(':') {
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
@@ -48,8 +48,8 @@ impl std::str::FromStr for Newcomer {
         let parts = text.split_once('=').and_then(|(id, address)| {
             Some((id.parse().ok().filter(|id| *id > 0)?, self::address(address).ok()?))
         });
-        let (id, address) = parts
-            .ok_or_else(|| format!("`{text}` is not NUMBER=HOST:PORT, such as 4=ctl4:7070"))?;
+        let (id, address) =
+            parts.ok_or_else(|| format!("`{text}` is not ID=HOST:PORT, such as 4=ctl4:7070"))?;
         Ok(Newcomer { id, address })
     }
 }
@@ -62,7 +62,7 @@ pub async fn add(
     let Newcomer { id, address } = &newcomer;
     let_in(&newcomer, wait, session).await?;
     session.api.act_on_members(MemberAction::Promote { id: *id }).await?;
-    session.screen.note(format!("added controller {id} at {address}: it votes"));
+    session.screen.note(format!("added controller {id} at {address} as a voter"));
     Ok(())
 }
 
@@ -82,7 +82,7 @@ async fn let_in(
     catch_up(*id, address, wait, session).await
 }
 
-/// The new one gets the old one's vote once it has everything, so that at no time fewer can be lost than before.
+/// Replaces a voter only after the new controller has caught up, so that fault tolerance never drops.
 pub async fn replace(
     old: u64,
     newcomer: Newcomer,
@@ -93,7 +93,7 @@ pub async fn replace(
     let knows = |id: u64| members.iter().any(|member| member.id == id);
     if old == newcomer.id {
         return Err(Failure::usage(format!(
-            "the new controller needs a number of its own, other than {old}; for the same controller at another address there is `drigs cluster move`"
+            "the new controller needs an ID other than {old}; to change a controller's address, use `drigs cluster move`"
         )));
     }
     if !knows(old) && !knows(newcomer.id) {
@@ -102,14 +102,14 @@ pub async fn replace(
     let votes = |id: u64| members.iter().any(|it| it.id == id && it.role != "LEARNER");
     if votes(old) && votes(newcomer.id) {
         return Err(Failure::usage(format!(
-            "controller {} votes already, so it can take nobody's place; `drigs cluster remove {old}` makes the cluster smaller",
+            "controller {} is already a voter and cannot replace another; to shrink the cluster, use `drigs cluster remove {old}`",
             newcomer.id
         )));
     }
     let_in(&newcomer, wait, session).await?;
     let Newcomer { id, address } = newcomer;
     session.api.act_on_members(MemberAction::Replace { old, new: id }).await?;
-    session.screen.note(format!("added controller {id} at {address}: it votes"));
+    session.screen.note(format!("added controller {id} at {address} as a voter"));
     session.screen.note(format!("removed controller {old}"));
     Ok(())
 }
@@ -129,9 +129,7 @@ async fn catch_up(
                 else {
                     return Err(Failure::new(
                         code::FAILED,
-                        format!(
-                            "controller {id} is not in the list any more: it was removed meanwhile"
-                        ),
+                        format!("controller {id} was removed while it was catching up"),
                     ));
                 };
                 if member.role != "LEARNER" || member.lag.is_some_and(|lag| lag <= CLOSE_ENOUGH) {
@@ -139,22 +137,22 @@ async fn catch_up(
                 }
                 progress(&member, cluster.last_log)
             }
-            // A change of leaders is no reason to stop waiting.
+            // Keep waiting through a leader change.
             Err(error) => error.message,
         };
         if Instant::now() >= deadline {
             return Err(Failure::new(
                 code::FAILED,
                 format!(
-                    "controller {id} has not caught up within {}: {stands}. It stays a learner, which does not vote and holds nobody up. \
-                     Look at its log and at the network to it; `drigs cluster add {id} {address}` goes on waiting, `drigs cluster remove {id}` gives it up",
+                    "controller {id} has not caught up within {}: {stands}. It remains a non-voting learner and does not affect the quorum. \
+                     Check its log and network. Run `drigs cluster add {id} {address}` to keep waiting, or `drigs cluster remove {id}` to remove it",
                     wait.wait
                 ),
             ));
         }
         if said.is_none_or(|said| said.elapsed() >= SAY_EVERY) {
             said = Some(Instant::now());
-            session.screen.note(format!("controller {id} catches up: {stands}"));
+            session.screen.note(format!("controller {id} is catching up: {stands}"));
         }
         sleep(LOOK_EVERY).await;
     }
@@ -162,11 +160,11 @@ async fn catch_up(
 
 fn progress(member: &MemberView, last: Option<u64>) -> String {
     match (member.reachable, member.matched, last) {
-        (Some(false), ..) => String::from("it does not answer the leader"),
+        (Some(false), ..) => String::from("the leader cannot reach it"),
         (_, Some(matched), Some(last)) if last > 0 => {
-            format!("it has {matched} of {last} entries ({}%)", percent(matched, last))
+            format!("replicated {matched} of {last} entries ({}%)", percent(matched, last))
         }
-        _ => String::from("it is being sent a snapshot, or has not answered yet"),
+        _ => String::from("it is receiving a snapshot or has not responded yet"),
     }
 }
 

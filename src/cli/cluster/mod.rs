@@ -1,4 +1,4 @@
-//! `drigs cluster`: the controllers themselves.
+//! `drigs cluster`: controller membership, certificates, backup and recovery.
 
 mod backup;
 mod certificates;
@@ -25,20 +25,20 @@ use crate::rpc::api::{Api, ClusterView, MemberAction, MemberView};
 
 const INIT_EXAMPLES: &str = "\
 Examples:
-  drigs cluster init --dir certificates --hosts ctl1,ctl2,ctl3   on any machine, once";
+  drigs cluster init --dir certificates --hosts ctl1,ctl2,ctl3   # run once, on any machine";
 
 const ADD_EXAMPLES: &str = "\
 On the new machine, with an empty data directory:
   drigs-controller --id 4 --peers 1=ctl1:7070,2=ctl2:7070,3=ctl3:7070,4=ctl4:7070 …
 Then, from anywhere:
   drigs cluster add 4 ctl4:7070
-  drigs cluster add 4 ctl4:7070 --wait 1h         a large state, a slow network";
+  drigs cluster add 4 ctl4:7070 --wait 1h         # for a large state or a slow network";
 
 const BACKUP_EXAMPLES: &str = "\
 Examples:
   drigs cluster backup /backups/drigs-$(date +%F).drigs
   drigs -H ctl3:7070 cluster backup - | ssh vault 'cat > drigs.drigs'
-  drigs cluster backup --data-dir /var/lib/drigs/controller drigs.drigs   of a controller that does not run";
+  drigs cluster backup --data-dir /var/lib/drigs/controller drigs.drigs   # controller is stopped";
 
 const RESTORE_EXAMPLES: &str = "\
 Examples:
@@ -47,11 +47,11 @@ Examples:
 const RECOVER_EXAMPLES: &str = "\
 Examples:
   systemctl stop drigs-controller
-  drigs cluster recover --data-dir /var/lib/drigs/controller   says what is lost, and asks";
+  drigs cluster recover --data-dir /var/lib/drigs/controller   # asks for confirmation";
 
 const REPLACE_EXAMPLES: &str = "\
 Examples:
-  drigs cluster replace 2 4=ctl4:7070   controller 2 (dead or alive) goes when controller 4 votes";
+  drigs cluster replace 2 4=ctl4:7070   # removes controller 2 once controller 4 has caught up";
 
 #[derive(Args, Clone, Debug)]
 pub struct ClusterArgs {
@@ -61,60 +61,67 @@ pub struct ClusterArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 enum Verb {
-    /// Make certificates, by which connections to the controllers are encrypted; again to renew them
+    /// Create or renew the controllers' TLS certificates
     #[command(after_help = INIT_EXAMPLES)]
     Init(InitArgs),
-    /// List the controllers, who leads, and how far each has come
+    /// List the controllers with their roles and replication progress
     Status {
         #[command(flatten)]
         watch: Watch,
     },
-    /// Add a controller that was started with an empty data directory; returns once it votes
+    /// Add a controller and wait until it is a voter
     #[command(after_help = ADD_EXAMPLES)]
     Add {
-        /// A number that no controller of this cluster ever had
+        /// ID of the new controller; must never have been used in this cluster
         id: u64,
-        /// Where it listens: host:7070
+        /// Address of the new controller, such as host:7070
         #[arg(value_parser = members::address)]
         address: String,
         #[command(flatten)]
         wait: CatchUp,
     },
-    /// Remove a controller, dead or alive; it never votes again, and its number is not used again
-    Remove { id: u64 },
-    /// Put a new controller in the place of an old one, once it has caught up
+    /// Permanently remove a controller, running or not
+    Remove {
+        /// Controller ID; cannot be reused afterwards
+        id: u64,
+    },
+    /// Replace a controller with a new one
     #[command(after_help = REPLACE_EXAMPLES)]
     Replace {
-        /// The one that goes, dead or alive
+        /// ID of the controller to remove, running or not
         old: u64,
-        /// The one that comes, started with an empty data directory
+        /// ID and address of the new controller, started with an empty data directory
         #[arg(value_name = "NEW=ADDRESS")]
         newcomer: Newcomer,
         #[command(flatten)]
         wait: CatchUp,
     },
-    /// Say where a controller listens that was started at another address with its data
+    /// Update the address of a controller that was moved with its data
     Move {
+        /// Controller ID
         id: u64,
-        /// host:7070
+        /// New address, such as host:7070
         #[arg(value_parser = members::address)]
         address: String,
     },
-    /// Back up all that the cluster knows, from any controller, without stopping it
+    /// Back up the cluster state without downtime
     #[command(after_help = BACKUP_EXAMPLES)]
     Backup(BackupArgs),
-    /// Check a backup, and say what it holds
+    /// Verify a backup and summarize its contents
     #[command(visible_alias = "verify")]
-    InspectBackup { file: PathBuf },
-    /// Make a new cluster from a backup: its first controller's data directory
+    InspectBackup {
+        /// Backup file
+        file: PathBuf,
+    },
+    /// Create a new cluster from a backup
     #[command(after_help = RESTORE_EXAMPLES)]
     Restore(RestoreArgs),
-    /// After the loss of most controllers: go on with one that is left, and what it knows
+    /// Recover from permanent quorum loss using one surviving controller
     #[command(after_help = RECOVER_EXAMPLES)]
     Recover(RecoverArgs),
-    /// Let another controller lead, without an election
+    /// Transfer leadership to another controller
     TransferLeader {
-        /// Which one [default: the most caught-up]
+        /// ID of the new leader [default: the most up-to-date voter]
         #[arg(value_name = "ID")]
         to: Option<u64>,
     },
@@ -136,13 +143,13 @@ pub async fn run(args: ClusterArgs, session: &mut Session<'_, impl Api>) -> Resu
         Verb::Restore(args) => return backup::restore(args, session).await,
         Verb::Recover(args) => return recover::run(args, session).await,
         Verb::Move { id, address } => {
-            let done = format!("controller {id} is at {address} from now on");
+            let done = format!("changed the address of controller {id} to {address}");
             (MemberAction::Move { id, address }, done)
         }
         Verb::TransferLeader { to } => {
             let done = to.map_or_else(
-                || String::from("leadership was handed over"),
-                |to| format!("controller {to} leads"),
+                || String::from("leadership transferred"),
+                |to| format!("controller {to} is now the leader"),
             );
             (MemberAction::TransferLeader { to }, done)
         }
@@ -157,25 +164,29 @@ async fn status(watch: Watch, session: &mut Session<'_, impl Api>) -> Result<(),
         .run(session, async |session: &mut Session<'_, _>| {
             let cluster = session.api.cluster().await?;
             session.screen.show(&cluster, |screen| text(&cluster, screen))?;
-            // As every other command ends while nobody leads.
+            // Without a leader, exit with the same code as other commands.
             cluster.leader.map(|_| ()).ok_or(Failure::quiet(code::UNREACHABLE))
         })
         .await
 }
 
-/// Who leads, or why nobody does.
+/// Returns the summary line, which names the leader or the reason why there is none.
 fn head(cluster: &ClusterView) -> String {
     let ClusterView { cluster_id: id, answered_by, term, .. } = cluster;
     if let Some(why) = &cluster.waits_for {
-        return format!("Not in a cluster yet, waiting: {why} (says controller {answered_by})");
+        return format!(
+            "Not in a cluster yet, waiting: {why} (reported by controller {answered_by})"
+        );
     }
     let leader = match cluster.leader {
-        Some(leader) => format!("controller {leader} leads in term {term}"),
+        Some(leader) => format!("controller {leader} is the leader in term {term}"),
         None => format!("no leader in term {term}"),
     };
     let quorum = lacking_quorum(cluster).unwrap_or_default();
     let level = cluster.feature_level;
-    format!("Cluster {id}: {leader}{quorum}, feature level {level} (says controller {answered_by})")
+    format!(
+        "Cluster {id}: {leader}{quorum}, feature level {level} (reported by controller {answered_by})"
+    )
 }
 
 fn text(cluster: &ClusterView, screen: &Screen<'_>) -> String {
@@ -215,17 +226,17 @@ fn text(cluster: &ClusterView, screen: &Screen<'_>) -> String {
     format!("{}\n\n{}", head(cluster), table.draw(screen))
 }
 
-/// Said where too few answer to decide anything.
+/// Returns a note for the summary line if too few voters are reachable for a quorum.
 fn lacking_quorum(cluster: &ClusterView) -> Option<String> {
     let voters = || cluster.members.iter().filter(|member| member.role != "LEARNER");
     let (all, silent) =
         (voters().count(), voters().filter(|member| member.reachable == Some(false)).count());
     let answer = all - silent;
     (silent > 0 && 2 * answer <= all)
-        .then(|| format!(" (no quorum: {answer} of {all} voters answer)"))
+        .then(|| format!(" (no quorum: {answer} of {all} voters reachable)"))
 }
 
-/// Of a learner also how much it has.
+/// Formats a member's role, with the replication progress of a learner.
 fn role(member: &MemberView, last: Option<u64>) -> String {
     match (member.role.as_str(), member.matched.zip(last)) {
         ("LEARNER", Some((matched, last))) => format!("LEARNER {}%", percent(matched, last)),

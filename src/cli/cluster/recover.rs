@@ -1,4 +1,4 @@
-//! `drigs cluster recover`: a lost majority.
+//! `drigs cluster recover`: recovery from permanent quorum loss.
 
 use std::{
     io::{self, BufRead as _, IsTerminal as _},
@@ -23,21 +23,21 @@ use crate::rpc::{
 
 #[derive(Args, Clone, Debug)]
 pub struct RecoverArgs {
-    /// The data directory of a controller that is left, and does not run
+    /// Data directory of a surviving controller, which must be stopped
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// My word that the others never come back with what they know
+    /// Skip the prompt: confirm that the other controllers and their data are permanently lost
     #[arg(long, conflicts_with = "confirm")]
     yes: bool,
-    /// The same, naming the cluster
+    /// Like --yes, but only if the cluster has this ID
     #[arg(long, value_name = "CLUSTER ID")]
     confirm: Option<String>,
-    /// Leave the others behind although they live and have a leader, or know more than this one
+    /// Recover even if other controllers still have a quorum or a newer log
     #[arg(long)]
     abandon_majority: bool,
 }
 
-/// How long the others may take to say whether they go on.
+/// Timeout for asking each of the other controllers for its status.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 pub async fn run(args: RecoverArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
@@ -45,7 +45,7 @@ pub async fn run(args: RecoverArgs, session: &mut Session<'_, impl Api>) -> Resu
     if survivor.others.is_empty() && !survivor.begun {
         let SurvivorView { controller, cluster_id, .. } = survivor;
         session.screen.note(format!(
-            "nothing to do: controller {controller} is the only one of cluster {cluster_id} already; start it"
+            "nothing to recover: controller {controller} is already the only member of cluster {cluster_id}; start it normally"
         ));
         return Ok(());
     }
@@ -62,7 +62,7 @@ pub async fn run(args: RecoverArgs, session: &mut Session<'_, impl Api>) -> Resu
         return Err(Failure::new(
             code::USAGE,
             format!(
-                "nothing was done: `{}` is not the id of this cluster, {}",
+                "recovery aborted: `{}` does not match the cluster ID {}",
                 confirmed.trim(),
                 survivor.cluster_id
             ),
@@ -73,7 +73,8 @@ pub async fn run(args: RecoverArgs, session: &mut Session<'_, impl Api>) -> Resu
     session.screen.show(&recovered, |_| recovered_text(&recovered, &data_dir))
 }
 
-/// A majority that is well would end when it hears of the recovery, and all that it knows beyond the survivor would be lost.
+/// Fails if the other controllers are still working. A healthy majority would shut down on learning of the recovery, and all
+/// entries that the survivor lacks would be lost.
 async fn nobody_goes_on(
     survivor: &SurvivorView,
     session: &Session<'_, impl Api>,
@@ -90,14 +91,14 @@ async fn nobody_goes_on(
                 None => continue,
             },
             Err(error) if error.kind == ErrorKind::Denied => String::from(
-                "and refuses the secret: say it with --token-file, so that it can be asked whether the cluster lives",
+                "but rejects the token; pass the cluster secret with --token-file so that its status can be checked",
             ),
             Err(_) => continue,
         };
         return Err(Failure::new(
             code::FAILED,
             format!(
-                "nothing was done: controller {id} at {address} answers, {why}. --abandon-majority leaves it behind all the same"
+                "recovery aborted: controller {id} at {address} is running {why}. To recover anyway, pass --abandon-majority"
             ),
         ));
     }
@@ -105,13 +106,13 @@ async fn nobody_goes_on(
     nobody_knows_more(survivor, clusters)
 }
 
-/// What was acknowledged lately may be known only to the one whose log goes furthest.
+/// Fails if another controller has a newer log, which may hold the only copy of recently committed entries.
 fn nobody_knows_more<'a>(
     survivor: &SurvivorView,
     answers: impl Iterator<Item = &'a ClusterView>,
 ) -> Result<(), Failure> {
     let same = answers.filter(|cluster| cluster.cluster_id == survivor.cluster_id);
-    // One that does not say the term is compared by the entry alone.
+    // If a controller does not report its last log term, compare by index only.
     let ends = same.filter_map(|cluster| {
         Some((cluster.last_log_term.unwrap_or(survivor.last_term), cluster.last_log?, cluster))
     });
@@ -128,33 +129,33 @@ fn nobody_knows_more<'a>(
     Err(Failure::new(
         code::FAILED,
         format!(
-            "nothing was done: controller {id}{place} answers, and its log goes further, to entry {index} of term {term}: it knows what would be lost here. \
-             Recover from that one instead: stop it, and run `drigs cluster recover` on its machine, with its data directory. --abandon-majority goes on with this one all the same"
+            "recovery aborted: controller {id}{place} has a newer log, up to entry {index} of term {term}, and those entries would be lost. \
+             Stop that controller and run `drigs cluster recover` on its data directory instead. To recover from this one anyway, pass --abandon-majority"
         ),
     ))
 }
 
-/// Why there is no recovering beside a controller that answers so.
+/// Returns why another controller's view of the cluster rules out recovery, if it does.
 fn why_not(survivor: &SurvivorView, cluster: &ClusterView) -> Option<String> {
     let SurvivorView { controller, cluster_id, .. } = survivor;
     let theirs = &cluster.cluster_id;
     match kinship(cluster_id, theirs) {
         Kinship::Same if has_quorum(cluster) => Some(String::from(
-            "and has a leader and a majority: the cluster lives. Start this controller as ever, and it takes part again",
+            "and has a leader and a quorum. Start this controller normally, and it will rejoin",
         )),
         Kinship::Newer => Some(format!(
-            "and belongs to {theirs}: the cluster was recovered already, without controller {controller}, which can not take part any more. \
-             To use this machine again, move its data directory away, start it with an empty one, under a number that was never used, and run `drigs cluster add` for that one"
+            "in cluster {theirs}, which was already recovered without controller {controller}, so this controller cannot rejoin. \
+             To reuse this machine, start a controller with an empty data directory and an unused ID, then run `drigs cluster add`"
         )),
         Kinship::Rival if has_quorum(cluster) => Some(format!(
-            "and belongs to {theirs}, which was recovered from another controller, and lives. Only one of the two can be kept: \
-             start the controllers of the other one with empty data directories, under numbers that were never used, and run `drigs cluster add` for them"
+            "in cluster {theirs}, which was recovered from another controller and has a quorum. Keep only one of the two clusters: \
+             restart the other's controllers with empty data directories and unused IDs, then run `drigs cluster add` for each"
         )),
         Kinship::Same | Kinship::Rival | Kinship::Older | Kinship::Stranger => None,
     }
 }
 
-/// Whether a cluster of this one's history lives with a leader and a majority, and who said so.
+/// Returns a member that reports a leader and a quorum in this cluster, or in a cluster recovered from it.
 pub async fn living(
     cluster_id: &str,
     members: &[LostMember],
@@ -169,7 +170,7 @@ pub async fn living(
     answers.find(|(_, cluster)| is_kin(cluster_id, cluster) && has_quorum(cluster))
 }
 
-/// The same cluster, or what another recovery has made of it.
+/// Returns whether `cluster` is the same cluster or the result of another recovery of it.
 fn is_kin(cluster_id: &str, cluster: &ClusterView) -> bool {
     match kinship(cluster_id, &cluster.cluster_id) {
         Kinship::Same | Kinship::Newer | Kinship::Rival => true,
@@ -188,11 +189,11 @@ fn has_quorum(cluster: &ClusterView) -> bool {
 fn ask(survivor: &SurvivorView, session: &mut Session<'_, impl Api>) -> Result<String, Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::usage(format!(
-            "nothing was done: say --yes, or --confirm {}",
+            "recovery needs confirmation: pass --yes or --confirm {}",
             survivor.cluster_id
         )));
     }
-    session.screen.note("Type the id of the cluster to go on:");
+    session.screen.note("Type the cluster ID to continue:");
     let mut typed = String::new();
     io::stdin().lock().read_line(&mut typed)?;
     Ok(typed)
@@ -213,24 +214,24 @@ fn survey_text(survivor: &SurvivorView, screen: &Screen<'_>) -> String {
     let unsure = match unsure {
         0 => String::new(),
         1 => String::from(
-            "- Whether its last entry was ever acknowledged. It is kept, as if it had been.\n",
+            "- The last log entry may not have been committed. It will be treated as committed.\n",
         ),
         many => format!(
-            "- Whether its last {many} entries were ever acknowledged. They are kept, as if they had been.\n"
+            "- The last {many} log entries may not have been committed. They will be treated as committed.\n"
         ),
     };
     let again = match survivor.begun {
-        true => "An earlier recovery of it did not come to its end, and is gone on with.\n",
+        true => "Resuming an interrupted recovery.\n",
         false => "",
     };
     format!(
-        "{again}Controller {controller} ({address}) of cluster {cluster_id} is to become its only one. Left behind: {others}.\n\
+        "{again}Controller {controller} ({address}) will become the only member of cluster {cluster_id}. Controllers to remove: {others}.\n\
          Its log ends with entry {last_index} of term {last_term}, written {written}.\n\n\
-         It can not know:\n\
-         - What the others acknowledged after that entry. It is lost: jobs, cancellations, ends of tasks.\n\
+         Risks:\n\
+         - Changes committed after that entry will be lost: submissions, cancellations and task results.\n\
          {unsure}\
-         - Whether the others really are gone. While they live and reach each other, they go on without this one;\n  \
-           recover only when they never come back with what they know."
+         - If the other controllers are still running and connected, they will continue as a separate cluster.\n  \
+           Recover only if they and their data are permanently lost."
     )
 }
 
@@ -238,12 +239,12 @@ fn recovered_text(recovered: &RecoveredView, data_dir: &str) -> String {
     let RecoveredView { cluster_id, generation, survivor } = recovered;
     let SurvivorView { controller, address, .. } = survivor;
     format!(
-        "Controller {controller} is the only one of cluster {cluster_id}, generation {generation}.\n\
-         The others are refused from now on, and end as soon as they hear of it.\n\
-         What runs on workers goes on. What a worker had is not given up by time until it has connected, and jobs of before\n\
-         start only once every worker of before has connected, or `drigs worker forget NAME` says that it is gone.\n\n\
+        "Controller {controller} is now the only member of cluster {cluster_id}, generation {generation}.\n\
+         The removed controllers will be rejected, and will shut down when they learn of the recovery.\n\
+         Running jobs continue, and do not time out before their worker reconnects. Jobs that were already waiting\n\
+         start only after every worker has reconnected or been removed with `drigs worker forget NAME`.\n\n\
          Next:\n  \
            drigs-controller --id {controller} --peers {controller}={address} --data-dir {data_dir} …\n  \
-           drigs cluster add NUMBER HOST:7070      for each further one: an empty directory, a number never used\n"
+           drigs cluster add ID HOST:7070      for each additional controller, with an empty data directory and an unused ID\n"
     )
 }

@@ -1,4 +1,4 @@
-//! `drigs lab --demo`: shows, and checks, that a cluster outlives its leader.
+//! `drigs lab --demo`: kills the leader under load and verifies that no job is lost or runs twice.
 
 use std::{
     collections::BTreeMap,
@@ -24,26 +24,29 @@ use futures::StreamExt;
 const ARRAY_TASKS: u32 = 40;
 /// The long job prints this many lines, five a second.
 const TICKS: u32 = 40;
-/// Clients that submit all the time while the leader dies.
+/// Number of clients that submit continuously during the failover.
 const SUBMITTERS: usize = 4;
-/// How long anything here may take.
+/// Timeout of each step of the demo.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// The whole tour.
+/// Runs the demo against a started lab.
 pub async fn run(
     layout: &Layout,
     client: &Client,
     processes: &mut Processes,
 ) -> anyhow::Result<()> {
     let demo = Demo { client: client.clone(), witness: layout.dir.join("witness") };
-    fs::create_dir_all(&demo.witness).context("cannot make the witness directory")?;
+    fs::create_dir_all(&demo.witness).context("cannot create the witness directory")?;
 
-    say("An array of 40 tasks and a long job that prints are submitted.");
+    say("Submitting an array of 40 tasks and a long-running job.");
     let array = demo.submit("array", demo.array()).await?;
     let long = demo.submit("long", demo.long_job()).await?;
     demo.wait_for_ticks(long, 3).await?;
     let before = demo.only_task(long).await?;
-    say(&format!("Job {long} prints on {}: tick 3 of {TICKS}.", before.worker_names.join(", ")));
+    say(&format!(
+        "Job {long} is running on {}: tick 3 of {TICKS}.",
+        before.worker_names.join(", ")
+    ));
 
     let (stop, stopped) = watch::channel(false);
     let submitters: Vec<_> = (0..SUBMITTERS)
@@ -51,9 +54,9 @@ pub async fn run(
         .collect();
     tokio::time::sleep(Duration::from_millis(500)).await;
     let leader = demo.leader().await?;
-    let pid = processes.controller_pid(leader).context("the leader is not of this lab")?;
+    let pid = processes.controller_pid(leader).context("the leader is not in this lab")?;
     say(&format!(
-        "{SUBMITTERS} clients submit all the time. The leader, controller {leader} (pid {pid}), is killed with SIGKILL."
+        "Killing the leader, controller {leader} (pid {pid}), with SIGKILL while {SUBMITTERS} clients keep submitting."
     ));
     let killed = Instant::now();
     processes.kill_controller(leader)?;
@@ -65,26 +68,26 @@ pub async fn run(
     }
     let gap =
         longest_gap(killed, Instant::now(), acknowledged.iter().map(|submission| submission.at))
-            .context("nothing was acknowledged after the kill")?;
+            .context("no submission was acknowledged after the leader was killed")?;
     let new_leader = demo.leader().await?;
     say(&format!(
-        "Controller {new_leader} leads now. The longest time without an acknowledged submission was {} ms.",
+        "Controller {new_leader} is the new leader. The longest time without an acknowledged submission was {} ms.",
         gap.as_millis()
     ));
 
     let ticks = demo.ticks(long).await?;
     demo.wait_for_ticks(long, (ticks + 2).min(TICKS as usize)).await?;
-    say(&format!("The long job never noticed: it printed tick {ticks} and goes on."));
-    let place = layout.controllers.iter().find(|it| it.id == leader).context("no such place")?;
+    say(&format!("The long job was not interrupted: it continued past tick {ticks}."));
+    let place = layout.controllers.iter().find(|it| it.id == leader).context("unknown leader")?;
     processes.start_controller(place)?;
-    say(&format!("Controller {leader} is started again and catches up."));
+    say(&format!("Restarted controller {leader}, which is catching up."));
 
     let jobs: Vec<JobId> =
         [array, long].into_iter().chain(acknowledged.iter().map(|it| it.job)).collect();
     demo.wait_until_over(&jobs).await?;
     let after = demo.only_task(long).await?;
     ensure!(after.attempt == before.attempt, "the long job was started a second time");
-    ensure!(demo.ticks(long).await? == TICKS as usize, "the long job's output is not whole");
+    ensure!(demo.ticks(long).await? == TICKS as usize, "the long job lost output");
     let tasks = demo.check_witnesses(array, &acknowledged)?;
     demo.wait_for_member(leader).await?;
     say(&format!(
@@ -103,7 +106,7 @@ fn say(line: &str) {
 #[derive(Clone)]
 struct Demo {
     client: Client,
-    /// Every task writes its name here when it starts: what really ran, whatever anybody believes.
+    /// Directory in which every attempt records its start: evidence of what ran that is independent of the controllers.
     witness: PathBuf,
 }
 
@@ -115,7 +118,7 @@ struct Acknowledged {
 }
 
 impl Demo {
-    /// Appends one line per start: `>>` of so few bytes is atomic.
+    /// Returns a command that records its start in the witness file `name`, then runs `then`. An append this short is atomic.
     fn witness_script(&self, name: &str, then: &str) -> Vec<String> {
         let file = self.witness.join(name);
         let script = format!("echo $DRIGS_ATTEMPT_ID >> '{}'; {then}", file.display());
@@ -158,7 +161,7 @@ impl Demo {
             user_is_meant: false,
         };
         let submitted = self.client.submit(request).await?;
-        submitted.job_id.context("a submission was acknowledged without a job")
+        submitted.job_id.context("a submission was acknowledged without a job ID")
     }
 
     async fn leader(&self) -> anyhow::Result<u64> {
@@ -169,7 +172,7 @@ impl Demo {
             {
                 return Ok(leader);
             }
-            ensure!(Instant::now() < deadline, "no leader");
+            ensure!(Instant::now() < deadline, "timed out waiting for a leader");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -180,7 +183,7 @@ impl Demo {
         page.tasks.into_iter().next().context("the job has no task")
     }
 
-    /// How many lines the job has printed.
+    /// Returns the number of lines that the long job has printed.
     async fn ticks(&self, job: JobId) -> anyhow::Result<usize> {
         let request = LogRequest {
             task: crate::model::TaskId { job, index: 0 },
@@ -206,8 +209,8 @@ impl Demo {
             match self.ticks(job).await {
                 Ok(ticks) if ticks >= wanted => return Ok(()),
                 Ok(_) | Err(_) if Instant::now() < deadline => {}
-                Ok(ticks) => bail!("job {job} printed {ticks} lines only"),
-                Err(error) => return Err(error.context("the output cannot be read")),
+                Ok(ticks) => bail!("job {job} printed only {ticks} lines"),
+                Err(error) => return Err(error.context("cannot read the job's output")),
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -223,7 +226,7 @@ impl Demo {
                     ensure!(status == Some(TaskState::Completed), "job {job} ended as {status:?}");
                     break;
                 }
-                ensure!(Instant::now() < deadline, "job {job} is not over in time");
+                ensure!(Instant::now() < deadline, "timed out waiting for job {job}");
             }
         }
         Ok(())
@@ -237,12 +240,12 @@ impl Demo {
             if member.is_some_and(|member| member.has_caught_up(100)) {
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "controller {id} does not catch up");
+            ensure!(Instant::now() < deadline, "controller {id} did not catch up in time");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    /// Compares what really ran with what was promised. Answers how many tasks that were.
+    /// Verifies that every acknowledged task ran exactly once. Returns the number of tasks.
     fn check_witnesses(&self, array: JobId, acknowledged: &[Acknowledged]) -> anyhow::Result<u64> {
         let mut starts: BTreeMap<String, u32> = BTreeMap::new();
         let mut files: BTreeMap<String, u32> = BTreeMap::new();
@@ -270,12 +273,12 @@ impl Demo {
         }
         let jobs: std::collections::BTreeSet<JobId> =
             acknowledged.iter().map(|it| it.job).collect();
-        ensure!(jobs.len() == acknowledged.len(), "two submissions were given one job");
+        ensure!(jobs.len() == acknowledged.len(), "two submissions got the same job ID");
         Ok(starts.len() as u64)
     }
 }
 
-/// One client: submits small jobs, one after the other.
+/// Submits short jobs one after another until `stopped` is set.
 async fn submit_until(
     demo: Demo,
     number: usize,

@@ -1,4 +1,4 @@
-//! Where a lab keeps what, and on which ports its processes listen.
+//! The files and ports of a lab.
 
 use std::{
     fs,
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::lab::LabArgs;
 
-/// `lab.json`: everything that a later `stop` or `status` needs.
+/// A lab's configuration, saved as `lab.json` for `drigs lab start`, `stop` and `status`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Layout {
     pub dir: PathBuf,
@@ -35,11 +35,11 @@ pub struct ControllerPlace {
 
 const FILE: &str = "lab.json";
 const FIRST_PORT: u16 = 10_000;
-/// How many ports may be taken before the kernel is asked for any.
+/// Number of random ports to try before letting the kernel choose one.
 const TRIES: usize = 100;
 
 impl Layout {
-    /// Makes the directory, or takes an earlier lab's and goes on with it.
+    /// Creates the lab's directory, or loads the lab that is already there.
     pub fn create(args: &LabArgs) -> anyhow::Result<Layout> {
         let dir = match &args.dir {
             Some(dir) => dir.clone(),
@@ -49,7 +49,7 @@ impl Layout {
         };
         let mut builder = fs::DirBuilder::new();
         builder.recursive(true).mode(0o700);
-        builder.create(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        builder.create(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let dir = dir.canonicalize().with_context(|| format!("cannot find {}", dir.display()))?;
         if dir.join(FILE).exists() {
             return Layout::load(&dir);
@@ -74,7 +74,7 @@ impl Layout {
         let path = dir.join(FILE);
         let text = fs::read_to_string(&path)
             .with_context(|| format!("{} is not a lab's directory", dir.display()))?;
-        serde_json::from_str(&text).with_context(|| format!("{} is damaged", path.display()))
+        serde_json::from_str(&text).with_context(|| format!("{} is corrupt", path.display()))
     }
 
     fn save(&self) -> anyhow::Result<()> {
@@ -89,7 +89,7 @@ impl Layout {
         self.write(&self.env_file(), &env)
     }
 
-    /// For the owner's eyes only: the token is in all of them.
+    /// Writes a file with mode 0600, because lab files contain the token.
     pub fn write(&self, path: &Path, text: &str) -> anyhow::Result<()> {
         let mut options = fs::OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
@@ -119,13 +119,13 @@ impl Layout {
         self.dir.join(name)
     }
 
-    /// Every controller, as `--join` and `DRIGS_CONTROLLERS` want them.
+    /// Returns the controller addresses in the format of `--join` and `DRIGS_CONTROLLERS`.
     pub fn addresses(&self) -> String {
         let all: Vec<&str> = self.controllers.iter().map(|it| it.grpc.as_str()).collect();
         all.join(",")
     }
 
-    /// As `--peers` wants them.
+    /// Returns the controllers in the format of `--peers`.
     pub fn peers(&self) -> String {
         let all: Vec<String> =
             self.controllers.iter().map(|it| format!("{}={}", it.id, it.grpc)).collect();
@@ -140,12 +140,12 @@ impl Layout {
         if self.temporary
             && let Err(error) = fs::remove_dir_all(&self.dir)
         {
-            eprintln!("drigs: {} stays: {error}", self.dir.display());
+            eprintln!("drigs: cannot remove {}: {error}", self.dir.display());
         }
     }
 }
 
-/// Addresses that are free now. All are held until all are found, so that none is found twice.
+/// Picks free ports for `count` controllers. All stay bound until the end, so that none is picked twice.
 fn places(count: usize) -> anyhow::Result<Vec<ControllerPlace>> {
     let held: Vec<(TcpListener, TcpListener)> =
         (0..count).map(|_| Ok((bind()?, bind()?))).collect::<anyhow::Result<_>>()?;
@@ -161,8 +161,7 @@ fn places(count: usize) -> anyhow::Result<Vec<ControllerPlace>> {
         .collect()
 }
 
-/// A port outside the ephemeral range: while its controller is down, the kernel must not lend it to somebody's
-/// outgoing connection.
+/// Binds a port below the ephemeral range, so that no outgoing connection takes it while its controller is down.
 fn bind() -> anyhow::Result<TcpListener> {
     let below = first_ephemeral_port().max(FIRST_PORT + 1);
     (0..TRIES)
@@ -174,7 +173,7 @@ fn bind() -> anyhow::Result<TcpListener> {
         .context("no free port on 127.0.0.1")
 }
 
-/// `ip(7)`, `ip_local_port_range`; its default where it cannot be read.
+/// Returns the start of `ip_local_port_range` (see `ip(7)`), or the kernel's default if it is unreadable.
 fn first_ephemeral_port() -> u16 {
     fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")
         .ok()

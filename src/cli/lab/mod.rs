@@ -1,6 +1,6 @@
-//! `drigs lab`: a whole cluster of real processes on this machine, in a directory of its own.
+//! `drigs lab`: a local test cluster of real processes, contained in one directory.
 
-/// A line for whoever watches. A lab goes on when nobody does.
+/// Like `println!`, but ignores errors, so that a lab keeps running when stdout is closed.
 macro_rules! say {
     ($($words:tt)*) => {{
         use std::io::Write as _;
@@ -40,65 +40,68 @@ use crate::rpc::{
 pub struct LabArgs {
     #[command(subcommand)]
     pub action: Option<LabAction>,
-    /// Where the lab lives [default: a temporary directory, removed at the end]
+    /// Lab directory [default: a temporary directory, removed on exit]
     #[arg(long)]
     pub dir: Option<PathBuf>,
-    /// How many controllers
+    /// Number of controllers
     #[arg(long, default_value_t = 3)]
     pub controllers: usize,
-    /// How many workers
+    /// Number of workers
     #[arg(long, default_value_t = 3)]
     pub workers: usize,
-    /// CPU cores that each worker offers
+    /// CPU cores per worker
     #[arg(long, default_value_t = 4)]
     pub cpus: u32,
-    /// GPUs that each worker offers
+    /// GPUs per worker
     #[arg(long, default_value = "simulated:2xT4")]
     pub gpus: String,
-    /// Put a made-up NVIDIA driver before the simulated GPUs, so that all of the way to real ones is gone
+    /// Access the simulated GPUs through a mock NVML library, to test the driver code path
     #[arg(long, value_name = "LIBRARY", num_args = 0..=1, require_equals = true)]
     pub fake_nvml: Option<Option<PathBuf>>,
-    /// How long a silent worker is trusted
+    /// Time without a heartbeat after which a worker is unreachable
     #[arg(long, default_value = "20s")]
     pub lease: String,
-    /// Return once it serves and leave it running; `drigs lab stop --dir DIR` ends it
+    /// Run in the background; stop with `drigs lab stop --dir DIR`
     #[arg(long, requires = "dir")]
     pub detach: bool,
-    /// Show by itself what DRIGS promises: kill the leader under load, lose nothing, run nothing twice
+    /// Run a failover demo: kill the leader under load and verify that no job is lost or runs twice
     #[arg(long, conflicts_with = "detach")]
     pub demo: bool,
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum LabAction {
-    /// End a detached lab and everything it runs
+    /// Stop a detached lab and all its jobs
     Stop {
+        /// Lab directory
         #[arg(long)]
         dir: PathBuf,
     },
-    /// Start processes of a lab again that are gone
+    /// Restart lab processes that have exited
     Start {
-        /// Such as controller-1 [default: all that are gone]
+        /// Process names, such as controller-1 [default: all that have exited]
         #[arg(value_name = "NAME")]
         names: Vec<String>,
+        /// Lab directory
         #[arg(long)]
         dir: PathBuf,
     },
-    /// Say which processes of a lab live, and how the cluster is
+    /// Show the status of the lab's processes and cluster
     Status {
+        /// Lab directory
         #[arg(long)]
         dir: PathBuf,
     },
 }
 
-/// How long a lab may take to serve.
+/// Maximum time for a lab to become ready.
 const START_DEADLINE: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// Runs `drigs lab`.
 ///
 /// # Errors
-/// When it cannot start, or the demo did not show what it should.
+/// The lab cannot start, or a check of the demo fails.
 pub async fn run(args: LabArgs) -> anyhow::Result<()> {
     match &args.action {
         Some(LabAction::Stop { dir }) => {
@@ -108,14 +111,14 @@ pub async fn run(args: LabArgs) -> anyhow::Result<()> {
         Some(LabAction::Status { dir }) => return status(&Layout::load(dir)?).await,
         None => {}
     }
-    ensure!((1..=9).contains(&args.controllers), "--controllers {}: 1 to 9", args.controllers);
-    ensure!(args.workers <= 64, "--workers {}: 0 to 64", args.workers);
-    ensure!(args.workers > 0 || !args.demo, "--workers 0: the demo needs 1 at least");
+    ensure!((1..=9).contains(&args.controllers), "--controllers must be 1 to 9");
+    ensure!(args.workers <= 64, "--workers must be 0 to 64");
+    ensure!(args.workers > 0 || !args.demo, "--demo needs at least one worker");
     let layout = Layout::create(&args)?;
     let living = processes::living(&layout);
     ensure!(
         living.is_empty(),
-        "a lab runs in {0} already ({1}): `drigs lab status --dir {0}` shows it, `drigs lab stop --dir {0}` ends it; started again it goes on with its jobs",
+        "a lab is already running in {0} ({1}); see `drigs lab status --dir {0}`, or stop it with `drigs lab stop --dir {0}`, which keeps its job queue",
         layout.dir.display(),
         living.join(", ")
     );
@@ -150,7 +153,7 @@ pub async fn run(args: LabArgs) -> anyhow::Result<()> {
         }
     } else {
         print_usage(&layout);
-        say!("\nCtrl-C ends the lab.");
+        say!("\nPress Ctrl-C to stop the lab.");
         interrupted.wait().await;
         Ok(())
     };
@@ -177,46 +180,46 @@ async fn wait_until_ready(
     let deadline = tokio::time::Instant::now() + START_DEADLINE;
     loop {
         if let Some(dead) = processes.first_dead() {
-            bail!("{dead} ended while the lab was starting");
+            bail!("{dead} exited while the lab was starting");
         }
         let status = tokio::time::timeout_at(deadline, client.status(Consistency::Linearizable));
         match status.await {
             Ok(Ok(status)) if status.workers_ready as usize >= workers => return Ok(()),
             Ok(Ok(_) | Err(_)) if tokio::time::Instant::now() < deadline => {}
-            _ => bail!("the lab does not serve after {} s", START_DEADLINE.as_secs()),
+            _ => bail!("the lab is not ready after {} s", START_DEADLINE.as_secs()),
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
 }
 
-/// What is gone of a lab runs again, and does its work.
+/// Restarts exited processes of a lab and waits until they are ready.
 async fn start(layout: &Layout, names: &[String]) -> anyhow::Result<()> {
     let mut processes = Processes::start_again(layout, names).await?;
     let (started, began) = (processes.all(), Instant::now());
     if started.is_empty() {
-        say!("All of the lab runs already.");
+        say!("All lab processes are already running.");
     }
     let client = client(layout)?;
     for (name, pid) in started {
         while !is_back(layout, &client, &name, began).await {
             if let Some(dead) = processes.first_dead() {
-                bail!("{dead} ended at once; {}", processes.last_words());
+                bail!("{dead} exited during startup; {}", processes.last_words());
             }
             let log = layout.log_file(&name);
             ensure!(
                 began.elapsed() < START_DEADLINE,
-                "{name} (pid {pid}) does not serve after {} s; see {}",
+                "{name} (pid {pid}) is not ready after {} s; see {}",
                 START_DEADLINE.as_secs(),
                 log.display()
             );
             tokio::time::sleep(LOOK_EVERY).await;
         }
-        say!("{name} runs again (pid {pid}).");
+        say!("Restarted {name} (pid {pid}).");
     }
     Ok(())
 }
 
-/// Whether a controller listens, or the leader has heard a worker since `began`.
+/// Returns whether a restarted controller accepts connections, or a restarted worker has sent a heartbeat since `began`.
 async fn is_back(layout: &Layout, client: &Client, name: &str, began: Instant) -> bool {
     let place = layout.controllers.iter().find(|it| controller_name(it.id) == name);
     if let Some(place) = place {
@@ -229,19 +232,19 @@ async fn is_back(layout: &Layout, client: &Client, name: &str, began: Instant) -
 
 fn print_usage(layout: &Layout) {
     let env = layout.env_file();
-    say!("The lab serves: {}", layout.url());
+    say!("The lab is ready: {}", layout.url());
     say!();
-    say!("  . {}        # so that `drigs` finds it", env.display());
+    say!("  . {}        # point `drigs` at the lab", env.display());
     say!("  drigs submit -G 1 -- nvidia-smi-or-your-program");
     say!("  drigs submit -a 0-9 -- sh -c 'echo task $DRIGS_TASK_ID; sleep 2'");
     say!("  drigs jobs --watch");
     if let (true, Some(worker)) = (layout.gpus.starts_with("fake-nvml:"), layout.workers.first()) {
         let state = layout.data_dir(worker).join("nvml/state.json");
-        say!("  $EDITOR {}        # what its driver says of its GPUs", state.display());
+        say!("  $EDITOR {}        # edit the mock driver's readings", state.display());
     }
     say!("  drigs cluster status");
     say!("  kill -9 <the leader's pid from {}>", layout.pids_file().display());
-    say!("  drigs lab start --dir {}        # starts again what was killed", layout.dir.display());
+    say!("  drigs lab start --dir {}        # restart killed processes", layout.dir.display());
 }
 
 async fn status(layout: &Layout) -> anyhow::Result<()> {
@@ -252,7 +255,7 @@ async fn status(layout: &Layout) -> anyhow::Result<()> {
         match processes::is_ours(pid, layout) {
             true => say!("{name:<14} pid {pid:<8} running{url}"),
             false => {
-                say!("{name:<14} pid {pid:<8} gone");
+                say!("{name:<14} pid {pid:<8} exited");
                 gone.push(name);
             }
         }
@@ -271,25 +274,25 @@ async fn status(layout: &Layout) -> anyhow::Result<()> {
     }
     ensure!(
         gone.is_empty(),
-        "{}: gone; `drigs lab start --dir {}` starts what is gone again",
+        "not running: {}; restart with `drigs lab start --dir {}`",
         gone.join(", "),
         layout.dir.display()
     );
     Ok(())
 }
 
-/// Ctrl-C, or a polite end from outside.
+/// Listens for SIGINT and SIGTERM.
 struct Interrupt {
     int: tokio::signal::unix::Signal,
     term: tokio::signal::unix::Signal,
 }
 
 impl LabArgs {
-    /// As its workers take it.
+    /// Returns the value of the workers' `--gpus` flag.
     fn worker_gpus(&self) -> anyhow::Result<String> {
         let Some(library) = &self.fake_nvml else { return Ok(self.gpus.clone()) };
         let spec = self.gpus.strip_prefix("simulated:");
-        let spec = spec.context("--fake-nvml is for simulated GPUs: --gpus simulated:2xT4")?;
+        let spec = spec.context("--fake-nvml needs simulated GPUs: --gpus simulated:2xT4")?;
         let library = library.as_ref().map(|path| format!("@{}", path.display()));
         Ok(format!("fake-nvml:{spec}{}", library.unwrap_or_default()))
     }

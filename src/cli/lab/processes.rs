@@ -1,4 +1,4 @@
-//! The lab's processes: started as an operator would, ended without leaving anything behind.
+//! Starts and stops the controller and worker processes of a lab.
 
 use std::{
     collections::BTreeMap,
@@ -21,17 +21,17 @@ pub struct Processes {
     running: BTreeMap<String, Child>,
 }
 
-/// `pids.json`.
+/// The process IDs of a lab, saved as `pids.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Pids {
     controllers: BTreeMap<u64, u32>,
     workers: BTreeMap<String, u32>,
 }
 
-/// How long a process may take to end by itself.
+/// Time allowed for a process to exit after SIGTERM.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// Lines of a dead process's log that are shown.
+/// Number of log lines shown for a process that exited unexpectedly.
 const LAST_WORDS: usize = 5;
 
 impl Processes {
@@ -46,16 +46,16 @@ impl Processes {
         Ok(processes)
     }
 
-    /// Those of a lab that runs which are gone: all of them, or the ones that are named.
+    /// Restarts the named processes, or all exited ones if `names` is empty.
     pub async fn start_again(layout: &Layout, names: &[String]) -> anyhow::Result<Processes> {
         let recorded = recorded(layout)?;
         for name in names {
             let known = recorded.iter().find(|(it, _)| it == name);
             let (_, pid) = known.with_context(|| {
                 let all: Vec<&str> = recorded.iter().map(|(name, _)| name.as_str()).collect();
-                format!("the lab has no `{name}`; it has {}", all.join(", "))
+                format!("the lab has no process `{name}`; choose from {}", all.join(", "))
             })?;
-            ensure!(!is_ours(*pid, layout), "{name} runs already (pid {pid})");
+            ensure!(!is_ours(*pid, layout), "{name} is already running (pid {pid})");
         }
         let is_wanted = |name: &String| names.is_empty() || names.contains(name);
         let mut processes = Processes { layout: layout.clone(), running: BTreeMap::new() };
@@ -63,7 +63,7 @@ impl Processes {
             if is_ours(*pid, layout) {
                 continue;
             }
-            // One that was killed just now may still hold its ports.
+            // A process that was just killed may still hold its ports.
             wait_until_gone(*pid, layout, name).await?;
             match layout.controllers.iter().find(|it| controller_name(it.id) == *name) {
                 Some(place) => processes.start_controller(place)?,
@@ -93,14 +93,14 @@ impl Processes {
             .args(["--name", name])
             .args(["--cpus", &self.layout.cpus.to_string()])
             .args(["--gpus", &self.layout.gpus])
-            // What they offer is made up, and all jobs are those of whoever owns the lab.
+            // The workers' resources are simulated, and all jobs run as the lab's owner.
             .args(["--limits", &setting("DRIGS_LIMITS", "false")])
             .args(["--run-as", &setting("DRIGS_RUN_AS", "agent")]);
         self.spawn(name.to_owned(), command)
     }
 
     fn command(&self, name: &str, role: &str) -> anyhow::Result<Command> {
-        let program = std::env::current_exe().context("cannot find this program")?;
+        let program = std::env::current_exe().context("cannot find the drigs executable")?;
         let log = File::options()
             .create(true)
             .append(true)
@@ -115,9 +115,9 @@ impl Processes {
             .arg(self.layout.token_file())
             .env_remove("DRIGS_TOKEN")
             .stdin(Stdio::null())
-            .stdout(log.try_clone().context("cannot share the log file")?)
+            .stdout(log.try_clone().context("cannot duplicate the log file descriptor")?)
             .stderr(log)
-            // A Ctrl-C at the terminal is for the lab, which ends its processes in order.
+            // Ctrl-C must reach only the lab, which then stops its processes in order.
             .process_group(0);
         Ok(command)
     }
@@ -128,16 +128,16 @@ impl Processes {
         Ok(())
     }
 
-    /// The name of a process that ended although nobody asked it to.
+    /// Returns the name of a process that has exited unexpectedly.
     pub fn first_dead(&mut self) -> Option<String> {
         self.running
             .iter_mut()
             .find_map(|(name, child)| (!matches!(child.try_wait(), Ok(None))).then(|| name.clone()))
     }
 
-    /// What the logs of ended processes say last.
+    /// Returns the last log lines of each exited process.
     pub fn last_words(&mut self) -> String {
-        let mut words = String::from("the lab's processes said last:");
+        let mut words = String::from("last log lines of exited processes:");
         for (name, child) in &mut self.running {
             if matches!(child.try_wait(), Ok(None)) {
                 continue;
@@ -151,7 +151,7 @@ impl Processes {
         words
     }
 
-    /// Name and pid of each.
+    /// Returns the name and PID of each process.
     pub fn all(&self) -> Vec<(String, u32)> {
         self.running.iter().map(|(name, child)| (name.clone(), child.id())).collect()
     }
@@ -160,7 +160,7 @@ impl Processes {
         self.running.get(&controller_name(id)).map(Child::id)
     }
 
-    /// `kill -9`, and nothing else: the way a machine dies.
+    /// Sends SIGKILL to a controller, to simulate a crash.
     pub fn kill_controller(&mut self, id: u64) -> anyhow::Result<()> {
         let name = controller_name(id);
         let mut child = self.running.remove(&name).with_context(|| format!("no {name}"))?;
@@ -169,7 +169,7 @@ impl Processes {
         Ok(())
     }
 
-    /// Writes `pids.json`, where others may stand already.
+    /// Merges the PIDs of these processes into `pids.json`.
     pub fn record(&self, layout: &Layout) -> anyhow::Result<()> {
         let pid = |name: &str| self.running.get(name).map(Child::id);
         let controllers = layout.controllers.iter();
@@ -181,10 +181,10 @@ impl Processes {
         layout.write(&layout.pids_file(), &serde_json::to_string_pretty(&pids)?)
     }
 
-    /// They go on without this process.
+    /// Drops the process handles without stopping the processes.
     pub fn leave_running(self) {}
 
-    /// Ends the workers with all they run, then the controllers.
+    /// Stops the workers and their jobs, then the controllers.
     pub async fn stop(mut self) {
         let workers: Vec<String> = self.layout.workers.clone();
         for name in &workers {
@@ -200,7 +200,7 @@ impl Processes {
         if let Some(child) = self.running.remove(name) {
             end_child(name, child).await;
         }
-        // `drigs lab start` may have started it again.
+        // `drigs lab start` may have restarted the process under a new PID.
         let recorded = recorded(&self.layout).unwrap_or_default();
         let living = |(it, pid): &(String, u32)| it == name && is_ours(*pid, &self.layout);
         if let Some((_, pid)) = recorded.into_iter().find(living) {
@@ -217,8 +217,8 @@ async fn end_child(name: &str, mut child: Child) {
     let deadline = Instant::now() + STOP_DEADLINE;
     while matches!(child.try_wait(), Ok(None)) {
         if Instant::now() > deadline {
-            eprintln!("drigs: {name} does not end by itself; it is killed");
-            // It may have ended just now.
+            eprintln!("drigs: {name} did not exit after SIGTERM; killing it");
+            // The process may already have exited.
             let _ = child.kill();
             let _ = child.wait();
             return;
@@ -230,19 +230,19 @@ async fn end_child(name: &str, mut child: Child) {
 impl Pids {
     fn read(layout: &Layout) -> anyhow::Result<Pids> {
         let text = fs::read_to_string(layout.pids_file())
-            .with_context(|| format!("no lab runs in {}", layout.dir.display()))?;
-        serde_json::from_str(&text).context("pids.json is damaged")
+            .with_context(|| format!("no lab is running in {}", layout.dir.display()))?;
+        serde_json::from_str(&text).context("pids.json is corrupt")
     }
 }
 
-/// Name and pid of everything that a lab recorded.
+/// Returns the name and PID of each process in `pids.json`.
 pub fn recorded(layout: &Layout) -> anyhow::Result<Vec<(String, u32)>> {
     let pids = Pids::read(layout)?;
     let controllers = pids.controllers.into_iter().map(|(id, pid)| (controller_name(id), pid));
     Ok(pids.workers.into_iter().chain(controllers).collect())
 }
 
-/// The names of those that live.
+/// Returns the names of the lab's running processes.
 pub fn living(layout: &Layout) -> Vec<String> {
     let recorded = recorded(layout).unwrap_or_default();
     let living = recorded.into_iter().filter(|(_, pid)| is_ours(*pid, layout));
@@ -256,7 +256,7 @@ pub fn is_ours(pid: u32, layout: &Layout) -> bool {
     String::from_utf8_lossy(&line).contains(&dir)
 }
 
-/// A process that ends has no command line any more, but some of its threads may still hold its files and ports.
+/// Returns whether the process is exiting: its command line is empty, but some threads may still hold its files and ports.
 fn is_ending(pid: u32) -> bool {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let stats = threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
@@ -265,7 +265,7 @@ fn is_ending(pid: u32) -> bool {
     !has_line && stats.filter_map(state).any(|state| !matches!(state, 'Z' | 'X'))
 }
 
-/// Ends a lab that was left running.
+/// Stops a lab that was started with `--detach`.
 pub async fn stop_detached(layout: &Layout) -> anyhow::Result<()> {
     for (name, pid) in recorded(layout)? {
         if is_ours(pid, layout) {
@@ -284,13 +284,13 @@ pub async fn stop_detached(layout: &Layout) -> anyhow::Result<()> {
 async fn wait_until_gone(pid: u32, layout: &Layout, name: &str) -> anyhow::Result<()> {
     let deadline = Instant::now() + STOP_DEADLINE;
     while is_ours(pid, layout) || is_ending(pid) {
-        ensure!(Instant::now() < deadline, "{name} (pid {pid}) does not end");
+        ensure!(Instant::now() < deadline, "{name} (pid {pid}) did not exit in time");
         tokio::time::sleep(LOOK_EVERY).await;
     }
     Ok(())
 }
 
-/// What a worker ran outlives its agent by design, so it is ended by name.
+/// Stops a worker's jobs with `drigs worker stop-all`, because jobs outlive the agent by design.
 fn stop_attempts(layout: &Layout, name: &str) {
     let dir = layout.data_dir(name);
     if !Path::new(&dir).exists() {
@@ -306,19 +306,19 @@ fn stop_attempts(layout: &Layout, name: &str) {
             .status()
     });
     if !matches!(&ended, Some(Ok(status)) if status.success()) {
-        eprintln!("drigs: some jobs of {name} may still run");
+        eprintln!("drigs: cannot stop all jobs of {name}; some may still be running");
     }
 }
 
 fn terminate(pid: u32) {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
     if let Some(pid) = pid {
-        // It may have ended just now.
+        // The process may already have exited.
         let _ = kill_process(pid, Signal::TERM);
     }
 }
 
-/// What everyone may set otherwise for the whole lab.
+/// Returns a lab-wide setting from an environment variable, or `default`.
 fn setting(variable: &str, default: &str) -> String {
     std::env::var(variable).unwrap_or_else(|_| default.to_owned())
 }

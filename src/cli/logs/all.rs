@@ -1,4 +1,4 @@
-//! What all tasks of a job have printed, one after the other.
+//! `drigs logs --all`: prints the output of all tasks of a job in order.
 
 use futures::{StreamExt as _, stream};
 
@@ -13,10 +13,10 @@ use crate::rpc::{
     output::{self, parts, pieces},
 };
 
-/// Outputs that are asked for at one time; all but the first wait for their turn.
+/// Number of log streams that are opened concurrently. They are printed one at a time.
 const AT_ONCE: usize = 8;
 
-/// `request` says what is wanted of each task.
+/// Prints the output of every task, using `request` as the template for each.
 pub async fn show(
     request: LogRequest,
     spec: &JobSpec,
@@ -55,7 +55,7 @@ pub async fn show(
         }
     }
     if waiting > 0 {
-        screen.note(format!("({waiting} more have no output: they have not started)"));
+        screen.note(format!("(no output from {waiting} more that have not started)"));
     }
     match missing {
         0 => Ok(()),

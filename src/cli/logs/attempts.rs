@@ -1,4 +1,4 @@
-//! Which attempt of a task comes next, for whoever follows what it prints.
+//! Tracks a task's attempts for `drigs logs --follow`.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use crate::cli::{Session, failure::Failure, jobs};
 use crate::model::{EndReason, TaskId};
 use crate::rpc::api::{Api, EndingView, TaskFilter, TaskView};
 
-/// The controllers learn of an end a moment after its output is complete.
+/// Initial poll interval. It is short because the controllers learn an attempt's outcome just after its output ends.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 
-/// Waits for an attempt after `shown` that has begun, and says once what it waits for. `None`: the task is over, and there is no
-/// more to show than there was at first.
+/// Waits until an attempt later than `shown` has started and returns its number, printing at most one notice. Returns `None` if
+/// the task has finished with no further attempt to follow.
 pub async fn next(
     task: TaskId,
     shown: u32,
@@ -19,7 +19,7 @@ pub async fn next(
 ) -> Result<Option<u32>, Failure> {
     let (mut pause, mut said) = (FIRST_PAUSE, false);
     loop {
-        // One that does not exist, or ended before it started: whoever is asked for its output says which.
+        // If the task does not exist or never started, the caller's log request reports that.
         let Some(view) = look(task, session).await? else { return Ok(None) };
         let is_new = view.attempt > shown;
         if view.status.is_final() {
@@ -38,7 +38,7 @@ pub async fn next(
     }
 }
 
-/// Whether the task is known to go on without this attempt, or without any that it had: nobody waits for its worker then.
+/// Returns whether the task has moved on to a later attempt or is waiting for one, so that retrying the old worker is pointless.
 pub async fn is_followed(
     task: TaskId,
     attempt: Option<u32>,
@@ -56,12 +56,12 @@ async fn look(task: TaskId, session: &Session<'_, impl Api>) -> Result<Option<Ta
     Ok(page.tasks.into_iter().next())
 }
 
-/// Whether its last attempt is over, and the next has no worker yet.
+/// Returns whether the task's last attempt has finished and the next one is not yet placed.
 fn is_between(view: &TaskView) -> bool {
     view.attempt > 0 && view.placed_at.is_none()
 }
 
-/// One that could not be started says why.
+/// Returns whether the latest attempt has output. A failed start has its error message as output.
 fn has_output(view: &TaskView) -> bool {
     let why = view.ended.as_ref().map(|ended| ended.reason.as_str());
     view.started_at.is_some() || why == Some(EndReason::StartFailed.as_str())
@@ -71,12 +71,10 @@ fn announcement(task: TaskId, shown: u32, view: &TaskView, has_begun: bool) -> O
     let next = view.attempt;
     match &view.ended {
         _ if shown == 0 && has_begun => None,
-        _ if shown == 0 => {
-            Some(format!("{task} is {}; its output follows once it runs", view.status))
-        }
-        _ if next > shown => Some(format!("{task} runs again; its attempt {next} follows")),
-        Some(ended) => Some(format!("{task} {}; its attempt {} follows", end(ended), next + 1)),
-        // The controllers do not know yet that it is over.
+        _ if shown == 0 => Some(format!("{task} is {}; waiting for it to start", view.status)),
+        _ if next > shown => Some(format!("{task} restarted; following attempt {next}")),
+        Some(ended) => Some(format!("{task} {}; waiting for attempt {}", end(ended), next + 1)),
+        // The controllers do not know yet that the attempt has finished.
         None => None,
     }
 }

@@ -9,7 +9,7 @@ use crate::rpc::{
     output::{Merger, Piece, Redraws},
 };
 
-/// Assumed when the terminal does not report its size.
+/// Terminal height assumed when the terminal does not report its size.
 const DEFAULT_ROWS: u16 = 24;
 
 /// Returns the number of the attempt that was printed.

@@ -1,4 +1,4 @@
-//! What all ranks, or nodes, of a job print, with the number of each before its lines.
+//! Prints the output of all ranks or nodes of a task, with the rank or node number before each line.
 
 use super::{Trouble, marked};
 use crate::cli::Session;
@@ -7,7 +7,7 @@ use crate::rpc::{
     output::{MAX_PARTS, Part, all_parts},
 };
 
-/// Living ranks as they print; those of an attempt that is over one after the other. Says which attempt it was.
+/// Interleaves the ranks of a running attempt, or prints those of a finished attempt in order. Returns the attempt's number.
 pub async fn show(
     request: LogRequest,
     part: Part,

@@ -1,8 +1,8 @@
-//! The objects of the JSON as lines of a table.
+//! Converts JSON output to CSV.
 
 use serde_json::{Map, Value};
 
-/// A list has a line for each; anything else is one line.
+/// Formats an array as one row per element, and any other value as a single row.
 pub fn text(value: &Value, header: bool) -> String {
     let rows = match value {
         Value::Array(rows) => rows.as_slice(),
@@ -13,7 +13,7 @@ pub fn text(value: &Value, header: bool) -> String {
     if header && !names.is_empty() {
         lines
             .write_record(names.iter().map(|name| escape_formulas(name)))
-            .expect("it is written to memory");
+            .expect("writing to a Vec cannot fail");
     }
     for row in rows {
         let cells: Vec<String> = match row {
@@ -22,20 +22,20 @@ pub fn text(value: &Value, header: bool) -> String {
             }
             other => vec![cell(other)],
         };
-        lines.write_record(&cells).expect("all lines are as long as the first");
+        lines.write_record(&cells).expect("all rows have the same number of columns");
     }
-    let text = lines.into_inner().expect("it is written to memory");
-    String::from_utf8(text).expect("JSON is text")
+    let text = lines.into_inner().expect("writing to a Vec cannot fail");
+    String::from_utf8(text).expect("JSON strings are UTF-8")
 }
 
-/// What something is called comes first.
+/// Returns the column names, with names and IDs first.
 fn columns(fields: &Map<String, Value>) -> Vec<&str> {
     let mut names: Vec<&str> = fields.keys().map(String::as_str).collect();
     names.sort_by_key(|name| !matches!(*name, "name" | "job_id" | "worker_id" | "device_id"));
     names
 }
 
-/// What has parts of its own is written as JSON.
+/// Formats one cell. Arrays and objects are written as JSON.
 fn cell(value: &Value) -> String {
     match value {
         Value::Null => String::new(),

@@ -1,4 +1,4 @@
-//! What goes to stdout and stderr, and how it looks.
+//! Output formatting for stdout and stderr.
 
 mod csv;
 mod moment;
@@ -19,11 +19,9 @@ pub use self::table::{Cell, Table};
 pub enum Format {
     #[default]
     Table,
-    /// A table with more columns
     Wide,
     Json,
     Yaml,
-    /// A line for each, for a spreadsheet
     Csv,
 }
 
@@ -33,17 +31,17 @@ pub struct Screen<'a> {
     pub err: &'a mut dyn Write,
     pub format: Format,
     pub header: bool,
-    /// Columns of the terminal; `None` when stdout is none, and lines may be of any length.
+    /// Terminal width in columns, or `None` if stdout is not a terminal.
     pub width: Option<u16>,
     pub colours: bool,
     pub time_zone: jiff::tz::TimeZone,
     pub clock: &'a dyn Fn() -> Timestamp,
-    /// The next answer replaces the one on the screen.
+    /// Whether to clear the terminal before the next output.
     pub clear: bool,
 }
 
 impl Screen<'_> {
-    /// Shows `view` in the format that was asked for; `table` draws it for people.
+    /// Prints `view` in the selected format. `table` renders the human-readable formats.
     ///
     /// # Errors
     /// stdout cannot be written.
@@ -56,7 +54,7 @@ impl Screen<'_> {
             Format::Table | Format::Wide => table(self),
             Format::Json => {
                 let value = json::shown(view);
-                serde_json::to_string_pretty(&value).expect("a JSON value has a text") + "\n"
+                serde_json::to_string_pretty(&value).expect("a JSON value always serializes") + "\n"
             }
             Format::Yaml => serde_saphyr::to_string(&json::shown(view))
                 .map_err(|error| Failure::new(1, format!("cannot write YAML: {error}")))?,
@@ -65,7 +63,7 @@ impl Screen<'_> {
         self.print(&text)
     }
 
-    /// What was done, for a program that asked for data. A person has read it as a note.
+    /// Prints an action's result in machine-readable formats only. Human-readable confirmation goes through [`Screen::note`].
     ///
     /// # Errors
     /// stdout cannot be written.
@@ -85,7 +83,7 @@ impl Screen<'_> {
         self.write(tame_but_colours(text, self.colours).as_bytes())
     }
 
-    /// What jobs have printed, and other bytes that go on as they are.
+    /// Writes bytes, such as job output, to stdout without sanitizing them.
     ///
     /// # Errors
     /// stdout cannot be written.
@@ -95,7 +93,7 @@ impl Screen<'_> {
         Ok(())
     }
 
-    /// Something to know that is not data. A stderr that cannot be written has nobody to tell.
+    /// Prints a message to stderr. Write errors are ignored, because there is nowhere to report them.
     pub fn note(&mut self, text: impl fmt::Display) {
         let _ = writeln!(self.err, "{}", tame(&text.to_string()));
     }
@@ -108,12 +106,12 @@ impl Screen<'_> {
         (self.clock)()
     }
 
-    /// Local and short.
+    /// Formats a timestamp in short form, in the local time zone.
     pub fn moment(&self, at: Timestamp) -> String {
         moment::short(at, self.now(), &self.time_zone)
     }
 
-    /// As [`Screen::moment`], with how long ago that is.
+    /// Formats a timestamp with its distance from now, such as `11:00:00 (1h ago)`.
     pub fn moment_and_age(&self, at: Timestamp) -> String {
         let now = self.now();
         match at > now {
@@ -122,10 +120,10 @@ impl Screen<'_> {
         }
     }
 
-    /// How long something took, or has taken so far.
+    /// Returns the time from `from` to `to`, or to now.
     pub fn elapsed(&self, from: Timestamp, to: Option<Timestamp>) -> Millis {
         let length = to.unwrap_or_else(|| self.now()).since(from);
-        // Fractions of a second only where they are all there is.
+        // Round durations above ten seconds down to whole seconds.
         if length.0 > 10_000 { Millis(length.0 / 1000 * 1000) } else { length }
     }
 }

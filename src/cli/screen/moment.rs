@@ -1,4 +1,4 @@
-//! Times as people read them in a table.
+//! Short timestamps for tables.
 
 use jiff::tz::TimeZone;
 

@@ -1,4 +1,4 @@
-//! Plain aligned columns: no lines around them, easy to read and to cut.
+//! Borderless tables with aligned columns.
 
 use comfy_table::{
     Attribute, Cell as Drawn, CellAlignment, Color, ColumnConstraint, ContentArrangement, Row,
@@ -19,7 +19,7 @@ pub struct Table {
 struct Column {
     name: &'static str,
     right: bool,
-    /// May lose the end of its texts where the terminal is narrow.
+    /// Whether the column is truncated on a narrow terminal.
     shrinks: bool,
 }
 
@@ -29,11 +29,11 @@ pub struct Cell {
     colour: Option<Color>,
 }
 
-/// Between two columns.
+/// Number of spaces between columns.
 const GAP: u16 = 2;
 
 impl Table {
-    /// `>NAME` is aligned to the right, `~NAME` shrinks where the terminal is narrow.
+    /// Creates a table from column headers. A `>` prefix aligns the column right; `~` lets it shrink on a narrow terminal.
     pub fn new(columns: impl IntoIterator<Item = &'static str>) -> Table {
         let column = |name: &'static str| Column {
             name: name.trim_start_matches(['>', '~']),
@@ -94,7 +94,7 @@ impl Cell {
         Cell { text: state.as_str().to_owned(), colour }
     }
 
-    /// Green for `good`, yellow for everything else.
+    /// Returns a cell that is green if `text` equals `good`, and yellow otherwise.
     pub fn health(text: &str, good: &str) -> Cell {
         let colour = if text == good { Color::Green } else { Color::Yellow };
         Cell { text: text.to_owned(), colour: Some(colour) }
@@ -110,7 +110,7 @@ impl Cell {
 }
 
 impl<T: ToString> From<T> for Cell {
-    /// A cell is one line, and never empty, so that columns can be counted by programs.
+    /// Keeps only the first line and shows empty text as `-`, so that scripts can count columns.
     fn from(text: T) -> Cell {
         let text = text.to_string();
         let line = tame(text.lines().next().unwrap_or_default().trim());

@@ -17,7 +17,7 @@ pub fn capture(mut draft: Draft) -> Draft {
     draft
 }
 
-/// Uses `/proc`, because `umask(2)` cannot read the mask without changing it for all threads.
+/// Reads the umask from `/proc`, because `umask(2)` cannot read it without changing it for all threads.
 fn umask() -> Option<String> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     Some(status.lines().find_map(|line| line.strip_prefix("Umask:"))?.trim().to_owned())

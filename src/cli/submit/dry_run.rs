@@ -1,4 +1,4 @@
-//! What `drigs submit --dry-run` prints.
+//! Output of `drigs submit --dry-run`.
 
 use std::{borrow::Cow, fmt::Write as _};
 
@@ -12,7 +12,7 @@ use crate::model::{
 use crate::rpc::api::Submitted;
 use crate::spec::shell_entrypoint;
 
-/// The controller's answer and the resolved job. Contains no values of variables.
+/// The controller's response and the resolved job. Omits the values of environment variables.
 #[derive(Serialize)]
 pub struct DryRun<'a> {
     #[serde(flatten)]
@@ -68,7 +68,7 @@ impl<'a> DryRun<'a> {
             ("Variables", Some(variables)),
         ];
         let tasks = super::tasks(self.submitted);
-        let mut text = format!("this would be taken: {tasks} in queue {}\n", spec.queue);
+        let mut text = format!("dry run: would submit {tasks} to queue {}\n", spec.queue);
         for (label, value) in rows {
             if let Some(value) = value {
                 let value = value.replace('\n', &format!("\n{:13}", ""));

@@ -1,4 +1,4 @@
-//! What follows a script belongs to the script, flags or not: the command line's reader is told so by a `--` of ours.
+//! Inserts `--` after a script's name, so that the parser passes all later arguments to the script.
 
 use std::ffi::OsString;
 
@@ -6,8 +6,8 @@ use clap::Command;
 
 use crate::cli::submit::is_spec_file;
 
-/// `drigs submit -G 1 job.sh --wait` becomes `drigs submit -G 1 job.sh -- --wait`. A spec file takes no arguments, so what
-/// follows it are flags of ours.
+/// Rewrites `drigs submit -G 1 job.sh --wait` to `drigs submit -G 1 job.sh -- --wait`. A job file takes no arguments, so flags
+/// after it still belong to `submit`.
 pub fn script_arguments_apart(mut words: Vec<OsString>, mut root: Command) -> Vec<OsString> {
     root.build();
     let Some(verb) = first_bare(&words, 1, &root) else { return words };
@@ -22,7 +22,7 @@ pub fn script_arguments_apart(mut words: Vec<OsString>, mut root: Command) -> Ve
     words
 }
 
-/// The first word that is neither a flag nor a flag's value, unless `--` comes before it.
+/// Returns the index of the first positional argument at or after `from`, unless `--` precedes it.
 fn first_bare(words: &[OsString], from: usize, command: &Command) -> Option<usize> {
     let mut place = from;
     while let Some(word) = words.get(place) {
@@ -38,7 +38,7 @@ fn first_bare(words: &[OsString], from: usize, command: &Command) -> Option<usiz
     None
 }
 
-/// Whether the word after this flag is its value.
+/// Returns whether this flag takes the next argument as its value.
 fn takes_next(word: &str, command: &Command) -> bool {
     if let Some(long) = word.strip_prefix("--") {
         let mut flags = command.get_arguments();
@@ -48,7 +48,8 @@ fn takes_next(word: &str, command: &Command) -> bool {
             named && flag.get_action().takes_values()
         });
     }
-    // In a cluster such as `-WG2` the first flag with a value takes the rest of the word, or else the next word.
+    // In combined short flags such as `-WG2`, the first flag with a value takes the rest of the argument, or else the next
+    // argument.
     let letters: Vec<char> = word.chars().skip(1).collect();
     let with_value = letters.iter().position(|letter| {
         let mut flags = command.get_arguments();

@@ -1,4 +1,4 @@
-//! A cluster that answers from a script and remembers what it was asked.
+//! A fake cluster that returns canned responses and records its calls.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -31,15 +31,15 @@ pub const NOW: Timestamp = Timestamp(1_769_860_800_000);
 #[derive(Clone, Debug, Default)]
 pub struct Fake {
     pub asked: Arc<Mutex<Vec<String>>>,
-    /// What calls answer before they begin to succeed.
+    /// Errors to return from the next calls, in order.
     pub faults: Arc<Mutex<VecDeque<ErrorKind>>>,
-    /// Whether controllers answer that the user did not name.
+    /// Whether controllers other than the configured one are reachable.
     pub others_live: bool,
-    /// What it and the others say of the cluster, if it is not the usual one.
+    /// Overrides the cluster status that all controllers report.
     pub cluster: Option<ClusterView>,
-    /// What becomes of task 14.3, from one look at it to the next.
+    /// States of task 14.3 to return from successive queries.
     pub looks: Arc<Mutex<VecDeque<TaskView>>>,
-    /// Whether the controller that answers still waits for the others, so that there is no cluster.
+    /// Whether the controller is still waiting for its peers to bootstrap the cluster.
     pub is_forming: bool,
 }
 
@@ -49,7 +49,7 @@ impl Fake {
         Fake { faults, ..Fake::default() }
     }
 
-    /// One of the others.
+    /// Returns a fake of another controller in the same cluster.
     pub fn other(&self) -> Fake {
         match self.others_live {
             true => Fake { cluster: self.cluster.clone(), ..Fake::default() },
@@ -72,7 +72,7 @@ fn before(seconds: u64) -> Timestamp {
     Timestamp(NOW.0 - seconds * 1000)
 }
 
-/// A job in each state that looks different.
+/// Returns one job for each state that is displayed differently.
 pub fn jobs() -> Vec<JobView> {
     let job = |id, name: &str, status| JobView {
         job_id: JobId(id),
@@ -157,7 +157,7 @@ pub fn jobs() -> Vec<JobView> {
     ]
 }
 
-/// The task that runs on two workers.
+/// Index of the task that runs on two workers.
 const GANG: u32 = 50;
 
 pub fn task(index: u32, status: TaskState) -> TaskView {
@@ -313,7 +313,7 @@ impl Api for Fake {
             times: Vec::from_iter(times.then_some(Printed { from: offset, at: NOW })),
         };
         let broken = Err(ApiError::new(ErrorKind::Unavailable, "the stream broke"));
-        // The first time it breaks in the middle.
+        // A stream from offset 0 fails after its first chunk.
         let chunks = match from {
             0 => vec![Ok(chunk(0, "epoch 1\n")), broken],
             from => vec![Ok(chunk(from, "epoch 2\n"))],
@@ -429,7 +429,6 @@ impl Api for Fake {
         self.answer(String::from("tokens"), tokens)
     }
 
-    /// Says all but the hash, which is another one each time.
     fn change_tokens(&self, change: TokenChange) -> Answer<()> {
         self.answer(format!("{change:?}"), ())
     }
@@ -462,7 +461,7 @@ impl Api for Fake {
         self.answer(format!("{filter:?}"), report)
     }
 
-    /// The first page; what comes later is one more thing each time, and then nothing for ever.
+    /// Returns two events, then one more, and then never responds.
     fn events(&self, filter: EventFilter, _: Consistency) -> Answer<EventPage> {
         let event = |seconds, event: &str, text: &str| EventView {
             happened_at: before(seconds),
@@ -578,7 +577,7 @@ impl Api for Fake {
     }
 }
 
-/// Files that are all sound.
+/// Fake backups and data directories, all of them valid.
 #[derive(Clone, Copy, Debug)]
 pub struct FakeFiles;
 

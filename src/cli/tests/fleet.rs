@@ -1,4 +1,4 @@
-//! Machines, the cluster, and readers that go away.
+//! Tests of the worker, cluster, policy and token commands.
 
 use super::*;
 
@@ -369,7 +369,7 @@ fn the_cluster() {
     );
 }
 
-/// stdout whose reader went away.
+/// A stdout whose reader has closed the pipe.
 struct Gone;
 
 impl Write for Gone {
@@ -507,10 +507,10 @@ fn a_majority_that_lives_is_not_left_behind_by_mistake() {
     let fake = Fake { others_live: true, ..Fake::default() };
     let refused = run_on(&fake, "cluster recover --data-dir /d --yes");
     let why =
-        "nothing was done: controller 2 at 10.0.0.2:7070 answers, and has a leader and a majority";
+        "recovery aborted: controller 2 at 10.0.0.2:7070 is running and has a leader and a quorum";
     assert!(refused.contains(why) && refused.ends_with("exit 1\n"), "{refused}");
     let done = run_on(&fake, "cluster recover --data-dir /d --yes --abandon-majority");
-    assert!(done.contains("is the only one of cluster c-1-g2"), "{done}");
+    assert!(done.contains("the only member of cluster c-1-g2"), "{done}");
 }
 
 #[test]
@@ -528,12 +528,12 @@ fn the_survivor_that_knows_most_is_the_one_to_recover_from() {
         let fake = Fake { others_live: true, cluster: Some(survivor), ..Fake::default() };
         let said = run_on(&fake, "cluster recover --data-dir /d --yes");
         let why = format!(
-            "nothing was done: controller 3 answers, and its log goes further, to entry {index} of term {term}"
+            "recovery aborted: controller 3 has a newer log, up to entry {index} of term {term}"
         );
         assert_eq!(said.contains(&why), is_further, "{said}");
-        assert_eq!(said.contains("is the only one of cluster c-1-g2"), !is_further, "{said}");
+        assert_eq!(said.contains("the only member of cluster c-1-g2"), !is_further, "{said}");
         let done = run_on(&fake, "cluster recover --data-dir /d --yes --abandon-majority");
-        assert!(done.contains("is the only one of cluster c-1-g2"), "{done}");
+        assert!(done.contains("the only member of cluster c-1-g2"), "{done}");
     }
 }
 
@@ -546,9 +546,9 @@ fn a_controller_that_was_left_behind_is_not_said_to_take_part_again() {
     };
     let fake = Fake { others_live: true, cluster: Some(recovered), ..Fake::default() };
     let refused = run_on(&fake, "cluster recover --data-dir /d --yes");
-    let why = "was recovered already, without controller 1, which can not take part any more";
+    let why = "was already recovered without controller 1, so this controller cannot rejoin";
     assert!(refused.contains(why) && refused.ends_with("exit 1\n"), "{refused}");
-    assert!(!refused.contains("as ever"), "{refused}");
+    assert!(!refused.contains("will rejoin"), "{refused}");
 }
 
 #[test]
@@ -627,7 +627,7 @@ fn tokens() {
     );
 }
 
-/// It is printed once, alone on stdout, and only its hash leaves this machine.
+/// A new token is printed once, alone on stdout, and only its hash is sent to the cluster.
 #[test]
 fn a_new_token() {
     let fake = Fake::default();
@@ -635,7 +635,7 @@ fn a_new_token() {
     let token = text.lines().next().unwrap();
     let name = token.strip_prefix("drigs_").unwrap().rsplit_once('_').unwrap().0;
     assert!(name.starts_with("AnnB-"), "{text}");
-    let note = format!("! created {name}, good for 30d; it is shown only now:");
+    let note = format!("! created {name}, valid for 30d; it will not be shown again:");
     assert_eq!(text.lines().skip(1).collect::<Vec<_>>(), [note]);
     let asked = fake.asked.lock().unwrap().join("\n");
     assert!(!asked.contains(token) && asked.contains("Create"), "{asked}");

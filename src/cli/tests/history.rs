@@ -1,4 +1,4 @@
-//! What ran, and what other policies would have made of it.
+//! Tests of `drigs usage` and `drigs events`.
 
 use expect_test::expect;
 

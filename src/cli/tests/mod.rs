@@ -1,4 +1,4 @@
-//! Commands as a person runs them, against a cluster that answers from a script.
+//! Runs command lines against a fake cluster and checks their output.
 
 mod fake;
 mod fleet;
@@ -18,7 +18,7 @@ use super::{Arguments, Session, carry_out, screen::Screen};
 use crate::model::{TaskState, UserName};
 use crate::rpc::api::{ClusterView, Consistency, EndingView, ErrorKind, TaskView};
 
-/// What stdout, stderr and the exit code are, in this order.
+/// Runs a command line. Returns its stdout, its stderr (prefixed with `!`) and its exit code if it failed.
 fn run_on(fake: &Fake, line: &str) -> String {
     let words = shlex::split(&format!("drigs {line}")).unwrap();
     let arguments = match Arguments::try_parse_from(words) {
@@ -60,7 +60,7 @@ fn shows(line: &str, expected: Expect) {
     expected.assert_eq(&run_on(&Fake::default(), line));
 }
 
-/// Also what the cluster was asked.
+/// Checks a command's output and the API calls that it makes (prefixed with `?`).
 fn asks(line: &str, expected: Expect) {
     let fake = Fake::default();
     let mut text = run_on(&fake, line);
@@ -641,7 +641,7 @@ fn output_of_jobs() {
         ..task(3, TaskState::Queued)
     };
     let over = TaskView { attempt: 3, ..task(3, TaskState::Completed) };
-    // Each stream breaks once, and then its task is looked at as well.
+    // Each stream fails once, which causes an extra query of the task.
     let looks = [running(2), running(2), running(2), waiting, running(3), running(3), over];
     let fake = Fake { looks: Arc::new(Mutex::new(looks.into())), ..Fake::default() };
     expect![[r#"

@@ -1,4 +1,4 @@
-//! `drigs top`, by its screen.
+//! Screen snapshot tests of `drigs top`.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::cli::{
 use crate::model::UserName;
 use crate::rpc::api::{Consistency, ErrorKind};
 
-/// What is on a terminal of 100 columns after these keys, and what the cluster was asked to do.
+/// Returns the contents of a 100-column terminal after pressing `keys`, followed by the job actions requested.
 fn screen_after(fake: &Fake, keys: &str) -> String {
     screen_of_height(fake, keys, 16)
 }
@@ -46,7 +46,7 @@ fn screen_of_height(fake: &Fake, keys: &str, height: u16) -> String {
             '↓' => KeyCode::Down,
             '⎋' => KeyCode::Esc,
             '✂' => {
-                // The next two things that are asked are not answered.
+                // Fail the next two API calls.
                 fake.faults.lock().unwrap().extend([ErrorKind::Unavailable; 2]);
                 return Ok(Event::FocusLost);
             }
@@ -261,7 +261,7 @@ fn filtered_and_sorted() {
 
 #[test]
 fn a_change_of_leaders_is_sat_out() {
-    // What was seen before stays.
+    // The last snapshot stays on the screen.
     shows(
         "✂cy",
         expect![[r#"

@@ -1,4 +1,4 @@
-//! What is on the screen, and what its keys do.
+//! UI state and key bindings of `drigs top`.
 
 use std::cmp::Reverse;
 
@@ -10,27 +10,27 @@ use crate::rpc::api::{GpuView, JobView, StatusView, WorkerView};
 #[derive(Debug, Default)]
 pub struct App {
     seen: Option<Seen>,
-    /// Why what is shown is not the latest.
+    /// Error of the last refresh. While set, the displayed snapshot is stale.
     pub trouble: Option<String>,
-    /// What came of the last thing that was asked for.
+    /// Result of the user's last action, shown in the footer.
     pub said: Option<String>,
     pub mode: Mode,
     pub focus: Focus,
     pub order: Order,
     pub filter: String,
     pub selected: Option<JobId>,
-    /// Lines of the machines that are above the first one shown.
+    /// Scroll offset of the worker pane, in rows.
     pub skipped: usize,
 }
 
-/// What the cluster said last.
+/// The cluster state as of the last successful refresh.
 #[derive(Debug, Default)]
 pub struct Seen {
     pub status: StatusView,
     pub workers: Vec<WorkerView>,
     pub gpus: Vec<GpuView>,
     pub jobs: Vec<JobView>,
-    /// There are jobs that it did not say.
+    /// Whether the job list was truncated.
     pub more: bool,
 }
 
@@ -40,9 +40,9 @@ pub enum Mode {
     List,
     /// A filter is being typed.
     Filter,
-    /// Asks whether it is meant.
+    /// Asks for confirmation before cancelling the job.
     Cancel(JobId),
-    /// One job; what is known of it comes a little later.
+    /// Shows one job's details, which are `None` while loading.
     Closer(JobId, Option<Closer>),
 }
 
@@ -53,7 +53,7 @@ pub struct Closer {
     pub output: String,
 }
 
-/// What the arrows move in.
+/// The pane that the arrow keys scroll.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Focus {
     #[default]
@@ -68,11 +68,11 @@ pub enum Order {
     State,
     User,
     Gpus,
-    /// Those first that have run for longest.
+    /// Longest-running jobs first.
     Time,
 }
 
-/// What a key asks for that takes more than another look at what is known.
+/// An action that a key press requests from the event loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wish {
     Quit,
@@ -96,7 +96,7 @@ impl App {
         self.seen.as_ref()
     }
 
-    /// At which job it is looked.
+    /// Returns the job whose details are open.
     pub fn closer_at(&self) -> Option<JobId> {
         match &self.mode {
             Mode::Closer(job, _) => Some(*job),
@@ -112,7 +112,7 @@ impl App {
         }
     }
 
-    /// Those that the filter lets through, in the order that was chosen.
+    /// Returns the jobs that match the filter, in the selected order.
     pub fn jobs(&self) -> Vec<&JobView> {
         let wanted = self.filter.to_lowercase();
         let jobs = self.seen.iter().flat_map(|seen| &seen.jobs);
@@ -145,7 +145,7 @@ impl App {
             Mode::Cancel(job) => match key.code {
                 KeyCode::Char('y' | 'Y') => Some(Wish::Cancel(job)),
                 _ => {
-                    self.said = Some(format!("job {job} goes on"));
+                    self.said = Some(format!("job {job} was not cancelled"));
                     None
                 }
             },
@@ -204,7 +204,7 @@ impl App {
         self.mode = Mode::Filter;
     }
 
-    /// The job that the next key is for: the first one unless another was chosen that is still there.
+    /// Returns the highlighted job: the selected one if it is still listed, otherwise the first.
     pub fn marked(&self) -> Option<JobId> {
         let jobs = self.jobs();
         let chosen = jobs.iter().find(|job| Some(job.job_id) == self.selected);
@@ -213,7 +213,7 @@ impl App {
 
     fn step(&mut self, by: isize) {
         match self.focus {
-            // No further than the last line: that is for whoever draws to say.
+            // The renderer clamps the offset, because only it knows the pane's height.
             Focus::Machines => self.skipped = self.skipped.saturating_add_signed(by),
             Focus::Jobs => {
                 let marked = self.marked();
@@ -227,7 +227,7 @@ impl App {
     }
 }
 
-/// Whether a text is in anything that is shown of it.
+/// Returns whether any displayed field of `job` contains the lowercase filter text.
 fn is_meant(job: &JobView, wanted: &str) -> bool {
     let reason = job.reason.map(|reason| reason.to_string()).unwrap_or_default();
     let words = [&job.name, &job.queue, &reason];

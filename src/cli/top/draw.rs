@@ -1,4 +1,4 @@
-//! From what is known to what is on the screen.
+//! Rendering of `drigs top`.
 
 use std::collections::BTreeMap;
 
@@ -18,16 +18,16 @@ use crate::cli::{
 use crate::model::{JobId, TaskState, UserName, counted};
 use crate::rpc::api::{GpuView, JobView, WorkerView};
 
-/// Cells of a bar.
+/// Width of a usage bar, in characters.
 const BAR: usize = 10;
-/// Percentage of the body that machines get when the jobs need all the rest.
+/// Percentage of the body's height that the worker pane gets when the job list fills the rest.
 const MACHINES: u16 = 40;
 
 pub fn draw(frame: &mut Frame<'_>, app: &mut App, screen: &Screen<'_>) {
     let rows = Layout::vertical([Constraint::Length(2), Constraint::Min(0), Constraint::Length(1)]);
     let [head, body, foot] = rows.areas(frame.area());
     let Some(seen) = app.seen() else {
-        let text = app.trouble.clone().unwrap_or_else(|| String::from("asking the cluster …"));
+        let text = app.trouble.clone().unwrap_or_else(|| String::from("connecting …"));
         frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), frame.area());
         return;
     };
@@ -48,13 +48,13 @@ pub fn draw(frame: &mut Frame<'_>, app: &mut App, screen: &Screen<'_>) {
     frame.render_widget(keys(app), foot);
 }
 
-/// Two lines: who leads, and how much is in use.
+/// Returns the two header lines: cluster health and resource usage.
 fn summary(seen: &Seen, trouble: Option<&str>, screen: &Screen<'_>) -> Text<'static> {
     let status = &seen.status;
     let leader = match (trouble, status.leader) {
         (Some(trouble), _) => format!("not up to date: {trouble}").red().bold(),
         (None, None) => String::from("no leader: nothing starts until one is elected").red().bold(),
-        (None, Some(leader)) => Span::from(format!("controller {leader} leads")),
+        (None, Some(leader)) => Span::from(format!("leader: controller {leader}")),
     };
     let there = (status.controllers_reachable, status.controllers);
     let controllers = format!("  {} of {}", there.0, counted(there.1, "controller"));
@@ -83,18 +83,18 @@ fn summary(seen: &Seen, trouble: Option<&str>, screen: &Screen<'_>) -> Text<'sta
     Text::from(vec![Line::from(first), Line::from(second)])
 }
 
-/// How much of the whole.
+/// Returns a usage bar that shows `part` as a fraction of `whole`.
 fn bar(part: u64, whole: u64) -> String {
     let full = (part * BAR as u64).div_ceil(whole.max(1)).min(BAR as u64) as usize;
     format!("{}{}", "█".repeat(full), "░".repeat(BAR - full))
 }
 
-/// A line for each GPU, with its worker's name before the first; a worker without one has a line as well.
+/// Returns one row per GPU, with the worker's name on its first row. A worker without GPUs gets one row.
 fn machines(seen: &Seen) -> Vec<Row<'static>> {
     let owners = seen.jobs.iter().map(|job| (job.job_id, job.user.clone())).collect();
     let mut rows = Vec::new();
     for worker in &seen.workers {
-        // Why nothing starts there is said once.
+        // Show why a worker is not ready on its first row only.
         let why = worker.reason.as_deref().and_then(|reason| reason.lines().next());
         let why = why.unwrap_or_default();
         let gpus = seen.gpus.iter().filter(|gpu| gpu.worker == worker.name).enumerate();
@@ -124,7 +124,7 @@ fn worker_cells(worker: &WorkerView) -> [Cell<'static>; 2] {
 
 fn gpu_cells(gpu: &GpuView, owners: &BTreeMap<JobId, UserName>, why: &str) -> [Cell<'static>; 5] {
     let total = gpu.total_memory_bytes;
-    // What is given out, where the driver does not say what is used.
+    // Fall back to the allocated VRAM if the driver does not report usage.
     let used = gpu.used_memory_bytes.unwrap_or(total - gpu.available_memory_bytes);
     let health = match gpu.state.as_str() {
         "HEALTHY" => Span::from("ok"),
@@ -140,7 +140,7 @@ fn gpu_cells(gpu: &GpuView, owners: &BTreeMap<JobId, UserName>, why: &str) -> [C
     };
     let held_by: Vec<String> = gpu.held_by.iter().map(owner).collect();
     let foreign = gpu.foreign_memory_bytes.filter(|bytes| bytes.0 >> 28 > 0);
-    let foreign = foreign.map(|bytes| format!("{bytes} by others than jobs"));
+    let foreign = foreign.map(|bytes| format!("{bytes} used by other processes"));
     let held_by = held_by.join(", ");
     let more = [foreign.as_deref(), gpu.reason.as_deref(), Some(why)].into_iter().flatten();
     let last = [held_by.as_str()].into_iter().chain(more).filter(|text| !text.is_empty());
@@ -230,13 +230,13 @@ fn job_row(job: &JobView, screen: &Screen<'_>) -> Row<'static> {
         Cell::from(job.user.to_string()),
         Cell::from(job.status.to_string().fg(colour)),
         Cell::from(job.gpus.to_string()),
-        // One that waits has waited for so long.
+        // For a waiting job, show the time since submission in parentheses.
         Cell::from(time.unwrap_or_else(|| format!("({waited})"))),
         Cell::from(reason_or_worker(job)),
     ])
 }
 
-/// The explanation as long as it is, and of the output what there is room for.
+/// Returns the details pane: the full explanation, then as much of the log tail as fits.
 fn closer(job: JobId, known: Option<&Closer>, area: Rect) -> Paragraph<'static> {
     let Some(known) = known else { return Paragraph::new(format!("job {job} …")) };
     let mut lines: Vec<Line<'static>> =
@@ -246,7 +246,7 @@ fn closer(job: JobId, known: Option<&Closer>, area: Rect) -> Paragraph<'static> 
     }
     lines.push(Line::from(""));
     let room = usize::from(area.height).saturating_sub(lines.len() + 1);
-    // As a terminal shows it: what a carriage return goes back over is gone.
+    // Like a terminal, drop text that a carriage return overwrites.
     let printed = known
         .output
         .lines()
@@ -275,7 +275,7 @@ fn keys(app: &App) -> Line<'static> {
             let more = app.seen().is_some_and(|seen| seen.more);
             let more = if more { "  + older" } else { "" };
             format!(
-                "↑↓ select  enter explain  c cancel  / filter  {sorted}  tab machines  q quit{more}"
+                "↑↓ select  enter explain  c cancel  / filter  {sorted}  tab workers  q quit{more}"
             )
         }
     };

@@ -12,13 +12,13 @@ use crate::model::{Array, IndexSet, JobSpec, Millis, Timestamp, counted};
 use crate::replay::{Job, Machine, Model};
 use crate::rpc::api::{Api, Consistency, JobDetail, JobFilter, JobView, TaskFilter, TaskView};
 
-/// Jobs of one page, and how many are asked for at one time.
+/// Page size for listing jobs and tasks.
 const PAGE: u32 = 1000;
 const AT_ONCE: usize = 16;
-/// Of an array so many run times are written. Where it has more tasks, these stand for them in turn.
+/// Maximum number of run times exported per array. The simulator cycles through them for larger arrays.
 const MOST_TASKS: usize = 1000;
 
-/// To `target`; `-` is stdout.
+/// Writes the trace to `target`, or to stdout for `-`.
 pub async fn run(
     target: &Path,
     since: Timestamp,
@@ -31,7 +31,7 @@ pub async fn run(
     loop {
         let filter = JobFilter { finished: true, limit: PAGE, before, ..JobFilter::default() };
         let page = session.api.jobs(filter, session.consistency).await?;
-        // Ids grow with the time of submission.
+        // Job IDs increase with submission time, so all later pages are older.
         let is_over = page.next.is_none() || page.jobs.iter().any(|job| job.submitted_at < since);
         let ran = page
             .jobs
@@ -45,7 +45,7 @@ pub async fn run(
             break;
         }
     }
-    // The newest came first.
+    // Jobs were listed newest first; the trace is chronological.
     let lines = machines.iter().map(Machine::line).chain(jobs.iter().rev().map(Job::line));
     let text: String = lines.map(|line| line + "\n").collect();
     if target.as_os_str() == "-" {
@@ -56,7 +56,7 @@ pub async fn run(
     fs::write(target, text).map_err(cannot)?;
     let (machines, jobs) = (counted(machines.len(), "machine"), counted(jobs.len(), "job"));
     session.screen.note(format!(
-        "wrote {machines} and {jobs} of the past; `drigs simulate {file}` tries other policies on them"
+        "wrote {machines} and {jobs}; compare policies with `drigs simulate {file}`"
     ));
     Ok(())
 }
@@ -102,7 +102,7 @@ async fn job(
     }
     let JobSpec { name, queue, priority, request, layout, time_limit, labels, preemptible, .. } =
         detail.spec;
-    // Of an array those that never ran are left out.
+    // Omit array tasks that never ran.
     let array = detail.spec.array.map(|array| {
         let counts = &view.tasks;
         let over = counts.completed + counts.failed + counts.running + counts.recovering;
@@ -110,7 +110,7 @@ async fn job(
         let last = u32::try_from(ran.saturating_sub(1)).unwrap_or(u32::MAX);
         Box::new(Array { indices: IndexSet::from_range(0, last), ..*array })
     });
-    // What else it says (the program, its environment) is not for a trace that may be passed on.
+    // Omit the command and the environment, because traces may be shared.
     let spec = JobSpec {
         name,
         queue,
@@ -127,7 +127,7 @@ async fn job(
     Ok(Job { submitted_at, user, run_times, spec, divides: false })
 }
 
-/// The first tasks of an array.
+/// Returns the first [`MAX_TASKS`] tasks of an array.
 async fn tasks(
     api: &impl Api,
     consistency: Consistency,
