@@ -1,4 +1,4 @@
-//! What every handler is given: who asks, of which job, and what stands behind the `?`.
+//! Request extractors: the authenticated caller, the job in the path, and the query parameters.
 
 use std::{fmt, net::IpAddr, str::FromStr, sync::Arc};
 
@@ -18,18 +18,18 @@ use crate::rpc::{
     peer::Peer,
 };
 
-/// What the caller may ask, by the token that came along.
+/// The API, restricted to the permissions of the request's token.
 pub struct Caller(pub Arc<dyn Api>);
 
 /// The job or task in the path.
 #[derive(Clone, Copy, Debug)]
 pub struct Target(pub TargetRef);
 
-/// The query; whatever is wrong with it is said as a problem.
+/// Query parameters. Parse errors become a [`Problem`] response.
 #[derive(Clone, Copy, Debug)]
 pub struct Asked<T>(pub T);
 
-/// Where the original DRIGS has its key, beside `Authorization: Bearer`.
+/// The token header of DRIGS 0.1, accepted as an alternative to `Authorization: Bearer`.
 pub const KEY_HEADER: &str = "X-API-Key";
 
 impl FromRequestParts<Site> for Caller {
@@ -39,12 +39,12 @@ impl FromRequestParts<Site> for Caller {
         let peer = peer(parts);
         let credential = credential(&parts.headers);
         if credential.is_none() && peer.cross_origin {
-            let detail = "a page of another site asks, and shows no token: say `localhost` or an address of this machine, or a token";
+            let detail = "cross-origin requests need a token; send one, or connect to `localhost` or this machine's IP address";
             return Err(Problem::new(ErrorKind::Denied, detail));
         }
         let admitting = site.entrance.admit_peer(credential, peer);
         admitting.await.map(Caller).map_err(|error| match error.kind {
-            // HTTP tells "who are you?" from "you may not".
+            // Failed authentication is 401; 403 is for missing permissions.
             ErrorKind::Denied => Problem::unauthorized(auth::over_http(&error.message)),
             _ => Problem::from(error),
         })
@@ -70,20 +70,21 @@ fn credential(headers: &HeaderMap) -> Option<&str> {
     bearer.or_else(|| said(KEY_HEADER)).filter(|credential| !credential.is_empty())
 }
 
-/// Whether a browser may be asking for a page that did not come from here. Where no token is needed, every page that somebody on
-/// this machine looks at could submit jobs otherwise. After DNS rebinding a page can set any token header, so only a valid token counts.
+/// Returns whether a browser may be sending the request for another site's page (CSRF). Without this check, any page opened on
+/// this machine could submit jobs to a controller that needs no token. After DNS rebinding a page can set any token header, so
+/// only a valid token counts.
 fn is_other_sites(headers: &HeaderMap, from: Option<IpAddr>) -> bool {
     let said = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = said(header::HOST.as_str()).unwrap_or_default();
     let site = said("sec-fetch-site").unwrap_or("none");
     let origin = said(header::ORIGIN.as_str());
     let origin = origin.map(|origin| origin.split_once("://").map_or("", |(_, host)| host));
-    // Somebody else's name may lead to this machine, and then both are equal.
+    // With DNS rebinding, an attacker's domain resolves to this machine, and `Origin` equals `Host`.
     let is_borrowed = || from.is_some_and(|address| address.is_loopback()) && is_public(host);
     !matches!(site, "same-origin" | "none") || origin.is_some_and(|it| it != host) || is_borrowed()
 }
 
-/// Whether anybody may own the name in `host`, which is one with a port or without.
+/// Returns whether `host`, with or without a port, is a domain name that a third party could own.
 fn is_public(host: &str) -> bool {
     let name = host.rsplit_once(':').map_or(host, |(name, _port)| name);
     let is_address = host.starts_with('[') || name.parse::<IpAddr>().is_ok();
@@ -111,19 +112,19 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Asked<T> {
     }
 }
 
-/// JSON knows one kind of number: `3.0` is 3.
+/// Deserializes a non-negative integer. Accepts `3.0`, because JSON has only one number type.
 pub fn whole<'de, D: Deserializer<'de>, N: TryFrom<u64>>(from: D) -> Result<N, D::Error> {
     let number = serde_json::Number::deserialize(from)?.as_f64().unwrap_or(f64::NAN);
     let whole = (number.fract() == 0.0 && (0.0..=9e15).contains(&number)).then_some(number as u64);
     let fitting = whole.and_then(|whole| N::try_from(whole).ok());
-    fitting.ok_or_else(|| D::Error::custom(format!("{number} is out of range, or not whole")))
+    fitting.ok_or_else(|| D::Error::custom(format!("{number} is not an integer in range")))
 }
 
-/// As [`whole`] reads it.
+/// A `u32` that also deserializes from a JSON number such as `3.0`.
 #[derive(Clone, Copy, Debug, Deserialize)]
 pub struct Whole(#[serde(deserialize_with = "whole")] pub u32);
 
-/// For what may be left out, which is not the same as to say `null`.
+/// Deserializes an optional field so that an explicit `null` differs from an omitted field.
 pub fn said<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<Option<T>, D::Error> {
@@ -145,7 +146,7 @@ mod tests {
     #[track_caller]
     fn check(expected: bool, said: &[(&'static str, &'static str)]) {
         let headers = said.iter().map(|(name, value)| {
-            (HeaderName::from_static(name), value.parse().expect("it may stand in a header"))
+            (HeaderName::from_static(name), value.parse().expect("valid header value"))
         });
         let here = Some(IpAddr::from([127, 0, 0, 1]));
         assert_eq!(is_other_sites(&headers.collect(), here), expected, "{said:?}");
@@ -169,7 +170,7 @@ mod tests {
         check(true, &[own, ("origin", "http://127.0.0.1:9000")]);
         check(true, &[own, ("origin", "null")]);
         check(true, &[own, ("sec-fetch-site", "cross-site")]);
-        // By a name of theirs that leads here.
+        // DNS rebinding: the attacker's domain resolves to loopback.
         check(true, &[("host", "evil.example:8000"), ("origin", "http://evil.example:8000")]);
         check(true, &[("host", "evil.example")]);
     }

@@ -1,4 +1,4 @@
-//! Queues, rules, and the cluster as a whole.
+//! Routes for queues, the scheduling policy and cluster status.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,10 +27,10 @@ use crate::rpc::{
     json,
 };
 
-/// Of active jobs so many are shown with the cluster, as the original does.
+/// Maximum number of jobs in `active_jobs` of `/v1/cluster`, a field from DRIGS 0.1.
 const MOST_ACTIVE: u32 = 1000;
 
-/// A queue as it is.
+/// The settings of a queue.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(super) struct Queue {
     priority: u32,
@@ -42,31 +42,31 @@ pub(super) struct Queue {
     users: BTreeSet<UserName>,
 }
 
-/// What to change of a queue. The rest stays as it is, and is the default of a new one.
+/// Queue settings to change. Omitted fields keep their values, or get defaults in a new queue.
 #[derive(Clone, Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct QueueChange {
-    /// Queues of higher priority are served first.
+    /// Queue priority; higher runs first.
     #[serde(default, deserialize_with = "said")]
     #[schema(minimum = 0, maximum = 1_000_000, value_type = u32)]
     priority: Option<Whole>,
-    /// Its share beside other queues under a fair order.
+    /// Fair-share weight relative to other queues.
     #[serde(default, deserialize_with = "said")]
     #[schema(minimum = 1, maximum = 1_000_000, value_type = u32)]
     weight: Option<Whole>,
-    /// How many GPUs its running tasks may hold together; `null` for no limit.
+    /// Maximum GPUs allocated to the queue at once; `null` for no limit.
     #[serde(default, deserialize_with = "said")]
     #[schema(minimum = 0, maximum = 1_000_000, value_type = Option<u32>)]
     max_gpus: Option<Option<Whole>>,
-    /// So many GPUs it gets back from whoever borrowed them.
+    /// GPUs guaranteed to the queue; other queues may borrow them while they are idle.
     #[serde(default, deserialize_with = "said")]
     #[schema(minimum = 0, maximum = 1_000_000, value_type = u32)]
     guaranteed_gpus: Option<Whole>,
-    /// A closed queue takes no new jobs.
+    /// Whether the queue accepts new jobs.
     #[serde(default, deserialize_with = "said")]
     #[schema(value_type = bool)]
     open: Option<bool>,
-    /// Whose jobs it takes; everybody's where none is named.
+    /// Users allowed to submit; an empty list allows everyone.
     #[serde(default, deserialize_with = "said")]
     #[schema(schema_with = names)]
     users: Option<BTreeSet<UserName>>,
@@ -98,16 +98,16 @@ fn names() -> Array {
     Array::builder().items(name).max_items(Some(1000)).build()
 }
 
-/// All queues with their limits.
+/// List queues and their limits.
 #[utoipa::path(get, path = "/v1/queues", tag = "cluster", responses((status = 200, body = [Object]), Problem))]
 pub(super) async fn queues(Caller(api): Caller, headers: HeaderMap) -> Result<Response, Problem> {
     let queues = api.queues(Consistency::Linearizable).await?;
     Ok(polled(&headers, &json::shown(&queues)))
 }
 
-/// Makes a queue, or changes what is said of one.
+/// Create or update a queue.
 #[utoipa::path(put, path = "/v1/queues/{name}", tag = "cluster",
-    params(("name" = String, Path, description = "The queue's")), request_body = QueueChange,
+    params(("name" = String, Path, description = "Queue name")), request_body = QueueChange,
     responses((status = 200, body = Queue), Problem))]
 pub(super) async fn put_queue(
     Caller(api): Caller,
@@ -122,21 +122,21 @@ pub(super) async fn put_queue(
     Ok(Json(Queue::from(queue)))
 }
 
-/// The policy, users' quotas and reservations.
+/// Get the scheduling policy, user quotas and reservations.
 #[utoipa::path(get, path = "/v1/policy", tag = "cluster", responses((status = 200, body = Object), Problem))]
 pub(super) async fn policy(Caller(api): Caller) -> Result<Json<Value>, Problem> {
     let rules = api.rules(Consistency::Linearizable).await?;
     Ok(Json(json::shown(&rules)))
 }
 
-/// The cluster at a glance.
+/// Get a cluster summary.
 #[utoipa::path(get, path = "/v1/status", tag = "cluster", responses((status = 200, body = Object), Problem))]
 pub(super) async fn status(Caller(api): Caller, headers: HeaderMap) -> Result<Response, Problem> {
     let status = api.status(Consistency::Linearizable).await?;
     Ok(polled(&headers, &json::shown(&status)))
 }
 
-/// The controllers, with the workers and the active jobs as DRIGS 0.1 had them.
+/// Get the controllers, plus workers and active jobs in the format of DRIGS 0.1.
 #[utoipa::path(get, path = "/v1/cluster", tag = "cluster", responses((status = 200, body = Object), Problem))]
 pub(super) async fn show(Caller(api): Caller) -> Result<Json<Value>, Problem> {
     let mut cluster = json::shown(&api.cluster().await?);

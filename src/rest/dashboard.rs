@@ -1,4 +1,4 @@
-//! The page at `/`: files that browsers read as they are, see `docs/decisions/0029-dashboard.md`.
+//! Serves the dashboard's embedded static files. See `docs/decisions/0029-dashboard.md`.
 
 use axum::{
     Router,
@@ -22,11 +22,11 @@ const FILES: &[File] = files! {
     "gpus.js" "job.js" "jobs.js" "live.js" "memory.js" "output.js" "overview.js" "parts.js" "queues.js" "workers.js" "yaml.js"
 };
 
-/// Each file at its own path, and the page itself at `/`. None of them needs a token: they say nothing of the cluster.
+/// Serves `index.html` at `/` and other files by name. They contain no cluster data, so they need no token.
 pub fn router() -> Router {
     FILES.iter().fold(Router::new(), |router, &File { name, text }| {
         let path = if name == "index.html" { "" } else { name };
-        // After an upgrade all of them are new at once.
+        // `no-cache` keeps browsers from mixing old and new files after an upgrade.
         let headers = [(CONTENT_TYPE, kind_of(name)), (CACHE_CONTROL, "no-cache")];
         router.route(&format!("/{path}"), get(async move || (headers, text)))
     })

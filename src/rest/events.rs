@@ -1,4 +1,4 @@
-//! `GET /v1/events`: what happened, as a list or as server-sent events.
+//! `GET /v1/events`: cluster events, as a list or as server-sent events.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -31,57 +31,57 @@ use crate::rpc::{
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct EventsQuery {
-    /// So long ago (`1h`), a day in UTC (`2026-01-31`), or a time.
+    /// Start time: a duration ago (`1h`), a UTC date (`2026-01-31`) or a timestamp.
     #[param(pattern = "^[0-9]{1,3}[mhd]$", example = "1h")]
     since: Option<String>,
-    /// Only about this job.
+    /// Filter by job ID.
     #[param(value_type = Option<u64>, maximum = 4_294_967_295_u64)]
     job: Option<u32>,
-    /// Only about this worker, by name.
+    /// Filter by worker name.
     worker: Option<String>,
-    /// Only about the jobs of this user, or what this user asked for.
+    /// Return only events about this user's jobs and requests.
     user: Option<String>,
-    /// Whether it is told what became of jobs.
+    /// Include job events.
     #[param(default = true)]
     jobs: Option<bool>,
-    /// At most so many, the latest.
+    /// Maximum number of events; the most recent are returned.
     #[param(minimum = 1, maximum = 10_000, default = 100)]
     limit: Option<u32>,
-    /// Only what came after: the `X-Next-Cursor` of the page before.
+    /// Return events after this cursor, taken from the previous response's `X-Next-Cursor` header.
     #[param(pattern = "^[0-9]{1,18}\\.[0-9]{1,9}(/[0-9]{1,18}:[0-9]{1,18})*$")]
     cursor: Option<String>,
 }
 
-/// One thing that happened.
+/// A cluster event.
 #[derive(Debug, ToSchema)]
-#[expect(dead_code, reason = "it describes what `EventView` looks like")]
+#[expect(dead_code, reason = "only the OpenAPI schema of `EventView`")]
 pub(super) struct Happening {
     #[schema(format = DateTime)]
     happened_at: String,
-    /// In a word: SUBMITTED, STARTED, ENDED, COMPLETED, WORKER_SILENT, GPU_QUARANTINED, LEADER, …
+    /// Event type: SUBMITTED, STARTED, ENDED, COMPLETED, WORKER_SILENT (worker unreachable), GPU_QUARANTINED, LEADER, …
     event: String,
     job_id: Option<u64>,
     workers: Vec<String>,
-    /// Whose job it was.
+    /// Owner of the job.
     user: Option<String>,
-    /// Who asked for it, where that is known.
+    /// User who requested the change, if known.
     by: Option<String>,
-    /// In a line.
+    /// One-line description of the event.
     text: String,
 }
 
 const MOST: u32 = 10_000;
-/// How long a stream waits for news before it asks again.
+/// Timeout of one long poll for new events.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Where much happens, it is told together.
+/// Pause between polls, so that bursts of events arrive in batches.
 const PACE: Duration = Duration::from_millis(100);
 const WITHOUT_ANSWER: Duration = Duration::from_secs(1);
 
-/// What happened, the latest last: jobs, workers, GPUs, controllers, and who asked for what.
+/// List or stream job, worker, GPU, controller and audit events, oldest first.
 #[utoipa::path(get, path = "/v1/events", tag = "cluster", params(EventsQuery),
     responses((status = 200, content(([Happening] = "application/json"), (String = "text/event-stream")),
-        headers(("X-Next-Cursor" = String, description = "The `cursor` for what comes later")),
-        description = "A list; with `Accept: text/event-stream`, an event for each, and it goes on"), Problem))]
+        headers(("X-Next-Cursor" = String, description = "The `cursor` for later events")),
+        description = "A list of events, or a continuous stream with `Accept: text/event-stream`"), Problem))]
 pub(super) async fn events(
     State(site): State<Site>,
     Caller(api): Caller,
@@ -93,7 +93,7 @@ pub(super) async fn events(
         let detail = format!("`limit={limit}` is out of range: 1 to {MOST}");
         return Err(Problem::new(ErrorKind::Invalid, detail));
     }
-    // A browser that lost its connection says so.
+    // A reconnecting browser sends its position in `Last-Event-ID`.
     let last = headers.get("last-event-id").and_then(|id| id.to_str().ok());
     let after = last.or(query.cursor.as_deref()).map(cursor).transpose()?;
     let filter = EventFilter {
@@ -127,13 +127,12 @@ const NEXT: axum::http::HeaderName = axum::http::HeaderName::from_static("x-next
 fn cursor(text: &str) -> Result<EventCursor, Problem> {
     text.parse().map_err(|_| {
         let detail =
-            format!("`cursor={text}` is none: take the `X-Next-Cursor` of the page before");
+            format!("invalid `cursor={text}`; use the previous response's `X-Next-Cursor`");
         Problem::new(ErrorKind::Invalid, detail)
     })
 }
 
-/// The first page, and then what comes, through any change of leaders. It ends with `broken` once whoever listens may not do so any
-/// more.
+/// Streams the first page and all later events, across leader changes. Ends with a `broken` event if the caller loses access.
 fn follow(
     api: Arc<dyn Api>,
     filter: EventFilter,
@@ -157,12 +156,11 @@ fn follow(
     pages.flat_map(|events| stream::iter(events.into_iter().map(Ok)))
 }
 
-/// # Errors
-/// Whoever asks is not let in any more.
+/// Polls for the next page of events. Fails only if the caller has lost access.
 async fn more(api: &Arc<dyn Api>, filter: &EventFilter) -> Result<EventPage, ApiError> {
     sleep(PACE).await;
     loop {
-        api.allows(Role::Viewer, "hear of events")?;
+        api.allows(Role::Viewer, "read events")?;
         match api.events(filter.clone(), Consistency::Linearizable).await {
             Ok(page) => return Ok(page),
             Err(_) => sleep(WITHOUT_ANSWER).await,
@@ -175,7 +173,7 @@ fn told(page: EventPage) -> Vec<Event> {
     let next = page.next.to_string();
     let event = |(place, event): (usize, EventView)| {
         let told = Event::default().event("event").data(json::shown(&event).to_string());
-        // Only with the last one all of the page is told.
+        // The cursor covers the whole page, so only the last event carries it.
         if place == last { told.id(&next) } else { told }
     };
     (1..).zip(page.events).map(event).collect()

@@ -1,4 +1,4 @@
-//! Workers and their GPUs.
+//! Routes for workers and GPUs.
 
 use axum::{
     Json,
@@ -18,7 +18,7 @@ use super::{
 use crate::model::Timestamp;
 use crate::rpc::api::{Consistency, WorkerAction};
 
-/// All workers with their GPUs.
+/// List workers with their GPUs.
 #[utoipa::path(get, path = "/v1/workers", tag = "workers",
     responses((status = 200, body = [Worker]), Problem))]
 pub(super) async fn workers(
@@ -34,7 +34,7 @@ pub(super) async fn workers(
     Ok(polled(&headers, &workers.collect::<Vec<_>>()))
 }
 
-/// All GPUs: who holds them, and how they are.
+/// List GPUs with their allocations and health.
 #[utoipa::path(get, path = "/v1/gpus", tag = "workers",
     responses((status = 200, body = [Device]), Problem))]
 pub(super) async fn gpus(Caller(api): Caller, headers: HeaderMap) -> Result<Response, Problem> {
@@ -45,7 +45,7 @@ pub(super) async fn gpus(Caller(api): Caller, headers: HeaderMap) -> Result<Resp
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct DrainQuery {
-    /// Why, for everybody to see.
+    /// Reason for draining, shown to all users.
     reason: Option<String>,
 }
 
@@ -55,9 +55,9 @@ pub(super) struct Told {
     message: String,
 }
 
-/// Gives it no new tasks; what runs there may end.
+/// Drain a worker: stop scheduling tasks on it. Running tasks continue.
 #[utoipa::path(post, path = "/v1/workers/{worker}/drain", tag = "workers",
-    params(("worker" = String, Path, description = "Its name or id"), DrainQuery),
+    params(("worker" = String, Path, description = "Worker name or ID"), DrainQuery),
     responses((status = 200, body = Told), Problem))]
 pub(super) async fn drain(
     caller: Caller,
@@ -65,29 +65,29 @@ pub(super) async fn drain(
     Asked(query): Asked<DrainQuery>,
 ) -> Result<Json<Told>, Problem> {
     let reason = query.reason.unwrap_or_else(|| String::from("drained over HTTP"));
-    act(caller, worker, WorkerAction::Drain { reason }, "takes no new tasks").await
+    act(caller, worker, WorkerAction::Drain { reason }, "is draining").await
 }
 
-/// Gives it tasks again.
+/// Resume scheduling tasks on a drained worker.
 #[utoipa::path(post, path = "/v1/workers/{worker}/resume", tag = "workers",
-    params(("worker" = String, Path, description = "Its name or id")),
+    params(("worker" = String, Path, description = "Worker name or ID")),
     responses((status = 200, body = Told), Problem))]
 pub(super) async fn resume(
     caller: Caller,
     Path(worker): Path<String>,
 ) -> Result<Json<Told>, Problem> {
-    act(caller, worker, WorkerAction::Resume, "takes tasks again").await
+    act(caller, worker, WorkerAction::Resume, "was resumed").await
 }
 
-/// Says that the machine is gone for good: what ran there is given up at once.
+/// Remove a worker that is permanently gone, and reschedule its tasks immediately.
 #[utoipa::path(post, path = "/v1/workers/{worker}/forget", tag = "workers",
-    params(("worker" = String, Path, description = "Its name or id")),
+    params(("worker" = String, Path, description = "Worker name or ID")),
     responses((status = 200, body = Told), Problem))]
 pub(super) async fn forget(
     caller: Caller,
     Path(worker): Path<String>,
 ) -> Result<Json<Told>, Problem> {
-    act(caller, worker, WorkerAction::Forget, "is forgotten").await
+    act(caller, worker, WorkerAction::Forget, "was removed").await
 }
 
 async fn act(

@@ -1,5 +1,5 @@
-//! Agents of the original DRIGS. They register and send heartbeats over HTTP, but can run nothing that anybody may rely on:
-//! they are shown, with the reason why they get no jobs, and that is all.
+//! Legacy agents of DRIGS 0.1, which register and send heartbeats over HTTP. They cannot run jobs reliably, so they are only
+//! listed, with the reason why they get no jobs.
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +23,7 @@ use super::{
 use crate::model::{Role, Timestamp};
 use crate::rpc::api::ErrorKind;
 
-/// Those that this controller has heard of lately.
+/// The legacy agents that recently contacted this controller.
 #[derive(Clone, Debug, Default)]
 pub struct Guests(Arc<Mutex<BTreeMap<String, Guest>>>);
 
@@ -34,7 +34,7 @@ struct Guest {
     heard: Instant,
 }
 
-/// What the original's agent says of its machine. Its devices are not looked at: nothing is placed on them.
+/// Machine details sent by a DRIGS 0.1 agent. Its devices are ignored, because it gets no jobs.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 pub(super) struct Registration {
     #[schema(min_length = 1, max_length = 100, pattern = "^[ -~]+$")]
@@ -59,13 +59,13 @@ pub(super) struct Noted {
     worker_id: String,
 }
 
-/// One that is silent for so long has gone.
+/// A legacy agent is dropped after this long without a heartbeat.
 const PATIENCE: Duration = Duration::from_secs(60);
 const MOST: usize = 256;
 const LONGEST_NAME: usize = 100;
-const WHAT: &str = "have agents shown";
+const WHAT: &str = "register legacy agents";
 const REASON: &str =
-    "an agent of DRIGS 0.1 over HTTP gets no jobs: start `drigs-worker --join` on this machine";
+    "DRIGS 0.1 agents cannot run jobs; start `drigs-worker --join` on this machine";
 
 impl Guests {
     fn present(&self) -> MutexGuard<'_, BTreeMap<String, Guest>> {
@@ -82,13 +82,12 @@ impl Guests {
         };
         if id.is_empty() || ![&id, &told.hostname, &told.ip_address].iter().all(is_name) {
             return wrong(format!(
-                "worker_id, hostname and ip_address: 1 to {LONGEST_NAME} ASCII characters"
+                "worker_id, hostname and ip_address must be 1 to {LONGEST_NAME} ASCII characters"
             ));
         }
         let mut guests = self.present();
         if guests.len() >= MOST && !guests.contains_key(&id) {
-            let detail =
-                format!("{MOST} agents have registered over HTTP, which is all there may be");
+            let detail = format!("too many legacy agents; the limit is {MOST}");
             return Err(Problem::new(ErrorKind::Overloaded, detail));
         }
         let registered = guests.get(&id).map_or_else(now, |guest| guest.registered);
@@ -134,7 +133,7 @@ impl Guest {
     }
 }
 
-/// An agent of the original DRIGS says that it is there. It is shown, and gets no jobs.
+/// Register a DRIGS 0.1 agent. It is listed as a worker but gets no jobs.
 #[utoipa::path(post, path = "/v1/workers/register", tag = "original agents", request_body = Registration,
     responses((status = 201, body = Noted), Problem))]
 pub(super) async fn register(
@@ -147,11 +146,11 @@ pub(super) async fn register(
     Ok((StatusCode::CREATED, Json(site.guests.note(told)?)))
 }
 
-/// It is still there. One that this controller does not know is shown by its name alone.
+/// Record a heartbeat of a DRIGS 0.1 agent. An unknown agent is registered with only its ID.
 #[utoipa::path(post, path = "/v1/workers/{worker}/heartbeat", tag = "original agents",
     params(
-        ("worker" = String, Path, description = "Its `worker_id`", max_length = 100, pattern = "^[ -~]+$"),
-        ("status" = Option<String>, Query, description = "What the agent says of itself. It is not looked at"),
+        ("worker" = String, Path, description = "The agent's `worker_id`", max_length = 100, pattern = "^[ -~]+$"),
+        ("status" = Option<String>, Query, description = "The agent's own status; ignored"),
     ),
     responses((status = 200, body = Noted), Problem))]
 pub(super) async fn heartbeat(
@@ -166,9 +165,9 @@ pub(super) async fn heartbeat(
     Ok(Json(Noted { status: "acknowledged", ..noted }))
 }
 
-/// It leaves.
+/// Deregister a DRIGS 0.1 agent.
 #[utoipa::path(post, path = "/v1/workers/{worker}/deregister", tag = "original agents",
-    params(("worker" = String, Path, description = "Its `worker_id`")),
+    params(("worker" = String, Path, description = "The agent's `worker_id`")),
     responses((status = 200, body = Noted), Problem))]
 pub(super) async fn deregister(
     State(site): State<Site>,

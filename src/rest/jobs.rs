@@ -1,4 +1,4 @@
-//! Jobs: to look at them, and to act on them.
+//! Routes that query and change jobs.
 
 use std::{sync::Arc, time::Duration};
 
@@ -37,34 +37,34 @@ pub(super) struct ListQuery {
     status: Option<String>,
     user: Option<String>,
     queue: Option<String>,
-    /// Part of the name.
+    /// Return only jobs whose name contains this text.
     name: Option<String>,
-    /// Leave out jobs that are over.
+    /// Omit finished jobs.
     #[serde(default)]
     active: bool,
-    /// At most so many, the newest first.
+    /// Maximum number of jobs per page.
     #[param(minimum = 1, maximum = 10_000, default = 100)]
     limit: Option<u32>,
-    /// Where the page before ended: its `X-Next-Cursor`.
+    /// The `X-Next-Cursor` header of the previous page.
     #[param(pattern = "^[0-9]{1,18}$")]
     cursor: Option<String>,
-    /// Whether each job's `spec` and `allocation` come along; without them a long list is quick.
+    /// Include each job's `spec` and `allocation`. Long lists are faster without them.
     #[param(default = true)]
     spec: Option<bool>,
 }
 
-/// Jobs of which the details are looked up at one time.
+/// Maximum number of concurrent job detail lookups per request.
 const AT_ONCE: usize = 16;
 const PAGE: u32 = 100;
 const MOST: u32 = 10_000;
-/// The most seconds that one request waits for a job.
+/// Maximum `timeout` of a wait request, in seconds.
 const LONGEST_WAIT: u64 = 60;
 
-/// All jobs, the newest first, a page at a time.
+/// List jobs, newest first, with pagination.
 #[utoipa::path(get, path = "/v1/jobs", tag = "jobs", params(ListQuery), responses(
     (status = 200, body = [Job], headers(
         ("X-Next-Cursor" = String, description = "The next page's `cursor`, if there is one"),
-        ("Link" = String, description = "The next page, as RFC 8288 has it"),
+        ("Link" = String, description = "Link to the next page (RFC 8288)"),
     )),
     Problem,
 ))]
@@ -135,7 +135,7 @@ fn states(text: Option<&str>) -> Result<Vec<TaskState>, Problem> {
 fn cursor(text: &str) -> Result<JobId, Problem> {
     text.parse().map_err(|_| {
         let detail =
-            format!("`cursor={text}` is none: take the `X-Next-Cursor` of the page before");
+            format!("invalid `cursor={text}`; use the previous response's `X-Next-Cursor`");
         Problem::new(ErrorKind::Invalid, detail)
     })
 }
@@ -146,7 +146,7 @@ async fn with_details(api: &Arc<dyn Api>, views: Vec<JobView>) -> Result<Vec<Job
     let detailed = stream::iter(views).map(|view| async move {
         match look_up(api, view.job_id).await {
             Ok(detail) => Ok(Job::with(view, &detail, gpus)),
-            // It has just been forgotten.
+            // The job was purged from the history after it was listed.
             Err(error) if error.kind == ErrorKind::NotFound => Ok(Job::from(view)),
             Err(error) => Err(error),
         }
@@ -154,7 +154,7 @@ async fn with_details(api: &Arc<dyn Api>, views: Vec<JobView>) -> Result<Vec<Job
     detailed.buffered(AT_ONCE).try_collect().await
 }
 
-/// What a spec says never changes, so that this controller may know it without the leader.
+/// Fetches a job's details. A spec never changes, so a stale local read is tried before asking the leader.
 async fn look_up(api: &Arc<dyn Api>, id: JobId) -> Result<JobDetail, ApiError> {
     match api.job(id, Consistency::Stale).await {
         Err(error) if error.kind == ErrorKind::NotFound => {
@@ -164,7 +164,7 @@ async fn look_up(api: &Arc<dyn Api>, id: JobId) -> Result<JobDetail, ApiError> {
     }
 }
 
-/// Only needed to name what a running job holds.
+/// Fetches the cluster's GPUs if any of `jobs` has a GPU allocation that needs device names.
 async fn held_gpus(
     api: &Arc<dyn Api>,
     mut jobs: impl Iterator<Item = &JobView>,
@@ -175,8 +175,8 @@ async fn held_gpus(
     }
 }
 
-/// One job, with its first tasks.
-#[utoipa::path(get, path = "/v1/jobs/{id}", tag = "jobs", params(("id" = String, Path, description = "A job: 12")),
+/// Get a job and its first tasks.
+#[utoipa::path(get, path = "/v1/jobs/{id}", tag = "jobs", params(("id" = String, Path, description = "Job ID")),
     responses((status = 200, body = Details), Problem))]
 pub(super) async fn show(
     Caller(api): Caller,
@@ -202,21 +202,21 @@ impl Target {
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct TasksQuery {
-    /// Only in these states, by commas.
+    /// Return only tasks in these comma-separated states.
     #[param(
         pattern = "^((WAITING|PENDING|QUEUED|SCHEDULED|RUNNING|RECOVERING|COMPLETED|FAILED|CANCELLED)(,(WAITING|PENDING|QUEUED|SCHEDULED|RUNNING|RECOVERING|COMPLETED|FAILED|CANCELLED))*)?$"
     )]
     status: Option<String>,
     #[param(minimum = 1, maximum = 10_000, default = 100)]
     limit: Option<u32>,
-    /// Only tasks with a higher index.
+    /// Return only tasks with an index above this one.
     #[param(value_type = Option<u64>, maximum = 4_294_967_295_u64)]
     cursor: Option<u32>,
 }
 
-/// The tasks of a job, by index.
+/// List a job's tasks in index order.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks", tag = "jobs",
-    params(("id" = String, Path, description = "A job, or a task: 12, 12.3"), TasksQuery),
+    params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3"), TasksQuery),
     responses((status = 200, body = [Task], headers(
         ("X-Next-Cursor" = String, description = "The next page's `cursor`, if there is one"),
     )), Problem))]
@@ -245,9 +245,9 @@ pub(super) async fn tasks(
     Ok(response)
 }
 
-/// Why it waits, and what would end the wait; or how it ended.
+/// Explain why a job is waiting or how it finished.
 #[utoipa::path(get, path = "/v1/jobs/{id}/explain", tag = "jobs",
-    params(("id" = String, Path, description = "A job, or a task: 12, 12.3")),
+    params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3")),
     responses((status = 200, body = Object), Problem))]
 pub(super) async fn explain(
     Caller(api): Caller,
@@ -257,7 +257,7 @@ pub(super) async fn explain(
     Ok(Json(json::shown(&explanation)))
 }
 
-/// The same, in the shape of the original DRIGS.
+/// A job's diagnostic report in the format of DRIGS 0.1.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct Diagnosis {
     job_id: String,
@@ -272,18 +272,18 @@ pub(super) struct Diagnosis {
 
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct Finding {
-    /// QUEUE or EXECUTION.
+    /// Category of the finding: QUEUE or EXECUTION.
     category: &'static str,
-    /// INFO, WARNING or ERROR.
+    /// Severity of the finding: INFO, WARNING or ERROR.
     severity: &'static str,
     title: String,
     description: String,
     recommendation: Option<String>,
 }
 
-/// What `explain` says, as the original's diagnostic report.
+/// Explain a job in the diagnostic report format of DRIGS 0.1.
 #[utoipa::path(get, path = "/v1/jobs/{id}/diagnose", tag = "jobs",
-    params(("id" = String, Path, description = "A job, or a task: 12, 12.3")),
+    params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3")),
     responses((status = 200, body = Diagnosis), Problem))]
 pub(super) async fn diagnose(
     Caller(api): Caller,
@@ -336,14 +336,14 @@ fn finding(explanation: Explanation) -> Finding {
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct WaitQuery {
-    /// Seconds.
+    /// Maximum time to wait, in seconds.
     #[param(minimum = 1, maximum = 60, default = 30)]
     timeout: Option<u64>,
 }
 
-/// Answers as soon as the job is over, or after `timeout` with how it stands.
+/// Wait for a job to finish. After `timeout`, returns the job's current state.
 #[utoipa::path(get, path = "/v1/jobs/{id}/wait", tag = "jobs",
-    params(("id" = String, Path, description = "A job: 12"), WaitQuery),
+    params(("id" = String, Path, description = "Job ID"), WaitQuery),
     responses((status = 200, body = Job), Problem))]
 pub(super) async fn wait(
     Caller(api): Caller,
@@ -362,11 +362,11 @@ pub(super) async fn wait(
     Ok(Json(Job::from(job)))
 }
 
-/// What was done.
+/// The result of a job action.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct Done {
     job_id: String,
-    /// The job's, just afterwards; of a job that is being stopped, CANCELLED at once.
+    /// Job state after the action. A cancelled job is reported as CANCELLED even while it is still stopping.
     status: String,
     message: String,
 }
@@ -375,7 +375,7 @@ macro_rules! action {
     ($(#[$doc:meta])* $name:ident, $path:literal, $action:expr, $word:literal) => {
         $(#[$doc])*
         #[utoipa::path(post, path = $path, tag = "jobs",
-            params(("id" = String, Path, description = "A job, or a task: 12, 12.3")),
+            params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3")),
             responses((status = 200, body = Done), Problem))]
         pub(super) async fn $name(
             site: axum::extract::State<Site>,
@@ -388,17 +388,20 @@ macro_rules! action {
 }
 
 action!(
-    /// Ends it, wherever it runs.
+    /// Cancel a job or task.
     cancel, "/v1/jobs/{id}/cancel", JobAction::Cancel, "cancelled"
 );
 action!(
-    /// Keeps what waits of it from starting.
+    /// Hold a job: prevent its waiting tasks from starting.
     hold, "/v1/jobs/{id}/hold", JobAction::Hold, "held"
 );
-action!(release, "/v1/jobs/{id}/release", JobAction::Release, "released");
 action!(
-    /// Runs it again: what has ended, and what runs now after a stop.
-    requeue, "/v1/jobs/{id}/requeue", JobAction::Requeue, "queued again"
+    /// Release a held job.
+    release, "/v1/jobs/{id}/release", JobAction::Release, "released"
+);
+action!(
+    /// Requeue a job or task. Running tasks are stopped first.
+    requeue, "/v1/jobs/{id}/requeue", JobAction::Requeue, "requeued"
 );
 
 async fn act(
@@ -427,19 +430,19 @@ async fn act(
     }))
 }
 
-/// What may be changed of a job that waits.
+/// The job fields that can be updated.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Change {
-    /// Higher goes first.
+    /// Job priority; higher runs first.
     #[serde(deserialize_with = "whole")]
     #[schema(minimum = 0, maximum = 1_000_000)]
     priority: u32,
 }
 
-/// Changes a job's priority.
+/// Change a job's priority.
 #[utoipa::path(patch, path = "/v1/jobs/{id}", tag = "jobs",
-    params(("id" = String, Path, description = "A job: 12")), request_body = Change,
+    params(("id" = String, Path, description = "Job ID")), request_body = Change,
     responses((status = 200, body = Done), Problem))]
 pub(super) async fn change(
     site: axum::extract::State<Site>,

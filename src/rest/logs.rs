@@ -1,4 +1,4 @@
-//! `GET /v1/jobs/{id}/logs`: what a task printed, as text or as server-sent events.
+//! `GET /v1/jobs/{id}/logs`: a task's output, as text or as server-sent events.
 
 use std::{convert::Infallible, fmt, sync::Arc, time::Duration};
 
@@ -34,19 +34,19 @@ use crate::rpc::{
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct LogsQuery {
-    /// Which attempt; the latest one unless said.
+    /// Attempt number. Defaults to the latest.
     attempt: Option<u32>,
-    /// Which node of a job that spans several.
+    /// Node of a multi-node job.
     node: Option<u32>,
-    /// Which rank of a distributed job.
+    /// Rank of a distributed job.
     rank: Option<u32>,
-    /// Only the last so many lines.
+    /// Return only this many lines from the end.
     #[param(value_type = Option<u64>, maximum = 4_294_967_295_u64)]
     tail: Option<u32>,
-    /// Go on as it is written, until the attempt is over.
+    /// Stream the output until the attempt finishes.
     #[serde(default)]
     follow: bool,
-    /// Say before each line when it was printed, in UTC.
+    /// Prefix each line with a UTC timestamp.
     #[serde(default)]
     timestamps: bool,
     /// Merge all ranks or nodes (at most 64), with `[N] ` before each line. Has no effect together with `rank` or `node`.
@@ -58,14 +58,14 @@ pub(super) struct LogsQuery {
     progress: bool,
 }
 
-/// How often a task that waits is looked at by those who wait for its output.
+/// Interval for checking whether a followed task has started.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// The output of a task: of a job, its first one.
+/// Get a task's output. A job ID selects the job's first task.
 #[utoipa::path(get, path = "/v1/jobs/{id}/logs", tag = "jobs",
-    params(("id" = String, Path, description = "A job, or a task: 12, 12.3"), LogsQuery),
+    params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3"), LogsQuery),
     responses((status = 200, content((String = "text/plain"), (String = "text/event-stream")),
-        description = "Text; with `Accept: text/event-stream`, an event for each line, and as the last `end`, or `broken` with the reason why the rest is missing"), Problem))]
+        description = "Plain text. With `Accept: text/event-stream`: one event per line, then an `end` event, or a `broken` event with the error"), Problem))]
 pub(super) async fn read(
     State(site): State<Site>,
     Caller(api): Caller,
@@ -116,7 +116,7 @@ pub(super) async fn read(
     if wants_events(&headers) {
         return Ok(Sse::new(events(texts)).keep_alive(KeepAlive::default()).into_response());
     }
-    // Whoever compresses it asks on after its end.
+    // Fuse the stream, because the compression layer polls it again after it ends.
     let mut response = Body::from_stream(texts.fuse()).into_response();
     let plain = HeaderValue::from_static("text/plain; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, plain);
@@ -150,10 +150,8 @@ async fn open(
     Ok(stream::once(async move { once_started.await.unwrap_or_else(failed) }).flatten().boxed())
 }
 
-/// The same output, once its first part is there: what goes wrong at once can be told as such; later, the text just breaks off.
-///
-/// # Errors
-/// There is none.
+/// Waits for the stream's first chunk, so that an early error becomes an HTTP error status. Later errors can only truncate the
+/// body.
 async fn begun(mut chunks: LogStream) -> Result<LogStream, ApiError> {
     let first = chunks.next().await.transpose()?;
     Ok(stream::iter(first.map(Ok)).chain(chunks).boxed())
@@ -215,7 +213,7 @@ pub(super) fn wants_events(headers: &HeaderMap) -> bool {
     accepts.is_some_and(|types| types.contains("text/event-stream"))
 }
 
-/// An event for each line, and as the last one `end` when the attempt is over, or `broken` where the rest can't be had.
+/// Converts output to one event per line, followed by `end`, or by `broken` if reading fails.
 fn events<E: fmt::Display>(
     texts: impl Stream<Item = Result<Vec<u8>, E>>,
 ) -> impl Stream<Item = Result<Event, Infallible>> {
@@ -245,7 +243,7 @@ fn events<E: fmt::Display>(
     })
 }
 
-/// Ends a stream before its time.
+/// Returns the `broken` event, which ends a stream with an error.
 pub(super) fn broken(why: &impl fmt::Display) -> Event {
     Event::default().event("broken").data(one_line(&why.to_string()))
 }
@@ -254,7 +252,7 @@ fn line(bytes: &[u8]) -> Event {
     Event::default().data(one_line(&String::from_utf8_lossy(bytes)))
 }
 
-/// As a terminal shows it: what a carriage return goes back over is gone.
+/// Flattens text to one line. Like a terminal, drops text that a carriage return overwrites.
 fn one_line(text: &str) -> String {
     let text = text.trim_end_matches(['\n', '\r']);
     text.rsplit('\r').next().unwrap_or_default().replace('\n', " ")

@@ -1,5 +1,5 @@
-//! The HTTP interface: the routes of the original DRIGS with their shapes, and everything else that the CLI can do. Any
-//! controller answers. What is written here is described in `/openapi.json`, from the same words.
+//! The HTTP API, served by every controller. It includes the routes of DRIGS 0.1. `/openapi.json` is generated from the handlers
+//! and their doc comments.
 
 mod caller;
 mod cluster;
@@ -42,7 +42,7 @@ use crate::rpc::{
     api::{ErrorKind, StatusView},
 };
 
-/// What this controller knows by itself, to tell watchers that something changed.
+/// A controller's local Raft status. `/v1/watch` notifies clients when it changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pulse {
     pub answered_by: u64,
@@ -55,10 +55,10 @@ pub struct Pulse {
 #[derive(Clone, Copy, Debug)]
 pub struct Origin(pub IpAddr);
 
-/// The controller behind this interface: lets callers in, and says how it stands.
+/// The controller behind the HTTP API: authenticates callers and reports its Raft status.
 pub trait Entrance: Admit {
     fn pulse(&self) -> BoxFuture<'static, Pulse>;
-    /// Whom jobs belong to that are submitted without a name.
+    /// Returns the owner of jobs that are submitted without a user name.
     fn default_user(&self) -> UserName;
 }
 
@@ -70,13 +70,13 @@ pub struct Site {
     watchers: Arc<Semaphore>,
 }
 
-/// A job file, and what the JSON around it may take.
+/// Maximum request body size: a job file plus room for its JSON encoding.
 const MOST_BODY: usize = 2 * JobSpec::MAX_SIZE;
-/// Requests that are being answered at one time; the next is told to come again.
+/// Maximum number of concurrent requests. Further requests wait briefly, then get status 429.
 const MOST_REQUESTS: usize = 512;
-/// Pages and programs that stay to hear of changes, follow a log, or wait for a job.
+/// Maximum number of long-lived requests: event streams, log streams and job waits.
 const MOST_WATCHERS: usize = 1024;
-/// A request waits so long for its turn.
+/// Maximum time that a request waits for a concurrency permit.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 impl Site {
@@ -89,7 +89,8 @@ impl Site {
         }
     }
 
-    /// Where a request has its turn. To wait for a job costs little and lasts long, and must not keep others out.
+    /// Returns the concurrency limit for `path`. Job waits are cheap but long, so they must not use up the permits of other
+    /// requests.
     fn room(&self, path: &str) -> &Semaphore {
         if path.ends_with("/wait") { &self.watchers } else { &self.requests }
     }
@@ -105,7 +106,7 @@ impl fmt::Debug for Site {
 #[openapi(
     info(
         title = "DRIGS",
-        description = "A lightweight, highly available scheduler for GPU work. Any controller answers.",
+        description = "A lightweight, highly available scheduler for GPU work. Every controller serves this API.",
         license(name = "Apache-2.0", identifier = "Apache-2.0")
     ),
     security((), ("token" = []), ("key" = [])),
@@ -113,7 +114,7 @@ impl fmt::Debug for Site {
 )]
 struct Description;
 
-/// How callers say who they are.
+/// Adds the authentication schemes to the OpenAPI document.
 struct Credentials;
 
 impl utoipa::Modify for Credentials {
@@ -129,7 +130,7 @@ impl utoipa::Modify for Credentials {
     }
 }
 
-/// Every route but health and metrics, which the controller itself knows.
+/// Returns all routes except health and metrics, which the controller adds.
 pub fn router(site: Site) -> Router {
     let (router, description) = described();
     let description = Arc::new(description);
@@ -182,13 +183,13 @@ fn described() -> (Router<Site>, utoipa::openapi::OpenApi) {
     router.split_for_parts()
 }
 
-/// Bounds what is answered at one time, and says to every browser what it may do with the answer.
+/// Middleware that limits concurrent requests and adds browser security headers.
 async fn one_of_many(State(site): State<Site>, request: Request, next: Next) -> Response {
     let turn = tokio::time::timeout(PATIENCE, site.room(request.uri().path()).acquire()).await;
     let mut response = match turn {
         Ok(Ok(_turn)) => next.run(request).await,
         Ok(Err(_)) | Err(_) => {
-            Problem::new(ErrorKind::Overloaded, "too many requests at once").into_response()
+            Problem::new(ErrorKind::Overloaded, "too many concurrent requests").into_response()
         }
     };
     let headers = response.headers_mut();
@@ -204,15 +205,15 @@ async fn one_of_many(State(site): State<Site>, request: Request, next: Next) -> 
 
 async fn nothing_here(request: Request) -> Problem {
     let path = request.uri().path();
-    Problem::new(ErrorKind::NotFound, format!("there is nothing at {path}; see /openapi.json"))
+    Problem::new(ErrorKind::NotFound, format!("unknown path {path}; see /openapi.json"))
 }
 
 async fn wrong_method(request: Request) -> Response {
     let (method, path) = (request.method(), request.uri().path());
-    Problem::method(format!("{path} knows no {method}; see /openapi.json")).into_response()
+    Problem::method(format!("{path} does not support {method}; see /openapi.json")).into_response()
 }
 
-/// What a watcher is told: the cluster at a glance.
+/// Returns the payload of a `change` event: the Raft status and the cluster summary.
 fn glance(pulse: Pulse, status: &StatusView) -> serde_json::Value {
     let mut told = serde_json::json!({
         "leader": pulse.leader,

@@ -1,4 +1,4 @@
-//! Which parameters each route knows. Any other is refused: whoever misspells `dry_run` must not submit a job.
+//! Rejects unknown query parameters, so that a misspelled `dry_run` cannot submit a job.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use utoipa::openapi::{
 use super::Problem;
 use crate::rpc::api::ErrorKind;
 
-/// As the interface describes them, by route and method.
+/// The query parameters of each route and method, taken from the OpenAPI document.
 #[derive(Debug, Default)]
 pub struct Parameters(BTreeMap<(String, Method), Vec<String>>);
 
@@ -40,7 +40,7 @@ impl Parameters {
     }
 
     /// # Errors
-    /// `uri` has a parameter that `method` does not know on this route.
+    /// `uri` has a query parameter that this route and method do not accept.
     fn check(&self, route: &str, method: &Method, uri: &Uri) -> Result<(), Problem> {
         let method = if *method == Method::HEAD { &Method::GET } else { method };
         let known = self.0.get(&(route.to_owned(), method.clone()));
@@ -50,10 +50,10 @@ impl Parameters {
             return Ok(());
         };
         let known = match &known[..] {
-            [] => String::from("it has none"),
-            known => format!("it has {}", known.join(", ")),
+            [] => String::from("it takes no parameters"),
+            known => format!("valid parameters: {}", known.join(", ")),
         };
-        let detail = format!("`{strange}` is no parameter of {method} {route}: {known}");
+        let detail = format!("unknown parameter `{strange}` for {method} {route}; {known}");
         Err(Problem::new(ErrorKind::Invalid, detail))
     }
 }
@@ -68,7 +68,7 @@ fn in_query(operation: &Operation) -> Vec<String> {
     in_query.map(|it| it.name.clone()).collect()
 }
 
-/// Lets only those through that know what they ask.
+/// Middleware that rejects requests with unknown query parameters.
 pub async fn known_only(known: &Parameters, request: Request, next: Next) -> Response {
     let route = request.extensions().get::<MatchedPath>().map_or("", MatchedPath::as_str);
     match known.check(route, request.method(), request.uri()) {
@@ -94,11 +94,11 @@ mod tests {
             ("HEAD", "/v1/jobs", "limits=1"),
             ("POST", "/v1/jobs", "strict=true&dry%2Drun=true"),
             ("POST", "/v1/jobs/{id}/cancel", "force"),
-            // The original's agents say it.
+            // DRIGS 0.1 agents send `status`.
             ("POST", "/v1/workers/{worker}/heartbeat", "status=HEALTHY"),
         ] {
-            let uri = format!("/?{query}").parse().expect("it is an address");
-            let method = method.parse().expect("it is a method");
+            let uri = format!("/?{query}").parse().expect("valid URI");
+            let method = method.parse().expect("valid method");
             let checked = known.check(route, &method, &uri);
             let problem = checked.map_or_else(|it| format!("{it:?}"), |()| String::from("fine"));
             told += &format!("{method} {route}?{query}: {problem}\n");

@@ -1,4 +1,4 @@
-//! What programs and pages ask for over and over: who has the answer already is told only that.
+//! Conditional responses (`ETag`) for routes that clients poll.
 
 use axum::{
     body::Body,
@@ -7,13 +7,13 @@ use axum::{
 };
 use serde::Serialize;
 
-/// `value` as JSON with an `ETag`; only its tag where `asked` shows that the caller has it.
+/// Returns `value` as JSON with an `ETag`, or status 304 if the request's `If-None-Match` has that tag.
 pub fn polled(asked: &HeaderMap, value: &impl Serialize) -> Response {
     let text = match serde_json::to_vec(value) {
         Ok(text) => text,
         Err(_) => return StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     };
-    // Weak: the same answer may come compressed.
+    // The tag is weak, because the response may be compressed.
     let tag = format!("W/\"{}\"", &blake3::hash(&text).to_hex()[..32]);
     let known = asked.get(header::IF_NONE_MATCH).and_then(|tags| tags.to_str().ok());
     let has_it = known.is_some_and(|tags| tags.split(',').any(|it| it.trim() == tag));

@@ -1,4 +1,4 @@
-//! What went wrong, as RFC 9457 has it.
+//! Error responses in the problem details format (RFC 9457).
 
 use std::collections::BTreeMap;
 
@@ -16,10 +16,10 @@ use utoipa::{
 
 use crate::rpc::api::{ApiError, ErrorKind};
 
-/// An error: `detail` says in one line what was wrong, where, and what would be right.
+/// An error response. `detail` gives the cause and the remedy in one line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct Problem {
-    /// Always `about:blank`: the status says the kind.
+    /// Always `about:blank`; the HTTP status identifies the kind of error.
     #[serde(rename = "type")]
     #[schema(rename = "type")]
     kind: &'static str,
@@ -28,7 +28,7 @@ pub struct Problem {
     detail: String,
 }
 
-/// Whoever is told to come again does so after so many seconds.
+/// Value of the `Retry-After` header, in seconds.
 const COME_AGAIN: HeaderValue = HeaderValue::from_static("1");
 
 impl Problem {
@@ -74,7 +74,7 @@ impl From<QueryRejection> for Problem {
         let fault = text.rsplit_once("query string: ").map_or(text.as_str(), |(_, fault)| fault);
         let fault =
             fault.replace("invalid digit found in string", "is not a whole number of 0 or more");
-        Problem::new(ErrorKind::Invalid, format!("in the address after `?`: {fault}"))
+        Problem::new(ErrorKind::Invalid, format!("invalid query string: {fault}"))
     }
 }
 
@@ -98,7 +98,7 @@ impl From<BytesRejection> for Problem {
     }
 }
 
-/// Every route may answer with one of these.
+/// Lists the error responses that any route can return, for the OpenAPI document.
 impl IntoResponses for Problem {
     fn responses() -> BTreeMap<String, RefOr<Described>> {
         let described = |(status, what): (u16, &str)| {
@@ -113,21 +113,21 @@ impl IntoResponses for Problem {
 
 const PROBLEM: &str = "application/problem+json";
 const PROBLEMS: [(u16, &str); 10] = [
-    (400, "The request is wrong; the detail says where"),
-    (401, "Who asks is not known"),
-    (403, "Who asks may not do this"),
-    (404, "It does not exist"),
-    (409, "It does not fit how things stand"),
+    (400, "Invalid request; see `detail`"),
+    (401, "Missing or invalid token"),
+    (403, "Permission denied"),
+    (404, "Resource not found"),
+    (409, "The request conflicts with the resource's current state"),
     (413, "The body is too large"),
-    (415, "The body is of another kind"),
-    (422, "The body has another shape"),
-    (429, "Too much at once; ask again after `Retry-After`"),
-    (503, "No leader could be reached in time; ask again after `Retry-After`"),
+    (415, "Unsupported content type"),
+    (422, "The body does not match the schema"),
+    (429, "Too many requests; retry after `Retry-After`"),
+    (503, "No leader is reachable; retry after `Retry-After`"),
 ];
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let status = StatusCode::from_u16(self.status).expect("it was made of one");
+        let status = StatusCode::from_u16(self.status).expect("the status came from a StatusCode");
         let mut response = (status, Json(self)).into_response();
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM));

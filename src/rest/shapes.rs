@@ -1,4 +1,4 @@
-//! What is answered: the objects of the CLI's JSON, and in them the fields of the original DRIGS.
+//! Response bodies for jobs, workers and GPUs. They include the fields of DRIGS 0.1, so they differ from the CLI's JSON.
 
 use std::collections::BTreeMap;
 
@@ -13,17 +13,17 @@ use crate::rpc::{
 };
 use crate::spec;
 
-/// A job as everybody may see it.
+/// A job's status and resource request.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Job {
-    /// A number, as text.
+    /// The numeric job ID, as a string.
     pub job_id: String,
     pub name: String,
     pub user: String,
     pub queue: String,
-    /// PENDING, QUEUED, SCHEDULED, RUNNING, RECOVERING, COMPLETED, FAILED or CANCELLED.
+    /// Job state: PENDING, QUEUED, SCHEDULED, RUNNING, RECOVERING, COMPLETED, FAILED or CANCELLED.
     pub status: String,
-    /// Why it waits, in a word.
+    /// Reason code of a waiting job, such as RESOURCES or HELD.
     pub reason: Option<String>,
     pub priority: u32,
     #[schema(format = DateTime)]
@@ -33,32 +33,32 @@ pub struct Job {
     #[schema(format = DateTime)]
     pub completed_at: Option<String>,
     pub tasks: Counts,
-    /// Cores, of each node.
+    /// CPU cores per node.
     pub cpus: f64,
-    /// Bytes, of each node.
+    /// Memory per node, in bytes.
     pub memory: u64,
-    /// Of all nodes together, as in its `spec`.
+    /// Total GPUs across all nodes, as in `spec`.
     pub gpus: u32,
     pub gpus_per_node: u32,
     pub nodes: u32,
     pub is_array: bool,
-    /// The names of the workers that run it now; the first few of a large array.
+    /// Names of the workers running the job; truncated for a large array.
     pub workers: Vec<String>,
-    /// How its first failing task ended.
+    /// Outcome of the job's first failed task.
     pub ended: Option<Ended>,
-    /// Seconds.
+    /// Time limit in seconds.
     pub time_limit: Option<f64>,
-    /// What it asked for, as a job file that can be submitted again.
+    /// The job spec, as a job file that can be resubmitted.
     #[schema(value_type = Option<super::job_file::JobFile>)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub spec: Option<Value>,
-    /// What it holds, as long as it runs on one worker; of an array, what its first running task holds.
+    /// Resources allocated to the job's first running task.
     pub allocation: Option<Allocation>,
-    /// How it failed, in a sentence.
+    /// Description of the job's failure.
     pub error_message: Option<String>,
 }
 
-/// Everything about one job.
+/// A job with its dependencies and first tasks.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Details {
     #[serde(flatten)]
@@ -69,7 +69,7 @@ pub struct Details {
     pub task_list: Vec<Task>,
 }
 
-/// How many tasks are in which state.
+/// Number of tasks in each state.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
 pub struct Counts {
     pub pending: u64,
@@ -84,7 +84,7 @@ pub struct Counts {
 
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Ended {
-    /// A word: FAILURE, SIGNAL, TIMEOUT, OUT_OF_MEMORY, …
+    /// Reason code of the outcome: EXIT, SIGNAL, TIMEOUT, …
     pub reason: String,
     pub exit_code: Option<i32>,
     pub signal: Option<i32>,
@@ -93,7 +93,7 @@ pub struct Ended {
 
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Allocation {
-    /// The attempt: job, task and number.
+    /// Attempt ID, in the form `JOB.TASK.ATTEMPT`.
     pub allocation_id: String,
     pub job_id: String,
     /// The worker's name.
@@ -115,7 +115,7 @@ pub struct Task {
     pub attempt: u32,
     pub failures: u32,
     pub worker_names: Vec<String>,
-    /// By UUID.
+    /// UUIDs of the allocated GPUs.
     pub gpus: Vec<String>,
     #[schema(format = DateTime)]
     pub placed_at: Option<String>,
@@ -134,22 +134,22 @@ pub struct Worker {
     pub name: String,
     pub hostname: String,
     pub ip_address: String,
-    /// HEALTHY, DEGRADED, UNAVAILABLE or OFFLINE.
+    /// Worker health in the terms of DRIGS 0.1: HEALTHY, DEGRADED, UNAVAILABLE or OFFLINE.
     pub status: String,
-    /// READY, UNWELL, DRAINING, DRAINED or SILENT; REST_ONLY for an agent of the original DRIGS, which gets no jobs.
+    /// Worker state: READY, UNWELL (unhealthy), DRAINING, DRAINED, SILENT (unreachable), or REST_ONLY for a DRIGS 0.1 agent.
     pub state: String,
-    /// Why it is not READY.
+    /// Reason why the worker is not READY.
     pub reason: Option<String>,
     pub version: String,
     pub total_cpus: u64,
-    /// Cores.
+    /// Allocated CPU cores.
     pub cpus_used: f64,
     pub total_memory_bytes: u64,
-    /// Bytes.
+    /// Allocated memory, in bytes.
     pub memory_used: u64,
     pub gpus: u32,
     pub gpus_used: u32,
-    /// Attempts.
+    /// Number of attempts running on the worker.
     pub running: u64,
     pub labels: BTreeMap<String, String>,
     pub ephemeral: bool,
@@ -163,39 +163,39 @@ pub struct Worker {
 /// A GPU.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Device {
-    /// `gpu-0`, in the order of the worker's PCI bus.
+    /// GPU name such as `gpu-0`, numbered in the worker's PCI bus order.
     pub device_id: String,
-    /// The name of its worker.
+    /// Name of the worker that has the GPU.
     pub worker: String,
     pub uuid: String,
-    /// GPU
+    /// Device type; always `GPU`.
     pub device_type: &'static str,
     pub vendor: &'static str,
     pub model_name: String,
     pub total_memory_bytes: u64,
-    /// What a job can get: no other job has it, and nobody else uses it.
+    /// VRAM that is neither allocated to a job nor used by other processes.
     pub available_memory_bytes: u64,
-    /// As the driver says.
+    /// VRAM in use, as reported by the driver.
     pub used_memory_bytes: Option<u64>,
-    /// The part of it that no job accounts for.
+    /// VRAM used by processes that belong to no job.
     pub foreign_memory_bytes: Option<u64>,
-    /// Percent; 0 where the driver does not say.
+    /// GPU utilization in percent; 0 if the driver does not report it.
     pub utilization_pct: f64,
     pub temperature_celsius: Option<f64>,
     pub power_usage_watts: Option<f64>,
     pub compute_capability: Option<String>,
-    /// HEALTHY, QUARANTINED or OFFLINE (its worker is silent).
+    /// GPU state: HEALTHY, QUARANTINED, or OFFLINE if its worker is unreachable.
     pub state: String,
     pub reason: Option<String>,
-    /// The attempts that hold it.
+    /// IDs of the attempts that the GPU is allocated to.
     pub held_by: Vec<String>,
-    /// Whether jobs are held to their shares of it.
+    /// Whether per-job VRAM limits are enforced on this GPU.
     pub vram_guard: Option<String>,
-    /// Always empty.
+    /// Always empty; kept for DRIGS 0.1 clients.
     pub topology_tags: BTreeMap<String, String>,
 }
 
-/// The rest follows from [`JobDetail`], where somebody looked it up.
+/// Leaves `spec` and `allocation` empty, because they need a [`JobDetail`].
 impl From<JobView> for Job {
     fn from(view: JobView) -> Job {
         let ended: Option<Ended> = view.ended.map(Ended::from);
@@ -229,7 +229,7 @@ impl From<JobView> for Job {
 }
 
 impl Job {
-    /// With what only a look at the job itself tells. `view` may be newer.
+    /// Converts `view` and adds the spec and allocation from `detail`, which may be older than `view`.
     pub fn with(view: JobView, detail: &JobDetail, gpus: &[GpuView]) -> Job {
         let mut job = Job::from(view);
         job.spec = Some(spec::written(&detail.spec));
@@ -339,7 +339,7 @@ impl Worker {
             name: view.name,
             reason: view.reason,
             version: view.version,
-            // The original counts whole ones, and at least one.
+            // DRIGS 0.1 expects a whole number of cores, at least 1.
             total_cpus: (view.cpus.0 / 1000).max(1),
             cpus_used: cores(view.cpus_used.0),
             total_memory_bytes: view.memory.0,
@@ -356,7 +356,7 @@ impl Worker {
     }
 }
 
-/// A worker's state in the words of the original DRIGS.
+/// Maps a worker state to the health values of DRIGS 0.1.
 fn health(state: &str) -> &'static str {
     match state {
         "READY" => "HEALTHY",
@@ -396,7 +396,7 @@ pub fn moment(at: Timestamp) -> String {
     rfc3339(at.0)
 }
 
-/// Also seconds of milliseconds.
+/// Converts millicores to cores, or milliseconds to seconds.
 fn cores(thousandths: u64) -> f64 {
     thousandths as f64 / 1000.0
 }

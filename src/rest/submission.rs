@@ -22,25 +22,25 @@ use crate::spec::{self, Surroundings};
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct SubmitQuery {
-    /// Check and say what would be, only.
+    /// Validate the job without submitting it.
     #[serde(default)]
     dry_run: bool,
-    /// Refuse what no present worker could ever run.
+    /// Reject the job if no current worker could ever run it.
     #[serde(default)]
     strict: bool,
-    /// Whose job it is. With another user's token, only admins may say so.
+    /// Owner of the job. Only admins can submit as another user.
     #[param(pattern = "^[a-z_][a-z0-9_.-]{0,31}$")]
     user: Option<String>,
-    /// Whose job it is where neither `user` nor the token says so.
+    /// Owner of the job if neither `user` nor the token names one.
     #[param(pattern = "^[a-z_][a-z0-9_.-]{0,31}$")]
     default_user: Option<String>,
 }
 
-/// A job: either this, or the `spec` by itself.
+/// A job submission. The body may also be the `spec` alone.
 #[derive(Debug, ToSchema)]
-#[expect(dead_code, reason = "it describes what `spec::read_request` reads")]
+#[expect(dead_code, reason = "only the OpenAPI schema of the input of `spec::read_request`")]
 pub(super) struct Submission {
-    /// Goes before the name in `spec`.
+    /// Job name; overrides the name in `spec`.
     name: Option<String>,
     spec: JobFile,
     #[schema(minimum = 0, maximum = 1_000_000)]
@@ -49,22 +49,22 @@ pub(super) struct Submission {
 
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct Accepted {
-    /// Nothing for a dry run.
+    /// ID of the new job; `null` for a dry run.
     job_id: Option<String>,
     status: String,
     message: String,
     tasks: u64,
-    /// What a person should know at once, such as that no worker could ever run it.
+    /// Warnings for the user, for example that no worker could ever run the job.
     warnings: Vec<String>,
 }
 
-/// Under the same key, the same job is found again for a day.
+/// Header with the idempotency key. Repeating a key within a day returns the same job.
 const KEY: &str = "idempotency-key";
 const LONGEST_KEY: usize = 128;
 
-/// Submits a job, as JSON or YAML.
+/// Submit a job, as JSON or YAML.
 #[utoipa::path(post, path = "/v1/jobs", tag = "jobs",
-    params(SubmitQuery, ("Idempotency-Key" = Option<String>, Header, description = "Under one key there is one job, however often it is sent")),
+    params(SubmitQuery, ("Idempotency-Key" = Option<String>, Header, description = "Repeating a key within a day returns the same job")),
     request_body(content((Submission = "application/json"), (String = "application/yaml"))),
     responses((status = 201, body = Accepted), (status = 200, body = Accepted, description = "A dry run"), Problem))]
 pub(super) async fn submit(
@@ -90,7 +90,7 @@ pub(super) async fn submit(
     let status = if held { TaskState::Pending } else { TaskState::Queued };
     let (code, message) = match submitted.job_id {
         Some(job) => (StatusCode::CREATED, format!("Job {job} submitted successfully.")),
-        None => (StatusCode::OK, String::from("It would be accepted.")),
+        None => (StatusCode::OK, String::from("The job would be accepted.")),
     };
     Ok((
         code,
@@ -124,7 +124,7 @@ fn key(headers: &HeaderMap) -> Result<IdempotencyKey, Problem> {
     let Some(key) = headers.get(KEY) else { return Ok(new_key()) };
     let fits = |key: &&str| (1..=LONGEST_KEY).contains(&key.len());
     key.to_str().ok().filter(fits).map(IdempotencyKey::new).ok_or_else(|| {
-        let detail = format!("Idempotency-Key: 1 to {LONGEST_KEY} ASCII characters");
+        let detail = format!("Idempotency-Key must be 1 to {LONGEST_KEY} ASCII characters");
         Problem::new(ErrorKind::Invalid, detail)
     })
 }

@@ -1,4 +1,4 @@
-//! `GET /v1/usage`: who held how much.
+//! `GET /v1/usage`: GPU and CPU accounting.
 
 use axum::Json;
 use jiff::tz::TimeZone;
@@ -20,18 +20,18 @@ use crate::spec;
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct UsageQuery {
-    /// By what it is added up: user, queue, or the name of the jobs.
+    /// Group by user, queue or job name.
     #[param(pattern = "^(user|queue|name)$", default = "user")]
     by: Option<String>,
-    /// So long ago (`7d`), a day in UTC (`2026-01-31`), or a time. Thirty days ago unless said.
+    /// Start of the period: a duration ago (`7d`), a UTC date (`2026-01-31`) or a timestamp. Defaults to `30d`.
     #[param(pattern = "^[0-9]{1,3}[mhd]$", example = "7d")]
     since: Option<String>,
-    /// As `since`; now unless said.
+    /// End of the period, in the same formats as `since`. Defaults to now.
     #[param(pattern = "^[0-9]{1,3}[mhd]$", example = "1d")]
     until: Option<String>,
-    /// Only this one's.
+    /// Filter by user.
     user: Option<String>,
-    /// At most so many rows, those with most first.
+    /// Maximum number of rows, highest usage first.
     #[param(minimum = 1, maximum = 10_000, default = 100)]
     limit: Option<u32>,
 }
@@ -39,8 +39,7 @@ pub(super) struct UsageQuery {
 const SINCE: &str = "30d";
 const MOST: u32 = 10_000;
 
-/// Who held how many GPUs and cores for how long: what was asked for, what was used of it (as far as it was measured), what was
-/// in vain, and how long it was waited for.
+/// Report CPU hours and GPU hours: allocated, used (where measured), wasted and spent waiting.
 #[utoipa::path(get, path = "/v1/usage", tag = "cluster", params(UsageQuery),
     responses((status = 200, body = Object), Problem))]
 pub(super) async fn usage(

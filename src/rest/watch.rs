@@ -1,4 +1,4 @@
-//! `GET /v1/watch`: says that something changed, so that pages need not ask for everything all the time.
+//! `GET /v1/watch`: change notifications, so that the dashboard does not have to poll.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -16,21 +16,21 @@ use super::{Problem, Pulse, Site, caller::Caller, glance, logs::broken};
 use crate::model::Role;
 use crate::rpc::api::{Consistency, ErrorKind};
 
-/// How soon a change is told, at the latest; and how often, at most.
+/// Interval for checking for changes, and the minimum time between notifications.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Without any change, the numbers that change by themselves (utilisation, who is silent) are told so often.
+/// Maximum time between notifications, for values that change without a log entry, such as utilization and reachability.
 const AT_LEAST_EVERY: Duration = Duration::from_secs(10);
 
 impl Site {
-    /// One who stays. There is room for so many.
+    /// Acquires a permit for a streaming response, or fails if the limit is reached.
     pub(super) fn take_a_seat(&self) -> Result<OwnedSemaphorePermit, Problem> {
         self.watchers.clone().try_acquire_owned().map_err(|_| {
-            Problem::new(ErrorKind::Overloaded, "as many watch this controller as it takes")
+            Problem::new(ErrorKind::Overloaded, "too many open streams on this controller")
         })
     }
 }
 
-/// Server-sent events: `change` with the leader and the cluster at a glance, at most two a second. What is shown can then be read again.
+/// Stream server-sent `change` events with the leader and a cluster summary, at most two per second.
 #[utoipa::path(get, path = "/v1/watch", tag = "cluster",
     responses((status = 200, content_type = "text/event-stream", body = String), Problem))]
 pub(super) async fn watch(
@@ -57,7 +57,7 @@ pub(super) async fn watch(
         if let Ok(status) = api.status(Consistency::Stale).await {
             event = event.data(glance(pulse, &status).to_string());
         }
-        // Also where one change follows another: nobody is told more often.
+        // Limit the notification rate during continuous changes.
         if told.is_some_and(|(_, at)| at.elapsed() < LOOK_EVERY) {
             sleep(LOOK_EVERY).await;
         }
