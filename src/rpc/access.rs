@@ -1,5 +1,4 @@
-//! Who may ask what. Every way in leads through here: an [`Admit`] tells who a caller is, and [`Access`] holds callers to what
-//! their role allows.
+//! Access control. [`Admit`] authenticates a caller, and [`Access`] limits the caller to what its role allows.
 
 use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
 
@@ -23,10 +22,10 @@ use crate::rpc::api::{
 use crate::rpc::audit::{self, AuditBook, Audited, audit};
 use crate::rpc::peer::Peer;
 
-/// What a way in for people asks for each call.
+/// Authenticates the caller of each client request.
 pub trait Admit: Send + Sync + 'static {
-    /// All that the bearer of `credential` may ask; what a role forbids is `Denied` when it is asked. The answer to a wrong
-    /// credential may take a while.
+    /// Returns the API as seen by the holder of `credential`; calls that the holder's role forbids fail with `Denied`. Rejecting
+    /// an invalid credential may take a moment.
     fn admit(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Arc<dyn Api>>;
 
     /// Like [`Admit::admit`], with everything that the listener knows about the caller. Listeners call this method.
@@ -35,9 +34,9 @@ pub trait Admit: Send + Sync + 'static {
     }
 }
 
-/// What the way in for workers asks for each connection.
+/// Authenticates each worker connection.
 pub trait AdmitWorker: Send + Sync + 'static {
-    /// For whom the bearer of `credential` may speak.
+    /// Returns the worker that the holder of `credential` may act for.
     fn admit_worker(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Voice>;
 
     /// Like [`AdmitWorker::admit_worker`], with everything that the listener knows about the caller. Listeners call this method.
@@ -46,17 +45,17 @@ pub trait AdmitWorker: Send + Sync + 'static {
     }
 }
 
-/// For whom the other end of a worker's connection may speak.
+/// The worker that an authenticated connection may act for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Voice {
-    /// For whichever worker it says it is: it has the cluster's secret.
+    /// Any worker: the caller holds the cluster secret.
     Any,
     Worker(Uuid),
-    /// For none yet. It may exchange this token for a worker's own.
+    /// No worker yet. The caller may exchange this join token for a worker token.
     Joining(TokenName),
 }
 
-/// Who asks.
+/// An authenticated client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
     /// Full access: a holder of the cluster secret or, without a secret, root and the controller's own user.
@@ -74,13 +73,13 @@ pub enum Caller {
     },
 }
 
-/// Whether a caller would still be let in: tokens are revoked and expire also while their bearers listen.
+/// Checks that a caller's credential is still valid. A token can be revoked or expire while a stream is open.
 pub type Pass = Arc<dyn Fn() -> Result<(), ApiError> + Send + Sync>;
 
-/// How often whoever listens has to show the pass again.
+/// Interval between credential checks on an open stream.
 const SHOWN_EVERY: Duration = Duration::from_secs(2);
 
-/// An [`Api`] for one caller. Every change is told to the log: who, from where, what, and on what.
+/// An [`Api`] restricted to one caller. Writes every change to the audit log with the caller, address, action and target.
 #[derive(Clone)]
 pub struct Access {
     api: Arc<dyn Api>,
@@ -91,7 +90,7 @@ pub struct Access {
 }
 
 impl Voice {
-    /// Whether it may speak for this worker.
+    /// Whether the connection may act for `worker`.
     pub fn speaks_for(&self, worker: Uuid) -> bool {
         match self {
             Voice::Any => true,
@@ -168,12 +167,13 @@ impl Access {
         if request.user_is_meant && request.user != *user {
             let (meant, needed) = (&request.user, Role::Admin);
             let identity = match &self.caller {
-                Caller::Person { token, .. } => format!("the token `{token}` is {user}'s"),
+                Caller::Person { token, .. } => format!("token `{token}` belongs to {user}"),
                 Caller::LocalUser { .. } | Caller::Cluster => {
                     format!("you are the local user {user}")
                 }
             };
-            let message = format!("{identity}: to submit jobs for {meant} needs the role {needed}");
+            let message =
+                format!("{identity}: the role {needed} is required to submit jobs for {meant}");
             return Err(ApiError::new(ErrorKind::Denied, message));
         }
         Ok(user.clone())
@@ -187,7 +187,9 @@ impl Access {
             return Ok(());
         }
         let needed = Role::Admin;
-        let message = format!("job {id} is {owner}'s: to {what} of others needs the role {needed}");
+        let message = format!(
+            "job {id} belongs to {owner}: the role {needed} is required to {what} of other users"
+        );
         Err(ApiError::new(ErrorKind::Denied, message))
     }
 }
@@ -229,7 +231,7 @@ impl Caller {
             Caller::Person { token, role, .. } if *role < needed => Err(ApiError::new(
                 ErrorKind::Denied,
                 format!(
-                    "to {what} needs the role {needed}: the token `{token}` has the role {role}"
+                    "the role {needed} is required to {what}, and token `{token}` has the role {role}"
                 ),
             )),
             Caller::LocalUser { user, role, .. } if *role < needed => Err(ApiError::new(

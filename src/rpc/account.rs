@@ -1,8 +1,8 @@
-//! Who asks, where nobody says so.
+//! Looks up operating system accounts.
 
 use crate::model::UserName;
 
-/// Who runs this program. A controller that knows the token's owner takes that one instead.
+/// Returns the name of the user who runs this process. Controllers use the token's owner instead, if the token has one.
 pub fn present_user() -> UserName {
     let named = ["USER", "LOGNAME"].into_iter().filter_map(|name| std::env::var(name).ok());
     let name = named.into_iter().find(|name| !name.is_empty());
@@ -14,7 +14,7 @@ pub(crate) fn is_root_or_self(uid: u32) -> bool {
     uid == 0 || uid == rustix::process::geteuid().as_raw()
 }
 
-/// The account's name, wherever this machine keeps its accounts (a file, a directory service).
+/// Returns the account name of `uid` from the passwd file or a directory service, or `uid-N` if there is none.
 pub(crate) fn account(uid: u32) -> String {
     let known = nix::unistd::User::from_uid(uid.into());
     known.ok().flatten().map_or_else(|| format!("uid-{uid}"), |user| user.name)

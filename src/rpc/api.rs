@@ -1,5 +1,4 @@
-//! What clients may ask and what they are answered, in plain types. The same objects, with the same field names, are
-//! the JSON of the CLI and of the REST interface; how they travel over gRPC is `convert`'s business.
+//! Requests and responses of the client API, independent of the transport.
 
 use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
@@ -15,19 +14,18 @@ use crate::model::{
 
 use crate::state::Rejection;
 
-/// Why a request was not carried out.
+/// The error of an API call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
     pub kind: ErrorKind,
-    /// One line for a person: what was wrong, where, and what would be right.
+    /// One line for the user, with the cause and the remedy.
     pub message: String,
-    /// Which state said so, where one did.
+    /// The log position of the state that rejected the request, if the state machine rejected it.
     pub at: Option<Position>,
 }
 
-/// Of which state an answer tells: the one that a controller had after this entry of the log. So whoever has several
-/// answers can tell in which order their states were.
+/// The Raft log position and controller that a response was read from. Positions let a client order several responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
     pub index: u64,
@@ -37,26 +35,26 @@ pub struct Position {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// The request itself is wrong; asking again changes nothing.
+    /// The request is invalid; retrying does not help.
     Invalid,
     NotFound,
-    /// It does not fit the present state (already finished, name taken, …).
+    /// The request conflicts with the current state, such as a finished job or a name in use.
     Conflict,
     Denied,
-    /// No leader could be reached in time; asking again may help, and is safe.
+    /// No leader was reached in time. Retrying is safe.
     Unavailable,
-    /// Too much at once; ask again a little later.
+    /// The controller is overloaded or the caller is rate-limited. Retry after a delay.
     Overloaded,
     Internal,
 }
 
-/// Whether an answer must be the latest one.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// Nothing that was acknowledged before the question is missing.
+    /// The read includes every write that was acknowledged before it began.
     #[default]
     Linearizable,
-    /// Whatever the asked controller knows, which may be old; works without a leader.
+    /// The read uses the receiving controller's state, which may be out of date. Works without a leader.
     Stale,
 }
 
@@ -65,11 +63,11 @@ pub struct SubmitRequest {
     pub spec: JobSpec,
     pub user: UserName,
     pub key: IdempotencyKey,
-    /// Refuse what no present worker could ever run.
+    /// Reject the job if no current worker could ever run it.
     pub strict: bool,
-    /// Check and explain only.
+    /// Validate the job without submitting it.
     pub dry_run: bool,
-    /// Somebody asked for this user by name: a token of another one is no reason to take that one instead.
+    /// `user` was given explicitly. With another user's token, the request fails instead of using the token's owner.
     pub user_is_meant: bool,
 }
 
@@ -78,14 +76,14 @@ pub struct Submitted {
     /// `None` for a dry run.
     pub job_id: Option<JobId>,
     pub tasks: u64,
-    /// What a person should know at once, such as that no worker could ever run it.
+    /// Warnings for the submitter, such as that no worker could ever run the job.
     pub warnings: Vec<String>,
-    /// The entry that holds the submission; `None` for a dry run.
+    /// The log position of the submission; `None` for a dry run.
     #[serde(skip)]
     pub at: Option<Position>,
 }
 
-/// Which jobs; everything left out matches.
+/// Selects jobs. An unset field matches every job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobFilter {
     pub ids: Vec<JobId>,
@@ -93,24 +91,24 @@ pub struct JobFilter {
     pub states: Vec<TaskState>,
     pub user: Option<String>,
     pub queue: Option<String>,
-    /// Part of the name.
+    /// A substring of the job name.
     pub name: Option<String>,
-    /// Also jobs that are over. Asking by id or by a final state includes them anyway.
+    /// Include finished jobs. Filtering by id or by a final state always includes them.
     pub finished: bool,
-    /// At most so many, newest first; 1 to 10,000.
+    /// Maximum number of jobs, newest first; 1 to 10,000.
     pub limit: u32,
-    /// Only jobs older than this one: the `next` of the page before.
+    /// Only jobs older than this one. Pass the `next` of the previous page.
     pub before: Option<JobId>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct JobPage {
     pub jobs: Vec<JobView>,
-    /// Where the next page starts, if there is one.
+    /// The cursor for the next page, if there is one.
     pub next: Option<JobId>,
 }
 
-/// A job as a person sees it.
+/// A summary of a job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct JobView {
     pub job_id: JobId,
@@ -118,24 +116,24 @@ pub struct JobView {
     pub user: UserName,
     pub queue: String,
     pub status: TaskState,
-    /// While it waits.
+    /// The reason why the job is waiting.
     pub reason: Option<WaitReason>,
     pub priority: u32,
     pub submitted_at: Timestamp,
     pub started_at: Option<Timestamp>,
     pub completed_at: Option<Timestamp>,
     pub tasks: TaskCountsView,
-    /// Of each node.
+    /// CPUs per node.
     pub cpus: MilliCpus,
     pub memory: Bytes,
-    /// Of all nodes together, as in a job file.
+    /// Total GPUs over all nodes, as in a job file.
     pub gpus: u32,
     pub gpus_per_node: u32,
     pub nodes: u32,
     pub is_array: bool,
-    /// Names of the workers that run it now; the first few of a large array.
+    /// Names of the workers that are running the job; only the first few for a large array.
     pub workers: Vec<String>,
-    /// How its first failing task ended.
+    /// The outcome of the job's first failed task.
     pub ended: Option<EndingView>,
     pub time_limit_ms: Option<u64>,
 }
@@ -177,7 +175,7 @@ pub struct EndingView {
     pub message: Option<String>,
 }
 
-/// Everything about one job.
+/// A job with its spec and its first tasks.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct JobDetail {
     #[serde(flatten)]
@@ -185,7 +183,7 @@ pub struct JobDetail {
     pub spec: JobSpec,
     pub waits_for: Vec<JobId>,
     pub held_by: Option<UserName>,
-    /// The first tasks, started ones first.
+    /// The job's first tasks, by index.
     pub task_list: Vec<TaskView>,
     #[serde(skip)]
     pub at: Option<Position>,
@@ -207,7 +205,7 @@ pub struct TaskView {
     pub ended: Option<EndingView>,
 }
 
-/// Which tasks of a job.
+/// Selects tasks of one job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskFilter {
     pub job: JobId,
@@ -224,7 +222,7 @@ pub struct TaskPage {
     pub next: Option<u32>,
 }
 
-/// One job, or one task of it, as people write it: `12`, `12.3`, `12_3`.
+/// A job or one of its tasks, written as `12`, `12.3` or `12_3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TargetRef {
     Job(JobId),
@@ -262,7 +260,7 @@ impl TargetRef {
     }
 }
 
-/// What a person does to jobs.
+/// An action that a user can take on a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobAction {
     Cancel,
@@ -287,21 +285,20 @@ impl JobAction {
     }
 }
 
-/// Something that is to be done to a job.
+/// A request to apply an action to a job or task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActRequest {
     pub target: TargetRef,
     pub action: JobAction,
     pub by: UserName,
-    /// Under one key it is done once, however often it is asked for. What is asked for without one, as programs of before do,
-    /// is done as often as it is asked for.
+    /// Idempotency key: the action is applied once per key. Without a key, as from older clients, every repeat is applied.
     pub key: Option<IdempotencyKey>,
 }
 
-/// It is done, or was done before.
+/// Confirms that a job action was applied, now or by an earlier request with the same key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Acted {
-    /// The entry that holds the action.
+    /// The log position of the action.
     pub at: Option<Position>,
 }
 
@@ -310,9 +307,9 @@ pub struct WorkerView {
     pub worker_id: String,
     pub name: String,
     pub address: String,
-    /// READY, UNWELL (it can start nothing for now), DRAINING (its tasks may end), DRAINED, SILENT.
+    /// READY, UNWELL (unhealthy: cannot start jobs), DRAINING (tasks are still running), DRAINED or SILENT (unreachable).
     pub status: String,
-    /// Why it is not READY.
+    /// The reason why the worker is not READY, and any warnings about it.
     pub reason: Option<String>,
     pub version: String,
     pub cpus: MilliCpus,
@@ -325,9 +322,9 @@ pub struct WorkerView {
     pub labels: BTreeMap<String, String>,
     pub ephemeral: bool,
     pub registered_at: Timestamp,
-    /// How long ago the leader heard from it, in milliseconds; `None` when it never did.
+    /// Milliseconds since the leader received the worker's last heartbeat; `None` if unknown.
     pub heard_ms_ago: Option<u64>,
-    /// How it holds its jobs to what they asked for; `None` when the leader was not told.
+    /// The resource limits that the worker enforces on jobs; `None` if it has not reported them.
     pub confinement: Option<Confinement>,
 }
 
@@ -345,22 +342,22 @@ pub struct GpuView {
     pub uuid: String,
     pub model_name: String,
     pub total_memory_bytes: Bytes,
-    /// What a job can get: no other has it, and nobody else uses it.
+    /// VRAM that is neither allocated to a job nor used by foreign processes.
     pub available_memory_bytes: Bytes,
     pub compute_capability: Option<ComputeCapability>,
-    /// HEALTHY, QUARANTINED or OFFLINE (its worker is silent).
+    /// HEALTHY, QUARANTINED or OFFLINE (the GPU's worker is unreachable).
     pub state: String,
     pub reason: Option<String>,
-    /// The attempts that hold it.
+    /// The attempts that the GPU is allocated to.
     pub held_by: Vec<String>,
-    /// As the driver says; `None` where there is none, or it does not answer.
+    /// VRAM in use according to the driver; `None` if there is no driver or it does not respond.
     pub used_memory_bytes: Option<Bytes>,
-    /// The part of it that no job accounts for.
+    /// VRAM used by processes that belong to no job.
     pub foreign_memory_bytes: Option<Bytes>,
     pub utilization_percent: Option<u32>,
     pub temperature_celsius: Option<u32>,
     pub power_watts: Option<u32>,
-    /// Whether jobs are held to their shares of it: ENFORCED, or UNENFORCED for the reason given.
+    /// Whether VRAM shares are enforced on this GPU: ENFORCED, or UNENFORCED with the cause in `reason`.
     pub vram_guard: Option<String>,
 }
 
@@ -373,7 +370,7 @@ pub struct QueueView {
     pub active_tasks: u64,
 }
 
-/// Of a token, what may be shown: nobody can tell the token itself any more.
+/// The metadata of an access token. The token's secret is not stored and cannot be shown.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenView {
     pub name: TokenName,
@@ -383,80 +380,80 @@ pub struct TokenView {
     pub expires_at: Option<Timestamp>,
 }
 
-/// Of which time, and whose.
+/// Selects the period and grouping of a usage report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UsageFilter {
-    /// To a quarter of an hour, as is the next.
+    /// Start of the period, rounded down to a quarter of an hour.
     pub since: Timestamp,
-    /// Up to now unless said.
+    /// End of the period, rounded up to a quarter of an hour. Defaults to now.
     pub until: Option<Timestamp>,
     pub by: UsageBy,
     pub user: Option<String>,
-    /// At most so many rows, those with most first; 1 to 10,000.
+    /// Maximum number of rows, highest usage first; 1 to 10,000.
     pub limit: u32,
 }
 
-/// Who held how much.
+/// Resource usage by user, queue or job name.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct UsageReport {
     pub since_at: Timestamp,
     pub until_at: Timestamp,
-    /// Nothing is known of what ended before this; `None`: of nothing that has ended.
+    /// Attempts that ended before this time are not recorded. `None` if no finished attempt is recorded.
     pub known_since_at: Option<Timestamp>,
     pub by: UsageBy,
     pub rows: Vec<UsageRow>,
-    /// Of all rows, and how many were left out.
+    /// The sum over all groups, including the `more` groups that are not in `rows`.
     pub total: Usage,
     pub more: u64,
     pub answered_by: u64,
-    /// The controllers that did not say what they measured while they led.
+    /// Unreachable controllers. The GPU utilization that they measured as leaders is missing from the report.
     pub unheard: Vec<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct UsageRow {
-    /// Of the user, the queue or the jobs.
+    /// The user, queue or job name.
     pub name: String,
     #[serde(flatten)]
     pub usage: Usage,
 }
 
-/// Which of what happened; everything left out matches.
+/// Selects events. An unset field matches every event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventFilter {
     pub since: Option<Timestamp>,
     pub job: Option<JobId>,
-    /// By name.
+    /// A worker name.
     pub worker: Option<String>,
-    /// Whose job it was, or who asked for it.
+    /// The job's owner, or the user who caused the event.
     pub user: Option<String>,
-    /// Leave out what became of jobs.
+    /// Exclude job events.
     pub no_jobs: bool,
-    /// Only what came later: the `next` of the page before. Without one the latest are told.
+    /// Only events after this cursor, which is the `next` of the previous page. Without a cursor, the latest events are returned.
     pub after: Option<EventCursor>,
-    /// 1 to 10,000.
+    /// Maximum number of events; 1 to 10,000.
     pub limit: u32,
-    /// So long it may take until there is something to tell.
+    /// Long-poll timeout: how long to wait for a matching event.
     pub patience: Duration,
-    /// Only what nobody else knows of: who asked this controller for what.
+    /// Return only the receiving controller's audit records, which are not replicated.
     pub own: bool,
 }
 
-/// Up to where somebody was told what happened: in the log that all controllers share, and of what only some know.
+/// A position in the event stream: in the replicated log (`log`), and in each controller's audit log (`own`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventCursor {
-    /// The entry, and which of the things that it caused.
+    /// The index of a log entry, and the number of the event within that entry.
     pub log: (u64, u32),
     pub own: BTreeMap<u64, u64>,
 }
 
-/// What happened, in this order.
+/// A page of events, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct EventPage {
     pub events: Vec<EventView>,
     #[serde(skip)]
     pub next: EventCursor,
-    /// Of what was before, the controller may have forgotten some.
+    /// Events before this time may have been discarded.
     pub known_since_at: Timestamp,
     pub answered_by: u64,
 }
@@ -464,20 +461,20 @@ pub struct EventPage {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventView {
     pub happened_at: Timestamp,
-    /// In a word: SUBMITTED, STARTED, ENDED, COMPLETED, WORKER_SILENT, GPU_QUARANTINED, LEADER, …
+    /// The event type, such as SUBMITTED, STARTED, ENDED, COMPLETED, WORKER_SILENT, GPU_QUARANTINED or LEADER.
     pub event: String,
     pub job_id: Option<JobId>,
-    /// The names of those that it happened on.
+    /// Names of the workers involved.
     pub workers: Vec<String>,
-    /// Whose job it was.
+    /// The job's owner.
     pub user: Option<UserName>,
-    /// Who asked for it, where that is known.
+    /// The user who caused the event, if known.
     pub by: Option<String>,
-    /// In a line.
+    /// A one-line description.
     pub text: String,
 }
 
-/// `70000.2/1:17/3:4`
+/// Formats the cursor like `70000.2/1:17/3:4`.
 impl fmt::Display for EventCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.log.0, self.log.1)?;
@@ -499,12 +496,12 @@ impl FromStr for EventCursor {
             let log = (entry.parse().ok()?, number.parse().ok()?);
             Some(EventCursor { log, own: own.collect::<Option<_>>()? })
         };
-        let expected = "where a page of events ended (such as 70000.2/1:17)";
+        let expected = "an event cursor (such as 70000.2/1:17)";
         read().ok_or_else(|| ParseIdError { text: text.to_owned(), expected })
     }
 }
 
-/// The cluster at a glance.
+/// A summary of the cluster's capacity and load.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StatusView {
     pub cluster_id: String,
@@ -531,16 +528,16 @@ pub struct ClusterView {
     pub answered_by: u64,
     pub leader: Option<u64>,
     pub term: u64,
-    /// 2 and more for a cluster that was recovered from a lost majority.
+    /// The cluster generation: 2 or more after a recovery from quorum loss.
     pub generation: u64,
     /// The last log entry of the controller that answered.
     pub last_log: Option<u64>,
-    /// The term of that entry; older versions do not say.
+    /// The term of the entry `last_log`. Older versions do not report it.
     pub last_log_term: Option<u64>,
-    /// What the log and the state may say; it rises when all members understand more.
+    /// The cluster's feature level. It rises when all members support a higher one.
     pub feature_level: u32,
     pub members: Vec<MemberView>,
-    /// What the controller that answered waits for, where it belongs to no cluster yet. Its members are those that it was told of.
+    /// The reason why the responding controller has not joined a cluster yet. `members` then lists its configured peers.
     pub waits_for: Option<String>,
 }
 
@@ -550,21 +547,21 @@ pub struct MemberView {
     pub address: String,
     /// LEADER, VOTER or LEARNER.
     pub role: String,
-    /// Whether it answered just now.
+    /// Whether the member responded to a probe just now.
     pub reachable: Option<bool>,
-    /// The last log entry it is known to have, and how many it lacks; only the leader knows.
+    /// The last log entry known to be replicated to the member. Only the leader reports this field and `lag`.
     pub matched: Option<u64>,
     pub lag: Option<u64>,
     pub applied: Option<u64>,
     /// Hash of the state at `applied`.
     pub state_hash: Option<String>,
     pub version: Option<String>,
-    /// The highest that it understands.
+    /// The highest feature level that the member supports.
     pub feature_level: Option<u32>,
 }
 
 impl ClusterView {
-    /// Who would lead next: a voter that is there, and lacks least of the log.
+    /// Returns the best target for a leadership transfer: the reachable voter with the least lag.
     pub fn successor(&self) -> Option<u64> {
         let others = self.members.iter().filter(|member| {
             member.role == "VOTER"
@@ -576,7 +573,7 @@ impl ClusterView {
 }
 
 impl MemberView {
-    /// Whether it is there, and lacks fewer than `few` entries as far as the leader knows.
+    /// Whether the member is reachable and lags by fewer than `max_lag` log entries.
     pub fn has_caught_up(&self, few: u64) -> bool {
         self.reachable == Some(true) && self.lag.is_some_and(|lag| lag < few)
     }
@@ -584,16 +581,16 @@ impl MemberView {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberAction {
-    /// As a learner, which is sent everything and does not vote yet.
+    /// Adds a learner, which receives the log but does not vote.
     Add {
         id: u64,
         address: String,
     },
-    /// Lets a learner that has caught up vote.
+    /// Promotes a learner that has caught up to a voter.
     Promote {
         id: u64,
     },
-    /// The same controller is at another address from now on.
+    /// Changes the address of a controller.
     Move {
         id: u64,
         address: String,
@@ -601,61 +598,61 @@ pub enum MemberAction {
     Remove {
         id: u64,
     },
-    /// Lets a learner that has caught up vote in the place of `old`, which goes for good.
+    /// Promotes the caught-up learner `new`, and removes `old` permanently.
     Replace {
         old: u64,
         new: u64,
     },
-    /// To the one named, or to the most caught-up.
+    /// Transfers leadership to the given voter, or to the voter with the least lag.
     TransferLeader {
         to: Option<u64>,
     },
 }
 
-/// Which part of whose output.
+/// Selects a range of a task's output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogRequest {
     pub task: TaskId,
-    /// The latest one unless said.
+    /// The attempt number. Defaults to the latest attempt.
     pub attempt: Option<u32>,
-    /// For gangs; the first one unless said.
+    /// The index of the node in a multi-node job.
     pub node: u32,
-    /// Of a distributed job; says the node as well.
+    /// The rank in a distributed job. Overrides `node`.
     pub rank: Option<u32>,
-    /// Go on as it is written, until the attempt is over.
+    /// Keep streaming new output until the attempt finishes.
     pub follow: bool,
-    /// Only the last so many lines, to begin with.
+    /// Start this many lines before the end.
     pub tail: Option<u64>,
     /// Bytes to skip, to resume a broken stream.
     pub from: u64,
-    /// Say when it was printed.
+    /// Include the time at which each line was written.
     pub times: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogChunk {
     pub attempt: AttemptId,
-    /// Where in the whole output `bytes` starts.
+    /// The offset of `bytes` in the whole output.
     pub offset: u64,
     pub bytes: Vec<u8>,
     /// Bytes before `offset` that were dropped to keep the output within its limit.
     pub dropped: u64,
-    /// In order, where they were asked for.
+    /// Timestamps in offset order, if they were requested.
     pub times: Vec<Printed>,
 }
 
-/// What lies from this offset on, up to the next such, was printed at this time.
+/// The time at which output was written. Applies from offset `from` up to the next mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Printed {
     pub from: u64,
     pub at: Timestamp,
 }
 
-/// Answers of `wait`: how the jobs stand.
+/// The response of [`Api::wait`]: the current state of the jobs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WaitAnswer {
     pub jobs: Vec<JobView>,
-    /// Whether all of them are over.
+    /// Whether all the jobs have finished.
     pub done: bool,
 }
 
@@ -762,7 +759,7 @@ pub fn new_key() -> IdempotencyKey {
     IdempotencyKey::new(Uuid::new_v4().to_string())
 }
 
-/// What every call returns: boxed, so that a controller can choose at run time who answers.
+/// The future that every call returns. It is boxed so that [`Api`] can be a trait object.
 pub type Answer<T> = futures::future::BoxFuture<'static, Result<T, ApiError>>;
 pub type BackupStream = BoxStream<'static, Result<bytes::Bytes, ApiError>>;
 pub type LogStream = BoxStream<'static, Result<LogChunk, ApiError>>;

@@ -1,5 +1,5 @@
-//! Who asked this controller for what. It tells its log of all changes; here it remembers those of which the cluster's own log does
-//! not say who wanted them, and what was denied, for people who ask later.
+//! The audit log of one controller. Every change is written to the process log. Denied requests, and changes whose author is not
+//! in the Raft log, are also kept in memory for `drigs events`.
 
 use std::{
     collections::VecDeque,
@@ -14,7 +14,7 @@ use tracing::info;
 use crate::model::{Timestamp, UserName};
 use crate::rpc::api::{ApiError, ErrorKind, JobAction, TargetRef};
 
-/// Clones are the same one.
+/// A bounded buffer of recent audit records. Clones share the buffer.
 #[derive(Clone)]
 pub struct AuditBook {
     clock: Arc<dyn Fn() -> Timestamp + Send + Sync>,
@@ -26,32 +26,32 @@ struct Pages {
     count: watch::Sender<u64>,
 }
 
-/// Something that somebody asked for.
+/// One audited request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Audited {
-    /// Grows, also over a new start of the controller.
+    /// A sequence number that increases, even across controller restarts.
     pub number: u64,
     pub at: Timestamp,
-    /// A name, and by which token.
+    /// The caller's name and token.
     pub who: String,
     pub user: Option<UserName>,
     pub from: Option<IpAddr>,
     pub what: &'static str,
     pub on: String,
-    /// Why it was not done.
+    /// The error message, if the request was denied.
     pub denied: Option<String>,
 }
 
-/// `DRIGS_LOG=info,audit=off` silences it.
+/// The log target of audit lines. `DRIGS_LOG=info,audit=off` disables them.
 const AUDIT: &str = "audit";
 const KEPT: usize = 4096;
 
-/// What the cluster's log tells of, with who wanted it.
+/// Actions whose author is already recorded in the Raft log.
 pub const SUBMIT: &str = "submit jobs";
 pub const CANCEL: &str = JobAction::Cancel.description();
 pub const HOLD: &str = JobAction::Hold.description();
 
-/// Tells the log of something that was asked for and would change something.
+/// Writes one audit line for a change request to the process log.
 pub fn audit<T>(
     who: &dyn fmt::Display,
     from: Option<IpAddr>,
@@ -72,13 +72,13 @@ impl AuditBook {
         AuditBook { clock: Arc::new(clock), pages: Arc::new(pages) }
     }
 
-    /// Keeps `asked`, in so far as nothing else tells of it. Its number and its time are given here.
+    /// Stores `record` with a new number and the current time, unless the Raft log already names the request's author.
     pub fn keep<T>(&self, asked: Audited, answer: &Result<T, ApiError>) {
         let denied = match answer {
             Ok(_) if matches!(asked.what, SUBMIT | CANCEL | HOLD) => return,
             Ok(_) => None,
             Err(error) if error.kind == ErrorKind::Denied => Some(error.message.clone()),
-            // It was a mistake, or came at the wrong time.
+            // The request was invalid or badly timed, and changed nothing.
             Err(_) => return,
         };
         let at = (self.clock)();
@@ -87,13 +87,13 @@ impl AuditBook {
         if latest.len() == KEPT {
             latest.pop_front();
         }
-        // No controller is asked for a thousand things within a millisecond.
+        // Numbers keep increasing after a restart because fewer than 1,000 records arrive per millisecond.
         latest.push_back(Audited { number: next.max(at.0 * 1000), at, denied, ..asked });
         drop(latest);
         self.pages.count.send_modify(|count| *count += 1);
     }
 
-    /// The oldest `most` after that number; without one, the latest.
+    /// Returns the first `limit` matching records after number `after`, or the latest ones if `after` is `None`.
     pub fn read(
         &self,
         after: Option<u64>,
@@ -112,7 +112,7 @@ impl AuditBook {
         }
     }
 
-    /// The number of the last one.
+    /// Returns the number of the newest record, or 0.
     pub fn latest(&self) -> u64 {
         let latest = self.pages.latest.lock().unwrap_or_else(PoisonError::into_inner);
         latest.back().map_or(0, |last| last.number)
@@ -124,16 +124,15 @@ impl AuditBook {
 }
 
 impl Audited {
-    /// The job that it was about.
+    /// Returns the job or task that the request targeted.
     pub fn job(&self) -> Option<TargetRef> {
         self.what.ends_with("jobs").then(|| self.on.parse().ok())?
     }
 }
 
-/// One line.
 impl fmt::Display for Audited {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Without a name it was somebody who has the cluster's own secret, or a cluster that has none.
+        // A caller without a user name holds the cluster secret, or the cluster has no secret.
         let who = if self.user.is_some() { &self.who } else { "an operator" };
         write!(f, "{who} asked to {}", self.what)?;
         if !self.on.is_empty() {

@@ -1,4 +1,4 @@
-//! Asks the cluster: whichever controller answers, for as long as the deadline allows.
+//! The gRPC client. It uses any controller that responds, and fails over to the others until the deadline.
 
 mod asker;
 mod log_reader;
@@ -39,20 +39,20 @@ use crate::rpc::{
 
 #[derive(Clone)]
 pub struct ClientConfig {
-    /// `host:port` each; a name may stand for several addresses, and is resolved anew at each reconnect.
+    /// Controller addresses as `host:port`. A name may have several addresses, and is resolved again at each reconnect.
     pub controllers: Vec<String>,
     pub token: Option<String>,
-    /// How long a call may take in all, with every controller that is tried in it.
+    /// Total time allowed for a call, including all retries.
     pub deadline: Duration,
 }
 
-/// A handle that hundreds of tasks may share: clones ask over the same connection.
+/// A client of the cluster. Clones share one connection, and hundreds of tasks may use it concurrently.
 #[derive(Clone)]
 pub struct Client {
     asker: Arc<Asker>,
 }
 
-/// It asks others whether they are there, and those may take their time.
+/// Extra time for a membership change, during which the leader probes other controllers.
 const A_CHANGE_OF_MEMBERS: Duration = Duration::from_secs(4);
 
 impl ClientConfig {
@@ -60,15 +60,15 @@ impl ClientConfig {
 }
 
 impl Client {
-    /// Connects to nobody yet.
+    /// Creates a client. It connects on the first call.
     ///
     /// # Errors
-    /// `Invalid` when no controller is named, one is not `host:port`, or the token cannot be a header.
+    /// `Invalid` if no controller is given, an address is not `host:port`, or the token is not a valid header value.
     pub fn new(config: ClientConfig) -> Result<Client, ApiError> {
         Client::with(config, Ways::Tcp, false)
     }
 
-    /// The same over other ways.
+    /// Like [`Client::new`], with a TLS or simulated connector.
     ///
     /// # Errors
     /// As [`Client::new`].
@@ -76,8 +76,8 @@ impl Client {
         Client::with(config, ways, false)
     }
 
-    /// For a controller that passes a call on to the leader: the leader answers itself, or not at all, and one try is
-    /// made, because whoever passes on knows best whom to ask next.
+    /// Creates a client with which a controller forwards calls. The receiver never forwards them again. Each call is tried once,
+    /// because the forwarding controller knows best where to retry.
     ///
     /// # Errors
     /// As [`Client::new`].
@@ -93,7 +93,7 @@ impl Client {
         Ok(Client { asker: Arc::new(Asker { route, bearer, deadline, passing_on, listener }) })
     }
 
-    /// `tell` hears once when a call has had no answer for a while, and for how long it goes on trying.
+    /// Registers a callback that runs once, with the remaining time, when a call has had no response for two seconds.
     pub fn when_it_takes_long(&self, tell: impl FnOnce(Duration) + Send + 'static) {
         *self.asker.listener() = Some(Box::new(tell));
     }
@@ -280,7 +280,7 @@ impl fmt::Debug for Client {
     }
 }
 
-/// Secrets stay out of logs.
+/// Omits the token, to keep it out of logs.
 impl fmt::Debug for ClientConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ClientConfig")

@@ -1,4 +1,4 @@
-//! The worker's end of its session: one stream to one controller, and a stream for each log that is asked for.
+//! The worker's gRPC client: one session stream to a controller, and one upload stream for each requested log.
 
 use std::{fmt, future::Future, time::Duration};
 
@@ -33,32 +33,31 @@ pub struct HubClient {
     stub: proto::hub_client::HubClient<Way>,
 }
 
-/// Dropping either half ends the session.
+/// An open worker session. Dropping either half ends the session.
 pub struct Session {
-    /// A small queue: a full one means that the controller does not keep up.
+    /// A small queue of messages to the controller. It fills up when the controller does not keep up.
     pub outbound: mpsc::Sender<WorkerMessage>,
-    /// Ends when the controller ends the session; an error (the connection broke, or the controller said something that
-    /// makes no sense) is its last item.
+    /// Messages from the controller, until it ends the session. A broken connection or malformed message gives a final error.
     pub inbound: BoxStream<'static, Result<ControllerMessage, ApiError>>,
 }
 
 const OUTBOUND: usize = 16;
-/// Resolving the name, connecting and greeting, all together.
+/// Timeout for name resolution, connecting and the handshake together.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// A controller opens a session before it looks at it. One that stands still accepts connections and no more, and a worker
-/// has others to dial.
+/// Timeout for opening a session, which a healthy controller does at once. A frozen controller still accepts connections, and the
+/// worker should move on to another.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl HubClient {
     /// Connects to `address` (`host:port`), within two seconds.
     ///
     /// # Errors
-    /// `Unavailable` when nobody answers there, `Invalid` when it is not an address or the token cannot be one.
+    /// `Unavailable` if the connection fails, `Invalid` if the address or the token is malformed.
     pub async fn dial(address: &str, token: Option<&str>) -> Result<HubClient, ApiError> {
         HubClient::dial_by(&Ways::Tcp, address, token).await
     }
 
-    /// The same over other ways.
+    /// Like [`HubClient::dial`], with a TLS or simulated connector.
     ///
     /// # Errors
     /// As [`HubClient::dial`].
@@ -77,10 +76,10 @@ impl HubClient {
         Ok(HubClient::on(way, address, bearer))
     }
 
-    /// Over a network that is simulated.
+    /// Connects over a simulated network.
     ///
     /// # Errors
-    /// `Invalid` when the token cannot be one.
+    /// `Invalid` if the token is malformed.
     pub fn over(
         network: &dyn Simulated,
         address: &str,
@@ -102,7 +101,7 @@ impl HubClient {
     /// Opens the session; the first message must be `Hello`.
     ///
     /// # Errors
-    /// `Denied` when the token is not the cluster's, `Unavailable` when the connection broke.
+    /// `Denied` if the token is invalid, `Unavailable` if the connection broke.
     pub async fn session(&self) -> Result<Session, ApiError> {
         let (outbound, messages) = mpsc::channel::<WorkerMessage>(OUTBOUND);
         let messages = ReceiverStream::new(messages).map(proto::WorkerMessage::from);
@@ -114,7 +113,7 @@ impl HubClient {
             let message = message.map_err(|status| broken(&address, &status));
             let decoded = message.and_then(|message| {
                 decoder.decode(message).map_err(|fault| {
-                    let message = format!("controller {address} makes no sense: {fault}");
+                    let message = format!("malformed message from controller {address}: {fault}");
                     ApiError::new(ErrorKind::Internal, message)
                 })
             });
@@ -123,10 +122,10 @@ impl HubClient {
         Ok(Session { outbound, inbound: until_error(decoded).boxed() })
     }
 
-    /// Exchanges `invitation`, a token to join with, for `own`, which the worker made up for itself.
+    /// Uses `join_token` to register `worker_token`, which the worker generated.
     ///
     /// # Errors
-    /// `Denied` when it lets no worker in (any more), `Unavailable` when the connection broke.
+    /// `Denied` if the join token is invalid, expired or used up. `Unavailable` if the connection broke.
     pub async fn enrol(&self, invitation: &str, worker: Uuid, own: &str) -> Result<(), ApiError> {
         let mut call = Request::new(convert::write_enrolment(worker, &TokenHash::of(own)));
         call.metadata_mut().insert("authorization", transport::bearer(invitation)?);
@@ -134,11 +133,11 @@ impl HubClient {
         enrolled.map(drop).map_err(|status| broken(&self.address, &status))
     }
 
-    /// Sends the output that `OpenLog` asked for, until `chunks` ends or the controller wants no more. An error among the
-    /// chunks is passed on to whoever asked.
+    /// Uploads the output that `OpenLog` requested, until `chunks` ends or the controller closes the stream. An error in `chunks`
+    /// is relayed to the reader.
     ///
     /// # Errors
-    /// The connection broke, or the controller does not know this stream (any more).
+    /// The connection broke, or the controller is not waiting for this stream.
     pub fn upload_log(
         &self,
         stream: u64,

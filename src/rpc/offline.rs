@@ -1,5 +1,5 @@
-//! What can be done with files while no controller uses them. The words of `drigs cluster backup|restore|recover`; the
-//! controller's room does it.
+//! The interface of `drigs cluster backup|restore|recover`, which work on files that no controller is using. The `controller`
+//! module implements it.
 
 use std::path::{Path, PathBuf};
 
@@ -8,59 +8,41 @@ use serde::{Deserialize, Serialize};
 use crate::model::Timestamp;
 use crate::rpc::api::ApiError;
 
-/// Done here and now, without a cluster.
+/// Backup and recovery operations on local files. They need no running cluster, and each error is one line for the user.
 pub trait Offline: Sync {
-    /// Backs up what a controller that does not run has applied.
-    ///
-    /// # Errors
-    /// In one line, for a person.
+    /// Backs up the applied state of a stopped controller.
     fn backup(&self, data_dir: &Path, target: &Path) -> Result<BackupView, ApiError>;
 
-    /// Checks all of a backup.
-    ///
-    /// # Errors
-    /// In one line, for a person.
+    /// Verifies a whole backup file and returns its summary.
     fn inspect(&self, file: &Path) -> Result<BackupView, ApiError>;
 
-    /// Where a backup is written before it takes the name `target`.
+    /// Returns the temporary path at which to write a backup before it is renamed to `target`.
     ///
     /// # Errors
-    /// When a file must not take the place of what has that name.
+    /// `target` exists and must not be replaced by a file.
     fn draft_of(&self, target: &Path) -> Result<PathBuf, ApiError>;
 
-    /// Checks all of the draft and gives it its name, durably.
-    ///
-    /// # Errors
-    /// In one line, for a person.
+    /// Verifies the backup at `draft` and durably renames it to `target`.
     fn keep(&self, draft: &Path, target: &Path) -> Result<BackupView, ApiError>;
 
-    /// Makes the first controller of a new cluster.
-    ///
-    /// # Errors
-    /// In one line, for a person.
+    /// Creates the first controller of a new cluster from a backup.
     fn restore(&self, request: RestoreRequest) -> Result<RestoredView, ApiError>;
 
-    /// What is left in the data directory of a controller whose majority is lost.
-    ///
-    /// # Errors
-    /// In one line, for a person.
+    /// Inspects the data directory of a controller whose cluster has lost its quorum.
     fn survey(&self, data_dir: &Path) -> Result<SurvivorView, ApiError>;
 
-    /// Makes it the only controller of its cluster, in a new generation. `cluster_id` is the one that was surveyed.
-    ///
-    /// # Errors
-    /// In one line, for a person.
+    /// Makes the controller the only member of its cluster, in a new generation. `cluster_id` must match [`Offline::survey`].
     fn recover(&self, data_dir: &Path, cluster_id: &str) -> Result<RecoveredView, ApiError>;
 }
 
-/// What a backup holds, as it says itself and as was checked.
+/// The verified summary of a backup file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupView {
     pub file: String,
     pub file_bytes: u64,
     pub cluster_id: String,
     pub generation: u64,
-    /// The controller that made it, and its version.
+    /// The controller that made the backup.
     pub controller: u64,
     pub version: String,
     pub taken_at: Timestamp,
@@ -69,12 +51,12 @@ pub struct BackupView {
     pub state_hash: String,
     pub feature_level: u32,
     pub jobs_submitted: u64,
-    /// Tasks that had a place on a worker at that time.
+    /// Tasks that were placed on a worker when the backup was made.
     pub active_tasks: u64,
     pub workers: u64,
-    /// For a backup of a stopped controller: entries of its log that it had not applied, which are not in the backup.
+    /// For a stopped controller, the number of unapplied log entries, which the backup does not contain.
     pub entries_beyond: u64,
-    /// Where the controllers of its cluster were; older versions did not say.
+    /// The members of the backed-up cluster. Empty in backups from older versions.
     pub members: Vec<LostMember>,
 }
 
@@ -84,7 +66,7 @@ pub struct RestoreRequest {
     pub data_dir: PathBuf,
     pub id: u64,
     pub address: String,
-    /// The cluster of the backup is gone: its workers may come over by themselves.
+    /// Adopt the workers of the backed-up cluster, which must be permanently gone.
     pub adopt_workers: bool,
 }
 
@@ -102,16 +84,16 @@ pub struct SurvivorView {
     pub cluster_id: String,
     pub controller: u64,
     pub address: String,
-    /// The others, which will not belong to the cluster any more.
+    /// The other members, which recovery removes from the cluster.
     pub others: Vec<LostMember>,
-    /// Where its log ends; what was acknowledged beyond is lost.
+    /// The index of the controller's last log entry. Later writes are lost, even if they were acknowledged.
     pub last_index: u64,
     pub last_term: u64,
-    /// When the last entry that says so was proposed.
+    /// The proposal time of the last log entry that has one.
     pub last_written_at: Option<Timestamp>,
-    /// Up to here it knows that the entries were acknowledged; those behind may have been or not, and are kept.
+    /// The last index known to be committed. Later entries may be uncommitted, and are kept.
     pub known_committed: Option<u64>,
-    /// An earlier recovery of it did not come to its end, and is gone on with.
+    /// An earlier recovery was interrupted and will be resumed.
     pub begun: bool,
 }
 

@@ -1,4 +1,4 @@
-//! How a program is told the cluster's secret: `--token`, `--token-file`, or the environment in their place.
+//! Reads an access token from `--token`, `--token-file` or their environment variables.
 
 use std::{
     fmt,
@@ -8,8 +8,8 @@ use std::{
 use anyhow::{Context as _, anyhow, ensure};
 use clap::{ArgMatches, Args, Command, Error, FromArgMatches, parser::ValueSource};
 
-/// Which of them was said. A flag holds against the environment; both flags, or both variables, are refused. `GLOBAL`
-/// flags may stand behind a subcommand, too.
+/// The token flags of a program. A flag overrides the environment; giving both flags or both variables is an error. `GLOBAL`
+/// flags are also accepted after a subcommand.
 #[derive(Clone, Default)]
 pub struct Secret<const GLOBAL: bool = false>(Said);
 
@@ -19,40 +19,40 @@ enum Said {
     Nothing,
     Token(String),
     File(PathBuf),
-    Nonsense(&'static str),
+    Invalid(&'static str),
 }
 
 #[derive(Args)]
 struct Flags {
-    /// The cluster's secret; rather in a file or DRIGS_TOKEN, for others can see the words of a command
+    /// Access token or cluster secret. Prefer --token-file or DRIGS_TOKEN: other users can see command lines
     #[arg(long, env = "DRIGS_TOKEN", hide_env_values = true, value_name = "TOKEN")]
     token: Option<String>,
-    /// A file with that secret
+    /// File that contains the access token or cluster secret
     #[arg(long, env = "DRIGS_TOKEN_FILE", value_name = "FILE")]
     token_file: Option<PathBuf>,
 }
 
 impl<const GLOBAL: bool> Secret<GLOBAL> {
-    /// The secret, if any was given.
+    /// Returns the token, if one was given.
     ///
     /// # Errors
-    /// The flags contradict each other, or the file can not be read or is empty.
+    /// The flags conflict, or the token file is unreadable or empty.
     pub fn read(&self) -> anyhow::Result<Option<String>> {
         match &self.0 {
             Said::Nothing => Ok(None),
             Said::Token(token) => Ok(Some(token.clone())),
             Said::File(file) => read_file(file).map(Some),
-            Said::Nonsense(why) => Err(anyhow!("{why}")),
+            Said::Invalid(why) => Err(anyhow!("{why}")),
         }
     }
 }
 
 /// # Errors
-/// The file can not be read, or is empty.
+/// The token file is unreadable or empty.
 pub fn read_file(file: &Path) -> anyhow::Result<String> {
     let text = std::fs::read_to_string(file)
         .with_context(|| format!("cannot read the token in {}", file.display()))?;
-    // Some editors put a mark before UTF-8.
+    // Some editors write a byte order mark.
     let token = text.trim_start_matches('\u{feff}').trim();
     ensure!(!token.is_empty(), "the token file {} is empty", file.display());
     Ok(token.to_owned())
@@ -85,9 +85,9 @@ impl<const GLOBAL: bool> FromArgMatches for Secret<GLOBAL> {
 fn said(Flags { token, token_file }: Flags, token_typed: bool, file_typed: bool) -> Said {
     let token = token.map(|token| token.trim().to_owned());
     if token_typed && token.as_ref().is_some_and(String::is_empty) {
-        return Said::Nonsense("--token is empty: leave it out, or say the secret");
+        return Said::Invalid("--token is empty: omit the flag or pass a token");
     }
-    // An empty variable is how scripts say that there is none.
+    // Scripts use an empty variable to mean unset.
     let token = token.filter(|token| !token.is_empty());
     let file = token_file.filter(|file| !file.as_os_str().is_empty());
     match (token, file) {
@@ -97,24 +97,24 @@ fn said(Flags { token, token_file }: Flags, token_typed: bool, file_typed: bool)
         (Some(token), Some(file)) => match (token_typed, file_typed) {
             (true, false) => Said::Token(token),
             (false, true) => Said::File(file),
-            (true, true) => Said::Nonsense(
-                "--token and --token-file are both given: which of them holds the secret?",
-            ),
-            (false, false) => Said::Nonsense(
-                "DRIGS_TOKEN and DRIGS_TOKEN_FILE are both set: unset one of them, or say --token-file",
+            (true, true) => {
+                Said::Invalid("--token and --token-file conflict: pass only one of them")
+            }
+            (false, false) => Said::Invalid(
+                "DRIGS_TOKEN and DRIGS_TOKEN_FILE are both set: unset one of them, or pass --token-file",
             ),
         },
     }
 }
 
-/// Secrets stay out of logs.
+/// Omits the token, to keep it out of logs.
 impl<const GLOBAL: bool> fmt::Debug for Secret<GLOBAL> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Said::Nothing => f.write_str("Nothing"),
             Said::Token(_) => f.write_str("Token(…)"),
             Said::File(file) => f.debug_tuple("File").field(file).finish(),
-            Said::Nonsense(why) => f.debug_tuple("Nonsense").field(why).finish(),
+            Said::Invalid(why) => f.debug_tuple("Invalid").field(why).finish(),
         }
     }
 }
@@ -145,12 +145,11 @@ mod tests {
 
     #[test]
     fn two_at_once_are_refused() {
-        let both = "--token and --token-file are both given: which of them holds the secret?";
-        check(("s3cret", true), ("f", true), &format!("Nonsense({both:?})"));
-        let both =
-            "DRIGS_TOKEN and DRIGS_TOKEN_FILE are both set: unset one of them, or say --token-file";
-        check(("s3cret", false), ("f", false), &format!("Nonsense({both:?})"));
-        let empty = "--token is empty: leave it out, or say the secret";
-        check((" ", true), ("", false), &format!("Nonsense({empty:?})"));
+        let both = "--token and --token-file conflict: pass only one of them";
+        check(("s3cret", true), ("f", true), &format!("Invalid({both:?})"));
+        let both = "DRIGS_TOKEN and DRIGS_TOKEN_FILE are both set: unset one of them, or pass --token-file";
+        check(("s3cret", false), ("f", false), &format!("Invalid({both:?})"));
+        let empty = "--token is empty: omit the flag or pass a token";
+        check((" ", true), ("", false), &format!("Invalid({empty:?})"));
     }
 }

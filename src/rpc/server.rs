@@ -1,5 +1,4 @@
-//! What a controller serves, on one port: the API for clients and the hub for workers, beside whatever services of its
-//! own it mounts with them.
+//! A controller's gRPC server. One port serves the client API, the worker hub and the Raft peer service.
 
 mod api;
 pub(crate) mod connection;
@@ -45,17 +44,17 @@ use crate::rpc::{
     transport::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MESSAGE_LIMIT},
 };
 
-/// The leader's end of the workers' streams.
+/// Handles the streams that workers open to a controller.
 pub trait Hub: Send + Sync + 'static {
-    /// One session, for as long as both streams last: it is over when either end drops its stream. An error is the last
-    /// item of `inbound`: the connection broke, or the worker said something that makes no sense.
+    /// Runs one worker session, which ends when either side drops its stream. A broken connection or a malformed message gives a
+    /// final error on `inbound`.
     fn session(&self, inbound: Inbound, peer: Option<SocketAddr>, voice: Voice) -> Outbound;
 
-    /// The output that an `OpenLog` asked for. Chunks are taken from the worker only as fast as they are polled; answering
-    /// (or dropping the stream) tells the worker that no more is wanted.
+    /// Receives the output that `OpenLog` requested. The worker sends chunks only as fast as they are polled, and stops when this
+    /// call returns or drops the stream.
     fn log_upload(&self, stream: u64, chunks: LogUpload, voice: Voice) -> Answer<()>;
 
-    /// Gives `worker` a token of its own, in exchange for the one it came with.
+    /// Registers the hash of `worker`'s own token, in exchange for one use of a join token.
     fn enrol(
         &self,
         by: TokenName,
@@ -69,29 +68,29 @@ pub type Inbound = BoxStream<'static, Result<WorkerMessage, ApiError>>;
 pub type Outbound = BoxStream<'static, ControllerMessage>;
 pub type LogUpload = BoxStream<'static, Result<LogChunk, ApiError>>;
 
-/// What one port serves: `Services::default().api(..).hub(..).merge(peer_service)`.
+/// The gRPC services of one port: `Services::default().api(..).hub(..).merge(peer_service)`.
 #[derive(Clone, Debug, Default)]
 pub struct Services {
     routes: Routes,
     look_up_uids: bool,
 }
 
-/// Streams on one connection; a controller that passes calls on has all of its clients' on one.
+/// Maximum concurrent streams per connection. A follower forwards the calls of all its clients over one connection.
 const STREAMS: u32 = 16_384;
-/// How long a connection may take to begin to speak HTTP/2.
+/// Time allowed for a new connection to send the HTTP/2 preface.
 const BEGINS_WITHIN: Duration = Duration::from_secs(10);
-/// After its connections were cut, a server has nothing left to wait for but its own tasks.
+/// Time allowed for the server's tasks to finish after its connections are aborted.
 const AFTER_CUT: Duration = Duration::from_secs(1);
 
 impl Services {
-    /// No services yet. With `look_up_uids`, the port finds the uid of each loopback caller, and serves the routes of
+    /// Creates an empty set. With `look_up_uids`, the port finds the uid of each loopback caller, and serves the routes of
     /// [`Services::merge`] only to root and to this process's own user.
     pub fn new(look_up_uids: bool) -> Services {
         Services { routes: Routes::default(), look_up_uids }
     }
 
-    /// Serves clients. `inner` is for what another controller has already passed on: it was looked at there, and is answered
-    /// here, so that two controllers that take each other for the leader do not send a call round and round.
+    /// Adds the client API. `forwarded` handles calls that another controller has already authorized. They are never forwarded
+    /// again, so two controllers that each believe the other leads cannot loop.
     pub fn api(self, outer: Arc<dyn Admit>, inner: Arc<dyn Admit>) -> Services {
         let service = ControllerServer::new(ApiService::new(outer, inner))
             .max_decoding_message_size(MESSAGE_LIMIT)
@@ -99,7 +98,7 @@ impl Services {
         self.mount(service)
     }
 
-    /// Serves workers.
+    /// Adds the worker hub.
     pub fn hub(self, hub: Arc<dyn Hub>, door: Arc<dyn AdmitWorker>) -> Services {
         let service = HubServer::new(HubService::new(hub, door))
             .max_decoding_message_size(MESSAGE_LIMIT)
@@ -121,12 +120,12 @@ impl Services {
         Services { routes: self.routes.add_service(service), ..self }
     }
 
-    /// For a network that needs no port.
+    /// Returns the routes for a simulated network, which needs no port.
     pub fn into_routes(self) -> Routes {
         self.routes.prepare()
     }
 
-    /// Mounts what controllers say to each other: on an encrypted connection, only to whoever shows a controller's certificate.
+    /// Adds controller-to-controller routes. Over TLS, they require a controller certificate.
     pub fn merge(self, routes: Routes) -> Services {
         let others = routes.into_axum_router().reset_fallback();
         let mut others = others.route_layer(from_fn(controllers_only));
@@ -141,9 +140,7 @@ async fn controllers_only(request: Call, next: Next) -> Response {
     let trust = request.extensions().get().map_or(Trust::Plain, Caller::trust);
     match trust {
         Trust::Plain | Trust::Controller => next.run(request).await,
-        Trust::Encrypted => {
-            refuse("only controllers may ask this, and you show no certificate of one")
-        }
+        Trust::Encrypted => refuse("this call requires a controller certificate"),
     }
 }
 
@@ -163,7 +160,7 @@ async fn encrypted_only(request: Call, next: Next) -> Response {
     match trust {
         Trust::Encrypted | Trust::Controller => next.run(request).await,
         Trust::Plain => refuse(
-            "this cluster's connections are encrypted: say --tls-ca, or set DRIGS_TLS_CA, to its authority's certificate",
+            "this cluster requires TLS: set --tls-ca or DRIGS_TLS_CA to the cluster's CA certificate",
         ),
     }
 }
@@ -172,8 +169,8 @@ fn refuse(why: &str) -> Response {
     convert::to_status(&ApiError::new(ErrorKind::Denied, why)).into_http()
 }
 
-/// Serves on `listener`, encrypted by `tls` if there is any, until `shutdown`, then lets calls in flight finish for at most `drain`, then cuts every
-/// connection. Dropping the future cuts them at once.
+/// Serves on `listener` until `shutdown`, with TLS if `tls` is set. Calls in flight then get `drain` to finish before all
+/// connections are aborted. Dropping the future aborts them at once.
 ///
 /// # Errors
 /// The listener failed.
@@ -200,13 +197,13 @@ pub async fn serve(
         Some(_) => services.routes.into_axum_router().layer(from_fn(encrypted_only)).into(),
         None => services.routes,
     };
-    // It is the end of `accepted` that shuts the server down: with tonic's own signal the port would stay open meanwhile,
-    // and whoever connects would wait for nothing.
+    // The end of `accepted` shuts the server down. With tonic's own signal, the port would stay open during the drain and new
+    // clients would hang.
     let serving = Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .max_concurrent_streams(STREAMS)
-        // Clients give up calls by the hundred when a leader is lost; that is no attack.
+        // Clients cancel hundreds of calls at once when a leader fails, which must not count as a rapid reset attack.
         .http2_max_pending_accept_reset_streams(Some(STREAMS as usize))
         .accept_http1(false)
         .add_routes(routes.prepare())

@@ -1,4 +1,4 @@
-//! The words between a worker and the leader, on one stream that the worker dials.
+//! Messages between a worker and the leader, on a stream that the worker opens.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -7,10 +7,10 @@ use crate::model::{
     AttemptReport, Confinement, Epoch, Gpu, GpuUsage, LostAfter, Millis, Orders, WorkerId,
 };
 use crate::rpc::api::LogRequest;
-/// What a worker says of itself, as it enters the log.
+/// A worker's registration, as stored in the Raft log.
 pub use crate::state::RegisterWorker;
 
-/// What a worker says.
+/// A message from a worker to the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WorkerMessage {
     /// The first message of a session.
@@ -21,49 +21,49 @@ pub enum WorkerMessage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
     pub registration: RegisterWorker,
-    /// Drawn at each start of the agent: two agents with one identity are told apart by it.
+    /// A random id for this agent process. It distinguishes two agents with the same worker identity.
     pub incarnation: Uuid,
-    /// The cluster it belongs to, once it knows.
+    /// The cluster that the worker has joined, if any.
     pub cluster_id: Option<String>,
-    /// Ends that earlier lives of it still owe; they are recorded before the new life begins.
+    /// Unacknowledged outcomes from the worker's earlier epochs. They are recorded before the new epoch begins.
     pub owed: Vec<AttemptReport>,
     /// Milliseconds since the Unix epoch by the worker's clock: used to convert reported end times, and to warn of a wrong clock.
     pub clock: u64,
 }
 
-/// The whole set of attempts that a worker has. Sent at every change, and a few times per lease anyway.
+/// A worker's heartbeat, with all its attempts. Sent at every change, and several times per lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// Counts the reports of a session; the orders that answer one name it.
+    /// The report's sequence number in the session. The leader's reply repeats it.
     pub number: u64,
     pub attempts: Vec<AttemptReport>,
-    /// All of them, when they are not as the worker registered them.
+    /// The full GPU list, if it differs from the registration.
     pub gpus: Option<Vec<Gpu>>,
-    /// Nothing lives there but what the orders of this session name.
+    /// Whether the worker runs only attempts that were assigned in this session.
     pub settled: bool,
-    /// Why it can start nothing for now, such as a full disk.
+    /// The reason why the worker is unhealthy and cannot start jobs, such as a full disk.
     pub unwell: Option<String>,
-    /// Its machine ends soon: what runs there has to go on elsewhere.
+    /// The machine is about to shut down, so its jobs must move elsewhere.
     pub leaving: bool,
-    /// Of the GPUs whose driver tells.
+    /// Current usage of the GPUs whose driver reports it.
     pub usage: Vec<GpuUsage>,
-    /// Why there may be more GPUs than it offers.
+    /// A driver problem that may hide some of the worker's GPUs.
     pub gpu_trouble: Option<String>,
     pub confinement: Option<Confinement>,
 }
 
-/// What a controller answers.
+/// A message from a controller to a worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ControllerMessage {
-    /// Said again whenever the controllers are others.
+    /// Accepts the session. Sent again whenever the cluster membership changes.
     Welcome(Welcome),
-    /// Not the leader: ask there. `None` when nobody leads just now.
+    /// This controller is not the leader. Gives the leader's address, or `None` if there is no leader.
     Redirect { leader: Option<String> },
-    /// The worker may not join as it is; says why in one line. `retry` when time may help.
+    /// Rejects the worker with a one-line reason. `retry` is set if a later try may succeed.
     Refused { reason: String, retry: bool },
-    /// The whole set, in answer to the report of this number (or to a change since).
+    /// The worker's complete assignment set. `answers` is the number of the latest report that the leader has processed.
     Orders { answers: u64, orders: Orders },
-    /// Dial a log stream with this id and send what is asked for.
+    /// Asks the worker to open an upload stream with this id and send the requested output.
     OpenLog { stream: u64, request: LogRequest },
 }
 
@@ -76,6 +76,6 @@ pub struct Welcome {
     /// Every controller's address, so that one name in `--join` is enough.
     pub controllers: Vec<String>,
     pub lease: Millis,
-    /// What applies to jobs that do not say it themselves.
+    /// The default for jobs that do not set `lost_after`.
     pub lost_after: LostAfter,
 }

@@ -1,14 +1,14 @@
-//! The time before each line.
+//! Prefixes each line of job output with a timestamp.
 
 use jiff::tz::TimeZone;
 
 use crate::model::Timestamp;
 use crate::rpc::api::LogChunk;
 
-/// Knows where in a line the output stands.
+/// Adds timestamps to one output, tracking lines across chunks.
 #[derive(Debug)]
 pub struct Stamps {
-    /// `None` where no times are wanted.
+    /// `None` if timestamps are disabled.
     zone: Option<TimeZone>,
     within_line: bool,
 }
@@ -18,7 +18,7 @@ impl Stamps {
         Stamps { zone: wanted.then(|| zone.clone()), within_line: false }
     }
 
-    /// The text of the next chunk, with a time at the beginning of each line. A worker of before this was there sends none.
+    /// Returns the chunk's text with a timestamp before each line. Chunks from older workers have no times and are unchanged.
     pub fn put(&mut self, chunk: LogChunk) -> Vec<u8> {
         let Some(zone) = self.zone.as_ref().filter(|_| !chunk.times.is_empty()) else {
             return chunk.bytes;

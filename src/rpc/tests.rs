@@ -1,4 +1,4 @@
-//! Real clients and servers over loopback, with made-up controllers behind them.
+//! Tests real clients and servers over loopback, with fake controllers behind the servers.
 
 mod calls;
 mod failover;

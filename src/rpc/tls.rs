@@ -1,5 +1,5 @@
-//! Encrypted connections. The cluster has a certificate authority of its own, which vouches for controllers and nobody else: people
-//! and workers show tokens.
+//! TLS configuration. The cluster has its own certificate authority (CA), which signs only controller certificates. Users and
+//! workers authenticate with tokens.
 
 use std::{
     fmt, fs,
@@ -25,39 +25,35 @@ use tokio::{net::TcpStream, time::sleep};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream};
 use tracing::{info, warn};
 
-/// The name in every controller's certificate, wherever it runs. Nobody else gives certificates for it, so whoever dials need not
-/// care by which address, tunnel or port a controller is reached.
+/// The DNS name in every controller certificate. Only the cluster's CA issues it, so verification works through any address,
+/// tunnel or port.
 pub const CONTROLLER: &str = "controller.drigs.internal";
 
 static CONTROLLER_NAME: LazyLock<ServerName<'static>> =
-    LazyLock::new(|| ServerName::try_from(CONTROLLER).expect("it is a name"));
-#[expect(
-    deprecated,
-    reason = "rustls prefers one with post-quantum keys, which needs cmake to build"
-)]
+    LazyLock::new(|| ServerName::try_from(CONTROLLER).expect("the constant is a valid DNS name"));
+#[expect(deprecated, reason = "rustls prefers a post-quantum provider, which needs cmake to build")]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> =
     LazyLock::new(|| Arc::new(ring::default_provider()));
 
-/// So long before its end a controller's certificate is complained about.
+/// A controller starts to warn this many days before its certificate expires.
 const RENEWAL_DAYS: u32 = 30;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Flags of a controller.
+/// The TLS flags of a controller.
 #[derive(Args, Clone, Debug, Default)]
 pub struct TlsArgs {
-    /// This controller's certificate: connections to it are encrypted. `drigs cluster init` makes the three files
+    /// Controller certificate; enables TLS. `drigs cluster init` creates the certificate, key and CA files
     #[arg(long, env = "DRIGS_TLS_CERT", value_name = "FILE", requires = "tls_key")]
     pub tls_cert: Option<PathBuf>,
-    /// Its key
+    /// Private key for --tls-cert
     #[arg(long, env = "DRIGS_TLS_KEY", value_name = "FILE", requires = "tls_ca")]
     pub tls_key: Option<PathBuf>,
-    /// The certificate of the authority that vouches for the controllers
+    /// CA certificate for verifying controllers
     #[arg(long, env = "DRIGS_TLS_CA", value_name = "FILE", requires = "tls_cert")]
     pub tls_ca: Option<PathBuf>,
 }
 
-/// What one end needs for encrypted connections. The files are read again when they change, so certificates are renewed without a
-/// restart.
+/// The TLS configuration of a client or controller. Changed files are reloaded, so renewing a certificate needs no restart.
 #[derive(Clone)]
 pub struct Tls(Arc<Files>);
 
@@ -68,20 +64,20 @@ struct Files {
     read: Mutex<(Vec<Stamp>, Configs)>,
 }
 
-/// By which a file is told from the one before.
+/// A file's modification time and size, used to detect changes.
 type Stamp = Option<(SystemTime, u64)>;
 
 #[derive(Clone)]
 struct Configs {
     client: Arc<ClientConfig>,
-    /// Of controllers: for gRPC, and for HTTP.
+    /// A controller's server configurations for gRPC and for HTTP.
     server: Option<(Arc<ServerConfig>, Arc<ServerConfig>)>,
 }
 
-/// For one connection: nobody vouches for the certificate that it shows, so the other end has to be told it. That is given, too.
+/// Returns an acceptor for one connection, and its new self-signed certificate. The client must pin that certificate.
 ///
 /// # Errors
-/// There is no randomness to be had.
+/// No key could be generated.
 pub fn passing() -> anyhow::Result<(TlsAcceptor, CertificateDer<'static>)> {
     let key = rcgen::KeyPair::generate()?;
     let certificate = rcgen::CertificateParams::default().self_signed(&key)?.der().clone();
@@ -90,14 +86,14 @@ pub fn passing() -> anyhow::Result<(TlsAcceptor, CertificateDer<'static>)> {
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(vec![certificate.clone()], secret)?;
-    // Nobody comes back.
+    // The session is never resumed.
     config.send_tls13_tickets = 0;
     Ok((TlsAcceptor::from(Arc::new(config)), certificate))
 }
 
 impl TlsArgs {
     /// # Errors
-    /// A file can not be read, or is not what it should be.
+    /// A certificate or key file is unreadable or invalid.
     pub fn read(self) -> anyhow::Result<Option<Tls>> {
         match (self.tls_ca, self.tls_cert, self.tls_key) {
             (Some(ca), Some(cert), Some(key)) => Tls::of_controller(ca, cert, key).map(Some),
@@ -107,16 +103,16 @@ impl TlsArgs {
 }
 
 impl Tls {
-    /// For whoever calls controllers.
+    /// Returns the configuration for a client that verifies controllers with `ca`.
     ///
     /// # Errors
-    /// The file can not be read, or holds no certificate.
+    /// The file is unreadable or contains no certificate.
     pub fn towards(ca: PathBuf) -> anyhow::Result<Tls> {
         Tls::open(ca, None)
     }
 
     /// # Errors
-    /// A file can not be read, or is not what it should be.
+    /// A certificate or key file is unreadable or invalid.
     pub fn of_controller(ca: PathBuf, cert: PathBuf, key: PathBuf) -> anyhow::Result<Tls> {
         Tls::open(ca, Some((cert, key)))
     }
@@ -127,7 +123,7 @@ impl Tls {
         Ok(Tls(Arc::new(Files { ca, own, read: Mutex::new((stamps, configs)) })))
     }
 
-    /// By the files as they are now; as they were while they make no sense, for somebody may be writing them.
+    /// Reloads the files if they changed. Keeps the previous configuration while they are invalid, as they may be half written.
     fn configs(&self) -> Configs {
         let Files { ca, own, read } = &*self.0;
         let now = stamps(ca, own.as_ref());
@@ -136,45 +132,48 @@ impl Tls {
             read.0 = now;
             match Configs::read(ca, own.as_ref()) {
                 Ok(configs) => {
-                    info!("the certificates have changed, and are used from now on");
+                    info!("reloaded the TLS certificates");
                     read.1 = configs;
                 }
                 Err(error) => warn!(
                     error = format!("{error:#}"),
-                    "the certificates have changed and make no sense; those of before are used"
+                    "cannot reload the TLS certificates; keeping the previous ones"
                 ),
             }
         }
         read.1.clone()
     }
 
-    /// How a controller speaks gRPC; `None` for whoever has no certificate.
+    /// Returns the server configuration for gRPC, or `None` for a client.
     pub(super) fn grpc(&self) -> Option<Arc<ServerConfig>> {
         self.configs().server.map(|(grpc, _)| grpc)
     }
 
-    /// How a controller speaks HTTP/1.1.
+    /// Returns the server configuration for HTTP/1.1, or `None` for a client.
     pub fn http(&self) -> Option<Arc<ServerConfig>> {
         self.configs().server.map(|(_, http)| http)
     }
 
-    /// Says each day in the log if the others refuse this controller's certificate, or soon will. They may say it where nobody looks.
+    /// Logs a daily warning while this controller's certificate is invalid or about to expire. Rejections appear only in the logs
+    /// of other machines, where they are easy to miss.
     pub async fn watch_over_own(self) {
         loop {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             match self.complaint(now) {
                 Ok(None) => {}
                 Ok(Some(complaint)) => warn!("{complaint}"),
-                Err(error) => warn!(error = format!("{error:#}"), "a certificate is of no use"),
+                Err(error) => {
+                    warn!(error = format!("{error:#}"), "cannot check the TLS certificate")
+                }
             }
             sleep(DAY).await;
         }
     }
 
-    /// What is wrong with this controller's certificate, `now` after 1970.
+    /// Returns a warning if this controller's certificate is invalid or about to expire. `now` is the time since the Unix epoch.
     ///
     /// # Errors
-    /// A file can not be read, or is not what it should be.
+    /// A certificate file is unreadable or invalid.
     pub(super) fn complaint(&self, now: Duration) -> anyhow::Result<Option<String>> {
         let Files { ca, own, .. } = &*self.0;
         let Some((file, _)) = own else { return Ok(None) };
@@ -188,17 +187,17 @@ impl Tls {
         };
         let file = file.display();
         let complaint = if let Some(fault) = fault(now) {
-            format!("other controllers refuse {file}: {fault}")
+            format!("other controllers will reject {file}: {fault}")
         } else if fault(now + DAY * RENEWAL_DAYS).is_some() {
             format!("{file} expires within {RENEWAL_DAYS} days")
         } else {
             return Ok(None);
         };
-        Ok(Some(format!("{complaint}; `drigs cluster init` makes a new one")))
+        Ok(Some(format!("{complaint}; renew the certificate with `drigs cluster init`")))
     }
 
     /// # Errors
-    /// Nobody answers there, or somebody who is no controller of this cluster.
+    /// The connection fails, or the server is not a controller of this cluster.
     pub(super) async fn connect(&self, address: &str) -> io::Result<TlsStream<TcpStream>> {
         let stream = super::dns::connect(address).await?;
         let connector = TlsConnector::from(self.configs().client);
@@ -206,30 +205,30 @@ impl Tls {
     }
 }
 
-/// By `DRIGS_TLS_CA`, for programs that have no flag for it.
+/// Reads the client configuration from `DRIGS_TLS_CA`, for programs without a `--tls-ca` flag.
 ///
 /// # Errors
-/// As [`Tls::towards`].
+/// As [`Tls::for_client`].
 pub fn from_environment() -> anyhow::Result<Option<Tls>> {
     let ca = std::env::var_os("DRIGS_TLS_CA").filter(|file| !file.is_empty());
     ca.map(|file| Tls::towards(file.into())).transpose()
 }
 
-/// `https://host:7070` is `host:7070`, for whoever knows the authority.
+/// Converts `https://host:7070` to `host:7070`. Other addresses are returned unchanged.
 ///
 /// # Errors
-/// The caller does not.
+/// The address starts with `https://`, and no CA certificate is configured.
 pub fn address(text: &str, encrypted: bool) -> anyhow::Result<String> {
     match text.strip_prefix("https://") {
         Some(address) if encrypted => Ok(address.trim_end_matches('/').to_owned()),
         Some(_) => {
-            bail!("{text}: say --tls-ca as well, the certificate by which controllers are known")
+            bail!("{text} requires --tls-ca with the cluster's CA certificate")
         }
         None => Ok(text.to_owned()),
     }
 }
 
-/// Whether a certificate, for which the authority vouches, is a controller's.
+/// Whether a chain that was already verified against the CA belongs to a controller.
 pub(super) fn is_controllers(chain: Option<&[CertificateDer<'_>]>) -> bool {
     let own = chain.and_then(<[_]>::first).and_then(|own| ParsedCertificate::try_from(own).ok());
     own.is_some_and(|own| verify_server_name(&own, &CONTROLLER_NAME).is_ok())
@@ -245,7 +244,8 @@ impl Configs {
             let client = speaking(client.with_no_client_auth(), b"h2");
             return Ok(Configs { client: Arc::new(client), server: None });
         };
-        let fits = || format!("{} and {} do not belong together", cert.display(), key.display());
+        let fits =
+            || format!("certificate {} does not match key {}", cert.display(), key.display());
         let chain = certificates(cert)?;
         let secret = PrivateKeyDer::from_pem_file(key)
             .map_err(|error| anyhow!("cannot read a key in {}: {error}", key.display()))?;
@@ -280,7 +280,9 @@ fn serving(mut config: ServerConfig, protocol: &[u8]) -> ServerConfig {
 fn authorities(ca: &Path) -> anyhow::Result<RootCertStore> {
     let mut roots = RootCertStore::empty();
     for root in certificates(ca)? {
-        roots.add(root).with_context(|| format!("{} vouches for nobody", ca.display()))?;
+        roots
+            .add(root)
+            .with_context(|| format!("{} is not a valid CA certificate", ca.display()))?;
     }
     Ok(roots)
 }
@@ -288,7 +290,8 @@ fn authorities(ca: &Path) -> anyhow::Result<RootCertStore> {
 fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
     let text = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     let read: Result<Vec<_>, _> = CertificateDer::pem_reader_iter(Cursor::new(text)).collect();
-    let read = read.map_err(|error| anyhow!("{} is no certificate: {error}", path.display()))?;
+    let read =
+        read.map_err(|error| anyhow!("{} is not a valid certificate: {error}", path.display()))?;
     anyhow::ensure!(!read.is_empty(), "there is no certificate in {}", path.display());
     Ok(read)
 }
@@ -302,7 +305,7 @@ fn stamps(ca: &Path, own: Option<&(PathBuf, PathBuf)>) -> Vec<Stamp> {
     [ca].into_iter().chain(own).map(stamp).collect()
 }
 
-/// What it holds is secret.
+/// Omits the keys, to keep them out of logs.
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tls").field("ca", &self.0.ca).finish_non_exhaustive()

@@ -1,4 +1,4 @@
-//! What both ends of every connection agree on.
+//! Limits, timeouts and headers shared by gRPC clients and servers.
 
 use std::time::Duration;
 
@@ -10,22 +10,22 @@ use tonic::{
 
 use crate::rpc::api::{ApiError, ErrorKind};
 
-/// No message is larger. What a spec may weigh is decided elsewhere, far below this.
+/// Maximum size of a gRPC message in bytes. The limit for a job spec is separate and much lower.
 pub(super) const MESSAGE_LIMIT: usize = 16 << 20;
-/// A peer that is silent for both together is gone. Without this, a connection whose other end lost its power would look
-/// alive for a quarter of an hour.
+/// A connection is closed after this interval plus [`KEEPALIVE_TIMEOUT`] without a response. Without keepalives, a peer that lost
+/// power would look alive for 15 minutes.
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Set on a call that one controller passes on to another: the other must answer it itself.
+/// Request header on a call that one controller forwards to another. The receiver must not forward the call again.
 pub(super) const PASSED_ON: &str = "drigs-passed-on";
-/// Set on an answer: where the controllers are now, with commas between them.
+/// Response header with the comma-separated addresses of all controllers.
 pub(super) const MEMBERS: &str = "drigs-members";
 
-/// How to reach `address`, a `host:port`.
+/// Returns the gRPC endpoint for `address`.
 ///
 /// # Errors
-/// It is not one.
+/// `address` is not `host:port`.
 pub(super) fn endpoint(address: &str) -> Result<Endpoint, ApiError> {
     check_address(address)?;
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
@@ -46,25 +46,27 @@ pub(super) fn check_address(address: &str) -> Result<(), ApiError> {
         Some(1..) if !address.contains(['/', ' ', '@']) => Ok(()),
         Some(_) | None => Err(ApiError::new(
             ErrorKind::Invalid,
-            format!("`{address}` is not a controller's address (such as 10.0.0.5:7070)"),
+            format!(
+                "invalid controller address `{address}`: expected HOST:PORT, such as 10.0.0.5:7070"
+            ),
         )),
     }
 }
 
-/// The header that carries a token.
+/// Returns the `authorization` header value for `token`.
 ///
 /// # Errors
-/// The token has characters that no header may have.
+/// The token contains characters that are invalid in a header.
 pub(super) fn bearer(token: &str) -> Result<MetadataValue<Ascii>, ApiError> {
     let mut value = MetadataValue::try_from(format!("Bearer {token}")).map_err(|_| {
-        let message = "the token has characters that no token has (a line break, or not ASCII)";
+        let message = "the token contains a line break or another invalid character";
         ApiError::new(ErrorKind::Invalid, message)
     })?;
     value.set_sensitive(true);
     Ok(value)
 }
 
-/// Ends with the first error: what comes after it on the same stream cannot be trusted.
+/// Ends `stream` after its first error, because later items cannot be trusted.
 pub(super) fn until_error<T: Send + 'static>(
     stream: impl Stream<Item = Result<T, ApiError>> + Send + 'static,
 ) -> impl Stream<Item = Result<T, ApiError>> + Send + 'static {

@@ -1,4 +1,4 @@
-//! How other processes are reached: over TCP, in the clear or encrypted, or over a network that is simulated.
+//! Connects to other processes over plain TCP, TLS or a simulated network.
 
 use std::{fmt, io, sync::Arc, time::Duration};
 
@@ -24,10 +24,10 @@ pub enum Ways {
     Simulated(Arc<dyn Simulated>),
 }
 
-/// A connection on which calls are made; it is dialled when the first one is.
+/// A gRPC channel that connects on its first call.
 pub type Way = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, NoAnswer>;
 
-/// Why a call had none.
+/// A transport failure of a gRPC call.
 #[derive(Debug, thiserror::Error)]
 pub enum NoAnswer {
     #[error("{0}")]
@@ -36,11 +36,11 @@ pub enum NoAnswer {
     Simulated(#[from] Status),
 }
 
-/// A network of which no part is real. What it carries is what HTTP/2 would: requests, answers and the frames of both.
+/// A simulated network that carries HTTP/2 requests, responses and their frames.
 pub trait Simulated: Send + Sync {
     fn open(&self, address: &str) -> Way;
 
-    /// Whether somebody says that nobody listens at `address`.
+    /// Whether a connection to `address` is actively refused.
     fn is_refused(&self, address: &str) -> BoxFuture<'static, bool>;
 }
 
@@ -56,10 +56,10 @@ impl Ways {
         }
     }
 
-    /// The same, once somebody has answered there.
+    /// Like [`Self::open`], but waits until the connection is established.
     ///
     /// # Errors
-    /// Nobody does, or somebody who is no controller.
+    /// The connection fails, or the server has no controller certificate.
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Way, transport::Error> {
         match self {
             Ways::Tcp => endpoint.connect_with_connector(service_fn(connect_plain)).await.map(way),
@@ -68,7 +68,7 @@ impl Ways {
         }
     }
 
-    /// How long a connection may take, where a plain one may take `plain`: to agree on keys, both ends have to compute.
+    /// Returns the connect timeout, given the timeout for plain TCP. TLS gets longer for its handshake.
     pub fn connects_within(&self, plain: Duration) -> Duration {
         match self {
             Ways::Encrypted(_) => 5 * plain,
@@ -76,7 +76,7 @@ impl Ways {
         }
     }
 
-    /// Whether connections to `address` are refused. No answer within `patience` is no refusal.
+    /// Whether connections to `address` are actively refused. A timeout does not count as a refusal.
     pub async fn is_refused(&self, address: &str, patience: Duration) -> bool {
         match self {
             Ways::Tcp | Ways::Encrypted(_) => {

@@ -86,7 +86,8 @@ impl Asker {
         let answer = self.answer_over(&line, question, Duration::ZERO, end, &method).await;
         let answer = answer.map_err(|miss| match miss.into_error() {
             error if error.kind == ErrorKind::Unavailable && !self.passing_on => {
-                let message = format!("{}; whether it was done is not known", error.message);
+                let message =
+                    format!("{}; the request may or may not have been applied", error.message);
                 ApiError { message, ..error }
             }
             error => error,
@@ -260,7 +261,7 @@ impl Asker {
                 Err(_) if line.was_heard_within(limit) && !end.left().is_zero() => {}
                 Err(_) => {
                     self.route.leave(line);
-                    return Err(Miss::silent(line, format!("no answer within {limit:.1?}")));
+                    return Err(Miss::silent(line, format!("no response within {limit:.1?}")));
                 }
             }
         }
@@ -328,6 +329,6 @@ impl Asker {
 }
 
 pub(super) fn nonsense(line: &Line, fault: &Malformed) -> ApiError {
-    let message = format!("the answer of {} makes no sense: {fault}", line.address);
+    let message = format!("malformed response from {}: {fault}", line.address);
     ApiError::new(ErrorKind::Internal, message)
 }

@@ -1,4 +1,4 @@
-//! Output that goes on where it was when the way to it breaks.
+//! A log stream that resumes at its last offset after a connection failure.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,15 +18,15 @@ use crate::rpc::{
 
 pub(super) struct LogReader {
     asker: Arc<Asker>,
-    /// What to ask for when the stream breaks: everything after what came.
+    /// The request for reopening the stream: it selects the output that has not been received yet.
     rest: LogRequest,
     line: Line,
     chunks: Streaming<proto::LogChunk>,
     opened_at: Instant,
-    /// Whether anything came since it was opened.
+    /// Whether a chunk has arrived since the stream was opened.
     sound: bool,
     tries: Tries,
-    /// A stream may last for longer than any of the controllers that were known when it was opened.
+    /// The time of the next member list refresh. A stream can outlive all controllers that were known when it was opened.
     looks_around_at: Instant,
 }
 
@@ -34,7 +34,7 @@ const LOOK_AROUND_EVERY: Duration = Duration::from_secs(60);
 
 impl LogReader {
     /// # Errors
-    /// Nobody has the output, or nobody could be asked.
+    /// The output does not exist, or no controller is reachable.
     pub(super) async fn open(
         asker: Arc<Asker>,
         request: LogRequest,
@@ -94,7 +94,7 @@ impl LogReader {
         }
     }
 
-    /// Moves on past `chunk`, without what came before a break already; `None` when that is all of it.
+    /// Advances past `chunk` and strips bytes that were already delivered. Returns `None` if no new bytes remain.
     fn take(&mut self, mut chunk: LogChunk) -> Option<LogChunk> {
         self.sound = true;
         let length = chunk.bytes.len() as u64;
@@ -103,18 +103,18 @@ impl LogReader {
         if known > 0 && known >= length {
             return None;
         }
-        // What came once is not asked for again, and a later attempt's output is not taken for this one's.
+        // Pin the attempt, so that a reopened stream does not continue with a later attempt's output.
         self.rest.attempt = Some(chunk.attempt.number);
         self.rest.from = chunk.offset + length;
         self.rest.tail = None;
-        let known = usize::try_from(known).expect("less than the chunk's length");
+        let known = usize::try_from(known).expect("the overlap is shorter than the chunk");
         chunk.bytes.drain(..known);
         chunk.offset += known as u64;
         Some(chunk)
     }
 
     async fn reopen(&mut self, miss: Miss) -> Result<(), ApiError> {
-        // A stream that was sound for a while is a new beginning; one that breaks at once, again and again, is not.
+        // A stream that worked for a while gets a new deadline. One that keeps failing at once does not.
         if self.sound || self.opened_at.elapsed() > self.asker.deadline {
             self.tries = Tries::new(self.asker.deadline);
         }

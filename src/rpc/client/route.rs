@@ -1,4 +1,4 @@
-//! Whom to ask. All clones of a client follow one route: one of them finding a controller gone is enough for all.
+//! Chooses the controller to call. Clones of a client share the choice, so a failure that one sees moves all of them.
 
 use std::{
     collections::VecDeque,
@@ -21,33 +21,33 @@ use crate::rpc::{
 
 pub(super) type Stub = ControllerClient<Way>;
 
-/// The way to one controller, at one of its addresses.
+/// A connection to one address of one controller.
 #[derive(Clone)]
 pub(super) struct Line {
     number: u64,
-    /// For people.
+    /// The address as shown in errors.
     pub(super) address: String,
     pub(super) stub: Stub,
-    /// When the last answer of any call came this way.
+    /// The time of the last response on this connection.
     heard: Arc<Mutex<Option<Instant>>>,
 }
 
 pub(super) struct Route {
     names: usize,
     present: Mutex<Option<Line>>,
-    /// Where the controllers are by the word of the last one that answered.
+    /// The comma-separated controller addresses from the latest response.
     members: Mutex<String>,
     search: tokio::sync::Mutex<Search>,
 }
 
-/// Goes through the names in turn, and through all addresses of each. Then through the members that no name stands for:
-/// from here they may be out of reach, but those with names may be gone for good.
+/// Cycles through the configured names and each name's addresses, then through the other known members. Those may be unreachable
+/// from here, but the configured controllers may have been removed.
 struct Search {
     names: Vec<String>,
     turn: usize,
-    /// How many were tried since one answered.
+    /// Number of names tried since the last response.
     tried: usize,
-    /// Of the last line.
+    /// The time of the last response on the latest connection.
     heard: Arc<Mutex<Option<Instant>>>,
     name: String,
     addresses: VecDeque<SocketAddr>,
@@ -75,10 +75,10 @@ impl Line {
 
 impl Route {
     /// # Errors
-    /// No name is given, or one is not `host:port`.
+    /// `names` is empty, or a name is not `host:port`.
     pub(super) fn new(names: Vec<String>, ways: Ways) -> Result<Route, ApiError> {
         if names.is_empty() {
-            let message = "no controller is named: DRIGS_CONTROLLERS lists them (such as 10.0.0.5:7070,10.0.0.6:7070)";
+            let message = "no controller address given: set DRIGS_CONTROLLERS (such as 10.0.0.5:7070,10.0.0.6:7070)";
             return Err(ApiError::new(ErrorKind::Invalid, message));
         }
         names.iter().try_for_each(|name| transport::check_address(name))?;
@@ -101,7 +101,7 @@ impl Route {
         })
     }
 
-    /// The last good line, or the next one to try. It connects when it is first used.
+    /// Returns the current connection, or the next one to try. It connects on first use.
     /// `skipped` is called for each name that is passed over because it did not resolve.
     pub(super) async fn line(&self, skipped: impl FnMut(Tried)) -> Result<Line, Miss> {
         if let Some(line) = &*self.lock() {
@@ -117,7 +117,7 @@ impl Route {
         Ok(line)
     }
 
-    /// A controller says where they all are now.
+    /// Records the member addresses from a response.
     pub(super) fn learn(&self, now: &str) {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         if *members != now {
@@ -125,12 +125,12 @@ impl Route {
         }
     }
 
-    /// How many controllers there are to ask.
+    /// Returns the number of configured controller names.
     pub(super) fn names(&self) -> usize {
         self.names
     }
 
-    /// The line is of no use just now; others may have noticed before and be on the next one already.
+    /// Stops using `connection`, unless another call has already replaced it.
     pub(super) fn leave(&self, line: &Line) {
         let mut present = self.lock();
         if present.as_ref().is_some_and(|known| known.number == line.number) {

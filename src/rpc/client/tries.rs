@@ -1,4 +1,4 @@
-//! How long a call goes on trying, and what it says when it gives up.
+//! Retry timing for one call, and the error that is reported when all tries fail.
 
 use std::time::Duration;
 
@@ -10,37 +10,37 @@ use crate::rpc::{
     client::route::Line,
 };
 
-/// Why one try brought no answer.
+/// The failure of one try.
 #[derive(Debug)]
 pub(super) enum Miss {
-    /// A controller's word that would be the same the next time.
+    /// An error from a controller that a retry would not change.
     Final(ApiError),
-    /// Too much at once: the same controller may answer a little later.
+    /// The controller is overloaded, and may respond after a delay.
     Overloaded(ApiError),
     /// Another controller may answer.
     Unavailable(Tried),
 }
 
-/// How near one came to a controller.
+/// How far a failed try got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Contact {
-    /// The reason is its own word.
+    /// The controller returned an error.
     Answered,
-    /// It may have heard the question, and said nothing in time.
+    /// The controller may have received the request, but did not respond in time.
     Silent,
     Unreachable,
 }
 
-/// The tries of one call.
+/// The retry state of one call.
 #[derive(Debug)]
 pub(super) struct Tries {
     end: Deadline,
     pause: Duration,
-    /// Who was tried, with how it went the last time, in the order of the first tries.
+    /// The latest failure at each address, in the order of the first tries.
     tried: Vec<Tried>,
 }
 
-/// How it went with one controller.
+/// A failed try at one controller.
 #[derive(Debug)]
 pub(super) struct Tried {
     pub(super) address: String,
@@ -48,13 +48,13 @@ pub(super) struct Tried {
     pub(super) contact: Contact,
 }
 
-/// When a call has to be over.
+/// The time by which a call must finish.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deadline(Instant);
 
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
-/// A try with less time than this would tell more of the deadline than of the controller.
+/// A shorter try would time out even on a healthy controller, and give a misleading error.
 const SHORTEST_TRY: Duration = Duration::from_millis(50);
 
 impl Miss {
@@ -89,7 +89,7 @@ impl Miss {
         }
     }
 
-    /// When there is only this one try.
+    /// Returns the error for a call that is not retried.
     pub(super) fn into_error(self) -> ApiError {
         match self {
             Miss::Final(error) | Miss::Overloaded(error) => error,
@@ -121,10 +121,10 @@ impl Tries {
         self.end
     }
 
-    /// Returns when it is time for the next try.
+    /// Records a failure and sleeps until the next try is due.
     ///
     /// # Errors
-    /// There is none: another try would bring the same, or there is no time for one.
+    /// The failure is permanent, or there is no time for another try.
     pub(super) async fn after(&mut self, miss: Miss) -> Result<(), ApiError> {
         let overloaded = match miss {
             Miss::Final(error) => return Err(error),
@@ -145,7 +145,7 @@ impl Tries {
 
     pub(super) fn remember(&mut self, now: Tried) {
         match self.tried.iter_mut().find(|known| known.address == now.address) {
-            // That the last try was cut short says less than what the controller said before.
+            // The controller's earlier error is more informative than a timeout.
             Some(last) if now.contact == Contact::Silent && last.contact == Contact::Answered => {}
             Some(last) => *last = now,
             None => self.tried.push(now),
@@ -169,7 +169,7 @@ impl Tries {
             format!("no controller answered in time: tried {tried}")
         } else {
             format!(
-                "no controller reachable: tried {tried}; is one running? DRIGS_CONTROLLERS names them"
+                "no controller reachable: tried {tried}; start a controller or check DRIGS_CONTROLLERS"
             )
         };
         ApiError::new(ErrorKind::Unavailable, message)

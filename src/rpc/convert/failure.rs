@@ -1,4 +1,4 @@
-//! Why a request was not carried out, as a gRPC status and as a message.
+//! Converts API errors to and from gRPC statuses and protobuf messages.
 
 use std::{fmt, io};
 
@@ -10,22 +10,22 @@ use crate::rpc::{
     proto,
 };
 
-/// Tells what a controller answered from what a broken connection looks like: gRPC libraries use the same codes for both.
+/// Header that marks an error as returned by a controller. gRPC libraries use the same status codes for broken connections.
 const MARK: &str = "drigs-error";
-/// Where the answer of a state is an error, which state that was.
+/// Header with the log position of the state that rejected a request.
 const AT: &str = "drigs-at";
-/// When to ask again, in milliseconds, as gRPC's own retries read it (gRFC A6).
+/// Header with the retry delay in milliseconds, as read by gRPC's built-in retries (gRFC A6).
 const PUSHBACK: &str = "grpc-retry-pushback-ms";
 const COME_AGAIN: &str = "1000";
-/// A status travels in headers, whose size is limited.
+/// A status is sent in headers, whose size is limited.
 const LONGEST_MESSAGE: usize = 2048;
 
-/// What came back instead of an answer.
+/// The cause of a failed gRPC call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// A controller's own word.
+    /// The controller returned an error.
     Answered(ApiError),
-    /// The way there failed: whether the call was carried out is not known.
+    /// The connection failed. The request may or may not have been applied.
     Broken(String),
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn to_status(error: &ApiError) -> Status {
         status.metadata_mut().insert(PUSHBACK, MetadataValue::from_static(COME_AGAIN));
     }
     if let Some(Position { index, term, node }) = error.at {
-        let at = format!("{index} {term} {node}").parse().expect("digits may stand in a header");
+        let at = format!("{index} {term} {node}").parse().expect("digits are valid in a header");
         status.metadata_mut().insert(AT, at);
     }
     status
@@ -50,11 +50,11 @@ pub(crate) fn from_status(status: &Status) -> Failure {
         return Failure::Answered(ApiError { at: position(status), ..error });
     }
     match status.code() {
-        // tonic's own word, of either end, on a message over the limit.
+        // tonic reports an oversized message with this code, at either end.
         Code::OutOfRange => error(ErrorKind::Invalid, &reworded(status.message())),
         Code::Unimplemented => error(
             ErrorKind::Invalid,
-            "the controller does not know this call: it is older than this program, or no DRIGS controller",
+            "the server does not support this call: upgrade the controllers, or check that the address is a DRIGS controller",
         ),
         Code::Unauthenticated | Code::PermissionDenied => {
             error(ErrorKind::Denied, status.message())
@@ -108,10 +108,10 @@ fn cut(message: &str) -> String {
 }
 
 pub(crate) fn too_large(length: impl fmt::Display, limit: impl fmt::Display) -> String {
-    format!("the message has {length} bytes; at most {limit} may travel")
+    format!("the message is {length} bytes; the limit is {limit} bytes")
 }
 
-/// Out of `Error, decoded message length too large: found 17 bytes, the limit is: 16 bytes`.
+/// Rewrites tonic's `Error, decoded message length too large: found 17 bytes, the limit is: 16 bytes`.
 fn reworded(message: &str) -> String {
     let numbers: Vec<&str> =
         message.split(|c: char| !c.is_ascii_digit()).filter(|digits| !digits.is_empty()).collect();
@@ -121,7 +121,7 @@ fn reworded(message: &str) -> String {
     }
 }
 
-/// The innermost error says what happened: "connection refused" rather than "transport error".
+/// Returns the innermost error, such as "connection refused" instead of "transport error".
 pub(crate) fn root_cause(status: &Status) -> String {
     let mut cause: &dyn std::error::Error = status;
     while let Some(deeper) = cause.source() {
@@ -138,7 +138,6 @@ pub(crate) fn root_cause(status: &Status) -> String {
     }
 }
 
-/// What a caller sent makes no sense.
 impl From<Malformed> for ApiError {
     fn from(malformed: Malformed) -> Self {
         ApiError::new(ErrorKind::Invalid, malformed.to_string())

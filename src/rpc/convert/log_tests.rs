@@ -1,4 +1,4 @@
-//! What once entered a log must be read for ever: a golden file per command.
+//! Golden files for every command, because Raft log entries must stay readable by all later versions.
 
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
@@ -27,8 +27,8 @@ fn every_command_reads_back_from_its_golden_file() {
         let kept =
             fs::read(&golden).unwrap_or_else(|error| panic!("{}: {error}", golden.display()));
         let batch = decode_batch(&kept).unwrap_or_else(|error| panic!("{name}: {error}"));
-        assert_eq!(batch.commands, [command], "{name} means something else now");
-        assert_eq!(bytes, kept, "{name} is written differently now");
+        assert_eq!(batch.commands, [command], "{name} no longer decodes to the same command");
+        assert_eq!(bytes, kept, "{name} no longer encodes to the same bytes");
     }
 }
 
@@ -82,7 +82,7 @@ fn golden_file(name: &str) -> PathBuf {
     dir.join(format!("{name}.bin"))
 }
 
-/// Every kind of command, with every field that it can have.
+/// Returns every kind of command, with every field set in at least one sample.
 fn samples() -> Vec<(&'static str, Command)> {
     let task = TaskId { job: JobId(12), index: 3 };
     let attempt = AttemptId { task, number: 2 };

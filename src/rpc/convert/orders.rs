@@ -1,6 +1,6 @@
-//! Whole sets of orders are sent often and change little, so what is the same as in the set before stays unsaid: of an
-//! order that the worker has, only its name, and whether to stop it. One encoder and one decoder live as long as one
-//! stream; a new stream begins with everything.
+//! Delta encoding of assignment sets, which are sent often and change little. For an assignment that the worker already has, only
+//! the attempt id and the stop and prefetch flags are sent. An encoder and a decoder live as long as one stream, so a new stream
+//! starts with complete assignments.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,26 +14,26 @@ use crate::rpc::{
     session::ControllerMessage,
 };
 
-/// The leader's end of one stream.
+/// Encodes the leader's messages on one worker stream.
 #[derive(Debug, Default)]
 pub(crate) struct Encoder {
-    /// The last set, which the worker has.
+    /// The last assignment set that was sent to the worker.
     sent: BTreeMap<AttemptId, Known>,
     /// Specs that the last set uses, with their numbers.
     specs: BTreeMap<JobId, (u64, Arc<JobSpec>)>,
     last_number: u64,
 }
 
-/// The worker's end of one stream.
+/// Decodes the leader's messages on one worker stream.
 #[derive(Debug, Default)]
 pub(crate) struct Decoder {
-    /// The last set.
+    /// The last assignment set that was received.
     received: BTreeMap<AttemptId, Known>,
-    /// Specs that the last set uses, and those that came after it, by their numbers.
+    /// Specs by number: those that the last set uses, and those received since.
     specs: BTreeMap<u64, (Arc<JobSpec>, Option<UserName>)>,
 }
 
-/// An order that both ends have, and the number of its spec.
+/// An assignment that both ends have, and the number of its spec.
 #[derive(Debug)]
 struct Known {
     order: Order,
@@ -41,7 +41,7 @@ struct Known {
 }
 
 impl Encoder {
-    /// The messages that say this, in the order in which they must travel.
+    /// Encodes `message` as one or more protobuf messages, which must be sent in order.
     pub(crate) fn encode(&mut self, message: ControllerMessage) -> Vec<proto::ControllerMessage> {
         let kind = match message {
             ControllerMessage::Welcome(welcome) => Kind::Welcome(welcome.into()),
@@ -89,7 +89,7 @@ impl Encoder {
         messages.into_iter().map(|kind| proto::ControllerMessage { kind: Some(kind) }).collect()
     }
 
-    /// The number of the order's spec; a spec that the worker does not have goes ahead.
+    /// Returns the number of the assignment's spec. Appends the spec to `messages` if the worker does not have it.
     fn number(&mut self, order: &Order, ahead: &mut Vec<Kind>) -> u64 {
         let job = order.attempt.task.job;
         if let Some((number, spec)) = self.specs.get(&job)
@@ -109,7 +109,7 @@ impl Encoder {
         number
     }
 
-    /// The decoder forgets the same ones.
+    /// Drops the specs that the last set does not use. The decoder drops the same specs.
     fn forget_unused_specs(&mut self) {
         let used: BTreeSet<u64> = self.sent.values().map(|sent| sent.spec).collect();
         self.specs.retain(|_, (number, _)| used.contains(number));
@@ -157,10 +157,10 @@ impl TryFrom<proto::Master> for Master {
 }
 
 impl Decoder {
-    /// Takes one message in; `None` when it only prepares a later one.
+    /// Decodes one message. Returns `None` for a spec, which later messages refer to.
     ///
     /// # Errors
-    /// The message makes no sense here. The stream must be given up: what follows may build on it.
+    /// The message is malformed. The caller must close the stream, because later messages may depend on this one.
     pub(crate) fn decode(
         &mut self,
         message: proto::ControllerMessage,

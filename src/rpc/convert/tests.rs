@@ -1,4 +1,4 @@
-//! Bytes that stay as they are, and bytes that make no sense.
+//! Tests that wire bytes are stable and that malformed messages are rejected.
 
 use std::fmt::Write as _;
 
@@ -23,7 +23,7 @@ use crate::rpc::{
 fn golden(message: &impl Message, expected: &Expect) {
     let mut hex = String::new();
     for byte in message.encode_to_vec() {
-        write!(hex, "{byte:02x}").expect("a string takes all");
+        write!(hex, "{byte:02x}").expect("writing to a string cannot fail");
     }
     expected.assert_eq(&hex);
 }
@@ -110,7 +110,7 @@ where
     M: TryFrom<P, Error = Malformed>,
 {
     match M::try_from(message) {
-        Ok(_) => panic!("it was taken"),
+        Ok(_) => panic!("the malformed message was accepted"),
         Err(fault) => fault.to_string(),
     }
 }
@@ -173,7 +173,7 @@ fn what_makes_no_sense_names_its_field() {
 }
 
 proptest! {
-    /// Whatever bytes come, they are refused or understood; nothing else happens.
+    /// Arbitrary bytes are either decoded or rejected, without a panic.
     #[test]
     fn no_bytes_upset_a_reader(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         if let Ok(message) = proto::SubmitRequest::decode(&bytes[..]) {

@@ -79,7 +79,7 @@ impl ApiService {
 
 fn enter(door: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Status> {
     door.clone().try_acquire_owned().map_err(|_| {
-        let message = "this controller has as many calls under way as it takes";
+        let message = "the controller has too many requests in flight; retry later";
         status(ApiError::new(ErrorKind::Overloaded, message))
     })
 }

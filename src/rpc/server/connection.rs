@@ -1,5 +1,5 @@
-//! Connections that can be cut. A server that ends must not leave any behind: a peer that keeps a stream open would hold
-//! it for ever, and would not notice that nobody is there any more.
+//! Server connections that can be aborted. Otherwise a peer with an open stream would keep its connection after shutdown, and
+//! never notice that the server is gone.
 
 use std::{
     future::Future,
@@ -27,14 +27,14 @@ use crate::rpc::{
     tls::Tls,
 };
 
-/// Accepting fails when the process is out of file descriptors; it may have some again in a moment.
+/// Delay after a failed `accept`, which usually means that the process is briefly out of file descriptors.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
 
-/// With which HTTP/2 begins (RFC 9113, 3.4). Whoever has said it is pinged from then on.
+/// Length of the HTTP/2 connection preface (RFC 9113, 3.4). After the preface, keepalive pings detect dead peers.
 const PREFACE: usize = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
 
-/// Connections until `shutdown`; then the port is closed, and `closed` says so. One that does not begin to speak HTTP/2
-/// within `patience` is ended.
+/// Accepts connections until `shutdown`, then closes the port and cancels `closed`. A connection that does not send the HTTP/2
+/// preface within `timeout` is closed.
 pub(crate) fn accept(
     listener: TcpListener,
     tls: Option<Tls>,
@@ -72,7 +72,7 @@ async fn next(listener: &TcpListener) -> TcpStream {
         match listener.accept().await {
             Ok((stream, _)) => return stream,
             Err(error) => {
-                warn!(%error, "a connection could not be accepted");
+                warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(PAUSE_AFTER_ERROR).await;
             }
         }
@@ -84,11 +84,11 @@ pub(crate) struct Connection {
     caller: Caller,
     cut: CancellationToken,
     until_cut: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// `None` once it has begun.
+    /// `None` once the HTTP/2 preface has arrived.
     begins: Option<Begins>,
 }
 
-/// Where the calls on a connection come from.
+/// The client end of a connection.
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub address: Option<SocketAddr>,
@@ -110,7 +110,7 @@ impl Connection {
         cut: CancellationToken,
     ) -> Self {
         if let Err(error) = stream.set_nodelay(true) {
-            warn!(%error, "answers on this connection may be late");
+            warn!(%error, "cannot set TCP_NODELAY; responses on this connection may be delayed");
         }
         let begins = Begins { at_the_latest: Box::pin(sleep(patience)), read: 0 };
         let until_cut = Box::pin(cut.clone().cancelled_owned());
@@ -190,7 +190,7 @@ impl Connected for Connection {
 }
 
 impl Caller {
-    /// `None` on a network that is simulated.
+    /// Returns the connection that `call` arrived on, or `None` on a simulated network.
     pub fn of<T>(call: &Request<T>) -> Option<&Caller> {
         call.extensions().get()
     }
@@ -239,7 +239,7 @@ mod tests {
         speaking.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
         taken.read_exact(&mut buffer).await.unwrap();
         let rested = tokio::time::timeout(patience * 2, taken.read_u8()).await;
-        assert!(rested.is_err(), "it rests and is not ended");
+        assert!(rested.is_err(), "an idle connection must stay open");
         speaking.write_all(b"!").await.unwrap();
         assert_eq!(taken.read_u8().await.unwrap(), b'!');
     }

@@ -1,4 +1,4 @@
-//! Streams of workers, translated for whoever implements [`Hub`].
+//! The gRPC service for workers, which delegates to a [`Hub`].
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -81,7 +81,7 @@ impl proto::hub_server::Hub for HubService {
             }
             (Voice::Joining(_), Err(malformed)) => Err(malformed),
             (Voice::Any | Voice::Worker(_), _) => {
-                let message = "this token needs no exchange: a worker can work with it as it is";
+                let message = "this token is not a join token: a worker can use it directly";
                 Err(ApiError::new(ErrorKind::Invalid, message))
             }
         };

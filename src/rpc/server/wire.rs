@@ -1,5 +1,5 @@
-//! A connection as it was accepted: plain, or one whose ends first agree on their keys. That is done with the first reading, so that
-//! a slow caller keeps nobody else waiting.
+//! An accepted connection that may use TLS. The handshake runs on first use, so that a slow client does not block the accept
+//! loop.
 
 use std::{
     fmt, io,
@@ -17,25 +17,25 @@ use tokio_rustls::{Accept, TlsAcceptor};
 
 use crate::rpc::tls;
 
-/// What the ends know of each other.
+/// The transport security of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trust {
-    /// Anybody may listen.
+    /// The connection is not encrypted.
     Plain,
-    /// The caller showed no certificate.
+    /// The connection uses TLS, without a controller's client certificate.
     Encrypted,
     Controller,
 }
 
 pub struct Wire {
     state: State,
-    /// Ends with whoever speaks in the clear although it is not to be.
+    /// Close plaintext connections if TLS is configured.
     strict: bool,
     trust: Arc<OnceLock<Trust>>,
 }
 
 enum State {
-    /// Says with its first byte whether it will be encrypted.
+    /// Waiting for the first byte, which shows whether the client uses TLS.
     Fresh(TcpStream, Arc<ServerConfig>),
     Greeting(Box<Accept<TcpStream>>),
     Open(Box<dyn Duplex>),
@@ -45,11 +45,11 @@ enum State {
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// With which TLS begins: the type of a handshake (RFC 8446, 5.1).
+/// The first byte of a TLS connection: the handshake record type (RFC 8446, 5.1).
 const HANDSHAKE: u8 = 22;
 
 impl Wire {
-    /// Encrypted by `config`, if there is one. Whoever speaks in the clear all the same is understood, so that they can be told.
+    /// Uses TLS if `config` is set. Plaintext clients are still accepted, so that they can get a helpful error.
     pub fn new(stream: TcpStream, config: Option<Arc<ServerConfig>>) -> Wire {
         let trust = Arc::new(OnceLock::new());
         let state = match config {
@@ -62,17 +62,17 @@ impl Wire {
         Wire { state, strict: false, trust }
     }
 
-    /// For callers who could not be told: if there is a `config`, nothing goes in the clear.
+    /// Like [`Self::new`], but closes plaintext connections if `config` is set.
     pub fn strict(stream: TcpStream, config: Option<Arc<ServerConfig>>) -> Wire {
         Wire { strict: true, ..Wire::new(stream, config) }
     }
 
-    /// Known once anything was read.
+    /// Returns a cell that holds the connection's security level after the first read.
     pub fn trust(&self) -> Arc<OnceLock<Trust>> {
         self.trust.clone()
     }
 
-    /// The way to speak on, once both ends have agreed on it.
+    /// Drives the handshake, and returns the stream when it is complete.
     fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
         loop {
             self.state = match std::mem::replace(&mut self.state, State::Over) {
@@ -115,7 +115,7 @@ impl Wire {
                 State::Over => return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into())),
             };
         }
-        Poll::Ready(Ok(self.open().expect("it was opened just now")))
+        Poll::Ready(Ok(self.open().expect("the loop ends only when the stream is open")))
     }
 
     fn open(&mut self) -> Option<Pin<&mut dyn Duplex>> {
@@ -163,7 +163,7 @@ impl AsyncWrite for Wire {
         matches!(&self.state, State::Open(stream) if stream.is_write_vectored())
     }
 
-    /// Nothing was written before it is open.
+    /// There is nothing to flush before the handshake is complete.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.open().map_or(Poll::Ready(Ok(())), |stream| stream.poll_flush(cx))
     }

@@ -1,4 +1,4 @@
-//! Every call arrives as it was made, and so does its answer.
+//! Tests that requests, responses and errors cross gRPC unchanged.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -165,7 +165,7 @@ async fn every_refusal_arrives_word_for_word() {
         *fake.refusal.lock().unwrap() = Some(error.clone());
         assert_eq!(api.cluster().await, Err(error));
     }
-    assert_eq!(fake.asked().len(), 5, "nothing of this is asked twice");
+    assert_eq!(fake.asked().len(), 5, "permanent errors must not be retried");
 }
 
 #[tokio::test]
@@ -186,10 +186,10 @@ async fn only_the_right_token_opens() {
     };
     assert_eq!(with(Some(TOKEN)).cluster().await, Ok(samples::cluster()));
     let denied = |message: &str| Err(ApiError::new(ErrorKind::Denied, message));
-    let wrong = denied("the token is not this cluster's: check --token-file or DRIGS_TOKEN");
+    let wrong = denied("invalid token: check --token-file or DRIGS_TOKEN");
     assert_eq!(with(Some("open sesam")).cluster().await, wrong);
     assert_eq!(with(Some("")).cluster().await, wrong);
-    let none = denied("this cluster asks for a token: say --token-file, or set DRIGS_TOKEN");
+    let none = denied("this cluster requires a token: pass --token-file or set DRIGS_TOKEN");
     assert_eq!(with(None).cluster().await, none);
 }
 
@@ -205,17 +205,19 @@ fn what_cannot_be_asked_is_said_at_once() {
     };
     assert_eq!(
         fault(&[], TOKEN),
-        "no controller is named: DRIGS_CONTROLLERS lists them (such as 10.0.0.5:7070,10.0.0.6:7070)"
+        "no controller address given: set DRIGS_CONTROLLERS (such as 10.0.0.5:7070,10.0.0.6:7070)"
     );
     for address in ["here", "here:", ":7070", "here:70700", "here:0", "http://here:7070"] {
         assert_eq!(
             fault(&["10.0.0.1:7070", address], TOKEN),
-            format!("`{address}` is not a controller's address (such as 10.0.0.5:7070)")
+            format!(
+                "invalid controller address `{address}`: expected HOST:PORT, such as 10.0.0.5:7070"
+            )
         );
     }
     assert_eq!(
         fault(&["here:7070"], "a\nb"),
-        "the token has characters that no token has (a line break, or not ASCII)"
+        "the token contains a line break or another invalid character"
     );
 }
 
@@ -259,7 +261,7 @@ async fn a_message_over_the_limit_is_refused_and_the_next_one_taken() {
     large.spec.command.push("x".repeat(17 << 20));
     let error = api.submit(large.clone()).await.unwrap_err();
     let length = proto::SubmitRequest::from(large.clone()).encoded_len();
-    let fault = format!("the message has {length} bytes; at most 16777216 may travel");
+    let fault = format!("the message is {length} bytes; the limit is 16777216 bytes");
     assert_eq!(error, ApiError::new(ErrorKind::Invalid, fault));
 
     let address = format!("http://{}", server.address);

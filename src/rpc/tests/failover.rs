@@ -1,4 +1,4 @@
-//! Controllers that are gone, hang, or do not know who leads.
+//! Tests client failover when controllers are down, hang, or have no leader.
 
 use std::{
     sync::{
@@ -48,7 +48,7 @@ async fn when_nobody_is_there_it_says_whom_it_tried() {
             ErrorKind::Unavailable,
             format!(
                 "no controller reachable: tried {one} (connection refused), {two} (connection refused); \
-                 is one running? DRIGS_CONTROLLERS names them"
+                 start a controller or check DRIGS_CONTROLLERS"
             )
         )
     );
@@ -86,7 +86,7 @@ async fn the_one_that_lives_is_heard_beside_those_that_are_gone() {
     let refusal = ApiError::new(ErrorKind::Unavailable, "no leader");
     let living = run(Arc::new(Fake {
         refusal: std::sync::Mutex::new(Some(refusal)),
-        // Others are asked meanwhile, and refuse at once.
+        // During this delay the client tries the other addresses, which refuse at once.
         pause: Duration::from_millis(900),
         ..Fake::default()
     }))
@@ -139,15 +139,18 @@ async fn a_name_with_several_addresses_is_tried_at_each() {
 #[tokio::test]
 async fn a_controller_that_hangs_does_not_eat_the_deadline() {
     let hanging = run(Arc::new(Fake { hangs: true, ..Fake::default() })).await;
-    // Accepts and says nothing at all, as a stopped process does.
+    // Accepts connections and never responds, like a stopped process.
     let silent = any_port().await;
     let silent_address = silent.local_addr().unwrap().to_string();
     let good = run(Arc::new(Fake::default())).await;
-    // A third of the deadline would be the most for each; silence alone is reason enough to ask the next one.
+    // Each try may take a third of the deadline, but a hedged request goes to the next controller much sooner.
     for deadline in [Duration::from_secs(3), Duration::from_secs(24 * 3600)] {
         let api = client_within(&[&hanging.address, &silent_address, &good.address], deadline);
         let answered = tokio::time::timeout(Duration::from_secs(60), api.cluster());
-        assert_eq!(answered.await.expect("long before the deadline"), Ok(samples::cluster()));
+        assert_eq!(
+            answered.await.expect("the call finishes long before the deadline"),
+            Ok(samples::cluster())
+        );
     }
 }
 
@@ -184,7 +187,7 @@ async fn calls_go_on_while_controllers_are_killed_and_restarted() {
 const CALLS: usize = 50;
 const KILLS: usize = 10;
 
-/// The port was in use a moment ago.
+/// Binds `socket`, retrying until the previous server has released it.
 async fn bind(socket: std::net::SocketAddr) -> TcpListener {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
@@ -235,7 +238,7 @@ async fn what_is_to_be_done_once_is_asked_for_again_under_the_same_key() {
     assert_eq!(requeue(&api).await, Ok(samples::acted()));
     let (lost, done) = (silent.keys.lock().unwrap().clone(), good.keys.lock().unwrap().clone());
     assert!(lost[0].is_some() && lost[0] == done[0], "{lost:?} {done:?}");
-    assert_ne!(done[0], done[1], "it is another wish");
+    assert_ne!(done[0], done[1], "a new action needs a new key");
 }
 
 #[tokio::test]
@@ -245,9 +248,9 @@ async fn who_knows_no_keys_is_asked_once() {
     let (one, two) = (run(old.clone()).await, run(other.clone()).await);
     let api = client_within(&[&one.address, &two.address], Duration::from_secs(3));
     let error = requeue(&api).await.unwrap_err();
-    assert!(error.message.ends_with("whether it was done is not known"), "{error}");
+    assert!(error.message.ends_with("may or may not have been applied"), "{error}");
     assert_eq!(old.keys.lock().unwrap().iter().filter(|key| key.is_none()).count(), 1);
-    assert_eq!(other.asked(), [""; 0], "nobody else was asked to do it as well");
+    assert_eq!(other.asked(), [""; 0], "the action must not be sent to a second controller");
 }
 
 async fn requeue(api: &Client) -> Result<Acted, ApiError> {

@@ -1,4 +1,4 @@
-//! A controller that remembers what it was asked and answers with the samples.
+//! A fake controller that records its requests and responds with the samples.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -31,20 +31,20 @@ use crate::rpc::{
 
 #[derive(Default)]
 pub struct Fake {
-    /// What every call is answered with instead, while it is set.
+    /// While set, every call fails with this error.
     pub refusal: Mutex<Option<ApiError>>,
-    /// Never answers.
+    /// Never respond.
     pub hangs: bool,
-    /// How long each answer takes.
+    /// The delay of each response.
     pub pause: Duration,
-    /// What `wait` says before it says that all is done.
+    /// Number of `wait` calls that still report unfinished jobs.
     pub waits_left: AtomicUsize,
-    /// What `logs` streams, one list per call.
+    /// The chunks that `logs` streams, one list per call.
     pub logs: Mutex<Vec<Vec<Result<LogChunk, ApiError>>>>,
     pub asked: Mutex<Vec<String>>,
-    /// Under which keys it was asked to do something to a job.
+    /// The idempotency keys of the job actions received.
     pub keys: Mutex<Vec<Option<IdempotencyKey>>>,
-    /// Refuses those, as controllers of before do, and is silent where there is none.
+    /// Reject job actions with a key, like an older controller, and hang on those without one.
     pub knows_no_keys: bool,
     pub members: Vec<String>,
 }
@@ -208,7 +208,7 @@ pub fn services(api: Arc<Fake>) -> Services {
     Services::default().api(door.clone(), door)
 }
 
-/// A way in for workers.
+/// Admits workers that present [`TOKEN`].
 pub struct Gate;
 
 impl AdmitWorker for Gate {
@@ -217,7 +217,7 @@ impl AdmitWorker for Gate {
     }
 }
 
-/// Opens for whoever has the secret.
+/// Admits clients that present [`TOKEN`].
 pub struct Door(pub Arc<Fake>);
 
 impl Admit for Door {
@@ -239,7 +239,7 @@ pub async fn any_port() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").await.unwrap()
 }
 
-/// An address at which nobody listens.
+/// Returns a loopback address that refuses connections.
 pub async fn dead_address() -> String {
     any_port().await.local_addr().unwrap().to_string()
 }
@@ -261,7 +261,7 @@ pub async fn start_with_drain(
 }
 
 impl Running {
-    /// As if the process were killed; returns once the port is free.
+    /// Stops the server as if its process were killed. Returns once the port is free.
     pub async fn kill(self) {
         self.task.abort();
         let _ = self.task.await;
@@ -272,7 +272,7 @@ impl Running {
     }
 }
 
-/// With more time than a busy machine needs.
+/// Returns a client whose deadline is long enough for a busy machine.
 pub fn client(addresses: &[&str]) -> Client {
     client_within(addresses, Duration::from_secs(60))
 }

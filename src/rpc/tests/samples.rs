@@ -1,4 +1,4 @@
-//! One of each, with every field said.
+//! A sample of each message, with every field set.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -537,7 +537,7 @@ pub fn ending() -> Ending {
     }
 }
 
-/// What a worker gets that runs all tasks of one array.
+/// Returns the assignments of a worker that runs all tasks of one array.
 pub fn orders_of_array(spec: JobSpec, tasks: u32) -> Orders {
     let spec = Arc::new(spec);
     let orders = (0..tasks).map(|index| order(index, spec.clone())).collect();

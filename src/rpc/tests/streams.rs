@@ -1,4 +1,4 @@
-//! Logs that resume, and sessions of workers.
+//! Tests resumable log streams and worker sessions.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -42,7 +42,7 @@ async fn a_broken_log_goes_on_where_it_was_on_another_controller() {
         Ok(samples::chunk(106, "second ")),
         broken(),
     ]);
-    // The other one sends more than it was asked for.
+    // The second controller repeats bytes that the client already has.
     two.logs.lock().unwrap().push(vec![
         Ok(samples::chunk(106, "sec")),
         Ok(samples::chunk(109, "ond third ")),
@@ -88,13 +88,13 @@ async fn a_log_that_breaks_for_good_says_why() {
     let message =
         format!("no controller could answer: tried {} (the leader changed)", server.address);
     assert_eq!(chunks, [Err(ApiError::new(ErrorKind::Unavailable, message))]);
-    assert!(fake.asked().len() < 50, "it must not ask without pause");
+    assert!(fake.asked().len() < 50, "the client must back off between retries");
 }
 
 type OpenSession = (Inbound, Option<SocketAddr>, mpsc::Sender<ControllerMessage>);
 type OpenUpload = (u64, LogUpload, oneshot::Sender<()>);
 
-/// A hub whose sessions and uploads come out at the other end.
+/// A hub that hands its sessions and uploads to the test.
 struct Switchboard {
     sessions: mpsc::UnboundedSender<OpenSession>,
     uploads: mpsc::UnboundedSender<OpenUpload>,
@@ -115,7 +115,7 @@ impl Hub for Switchboard {
     }
 
     fn enrol(&self, by: TokenName, _: Uuid, _: TokenHash, _: Option<IpAddr>) -> Answer<()> {
-        let error = ApiError::new(ErrorKind::Denied, format!("{by} lets nobody in"));
+        let error = ApiError::new(ErrorKind::Denied, format!("join token {by} is used up"));
         std::future::ready(Err(error)).boxed()
     }
 }
@@ -219,7 +219,7 @@ async fn a_session_carries_both_ways() {
     }
 
     drop(session.outbound);
-    assert_eq!(inbound.next().await, None, "a worker that hangs up is no fault");
+    assert_eq!(inbound.next().await, None, "closing a session is not an error");
     drop(outbound);
     assert_eq!(session.inbound.next().await, None);
 }
@@ -300,11 +300,11 @@ async fn output_is_uploaded_until_either_end_has_enough() {
     assert_eq!(number, 4);
     assert_eq!(upload.next().await, Some(Ok(samples::chunk(0, "a"))));
     assert_eq!(upload.next().await, Some(Err(gone)));
-    assert_eq!(upload.next().await, None, "an error is the last word");
+    assert_eq!(upload.next().await, None, "an error must end the stream");
     done.send(()).unwrap();
     assert_eq!(uploading.await.unwrap(), Ok(()));
 
-    // A log that never ends, and a reader that leaves.
+    // An endless log whose reader disconnects.
     let polled = Arc::new(Mutex::new(()));
     let alive = Arc::downgrade(&polled);
     let endless = stream::unfold(polled, |held| async move {

@@ -1,4 +1,4 @@
-//! Who hears whom on encrypted connections.
+//! Tests certificate checks and renewal.
 
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
@@ -21,7 +21,7 @@ use crate::rpc::{
     ways::Ways,
 };
 
-/// A new authority, a controller's certificate, and one of somebody else.
+/// Writes a new CA, a controller certificate (`own`) and a certificate for another name (`other`).
 fn certify(dir: &Path) {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -71,19 +71,20 @@ async fn what_controllers_say_to_each_other_is_for_controllers() {
     let (open, serving) = start(services(Arc::new(Fake::default())), of(dir, "own")).await;
     assert_eq!(ask(&open, Some(people())).await, Ok(()));
     assert_eq!(ask(&open, Some(of(dir, "own"))).await, Ok(()));
-    let plain = "this cluster's connections are encrypted: say --tls-ca, or set DRIGS_TLS_CA, to its authority's certificate";
+    let plain =
+        "this cluster requires TLS: set --tls-ca or DRIGS_TLS_CA to the cluster's CA certificate";
     assert_eq!(ask(&open, None).await, denied(plain));
     serving.abort();
 
     let routes = services(Arc::new(Fake::default())).into_routes();
     let (inner, serving) = start(Services::default().merge(routes), of(dir, "own")).await;
-    let strangers = "only controllers may ask this, and you show no certificate of one";
+    let strangers = "this call requires a controller certificate";
     assert_eq!(ask(&inner, Some(people())).await, denied(strangers));
     assert_eq!(ask(&inner, Some(of(dir, "other"))).await, denied(strangers));
     assert_eq!(ask(&inner, Some(of(dir, "own"))).await, Ok(()));
     serving.abort();
 
-    // Somebody who is no controller passes for none.
+    // Clients reject a server without a controller certificate.
     let (false_one, serving) = start(services(Arc::new(Fake::default())), of(dir, "other")).await;
     let error = ask(&false_one, Some(people())).await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
@@ -117,15 +118,19 @@ fn a_certificate_that_others_refuse_is_complained_about_in_time() {
         said.map(|said| said.replace(&dir.path().display().to_string(), "DIR"))
     };
     assert_eq!(complaint("own", 31), None);
-    let soon = "DIR/own.pem expires within 30 days; `drigs cluster init` makes a new one";
+    let soon =
+        "DIR/own.pem expires within 30 days; renew the certificate with `drigs cluster init`";
     assert_eq!(complaint("own", 29).as_deref(), Some(soon));
     let refused = |file, days_left, why| {
         let said = complaint(file, days_left).unwrap();
-        assert!(said.starts_with("other controllers refuse DIR/") && said.contains(why), "{said}");
+        assert!(
+            said.starts_with("other controllers will reject DIR/") && said.contains(why),
+            "{said}"
+        );
     };
     refused("own", -1, "expired");
     refused("other", 99, "not valid for name");
-    // Another authority's.
+    // A certificate from another CA.
     let others = tempfile::tempdir().unwrap();
     certify(others.path());
     fs::copy(others.path().join("ca.pem"), dir.path().join("ca.pem")).unwrap();
@@ -144,7 +149,11 @@ async fn renewed_certificates_are_used_without_a_restart() {
     assert_eq!(ask(&address, by_old()).await, Ok(()));
 
     fs::write(now.join("own.pem"), "half a cert").unwrap();
-    assert_eq!(ask(&address, by_old()).await, Ok(()), "what makes no sense is not used");
+    assert_eq!(
+        ask(&address, by_old()).await,
+        Ok(()),
+        "an invalid certificate file must be ignored"
+    );
     certify(&now);
     assert_eq!(ask(&address, Some(Tls::towards(now.join("ca.pem")).unwrap())).await, Ok(()));
     assert!(ask(&address, by_old()).await.is_err());

@@ -20,7 +20,7 @@ struct Stream {
 }
 
 impl Stream {
-    /// What arrives, and how many messages and bytes it took.
+    /// Returns the decoded message, and the number of protobuf messages and bytes that were sent.
     fn send(&mut self, message: ControllerMessage) -> (ControllerMessage, usize, usize) {
         let messages = self.encoder.encode(message);
         let count = messages.len();
@@ -29,7 +29,7 @@ impl Stream {
             .into_iter()
             .filter_map(|message| self.decoder.decode(message).unwrap())
             .collect();
-        assert_eq!(arrived.len(), 1, "what was said once arrives once");
+        assert_eq!(arrived.len(), 1, "one message must decode to one message");
         (arrived.remove(0), count, bytes)
     }
 
@@ -90,7 +90,7 @@ fn tasks_of_one_job_share_its_spec_in_memory() {
     let orders = orders_of_array(JobSpec::default(), 2);
     let message = ControllerMessage::Orders { answers: 1, orders };
     let (ControllerMessage::Orders { orders, .. }, ..) = stream.send(message) else {
-        panic!("orders stay orders")
+        panic!("expected an assignment set")
     };
     assert!(Arc::ptr_eq(&orders.orders[0].spec, &orders.orders[1].spec));
 }
@@ -123,7 +123,7 @@ fn any_order() -> impl Strategy<Value = Order> {
     )
 }
 
-/// A set names each attempt once.
+/// Generates an assignment set in which each attempt appears once.
 fn any_set() -> impl Strategy<Value = Orders> {
     proptest::collection::vec(any_order(), 0..8).prop_map(|mut orders| {
         let mut seen = std::collections::BTreeSet::new();
