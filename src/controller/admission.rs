@@ -17,7 +17,7 @@ use crate::rpc::{
     peer::Peer,
 };
 
-/// What every way into this controller asks.
+/// Authenticates and rate-limits callers on all ports of a controller.
 #[derive(Clone)]
 pub struct Admission {
     raft: Raft,
@@ -28,20 +28,20 @@ pub struct Admission {
     calls_by_uid: Toll<u32>,
 }
 
-/// The way in for people.
+/// Admits the requests of clients.
 pub struct Outer {
     pub admission: Admission,
     pub front: Arc<dyn Api>,
     pub book: AuditBook,
 }
 
-/// The way in for calls that another controller has admitted, and passes on.
+/// Admits requests that another controller has authorized and forwarded.
 pub struct Inner {
     pub admission: Admission,
     pub local: Arc<dyn Api>,
 }
 
-/// What a credential stands for.
+/// The identity that a credential or uid proves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Bearer {
     Cluster,
@@ -49,15 +49,16 @@ pub enum Bearer {
     LocalUser { uid: u32, role: Role },
 }
 
-/// Wrong tokens of one address, in each second.
+/// Invalid tokens allowed per address and second.
 const GUESSES: u32 = 4;
-/// A token may be used a moment after it was created, and this controller hears of it with the next heartbeat.
+/// Time to wait for an unknown token to replicate. A new token can be used before the next Raft heartbeat reaches this
+/// controller.
 const HEARS_WITHIN: Duration = Duration::from_millis(250);
 /// Accounts may come from a directory service.
 const ACCOUNT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Admission {
-    /// Each token lets its bearer ask `calls` times a second; any number of times if that is 0.
+    /// `calls` limits the requests per second for each token and uid; 0 disables the limit.
     pub fn new(raft: Raft, clock: Clock, auth: Authentication, calls: u32) -> Self {
         let calls_by_uid = Toll::per_second(calls);
         let (guesses, calls) = (Toll::per_second(GUESSES), Toll::per_second(calls));
@@ -65,7 +66,7 @@ impl Admission {
     }
 
     /// # Errors
-    /// `Denied`: it lets nobody in (any more). `Overloaded`: who asks has asked too much lately.
+    /// `Denied` if the token is missing, invalid or expired. `Overloaded` if the caller is rate-limited.
     pub async fn identify(&self, credential: Option<&str>, peer: Peer) -> Result<Bearer, ApiError> {
         let bearer = match self.identify_without_token(peer) {
             // A valid token overrides the uid. An invalid token, such as one for another cluster, is ignored.
@@ -104,7 +105,7 @@ impl Admission {
         from: Network,
     ) -> Result<Bearer, ApiError> {
         if self.guesses.is_too_much(&from, Instant::now()) {
-            let message = "too many wrong tokens came from your address: ask again in a while";
+            let message = "too many invalid tokens from your address; retry later";
             return Err(ApiError::new(ErrorKind::Overloaded, message));
         }
         let bearer = self.recognise(credential.ok_or_else(auth::missing)?).await;
@@ -129,13 +130,13 @@ impl Admission {
                 return found;
             }
             if applied.changed().await.is_err() {
-                // This controller shuts down.
+                // This controller is shutting down.
                 std::future::pending().await
             }
         }
     }
 
-    /// Whether whoever was let in by `credential` still would be.
+    /// Checks that a previously accepted token has not been revoked or expired.
     fn still_admits(&self, credential: Option<&str>) -> Result<(), ApiError> {
         let found = credential.and_then(|credential| self.look_up(credential));
         found.map_or_else(
@@ -149,7 +150,7 @@ impl Admission {
         )
     }
 
-    /// `None`: there is no such token here.
+    /// Returns `None` if this controller's state has no such token.
     fn look_up(&self, credential: &str) -> Option<Result<Bearer, ApiError>> {
         let name = TokenName::of(credential)?;
         let token = self.raft.read(|state| state.tokens.get(&name).cloned())?;
@@ -171,7 +172,7 @@ fn count_call<K: Ord + Clone + fmt::Display>(
     kind: &str,
 ) -> Result<(), ApiError> {
     if limit.is_too_much(caller, Instant::now()) {
-        let message = format!("the {kind} `{caller}` asks too often: ask again in a while");
+        let message = format!("rate limit exceeded for {kind} `{caller}`; retry later");
         return Err(ApiError::new(ErrorKind::Overloaded, message));
     }
     limit.charge(caller.clone(), Instant::now());
@@ -214,7 +215,7 @@ impl Admit for Outer {
                 }
                 Bearer::Token(name, Grant::Join { .. } | Grant::Worker { .. }) => {
                     let message = format!(
-                        "the token `{name}` is for workers; it lets nobody ask for anything"
+                        "token `{name}` is a worker token and cannot call the client API; use a user token"
                     );
                     return Err(ApiError::new(ErrorKind::Denied, message));
                 }
@@ -248,7 +249,7 @@ impl AdmitWorker for Admission {
                 Bearer::Token(name, Grant::Join { .. }) => Ok(Voice::Joining(name)),
                 Bearer::Token(name, Grant::Person { .. }) => {
                     let message = format!(
-                        "the token `{name}` is a person's: workers join with one of `drigs token create --role worker`"
+                        "token `{name}` is a user token; workers need a join token from `drigs token create --role worker`"
                     );
                     Err(ApiError::new(ErrorKind::Denied, message))
                 }

@@ -1,4 +1,4 @@
-//! What happened: what the log tells, which all controllers know alike, and who asked this one for what.
+//! Serves `drigs events` by combining events from the replicated log with each controller's audit records.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use crate::rpc::{
     audit::Audited,
 };
 
-/// The longest that one call is held.
+/// Maximum duration of one long poll.
 const MOST_PATIENCE: Duration = Duration::from_secs(30);
 
 impl Local {
-    /// Once there is something, or when its patience ends.
+    /// Returns as soon as an event matches, or with an empty page at the filter's timeout.
     pub(super) async fn tell_events(
         &self,
         mut filter: EventFilter,
@@ -41,12 +41,12 @@ impl Local {
             if !matches!(tokio::time::timeout_at(deadline, more).await, Ok(true)) {
                 return page;
             }
-            // What is of no interest is not looked at again.
+            // Do not scan the events that did not match again.
             filter.after = Some(page.next);
         }
     }
 
-    /// As far as it is remembered: of a job that was cancelled the state keeps only that it was.
+    /// Describes who cancelled `target`, if the event is still buffered. The state does not record the user.
     pub(super) fn who_cancelled(&self, target: TargetRef) -> Option<String> {
         let job = target.job();
         let whole = format!("job {job} ");
@@ -62,13 +62,13 @@ impl Local {
         };
         let (_, last) = self.raft.chronicle().read(None, 1, is_it).happenings.pop()?;
         let ago = self.clock.now().since(last.at);
-        Some(format!("it was cancelled by {} {ago} ago", last.what.by()?))
+        Some(format!("cancelled by {} {ago} ago", last.what.by()?))
     }
 
     fn look_at_events(&self, filter: &EventFilter, consistency: Consistency) -> EventPage {
         let (id, most) = (self.raft.id(), filter.limit.clamp(1, 10_000) as usize);
         let after = filter.after.clone();
-        // Whoever knows all that there is knows such a place only of another history, such as that before a restored backup.
+        // After a linearizable read, a cursor beyond the log must come from another history, such as before a restore.
         let applied = self.raft.read_at(|_| ()).1.index;
         let is_strange = consistency == Consistency::Linearizable
             && after.as_ref().is_some_and(|after| after.log.0 > applied);
@@ -77,7 +77,7 @@ impl Local {
             true => None,
             false => Some(self.raft.chronicle().read(place, most, |it| filter.wants(it))),
         };
-        // Who did not answer the first time does not come with old news later.
+        // If the cursor has no entry for this controller, skip its old records instead of delivering them late.
         let told_to = |after: &EventCursor| after.own.get(&id).copied();
         let number =
             after.as_ref().map(|after| told_to(after).unwrap_or_else(|| self.book.latest()));
@@ -85,7 +85,7 @@ impl Local {
         let asked = self.book.read(number, most, |it| filter.wants_to_know(it));
         let last = asked.last().map_or(0, |it| it.number);
         let mut next = after.unwrap_or_default();
-        // What is of no interest now is not news later.
+        // Advance the cursor past the records that did not match.
         let number = if asked.len() == most { last } else { last.max(latest) };
         next.own.insert(id, number);
         let mut page = EventPage { answered_by: id, next, ..EventPage::default() };
@@ -96,7 +96,7 @@ impl Local {
             page.events.extend(told.happenings.into_iter().map(|(_, it)| view(it)));
         }
         page.events.extend(asked.into_iter().map(asked_view));
-        // In the order of the log where they came together.
+        // The stable sort keeps log order for events with the same time.
         page.events.sort_by_key(|event| event.happened_at);
         page
     }
@@ -129,12 +129,14 @@ impl EventFilter {
     }
 }
 
-/// For whoever follows, and was told of what was before.
+/// Returns the event that tells a following client that it has missed events.
 fn gap(known_since: Timestamp) -> EventView {
     EventView {
         happened_at: known_since,
         event: String::from("GAP"),
-        text: String::from("some of what happened before this may be missing: it is forgotten"),
+        text: String::from(
+            "some earlier events may be missing because they are no longer retained",
+        ),
         ..EventView::default()
     }
 }
@@ -169,8 +171,9 @@ fn asked_view(asked: Audited) -> EventView {
     }
 }
 
-/// Adds what others were asked for. Without a cursor, others also tell what was before all that the first one knows, for it may
-/// have started just now; and no more than the latest `most` are left.
+/// Merges the audit records of other controllers into `page`. `limit` is set for a request without a cursor. Older events are
+/// then added from the controller with the longest history, as the leader may have just restarted, and only the latest `limit`
+/// events are kept.
 pub fn merge(page: &mut EventPage, others: Vec<(NodeId, EventPage)>, most: Option<usize>) {
     let mut remembers_most: Option<(Timestamp, Vec<EventView>)> = None;
     for (id, other) in others {
@@ -184,7 +187,7 @@ pub fn merge(page: &mut EventPage, others: Vec<(NodeId, EventPage)>, most: Optio
         }
     }
     if let Some((since, mut told)) = remembers_most {
-        // What happened in that very moment, both may know.
+        // Both controllers may have the events at exactly the boundary time.
         let is_new = |event: &EventView| {
             event.happened_at < page.known_since_at
                 || (event.happened_at == page.known_since_at && !page.events.contains(event))
@@ -209,7 +212,7 @@ mod tests {
         let event = |(at, event): &(u64, &str)| EventView {
             happened_at: Timestamp(*at),
             event: (*event).to_owned(),
-            text: format!("told by {answered_by}"),
+            text: format!("from {answered_by}"),
             ..EventView::default()
         };
         let known_since_at = Timestamp(known_since);
@@ -233,18 +236,18 @@ mod tests {
     fn who_remembers_most_tells_what_was_before_the_leader_started() {
         expect![[r#"
             known since 20
-            30 SUBMITTED told by 2
-            50 STARTED told by 1
-            50 QUEUE told by 2
-            55 DENIED told by 3
-            60 COMPLETED told by 1
-            61 ASKED told by 1
+            30 SUBMITTED from 2
+            50 STARTED from 1
+            50 QUEUE from 2
+            55 DENIED from 3
+            60 COMPLETED from 1
+            61 ASKED from 1
         "#]]
         .assert_eq(&merged(10));
         expect![[r#"
             known since 20
-            60 COMPLETED told by 1
-            61 ASKED told by 1
+            60 COMPLETED from 1
+            61 ASKED from 1
         "#]]
         .assert_eq(&merged(2));
     }

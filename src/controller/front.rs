@@ -187,8 +187,10 @@ impl Front {
 
     fn leaderless(&self) -> ApiError {
         let why = match self.local.raft.unfounded() {
-            Some(why) => format!("not in a cluster yet, waiting: {why}"),
-            None => String::from("no leader: fewer than half of the controllers reach each other"),
+            Some(why) => format!("this controller has not joined a cluster yet: {why}"),
+            None => {
+                String::from("no leader: a majority of the controllers cannot reach each other")
+            }
         };
         ApiError::new(ErrorKind::Unavailable, why)
     }

@@ -1,4 +1,4 @@
-//! The HTTP port: health, metrics, and the door to `rest`.
+//! The HTTP port: the health and metrics endpoints, and the routes of `rest`.
 
 use std::{
     io,
@@ -45,19 +45,19 @@ use crate::rpc::{
     tls::Tls,
 };
 
-/// What the handlers answer from.
+/// State shared by the HTTP handlers.
 #[derive(Clone, Debug)]
 pub struct Site {
     pub local: Local,
     pub people: Arc<Outer>,
     pub metrics: Arc<Metrics>,
-    /// What is seen without a token.
+    /// Limits requests to the endpoints that need no token.
     pub toll: Toll<Network>,
-    /// Whom jobs belong to that are submitted here without a name.
+    /// The owner of jobs that are submitted without a user name.
     pub user: UserName,
 }
 
-/// `GET /v1/health`.
+/// The response of `GET /v1/health`.
 #[derive(Debug, Serialize)]
 struct Health {
     /// `ok`, or `no leader`.
@@ -70,14 +70,14 @@ struct Health {
     term: u64,
     leader: Option<u64>,
     applied: Option<u64>,
-    /// Of everything up to `applied`: equal on all controllers that have applied as much.
+    /// Hash of the state at `applied`. It is equal on all controllers at the same index.
     state_hash: String,
 }
 
-/// Whoever gets no answer for so long has not asked for anything, and may not hold a connection for it.
+/// A connection is closed after this long without any response bytes.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The port, whose connections end when nothing is asked on them.
+/// An HTTP listener that closes idle connections.
 #[derive(Debug)]
 pub struct Door {
     listener: TcpListener,
@@ -86,7 +86,7 @@ pub struct Door {
     patience: Duration,
 }
 
-/// A connection. What it sends counts only once it is answered: a request that never ends is none.
+/// An HTTP connection with an idle timer. Only writes reset the timer, so an endless request cannot hold the connection.
 #[derive(Debug)]
 pub struct Guest {
     stream: Wire,
@@ -168,7 +168,7 @@ async fn not_too_often(State(site): State<Site>, request: Request, next: Next) -
     let from = request.extensions().get::<ConnectInfo<Peer>>().and_then(|peer| peer.address);
     let (from, now) = (network(from), Instant::now());
     if site.toll.is_too_much(&from, now) {
-        let detail = "your address asks too often: ask again in a while";
+        let detail = "rate limit exceeded for your address; retry later";
         return Problem::new(ErrorKind::Overloaded, detail).into_response();
     }
     site.toll.charge(from, now);
@@ -206,7 +206,7 @@ impl Entrance for Site {
     }
 }
 
-/// 200 while this controller hears a leader, or leads and is heard; 503 otherwise.
+/// Returns 200 while this controller is in contact with a leader, or leads with a quorum; 503 otherwise.
 async fn health(State(site): State<Site>) -> impl IntoResponse {
     let status = site.local.raft.status();
     let leader = site.local.raft.living_leader().await;
@@ -248,12 +248,12 @@ mod tests {
 
     use super::*;
 
-    /// Until the other side ends the connection.
+    /// Reads until the server closes the connection.
     async fn rest(stream: &mut TcpStream) -> String {
         let mut answer = Vec::new();
         let read = tokio::time::timeout(Duration::from_secs(20), stream.read_to_end(&mut answer));
-        // A reset ends it as well.
-        let _ = read.await.expect("the connection is ended");
+        // A connection reset also counts as closed.
+        let _ = read.await.expect("the server closes the connection");
         String::from_utf8(answer).expect("HTTP/1 is text")
     }
 
@@ -273,7 +273,7 @@ mod tests {
         assert!(!rest(&mut halting).await.contains("here"));
         let mut asking = TcpStream::connect(address).await.unwrap();
         asking.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
-        assert!(rest(&mut asking).await.ends_with("here"), "it is answered, and then let go");
+        assert!(rest(&mut asking).await.ends_with("here"), "a complete request gets a response");
         serving.abort();
     }
 }

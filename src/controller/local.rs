@@ -114,8 +114,7 @@ impl Api for Local {
             let command = match key {
                 None => command,
                 Some(_) if !this.remembers_actions() => {
-                    let message =
-                        "keys of actions are not remembered before the upgrade is complete";
+                    let message = "idempotency keys for job actions are not supported until all controllers are upgraded";
                     return Err(ApiError::new(ErrorKind::Invalid, message));
                 }
                 Some(key) => Command::Once { key, job: target.job(), command: Box::new(command) },
@@ -306,7 +305,7 @@ impl Api for Local {
         });
         let busy = || {
             let message = format!(
-                "controller {} makes a backup already: ask another one, or a little later",
+                "controller {} is already making a backup: retry later or use another controller",
                 self.raft.id()
             );
             ApiError::new(ErrorKind::Overloaded, message)
@@ -372,7 +371,7 @@ impl Local {
         // In whole seconds, and one more for the leader to notice.
         let left = Millis::from_secs(term.leases().left(worker, self.clock.now()).0 / 1000 + 1);
         let message = format!(
-            "{name} has lost its connection and may be back in a moment: it can be forgotten in {left}"
+            "worker {name} is disconnected but its lease has not expired: it can be forgotten in {left}"
         );
         Err(ApiError::new(ErrorKind::Conflict, message))
     }
@@ -396,7 +395,7 @@ impl Local {
         let present = present();
         if needed > present {
             let message = format!(
-                "this needs feature level {needed}, and the cluster is at {present} until all its controllers are upgraded"
+                "this request needs feature level {needed}, and the cluster is at {present}: upgrade all controllers"
             );
             return Err(ApiError::new(ErrorKind::Conflict, message));
         }
@@ -425,7 +424,7 @@ impl Local {
         if let (true, Some(why)) = (strict, &infeasible) {
             return Err(ApiError::new(
                 ErrorKind::Invalid,
-                format!("not submitted, as it would only wait: {why}"),
+                format!("job not submitted, because it could never start: {why}"),
             ));
         }
         let warnings =
@@ -619,7 +618,10 @@ impl Local {
                 return self.standing(&ids, over).await;
             }
             if self.term().is_none() {
-                return Err(ApiError::new(ErrorKind::Unavailable, "the leader changed; ask again"));
+                return Err(ApiError::new(
+                    ErrorKind::Unavailable,
+                    "the leader changed; retry the request",
+                ));
             }
         }
     }
@@ -641,12 +643,12 @@ fn invalid(fault: SpecError) -> ApiError {
 fn how_it_ended(id: JobId, job: &Job) -> String {
     match &job.first_failure {
         None => format!(
-            "it is over; `drigs inspect {id}` shows how each task ended, `drigs logs {id}` what it printed"
+            "finished; `drigs inspect {id}` shows how each task ended, and `drigs logs {id}` shows the output"
         ),
         Some(first) => {
             let task = TaskId { job: id, index: first.index };
             format!(
-                "it is over: task {task} was the first to fail: {}; `drigs inspect {id}` shows how each task ended",
+                "finished: task {task} was the first to fail: {}; `drigs inspect {id}` shows how each task ended",
                 first.ending
             )
         }
@@ -704,7 +706,7 @@ fn not_booked_twice(state: &State, name: &str, booking: &Booking) -> Result<(), 
     let both = both.filter_map(|id| state.workers.get(id)).map(|row| row.name.as_str());
     let both = both.collect::<Vec<_>>().join(", ");
     let message = format!(
-        "{both}: reserved for others at that time (`{other}`), so {user} could not use it; `drigs reserve {other} --cancel` gives that up"
+        "{both}: reservation `{other}` overlaps that period and excludes {user}; choose another time or run `drigs reserve {other} --cancel`"
     );
     Err(ApiError::new(ErrorKind::Conflict, message))
 }
@@ -718,7 +720,7 @@ fn find_worker(state: &State, text: &str) -> Result<WorkerId, ApiError> {
         let names: Vec<&str> = state.workers.values().map(|row| row.name.as_str()).collect();
         ApiError::new(
             ErrorKind::NotFound,
-            format!("no worker `{text}`; there are: {}", names.join(", ")),
+            format!("no worker `{text}`; known workers: {}", names.join(", ")),
         )
     })
 }
@@ -755,5 +757,5 @@ pub(super) fn unread(error: store::Error) -> ApiError {
 }
 
 fn unanswered(kind: ErrorKind, error: impl std::fmt::Display) -> ApiError {
-    ApiError::new(kind, format!("the store could not answer: {error}"))
+    ApiError::new(kind, format!("cannot read the controller's database: {error}"))
 }

@@ -1,4 +1,4 @@
-//! Output on its way from a worker to whoever reads it. It passes through here and stays nowhere.
+//! Relays job output from a worker to a client, without storing it.
 
 use std::{
     collections::BTreeMap,
@@ -14,14 +14,14 @@ use tokio::sync::mpsc;
 use crate::model::WorkerId;
 use crate::rpc::api::{ApiError, ErrorKind, LogChunk};
 
-/// Log streams that were asked for and that a worker dials.
+/// Matches the upload streams that workers open with the clients that requested them.
 #[derive(Debug, Default)]
 pub struct LogBroker {
     next: AtomicU64,
     waiting: Mutex<BTreeMap<u64, Reader>>,
 }
 
-/// A log stream that a worker was asked for. Nobody waits for it any more once this is dropped.
+/// A log stream that was requested from a worker. Dropping this value cancels the request.
 #[derive(Debug)]
 pub struct Awaited<'a> {
     pub stream: u64,
@@ -30,16 +30,16 @@ pub struct Awaited<'a> {
 
 #[derive(Debug)]
 struct Reader {
-    /// Who was asked, and nobody else may answer.
+    /// The only worker that may upload this stream.
     worker: WorkerId,
     chunks: mpsc::Sender<Result<LogChunk, ApiError>>,
 }
 
-/// Chunks that may wait for a slow reader; then the worker waits.
+/// Number of chunks buffered for a slow reader before the worker is blocked.
 const CHUNKS: usize = 16;
 
 impl LogBroker {
-    /// A number for `worker` to dial with, and where its chunks come out.
+    /// Allocates a stream id for `worker`, and returns it with the receiver of the stream's chunks.
     pub fn expect(
         &self,
         worker: WorkerId,
@@ -50,17 +50,18 @@ impl LogBroker {
         (Awaited { stream, broker: self }, receiver)
     }
 
-    /// Hands the chunks on until either side has enough.
+    /// Forwards `chunks` to the reader until either side closes.
     ///
     /// # Errors
-    /// When nobody asked this worker for `stream`, or whoever did has gone.
+    /// `stream` was not requested from this worker, or its reader has disconnected.
     pub async fn relay(
         &self,
         stream: u64,
         mut chunks: BoxStream<'static, Result<LogChunk, ApiError>>,
         speaks_for: impl Fn(WorkerId) -> bool,
     ) -> Result<(), ApiError> {
-        let gone = || ApiError::new(ErrorKind::NotFound, "nobody reads this log stream any more");
+        let gone =
+            || ApiError::new(ErrorKind::NotFound, "the reader of this log stream has disconnected");
         let asked = self.lock().get(&stream).map(|reader| reader.worker);
         asked.filter(|worker| speaks_for(*worker)).ok_or_else(gone)?;
         let reader = self.lock().remove(&stream).ok_or_else(gone)?.chunks;
@@ -82,7 +83,7 @@ impl LogBroker {
 
 impl Drop for Awaited<'_> {
     fn drop(&mut self) {
-        // One that was dialled is gone from there already.
+        // A stream that the worker has opened was already removed.
         self.broker.lock().remove(&self.stream);
     }
 }

@@ -1,5 +1,5 @@
-//! How busy the GPUs were that jobs held. Their drivers tell the leader with each report, and what changes so often is in no log:
-//! each controller keeps what it measured while it led, and whoever wants to know is told the sum.
+//! Accumulates the utilization of allocated GPUs from worker reports. It changes too often for the Raft log, so each controller
+//! stores what it measured as leader, and usage reports sum over all controllers.
 
 use std::{
     collections::BTreeMap,
@@ -22,20 +22,20 @@ pub struct Meter {
     book: Arc<Mutex<Book>>,
 }
 
-/// What is not in the file yet.
+/// Measurements that have not been written to the file yet.
 #[derive(Default)]
 struct Book {
-    /// When each worker told something last.
+    /// The time of each worker's last report.
     heard: BTreeMap<WorkerId, Timestamp>,
     sums: BTreeMap<Account, Usage>,
     written: Timestamp,
 }
 
 const FILE: &str = "usage.db";
-/// What was between two reports that are further apart, nobody knows.
+/// A longer gap between two reports counts as unmeasured.
 const MOST_APART: Millis = Millis::from_secs(60);
 const WRITE_EVERY: Millis = Millis::from_secs(60);
-/// A disk that takes nothing does not fill the memory.
+/// Bounds the buffer's memory when the disk hangs.
 const MOST_ACCOUNTS: usize = 100_000;
 
 impl Meter {
@@ -44,7 +44,7 @@ impl Meter {
         Meter { hands, file, book: Arc::default() }
     }
 
-    /// `worker` says how busy its GPUs are. Taken to be so since it said something before.
+    /// Records a worker's GPU utilization, which is assumed constant since its previous report.
     pub fn note(&self, state: &State, worker: WorkerId, told: &[GpuUsage], now: Timestamp) {
         let mut book = self.book();
         let before = book.heard.insert(worker, now);
@@ -56,7 +56,7 @@ impl Meter {
         }
     }
 
-    /// Writes down what was noted, if that is some time ago.
+    /// Writes the buffered measurements to the file, at most once per [`FLUSH_INTERVAL`].
     pub async fn write_if_due(&self, now: Timestamp) {
         let is_due = {
             let mut book = self.book();
@@ -69,12 +69,12 @@ impl Meter {
         };
         if is_due {
             let this = self.clone();
-            // Only the end of the process cuts it off.
+            // This fails only when the process is exiting.
             let _ = self.hands.blocking(move || this.write()).await;
         }
     }
 
-    /// What this controller measured.
+    /// Returns the totals that this controller measured.
     pub async fn sums(&self, query: UsageQuery) -> UsageSums {
         let this = self.clone();
         let read = self.hands.blocking(move || {
@@ -84,7 +84,7 @@ impl Meter {
         match read.await {
             Ok(Ok(sums)) => sums,
             Ok(Err(error)) => {
-                warn!(%error, "what was measured can not be read; it may be deleted");
+                warn!(%error, "cannot read GPU utilization from usage.db; deleting the file resets the measurements");
                 UsageSums::default()
             }
             Err(_) => UsageSums::default(),
@@ -97,7 +97,7 @@ impl Meter {
             return;
         }
         if let Err(error) = store::add_to_own(&self.file, &sums) {
-            warn!(%error, "what was measured lately is lost");
+            warn!(%error, "cannot write usage.db; recent GPU utilization measurements are lost");
         }
     }
 

@@ -1,6 +1,6 @@
-//! A controller: replicates the state, answers people and workers, and, while it leads, decides.
+//! The controller replicates the state, serves clients and workers, and schedules jobs while it is the leader.
 
-// Pure, like the core: they decide, and leave the acting to others.
+// These modules are pure, like the core: they make decisions and do no I/O.
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod lease;
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -57,19 +57,19 @@ use crate::telemetry::traces;
 
 /// How long a leader that shuts down waits for another to take over.
 const HAND_OVER: Duration = Duration::from_secs(2);
-/// How long one that has handed over waits for the next leader to commit what it was proposed.
+/// Time to wait after a leadership transfer for the new leader to commit this controller's pending proposals.
 const SETTLE: Duration = Duration::from_millis(500);
-/// How long requests under way may take to end at shutdown.
+/// Time allowed for requests in flight to finish at shutdown.
 const DRAIN: Duration = Duration::from_millis(800);
-/// How long everything that serves may take to end, with those requests.
+/// Time allowed for all server tasks to finish at shutdown, including the drain.
 const END: Duration = Duration::from_millis(1500);
-/// What one address may see without a token.
+/// Rate limit per address for the health and metrics endpoints, which need no token.
 const LOOKS_PER_SECOND: u32 = 100;
 
-/// Runs a controller until `shutdown`, then hands over what it leads and ends.
+/// Runs a controller until `shutdown`, then transfers leadership and stops.
 ///
 /// # Errors
-/// When it cannot start: the data directory is another's, a port is taken, …
+/// The controller cannot start, for example because its data directory or a port is in use.
 pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
     raise_the_limit_of_files();
     if let Some(endpoint) = &config.otlp {
@@ -113,7 +113,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
         config.keep_snapshots,
         stopping.clone(),
     ));
-    info!(id = config.id, listen = %config.listen, http = %config.http, "controller serves");
+    info!(id = config.id, listen = %config.listen, http = %config.http, "controller started");
     if let Some(tls) = config.tls {
         tokio::spawn(stopping.clone().run_until_cancelled_owned(tls.watch_over_own()));
     }
@@ -134,37 +134,37 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     ];
     let ended = async { tokio::join!(serving, leading, web, counting, keeping, upgrading) };
     if tokio::time::timeout(END, ended).await.is_err() {
-        info!("some requests did not end in time and are cut off");
+        info!("aborting requests that did not finish before shutdown");
         tasks.iter().for_each(tokio::task::AbortHandle::abort);
     }
     if let Some(traces) = traces::traces() {
-        // It knows by itself when to give up.
+        // `finish` has its own timeout.
         let _ = tokio::task::spawn_blocking(|| traces.finish()).await;
     }
-    raft.shutdown().await.context("the log was not closed in order")
+    raft.shutdown().await.context("cannot close the Raft log cleanly")
 }
 
-/// Before the port closes: it is there that the next leader tells of what it has committed of this one's.
+/// Transfers leadership. Must run before the port closes, because the new leader reports commits through that port.
 async fn step_down(raft: &Raft) {
     let handed_over = tokio::time::timeout(HAND_OVER, raft.transfer_leadership(None))
         .await
         .map_err(anyhow::Error::from)
         .and_then(|done| Ok(done?));
     if let Err(error) = handed_over {
-        warn!(%error, "nobody took over the leadership");
+        warn!(%error, "leadership transfer failed");
     } else if tokio::time::timeout(SETTLE, raft.settle()).await.is_err() {
         warn!(
-            "what became of some proposals is not known yet: whoever made them asks the next leader"
+            "shutting down with unresolved proposals; clients will retry them with the next leader"
         );
     }
 }
 
-/// Every client and worker is a file, and the usual soft limit of 1,024 is there for programs that use `select`.
+/// Every client and worker needs a file descriptor. The usual soft limit of 1,024 exists only for programs that use `select`.
 fn raise_the_limit_of_files() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, ..limit };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        warn!(%error, "the limit of open files stays as it is");
+        warn!(%error, "cannot raise the open file limit");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Which worker has a task's output, and the way to it.
+//! Finds the worker that has a task's output, and streams the output from it.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -18,13 +18,13 @@ use crate::rpc::{
 };
 use crate::state::Rejection;
 
-/// How long a worker may take to dial the log stream it was asked for.
+/// Time allowed for a worker to open a requested log stream.
 const LOG_DEADLINE: Duration = Duration::from_secs(10);
-/// Workers that are asked at one time whether they have an output.
+/// Number of workers that are searched concurrently for an output.
 const ASKED_AT_ONCE: usize = 32;
 
 impl Local {
-    /// Of the attempt that is asked for, else of the latest that has any.
+    /// Opens the output of the requested attempt, or else of the latest attempt that has any.
     pub(super) async fn open_logs(&self, request: LogRequest) -> Result<LogStream, ApiError> {
         let task = request.task;
         let in_memory = self.raft.read(|state| state.tasks.get(&task).cloned());
@@ -45,7 +45,7 @@ impl Local {
             return self.find_output(&request, row.attempts).await;
         };
         match self.open_latest(latest, &request).await {
-            // It has not begun yet, or never did.
+            // The latest attempt has not started, so fall back to an earlier one.
             Err(error)
                 if latest.started_at.is_none()
                     && latest.number > 1
@@ -58,7 +58,7 @@ impl Local {
         }
     }
 
-    /// Where its worker does not have it, or is gone, what is left of it here.
+    /// Opens the latest attempt's output. Falls back to the stored tail if the worker is gone or has deleted the output.
     async fn open_latest(
         &self,
         latest: &Attempt,
@@ -86,8 +86,8 @@ impl Local {
         })
     }
 
-    /// Of an attempt that others have followed, or may follow: its place is no part of the state any more, so all workers are
-    /// asked. No attempt is later than `latest`.
+    /// Searches all workers for the output of an earlier attempt, whose placement is no longer in the state. `latest` is the
+    /// highest attempt number to expect.
     async fn find_output(&self, request: &LogRequest, latest: u32) -> Result<LogStream, ApiError> {
         let ask = |worker| async move { (worker, self.open_logs_on(worker, request).await) };
         let workers = stream::iter(self.sessions.connected());
@@ -106,7 +106,7 @@ impl Local {
                     }
                 }
                 Err(error) if error.kind == ErrorKind::NotFound => _ = without.insert(worker),
-                // It may have it.
+                // This worker did not respond, and may still have the output.
                 Err(_) => {}
             }
         }
@@ -114,7 +114,7 @@ impl Local {
         best.map(|(_, output)| output).ok_or_else(|| self.why_not_found(attempt, &without))
     }
 
-    /// What a task that failed printed last, as far as that is known here, and where the rest is.
+    /// Returns lines for `drigs explain` with the stored end of a failed task's output, and the command that shows the rest.
     pub(super) async fn last_words(
         &self,
         task: TaskId,
@@ -128,14 +128,14 @@ impl Local {
         let endings = attempt.parts.iter().filter_map(Part::ending);
         let mut guilty = endings.filter(|it| it.reason == ending.reason);
         Ok(match guilty.find_map(|it| it.tail.as_deref()) {
-            // All that there is to say was said.
+            // The start error is already part of the explanation.
             _ if ending.reason == EndReason::StartFailed => Vec::new(),
             Some(tail) => remains::last_words(tail, name),
-            None => vec![format!("`drigs logs {name}` shows what it printed")],
+            None => vec![format!("`drigs logs {name}` shows the output")],
         })
     }
 
-    /// With the number of the attempt whose it is.
+    /// Opens the output on `worker`. Returns the attempt number and the stream.
     async fn open_logs_on(
         &self,
         worker: WorkerId,
@@ -148,7 +148,7 @@ impl Local {
             ApiError::new(ErrorKind::Unavailable, format!("worker {name} {what}"))
         };
         if !self.sessions.send(worker, ControllerMessage::OpenLog { stream, request }) {
-            return Err(unavailable("has the output and is not connected now"));
+            return Err(unavailable("has the output but is not connected"));
         }
         let first = tokio::time::timeout(LOG_DEADLINE, chunks.recv()).await;
         let first = first.ok().flatten();
@@ -158,25 +158,25 @@ impl Local {
         Ok((number, stream::iter([Ok(first)]).chain(rest).boxed()))
     }
 
-    /// Why its worker, which is connected, has no output of the latest attempt.
+    /// Returns the error for a connected worker that has no output of the latest attempt.
     fn why_absent(&self, id: AttemptId, attempt: &Attempt, part: &Part) -> ApiError {
         let worker = self.name_of(part.slice.worker);
         match (&part.status, attempt.started_at) {
             (PartStatus::Assigned, None) => not_yet(id.task),
             (PartStatus::Assigned, Some(_)) => {
-                missing(format!("{id} has not started on worker {worker} yet"))
+                missing(format!("attempt {id} has not started on worker {worker} yet"))
             }
             (PartStatus::Ended(_), None) => {
-                let message = format!("{id} never started, so it has no output");
+                let message = format!("attempt {id} never started, so it has no output");
                 ApiError::new(ErrorKind::Conflict, message)
             }
             (PartStatus::Running | PartStatus::Ended(_), _) => {
-                missing(format!("worker {worker} has no output of {id} any more"))
+                missing(format!("worker {worker} no longer has the output of attempt {id}"))
             }
         }
     }
 
-    /// `without`: workers that say that they do not have it.
+    /// Returns the error for a failed search. `without` lists the workers that replied that they do not have the output.
     fn why_not_found(&self, attempt: AttemptId, without: &BTreeSet<WorkerId>) -> ApiError {
         let is_its_start = |it: &Happening| matches!(&it.what, What::Started { attempt: id, .. } if *id == attempt);
         let told = self.raft.chronicle().read(None, 1, is_its_start);
@@ -184,23 +184,23 @@ impl Local {
         let is_silent = |name: &&WorkerName| !without.iter().any(|id| self.name_of(*id) == **name);
         let silent: Vec<&str> = ran_on.iter().filter(is_silent).map(WorkerName::as_str).collect();
         if !silent.is_empty() {
-            // Nobody waits for it: the task goes on elsewhere, or is over.
+            // Not `Unavailable`: clients should not retry, because the task has moved or finished.
             return missing(format!(
-                "{attempt} ran on {}, which does not answer now",
+                "attempt {attempt} ran on {}, which is unreachable",
                 silent.join(" and ")
             ));
         }
         let names: Vec<&str> = ran_on.iter().map(WorkerName::as_str).collect();
         missing(match names.is_empty() {
-            true => format!("no worker that is connected has output of {attempt}"),
+            true => format!("no connected worker has the output of attempt {attempt}"),
             false => format!(
-                "{attempt} ran on {}, which has no output of it any more",
+                "attempt {attempt} ran on {}, which no longer has its output",
                 names.join(" and ")
             ),
         })
     }
 
-    /// Of a task without a row.
+    /// Returns the error for a task that has no row, because it never started or does not exist.
     async fn why_never_started(&self, task: TaskId) -> ApiError {
         let in_memory = self.raft.read(|state| state.jobs.get(&task.job).cloned());
         let job = match in_memory {
@@ -245,7 +245,7 @@ fn missing(what: String) -> ApiError {
 
 fn not_yet(task: TaskId) -> ApiError {
     let message = format!(
-        "task {task} has not started yet, so it has no output; `drigs explain {task}` says why it waits"
+        "task {task} has not started yet, so it has no output; `drigs explain {task}` shows why it is waiting"
     );
     ApiError::new(ErrorKind::Conflict, message)
 }
@@ -254,13 +254,13 @@ fn only(chunk: LogChunk) -> LogStream {
     stream::iter([Ok(chunk)]).boxed()
 }
 
-/// The same output, unless nothing was printed.
+/// Returns `output`, or `None` if it is empty.
 async fn if_any(mut output: LogStream) -> Option<LogStream> {
     let first = output.next().await?.ok().filter(|chunk| !chunk.bytes.is_empty())?;
     Some(stream::iter([Ok(first)]).chain(output).boxed())
 }
 
-/// The part of `task`'s latest attempt that has what is asked for.
+/// Returns the part of the latest attempt that has the requested rank or node.
 fn part_with_output<'a>(
     task: TaskId,
     latest: &'a Attempt,

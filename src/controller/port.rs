@@ -1,5 +1,5 @@
-//! A port that is taken at once and opened later. Until then whoever dials is refused and asks another controller: if it were
-//! accepted, it would wait in the backlog for as long as the state is loaded.
+//! A port that is bound at startup and listens later. Until then, clients are refused and try another controller, instead of
+//! waiting in the backlog while the state loads.
 
 use std::{
     io::{self, ErrorKind},
@@ -12,9 +12,9 @@ use tokio::{
     time::Instant,
 };
 
-/// How long it may be another's.
+/// Time to wait for another process to release the port.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Connections that wait to be accepted.
+/// Maximum number of connections waiting to be accepted.
 const BACKLOG: u32 = 1024;
 
 pub struct Port {
@@ -29,7 +29,7 @@ impl Port {
         let deadline = Instant::now() + PATIENCE;
         loop {
             match bound(address) {
-                // One that was killed a moment ago still has it.
+                // A process that was just killed can still hold the port.
                 Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
                     tokio::time::sleep(PATIENCE / 20).await;
                 }
@@ -40,7 +40,7 @@ impl Port {
     }
 
     /// # Errors
-    /// When another process took it as well, and opened it first.
+    /// Another process also bound the port and listened first.
     pub fn open(self) -> anyhow::Result<TcpListener> {
         self.socket.listen(BACKLOG).map_err(|error| refused(self.address, error))
     }
@@ -51,7 +51,7 @@ fn bound(address: SocketAddr) -> io::Result<TcpSocket> {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
-    // What the connections of a process before left behind is no reason to wait.
+    // Do not wait for a previous process's connections to leave TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     Ok(socket)
@@ -59,7 +59,7 @@ fn bound(address: SocketAddr) -> io::Result<TcpSocket> {
 
 fn refused(address: SocketAddr, error: io::Error) -> anyhow::Error {
     let hint = match error.kind() {
-        ErrorKind::AddrInUse => ": does another process listen there?",
+        ErrorKind::AddrInUse => ": another process is using the port",
         ErrorKind::AddrNotAvailable => ": this machine has no such address",
         _ => "",
     };
@@ -82,7 +82,7 @@ mod tests {
         let listener = port.open().unwrap();
         let (dialled, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
         assert!(dialled.is_ok() && accepted.is_ok());
-        assert!(Port::take(address).await.is_err(), "it is another's");
+        assert!(Port::take(address).await.is_err(), "a listening port cannot be bound again");
     }
 
     #[tokio::test]
@@ -92,6 +92,6 @@ mod tests {
         let other = Port::take(address).await.unwrap();
         let _listener = one.open().unwrap();
         let refused = other.open().unwrap_err().to_string();
-        assert!(refused.contains("does another process listen there?"), "{refused}");
+        assert!(refused.contains("another process is using the port"), "{refused}");
     }
 }

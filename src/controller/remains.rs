@@ -1,20 +1,24 @@
-//! What is left of an output whose worker is gone, or has removed it: the last lines, which came with its end. Pure.
+//! Formats the last lines of output that are stored with an attempt's outcome. They are served when the worker is gone or has
+//! deleted the output.
 
 use crate::model::{AttemptId, Bytes, EndReason, Ending, Tail};
 use crate::rpc::api::{LogChunk, LogRequest, TargetRef};
 
-/// Lines of output that say why something failed.
+/// Number of output lines that `drigs explain` shows for a failure.
 const LAST_WORDS: usize = 5;
 
-/// As if its worker had sent it. `why` that one did not is said among it, unless nothing is missing.
+/// Returns `tail` as a log chunk. If output is missing, the chunk starts with `reason`, which says why the worker cannot send it.
 pub fn of(tail: &Tail, attempt: AttemptId, request: &LogRequest, why: &str) -> LogChunk {
     let from = usize::try_from(request.from).unwrap_or(usize::MAX);
     let is_other = request.rank.is_some() && tail.rank.is_some() && tail.rank != request.rank;
     let text = match tail.rank.filter(|_| is_other) {
-        Some(rank) => format!("drigs: {why}; only the end of what rank {rank} printed is left\n"),
+        Some(rank) => format!("drigs: {why}; only the last lines of rank {rank} are available\n"),
         None if tail.is_whole() => last_lines(tail.text.get(from..).unwrap_or_default(), request),
         None if request.from >= tail.of.0 => String::new(),
-        None => format!("drigs: {why}; this is the end of it\n{}", last_lines(&tail.text, request)),
+        None => format!(
+            "drigs: {why}; showing the last stored lines\n{}",
+            last_lines(&tail.text, request)
+        ),
     };
     LogChunk {
         attempt,
@@ -25,17 +29,17 @@ pub fn of(tail: &Tail, attempt: AttemptId, request: &LogRequest, why: &str) -> L
     }
 }
 
-/// For whoever asks why it failed.
+/// Returns the last lines of a failed task's output, formatted for `drigs explain`.
 pub fn last_words(tail: &Tail, name: TargetRef) -> Vec<String> {
     let lines: Vec<&str> = tail.text.lines().filter(|line| !line.trim().is_empty()).collect();
     let last = lines[lines.len().saturating_sub(LAST_WORDS)..].iter();
-    // What a progress bar wrote over is gone.
+    // Drop text that a progress bar overwrote.
     let last = last.map(|line| line.trim_end().rsplit('\r').next().unwrap_or_default());
-    let intro = format!("it printed last (`drigs logs {name}` shows all of it):");
+    let intro = format!("last lines of output (`drigs logs {name}` shows all):");
     std::iter::once(intro).chain(last.map(|line| format!("  {line}"))).collect()
 }
 
-/// All that there is to read of one that could not be started.
+/// Returns the start error as output, for an attempt that could not be started.
 pub fn start_error(attempt: AttemptId, ending: &Ending) -> Option<Tail> {
     let why = ending.message.as_ref().filter(|_| ending.reason == EndReason::StartFailed)?;
     let text = format!("drigs: task {} could not be started: {why}\n", attempt.task);

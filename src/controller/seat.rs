@@ -1,5 +1,4 @@
-//! What a controller is beside its replica and its ports: the leader's loop, the sessions of workers and the answers to
-//! clients.
+//! Starts a controller's services on top of its Raft replica: the leader loop, worker sessions and the client API.
 
 use std::sync::Arc;
 
@@ -22,9 +21,9 @@ use crate::rpc::{audit::AuditBook, server::Services, ways::Ways};
 
 #[derive(Debug)]
 pub struct Seat {
-    /// What clients, workers and the other controllers call.
+    /// The gRPC services for clients, workers and other controllers.
     pub services: Services,
-    /// Leads whenever this controller is the leader.
+    /// The task that runs the leader loop whenever this controller leads.
     pub leading: JoinHandle<()>,
     pub upgrading: JoinHandle<()>,
     pub(super) local: Local,
@@ -33,7 +32,8 @@ pub struct Seat {
 }
 
 impl Seat {
-    /// Each token lets its bearer ask `calls` times a second; any number of times if that is 0. Its tasks end with `stopping`.
+    /// Starts the services, which run until `stopping`. `calls` limits the requests per second for each token; 0 disables the
+    /// limit.
     pub fn take(
         raft: Raft,
         clock: Clock,
@@ -47,7 +47,7 @@ impl Seat {
         Seat::start(raft, clock, lease, authentication, calls, ways, stopping)
     }
 
-    /// Like [`Seat::take`], with any authentication mode.
+    /// Like [`Self::start`], with any authentication mode.
     pub(super) fn start(
         raft: Raft,
         clock: Clock,

@@ -1,4 +1,4 @@
-//! What a controller answers, from a cluster of one without workers.
+//! Tests the API handlers on a single-controller cluster without running workers.
 
 use std::{
     sync::{
@@ -50,7 +50,7 @@ impl One {
         let raft = Raft::open(config).await.unwrap();
         let deadline = Instant::now() + DEADLINE;
         while raft.linearize().await.is_err() {
-            assert!(Instant::now() < deadline, "it does not lead");
+            assert!(Instant::now() < deadline, "the controller did not become leader");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let (_, terms) = watch::channel(None);
@@ -100,7 +100,7 @@ impl One {
         self.end_task(job, Ending::new(EndReason::Success, self.local.clock.now())).await;
     }
 
-    /// From a worker's registration to the end of the job's only task.
+    /// Registers a worker, places the job's only task on it, and ends the task.
     async fn end_task(&self, job: JobId, ending: Ending) {
         self.register_worker().await;
         let (worker, epoch) = (WorkerId(1), Epoch(1));
@@ -126,7 +126,7 @@ impl One {
         self.run(Command::CancelTasks { target, by }).await;
     }
 
-    /// Every job, a page after the other.
+    /// Returns the ids of all jobs, read page by page.
     async fn listed(&self, limit: u32) -> Vec<u64> {
         let (mut listed, mut before) = (Vec::new(), None);
         loop {
@@ -222,7 +222,7 @@ async fn output_that_there_is_not_is_asked_for_in_vain() {
     }
 }
 
-/// Its worker may come back, so nobody is told that there was no output.
+/// The worker may reconnect, so the error must not claim that there was no output.
 #[tokio::test]
 async fn a_task_that_waits_to_be_tried_again_has_had_an_output() {
     let one = One::start().await;
@@ -245,7 +245,7 @@ async fn a_task_that_waits_to_be_tried_again_has_had_an_output() {
             one.cancel(1).await;
         }
         let refused = one.local.logs(request.clone()).await.map(drop).unwrap_err();
-        let why = "1.0.1 ran on a, which does not answer now";
+        let why = "attempt 1.0.1 ran on a, which is unreachable";
         assert_eq!((refused.kind, refused.message.as_str()), (ErrorKind::NotFound, why));
     }
 }
@@ -332,7 +332,7 @@ async fn a_cancelled_job_is_explained_by_who_cancelled_it() {
     assert_eq!(told, "1: ada\n1.0: ada\n2: eve\n2.0: eve\n");
 }
 
-/// A reader that looks for a job in memory, and then in the store, must not be overtaken by its submission in between.
+/// A job can be submitted between a reader's lookups in memory and in the store. The response must not carry the older position.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn a_job_is_never_seen_in_a_state_before_it() {
     let one = One::start().await;
@@ -392,11 +392,11 @@ async fn a_leader_whose_loop_stands_still_ends() {
     );
     let leading = tokio::spawn(leading);
     let led = tokio::time::timeout(DEADLINE, terms.wait_for(Option::is_some)).await;
-    assert!(led.expect("it leads").is_ok());
+    assert!(led.expect("the controller becomes leader").is_ok());
 
     let _watched = watchdog::start(raft.clone(), terms, Duration::from_millis(10)).unwrap();
     let (until_told, held) = (fatals.clone(), raft.clone());
-    // The loop looks at the state in each of its rounds, and waits behind whoever waits to change it.
+    // Holding the read lock with a writer queued blocks the leader loop, which reads the state in every round.
     let holding = std::thread::spawn(move || {
         held.read(|_| {
             while until_told.lock().unwrap().is_empty() {
@@ -407,7 +407,7 @@ async fn a_leader_whose_loop_stands_still_ends() {
     let changing = tokio::spawn(async move { raft.propose(vec![put_queue()]).await.map(drop) });
     let deadline = Instant::now() + DEADLINE;
     while fatals.lock().unwrap().is_empty() {
-        assert!(Instant::now() < deadline, "nobody noticed");
+        assert!(Instant::now() < deadline, "the watchdog did not fire");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let fatal = fatals.lock().unwrap()[0].clone();
@@ -419,7 +419,7 @@ async fn a_leader_whose_loop_stands_still_ends() {
     leading.await.unwrap();
 }
 
-/// Whoever looks at the state may look at the leases too, while the leader's loop looks at both and the log goes on.
+/// Reading the leases under the state lock must not deadlock with the leader loop or with applying the log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn looking_at_leases_holds_up_nobody() {
     let one = One::start().await;
@@ -437,7 +437,7 @@ async fn looking_at_leases_holds_up_nobody() {
     );
     let leading = tokio::spawn(leading);
     let led = tokio::time::timeout(DEADLINE, terms.wait_for(Option::is_some)).await;
-    let term = led.expect("it leads").unwrap().clone().unwrap();
+    let term = led.expect("the controller becomes leader").unwrap().clone().unwrap();
 
     let over = Arc::new(AtomicBool::new(false));
     let lookers: Vec<_> = (0..3)
@@ -452,12 +452,12 @@ async fn looking_at_leases_holds_up_nobody() {
         .collect();
     for _ in 0..500 {
         let done = tokio::time::timeout(DEADLINE, raft.propose(vec![put_queue()])).await;
-        done.expect("the log goes on").unwrap();
+        done.expect("proposals still commit").unwrap();
     }
     let rounds = term.rounds();
     let deadline = Instant::now() + DEADLINE;
     while term.rounds() < rounds + 10 {
-        assert!(Instant::now() < deadline, "the loop stands still");
+        assert!(Instant::now() < deadline, "the leader loop is stuck");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     over.store(true, Ordering::Relaxed);
@@ -509,11 +509,11 @@ async fn a_worker_that_left_just_now_is_forgotten_later() {
     let leading = tokio::spawn(leading);
     one.local.terms = terms;
     let led = tokio::time::timeout(DEADLINE, one.local.terms.wait_for(Option::is_some)).await;
-    assert!(led.expect("it leads").is_ok());
+    assert!(led.expect("the controller becomes leader").is_ok());
     let refused = one.local.act_on_worker(String::from("a"), WorkerAction::Forget).await;
     let refused = refused.unwrap_err();
     assert_eq!(refused.kind, ErrorKind::Conflict);
-    let why = "a has lost its connection and may be back in a moment: it can be forgotten in ";
+    let why = "worker a is disconnected but its lease has not expired: it can be forgotten in ";
     assert!(refused.message.starts_with(why), "{refused}");
     stopping.cancel();
     leading.await.unwrap();
@@ -534,5 +534,5 @@ async fn whoever_followed_another_history_is_told_of_the_gap() {
     assert_eq!(told, ["GAP", "LEADER", "SUBMITTED"]);
     let filter = EventFilter { after: Some(page.next), ..filter };
     let page = one.local.events(filter, Consistency::Linearizable).await.unwrap();
-    assert_eq!(page.events, [], "it is told once");
+    assert_eq!(page.events, [], "the gap must be reported only once");
 }

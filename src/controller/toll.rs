@@ -1,5 +1,5 @@
-//! How much each caller may ask for at once, and then in each second. Whoever is over it is not listened to for a while; for wrong
-//! tokens not even with the right one, or else a guess would be answered as fast as ever.
+//! Rate limiting per caller. An address that sends too many invalid tokens is rejected even with a valid token; otherwise the
+//! limit would not slow down guessing.
 
 use std::{
     collections::BTreeMap,
@@ -10,28 +10,28 @@ use std::{
 
 use tokio::time::Instant;
 
-/// Until when each caller has to be quiet for all to be forgotten.
+/// Per-caller rate limiter (GCRA). Allows a burst of ten seconds' quota.
 #[derive(Clone, Debug)]
 pub struct Toll<K> {
     each: Duration,
     until: Arc<Mutex<BTreeMap<K, Instant>>>,
 }
 
-/// Where callers come from; `None` on a network that is simulated.
+/// A caller's IPv4 address or IPv6 /64 prefix; `None` on a simulated network.
 pub type Network = Option<IpAddr>;
 
-/// So much may weigh on somebody who is still listened to: what is allowed in so many seconds may be asked for at once.
+/// A caller may use the quota of this period in one burst.
 const MOST: Duration = Duration::from_secs(10);
 const MOST_CALLERS: usize = 4096;
 
 impl<K: Ord + Clone> Toll<K> {
-    /// Any number a second if that is 0.
+    /// Allows each caller `rate` requests per second; 0 disables the limit.
     pub fn per_second(number: u32) -> Toll<K> {
         let each = Duration::from_secs(1).checked_div(number).unwrap_or_default();
         Toll { each, until: Arc::default() }
     }
 
-    /// Whether `caller` has to wait.
+    /// Whether `caller` has exceeded the limit.
     pub fn is_too_much(&self, caller: &K, now: Instant) -> bool {
         self.lock().get(caller).is_some_and(|until| *until > now + MOST)
     }
@@ -40,7 +40,7 @@ impl<K: Ord + Clone> Toll<K> {
         let mut all = self.lock();
         if all.len() >= MOST_CALLERS && !all.contains_key(&caller) {
             all.retain(|_, until| *until > now);
-            // Of those that are left, whoever has least to be forgiven.
+            // If the table is still full, evict the caller that has used the least quota.
             let mildest = all.iter().min_by_key(|(_, until)| **until).map(|(it, _)| it.clone());
             if let Some(mildest) = mildest.filter(|_| all.len() >= MOST_CALLERS) {
                 all.remove(&mildest);
@@ -55,7 +55,7 @@ impl<K: Ord + Clone> Toll<K> {
     }
 }
 
-/// Whoever has one address of IPv6 has 2^64 of them.
+/// Returns the rate limit key of an address. IPv6 addresses are grouped by /64, because one host can use a whole prefix.
 pub fn network(from: Option<IpAddr>) -> Network {
     match from?.to_canonical() {
         IpAddr::V4(address) => Some(address.into()),
@@ -108,6 +108,6 @@ mod tests {
             toll.charge(network(Some(IpAddr::from(number.to_be_bytes()))), now);
         }
         assert_eq!(toll.lock().len(), MOST_CALLERS);
-        assert!(toll.is_too_much(&guesser, now), "the worst is remembered");
+        assert!(toll.is_too_much(&guesser, now), "the heaviest caller must not be evicted");
     }
 }

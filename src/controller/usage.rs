@@ -1,4 +1,4 @@
-//! Who held how much: what ended, from the store, and what runs and waits, from memory.
+//! Builds usage reports from finished attempts in the store, and from running and waiting tasks in memory.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,9 @@ use crate::model::{Job, Usage, UsageBy, quarter_from, quarter_of};
 use crate::rpc::api::{ApiError, UsageFilter, UsageReport, UsageRow};
 use crate::store::UsageQuery;
 
-/// Users, queues or names that are added up one by one; of more, those with least are only in the total.
+/// Maximum number of groups that are summed separately. The smallest groups beyond it count only towards the total.
 const MOST_GROUPS: u32 = 10_000;
-/// What ends between the look at memory and that at the store would be counted twice: then it looks again, so many times.
+/// An attempt that ends between reading memory and reading the store counts twice, so the read is tried up to this many times.
 const LOOKS: usize = 3;
 
 impl Local {
@@ -70,7 +70,7 @@ fn key_of(job: &Job, by: UsageBy) -> &str {
     }
 }
 
-/// What another one measured, while it led.
+/// Adds the GPU utilization that another controller measured as leader.
 pub fn add_others(report: &mut UsageReport, other: UsageReport) {
     let groups = other.rows.into_iter().map(|row| (row.name, row.usage)).collect();
     add_measured(report, &groups, other.total);

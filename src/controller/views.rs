@@ -1,4 +1,4 @@
-//! The state as people see it.
+//! Builds API responses from the replicated state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,10 +17,10 @@ use crate::rpc::api::{
 use crate::scheduler::{MeasuredVram, Reasons, View};
 use crate::state::{State, TaskCounts};
 
-/// Worker names shown for one job.
+/// Maximum number of worker names listed for one job.
 const MOST_WORKERS_SHOWN: usize = 8;
 
-/// What the scheduler sees on this controller: on the leader its leases, elsewhere what was last agreed on.
+/// Returns the scheduler's view of worker liveness: from the leases on the leader, and from the replicated state on followers.
 pub fn scheduler_view(state: &State, term: Option<&Term>, now: Timestamp) -> View {
     match term {
         Some(term) => reconcile::view(state, &term.leases(), now),
@@ -40,7 +40,7 @@ pub fn scheduler_view(state: &State, term: Option<&Term>, now: Timestamp) -> Vie
     }
 }
 
-/// A job in memory.
+/// Summarizes a job that is in memory.
 pub fn job(state: &State, reasons: &Reasons, id: JobId, job: &Job) -> JobView {
     let counts = state.counts(id, job, reasons.now());
     let mut shown = job_row(id, job, counts);
@@ -64,7 +64,7 @@ pub fn job(state: &State, reasons: &Reasons, id: JobId, job: &Job) -> JobView {
     shown
 }
 
-/// A job whose tasks are all over, as the store remembers it.
+/// Summarizes a finished job from the store.
 pub fn finished_job(id: JobId, job: &Job) -> JobView {
     let counts = TaskCounts {
         completed: job.completed.len(),
@@ -123,7 +123,7 @@ fn ending(ending: &Ending) -> EndingView {
     }
 }
 
-/// A task that was started.
+/// Summarizes a task that has had at least one attempt.
 pub fn task(state: &State, id: TaskId, task: &Task) -> TaskView {
     let (attempt, last): (Option<&Attempt>, Option<&Ending>) = match &task.status {
         TaskStatus::Queued { last, .. } => (None, last.as_ref()),
@@ -153,7 +153,7 @@ pub fn task(state: &State, id: TaskId, task: &Task) -> TaskView {
     }
 }
 
-/// A task that was never started.
+/// Summarizes a task that has never started.
 pub fn waiting_task(id: TaskId, status: TaskState) -> TaskView {
     TaskView {
         task_id: id.to_string(),
@@ -195,7 +195,7 @@ pub fn worker(
     if let Some(live) = live.as_ref().filter(|live| live.clock_ahead.unsigned_abs() > 60_000) {
         let off = Millis(live.clock_ahead.unsigned_abs());
         let side = if live.clock_ahead > 0 { "ahead" } else { "behind" };
-        let note = format!("its clock is {off} {side}");
+        let note = format!("clock is {off} {side}");
         reason = Some(reason.map_or(note.clone(), |reason| format!("{reason}; {note}")));
     }
     let silence = leases.map(|leases| now.since(leases.silent_since(id)));
@@ -231,7 +231,7 @@ pub fn worker(
     }
 }
 
-/// `lease` is how long a worker was not heard before it was called silent.
+/// Returns a worker's status and reason. `lease` is how long a worker is without heartbeats before it is marked unreachable.
 fn worker_status(
     row: &Worker,
     running: u64,
@@ -241,7 +241,7 @@ fn worker_status(
     match (&row.link, &row.mode) {
         (Link::Silent { since }, _) => {
             let silence = Millis(now.since(*since).0 + lease.0);
-            ("SILENT", Some(format!("not heard from for {silence}")))
+            ("SILENT", Some(format!("no heartbeat for {silence}")))
         }
         (Link::Connected, Mode::Draining { reason, .. }) if running > 0 => {
             ("DRAINING", Some(reason.clone()))
@@ -251,7 +251,7 @@ fn worker_status(
     }
 }
 
-/// With what their drivers say, where this controller leads and is told.
+/// Lists all GPUs. Driver readings are included only on the leader, which receives the workers' reports.
 pub fn gpus(state: &State, leases: Option<&Leases>) -> Vec<GpuView> {
     let rows = state.workers.iter();
     rows.flat_map(|(id, worker)| {
@@ -275,7 +275,7 @@ fn gpu(
 ) -> GpuView {
     let holders = state.holders_of(id, &gpu.uuid);
     let (health, reason) = match (&gpu.health, &worker.link) {
-        (_, Link::Silent { .. }) => ("OFFLINE", Some(String::from("its worker is silent"))),
+        (_, Link::Silent { .. }) => ("OFFLINE", Some(String::from("worker is unreachable"))),
         (GpuHealth::Healthy, Link::Connected) => ("HEALTHY", None),
         (GpuHealth::Quarantined { reason }, Link::Connected) => {
             ("QUARANTINED", Some(reason.clone()))
@@ -286,10 +286,10 @@ fn gpu(
         Some(VramGuard::Unenforced { why }) => (Some("UNENFORCED"), Some(why)),
         None => (None, None),
     };
-    let gap = gap.map(|why| format!("nobody is held to a share of it: {why}"));
+    let gap = gap.map(|why| format!("VRAM shares are not enforced: {why}"));
     let reasons: Vec<String> = reason.into_iter().chain(gap).collect();
     let free = state.free(id).and_then(|free| free.gpus.get(&gpu.uuid).copied());
-    // As the planner counts it.
+    // Count free VRAM the way the planner does.
     let free = free.map(|free| vram.left(gpu.memory, gpu.memory - free));
     GpuView {
         worker: worker.name.to_string(),
@@ -345,7 +345,7 @@ pub fn queues(state: &State) -> Vec<QueueView> {
         .collect()
 }
 
-/// Everything that one look at the state can say of the cluster.
+/// Summarizes capacity and load. The caller fills in the fields about controllers.
 pub fn status(state: &State, now: Timestamp) -> StatusView {
     let mut shown = StatusView {
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -371,7 +371,7 @@ pub fn status(state: &State, now: Timestamp) -> StatusView {
     shown
 }
 
-/// How all tasks stand; those that are over since the cluster began.
+/// Counts tasks by state. The counts of finished tasks are totals since the cluster was created.
 pub fn all_counts(state: &State, now: Timestamp) -> TaskCountsView {
     let mut counts = TaskCountsView {
         completed: state.counters.tasks_completed,
