@@ -1,4 +1,4 @@
-//! Which user of its machine a worker runs jobs as.
+//! Chooses the Unix account that a job runs as.
 
 use std::{
     collections::BTreeMap,
@@ -15,14 +15,14 @@ use tokio::{task::spawn_blocking, time::timeout};
 
 use crate::model::{UserName, WorkerName};
 
-/// `--run-as`
+/// The account policy set by `--run-as`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RunAs {
-    /// As the agent itself.
+    /// Jobs run as the agent's own user.
     Agent,
-    /// As the user that has the name of whoever submitted the job.
+    /// Each job runs as the local user with the submitter's name.
     SameName,
-    /// All as this one.
+    /// All jobs run as the named user.
     User(String),
 }
 
@@ -31,22 +31,22 @@ pub struct Account {
     pub name: String,
     pub uid: u32,
     pub gid: u32,
-    /// All groups that it belongs to.
+    /// The gids of all groups that the user belongs to.
     pub groups: Vec<u32>,
     pub home: String,
     pub shell: String,
 }
 
-/// Why a job cannot run as whom it should.
+/// The reason why a job cannot run under the required account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// It never will here.
+    /// Permanent failure: the account is missing or not allowed on this worker.
     Never(String),
-    /// Another worker may do it.
+    /// Temporary failure: the job can be retried on another worker.
     NotNow(String),
 }
 
-/// What was looked up holds for a while: the answer may come from another machine.
+/// Looks up accounts and caches the results, because a lookup may query a remote directory such as LDAP.
 #[derive(Debug)]
 pub struct Accounts {
     worker: WorkerName,
@@ -58,10 +58,10 @@ const KNOWN_FOR: Duration = Duration::from_secs(60);
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
 impl RunAs {
-    /// Root's worker runs nobody's job as root unless it is told to.
+    /// Parses `--run-as`. A worker started by root defaults to `same-name`, so jobs do not run as root by accident.
     ///
     /// # Errors
-    /// This worker cannot do that.
+    /// The user does not exist, or switching users is requested and the worker is not root.
     pub fn parse(text: Option<&str>) -> anyhow::Result<RunAs> {
         let is_root = geteuid().is_root();
         let run_as = match text {
@@ -71,11 +71,12 @@ impl RunAs {
             Some(name) => RunAs::User(name.to_owned()),
         };
         if let RunAs::User(name) = &run_as {
-            Account::find(name)?.with_context(|| format!("there is no user `{name}` here"))?;
+            Account::find(name)?
+                .with_context(|| format!("user `{name}` does not exist on this machine"))?;
         }
         ensure!(
             is_root || run_as == RunAs::Agent,
-            "only a worker that root has started can run jobs as others"
+            "the worker must be started as root to run jobs as other users"
         );
         Ok(run_as)
     }
@@ -83,7 +84,7 @@ impl RunAs {
 
 impl Account {
     /// # Errors
-    /// The users of this machine cannot be looked up.
+    /// The user database lookup fails.
     pub fn find(name: &str) -> io::Result<Option<Account>> {
         let Some(user) = User::from_name(name)? else { return Ok(None) };
         let groups = getgrouplist(&CString::new(name)?, user.gid)?;
@@ -97,7 +98,7 @@ impl Account {
         }))
     }
 
-    /// What a login would set.
+    /// Returns the environment variables that a login sets for this account.
     pub fn env(&self) -> [(String, String); 4] {
         [
             ("HOME", &self.home),
@@ -114,24 +115,24 @@ impl Accounts {
         Accounts { worker, run_as, known: BTreeMap::new() }
     }
 
-    /// As whom a job of `user` runs; `None` for the agent's own. Takes a few seconds at worst.
+    /// Returns the account for a job submitted by `user`, or `None` for the agent's own. Times out after a few seconds.
     ///
     /// # Errors
-    /// It cannot run here.
+    /// The account is missing or not allowed, or the lookup fails.
     pub async fn of(&mut self, user: Option<&UserName>) -> Result<Option<Account>, Refusal> {
         let name = match (&self.run_as, user) {
             (RunAs::Agent, _) => return Ok(None),
             (RunAs::User(name), _) => name.clone(),
             (RunAs::SameName, Some(user)) => user.to_string(),
             (RunAs::SameName, None) => {
-                let why = "the controllers are of a version that does not say who submitted a job";
+                let why = "the controllers are too old to send the job's submitter; upgrade them";
                 return Err(Refusal::NotNow(why.to_owned()));
             }
         };
         let account = self.find(&name).await?;
         if account.uid == 0 && self.run_as == RunAs::SameName {
             return Err(Refusal::Never(format!(
-                "{} runs no jobs as `{name}`: submit it as another user, or start the worker with --run-as agent",
+                "{} does not run jobs as `{name}`: submit as another user, or start the worker with --run-as agent",
                 self.worker
             )));
         }
@@ -146,13 +147,13 @@ impl Accounts {
         let wanted = name.to_owned();
         let found = timeout(ANSWERS_WITHIN, spawn_blocking(move || Account::find(&wanted))).await;
         let failed = |why: String| {
-            Refusal::NotNow(format!("the users of this machine cannot be looked up: {why}"))
+            Refusal::NotNow(format!("cannot look up user accounts on this worker: {why}"))
         };
-        let found = found.map_err(|_| failed(format!("no answer within {ANSWERS_WITHIN:?}")))?;
+        let found = found.map_err(|_| failed(format!("timed out after {ANSWERS_WITHIN:?}")))?;
         let found = found.map_err(io::Error::from).flatten();
         let account = found.map_err(|error| failed(error.to_string()))?.ok_or_else(|| {
             Refusal::Never(format!(
-                "{} has no user `{name}`, as whom this job is to run",
+                "{} has no user `{name}` to run the job as; create the account, or change the worker's --run-as",
                 self.worker
             ))
         })?;
@@ -183,7 +184,9 @@ mod tests {
         assert_eq!(of(RunAs::User("daemon".into()), None).await, daemon);
         assert_eq!(
             of(RunAs::SameName, Some("no-such")).await,
-            never("gpu1 has no user `no-such`, as whom this job is to run")
+            never(
+                "gpu1 has no user `no-such` to run the job as; create the account, or change the worker's --run-as"
+            )
         );
         assert!(matches!(of(RunAs::SameName, None).await, Err(Refusal::NotNow(_))));
     }
@@ -193,7 +196,7 @@ mod tests {
         assert_eq!(
             of(RunAs::SameName, Some("root")).await,
             never(
-                "gpu1 runs no jobs as `root`: submit it as another user, or start the worker with --run-as agent"
+                "gpu1 does not run jobs as `root`: submit as another user, or start the worker with --run-as agent"
             )
         );
     }

@@ -119,7 +119,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let (supervisor, mut events, found) = Supervisor::open(&config.data_dir)
         .await
         .with_context(|| format!("cannot use the data directory {}", config.data_dir.display()))?;
-    let boot_id = clock::boot_id().context("cannot tell this boot of the machine from others")?;
+    let boot_id = clock::boot_id().context("cannot read the kernel's boot id")?;
     let root = supervisor.dir().root().to_owned();
     if !Identity::exists(&root) {
         nothing_runs_from(root.clone(), &found).await?;
@@ -131,7 +131,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
         Contact::open(supervisor.dir(), &boot_id).context("cannot write the contact file")?;
     let root = supervisor.dir().root();
     let gpus = Gpus::open(&config.gpus, config.vram_guard, root, identity.uuid, &boot_id).await?;
-    info!(name = %config.name, uuid = %identity.uuid, epoch = %identity.epoch, found = found.len(), "worker starts");
+    info!(name = %config.name, uuid = %identity.uuid, epoch = %identity.epoch, found = found.len(), "worker starting");
     let has_gpus = config.gpus.is_real();
     let docker = docker::Monitor::start(has_gpus).await;
     let notices = Notices::open(&config).context("cannot listen for signals")?;
@@ -225,13 +225,13 @@ impl Agent {
                 Over::Elsewhere(leader) => {
                     // Said once: while a cluster is founded, or elects, every controller says so again and again.
                     if leader.is_none() && !std::mem::replace(&mut leaderless, true) {
-                        info!("the controllers have no leader yet; trying again");
+                        info!("the cluster has no leader yet; retrying");
                     }
                     way.follow(leader);
                 }
                 Over::Broken(why) => {
                     if told.get(&controller) != Some(&why) {
-                        warn!(controller, why, "no session with a controller; trying on");
+                        warn!(controller, why, "no session with a controller; retrying");
                         told.insert(controller, why);
                     }
                     way.failed();
@@ -239,10 +239,10 @@ impl Agent {
                 Over::Refused { reason, retry } => {
                     let since = *refused_since.get_or_insert_with(Instant::now);
                     if !retry || since.elapsed() > REFUSALS_DEADLINE {
-                        anyhow::bail!("the controllers refuse this worker: {reason}");
+                        anyhow::bail!("the controllers rejected this worker: {reason}");
                     }
                     if told.get(&controller) != Some(&reason) {
-                        warn!(controller, reason, "refused for now; trying on");
+                        warn!(controller, reason, "registration rejected temporarily; retrying");
                         told.insert(controller, reason);
                     }
                     way.failed();
@@ -315,7 +315,7 @@ impl Agent {
         let Session { outbound, mut inbound } = session.stream;
         let hub = session.hub;
         self.own_address = Some(session.own_address);
-        info!(worker = %welcome.worker, cluster = welcome.cluster_id, term = welcome.term, "joined");
+        info!(worker = %welcome.worker, cluster = welcome.cluster_id, term = welcome.term, "joined the cluster");
         // Nobody is obeyed before it is noted down whom: what cannot be written yet is tried again with the next session.
         if let Err(error) = self.join(&welcome) {
             return Over::Broken(format!("{error:#}"));
@@ -354,7 +354,9 @@ impl Agent {
                 };
                 self.dirty = false;
                 if outbound.send(WorkerMessage::Report(report)).await.is_err() {
-                    return Over::Broken(String::from("the controller is gone"));
+                    return Over::Broken(String::from(
+                        "the connection to the controller was closed",
+                    ));
                 }
             }
             tokio::select! {
@@ -375,7 +377,7 @@ impl Agent {
                         Some(Ok(ControllerMessage::Refused { reason, retry })) => return Over::Refused { reason, retry },
                         Some(Ok(ControllerMessage::Welcome(again))) => self.note_controllers(again.controllers),
                         Some(Err(error)) => return Over::Broken(error.to_string()),
-                        None => return Over::Broken(String::from("the controller ended the session")),
+                        None => return Over::Broken(String::from("the controller closed the session")),
                     }
                 }
                 Some(event) = events.next() => {
@@ -385,7 +387,7 @@ impl Agent {
                 left = self.notices.next() => self.leave(left).await,
                 () = self.gpus.changed() => {
                     if gpus.is_outdated(&self.offered_gpus()) {
-                        info!("the GPUs are others; registering anew");
+                        info!("GPU inventory changed; re-registering");
                         return Over::Outdated;
                     }
                     self.guard_vram().await;
@@ -398,7 +400,7 @@ impl Agent {
                         return Over::Shutdown;
                     }
                     if heard.elapsed() > lease / PATIENCE_PER_LEASE {
-                        return Over::Broken(String::from("the controller fell silent"));
+                        return Over::Broken(String::from("the controller stopped responding"));
                     }
                     self.dirty = true;
                     self.look_at_its_health().await;
@@ -420,17 +422,14 @@ impl Agent {
             Some(Kinship::Same) => return Ok(()),
             None | Some(Kinship::Newer) => {}
             Some(Kinship::Older | Kinship::Rival) => anyhow::bail!(
-                "{theirs} is not the generation of its cluster that this worker belongs to"
+                "cluster {theirs} is an older or conflicting generation of this worker's cluster"
             ),
             // The cluster of before is gone, by an operator's word; this one's terms are its own.
             Some(Kinship::Stranger) => identity.stamp = OrderStamp::default(),
         }
         identity.save(self.supervisor.dir().root())?;
         if self.identity.cluster_id.is_some() {
-            warn!(
-                cluster = theirs,
-                "from now on this worker belongs to this cluster, or generation"
-            );
+            warn!(cluster = theirs, "worker switched to a different cluster or cluster generation");
         }
         // Those were of another history.
         self.orders.clear();
@@ -445,7 +444,7 @@ impl Agent {
         self.identity.controllers = controllers;
         if let Err(error) = self.identity.save(self.supervisor.dir().root()) {
             // This agent knows them nevertheless.
-            warn!(%error, "cannot note down where the controllers are");
+            warn!(%error, "cannot save the controller addresses");
         }
     }
 
@@ -512,7 +511,7 @@ impl Agent {
         if !launches.is_empty()
             && let Err(error) = self.supervisor.start(launches).await
         {
-            error!(%error, "the supervisor does not start attempts");
+            error!(%error, "cannot pass new attempts to the supervisor");
         }
         if !settled.is_empty() {
             self.forget(settled);
@@ -565,7 +564,7 @@ impl Agent {
             (Some(container), Some(docker)) => docker.launch(&work, container),
             (Some(_), None) => {
                 // The attempt was placed before the controllers learned that Docker is gone.
-                let message = Some(String::from("this machine's Docker does not answer"));
+                let message = Some(String::from("Docker is not responding on the worker"));
                 let ending = Ending::new(EndReason::NodeLost, clock::wall_clock());
                 self.note_ending(attempt, Ending { message, ..ending });
                 return None;
@@ -627,10 +626,12 @@ impl Agent {
     async fn stop(&mut self, attempt: AttemptId, cause: StopCause) {
         let (reason, by) = match cause {
             StopCause::Ordered(StopReason::Preempted) if self.leaving.is_some() => {
-                (EndReason::Preempted, "the worker: its machine ends soon")
+                (EndReason::Preempted, "the worker, because its machine is about to terminate")
             }
             StopCause::Ordered(reason) => (end_reason(reason), "the controllers"),
-            StopCause::NotOurs => (EndReason::NodeLost, "the worker: it was given up meanwhile"),
+            StopCause::NotOurs => {
+                (EndReason::NodeLost, "the worker, because the attempt is no longer assigned to it")
+            }
         };
         let (notice, grace) = self.time_to_stop(attempt, cause);
         self.stop_with(attempt, Intent { reason, by: by.to_owned(), notice, grace }).await;
@@ -639,9 +640,9 @@ impl Agent {
     async fn stop_with(&mut self, attempt: AttemptId, intent: Intent) {
         let Some(entry) = self.attempts.get_mut(&attempt) else { return };
         entry.stopping = true;
-        info!(%attempt, reason = %intent.reason, by = intent.by, "stopping");
+        info!(%attempt, reason = %intent.reason, by = intent.by, "stopping attempt");
         if let Err(error) = self.supervisor.stop(attempt, intent).await {
-            warn!(%attempt, %error, "it is asked to stop again with the next orders");
+            warn!(%attempt, %error, "cannot stop the attempt; retrying with the next assignments");
             if let Some(entry) = self.attempts.get_mut(&attempt) {
                 entry.stopping = false;
             }
@@ -650,7 +651,7 @@ impl Agent {
 
     fn decline(&mut self, attempt: AttemptId, reason: StopReason) {
         let ending = Ending {
-            message: Some(String::from("it was called off before it started")),
+            message: Some(String::from("the attempt was stopped before it started")),
             ..Ending::new(end_reason(reason), clock::wall_clock())
         };
         self.note_ending(attempt, ending);
@@ -679,7 +680,7 @@ impl Agent {
         let exit = self.supervisor.dir().find(attempt).and_then(|dir| dir.exit());
         let ending = exit.map_or_else(
             || Ending {
-                message: Some(String::from("its worker has no trace of it")),
+                message: Some(String::from("the worker has no record of the attempt")),
                 ..Ending::new(EndReason::NodeLost, clock::wall_clock())
             },
             |exit| exit.to_ending(),
@@ -703,7 +704,7 @@ impl Agent {
         let groups = self.groups.clone();
         tokio::spawn(async move {
             if let Err(error) = forget.await {
-                warn!(%error, "ended attempts cannot be put aside");
+                warn!(%error, "cannot archive the directories of finished attempts");
             }
             tokio::task::spawn_blocking(move || groups.remove(&settled));
         });
@@ -726,7 +727,7 @@ impl Agent {
                 let ending = self.release_gpus(attempt, &exit);
                 self.end(attempt, ending);
             }
-            Event::ShimLost { attempt } => warn!(%attempt, "its supervisor was killed"),
+            Event::ShimLost { attempt } => warn!(%attempt, "the attempt's shim process was killed"),
         }
         self.dirty = true;
     }

@@ -14,7 +14,7 @@ use crate::{
     worker::sys,
 };
 
-/// Time since boot, with the time a machine slept: the one clock that agent and shims share and nobody sets.
+/// Milliseconds since boot, including suspend (`CLOCK_BOOTTIME`). The agent and the shims share this clock, which cannot be set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct BootTime(pub u64);
@@ -25,12 +25,12 @@ impl BootTime {
         BootTime(time.tv_sec.unsigned_abs() * 1000 + time.tv_nsec.unsigned_abs() / 1_000_000)
     }
 
-    /// Zero when `earlier` lies ahead.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     pub fn since(self, earlier: BootTime) -> Millis {
         Millis(self.0.saturating_sub(earlier.0))
     }
 
-    /// As processes count their start.
+    /// Converts to clock ticks, the unit of process start times in `/proc`.
     pub fn to_ticks(self) -> u64 {
         self.0 * sys::ticks_per_second() / 1000
     }
@@ -44,7 +44,7 @@ impl Add<Millis> for BootTime {
     }
 }
 
-/// Changes with every start of the machine; pids and boot times mean nothing across it.
+/// Returns the kernel's boot id. Pids and boot times are comparable only under the same boot id.
 ///
 /// # Errors
 /// `/proc` is not mounted.
@@ -52,7 +52,7 @@ pub fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
-/// For people, and for times that leave this machine.
+/// Returns the wall-clock time, for display and for timestamps sent to other machines.
 pub fn wall_clock() -> Timestamp {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))

@@ -1,4 +1,4 @@
-//! The worker's flags, checked.
+//! The worker's command-line flags and their validation.
 
 use std::{
     collections::BTreeMap,
@@ -31,109 +31,109 @@ use crate::worker::{
 pub struct WorkerArgs {
     #[command(subcommand)]
     pub action: Option<WorkerAction>,
-    /// Controllers to join, any or all of them: host:7070,host:7070
+    /// Addresses of one or more controllers: host:7070,host:7070
     #[arg(long, env = "DRIGS_JOIN", value_name = "LIST")]
     pub join: Option<String>,
-    /// Where attempts and their output are kept. Belongs to one worker for ever
+    /// Directory for the worker's identity, job state and job output. Each worker needs its own
     #[arg(long, env = "DRIGS_DATA_DIR", default_value = "drigs-data/worker")]
     pub data_dir: PathBuf,
-    /// What people call this machine [default: its host name]
+    /// Worker name [default: the host name]
     #[arg(long, env = "DRIGS_NAME")]
     pub name: Option<String>,
-    /// The IP address by which other workers reach this one, for jobs that span several [default: that from which it reaches
+    /// IP address that other workers use to reach this one in multi-node jobs [default: the source address of its connection to
     /// the controllers]
     #[arg(long, env = "DRIGS_ADDRESS", value_name = "IP")]
     pub address: Option<IpAddr>,
     #[command(flatten)]
     pub secret: Secret,
-    /// The certificate of the authority that vouches for the controllers, whose connections are encrypted
+    /// CA certificate that verifies the controllers; enables TLS
     #[arg(long, env = "DRIGS_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
-    /// CPU cores to offer [default: those of the machine]
+    /// CPU cores available to jobs [default: all]
     #[arg(long, env = "DRIGS_CPUS")]
     pub cpus: Option<u32>,
-    /// Memory to offer, such as 60G [default: that of the machine]
+    /// Memory available to jobs, such as 60G [default: all]
     #[arg(long, env = "DRIGS_MEMORY")]
     pub memory: Option<String>,
-    /// GPUs to offer: auto (what the NVIDIA driver has), none, or simulated:SPEC such as simulated:2xT4 or
-    /// simulated:8xA100-80GB
+    /// GPU source: auto (detect with the NVIDIA driver), none, simulated:SPEC (such as simulated:2xT4 or simulated:8xA100-80GB),
+    /// or fake-nvml:SPEC (simulated GPUs behind a mock NVML library, for testing)
     #[arg(long, env = "DRIGS_GPUS", default_value = "auto")]
     pub gpus: String,
     /// How CUDA_VISIBLE_DEVICES identifies a job's GPUs
     #[arg(long, env = "DRIGS_GPU_IDS", value_enum, default_value_t)]
     pub gpu_ids: GpuIds,
-    /// What happens to a job that exceeds its VRAM share or uses a GPU that it was not given
+    /// Action to take when a job exceeds its VRAM share or uses a GPU that is not allocated to it
     #[arg(long, env = "DRIGS_VRAM_GUARD", value_enum, default_value_t)]
     pub vram_guard: guard::Mode,
-    /// A label that jobs can ask for; may be repeated, or hold several: zone=a,disk=nvme
+    /// Worker label that jobs can select; repeatable or comma-separated: zone=a,disk=nvme
     #[arg(long = "label", env = "DRIGS_LABEL", value_name = "KEY=VALUE", value_delimiter = ',')]
     pub labels: Vec<String>,
-    /// How its GPUs are connected: a file with what `nvidia-smi topo -m` prints
+    /// GPU topology: a file with the output of `nvidia-smi topo -m`
     #[arg(long, env = "DRIGS_TOPOLOGY", value_name = "FILE")]
     pub topology: Option<PathBuf>,
-    /// It goes away so long from now: nothing that may last longer is sent here
+    /// Time until this machine terminates. Jobs that may run longer are not scheduled on it
     #[arg(long, env = "DRIGS_LIFETIME", value_name = "TIME")]
     pub lifetime: Option<String>,
-    /// How long the machine is still there once SIGUSR1, or --notice-file, announces its end: what runs here is given back
-    /// in that time. The same before the end of --lifetime
+    /// Time available to stop and requeue jobs after a termination notice (SIGUSR1 or --notice-file), or before --lifetime
+    /// expires
     #[arg(long, env = "DRIGS_NOTICE", value_name = "TIME", default_value = "2m")]
     pub notice: String,
-    /// A file that appears when the machine is to end soon. It may say in how long: 30s
+    /// File whose creation signals that the machine is about to terminate. It may contain the time left, such as 30s
     #[arg(long, env = "DRIGS_NOTICE_FILE", value_name = "FILE")]
     pub notice_file: Option<PathBuf>,
-    /// This machine comes and goes: its jobs run elsewhere two minutes after it fell silent
+    /// Mark the machine as temporary, like a spot instance: its jobs are requeued two minutes after it becomes unreachable
     #[arg(long, env = "DRIGS_EPHEMERAL", value_parser = BoolishValueParser::new())]
     pub ephemeral: bool,
-    /// How much of each attempt's output is kept
+    /// Maximum output stored per attempt
     #[arg(long, env = "DRIGS_LOG_LIMIT", default_value = "64M")]
     pub log_limit: String,
-    /// How long the output of jobs that are over is kept here, at most
+    /// Maximum time to keep the output of finished jobs
     #[arg(long, env = "DRIGS_KEEP_OUTPUT", value_name = "TIME", default_value = "7d")]
     pub keep_output: String,
-    /// How much of it is kept, all together, the newest first
+    /// Maximum total size of finished jobs' output; the newest is kept
     #[arg(long, env = "DRIGS_KEEP_OUTPUT_SIZE", value_name = "SIZE", default_value = "10G")]
     pub keep_output_size: String,
-    /// Whether jobs are held to the memory and CPUs that they asked for, as far as this machine's control groups allow it
+    /// Enforce the memory and CPU requests of jobs with cgroups, where available
     #[arg(long, env = "DRIGS_LIMITS", default_value_t = true, action = ArgAction::Set, value_name = "BOOL",
           value_parser = BoolishValueParser::new())]
     pub limits: bool,
-    /// Whom jobs run as: same-name (the user of this machine who is called as whoever submitted the job), agent (the worker's
-    /// own user), or a user's name [default: same-name where root starts the worker, or else agent]
+    /// Account that jobs run as: same-name (the local user with the submitter's name), agent (the worker's own user), or a user
+    /// name [default: same-name if the worker runs as root, otherwise agent]
     #[arg(long, env = "DRIGS_RUN_AS", value_name = "USER")]
     pub run_as: Option<String>,
-    /// A program that is run as the worker's user before each job, which only starts if it succeeds
+    /// Program to run as the worker's user before each job. The job starts only if the program succeeds
     #[arg(long, env = "DRIGS_PROLOG", value_name = "FILE")]
     pub prolog: Option<PathBuf>,
-    /// The same after each job, whatever became of it
+    /// Program to run as the worker's user after each job, regardless of the job's result
     #[arg(long, env = "DRIGS_EPILOG", value_name = "FILE")]
     pub epilog: Option<PathBuf>,
-    /// How long prolog and epilog may take
+    /// Timeout for the prolog and for the epilog
     #[arg(long, env = "DRIGS_HOOK_TIMEOUT", value_name = "TIME", default_value = "1m")]
     pub hook_timeout: String,
-    /// How log lines look
+    /// Log format
     #[arg(long, env = "DRIGS_LOG_FORMAT", value_enum, default_value_t)]
     pub log_format: LogFormat,
 }
 
-/// What can be done on a worker's machine.
+/// Maintenance commands that run on a worker's machine.
 #[derive(Subcommand, Clone, Debug)]
 pub enum WorkerAction {
-    /// End everything that still runs from this data directory, on which no worker runs
+    /// Stop all jobs that run from a data directory. Stop the worker first
     StopAll {
         #[arg(long, env = "DRIGS_DATA_DIR", default_value = "drigs-data/worker")]
         data_dir: PathBuf,
     },
-    /// End what is left of jobs that are over, and name strangers that have VRAM. The worker may run meanwhile
+    /// Kill leftover processes of finished jobs, and list foreign GPU processes. Safe while the worker runs
     Sweep {
         #[arg(long, env = "DRIGS_DATA_DIR", default_value = "drigs-data/worker")]
         data_dir: PathBuf,
-        /// Only say what there is
+        /// List the processes without killing them
         #[arg(long)]
         dry_run: bool,
     },
 }
 
-/// What a worker needs to know before it starts.
+/// The validated worker configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub join: Vec<String>,
@@ -162,12 +162,12 @@ pub struct Config {
 
 const LEAST_MEMORY: Bytes = Bytes::from_mib(1);
 const LEAST_OUTPUT: Bytes = Bytes::from_mib(1);
-/// The longest name of a worker, and of a label's key or value.
+/// Maximum length of a worker name, label key or label value, in bytes.
 const LONGEST_NAME: usize = 128;
 
 impl WorkerArgs {
     /// # Errors
-    /// Says which flag is wrong and what would be right.
+    /// A flag is invalid. The message names the flag and its accepted values.
     pub fn check(self) -> anyhow::Result<Config> {
         let (token, encrypted) = (self.secret.read()?, self.tls_ca.is_some());
         let name = self.name.clone().unwrap_or_else(machine::host_name);
@@ -176,11 +176,14 @@ impl WorkerArgs {
             Some(text) => Bytes::parse(text, Bytes::from_mib(1)).context("--memory")?,
             None => machine::memory()?,
         };
-        ensure!(memory >= LEAST_MEMORY, "--memory {memory} is too little: at least {LEAST_MEMORY}");
+        ensure!(
+            memory >= LEAST_MEMORY,
+            "--memory {memory} is too small; the minimum is {LEAST_MEMORY}"
+        );
         let log_limit = Bytes::parse(&self.log_limit, Bytes::from_mib(1)).context("--log-limit")?;
         ensure!(
             log_limit >= LEAST_OUTPUT,
-            "--log-limit {log_limit} is too little: at least {LEAST_OUTPUT}"
+            "--log-limit {log_limit} is too small; the minimum is {LEAST_OUTPUT}"
         );
         let age =
             Millis::parse(&self.keep_output, Millis::from_hours(24)).context("--keep-output")?;
@@ -224,10 +227,10 @@ impl WorkerArgs {
     }
 }
 
-/// A program by its whole path: it is run from elsewhere.
+/// Returns the absolute path of a hook program, because hooks run in a different working directory.
 fn program(path: PathBuf) -> anyhow::Result<String> {
     let found = path.canonicalize().with_context(|| path.display().to_string())?;
-    ensure!(found.is_file(), "{} is no file", found.display());
+    ensure!(found.is_file(), "{} is not a file", found.display());
     found.into_os_string().into_string().map_err(|path| anyhow!("{path:?} is not UTF-8"))
 }
 
@@ -244,13 +247,13 @@ fn end_of_life(text: &str) -> anyhow::Result<Timestamp> {
 
 fn parse_join(text: Option<&str>, encrypted: bool) -> anyhow::Result<Vec<String>> {
     let text = text.context(
-        "a worker joins controllers: --join HOST:PORT,HOST:PORT or DRIGS_JOIN names them \
-         (`drigs workers` lists workers, `drigs worker drain|resume|forget NAME` looks after one)",
+        "no controllers to join: pass --join HOST:PORT,HOST:PORT or set DRIGS_JOIN \
+         (`drigs workers` lists workers, `drigs worker drain|resume|forget NAME` manages one)",
     )?;
     let names = text.split(',').map(str::trim).filter(|it| !it.is_empty());
     let names = names.map(|name| tls::address(name, encrypted));
     let names: Vec<String> = names.collect::<anyhow::Result<_>>()?;
-    ensure!(!names.is_empty(), "--join names no controller: write HOST:PORT,HOST:PORT");
+    ensure!(!names.is_empty(), "--join is empty; expected HOST:PORT,HOST:PORT");
     Ok(names)
 }
 
@@ -260,7 +263,7 @@ fn parse_label(text: &str) -> anyhow::Result<(String, String)> {
     check_name("--label", key)?;
     ensure!(
         value.len() <= LONGEST_NAME,
-        "--label {key}: its value is longer than {LONGEST_NAME} bytes"
+        "--label {key}: the value is longer than {LONGEST_NAME} bytes"
     );
     Ok((key.to_owned(), value.to_owned()))
 }
@@ -270,7 +273,7 @@ fn check_name(flag: &str, name: &str) -> anyhow::Result<()> {
     let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
     ensure!(
         fits && plain,
-        "{flag} {name:?} is not a name: 1 to {LONGEST_NAME} letters, digits, '-', '_' or '.'"
+        "{flag} {name:?} is not a valid name: use 1 to {LONGEST_NAME} letters, digits, '-', '_' or '.'"
     );
     Ok(())
 }

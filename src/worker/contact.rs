@@ -1,5 +1,5 @@
-//! When this worker last knew that a leader listened, kept where every shim can read it: a shim ends its attempt when
-//! that is too long ago, whether or not the agent lives to tell it.
+//! The contact file holds the time of the worker's last contact with a leader. Each shim reads the file and stops its attempt
+//! when that time is too old, even if the agent is dead.
 
 use std::{
     fs::{File, OpenOptions},
@@ -12,7 +12,7 @@ use crate::worker::{attempt_dir::DataDir, clock::BootTime};
 const FILE: &str = "contact";
 const TIME_LENGTH: usize = size_of::<u64>();
 
-/// The agent's side. The file holds the time and then the boot id without which the time means nothing.
+/// Writes the contact file: a time since boot, followed by the boot id that the time refers to.
 #[derive(Debug)]
 pub struct Contact {
     file: File,
@@ -20,7 +20,7 @@ pub struct Contact {
 }
 
 impl Contact {
-    /// Keeps what an earlier agent wrote since the machine's last start: a restart of the agent is not a contact.
+    /// Opens the contact file, keeping a time recorded during this boot: an agent restart does not count as contact.
     ///
     /// # Errors
     /// The file cannot be read or written.
@@ -35,10 +35,10 @@ impl Contact {
         Ok(contact)
     }
 
-    /// A leader answered a report that was *sent* at `sent`. What is older than the last is ignored.
+    /// Records that a leader acknowledged a report that was *sent* at `sent`. The recorded time never decreases.
     ///
     /// # Errors
-    /// It cannot be written; attempts may then end sooner than they must, never later.
+    /// The file cannot be written. Attempts may then stop earlier than necessary, but never later.
     pub fn record(&mut self, sent: BootTime) -> io::Result<()> {
         if sent <= self.last {
             return Ok(());
@@ -57,7 +57,7 @@ impl Contact {
     }
 }
 
-/// `None` when there was no contact since the machine's last start.
+/// Returns the time of the last contact with a leader, or `None` if there was none during this boot.
 pub fn last_contact(dir: &DataDir, boot_id: &str) -> Option<BootTime> {
     let file = File::open(dir.root().join(FILE)).ok()?;
     let mut bytes = vec![0; TIME_LENGTH + boot_id.len()];
@@ -67,7 +67,7 @@ pub fn last_contact(dir: &DataDir, boot_id: &str) -> Option<BootTime> {
     (plausible && &bytes[TIME_LENGTH..] == boot_id.as_bytes()).then_some(time)
 }
 
-/// Reads until it gets the same twice: a read may meet a write halfway.
+/// Reads the time until two reads agree, because a concurrent write can tear a read.
 fn settled_time(file: &File) -> io::Result<BootTime> {
     let read = || {
         let mut bytes = [0; TIME_LENGTH];
@@ -96,10 +96,10 @@ mod tests {
         let dir = DataDir::create(root.path()).unwrap();
         assert_eq!(last_contact(&dir, "boot-1"), None);
         let mut contact = Contact::open(&dir, "boot-1").unwrap();
-        assert_eq!(last_contact(&dir, "boot-1"), None, "there was none yet");
+        assert_eq!(last_contact(&dir, "boot-1"), None, "no contact is recorded yet");
         contact.record(BootTime(20)).unwrap();
         contact.record(BootTime(10)).unwrap();
-        assert_eq!(last_contact(&dir, "boot-1"), Some(BootTime(20)), "it never goes back");
+        assert_eq!(last_contact(&dir, "boot-1"), Some(BootTime(20)), "the time never decreases");
 
         drop(contact);
         Contact::open(&dir, "boot-1").unwrap();

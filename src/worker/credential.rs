@@ -1,5 +1,4 @@
-//! What a worker shows to the controllers: the cluster's secret, or a token of its own, for which it once exchanged one to join
-//! with.
+//! The worker's credential: either the cluster secret, or a per-worker token registered with a join token.
 
 use std::{
     fmt,
@@ -22,7 +21,7 @@ use crate::rpc::{
 #[derive(Clone)]
 pub struct Credential {
     worker: Uuid,
-    /// By `--token`, or what stands for it.
+    /// The configured cluster secret or join token.
     given: Option<String>,
     own: Option<String>,
     ways: Ways,
@@ -31,11 +30,8 @@ pub struct Credential {
 const FILE: &str = "token";
 
 impl Credential {
-    /// Reads the worker's own token. One that is to join by another makes it up now, before anybody hears of it: so it can not
-    /// be lost between the controllers and the disk.
-    ///
-    /// # Errors
-    /// The file can not be read or written.
+    /// Loads the per-worker token. If a join token is configured and no per-worker token exists, generates and saves one before
+    /// contacting the controllers, so that a crash cannot lose a registered token.
     pub fn load(
         dir: &Path,
         worker: Uuid,
@@ -57,17 +53,16 @@ impl Credential {
                 write(&path, &own).with_context(|| format!("cannot write {}", path.display()))?;
                 Some(own)
             }
-            // The cluster's secret holds against what was needed before it was given.
+            // A configured cluster secret takes precedence over a saved per-worker token.
             own => own.filter(|_| joins || given.is_none()),
         };
         Ok(Credential { worker, given, own, ways })
     }
 
-    /// Opens a session at `address`. A controller that does not know this worker's own token is told of it, on the word of the
-    /// one to join with.
+    /// Opens a session at `address`. If the controller rejects the per-worker token, registers that token using the join token.
     ///
     /// # Errors
-    /// `Denied` when neither lets it in, `Unavailable` when nobody answers.
+    /// `Denied` if both tokens are rejected; `Unavailable` if the controller cannot be reached.
     pub async fn open(&self, address: &str) -> Result<(HubClient, Session), ApiError> {
         let shown = self.own.as_ref().or(self.given.as_ref());
         let hub = HubClient::dial_by(&self.ways, address, shown.map(String::as_str)).await?;
@@ -91,7 +86,7 @@ fn write(path: &Path, own: &str) -> std::io::Result<()> {
     fs::rename(&draft, path)
 }
 
-/// Secrets stay out of logs.
+/// Omits the tokens, to keep them out of logs.
 impl fmt::Debug for Credential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Credential").field("worker", &self.worker).finish_non_exhaustive()
@@ -112,7 +107,7 @@ mod tests {
             Credential::load(dir.path(), worker, given.map(str::to_owned), Ways::Tcp).unwrap().own
         };
         assert_eq!(load(None), None);
-        assert_eq!(load(Some("open sesame")), None, "the cluster's secret is enough");
+        assert_eq!(load(Some("open sesame")), None, "the cluster secret needs no per-worker token");
         let own = load(Some("drigs_rack_07")).unwrap();
         assert_eq!(TokenName::of(&own), Some(TokenName::of_worker(worker)));
         let mode = fs::metadata(dir.path().join(FILE)).unwrap().permissions().mode();

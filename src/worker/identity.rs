@@ -1,4 +1,4 @@
-//! Who this worker is: made at its first start, kept in its data directory.
+//! The worker's identity, generated on first start and stored in the data directory.
 
 use std::{
     fs,
@@ -13,47 +13,47 @@ use uuid::Uuid;
 
 use crate::model::{Epoch, OrderStamp};
 
-/// `worker.json`.
+/// The contents of `worker.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub uuid: Uuid,
-    /// The machine's boot in which `epoch` began: another boot is another life, for nothing that ran is left.
+    /// The boot in which `epoch` began. A reboot starts a new epoch, because no job survives it.
     pub boot_id: String,
     pub epoch: Epoch,
-    /// Set once a controller has welcomed this worker.
+    /// The worker's cluster, set when a controller first accepts the worker.
     pub cluster_id: Option<String>,
-    /// The last leader that was obeyed. An earlier one is not, whoever restarts in between.
+    /// The stamp of the last accepted assignments. Leaders of earlier terms are ignored, even after a restart.
     pub stamp: OrderStamp,
-    /// Where the controllers were last. All that `--join` names may be gone by the next start of the agent.
+    /// The last known controller addresses, in case those in `--join` have all been replaced by the next start.
     #[serde(default)]
     pub controllers: Vec<String>,
-    /// The inode of the data directory. A copy has another one, and must not pass for the original while that one is out of
-    /// reach: it would start again what runs there.
+    /// The inode of the data directory, used to detect copies. A copy that impersonated an unreachable original would run the
+    /// original's jobs a second time.
     #[serde(default)]
     pub(super) home: Option<u64>,
 }
 
-/// Restarting does not help: a person has to say which of two is the worker.
+/// An identity conflict that an operator must resolve. Restarting the worker does not help.
 #[derive(Debug, thiserror::Error)]
 pub enum Unclear {
     #[error(
-        "{} was copied from another data directory, and no two workers may share an identity: start a new worker with an empty directory. \
-         If the whole directory was moved here and nothing runs at the old place any more, set its `home` to null",
+        "{} was copied from another data directory, and workers cannot share an identity: start a new worker with an empty directory. \
+         If the directory was moved and nothing runs at the old location, set `home` to null in that file",
         .0.display()
     )]
     Copied(PathBuf),
-    /// A new worker must not take over what another one runs.
+    /// The directory has running jobs but no identity. A new worker must not adopt another worker's jobs.
     #[error(
-        "{0} has no {FILE}, and jobs run from it ({1}). If it is a copy of another worker's, start with an empty directory instead; \
-         if its {FILE} was lost, end them first: `drigs worker stop-all --data-dir {0}`"
+        "{0} has no {FILE}, but jobs run from it ({1}). If it is a copy of another worker's directory, start with an empty directory instead; \
+         if its {FILE} was lost, stop the jobs first: `drigs worker stop-all --data-dir {0}`"
     )]
     Orphans(String, usize),
 }
 
 const FILE: &str = "worker.json";
-/// Takes up room for the next one.
+/// A preallocated file that reserves disk space for the next save.
 const SPARE: &str = "worker.json.new";
-/// Of each of the two.
+/// The identity file and the spare file are padded to this size, in bytes.
 const SIZE: usize = 4096;
 
 fn spare(dir: &Path) -> std::io::Result<fs::File> {
@@ -70,15 +70,15 @@ fn spare(dir: &Path) -> std::io::Result<fs::File> {
 }
 
 impl Identity {
-    /// Whether a worker was here before.
+    /// Whether `dir` contains a worker identity.
     pub fn exists(dir: &Path) -> bool {
         dir.join(FILE).exists()
     }
 
-    /// Reads who this worker is, or makes it up on the first start; begins a new life after a reboot.
+    /// Loads the identity, or generates it on first start. Increments the epoch after a reboot.
     ///
     /// # Errors
-    /// When the file cannot be read, written or understood.
+    /// The file cannot be read, parsed or written, or was copied from another data directory.
     pub fn load(dir: &Path, boot_id: &str) -> anyhow::Result<Identity> {
         let path = dir.join(FILE);
         let home =
@@ -108,7 +108,7 @@ impl Identity {
             identity.epoch = Epoch(identity.epoch.0 + 1);
         }
         if written.as_ref() == Some(&identity) {
-            // What is known already needs no room on the disk. Only a spare makes sure that what changes later has some.
+            // Nothing changed, so a full disk is not an error. Try to reserve space for later saves.
             let _ = spare(dir);
         } else {
             identity.save(dir)?;
@@ -116,11 +116,10 @@ impl Identity {
         Ok(identity)
     }
 
-    /// Whole or not at all. The file changes places with a spare one that is there already, so that on a full disk it can
-    /// still be written.
+    /// Saves the identity atomically. Swaps the file with a preallocated spare, so that saving works on a full disk.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// The file cannot be written.
     pub fn save(&self, dir: &Path) -> anyhow::Result<()> {
         let (draft, path) = (dir.join(SPARE), dir.join(FILE));
         let write = || {
@@ -130,7 +129,7 @@ impl Identity {
             file.write_all_at(&text, 0)?;
             file.set_len(text.len() as u64)?;
             file.sync_all()?;
-            // Not every file system can exchange two.
+            // Some file systems do not support `RENAME_EXCHANGE`.
             if renameat_with(CWD, &draft, CWD, &path, RenameFlags::EXCHANGE).is_err() {
                 fs::rename(&draft, &path)?;
             }
@@ -159,7 +158,7 @@ mod tests {
         let before = fs::metadata(original.join(FILE)).unwrap();
         Identity::load(&original, "boot").unwrap();
         let after = fs::metadata(original.join(FILE)).unwrap();
-        assert_eq!(before.ino(), after.ino(), "what is known already is not written");
+        assert_eq!(before.ino(), after.ino(), "an unchanged identity is not rewritten");
         let later = Identity { cluster_id: Some(String::from("c")), ..identity.clone() };
         for identity in [&later, &identity, &later, &identity] {
             identity.save(&original).unwrap();
@@ -168,8 +167,8 @@ mod tests {
 
         let moved = root.path().join("moved");
         fs::rename(&original, &moved).unwrap();
-        assert_eq!(Identity::load(&moved, "boot").unwrap(), identity, "it is the same directory");
-        // What an earlier version wrote says nothing of its home; it finds one here.
+        assert_eq!(Identity::load(&moved, "boot").unwrap(), identity, "a rename keeps the inode");
+        // A file from an earlier version has no `home`, and adopts the current directory.
         let written = Identity { home: None, ..identity.clone() };
         fs::write(copy.join(FILE), serde_json::to_vec(&written).unwrap()).unwrap();
         let settled = Identity::load(&copy, "boot").unwrap();

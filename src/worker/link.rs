@@ -1,4 +1,4 @@
-//! The way to the leader: whom to ask next, and how long to wait before.
+//! Connects the worker to the leader: controller selection, backoff and the registration handshake.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -12,27 +12,27 @@ use crate::rpc::{
 };
 use crate::worker::{credential::Credential, machine::address_towards};
 
-/// One try to join.
+/// One attempt to register with a controller.
 pub struct Link {
     address: String,
-    /// Others that this worker knows of.
+    /// The addresses of all known controllers.
     members: Vec<String>,
     credential: Credential,
     own_address: Option<IpAddr>,
     hello: Hello,
 }
 
-/// A session that a leader has welcomed, and the connection it came over.
+/// A session that the leader has accepted, and its connection.
 pub struct Joined {
     pub stream: Session,
     pub hub: HubClient,
-    /// By which this worker is known to the others.
+    /// The address that this worker advertises to other workers.
     pub own_address: IpAddr,
 }
 
-/// Why a try came to nothing.
+/// The reason why a registration failed.
 pub enum Refusal {
-    /// The controller does not lead; it names the one that does, if there is one.
+    /// The controller is not the leader. Contains the leader's address, if known.
     Elsewhere(Option<String>),
     Refused {
         reason: String,
@@ -41,23 +41,23 @@ pub enum Refusal {
     Broken(String),
 }
 
-/// Whom to ask next.
+/// Chooses the next controller to connect to, and the delay before connecting.
 #[derive(Clone, Debug)]
 pub struct Way {
-    /// Those of `--join`.
+    /// The addresses given with `--join`.
     named: Vec<String>,
     turn: usize,
-    /// Where the leader is said to be.
+    /// The leader's address from the last redirect.
     leader: Option<String>,
     failures: u32,
 }
 
-/// How long a controller may take to welcome a worker: its registration must be committed first.
+/// Timeout of the handshake, which includes committing the worker's registration.
 const WELCOME_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a worker waits for DNS before it tries another controller. A later attempt uses the result of the lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(100);
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
-/// A new leader waits a whole lease for its workers: this is well within.
+/// Maximum reconnect delay. Well below the full lease that a new leader waits for its workers.
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
 impl Link {
@@ -75,14 +75,17 @@ impl Link {
         let address = self.address.clone();
         match tokio::time::timeout(WELCOME_DEADLINE, self.join()).await {
             Ok(joined) => joined,
-            Err(_) => Err(Refusal::Broken(format!("{address} did not answer in time"))),
+            Err(_) => Err(Refusal::Broken(format!("registration with {address} timed out"))),
         }
     }
 
     async fn join(mut self) -> Result<(Joined, Welcome), Refusal> {
         let broken = |error: &dyn std::fmt::Display| Refusal::Broken(error.to_string());
         if dns::resolve(&self.address, LOOKUP_TIMEOUT).await == Err(LookupError::Pending) {
-            return Err(Refusal::Broken(format!("DNS has not answered for {} yet", self.address)));
+            return Err(Refusal::Broken(format!(
+                "the DNS lookup of {} is still pending",
+                self.address
+            )));
         }
         let opened = self.credential.open(&self.address).await;
         let (hub, mut stream) = opened.map_err(|error| broken(&error))?;
@@ -95,7 +98,7 @@ impl Link {
         };
         self.hello.registration.address = own_address.to_string();
         let hello = WorkerMessage::Hello(Box::new(self.hello));
-        // A controller that does not lead says where to go, and hangs up, without listening first: what it said counts.
+        // A follower sends a redirect and closes the stream without reading, so read the reply even if the send fails.
         let _ = stream.outbound.send(hello).await;
         match stream.inbound.next().await {
             Some(Ok(ControllerMessage::Welcome(welcome))) => {
@@ -106,10 +109,13 @@ impl Link {
                 Err(Refusal::Refused { reason, retry })
             }
             Some(Ok(ControllerMessage::Orders { .. } | ControllerMessage::OpenLog { .. })) => {
-                Err(Refusal::Broken(format!("{} gave orders before a welcome", self.address)))
+                Err(Refusal::Broken(format!(
+                    "{} sent a request before accepting the registration",
+                    self.address
+                )))
             }
             Some(Err(error)) => Err(broken(&error)),
-            None => Err(Refusal::Broken(format!("{} ended the session", self.address))),
+            None => Err(Refusal::Broken(format!("{} closed the session", self.address))),
         }
     }
 }
@@ -120,8 +126,8 @@ impl Way {
         Way { named, turn, leader: None, failures: 0 }
     }
 
-    /// The leader, as far as known; otherwise one after the other: those of `--join`, and `members`, which a leader named
-    /// last. Names that DNS has not answered for are skipped while there are others.
+    /// Returns the leader's address if known; otherwise rotates through the `--join` addresses and `members`. Skips names whose
+    /// DNS lookup is pending, unless there are no others.
     pub fn next(&mut self, members: &[String]) -> String {
         self.next_preferring(members, dns::is_answered)
     }
@@ -141,12 +147,12 @@ impl Way {
         all[self.turn].clone()
     }
 
-    /// A leader welcomed this worker.
+    /// Resets the backoff after a successful registration.
     pub fn arrived(&mut self) {
         self.failures = 0;
     }
 
-    /// A controller named the leader, or knows none just now.
+    /// Records a redirect. `leader` is `None` if the controller knows no leader.
     pub fn follow(&mut self, leader: Option<String>) {
         self.failures = self.failures.saturating_add(1);
         self.leader = leader;
@@ -156,7 +162,7 @@ impl Way {
         self.failures = self.failures.saturating_add(1);
     }
 
-    /// Longer with each failure, and never the same for all workers of a cluster.
+    /// Returns the delay before the next connection: exponential backoff with jitter.
     pub fn pause(&self) -> Duration {
         if self.failures <= 1 && self.leader.is_some() {
             return Duration::ZERO;
@@ -184,7 +190,7 @@ mod tests {
         };
         assert_eq!(asked(&[]), ["a", "b"]);
         assert_eq!(asked(&[name("b"), name("c"), name("d")]), ["a", "b", "c", "d"]);
-        assert_eq!(asked(&[name("d"), name("e")]), ["a", "b", "d", "e"], "c is gone");
+        assert_eq!(asked(&[name("d"), name("e")]), ["a", "b", "d", "e"], "c was removed");
         assert_eq!(asked(&[name("unanswered"), name("d")]), ["a", "b", "d"]);
     }
 }

@@ -10,7 +10,7 @@ use super::{
     tool,
 };
 
-/// What `RemoveIPC=yes` does to jobs.
+/// Describes the effect of `RemoveIPC=yes` on jobs.
 pub const PROBLEM: &str =
     "systemd-logind deletes the shared memory of a user's running jobs when that user logs out";
 /// A shell command for root that turns `RemoveIPC` off.
@@ -20,10 +20,7 @@ pub const FIX: &str = "printf '[Login]\\nRemoveIPC=no\\n' | install -D -m 644 /d
 const FIRST_REGULAR_UID: u32 = 1000;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Asks the running logind for its `RemoveIPC` setting.
-///
-/// # Errors
-/// This machine has no logind, or logind does not answer.
+/// Queries logind's `RemoveIPC` setting. Fails if logind is absent or does not respond.
 pub fn removes_ipc() -> io::Result<bool> {
     let mut command = Command::new("loginctl");
     command.args(["show-session", "--property=RemoveIPC"]);

@@ -1,4 +1,4 @@
-//! Sends an attempt's output to whoever asked for it, over a stream that this worker dials.
+//! Streams an attempt's output to a controller, over a stream that the worker opens.
 
 use std::{io, time::Duration};
 
@@ -19,16 +19,15 @@ use crate::worker::{
     },
 };
 
-/// Bytes in one chunk.
 const CHUNK: usize = 256 << 10;
-/// How often a living output is looked at for more.
+/// Interval at which a followed output file is polled.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How far back the last lines are looked for.
+/// Maximum number of bytes searched for the last lines of an output.
 const FARTHEST_TAIL: u64 = 4 << 20;
 
-/// Sends what `request` asks for, as a task of its own: a slow reader holds up nobody.
+/// Uploads the requested output in a separate task, so that a slow reader does not block the agent.
 pub fn send(dir: DataDir, hub: HubClient, stream: u64, request: LogRequest) {
-    // Ends with the output, or when the controller closes the stream.
+    // The task exits at the end of the output, or when the controller closes the stream.
     tokio::spawn(async move {
         if let Err(error) = hub.upload_log(stream, chunks(dir, request)).await {
             debug!(stream, %error, "a log stream ended early");
@@ -36,7 +35,7 @@ pub fn send(dir: DataDir, hub: HubClient, stream: u64, request: LogRequest) {
     });
 }
 
-/// Where a reader stands in an output.
+/// A reader's position in an attempt's output.
 #[derive(Clone)]
 struct Position {
     dir: DataDir,
@@ -53,7 +52,7 @@ fn chunks(
 ) -> impl Stream<Item = Result<LogChunk, ApiError>> + Send + 'static {
     let start = Start { dir, request };
     futures::stream::try_unfold(Progress::New(start), |progress| async move {
-        // Who asks hears at once that there is an output, however long its job prints nothing.
+        // The first chunk is sent even if it is empty, so that the client gets a prompt reply for a quiet job.
         let (mut position, is_first) = match progress {
             Progress::New(start) => (blocking(move || start.find()).await??, true),
             Progress::At(position) => (position, false),
@@ -81,8 +80,8 @@ fn chunks(
 }
 
 impl Position {
-    /// What comes next, and whether it is the last. An attempt may be put aside at any moment, so its directory is found
-    /// anew each time, and what was read of one that went away meanwhile counts for nothing.
+    /// Returns the next chunk, its timestamps, and whether it is the last chunk. The attempt can be archived at any time, so each
+    /// call looks up its directory, and reads again if the directory moved during the read.
     fn look(&self) -> Result<(Chunk, Vec<Printed>, bool), ApiError> {
         loop {
             let dir = self.dir.find(self.attempt).ok_or_else(|| gone(self.attempt.task))?;
@@ -100,7 +99,7 @@ impl Position {
                 continue;
             }
             let at_end = end >= chunk.end;
-            // One whose shim died leaves no record of its end, but is put aside all the same.
+            // An attempt whose shim died can be archived without an exit record.
             let settled = dir.path().starts_with(self.dir.finished());
             let over = chunk.complete || (at_end && (settled || !self.follow));
             return Ok((chunk, times, over));
@@ -132,7 +131,7 @@ impl Start {
             return Err(gone(task));
         };
         let LogRequest { rank, from, tail, follow, times, .. } = self.request;
-        // Ranks that DRIGS has not started itself print to one file.
+        // Ranks started by an external launcher share one output file.
         let rank = rank.filter(|_| !dir.output().exists());
         let offset = match (from, tail) {
             (0, Some(lines)) => last(&dir, rank, lines).map_err(|error| internal(&error))?,
@@ -141,14 +140,14 @@ impl Start {
         Ok(Position { dir: self.dir, attempt, rank, offset, follow, times })
     }
 
-    /// The controllers ask all workers for an attempt that they do not remember, and each has another part of it.
+    /// Whether this worker ran the requested node or rank. For an earlier attempt, the controllers query all workers.
     fn is_part_of(&self, dir: &AttemptDir) -> bool {
         let portion = dir.prepared().ok().and_then(|prepared| prepared.launch.portion);
         portion.is_none_or(|portion| portion.has(self.request.node, self.request.rank))
     }
 }
 
-/// The highest attempt of `task` that has a directory here.
+/// Returns the highest attempt number of `task` on this worker.
 fn latest(dir: &DataDir, task: TaskId) -> io::Result<Option<u32>> {
     let mut latest = None;
     for place in [dir.attempts(), dir.finished()] {
@@ -163,7 +162,7 @@ fn latest(dir: &DataDir, task: TaskId) -> io::Result<Option<u32>> {
     Ok(latest)
 }
 
-/// Where the last `lines` lines begin.
+/// Returns the offset at which the last `lines` lines begin.
 fn last(dir: &AttemptDir, rank: Option<u32>, lines: u64) -> io::Result<u64> {
     let end = output::read_of(dir, rank, u64::MAX, 0)?.end;
     let from = end.saturating_sub(FARTHEST_TAIL);
@@ -197,12 +196,12 @@ async fn blocking<T: Send + 'static>(
 fn gone(task: TaskId) -> ApiError {
     ApiError::new(
         ErrorKind::NotFound,
-        format!("this worker has no output of task {task}, or none any more"),
+        format!("this worker has no output of task {task}; the output may have expired"),
     )
 }
 
 fn internal(error: &dyn std::fmt::Display) -> ApiError {
-    ApiError::new(ErrorKind::Internal, format!("the output cannot be read: {error}"))
+    ApiError::new(ErrorKind::Internal, format!("cannot read the job's output: {error}"))
 }
 
 #[cfg(test)]
@@ -218,7 +217,7 @@ mod tests {
     const TASK: TaskId = TaskId { job: JobId(1), index: 0 };
     const ATTEMPT: AttemptId = AttemptId { task: TASK, number: 1 };
 
-    /// The output of an attempt that has printed `text`, for one who follows it.
+    /// Follows the output of an attempt that has printed `text`.
     fn follow(
         root: &TempDir,
         text: &str,
@@ -240,16 +239,16 @@ mod tests {
         (dir.clone(), chunks(dir, request).boxed())
     }
 
-    /// Whoever asks would otherwise think that the worker does not answer.
+    /// Without a first chunk, the client would assume that the worker is not responding.
     #[tokio::test]
     async fn one_that_prints_nothing_yet_has_an_output() {
         let root = TempDir::new().unwrap();
         let (_, mut chunks) = follow(&root, "");
         let first = tokio::time::timeout(Duration::from_secs(10), chunks.next()).await;
-        assert_eq!(first.expect("it comes at once").unwrap().unwrap().bytes, b"");
+        assert_eq!(first.expect("the first chunk arrives promptly").unwrap().unwrap().bytes, b"");
     }
 
-    /// One that follows must see what was written last before the attempt was put aside, and then the end.
+    /// A follower must get the output written just before archiving, and then the end of the stream.
     #[tokio::test]
     async fn a_reader_outlives_the_move_of_what_it_reads() {
         let root = TempDir::new().unwrap();

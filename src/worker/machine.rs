@@ -1,4 +1,4 @@
-//! What this machine is and has.
+//! Detects the machine's host name, addresses, CPUs and memory.
 
 use std::{
     fs, io,
@@ -18,11 +18,11 @@ pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// How long another controller's name may take to be looked up.
+/// Timeout of the DNS lookup of a controller.
 const LOOK_UP: Duration = Duration::from_millis(500);
 
-/// The address from which this machine reaches `controllers`, and so by which others reach it. One of its own that nobody else
-/// can use only if it reaches all of them there.
+/// Returns the address to advertise: this machine's source address on the route to `controllers`. Returns a loopback address only
+/// if no controller is reached through another interface.
 pub async fn address_towards(controllers: &[&str]) -> IpAddr {
     let mut found = None;
     // The first controller is the connected one. The names of the others are looked up together, and only if needed.
@@ -40,7 +40,7 @@ pub async fn address_towards(controllers: &[&str]) -> IpAddr {
     found.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
 }
 
-/// Nothing is sent for this: the kernel only chooses the way.
+/// Returns the source address of the kernel's route to `address`. Sends no packet to that address.
 async fn source_towards(address: &str) -> io::Result<IpAddr> {
     let addresses = dns::resolve(address, LOOK_UP).await.map_err(io::Error::other)?;
     let target = *addresses.first().ok_or(io::ErrorKind::NotFound)?;
@@ -53,9 +53,9 @@ async fn source_towards(address: &str) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// The address that this machine has in the network from which it reaches others; `None` where it reaches none.
+/// Returns the source address of this machine's default route, or `None` if there is no such route.
 pub fn outer_address() -> Option<IpAddr> {
-    // One that is kept for documentation, and to which nothing is sent.
+    // An address reserved for documentation. No packet is sent to it.
     const FAR_AWAY: (Ipv4Addr, u16) = (Ipv4Addr::new(192, 0, 2, 1), 9);
     let socket = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     socket.connect(FAR_AWAY).ok()?;
@@ -73,15 +73,12 @@ pub fn interface_with(address: IpAddr) -> Option<String> {
     found.map(|interface| interface.interface_name)
 }
 
-/// Cores that this process may use: affinity and CPU quotas count.
+/// Returns the number of cores available to this process, considering CPU affinity and quotas.
 pub fn cpus() -> u64 {
     std::thread::available_parallelism().map_or(1, |count| count.get() as u64)
 }
 
-/// Main memory, or less where a control group allows less.
-///
-/// # Errors
-/// When `/proc/meminfo` cannot be read.
+/// Returns the machine's total memory, or the cgroup memory limit if that is lower.
 pub fn memory() -> anyhow::Result<Bytes> {
     let text = fs::read_to_string("/proc/meminfo").context("cannot read /proc/meminfo")?;
     let total = text
@@ -93,7 +90,7 @@ pub fn memory() -> anyhow::Result<Bytes> {
     Ok(cgroup_limit().map_or(total, |limit| total.min(limit)))
 }
 
-/// The memory limit of this process's control group, version 2 or 1; `None` where there is none.
+/// Returns the memory limit of this process's cgroup (v2 or v1), if there is one.
 fn cgroup_limit() -> Option<Bytes> {
     let files = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
     files.iter().find_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok()).map(Bytes)

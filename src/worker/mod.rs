@@ -1,6 +1,6 @@
-//! A worker: dials out to the controllers, runs what they order, and reports until it is acknowledged.
+//! The worker connects to the controllers, runs the attempts assigned to it, and reports their results until acknowledged.
 
-// Pure, like the core.
+// No I/O, clock or randomness.
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod reconcile;
 
@@ -37,18 +37,18 @@ pub use self::config::{Config, WorkerArgs};
 pub(crate) use self::machine::host_name;
 pub use self::machine::outer_address;
 
-/// Every program that may run jobs calls this first of all, before there is a second thread: it may have been started to
-/// become one of a worker's own processes, and then this does not return.
+/// If this process was started as the launcher or the NVML helper, runs that role and never returns. Every program that can run a
+/// worker must call this function before it starts a second thread.
 pub fn run_if_asked() {
     cgroup::drop_ambient_capabilities();
     launcher::run_if_asked();
     gpu::nvml::run_if_asked();
 }
 
-/// Does what an operator asked of a data directory instead of running a worker on it.
+/// Runs a maintenance command on a worker's data directory.
 ///
 /// # Errors
-/// As the action says.
+/// The directory cannot be used, or some processes cannot be killed.
 pub async fn act(action: WorkerAction) -> anyhow::Result<()> {
     match action {
         WorkerAction::StopAll { data_dir } => stop_all::stop_all(&data_dir).await,

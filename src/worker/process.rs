@@ -1,4 +1,4 @@
-//! Processes by pid *and* start time: a pid alone may name another process by the time it is used.
+//! Identifies processes by pid *and* start time, because pids are reused.
 
 use std::{
     fs::{self, File},
@@ -15,19 +15,19 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Process {
     pub pid: i32,
-    /// Field 22 of `/proc/<pid>/stat`: clock ticks since boot.
+    /// Start time in clock ticks since boot (field 22 of `/proc/<pid>/stat`).
     pub start: u64,
 }
 
-/// What `/proc/<pid>/stat` says.
+/// Selected fields of `/proc/<pid>/stat`.
 #[derive(Clone, Copy, Debug)]
 pub struct Stat {
     pub process: Process,
     pub parent: i32,
     pub group: i32,
-    /// By a signal, and not yet told to go on.
+    /// The process is suspended by a signal such as SIGSTOP.
     pub stopped: bool,
-    /// Dead, but not yet taken note of by its parent.
+    /// The process has exited but has not been reaped.
     pub zombie: bool,
 }
 
@@ -36,34 +36,34 @@ impl Process {
     /// `/proc` is not mounted.
     pub fn current() -> io::Result<Process> {
         let own = Process::with_pid(std::process::id().cast_signed());
-        own.ok_or_else(|| io::Error::other("/proc cannot be read"))
+        own.ok_or_else(|| io::Error::other("cannot read /proc"))
     }
 
-    /// Whoever has this pid now.
+    /// Returns the process that currently has `pid`.
     pub fn with_pid(pid: i32) -> Option<Process> {
         Stat::read(pid).map(|stat| stat.process)
     }
 
-    /// A zombie is not alive: nothing of it will ever run again.
+    /// Whether the process exists and is not a zombie.
     pub fn is_alive(self) -> bool {
         Stat::read(self.pid).is_some_and(|stat| stat.process == self && !stat.zombie)
     }
 
-    /// Whether it has its pid, be it as a zombie.
+    /// Whether the process exists, possibly as a zombie.
     pub fn is_there(self) -> bool {
         Process::with_pid(self.pid) == Some(self)
     }
 
-    /// Whether a signal has stopped it.
+    /// Whether the process is suspended by a signal such as SIGSTOP.
     pub fn is_stopped(self) -> bool {
         Stat::read(self.pid).is_some_and(|stat| stat.process == self && stat.stopped)
     }
 
-    /// Signals exactly this process: the descriptor is opened first and the start time read again, so that a process
-    /// that got the pid meanwhile is never hit. A process that is gone is no error.
+    /// Signals this process, if it still exists. Opens a pidfd and then checks the start time, so a reused pid is never
+    /// signalled.
     ///
     /// # Errors
-    /// It belongs to someone else, or the kernel has no pidfds (before 5.3).
+    /// The process belongs to another user, or the kernel lacks pidfds (before Linux 5.3).
     pub fn signal(self, signal: Signal) -> io::Result<()> {
         let Some(pid) = Pid::from_raw(self.pid).filter(|pid| *pid != Pid::INIT) else {
             return Err(io::Error::other(format!("refusing to signal pid {}", self.pid)));
@@ -82,7 +82,7 @@ impl Process {
         }
     }
 
-    /// Whether it handles `signal`, or holds it back to take it later. Most signals end whoever does neither.
+    /// Whether the process handles or blocks `signal`. Most signals terminate a process that does neither.
     pub fn listens_to(self, signal: Signal) -> bool {
         self.has_in_masks(signal, &["SigCgt:", "SigBlk:"])
     }
@@ -102,13 +102,12 @@ impl Process {
         masks.iter().copied().any(has_it)
     }
 
-    /// Where the kernel tells of whoever has this pid now.
+    /// Returns `/proc/<pid>`, which describes a different process if the pid has been reused.
     pub fn proc_dir(self) -> PathBuf {
         Path::new("/proc").join(self.pid.to_string())
     }
 
-    /// Whether this process was started with `entry` (`NAME=value`) in its environment. Only what the own user may
-    /// read counts.
+    /// Whether the process started with `entry` (`NAME=value`) in its environment. Returns `false` if access is denied.
     pub fn has_in_environment(self, entry: &str) -> bool {
         let Ok(environment) = fs::read(self.proc_dir().join("environ")) else { return false };
         environment.split(|byte| *byte == 0).any(|found| found == entry.as_bytes())
@@ -117,11 +116,11 @@ impl Process {
 
 impl Stat {
     pub fn read(pid: i32) -> Option<Stat> {
-        // One read, as the kernel makes the text up anew each time; it is far shorter than this.
+        // Use a single read, because the kernel regenerates the text each time. The buffer is much larger than the text.
         let mut text = [0; 1024];
         let length = File::open(format!("/proc/{pid}/stat")).ok()?.read(&mut text).ok()?;
         let text = &text[..length];
-        // The command's name is in parentheses and may itself hold some, and need not be UTF-8.
+        // The command name is in parentheses, and may contain parentheses or invalid UTF-8.
         let after_name = text.iter().rposition(|byte| *byte == b')')? + 2;
         let text = std::str::from_utf8(text.get(after_name..)?).ok()?;
         let mut fields = text.split(' ');
@@ -138,7 +137,7 @@ impl Stat {
         })
     }
 
-    /// Every process that can be seen; some may be gone when it returns.
+    /// Reads all visible processes. The snapshot is not atomic.
     pub fn read_all() -> Vec<Stat> {
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -146,10 +145,10 @@ impl Stat {
     }
 }
 
-/// The living processes below any of `roots`, without these.
+/// Returns the live descendants of `roots`, excluding the roots.
 ///
-/// Each line of the table was true at a time of its own, and meanwhile a pid may have gone from one process to another. So only
-/// whoever `is_there` after all of them was the parent that a line names, and only of processes that are no older.
+/// `all` is not an atomic snapshot, so a pid may have been reused while it was read. A parent link therefore counts only if the
+/// parent still `exists` and is not younger than the child.
 pub fn descendants(
     all: &[Stat],
     roots: &[Process],

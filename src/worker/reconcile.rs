@@ -1,15 +1,15 @@
-//! What a worker does next, from what it was told and what it has.
+//! Computes a worker's next actions from its assignments and its local attempts. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::{AttemptId, Bytes, MilliCpus, Order, StopReason};
 
-/// An attempt as it stands on this machine.
+/// The state of an attempt on this worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Local {
-    /// Its processes live, or are about to.
+    /// The attempt is starting or running.
     Live { cpus: MilliCpus, memory: Bytes, stopping: bool },
-    /// Over; its end is told until the orders no longer name it.
+    /// The attempt has finished. Its result is reported until it leaves the assignments.
     Ended,
 }
 
@@ -17,29 +17,29 @@ pub enum Local {
 pub enum Action {
     Start(AttemptId),
     Stop(AttemptId, StopCause),
-    /// Never started here, and must not be any more: report it as ended.
+    /// Report an attempt as finished without starting it, because its stop was already requested.
     Decline(AttemptId, StopReason),
-    /// Begun before the controllers lost part of their history, and not living here: report how it ended, never start it.
+    /// Report the stored result of an attempt that started before the cluster was restored. Never start it again.
     Account(AttemptId),
-    /// Its end is committed; nothing about it needs to be kept but its output.
+    /// Archive an attempt whose result is committed. Only its output is still needed.
     Forget(AttemptId),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopCause {
     Ordered(StopReason),
-    /// The orders do not name it: it was given up, and may already run elsewhere.
+    /// The attempt is no longer assigned to this worker, and its task may already be running elsewhere.
     NotOurs,
 }
 
-/// What this machine has to give.
+/// The CPUs and memory that this worker offers to jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capacity {
     pub cpus: MilliCpus,
     pub memory: Bytes,
 }
 
-/// The difference between what should be and what is.
+/// Returns the actions that bring the local attempts in line with the assignments.
 pub fn reconcile(
     orders: &[Order],
     local: &BTreeMap<AttemptId, Local>,
@@ -74,13 +74,13 @@ fn action_for(order: &Order, local: Option<&Local>, room: &mut Room) -> Option<A
     }
 }
 
-/// What live attempts leave for others.
+/// The capacity that live attempts do not use.
 struct Room {
     cpus: MilliCpus,
     memory: Bytes,
-    /// Turns are taken in order: once one does not fit, none behind it starts.
+    /// Prefetched attempts start in order: set once one does not fit, so that no later one starts.
     closed: bool,
-    /// Something lives here that no order names: the controllers do not count it any more, and its GPUs are not free.
+    /// An unassigned attempt is still running. The controllers no longer count it, but its GPUs are not free.
     leftovers: bool,
 }
 
@@ -102,8 +102,8 @@ impl Room {
         room
     }
 
-    /// Whether the order may start now. What was ordered at once may, since the controllers keep that account; only
-    /// leftovers, of which they do not know, make it wait.
+    /// Reserves capacity for an assignment, and returns whether it can start now. The controllers have already checked capacity
+    /// for assignments that are not prefetched, so those wait only for unassigned attempts to exit.
     fn take(&mut self, order: &Order) -> bool {
         let slice = &order.slice;
         let fits = slice.cpus <= self.cpus && slice.memory <= self.memory;

@@ -1,4 +1,4 @@
-//! Ends everything that a worker's data directory still runs, for an operator who takes the machine out of service.
+//! `drigs worker stop-all`: stops all jobs of a data directory, to take a machine out of service.
 
 use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
@@ -12,31 +12,30 @@ use crate::worker::{
     supervisor::{Event, Supervisor},
 };
 
-/// From SIGTERM to SIGKILL.
+/// Time between the stop signal and SIGKILL.
 const GRACE: Millis = Millis::from_secs(2);
-/// Longer than the longest that a shim tries to end its tree.
+/// Timeout for all attempts to stop. Exceeds the time for which a shim tries to kill its processes.
 const DEADLINE: Duration = Duration::from_secs(75);
 
-/// Stops every attempt and waits until nothing of any is left. Their ends are reported when the worker is next started
-/// here.
+/// Stops all attempts and waits for their processes to exit. The worker reports the results when it next starts.
 ///
 /// # Errors
-/// When this is no worker's directory, a worker runs here, or something does not end.
+/// `data_dir` is not a worker's directory or is in use, or an attempt does not stop in time.
 pub async fn stop_all(data_dir: &Path) -> anyhow::Result<()> {
     DataDir::must_exist(data_dir)?;
     let (supervisor, mut events, found) = Supervisor::open(data_dir)
         .await
-        .with_context(|| format!("cannot take over {}", data_dir.display()))?;
+        .with_context(|| format!("cannot use the data directory {}", data_dir.display()))?;
     let mut live = BTreeSet::new();
     for found in &found {
         match found.state {
             FoundState::Running { .. } => {
-                let by = String::from("an operator, who stopped all");
+                let by = String::from("`drigs worker stop-all`");
                 let reason = EndReason::NodeLost;
                 let intent = Intent { reason, by, notice: Millis(0), grace: GRACE };
                 if let Err(error) = supervisor.stop(found.attempt, intent).await {
                     let path = supervisor.dir().attempt(found.attempt).path().display().to_string();
-                    warn!(path, %error, "cannot be told to stop; the others are");
+                    warn!(path, %error, "cannot stop this attempt; continuing with the others");
                 }
                 live.insert(found.attempt);
             }
@@ -60,9 +59,9 @@ pub async fn stop_all(data_dir: &Path) -> anyhow::Result<()> {
     });
     if stopped.await.is_err() {
         let names: Vec<String> = live.iter().map(AttemptId::to_string).collect();
-        bail!("these attempts do not end: {}; `ps` shows what hangs", names.join(", "));
+        bail!("timed out stopping attempts {}; check `ps` for hung processes", names.join(", "));
     }
-    // The launcher ends once its socket is gone.
+    // The launcher exits once its socket is removed.
     let socket = supervisor.dir().root().join("launcher.sock");
     cgroup::clear(data_dir);
     supervisor.close().await;

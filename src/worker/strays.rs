@@ -1,5 +1,5 @@
-//! Processes of an attempt whose shim was killed. They have lost their parent; what proves them ours is the attempt's
-//! control group, its random nonce in their environment, or a record of their identity. Nothing is signalled without that proof.
+//! Finds and kills the orphaned processes of an attempt whose shim died. A process is signalled only with proof that it belongs
+//! to the attempt: its cgroup, the attempt's nonce in its environment, or its recorded pid and start time.
 
 use std::{
     fs,
@@ -24,15 +24,15 @@ const KILL_FOR: Duration = Duration::from_secs(60);
 const KILL_AGAIN_AFTER: Duration = Duration::from_secs(1);
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
 
-/// What tells the processes of one attempt from all others.
+/// The evidence that identifies an attempt's processes.
 #[derive(Clone, Copy, Debug)]
 pub struct Proof<'a> {
-    /// `None` when what was written before the start is lost, and the nonce with it.
+    /// The launch record, which contains the nonce; `None` if the record is lost.
     pub prepared: Option<&'a Prepared>,
     pub known: &'a [Process],
 }
 
-/// Ends all that is left of the attempt, and returns what survived every SIGKILL. Blocks for a minute at worst.
+/// Terminates the attempt's processes, and returns those that survive SIGKILL. Blocks for up to about a minute.
 pub fn end(proof: Proof<'_>) -> Vec<Process> {
     if signal_all(proof, Signal::TERM, ASK_FOR).is_empty() {
         return Vec::new();
@@ -46,12 +46,12 @@ pub fn end(proof: Proof<'_>) -> Vec<Process> {
     }
 }
 
-/// Whether anything carries the attempt's nonce.
+/// Whether any process of the attempt is alive.
 pub fn any(prepared: &Prepared) -> bool {
     !find(Proof { prepared: Some(prepared), known: &[] }).is_empty()
 }
 
-/// The shims that were started for the data directory `root`, whatever became of that.
+/// Returns the shims started for the data directory `root`, even if that directory was deleted.
 pub fn shims_of(root: &Path) -> Vec<Process> {
     let is_for = |process: &Process| {
         let place = process.proc_dir();
@@ -64,12 +64,12 @@ pub fn shims_of(root: &Path) -> Vec<Process> {
     all.filter(|process| is_own_users(*process)).filter(is_for).collect()
 }
 
-/// What lives of an attempt, by its output.
+/// An attempt's live processes, identified by their open output files.
 #[derive(Clone, Debug, Default)]
 pub struct ByOutput {
-    /// Its shim, which holds that open.
+    /// Shims that have the output open.
     pub shims: Vec<Process>,
-    /// Who prints to it. One who merely reads it has it neither as standard output nor under a shim's name.
+    /// Processes whose stdout or stderr is the output. Excludes processes that only read it.
     pub printers: Vec<Process>,
 }
 
@@ -108,10 +108,10 @@ fn is_link_to(link: PathBuf, targets: &[PathBuf]) -> bool {
     fs::read_link(link).is_ok_and(|path| targets.contains(&path))
 }
 
-/// Kills shims, so that they do not tell of what is ended after them as if it had ended by itself.
+/// Kills shims first, so that they do not record the later killing of their jobs as the jobs' own results.
 pub fn kill_shims(shims: &[Process]) {
     for shim in shims {
-        // Failures show in what stays alive, which is ended with all else.
+        // A shim that survives is killed later, with the job's processes.
         let _ = shim.signal(Signal::KILL);
     }
     let began = Instant::now();
@@ -120,13 +120,13 @@ pub fn kill_shims(shims: &[Process]) {
     }
 }
 
-/// Signals every stray and waits until none is left, or until `patience` is at its end: then it returns them.
+/// Signals the attempt's processes and waits for them to exit. Returns those still alive after `timeout`.
 fn signal_all(proof: Proof<'_>, signal: Signal, patience: Duration) -> Vec<Process> {
     let began = Instant::now();
     let mut strays = find(proof);
     while !strays.is_empty() {
         for stray in &strays {
-            // Failures show in what stays alive.
+            // A process that cannot be signalled is returned as a survivor.
             let _ = stray.signal(signal);
         }
         while strays.iter().any(|stray| stray.is_alive()) {
@@ -141,7 +141,7 @@ fn signal_all(proof: Proof<'_>, signal: Signal, patience: Duration) -> Vec<Proce
     strays
 }
 
-/// What is known by its recorded identity, whatever carries the nonce, and all below these.
+/// Returns the processes that match `proof`, and their descendants.
 fn find(proof: Proof<'_>) -> Vec<Process> {
     let all = Stat::read_all();
     let marker = proof.prepared.map(|prepared| {
@@ -163,8 +163,8 @@ fn find(proof: Proof<'_>) -> Vec<Process> {
     choose(&all, std::process::id().cast_signed(), is_ours, Process::is_there)
 }
 
-/// Whom `is_ours` proves, and all below these. Never `own`, nor what is merely below that: an agent may itself run in a job, and
-/// what it starts is its own.
+/// Returns the processes that match `is_ours`, and their descendants. Never selects or descends through the pid `own`, because
+/// the agent may itself run inside a job.
 fn choose(
     all: &[Stat],
     own: i32,
@@ -173,7 +173,7 @@ fn choose(
 ) -> Vec<Process> {
     let is_other = |process: &Process| process.pid != own && process.pid > 1;
     let living = all.iter().filter(|stat| !stat.zombie).map(|stat| stat.process);
-    // What was learnt of a pid is true of whoever had it before, and has it after that.
+    // Evidence read by pid is valid only if the same process still has that pid afterwards.
     let mut found: Vec<Process> =
         living.filter(is_other).filter(|process| is_ours(*process) && is_there(*process)).collect();
     found.extend(descendants(all, &found, |process| is_other(&process) && is_there(process)));
@@ -183,7 +183,7 @@ fn choose(
     found
 }
 
-/// Root's agent runs jobs as others.
+/// Whether `process` could belong to one of this agent's jobs: it has the agent's uid, or the agent is root.
 fn is_own_users(process: Process) -> bool {
     let is_own = |uid| geteuid().is_root() || uid == geteuid().as_raw();
     fs::metadata(process.proc_dir()).is_ok_and(|directory| is_own(directory.uid()))

@@ -1,5 +1,5 @@
-//! Ends what attempts that are over have left behind, and names strangers that have VRAM. Shims do the first by themselves;
-//! this is for what outlived its shim, and everybody who looked for it.
+//! Kills leftover processes of finished attempts, and lists foreign GPU processes. This is the fallback for processes that both
+//! the shim and the supervisor missed.
 
 use std::{
     ffi::OsStr,
@@ -23,7 +23,7 @@ use crate::{
     },
 };
 
-/// Processes of one attempt that ended some time ago.
+/// The leftover processes of one finished attempt.
 #[derive(Debug)]
 struct Remains {
     attempt: AttemptId,
@@ -31,29 +31,30 @@ struct Remains {
     found: Vec<Process>,
 }
 
-/// Whatever ends an attempt may still be at it for so long.
+/// An attempt is swept only this long after its exit, because the regular cleanup may still be running.
 const SETTLED_AFTER: Millis = Millis::from_secs(10);
 
-/// What an operator asks for: says what there is, and ends it unless this is a `dry_run`.
+/// Runs `drigs worker sweep`: lists leftover processes, and kills them unless `dry_run` is set.
 ///
 /// # Errors
-/// When this is no worker's directory, or something does not end.
+/// `data_dir` is not a worker's directory, or a process survives SIGKILL.
 pub async fn act(data_dir: &Path, dry_run: bool) -> anyhow::Result<()> {
     DataDir::must_exist(data_dir)?;
     let strangers = nvml::strangers(data_dir).await;
     for Stranger { gpu, holder } in &strangers {
         let memory = holder.memory.map_or("VRAM".into(), |it| Bytes(it).to_string());
         let who = shown(holder.pid.cast_signed());
-        tell(format_args!("{who} has {memory} of {gpu}, and is of no job that is known here"));
+        tell(format_args!("{who} uses {memory} of {gpu}, and belongs to no job on this worker"));
     }
     let dir = DataDir::at(data_dir);
     let remains = tokio::task::spawn_blocking(move || find(&dir)).await?;
     for it in &remains {
         let left: Vec<String> = it.found.iter().map(|it| shown(it.pid)).collect();
-        tell(format_args!("{} is over, and has left {}", it.attempt, left.join(", ")));
+        // The Python client parses " has left " and "(pid N)".
+        tell(format_args!("attempt {} finished but has left {}", it.attempt, left.join(", ")));
     }
     if remains.is_empty() && strangers.is_empty() {
-        tell(format_args!("nothing is left of jobs that are over, and no stranger has VRAM"));
+        tell(format_args!("no leftover job processes or foreign GPU processes found"));
     }
     if dry_run || remains.is_empty() {
         return Ok(());
@@ -61,23 +62,23 @@ pub async fn act(data_dir: &Path, dry_run: bool) -> anyhow::Result<()> {
     let left = tokio::task::spawn_blocking(move || end(&remains)).await?;
     ensure!(
         left == 0,
-        "{} left, though killed: the kernel does not let go",
+        "{} survived SIGKILL, probably blocked in the kernel",
         counted(left, "process")
     );
-    tell(format_args!("what was left is ended"));
+    tell(format_args!("killed all leftover processes"));
     Ok(())
 }
 
-/// The same without a word, for the agent. Blocks for as long as something refuses to end.
+/// Kills leftover processes on behalf of the agent. Blocks for up to about a minute per attempt.
 pub fn sweep(dir: &DataDir) {
     let remains = find(dir);
     for it in &remains {
-        warn!(attempt = %it.attempt, processes = it.found.len(), "it is over, but not all of it has ended");
+        warn!(attempt = %it.attempt, processes = it.found.len(), "killing leftover processes of a finished attempt");
     }
     end(&remains);
 }
 
-/// Returns how many processes are still there.
+/// Kills the leftover processes, and returns the number of survivors.
 fn end(remains: &[Remains]) -> usize {
     let proofs = remains.iter().map(|it| Proof { prepared: Some(&it.prepared), known: &[] });
     proofs.map(|proof| strays::end(proof).len()).sum()
@@ -99,7 +100,7 @@ fn find(dir: &DataDir) -> Vec<Remains> {
     all
 }
 
-/// Which attempt it says that it belongs to, and the word that proves it.
+/// Returns the attempt id and the nonce from the environment of `process`.
 fn marks(process: Process) -> Option<(AttemptId, String)> {
     let environment = fs::read(process.proc_dir().join("environ")).ok()?;
     let value = |name: &str| {
@@ -110,7 +111,7 @@ fn marks(process: Process) -> Option<(AttemptId, String)> {
     Some((value("DRIGS_ATTEMPT_ID")?.parse().ok()?, value(NONCE)?))
 }
 
-/// Only of this worker's own, and not before whoever ends it had his time.
+/// Returns the launch record of `attempt` if its nonce matches and it finished more than `SWEEP_DELAY` ago.
 fn record_of_ended(dir: &DataDir, attempt: AttemptId, nonce: &str) -> Option<Prepared> {
     let attempt = dir.find(attempt)?;
     let exit = attempt.exit().filter(Exit::is_final)?;
@@ -124,7 +125,7 @@ fn shown(pid: i32) -> String {
     format!("{} (pid {pid})", name.trim_end())
 }
 
-/// Whoever does not listen misses it.
+/// Prints a line, ignoring a closed stdout.
 fn tell(line: fmt::Arguments<'_>) {
     let _ = writeln!(io::stdout(), "{line}");
 }

@@ -1,33 +1,33 @@
-//! Why a program failed, from what it printed last. Pure.
+//! Recognizes common causes of failure in the last lines of a job's output. Does no I/O.
 
 use serde::{Deserialize, Serialize};
 
-/// What a failure is known by, in the order of what says most.
+/// A recognized cause of failure. Variants are ordered from most to least informative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Symptom {
-    /// There was no VRAM left.
+    /// The GPU ran out of memory.
     Vram,
-    /// The devices of its container were taken away, as a reload of systemd does.
+    /// The container lost access to its GPU devices, as happens after a systemd reload.
     ContainerGpu,
-    /// `/dev/shm` is full, or a container's is small.
+    /// `/dev/shm` is full or too small.
     SharedMemory,
-    /// A process of it was killed: with the kernel's word, for want of memory.
+    /// A process of the job got SIGKILL. This counts as an OOM kill only if the kernel's counter confirms it.
     Killed,
-    /// It was refused memory, and nobody was killed.
+    /// A host memory allocation failed, without an OOM kill.
     Memory,
-    /// There may have been no VRAM left.
+    /// The GPU may have run out of memory.
     MaybeVram,
 }
 
-/// A symptom, and the line that tells of it.
+/// A symptom and the output line that shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
     pub symptom: Symptom,
     pub line: String,
 }
 
-/// A line tells of a symptom when it has all of these in it, in this order. `^` stands for its beginning.
+/// A symptom and the substrings that a matching line contains, in order. `^` anchors at the start of the line.
 type Pattern = (Symptom, &'static [&'static str]);
 
 const PATTERNS: &[Pattern] = &[
@@ -36,7 +36,7 @@ const PATTERNS: &[Pattern] = &[
     (Symptom::Vram, &["RuntimeError: CUDA out of memory."]),
     (Symptom::Vram, &["RuntimeError: HIP out of memory."]),
     (Symptom::Vram, &["CUDA error: out of memory"]),
-    // CUDA itself, and who passes on its words
+    // CUDA, and libraries that pass on its errors
     (Symptom::Vram, &["cudaMalloc", " failed: out of memory"]),
     (Symptom::Vram, &["CUDA_ERROR_OUT_OF_MEMORY"]),
     (Symptom::Vram, &["cudaErrorMemoryAllocation"]),
@@ -71,15 +71,15 @@ const PATTERNS: &[Pattern] = &[
     (Symptom::Memory, &["DefaultCPUAllocator: can't allocate memory"]),
     (Symptom::Memory, &["failed to allocate CPU buffer"]),
     (Symptom::Memory, &["ggml_backend_cpu_buffer_type_alloc_buffer: failed"]),
-    // Also of a program that reads beyond its data.
+    // An out-of-bounds read can also cause this error.
     (Symptom::MaybeVram, &["CUBLAS_STATUS_NOT_INITIALIZED"]),
 ];
 
-/// Lines with one of these tell of what a program has got over.
+/// Lines with these substrings report errors that the program recovered from.
 const HARMLESS: [&str; 4] = ["WARNING", "Warning:", "not a failure", "retrying"];
 const LONGEST_LINE: usize = 300;
 
-/// What says most of `output`; of several the last.
+/// Returns the most informative symptom in `output`, with the last line that shows it.
 pub fn find(output: &str) -> Option<Finding> {
     let lines =
         output.lines().map(str::trim).filter(|line| !HARMLESS.iter().any(|it| line.contains(it)));
@@ -106,19 +106,17 @@ fn has_all(line: &str, pieces: &[&str]) -> bool {
 }
 
 impl Finding {
-    /// For the one whose job it was.
+    /// Returns a user-facing explanation of the failure.
     pub fn explain(&self) -> String {
         let line = &self.line;
         match self.symptom {
             Symptom::Vram | Symptom::Killed => line.clone(),
-            Symptom::ContainerGpu => format!("its container lost its GPUs: {line}"),
+            Symptom::ContainerGpu => format!("the container lost access to its GPUs: {line}"),
             Symptom::SharedMemory => {
-                format!(
-                    "there was no room in /dev/shm; fewer or other data loader workers need less: {line}"
-                )
+                format!("/dev/shm is full; try fewer data loader workers: {line}")
             }
-            Symptom::Memory => format!("it was refused memory: {line}"),
-            Symptom::MaybeVram => format!("there may have been no VRAM left: {line}"),
+            Symptom::Memory => format!("a host memory allocation failed: {line}"),
+            Symptom::MaybeVram => format!("the GPU may have run out of memory: {line}"),
         }
     }
 }
@@ -129,7 +127,7 @@ mod tests {
 
     use super::*;
 
-    /// As people have reported them.
+    /// GPU out-of-memory errors from users' reports.
     const VRAM: &[&str] = &[
         "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 1024.00 MiB. GPU 0 has a total capacity of 10.87 GiB of which 1010.88 MiB is free.",
         "torch.cuda.OutOfMemoryError: CUDA out of memory. Tried to allocate 55.57 GiB. GPU 0 has a total capacty of 12.00 GiB of which 9.02 GiB is free.",
@@ -164,7 +162,7 @@ mod tests {
         "Failed to initialize NVML: Unknown Error",
     ];
 
-    /// Nothing of them says that memory ran out.
+    /// Lines that must not match any symptom.
     const NONE: &[&str] = &[
         "triton.runtime.errors.OutOfResources: out of resource: shared memory, Required: 81920, Hardware limit: 65536.",
         "RuntimeError: CUDA error: device-side assert triggered",

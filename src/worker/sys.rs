@@ -1,5 +1,4 @@
-//! The system calls that neither the standard library nor rustix wraps. The worker's only unsafe code but
-//! for calls into the NVIDIA driver.
+//! Safe wrappers for system calls that the standard library and rustix do not provide.
 #![expect(unsafe_code, reason = "every function here is one system call, made safe")]
 
 use std::{
@@ -14,7 +13,7 @@ use std::{
 
 use rustix::process::{Pid, Signal};
 
-/// Proof that this process has one thread, without which a forked child may find locks held for ever.
+/// Proof that the process has one thread. Otherwise, a forked child could inherit locks that are never released.
 #[derive(Debug)]
 pub struct SingleThreaded(());
 
@@ -41,7 +40,7 @@ struct CloneArguments {
     cgroup: u64,
 }
 
-/// What a call to [`reap`] found.
+/// The result of [`reap`].
 #[derive(Debug)]
 pub enum Reaped {
     Child {
@@ -49,7 +48,7 @@ pub enum Reaped {
         status: WaitStatus,
         usage: Usage,
     },
-    /// There are children, but none has ended.
+    /// There are children, but none has exited.
     NoneEnded,
     NoChildren,
 }
@@ -60,7 +59,7 @@ pub enum WaitStatus {
     Signaled(i32),
 }
 
-/// What an ended child, and the children that it waited for, have used.
+/// The resource usage of an exited child, including the descendants that it reaped.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
     pub cpu: Duration,
@@ -68,8 +67,7 @@ pub struct Usage {
 }
 
 impl SingleThreaded {
-    /// # Errors
-    /// `/proc` cannot be read, or the process has more threads than one.
+    /// Fails if the process has more than one thread, or if `/proc` cannot be read.
     pub fn prove() -> io::Result<Self> {
         match std::fs::read_dir("/proc/self/task")?.count() {
             1 => Ok(SingleThreaded(())),
@@ -77,8 +75,6 @@ impl SingleThreaded {
         }
     }
 
-    /// # Errors
-    /// As `fork(2)`: out of processes or memory.
     pub fn fork(&self) -> io::Result<Fork> {
         // SAFETY: no other thread exists, so the child may do whatever the parent may.
         match unsafe { libc::fork() } {
@@ -88,10 +84,8 @@ impl SingleThreaded {
         }
     }
 
-    /// The same, but the child begins in `group`, the directory of a control group of version 2.
-    ///
-    /// # Errors
-    /// As `clone3(2)`: also where the kernel, or a container around us, does not have it.
+    /// Forks a child directly into the v2 cgroup directory `group`. Fails if the kernel or a container runtime disallows
+    /// `clone3`.
     pub fn fork_into(&self, group: BorrowedFd<'_>) -> io::Result<Fork> {
         let mut arguments = CloneArguments {
             flags: CLONE_INTO_CGROUP,
@@ -100,7 +94,7 @@ impl SingleThreaded {
             ..CloneArguments::default()
         };
         let size = size_of::<CloneArguments>();
-        // SAFETY: as for fork; without a stack of its own the child goes on with a copy of ours, as after a fork.
+        // SAFETY: no other thread exists. No stack is passed, so the child continues on a copy of this one, as after `fork`.
         match unsafe { libc::syscall(libc::SYS_clone3, &raw mut arguments, size) } {
             -1 => Err(io::Error::last_os_error()),
             0 => Ok(Fork::Child),
@@ -112,19 +106,16 @@ impl SingleThreaded {
     }
 }
 
-/// `clone(2)`; libc's own constant is cut to 32 bits.
+/// A `clone3` flag. The libc crate's constant is truncated to 32 bits.
 const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
 
-/// Ends the process without running destructors or flushing what the parent still holds.
+/// Exits without running destructors or flushing buffers inherited from the parent.
 pub fn exit_now(code: i32) -> ! {
     // SAFETY: _exit takes any code and does not return.
     unsafe { libc::_exit(code) }
 }
 
-/// Becomes another program; returns only if that failed.
-///
-/// # Errors
-/// As `execve(2)`.
+/// Calls `execve(2)`. Returns only on failure.
 pub fn exec(program: &CStr, argv: &[CString], env: &[CString]) -> io::Result<Infallible> {
     let pointers = |strings: &[CString]| -> Vec<*const libc::c_char> {
         strings.iter().map(|string| string.as_ptr()).chain([ptr::null()]).collect()
@@ -135,9 +126,9 @@ pub fn exec(program: &CStr, argv: &[CString], env: &[CString]) -> io::Result<Inf
     Err(io::Error::last_os_error())
 }
 
-/// Closes every descriptor from `first` up. Only for a process that has just begun: no value may own one of them.
+/// Closes all descriptors from `first` upwards. Call it only in a new process, when no value in use owns any of them.
 pub fn close_from(first: RawFd) {
-    // SAFETY: closing descriptors touches no memory; that nothing owns them is the caller's duty above.
+    // SAFETY: closing descriptors touches no memory, and the caller guarantees that nothing owns them.
     let closed = unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, 0) };
     if closed == 0 {
         return;
@@ -146,32 +137,23 @@ pub fn close_from(first: RawFd) {
     let numbers: Vec<RawFd> =
         open.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     for number in numbers.into_iter().filter(|number| *number >= first) {
-        // SAFETY: as above; one that is closed already only gives EBADF.
+        // SAFETY: the caller guarantees that nothing owns the descriptor. If it is already closed, the call returns EBADF.
         unsafe { libc::close(number) };
     }
 }
 
-/// Makes `descriptor` this process's `number` (0, 1 or 2).
-///
-/// # Errors
-/// As `dup2(2)`.
+/// Duplicates `descriptor` onto the standard descriptor `number` (0, 1 or 2).
 pub fn duplicate_onto(descriptor: BorrowedFd<'_>, number: RawFd) -> io::Result<()> {
     // SAFETY: dup2 touches no memory, and nothing in this program owns the standard descriptors.
     check(unsafe { libc::dup2(descriptor.as_raw_fd(), number) }).map(drop)
 }
 
-/// Waits until `descriptor` can be read (or its other side is gone); `false` when that took too long.
-///
-/// # Errors
-/// As `poll(2)`, but an interruption counts as waiting too long.
+/// Waits until `descriptor` is readable or its peer has closed. Returns `false` on timeout or interruption.
 pub fn wait_readable(descriptor: BorrowedFd<'_>, timeout: Duration) -> io::Result<bool> {
     Ok(poll_readable(&[descriptor], timeout)?[0])
 }
 
 /// Like [`wait_readable`] for several descriptors. Returns which of them are readable.
-///
-/// # Errors
-/// As for [`wait_readable`].
 pub fn poll_readable(descriptors: &[BorrowedFd<'_>], timeout: Duration) -> io::Result<Vec<bool>> {
     let entry =
         |fd: &BorrowedFd<'_>| libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
@@ -185,10 +167,7 @@ pub fn poll_readable(descriptors: &[BorrowedFd<'_>], timeout: Duration) -> io::R
     }
 }
 
-/// A descriptor that is readable while [`wait_signal`] has a signal to return.
-///
-/// # Errors
-/// As `signalfd(2)`.
+/// Returns a signalfd that is readable while [`wait_signal`] has a signal to return.
 pub fn signal_fd() -> io::Result<OwnedFd> {
     let signals = every_signal();
     // SAFETY: the set is valid for the whole call.
@@ -197,10 +176,7 @@ pub fn signal_fd() -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// The user that the other side of a connection ran as when it connected.
-///
-/// # Errors
-/// As `getsockopt(2)`.
+/// Returns the uid that the socket's peer had when it connected.
 pub fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
     let mut peer = libc::ucred { pid: 0, uid: u32::MAX, gid: u32::MAX };
     let mut length = size_of::<libc::ucred>() as libc::socklen_t;
@@ -217,14 +193,14 @@ pub fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
     Ok(peer.uid)
 }
 
-/// How many ticks of a process's start time make a second.
+/// Returns the number of clock ticks per second, the unit of process start times.
 pub fn ticks_per_second() -> u64 {
     // SAFETY: sysconf only reads a number.
     let ticks = unsafe { libc::sysconf(libc::_SC_CLK_TCK) };
     u64::try_from(ticks).ok().filter(|ticks| *ticks > 0).unwrap_or(100)
 }
 
-/// Holds all signals back, so that they are taken one by one with [`wait_signal`].
+/// Blocks all signals, so that [`wait_signal`] can receive them synchronously.
 pub fn block_signals() {
     set_signal_mask(&every_signal());
 }
@@ -242,12 +218,12 @@ pub fn ignore_signal(signal: Signal) {
     unsafe { libc::signal(signal.as_raw(), libc::SIG_IGN) };
 }
 
-/// Undoes what [`ignore_signal`] did; it would survive an exec.
+/// Restores the default action of `signal`. An ignored signal would otherwise stay ignored after `exec`.
 pub fn reset_signal(signal: Signal) {
     reset(signal.as_raw());
 }
 
-/// Undoes every `ignore` that this process inherited.
+/// Restores the default action of every signal.
 pub fn reset_all_signals() {
     (1..=libc::SIGRTMAX()).for_each(reset);
 }
@@ -257,7 +233,7 @@ fn reset(signal: i32) {
     unsafe { libc::signal(signal, libc::SIG_DFL) };
 }
 
-/// The next of the signals held back, by number; `None` when none came in time.
+/// Waits for a blocked signal and returns its number, or `None` on timeout.
 pub fn wait_signal(timeout: Duration) -> Option<i32> {
     let timeout = libc::timespec {
         tv_sec: timeout.as_secs().try_into().unwrap_or(libc::time_t::MAX),
@@ -270,7 +246,7 @@ pub fn wait_signal(timeout: Duration) -> Option<i32> {
     (signal > 0).then_some(signal)
 }
 
-/// Takes one ended child, without waiting.
+/// Reaps one exited child without blocking.
 pub fn reap() -> Reaped {
     let mut status = 0;
     // SAFETY: a rusage is plain numbers, for which zeroes are valid.

@@ -1,12 +1,12 @@
-//! What of an output goes to the controllers with its end: the last lines, as a terminal would show them. Pure.
+//! Extracts the log tail that is reported with an attempt's result: the last lines of output, as a terminal would show them.
 
 use crate::model::{Bytes, Tail};
 
-/// How much of an output is looked at for them: progress bars write a line many times.
+/// Number of output bytes read to build the tail. Larger than the tail, because progress bars rewrite a line many times.
 pub const LOOKED_AT: u64 = 16 << 10;
 const CUT: &str = "…";
 
-/// Of an output that is `length` long and ends with `printed`. `None` where there is nothing.
+/// Returns the tail of an output of `length` bytes that ends with `printed`, or `None` if the output is empty.
 pub fn of(printed: &[u8], length: Bytes, rank: Option<u32>) -> Option<Tail> {
     let tail = |text: String| (!text.is_empty()).then_some(Tail { text, of: length, rank });
     let is_whole = printed.len() as u64 == length.0 && printed.len() <= Tail::MOST;
@@ -19,7 +19,7 @@ pub fn of(printed: &[u8], length: Bytes, rank: Option<u32>) -> Option<Tail> {
     for line in text.lines().rev().map(shown) {
         let length = line.len() + 1;
         if length > room {
-            // One that has no room at all is better than nothing.
+            // If even the last line is too long, keep its end.
             lines.extend(lines.is_empty().then(|| end_of(line, room - 1)));
             break;
         }
@@ -29,7 +29,7 @@ pub fn of(printed: &[u8], length: Bytes, rank: Option<u32>) -> Option<Tail> {
     tail(lines.into_iter().rev().map(|line| line + "\n").collect())
 }
 
-/// What a carriage return goes back over is gone.
+/// Returns the part of `line` after the last carriage return.
 fn shown(line: &str) -> &str {
     line.trim_end_matches('\r').rsplit('\r').next().unwrap_or_default()
 }

@@ -11,7 +11,7 @@ impl Agent {
         // Old output may take a while to remove, and nothing waits for it.
         tokio::task::spawn_blocking(move || {
             if let Err(error) = attempt_dir::prune(&dir, &retention) {
-                warn!(%error, "old output cannot be removed");
+                warn!(%error, "cannot remove expired job output");
             }
         });
         self.sweep();

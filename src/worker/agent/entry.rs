@@ -1,4 +1,4 @@
-//! What the agent knows of one attempt.
+//! The agent's in-memory record of one attempt.
 
 use crate::{
     model::{EndReason, Ending, Epoch},
@@ -10,11 +10,10 @@ use crate::{
     },
 };
 
-/// One attempt on this machine.
 #[derive(Clone, Debug)]
 pub struct Entry {
     pub held: Held,
-    /// By which its processes are known.
+    /// Random marker in the environment of the attempt's processes.
     pub nonce: String,
     pub shim: Option<Process>,
     pub running: bool,
@@ -27,15 +26,15 @@ impl Entry {
         Entry { held, nonce, shim: None, running: false, stopping: false, ending: None }
     }
 
-    /// What a restarted agent makes of an attempt that it finds. One whose record is not whole is of this life of the worker:
-    /// the controllers ended all others when this life began. Under any other epoch they would not hear of its end.
+    /// Rebuilds the record of an attempt found on disk after an agent restart. An attempt without a complete launch record gets
+    /// the current `epoch`: the controllers have finished all attempts of earlier epochs, and would ignore its result otherwise.
     pub fn adopt(found: &Found, epoch: Epoch) -> Entry {
         let held = found.launch.as_ref().map(|launch| launch.held.clone());
         let held = held.unwrap_or_else(|| Held { epoch, ..Held::default() });
         let ending = match &found.state {
             FoundState::Ended(exit) => Some(exit.to_ending()),
             FoundState::NeverStarted => Some(Ending {
-                message: Some(String::from("the worker restarted before it started")),
+                message: Some(String::from("the worker restarted before the attempt started")),
                 ..Ending::new(EndReason::NodeLost, clock::wall_clock())
             }),
             FoundState::Running { .. } | FoundState::SupervisorLost { .. } => None,

@@ -26,7 +26,7 @@ impl Agent {
     /// A start that failed for want of something of the worker's own. The others of the same round fail for the same.
     pub(super) fn fail(&mut self, attempt: AttemptId, message: &str) {
         if self.resting().is_none() {
-            warn!(%attempt, message, "cannot start attempts; starting none for a while");
+            warn!(%attempt, message, "cannot start attempts; marking the worker unhealthy");
             self.rest(message.to_owned());
         }
     }

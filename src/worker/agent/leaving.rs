@@ -86,7 +86,7 @@ impl Agent {
         if self.leaving.is_some_and(|known| known.until <= until) {
             return;
         }
-        warn!(%left, "this machine ends soon; what runs here goes on elsewhere");
+        warn!(%left, "termination notice received; stopping all jobs so that they can be requeued");
         self.leaving = Some(Leaving { since: now, until });
         self.dirty = true;
         let live = self.attempts.iter().filter(|(_, entry)| entry.ending.is_none());
@@ -116,7 +116,7 @@ impl Agent {
     /// Why nothing is started here for now.
     pub(super) fn obstacle(&self) -> Option<String> {
         match self.leaving {
-            Some(_) => Some(String::from("its machine ends soon")),
+            Some(_) => Some(String::from("the machine is about to terminate")),
             None => self.resting().map(|unwell| unwell.why.clone()),
         }
     }

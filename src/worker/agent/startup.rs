@@ -12,8 +12,8 @@ use crate::worker::{
     supervisor::Supervisor,
 };
 
-/// A new worker begins with an idle machine. What runs from a directory that was lost belongs to a worker that never comes back; what
-/// still has its records may belong to one that lives elsewhere.
+/// Ensures that a worker with a new identity starts on an idle machine. Kills the jobs of a deleted data directory, whose worker
+/// cannot return. Fails if running jobs still have records in `root`, because they may belong to another live worker.
 pub async fn nothing_runs_from(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
     let is_live = |found: &&Found| {
         matches!(found.state, FoundState::Running { .. } | FoundState::SupervisorLost { .. })
@@ -26,14 +26,14 @@ pub async fn nothing_runs_from(root: PathBuf, found: &[Found]) -> anyhow::Result
         let shims = strays::shims_of(&root);
         if !shims.is_empty() {
             let jobs = shims.len();
-            warn!(jobs, "ending what runs from a data directory that was here before");
+            warn!(jobs, "killing jobs left over from a deleted data directory");
         }
         strays::end(Proof { prepared: None, known: &shims })
     });
     let left = left.await?.len();
     anyhow::ensure!(
         left == 0,
-        "a worker was here before, and what it ran does not end ({left} left)"
+        "cannot kill all processes of the previous worker in this data directory ({left} left)"
     );
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! The end of each output travels with the end of its attempt, and into the replicated log. Where thousands of tasks end, only
-//! some have theirs told.
+//! Rate-limits log tails. An attempt's last lines of output enter the Raft log with its result, so most tails are dropped when
+//! thousands of tasks finish at once.
 
 use super::Agent;
 use crate::{
@@ -7,20 +7,20 @@ use crate::{
     worker::clock::BootTime,
 };
 
-/// What failed is told apart, so that many who succeed do not take its place.
+/// Limits the log tails of failed and successful attempts separately, so that successes cannot crowd out failures.
 #[derive(Debug, Default)]
 pub struct Allowance {
     failures: Pace,
     others: Pace,
 }
 
-/// Until when all that was granted is paid for.
+/// GCRA state: the time at which the full burst is available again.
 #[derive(Debug, Default)]
 struct Pace(BootTime);
 
-/// What one costs …
+/// Sustained rate: one log tail per this interval.
 const EACH: Millis = Millis::from_secs(10);
-/// … and how much may be owed.
+/// A burst may use the quota of this period.
 const MOST: Millis = Millis::from_secs(300);
 
 impl Allowance {

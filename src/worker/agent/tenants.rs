@@ -111,7 +111,7 @@ impl Agent {
         if self.attempts.get(&attempt).is_none_or(is_stopping) {
             return;
         }
-        self.remark(attempt, &format!("this job is ended: {why}"));
+        self.remark(attempt, &format!("stopping this job: {why}"));
         let order = self.orders.iter().find(|order| order.attempt == attempt);
         let grace = order.map_or(Millis(0), |order| order.spec.stop.grace.min(EVICTION_GRACE));
         self.stop_with(
@@ -124,7 +124,7 @@ impl Agent {
     /// Says something where its user looks.
     fn remark(&self, attempt: AttemptId, text: &str) {
         if let Err(error) = self.supervisor.dir().attempt(attempt).remark(text) {
-            warn!(%attempt, %error, "cannot write to its output");
+            warn!(%attempt, %error, "cannot append a notice to the job's output");
         }
     }
 }

@@ -1,26 +1,26 @@
-//! What is known of attempts on this machine's disk. Agent, launcher and shims may each die at any moment; this is what
-//! the others go by.
+//! The on-disk state of attempts. The agent, the launcher and the shims can each crash at any time, so these files are the source
+//! of truth.
 //!
 //! ```text
 //! DIR/                      the worker's data directory (0700)
-//!   contact                 when a leader was last known to listen
-//!   agent.sock              here shims tell the agent that something happened
-//!   launcher.sock .log      the process that forks shims
-//!   attempts/12.0.1/        one per attempt that the controllers have not settled yet
+//!   contact                 time of the last contact with a leader
+//!   agent.sock              notifications from shims to the agent
+//!   launcher.sock .log      socket and log of the process that forks shims
+//!   attempts/12.0.1/        one per attempt whose result is not committed yet
 //!     launch.json           by the agent, before the start: what to run
-//!     shim.json             by the shim, once and for all: who supervises; then: who runs; on a full disk: what
-//!                           else the two files below would say
-//!     intent.json           by the agent, before it signals the shim: why to stop, and how soon
-//!     files/                by the agent: what the job has brought with it, and where it runs then
+//!     shim.json             by the shim: its own pid, then the job's pids; on a full disk, also the records
+//!                           that belong in intent.json and exit.json
+//!     intent.json           by the agent, before it signals the shim: the stop reason and grace period
+//!     files/                by the agent: the submitted files, used as the working directory
 //!     output                by the shim: the job's stdout and stderr; output-3 for rank 3 of a distributed job
 //!     output.head           by the shim: the beginning of an output that exceeded its limit
-//!     exit.json             by the shim: how it ended, and what is left of its tree
-//!   finished/12.0.1/        settled; kept for a while for its output
+//!     exit.json             by the shim: the exit status and any remaining processes
+//!   finished/12.0.1/        result committed; kept until the output expires
 //! ```
 //!
-//! `shim.json` is the claim: it is made by `link(2)`, which one process alone can win. So an attempt never gets two
-//! shims, however often its start is asked for, and an agent that finds an unclaimed attempt after a crash can claim it
-//! itself ("void") and be sure that a start still under way will come to nothing.
+//! `shim.json` is the *claim*. It is created with `link(2)`, which only one process can win, so repeated start requests never
+//! give an attempt two shims. An agent that finds an unclaimed attempt after a crash claims it itself (*voids* it), which makes
+//! any start in progress fail.
 
 mod files;
 mod record;
@@ -69,14 +69,14 @@ pub struct AttemptDir {
     path: PathBuf,
 }
 
-/// A record that was written and may not be on the disk yet.
+/// A record that has been written, but not yet synced to disk.
 #[derive(Debug)]
 pub struct Unsynced {
     file: File,
     directory: File,
 }
 
-/// A path to a socket in a directory whose own path may be too long for a socket's address.
+/// A short path to a Unix socket, for a directory whose real path may exceed the length limit of socket addresses.
 #[derive(Debug)]
 pub struct SocketPath {
     _directory: File,
@@ -84,40 +84,42 @@ pub struct SocketPath {
 }
 
 impl DataDir {
-    /// Names a directory that exists already.
+    /// Refers to an existing data directory without checking it.
     pub fn at(root: impl Into<PathBuf>) -> Self {
         DataDir { root: root.into() }
     }
 
-    /// Whether a worker has used `root` before.
+    /// Whether `root` is a worker's data directory.
     ///
     /// # Errors
-    /// It cannot be looked at.
+    /// The directory cannot be accessed.
     pub fn exists(root: &Path) -> io::Result<bool> {
         Ok(root.join("attempts").try_exists()? || root.join("worker.json").try_exists()?)
     }
 
-    /// For an operator, who may stand elsewhere than the worker did.
+    /// Checks a path given to an operator command, whose working directory may differ from the worker's.
     ///
     /// # Errors
-    /// It is no worker's, or it cannot be looked at.
+    /// `root` is inaccessible, or is not a worker's data directory.
     pub fn must_exist(root: &Path) -> anyhow::Result<()> {
         let path = root.display();
-        let exists = DataDir::exists(root).with_context(|| format!("cannot look at {path}"))?;
-        ensure!(exists, "{path} is not a worker's data directory: name that one with --data-dir");
+        let exists = DataDir::exists(root).with_context(|| format!("cannot access {path}"))?;
+        ensure!(exists, "{path} is not a worker's data directory; check --data-dir");
         Ok(())
     }
 
-    /// Makes the directory and what it needs, for the own user only.
+    /// Creates the data directory and its subdirectories, private to the current user.
     ///
     /// # Errors
-    /// Something of it cannot be made; or it holds other things, and is left as it is.
+    /// Creation fails, or `root` contains unrelated files, in which case it is left unchanged.
     pub fn create(root: &Path) -> io::Result<Self> {
         if !is_empty(root)? && !DataDir::exists(root)? {
-            return Err(io::Error::other("it is not empty, and not a worker's data directory"));
+            return Err(io::Error::other(
+                "the directory is not empty, and not a worker's data directory",
+            ));
         }
         let mut builder = DirBuilder::new();
-        // Others may have to pass what lies above, and until the end of this nothing is in it.
+        // Jobs of other users must traverse the parent directories. `root` stays empty until its mode is restricted.
         let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
         let missing: Vec<&Path> = root.ancestors().take_while(is_missing).collect();
         builder.recursive(true).mode(0o711).create(root)?;
@@ -125,7 +127,7 @@ impl DataDir {
         missing.into_iter().try_for_each(files::let_pass)?;
         builder.mode(0o700);
         let dir = DataDir { root: root.canonicalize()? };
-        // Whoever was let through to the files of his job may still need them.
+        // Keep the search permission that running jobs of other users need to reach their files.
         let attempts = fs::metadata(dir.attempts());
         let passable = attempts.map_or(0, |attempts| attempts.permissions().mode() & 0o011);
         fs::set_permissions(root, Permissions::from_mode(0o700 | passable))?;
@@ -150,17 +152,17 @@ impl DataDir {
         AttemptDir { path: self.attempts().join(attempt.to_string()) }
     }
 
-    /// The directory of an attempt that may be settled already; `None` when nothing is left of it.
+    /// Returns the directory of an active or archived attempt, or `None` if there is none.
     pub fn find(&self, attempt: AttemptId) -> Option<AttemptDir> {
         let places = [self.attempts(), self.finished()];
         let mut paths = places.iter().map(|place| place.join(attempt.to_string()));
         paths.find(|path| path.is_dir()).map(|path| AttemptDir { path })
     }
 
-    /// Puts an attempt aside that the controllers have settled. Its output stays until [`prune`] takes it.
+    /// Archives an attempt whose result is committed, by moving it to `finished/`. The output stays until it is pruned.
     ///
     /// # Errors
-    /// It cannot be moved; that it is gone already is no error.
+    /// The directory cannot be moved. A missing directory is not an error.
     pub fn settle(&self, attempt: AttemptId) -> io::Result<()> {
         let (from, to) = (self.attempt(attempt).path, self.finished().join(attempt.to_string()));
         match fs::rename(&from, &to) {
@@ -173,10 +175,10 @@ impl DataDir {
         }
     }
 
-    /// Whether attempts could be written here: more than one takes, so that it is not found full again by the next.
+    /// Checks for free disk space by writing more than one attempt needs, so that the next start does not fill the disk again.
     ///
     /// # Errors
-    /// They could not.
+    /// The test file cannot be written or removed.
     pub fn probe(&self) -> io::Result<()> {
         let path = self.attempts().join("probe");
         let written = File::create(&path).and_then(|mut file| file.write_all(&[0; PROBE]));
@@ -193,7 +195,7 @@ impl DataDir {
     }
 }
 
-/// Whether nothing is there yet, or only what a fresh filesystem has.
+/// Whether `root` is missing, or empty except for `lost+found`.
 fn is_empty(root: &Path) -> io::Result<bool> {
     let mut entries = match fs::read_dir(root) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
@@ -204,7 +206,7 @@ fn is_empty(root: &Path) -> io::Result<bool> {
 
 impl Unsynced {
     /// # Errors
-    /// The disk does not take it.
+    /// `fsync` fails.
     pub fn sync(self) -> io::Result<()> {
         self.file.sync_all()?;
         self.directory.sync_all()
@@ -226,17 +228,17 @@ impl AttemptDir {
         self.path.join(OUTPUT)
     }
 
-    /// What one rank of a distributed job prints; without a rank, what any other job does.
+    /// Returns the output file of one rank of a distributed job, or of a single-process job if `rank` is `None`.
     pub fn output_of(&self, rank: Option<u32>) -> PathBuf {
         rank.map_or_else(|| self.output(), |rank| self.path.join(format!("{OUTPUT}-{rank}")))
     }
 
-    /// Where a job runs that has brought files with it.
+    /// Returns the working directory of a job submitted with `--files`.
     pub fn files(&self) -> PathBuf {
         self.path.join(FILES)
     }
 
-    /// Whatever its processes print to.
+    /// Returns the output files of all of the attempt's processes.
     pub fn outputs(&self) -> Vec<PathBuf> {
         let entries = fs::read_dir(&self.path).into_iter().flatten().flatten();
         let is_output = |path: &PathBuf| {
@@ -246,20 +248,20 @@ impl AttemptDir {
         entries.map(|entry| entry.path()).filter(is_output).collect()
     }
 
-    /// Says something among what it prints itself.
+    /// Appends a `drigs: ` notice to the job's output.
     ///
     /// # Errors
-    /// It has no output, or that cannot be written.
+    /// The output file is missing or cannot be written.
     pub fn remark(&self, text: &str) -> io::Result<()> {
         let output = self.outputs().into_iter().min().ok_or(ErrorKind::NotFound)?;
         let mut file = OpenOptions::new().append(true).open(output)?;
         file.write_all(format!("drigs: {text}\n").as_bytes())
     }
 
-    /// Makes the directory ready to be launched from; `false` when it exists already and nothing was done.
+    /// Creates the attempt's directory and launch record. Returns `false`, and changes nothing, if the directory exists.
     ///
     /// # Errors
-    /// It cannot be made or written.
+    /// The directory or its files cannot be written.
     pub fn create(&self, launch: Launch, boot_id: &str) -> io::Result<bool> {
         match DirBuilder::new().mode(0o700).create(&self.path) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(false),
@@ -268,7 +270,7 @@ impl AttemptDir {
         let brought = launch.files.clone();
         let prepared =
             Prepared { boot_id: boot_id.to_owned(), prepared_at: BootTime::now(), launch };
-        // What has no record never started, so that comes last.
+        // Write the launch record last: an attempt without one counts as never started.
         let unpacked = brought.map_or(Ok(()), |brought| self.unpack(&brought));
         let written = unpacked
             .and_then(|()| new_file(&self.path.join("launch.json")))
@@ -287,17 +289,17 @@ impl AttemptDir {
         files::unpack(packed, &self.files())?;
         let Some(owner) = &brought.owner else { return Ok(()) };
         files::give(&self.files(), owner)?;
-        // The attempt's own, that of all attempts, and the worker's.
+        // The job must traverse the attempt's directory, `attempts/` and the data directory.
         self.path.ancestors().take(3).try_for_each(files::let_pass)
     }
 
     /// # Errors
-    /// It cannot be read, or is incomplete: then nothing can have been launched from it.
+    /// `launch.json` is unreadable or incomplete, so no shim can start the attempt from it.
     pub fn prepared(&self) -> io::Result<Prepared> {
         Ok(serde_json::from_slice(&fs::read(self.path.join("launch.json"))?)?)
     }
 
-    /// Becomes the one supervisor of this attempt; `None` when there is, or was, another.
+    /// Claims the attempt exclusively and returns the open claim file, or `None` if the attempt was already claimed.
     ///
     /// # Errors
     /// The claim cannot be written.
@@ -314,10 +316,10 @@ impl AttemptDir {
         }
     }
 
-    /// Who has claimed this attempt, and the job's main process once it runs.
+    /// Returns the attempt's claim, and the job's main process if it has started.
     ///
     /// # Errors
-    /// The claim cannot be read; [`ErrorKind::InvalidData`] where it is damaged.
+    /// The claim cannot be read; [`ErrorKind::InvalidData`] if it is corrupt.
     pub fn claimed(&self) -> io::Result<Option<(Claim, Option<Process>)>> {
         let text = match fs::read_to_string(self.path.join("shim.json")) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -333,10 +335,10 @@ impl AttemptDir {
         Ok(Some((claim, main)))
     }
 
-    /// On a disk without room for another file it goes behind the claim, as [the last word](Self::publish_exit) does.
+    /// Records a stop request. On a full disk the request is appended to the claim file, as in [`Self::publish_exit`].
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The request cannot be written.
     pub fn write_intent(&self, intent: &Intent) -> io::Result<()> {
         match self.replace("intent.json", intent) {
             Err(error) if is_full(&error) => self.append_to_claim(intent).map(drop),
@@ -344,26 +346,25 @@ impl AttemptDir {
         }
     }
 
-    /// Of two, the one with less patience: it came later.
+    /// Reads the stop request. If there are two, the one with the shorter timeout is the newer one and wins.
     pub fn intent(&self) -> Option<Intent> {
         let file: Option<Intent> = read_complete(&self.path.join("intent.json"));
         [file, self.behind_the_claim()].into_iter().flatten().min_by_key(Intent::patience)
     }
 
-    /// Returns once the record would survive a loss of power. The rename comes first, so that on common filesystems one
-    /// commit carries both.
+    /// Writes the exit record durably. The rename precedes the sync, so that common file systems need only one journal commit.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The record cannot be written or synced.
     pub fn write_exit(&self, exit: &Exit) -> io::Result<()> {
         self.publish_exit(exit)?.sync()
     }
 
-    /// For all to see, but lost with the machine's power until it is [synced](Unsynced::sync). On a disk without room for
-    /// another file, the last word goes where there is room always: behind the claim, whose block has space for it.
+    /// Makes the exit record visible to readers; it is durable only after [`Unsynced::sync`]. On a full disk, a final record is
+    /// appended to the claim file, whose allocated block has space for it.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The record cannot be written.
     pub fn publish_exit(&self, exit: &Exit) -> io::Result<Unsynced> {
         let directory = File::open(&self.path)?;
         let file = match self.replace("exit.json", exit) {
@@ -377,18 +378,18 @@ impl AttemptDir {
 
     fn append_to_claim(&self, record: &impl Serialize) -> io::Result<File> {
         let mut claim = OpenOptions::new().append(true).open(self.path.join("shim.json"))?;
-        // Begun with a line's end, in case the line before was cut short.
+        // Start with a newline, in case the previous line was truncated.
         claim.write_all(&[b"\n", to_json(record).as_slice(), b"\n"].concat())?;
         Ok(claim)
     }
 
-    /// The last of its kind; kinds differ in their fields.
+    /// Returns the last record of type `T` in the claim file. Record types are distinguished by their fields.
     fn behind_the_claim<T: DeserializeOwned>(&self) -> Option<T> {
         let claim = fs::read_to_string(self.path.join("shim.json")).ok()?;
         claim.lines().rev().find_map(|line| serde_json::from_str(line).ok())
     }
 
-    /// A record cut short by a loss of power counts as none.
+    /// Reads the exit record. A record truncated by a power failure counts as missing.
     pub fn exit(&self) -> Option<Exit> {
         let written: Option<Exit> = read_complete(&self.path.join("exit.json"));
         if written.as_ref().is_some_and(Exit::is_final) {
@@ -406,31 +407,31 @@ impl AttemptDir {
             Ok(file)
         };
         write().inspect_err(|_| {
-            // What little it took is room again.
+            // Free the space of the partial file.
             let _ = fs::remove_file(&draft);
         })
     }
 }
 
-/// Whether there was no room, which may be there again later.
+/// Whether `error` means that the disk or the quota is full.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
-/// Appends one line in one write, so that a reader sees all of it or nothing.
+/// Appends a JSON line with a single write, so that readers never see part of it.
 ///
 /// # Errors
-/// It cannot be written.
+/// The write fails.
 pub fn write_line(file: &mut File, value: &impl Serialize) -> io::Result<()> {
     let mut line = to_json(value);
     line.push(b'\n');
     file.write_all(&line)
 }
 
-/// For the own user only: others may be let through to the directory that it is in.
+/// Creates or truncates a file with mode 0600, because other users may be able to traverse its directory.
 ///
 /// # Errors
-/// It cannot be made.
+/// The file cannot be created.
 pub fn create_private(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
@@ -440,7 +441,7 @@ fn new_file(path: &Path) -> io::Result<File> {
 }
 
 fn to_json(value: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("our records have string keys only")
+    serde_json::to_vec(value).expect("attempt records have only string keys")
 }
 
 fn read_complete<T: DeserializeOwned>(path: &Path) -> Option<T> {

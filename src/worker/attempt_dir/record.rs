@@ -1,4 +1,4 @@
-//! The records in an attempt's directory. Files outlive upgrades of the programs that read them: fields are only added.
+//! The JSON records in an attempt's directory. They outlive upgrades, so fields may be added but never changed.
 
 use std::{
     collections::BTreeMap,
@@ -23,59 +23,59 @@ use crate::{
     },
 };
 
-/// Ranks whose ends one message tells.
+/// The maximum number of other ranks listed in a failure message.
 const MOST_RANKS_TOLD: usize = 16;
-const OOM_KILLED: &str = "the kernel killed a process of it for want of memory";
+const OOM_KILLED: &str = "the kernel's OOM killer killed a process of the job";
 
-/// All that a shim must know to run one attempt.
+/// Everything that a shim needs to run one attempt.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Launch {
     #[serde(with = "as_text")]
     pub attempt: AttemptId,
-    /// Random, and in the environment of all that the job starts: the proof that a process is the attempt's.
+    /// Random marker in the job's environment, which proves that a process belongs to the attempt.
     pub nonce: String,
     pub argv: Vec<String>,
-    /// One process for each; none for any job but a distributed one, which is one process.
+    /// The ranks to start, one process each. Empty if the job is a single process.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ranks: Vec<Rank>,
-    /// Of a job that may span workers, which part of it runs here.
+    /// This worker's part of a multi-node job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub portion: Option<Portion>,
     /// The whole environment. The shim resolves the submit context entries in it, and adds `PWD` and the checkpoint to restore.
     pub env: BTreeMap<String, String>,
     pub working_dir: String,
-    /// Entered instead where it exists on this machine: there need not be a shared filesystem.
+    /// Used instead of `working_dir` if it exists on this worker, which may not share the submitter's file system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preferred_dir: Option<String>,
     pub umask: u32,
     pub time_limit: Option<Millis>,
-    /// How long it may run on without word from a leader; `None` for ever.
+    /// Maximum run time without contact with a leader; `None` for no limit.
     pub lost_after: Option<Millis>,
     pub stop_signal: i32,
-    /// From the stop signal to SIGKILL.
+    /// Time between the stop signal and SIGKILL.
     pub grace: Millis,
-    /// The same when it is stopped because no leader was heard of: it must be gone before it may start elsewhere.
+    /// Grace period after lost contact. The attempt must be gone before the task can restart elsewhere.
     pub lost_grace: Millis,
-    /// How much of the output is kept, in bytes.
+    /// Maximum size of the stored output, in bytes.
     pub log_limit: u64,
-    /// How long nothing may be printed.
+    /// The job is stopped if it prints nothing for this long.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stall_after: Option<Millis>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoints: Option<Checkpoints>,
-    /// Outlives the main process, which is Docker's client, and is removed after it.
+    /// The job's container. It can outlive the main process (the Docker client), so it is removed separately.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<Contained>,
-    /// The control groups that it runs in.
+    /// The cgroups that the job runs in.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<Group>,
-    /// Whom it runs as; `None` for the agent's own user.
+    /// The account that the job runs as; `None` for the agent's own user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account: Option<Account>,
     #[serde(default, skip_serializing_if = "Hooks::is_empty")]
     pub hooks: Hooks,
     pub held: Held,
-    /// To be unpacked where it runs, and not written down again.
+    /// Submitted files to unpack into the working directory. Not stored in `launch.json`.
     #[serde(skip)]
     pub files: Option<Brought>,
 }
@@ -83,9 +83,9 @@ pub struct Launch {
 /// One process of a distributed job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rank {
-    /// Its number in the whole job.
+    /// The global rank of the process.
     pub rank: u32,
-    /// What it is told beside what all are told.
+    /// Environment variables for this rank, in addition to the job's.
     pub env: BTreeMap<String, String>,
 }
 
@@ -97,19 +97,19 @@ pub struct Portion {
     pub ranks: u32,
 }
 
-/// What the worker's owner has run around each job.
+/// The programs that the worker runs before and after each job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hooks {
     pub prolog: Option<String>,
     pub epilog: Option<String>,
-    /// How long each may take.
+    /// Timeout of each hook.
     pub patience: Millis,
 }
 
-/// What the attempt holds of this machine, for the agent that finds it again.
+/// The resources allocated to an attempt, recorded so that a restarted agent can account for them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
-    /// The life of the worker in which it was ordered.
+    /// The worker epoch in which the attempt was assigned.
     pub epoch: Epoch,
     pub cpus: MilliCpus,
     pub memory: Bytes,
@@ -117,7 +117,7 @@ pub struct Held {
     pub gpus: Vec<GpuUuid>,
 }
 
-/// `launch.json`
+/// The contents of `launch.json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Prepared {
     pub boot_id: String,
@@ -129,50 +129,50 @@ pub struct Prepared {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Claim {
     pub boot_id: String,
-    /// `None` when the agent has made sure that the attempt will never start.
+    /// The shim that claimed the attempt, or `None` if the agent claimed it to prevent a start.
     pub shim: Option<Process>,
 }
 
-/// `intent.json`: why and how soon to stop.
+/// A request to stop an attempt, stored in `intent.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Intent {
     pub reason: EndReason,
-    /// Who asked, for people to read.
+    /// Human-readable origin of the stop request.
     pub by: String,
-    /// From the signal that asks for a checkpoint to the stop signal; none comes where that is no time.
+    /// Time between the checkpoint signal and the stop signal. If zero, no checkpoint signal is sent.
     #[serde(default, skip_serializing_if = "is_none")]
     pub notice: Millis,
-    /// From the stop signal to SIGKILL.
+    /// Time between the stop signal and SIGKILL.
     pub grace: Millis,
 }
 
-/// `exit.json`: how an attempt ended.
+/// The result of an attempt, stored in `exit.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
     pub ended: Ended,
-    /// Set when it was being stopped at that time.
+    /// Set if the attempt was being stopped when it exited.
     pub stopped: Option<Stopped>,
     pub started_at: Timestamp,
     pub ended_at: Timestamp,
     pub ran_for: Millis,
-    /// Of the main process and all descendants that were waited for.
+    /// CPU time of the main process and all reaped descendants.
     pub cpu_time: Millis,
-    /// Of the largest single process.
+    /// Peak resident memory of the largest single process.
     pub max_rss_bytes: u64,
     pub tree: Tree,
-    /// Of a distributed job, in the order in which they ended.
+    /// The results of a distributed job's ranks, in order of exit.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ranks: Vec<RankEnd>,
-    /// Somebody else had the port at which its ranks were to meet.
+    /// The rendezvous port was in use by another process.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub port_taken: bool,
-    /// The kernel killed one of its processes for want of memory.
+    /// The kernel's OOM killer killed one of the job's processes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub oom_killed: bool,
-    /// What its output says of why it failed.
+    /// The cause of failure recognized in the job's output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finding: Option<Finding>,
-    /// What went wrong with the epilog, which is not the job's fault.
+    /// The epilog's error message. An epilog failure does not fail the job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epilog: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -194,17 +194,17 @@ pub enum Ended {
         message: String,
         errno: Option<i32>,
     },
-    /// It could not be started for want of something that the worker should have, such as room on its disk.
+    /// The attempt failed because of a problem on the worker, such as a full disk.
     WorkerFailed {
         message: String,
     },
-    /// It was called off before it was started.
+    /// The attempt was stopped before it started.
     NeverStarted,
-    /// Its main process did not end even when killed again and again: it hangs in the kernel.
+    /// The main process survived repeated SIGKILLs, because it is blocked in the kernel.
     Stuck,
-    /// Its shim died. What it had started was ended, but how its main process fared is not known.
+    /// The shim died. The job's processes were killed, and their exit status is unknown.
     SupervisorLost,
-    /// The machine was started anew meanwhile.
+    /// The machine rebooted during the attempt.
     Rebooted,
 }
 
@@ -217,32 +217,32 @@ pub struct Stopped {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum StopCause {
-    /// It reached its time limit.
+    /// The attempt reached its time limit.
     Timeout,
-    /// No leader was heard of for longer than the attempt's `lost_after`.
+    /// The worker had no contact with a leader for longer than the attempt's `lost_after`.
     LostContact,
-    /// None of its processes had printed anything for too long.
+    /// The job printed nothing for longer than its stall timeout.
     Stall,
-    /// Its shim was told to end by someone other than the agent, as when the machine shuts down.
+    /// The shim got a termination signal without a stop request from the agent, as in a system shutdown.
     Shutdown,
-    /// The agent asked for it.
+    /// The agent requested the stop.
     Intent(EndReason),
 }
 
-/// What is left of all that the attempt has started. It is over, and what it held is free, only when that is nothing
-/// or cannot be helped.
+/// The state of an attempt's process tree. The attempt finishes, and frees its resources, only when the tree is empty or
+/// unkillable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Tree {
     Empty,
-    /// The main process has ended and the rest is being ended.
+    /// The main process has exited, and the listed processes are being stopped.
     Draining(Vec<i32>),
-    /// These survived every SIGKILL for a minute.
+    /// The listed processes survived repeated SIGKILLs for a minute.
     Unkillable(Vec<i32>),
 }
 
 impl Intent {
-    /// Until nothing is left.
+    /// Returns the total time from the stop request to SIGKILL.
     pub fn patience(&self) -> Millis {
         self.notice + self.grace
     }
@@ -253,7 +253,7 @@ fn is_none(length: &Millis) -> bool {
 }
 
 impl Portion {
-    /// Whether what is asked for is part of it: a rank, or where none is named, a node.
+    /// Whether this part runs `rank` or, if no rank is given, is node number `node`.
     pub fn has(&self, node: u32, rank: Option<u32>) -> bool {
         match rank {
             Some(rank) => (self.first_rank..self.first_rank + self.ranks).contains(&rank),
@@ -263,7 +263,7 @@ impl Portion {
 }
 
 impl Launch {
-    /// Whether it runs in what it has brought with it, wherever the worker's directory lies.
+    /// Whether the job's working directory is the one with its submitted files.
     pub fn runs_in_its_files(&self) -> bool {
         Path::new(&self.working_dir).ends_with(format!("{}/{FILES}", self.attempt))
     }
@@ -276,7 +276,7 @@ impl Hooks {
 }
 
 impl Exit {
-    /// One that ends where it began.
+    /// Returns an exit record with zero run time.
     pub fn at_once(ended: Ended, at: Timestamp) -> Exit {
         Exit {
             ended,
@@ -310,7 +310,7 @@ impl Exit {
         }
     }
 
-    /// The same in the words that the controllers use.
+    /// Converts the exit record to the outcome that is reported to the controllers.
     pub fn to_ending(&self) -> Ending {
         let mut ending = Ending::new(self.reason(), self.ended_at);
         ending.ran_for = Some(self.ran_for).filter(|it| it.0 > 0);
@@ -330,7 +330,7 @@ impl Exit {
             Ended::NeverStarted => ending.message = Some("stopped before it started".to_owned()),
             Ended::Stuck => {
                 ending.message =
-                    Some("the job hangs in the kernel and cannot be killed".to_owned());
+                    Some("the job is blocked in the kernel and cannot be killed".to_owned());
             }
             Ended::SupervisorLost => {
                 ending.message = Some("the process that supervised the job was killed".to_owned());
@@ -360,7 +360,7 @@ impl Exit {
         (!parts.is_empty()).then(|| parts.join("; "))
     }
 
-    /// Who is to blame first, then how the others ended.
+    /// Describes which rank caused the failure, and how the other local ranks exited.
     fn about_ranks(&self) -> Option<String> {
         let is_guilty = |end: &&RankEnd| end.ended == self.ended;
         let guilty = self.ranks.iter().find(is_guilty).filter(|_| self.stopped.is_none())?;
@@ -369,11 +369,11 @@ impl Exit {
         }
         let mut text = format!("rank {} failed", guilty.rank);
         if self.port_taken {
-            text.push_str(": the port at which the ranks meet was taken");
+            text.push_str(": the rendezvous port was already in use");
         }
         let others = self.ranks.iter().filter(|end| end.rank != guilty.rank);
         for (place, end) in others.take(MOST_RANKS_TOLD).enumerate() {
-            let before = if place == 0 { "; of the others here," } else { "," };
+            let before = if place == 0 { "; on the same worker," } else { "," };
             let _ = write!(text, "{before} rank {} ended with {}", end.rank, end.ended);
         }
         Some(text)
@@ -415,7 +415,7 @@ impl Ended {
     }
 }
 
-/// `exit code 3`
+/// Formats the status to follow "ended with", for example `exit code 3`.
 impl fmt::Display for Ended {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -424,9 +424,9 @@ impl fmt::Display for Ended {
             Ended::StartFailed { message, .. } | Ended::WorkerFailed { message } => {
                 f.write_str(message)
             }
-            Ended::NeverStarted => f.write_str("no start"),
-            Ended::Stuck => f.write_str("no end"),
-            Ended::SupervisorLost | Ended::Rebooted => f.write_str("an unknown end"),
+            Ended::NeverStarted => f.write_str("a cancelled start"),
+            Ended::Stuck => f.write_str("an unkillable process"),
+            Ended::SupervisorLost | Ended::Rebooted => f.write_str("an unknown status"),
         }
     }
 }
@@ -442,13 +442,13 @@ impl StopCause {
 }
 
 impl fmt::Debug for Launch {
-    /// Without the environment, which may hold secrets.
+    /// Omits the environment, which may contain secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Launch").field("attempt", &self.attempt).finish_non_exhaustive()
     }
 }
 
-/// Ids as people write them (`12.0.1`), not as structs.
+/// Serializes ids as strings (`12.0.1`) instead of structs.
 mod as_text {
     use std::{fmt::Display, str::FromStr};
 

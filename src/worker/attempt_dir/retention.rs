@@ -1,4 +1,4 @@
-//! How long settled attempts are kept for their output.
+//! Removes the output of finished attempts according to a retention policy.
 
 use std::{
     fs, io,
@@ -11,11 +11,11 @@ use rustix::fs::statvfs;
 
 use super::DataDir;
 
-/// What is kept, newest first, until one of these is reached.
+/// Retention limits. The newest finished attempts are kept until a limit is reached.
 #[derive(Clone, Copy, Debug)]
 pub struct Retention {
     pub count: usize,
-    /// On the disk, as blocks.
+    /// Maximum total disk usage, counting allocated blocks.
     pub bytes: u64,
     pub age: Duration,
 }
@@ -26,14 +26,14 @@ impl Default for Retention {
     }
 }
 
-/// One in so many parts of the disk stays free for what runs, but no more than this: old output goes first.
+/// Old output is removed to keep one twentieth of the disk free, or `MAX_RESERVED_BYTES` if that is less.
 const FREE_PART: u64 = 20;
 const FREE_BYTES: u64 = 1 << 30;
 
-/// Removes settled attempts beyond `retention`, and more where the disk gets full. Says how many.
+/// Removes finished attempts that exceed `retention`, and more if disk space is low. Returns the number removed.
 ///
 /// # Errors
-/// The directory of settled attempts cannot be read, or one cannot be removed.
+/// `finished/` cannot be read, or an attempt cannot be removed.
 pub fn prune(dir: &DataDir, retention: &Retention) -> io::Result<usize> {
     let mut settled = fs::read_dir(dir.finished())?
         .map(|entry| Settled::read(entry?.path()))
@@ -63,7 +63,7 @@ pub fn prune(dir: &DataDir, retention: &Retention) -> io::Result<usize> {
     Ok(removed)
 }
 
-/// How many bytes more should be free on the disk of `path`.
+/// Returns how many bytes must be freed on the file system of `path` to restore the reserve.
 fn lacking(path: &Path) -> io::Result<u64> {
     let disk = statvfs(path)?;
     let wanted = (disk.f_blocks * disk.f_frsize / FREE_PART).min(FREE_BYTES);
@@ -78,14 +78,14 @@ struct Settled {
 
 impl Settled {
     fn read(path: PathBuf) -> io::Result<Self> {
-        // A move leaves an attempt's own times alone; its last change was the record of its end.
+        // Archiving does not change the directory's mtime, so this is when the exit record was written.
         let at = fs::metadata(&path)?.modified()?;
         let bytes = size_on_disk(&path)?;
         Ok(Settled { path, at, bytes })
     }
 }
 
-/// With what the job may have left where it ran.
+/// Returns the disk usage of `directory` recursively, including files that the job created.
 fn size_on_disk(directory: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(directory)? {
@@ -93,14 +93,14 @@ fn size_on_disk(directory: &Path) -> io::Result<u64> {
         let metadata = entry.metadata()?;
         bytes += metadata.blocks() * 512;
         if metadata.is_dir() {
-            // What may not be read counts when it is removed.
+            // An unreadable directory counts as empty.
             bytes += size_on_disk(&entry.path()).unwrap_or(0);
         }
     }
     Ok(bytes)
 }
 
-/// Some tools leave directories that may not be written.
+/// Removes a directory tree, including the read-only directories that some tools create.
 fn remove(directory: &Path) -> io::Result<()> {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -112,7 +112,7 @@ fn remove(directory: &Path) -> io::Result<()> {
 }
 
 fn unlock(directory: &Path) {
-    // Whether it has helped shows when they are removed.
+    // If this fails, the removal reports the error.
     let _ = fs::set_permissions(directory, fs::Permissions::from_mode(0o700));
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {

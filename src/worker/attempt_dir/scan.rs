@@ -1,4 +1,4 @@
-//! What became of the attempts: how a restarted agent finds them again.
+//! Recovers the state of attempts from disk after an agent restart.
 
 use std::{
     fs,
@@ -16,26 +16,26 @@ use crate::{
     },
 };
 
-/// A start takes milliseconds; only after this is an attempt without a claim looked for among the processes.
+/// A start takes milliseconds, so `/proc` is searched for an unclaimed attempt's processes only after this long.
 const CLAIMED_WITHIN: Millis = Millis::from_secs(5);
 
-/// What an attempt's directory, and a look at its processes, say.
+/// An attempt's state according to its directory and the process table.
 #[derive(Clone, Debug)]
 pub enum Status {
-    /// Its start may still be under way.
+    /// No shim has claimed the attempt, but a start may be in progress.
     Unclaimed,
-    /// It was made sure that it never starts.
+    /// The agent has claimed the attempt, so it can never start.
     Void,
-    /// Its shim lives; `main` is `None` until the job was started.
+    /// The shim is alive. `main` is `None` until the job has started.
     Running {
         shim: Process,
         main: Option<Process>,
     },
-    /// Its shim is gone and has not said how it ended.
+    /// The shim died without recording a final result.
     SupervisorLost {
         main: Option<Process>,
     },
-    /// What ran then ran before the machine's last start.
+    /// The attempt belongs to an earlier boot of the machine.
     Rebooted,
     Ended(Exit),
 }
@@ -44,20 +44,20 @@ pub enum Status {
 #[derive(Clone, Debug)]
 pub struct Found {
     pub attempt: AttemptId,
-    /// `None` when the agent died while it wrote it; such an attempt never started.
+    /// The launch record; `None` if the agent crashed while writing it, in which case the attempt never started.
     pub launch: Option<Launch>,
     pub state: FoundState,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FoundState {
-    /// And never will, unless it is forgotten and started anew.
+    /// The attempt has not started, and cannot start from this directory.
     NeverStarted,
     Running {
         shim: Process,
         main: Option<Process>,
     },
-    /// Its shim is gone. What is left of it is being ended; its end will be told as an event.
+    /// The shim died. The remaining processes are being killed, and an event will report the result.
     SupervisorLost {
         main: Option<Process>,
     },
@@ -65,10 +65,10 @@ pub enum FoundState {
 }
 
 impl AttemptDir {
-    /// What cannot be understood of it counts as the worse: it may have run, and is never started again.
+    /// Returns the attempt's state. An attempt with a corrupt claim may have run, so it is never started again.
     ///
     /// # Errors
-    /// The claim is there, but cannot be read.
+    /// The claim exists but cannot be read.
     pub fn status(&self, boot_id: &str) -> io::Result<Status> {
         if let Some(exit) = self.exit().filter(Exit::is_final) {
             return Ok(Status::Ended(exit));
@@ -88,14 +88,14 @@ impl AttemptDir {
         if shim.is_alive() {
             return Ok(Status::Running { shim, main });
         }
-        // It may have written its last word between the two looks.
+        // The shim may have written its result and exited since the first check.
         Ok(match self.exit().filter(Exit::is_final) {
             Some(exit) => Status::Ended(exit),
             None => Status::SupervisorLost { main },
         })
     }
 
-    /// A claim is written before anything runs, so without one nothing does, unless somebody has removed it.
+    /// Returns the state of an attempt without a claim. Such an attempt has no processes, unless its claim was deleted.
     fn unclaimed(&self, boot_id: &str) -> Status {
         let Ok(prepared) = self.prepared() else { return Status::Unclaimed };
         if prepared.boot_id != boot_id {
@@ -108,7 +108,7 @@ impl AttemptDir {
         }
     }
 
-    /// Sees to it that an unclaimed attempt never starts; `false` when a shim was quicker.
+    /// Claims the attempt so that it can never start. Returns `false` if it was already claimed.
     ///
     /// # Errors
     /// The claim cannot be written.
@@ -120,7 +120,7 @@ impl AttemptDir {
         }
     }
 
-    /// What was prepared becomes the claim of nobody, which takes no room.
+    /// Voids the attempt by hard-linking `launch.json` as the claim, which needs no disk space.
     fn void_without_room(&self) -> io::Result<bool> {
         match fs::hard_link(self.path.join("launch.json"), self.path.join("shim.json")) {
             Ok(()) => Ok(true),
@@ -129,7 +129,7 @@ impl AttemptDir {
         }
     }
 
-    /// Records the end of an attempt whose shim cannot, keeping what it may have said of the main process.
+    /// Writes the final exit record in place of the shim, keeping any exit status that the shim recorded.
     ///
     /// # Errors
     /// The record cannot be written.
@@ -141,7 +141,7 @@ impl AttemptDir {
     }
 }
 
-/// Every attempt that was not settled yet. Settles nothing itself, but when it returns, no start is under way.
+/// Returns all attempts that are not archived. Voids the unclaimed ones, so no start is in progress afterwards.
 ///
 /// # Errors
 /// The data directory cannot be read or written.
@@ -162,7 +162,7 @@ pub fn scan(dir: &DataDir, boot_id: &str) -> io::Result<Vec<Found>> {
 
 fn named(path: &Path, error: &io::Error) -> io::Error {
     match error.get_ref() {
-        // It is named already.
+        // The error already includes a path.
         Some(_) => io::Error::new(error.kind(), error.to_string()),
         None => io::Error::new(error.kind(), format!("{}: {error}", path.display())),
     }
@@ -185,8 +185,8 @@ fn find_state(attempt: &AttemptDir, boot_id: &str) -> io::Result<FoundState> {
     }
 }
 
-/// Blames the shutdown for a job that was terminated during an earlier boot and whose end was never settled. Its shim may have
-/// been killed before it could tell.
+/// Blames the shutdown for a job that was terminated during an earlier boot and whose result was never committed. The shim may
+/// have been killed before it could detect the shutdown.
 fn attribute_to_reboot(attempt: &AttemptDir, mut exit: Exit, boot_id: &str) -> Exit {
     let was_killed = exit.ended == Ended::Signal(libc::SIGKILL) && !exit.oom_killed;
     if exit.stopped.is_none()

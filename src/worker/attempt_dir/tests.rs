@@ -62,7 +62,7 @@ fn a_directory_of_others_is_left_as_it_is() {
     assert!(!DataDir::exists(root.path()).unwrap());
     DataDir::create(root.path()).unwrap();
     fs::write(root.path().join("notes"), "").unwrap();
-    DataDir::create(root.path()).expect("it is a worker's by now");
+    DataDir::create(root.path()).expect("an existing data directory may contain other files");
 }
 
 fn prepared() -> (TempDir, DataDir, AttemptDir) {
@@ -92,14 +92,14 @@ fn the_last_word_may_stand_behind_the_claim() {
 fn an_attempt_is_claimed_once() {
     let (_root, _dir, attempt) = prepared();
     let claim = Claim { boot_id: BOOT.to_owned(), shim: Some(Process::current().unwrap()) };
-    let mut record = attempt.claim(&claim).unwrap().expect("nobody was quicker");
+    let mut record = attempt.claim(&claim).unwrap().expect("the first claim succeeds");
     assert!(attempt.claim(&claim).unwrap().is_none());
     assert!(!attempt.void(BOOT).unwrap());
     assert!(matches!(attempt.status(BOOT).unwrap(), Status::Running { main: None, .. }));
     write_line(&mut record, &Process { pid: 2, start: 3 }).unwrap();
     let (_, main) = attempt.claimed().unwrap().unwrap();
     assert_eq!(main, Some(Process { pid: 2, start: 3 }));
-    assert_eq!(fs::read_dir(attempt.path()).unwrap().count(), 2, "no draft is left");
+    assert_eq!(fs::read_dir(attempt.path()).unwrap().count(), 2, "no temporary file is left");
     assert!(!attempt.create(launch(1), BOOT).unwrap());
 }
 
@@ -124,7 +124,7 @@ fn an_end_cut_short_by_a_loss_of_power_is_none_and_a_draining_one_is_not_final()
     attempt.write_exit(&exit()).unwrap();
     assert!(matches!(scan(&dir, BOOT).unwrap()[0].state, FoundState::SupervisorLost { .. }));
     let concluded = attempt.conclude(Ended::SupervisorLost, Vec::new()).unwrap();
-    assert_eq!(concluded, Exit { tree: Tree::Empty, ..exit() }, "what was known is kept");
+    assert_eq!(concluded, Exit { tree: Tree::Empty, ..exit() }, "the exit status is kept");
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn strange_entries_are_left_alone() {
     assert_eq!((&found[1].launch, &found[1].state), (&None, &FoundState::NeverStarted));
 }
 
-/// Old agents' records are read by new ones for as long as jobs run.
+/// The record format must stay stable: jobs keep running while the agent is upgraded.
 #[test]
 fn the_records_as_they_are_written() {
     let stopped = Stopped { cause: StopCause::Intent(EndReason::User), by: "ada".to_owned() };
@@ -168,7 +168,7 @@ fn the_records_as_they_are_written() {
         {"ended":{"exit":3},"stopped":{"cause":{"INTENT":"USER"},"by":"ada"},"started_at":5,"ended_at":5,"ran_for":0,"cpu_time":0,"max_rss_bytes":0,"tree":{"draining":[7]}}
         {"start_failed":{"message":"no","errno":2}}"#]].assert_eq(&text.join("\n"));
 
-    // One of an earlier version, which said twice where the kernel counts whom it killed.
+    // Earlier versions also wrote a `cgroup` field.
     let before = text[0].replace("\"held\"", "\"cgroup\":\"/sys/fs/cgroup/drigs/1.0.1\",\"held\"");
     assert_eq!(serde_json::from_str::<Prepared>(&before).unwrap().launch, launch(1));
 }
@@ -221,13 +221,13 @@ fn report_41_51_52_53_an_end_is_told_by_its_cause() {
         ),
     ];
     expect![[r#"
-        GPU_FAULT (exit code 1): its container lost its GPUs: Failed to initialize NVML: Unknown Error
-        OUT_OF_MEMORY_HOST (signal 9): the kernel killed a process of it for want of memory
-        OUT_OF_MEMORY_HOST (exit code 137): the kernel killed a process of it for want of memory
+        GPU_FAULT (exit code 1): the container lost access to its GPUs: Failed to initialize NVML: Unknown Error
+        OUT_OF_MEMORY_HOST (signal 9): the kernel's OOM killer killed a process of the job
+        OUT_OF_MEMORY_HOST (exit code 137): the kernel's OOM killer killed a process of the job
         EXIT (exit code 137)
-        SUCCESS (exit code 0): the kernel killed a process of it for want of memory
+        SUCCESS (exit code 0): the kernel's OOM killer killed a process of the job
         EXIT (exit code 1)
         OUT_OF_MEMORY_GPU (exit code 1): torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2 GiB.
-        EXIT (exit code 1): there was no room in /dev/shm; fewer or other data loader workers need less: RuntimeError: DataLoader worker (pid 13) is killed by signal: Bus error.
+        EXIT (exit code 1): /dev/shm is full; try fewer data loader workers: RuntimeError: DataLoader worker (pid 13) is killed by signal: Bus error.
     "#]].assert_eq(&shown.concat());
 }

@@ -1,4 +1,4 @@
-//! How a job goes on after it was ended: what it is told of its checkpoints, and which of them is the newest.
+//! Finds a job's newest checkpoint, and sets the environment variables that the job uses to resume.
 
 use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path};
 
@@ -7,20 +7,20 @@ use serde::{Deserialize, Serialize};
 use super::named;
 use crate::model::{Millis, Notice, Order};
 
-/// What a job has said of its checkpoints.
+/// A job's checkpoint settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoints {
     pub interval: Millis,
-    /// What the job calls their directory.
+    /// The checkpoint directory as the job sees it.
     pub dir: Option<String>,
-    /// The same directory on this machine, if it has it.
+    /// The host path of the checkpoint directory; `None` if there is none, or if it exists only inside the container.
     pub outside: Option<String>,
     pub notice: Option<Notice>,
 }
 
-/// Set only where there is something to go on from.
+/// The environment variables that are set only if a checkpoint exists.
 pub const RESTORE: [&str; 2] = ["DRIGS_RESTORE_CHECKPOINT", "DRIGS_RESTORE_STEP"];
-/// Names the checkpoint that counts, as a link or in a line of text (DeepSpeed does).
+/// A symbolic link or text file that names the checkpoint to restore, as DeepSpeed writes it.
 const LATEST: &str = "latest";
 const LONGEST_NAME: u64 = 4096;
 
@@ -40,7 +40,7 @@ impl Checkpoints {
         })
     }
 
-    /// The same for a container that sees only these `volumes` of the machine.
+    /// Maps the checkpoint directory to a host path through a container's `volumes`.
     pub fn within(self, volumes: &BTreeMap<String, String>) -> Checkpoints {
         let dir = Path::new(self.dir.as_deref().unwrap_or_default());
         let covering = volumes
@@ -51,15 +51,15 @@ impl Checkpoints {
         Checkpoints { outside: outside.map(|path| path.to_string_lossy().into_owned()), ..self }
     }
 
-    /// What a job is told whenever it starts.
+    /// Returns the checkpoint variables that every attempt gets.
     pub fn env(&self) -> impl Iterator<Item = (String, String)> + '_ {
         let seconds = (self.interval.0 / 1000).max(1).to_string();
         let dir = self.dir.iter().map(|dir| ("DRIGS_CHECKPOINT_DIR", dir.clone()));
         dir.chain([("DRIGS_CHECKPOINT_INTERVAL", seconds)]).map(named)
     }
 
-    /// Makes the directory, as whom the job runs. Of those above it at most one: where a whole mount is missing, nothing is to
-    /// be written in its place. What cannot be made, the job finds out.
+    /// Creates the checkpoint directory; call it as the job's user. Creates at most one parent, so that nothing is written in
+    /// place of a missing mount. Errors are left for the job to report.
     pub fn make_dir(&self) {
         let Some(dir) = self.outside.as_ref().map(Path::new) else { return };
         if fs::create_dir(dir).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
@@ -68,7 +68,7 @@ impl Checkpoints {
         }
     }
 
-    /// Names the newest, in the variables of [`RESTORE`]. The file system may be slow, or hang.
+    /// Returns the [`RESTORE`] variables for the newest checkpoint. May block on a slow or hung file system.
     pub fn restore(&self) -> Vec<(String, String)> {
         let found = self.outside.as_ref().and_then(|dir| newest(Path::new(dir)));
         let (Some(dir), Some(name)) = (&self.dir, found) else { return Vec::new() };
@@ -79,7 +79,8 @@ impl Checkpoints {
     }
 }
 
-/// The entry of `dir` that was changed last. Those with a number go before all others, which may be logs or settings.
+/// Returns the checkpoint that `latest` names, or else the last modified entry of `dir`. Numbered entries take precedence,
+/// because the others may be logs or settings.
 fn newest(dir: &Path) -> Option<String> {
     let entries = fs::read_dir(dir).ok()?.flatten();
     let whole = entries.filter_map(|entry| {
@@ -105,12 +106,12 @@ fn latest(dir: &Path) -> Option<String> {
     is_entry.then(|| name.to_owned())
 }
 
-/// Whoever writes one under another name first, and renames it then, is never given half of it.
+/// Excludes hidden and temporary names, so that a job that writes and then renames never restores a partial checkpoint.
 fn is_whole(name: &str) -> bool {
     !name.starts_with('.') && !name.contains("tmp") && name != LATEST
 }
 
-/// The last number in the name, but for its extension: 400 of `epoch=3-step=400.ckpt`.
+/// Returns the last number in a file name, ignoring the extension: 400 for `epoch=3-step=400.ckpt`.
 fn step(name: &str) -> Option<u64> {
     let is_extension = |(_, end): &(&str, &str)| end.starts_with(|c: char| c.is_alphabetic());
     let stem = name.rsplit_once('.').filter(is_extension).map_or(name, |(stem, _)| stem);
@@ -178,14 +179,14 @@ mod tests {
         for name in ["step-30.tmp", "tmp-step-30", ".step-30", "events.log"] {
             write(name, 4);
         }
-        assert_eq!(newest(dir).as_deref(), Some("step-10"), "the job had begun anew");
+        assert_eq!(newest(dir).as_deref(), Some("step-10"), "mtime outranks the step number");
         write("step-5", 3);
         assert_eq!(newest(dir).as_deref(), Some("step-10"));
 
         fs::write(dir.join("latest"), "step-20\n").unwrap();
         assert_eq!(newest(dir).as_deref(), Some("step-20"));
         fs::write(dir.join("latest"), "step-99").unwrap();
-        assert_eq!(newest(dir).as_deref(), Some("step-10"), "what it names is gone");
+        assert_eq!(newest(dir).as_deref(), Some("step-10"), "a dangling `latest` is ignored");
         fs::remove_file(dir.join("latest")).unwrap();
         symlink(dir.join("step-5"), dir.join("latest")).unwrap();
         assert_eq!(newest(dir).as_deref(), Some("step-5"));

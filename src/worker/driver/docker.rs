@@ -1,6 +1,5 @@
-//! Runs a job in a container. `docker run` is its main process, below the shim like any other: it passes on output, signals and the
-//! exit code, and lives on while the agent is restarted. What can outlive it is the container, so that is removed before the
-//! attempt counts as over.
+//! Runs a job in a container. The shim supervises `docker run` as the job's main process, which forwards output, signals and the
+//! exit code, and survives agent restarts. The container can outlive that process, so it is removed before the attempt finishes.
 
 mod failure;
 mod monitor;
@@ -30,10 +29,10 @@ use crate::{
     },
 };
 
-/// How this machine's Docker is asked.
+/// A usable Docker installation on this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Docker {
-    /// The program and what goes before each of its commands.
+    /// The path of the Docker client, followed by its global options.
     client: Vec<String>,
     gpus: Access,
     /// The name of the agent's own user.
@@ -42,27 +41,27 @@ pub struct Docker {
     is_rootless: bool,
 }
 
-/// How containers get GPUs.
+/// The mechanism that passes GPUs to containers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Access {
-    /// Simulated ones are none that a container could have.
+    /// The worker has no real GPUs to pass.
     None,
-    /// By the NVIDIA Container Toolkit's hook.
+    /// `--gpus`, which uses the NVIDIA Container Toolkit's hook.
     Hook,
-    /// By the descriptions that were made of them (<https://github.com/cncf-tags/container-device-interface>).
+    /// `--device` with CDI specs (<https://github.com/cncf-tags/container-device-interface>).
     Described,
 }
 
-/// The container of an attempt, by which whoever ends the attempt finds it.
+/// A handle with which the shim or the agent can inspect and remove an attempt's container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contained {
     client: Vec<String>,
     name: String,
 }
 
-/// What `docker run` exits with when it is not the job that failed.
+/// The exit code of `docker run` when Docker itself fails.
 pub const REFUSED: i32 = 125;
-/// What Docker 29 exits with instead when it cannot connect to the daemon.
+/// The exit code of Docker 29 when it cannot connect to the daemon.
 const CLIENT_ERROR: i32 = 1;
 /// `HOME` in a container. The image has no account, and so no home directory, for the job's uid.
 const HOME: &str = "/home/drigs-job";
@@ -74,10 +73,10 @@ const LABEL: &str = "drigs.attempt";
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 /// Probes run in the background, so they can wait for a daemon on a busy machine.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Docker's own 64M are too little for the workers of PyTorch's data loaders. Only what is used is taken.
+/// Default size of `/dev/shm`. Docker's 64 MiB is too small for PyTorch data loaders, and only used pages take memory.
 const SHARED_MEMORY: Bytes = Bytes::from_gib(8);
-/// With which the names of variables begin that Docker's client obeys, or whatever loads it. It has the agent's rights, so none of
-/// them may be the job's.
+/// Prefixes of environment variables that affect the Docker client or its dynamic loader. The client has the agent's privileges,
+/// so a job must not set these variables for it.
 const OBEYED: [&str; 28] = [
     "BUILDKIT_",
     "BUILDX_",
@@ -108,7 +107,7 @@ const OBEYED: [&str; 28] = [
     "TMPDIR",
     "XDG_",
 ];
-/// Docker finds it when it starts, and knows no `--gpus` without it.
+/// The NVIDIA runtime hook. Docker supports `--gpus` only if it finds this program at startup.
 const HOOK: &str = "nvidia-container-runtime-hook";
 const KIND: &str = "nvidia.com/gpu";
 
@@ -124,13 +123,13 @@ impl Docker {
             Ok(found) => found,
             Err(error) => return Some(Err(error)),
         };
-        // One that was only just created is about to start, and counts as stopped.
+        // The age filter protects newly created containers, which count as stopped until they start.
         let (ours, old) = (format!("label={LABEL}"), "until=1h");
         let prune = ["container", "prune", "--force", "--filter", &ours, "--filter", old];
         if let Err(error) = run(&docker.client, &prune, ANSWERS_WITHIN) {
             warn!(%error, "cannot remove old containers");
         }
-        info!(program = docker.client[0], version, gpus = ?docker.gpus, "docker jobs can run here");
+        info!(program = docker.client[0], version, gpus = ?docker.gpus, "Docker is available");
         Some(Ok(docker))
     }
 
@@ -138,7 +137,7 @@ impl Docker {
     /// Returns `None` if there is no `docker` in `PATH`.
     pub(crate) fn probe(has_gpus: bool) -> Option<io::Result<(Docker, String)>> {
         let mut client = vec![on_path("docker")?.to_str()?.to_owned()];
-        // Jobs have an environment of their own, but the daemon is the agent's.
+        // The client runs with the job's environment, so pass the agent's daemon address as a flag.
         client.extend(env::var("DOCKER_HOST").map(|host| format!("--host={host}")));
         Some(daemon_version(&client, PROBE_TIMEOUT).map(|version| {
             let gpus = if has_gpus { Access::find(&client) } else { Access::None };
@@ -155,7 +154,7 @@ impl Docker {
         self.gpus == Access::Hook && on_path(HOOK).is_none()
     }
 
-    /// What the shim is to do for `work`.
+    /// Returns the launch record that runs `work` in `container`.
     pub fn launch(&self, work: &Work, container: &Container) -> Launch {
         self.contain(native::launch_in_container(work), work, container)
     }
@@ -177,7 +176,7 @@ impl Docker {
             // The sum of memory and swap: no swap, as for native jobs.
             flag("memory-swap", work.memory.0.to_string());
         }
-        // Older versions know no other way than this one.
+        // Older Docker versions lack `--pull`, so omit the flag for the default policy.
         if container.pull != Pull::Missing {
             flag("pull", container.pull.as_str().to_owned());
         }
@@ -189,7 +188,7 @@ impl Docker {
         let (user, group) = work.account.as_ref().map_or(own, |it| (it.uid, it.gid));
         if user != 0 {
             flag("user", format!("{user}:{group}"));
-            // An image may hold a `su` that asks nobody, and a volume the machine's own files.
+            // An image may contain a passwordless `su`, and a volume may expose host files.
             flag("security-opt", String::from("no-new-privileges"));
         }
         for group in work.account.iter().flat_map(|account| &account.groups) {
@@ -201,7 +200,7 @@ impl Docker {
                 flag("volume", format!("{dir}:{dir}"));
             }
         }
-        // Ranks meet under the machine's own address.
+        // Ranks rendezvous at the host's address.
         if work.gang.is_some() {
             flag("network", String::from("host"));
         }
@@ -224,7 +223,7 @@ impl Docker {
         for (name, value) in told {
             match is_obeyed(name) {
                 true => flag("env", format!("{name}={value}")),
-                // Only the name: what `ps` shows is for everyone to see.
+                // Pass only the name, because all users can read command lines.
                 false => flag("env", name.clone()),
             }
         }
@@ -243,7 +242,7 @@ impl Docker {
             env: others.chain(own.into_iter().flatten()).collect(),
             working_dir: String::from("/"),
             preferred_dir: None,
-            // Docker's client needs the agent's rights.
+            // The Docker client needs the agent's privileges.
             account: None,
             container: Some(Contained { client: self.client.clone(), name }),
             checkpoints,
@@ -297,14 +296,15 @@ pub(super) fn is_obeyed(name: &str) -> bool {
 }
 
 impl Access {
-    /// The hook goes first: descriptions may be older than the driver. Where there is neither, Docker says so for each job.
+    /// Prefers the NVIDIA hook, because CDI specs may be older than the driver. With neither, Docker reports an error for each
+    /// job.
     fn find(client: &[String]) -> Access {
         let words = ["info", "--format={{range .CDISpecDirs}}{{.}}\n{{end}}"];
         let is_description = |path: &PathBuf| {
             fs::read_to_string(path).is_ok_and(|text| text.contains(KIND) && text.contains("GPU-"))
         };
         let described = || {
-            // Older ones know nothing of them.
+            // This query fails on Docker versions without CDI.
             let dirs = run(client, &words, PROBE_TIMEOUT).unwrap_or_default();
             let files = dirs.lines().filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten();
             files.map(|file| file.path()).any(|path| is_description(&path))
@@ -317,15 +317,15 @@ impl Access {
 }
 
 impl Contained {
-    /// Ends it, if it still runs. There is nothing to do where there is none.
+    /// Kills and removes the container. A missing container is not an error.
     ///
     /// # Errors
-    /// Docker did not do it, or not within `patience`.
+    /// Docker fails or times out.
     pub fn remove(&self, patience: Duration) -> io::Result<()> {
         run(&self.client, &["rm", "--force", "--volumes", &self.name], patience).map(drop)
     }
 
-    /// Whether the kernel killed something in it for want of memory. What Docker does not say is taken for no.
+    /// Whether the OOM killer killed a process in the container. Returns `false` if Docker does not respond.
     pub fn was_oom_killed(&self, patience: Duration) -> bool {
         let words = ["inspect", "--format={{.State.OOMKilled}}", &self.name];
         run(&self.client, &words, patience).is_ok_and(|answer| answer.trim() == "true")
@@ -397,7 +397,7 @@ mod tests {
         let words: Vec<&String> = launch.argv.iter().filter(is_of_users).collect();
         assert_eq!(words, ["--user=1001:1001", "--group-add=1001", "--group-add=44"]);
         assert!(launch.argv.contains(&"--security-opt=no-new-privileges".to_owned()));
-        assert_eq!(launch.account, None, "Docker's client keeps the agent's rights");
+        assert_eq!(launch.account, None, "the Docker client keeps the agent's privileges");
         assert_eq!(launch.files.unwrap().owner, work.account);
     }
 
@@ -479,7 +479,7 @@ mod tests {
             train.py"#]]
         .assert_eq(&words.join("\n"));
         assert_eq!(launch.env["API_KEY"], "secret");
-        // Docker's client runs with the agent's rights.
+        // The Docker client runs with the agent's privileges.
         assert_eq!(launch.env.get("PATH"), env::var("PATH").ok().as_ref());
         assert!(!launch.env.contains_key("LD_PRELOAD"));
 

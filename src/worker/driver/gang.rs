@@ -1,4 +1,4 @@
-//! What a job that spans processes, or machines, is told of its place among them: the environment of `torchrun`
+//! The command and environment of a distributed job's ranks, compatible with `torchrun`
 //! (<https://docs.pytorch.org/docs/stable/elastic/run.html>).
 
 use std::{
@@ -23,37 +23,37 @@ use crate::{
 pub struct Gang {
     pub attempt: AttemptId,
     pub start: Start,
-    /// Which of the gang's nodes this worker is, and of how many.
+    /// This worker's node index in the gang.
     pub node: u32,
     pub nodes: u32,
     pub first_rank: u32,
-    /// How many run here, and in all.
+    /// The number of ranks on this worker.
     pub ranks: u32,
     pub world_size: u32,
     pub master: Master,
-    /// How often the task is tried again, at most.
+    /// The task's maximum number of retries.
     pub retries: u32,
-    /// What others reach this worker by.
+    /// The address at which other workers reach this worker.
     pub own_address: Option<IpAddr>,
     pub interface: Option<String>,
 }
 
-/// What is started on a node.
+/// The way in which a node's processes are started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// The command, once for each rank.
+    /// Run the job's command once per rank.
     Ranks,
-    /// One `torchrun`, which starts the ranks.
+    /// Run one `torchrun`, which starts the ranks.
     Torchrun,
-    /// The command, once.
+    /// Run the job's command once per node.
     Once,
 }
 
-/// Restarts are ours.
+/// Fixed `torchrun` options. Restarts are disabled, because DRIGS retries the whole gang.
 const TORCHRUN: [&str; 3] = ["--max_restarts", "0", "--no_python"];
 
 impl Gang {
-    /// What `order` makes of this worker; `None` for a job that is one process by itself.
+    /// Returns this worker's part of the assigned gang, or `None` for a single-process job.
     pub fn of(order: &Order, own_address: Option<IpAddr>) -> Option<Gang> {
         let spec = &order.spec;
         let start = match (spec.backend, spec.launcher()) {
@@ -76,18 +76,18 @@ impl Gang {
         })
     }
 
-    /// What a user may set otherwise.
+    /// Returns default environment variables, which the user can override.
     pub fn defaults(&self) -> impl Iterator<Item = (String, String)> + '_ {
         // Without `=`, NCCL treats the name as a prefix: `eth1` would also match `eth10`.
         let interfaces = self.interface.iter().flat_map(|name| {
             [("GLOO_SOCKET_IFNAME", name.clone()), ("NCCL_SOCKET_IFNAME", format!("={name}"))]
         });
-        // A peer that is gone ends the others, instead of being waited for.
+        // Make ranks fail instead of hang when a peer dies.
         let watched = ("TORCH_NCCL_ASYNC_ERROR_HANDLING", String::from("1"));
         interfaces.chain([watched]).map(named)
     }
 
-    /// What all processes of this worker are told.
+    /// Returns the environment variables shared by all ranks on this worker.
     pub fn env(&self) -> Vec<(String, String)> {
         let mut env = vec![
             ("DRIGS_NODE", self.node.to_string()),
@@ -106,14 +106,14 @@ impl Gang {
                 ("TORCHELASTIC_RUN_ID", self.attempt.to_string()),
                 ("TORCHELASTIC_RESTART_COUNT", (self.attempt.number - 1).to_string()),
                 ("TORCHELASTIC_MAX_RESTARTS", self.retries.to_string()),
-                // Rank 0 listens itself.
+                // Rank 0 hosts the rendezvous store.
                 ("TORCHELASTIC_USE_AGENT_STORE", String::from("False")),
             ]);
         }
         env.into_iter().map(named).collect()
     }
 
-    /// The processes to start, when there is one for each rank.
+    /// Returns the ranks that the shim starts directly; empty unless the mode is [`Start::Ranks`].
     pub fn ranks(&self) -> Vec<Rank> {
         if self.start != Start::Ranks {
             return Vec::new();
@@ -131,7 +131,7 @@ impl Gang {
         Portion { node: self.node, first_rank: self.first_rank, ranks: self.ranks }
     }
 
-    /// What to run so that `command` runs here.
+    /// Returns `command`, wrapped in `torchrun` if the job uses that launcher.
     pub fn command(&self, command: &[String]) -> Vec<String> {
         if self.start != Start::Torchrun {
             return command.to_vec();
@@ -140,7 +140,7 @@ impl Gang {
         let is_python = Path::new(program)
             .file_name()
             .is_some_and(|name| name.as_encoded_bytes().starts_with(b"python"));
-        // The interpreter that the job names is the one that has its libraries.
+        // Use the job's own interpreter, which has the job's libraries.
         let torchrun = match is_python {
             true => vec![program.to_owned(), "-m".to_owned(), "torch.distributed.run".to_owned()],
             false => vec!["torchrun".to_owned()],
@@ -158,7 +158,7 @@ impl Gang {
         torchrun.into_iter().chain(place).chain(fixed).chain(command.iter().cloned()).collect()
     }
 
-    /// Whether rank 0 runs on another machine, which is known by an address that means this one here.
+    /// Whether rank 0 runs on another machine that advertises a loopback address.
     fn is_master_hidden(&self) -> bool {
         let is_local = |address: IpAddr| address.is_loopback();
         self.first_rank > 0
@@ -166,7 +166,7 @@ impl Gang {
             && self.own_address.is_some_and(|own| !is_local(own))
     }
 
-    /// Whether rank 0 is to run here, and could not listen.
+    /// Whether rank 0 is assigned to this worker and its rendezvous port is in use.
     pub fn is_port_taken(&self) -> bool {
         let everywhere = [
             SocketAddr::from((Ipv4Addr::UNSPECIFIED, self.master.port)),
@@ -186,7 +186,7 @@ pub fn split_launcher(argv: &[String]) -> (&[String], &[String]) {
     argv.split_at(options.filter(|_| is_torchrun).map_or(0, |at| at + TORCHRUN.len()))
 }
 
-/// How an attempt ends whose ranks cannot be started here.
+/// Returns the failure to report if the attempt's ranks cannot start on this worker.
 pub fn obstacle(order: &Order, gang: Option<&Gang>) -> Option<Ending> {
     let end = |reason, message: String| {
         Some(Ending { message: Some(message), ..Ending::new(reason, wall_clock()) })
@@ -194,24 +194,24 @@ pub fn obstacle(order: &Order, gang: Option<&Gang>) -> Option<Ending> {
     let spec = &order.spec;
     match gang {
         _ if spec.backend != Backend::Distributed => None,
-        // Controllers of before let it pass.
+        // Older controllers accept this combination.
         _ if spec.container.is_some() && spec.launcher() == Launcher::Drigs => {
             end(EndReason::StartFailed, "ranks in containers need the launcher `torchrun`".into())
         }
         None => end(
             EndReason::NodeLost,
-            "the controllers are of a version that does not say where ranks meet".into(),
+            "the controllers are too old to send a rendezvous address; upgrade them".into(),
         ),
         Some(gang) if gang.is_master_hidden() => end(
             EndReason::StartFailed,
             format!(
-                "the worker of rank 0 is known by {} only: start it with --address",
+                "the worker of rank 0 advertises the loopback address {}; restart that worker with --address",
                 gang.master.address
             ),
         ),
         Some(gang) if gang.is_port_taken() => end(
             EndReason::Rendezvous,
-            format!("port {}, at which the ranks were to meet, is taken", gang.master.port),
+            format!("rendezvous port {} is already in use", gang.master.port),
         ),
         Some(_) => None,
     }
@@ -275,7 +275,7 @@ mod tests {
         let mut gang = Gang { master, first_rank: 0, ..gang(Start::Ranks) };
         assert!(gang.is_port_taken());
         gang.first_rank = 2;
-        assert!(!gang.is_port_taken(), "rank 0 is elsewhere");
+        assert!(!gang.is_port_taken(), "rank 0 runs on another worker");
         gang.first_rank = 0;
         drop(listener);
         assert!(!gang.is_port_taken());

@@ -1,4 +1,4 @@
-//! Drivers turn an order into what runs.
+//! Drivers convert an assignment into a launch record for a native process or a container.
 
 pub mod checkpoints;
 pub mod docker;
@@ -14,51 +14,51 @@ use crate::{
     worker::account::Account,
 };
 
-/// What one worker is to run of one attempt, whatever runs it.
+/// A driver-independent description of one worker's part of an attempt.
 #[derive(Clone, Debug)]
 pub struct Work {
     pub attempt: AttemptId,
-    /// The life of the worker in which it was ordered.
+    /// The worker epoch in which the attempt was assigned.
     pub epoch: Epoch,
     pub worker: String,
-    /// Who submitted it, where that is known.
+    /// The job's submitter, if known.
     pub user: Option<String>,
-    /// Whom it runs as; `None` for the agent's own user.
+    /// The account that the job runs as; `None` for the agent's own user.
     pub account: Option<Account>,
     pub argv: Vec<String>,
-    /// The user's own; what DRIGS sets wins.
+    /// The user's environment variables. Variables set by DRIGS override them.
     pub env: BTreeMap<String, String>,
-    /// When not given: where the job was submitted, if that exists here, or else the user's home.
+    /// The working directory. Defaults to the submit directory if it exists on this worker, otherwise to the user's home.
     pub working_dir: Option<String>,
-    /// UUIDs, in the order in which the job shall number them.
+    /// The UUIDs of the job's GPUs, in device order.
     pub gpus: Vec<String>,
     /// The CUDA index of each GPU inside the job, or `None` if the job gets UUIDs.
     pub gpu_indices: Option<Vec<u32>>,
-    /// What it has of each, where others use them too.
+    /// The job's VRAM share on each GPU, if the GPUs are shared.
     pub vram: Option<Bytes>,
     pub cpus: MilliCpus,
     pub memory: Bytes,
     pub limits: Limits,
     pub checkpoints: Option<Checkpoints>,
-    /// What the job has brought with it; it runs there.
+    /// The submitted files, which become the job's working directory.
     pub files: Option<Files>,
-    /// Set for a part of a gang.
+    /// This worker's part of the gang, if the job is distributed.
     pub gang: Option<Gang>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub time: Option<Millis>,
-    /// How long it may run on without word from a leader; `None` for ever.
+    /// Maximum run time without contact with a leader; `None` for no limit.
     pub lost_after: Option<Millis>,
     pub stop_signal: i32,
-    /// From the stop signal to SIGKILL.
+    /// Time between the stop signal and SIGKILL.
     pub grace: Millis,
-    /// The same when no leader was heard of for too long.
+    /// Grace period of a stop caused by lost contact with the leader.
     pub lost_grace: Millis,
-    /// How much of the output is kept.
+    /// Maximum size of the stored output.
     pub log: Bytes,
-    /// The same when no process of it has printed anything for so long.
+    /// The job is stopped if it prints nothing for this long.
     pub stall: Option<Millis>,
 }
 

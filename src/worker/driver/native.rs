@@ -18,21 +18,20 @@ use crate::{
     },
 };
 
-/// What a job may see of the agent's own environment, beside `LC_*`. Everything else stays behind: secrets, what would
-/// change how programs load (`LD_PRELOAD`, `PYTHONHOME`), and what an outer scheduler or launcher has set
-/// (`CUDA_*`, `NCCL_*`, `SLURM_*`, `RANK`, …).
+/// The agent's environment variables that jobs inherit, in addition to `LC_*`. The allowlist keeps out secrets, loader settings
+/// (`LD_PRELOAD`, `PYTHONHOME`) and the variables of an outer scheduler (`CUDA_*`, `NCCL_*`, `SLURM_*`, `RANK`, …).
 const INHERITED: [&str; 11] =
     ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "TZ", "TERM", "TMPDIR", LIBRARY_PATH, MPS];
 /// Hosted notebooks provide the GPU driver through this variable.
 const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
-/// Inherited from the agent in lower or upper case.
+/// Proxy variables, which jobs inherit from the agent in lower or upper case.
 const PROXIES: [&str; 5] = ["http_proxy", "https_proxy", "ftp_proxy", "all_proxy", "no_proxy"];
-/// Where NVIDIA's Multi-Process Service is found that this machine's owner has started.
+/// The variable that locates an NVIDIA Multi-Process Service started by the administrator.
 const MPS: &str = "CUDA_MPS_PIPE_DIRECTORY";
-/// For hooks, and for jobs whose client sent no umask.
+/// The umask of hooks, and of jobs whose client sent none.
 pub const DEFAULT_UMASK: u32 = 0o022;
 
-/// What the shim is to do for `work`, with the agent's own environment and a nonce made now.
+/// Returns the launch record for `work`, based on the agent's environment and a new nonce.
 pub fn launch(work: &Work) -> Launch {
     let nonce = uuid::Uuid::new_v4().simple().to_string();
     launch_with(work, env::vars_os().filter_map(to_utf8), nonce)
@@ -83,7 +82,7 @@ fn launch_with(
     }
 }
 
-/// The whole environment of a job. Pure, and in this order: later ones win.
+/// Builds a job's complete environment. Later sources override earlier ones.
 fn environment(
     work: &Work,
     inherited: impl Iterator<Item = (String, String)>,
@@ -124,7 +123,7 @@ fn environment(
     env
 }
 
-/// Whether a job has it from the agent, if nobody said otherwise.
+/// Whether jobs inherit the variable `name` from the agent by default.
 pub fn is_inherited(name: &str) -> bool {
     INHERITED.contains(&name) || name.starts_with("LC_")
 }
@@ -140,7 +139,7 @@ fn identity(work: &Work, nonce: &str) -> [(String, String); 7] {
         ("DRIGS_TASK_ID", attempt.task.index.to_string()),
         ("DRIGS_ATTEMPT", attempt.number.to_string()),
         ("DRIGS_ATTEMPT_ID", attempt.to_string()),
-        // An attempt holds one allocation, which goes by its name.
+        // An attempt has one allocation, which shares its id.
         ("DRIGS_ALLOCATION_ID", attempt.to_string()),
         ("DRIGS_WORKER_ID", work.worker.clone()),
         (NONCE, nonce.to_owned()),
@@ -148,8 +147,8 @@ fn identity(work: &Work, nonce: &str) -> [(String, String); 7] {
     .map(named)
 }
 
-/// What a script for Slurm is told of its attempt; the rest it has brought along (`spec::script::slurm`). To Slurm each task of an
-/// array is a job with an id of its own, which people write as `12_3`.
+/// Returns the `SLURM_*` variables that depend on the attempt; `spec::script::slurm` sets the rest at submission. As in Slurm,
+/// each array task has its own job id, such as `12_3`.
 fn slurm(work: &Work) -> Vec<(String, String)> {
     if !work.env.contains_key("SLURM_JOB_NAME") {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! The agent's side of the launcher.
+//! The agent's client for the launcher process.
 
 use std::{
     fs::{File, OpenOptions},
@@ -22,13 +22,13 @@ use tokio::{
 use super::{ARGUMENT, SOCKET, build_of};
 use crate::{model::AttemptId, worker::attempt_dir::DataDir};
 
-/// A launcher that is still busy with what an earlier agent asked for greets late.
+/// Timeout of the handshake, which is delayed while the launcher serves a previous agent's requests.
 const GREETING_PATIENCE: Duration = Duration::from_secs(5);
 const START_PATIENCE: Duration = Duration::from_secs(10);
 const LOG: &str = "launcher.log";
 const LOG_LIMIT: u64 = 1 << 20;
 
-/// Where the launcher of a data directory is, and what it is started from.
+/// Connects to a data directory's launcher, starting it if necessary.
 #[derive(Clone, Debug)]
 pub struct Launcher {
     dir: DataDir,
@@ -43,7 +43,7 @@ pub struct Client {
     requests: OwnedWriteHalf,
 }
 
-/// Whether an attempt's shim was forked, and which process it is.
+/// The launcher's reply to a start request: the shim's pid, or the `fork` error.
 #[derive(Debug)]
 pub struct Reply {
     pub attempt: AttemptId,
@@ -51,25 +51,19 @@ pub struct Reply {
 }
 
 impl Launcher {
-    /// `program` must call [`run_if_asked`](super::run_if_asked) first of all.
-    ///
-    /// # Errors
-    /// There is no such program.
+    /// `program` must exist, and must call [`run_if_asked`](super::run_if_asked) at the start of `main`.
     pub fn new(dir: DataDir, program: PathBuf) -> io::Result<Launcher> {
         let build = build_of(&program)?;
         Ok(Launcher { dir, program, build })
     }
 
-    /// Finds the launcher of this very build, or starts one and sends an older one into retirement.
-    ///
-    /// # Errors
-    /// None could be started or reached.
+    /// Connects to a launcher of the agent's own build. Starts one if necessary, and retires a launcher of another build.
     pub async fn connect(&self) -> io::Result<Client> {
         if let Ok(mut client) = self.greet().await {
             if client.build == self.build {
                 return Ok(client);
             }
-            // If it does not hear this, it ends later by itself: its socket leads to the new one soon.
+            // If this request is lost, the old launcher exits when it notices that its socket was replaced.
             let _ = client.requests.write_all(b"retire\n").await;
         }
         self.spawn().await?;
@@ -77,7 +71,9 @@ impl Launcher {
         if client.build == self.build {
             Ok(client)
         } else {
-            Err(io::Error::other("another build's launcher has taken over the data directory"))
+            Err(io::Error::other(
+                "a launcher of a different DRIGS build is using the data directory",
+            ))
         }
     }
 
@@ -93,7 +89,7 @@ impl Launcher {
         timeout(GREETING_PATIENCE, greeting).await?
     }
 
-    /// Returns once it listens.
+    /// Starts a launcher and waits until it is listening.
     async fn spawn(&self) -> io::Result<()> {
         let mut command = Command::new(&self.program);
         command
@@ -109,7 +105,7 @@ impl Launcher {
             Ok(())
         } else {
             let log = self.dir.root().join(LOG);
-            Err(io::Error::other(format!("the launcher ended ({status}); see {}", log.display())))
+            Err(io::Error::other(format!("the launcher exited ({status}); see {}", log.display())))
         }
     }
 
@@ -124,20 +120,16 @@ impl Launcher {
 }
 
 impl Client {
-    /// # Errors
-    /// The launcher is gone; how much it has heard is not known.
+    /// Requests a shim for each attempt. After an error, the launcher may have received any number of the requests.
     pub async fn start(&mut self, attempts: &[AttemptId]) -> io::Result<()> {
         let lines: String = attempts.iter().map(|attempt| format!("start {attempt}\n")).collect();
         self.requests.write_all(lines.as_bytes()).await
     }
 
-    /// May be dropped and called again: no reply is lost by it.
-    ///
-    /// # Errors
-    /// The launcher is gone.
+    /// Waits for the launcher's next reply, and fails if the launcher has exited. Cancel safe.
     pub async fn next_reply(&mut self) -> io::Result<Reply> {
         let line = self.replies.next_line().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-        Reply::parse(&line).ok_or_else(|| io::Error::other("the launcher speaks another language"))
+        Reply::parse(&line).ok_or_else(|| io::Error::other("invalid reply from the launcher"))
     }
 }
 

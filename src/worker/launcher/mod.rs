@@ -1,9 +1,8 @@
-//! The launcher: a process of its own that forks a shim for each attempt. A fork of this small, single-threaded process
-//! costs a tenth of a millisecond; an exec of the whole program would cost several. It outlives the agent, and shims
-//! outlive it.
+//! The launcher is a small, single-threaded process that forks a shim for each attempt. A fork takes about 0.1 ms, whereas an
+//! exec of the whole program takes several. The launcher outlives the agent, and shims outlive the launcher.
 //!
-//! The agent talks to it in lines: `start 12.0.1` is answered by `12.0.1 PID` or `12.0.1 error ERRNO`; `retire` makes it
-//! end once its shims have, because a newer program takes over.
+//! The protocol is line-based. The reply to `start 12.0.1` is `12.0.1 PID` or `12.0.1 error ERRNO`. After an upgrade, `retire`
+//! makes the launcher exit once its shims have exited.
 
 mod client;
 
@@ -42,12 +41,12 @@ use crate::{
 
 const ARGUMENT: &str = "__launcher";
 const SOCKET: &str = "launcher.sock";
-/// Ignoring the last one makes the kernel forget ended shims by itself.
+/// The signals that the launcher ignores. Ignoring SIGCHLD makes the kernel reap exited shims.
 pub(super) const IGNORED: [Signal; 3] = [Signal::HUP, Signal::PIPE, Signal::CHILD];
 const IDLE_LIMIT: Duration = Duration::from_secs(60);
 const IDLE_LOOK: Duration = Duration::from_secs(1);
 
-/// Becomes the launcher, and does not return, if this program was started as one.
+/// If this process was started as the launcher, runs the launcher and never returns.
 pub fn run_if_asked() {
     let mut arguments = env::args_os().skip(1);
     if arguments.next().as_deref() != Some(OsStr::new(ARGUMENT)) {
@@ -64,7 +63,7 @@ pub fn run_if_asked() {
     sys::exit_now(code)
 }
 
-/// Tells one build of the program from another, so that an upgraded agent gets a launcher of its own kind.
+/// Returns an id for this build of `program`, so that an upgraded agent can detect an outdated launcher.
 fn build_of(program: &Path) -> io::Result<String> {
     let file = fs::metadata(program)?;
     let version = env!("CARGO_PKG_VERSION");
@@ -81,12 +80,12 @@ struct Zygote {
 }
 
 enum Parting {
-    /// The agent has gone; it or another may come back.
+    /// The agent disconnected. The launcher waits for the next connection.
     Left,
     Retired,
 }
 
-/// Returns in the process that was started once the launcher listens, and in the launcher when it ends.
+/// Daemonizes the launcher. The parent returns once the socket is listening; the child returns when the launcher stops.
 fn run(dir: &Path) -> io::Result<()> {
     chdir(dir)?;
     sys::close_from(3);
@@ -112,17 +111,17 @@ fn run(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Takes the place of an older launcher, if there is one: that one's connections live on.
+/// Binds the launcher socket, atomically replacing any earlier one. Existing connections are unaffected.
 fn listen() -> io::Result<UnixListener> {
     let draft = format!("{SOCKET}.{}", std::process::id());
     let listener = UnixListener::bind(&draft)?;
-    // Whoever can connect can have anything run.
+    // Anyone who can connect can start processes.
     fs::set_permissions(&draft, fs::Permissions::from_mode(0o600))?;
     fs::rename(draft, SOCKET)?;
     Ok(listener)
 }
 
-/// A machine that runs out of memory shall lose a job, not what supervises it. Not allowed everywhere.
+/// Makes the OOM killer prefer jobs to the launcher and its shims. Best effort, because it needs privileges.
 fn protect_from_the_oom_killer() {
     if let Ok(mut file) = OpenOptions::new().write(true).open("/proc/self/oom_score_adj") {
         let _ = file.write_all(b"-900");
@@ -130,8 +129,8 @@ fn protect_from_the_oom_killer() {
 }
 
 impl Zygote {
-    /// One agent after the other: what a dead one has still asked for is done before the next one is greeted, so that
-    /// it may trust what it then sees.
+    /// Serves one agent at a time. A dead agent's pending requests finish before the next handshake, so the next agent sees their
+    /// effects.
     fn serve(self) -> io::Result<()> {
         let mut idle_since = Instant::now();
         loop {
@@ -169,7 +168,7 @@ impl Zygote {
                     self.answer(&mut replies, attempt)?;
                 }
                 None if line == "retire\n" => return Ok(Parting::Retired),
-                _ => return Err(io::Error::other("the agent speaks another language")),
+                _ => return Err(io::Error::other("invalid request from the agent")),
             }
         }
     }
@@ -194,7 +193,7 @@ impl Zygote {
         }
     }
 
-    /// Whether the path still leads here; not so once another launcher, or nothing, is there.
+    /// Whether the socket file still belongs to this launcher, and has not been replaced or deleted.
     fn is_reachable(&self) -> bool {
         socket_address().is_ok_and(|address| address == self.address)
     }
@@ -211,7 +210,7 @@ fn wait_for_shims() -> io::Result<()> {
     Ok(())
 }
 
-/// As ended children are forgotten at once, there is none to be waited for, only "none yet" or "none at all".
+/// Whether any shim is running. The kernel reaps exited shims, so `wait` fails exactly when there are no children.
 fn has_shims() -> bool {
     wait(WaitOptions::NOHANG).is_ok()
 }

@@ -1,5 +1,5 @@
-//! What the worker's owner has run before and after each job: to look whether the machine is fit, to mount and to tidy up.
-//! It runs below the shim, so it ends as planned whatever becomes of the agent.
+//! Runs the prolog and epilog, which administrators use for health checks, mounts and cleanup. Hooks are children of the shim, so
+//! an agent crash does not affect them.
 
 use std::{
     collections::BTreeMap,
@@ -23,26 +23,26 @@ use crate::worker::{
     sys::{self, Reaped, SingleThreaded, WaitStatus},
 };
 
-/// Why a hook did not do what it should.
+/// The reason why a hook did not succeed.
 #[derive(Debug)]
 pub enum Fault {
     Failed(String),
-    /// The attempt was called off meanwhile.
+    /// The attempt was stopped while the hook ran.
     CalledOff(Stopped),
 }
 
-/// Whether the shim has got a signal to end.
+/// Whether the shim has received SIGTERM or SIGINT.
 pub type IsTold = bool;
 
-/// Not the job's, which says where programs come from: the agent may be root.
+/// The `PATH` of hooks. Hooks may run as root, so they must not use the job's `PATH`.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// A hook that hangs in the kernel is killed for so long, and then left.
+/// A hook that survives SIGKILL for this long is abandoned.
 const GIVE_UP_AFTER: Millis = Millis::from_secs(60);
 const LONGEST_COMPLAINT: usize = 200;
 
 impl Fault {
-    /// Of an attempt that never began because of it.
+    /// Returns the exit record of an attempt that this error prevented from starting.
     pub fn into_exit(self) -> Exit {
         match self {
             Fault::Failed(message) => Exit::at_once(Ended::WorkerFailed { message }, wall_clock()),
@@ -53,10 +53,7 @@ impl Fault {
     }
 }
 
-/// Runs the prolog, if there is one.
-///
-/// # Errors
-/// The job must not start.
+/// Runs the prolog, if configured. After an error, the job must not start.
 pub fn before(
     proof: &SingleThreaded,
     dir: &AttemptDir,
@@ -67,7 +64,7 @@ pub fn before(
     run(proof, dir, launch, ("prolog", program), BTreeMap::new(), called_off)
 }
 
-/// Runs the epilog, if there is one, and says what went wrong with it.
+/// Runs the epilog, if configured, and returns its error message on failure.
 pub fn after(
     proof: &SingleThreaded,
     dir: &AttemptDir,
@@ -100,10 +97,10 @@ fn run(
     };
     let mut options = OpenOptions::new();
     let output = options.append(true).create(true).mode(0o600).open(&log);
-    let output = output.map_err(|error| failed(&format!("cannot have a log: {error}")))?;
+    let output = output.map_err(|error| failed(&format!("cannot open its log file: {error}")))?;
     let hook = as_launch(launch, program, more);
     let main = start::start(proof, &hook, &output, || ())
-        .map_err(|error: StartError| failed(&format!("does not start: {}", error.message())))?;
+        .map_err(|error: StartError| failed(&format!("failed to start: {}", error.message())))?;
     let began = BootTime::now();
     let (mut stopped, mut is_late, mut is_told) = (None, false, false);
     let status = loop {
@@ -111,7 +108,7 @@ fn run(
             Reaped::Child { pid, status, .. } if pid == main.process.pid => break status,
             Reaped::Child { .. } => continue,
             Reaped::NoneEnded => {}
-            Reaped::NoChildren => return Err(failed("was lost")),
+            Reaped::NoChildren => return Err(failed("exited with an unknown status")),
         }
         let took = BootTime::now().since(began);
         is_late = took >= launch.hooks.patience;
@@ -131,12 +128,13 @@ fn run(
         (None, _) if is_late => Err(failed(&format!("took longer than {}", launch.hooks.patience))),
         (None, WaitStatus::Exited(code)) => Err(failed(&format!("failed with exit code {code}"))),
         (None, WaitStatus::Signaled(signal)) => {
-            Err(failed(&format!("was ended by signal {signal}")))
+            Err(failed(&format!("was killed by signal {signal}")))
         }
     }
 }
 
-/// It runs as the agent's user, in no group, and knows of the job what DRIGS says of it.
+/// Returns a hook's launch record. A hook runs as the agent's user, outside the job's cgroups, with only the variables that DRIGS
+/// sets.
 fn as_launch(launch: &Launch, program: &str, more: BTreeMap<String, String>) -> Launch {
     let is_told = |name: &str| name.starts_with("DRIGS_") || name == "CUDA_VISIBLE_DEVICES";
     let told = launch.env.iter().filter(|(name, _)| is_told(name));

@@ -1,5 +1,4 @@
-//! The processes that a job consists of: one, or one for each rank of a distributed job. What these start belongs to the
-//! tree, and says nothing of how the job ended.
+//! A job's main processes: a single one, or one per rank. Only their exit statuses determine the job's result.
 
 use std::{
     io,
@@ -34,9 +33,9 @@ use crate::{
 #[derive(Debug, Default)]
 pub struct Members {
     all: Vec<Member>,
-    /// In the order in which they came.
+    /// The exits of the main processes, in chronological order.
     ends: Vec<End>,
-    /// What ends from now on may have been asked to.
+    /// A stop signal has been sent, and may be the cause of any later exit.
     pub asked: bool,
     /// `docker run` could not connect to the daemon, so there is no container to remove.
     pub container_never_started: bool,
@@ -57,15 +56,13 @@ struct End {
     asked: bool,
 }
 
-/// How much of an output is searched for its last complaint.
+/// Number of bytes at the end of an output that are searched for error messages.
 const LAST_WORDS: u64 = 64 << 10;
 const PORT_TAKEN: [&str; 2] = ["ddress already in use", "EADDRINUSE"];
 
 impl Members {
-    /// Starts them all, each with an output of its own. When a later one cannot be started, the job has failed with it.
-    ///
-    /// # Errors
-    /// The first one cannot be started as it was asked for.
+    /// Starts the main processes, each with its own output file. Returns an error if the first cannot start; a later start
+    /// failure is recorded as that rank's result, and fails the job.
     pub fn start(
         proof: &SingleThreaded,
         dir: &AttemptDir,
@@ -95,7 +92,7 @@ impl Members {
         self.all.iter().map(|member| member.main.process)
     }
 
-    /// Takes note of an end, if it is one of them that ended.
+    /// Records the exit of `pid` if it is a main process.
     pub fn ended(&mut self, pid: i32, status: WaitStatus, launch: &Launch) {
         let is_it = |member: &&mut Member| member.lives && member.main.process.pid == pid;
         let Some(member) = self.all.iter_mut().find(is_it) else { return };
@@ -125,7 +122,6 @@ impl Members {
         self.ends.push(End { rank, ended, asked: self.asked });
     }
 
-    /// How many have ended.
     pub fn count_ended(&self) -> usize {
         self.ends.len()
     }
@@ -134,8 +130,8 @@ impl Members {
         self.all.iter().any(|member| member.lives)
     }
 
-    /// How the job ended: once one of them has failed, or none is left. Of several failures the first that says something:
-    /// exit code 1 is what becomes of ranks whose peer is gone.
+    /// Returns the job's result once a main process has failed or all have exited. Prefers the first informative failure: ranks
+    /// usually exit with code 1 merely because a peer died.
     pub fn verdict(&self) -> Option<Ended> {
         let failures = self.ends.iter().filter(|end| end.ended != Ended::Exit(0));
         match failures.min_by_key(|end| (end.asked, end.ended == Ended::Exit(1))) {
@@ -144,24 +140,24 @@ impl Members {
         }
     }
 
-    /// Of a distributed job.
+    /// Returns the results of a distributed job's exited ranks.
     pub fn rank_ends(&self) -> Vec<RankEnd> {
         let end = |end: &End| Some(RankEnd { rank: end.rank?, ended: end.ended.clone() });
         self.ends.iter().filter_map(end).collect()
     }
 
-    /// Whether one complained that it could not listen on `port`.
+    /// Whether a main process printed that `port` is already in use.
     pub fn lacked(&self, port: &str) -> bool {
         self.all.iter().any(|member| member.last_words().is_ok_and(|text| complains(&text, port)))
     }
 
-    /// What their outputs say of why the job failed.
+    /// Searches the outputs for a known cause of failure.
     pub fn find_symptom(&self) -> Option<Finding> {
         let outputs = self.all.iter().filter_map(|member| member.last_words().ok());
         outputs.filter_map(|text| symptom::find(&text)).min_by_key(|finding| finding.symptom)
     }
 
-    /// What the one printed last that ended as the job did.
+    /// Returns the log tail of the process that determined the job's result.
     pub fn tail(&self, ended: &Ended) -> Option<Tail> {
         let guilty = self.ends.iter().find(|end| end.ended == *ended).and_then(|end| end.rank);
         let member = self.all.iter().find(|member| member.rank == guilty).or(self.all.first())?;
@@ -169,7 +165,7 @@ impl Members {
         tail::of(&printed, Bytes(length), member.rank)
     }
 
-    /// Each with its process group.
+    /// Signals the process group of each running main process.
     pub fn ask(&self, signal: Signal) {
         for member in self.all.iter().filter(|member| member.lives) {
             tree::ask_group(member.main.process, signal);
@@ -202,10 +198,10 @@ impl Members {
         self.all.iter().any(|member| member.lives && member.main.process.catches(signal))
     }
 
-    /// When one of them printed something last.
+    /// Returns the time of the most recent output of any main process.
     pub fn last_heard(&self) -> BootTime {
         let heard = self.all.iter().map(|member| member.output.grown_at);
-        heard.max().expect("there is at least one")
+        heard.max().expect("a job has at least one main process")
     }
 }
 
@@ -219,7 +215,7 @@ impl Member {
         let output = Output::create(dir, rank, launch.log_limit)?;
         let stdout = pipe::open_writer(output.pipe())?;
         let main = start::start(proof, launch, &stdout, || {
-            // What a container calls so is a place of its own.
+            // A container's checkpoint directory is not created on the host.
             let checkpoints = launch.checkpoints.as_ref().filter(|_| launch.container.is_none());
             checkpoints.into_iter().for_each(Checkpoints::make_dir);
         })?;
@@ -236,7 +232,7 @@ impl Member {
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// At most so many, and how long its output is.
+    /// Returns up to `max` bytes from the end of the output, and the output file's length.
     fn last_bytes(&self, most: u64) -> io::Result<(Vec<u8>, u64)> {
         let file = self.output.file();
         let end = file.metadata()?.len();
@@ -247,7 +243,7 @@ impl Member {
     }
 }
 
-/// Another port that is taken is the job's own affair.
+/// Whether `text` reports that `port` is in use. Conflicts on other ports are ordinary job failures.
 fn complains(text: &str, port: &str) -> bool {
     text.lines().any(|line| line.contains(port) && PORT_TAKEN.iter().any(|it| line.contains(it)))
 }

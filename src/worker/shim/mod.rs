@@ -1,6 +1,6 @@
-//! The shim: one small process per attempt, parent of all that the job starts. It outlives the agent, keeps the time
-//! limit and the limit of lost contact by itself, and writes down how the attempt ended. It has one thread and no async
-//! runtime, and is forked by the launcher.
+//! The shim is a small process that supervises one attempt and is the ancestor of all its processes. It outlives the agent,
+//! enforces the time limit and the lost-contact limit, and records the result. The launcher forks it; it has one thread and no
+//! async runtime.
 
 mod activate;
 mod hook;
@@ -55,31 +55,31 @@ use crate::{
     },
 };
 
-/// As `ps` shows it.
+/// The shim's process name, as `ps` shows it.
 pub const NAME: &CStr = c"drigs-shim";
-/// What is stopped for want of contact gets no more time than this: another copy may be about to start elsewhere.
+/// Maximum grace period after lost contact, because the task may be about to restart on another worker.
 const LOST_CONTACT_GRACE: Millis = LostAfter::GRACE;
-/// Between the first failure of a rank and the end of the others: whoever is to blame may end later than those who noticed.
+/// Delay between a rank's failure and stopping the other ranks. The rank at fault may exit later than the peers that noticed.
 const LAST_WORDS: Millis = Millis::from_secs(1);
 /// How long background processes may continue after the main process, such as a `tee` that still has output to write.
 const BACKGROUND_GRACE: Millis = Millis::from_secs(2);
 const BACKGROUND_NOTICE: &str = "stopping background processes that outlived the job's command; end the script with `wait` to let them finish";
-/// Ranks meet when they start; what is said of their port later has another reason.
+/// A port conflict counts as a rendezvous failure only if the job fails within this time of its start.
 const RENDEZVOUS_WITHIN: Millis = Millis::from_secs(600);
-/// The agent may be busy; it looks by itself each second anyway.
+/// Timeout for notifying a busy agent. A lost notification is harmless, because the agent also polls every second.
 const NOTIFY_PATIENCE: Duration = Duration::from_millis(200);
-/// How long Docker may take to say how a container ended.
+/// Timeout of `docker inspect`.
 const ASKED_FOR: Duration = Duration::from_secs(5);
-/// How long it may take to end one …
+/// Timeout of one `docker rm`.
 const REMOVED_WITHIN: Duration = Duration::from_secs(20);
-/// … and for how long it is asked to.
+/// Total time for which the removal of a container is retried.
 const GIVE_UP_CONTAINER: Millis = Millis::from_secs(60);
-/// Exit codes above this stand for signals.
+/// A shell reports death by signal N as this exit code plus N.
 const FIRST_SIGNAL: i32 = 128;
-/// The kernel kills whoever has most, which is never less than this on a machine that is full.
+/// Minimum peak RSS of a plausible OOM victim, in bytes. The kernel kills the largest process.
 const LEAST_OOM_VICTIM: u64 = 64 << 20;
 const KILL: i32 = Signal::KILL.as_raw();
-/// What a shell makes of a program that was killed.
+/// The exit code with which a shell reports SIGKILL.
 const KILLED: i32 = FIRST_SIGNAL + KILL;
 /// The longest time between two checks of the limits.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -93,31 +93,31 @@ struct Shim {
     boot_id: String,
     launch: Launch,
     members: Members,
-    /// How many ends of them have been judged.
+    /// The number of main process exits that have been evaluated.
     judged: usize,
     started: BootTime,
     started_at: Timestamp,
     usage: Usage,
     oom_kills: OomKills,
-    /// How its main process, or its ranks, ended, once that is known.
+    /// The job's result, once known.
     exit: Option<Exit>,
     stopped: Option<Stopped>,
     timed_out: bool,
     lost_contact: bool,
     stalled: bool,
-    /// It was asked for a checkpoint ahead of its time limit.
+    /// The checkpoint signal that precedes the time limit has been sent.
     notified: bool,
     ladder: Option<Ladder>,
-    /// Readable while a signal is pending.
+    /// A signalfd that is readable while a signal is pending.
     signals: OwnedFd,
     /// The job was seen with a SIGTERM handler, so any exit code may be its response to that signal.
     handles_sigterm: bool,
 }
 
-/// Runs one attempt to its end, in a process just forked by the launcher, whose working directory is the data directory.
+/// Supervises one attempt until it finishes. Call it in a new child of the launcher, inside the data directory.
 ///
 /// # Errors
-/// The attempt could not even be claimed, or nothing more can be recorded of it.
+/// The claim or the result cannot be written.
 pub fn run(
     proof: &SingleThreaded,
     data: DataDir,
@@ -139,7 +139,7 @@ pub fn run(
     match started {
         Ok(shim) => shim.supervise(proof, record),
         Err(mut exit) => {
-            // The prolog may have set up what is now to be put away.
+            // Run the epilog even after a failed start, to undo the prolog's setup.
             let prepared = dir.prepared().ok();
             exit.epilog = prepared.and_then(|it| hook::after(proof, &dir, &it.launch, &exit));
             dir.write_exit(&exit)?;
@@ -149,7 +149,7 @@ pub fn run(
     }
 }
 
-/// Why an attempt is not to start any more, whose prolog began at `began`.
+/// Returns the reason, if any, to abort an attempt during its prolog, which started at `began`.
 fn called_off(
     data: &DataDir,
     dir: &AttemptDir,
@@ -168,11 +168,11 @@ fn called_off(
         (false, true) => StopCause::Shutdown,
         (false, false) => return None,
     };
-    Some(Stopped { cause, by: "its shim".to_owned() })
+    Some(Stopped { cause, by: "the shim".to_owned() })
 }
 
-/// Leaves all that was the launcher's but its session. A session of its own would be a scheduling group of its own to
-/// kernels with autogroups, which costs more than all the rest here, and under load many milliseconds of waiting.
+/// Drops the launcher's signal settings, descriptors and process group, but stays in its session. With kernel autogroups, a new
+/// session creates a scheduling group, which dominates the start time and takes many milliseconds under load.
 fn detach() -> io::Result<()> {
     sys::block_signals();
     for signal in launcher::IGNORED {
@@ -184,7 +184,7 @@ fn detach() -> io::Result<()> {
     Ok(set_name(NAME)?)
 }
 
-/// Tells the agent, if there is one, to look at this attempt.
+/// Notifies the agent, if it is running, that the attempt's state has changed.
 fn notify(data: &DataDir, attempt: AttemptId) {
     let send = || {
         let socket = UnixDatagram::unbound()?;
@@ -237,7 +237,7 @@ impl Shim {
         }
         drop(record);
         notify(&self.data, self.launch.attempt);
-        // An agent that wanted to stop it before the claim was there could signal nobody.
+        // A stop request written before the claim existed came without a signal.
         self.obey_intent(None);
         loop {
             self.handles_sigterm = self.handles_sigterm || self.members.any_handles(Signal::TERM);
@@ -272,7 +272,7 @@ impl Shim {
         }
     }
 
-    /// Until when to wait for a shutdown signal after the job's end. `None` if nothing suggests a shutdown.
+    /// Returns the deadline for a shutdown signal after the job's exit, or `None` if nothing suggests a shutdown.
     fn shutdown_deadline(&self) -> Option<BootTime> {
         let exit = self.exit.as_ref().filter(|exit| exit.stopped.is_none())?;
         let agent =
@@ -300,7 +300,7 @@ impl Shim {
         }
     }
 
-    /// Takes note of all children that have ended; `false` when none is left.
+    /// Reaps all exited children, and returns whether any children remain.
     fn reap(&mut self) -> bool {
         let has_children = loop {
             match sys::reap() {
@@ -321,7 +321,7 @@ impl Shim {
         has_children
     }
 
-    /// The ends of ranks that come later may say more of why the job failed.
+    /// Updates the job's result after a main process exits. A later rank's exit may explain a failure better.
     fn judge(&mut self, has_children: bool) {
         let Some(ended) = self.members.verdict() else { return };
         let mut exit = self.exit.take().unwrap_or_else(|| self.describe_end(ended.clone()));
@@ -339,7 +339,7 @@ impl Shim {
         }
     }
 
-    /// Beyond its exit code. A job that got over its troubles has none, but may want to know what the kernel did.
+    /// Adds the cause of failure found in the output, and any OOM kill. An OOM kill is recorded even if the job succeeded.
     fn find_cause(&self, exit: &mut Exit) {
         let has_failed = exit.ended != Ended::Exit(0);
         let is_contained = self.launch.container.is_some();
@@ -359,14 +359,13 @@ impl Shim {
         exit
     }
 
-    /// The main process has ended before others of its tree, or a rank has failed before the others: records that, and sees
-    /// to those.
+    /// Records a provisional result, and schedules the stop of the processes that outlive the main process or a failed rank.
     fn drain(&mut self) {
-        // Not the last word, so a failure costs nothing yet.
+        // The record is provisional, so a write error is harmless.
         let _ = self.publish_exit(Tree::Draining(pids_alive())).and_then(Unsynced::sync);
         let now = BootTime::now();
         match &mut self.ladder {
-            // Ranks that are being stopped have their time, whichever is the first to end.
+            // Ranks that are being stopped keep their full grace period, whichever exits first.
             Some(_) if self.members.any_lives() => {}
             Some(ladder) => ladder.main_ended(now),
             None if self.members.any_lives() => {
@@ -376,20 +375,20 @@ impl Shim {
         }
     }
 
-    /// Its client has ended, but whether the container has is for Docker to say.
+    /// Removes the job's container, which may still be running after the Docker client has exited.
     fn remove_container(&mut self) -> Tree {
         let Some(container) = self.launch.container.clone() else { return Tree::Empty };
         if self.members.container_never_started {
             return Tree::Empty;
         }
-        // Not the last word, so a failure costs nothing yet.
+        // The record is provisional, so a write error is harmless.
         let _ = self.publish_exit(Tree::Draining(Vec::new())).and_then(Unsynced::sync);
         if let Some(exit) = self.exit.as_mut().filter(|exit| exit.stopped.is_none()) {
             exit.oom_killed = container.was_oom_killed(ASKED_FOR);
         }
         let began = BootTime::now();
         while let Err(error) = container.remove(REMOVED_WITHIN) {
-            say(format_args!("the container of {} remains: {error}", self.launch.attempt));
+            say(format_args!("cannot remove the container of {}: {error}", self.launch.attempt));
             self.excuse_job();
             // During a shutdown the daemon does not come back, and systemd waits for this process.
             self.wait_for_signal(Duration::ZERO);
@@ -403,7 +402,7 @@ impl Shim {
         Tree::Empty
     }
 
-    /// A daemon that is stopped ends its containers, and takes no orders meanwhile.
+    /// Attributes a death by signal to the Docker daemon, which kills its containers and rejects requests while it stops.
     fn excuse_job(&mut self) {
         if let Some(exit) = &mut self.exit
             && exit.stopped.is_none()
@@ -420,7 +419,7 @@ impl Shim {
         }
         start::remove_script_copies(proof, &self.launch);
         if self.launch.hooks.epilog.is_some() {
-            // Not the last word, so a failure costs nothing yet.
+            // The record is provisional, so a write error is harmless.
             let _ = self.publish_exit(Tree::Draining(Vec::new())).and_then(Unsynced::sync);
         }
         if let Some(exit) = &mut self.exit {
@@ -428,19 +427,22 @@ impl Shim {
             exit.tail = self.members.tail(&exit.ended).map(Box::new);
         }
         let written = self.write_last_word(tree)?;
-        // The room it leaves is free, whether or not the record has reached the disk; and once the controllers have
-        // committed how it ended, the record is not needed any more.
+        // Notify before syncing: the attempt's resources are already free, and the record is not needed once the controllers have
+        // committed the result.
         notify(&self.data, self.launch.attempt);
         written.sync()
     }
 
-    /// How a job ended is known to nobody else, so a full disk is waited out, for as long as the directory is there.
+    /// Writes the final exit record. Only the shim knows the result, so it retries for as long as the attempt's directory exists.
     fn write_last_word(&mut self, tree: Tree) -> io::Result<Unsynced> {
         let mut pause = FIRST_PAUSE;
         loop {
             match self.publish_exit(tree.clone()) {
                 Err(error) if self.dir.path().exists() => {
-                    say(format_args!("cannot record the end of {}: {error}", self.launch.attempt));
+                    say(format_args!(
+                        "cannot record the result of {}: {error}",
+                        self.launch.attempt
+                    ));
                 }
                 other => return other,
             }
@@ -450,14 +452,14 @@ impl Shim {
     }
 
     fn publish_exit(&mut self, tree: Tree) -> io::Result<Unsynced> {
-        let exit = self.exit.as_mut().expect("written only once the main process's end is known");
+        let exit = self.exit.as_mut().expect("the result is set before it is published");
         exit.cpu_time = Millis(u64::try_from(self.usage.cpu.as_millis()).unwrap_or(u64::MAX));
         exit.max_rss_bytes = self.usage.max_rss_bytes;
         exit.tree = tree;
         self.dir.publish_exit(exit)
     }
 
-    /// Each limit is passed once. Lost contact also shortens a stop that is under way.
+    /// Enforces the job's limits, each at most once. Lost contact also shortens a stop in progress.
     fn check_limits(&mut self, now: BootTime) {
         if self.notice_at().is_some_and(|at| now >= at) {
             self.notified = true;
@@ -465,7 +467,7 @@ impl Shim {
         }
         if self.time_limit_at().is_some_and(|limit| now >= limit) {
             self.timed_out = true;
-            self.stop(StopCause::Timeout, "its time limit", Millis(0), self.launch.grace);
+            self.stop(StopCause::Timeout, "the time limit", Millis(0), self.launch.grace);
         }
         if self.contact_lost_at().is_some_and(|limit| now >= limit) {
             self.lost_contact = true;
@@ -492,7 +494,6 @@ impl Shim {
         Some(self.started + Millis(limit.0.saturating_sub(notice.before.0)))
     }
 
-    /// Asks for a checkpoint.
     fn notify(&self) {
         let notice = self.launch.checkpoints.as_ref().and_then(|it| it.notice);
         if let Some(signal) = notice.and_then(|it| Signal::from_named_raw(it.signal)) {
@@ -510,7 +511,7 @@ impl Shim {
         Some(self.members.last_heard() + length)
     }
 
-    /// Does what the agent has written down; without that, `otherwise` is why to stop.
+    /// Applies the agent's stop request. If there is none, stops the job with the cause `otherwise`, if given.
     fn obey_intent(&mut self, otherwise: Option<StopCause>) {
         match (self.dir.intent(), otherwise) {
             (Some(intent), _) => {
@@ -522,13 +523,13 @@ impl Shim {
             }
             (None, Some(cause)) => {
                 self.blame_shutdown();
-                self.stop(cause, "a signal to its shim", Millis(0), self.launch.grace);
+                self.stop(cause, "a signal to the shim", Millis(0), self.launch.grace);
             }
             (None, None) => {}
         }
     }
 
-    /// The first cause stays the cause; a later one can only shorten the time left.
+    /// Begins stopping the job. A repeated call keeps the first cause, and can only shorten the remaining time.
     fn stop(&mut self, cause: StopCause, by: &str, notice: Millis, grace: Millis) {
         let now = BootTime::now();
         if self.exit.is_none() {
@@ -562,7 +563,7 @@ impl Shim {
         Some(rung)
     }
 
-    /// Until the next thing that comes by time alone.
+    /// Returns the time until the next deadline, capped at `max`.
     fn wait_at_most(&self, next_look: Duration) -> Duration {
         let now = BootTime::now();
         let limits =

@@ -1,4 +1,4 @@
-//! Whether the kernel has killed something for want of memory.
+//! Detects kills by the kernel's OOM killer.
 
 use std::{
     fs,
@@ -7,11 +7,11 @@ use std::{
 
 use crate::{model::Millis, worker::clock::BootTime};
 
-/// Counts from the start of a job.
+/// Tracks the OOM kill counter from the start of a job.
 #[derive(Clone, Debug)]
 pub struct OomKills {
     source: Option<Source>,
-    /// How many there had been.
+    /// The counter value above which a kill may belong to this job.
     before: u64,
     recent: u64,
     next_look: BootTime,
@@ -20,22 +20,22 @@ pub struct OomKills {
 #[derive(Clone, Debug)]
 struct Source {
     file: PathBuf,
-    /// It tells of this job's processes alone.
+    /// The counter covers only this job's cgroup, not the whole machine.
     is_own: bool,
 }
 
-/// What others were killed for is soon forgotten: a kill and the end that follows from it lie close together.
+/// Machine-wide OOM kills expire after one to two such intervals, because a job fails soon after a kill that affects it.
 const FORGET_AFTER: Millis = Millis::from_secs(60);
 
 impl OomKills {
-    /// `cgroups` are the job's own, if it has any.
+    /// Starts tracking the counter of the job's `cgroups`, or the machine-wide counter if they have none.
     pub fn watch<'a>(cgroups: impl IntoIterator<Item = &'a Path>, now: BootTime) -> OomKills {
         let source = source(cgroups);
         let before = source.as_ref().and_then(Source::count).unwrap_or(0);
         OomKills { source, before, recent: before, next_look: now + FORGET_AFTER }
     }
 
-    /// To be called now and then.
+    /// Expires old machine-wide OOM kills. Call it periodically.
     pub fn forget_old(&mut self, now: BootTime) {
         if let Some(source) = self.source.as_ref().filter(|it| !it.is_own && now >= self.next_look)
         {
@@ -45,15 +45,15 @@ impl OomKills {
         }
     }
 
-    /// Whether it has killed a process of this job. Where only the whole machine's count is known, that needs an end that
-    /// `looks_like_it`.
+    /// Whether the OOM killer killed a process of this job. The machine-wide counter counts only if the job's exit
+    /// `suggests_oom`.
     pub fn any(&self, looks_like_it: bool) -> bool {
         let Some(source) = &self.source else { return false };
         (source.is_own || looks_like_it) && source.count().is_some_and(|now| now > self.before)
     }
 }
 
-/// Version 2 of cgroups, version 1, or the whole machine; each has a line `oom_kill N`.
+/// Finds a file with an `oom_kill N` line: in cgroup v2, in cgroup v1, or else `/proc/vmstat`.
 fn source<'a>(cgroups: impl IntoIterator<Item = &'a Path>) -> Option<Source> {
     let own = ["memory.events", "memory.oom_control"];
     let own = cgroups.into_iter().flat_map(|dir| own.map(|name| dir.join(name)));
@@ -92,8 +92,8 @@ mod tests {
         let mut kills = OomKills { source: Some(machines), before: 2, recent: 2, next_look: now };
         assert!(kills.any(true) && !kills.any(false));
         kills.forget_old(now);
-        assert!(kills.any(true), "it was just now");
+        assert!(kills.any(true), "a recent kill counts");
         kills.forget_old(now + FORGET_AFTER);
-        assert!(!kills.any(true), "it was long ago");
+        assert!(!kills.any(true), "an old kill has expired");
     }
 }

@@ -26,50 +26,50 @@ use crate::{
     },
 };
 
-/// Of the file beside the output that counts what was cut.
+/// Extension of the file that holds the number of bytes removed by truncation.
 const DROPPED: &str = "dropped";
 /// Extension of the file with the beginning of an output that exceeded its limit.
 const HEAD: &str = "head";
-/// The most that is copied when the head, or the tail of a truncated file, is saved.
+/// Maximum size of the saved head, and of the tail that is kept when the file is truncated.
 const MAX_SAVED_BYTES: u64 = 8 << 20;
-/// The most that is read from the pipe before the shim attends to signals: the largest pipe that a user can request.
+/// Maximum read from the pipe between checks for signals. Equals the largest pipe size that a user can request.
 const MAX_READ_BYTES: u64 = 1 << 20;
-/// Output kept in memory while the disk is full.
+/// Maximum output buffered in memory while the disk is full.
 const MAX_UNWRITTEN_BYTES: usize = 4 << 20;
-/// A reader that is overtaken by the limit this often takes what it gets.
+/// Maximum number of tries for a read that races with hole punching. The last result is returned as it is.
 const READ_TRIES: usize = 3;
 
 /// A piece of an attempt's output.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chunk {
-    /// Where `bytes` begin: later than asked for when the output before that was dropped.
+    /// The offset of `bytes`. Greater than the requested offset if that part of the output was dropped.
     pub offset: u64,
     pub bytes: Vec<u8>,
-    /// Where the output ends as yet.
+    /// The current end offset of the output.
     pub end: u64,
-    /// What lies before this is gone.
+    /// The output before this offset has been dropped.
     pub dropped_before: u64,
-    /// The attempt is over and `bytes` reach the end: there will be no more.
+    /// The attempt has finished and this chunk reaches the end of its output.
     pub complete: bool,
 }
 
-/// The shim's side: keeps the file to its limit.
+/// Writes a job's output file and enforces its size limit.
 #[derive(Debug)]
 pub struct Output {
     attempt: AttemptDir,
     rank: Option<u32>,
     file: File,
     pipe: File,
-    /// Read from the pipe, but not in the file yet.
+    /// Bytes read from the pipe but not yet written to the file.
     unwritten: Vec<u8>,
     /// Bytes discarded because `unwritten` was full.
     lost: u64,
     limit: u64,
     has_holes: bool,
-    /// The file is a hole, or was cut, up to here.
+    /// The length of the hole at the start of the file.
     dropped: u64,
     last_size: u64,
-    /// When something new was seen.
+    /// The time of the job's most recent output.
     pub grown_at: BootTime,
     times: Times,
     /// The output's offset at which the file begins.
@@ -187,7 +187,7 @@ impl Output {
         fs::rename(draft, output.with_extension(extension))
     }
 
-    /// Errors are left for the next look: the disk may be in trouble, the job is not.
+    /// Drops the oldest output. A disk error must not fail the job, so errors are ignored and the next check retries.
     fn drop_oldest(&mut self, size: u64) {
         if self.has_holes {
             match self.punch(size) {
@@ -213,7 +213,7 @@ impl Output {
         Ok(())
     }
 
-    /// The count comes after the cut: between the two a reader finds its place to lie ahead, and waits.
+    /// Truncates the file to its tail. The new base offset is saved afterwards; in between, readers are past the end and wait.
     fn cut(&mut self, size: u64) -> io::Result<()> {
         let kept = (self.limit / 2).min(MAX_SAVED_BYTES);
         let mut tail = vec![0; kept as usize];
@@ -226,21 +226,21 @@ impl Output {
     }
 }
 
-/// How much a filesystem without holes has lost by cuts.
+/// Returns the number of bytes that truncation has removed, on a file system without holes.
 fn cut_before(output: &Path) -> u64 {
     let count = fs::read_to_string(output.with_extension(DROPPED));
     count.ok().and_then(|count| count.trim().parse().ok()).unwrap_or(0)
 }
 
-/// Reads up to `max` bytes from `offset`, or from the oldest byte that is kept. Blocks as files do.
+/// Reads up to `max` bytes of output from `offset`, or from the oldest retained byte. Does blocking I/O.
 ///
 /// # Errors
-/// The output cannot be read. That there is none (yet) is no error.
+/// The output file cannot be read. A missing file counts as empty.
 pub fn read(attempt: &AttemptDir, offset: u64, max: usize) -> io::Result<Chunk> {
     read_of(attempt, None, offset, max)
 }
 
-/// The same of one rank of a distributed job.
+/// Like [`read`], for one rank of a distributed job.
 ///
 /// # Errors
 /// As for [`read`].
@@ -250,7 +250,7 @@ pub fn read_of(
     offset: u64,
     max: usize,
 ) -> io::Result<Chunk> {
-    // In this order: once the attempt is over, the size read next is the last one.
+    // Check for the exit first: if the attempt has finished, the size read afterwards is final.
     let over = attempt.exit().is_some_and(|exit| Exit::is_final(&exit));
     let output = attempt.output_of(rank);
     let mut chunk = match File::open(&output) {
@@ -305,7 +305,7 @@ fn read_file(file: &File, base: u64, offset: u64, max: usize) -> io::Result<Chun
         let mut bytes = vec![0; length];
         let read = file.read_at(&mut bytes, start)?;
         bytes.truncate(read);
-        // What was punched out while it was read came as zeroes.
+        // A hole punched during the read appears as zeroes, so check again.
         let dropped = first_data(file, size)?;
         tries += 1;
         if dropped <= start || tries == READ_TRIES {
@@ -346,7 +346,7 @@ mod tests {
         (root, output)
     }
 
-    /// Block `n` is filled with the letter that has the number `n`.
+    /// Writes `blocks`, filling block `n` with the `n`th letter of the alphabet.
     fn print(output: &Output, blocks: std::ops::Range<u8>) {
         for block in blocks {
             output.file().write_all(&[b'a' + block; BLOCK]).unwrap();

@@ -13,9 +13,6 @@ use rustix::fs::{CWD, FileType, Mode, mknodat};
 /// Returns the shim's non-blocking end of a new pipe for the file `output`.
 ///
 /// The pipe is a deleted FIFO, so that `/proc` shows to which attempt a process prints.
-///
-/// # Errors
-/// The FIFO cannot be created or opened.
 pub fn create(output: &Path) -> io::Result<File> {
     let path = output.with_extension("pipe");
     mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
@@ -30,9 +27,6 @@ pub fn create(output: &Path) -> io::Result<File> {
 }
 
 /// Opens the job's blocking end of `pipe`.
-///
-/// # Errors
-/// The process has too many open files.
 pub fn open_writer(pipe: BorrowedFd<'_>) -> io::Result<File> {
     OpenOptions::new().write(true).open(format!("/proc/self/fd/{}", pipe.as_raw_fd()))
 }

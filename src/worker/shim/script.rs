@@ -64,7 +64,7 @@ pub struct Script<'a> {
     launcher: &'a [String],
     /// The path as the user typed it.
     typed: &'a str,
-    /// Where the original would be on this worker. `None` for a script from standard input.
+    /// The path of the original script on this worker; `None` for a script from standard input.
     original: Option<PathBuf>,
 }
 
@@ -197,7 +197,7 @@ impl<'a> Script<'a> {
         original.with_file_name(format!(".{}-{}", self.unique_name(), self.command.name))
     }
 
-    /// Differs between the workers of one attempt, which may share a file system.
+    /// Returns a name that differs between the workers of one attempt, which may share a file system.
     fn unique_name(&self) -> String {
         format!("drigs-{}-{:.12}", self.launch.attempt, self.launch.nonce)
     }
@@ -221,7 +221,7 @@ impl<'a> Script<'a> {
     }
 }
 
-/// Where a script that was submitted as `typed` is on a worker. `files` is the directory with the job's `--files`.
+/// Returns the worker's path for a script submitted as `typed`. `files` is the directory with the job's `--files`.
 pub fn original_path(
     typed: &str,
     submit_dir: Option<&String>,

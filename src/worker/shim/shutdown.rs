@@ -21,7 +21,7 @@ const LONG_WINDOW: Millis = Millis::from_secs(2);
 const LONG_JOB: Millis = Millis::from_secs(50);
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// For how long after `exit` a SIGTERM to the shim means that a shutdown ended the job.
+/// Returns the period after `exit` in which a SIGTERM to the shim means that a shutdown ended the job.
 pub fn attribution_window(exit: &Exit, handles_sigterm: bool, agent_is_down: bool) -> Millis {
     if exit.ended.is_termination() || (handles_sigterm && agent_is_down) {
         LONG_WINDOW

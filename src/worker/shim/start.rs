@@ -1,4 +1,4 @@
-//! From a [`Launch`] to a running process.
+//! Forks and executes the process that a [`Launch`] describes.
 
 use std::{
     ffi::{CStr, CString},
@@ -32,12 +32,11 @@ use crate::worker::{
     sys::{self, Fork, SingleThreaded},
 };
 
-/// How long a start may take before the supervision begins without knowing how it went (a working directory on a
-/// filesystem that hangs).
+/// Maximum wait for `exec`, which a hung file system can delay. Afterwards, supervision begins without the result of the start.
 const START_PATIENCE: Duration = Duration::from_secs(10);
-/// Open files that a job may have, where its worker may have as many. Programs that try each number take time for more.
+/// Target for a job's open-file soft limit. A higher limit slows down programs that iterate over all descriptors.
 const FILES: u64 = 65_536;
-/// How long the end of an attempt waits for its script's copies to be removed.
+/// Timeout for removing the copies of a job's script.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 pub const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
@@ -45,16 +44,16 @@ pub const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 #[derive(Debug)]
 pub struct Main {
     pub process: Process,
-    /// Says what went wrong before the program was there; closed by a successful exec.
+    /// Carries any error that occurs before `exec`. A successful `exec` closes the pipe.
     trouble: PipeReader,
 }
 
-/// Why a job could not be started, for the one who wrote it.
+/// A user-facing explanation of why a job could not start.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StartError {
     message: String,
     errno: Option<i32>,
-    /// Another worker may well start it.
+    /// The worker caused the failure, so the job may start on another worker.
     is_workers_fault: bool,
 }
 
@@ -69,10 +68,7 @@ enum Step {
     User,
 }
 
-/// Starts the job with its output in `output`. As whom it runs, `first` is done before.
-///
-/// # Errors
-/// It cannot be started as it was asked for.
+/// Starts the job with stdout and stderr redirected to `output`. The child calls `pre_exec` after switching to the job's user.
 pub fn start(
     proof: &SingleThreaded,
     launch: &Launch,
@@ -106,7 +102,7 @@ pub fn start(
         Fork::Parent(pid) => {
             drop(report);
             let process = Process::with_pid(pid.as_raw_nonzero().get())
-                .ok_or_else(|| io::Error::other("/proc cannot be read"))?;
+                .ok_or_else(|| io::Error::other("cannot read /proc"))?;
             let mut main = Main { process, trouble };
             if sys::wait_readable(main.trouble.as_fd(), START_PATIENCE).unwrap_or(true) {
                 main.check_start().inspect_err(|_| take_note_of(pid))?;
@@ -116,7 +112,7 @@ pub fn start(
     }
 }
 
-/// Whether the child begins in its control group of version 2 already, which not every kernel can do.
+/// Forks, and also returns whether the child starts inside its v2 cgroup, which older kernels do not support.
 fn fork(proof: &SingleThreaded, doors: &[Door]) -> (io::Result<Fork>, bool) {
     match doors.iter().find_map(Door::directory).map(|group| proof.fork_into(group)) {
         Some(Ok(forked)) => (Ok(forked), true),
@@ -125,10 +121,7 @@ fn fork(proof: &SingleThreaded, doors: &[Door]) -> (io::Result<Fork>, bool) {
 }
 
 impl Main {
-    /// Blocks until the program runs or could not be run.
-    ///
-    /// # Errors
-    /// It could not.
+    /// Blocks until `exec` has succeeded or the start has failed.
     pub fn check_start(&mut self) -> Result<(), StartError> {
         let mut report = Vec::new();
         let _ = self.trouble.read_to_end(&mut report);
@@ -137,7 +130,7 @@ impl Main {
 }
 
 impl StartError {
-    /// Of an attempt that ended with it.
+    /// Returns the exit record of an attempt that failed to start.
     pub fn into_exit(self) -> Exit {
         Exit::at_once(self.into_ended(), wall_clock())
     }
@@ -154,7 +147,7 @@ impl StartError {
     }
 
     pub fn group(error: io::Error) -> Self {
-        let message = format!("cannot confine a process: {}", plain(&error));
+        let message = format!("cannot set up the job's cgroup: {}", plain(&error));
         StartError { message, errno: error.raw_os_error(), is_workers_fault: true }
     }
 
@@ -170,7 +163,7 @@ impl StartError {
                 format!("cannot write the script to a temporary directory: {cause}; check TMPDIR")
             }
             Step::Exec => explain_exec(command, error, launch),
-            Step::Confine => format!("cannot put `{command}` into its control group: {cause}"),
+            Step::Confine => format!("cannot move `{command}` into its cgroup: {cause}"),
             Step::User => {
                 let name = launch.account.as_ref().map_or("", |account| &account.name);
                 format!("cannot run `{command}` as {name}: {cause}")
@@ -179,7 +172,7 @@ impl StartError {
         };
         let is_workers_step = match step {
             Step::Prepare | Step::Confine | Step::User => true,
-            // What the job has brought was put there by the worker.
+            // The worker created the directory of submitted files.
             Step::WorkingDir => launch.runs_in_its_files(),
             Step::Script | Step::Exec => false,
         };
@@ -199,7 +192,7 @@ impl From<io::Error> for StartError {
     }
 }
 
-/// Errors that say nothing of the command: the machine lacks something, or its disk is broken.
+/// Whether `errno` indicates resource exhaustion or a disk failure, as opposed to a problem with the command.
 fn is_of_the_machine(errno: i32) -> bool {
     [libc::EIO, libc::EAGAIN, libc::ENOMEM, libc::ENFILE, libc::EMFILE].contains(&errno)
 }
@@ -226,18 +219,18 @@ fn explain_exec(command: &str, error: &io::Error, launch: &Launch) -> String {
     }
 }
 
-/// Why it runs elsewhere than where the client stood, and what to do about it.
+/// Returns the notice for a job that cannot run in its submit directory.
 fn explain_dir(barred: Errno, launch: &Launch) -> String {
     let preferred = launch.preferred_dir.as_deref().unwrap_or_default();
     let why = plain(&barred.into());
     let dir = &launch.working_dir;
     format!(
         "this worker cannot enter `{preferred}`, where the job was submitted ({why}), so it runs in `{dir}`: \
-         `--files .` brings a copy along, `--chdir DIR` names another directory"
+         use `--files .` to upload a copy, or `--chdir DIR` to choose another directory"
     )
 }
 
-/// An error without Rust's `(os error 2)`.
+/// Formats an I/O error without the `(os error 2)` suffix.
 pub fn plain(error: &io::Error) -> String {
     let text = error.to_string();
     match text.split_once(" (os error") {
@@ -248,7 +241,7 @@ pub fn plain(error: &io::Error) -> String {
 
 /// The arguments of `exec`.
 struct Program {
-    /// Where the command may be, in the order of the job's own PATH.
+    /// The paths to try for the command, in the order of the job's `PATH`.
     candidates: Vec<CString>,
     argv: Vec<CString>,
     env: Vec<CString>,
@@ -277,7 +270,7 @@ impl Program {
         Ok(Program { candidates, argv, env: env.collect::<Result<_, _>>()? })
     }
 
-    /// Like `execvp`: goes on where the command is not, and tells of a denial only if it is nowhere else.
+    /// Tries each candidate path, like `execvp`. Reports a permission error only if no later candidate exists.
     fn exec(&self) -> io::Error {
         let mut denied = None;
         let mut last = io::Error::from_raw_os_error(libc::ENOENT);
@@ -312,12 +305,12 @@ fn nul(what: &str) -> StartError {
     StartError::new(format!("{what} contains a NUL character"))
 }
 
-/// Reaps a process that is about to exit, so that none is left to whoever inherits the shim's children.
+/// Reaps a child that is about to exit, so that the shim leaves no zombie behind.
 fn take_note_of(child: Pid) {
     let _ = waitpid(Some(child), WaitOptions::empty());
 }
 
-/// In the new process: never returns, and tells `report` if it fails.
+/// Executes the job in the forked child. On failure, writes the error to `report` and exits.
 fn become_job(launch: &Launch, prepared: Result<(), Fault>, mut report: PipeWriter) -> ! {
     let mut notices = Vec::new();
     let mut error = match prepared.and_then(|()| resolve(launch, &mut notices)) {
@@ -359,7 +352,7 @@ fn enter_dir<'a>(launch: &'a Launch, notices: &mut Vec<String>) -> io::Result<&'
 
 /// Prints `notices` to the job's output and executes the job. Returns only on failure.
 fn exec_with_notices(launch: &Launch, notices: &[String]) -> StartError {
-    // Only the first rank on a worker prints them.
+    // Only the first rank on a worker prints the notices.
     if launch.ranks.is_empty() || launch.env.get("LOCAL_RANK").is_none_or(|rank| rank == "0") {
         for notice in notices {
             let _ = io::stderr().write_all(format!("drigs: {notice}\n").as_bytes());
@@ -393,7 +386,7 @@ pub fn remove_script_copies(proof: &SingleThreaded, launch: &Launch) {
     }
 }
 
-/// What failed in the new process, and where.
+/// A failed setup step in the forked child, and its error.
 type Fault = (Step, io::Error);
 
 fn confine<'a>(mut groups: impl Iterator<Item = &'a Door>) -> Result<(), Fault> {
@@ -416,7 +409,7 @@ fn prepare_process(launch: &Launch, no_input: &File, output: &File) -> io::Resul
     Ok(())
 }
 
-/// There is one thread, so what these calls do to a thread they do to the process.
+/// Switches to `account`. The per-thread system calls suffice, because the process has one thread.
 fn become_user(account: Option<&Account>) -> Result<(), Fault> {
     let Some(account) = account else { return Ok(()) };
     let change = || -> Result<(), Errno> {
@@ -429,8 +422,8 @@ fn become_user(account: Option<&Account>) -> Result<(), Fault> {
     change().map_err(|error| (Step::User, error.into()))
 }
 
-/// A job without its shim would run on with no time limit and no lost contact. That the signal follows the parent's
-/// *thread* is no danger: the shim has only one. Whoever becomes another user loses the signal, so this comes last.
+/// Makes the kernel kill the job if the shim dies, because nothing else enforces the job's limits. The signal is tied to the
+/// parent *thread*, and the shim has only one. Changing the uid clears the setting, so call this function last.
 fn die_with(shim: Pid) -> Result<(), Fault> {
     let set = set_parent_process_death_signal(Some(Signal::KILL));
     set.map_err(|error| (Step::Prepare, error.into()))?;
@@ -440,20 +433,20 @@ fn die_with(shim: Pid) -> Result<(), Fault> {
     }
 }
 
-/// When the machine runs out of memory, a job shall go before what supervises it. Not allowed everywhere.
+/// Makes the OOM killer prefer the job to its shim. Best effort.
 fn invite_the_oom_killer() {
     if let Ok(mut file) = OpenOptions::new().write(true).open("/proc/self/oom_score_adj") {
         let _ = file.write_all(b"500");
     }
 }
 
-/// Data loaders open many files, and pinned buffers of GPUs are locked memory. What a job writes when it crashes is as large
-/// as its memory, and nobody looks at it.
+/// Raises the limits on open files (for data loaders) and locked memory (for pinned GPU buffers). Disables core dumps, which are
+/// as large as the job's memory and rarely used.
 fn set_limits() {
     let files = getrlimit(Resource::Nofile);
     let most = |most: Option<u64>| most.unwrap_or(FILES).min(FILES);
     let wanted = files.current.map(|now| now.max(most(files.maximum)));
-    // Whoever may not have more has what he has.
+    // If a limit cannot be raised, the job keeps the current one.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: wanted, ..files });
     let unlimited = Rlimit { current: None, maximum: None };
     if setrlimit(Resource::Memlock, unlimited).is_err() {

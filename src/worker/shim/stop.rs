@@ -1,17 +1,17 @@
-//! The ladder from a polite signal to "it cannot be killed". Pure: it is told the time and says what to do.
+//! The escalation from a stop signal to SIGKILL. Does no I/O: the caller passes the time and sends the signals.
 
 use crate::{model::Millis, worker::clock::BootTime};
 
-/// What is left when the main process has ended by itself gets no more than this.
+/// Maximum grace period of processes that outlive the main process.
 const LEFTOVERS_GRACE: Millis = Millis::from_secs(2);
 const KILL_AGAIN_AFTER: Millis = Millis::from_secs(1);
 const GIVE_UP_AFTER: Millis = Millis::from_secs(60);
 
 #[derive(Debug)]
 pub struct Ladder {
-    /// When the main process group is asked; `None` once it was, or need not be.
+    /// Time to signal the main process group; `None` if that step is done or skipped.
     ask_main_at: Option<BootTime>,
-    /// When the whole tree is asked; `None` once it was.
+    /// Time to signal the whole process tree; `None` if that step is done or skipped.
     ask_tree_at: Option<BootTime>,
     kill_at: BootTime,
     next_kill: BootTime,
@@ -19,16 +19,16 @@ pub struct Ladder {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rung {
-    /// The stop signal for the main process and its group.
+    /// Send the stop signal to the main process group.
     AskMain,
-    /// The stop signal for all that the job has started.
+    /// Send the stop signal to all of the job's processes.
     AskTree,
     KillTree,
     GiveUp,
 }
 
 impl Ladder {
-    /// The way begins after `notice`.
+    /// Schedules the stop signal after `notice`, and SIGKILL after a further `grace`.
     pub fn new(now: BootTime, notice: Millis, grace: Millis) -> Ladder {
         let begin = now + notice;
         let kill_at = begin + grace;
@@ -40,13 +40,13 @@ impl Ladder {
         }
     }
 
-    /// For what outlives the main process.
+    /// Schedules the stop of processes that outlive the main process.
     pub fn for_leftovers(now: BootTime) -> Ladder {
         let kill_at = now + LEFTOVERS_GRACE;
         Ladder { ask_main_at: None, ask_tree_at: Some(now), kill_at, next_kill: kill_at }
     }
 
-    /// There is less time than thought. More time is never given.
+    /// Moves the deadlines earlier for a more urgent stop request. Never postpones them.
     pub fn hurry(&mut self, now: BootTime, notice: Millis, grace: Millis) {
         let begin = now + notice;
         self.ask_main_at = self.ask_main_at.map(|at| at.min(begin));
@@ -55,14 +55,14 @@ impl Ladder {
         self.next_kill = self.next_kill.min(self.kill_at.max(now));
     }
 
-    /// The main process ended on the way: the rest is asked at once.
+    /// Schedules an immediate signal for the remaining processes, because the main process has exited.
     pub fn main_ended(&mut self, now: BootTime) {
         self.hurry(now, Millis(0), LEFTOVERS_GRACE);
         self.ask_main_at = None;
         self.ask_tree_at = Some(now);
     }
 
-    /// The next thing to do, if it is time for one. A rung that was overslept is left out.
+    /// Returns the step that is due, if any. If several are due, skips to the most severe.
     pub fn climb(&mut self, now: BootTime) -> Option<Rung> {
         if now >= self.kill_at + GIVE_UP_AFTER {
             return Some(Rung::GiveUp);
@@ -81,7 +81,7 @@ impl Ladder {
         self.ask_main_at.take_if(|at| now >= *at).map(|_| Rung::AskMain)
     }
 
-    /// When to climb on.
+    /// Returns the time of the next step.
     pub fn due(&self) -> BootTime {
         let next = self.next_kill.min(self.kill_at + GIVE_UP_AFTER);
         [self.ask_main_at, self.ask_tree_at].into_iter().flatten().fold(next, BootTime::min)
@@ -98,7 +98,7 @@ mod tests {
         check_with_notice(0, grace, events, expected);
     }
 
-    /// Climbs whenever it is due, for ten seconds unless it gives up; `events` are `TIME hurry GRACE` or `TIME main-ended`.
+    /// Simulates ten seconds of escalation. Each line of `events` is `TIME hurry GRACE` or `TIME main-ended`.
     fn check_with_notice(notice: u64, grace: u64, events: &str, expected: Expect) {
         let mut ladder = Ladder::new(BootTime(0), Millis(notice), Millis(grace));
         let mut events = events.lines().map(Event::parse).peekable();

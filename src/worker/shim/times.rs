@@ -1,5 +1,4 @@
-//! When a job printed what: a file beside its output that says how far that had come at which time. Output itself stays as the
-//! job wrote it.
+//! Timestamps for job output. A sidecar file maps output offsets to times, so the output itself stays unmodified.
 
 use std::{
     fs::{self, OpenOptions},
@@ -17,21 +16,21 @@ use crate::{
     },
 };
 
-/// The output reached `end` at this time.
+/// Records that the output had reached offset `end` at time `at`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Mark {
     end: u64,
     at: Timestamp,
 }
 
-/// The shim's side.
+/// Writes the timestamp file of one output.
 #[derive(Debug)]
 pub struct Times {
     path: PathBuf,
-    /// How far the last mark reaches.
+    /// The output offset of the last timestamp.
     marked: u64,
     count: usize,
-    /// The next mark is not made before this. What is over sooner needs no file: its end says when.
+    /// Earliest time of the next timestamp. A job that exits before the first needs no file, because its exit time is used.
     next: BootTime,
     interval: Millis,
 }
@@ -39,7 +38,7 @@ pub struct Times {
 const SUFFIX: &str = "times";
 const MARK: usize = 16;
 const INTERVAL: Millis = Millis::from_secs(1);
-/// Half of them go when there are more, and the next ones come half as often.
+/// Maximum number of timestamps. At this count, every second one is dropped and the interval doubles.
 const MOST: usize = 32 << 10;
 
 impl Times {
@@ -53,10 +52,10 @@ impl Times {
         }
     }
 
-    /// The output ends at `end`, and grew at `grown_at` last. Errors cost times, not output.
+    /// Records, if a timestamp is due, that the output reached offset `end` at `grown_at`. Write errors lose only timestamps.
     pub fn look(&mut self, now: BootTime, end: u64, grown_at: BootTime) {
         if end < self.marked {
-            // The job has truncated it.
+            // The job has truncated its output.
             (self.marked, self.count) = (0, 0);
             let _ = fs::remove_file(&self.path);
         }
@@ -102,7 +101,7 @@ fn read(path: &Path) -> Vec<Mark> {
     bytes.chunks_exact(MARK).map(mark).collect()
 }
 
-/// When the bytes from `begin` to `end` of `output` were printed; `otherwise` is for what no mark covers yet.
+/// Returns the timestamps of bytes `begin..end` of `output`. Bytes after the last timestamp get the time `otherwise`.
 pub fn of(output: &Path, begin: u64, end: u64, otherwise: Timestamp) -> Vec<Printed> {
     let marks = read(&output.with_extension(SUFFIX));
     let first = marks.partition_point(|mark| mark.end <= begin);
@@ -145,7 +144,7 @@ mod tests {
             times.look(now, end, now);
         };
         look(0, 10);
-        assert_eq!(froms(&output, 0, 10), [(0, true)], "its end says when");
+        assert_eq!(froms(&output, 0, 10), [(0, true)], "the fallback time applies");
         look(1, 20);
         look(2, 20);
         look(3, 50);
@@ -153,7 +152,7 @@ mod tests {
         assert_eq!(froms(&output, 20, 50), [(20, false)]);
         assert_eq!(froms(&output, 15, 21), [(15, false), (20, false)]);
         look(5, 7);
-        assert_eq!(froms(&output, 0, 7), [(0, false)], "it was truncated");
+        assert_eq!(froms(&output, 0, 7), [(0, false)], "truncation resets the timestamps");
     }
 
     #[test]

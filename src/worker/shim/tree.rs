@@ -1,12 +1,11 @@
-//! All that a job has started. The shim is a subreaper, so whatever a descendant does (double fork, a session of its
-//! own, a closed terminal) it stays below the shim.
+//! Signals a job's process tree. The shim is a subreaper, so even processes that daemonize remain its descendants.
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::worker::process::{Process, Stat, descendants};
 
-/// Children may be born while the tree is walked, so a kill walks it again until nothing new is found; a bomb that is
-/// quicker than this is met again at the next round.
+/// Maximum number of tree walks per kill. Processes can fork during a walk, so it repeats until no new ones appear. A faster fork
+/// bomb is left to the next kill.
 const WALKS_PER_KILL: usize = 16;
 
 pub fn alive() -> Vec<Process> {
@@ -14,7 +13,7 @@ pub fn alive() -> Vec<Process> {
     descendants(&Stat::read_all(), own.as_slice(), Process::is_there)
 }
 
-/// Signals that fail (a process of another user) show in what stays alive, so no error is needed here.
+/// Signals all of the job's processes. Errors are ignored, because the caller sees which processes survive.
 pub fn ask(signal: Signal) {
     for process in alive() {
         let _ = process.signal(signal);
@@ -37,15 +36,15 @@ pub fn kill() {
     }
 }
 
-/// Tells those that listen to `signal`, the uppermost only: it would end the shell around a program, and what a listener has
-/// started is its own business.
+/// Signals only the topmost processes that handle `signal`. The signal would kill a wrapper shell, and a process that handles it
+/// is responsible for its own children.
 pub fn notify(signal: Signal) {
     let all = Stat::read_all();
     let mut parents = vec![std::process::id().cast_signed()];
     while let Some(parent) = parents.pop() {
         for child in all.iter().filter(|stat| stat.parent == parent && !stat.zombie) {
             match child.process.listens_to(signal) {
-                // One that is gone meanwhile, or another user's, can not be told.
+                // The process may have exited, or may belong to another user.
                 true => drop(child.process.signal(signal)),
                 false => parents.push(child.process.pid),
             }
@@ -53,14 +52,14 @@ pub fn notify(signal: Signal) {
     }
 }
 
-/// Only for a main process that was not reaped yet: until then its pid, and so its group's, is not given to another.
+/// Signals the process group of `main`. `main` must not have been reaped, or its group id could have been reused.
 pub fn ask_group(main: Process, signal: Signal) {
     let Some(group) = Pid::from_raw(main.pid) else { return };
     let _ = kill_process_group(group, signal);
     let _ = kill_process_group(group, Signal::CONT);
 }
 
-/// A stopped process would not hear the signal before it is continued.
+/// Sends SIGCONT, because a suspended process cannot handle signals.
 fn wake(process: Process) {
     let _ = process.signal(Signal::CONT);
 }

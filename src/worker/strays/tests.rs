@@ -1,4 +1,4 @@
-//! Who is ended, on thousands of made-up machines: whatever is proved to be an attempt's, and never anything else.
+//! Checks on thousands of simulated process tables that only an attempt's own processes are selected for killing.
 
 use std::{
     cell::RefCell,
@@ -10,10 +10,10 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 
-/// So few that they change hands while somebody looks.
+/// A small pid range, so that pids are reused during a scan.
 const PIDS: i32 = 24;
 const INIT: i32 = 1;
-/// What is left of this attempt is looked for; another one lives.
+/// The finished attempt whose orphans are searched for. The other attempt is still running.
 const OVER: u8 = 0;
 const ATTEMPTS: u8 = 2;
 
@@ -22,7 +22,7 @@ struct One {
     start: u64,
     parent: i32,
     zombie: bool,
-    /// Whose it is in truth, whatever can be seen of that.
+    /// The attempt that really owns the process, regardless of the visible evidence.
     attempt: Option<u8>,
     nonce: Option<u8>,
     group: Option<u8>,
@@ -32,14 +32,14 @@ struct Machine {
     dice: StdRng,
     now: u64,
     living: BTreeMap<i32, One>,
-    /// All that ever lived, and whose they were.
+    /// Every process that has existed, with the attempt that owned it.
     ever: BTreeMap<Process, Option<u8>>,
-    /// Who looks: it may itself run in the attempt that is over.
+    /// The pid of the scanning process, which may itself belong to the finished attempt.
     own: i32,
     has_groups: bool,
-    /// Main processes of the attempt that is over, as they were written down.
+    /// The recorded main processes of the finished attempt.
     known: Vec<Process>,
-    /// Nothing moves.
+    /// If set, no process starts or exits.
     frozen: bool,
 }
 
@@ -61,8 +61,8 @@ impl Machine {
         if machine.dice.random_bool(0.2) {
             machine.start(OVER, INIT);
         }
-        let parent = machine.anyone().expect("init lives");
-        machine.own = machine.fork(parent).expect("there are pids");
+        let parent = machine.anyone().expect("init is alive");
+        machine.own = machine.fork(parent).expect("a pid is free");
         for _ in 0..machine.dice.random_range(10..80) {
             machine.go_on();
         }
@@ -90,26 +90,26 @@ impl Machine {
         }
     }
 
-    /// With a pid that is free, and all that is its parent's.
+    /// Creates a child of `parent` with a random free pid.
     fn fork(&mut self, parent: i32) -> Option<i32> {
         let free: Vec<i32> = (2..=PIDS).filter(|pid| !self.living.contains_key(pid)).collect();
         let pid = *free.get(self.dice.random_range(0..free.len().max(1)))?;
         self.now += 1;
         let mut one = One { start: self.now, parent, ..self.living[&parent] };
-        // As `env -i` does.
+        // Some children clear their environment, as `env -i` does.
         one.nonce = one.nonce.filter(|_| self.dice.random_bool(0.7));
         self.living.insert(pid, one);
         self.ever.insert(Process { pid, start: one.start }, one.attempt);
         Some(pid)
     }
 
-    /// Only a shim does this, and no shim is of an attempt.
+    /// Starts an attempt's main process. Does nothing if `shim` itself belongs to an attempt.
     fn start(&mut self, attempt: u8, shim: i32) {
         if self.living[&shim].attempt.is_some() {
             return;
         }
         let Some(pid) = self.fork(shim) else { return };
-        let one = self.living.get_mut(&pid).expect("it was just started");
+        let one = self.living.get_mut(&pid).expect("the process was just started");
         (one.attempt, one.nonce) = (Some(attempt), Some(attempt));
         one.group = one.attempt.filter(|_| self.has_groups);
         let process = Process { pid, start: one.start };
@@ -122,7 +122,7 @@ impl Machine {
     fn exit(&mut self, pid: i32) {
         self.living.values_mut().filter(|one| one.parent == pid).for_each(|one| one.parent = INIT);
         let is_reaped = self.dice.random();
-        let one = self.living.get_mut(&pid).expect("it lives");
+        let one = self.living.get_mut(&pid).expect("the process exists");
         (one.zombie, one.nonce) = (true, None);
         if is_reaped {
             self.living.remove(&pid);
@@ -138,7 +138,7 @@ impl Machine {
     fn table(&mut self) -> Vec<Stat> {
         let mut pids: Vec<i32> = (INIT..=PIDS).collect();
         if self.dice.random() {
-            // After the highest come the lowest again.
+            // Pids wrap around, so children can be listed before their parents.
             pids.reverse();
         }
         let read = pids.into_iter().filter_map(|pid| self.read(pid));
@@ -152,7 +152,7 @@ impl Machine {
         read.map(stat).collect()
     }
 
-    /// By what can be seen of whoever has its pid now.
+    /// Whether the evidence currently visible at this pid points to the finished attempt.
     fn is_proved(&mut self, process: Process) -> bool {
         let seen = self.read(process.pid);
         let is_marked = |(_, one): (Process, One)| [one.nonce, one.group].contains(&Some(OVER));
@@ -170,7 +170,7 @@ fn chosen(machine: &RefCell<Machine>) -> Vec<Process> {
     choose(&all, own, is_ours, is_there)
 }
 
-/// The same, looked for from below, while nothing moves.
+/// Computes the expected selection by walking from each process to its ancestors. The machine must be frozen.
 fn left_over(machine: &RefCell<Machine>) -> Vec<Process> {
     let living = machine.borrow().living.clone();
     let own = machine.borrow().own;
@@ -190,14 +190,14 @@ fn whoever_is_proved_to_be_of_an_attempt_is_ended_and_nobody_else_ever() {
         let machine = RefCell::new(Machine::new(seed));
         for process in chosen(&machine) {
             let whose = machine.borrow().ever[&process];
-            assert_eq!(whose, Some(OVER), "seed {seed}: {process:?} would be ended");
+            assert_eq!(whose, Some(OVER), "seed {seed}: unrelated {process:?} would be killed");
         }
         machine.borrow_mut().frozen = true;
         let found = chosen(&machine);
         assert_eq!(found, left_over(&machine), "seed {seed}");
         ended.extend(found.into_iter().map(|process| (seed, process)));
     }
-    assert!(ended.len() > 10_000, "only {} had to be ended", ended.len());
+    assert!(ended.len() > 10_000, "the simulation produced only {} orphans", ended.len());
 }
 
 /// NVIDIA/TensorRT-LLM#16404: a tree kill took its own process down.

@@ -1,5 +1,5 @@
-//! The agent's view of its attempts: start them, stop them, hear how they end. All of it may be repeated without harm,
-//! and nothing is lost when the agent dies in between: what it needs is on the disk.
+//! Starts and stops attempts, and reports their state changes. All operations are idempotent, and all state is on disk, so the
+//! agent can crash at any time.
 
 mod watcher;
 
@@ -36,7 +36,7 @@ use crate::{
     },
 };
 
-/// Commands wait for the watcher only while it starts a launcher.
+/// Capacity of the watcher's command queue. Commands accumulate only while the watcher starts a launcher.
 const COMMANDS: usize = 64;
 
 #[derive(Debug)]
@@ -45,11 +45,11 @@ pub struct Supervisor {
     boot_id: Arc<str>,
     commands: mpsc::Sender<Command>,
     watcher: JoinHandle<()>,
-    /// Held for as long as the agent lives.
+    /// Exclusive lock on the data directory, held while the agent runs.
     _lock: File,
 }
 
-/// What happened to attempts, each told once to one life of the agent. A quick attempt may be told as ended only.
+/// State changes of attempts, each delivered once per agent process. A short attempt may produce only `Ended`.
 #[derive(Debug)]
 pub struct Events(mpsc::UnboundedReceiver<Event>);
 
@@ -60,12 +60,12 @@ pub enum Event {
         shim: Process,
         main: Process,
     },
-    /// Nothing of it runs any more, or what does cannot be killed.
+    /// All of the attempt's processes have exited or are unkillable.
     Ended {
         attempt: AttemptId,
         exit: Exit,
     },
-    /// Its shim was killed; what is left of it is being ended, and `Ended` follows.
+    /// The attempt's shim was killed. The remaining processes are being killed, and `Ended` follows.
     ShimLost {
         attempt: AttemptId,
     },
@@ -79,23 +79,22 @@ pub enum Error {
     NotFound(AttemptId),
     #[error("attempt {0} is not running")]
     NotRunning(AttemptId),
-    #[error("{0} is not the number of a signal")]
+    #[error("{0} is not a valid signal number")]
     NoSignal(i32),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
 impl Supervisor {
-    /// Takes the data directory (made if there is none) and finds what ran before. Each attempt found running, or
-    /// having lost its shim, will be told of by events as well.
+    /// Creates or opens the data directory, locks it, and returns the attempts in it. Unfinished attempts also produce events.
     ///
     /// # Errors
-    /// Another agent has the directory, or it cannot be used.
+    /// Another agent has locked the directory, or the directory cannot be used.
     pub async fn open(root: &Path) -> Result<(Supervisor, Events, Vec<Found>), Error> {
         Supervisor::open_with(root, Path::new("/proc/self/exe")).await
     }
 
-    /// As [`open`](Self::open), with another program to become the launcher.
+    /// Like [`open`](Self::open), but runs `program` as the launcher.
     ///
     /// # Errors
     /// As for `open`.
@@ -130,46 +129,46 @@ impl Supervisor {
         &self.dir
     }
 
-    /// Starts attempts. What cannot be started is told as ended; what was started before is left as it is.
+    /// Starts attempts, skipping those already started. A failed start is reported as [`Event::Ended`].
     ///
     /// # Errors
-    /// The supervisor has ended.
+    /// The supervisor has shut down.
     pub async fn start(&self, launches: Vec<Launch>) -> Result<(), Error> {
         let (dir, boot_id) = (self.dir.clone(), self.boot_id.clone());
         let (wanted, failed) = blocking(move || Ok(prepare(&dir, &boot_id, launches))).await?;
         self.command(Command::Launch { wanted, failed }).await
     }
 
-    /// Whether there is room for attempts; or why nothing can be started.
+    /// Checks that the data directory is writable and has space for new attempts.
     pub async fn probe(&self) -> Result<(), String> {
         let dir = self.dir.clone();
         blocking(move || dir.probe()).await.map_err(|error| cannot_write(&self.dir, &error))
     }
 
-    /// Stops an attempt as `intent` says. May be repeated, and with less grace: never with more.
+    /// Requests that an attempt stop. A repeated request can shorten the grace period, but not extend it.
     ///
     /// # Errors
-    /// It is not here, or its shim cannot be told.
+    /// The attempt is not on this worker, or the request cannot be delivered to its shim.
     pub async fn stop(&self, attempt: AttemptId, intent: Intent) -> Result<(), Error> {
         let (dir, boot_id) = (self.dir.clone(), self.boot_id.clone());
         blocking(move || Ok(stop(&dir, &boot_id, attempt, &intent))).await??;
         self.command(Command::Look(attempt)).await
     }
 
-    /// Sends a signal to the main process of an attempt and its group, as to ask for a checkpoint.
+    /// Signals an attempt's main process group, for example to request a checkpoint.
     ///
     /// # Errors
-    /// It is not running, or there is no such signal.
+    /// The attempt is not running, or the signal number is invalid.
     pub async fn signal(&self, attempt: AttemptId, signal: i32) -> Result<(), Error> {
         let known = Signal::from_named_raw(signal).ok_or(Error::NoSignal(signal))?;
         let (dir, boot_id) = (self.dir.clone(), self.boot_id.clone());
         blocking(move || Ok(signal_group(&dir, &boot_id, attempt, known))).await?
     }
 
-    /// The controllers have settled these attempts: they will not be found again, only their output stays for a while.
+    /// Archives attempts whose results are committed. Later scans ignore them; their output stays until it is pruned.
     ///
     /// # Errors
-    /// One cannot be put aside; asking again for all of them is safe.
+    /// A directory cannot be moved. The call is safe to repeat.
     pub fn forget(
         &self,
         attempts: Vec<AttemptId>,
@@ -183,11 +182,11 @@ impl Supervisor {
         }
     }
 
-    /// Ends the watch, not the attempts.
+    /// Shuts the supervisor down. Attempts keep running.
     pub async fn close(self) {
         let Supervisor { commands, watcher, .. } = self;
         drop(commands);
-        // It can only have panicked, which was reported where it happened.
+        // The only possible error is a panic, which has already been printed.
         let _ = watcher.await;
     }
 
@@ -198,11 +197,11 @@ impl Supervisor {
 
 async fn send(commands: &mpsc::Sender<Command>, command: Command) -> Result<(), Error> {
     let sent = commands.send(command).await;
-    sent.map_err(|_| Error::Io(io::Error::other("the supervisor has ended")))
+    sent.map_err(|_| Error::Io(io::Error::other("the supervisor has shut down")))
 }
 
 impl Events {
-    /// `None` once the supervisor was closed. May be dropped and called again: no event is lost by it.
+    /// Returns the next event, or `None` once the supervisor is closed. Cancel safe.
     pub async fn next(&mut self) -> Option<Event> {
         self.0.recv().await
     }
@@ -218,7 +217,7 @@ fn lock(dir: &DataDir) -> Result<File, Error> {
     }
 }
 
-/// Under the lock no other agent can own what is there.
+/// Binds the agent's socket. The caller holds the directory lock, so any existing socket file is stale.
 fn bind(dir: &DataDir) -> io::Result<UnixDatagram> {
     let path = dir.socket("agent.sock")?;
     match fs::remove_file(&path) {
@@ -228,7 +227,7 @@ fn bind(dir: &DataDir) -> io::Result<UnixDatagram> {
     UnixDatagram::bind(&path)
 }
 
-/// Writes down what to launch; and what cannot be written down, how that ends.
+/// Writes the launch records. Returns the attempts that are ready to start, and exit records for those that failed.
 fn prepare(
     dir: &DataDir,
     boot_id: &str,
@@ -254,7 +253,7 @@ fn cannot_write(dir: &DataDir, error: &io::Error) -> String {
 
 fn stop(dir: &DataDir, boot_id: &str, attempt: AttemptId, intent: &Intent) -> Result<(), Error> {
     let attempt_dir = dir.attempt(attempt);
-    // Written first: a shim that claims the attempt just now looks for it after that.
+    // Write the request before checking the claim: a shim that is starting reads the request after claiming.
     match attempt_dir.write_intent(intent) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Err(Error::NotFound(attempt)),
         other => other?,
@@ -262,7 +261,7 @@ fn stop(dir: &DataDir, boot_id: &str, attempt: AttemptId, intent: &Intent) -> Re
     match attempt_dir.status(boot_id)? {
         Status::Running { shim, .. } => {
             shim.signal(Signal::TERM)?;
-            // Its own job may have stopped it.
+            // The job may have suspended its shim.
             Ok(shim.signal(Signal::CONT)?)
         }
         Status::Unclaimed if attempt_dir.void(boot_id)? => {

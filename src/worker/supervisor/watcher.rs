@@ -1,4 +1,4 @@
-//! Follows the attempts: shims tell when to look, and in case that is missed, each living attempt is looked at every second.
+//! Tracks live attempts. Checks an attempt when its shim sends a notification, and every second in case one is lost.
 
 use std::{
     collections::{BTreeMap, VecDeque, btree_map::Entry},
@@ -28,17 +28,17 @@ use crate::{
 };
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Requests that the launcher has not answered yet: more would fill the sockets between us both.
+/// Maximum number of unanswered launcher requests. More could fill the socket buffers in both directions.
 const IN_FLIGHT: usize = 256;
-/// How many hints are taken at once.
+/// Maximum number of shim notifications handled in one batch.
 const HINTS: usize = 256;
-/// A shim that has not claimed its attempt by then never will: it is made sure of.
+/// An attempt is voided if its shim has not claimed it within this time.
 const CLAIM_PATIENCE: Duration = Duration::from_secs(10);
-/// A launcher answers within a millisecond; one that owes an answer for so long stands still, and another takes its place.
+/// A launcher that does not reply within this time is considered hung, and is replaced. A reply normally takes under 1 ms.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
-/// How often in a row none can be reached, or answers, before what it should start is given up.
+/// Number of consecutive launcher failures after which the pending starts fail.
 const MOST_LAUNCHER_FAILURES: u32 = 3;
-/// For Docker to end a container; then it is asked again.
+/// Timeout of one try to remove a container.
 const CONTAINER_PATIENCE: Duration = Duration::from_secs(20);
 const FIRST_RESCUE_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_RESCUE_PAUSE: Duration = Duration::from_secs(30);
@@ -56,14 +56,14 @@ pub struct Watcher {
     boot_id: Arc<str>,
     launcher: Launcher,
     client: Option<Client>,
-    /// When it was last asked while it owed nothing, or last answered.
+    /// Start of the launcher's reply timeout. Reset by a reply, or by a request when none is pending.
     heard: Instant,
     launcher_failures: u32,
-    /// Still to be asked for, in order.
+    /// Attempts whose start request has not been sent yet, in order.
     wanted: VecDeque<AttemptId>,
-    /// Every attempt that has not ended.
+    /// All unfinished attempts.
     attempts: BTreeMap<AttemptId, Watched>,
-    /// Unbounded, because at most three events come of an attempt and the controllers bound the attempts.
+    /// The event queue needs no bound: an attempt produces at most three events, and the controllers limit the attempts.
     events: mpsc::UnboundedSender<Event>,
     rescues: JoinSet<(AttemptId, io::Result<Exit>)>,
 }
@@ -75,14 +75,14 @@ struct Watched {
     rescue: Rescue,
 }
 
-/// What is done about an attempt whose shim is gone.
+/// The progress of the cleanup after an attempt's shim died.
 #[derive(Clone, Copy, Debug)]
 enum Rescue {
     None,
     UnderWay {
         pause: Duration,
     },
-    /// It failed; the disk may be full. It is not tried again before `at`.
+    /// The cleanup failed, for example on a full disk, and is retried at `at`.
     Again {
         at: Instant,
         pause: Duration,
@@ -119,7 +119,7 @@ impl Watcher {
         }
     }
 
-    /// Until the last sender of commands is gone.
+    /// Runs until the command channel is closed.
     pub async fn run(mut self, mut commands: mpsc::Receiver<Command>, socket: UnixDatagram) {
         let mut ticks = interval(LOOK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -134,7 +134,7 @@ impl Watcher {
                 hints = receive_hints(&socket) => self.look(hints).await,
                 Some(rescued) = self.rescues.join_next() => match rescued {
                     Ok((attempt, result)) => self.note_rescue(attempt, result),
-                    Err(error) => error!(%error, "a rescue has failed"),
+                    Err(error) => error!(%error, "the cleanup task for a dead shim failed"),
                 },
                 _ = ticks.tick() => {
                     self.look(self.attempts.keys().copied().collect()).await;
@@ -170,7 +170,7 @@ impl Watcher {
         match self.launcher.connect().await {
             Ok(client) => self.client = Some(client),
             Err(error) => {
-                error!(%error, "cannot start the launcher; trying again");
+                error!(%error, "cannot start the launcher; retrying");
                 self.launcher_failures += 1;
                 if self.launcher_failures >= MOST_LAUNCHER_FAILURES {
                     self.give_up_wanted(&error).await;
@@ -179,34 +179,34 @@ impl Watcher {
         }
     }
 
-    /// What no launcher is found for: another worker may have one.
+    /// Fails all pending starts because no launcher is available, so that the tasks can run on another worker.
     async fn give_up_wanted(&mut self, error: &io::Error) {
         self.launcher_failures = 0;
         for attempt in std::mem::take(&mut self.wanted) {
             if let Some(watched) = self.attempts.get_mut(&attempt) {
-                // Should it not be possible to call it off now, that is tried again as for one that no shim claims.
+                // If voiding fails now, the claim timeout retries it.
                 watched.launch = LaunchState::Forked { at: Instant::now() };
             }
             self.give_up_start(attempt, format!("cannot start the launcher: {error}")).await;
         }
     }
 
-    /// One that is stopped keeps its connection and says nothing.
+    /// Drops an unresponsive launcher. A suspended launcher keeps its connection open, so only a timeout detects it.
     fn mind_the_launcher(&mut self) {
         if self.owed() > 0 && self.heard.elapsed() > ANSWER_PATIENCE {
-            warn!("the launcher does not answer; another takes its place");
+            warn!("the launcher is not responding; replacing it");
             self.launcher_failures += 1;
             self.lose_launcher();
         }
     }
 
-    /// How many starts it was asked for and has not answered.
+    /// Returns the number of unanswered start requests.
     fn owed(&self) -> usize {
         let is_asked = |watched: &&Watched| matches!(watched.launch, LaunchState::Asked);
         self.attempts.values().filter(is_asked).count()
     }
 
-    /// Asks the launcher for as many of the wanted attempts as it may have open.
+    /// Sends pending start requests to the launcher, up to the in-flight limit.
     async fn ask(&mut self) {
         if self.wanted.is_empty() {
             return;
@@ -231,8 +231,7 @@ impl Watcher {
         }
     }
 
-    /// What it has not answered is asked for again, from the next one. Should a shim have come of it all the same, the
-    /// second one finds the attempt claimed.
+    /// Drops the launcher connection and requeues its unanswered requests. A duplicate shim finds the attempt claimed, and exits.
     fn lose_launcher(&mut self) {
         self.client = None;
         for (attempt, watched) in &mut self.attempts {
@@ -247,7 +246,7 @@ impl Watcher {
         let reply = match reply {
             Ok(reply) => reply,
             Err(error) => {
-                warn!(%error, "the launcher is gone");
+                warn!(%error, "lost the connection to the launcher");
                 return self.lose_launcher();
             }
         };
@@ -257,7 +256,7 @@ impl Watcher {
             watched.launch = LaunchState::Forked { at: Instant::now() };
         }
         if let Err(error) = reply.shim {
-            let message = format!("cannot start a supervising process: {error}");
+            let message = format!("cannot fork the job's shim process: {error}");
             self.give_up_start(reply.attempt, message).await;
         }
         if !self.wanted.is_empty() {
@@ -265,7 +264,7 @@ impl Watcher {
         }
     }
 
-    /// Looks at what the disk and the processes say of `attempts`, and tells what is new.
+    /// Reads the status of `attempts`, and emits an event for each change.
     async fn look(&mut self, mut attempts: Vec<AttemptId>) {
         attempts.retain(|attempt| self.attempts.contains_key(attempt));
         if attempts.is_empty() {
@@ -286,13 +285,13 @@ impl Watcher {
         for (attempt, status) in seen {
             match status {
                 Ok(status) => self.note(attempt, status).await,
-                Err(error) => warn!(%error, "cannot tell how attempt {attempt} fares"),
+                Err(error) => warn!(%error, "cannot read the status of attempt {attempt}"),
             }
         }
     }
 
     async fn note(&mut self, attempt: AttemptId, status: Status) {
-        // Hints may name an attempt twice, and the first look may have found its end.
+        // A duplicate notification may refer to an attempt that has already finished.
         let Some(watched) = self.attempts.get_mut(&attempt) else { return };
         match status {
             Status::Running { shim, main: Some(main) } if !watched.told_started => {
@@ -318,23 +317,23 @@ impl Watcher {
             Status::Unclaimed => {
                 if watched.is_overdue() {
                     let message =
-                        "its supervising process ended before it began (see launcher.log)";
+                        "the shim process exited before starting the job (see launcher.log)";
                     self.give_up_start(attempt, message.to_owned()).await;
                 }
             }
-            // Voided, but how it ended could not be written then.
+            // The attempt was voided, but its exit record could not be written at that time.
             Status::Void => self.conclude(attempt, Ended::NeverStarted).await,
             Status::Rebooted => self.conclude(attempt, Ended::Rebooted).await,
         }
     }
 
-    /// Makes sure that it never starts, unless a shim was quicker.
+    /// Voids an attempt and reports a worker failure, unless a shim has already claimed the attempt.
     async fn give_up_start(&mut self, attempt: AttemptId, message: String) {
         let (dir, boot_id) = (self.dir.attempt(attempt), self.boot_id.clone());
         match spawn_blocking(move || dir.void(&boot_id)).await.map_err(io::Error::from).flatten() {
             Ok(true) => self.conclude(attempt, Ended::WorkerFailed { message }).await,
             Ok(false) => {}
-            Err(error) => warn!(%attempt, %error, "cannot call off an attempt"),
+            Err(error) => warn!(%attempt, %error, "cannot cancel the start of an attempt"),
         }
     }
 
@@ -343,7 +342,7 @@ impl Watcher {
         let conclude = move || dir.conclude(ended, Vec::new());
         match spawn_blocking(conclude).await.map_err(io::Error::from).flatten() {
             Ok(exit) => self.end(attempt, exit),
-            Err(error) => warn!(%attempt, %error, "cannot record how an attempt ended"),
+            Err(error) => warn!(%attempt, %error, "cannot record the result of an attempt"),
         }
     }
 
@@ -354,7 +353,7 @@ impl Watcher {
                 let Some(watched) = self.attempts.get_mut(&attempt) else { return };
                 let Rescue::UnderWay { pause } = watched.rescue else { return };
                 let path = self.dir.attempt(attempt).path().display().to_string();
-                warn!(path, %error, ?pause, "the end of an attempt cannot be recorded; trying again");
+                warn!(path, %error, ?pause, "cannot clean up after a dead shim; retrying");
                 let next = (pause * 2).min(LONGEST_RESCUE_PAUSE);
                 watched.rescue = Rescue::Again { at: Instant::now() + pause, pause: next };
             }
@@ -368,7 +367,7 @@ impl Watcher {
         }
     }
 
-    /// Nobody listens only while the agent ends.
+    /// Emits an event. The receiver is closed only while the agent shuts down.
     fn tell(&self, event: Event) {
         let _ = self.events.send(event);
     }
@@ -387,23 +386,24 @@ impl Watched {
     }
 }
 
-/// A shim that stands still keeps neither time limits nor orders. Nobody but its own job has a reason to stop it.
+/// Resumes a shim that was suspended, probably by its own job. A suspended shim enforces no limits or stop requests.
 fn wake(attempt: AttemptId, shim: Process) {
     if shim.is_stopped() {
-        warn!(%attempt, pid = shim.pid, "its supervisor was stopped by a signal; it is told to go on");
+        warn!(%attempt, pid = shim.pid, "the attempt's shim was suspended; sending SIGCONT");
         if let Err(error) = shim.signal(Signal::CONT) {
-            warn!(%attempt, %error, "and does not");
+            warn!(%attempt, %error, "cannot resume the suspended shim");
         }
     }
 }
 
-/// Where the nonce is lost too, what is left is known by the records that are whole, and by its output.
+/// Kills the processes of an attempt whose shim died, and records the result. If the launch record is lost too, identifies the
+/// processes by their recorded pids and their output files.
 fn rescue(dir: &AttemptDir, main: Option<Process>) -> io::Result<Exit> {
     let prepared = dir.prepared().inspect_err(|error| {
-        warn!(path = %dir.path().display(), %error, "launch.json cannot be read");
+        warn!(path = %dir.path().display(), %error, "cannot read launch.json");
     });
     let living = strays::by_output(dir);
-    // Where only the claim is lost, there may be one.
+    // The shim may still be alive if only its claim file was lost.
     strays::kill_shims(&living.shims);
     let mut known: Vec<Process> = main.into_iter().chain(living.shims).collect();
     if prepared.is_err() {
@@ -417,7 +417,7 @@ fn rescue(dir: &AttemptDir, main: Option<Process>) -> io::Result<Exit> {
     dir.conclude(Ended::SupervisorLost, left)
 }
 
-/// Without a launcher there is nothing to hear.
+/// Waits for the launcher's next reply. Never completes while disconnected.
 async fn next_reply(client: &mut Option<Client>) -> io::Result<Reply> {
     match client {
         Some(client) => client.next_reply().await,
@@ -425,7 +425,7 @@ async fn next_reply(client: &mut Option<Client>) -> io::Result<Reply> {
     }
 }
 
-/// Waits for one hint and takes what else is there. What is no attempt is no hint.
+/// Waits for a shim notification, then drains the queued ones. Returns their attempt ids, ignoring malformed messages.
 async fn receive_hints(socket: &UnixDatagram) -> Vec<AttemptId> {
     let mut buffer = [0; 64];
     let mut hints = Vec::new();

@@ -4,7 +4,7 @@
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunFailure {
     pub cause: Cause,
-    /// Starts with `docker: `.
+    /// The error message, prefixed with `docker: `.
     pub message: String,
 }
 
@@ -18,7 +18,7 @@ pub enum Cause {
     DaemonLost,
 }
 
-/// How clients from version 20 to 29 begin to report that they cannot connect.
+/// Prefixes of the connection errors of Docker clients 20 to 29.
 const CANNOT_CONNECT: [&str; 4] = [
     "Cannot connect to the Docker daemon",
     "failed to connect to the docker API",
@@ -66,7 +66,7 @@ impl RunFailure {
     }
 }
 
-/// The released form of [`RunFailure`].
+/// The earlier form of [`RunFailure`], kept for API compatibility.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Complaint {
@@ -74,7 +74,7 @@ pub struct Complaint {
     pub is_daemons: bool,
 }
 
-/// Returns the last error of the Docker client in `output`, in its released form.
+/// Returns the last error of the Docker client in `output` as a [`Complaint`].
 #[doc(hidden)]
 pub fn complaint(output: &str) -> Option<Complaint> {
     let RunFailure { cause, message } = RunFailure::find(output)?;
