@@ -1,4 +1,4 @@
-//! Says in the log which members the leader does not reach: once when it begins, and once when it is over.
+//! Logs once when the leader loses contact with a controller, and once when contact returns.
 
 use std::{collections::BTreeSet, sync::Weak, time::Duration};
 
@@ -10,7 +10,7 @@ use crate::raft::{NodeId, Raft, replica::Replica};
 const LOOK: Duration = Duration::from_secs(1);
 
 pub(super) async fn tell(replica: Weak<Replica>) {
-    // None while it does not lead, and until it has had the time to hear of anyone.
+    // `None` on a follower and during a leader's first interval, before peers have had time to reply.
     let mut known: Option<BTreeSet<NodeId>> = None;
     loop {
         sleep(LOOK).await;
@@ -30,11 +30,11 @@ pub(super) async fn tell(replica: Weak<Replica>) {
         let away: BTreeSet<NodeId> = members.iter().copied().filter(|id| !reached(id)).collect();
         for controller in away.difference(before) {
             let why = raft.inner.network.failures.of(*controller);
-            let why = why.unwrap_or_else(|| String::from("it does not answer"));
-            warn!(controller, why, "a controller is out of reach");
+            let why = why.unwrap_or_else(|| String::from("no response"));
+            warn!(controller, why, "a controller is unreachable");
         }
         for controller in before.difference(&away).filter(|id| members.contains(id)) {
-            info!(controller, "a controller is in reach again");
+            info!(controller, "a controller is reachable again");
         }
         *before = away;
     }

@@ -1,5 +1,5 @@
-//! Backups of a replica that goes on working. Each takes room on its disk for a while, so there is one at a time, it begins
-//! only where enough is left for the log, and whoever does not read it is not waited for.
+//! Online backups. Each needs temporary disk space, so only one runs at a time, space is reserved for the Raft log, and a stalled
+//! download times out.
 
 use std::{
     fs,
@@ -15,21 +15,21 @@ use tokio::{runtime::Handle, sync::mpsc, time::timeout};
 use crate::raft::{offline::origin, replica::Replica};
 use crate::store::backup;
 
-/// Chunks that wait for a slow reader.
+/// Number of backup chunks buffered for a slow client.
 const AHEAD: usize = 4;
 const CHUNK: usize = 256 << 10;
 
-/// Sends what is written to it on, in chunks.
+/// A writer that sends its bytes to a channel in chunks.
 struct Sending {
     chunks: mpsc::Sender<io::Result<Bytes>>,
     waiting: Vec<u8>,
-    /// How long the reader may take for one chunk.
+    /// Time allowed for the client to read one chunk.
     patience: Duration,
     runtime: Handle,
 }
 
 impl Replica {
-    /// `None` while another one is made.
+    /// Starts streaming a backup. Returns `None` if another backup is in progress.
     pub fn backup(self: &Arc<Self>) -> Option<mpsc::Receiver<io::Result<Bytes>>> {
         let turn = self.backing_up.clone().try_lock_owned().ok()?;
         let (chunks, receiver) = mpsc::channel(AHEAD);
@@ -44,7 +44,7 @@ impl Replica {
             let _turn = turn;
             replica.write_backup(&mut out)
         });
-        // Ends with the backup, or when its reader has heard why there is none, or is gone.
+        // The task exits when the backup completes, its error is delivered or the client disconnects.
         tokio::spawn(async move {
             if let Ok(Err(error)) = writing.await {
                 let _ = chunks.send(Err(io::Error::other(error.to_string()))).await;
@@ -80,7 +80,7 @@ impl Replica {
         if target.exists() {
             return Ok(None);
         }
-        // The copy, and what is made of it.
+        // Space is needed for the database copy and for the backup file.
         snapshot.check_room(dir, 2)?;
         backup::save(snapshot, &target, origin(self.id))?;
         backup::keep_newest(dir, keep)?;
@@ -104,10 +104,10 @@ impl Write for Sending {
         let chunk = std::mem::replace(&mut self.waiting, Vec::with_capacity(CHUNK)).into();
         let sending = timeout(self.patience, self.chunks.send(Ok(chunk)));
         let sent = self.runtime.block_on(sending).map_err(|_| {
-            io::Error::new(io::ErrorKind::TimedOut, "whoever asked for the backup does not read it")
+            io::Error::new(io::ErrorKind::TimedOut, "the client stopped reading the backup")
         })?;
         sent.map_err(|_| {
-            io::Error::new(io::ErrorKind::BrokenPipe, "nobody reads the backup any more")
+            io::Error::new(io::ErrorKind::BrokenPipe, "the backup client disconnected")
         })
     }
 }

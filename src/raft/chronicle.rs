@@ -1,5 +1,4 @@
-//! What happened lately, as the log has it: every controller tells the same of it. It is kept in memory only, and says from when on it
-//! knows all.
+//! In-memory buffer of recent cluster events. Events derive from the Raft log, so they are the same on every controller.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -11,38 +10,38 @@ use tokio::sync::watch;
 use crate::model::{Happening, Note, Timestamp, What};
 use crate::raft::{NodeId, types::Membership};
 
-/// The entry of the log, and which of the things that it caused.
+/// Position of an event: the index of its log entry, and its number within that entry.
 pub type Place = (u64, u32);
 
 #[derive(Debug)]
 pub struct Chronicle {
     book: Mutex<Book>,
-    /// Changes with each entry that there is something to tell of.
+    /// Index of the latest log entry that produced events.
     latest: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
 struct Book {
-    /// Jobs and their tasks come and go by the thousand, and must not crowd out the rest.
+    /// Job and task events, buffered separately so that their volume cannot evict the rarer cluster events.
     jobs: VecDeque<(Place, Happening)>,
     rest: VecDeque<(Place, Happening)>,
-    /// All is known from here on: by the log, and by the clock.
+    /// Position after which no event is missing. `since` is the corresponding time.
     from: Place,
     since: Timestamp,
-    /// How far the log was heard.
+    /// Position of the latest applied log entry or event.
     end: Place,
     term: u64,
     leaders: BTreeMap<u64, NodeId>,
 }
 
-/// What is told of the time after some place.
+/// One page of events read from the buffer.
 #[derive(Debug)]
 pub struct Told {
     pub happenings: Vec<(Place, Happening)>,
-    /// How far it was looked.
+    /// Cursor from which to read the next page.
     pub next: Place,
     pub known_since: Timestamp,
-    /// Something may have happened since that place that nobody remembers.
+    /// Whether events after the requested cursor may be missing from the buffer.
     pub has_gap: bool,
 }
 
@@ -51,14 +50,14 @@ const MOST_OF_THE_REST: usize = 8_192;
 const MOST_LEADERS: usize = 1_024;
 
 impl Chronicle {
-    /// Knows of nothing up to the entry `index`.
+    /// Creates an empty event buffer that starts after log entry `index`.
     pub fn new(index: u64, term: u64, now: Timestamp) -> Chronicle {
         let from = (index, 0);
         let book = Book { from, since: now, end: from, term, ..Book::default() };
         Chronicle { book: Mutex::new(book), latest: watch::Sender::new(0) }
     }
 
-    /// What the entry `index` of this term caused.
+    /// Appends the events of log entry `index`, preceded by a leader change if `term` is new.
     pub fn add(&self, index: u64, term: u64, now: Timestamp, told: Vec<Happening>) {
         let mut book = self.book();
         let led = (term > book.term).then_some(Happening {
@@ -68,7 +67,7 @@ impl Chronicle {
         });
         book.term = book.term.max(term);
         book.end = (index, 0);
-        // A cluster is founded before anybody has said what time it is.
+        // Skip the entries that bootstrap a cluster, since cluster time is not set yet.
         if (led.is_none() && told.is_empty()) || now == Timestamp(0) {
             return;
         }
@@ -80,7 +79,7 @@ impl Chronicle {
         self.latest.send_replace(index);
     }
 
-    /// Everything begins anew: what a snapshot brought happened where nobody told of it.
+    /// Clears the buffer after a snapshot is installed, because the events that the snapshot covers are unknown.
     pub fn skip(&self, index: u64, term: u64, now: Timestamp) {
         let mut book = self.book();
         let leaders = std::mem::take(&mut book.leaders);
@@ -96,7 +95,7 @@ impl Chronicle {
         }
     }
 
-    /// The oldest `most` after that place; without one, the latest.
+    /// Returns the first `limit` matching events after the cursor `after`, or the latest `limit` without a cursor.
     pub fn read(
         &self,
         after: Option<Place>,
@@ -133,7 +132,7 @@ impl Chronicle {
             if let What::Led { term } = happening.what
                 && let Some(leader) = book.leaders.get(&term)
             {
-                let text = format!("controller {leader} leads since term {term}");
+                let text = format!("controller {leader} became the leader in term {term}");
                 happening.what = What::Other(Note::new("LEADER", text));
             }
         }
@@ -169,15 +168,15 @@ impl Book {
     }
 }
 
-/// How the controllers changed, in words.
+/// Returns the events that describe a change of the controller membership.
 pub fn changes(before: &Membership, after: &Membership, now: Timestamp) -> Vec<Happening> {
-    // While they change, both the old and the new ones have to agree.
+    // During joint consensus, the first configuration holds the old voters.
     let voters =
         |members: &Membership| members.get_joint_config().first().cloned().unwrap_or_default();
     let mut texts = Vec::new();
     for (id, node) in after.nodes() {
         match before.get_node(id) {
-            None => texts.push(format!("controller {id} at {} is let in", node.addr)),
+            None => texts.push(format!("controller {id} at {} was added", node.addr)),
             Some(old) if old.addr != node.addr => {
                 texts.push(format!("controller {id} has moved to {}", node.addr));
             }
@@ -185,10 +184,10 @@ pub fn changes(before: &Membership, after: &Membership, now: Timestamp) -> Vec<H
         }
     }
     let gone = before.nodes().filter(|(id, _)| after.get_node(id).is_none());
-    texts.extend(gone.map(|(id, _)| format!("controller {id} is removed")));
+    texts.extend(gone.map(|(id, _)| format!("controller {id} was removed")));
     if after.get_joint_config().len() == 1 && voters(before) != voters(after) {
         let voters: Vec<String> = voters(after).iter().map(u64::to_string).collect();
-        texts.push(format!("controllers that vote: {}", voters.join(", ")));
+        texts.push(format!("voting controllers: {}", voters.join(", ")));
     }
     let happening =
         |text| Happening { at: now, user: None, what: What::Other(Note::new("MEMBERS", text)) };
@@ -222,7 +221,7 @@ mod tests {
         let latest = chronicle.read(None, 2, |_| true);
         assert_eq!((times(&latest), latest.next), (vec![4, 5], (6, 0)));
         let (mut after, mut seen) = ((0, 0), Vec::new());
-        // The very first thing of an entry has the number 0, and no entry has the index 0.
+        // No event has log index 0, so the cursor (0, 0) precedes all events.
         loop {
             let page = chronicle.read(Some(after), 2, |_| true);
             if page.happenings.is_empty() {
@@ -246,7 +245,7 @@ mod tests {
         let told = chronicle.read(None, usize::MAX, |_| true);
         assert_eq!(told.happenings.len(), MOST_OF_JOBS + 1);
         assert_eq!(told.happenings[0].1.at, Timestamp(1));
-        assert_eq!(told.known_since, Timestamp(14), "the fifth job is the last that is lost");
+        assert_eq!(told.known_since, Timestamp(14), "the fifth job is the last one evicted");
     }
 
     #[test]
@@ -254,9 +253,9 @@ mod tests {
         let chronicle = Chronicle::new(0, 1, Timestamp(1));
         chronicle.add(7, 2, Timestamp(9), Vec::new());
         let text = || chronicle.read(None, 9, |_| true).happenings[0].1.what.to_string();
-        assert_eq!(text(), "another controller leads since term 2");
+        assert_eq!(text(), "new leader elected in term 2");
         chronicle.note_leader(2, 3);
-        assert_eq!(text(), "controller 3 leads since term 2");
+        assert_eq!(text(), "controller 3 became the leader in term 2");
     }
 
     #[test]
@@ -266,16 +265,16 @@ mod tests {
             let told = chronicle.read(after, 10, |_| true);
             (told.has_gap, told.next)
         };
-        assert_eq!(gap(None), (false, (7, 0)), "nobody was told anything before");
+        assert_eq!(gap(None), (false, (7, 0)), "a read without a cursor has no gap");
         assert_eq!(gap(Some((6, 3))), (true, (7, 0)));
         assert_eq!(gap(Some((7, 0))), (false, (7, 0)));
         chronicle.add(8, 1, Timestamp(2), Vec::new());
-        assert_eq!(gap(Some((7, 0))), (false, (8, 0)), "nothing came of it");
+        assert_eq!(gap(Some((7, 0))), (false, (8, 0)), "the entry produced no events");
         chronicle.skip(20, 1, Timestamp(3));
         assert_eq!(gap(Some((8, 0))), (true, (20, 0)));
         let jobs = (0..=MOST_OF_JOBS as u64).map(job);
         chronicle.add(21, 1, Timestamp(4), jobs.collect());
-        assert!(gap(Some((20, 0))).0, "the first job is lost");
+        assert!(gap(Some((20, 0))).0, "the first job was evicted");
         assert!(!gap(Some((21, 0))).0);
     }
 }

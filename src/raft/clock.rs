@@ -1,7 +1,7 @@
-//! The cluster's time: no controller's own, but what a majority of their clocks says has come.
+//! Cluster time: the latest time that a majority of the controllers' wall clocks have reached.
 //!
-//! Each answer to a vote carries the clock of whoever gives it, so one that leads has heard a majority. From there its time
-//! goes on by the boot-time clock: setting a wall clock moves no lease, and a suspended machine knows that time passed.
+//! Each vote response carries the voter's clock, so a leader has readings from a majority. Time then advances with
+//! `CLOCK_BOOTTIME`, which ignores wall clock changes and includes time spent suspended.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,18 +18,18 @@ use tracing::{info, warn};
 use crate::model::{Millis, Timestamp};
 use crate::raft::NodeId;
 
-/// The cluster's time, as far as this controller knows it. Its clones are one clock.
+/// This controller's estimate of cluster time. Clones share one clock.
 #[derive(Clone)]
 pub struct Clock {
-    /// What this machine takes for the time: one voice among others.
+    /// Reads the local wall clock, which counts as one reading among the voters'.
     wall: Read<Timestamp>,
     steady: Steady,
-    /// By how many milliseconds the cluster's time is ahead of the boot-time clock. Only grows.
+    /// Cluster time minus the boot-time clock, in milliseconds. Never decreases.
     ahead: Arc<AtomicU64>,
     voices: Arc<Mutex<Voices>>,
 }
 
-/// Goes on from one reading of the cluster's time, whatever becomes known later.
+/// A monotonic clock that starts from one reading of cluster time and ignores later corrections.
 #[derive(Clone)]
 pub struct Steady {
     boot: Read<Millis>,
@@ -42,13 +42,13 @@ type Read<T> = Arc<dyn Fn() -> T + Send + Sync>;
 struct Voices {
     own: NodeId,
     voters: BTreeSet<NodeId>,
-    /// By how many milliseconds each one's wall clock is ahead of the boot-time clock here.
+    /// Each controller's wall clock minus the local boot-time clock, in milliseconds.
     heard: BTreeMap<NodeId, u64>,
-    /// Those whose clocks are known to be wrong.
+    /// Controllers whose clock skew has been logged.
     strays: BTreeSet<NodeId>,
 }
 
-/// Clocks that differ by more are pointed out.
+/// Clock skew, in milliseconds, above which a warning is logged.
 const STRAY: u64 = 60_000;
 
 impl Clock {
@@ -57,7 +57,7 @@ impl Clock {
         Clock::of(Arc::new(wall), Arc::new(|| read(ClockId::Boottime)))
     }
 
-    /// One on a machine whose clocks show `wall` and `boot`.
+    /// Creates a cluster clock from the given wall clock and boot-time clock.
     pub fn of(wall: Read<Timestamp>, boot: Read<Millis>) -> Self {
         let steady = Steady { boot, ahead: 0 };
         Clock { wall, steady, ahead: Arc::default(), voices: Arc::default() }
@@ -67,29 +67,29 @@ impl Clock {
         self.steady().now()
     }
 
-    /// The time from now on, without the steps that this clock may make.
+    /// Returns a clock that starts at the current cluster time and never jumps.
     pub fn steady(&self) -> Steady {
         Steady { ahead: self.ahead.load(Ordering::Acquire), ..self.steady.clone() }
     }
 
-    /// Sets the clock forward to what the state has seen.
+    /// Advances the clock to at least `seen`, a timestamp from the replicated state.
     pub fn catch_up(&self, seen: Timestamp) {
         self.set_forward(self.steady.until(seen));
     }
 
-    /// What this machine's own clock shows, for the others.
+    /// Returns the local wall clock time, which is reported to peers.
     pub(super) fn wall(&self) -> Timestamp {
         (self.wall)()
     }
 
-    /// Says whose clocks count.
+    /// Sets the controllers whose clocks determine cluster time.
     pub(super) fn ask(&self, own: NodeId, voters: BTreeSet<NodeId>) {
         let mut voices = self.voices();
         (voices.own, voices.voters) = (own, voters);
         self.agree(voices);
     }
 
-    /// `told` is what the clock of `id` showed just now; nothing of one that is too old to say so, which does not object.
+    /// Records the wall clock of controller `id`. Older versions send `None`, which counts as agreeing with the local clock.
     pub(super) fn hear(&self, id: NodeId, told: Option<Timestamp>) {
         let told = told.unwrap_or_else(|| self.wall());
         let mut voices = self.voices();
@@ -119,14 +119,14 @@ impl Steady {
         Timestamp(self.ahead) + (self.boot)()
     }
 
-    /// By how much `time` is ahead of the boot-time clock.
+    /// Returns `time` minus the boot-time clock, in milliseconds.
     fn until(&self, time: Timestamp) -> u64 {
         time.0.saturating_sub((self.boot)().0)
     }
 }
 
 impl Voices {
-    /// In one line when it begins, and in one when it is over.
+    /// Logs once when a controller's clock becomes skewed, and once when it recovers.
     fn point_out_strays(&mut self, ahead: u64) {
         let is_stray =
             |id: &NodeId| self.heard.get(id).is_some_and(|it| it.abs_diff(ahead) > STRAY);
@@ -134,20 +134,20 @@ impl Voices {
         for controller in strays.difference(&self.strays) {
             let theirs = self.heard[controller];
             let by = Millis(theirs.abs_diff(ahead));
-            let way = if theirs > ahead { "ahead" } else { "behind" };
+            let way = if theirs > ahead { "ahead of" } else { "behind" };
             warn!(
                 controller,
-                "the clock of a controller is {by} {way} of the cluster's time and is not believed: set it right"
+                "a controller's clock is {by} {way} cluster time and is ignored; synchronize it"
             );
         }
         for controller in self.strays.difference(&strays) {
-            info!(controller, "the clock of a controller is right again");
+            info!(controller, "a controller's clock is in sync again");
         }
         self.strays = strays;
     }
 }
 
-/// The latest time that a majority of `voters` says has come. However wrong a minority is, it can not set it forward.
+/// Returns the latest time that a majority of `voters` have reached. A minority of wrong clocks cannot advance it.
 fn agreed(voters: &BTreeSet<NodeId>, heard: &BTreeMap<NodeId, u64>) -> Option<u64> {
     let mut said: Vec<u64> = voters.iter().filter_map(|id| heard.get(id).copied()).collect();
     said.sort_unstable_by_key(|time| std::cmp::Reverse(*time));
@@ -177,8 +177,8 @@ fn read(clock: ClockId) -> Millis {
 mod tests {
     use super::*;
 
-    /// Controller 1 of `voters`, in hours: what its own clock shows, what it is told, and what it takes for the time then.
-    /// `seen 40` is a stamp in the state, `pass 2` lets time go by, `-` is one that is too old to say.
+    /// Runs `script` on controller 1 and asserts cluster time after each step, in hours. The script starts with the local clock.
+    /// `2 100` is a peer's reading (`-` for none), `seen 40` a timestamp in the state, and `pass 2` elapsed time.
     #[track_caller]
     fn check(voters: u64, story: &str, expected: &str) {
         const HOUR: u64 = 3_600_000;
@@ -208,10 +208,10 @@ mod tests {
 
     #[test]
     fn one_wrong_clock_sets_no_time() {
-        // Its own is a day ahead, or another's.
+        // The local clock or a peer's clock is a day ahead.
         check(3, "124 2 100 3 100", "0 100 100");
         check(3, "100 2 124 3 100", "0 100 100");
-        // With one away, two differ: the time that both say has come.
+        // With one controller down and two disagreeing, the earlier time wins.
         check(3, "124 2 100 pass 5", "0 100 105");
         check(5, "100 2 900 3 900 4 100 5 100", "0 0 100 100 100");
     }
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn after_a_long_rest_the_time_is_right_again() {
         check(3, "168 seen 1 2 168", "0 1 168");
-        // One does not know that a week went by; the third does.
+        // Controller 2 is a week behind, and controller 3 is correct.
         check(3, "168 seen 1 2 0 pass 1 3 169", "0 1 1 2 169");
         check(1, "168 seen 1", "168 168");
     }

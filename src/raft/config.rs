@@ -1,4 +1,4 @@
-//! What a replica is told when it starts.
+//! Configuration of a Raft replica.
 
 use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
@@ -11,59 +11,59 @@ use crate::state::FEATURE_LEVEL;
 pub struct Config {
     pub node_id: NodeId,
     pub data_dir: PathBuf,
-    /// Where each controller of a new cluster is reached, this one included. Once the cluster lives, its own list
-    /// counts and this one only helps to find the others.
+    /// Addresses of all controllers of a new cluster, including this one. After bootstrap, the stored membership is authoritative
+    /// and this list is only used to find peers.
     pub peers: BTreeMap<NodeId, String>,
-    /// What peers must present; the same on all.
+    /// Cluster secret that peers must present. Identical on all controllers.
     pub token: Option<String>,
     pub heartbeat: Duration,
-    /// Followers wait between these two for a sign of the leader, and a deposed leader's time is up after the longer.
+    /// Lower bound of the randomized election timeout. The upper bound, `election_max`, is also the leader's Raft lease.
     pub election_min: Duration,
     pub election_max: Duration,
-    /// How long a proposal may take before its outcome is declared unknown.
+    /// Timeout of a proposal, after which its outcome is reported as unknown.
     pub patience: Duration,
-    /// The state is made durable, and the log before it released, after so many entries.
+    /// Number of log entries between checkpoints, which sync the state and allow log compaction.
     pub checkpoint_every: u64,
-    /// The same after so many bytes, if they come sooner.
+    /// Number of log bytes that triggers a checkpoint before `checkpoint_every` is reached.
     pub checkpoint_bytes: u64,
-    /// Entries that stay in the log behind a checkpoint, so that a follower that was away briefly needs no snapshot.
+    /// Number of log entries retained before a checkpoint, so that a slightly lagging follower needs no snapshot.
     pub keep_entries: u64,
-    /// No more of them than are so many bytes.
+    /// Limit, in bytes, on the log entries retained after compaction.
     pub keep_bytes: u64,
-    /// Nothing ever leaves the log, for whoever wants to read all of it later.
+    /// Disables log compaction, so that the whole log can be inspected later.
     pub keep_log: bool,
-    /// Entries are released so many at a time.
+    /// Minimum number of entries that one log compaction removes.
     pub purge_batch: u64,
-    /// Entries that are kept in memory beside the disk, in bytes.
+    /// Size of the in-memory cache of recent log entries, in bytes.
     pub recent_bytes: usize,
-    /// When a member is away, the leader's log grows; beyond so many entries it hands over, which lets the log go.
+    /// Log length, in entries, at which the leader transfers leadership. An unreachable member blocks compaction on the leader.
     pub longest_log: u64,
-    /// The same for bytes.
+    /// Log size, in bytes, at which the leader transfers leadership to allow compaction.
     pub largest_log: u64,
-    /// A state of more than so many bytes that was not closed in order takes part before all of it was checked.
+    /// Largest state database, in bytes, that is checked at startup. A larger one is checked later, if the shutdown was unclean.
     pub most_checked: u64,
-    /// So long after its start, when the cluster is there again, that is made up for.
+    /// Delay between startup and a deferred integrity check of the state database.
     pub check_after: Duration,
-    /// For how long the replica's core may give no answer before the process is ended.
+    /// Time for which the Raft core may be unresponsive before the process exits.
     pub stuck_after: Duration,
-    /// For how long nothing may be applied of what is committed, before the same is done.
+    /// Time for which applying committed entries may stall before the process exits.
     pub applies_within: Duration,
-    /// How long whoever is sent a backup may take for one piece of it.
+    /// Time allowed for a client to read one chunk of a backup.
     pub reader_patience: Duration,
-    /// The newest that this replica lets the cluster rise to, and lives in. Beyond it, it is as a program of before.
+    /// Highest feature level that this replica supports. Lowering it makes the replica behave like an older version.
     pub feature_level: u32,
-    /// Stamps what this replica proposes.
+    /// Clock that timestamps this replica's proposals.
     pub clock: Clock,
-    /// Told when the replica can not go on. Unless a test watches, it ends the process.
+    /// Called on a fatal error. The default exits the process.
     pub on_fatal: Arc<dyn Fn(Fatal) + Send + Sync>,
-    /// Who does what blocks.
+    /// Executor for blocking disk I/O.
     pub hands: Hands,
-    /// How the others are reached.
+    /// Connector used to reach other controllers.
     pub ways: Ways,
 }
 
 impl Config {
-    /// The defaults: sub-second failover on a machine that is busy, but not overwhelmed.
+    /// Returns the default configuration, tuned for sub-second failover on a busy but not overloaded machine.
     pub fn new(
         node_id: NodeId,
         data_dir: PathBuf,
@@ -101,12 +101,11 @@ impl Config {
         }
     }
 
-    /// # Errors
-    /// Says which setting is wrong and what would be right.
+    /// Validates the settings. An error names the invalid setting and its allowed values.
     pub(super) fn check(&self) -> Result<(), OpenError> {
         let wrong = |problem: String| Err(OpenError::Config(problem));
         if !self.peers.contains_key(&self.node_id) {
-            return wrong(format!("controller {} is not among its own peers", self.node_id));
+            return wrong(format!("controller {} is missing from the peer list", self.node_id));
         }
         if !(1..=FEATURE_LEVEL).contains(&self.feature_level) {
             return wrong(format!(
@@ -116,13 +115,13 @@ impl Config {
         }
         if self.heartbeat < Duration::from_millis(10) {
             return wrong(format!(
-                "a heartbeat of {:?} is too short: at least 10ms",
+                "the heartbeat interval ({:?}) must be at least 10ms",
                 self.heartbeat
             ));
         }
         if self.election_min < 2 * self.heartbeat {
             return wrong(format!(
-                "an election timeout of {:?} does not fit a heartbeat of {:?}: at least twice as long",
+                "the election timeout ({:?}) must be at least twice as long as the heartbeat interval ({:?})",
                 self.election_min, self.heartbeat
             ));
         }
@@ -137,7 +136,7 @@ impl Config {
 }
 
 impl fmt::Debug for Config {
-    /// Without the token, which must not reach a log.
+    /// Omits the token, which must never be logged.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Config")
             .field("node_id", &self.node_id)

@@ -1,7 +1,7 @@
-//! How a controller learns that it is no member any more: it says so in one line, notes it for later starts, and ends.
+//! Evicts a controller that must no longer participate: it records the reason for later starts, prints it and exits.
 //!
-//! Peers are the ones who know. They refuse what comes from a former member and say why; and whoever starts again, or
-//! hears of no leader for a while, asks them.
+//! A controller learns of its eviction from peers, which reject its requests with a reason. It also probes them at startup and
+//! periodically.
 
 use std::sync::Arc;
 
@@ -11,26 +11,26 @@ use crate::model::lineage::{self, Kinship};
 use crate::raft::{Fatal, NodeId, watchdog::Alarm};
 use crate::store::DataDir;
 
-/// Why it is over.
+/// The reason why a controller must stop participating in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Removed,
-    /// The cluster was recovered without it, and has this id since.
+    /// The cluster was recovered without this controller, and now has the given ID.
     LeftBehind(String),
-    /// Another process takes part under its number.
+    /// Another process is running with this controller's ID.
     Twin,
-    /// Its log ends before an entry that the leader has its word for.
+    /// This controller's log lacks entries that it acknowledged to the leader.
     Forgot {
         acknowledged: u64,
         last: u64,
     },
-    /// After this entry its state is not what most controllers hold.
+    /// This controller's state differs from the majority's after the given log entry.
     Diverged {
         entry: u64,
     },
 }
 
-/// Carries it out.
+/// Stops this controller when it must no longer participate in the cluster.
 #[derive(Clone)]
 pub struct Dismissal {
     pub id: NodeId,
@@ -38,21 +38,21 @@ pub struct Dismissal {
     pub alarm: Alarm,
 }
 
-const SUCCESSOR: &str = "It must not vote any more: start another one with an empty directory, under a number that was never used, and let it take this one's place with `drigs cluster replace`";
+const SUCCESSOR: &str = "This controller must not vote again: start a controller with an empty directory and a new ID, then run `drigs cluster replace`";
 const VERDICT: &str = "drigs-verdict";
 const JUDGE: &str = "drigs-judge";
 const REMOVED: &str = "removed";
 const LEFT_BEHIND: &str = "left-behind";
 
-/// The answer to a former member. `judge` is the cluster that says so.
+/// Returns the gRPC error for a request from a controller that was removed from `cluster_id`.
 pub fn refuse_removed(sender: NodeId, judge: &str) -> Status {
-    refusal(REMOVED, judge, &format!("controller {sender} was removed from it"))
+    refusal(REMOVED, judge, &format!("controller {sender} was removed"))
 }
 
-/// The answer to a member of an earlier generation.
+/// Returns the gRPC error for a request from a controller of a generation before the last recovery.
 pub fn refuse_left_behind(sender: NodeId, judge: &str) -> Status {
     let why = format!(
-        "it was recovered without controller {sender}, which belongs to an earlier generation"
+        "the cluster was recovered without controller {sender}, which belongs to an earlier generation"
     );
     refusal(LEFT_BEHIND, judge, &why)
 }
@@ -60,7 +60,7 @@ pub fn refuse_left_behind(sender: NodeId, judge: &str) -> Status {
 fn refusal(word: &'static str, judge: &str, why: &str) -> Status {
     let mut status = Status::failed_precondition(format!("cluster {judge}: {why}"));
     status.metadata_mut().insert(VERDICT, tonic::metadata::MetadataValue::from_static(word));
-    // An id that is no header is no id that anyone compares.
+    // An ID that is not a valid header value could not match any cluster, so it is omitted.
     if let Ok(judge) = judge.parse() {
         status.metadata_mut().insert(JUDGE, judge);
     }
@@ -68,14 +68,14 @@ fn refusal(word: &'static str, judge: &str, why: &str) -> Status {
 }
 
 impl Verdict {
-    /// What a refusal means for the one who is refused, and belongs to cluster `own`.
+    /// Returns the eviction, if any, that a peer's rejection implies for a controller of cluster `own`.
     fn of(refusal: &MetadataMap, own: &str) -> Option<Verdict> {
         let text = |key| refusal.get(key).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let judge = text(JUDGE);
         Verdict::by(own, judge, text(VERDICT) == REMOVED)
     }
 
-    /// What a peer's cluster, and whether it holds this controller for removed, mean.
+    /// Returns the eviction, if any, implied by a peer's cluster ID and by whether the peer considers this controller removed.
     pub fn by(own: &str, judge: &str, removed: bool) -> Option<Verdict> {
         match lineage::kinship(own, judge) {
             Kinship::Same => removed.then_some(Verdict::Removed),
@@ -93,14 +93,14 @@ impl Dismissal {
         }
     }
 
-    /// Notes it durably, and ends the process.
+    /// Durably records the eviction and exits the process.
     pub fn carry_out(&self, verdict: &Verdict) {
         let mut message = self.describe(verdict);
-        // A twin may go on once the other has ended.
+        // A duplicate may start again once the other process has stopped.
         if *verdict != Verdict::Twin
             && let Err(error) = self.dir.dismiss(&message)
         {
-            message += &format!(" (this could not be noted for the next start: {error})");
+            message += &format!(" (cannot record this in the data directory: {error})");
         }
         self.alarm.raise(Fatal { exit_code: Fatal::IDENTITY, message });
     }
@@ -110,23 +110,23 @@ impl Dismissal {
         let own = self.dir.cluster_id().unwrap_or_default();
         match verdict {
             Verdict::Removed => format!(
-                "controller {id} was removed from cluster {own} and takes no part in it any more. \
-                 To use this machine again, move {dir} away, start it under a number that was never used, and run `drigs cluster add` for that one"
+                "controller {id} was removed from cluster {own}. \
+                 To reuse this machine, move {dir} away, start a controller with a new ID, then run `drigs cluster add`"
             ),
             Verdict::LeftBehind(newer) => format!(
-                "cluster {own} was recovered without controller {id}, as {newer} (generation {}): what this one knows beyond that does not count any more. \
-                 Keep {dir} aside until nobody misses anything of it; to use this machine again, start it with an empty directory, under a number that was never used, and run `drigs cluster add` for that one",
+                "cluster {own} was recovered without controller {id}, as {newer} (generation {}): changes that only this controller has are not in the recovered cluster. \
+                 Keep {dir} until you are sure that no data is missing. To reuse this machine, start a controller with an empty directory and a new ID, then run `drigs cluster add`",
                 lineage::generation(newer)
             ),
             Verdict::Twin => format!(
-                "another process takes part as controller {id} of cluster {own}, and two must not vote as one: {dir} is a copy of what it uses, or the other way round. \
-                 End the one that is not meant; if that is this one, start it with an empty directory, under a number that was never used"
+                "another process is running as controller {id} of cluster {own}: either {dir} or that process's data directory is a copy. \
+                 Stop the duplicate, and restart it with an empty directory and a new ID"
             ),
             Verdict::Forgot { acknowledged, last } => format!(
-                "controller {id} had acknowledged entry {acknowledged} of the log, and has only {last} now: {dir} is an older copy, or its disk lost what it had kept. {SUCCESSOR}"
+                "controller {id} had acknowledged entry {acknowledged}, but its log ends at {last}: {dir} is an old copy, or the disk lost data. {SUCCESSOR}"
             ),
             Verdict::Diverged { entry } => format!(
-                "after entry {entry} the state of controller {id} is not what most others hold: keep {dir} for whoever finds out why. {SUCCESSOR}"
+                "the state of controller {id} differs from the majority after log entry {entry}; keep {dir} for diagnosis. {SUCCESSOR}"
             ),
         }
     }
@@ -145,7 +145,7 @@ mod tests {
             (refuse_removed(2, OWN), OWN, Some(Verdict::Removed)),
             (refuse_removed(2, "another"), OWN, None),
             (refuse_left_behind(2, &recovered), OWN, Some(Verdict::LeftBehind(recovered.clone()))),
-            // Whoever is of a later generation is not sent away by an earlier one.
+            // An earlier generation cannot evict a controller of a later one.
             (refuse_removed(2, OWN), &recovered, None),
         ];
         for (refusal, own, expected) in cases {

@@ -1,51 +1,53 @@
-//! What can go wrong, for those who branch on it.
+//! Error types of the `raft` module.
 
 use crate::raft::NodeId;
 use crate::rpc::api::{ApiError, ErrorKind};
 use crate::store;
 
-/// Why a replica could not be opened.
+/// An error while opening a Raft replica.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("{0}")]
     Config(String),
     #[error(transparent)]
     Store(#[from] store::Error),
-    #[error("the replica did not start: {0}")]
+    #[error("cannot start the Raft replica: {0}")]
     Start(String),
 }
 
-/// Why a proposal has no outcome.
+/// An error while proposing commands to the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Nothing of it entered the log.
-    #[error("this controller does not lead{}", hint(*leader))]
+    /// This controller is not the leader. No command entered the log.
+    #[error("this controller is not the leader{}", hint(*leader))]
     NotLeader { leader: Option<NodeId> },
-    /// Nothing of it entered the log.
-    #[error("too many proposals wait already; try again a little later")]
+    /// The proposal queue is full. No command entered the log.
+    #[error("the controller has too many pending writes; try again shortly")]
     Overloaded,
-    /// All of it may be committed, now or later, or none.
-    #[error("whether it was committed is not known; asking again with the same key is safe")]
+    /// The outcome is unknown: either all commands commit, possibly later, or none do.
+    #[error(
+        "the request may or may not have been committed; it is safe to retry with the same idempotency key"
+    )]
     Unknown,
     #[error("this controller is shutting down")]
     Shutdown,
 }
 
-/// This controller can not vouch for what it knows.
+/// This controller cannot confirm that it is the leader, so its state may be stale.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this controller does not lead{}", hint(*leader))]
+#[error("this controller is not the leader{}", hint(*leader))]
 pub struct NotLeader {
     pub leader: Option<NodeId>,
 }
 
-/// Why the members were not changed, or another did not take over.
+/// An error during a membership change or leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MemberError {
     #[error(transparent)]
     NotLeader(#[from] NotLeader),
     #[error("{0}")]
     Refused(String),
-    #[error("another change of members is under way; try again when it is done")]
+    #[error("another membership change is in progress; try again when it has finished")]
     Busy,
     #[error("{0}")]
     TimedOut(String),
@@ -53,30 +55,30 @@ pub enum MemberError {
     Shutdown,
 }
 
-/// Why the process can not go on.
+/// An error that requires the controller process to exit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fatal {
-    /// What the process should exit with.
+    /// Exit code of the process.
     pub exit_code: i32,
     pub message: String,
 }
 
 impl Fatal {
-    /// A disk that failed once is not asked again: what it holds is known only after a restart.
+    /// Exit code for a storage failure. The contents of a failed disk are known only after a restart.
     pub const STORAGE: i32 = 74;
-    /// The core is dead or stuck while the process lives.
+    /// Exit code for a Raft core that has stopped or is stuck.
     pub const CORE: i32 = 70;
-    /// This replica must not take part as it is; an operator has to act.
+    /// Exit code for a replica that must not participate until an operator intervenes.
     pub const IDENTITY: i32 = 78;
 
-    /// What an error of the store is to whoever starts the process again.
+    /// Maps a storage error to an exit code that tells the service manager whether a restart can help.
     pub(super) fn of(error: &store::Error) -> Fatal {
         use store::Error::{
             Copied, Dismissed, Newer, NewerEntry, NewerState, OtherCluster, OtherNode, Recovering,
             Workers,
         };
         let exit_code = match error {
-            // The disk is as good as it was.
+            // These errors are not disk failures, and a restart does not fix them.
             Copied { .. }
             | Dismissed { .. }
             | Newer { .. }
@@ -110,7 +112,9 @@ impl From<ProposeError> for ApiError {
 }
 
 fn hint(leader: Option<NodeId>) -> String {
-    leader.map_or(String::from(", and knows of no leader"), |id| format!("; controller {id} does"))
+    leader.map_or(String::from("; no leader is known"), |id| {
+        format!("; the leader is controller {id}")
+    })
 }
 
 impl From<MemberError> for ApiError {

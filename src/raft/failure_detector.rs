@@ -1,12 +1,11 @@
-//! A leader whose process is gone is not waited for.
+//! Starts an election early when the leader's process is known to be dead.
 //!
-//! Silence proves nothing, so a follower that hears nothing waits for its election timeout. A connection that breaks and
-//! is then *refused* proves more: no process listens there any more. Such a follower gives up its lease on the leader and
-//! asks the others, by Raft's pre-vote, whether it may stand. Each voter that found the same agrees; one that still hears the
-//! leader does not, and then nothing changes. Safety never rests on any of this: it is only about when an election is held.
+//! A follower that merely misses heartbeats waits for its election timeout. If the leader's connection breaks and new connections
+//! are *refused*, the follower drops the leader's lease and starts a pre-vote. Voters that still hear the leader reject it, so
+//! this affects only the timing of elections, never safety.
 //!
-//! Nor does one that has just started wait: where there is a leader, it or its voters refuse such a question, and where there is
-//! none, as after an outage of all, the first majority elects one at once.
+//! A starting controller also requests a pre-vote immediately. It is rejected if a leader exists; after a full outage, the first
+//! majority elects a leader without delay.
 
 use std::{
     sync::{
@@ -35,18 +34,18 @@ pub struct FailureDetector {
     id: NodeId,
     core: Core,
     ways: Ways,
-    /// Set while somebody looks already.
+    /// Set while a check of the leader is in progress.
     looking: Arc<AtomicBool>,
 }
 
-/// A process that is being ended may break its connections before it stops listening.
+/// Delays between connection attempts. An exiting process may close its connections before its listening socket.
 const PAUSES_MS: [u64; 8] = [0, 1, 2, 4, 8, 16, 32, 64];
 const CONNECT_PATIENCE: Duration = Duration::from_millis(100);
-/// By so much later each one stands than the one before it, so that two do not share the votes.
+/// Delay between the campaigns of successive followers, to avoid split votes.
 const STAGGER: Duration = Duration::from_millis(25);
-/// So often it asks, before it leaves the matter to the election timeout.
+/// Number of pre-votes to try before falling back to the election timeout.
 const ROUNDS: u32 = 5;
-/// The same for one that has just started: the others may have more to load.
+/// Number of pre-votes to try at startup, when peers may still be loading their state.
 const ROUNDS_AT_START: u32 = 100;
 const PAUSES_AT_START_MS: std::ops::Range<u64> = 50..150;
 
@@ -55,7 +54,7 @@ impl FailureDetector {
         FailureDetector { id, core, ways, looking: Arc::default() }
     }
 
-    /// What `peer` was sending broke off. Looks after it in the background if it leads.
+    /// Reports a broken stream from `peer`. If `peer` is the leader, checks in the background whether it is dead.
     pub fn suspect(&self, peer: NodeId) {
         let leads = self.core.metrics().borrow_watched().current_leader == Some(peer);
         if !leads || self.looking.swap(true, Ordering::SeqCst) {
@@ -63,7 +62,7 @@ impl FailureDetector {
         }
         let this = self.clone();
         tokio::spawn(async move {
-            // A core that has ended holds no election.
+            // An error means that the Raft core has stopped, so no election is needed.
             let _ = this.look_after(peer).await;
             this.looking.store(false, Ordering::SeqCst);
         });
@@ -78,20 +77,20 @@ impl FailureDetector {
         if !is_gone(&self.ways, &address).await {
             return Ok(());
         }
-        info!(leader, "nothing listens at the leader's address any more");
+        info!(leader, "the leader refuses connections; starting an election");
         self.stand_after(leader).await
     }
 
-    /// Lets go of `leader`, and asks for votes in its turn while nobody else leads.
+    /// Drops the lease of `leader` and campaigns for a few rounds, until the leader or the vote changes.
     pub async fn stand_after(&self, leader: NodeId) -> Result<(), CoreFatal<Types>> {
         let known = self.metrics();
         let leads = |now: &Metrics| now.current_leader == Some(leader) && now.vote == known.vote;
         if !leads(&known) {
             return Ok(());
         }
-        // To be told of a transfer to somebody else is openraft's way to let go of a leader before its lease is over.
+        // In openraft, a transfer request for another node is the way to drop a leader's lease early.
         let let_go = TransferLeaderRequest::new(known.vote, leader, None);
-        // It refuses only what this controller is to do itself.
+        // The core rejects only transfers whose target is this controller.
         let _ = self.core.handle_transfer_leader(let_go).await?;
 
         let others: Vec<NodeId> = voters(&known).into_iter().filter(|id| *id != leader).collect();
@@ -99,7 +98,7 @@ impl FailureDetector {
         let before = STAGGER * turn as u32;
         let after = STAGGER * others.len() as u32 - before;
         for _ in 0..ROUNDS {
-            // The others need a moment for their own proof.
+            // Give the other followers time to detect the failure too.
             let moment = Duration::from_millis(rand::rng().random_range(3..8));
             sleep(before + moment).await;
             if !leads(&self.metrics()) {
@@ -111,7 +110,7 @@ impl FailureDetector {
         Ok(())
     }
 
-    /// Asks for votes until it hears a leader or a candidate, so that the election timeout is nobody's wait.
+    /// Campaigns at startup until a leader or candidate appears, to avoid waiting for the election timeout.
     pub async fn stand_at_start(&self) -> Result<(), CoreFatal<Types>> {
         let before = self.heard().await?;
         for _ in 0..ROUNDS_AT_START {
@@ -125,7 +124,7 @@ impl FailureDetector {
         Ok(())
     }
 
-    /// When it last heard a leader, or voted.
+    /// Returns when this controller last heard from a leader or voted.
     async fn heard(&self) -> Result<Option<Instant>, CoreFatal<Types>> {
         self.core.with_raft_state(|state| state.vote_last_modified()).await
     }
@@ -135,7 +134,7 @@ impl FailureDetector {
     }
 }
 
-/// Whether connections to `address` are refused, now or in a moment. No answer at all proves nothing.
+/// Whether `address` refuses a connection within a few tries. A timeout does not count as a refusal.
 async fn is_gone(ways: &Ways, address: &str) -> bool {
     for pause in PAUSES_MS {
         sleep(Duration::from_millis(pause)).await;
@@ -154,7 +153,7 @@ mod tests {
     async fn only_a_refused_connection_proves_anything() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        assert!(!is_gone(&Ways::Tcp, &address).await, "somebody listens");
+        assert!(!is_gone(&Ways::Tcp, &address).await, "the port is still open");
         drop(listener);
         assert!(is_gone(&Ways::Tcp, &address).await);
         assert!(!is_gone(&Ways::Tcp, "no such host:7070").await);

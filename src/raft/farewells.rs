@@ -1,7 +1,7 @@
-//! Tells former members that they are none any more.
+//! Notifies removed controllers of their removal.
 //!
-//! Whoever comes back asks only those that it knew. When these are gone, it can not hear of the cluster that went on without
-//! it, and several of them would go on as another one. So the leader looks for them where they were, until they have heard it.
+//! A restarted controller probes only the peers that it knew. If those are gone, several removed controllers could form a second
+//! cluster. The leader therefore contacts each at its last address until it replies.
 
 use std::{collections::BTreeSet, sync::Weak, time::Duration};
 
@@ -38,7 +38,7 @@ impl Raft {
                 Some(*id)
             });
         for controller in join_all(telling).await.into_iter().flatten() {
-            info!(controller, "a former member was told that it is none any more");
+            info!(controller, "notified a former controller of its removal");
             told.insert(controller);
         }
     }

@@ -1,9 +1,8 @@
-//! The first start of a cluster.
+//! Bootstraps a new cluster.
 //!
-//! All controllers are given the same list. The one with the lowest number founds the cluster, once *every* listed one
-//! has answered that it is empty: then no controller that merely lost its disk can ever begin a second history. Each is
-//! first let in (it notes the cluster's id durably), and only then is the first entry written; so a controller that is
-//! empty and was not let in, but whose peers know it, has lost its data, and must not vote again under the old number.
+//! All controllers get the same peer list. The one with the lowest ID bootstraps the cluster once *every* peer reports that it is
+//! empty, so a controller that lost its disk cannot start a second cluster. Each peer stores the cluster ID before the first log
+//! entry is written. A member without a cluster ID has therefore lost its data and must not vote under its old ID.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -29,26 +28,26 @@ pub struct Formation {
     pub network: Network,
     pub core: Core,
     pub fatal: Arc<dyn Fn(Fatal) + Send + Sync>,
-    /// What it waits for, for those who ask. Nothing once there is a cluster.
+    /// Publishes why bootstrap is waiting, or `None` once this controller belongs to a cluster.
     pub waits_for: watch::Sender<Option<String>>,
 }
 
-/// What the peers' answers mean for an empty controller.
+/// The next step for an empty controller, decided from its peers' replies.
 enum Finding {
-    /// Not everyone answered, or it is another's turn.
+    /// Wait for the given reason, such as an unreachable peer or a lower ID that must bootstrap.
     Wait(String),
     Found,
-    /// It was let in: the leader will send what there is.
+    /// This controller has joined a cluster, and the leader will replicate to it.
     LetIn,
     Lost(String),
 }
 
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Controllers that are started together find each other soon; for one that is started much later nobody need hurry.
+/// Period of fast polling after startup. Controllers that start together find each other within this time.
 const HASTE: Duration = Duration::from_secs(20);
 
 impl Formation {
-    /// Until this controller belongs to a cluster.
+    /// Polls the peers until this controller belongs to a cluster.
     pub async fn run(self) {
         let began = Instant::now();
         loop {
@@ -59,10 +58,10 @@ impl Formation {
                 }
                 Finding::Found => match self.found().await {
                     Ok(cluster_id) => {
-                        info!(%cluster_id, "founded a new cluster");
+                        info!(%cluster_id, "bootstrapped a new cluster");
                         break;
                     }
-                    Err(error) => warn!(%error, "the cluster can not be founded yet"),
+                    Err(error) => warn!(%error, "cannot bootstrap the cluster; retrying"),
                 },
                 Finding::Wait(why) => self.wait_for(why),
             }
@@ -77,7 +76,7 @@ impl Formation {
         self.waits_for.send_if_modified(|known| {
             let is_news = known.as_ref() != Some(&why);
             if is_news {
-                info!("waiting: {why}");
+                info!("waiting to join a cluster: {why}");
                 *known = Some(why);
             }
             is_news
@@ -94,12 +93,14 @@ impl Formation {
         if self.id != lowest {
             return match self.dir.cluster_id() {
                 Some(_) => Finding::LetIn,
-                None => Finding::Wait(format!("controller {lowest} founds the cluster")),
+                None => Finding::Wait(format!(
+                    "controller {lowest} has not bootstrapped the cluster yet"
+                )),
             };
         }
         let silent = answers.iter().filter_map(|(id, answer)| {
             let (address, error) = (&self.peers[id], answer.as_ref().err()?);
-            Some(format!("controller {id} at {address} does not answer as it should: {error}"))
+            Some(format!("cannot contact controller {id} at {address}: {error}"))
         });
         match silent.collect::<Vec<_>>() {
             silent if silent.is_empty() => Finding::Found,
@@ -115,19 +116,19 @@ impl Formation {
         }
         if voters.contains(&id) || living.sender_is_member {
             return Finding::Lost(format!(
-                "cluster {cluster_id} knows controller {id}, but the data directory {} is empty. If its data is elsewhere (another --data-dir, a disk that is not mounted), start it there. \
-                 If it is lost, so is what this controller promised, and it must not take part as {id} again: run `drigs cluster remove {id}`, start it under a number that was never used, and `drigs cluster add` that one",
+                "controller {id} is a member of cluster {cluster_id}, but the data directory {} is empty. If its data is elsewhere (another --data-dir, an unmounted disk), start it with that data. \
+                 If the data is lost, ID {id} must not be used again: run `drigs cluster remove {id}`, start the controller with a new ID, then run `drigs cluster add`",
                 self.dir.path().display()
             ));
         }
         if living.sender_removed {
             return Finding::Lost(format!(
-                "cluster {cluster_id} had a controller {id} until it was removed, and numbers are not used again: start this one under a number that was never used, and run `drigs cluster add` for that one"
+                "controller {id} was removed from cluster {cluster_id}, and IDs cannot be reused: start this controller with a new ID, then run `drigs cluster add`"
             ));
         }
         let address = self.peers.get(&id).map_or("", String::as_str);
         Finding::Wait(format!(
-            "cluster {cluster_id} lives already; `drigs cluster add {id} {address}` lets this controller in"
+            "cluster {cluster_id} already exists; run `drigs cluster add {id} {address}` to add this controller"
         ))
     }
 
@@ -143,7 +144,8 @@ impl Formation {
         join_all(probes).await.into_iter().collect()
     }
 
-    /// Its own id first, then the others', then the first entry: a founder that dies in between goes on with the same.
+    /// Stores the cluster ID locally, then on the peers, then writes the first log entry. In this order, a bootstrap that crashes
+    /// resumes with the same ID.
     async fn found(&self) -> anyhow::Result<String> {
         let cluster_id = self.dir.cluster_id().unwrap_or_else(|| Uuid::new_v4().to_string());
         self.dir.join(&cluster_id)?;

@@ -1,4 +1,4 @@
-//! Who leads, as far as this replica knows.
+//! Tracks which controller this replica believes to be the leader.
 
 use std::sync::Arc;
 
@@ -16,20 +16,20 @@ use crate::raft::{
 pub struct Leadership {
     pub leader: Option<NodeId>,
     pub leader_address: Option<String>,
-    /// Of the present leader, or of the present election. No two leaders share one.
+    /// Raft term of the current leader or election. No two leaders share a term.
     pub term: u64,
     pub is_me: bool,
-    /// While `is_me`: proves under which leadership something was planned.
+    /// Fencing token for proposals. Set only while this controller is the leader.
     pub fence: Option<Fence>,
 }
 
-/// One leadership of one controller. What is proposed under it enters the log only while it lasts.
+/// Fencing token for one leader term. A fenced proposal enters the log only during that term.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fence {
     pub(super) term: u64,
 }
 
-/// Keeps what is published, where the members are and whose clocks count, as the core has it.
+/// Keeps the published leadership, the address book and the clock's voter set in sync with the Raft core.
 pub async fn follow(
     core: Core,
     id: NodeId,

@@ -1,4 +1,4 @@
-//! The log as openraft wants it: the newest entries in memory, all of them in `log.db`.
+//! openraft's log storage, implemented by `log.db` and an in-memory cache of the newest entries.
 
 use std::{
     collections::VecDeque,
@@ -29,27 +29,27 @@ pub struct LogStorage {
     hands: Hands,
 }
 
-/// What need not be read from the disk.
+/// Cache of the newest log entries and the log's metadata.
 #[derive(Debug, Default)]
 struct Recent {
-    /// Without a gap, up to the last one.
+    /// Consecutive entries up to the end of the log.
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// Entries up to here may leave memory, because they can be read from the disk.
+    /// Index of the last durable entry. Only durable entries may be evicted from the cache.
     durable: Option<u64>,
-    /// So many stay in memory.
+    /// Cache size in bytes above which entries are evicted.
     most_bytes: usize,
-    /// What was durable before one of these may have been taken back.
+    /// Number of log truncations. Used to ignore the completion of an append that a truncation may have undone.
     truncations: u64,
     last: Option<LogId>,
     purged: Option<LogId>,
     committed: Option<LogId>,
     vote: Option<Vote>,
-    /// Of all entries, those on the disk too.
+    /// Size of the whole log, including uncached entries.
     size: LogSize,
 }
 
-/// What one read from the disk brings.
+/// Approximate maximum size of one log read, in bytes.
 const READ_BYTES: usize = 4 << 20;
 
 impl LogStorage {
@@ -76,7 +76,7 @@ impl LogStorage {
         Ok(LogStorage { db, recent: Arc::new(Mutex::new(recent)), hands: hands.clone() })
     }
 
-    /// Neither entries nor a vote, ever.
+    /// Whether the log has never held an entry or a vote.
     pub fn is_empty(&self) -> bool {
         let recent = self.recent();
         recent.last.is_none() && recent.vote.is_none()
@@ -86,17 +86,17 @@ impl LogStorage {
         self.recent().last
     }
 
-    /// Whether its file is still where the next start looks for it.
+    /// Whether the open log file is still at the path where the next start expects it.
     pub fn is_in_place(&self) -> bool {
         self.db.is_in_place()
     }
 
-    /// Looks at how large it is.
+    /// Calls `read` with the log's size tracker.
     pub fn size<T>(&self, look: impl FnOnce(&LogSize) -> T) -> T {
         look(&self.recent().size)
     }
 
-    /// Writes what waits, and lets go of the file.
+    /// Flushes queued writes and closes the log file.
     pub fn close(&self) {
         self.db.close();
     }
@@ -110,14 +110,14 @@ impl LogStorage {
         request(
             &self.db,
             Box::new(move |result| {
-                // Nobody waits any more only when the core is gone.
+                // The receiver is dropped only if the Raft core has stopped.
                 let _ = sender.send(result);
             }),
         );
-        done.await.map_err(|_| io::Error::other("the log's writer is gone"))?
+        done.await.map_err(|_| io::Error::other("the Raft log writer has stopped"))?
     }
 
-    /// What is no longer in memory.
+    /// Reads the entries in `from..to` from disk.
     async fn read_older(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let db = self.db.clone();
         let read = move || -> Result<Vec<Entry>, Error> {
@@ -210,7 +210,7 @@ impl RaftLogReader<Types> for LogStorage {
         Ok(self.recent().vote)
     }
 
-    /// A follower that is far behind is sent a few megabytes at a time.
+    /// Returns at most a few megabytes of entries, to bound the messages to a lagging follower.
     async fn limited_get_log_entries(
         &mut self,
         start: u64,
@@ -320,7 +320,7 @@ fn size(entry: &Entry) -> usize {
     }
 }
 
-/// `from..to`; an inverted range is empty.
+/// Converts `range` to half-open bounds `(from, to)`. The range is empty if `from >= to`.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(index) => *index,

@@ -1,4 +1,4 @@
-//! Keeps the log short where openraft does not: by bytes, and when a member is away.
+//! Log compaction for the cases that openraft does not handle: large entries and unreachable members.
 
 use std::{sync::Weak, time::Duration};
 
@@ -7,7 +7,7 @@ use tracing::{info, warn};
 
 use crate::raft::{Config, Raft, replica::Replica};
 
-/// How long the log may get.
+/// Size limits of the Raft log. See [`Config`] for each limit.
 #[derive(Clone, Copy)]
 pub(super) struct Limits {
     checkpoint_bytes: u64,
@@ -17,11 +17,11 @@ pub(super) struct Limits {
 }
 
 const LOOK_AT_LOG: Duration = Duration::from_secs(1);
-/// So often the log must be found too long.
+/// Consecutive checks that must find the log too long before leadership is transferred.
 const LOOKS_BEFORE: u32 = 5;
 
 impl Limits {
-    /// None where all of it is to be kept.
+    /// Returns the configured log limits, or `None` if compaction is disabled.
     pub(super) fn of(config: &Config) -> Option<Limits> {
         let limits = Limits {
             checkpoint_bytes: config.checkpoint_bytes,
@@ -33,8 +33,7 @@ impl Limits {
     }
 }
 
-/// openraft counts entries; a few thousand large jobs may fill a disk before they are counted. What a durable state
-/// covers is let go of here by its bytes.
+/// Triggers checkpoints and log purges by size. openraft counts only entries, and a few thousand large jobs could fill the disk.
 pub(super) async fn let_go_by_size(replica: Weak<Replica>, limits: Limits) {
     loop {
         sleep(LOOK_AT_LOG).await;
@@ -49,7 +48,7 @@ pub(super) async fn let_go_by_size(replica: Weak<Replica>, limits: Limits) {
             .log
             .size(|size| (size.bytes_after(durable), size.followed_by(limits.keep_bytes)));
         let trigger = raft.inner.core.trigger();
-        // That the core has ended is told by its watchdog.
+        // Errors mean that the Raft core has stopped, which the watchdog reports.
         if behind > limits.checkpoint_bytes && applied > durable {
             let _ = trigger.snapshot().await;
         }
@@ -59,8 +58,8 @@ pub(super) async fn let_go_by_size(replica: Weak<Replica>, limits: Limits) {
     }
 }
 
-/// openraft keeps the leader's log for as long as one member might still be sent it. When one is away for long, another
-/// leader (whose log is short) is the way to let go of it; the one that is away is then sent a snapshot.
+/// Transfers leadership when the log is too long. openraft keeps the leader's log while an unreachable member still needs it; a
+/// new leader has a short log, and later sends that member a snapshot.
 pub(super) async fn hand_over_when_long(replica: Weak<Replica>, limits: Limits) {
     let mut looks = 0;
     loop {
@@ -77,7 +76,7 @@ pub(super) async fn hand_over_when_long(replica: Weak<Replica>, limits: Limits) 
         let Some(successor) = raft.most_caught_up(&metrics) else { continue };
         let too_long = length > limits.longest || bytes > limits.largest;
         looks = if too_long { looks + 1 } else { 0 };
-        // Patience keeps two leaders with long logs from handing over to each other all the time.
+        // The delay keeps two controllers with long logs from constantly passing leadership back and forth.
         if looks < LOOKS_BEFORE || !raft.is_reachable(&metrics, successor) {
             continue;
         }
@@ -86,10 +85,10 @@ pub(super) async fn hand_over_when_long(replica: Weak<Replica>, limits: Limits) 
             length,
             bytes,
             successor,
-            "a member is away for long: handing over, so that the log can be purged"
+            "an unreachable controller blocks log compaction; transferring leadership"
         );
         if let Err(error) = raft.hand_over(Some(successor)).await {
-            warn!(%error, "the log stays long");
+            warn!(%error, "cannot transfer leadership to compact the log");
         }
     }
 }

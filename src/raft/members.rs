@@ -1,4 +1,4 @@
-//! Changing who takes part, and who leads.
+//! Membership changes and leadership transfer.
 
 mod successor;
 mod unfinished;
@@ -27,14 +27,14 @@ use crate::raft::{
     types::{Metrics, Types},
 };
 
-/// How long another may take to lead, from the moment it is asked.
+/// Time allowed for the target of a leadership transfer to become the leader.
 const HAND_OVER: Duration = Duration::from_secs(3);
-/// How many entries a newcomer may lack when it becomes a voter: so many are sent in a moment.
+/// Maximum replication lag, in log entries, at which a learner may become a voter.
 const CLOSE_ENOUGH: u64 = 256;
 const PEER_PATIENCE: Duration = Duration::from_secs(2);
-/// How long a change waits for the one before it: less than whoever asked waits for an answer.
+/// Time that a membership change waits for the previous one. Shorter than the client's timeout.
 const TURN: Duration = Duration::from_secs(4);
-/// Whoever was not heard for so many of the longest election timeouts is out of reach.
+/// A controller counts as unreachable after this many maximum election timeouts without contact.
 pub(super) const LATELY: u32 = 3;
 
 impl Raft {
@@ -47,7 +47,7 @@ impl Raft {
             }
             Some(to) if !self.answers(&metrics, to).await => {
                 return Err(MemberError::Refused(format!(
-                    "controller {to} does not answer, so it can not take over"
+                    "cannot transfer leadership: controller {to} does not answer"
                 )));
             }
             Some(to) => to,
@@ -59,24 +59,24 @@ impl Raft {
         let taken = tokio::select! {
             taken = timeout(HAND_OVER, taken) => taken,
             () = self.until_gone(&metrics, to) => {
-                return Err(MemberError::TimedOut(format!("controller {to} went away before it took over")));
+                return Err(MemberError::TimedOut(format!("controller {to} became unreachable during the leadership transfer")));
             }
         };
         match taken {
             Ok(Ok(now)) => match now.leader {
                 Some(other) if other != to => Err(MemberError::TimedOut(format!(
-                    "controller {to} did not take over: controller {other} leads now"
+                    "controller {other} became the leader instead of controller {to}"
                 ))),
                 Some(_) | None => Ok(()),
             },
             Ok(Err(_)) => Err(MemberError::Shutdown),
-            Err(_) => {
-                Err(MemberError::TimedOut(format!("controller {to} did not take over in time")))
-            }
+            Err(_) => Err(MemberError::TimedOut(format!(
+                "leadership transfer to controller {to} timed out"
+            ))),
         }
     }
 
-    /// As a learner, which is sent everything and decides nothing.
+    /// Adds a controller as a learner, which replicates the log but does not vote.
     pub(super) async fn let_in(&self, id: NodeId, address: String) -> Result<(), MemberError> {
         let (_only, metrics) = self.begin_change().await?;
         let membership = metrics.membership_config.membership();
@@ -84,7 +84,7 @@ impl Raft {
         if let Some(known) = known.as_ref().filter(|known| known.addr != address) {
             let there = &known.addr;
             return refuse(format!(
-                "controller {id} is known at {there}; `drigs cluster move {id} {address}` is for one that has moved"
+                "controller {id} is already a member at {there}; to change its address, run `drigs cluster move {id} {address}`"
             ));
         }
         if voters(&metrics).contains(&id) {
@@ -92,7 +92,7 @@ impl Raft {
         }
         if known.is_none() && self.inner.shared.was_removed(id) {
             return refuse(format!(
-                "there was a controller {id} until it was removed, and numbers are not used again: start the new one with an empty data directory and a number above {}",
+                "controller {id} was removed, and IDs cannot be reused: start the new controller with an empty data directory and an ID above {}",
                 self.highest_number()
             ));
         }
@@ -104,12 +104,12 @@ impl Raft {
         let waiting = membership.learner_ids().find(|it| *it != id);
         if let Some(other) = waiting.filter(|_| known.is_none()) {
             return refuse(format!(
-                "one at a time: controller {other} is being added; wait until it votes, or give it up with `drigs cluster remove {other}`"
+                "controllers are added one at a time: wait until controller {other} is a voter, or run `drigs cluster remove {other}`"
             ));
         }
         let reached = self.invite(id, &address, known.is_some()).await;
         reached.map_err(|why| {
-            MemberError::Refused(format!("controller {id} at {address} can not be let in: {why}"))
+            MemberError::Refused(format!("cannot add controller {id} at {address}: {why}"))
         })?;
         if known.is_none() {
             let nodes = BTreeMap::from([(id, BasicNode { addr: address })]);
@@ -118,7 +118,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Makes a learner that has nearly everything a voter.
+    /// Promotes a learner that has caught up to a voter.
     pub(super) async fn give_vote(&self, id: NodeId) -> Result<(), MemberError> {
         let (_only, metrics) = self.begin_change().await?;
         let mut voters = voters(&metrics);
@@ -131,8 +131,8 @@ impl Raft {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
     }
 
-    /// Gives the vote of `old` to the learner `new`, in one change: at no time do more vote than before, so that the newcomer can
-    /// not cost the quorum that the dead one left.
+    /// Replaces voter `old` with learner `new` in one change. The number of voters never grows, so a failure of `new` cannot cost
+    /// the quorum.
     pub(super) async fn put_in_place(&self, old: NodeId, new: NodeId) -> Result<(), MemberError> {
         let (_only, metrics) = self.begin_change().await?;
         let mut rest = voters(&metrics);
@@ -140,14 +140,14 @@ impl Raft {
         if !rest.remove(&old) {
             return match newcomer_votes && self.inner.shared.was_removed(old) {
                 true => Ok(()),
-                false => refuse(format!("there is no controller {old} that votes")),
+                false => refuse(format!("controller {old} is not a voter")),
             };
         }
         if !newcomer_votes {
             self.must_have_caught_up(&metrics, new)?;
         }
         rest.insert(new);
-        let when = format!("with controller {new} in the place of {old}");
+        let when = format!("with controller {new} replacing {old}");
         self.needs_majority(&metrics, &rest, &when).await?;
         if old == self.inner.id {
             return self.leave_it_to_another().await;
@@ -157,16 +157,16 @@ impl Raft {
 
     fn must_have_caught_up(&self, metrics: &Metrics, id: NodeId) -> Result<(), MemberError> {
         if metrics.membership_config.membership().get_node(&id).is_none() {
-            return refuse(format!("there is no controller {id}; `drigs cluster add` lets one in"));
+            return refuse(format!("there is no controller {id}; add it with `drigs cluster add`"));
         }
         let has = matched(metrics, id).filter(|_| self.is_reachable(metrics, id));
         let Some(has) = has else {
-            return refuse(format!("controller {id} does not answer: it can not vote"));
+            return refuse(format!("controller {id} is unreachable and cannot become a voter"));
         };
         let lacks = metrics.last_log_index.unwrap_or(0).saturating_sub(has);
         if lacks > CLOSE_ENOUGH {
             return refuse(format!(
-                "controller {id} lacks {lacks} entries of the log: it would hold up the others if it voted"
+                "controller {id} is {lacks} log entries behind; it must catch up before it can vote"
             ));
         }
         Ok(())
@@ -175,7 +175,7 @@ impl Raft {
     pub(super) async fn take_out(&self, id: NodeId) -> Result<(), MemberError> {
         let (_only, metrics) = self.begin_change().await?;
         if metrics.membership_config.membership().get_node(&id).is_none() {
-            // Asked twice, because the first answer was lost on its way.
+            // A repeated removal succeeds, because the first reply may have been lost.
             return match self.inner.shared.was_removed(id) {
                 true => Ok(()),
                 false => refuse(format!("there is no controller {id}")),
@@ -187,7 +187,7 @@ impl Raft {
         }
         if rest.is_empty() {
             return refuse(format!(
-                "controller {id} is the only one that votes: add another before it goes"
+                "controller {id} is the only voter: add another controller before removing it"
             ));
         }
         self.needs_majority(&metrics, &rest, &format!("without controller {id}")).await?;
@@ -197,14 +197,14 @@ impl Raft {
         self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await
     }
 
-    /// What would take this controller itself out, the next leader does.
+    /// Transfers leadership and returns `NotLeader`, so that the next leader removes this controller.
     async fn leave_it_to_another(&self) -> Result<(), MemberError> {
         self.hand_over(None).await?;
         let leader = self.leadership().borrow().leader;
         Err(NotLeader { leader }.into())
     }
 
-    /// The same controller, with its data, at another address.
+    /// Changes the address of a controller that has moved with its data.
     pub(super) async fn move_to(&self, id: NodeId, address: String) -> Result<(), MemberError> {
         let (_only, metrics) = self.begin_change().await?;
         let membership = metrics.membership_config.membership();
@@ -222,8 +222,8 @@ impl Raft {
         self.change(ChangeMembers::SetNodes(nodes)).await
     }
 
-    /// One change at a time, and none beside one that another leader did not finish. The same may be asked for twice: a client
-    /// that hears nothing for a while asks through another controller as well.
+    /// Takes the membership lock and completes any change that an earlier leader left unfinished. Waits for the lock, because a
+    /// client may send the same request through two controllers.
     async fn begin_change(&self) -> Result<(MutexGuard<'_, ()>, Metrics), MemberError> {
         let only = timeout(TURN, self.inner.changing.lock()).await;
         let only = only.map_err(|_| MemberError::Busy)?;
@@ -235,7 +235,8 @@ impl Raft {
         Ok((only, self.leading()?))
     }
 
-    /// Everyone is asked: one that died a moment ago was heard lately too, and one that leads since a moment ago has heard nobody.
+    /// Fails unless a majority of `voters` reply to a probe. Heartbeats are not enough: they miss a recent crash, and a new
+    /// leader has none yet.
     async fn needs_majority(
         &self,
         metrics: &Metrics,
@@ -249,7 +250,7 @@ impl Raft {
         match reachable > voters.len() / 2 {
             true => Ok(()),
             false => refuse(format!(
-                "{when} only {reachable} of {} voters would be reachable, which is no majority",
+                "{when}, only {reachable} of {} voters would be reachable, leaving no majority",
                 voters.len()
             )),
         }
@@ -259,7 +260,7 @@ impl Raft {
         self.inner.shared.stored().members_ever.last().copied().unwrap_or(0)
     }
 
-    /// Whether `id` answered this leader lately.
+    /// Whether controller `id` has recently replied to this leader.
     pub(super) fn is_reachable(&self, metrics: &Metrics, id: NodeId) -> bool {
         let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(&id).copied().flatten());
         let lately = LATELY * self.inner.election_max;
@@ -287,23 +288,23 @@ impl Raft {
         let ours = found.cluster_id == cluster_id;
         anyhow::ensure!(
             found.cluster_id.is_empty() || ours,
-            "it belongs to cluster {}. Start it with an empty data directory, and with --peers that names this cluster's controllers and itself",
+            "the controller belongs to cluster {}. Start it with an empty data directory, and list this cluster's controllers and itself in --peers",
             found.cluster_id
         );
-        // It notes durably that it was let in, before it becomes a member.
+        // A controller stores the cluster ID before it becomes a member, so a member without the ID has lost data.
         anyhow::ensure!(
             ours || !was_let_in,
-            "it was let in before, and has lost its data since. Run `drigs cluster remove {id}`, start it with an empty data directory under a number that was never used, and `drigs cluster add` that one"
+            "the controller has lost its data since it was added. Run `drigs cluster remove {id}`, start it with an empty data directory and a new ID, then run `drigs cluster add`"
         );
         anyhow::ensure!(
             found.empty || was_let_in,
-            "it is not empty: start it with an empty data directory"
+            "the controller already has data: start it with an empty data directory"
         );
         let level = self.read(|state| state.counters.feature_level);
-        // One from before levels were announced understands the first.
+        // Versions that do not report a feature level support level 1.
         anyhow::ensure!(
             found.feature_level.max(1) >= level,
-            "it is of version {}, which understands feature level {}, and the cluster is at {level}: upgrade it first",
+            "the controller runs version {}, which supports feature level {}, but the cluster is at level {level}: upgrade it first",
             found.version,
             found.feature_level
         );
@@ -311,28 +312,28 @@ impl Raft {
         Ok(())
     }
 
-    /// Makes sure that the member itself, with its data, is at `address`.
+    /// Verifies that controller `id`, with its data, is listening at `address`.
     async fn recognize(&self, id: NodeId, address: &str) -> anyhow::Result<()> {
         let mut peer = self.inner.network.peer(id, address)?;
         let found = peer.probe_patiently(PEER_PATIENCE).await?;
         anyhow::ensure!(
             found.cluster_id == self.cluster_id(),
-            "who is there does not belong to this cluster"
+            "the controller at that address does not belong to this cluster"
         );
-        anyhow::ensure!(!found.empty, "who is there is empty: it is not the one that has moved");
+        anyhow::ensure!(!found.empty, "the controller at that address has an empty data directory");
         Ok(())
     }
 
     async fn change(&self, change: ChangeMembers<NodeId, BasicNode>) -> Result<(), MemberError> {
         let deadline = Instant::now() + self.inner.patience;
-        // The entry of a change has no time of its own: it happens at the time of the one before it. Without this one the
-        // change is made all the same.
+        // Membership entries take the timestamp of the previous entry, so commit an empty batch first. If that fails, the change
+        // proceeds anyway.
         let _ = timeout_at(deadline, self.inner.proposer.propose(None, &[])).await;
         loop {
             let changed = self.inner.core.change_membership(change.clone(), false);
             let Ok(changed) = timeout_at(deadline, changed).await else {
                 return Err(MemberError::TimedOut(String::from(
-                    "the change of members is not committed yet; `drigs cluster status` shows when it is",
+                    "the membership change is not committed yet; check its progress with `drigs cluster status`",
                 )));
             };
             match changed {

@@ -1,5 +1,5 @@
-//! Replication: what is proposed here on the leader is applied on every controller, in one order, and outlives any
-//! minority of them. Nothing above this room sees openraft's types.
+//! Raft replication. Commands proposed on the leader are applied in the same order on every controller, and survive the loss of
+//! any minority. openraft's types do not leave this module.
 
 mod absences;
 mod backups;
@@ -64,27 +64,27 @@ use crate::rpc::{
 };
 use crate::state::{Command, Outcome, State};
 
-/// A controller's number, chosen by its operator and never used again.
+/// A controller's ID, chosen by the operator and never reused.
 pub type NodeId = u64;
 
-/// This controller's replica. Clones are the same one.
+/// Handle of this controller's Raft replica. Clones share the replica.
 #[derive(Clone)]
 pub struct Raft {
     inner: Arc<Replica>,
 }
 
-/// How long another controller may take to say how it is.
+/// Timeout for fetching the status of another controller.
 const ASK_OTHERS: Duration = Duration::from_millis(500);
-/// A leader that can not prove it at once may be able to a moment later.
+/// Delay before a leader retries confirming its leadership for a linearizable read.
 const LINEARIZE_RETRY: Duration = Duration::from_millis(10);
-/// The largest message that a peer may send; more than any batch.
+/// Maximum size of a gRPC message between controllers, in bytes. Larger than any batch.
 const MAX_MESSAGE: usize = 256 << 20;
 
 impl Raft {
-    /// Opens the data directory and takes part. The first start of a cluster goes on in the background.
+    /// Opens the data directory and starts the replica. A new cluster is bootstrapped in the background.
     ///
     /// # Errors
-    /// When the settings do not fit, or the data directory is damaged, in use, or another's.
+    /// Fails if the settings are invalid, or the directory is damaged, locked or owned by another controller.
     pub async fn open(config: Config) -> Result<Raft, OpenError> {
         let limits = long_log::Limits::of(&config);
         let inner = Replica::open(config).await?;
@@ -98,17 +98,17 @@ impl Raft {
         Ok(Raft { inner })
     }
 
-    /// Ends the process, as when its core had ended: another controller can do what this one can not.
+    /// Exits the process with [`Fatal::CORE`], so that another controller can take over.
     pub fn give_up(&self, why: String) {
         self.inner.alarm.raise(Fatal { exit_code: Fatal::CORE, message: why });
     }
 
-    /// What the first start of the cluster waits for, if it does.
+    /// Returns why this controller is still waiting to bootstrap or join a cluster, if it is.
     pub fn unfounded(&self) -> Option<String> {
         self.inner.unfounded.borrow().clone()
     }
 
-    /// Its directory, for what is kept beside the log and the state.
+    /// Returns the controller's data directory.
     pub fn dir(&self) -> &Path {
         self.inner.dir.path()
     }
@@ -117,7 +117,7 @@ impl Raft {
         &self.inner.hands
     }
 
-    /// What peers call; to be mounted on the controller's gRPC server.
+    /// Returns the gRPC service for other controllers, to be mounted on this controller's server.
     pub fn peer_service(&self) -> tonic::service::Routes {
         let service = PeerServer::new(self.inner.peer_service())
             .max_decoding_message_size(MAX_MESSAGE)
@@ -125,19 +125,19 @@ impl Raft {
         tonic::service::Routes::new(service)
     }
 
-    /// Looks at the state. Keep it short: applying waits meanwhile.
+    /// Calls `read` with the current state. Keep it short, because it blocks the applying of log entries.
     pub fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         look(&self.inner.shared.state())
     }
 
-    /// The same, and which state it was that was looked at.
+    /// Like [`Raft::read`], and also returns the log position of the state that was read.
     pub fn read_at<T>(&self, look: impl FnOnce(&State) -> T) -> (T, Position) {
         let (seen, at) = self.inner.shared.look(look);
         let (index, term) = at.map_or((0, 0), |at| (at.index, at.leader_id.term));
         (seen, Position { index, term, node: self.inner.id })
     }
 
-    /// The index of the last entry that is applied and stored; [`Raft::read`] shows at least this one.
+    /// Watches the index of the last applied and stored log entry. [`Raft::read`] reflects at least this entry.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.inner.shared.progress.watch_stored()
     }
@@ -150,50 +150,44 @@ impl Raft {
         self.inner.id
     }
 
-    /// Empty until this controller belongs to a cluster.
+    /// Returns the cluster ID, which is empty until this controller joins a cluster.
     pub fn cluster_id(&self) -> String {
         self.inner.dir.cluster_id().unwrap_or_default()
     }
 
-    /// Whether workers of the cluster `other` may come over by themselves: this one was restored from its backup.
+    /// Whether this cluster was restored from a backup of cluster `other` and accepts its workers.
     pub fn adopts(&self, other: &str) -> bool {
         let adopted = self.read(|state| state.counters.adopted_cluster.clone());
         adopted.is_some_and(|adopted| kinship(&adopted, other) != Kinship::Stranger)
     }
 
-    /// Someone has proof that the cluster was recovered without this controller: it ends.
+    /// Evicts this controller, because the cluster was recovered without it under the ID `newer`.
     pub fn left_behind(&self, newer: &str) {
         self.inner.dismiss(&Verdict::LeftBehind(newer.to_owned()));
     }
 
-    /// Where each member is reached, this one included.
+    /// Watches the addresses of all members, including this controller.
     pub fn members(&self) -> watch::Receiver<BTreeMap<NodeId, String>> {
         self.inner.network.book.watch()
     }
 
-    /// Answers once the commands are committed and applied here.
-    ///
-    /// # Errors
-    /// See [`ProposeError`]; `Unknown` means that it may be committed nevertheless.
+    /// Proposes `commands` and waits until they are committed and applied locally. After [`ProposeError::Unknown`], they may
+    /// still commit.
     pub async fn propose(&self, commands: Vec<Command>) -> Result<Written, ProposeError> {
         self.inner.proposer.propose(None, &commands).await
     }
 
-    /// Returns once every proposal is answered that is on its way now: for one who has handed over, when the next leader
-    /// has committed them, and has told of it.
+    /// Waits until all in-flight proposals have a result. After a leadership transfer, the new leader must commit them first.
     pub async fn settle(&self) {
         self.inner.proposer.settle().await;
     }
 
-    /// Ends the streams on which it hears its leader: a server that waits for its calls to end would wait for these.
+    /// Closes the replication streams from the leader, which would otherwise block a graceful server shutdown.
     pub fn leave(&self) {
         self.inner.leaving.cancel();
     }
 
-    /// The outcomes alone, and only under the leadership that `fence` stands for.
-    ///
-    /// # Errors
-    /// `NotLeader` when that leadership is over; and see [`ProposeError`].
+    /// Like [`Raft::propose`], but fails with `NotLeader` if the term of `fence` has ended.
     pub async fn propose_fenced(
         &self,
         fence: Fence,
@@ -203,10 +197,8 @@ impl Raft {
         Ok(written.outcomes)
     }
 
-    /// After this, [`Raft::read`] shows everything that was acknowledged before the call.
-    ///
-    /// # Errors
-    /// When this controller does not lead, or can not prove that it does in time.
+    /// Waits until [`Raft::read`] reflects every write acknowledged before this call. Fails unless this controller can confirm in
+    /// time that it is the leader.
     pub async fn linearize(&self) -> Result<(), NotLeader> {
         let deadline = Instant::now() + self.inner.patience;
         loop {
@@ -226,7 +218,7 @@ impl Raft {
         }
     }
 
-    /// How long ago a quorum acknowledged this leader; `None` when it does not lead or never was.
+    /// Returns the time since a quorum last acknowledged this leader. `None` on a follower or before the first acknowledgement.
     pub fn quorum_age(&self) -> Option<Duration> {
         if !self.inner.leadership.borrow().is_me {
             return None;
@@ -238,12 +230,12 @@ impl Raft {
         metrics.last_quorum_acked.map(|at| at.into_inner().elapsed())
     }
 
-    /// Whether it leads without having heard from a quorum for so long that there may be another leader.
+    /// Whether this leader has been without a quorum for so long that another leader may exist.
     pub fn lacks_quorum(&self) -> bool {
         self.quorum_age().is_some_and(|age| age > members::LATELY * self.inner.election_max)
     }
 
-    /// The leader, unless nothing was heard of it for so long that it may be gone; for a leader, unless a quorum is.
+    /// Returns the leader's ID, unless this follower has lost contact with the leader or this leader has lost its quorum.
     pub async fn living_leader(&self) -> Option<NodeId> {
         let now = self.leadership().borrow().clone();
         if now.is_me {
@@ -255,7 +247,7 @@ impl Raft {
         now.leader.filter(|_| silence.is_some_and(|silence| silence < lately))
     }
 
-    /// What happened lately.
+    /// Returns the buffer of recent cluster events.
     pub fn chronicle(&self) -> &Chronicle {
         &self.inner.shared.chronicle
     }
@@ -264,10 +256,8 @@ impl Raft {
         self.inner.history.clone()
     }
 
-    /// Lets another lead: the one named, or the one that has most of the log. Returns when it leads.
-    ///
-    /// # Errors
-    /// When this controller does not lead, there is nobody to take over, or nobody did in time.
+    /// Transfers leadership to `to`, or to the most up-to-date voter, and waits for it to take over. Fails on a follower, if no
+    /// target is reachable, or on timeout.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<(), MemberError> {
         self.hand_over(to).await
     }
@@ -276,10 +266,10 @@ impl Raft {
         self.inner.status(&self.metrics(), |metrics, id| self.is_reachable(metrics, id))
     }
 
-    /// [`Raft::status`] in the words of the API, with what the others say of themselves just now.
+    /// Returns [`Raft::status`] as an API view, completed by probing every other member.
     pub async fn cluster_view(&self) -> ClusterView {
         let mut status = self.status();
-        // One that was not heard for a while is no longer known to lead.
+        // Do not report a leader that has not been in contact recently.
         if status.leader != Some(self.inner.id) {
             status.leader = self.living_leader().await;
         }
@@ -299,82 +289,61 @@ impl Raft {
         member.reachable = Some(false);
         let Ok(mut peer) = self.inner.network.peer(member.id, &member.address) else { return };
         let Ok(found) = peer.probe(ASK_OTHERS).await else { return };
-        // Whoever was restored at its address is no member, and what it has says nothing here.
+        // A controller of another cluster, such as a restored one, may now use the member's address.
         let own = self.cluster_id();
         if !own.is_empty() && !found.cluster_id.is_empty() && found.cluster_id != own {
             return;
         }
         member.reachable = Some(true);
         member.version = Some(found.version);
-        // From before levels were announced.
+        // Versions that do not report a feature level support level 1.
         member.feature_level = Some(found.feature_level.max(1));
-        // One of before it could say so leaves it out.
+        // Older versions do not report a state hash.
         if !found.state_hash.is_empty() {
             member.applied = Some(found.applied);
             member.state_hash = Some(found.state_hash);
         }
     }
 
-    /// Takes a new, empty controller in, as a learner: it is sent everything, and does not vote yet.
-    ///
-    /// # Errors
-    /// When this controller does not lead, or the newcomer's number was used before, it is not empty or not reachable.
+    /// Adds a controller as a learner, which replicates the log but does not vote. Fails on a follower, or if the new controller
+    /// is unreachable, has data or reuses an ID.
     pub async fn add_learner(&self, id: NodeId, address: String) -> Result<(), MemberError> {
         self.let_in(id, address).await
     }
 
-    /// Lets a learner vote once it has caught up.
-    ///
-    /// # Errors
-    /// When this controller does not lead, or the learner would hold up the others.
+    /// Promotes a learner to a voter. Fails on a follower, or if the learner has not caught up.
     pub async fn promote(&self, id: NodeId) -> Result<(), MemberError> {
         self.give_vote(id).await
     }
 
-    /// Lets a learner that has caught up vote in the place of `old`, which is taken out for good. A leader that is to go hands over
-    /// first, as in [`Raft::remove_member`].
-    ///
-    /// # Errors
-    /// When this controller does not lead, or there would be no quorum.
+    /// Replaces voter `old` with the caught-up learner `new`. Removes `old` under the same rules as [`Raft::remove_member`].
     pub async fn replace_member(&self, old: NodeId, new: NodeId) -> Result<(), MemberError> {
         self.put_in_place(old, new).await
     }
 
-    /// Says where a member is reached from now on.
-    ///
-    /// # Errors
-    /// When this controller does not lead, or the member does not answer there.
+    /// Changes a member's address. Fails on a follower, or if the member does not answer at the new address.
     pub async fn move_member(&self, id: NodeId, address: String) -> Result<(), MemberError> {
         self.move_to(id, address).await
     }
 
-    /// Takes a controller out for good. A leader that is to remove itself hands over first, and then answers
-    /// `NotLeader`: the new leader removes it.
-    ///
-    /// # Errors
-    /// When this controller does not lead, or the rest would have no quorum.
+    /// Permanently removes a controller. Fails on a follower, or if the remaining voters would have no quorum. A leader that is
+    /// asked to remove itself transfers leadership and returns `NotLeader`, so that the caller retries.
     pub async fn remove_member(&self, id: NodeId) -> Result<(), MemberError> {
         self.take_out(id).await
     }
 
-    /// A backup of what is applied here, as the bytes of its file; `None` while another one is made. Whoever reads slowly
-    /// holds up nobody, and who does not read is given up.
+    /// Streams a backup of this replica's state, or returns `None` if another backup is in progress. A slow reader does not block
+    /// writes, and a stalled reader times out.
     pub fn backup(&self) -> Option<mpsc::Receiver<std::io::Result<Bytes>>> {
         self.inner.backup()
     }
 
-    /// Writes a backup to `dir` unless nothing changed since the last one, and keeps the newest `keep` of them.
-    ///
-    /// # Errors
-    /// When the disk refuses, or what was written does not read back.
+    /// Saves a verified backup in `dir` and keeps the newest `keep` backups. Returns `None` if the state has not changed.
     pub async fn keep_backup(&self, dir: PathBuf, keep: usize) -> anyhow::Result<Option<PathBuf>> {
         self.inner.keep_backup(dir, keep).await
     }
 
-    /// Stops taking part and closes the files.
-    ///
-    /// # Errors
-    /// When it did not end in order, or not in time.
+    /// Stops the replica and closes its files. Fails if the shutdown was unclean or timed out.
     pub async fn shutdown(&self) -> anyhow::Result<()> {
         self.inner.shutdown().await
     }

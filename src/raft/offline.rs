@@ -1,9 +1,7 @@
-//! What is done with a data directory while no controller uses it: another beginning for a history that can not go on as
-//! it was.
+//! Backup, restore and recovery on the data directory of a stopped controller.
 //!
-//! Both a restoration and a recovery add two entries to a log: who the only member is, and that a generation begins. Their
-//! term is higher than any that the history can have had elsewhere, so that whoever obeyed an earlier leader obeys the
-//! next one here, and none of the others again.
+//! Restore and recovery both append two log entries: a single-member configuration and `BeginGeneration`. Their term exceeds any
+//! term that the old cluster can reach, so workers accept the new leader and reject the old ones.
 
 use std::{
     collections::BTreeMap,
@@ -33,17 +31,14 @@ use crate::store::{
     backup::{self, Header, Origin},
 };
 
-/// The newest entries that are looked through for the last time and the last membership.
+/// Bytes at the end of the log that are searched for the latest timestamp and membership.
 const TAIL: usize = 64 << 20;
-/// How much of a log is read at a time.
+/// Approximate maximum size of one log read, in bytes.
 const READ_BYTES: usize = 4 << 20;
-/// How long the disk may take for two entries.
+/// Timeout of one durable log write.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Backs up what the stopped controller has applied.
-///
-/// # Errors
-/// When a controller uses the directory, it is no controller's, or the disk refuses.
+/// Backs up the applied state of a stopped controller. Fails if `data_dir` is in use or is not a controller's directory.
 pub fn backup(data_dir: &Path, target: &Path) -> anyhow::Result<BackupView> {
     let dir = open(data_dir)?;
     let log = Log::open(&dir)?;
@@ -59,19 +54,17 @@ pub fn backup(data_dir: &Path, target: &Path) -> anyhow::Result<BackupView> {
     Ok(BackupView { entries_beyond: beyond, ..view })
 }
 
-/// One entry of the log of a controller that does not run.
+/// A decoded entry from the Raft log of a stopped controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
     pub index: u64,
     pub term: u64,
-    /// `None` for what replication enters for itself.
+    /// The entry's commands, or `None` for Raft's blank and membership entries.
     pub batch: Option<Batch>,
 }
 
-/// Hands over every entry that the log still has of those that the controller has applied, in order.
-///
-/// # Errors
-/// When the directory is in use or damaged, or `each` fails.
+/// Calls `each` for every applied entry still in the log, in order. Fails if the directory is in use or damaged, or if `each`
+/// fails.
 pub fn read_log(
     data_dir: &Path,
     mut each: impl FnMut(LogEntry) -> anyhow::Result<()>,
@@ -108,42 +101,34 @@ fn logged(record: &Record) -> anyhow::Result<LogEntry> {
     Ok(LogEntry { index: record.index, term: record.term, batch })
 }
 
-/// Checks all of the backup.
-///
-/// # Errors
-/// Says what is wrong with it.
+/// Verifies a backup file and returns its summary.
 pub fn inspect(file: &Path) -> anyhow::Result<BackupView> {
     let scratch = std::env::temp_dir().join(format!("drigs-inspect-{}", Uuid::new_v4()));
     let header = backup::inspect(file, &scratch)?;
     view(file, header)
 }
 
-/// Where a backup is written before it takes the name `target`.
-///
-/// # Errors
-/// When a file must not take the place of what has that name.
+/// Returns the temporary path for a backup that will be renamed to `target`. Fails if `target` exists and is not a regular file.
 pub fn draft_of(target: &Path) -> anyhow::Result<PathBuf> {
     Ok(backup::draft_of(target)?)
 }
 
-/// Checks all of the draft and gives it its name, durably.
-///
-/// # Errors
-/// Says what is wrong with it.
+/// Verifies the backup in `draft`, then durably renames it to `target`.
 pub fn keep_backup(draft: &Path, target: &Path) -> anyhow::Result<BackupView> {
     let header = backup::keep(draft, target)?;
     view(target, header)
 }
 
-/// Makes the data directory of the only controller of a new cluster. It appears as a whole, or not at all.
-///
-/// # Errors
-/// When the directory is not empty, the backup is not sound, or the disk refuses.
+/// Restores a backup as a new single-controller cluster. The directory must be empty, and becomes usable only if the whole
+/// restore succeeds.
 pub fn restore(request: &RestoreRequest) -> anyhow::Result<RestoredView> {
     let RestoreRequest { file, data_dir, id, address, adopt_workers } = request;
     let was_there = match fs::metadata(data_dir) {
         Ok(there) if !there.is_dir() => {
-            anyhow::bail!("{} is there and is not a directory: name another", data_dir.display())
+            anyhow::bail!(
+                "{} exists and is not a directory: choose another path",
+                data_dir.display()
+            )
         }
         found => found.is_ok(),
     };
@@ -151,7 +136,7 @@ pub fn restore(request: &RestoreRequest) -> anyhow::Result<RestoredView> {
     let (cluster_id, header) = match fill(&dir, file, *id, address, *adopt_workers) {
         Ok(made) => made,
         Err(error) => {
-            // What is left of it is of no use, and the next try clears it away as well.
+            // Cleanup is best effort, because the next restore also removes leftovers.
             if dir.give_up_restoration().is_ok() && !was_there {
                 let _ = fs::remove_dir(data_dir);
             }
@@ -195,10 +180,7 @@ fn fill(
     Ok((cluster_id, header))
 }
 
-/// What there is to recover from.
-///
-/// # Errors
-/// When a controller uses the directory, it is no controller's, or damaged.
+/// Describes what a recovery from `data_dir` would keep. Fails if the directory is in use, damaged or not a controller's.
 pub fn survey(data_dir: &Path) -> anyhow::Result<SurvivorView> {
     let dir = open_for_recovery(data_dir)?;
     let log = Log::open(&dir)?;
@@ -208,10 +190,8 @@ pub fn survey(data_dir: &Path) -> anyhow::Result<SurvivorView> {
     survivor
 }
 
-/// Makes the controller the only one of its cluster, in a new generation.
-///
-/// # Errors
-/// When `cluster_id` is not what was surveyed, or the disk refuses; then it can be asked for again.
+/// Makes the stopped controller the only member of a new generation of its cluster. Fails if the directory does not belong to
+/// `cluster_id`. An interrupted recovery can be repeated.
 pub fn recover(data_dir: &Path, cluster_id: &str) -> anyhow::Result<RecoveredView> {
     let dir = open_for_recovery(data_dir)?;
     let id = node_id(data_dir)?;
@@ -298,7 +278,7 @@ impl Log {
         let members = newest.unwrap_or_else(|| stored.membership().clone());
         let Some(own) = members.get_node(&id) else {
             anyhow::bail!(
-                "controller {id} was no member of cluster {cluster_id} any more: recover from another one"
+                "controller {id} was removed from cluster {cluster_id}: recover from another controller"
             );
         };
         let others = members.nodes().filter(|(it, _)| **it != id);
@@ -317,7 +297,7 @@ impl Log {
         })
     }
 
-    /// Behind `end`, in a term that no leader of before can have had.
+    /// Appends the entries that start a new generation after `end`. `term` must exceed the term of every earlier leader.
     fn begin_anew(
         &self,
         id: NodeId,

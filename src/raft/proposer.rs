@@ -1,5 +1,5 @@
-//! Collects proposals into batches. Whatever waits when there is room becomes one log entry, so that many clients share
-//! one trip to the disks, and one client waits for nothing.
+//! Batches proposals. All queued proposals become one log entry, so concurrent clients share an fsync and a lone client is not
+//! delayed.
 
 use std::{sync::Arc, time::Duration};
 
@@ -38,26 +38,26 @@ struct Proposal {
 
 type Answer = Result<Written, ProposeError>;
 
-/// What became of a proposal, and in which entry of the log.
+/// The result of a committed proposal and the position of its log entry.
 #[derive(Debug, PartialEq)]
 pub struct Written {
     pub index: u64,
     pub term: u64,
-    /// One per command.
+    /// The outcome of each proposed command, in order.
     pub outcomes: Vec<Outcome>,
 }
 
-/// Proposals that may wait.
+/// Capacity of the proposal queue.
 const BACKLOG: usize = 8192;
-/// While one batch is on its way to the others, the next one already goes to the disk.
+/// Maximum number of batches in flight. With two, one is written to disk while the other replicates.
 const IN_FLIGHT: usize = 2;
 const MOST_COMMANDS: usize = 8192;
 const MOST_BYTES: usize = 1 << 20;
-/// Until a leader that was turned away is asked again.
+/// Delay before retrying a write that the Raft core rejected temporarily.
 pub(super) const MOMENT: Duration = Duration::from_millis(10);
 
 impl Proposer {
-    /// Must be called on the runtime that is to do the work.
+    /// Starts the batching task on the current tokio runtime.
     pub fn start(core: Core, clock: Clock, patience: Duration) -> Self {
         let (queue, inbox) = mpsc::channel(BACKLOG);
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT));
@@ -65,10 +65,10 @@ impl Proposer {
         Proposer { queue, in_flight, patience }
     }
 
-    /// Returns once everything is answered that is on its way now.
+    /// Waits until all in-flight batches have a result.
     pub async fn settle(&self) {
-        let all = u32::try_from(IN_FLIGHT).expect("a few");
-        let _ = self.in_flight.acquire_many(all).await.expect("never closed");
+        let all = u32::try_from(IN_FLIGHT).expect("IN_FLIGHT fits in u32");
+        let _ = self.in_flight.acquire_many(all).await.expect("the semaphore stays open");
     }
 
     pub async fn propose(&self, fence: Option<Fence>, commands: &[Command]) -> Answer {
@@ -86,7 +86,7 @@ impl Proposer {
     }
 }
 
-/// Proposals that become one log entry, under one fence.
+/// Proposals with the same fencing token that become one log entry.
 struct Collected {
     fence: Option<Fence>,
     proposals: Vec<Proposal>,
@@ -124,7 +124,7 @@ impl Collected {
         }
     }
 
-    /// Hands each proposer its own part.
+    /// Sends each caller the outcomes of its own commands.
     fn settle(self, entry: LogId, outcomes: Vec<Outcome>) {
         let mut outcomes = outcomes.into_iter();
         for proposal in self.proposals {
@@ -150,10 +150,10 @@ async fn collect(
                 None => return,
             },
         };
-        let permit = in_flight.clone().acquire_owned().await.expect("never closed");
+        let permit = in_flight.clone().acquire_owned().await.expect("the semaphore stays open");
         let mut collected = Collected::of(first);
         while let Ok(next) = inbox.try_recv() {
-            // Whoever gave up waiting is told that the outcome is unknown; better that there is none.
+            // Drop proposals whose caller has timed out, rather than commit them unobserved.
             if next.answer.is_closed() {
                 continue;
             }
@@ -164,13 +164,13 @@ async fn collect(
             collected.push(next);
         }
         let batch = collected.encode(clock.now());
-        // Handed in here, one after the other, so that batches stay in order.
+        // Submit before spawning, so that batches stay in order.
         let answer = log.hand_in(batch.clone(), collected.fence.as_ref()).await;
         tokio::spawn(settle(log.clone(), batch, collected, answer, permit));
     }
 }
 
-/// Where batches go.
+/// Submits batches to the Raft core.
 #[derive(Clone)]
 struct Log {
     core: Core,
@@ -191,7 +191,7 @@ impl Log {
     }
 }
 
-/// Waits for the batch to be applied, and tells everyone. What was turned away only for a moment is handed in again.
+/// Waits until the batch is applied and replies to its callers. Resubmits the batch after a temporary rejection.
 async fn settle(
     log: Log,
     batch: Encoded,
@@ -222,7 +222,7 @@ async fn settle(
     }
 }
 
-/// It leads, but can not prove it just now, or is about to hand over.
+/// Whether a write was rejected only because the leader's lease expired or a leadership transfer is in progress.
 pub(super) fn is_momentary(forward: &ForwardToLeader<Types>) -> bool {
     match forward.reason {
         ForwardReason::LeaseExpired | ForwardReason::LeadershipTransfer => true,

@@ -1,4 +1,4 @@
-//! What one replica is made of, from its opening to its end.
+//! The components of a Raft replica, with their startup and shutdown.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,12 +44,12 @@ pub struct Replica {
     pub shared: Arc<Shared>,
     pub history: History,
     pub leadership: watch::Receiver<Leadership>,
-    /// What the first start of the cluster waits for, if it does.
+    /// The reason why this controller is still waiting to bootstrap or join a cluster, if any.
     pub unfounded: watch::Receiver<Option<String>>,
     pub proposer: Proposer,
     pub patience: Duration,
     pub election_max: Duration,
-    /// Held while the members change.
+    /// Lock that serializes membership changes.
     pub changing: tokio::sync::Mutex<()>,
     pub roll_call: RollCall,
     dismissal: Dismissal,
@@ -57,25 +57,25 @@ pub struct Replica {
     pub(super) log: LogStorage,
     pub(super) state_machine: StateMachine,
     pub(super) alarm: Alarm,
-    /// Cancelled once it hears its leader no more, because its process ends.
+    /// Cancelled at shutdown to close the replication streams from the leader.
     pub leaving: CancellationToken,
     closed: AtomicBool,
     pub(super) hands: Hands,
     pub(super) feature_level: u32,
-    /// Held by whoever makes a backup: each takes room on the disk for a while.
+    /// Lock that serializes backups, because each needs temporary disk space.
     pub(super) backing_up: Arc<tokio::sync::Mutex<()>>,
     pub(super) reader_patience: Duration,
     runtime: OwnRuntime,
 }
 
-/// The core has threads of its own: however busy the rest of the process is, its heartbeats go out.
+/// Dedicated runtime of the Raft core, so that load elsewhere in the process cannot delay heartbeats.
 enum OwnRuntime {
     Threads(Mutex<Option<Runtime>>),
-    /// It takes turns with everything else.
+    /// In simulation, the core shares the caller's runtime.
     Shared(Handle),
 }
 
-/// What was opened from the data directory.
+/// The storage components opened from the data directory.
 struct Opened {
     dir: Arc<DataDir>,
     log: LogStorage,
@@ -85,7 +85,7 @@ struct Opened {
 }
 
 const THREADS: usize = 2;
-/// A state that is not written back by then is made anew from the log.
+/// Time allowed for closing the replica. State that is not flushed by then is rebuilt from the log at the next start.
 const SHUTDOWN: Duration = Duration::from_secs(3);
 
 impl Replica {
@@ -97,7 +97,7 @@ impl Replica {
         let opened = opened.map_err(|fault| OpenError::Start(fault.to_string()))?;
         if let Err(OpenError::Store(error)) = &opened {
             let mut fatal = Fatal::of(error);
-            // No restart heals that, nor what is damaged when it is read for the first time.
+            // A restart cannot fix corruption that is found at startup.
             if matches!(error, store::Error::Corrupt { .. }) {
                 fatal.exit_code = Fatal::IDENTITY;
             }
@@ -134,7 +134,7 @@ impl Replica {
         }
     }
 
-    /// Runs beside the core, until the replica is closed.
+    /// Runs `task` on the Raft runtime until the replica is closed.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.runtime.handle().spawn(task);
     }
@@ -149,19 +149,19 @@ impl Replica {
         }
         let was_fatal = self.alarm.silence();
         let closed = tokio::time::timeout(SHUTDOWN, self.close()).await;
-        let closed = closed.context("the replica did not end in time").flatten();
-        // The lock is let go of in any case: who waits for it is a successor.
+        let closed = closed.context("timed out stopping the Raft replica").flatten();
+        // Release the directory lock even after an error, because the next process may be waiting for it.
         self.dir.close(closed.is_ok() && !was_fatal)?;
         self.runtime.stop();
-        // What was fatal was told; that it then does not close in order is no news.
+        // After a fatal error, which was already reported, an unclean shutdown is expected.
         if was_fatal { Ok(()) } else { closed }
     }
 
     async fn close(&self) -> anyhow::Result<()> {
-        self.core.shutdown().await.context("the replication core did not end in order")?;
+        self.core.shutdown().await.context("cannot stop the Raft core cleanly")?;
         let log = self.log.clone();
         self.hands.blocking(move || log.close()).await?;
-        self.state_machine.close().await.context("the state was not closed in order")
+        self.state_machine.close().await.context("cannot close the state database cleanly")
     }
 
     pub fn status(
@@ -204,7 +204,7 @@ impl Replica {
         }
     }
 
-    /// Those who are to found the cluster, as this controller was told.
+    /// Returns the configured peers as the members of a cluster that is not bootstrapped yet.
     pub fn founders(&self) -> Vec<Member> {
         let founder = |(id, address): (&NodeId, &String)| Member {
             id: *id,
@@ -242,13 +242,13 @@ impl OwnRuntime {
         match self {
             OwnRuntime::Threads(runtime) => {
                 let runtime = runtime.lock().unwrap_or_else(PoisonError::into_inner);
-                runtime.as_ref().expect("stopped only with the replica").handle().clone()
+                runtime.as_ref().expect("the runtime outlives the replica").handle().clone()
             }
             OwnRuntime::Shared(runtime) => runtime.clone(),
         }
     }
 
-    /// Without waiting: it may be called from a task.
+    /// Stops the runtime without blocking, so it is safe to call from an async task.
     fn stop(&self) {
         let OwnRuntime::Threads(runtime) = self else { return };
         if let Some(runtime) = runtime.lock().unwrap_or_else(PoisonError::into_inner).take() {
@@ -310,7 +310,7 @@ async fn start(
         peers: config.peers.clone(),
     };
     if !was_empty {
-        // Before it takes part: two that were left behind would elect each other otherwise.
+        // Check before starting Raft. Otherwise two controllers excluded by a recovery could elect a leader.
         let applied = roll_call.shared.stored().applied.map_or(0, |applied| applied.index);
         if let Some(verdict) = roll_call.hold(applied).await.verdict {
             dismissal.carry_out(&verdict);
@@ -328,8 +328,7 @@ async fn start(
     let core = match started.await {
         Ok(core) => core,
         Err(error) => {
-            // The directory is free for the next start, whatever still holds parts of this one. What failed is told
-            // already; that the log does not close in order then is no news.
+            // Release the directory for the next start. Errors from closing the log would only hide the startup error.
             let _ = config.hands.blocking(move || log.close()).await;
             dir.close(false)?;
             return Err(OpenError::Start(error.to_string()));
@@ -361,7 +360,7 @@ async fn start(
         tokio::spawn(formation.run());
     } else {
         let detector = FailureDetector::new(config.node_id, core.clone(), network.ways.clone());
-        // A core that has ended holds no election.
+        // The task fails only if the Raft core has stopped, so its result is ignored.
         tokio::spawn(async move { detector.stand_at_start().await });
     }
     let watched = Watched {
@@ -417,7 +416,7 @@ fn core_config(config: &Config) -> Result<openraft::Config, OpenError> {
         election_timeout_min: millis(config.election_min),
         election_timeout_max: millis(config.election_max),
         enable_pre_vote: Some(true),
-        // A leader that was away asks to be elected again, like everyone.
+        // A restarted leader must win a new election.
         enable_leader_restore: Some(false),
         install_snapshot_timeout: 3_600_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.checkpoint_every),
@@ -425,9 +424,9 @@ fn core_config(config: &Config) -> Result<openraft::Config, OpenError> {
         replication_lag_threshold: config.checkpoint_every + config.keep_entries,
         purge_batch_size: config.purge_batch,
         max_payload_entries: 64,
-        // A member that comes back is part of the quorum at once, or the next restart finds none.
+        // Retry quickly, so that a restarted member rejoins the quorum before the next member restarts.
         backoff: String::from("20ms 50ms 100ms ...100ms"),
-        // With five voters a partial partition could otherwise keep a leader that nobody hears.
+        // With five voters, a partial partition could otherwise keep a leader that has no quorum.
         quorum_loss_probe_interval: five_or_more.then(|| 2 * millis(config.election_max)),
         ..openraft::Config::default()
     }
@@ -435,7 +434,7 @@ fn core_config(config: &Config) -> Result<openraft::Config, OpenError> {
     .map_err(|error| OpenError::Config(error.to_string()))
 }
 
-/// Those of a cluster that is not founded yet are all that will found it.
+/// Returns the stored voters, or the configured peers if the cluster is not bootstrapped yet.
 fn voters_at_start(peers: &BTreeMap<NodeId, String>, shared: &Shared) -> BTreeSet<NodeId> {
     let voters: BTreeSet<NodeId> = shared.stored().membership.membership().voter_ids().collect();
     if voters.is_empty() { peers.keys().copied().collect() } else { voters }
@@ -448,7 +447,7 @@ pub(super) fn others(own: NodeId, members: &Membership) -> BTreeMap<NodeId, Stri
 
 async fn make_up_for(check: store::Check, after: Duration, hands: Hands, alarm: Alarm) {
     tokio::time::sleep(after).await;
-    // Only the end of the process cuts it off.
+    // The outer error occurs only when the process is exiting.
     if let Ok(Err(error)) = hands.blocking(move || check.run()).await {
         alarm.raise(Fatal { exit_code: Fatal::STORAGE, message: error.to_string() });
     }

@@ -1,7 +1,7 @@
-//! What only others can know of this controller: it asks them before it takes part, and every few seconds from then on.
+//! Asks the peers whether this controller was removed, duplicated or has diverged, at startup and every few seconds.
 //!
-//! It asks at its own address too. Whoever answers there under its number is another process, which uses a copy of its
-//! directory: only one of the two may vote, and that is the one that the others reach.
+//! The controller also probes its own registered address. If another process answers there with the same ID, one data directory
+//! is a copy, and only the process that peers reach may vote.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,25 +24,25 @@ use crate::state::FEATURE_LEVEL;
 pub struct RollCall {
     pub network: Network,
     pub shared: Arc<Shared>,
-    /// Where controllers may be found that the members' own list does not name.
+    /// Configured peer addresses, which are probed in addition to the stored membership.
     pub peers: BTreeMap<NodeId, String>,
 }
 
-/// What came of it.
+/// The result of one identity check.
 pub struct Held {
-    /// Why this controller must not take part, if anyone has a reason.
+    /// The reason why this controller must stop participating, if any.
     pub verdict: Option<Verdict>,
-    /// Whether it answered itself, where the cluster knows it.
+    /// Whether this controller answered at its own registered address.
     pub found_itself: bool,
 }
 
-/// How long the others may take to answer.
+/// Timeout of each probe of an identity check.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// How often they are asked again, in milliseconds.
+/// Range of the random interval between identity checks, in milliseconds.
 const EVERY: std::ops::Range<u64> = 4000..7000;
 
 impl RollCall {
-    /// States are compared as they were after the entry `compared`.
+    /// Probes all peers once, comparing state hashes as of log index `compared`.
     pub async fn hold(&self, compared: u64) -> Held {
         let Some(own) = self.network.dir.cluster_id() else {
             return Held { verdict: None, found_itself: true };
@@ -82,40 +82,40 @@ impl RollCall {
         found.cluster_id == own && found.incarnation != self.network.identity.incarnation
     }
 
-    /// The log is the same on all, so a state that is not the same was made wrongly, or was damaged. Which one is wrong only a
-    /// majority can say.
+    /// Compares state hashes with the peers. All replicas apply the same log, so a difference means a bug or corruption. Only a
+    /// majority can tell which replica is wrong.
     fn compare(
         &self,
         entry: u64,
         cluster_id: &str,
         answers: &BTreeMap<NodeId, ProbeResponse>,
     ) -> Option<Verdict> {
-        // Before they all understand the same, versions may write the same row differently.
+        // During an upgrade, different versions may encode the same row differently.
         if self.shared.state().counters.feature_level != FEATURE_LEVEL {
             return None;
         }
         let own = shown_hash(&self.shared.hash_after(entry)?);
         let voters: BTreeSet<NodeId> =
             self.shared.stored().membership.membership().voter_ids().collect();
-        // At a member's address another cluster may have been restored: of that one every state is another.
+        // Ignore other clusters, such as one restored at a member's address.
         let same = answers.iter().filter(|(id, found)| {
             voters.contains(id) && found.cluster_id == cluster_id && !found.compared_hash.is_empty()
         });
         let hashes: Vec<&str> = same.map(|(_, found)| found.compared_hash.as_str()).collect();
         if hashes.iter().any(|hash| *hash != own) {
-            error!(entry, "the state here is not the same as on others");
+            error!(entry, "this controller's state hash differs from a peer's");
         }
         is_outvoted(&own, &hashes, voters.len()).then_some(Verdict::Diverged { entry })
     }
 }
 
-/// Whether most of the voters hold one state, and that is not `own`.
+/// Whether a majority of the voters agree on a state hash other than `own`.
 fn is_outvoted(own: &str, others: &[&str], voters: usize) -> bool {
     let count = |hash: &str| others.iter().filter(|other| **other == hash).count();
     others.iter().any(|hash| *hash != own && 2 * count(hash) > voters)
 }
 
-/// A controller that nobody sends anything to need not be a member any more.
+/// Repeats the identity check, because a removed controller gets no Raft messages that would inform it.
 pub async fn repeat(replica: Weak<Replica>) {
     let mut compared = 0;
     let mut unfound = Unfound::default();
@@ -128,7 +128,7 @@ pub async fn repeat(replica: Weak<Replica>) {
             return replica.dismiss(&verdict);
         }
         unfound.look(&Raft { inner: replica.clone() }, held.found_itself).await;
-        // By the next time the others have it too.
+        // The peers will have applied this entry by the next check.
         compared = replica.shared.stored().applied.map_or(0, |applied| applied.index);
     }
 }
@@ -142,7 +142,7 @@ mod tests {
         assert!(is_outvoted("a", &["b", "b"], 3));
         assert!(!is_outvoted("a", &["b"], 3));
         assert!(!is_outvoted("a", &["a", "b"], 3));
-        assert!(!is_outvoted("a", &["b", "c"], 3), "they do not agree");
+        assert!(!is_outvoted("a", &["b", "c"], 3), "the peers disagree");
         assert!(!is_outvoted("a", &["b", "b"], 5));
     }
 }

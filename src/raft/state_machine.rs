@@ -1,6 +1,6 @@
-//! Applies what is committed: to the state in memory, and then to `state.db`.
+//! Applies committed log entries to the in-memory state and then to `state.db`.
 //!
-//! One clerk does it, so that neither SQLite nor a long batch ever holds up the runtime that carries heartbeats.
+//! A dedicated actor does this, so that SQLite and large batches never block the runtime that sends heartbeats.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -34,7 +34,7 @@ use crate::rpc::convert::{self, Malformed};
 use crate::state::State;
 use crate::store::{self, Applied, DataDir, Loaded, Progress, Rows, Snapshots, StateDb};
 
-/// openraft's handle on the clerk that applies.
+/// openraft's state machine, which forwards entries to the `Applier` actor.
 #[derive(Clone, Debug)]
 pub struct StateMachine {
     jobs: Desk<Job>,
@@ -44,19 +44,19 @@ pub struct StateMachine {
     hands: Hands,
 }
 
-/// What others may see of it.
+/// The applied state, shared between the applier and its readers.
 #[derive(Debug)]
 pub struct Shared {
     state: RwLock<State>,
-    /// The last entry that `state` holds. Changed only together with it, under its lock.
+    /// The last log entry applied to `state`. Updated only under the write lock of `state`.
     in_memory: Mutex<Option<LogId>>,
-    /// Where in the log the rows in the store stand.
+    /// Log position and membership as committed to the state database.
     stored: Mutex<Stored>,
-    /// Of the state after each of the last entries, for those that compare. None from before the hashes began anew.
+    /// State hash after each recent log entry, for comparison with peers. Cleared when the feature level changes.
     hashes: Mutex<VecDeque<(u64, [u8; 32])>>,
     pub progress: Progress,
     pub chronicle: Chronicle,
-    /// Numbers the files that come in.
+    /// Counter that gives temporary snapshot files unique names.
     incoming: AtomicU64,
 }
 
@@ -75,16 +75,16 @@ enum Job {
     Close(oneshot::Sender<io::Result<()>>),
 }
 
-/// Jobs that may wait. openraft waits for each before it sends the next.
+/// Capacity of the applier's request queue. openraft sends one request at a time.
 const BACKLOG: usize = 16;
-/// Entries of which the hash is kept: what a busy cluster applies between two comparisons.
+/// Number of recent state hashes to keep. Covers the entries that a busy cluster applies between two comparisons.
 const HASHES: usize = 8192;
-/// Entries that become one transaction of the store.
+/// Maximum number of log entries per database transaction.
 const MOST_AT_ONCE: usize = 256;
 
 impl StateMachine {
-    /// Loads the state, and employs the clerk. `fatal` is told of the error that ends its work. A state of more than
-    /// `most_checked` bytes may be owed a check; one beyond feature level `known` is refused, now and later.
+    /// Loads the state and starts the applier, which calls `fatal` if it fails. The integrity check of a database above
+    /// `max_checked` bytes may be deferred. A state above feature level `max_level` is rejected, now or later.
     pub fn open(
         dir: Arc<DataDir>,
         hands: &Hands,
@@ -130,17 +130,17 @@ impl StateMachine {
         &self.shared
     }
 
-    /// The state as it is in the store; it stays as it is for as long as the snapshot lives.
+    /// Takes a consistent snapshot of the state database.
     pub fn snapshot(&self) -> Result<store::Snapshot, store::Error> {
         self.snapshots.take()
     }
 
-    /// Writes back everything, and lets go of the files.
+    /// Flushes and closes the state database.
     pub async fn close(&self) -> io::Result<()> {
         self.call(Job::Close).await
     }
 
-    /// Where a file that comes in may be written.
+    /// Returns a unique path for a temporary snapshot file.
     pub fn incoming(&self) -> PathBuf {
         let number = self.shared.incoming.fetch_add(1, Ordering::Relaxed);
         self.dir.path().join(format!("incoming-{number}.db"))
@@ -157,7 +157,7 @@ impl StateMachine {
         &self,
         job: impl FnOnce(oneshot::Sender<io::Result<T>>) -> Job,
     ) -> io::Result<T> {
-        let gone = || io::Error::other("the clerk that applies is gone");
+        let gone = || io::Error::other("the state machine thread has stopped");
         let (sender, answer) = oneshot::channel();
         self.jobs.hand_in(job(sender)).map_err(|_| gone())?;
         answer.await.map_err(|_| gone())?
@@ -177,23 +177,23 @@ impl Shared {
         self.stored().membership.membership().get_node(&id).is_some()
     }
 
-    /// Whether `id` was a member and, by all that is committed here, is none any more. It never will be again.
+    /// Whether controller `id` was permanently removed, according to the entries applied here.
     pub fn was_removed(&self, id: NodeId) -> bool {
         !self.is_member(id) && self.stored().members_ever.contains(&id)
     }
 
-    /// Where those were last that are members no more.
+    /// Returns the last known addresses of removed controllers.
     pub fn former_members(&self) -> BTreeMap<NodeId, String> {
         let stored = self.stored();
         let members = stored.membership.membership();
-        // A restored cluster knows addresses of another one, whose members were never its own.
+        // A restored cluster also holds addresses of the original cluster, whose controllers were never its members.
         let is_former =
             |id: &NodeId| stored.members_ever.contains(id) && members.get_node(id).is_none();
         let former = stored.addresses_ever.iter().filter(|(id, _)| is_former(id));
         former.map(|(id, address)| (*id, address.clone())).collect()
     }
 
-    /// Of the state after this entry, if that was not long ago.
+    /// Returns the state hash after log entry `index`, if that entry is recent.
     pub fn hash_after(&self, index: u64) -> Option<[u8; 32]> {
         let hashes = self.hashes();
         let place = hashes.binary_search_by_key(&index, |(index, _)| *index);
@@ -212,7 +212,7 @@ impl Shared {
         hashes.push_back((index, hash));
     }
 
-    /// Looks at the state, and says after which entry it is.
+    /// Calls `read` with the state, and also returns the last log entry applied to it.
     pub fn look<T>(&self, look: impl FnOnce(&State) -> T) -> (T, Option<LogId>) {
         let state = self.state();
         let at = *self.in_memory.lock().unwrap_or_else(PoisonError::into_inner);
@@ -235,7 +235,7 @@ impl Stored {
         let membership = wire::decode_stored_membership(&applied.membership).map_err(|fault| {
             store::Error::Corrupt {
                 path: "state.db".into(),
-                record: format!("the membership: {fault}"),
+                record: format!("invalid membership: {fault}"),
             }
         })?;
         let mut members_ever = applied.members_ever.clone();
@@ -257,12 +257,12 @@ fn addresses(members: &Membership) -> impl Iterator<Item = (NodeId, String)> {
 }
 
 struct Applier {
-    /// Until it is closed.
+    /// The state database, or `None` once closed.
     db: Option<StateDb>,
     applied: Applied,
     shared: Arc<Shared>,
     dir: Arc<DataDir>,
-    /// The newest feature level that it understands.
+    /// Highest feature level that this replica supports.
     known: u32,
     fatal: Arc<dyn Fn(Fatal) + Send + Sync>,
 }
@@ -302,7 +302,7 @@ fn understands(known: u32, state: &State, dir: &DataDir) -> Result<(), store::Er
 }
 
 impl Applier {
-    /// In memory entry by entry, in the store as one transaction.
+    /// Applies `entries` to memory one by one, then to the database in one transaction.
     fn apply(
         &mut self,
         db: &mut StateDb,
@@ -327,14 +327,14 @@ impl Applier {
         let mut moved = Vec::new();
         let (batch, encoded) = match &entry.payload {
             EntryPayload::Normal(Encoded(bytes)) => {
-                // Its checksum was right, so it is not damaged: another version wrote it.
+                // The checksum was valid, so an entry that cannot be decoded comes from a newer version.
                 let newer =
                     |why: Malformed| store::Error::NewerEntry { index, why: why.to_string() };
                 let batch = convert::decode_batch(bytes).map_err(newer)?;
                 (Some(batch), &bytes[..])
             }
             EntryPayload::Membership(membership) => {
-                // Those of before too: an earlier version did not note where they are.
+                // Include the previous members, because older versions did not record their addresses.
                 let before = Stored::of(&self.applied)?;
                 self.applied.addresses_ever = before.addresses_ever;
                 self.applied.addresses_ever.extend(addresses(membership));
@@ -354,7 +354,7 @@ impl Applier {
         if state.counters.feature_level > self.known {
             let (found, known) = (state.counters.feature_level, self.known);
             let why = format!(
-                "from it on feature level {found} counts, and this one knows up to {known}"
+                "the entry sets feature level {found}, but this controller supports up to {known}"
             );
             return Err(store::Error::NewerEntry { index, why });
         }
@@ -365,11 +365,11 @@ impl Applier {
         let restart = state.counters.feature_level != level;
         self.shared.reached(Some(entry.log_id));
         drop(state);
-        // Others have no time of their own: a leader's first one that has follows at once.
+        // Only command entries have timestamps, so a leader change is reported with the leader's first command entry.
         let is_timed = matches!(entry.payload, EntryPayload::Normal(_));
         let term = if is_timed { entry.log_id.leader_id.term } else { 0 };
         self.shared.chronicle.add(index, term, now, moved);
-        // Versions may write the same row differently. Once all members understand the same, their hashes start anew.
+        // Versions may encode a row differently, so the hash restarts when all members reach a new feature level.
         let before = if restart { [0; 32] } else { self.applied.hash };
         if restart {
             self.shared.hashes().clear();
@@ -394,7 +394,7 @@ impl Applier {
         self.publish()
     }
 
-    /// Tells everyone that the store has it.
+    /// Publishes the position and membership that the database has committed.
     fn publish(&self) -> Result<(), store::Error> {
         let stored = Stored::of(&self.applied)?;
         let index = stored.applied.map_or(0, |applied| applied.index);
@@ -403,7 +403,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Answers. An error is fatal, and told first: the core would only say that it stopped. Says whether there was none.
+    /// Sends `result` and returns whether it is `Ok`. An error is first reported as fatal, because the Raft core would hide its
+    /// cause.
     fn reply<T>(
         &self,
         answer: oneshot::Sender<io::Result<T>>,
@@ -413,13 +414,13 @@ impl Applier {
             (self.fatal)(Fatal::of(error));
         }
         let goes_on = result.is_ok();
-        // Nobody waits any more only when the core is gone.
+        // The receiver is dropped only if the Raft core has stopped.
         let _ = answer.send(result.map_err(io::Error::from));
         goes_on
     }
 }
 
-/// Of everything up to and with this entry. Two replicas that differ here have applied differently.
+/// Extends the state hash by one log entry and its row changes. Replicas with different hashes have diverged.
 pub(super) fn next_hash(before: [u8; 32], index: u64, encoded: &[u8], rows: &Rows) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&before);
@@ -474,7 +475,7 @@ impl RaftStateMachine<Types> for StateMachine {
         let found = snapshot.applied().position.map(wire::from_position);
         if found != meta.last_log_id {
             let message =
-                format!("a snapshot at {found:?} was announced as {:?}", meta.last_log_id);
+                format!("the snapshot is at {found:?}, but its header says {:?}", meta.last_log_id);
             return Err(io::Error::other(message));
         }
         let file = self.incoming();
@@ -483,7 +484,7 @@ impl RaftStateMachine<Types> for StateMachine {
         self.call(|answer| Job::Install(file, answer)).await
     }
 
-    /// The state as it is in the store: it needs no copy until someone is to be sent one.
+    /// Returns a live snapshot of the state database. No data is copied until the snapshot is sent.
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         if self.shared.stored().applied.is_none() {
             return Ok(None);
@@ -496,7 +497,7 @@ impl RaftStateMachine<Types> for StateMachine {
 impl RaftSnapshotBuilder<Types> for StateMachine {
     type SnapshotData = store::Snapshot;
 
-    /// Makes the state durable: that is what lets the log before it go.
+    /// Syncs the state database, which allows the log before it to be purged.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let snapshots = self.snapshots.clone();
         described(self.blocking(move || snapshots.take_durable()).await?)

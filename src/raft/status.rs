@@ -1,4 +1,4 @@
-//! What an operator asks of a replica.
+//! Status of a Raft replica, for operators.
 
 use std::collections::BTreeSet;
 
@@ -11,23 +11,23 @@ use crate::rpc::api::{ClusterView, MemberView};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     pub id: NodeId,
-    /// Empty until this replica belongs to a cluster.
+    /// The cluster ID, which is empty until this replica joins a cluster.
     pub cluster_id: String,
     pub role: Role,
     pub term: u64,
     pub leader: Option<NodeId>,
     pub last_log: Option<u64>,
-    /// Of that entry.
+    /// Term of the last log entry.
     pub last_log_term: Option<u64>,
-    /// How much the log holds.
+    /// Total size of the log entries, in bytes.
     pub log_bytes: u64,
     pub applied: Option<u64>,
-    /// Up to here the state is durable by itself, without the log.
+    /// Log index up to which the state database is durable without the log.
     pub snapshot: Option<u64>,
     pub purged: Option<u64>,
-    /// Of everything applied so far; equal on all replicas at the same `applied`.
+    /// Hash of all applied entries. Equal on all replicas with the same `applied` index.
     pub state_hash: String,
-    /// What all members understand, and what this one does.
+    /// The cluster's current feature level, and the highest level that this replica supports.
     pub feature_levels: (u32, u32),
     pub members: Vec<Member>,
 }
@@ -46,9 +46,9 @@ pub struct Member {
     pub id: NodeId,
     pub address: String,
     pub voter: bool,
-    /// Whether it answered the leader lately; only the leader knows.
+    /// Whether the member recently replied to the leader. `None` on a follower.
     pub reachable: Option<bool>,
-    /// The last entry it is known to have; only the leader knows.
+    /// Index of the last log entry replicated to the member. `None` on a follower.
     pub matched: Option<u64>,
     pub lag: Option<u64>,
 }
@@ -114,7 +114,7 @@ impl From<ServerState> for Role {
     }
 }
 
-/// As people compare it.
+/// Formats a state hash as hexadecimal.
 pub(super) fn shown_hash(hash: &[u8; 32]) -> String {
     blake3::Hash::from_bytes(*hash).to_hex().to_string()
 }
@@ -123,7 +123,7 @@ pub(super) fn voters(metrics: &Metrics) -> BTreeSet<NodeId> {
     metrics.membership_config.membership().voter_ids().collect()
 }
 
-/// The last entry that `id` is known to have.
+/// Returns the index of the last log entry replicated to controller `id`.
 pub(super) fn matched(metrics: &Metrics, id: NodeId) -> Option<u64> {
     let progress = metrics.replication.as_ref()?.get(&id)?.as_ref()?;
     Some(progress.index)

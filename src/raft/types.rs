@@ -1,4 +1,4 @@
-//! The types by which openraft is told what this is about.
+//! Type configuration and aliases for openraft.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use crate::raft::{NodeId, state_machine::StateMachine};
 use crate::state::Outcome;
 
 openraft::declare_raft_types!(
-    /// One entry carries one encoded [`Batch`](crate::state::Batch), and is answered by its outcomes.
+    /// Each log entry carries one encoded [`Batch`](crate::state::Batch), and its response is the batch's outcomes.
     ///
     /// The leader id is the term alone, so no two leaders ever share a term: workers and fences rely on that.
     pub Types:
@@ -21,11 +21,11 @@ openraft::declare_raft_types!(
         AsyncRuntime = openraft_rt_tokio::TokioRuntime,
 );
 
-/// A batch as it is kept and sent; only the state machine looks inside.
+/// A batch of commands in its stored and wire encoding. Only the state machine decodes it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Encoded(pub Bytes);
 
-/// One per command of the batch; none for entries of openraft's own.
+/// The outcome of each command in a batch. Empty for blank and membership entries.
 #[derive(Debug, Default)]
 pub struct Outcomes(pub Vec<Outcome>);
 

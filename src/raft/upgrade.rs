@@ -1,4 +1,4 @@
-//! When every member understands more, more may be said: the feature level, which only rises.
+//! Finds the highest feature level that all members support. The cluster's level never decreases.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::raft::{Fence, Raft, replica::others};
 use crate::state::{Command, State};
 
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How often the leader of a new cluster probes the members before it serves at a lower level.
+/// Number of times that the leader of a new cluster probes the members before it serves at a lower feature level.
 const INITIAL_PROBES: u32 = 3;
 
 impl Raft {
@@ -23,12 +23,13 @@ impl Raft {
             let Some(level) = self.next_feature_level().await else { continue };
             let raise = vec![Command::RaiseFeatureLevel { level }];
             if let Err(error) = self.propose_fenced(fence.clone(), raise).await {
-                tracing::warn!(level, %error, "could not set the feature level of the new cluster");
+                tracing::warn!(level, %error, "cannot set the feature level of the new cluster");
             }
         }
     }
 
-    /// The level that the cluster may be raised to now; `None` when it is there, or a member does not answer.
+    /// Returns the feature level that the cluster can be raised to. `None` if no higher level is common or a member is
+    /// unreachable.
     pub async fn next_feature_level(&self) -> Option<u32> {
         let present = self.read(|state| state.counters.feature_level);
         let own = self.inner.feature_level;
@@ -45,7 +46,7 @@ impl Raft {
     }
 }
 
-/// What all understand, if that is more than `present`. Who does not answer may be of any version.
+/// Returns the highest level that all members support, if above `current`. An unreachable member (`None`) may run any version.
 fn common_level(
     present: u32,
     own: u32,
@@ -69,7 +70,7 @@ mod tests {
         check(1, &[Some(3), Some(3)], Some(3));
         check(1, &[Some(2), Some(4)], Some(2));
         check(1, &[Some(3), Some(1)], None);
-        // From before levels were announced.
+        // Versions that predate feature levels report 0.
         check(1, &[Some(3), Some(0)], None);
         check(1, &[Some(3), None], None);
         check(3, &[Some(3), Some(3)], None);

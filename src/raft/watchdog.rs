@@ -1,4 +1,4 @@
-//! A process whose core is dead must not go on serving.
+//! Exits the process if the Raft core or the state machine stops making progress.
 
 use std::{
     sync::{
@@ -21,7 +21,7 @@ use crate::raft::{
     types::{Core, Types},
 };
 
-/// Raises the alarm once, and not for what breaks because it was closed.
+/// Reports the first fatal error. Later errors, and errors during shutdown, are ignored.
 #[derive(Clone)]
 pub struct Alarm {
     state: Arc<State>,
@@ -45,7 +45,7 @@ impl Alarm {
         }
     }
 
-    /// From now on nothing is alarming. Says whether it was so already.
+    /// Suppresses further fatal errors. Returns whether they were already suppressed.
     pub fn silence(&self) -> bool {
         self.state.silent.swap(true, Ordering::SeqCst)
     }
@@ -55,21 +55,18 @@ impl Alarm {
     }
 }
 
-/// What is watched, and for how long it may stand still.
+/// The components that the watchdog monitors, and their timeouts.
 pub struct Watched {
     pub core: Core,
     pub log: LogStorage,
     pub shared: Arc<Shared>,
-    /// The core gives an answer by then.
+    /// Time allowed for the Raft core to answer a liveness check.
     pub answers_within: Duration,
-    /// Of what is committed, something is applied by then.
+    /// Time for which applying committed entries may stall.
     pub applies_within: Duration,
 }
 
-/// Asks the core for a sign of life again and again, until it gives none.
-///
-/// # Errors
-/// When there can be no more threads.
+/// Starts periodic liveness checks of the Raft core. Fails if no thread can be spawned.
 pub fn start(hands: &Hands, watched: Watched, alarm: Alarm) -> std::io::Result<()> {
     match hands {
         Hands::Threads => {
@@ -85,10 +82,10 @@ pub fn start(hands: &Hands, watched: Watched, alarm: Alarm) -> std::io::Result<(
     Ok(())
 }
 
-/// Up to where it has committed.
+/// The Raft core's reply to a liveness check: its commit index.
 type Sign = Result<u64, CoreFatal<Types>>;
 
-/// From a thread that no busy runtime can hold up.
+/// Runs the watchdog on a dedicated thread, which a busy runtime cannot block.
 fn watch(watched: &Watched, runtime: &Handle, alarm: &Alarm) {
     let mut applying = Applying::default();
     while !alarm.is_silent() {
@@ -102,7 +99,7 @@ fn watch(watched: &Watched, runtime: &Handle, alarm: &Alarm) {
             Ok(sign) => judge(sign, watched, &mut applying),
             Err(mpsc::RecvTimeoutError::Timeout) => Some(stuck(watched.answers_within)),
             Err(mpsc::RecvTimeoutError::Disconnected) => {
-                Some(dead(String::from("the replication runtime has ended")))
+                Some(dead(String::from("the Raft runtime has stopped")))
             }
         };
         match fatal {
@@ -112,7 +109,7 @@ fn watch(watched: &Watched, runtime: &Handle, alarm: &Alarm) {
     }
 }
 
-/// In pieces: when the whole process was stopped for a while, only one of them is over at once.
+/// Waits for a message in ten slices of `timeout`, so that suspending the process uses up only one slice.
 fn patiently<T>(
     answer: &mpsc::Receiver<T>,
     patience: Duration,
@@ -153,8 +150,8 @@ fn judge(sign: Sign, watched: &Watched, applying: &mut Applying) -> Option<Fatal
     };
     if !watched.log.is_in_place() {
         let message = String::from(
-            "log.db was removed or replaced while it was in use: what this controller promises would be forgotten. \
-             If the file does not come back, run `drigs cluster remove` for this controller, and `drigs cluster add` for another one with an empty directory, under a number that was never used",
+            "log.db was removed or replaced while it was in use: this controller's votes and log entries would be lost on restart. \
+             If the file cannot be put back, run `drigs cluster remove` for this controller, and `drigs cluster add` for a controller with an empty directory and a new ID",
         );
         return Some(Fatal { exit_code: Fatal::STORAGE, message });
     }
@@ -162,21 +159,21 @@ fn judge(sign: Sign, watched: &Watched, applying: &mut Applying) -> Option<Fatal
     let standing = applying.stands_for(committed, applied) * watched.interval();
     (standing > watched.applies_within).then(|| {
         dead(format!(
-            "nothing was applied after entry {applied} for {:?}, with {committed} committed",
+            "the state machine is stuck: nothing was applied after entry {applied} for {:?}, although entry {committed} is committed",
             watched.applies_within
         ))
     })
 }
 
 impl Watched {
-    /// How often it is looked at.
+    /// Returns the interval between liveness checks.
     fn interval(&self) -> Duration {
         INTERVAL.min(self.applies_within / 10)
     }
 }
 
-/// For how many looks no entry was applied though some wait for it. Looks are counted, and not the time between them: a
-/// process that was stopped for an hour has not been idle.
+/// Counts consecutive checks in which committed entries waited and none was applied. Counting checks rather than elapsed time
+/// avoids a false alarm after the process was suspended.
 #[derive(Default)]
 struct Applying {
     last: u64,
@@ -198,13 +195,13 @@ fn ended(error: CoreFatal<Types>) -> Fatal {
             Fatal { exit_code: Fatal::STORAGE, message: error.to_string() }
         }
         CoreFatal::Panicked | CoreFatal::Stopped => {
-            dead(format!("the replication core has ended: {error}"))
+            dead(format!("the Raft core has stopped: {error}"))
         }
     }
 }
 
 fn stuck(patience: Duration) -> Fatal {
-    dead(format!("the replication core gave no sign of life for {patience:?}"))
+    dead(format!("the Raft core has not responded for {patience:?}"))
 }
 
 fn dead(message: String) -> Fatal {

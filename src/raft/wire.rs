@@ -1,4 +1,4 @@
-//! openraft's types ⇄ protobuf, for peers and for the disk.
+//! Converts openraft's types to and from protobuf, for the network and for storage.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +51,7 @@ pub fn from_stored_vote(vote: store::Vote) -> Vote {
     Vote { leader_id: LeaderId::new(vote.term, vote.node), committed: vote.committed }
 }
 
-/// An entry as it is kept.
+/// Encodes a log entry for storage.
 pub fn record(entry: &Entry) -> store::Record {
     let body = encode_entry(entry).encode_to_vec().into();
     store::Record { index: entry.log_id.index, term: entry.log_id.leader_id.term, body }
@@ -234,7 +234,7 @@ fn decode_membership(membership: proto::Membership) -> Result<Membership, Malfor
         membership.addresses.into_iter().map(|(id, addr)| (id, BasicNode { addr })).collect();
     Membership::new(configs, nodes).map_err(|_| Malformed::Invalid {
         field: "membership",
-        problem: "without a voter's address",
+        problem: "missing a voter's address",
     })
 }
 

@@ -1,4 +1,4 @@
-//! Who can take over: only one that answers. One that is gone is not waited for.
+//! Chooses and monitors the target of a leadership transfer.
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use crate::raft::{
     types::Metrics,
 };
 
-/// How long another may take to say that it is there.
+/// Timeout of a probe that checks whether a controller is alive.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How often one that is about to take over is looked after.
+/// Interval between probes of the target of a leadership transfer.
 const LOOK: Duration = Duration::from_millis(200);
 
 impl Raft {
-    /// The voter that has most of the log, of those that answer now.
+    /// Returns the most up-to-date other voter that replies to a probe.
     pub(super) async fn successor(&self, metrics: &Metrics) -> Result<NodeId, MemberError> {
         let suits = |id: &NodeId| (self.is_reachable(metrics, *id), matched(metrics, *id));
         let mut others: Vec<NodeId> =
@@ -27,10 +27,10 @@ impl Raft {
                 return Ok(id);
             }
         }
-        Err(MemberError::Refused(String::from("there is no other voter to take over")))
+        Err(MemberError::Refused(String::from("no other voter is reachable to become the leader")))
     }
 
-    /// Returns when `id` does not answer any more.
+    /// Waits until controller `id` stops replying to probes.
     pub(super) async fn until_gone(&self, metrics: &Metrics, id: NodeId) {
         loop {
             sleep(LOOK).await;

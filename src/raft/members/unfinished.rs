@@ -1,8 +1,7 @@
-//! Finishes the changes of members that nobody else will.
+//! Completes membership changes that an earlier leader left in joint consensus.
 //!
-//! A change of the voters takes two entries: from the first to the second, majorities of the old voters and of the new
-//! ones are needed for everything (joint consensus, section 6 of the Raft paper). A leader that goes away between the two
-//! leaves it at that, and then a cluster of three may stand still when one is lost.
+//! Changing the voters takes two log entries. Between them, commits need majorities of both the old and the new voters (section 6
+//! of the Raft paper). If the leader fails at that point, one further failure can stall a cluster of three.
 
 use std::{collections::BTreeSet, sync::Weak, time::Duration};
 
@@ -18,7 +17,7 @@ pub(super) fn is_unfinished(metrics: &Metrics) -> bool {
     metrics.membership_config.membership().get_joint_config().len() > 1
 }
 
-/// As long as the replica lives: whoever leads finishes what it finds.
+/// Periodically completes any unfinished membership change while this controller is the leader.
 pub(in crate::raft) async fn finish_changes(replica: Weak<Replica>) {
     loop {
         sleep(LOOK).await;
@@ -27,17 +26,17 @@ pub(in crate::raft) async fn finish_changes(replica: Weak<Replica>) {
         if !raft.leading().is_ok_and(|metrics| is_unfinished(&metrics)) {
             continue;
         }
-        // Whoever changes the members now finishes that too.
+        // A membership change in progress completes the unfinished one itself.
         let Ok(_only) = raft.inner.changing.try_lock() else { continue };
         match raft.finish_change().await {
-            Ok(()) => info!("a change of members is finished that an earlier leader had begun"),
-            Err(error) => warn!(%error, "a change of members stays unfinished"),
+            Ok(()) => info!("completed a membership change that an earlier leader started"),
+            Err(error) => warn!(%error, "cannot complete an interrupted membership change"),
         }
     }
 }
 
 impl Raft {
-    /// To add nobody to a joint configuration is openraft's way to end it.
+    /// Leaves joint consensus. In openraft, adding an empty set of voters does this.
     pub(super) async fn finish_change(&self) -> Result<(), MemberError> {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
     }

@@ -1,9 +1,8 @@
-//! A leader that the others do not find lets another one lead.
+//! Makes a leader step down when its peers cannot reach it at its registered address.
 //!
-//! A controller that was started at another address still reaches the others, and so it can be elected. But they forward what
-//! they are asked to where the cluster knows it, and nobody is there. That it does not find itself there either proves
-//! nothing: some networks let nobody reach his own public address. So the others are asked, and only a majority of the voters
-//! that does without it can elect another one.
+//! A controller that restarts at a new address can still win an election, but calls forwarded to it are lost. A failed probe of
+//! its own address is no proof, because some networks lack hairpin NAT. The leader therefore asks its peers, and steps down only
+//! if a majority of the voters cannot reach it.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -18,23 +17,23 @@ use tracing::{info, warn};
 use crate::raft::{MemberError, NodeId, Raft, status::voters, types::Metrics};
 use crate::rpc::proto::ProbeRequest;
 
-/// How often in a row it was not found.
+/// Counts the consecutive checks in which no peer could reach this leader.
 #[derive(Default)]
 pub struct Unfound {
     looks: u32,
     told: bool,
 }
 
-/// So often it must not be found: one look may have met a busy machine.
+/// Consecutive failed checks before the leader steps down. A single failure may be due to load.
 const LOOKS_BEFORE: u32 = 2;
-/// How long another may take to look for it, and say so.
+/// Time allowed for a peer to probe this leader and reply.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// How often, and for how long in all, a leader that hands over asks whether another one leads.
+/// Interval at which a leader that steps down polls for the new leader.
 const LISTEN: Duration = Duration::from_millis(200);
 const LISTENS: u32 = 15;
 
 impl Unfound {
-    /// To be called every few seconds. `finds_itself`: whether it does where the cluster knows it.
+    /// Runs one check; call this every few seconds. `reaches_self` is whether this controller answered at its registered address.
     pub async fn look(&mut self, raft: &Raft, finds_itself: bool) {
         let metrics = raft.leading().ok().filter(|_| !finds_itself);
         let Some(metrics) = metrics else { return *self = Unfound::default() };
@@ -55,16 +54,16 @@ impl Unfound {
             self.looks = 0;
             match raft.leave_the_lead(&metrics).await {
                 Ok(successor) => {
-                    info!(successor, "another controller leads now, which the others find")
+                    info!(successor, "transferred leadership to a reachable controller")
                 }
-                Err(error) => warn!(%error, "no other controller took over"),
+                Err(error) => warn!(%error, "cannot transfer leadership to a reachable controller"),
             }
         }
     }
 }
 
 impl Raft {
-    /// The other voters that answer, if none of them finds this one where the cluster knows it.
+    /// Returns the voters that report that they cannot reach this leader. The set is empty if any voter can reach it.
     async fn missed_by(&self, metrics: &Metrics) -> BTreeSet<NodeId> {
         let others = voters(metrics).into_iter().filter(|id| *id != self.inner.id);
         let asking = others.map(async |id| {
@@ -86,9 +85,9 @@ impl Raft {
         let known = self.inner.network.book.address(id).unwrap_or_default();
         let own = self.inner.roll_call.peers.get(&id).filter(|address| **address != known);
         let own = own.map_or("HOST:PORT", String::as_str);
-        let then = if hands_over { "another one is to lead" } else { "no other one can lead now" };
+        let then = if hands_over { "stepping down" } else { "no quorum to elect another leader" };
         warn!(
-            "the other controllers do not reach this leader at {known}, where the cluster knows it: {then}. \
+            "the other controllers cannot reach this leader at its registered address {known}; {then}. \
              If it has moved, run `drigs -H {own} cluster move {id} {own}`"
         );
     }
@@ -99,7 +98,7 @@ impl Raft {
         handed_over.map(|()| to)
     }
 
-    /// The next leader does not find this one either, and so can not tell it that it leads: this one asks.
+    /// Polls `successor` for the election result, because the new leader cannot reach this controller to announce it.
     async fn listen(&self, metrics: &Metrics, successor: NodeId) {
         let Some(address) = self.inner.network.book.address(successor) else { return };
         let Ok(mut peer) = self.inner.network.peer(successor, &address) else { return };
@@ -108,7 +107,7 @@ impl Raft {
             if !self.leadership().borrow().is_me {
                 return;
             }
-            // Without a log nobody would vote for it, and nobody does: the answer says whom they follow.
+            // A pre-vote with an empty log is always rejected, and the reply names the peer's current leader.
             let question = VoteRequest::new(metrics.vote, None);
             let Ok(answer) = peer.pre_vote(question, RPCOption::new(PATIENCE)).await else {
                 continue;
@@ -116,14 +115,14 @@ impl Raft {
             if !answer.vote.committed || answer.vote.leader_id.term <= metrics.vote.leader_id.term {
                 continue;
             }
-            // What the next leader would send, if it could.
+            // Feed the core the heartbeat that the new leader cannot deliver.
             let heartbeat = AppendEntriesRequest {
                 vote: answer.vote,
                 prev_log_id: None,
                 entries: Vec::new(),
                 leader_commit: None,
             };
-            // A core that has ended leads no more.
+            // An error means that the Raft core has stopped, so it no longer leads.
             let _ = self.inner.core.append_entries(heartbeat).await;
         }
     }

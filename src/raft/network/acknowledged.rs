@@ -1,5 +1,5 @@
-//! What members have acknowledged to this leader. A member that has less of the log than that has lost data, and must not
-//! vote again: the leader counts on it.
+//! Tracks the log entries that members have acknowledged to this leader. A member with a shorter log has lost data that the
+//! leader relies on, and must not vote again.
 
 use std::{
     collections::BTreeMap,
@@ -8,7 +8,8 @@ use std::{
 
 use crate::raft::NodeId;
 
-/// Of each member the last entry, and the term in which it was this leader's: a later one may take back what was not committed.
+/// The last acknowledged log index of each member. Valid for one term only, because a later leader may truncate uncommitted
+/// entries.
 #[derive(Clone, Debug, Default)]
 pub struct Acknowledged(Arc<Mutex<BTreeMap<NodeId, Upto>>>);
 
@@ -49,7 +50,7 @@ mod tests {
         acknowledged.note(2, 5, 30);
         assert_eq!((acknowledged.by(2, 5), acknowledged.by(3, 5)), (40, 0));
         acknowledged.note(2, 7, 35);
-        // Of a stream that has not ended yet.
+        // A late acknowledgement from a stream of the earlier term is ignored.
         acknowledged.note(2, 5, 90);
         assert_eq!((acknowledged.by(2, 7), acknowledged.by(2, 5)), (35, 0));
     }

@@ -1,5 +1,5 @@
-//! A term's vote goes to one process. Two that use copies of one directory ask for it under one number, and if both were given
-//! it, there would be two leaders in one term.
+//! Grants a term's vote to one process only. Two processes with copies of one data directory share a controller ID, and could
+//! otherwise both become the leader.
 
 use std::{
     collections::BTreeMap,
@@ -8,12 +8,13 @@ use std::{
 
 use crate::raft::NodeId;
 
-/// Of each candidate the last term in which it asked for a vote, and the process that did.
+/// For each candidate, the latest term in which it requested a vote and the incarnation of the requesting process.
 #[derive(Clone, Debug, Default)]
 pub struct Claims(Arc<Mutex<BTreeMap<NodeId, (u64, u64)>>>);
 
 impl Claims {
-    /// Whether no other process has asked for it. One that was restarted asks in a later term.
+    /// Returns false if another process has requested a vote as `candidate` in `term`. A restarted process always uses a later
+    /// term.
     pub fn admit(&self, candidate: NodeId, term: u64, incarnation: u64) -> bool {
         let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let claim = claims.entry(candidate).or_insert((term, incarnation));
@@ -38,7 +39,7 @@ mod tests {
             (2, 5, 111, true),
             (2, 6, 222, true),
             (2, 6, 111, false),
-            // Too old to be given; the core says so.
+            // A stale term passes here, because the Raft core rejects it.
             (2, 4, 111, true),
         ];
         for (candidate, term, incarnation, admitted) in cases {

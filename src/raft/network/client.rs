@@ -1,4 +1,4 @@
-//! How this controller speaks to another one.
+//! gRPC client for calls to other controllers.
 
 use std::{
     collections::BTreeMap,
@@ -50,8 +50,8 @@ use crate::rpc::{
 };
 use crate::store::{self, DataDir, piece::Cutter};
 
-/// Makes the connections that openraft asks for: to each peer one for entries and votes, one for heartbeats and one for
-/// snapshots, so that none of them waits behind another.
+/// Creates connections for openraft. Each peer gets separate connections for entries and votes, heartbeats and snapshots, to
+/// avoid head-of-line blocking.
 #[derive(Clone)]
 pub struct Network {
     pub identity: Identity,
@@ -63,27 +63,27 @@ pub struct Network {
     pub dismissal: Dismissal,
     pub hands: Hands,
     pub ways: Ways,
-    /// Hears what the clocks of the others show.
+    /// The cluster clock, which is fed the wall clock readings in peers' replies.
     pub clock: Clock,
 }
 
-/// Where each member is reached now. openraft keeps its connections when only an address changes.
+/// The current address of each member. Needed because openraft keeps its connections when only an address changes.
 #[derive(Clone, Debug, Default)]
 pub struct AddressBook(watch::Sender<BTreeMap<NodeId, String>>);
 
-/// One connection to one peer.
+/// A connection to another controller.
 #[derive(Clone)]
 pub struct Peer {
     id: NodeId,
     client: PeerClient<Way>,
     network: Network,
-    /// Set: goes wherever the member moves.
+    /// The address in use, if this connection should follow changes in the address book.
     follows: Option<String>,
-    /// Tries in a row that it did not answer.
+    /// Number of consecutive failed requests, used for backoff.
     failures: u32,
 }
 
-/// Why a peer gave no answer, in one line.
+/// An error from a call to another controller.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     #[error("{0}")]
@@ -94,19 +94,16 @@ pub enum PeerError {
     Unreachable(Status),
 }
 
-/// Entries of one message; a batch alone may be larger than what is sent at most at one time.
+/// Maximum size of a gRPC message between controllers, in bytes. A single batch can exceed the usual replication size.
 const MAX_MESSAGE: usize = 256 << 20;
-/// Between two tries to reach a peer.
+/// Initial backoff between attempts to reach a peer.
 const FIRST_REST: Duration = Duration::from_millis(10);
 const LONGEST_REST: Duration = Duration::from_millis(250);
-/// Pieces of a snapshot that wait for the network.
+/// Number of snapshot chunks buffered for sending.
 const PIECES_AHEAD: usize = 4;
 
 impl Network {
-    /// A peer at an address that may turn out to be wrong, or another's.
-    ///
-    /// # Errors
-    /// When it is no address at all.
+    /// Returns a lazy connection to controller `id` at `address`. Fails only if the address is malformed.
     pub fn peer(&self, id: NodeId, address: &str) -> Result<Peer, PeerError> {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|_| {
             PeerError::Address(format!("`{address}` is not an address (such as host:7070)"))
@@ -151,7 +148,7 @@ impl AddressBook {
         self.0.borrow().get(&id).cloned()
     }
 
-    /// Where the member is, unless it is at `known`.
+    /// Returns the member's address if it differs from `known`.
     fn moved(&self, id: NodeId, known: &str) -> Option<String> {
         self.0.borrow().get(&id).filter(|address| *address != known).cloned()
     }
@@ -172,25 +169,19 @@ impl RaftNetworkFactory<Types> for Network {
     }
 }
 
-/// Addresses are checked before they enter the membership; one that is none is never reached.
+/// Returns the endpoint of a member. Addresses are validated on admission; a malformed one yields an unreachable endpoint.
 fn endpoint(address: &str) -> Endpoint {
     let nowhere = Endpoint::from_static("http://0.0.0.0:0");
     Endpoint::from_shared(format!("http://{address}")).unwrap_or(nowhere)
 }
 
 impl Peer {
-    /// Who is there?
-    ///
-    /// # Errors
-    /// When nobody answers, or another than was asked.
+    /// Fetches the peer's identity and status. Fails on timeout, or if a different controller answers.
     pub async fn probe(&mut self, patience: Duration) -> Result<ProbeResponse, PeerError> {
         self.ask(ProbeRequest::default(), patience).await
     }
 
-    /// Who is there, and what does it know?
-    ///
-    /// # Errors
-    /// As [`Peer::probe`].
+    /// Like [`Peer::probe`], with the options in `probe`.
     pub async fn ask(
         &mut self,
         question: ProbeRequest,
@@ -202,10 +193,7 @@ impl Peer {
         Ok(found)
     }
 
-    /// The same of one that may have been started only a moment ago.
-    ///
-    /// # Errors
-    /// As [`Peer::probe`], when that is so for as long as `patience`.
+    /// Probes a peer that may still be starting, and retries until `timeout` while it is unreachable.
     pub async fn probe_patiently(
         &mut self,
         patience: Duration,
@@ -221,10 +209,7 @@ impl Peer {
         }
     }
 
-    /// Lets an empty controller into the cluster.
-    ///
-    /// # Errors
-    /// When it does not answer, is not empty, or belongs to another one.
+    /// Binds an empty peer to the cluster. Fails if the peer is unreachable, has data or belongs to another cluster.
     pub async fn join(&mut self, cluster_id: &str, patience: Duration) -> Result<(), PeerError> {
         let join = JoinRequest { cluster_id: cluster_id.to_owned() };
         let request = within(patience, self.request(join));
@@ -232,7 +217,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Dials anew when the member has moved.
+    /// Reconnects if the member's address has changed.
     fn follow(&mut self) {
         let Some(known) = &self.follows else { return };
         if let Some(address) = self.network.book.moved(self.id, known) {
@@ -255,7 +240,7 @@ impl Peer {
         self.network.identity.address(message, self.id, &cluster_id)
     }
 
-    /// After a try that it did not answer.
+    /// Sleeps after a failed request, with exponential backoff and jitter.
     async fn rest(&mut self) {
         let longest = LONGEST_REST.min(FIRST_REST * 2_u32.saturating_pow(self.failures));
         self.failures = self.failures.saturating_add(1);
@@ -286,7 +271,7 @@ impl Peer {
             }
         }));
         let opened = tokio::time::timeout(patience, self.client.append(request)).await;
-        let opened = opened.unwrap_or_else(|_| Err(Status::unavailable("no answer in time")));
+        let opened = opened.unwrap_or_else(|_| Err(Status::unavailable("request timed out")));
         let failures = &self.network.failures;
         match &opened {
             Ok(_) => failures.forget(member),
@@ -343,9 +328,9 @@ impl RaftNetworkV2<Types> for Peer {
         let answers = self.open_append(stream::iter([request]), patience).await?;
         let mut answers = std::pin::pin!(answers);
         let answer = tokio::time::timeout(patience, answers.next()).await;
-        match answer.map_err(|_| unreachable("no answer in time"))? {
+        match answer.map_err(|_| unreachable("request timed out"))? {
             Some(answer) => answer.map(AppendEntriesResponse::from),
-            None => Err(unreachable("the peer hung up")),
+            None => Err(unreachable("the peer closed the stream")),
         }
     }
 
@@ -361,7 +346,7 @@ impl RaftNetworkV2<Types> for Peer {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            // Time for a connection to be made anew, even where heartbeats are close together.
+            // Allow enough time to reconnect, even if the heartbeat interval is short.
             let patience = option.soft_ttl().max(self.network.connect_timeout);
             match self.open_append(input, patience).await {
                 Ok(answers) => {
@@ -369,8 +354,8 @@ impl RaftNetworkV2<Types> for Peer {
                     let answers: BoxStream<'s, _> = Box::pin(answers);
                     Ok(answers)
                 }
-                // openraft's own pauses are in the stream of entries, which nobody reads while there is no connection:
-                // without this it would try thousands of times a second.
+                // openraft's backoff is part of the entry stream, which is not polled without a connection. Without this delay,
+                // it would retry thousands of times per second.
                 Err(error) => {
                     self.rest().await;
                     Err(error)
@@ -443,7 +428,7 @@ impl PeerError {
     }
 }
 
-/// Copies the snapshot to a file of its own, so that the database is not held up by a slow network.
+/// Sends the snapshot in chunks. Copies it to `file` first, so that a slow network does not keep a database transaction open.
 async fn cut(
     hands: &Hands,
     snapshot: store::Snapshot,
@@ -452,7 +437,7 @@ async fn cut(
 ) -> anyhow::Result<()> {
     let copy = file.to_owned();
     let copied = move || -> anyhow::Result<Cutter> {
-        snapshot.check_room(copy.parent().expect("a file in the data directory"), 1)?;
+        snapshot.check_room(copy.parent().expect("the path is in the data directory"), 1)?;
         snapshot.write_to(&copy)?;
         Ok(Cutter::open(&copy)?)
     };
@@ -518,7 +503,7 @@ mod tests {
             ways: Ways::Tcp,
             clock: Clock::start(),
         };
-        // Nobody listens on port 1.
+        // Port 1 is closed.
         let mut peer = network.peer(2, "127.0.0.1:1").unwrap();
         let began = Instant::now();
         for _ in 0..6 {

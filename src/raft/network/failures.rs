@@ -1,4 +1,4 @@
-//! Why members did not answer when they were last sent entries, for whoever asks why one is out of reach.
+//! Keeps the last replication error of each member, to explain why it is unreachable.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,4 @@
-//! What controllers say to each other, over gRPC.
+//! gRPC transport between controllers.
 
 mod acknowledged;
 mod claims;
@@ -16,12 +16,11 @@ pub use self::server::PeerService;
 use crate::model::lineage::{self, Kinship};
 use crate::raft::NodeId;
 
-/// Who speaks, to whom, and on whose behalf: travels with every call, so that no message ever reaches a controller that
-/// it is not meant for.
+/// This controller's credentials. Each peer request carries them with the target's ID, so that misdirected requests are rejected.
 #[derive(Clone)]
 pub struct Identity {
     pub id: NodeId,
-    /// Drawn when the process begins. Tells it from another one that uses a copy of its directory.
+    /// Random ID of this process, which distinguishes it from a process that uses a copy of its data directory.
     pub incarnation: u64,
     pub token: Option<String>,
 }
@@ -33,14 +32,14 @@ const CLUSTER: &str = "drigs-cluster";
 const TOKEN: &str = "authorization";
 
 impl Identity {
-    /// Adds to `message` what the receiver checks.
+    /// Wraps `message` in a request with the sender, target, cluster and token headers.
     fn address<T>(&self, message: T, to: NodeId, cluster_id: &str) -> Request<T> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
         metadata.insert(FROM, self.id.into());
         metadata.insert(INCARNATION, self.incarnation.into());
         metadata.insert(TO, to.into());
-        // What can not be written in a header can not match either; the receiver refuses it.
+        // Invalid header values are omitted, so the receiver rejects the request.
         if let Ok(cluster_id) = cluster_id.parse() {
             metadata.insert(CLUSTER, cluster_id);
         }
@@ -51,7 +50,7 @@ impl Identity {
         request
     }
 
-    /// Whether the caller knows the secret and means this controller.
+    /// Checks that a request carries the cluster secret and is addressed to this controller.
     fn check(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let sender = text(metadata, FROM);
         if let Some(token) = &self.token {
@@ -59,14 +58,14 @@ impl Identity {
             // Hashes are compared in constant time.
             if blake3::hash(text(metadata, TOKEN).as_bytes()) != expected {
                 return Err(Status::unauthenticated(format!(
-                    "controller {sender} does not present this cluster's token: give all controllers the same one"
+                    "controller {sender} does not present this cluster's token: give all controllers the same token"
                 )));
             }
         }
         let meant = text(metadata, TO);
         if meant != self.id.to_string() {
             return Err(Status::failed_precondition(format!(
-                "this is controller {}, and controller {sender} looks for controller {meant} here: check the addresses in --peers",
+                "this is controller {}, but controller {sender} expects controller {meant} at this address: check the addresses in --peers",
                 self.id
             )));
         }
@@ -74,10 +73,10 @@ impl Identity {
     }
 }
 
-/// What the caller's cluster is to this one's, and its id.
+/// Returns how the caller's cluster is related to cluster `own`, and the caller's cluster ID.
 fn kinship<'a>(metadata: &'a MetadataMap, own: Option<&str>) -> Result<(Kinship, &'a str), Status> {
     let own = own.ok_or_else(|| {
-        Status::failed_precondition("this controller is empty and was not let into a cluster yet")
+        Status::failed_precondition("this controller has not joined a cluster yet")
     })?;
     let theirs = text(metadata, CLUSTER);
     Ok((lineage::kinship(own, theirs), theirs))
@@ -87,7 +86,7 @@ fn sender(metadata: &MetadataMap) -> NodeId {
     text(metadata, FROM).parse().unwrap_or_default()
 }
 
-/// 0 for one from before it was said.
+/// Returns the caller's incarnation, or 0 if it runs an older version that sends none.
 fn incarnation(metadata: &MetadataMap) -> u64 {
     text(metadata, INCARNATION).parse().unwrap_or_default()
 }

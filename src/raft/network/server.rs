@@ -1,4 +1,4 @@
-//! How this controller answers its peers.
+//! gRPC service for calls from other controllers.
 
 use std::{path::Path, pin::Pin, sync::Arc, time::Duration};
 
@@ -46,15 +46,15 @@ pub struct PeerService {
     pub leaving: CancellationToken,
 }
 
-/// How long a member may take to say that it is where it is known to be.
+/// Timeout for probing a member at its registered address.
 const LOOK_PATIENCE: Duration = Duration::from_secs(1);
-/// How long a sender may take from one piece of a snapshot to the next.
+/// Maximum wait for the next chunk of a snapshot.
 const PIECE_PATIENCE: Duration = Duration::from_secs(60);
 
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl PeerService {
-    /// Takes the message of a member of the same cluster.
+    /// Returns the request's message if the sender is authenticated, belongs to this cluster and was not removed.
     fn admit<T>(&self, request: Request<T>) -> Result<T, Status> {
         let metadata = request.metadata();
         self.identity.check(metadata)?;
@@ -69,11 +69,13 @@ impl PeerService {
             Kinship::Older => return Err(refuse_left_behind(sender, &own)),
             Kinship::Newer => {
                 self.dismissal.carry_out(&Verdict::LeftBehind(theirs.to_owned()));
-                return Err(Status::unavailable("this controller was left behind and ends"));
+                return Err(Status::unavailable(
+                    "this controller predates a cluster recovery and is exiting",
+                ));
             }
             Kinship::Rival => {
                 return Err(Status::failed_precondition(format!(
-                    "cluster {own} was recovered twice, the other time as {theirs}: keep one of the two, and start the controllers of the other with empty directories"
+                    "cluster {own} was recovered twice, also as {theirs}: keep one cluster, and restart the controllers of the other with empty directories"
                 )));
             }
             Kinship::Stranger => {
@@ -97,7 +99,7 @@ impl PeerService {
         self.core.voter_ids().collect()
     }
 
-    /// Whether it still has what it acknowledged to the leader that asks. If not, the leader counts on what is not there.
+    /// Whether the log still reaches the index that this controller acknowledged to the leader. If not, evicts this controller.
     fn remembers(&self, acknowledged: u64) -> bool {
         let applied = self.state_machine.shared().stored().applied;
         let last = self.log.last().max(applied).map_or(0, |last| last.index);
@@ -107,7 +109,7 @@ impl PeerService {
         last >= acknowledged
     }
 
-    /// Whether nobody answers as `member` where it is known to be.
+    /// Whether `member` fails to answer at its registered address.
     async fn misses(&self, member: NodeId) -> bool {
         let Some(address) = self.network.book.address(member) else { return false };
         match self.network.peer(member, &address) {
@@ -129,10 +131,12 @@ impl PeerService {
         loop {
             let message = tokio::time::timeout(PIECE_PATIENCE, pieces.message()).await;
             let message =
-                message.map_err(|_| Status::deadline_exceeded("the sender stalled"))??;
+                message.map_err(|_| Status::deadline_exceeded("snapshot transfer stalled"))??;
             let piece = message.and_then(|message| message.piece);
             match piece.ok_or_else(|| Status::data_loss("the snapshot is not complete"))? {
-                Piece::Header(_) => return Err(Status::invalid_argument("a second header")),
+                Piece::Header(_) => {
+                    return Err(Status::invalid_argument("duplicate snapshot header"));
+                }
                 Piece::Data(data) => {
                     joiner = self
                         .blocking(move || {
@@ -155,17 +159,17 @@ impl PeerService {
     ) -> Result<proto::SnapshotResponse, Status> {
         let Some(Piece::Header(header)) = pieces.message().await?.and_then(|first| first.piece)
         else {
-            return Err(Status::invalid_argument("a snapshot begins with its header"));
+            return Err(Status::invalid_argument("the snapshot header is missing"));
         };
         let (vote, meta) = wire::decode_header(header).map_err(invalid)?;
         self.receive(pieces, file).await?;
         let path = file.to_owned();
         let snapshot = self.blocking(move || Ok(store::Snapshot::received(path)?)).await?;
         if snapshot.applied().cluster_id != self.dir.cluster_id() {
-            return Err(Status::failed_precondition("the snapshot is another cluster's"));
+            return Err(Status::failed_precondition("the snapshot belongs to another cluster"));
         }
         if snapshot.applied().position.map(wire::from_position) != meta.last_log_id {
-            return Err(Status::invalid_argument("the snapshot is not the one that was announced"));
+            return Err(Status::invalid_argument("the snapshot does not match its header"));
         }
         let installed = self.core.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
         let answer = installed.map_err(stopped)?;
@@ -217,7 +221,7 @@ impl Peer for PeerService {
         self.identity.check(request.metadata())?;
         let JoinRequest { cluster_id } = request.into_inner();
         if self.dir.cluster_id().as_deref() != Some(&cluster_id) && !self.is_empty() {
-            return Err(Status::failed_precondition("this controller is not empty"));
+            return Err(Status::failed_precondition("this controller already has data"));
         }
         let dir = self.dir.clone();
         let joined = self.hands.blocking(move || dir.join(&cluster_id)).await;
@@ -236,7 +240,7 @@ impl Peer for PeerService {
         let term = vote.vote.leader_id.term;
         if !self.claims.admit(candidate, term, process) {
             return Err(Status::failed_precondition(format!(
-                "another process has asked for this vote as controller {candidate}: one of the two uses a copy of the other's data directory"
+                "two processes requested a vote as controller {candidate}: one uses a copy of the other's data directory"
             )));
         }
         let answer = self.core.vote(vote).await.map_err(stopped)?;
@@ -261,7 +265,7 @@ impl Peer for PeerService {
         let (leader, failures) = (sender(request.metadata()), self.failure_detector.clone());
         let requests = self.admit(request)?;
         let this = self.clone();
-        // A broken or malformed message ends the stream: what comes after it must not be taken out of order.
+        // A broken or malformed message ends the stream, so that later entries are not appended out of order.
         let entries = requests
             .inspect(move |request| {
                 if request.is_err() {
@@ -289,7 +293,7 @@ impl Peer for PeerService {
         let mut pieces = self.admit(request)?;
         let file = self.state_machine.incoming();
         let installed = self.install(&mut pieces, &file).await;
-        // What was installed has been moved away; what is left is of no use.
+        // Clean up after a failed transfer. An installed snapshot has already been moved.
         let _ = std::fs::remove_file(&file);
         installed.map(Response::new)
     }

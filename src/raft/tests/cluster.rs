@@ -1,4 +1,4 @@
-//! Three replicas and what happens to them.
+//! Tests of replication, failover and leadership transfer.
 
 use std::{
     sync::Arc,
@@ -44,7 +44,7 @@ async fn what_is_acknowledged_is_on_all() {
     assert!(cluster.raft(follower).linearize().await.is_err());
 }
 
-/// Idempotency keys live for a day: nobody's wrong clock may end that, and time is not shifted for good.
+/// A leader with a wrong clock must neither expire idempotency keys, which last a day, nor shift cluster time.
 #[tokio::test]
 async fn a_leader_whose_clock_is_a_day_ahead_expires_no_key() {
     const AHEAD: NodeId = 2;
@@ -66,10 +66,10 @@ async fn a_leader_whose_clock_is_a_day_ahead_expires_no_key() {
             break;
         }
         let _ = cluster.raft(leader).transfer_leadership(Some(AHEAD)).await;
-        assert!(Instant::now() < deadline, "it does not lead");
+        assert!(Instant::now() < deadline, "the skewed controller did not become the leader");
     }
     cluster.submit(3).await;
-    assert_eq!(cluster.propose(job).await, first, "it was submitted twice");
+    assert_eq!(cluster.propose(job).await, first, "the job was submitted twice");
     let (now, real) = (cluster.raft(AHEAD).read(|state| state.counters.now), Clock::start().wall());
     let (late, early) = (real.since(now), now.since(real));
     assert!(late.max(early) < Millis::from_secs(600), "{late} behind, {early} ahead");
@@ -121,7 +121,7 @@ async fn all_stopped_and_started_again() {
     }
     for id in 1..=3 {
         cluster.start(id).await;
-        cluster.raft(id).read(|state| assert!(*state == before, "{id} came back as another"));
+        cluster.raft(id).read(|state| assert!(*state == before, "the state of {id} changed"));
     }
     cluster.submit(1).await;
     cluster.agree().await;
@@ -143,7 +143,7 @@ async fn leadership_is_handed_over_at_once() {
     cluster.raft(leader).transfer_leadership(Some(other)).await.unwrap();
     assert_eq!(cluster.leader().await, other);
     assert!(cluster.raft(other).transfer_leadership(Some(9)).await.is_err());
-    assert!(cluster.raft(leader).transfer_leadership(None).await.is_err(), "it leads no more");
+    assert!(cluster.raft(leader).transfer_leadership(None).await.is_err(), "no longer the leader");
     cluster.agree().await;
 }
 
@@ -158,13 +158,13 @@ async fn a_deposed_leaders_fence_is_worth_nothing() {
     let refused = |answer| matches!(answer, Err(ProposeError::NotLeader { .. }));
     for id in [old, new] {
         let answer = cluster.raft(id).propose_fenced(fence.clone(), vec![submission()]).await;
-        assert!(refused(answer), "{id} took it");
+        assert!(refused(answer), "controller {id} accepted a stale fence");
     }
-    // Not even where it was made, in a later leadership.
+    // The fence stays invalid when the same controller leads again in a later term.
     cluster.raft(new).transfer_leadership(Some(old)).await.unwrap();
     assert_eq!(cluster.leader().await, old);
     let answer = cluster.raft(old).propose_fenced(fence, vec![submission()]).await;
-    assert!(refused(answer), "a later leadership took it");
+    assert!(refused(answer), "a later term accepted a stale fence");
     cluster.raft(old).read(|state| assert_eq!(state.jobs.len(), 1));
 }
 
@@ -181,15 +181,15 @@ async fn one_that_is_done_waits_for_the_answers_it_owes() {
     let before = raft.status().last_log;
     let proposing = raft.clone();
     let proposed = tokio::spawn(async move { proposing.propose(vec![submission()]).await });
-    eventually("it is on its way", || raft.status().last_log > before).await;
+    eventually("the proposal is in the log", || raft.status().last_log > before).await;
     let settling = tokio::time::timeout(Duration::from_millis(300), raft.settle()).await;
-    assert!(settling.is_err(), "nobody has committed it");
+    assert!(settling.is_err(), "the proposal cannot commit without a quorum");
     assert!(!proposed.is_finished());
     for id in others {
         cluster.start(id).await;
     }
     tokio::time::timeout(DEADLINE, raft.settle()).await.unwrap();
-    // Committed, or lost to a leader who had not seen it.
+    // The proposal either commits or is discarded by a new leader that never received it.
     let _ = tokio::time::timeout(DEADLINE, proposed).await.unwrap().unwrap();
 }
 
@@ -207,7 +207,7 @@ async fn without_a_quorum_nothing_is_promised() {
     let raft = cluster.raft(leader);
     assert!(raft.propose(vec![submission()]).await.is_err());
     assert!(raft.linearize().await.is_err());
-    eventually("the leader knows that it is alone", || {
+    eventually("the leader notices the loss of its quorum", || {
         raft.quorum_age().is_none_or(|age| age > Duration::from_millis(400))
     })
     .await;

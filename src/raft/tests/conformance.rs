@@ -1,4 +1,4 @@
-//! openraft's own suite on our storage.
+//! Runs openraft's storage conformance suite against the SQLite storage.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Replicas in one process, over real gRPC on loopback.
+//! Test harness that runs several replicas in one process, over real gRPC on loopback.
 
 use std::{
     collections::BTreeMap,
@@ -25,7 +25,7 @@ pub struct Node {
     stop: CancellationToken,
 }
 
-/// Directories and addresses outlive their replicas.
+/// A test cluster. Data directories and addresses persist across replica restarts.
 pub struct Cluster {
     pub dir: TempDir,
     pub peers: BTreeMap<NodeId, String>,
@@ -34,7 +34,7 @@ pub struct Cluster {
     pub tune: fn(&mut Config),
 }
 
-/// Makes the state durable, and the log short, every few entries.
+/// Configures a checkpoint and log compaction every few entries.
 pub fn short_log(config: &mut Config) {
     config.checkpoint_every = 20;
     config.keep_entries = 5;
@@ -64,7 +64,7 @@ impl Cluster {
         Cluster::tuned(size, |_| ()).await
     }
 
-    /// Started, with configurations that `tune` has changed.
+    /// Starts a cluster, adjusting each replica's configuration with `tune`.
     pub async fn tuned(size: u64, tune: fn(&mut Config)) -> Self {
         let mut cluster = Cluster::new(size);
         cluster.tune = tune;
@@ -83,7 +83,7 @@ impl Cluster {
         address
     }
 
-    /// At an address that was reserved otherwise, where nobody listened until now.
+    /// Starts listening for controller `id` on an already bound socket.
     pub fn listen(&mut self, id: NodeId, socket: TcpSocket) {
         let listener = socket.listen(16).unwrap().into_std().unwrap();
         self.listeners.insert(id, listener);
@@ -101,7 +101,7 @@ impl Cluster {
             self.peers.clone(),
             Some(String::from("one token for all")),
         );
-        // Wide enough for a machine on which many tests run at one time.
+        // These timeouts tolerate a machine that runs many tests in parallel.
         config.heartbeat = Duration::from_millis(100);
         config.election_min = Duration::from_millis(500);
         config.election_max = Duration::from_millis(1000);
@@ -127,7 +127,7 @@ impl Cluster {
             .serve_with_incoming(connections);
         let stopped = stop.clone();
         tokio::spawn(async move {
-            // Dropped, not drained, and its connections are cut: as a process that dies.
+            // Drop the server without draining its connections, to simulate a crash.
             tokio::select! {
                 served = server => served.unwrap(),
                 () = stopped.cancelled() => {}
@@ -137,7 +137,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// As the end of its process: the connections break, the files are let go of.
+    /// Stops controller `id` as if its process exited: connections break and files are closed.
     pub async fn stop(&mut self, id: NodeId) {
         let node = self.nodes.remove(&id).unwrap();
         node.stop.cancel();
@@ -148,7 +148,7 @@ impl Cluster {
         &self.nodes[&id].raft
     }
 
-    /// The one that leads and can commit.
+    /// Waits for a leader that has a quorum and returns its ID.
     pub async fn leader(&self) -> NodeId {
         let deadline = Instant::now() + DEADLINE;
         loop {
@@ -158,12 +158,12 @@ impl Cluster {
                     return *id;
                 }
             }
-            assert!(Instant::now() < deadline, "nobody leads");
+            assert!(Instant::now() < deadline, "no leader was elected");
             sleep(Duration::from_millis(5)).await;
         }
     }
 
-    /// As `drigs cluster add` does it.
+    /// Adds a learner and promotes it, as `drigs cluster add` does.
     pub async fn add(&self, id: NodeId, address: &str) {
         let deadline = Instant::now() + DEADLINE;
         loop {
@@ -178,10 +178,10 @@ impl Cluster {
         }
     }
 
-    /// Until `id` was told that it may not take part, for this reason.
+    /// Waits until controller `id` is evicted with a message that contains `reason`.
     pub async fn dismissed(&self, id: NodeId, why: &str) {
         let fatals = self.nodes[&id].fatals.clone();
-        eventually("it is told so", || !fatals.lock().unwrap().is_empty()).await;
+        eventually("the controller is evicted", || !fatals.lock().unwrap().is_empty()).await;
         let fatal = fatals.lock().unwrap()[0].clone();
         assert_eq!(fatal.exit_code, Fatal::IDENTITY);
         assert!(fatal.message.contains(why), "{}", fatal.message);
@@ -201,7 +201,7 @@ impl Cluster {
         ids
     }
 
-    /// Asks again, with the same key, when a busy machine made the leader lose its lead meanwhile.
+    /// Submits one job, retrying with the same idempotency key if the leader changes.
     async fn submit_one(&self) -> JobId {
         self.propose(submission()).await
     }
@@ -209,10 +209,10 @@ impl Cluster {
     pub async fn propose(&self, submission: Command) -> JobId {
         let deadline = Instant::now() + DEADLINE;
         loop {
-            // That it can commit, it shows by doing so.
+            // No quorum check is needed, because the proposal itself fails without one.
             let Some(leader) = self.nodes.values().find(|it| it.raft.leadership().borrow().is_me)
             else {
-                assert!(Instant::now() < deadline, "nobody leads");
+                assert!(Instant::now() < deadline, "no leader was elected");
                 sleep(Duration::from_millis(5)).await;
                 continue;
             };
@@ -224,7 +224,7 @@ impl Cluster {
         }
     }
 
-    /// Until every replica has applied the same and holds the same.
+    /// Waits until all replicas have caught up, and asserts that their states are equal.
     pub async fn agree(&self) {
         let leader = self.leader().await;
         let applied = self.raft(leader).status().applied;
@@ -236,7 +236,7 @@ impl Cluster {
             };
             assert!(
                 Instant::now() < deadline,
-                "not all have applied {applied:?}: {:?}",
+                "not all replicas have applied {applied:?}: {:?}",
                 self.nodes.values().map(told).collect::<Vec<_>>()
             );
             sleep(Duration::from_millis(5)).await;
@@ -276,7 +276,7 @@ pub fn submission() -> Command {
 pub async fn eventually(what: &str, holds: impl Fn() -> bool) {
     let deadline = Instant::now() + DEADLINE;
     while !holds() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         sleep(Duration::from_millis(5)).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Controllers that are not what they pass for: copies, and those that lost some or all of what they had.
+//! Tests of controllers whose data directory was copied, rolled back or lost.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
@@ -10,13 +10,13 @@ use crate::raft::{
 use crate::state::{self, FEATURE_LEVEL};
 use crate::store::{self, Applied, DataDir, Rows, StateDb};
 
-/// As `cp -a` does it.
+/// Copies a directory with `cp -a`.
 fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").args([from, to]).status().unwrap();
     assert!(copied.success());
 }
 
-/// As an operator who says that the directory has moved.
+/// Clears `home` in `node.json`, as an operator does after moving a data directory.
 fn settle(dir: &Path) {
     let file = dir.join("node.json");
     let mut identity: serde_json::Value =
@@ -25,7 +25,7 @@ fn settle(dir: &Path) {
     fs::write(&file, identity.to_string()).unwrap();
 }
 
-/// Until it is told that it may not take part: when it starts, or soon after.
+/// Starts controller `id` and asserts that it is evicted, at startup or soon after.
 async fn refused(cluster: &mut Cluster, id: NodeId, why: &str) {
     match cluster.try_start(id).await {
         Ok(()) => cluster.dismissed(id, why).await,
@@ -33,7 +33,7 @@ async fn refused(cluster: &mut Cluster, id: NodeId, why: &str) {
     }
 }
 
-/// No change of leaders, however busy the machine is.
+/// Configures long election timeouts, so that machine load does not cause a leader change.
 fn patient(config: &mut Config) {
     config.election_min = Duration::from_secs(5);
     config.election_max = Duration::from_secs(6);
@@ -57,10 +57,10 @@ async fn a_copy_does_not_take_part_beside_the_original() {
     assert!(matches!(refused, OpenError::Store(store::Error::Copied { .. })), "{refused}");
     assert_eq!(fatals.lock().unwrap().remove(0).exit_code, Fatal::IDENTITY);
 
-    // And where nothing in the directory tells, as in an image of the whole disk.
+    // The copy is also rejected when its inode does not reveal it, as with a disk image.
     settle(&place);
     let refused = Raft::open(config).await.unwrap_err().to_string();
-    let why = format!("another process takes part as controller {original}");
+    let why = format!("another process is running as controller {original}");
     assert!(refused.contains(&why), "{refused}");
     cluster.submit(3).await;
     cluster.agree().await;
@@ -123,7 +123,7 @@ async fn who_holds_another_state_than_most_is_dismissed() {
     db.write(&Rows::default(), &loaded.state.counters, &applied).unwrap();
     db.close().unwrap();
     dir.close(true).unwrap();
-    refused(&mut cluster, differs, "is not what most others hold").await;
+    refused(&mut cluster, differs, "differs from the majority").await;
     cluster.submit(3).await;
 }
 
@@ -133,7 +133,7 @@ async fn a_controller_whose_directory_is_gone_ends() {
     cluster.submit(1).await;
     wipe(&cluster.path(1));
     let fatals = cluster.nodes[&1].fatals.clone();
-    eventually("it notices", || !fatals.lock().unwrap().is_empty()).await;
+    eventually("the controller reports a fatal error", || !fatals.lock().unwrap().is_empty()).await;
     let fatal = fatals.lock().unwrap()[0].clone();
     assert_eq!(fatal.exit_code, Fatal::STORAGE, "{}", fatal.message);
 }
@@ -163,7 +163,7 @@ async fn the_lost_ones_hear_of_a_recovery_whose_survivor_is_gone() {
     cluster.raft(leader).remove_member(1).await.unwrap();
     cluster.stop(1).await;
 
-    // They know of nobody but each other and the survivor.
+    // Controllers 2 and 3 know only each other and the stopped survivor.
     cluster.peers.retain(|id, _| *id <= 3);
     for lost in [2, 3] {
         refused(&mut cluster, lost, "was recovered without controller").await;

@@ -1,4 +1,4 @@
-//! Who may take part, and who may not.
+//! Tests of bootstrap and membership changes.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use tokio::net::TcpSocket;
 use crate::hands::Hands;
 use crate::model::Happening;
 use crate::raft::{
-    Fatal, MemberError, OpenError,
+    MemberError, OpenError,
     members::Unfound,
     tests::harness::{Cluster, DEADLINE, eventually, wipe},
     types::{Entry, Membership},
@@ -33,11 +33,11 @@ async fn a_controller_is_added_and_another_removed() {
     cluster.agree().await;
     assert_eq!(cluster.raft(4).cluster_id(), cluster.raft(leader).cluster_id());
     let leader = cluster.leader().await;
-    cluster.raft(leader).add_learner(4, address).await.expect("asked again, it stays as it is");
+    cluster.raft(leader).add_learner(4, address).await.expect("the change is idempotent");
 
     let gone = cluster.follower().await;
     cluster.raft(leader).remove_member(gone).await.unwrap();
-    cluster.raft(leader).remove_member(gone).await.expect("asked again, it stays as it is");
+    cluster.raft(leader).remove_member(gone).await.expect("the change is idempotent");
     cluster.dismissed(gone, "was removed").await;
     cluster.stop(gone).await;
     cluster.submit(10).await;
@@ -53,10 +53,10 @@ async fn who_was_removed_stays_away_and_its_number_too() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(5).await;
     let gone = cluster.follower().await;
-    // It hears nothing of its removal.
+    // Stop the controller first, so that it misses its removal.
     cluster.stop(gone).await;
     let leader = cluster.leader().await;
-    eventually("the leader misses it", || {
+    eventually("the stopped controller is unreachable", || {
         let members = cluster.raft(leader).status().members;
         members.iter().any(|member| member.id == gone && member.reachable == Some(false))
     })
@@ -68,21 +68,21 @@ async fn who_was_removed_stays_away_and_its_number_too() {
         assert!(refused.contains(&format!("controller {gone} was removed")), "{refused}");
     }
     let now = cluster.raft(leader).status();
-    assert_eq!((now.leader, now.term), (Some(leader), term), "it disturbed the others");
+    assert_eq!((now.leader, now.term), (Some(leader), term), "the leader or term changed");
 
     wipe(&cluster.path(gone));
     cluster.start(gone).await;
-    cluster.dismissed(gone, "numbers are not used again").await;
+    cluster.dismissed(gone, "IDs cannot be reused").await;
     let address = cluster.peers[&gone].clone();
     let refused = cluster.raft(leader).add_learner(gone, address).await.unwrap_err().to_string();
-    assert!(refused.contains("numbers are not used again"), "{refused}");
+    assert!(refused.contains("IDs cannot be reused"), "{refused}");
 }
 
 #[tokio::test]
 async fn one_change_at_a_time_and_none_that_costs_the_quorum() {
     let mut cluster = Cluster::started(1).await;
     let refused = cluster.raft(1).remove_member(1).await.unwrap_err().to_string();
-    assert!(refused.contains("only one that votes"), "{refused}");
+    assert!(refused.contains("the only voter"), "{refused}");
     let (second, third) = (cluster.reserve(2), cluster.reserve(3));
     cluster.peers.extend([(2, second.clone()), (3, third.clone())]);
     cluster.start(2).await;
@@ -111,18 +111,18 @@ async fn a_member_moves_to_another_address() {
     cluster.start(moves).await;
     let other = cluster.peers[&leader].clone();
     let refused = cluster.raft(leader).move_member(moves, other).await.unwrap_err();
-    assert!(refused.to_string().contains("looks for controller"), "{refused}");
+    assert!(refused.to_string().contains("expects controller"), "{refused}");
     let nobody = cluster.raft(leader).move_member(leader, String::from("127.0.0.1:1")).await;
-    assert!(nobody.unwrap_err().to_string().contains("is not at"), "nor does the leader itself");
+    assert!(nobody.unwrap_err().to_string().contains("is not at"), "the leader is checked too");
     cluster.raft(leader).move_member(moves, new.clone()).await.unwrap();
     cluster.submit(5).await;
     cluster.agree().await;
     let mut members = cluster.raft(moves).members();
     let told = members.wait_for(|members| members[&moves] == new);
-    tokio::time::timeout(DEADLINE, told).await.expect("it knows where it is").unwrap();
+    tokio::time::timeout(DEADLINE, told).await.expect("the new address replicates").unwrap();
 }
 
-/// Started elsewhere, it reaches the others, and they elect it. What they forward to it goes to where nobody is.
+/// A controller restarted at a new address can win an election, but calls forwarded to it go to its old address.
 #[tokio::test]
 async fn a_leader_that_the_others_do_not_find_lets_another_lead() {
     let mut cluster = Cluster::started(3).await;
@@ -133,9 +133,9 @@ async fn a_leader_that_the_others_do_not_find_lets_another_lead() {
     let new = cluster.reserve(2);
     cluster.peers.insert(2, new.clone());
     cluster.start(2).await;
-    assert_eq!(cluster.leader().await, 2, "nobody else can have two votes");
+    assert_eq!(cluster.leader().await, 2, "only controller 2 can get two votes");
     cluster.start(3).await;
-    eventually("another one leads, and it knows", || {
+    eventually("controller 2 learns of a new leader", || {
         let now = cluster.raft(2).leadership().borrow().clone();
         !now.is_me && now.leader.is_some()
     })
@@ -148,7 +148,7 @@ async fn a_leader_that_the_others_do_not_find_lets_another_lead() {
     cluster.agree().await;
 }
 
-/// As behind an address that is translated for everyone else.
+/// Simulates NAT without hairpinning, where only the leader cannot reach its own address.
 #[tokio::test]
 async fn a_leader_that_only_it_does_not_find_goes_on() {
     let cluster = Cluster::started(3).await;
@@ -159,10 +159,10 @@ async fn a_leader_that_only_it_does_not_find_goes_on() {
         unfound.look(cluster.raft(leader), false).await;
     }
     let now = cluster.raft(leader).status();
-    assert_eq!((now.leader, now.term), (Some(leader), term), "it let another one lead");
+    assert_eq!((now.leader, now.term), (Some(leader), term), "the leader stepped down");
 }
 
-/// The leader says it in its log.
+/// The leader keeps a member's last replication error for its log.
 #[tokio::test]
 async fn why_a_member_is_out_of_reach_is_known() {
     let mut cluster = Cluster::started(3).await;
@@ -173,10 +173,10 @@ async fn why_a_member_is_out_of_reach_is_known() {
     cluster.tune = |config| config.token = Some(String::from("another"));
     cluster.start(away).await;
     let says = |what: &str| failures.of(away).is_some_and(|why| why.contains(what));
-    eventually("it has another secret", || says("does not present this cluster's token")).await;
+    eventually("the token is rejected", || says("does not present this cluster's token")).await;
 }
 
-/// The first of the two entries of a change is in the log, and whoever wrote it is gone.
+/// Simulates a leader that failed after the first of the two entries of a membership change.
 #[tokio::test]
 async fn a_change_that_a_leader_left_unfinished_is_finished_by_the_next() {
     let mut cluster = Cluster::started(3).await;
@@ -194,7 +194,7 @@ async fn a_change_that_a_leader_left_unfinished_is_finished_by_the_next() {
         let (log, contents) =
             LogDb::open(&path, 1 << 20, &Hands::Threads, Arc::new(|_: &_| ())).unwrap();
         let last = contents.last.unwrap();
-        assert_eq!(Some(last.index), before.last_log, "something came in between");
+        assert_eq!(Some(last.index), before.last_log, "an unexpected entry was appended");
         let payload = EntryPayload::Membership(joint.clone());
         let entry = Entry { log_id: wire::log_id(last.term, last.index + 1), payload };
         log.append(vec![wire::record(&entry)], Box::new(|written| written.unwrap()));
@@ -219,7 +219,7 @@ async fn a_newcomer_that_does_not_listen_yet_is_waited_for() {
     let address = socket.local_addr().unwrap().to_string();
     cluster.peers.insert(2, address.clone());
     let mut peer = cluster.raft(1).inner.network.peer(2, &address).unwrap();
-    assert!(peer.probe(DEADLINE).await.is_err(), "it is refused at once");
+    assert!(peer.probe(DEADLINE).await.is_err(), "the connection should be refused");
     let mut asking = tokio::spawn(async move { peer.probe_patiently(DEADLINE).await });
     let answer = tokio::time::timeout(Duration::from_millis(200), &mut asking).await;
     assert!(answer.is_err(), "{answer:?}");
@@ -261,7 +261,7 @@ async fn no_quorum_is_given_away() {
     cluster.stop(down).await;
     let leader = cluster.leader().await;
     let other = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
-    eventually("the leader misses it", || {
+    eventually("the stopped controller is unreachable", || {
         let members = cluster.raft(leader).status().members;
         members.iter().any(|member| member.id == down && member.reachable == Some(false))
     })
@@ -287,7 +287,7 @@ async fn a_newcomer_that_dies_costs_no_more_than_the_one_it_replaced() {
     cluster.agree().await;
     let leader = cluster.leader().await;
     cluster.raft(leader).replace_member(dead, 4).await.unwrap();
-    cluster.raft(leader).replace_member(dead, 4).await.expect("asked again, it stays as it is");
+    cluster.raft(leader).replace_member(dead, 4).await.expect("the change is idempotent");
     let voters: Vec<_> = cluster.raft(leader).status().members.iter().map(|it| it.id).collect();
     assert!(voters.len() == 3 && !voters.contains(&dead), "{voters:?}");
     cluster.stop(4).await;
@@ -326,17 +326,17 @@ async fn nobody_founds_a_cluster_before_all_are_there() {
 async fn a_wiped_member_does_not_come_back_as_itself() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(5).await;
-    // Also the one that once founded the cluster.
+    // Include controller 1, which bootstrapped the cluster.
     for id in [3, 1] {
         cluster.stop(id).await;
         wipe(&cluster.path(id));
         cluster.start(id).await;
-        let fatals = cluster.nodes[&id].fatals.clone();
-        eventually("it is told so", || !fatals.lock().unwrap().is_empty()).await;
-        let fatal = fatals.lock().unwrap()[0].clone();
-        assert_eq!(fatal.exit_code, Fatal::IDENTITY);
-        assert!(fatal.message.contains(&format!("drigs cluster remove {id}")), "{}", fatal.message);
-        assert_eq!(cluster.raft(id).status().last_log, None, "it took part nevertheless");
+        cluster.dismissed(id, &format!("drigs cluster remove {id}")).await;
+        assert_eq!(
+            cluster.raft(id).status().last_log,
+            None,
+            "the wiped controller received entries"
+        );
         cluster.stop(id).await;
         if id == 3 {
             let leader = cluster.leader().await;

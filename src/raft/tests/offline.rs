@@ -1,4 +1,4 @@
-//! Backups, restorations and recoveries.
+//! Tests of backup, restore and recovery.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::state::Command;
 use crate::store::{DataDir, LogDb, Recovery};
 
 async fn save(raft: &Raft, file: &Path) {
-    let (mut chunks, mut bytes) = (raft.backup().expect("no other is made"), Vec::new());
+    let (mut chunks, mut bytes) = (raft.backup().expect("no backup is running"), Vec::new());
     while let Some(chunk) = chunks.recv().await {
         bytes.extend_from_slice(&chunk.unwrap());
     }
@@ -56,7 +56,7 @@ async fn a_restored_cluster_is_another_one_with_the_same_jobs() {
     assert!(raft.adopts(&view.cluster_id) && !raft.adopts("another"));
     assert!(raft.status().term > 1 << 40, "an earlier leader could have had this term");
     raft.read(|state| assert!(jobs.iter().all(|job| state.jobs.contains(job))));
-    assert!(later[0].0 > 1_000_000, "job {} might be another one's number", later[0]);
+    assert!(later[0].0 > 1_000_000, "job ID {} could collide with a lost job", later[0]);
 
     let address = other.reserve(2);
     other.peers.insert(2, address.clone());
@@ -69,7 +69,7 @@ async fn a_restored_cluster_is_another_one_with_the_same_jobs() {
     other.agree().await;
 }
 
-/// A volume is mounted there, or systemd made it, in a directory that is not its owner's.
+/// The data directory may be a mount point, or created by systemd under a parent that the controller cannot write.
 #[tokio::test]
 async fn a_backup_is_restored_into_a_directory_that_is_there() {
     let cluster = Cluster::started(1).await;
@@ -83,7 +83,7 @@ async fn a_backup_is_restored_into_a_directory_that_is_there() {
     let inode = |path: &Path| std::os::unix::fs::MetadataExt::ino(&fs::metadata(path).unwrap());
     let before = inode(&dir);
 
-    // Nobody opens what is half restored; the next try clears it away.
+    // A controller cannot start from a partial restore, and the next restore cleans it up.
     let begun = DataDir::begin_restoration(&dir, 1).unwrap();
     fs::write(dir.join("state-1.db"), "half").unwrap();
     drop(begun);
@@ -91,7 +91,7 @@ async fn a_backup_is_restored_into_a_directory_that_is_there() {
     assert!(refused.contains("`drigs cluster restore` again"), "{refused}");
     let spelled = dir.join(".").join("");
     offline::restore(&RestoreRequest { data_dir: spelled, ..request(&file, &other) }).unwrap();
-    assert_eq!(inode(&dir), before, "it is filled, not replaced");
+    assert_eq!(inode(&dir), before, "the directory was replaced");
     assert_eq!(fs::metadata(&dir).unwrap().permissions().mode() & 0o777, 0o700);
     other.start(1).await;
     other.submit(1).await;
@@ -106,7 +106,7 @@ async fn a_backup_is_restored_into_a_directory_that_is_there() {
 async fn a_reader_that_stands_still_is_given_up() {
     let cluster =
         Cluster::tuned(1, |config| config.reader_patience = Duration::from_millis(50)).await;
-    // More than waits for a reader, however it is compressed.
+    // Make the backup larger than the send buffer, even after compression.
     for _ in 0..80 {
         let words = (0..2000).map(|_| uuid::Uuid::new_v4().to_string());
         let Command::SubmitJob(mut job) = submission() else { unreachable!() };
@@ -115,19 +115,19 @@ async fn a_reader_that_stands_still_is_given_up() {
     }
     let raft = cluster.raft(1);
     let mut stalled = raft.backup().unwrap();
-    assert!(raft.backup().is_none(), "each takes room on the disk");
-    eventually("the next one has its turn", || raft.backup().is_some()).await;
+    assert!(raft.backup().is_none(), "only one backup runs at a time");
+    eventually("another backup can start", || raft.backup().is_some()).await;
     let mut end = None;
     while let Some(chunk) = stalled.recv().await {
         end = Some(chunk);
     }
     let why = end.unwrap().unwrap_err().to_string();
-    assert!(why.contains("does not read it"), "{why}");
+    assert!(why.contains("stopped reading"), "{why}");
     let copies = || {
         let names = fs::read_dir(cluster.path(1)).unwrap().flatten().map(|it| it.file_name());
         names.filter(|name| name.to_string_lossy().starts_with("incoming-")).count()
     };
-    eventually("its copy is gone", || copies() == 0).await;
+    eventually("the temporary copy is removed", || copies() == 0).await;
 }
 
 #[tokio::test]
@@ -143,18 +143,18 @@ async fn no_damaged_backup_passes() {
         bytes[place] ^= 0x10;
         fs::write(&file, bytes).unwrap();
         let why = offline::inspect(&file).unwrap_err().to_string();
-        assert!(why.contains("is not a sound backup"), "byte {place}: {why}");
+        assert!(why.contains("is not a valid backup"), "byte {place}: {why}");
     }
     for length in [0, 5, 40, sound.len() / 2, sound.len() - 1] {
         fs::write(&file, &sound[..length]).unwrap();
         let why = offline::inspect(&file).unwrap_err().to_string();
-        assert!(why.contains("is not a sound backup"), "cut to {length}: {why}");
+        assert!(why.contains("is not a valid backup"), "cut to {length}: {why}");
     }
     fs::write(&file, [&sound[..], b"x"].concat()).unwrap();
     assert!(offline::inspect(&file).is_err());
     let mut other = Cluster::new(1);
     assert!(offline::restore(&request(&file, &other)).is_err());
-    assert!(!other.path(1).exists(), "nothing is left of it");
+    assert!(!other.path(1).exists(), "the failed restore left files behind");
     fs::write(&file, &sound).unwrap();
     offline::restore(&request(&file, &other)).unwrap();
     other.start(1).await;
@@ -168,7 +168,7 @@ async fn one_that_is_left_goes_on_and_the_others_are_told() {
     cluster.agree().await;
     let old = cluster.raft(1).cluster_id();
     cluster.stop(1).await;
-    // The other two go on, which nobody knows of.
+    // The other two controllers keep running, unknown to the operator.
     cluster.leader().await;
     let term = cluster.raft(2).status().term;
 
@@ -245,7 +245,7 @@ async fn a_recovery_that_broke_off_is_gone_on_with() {
     cluster.submit(1).await;
     cluster.raft(1).read(|state| assert!(jobs.iter().all(|job| state.jobs.contains(job))));
     cluster.stop(1).await;
-    // And once more: a generation follows the other.
+    // A second recovery starts the next generation.
     let third = offline::recover(&cluster.path(1), &begun.cluster_id).unwrap();
     assert_eq!(third.generation, 3);
     cluster.start(1).await;
@@ -261,7 +261,7 @@ async fn backups_are_kept_by_count() {
     let mut last = None;
     for _ in 0..5 {
         cluster.submit(1).await;
-        eventually("it is stored", || raft.status().applied == raft.status().last_log).await;
+        eventually("the job is stored", || raft.status().applied == raft.status().last_log).await;
         last = raft.keep_backup(dir.clone(), 2).await.unwrap();
     }
     assert_eq!(raft.keep_backup(dir.clone(), 2).await.unwrap(), None, "nothing has changed");
@@ -277,7 +277,7 @@ async fn what_a_newer_version_wrote_stops_the_replica_and_is_never_skipped() {
     cluster.submit(3).await;
     cluster.stop(1).await;
     let survivor = offline::survey(&cluster.path(1)).unwrap();
-    // A command of a kind that nobody knows, and a submission behind it.
+    // Append a command of an unknown kind, followed by a submission.
     let unknown = EntryPayload::Normal(Encoded(vec![0x12, 0x03, 0xBA, 0x3E, 0x00].into()));
     let behind = crate::rpc::convert::encode_commands(&[crate::raft::tests::harness::submission()]);
     let behind = EntryPayload::Normal(Encoded(behind.into()));
@@ -294,10 +294,10 @@ async fn what_a_newer_version_wrote_stops_the_replica_and_is_never_skipped() {
 
     cluster.start(1).await;
     let fatals = cluster.nodes[&1].fatals.clone();
-    eventually("it stops", || !fatals.lock().unwrap().is_empty()).await;
+    eventually("the replica stops", || !fatals.lock().unwrap().is_empty()).await;
     let fatal = fatals.lock().unwrap()[0].clone();
     assert_eq!(fatal.exit_code, Fatal::IDENTITY, "{}", fatal.message);
-    let entry = format!("entry {} of the log is of a newer DRIGS", survivor.last_index + 1);
+    let entry = format!("log entry {} requires a newer DRIGS", survivor.last_index + 1);
     assert!(fatal.message.contains(&entry), "{}", fatal.message);
-    cluster.raft(1).read(|state| assert_eq!(state.jobs.len(), 3, "it went on beyond it"));
+    cluster.raft(1).read(|state| assert_eq!(state.jobs.len(), 3, "the unknown entry was skipped"));
 }

@@ -1,4 +1,4 @@
-//! Purged logs, snapshots, damage.
+//! Tests of log compaction, snapshot transfer and storage corruption.
 
 use std::{fs, os::unix::fs::FileExt as _, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::raft::{
 };
 use crate::state::{Command, Target};
 
-/// Submits until every living replica's log begins after `index`: any of them may lead next.
+/// Submits jobs until every running replica has purged its log past `index`, since any of them may lead next.
 async fn purge_beyond(cluster: &Cluster, index: u64) {
     let kept = |node: &Node| node.raft.status().purged.is_none_or(|purged| purged <= index);
     while cluster.nodes.values().any(kept) {
@@ -61,14 +61,14 @@ async fn the_log_is_purged_and_replicas_start_again() {
     for id in 1..=3 {
         cluster.start(id).await;
         cluster.raft(id).read(|state| assert!(*state == before));
-        eventually("what was purged is known again", || cluster.raft(id).status().purged.is_some())
+        eventually("the purge position is loaded", || cluster.raft(id).status().purged.is_some())
             .await;
     }
     cluster.submit(5).await;
     cluster.agree().await;
 }
 
-/// Large jobs fill a disk long before they are counted.
+/// Large jobs can fill a disk long before the entry count triggers compaction.
 #[tokio::test]
 async fn the_log_is_let_go_of_by_bytes_too() {
     const LIMIT: u64 = 1 << 20;
@@ -84,15 +84,15 @@ async fn the_log_is_let_go_of_by_bytes_too() {
         cluster.propose(command.clone()).await;
         most = cluster.raft(1).status().log_bytes.max(most);
     }
-    assert!(most > 3 * LIMIT, "it was never too long: {most}");
+    assert!(most > 3 * LIMIT, "the log never exceeded the limit: {most}");
     let small = |now: &Status| now.log_bytes < 3 * LIMIT && now.purged.is_some();
-    eventually("what the state covers has left the log", || small(&cluster.raft(1).status())).await;
+    eventually("the log is compacted", || small(&cluster.raft(1).status())).await;
     let kept = cluster.raft(1).status();
     assert!(kept.purged <= kept.snapshot, "{kept:?}");
-    assert!(kept.log_bytes > LIMIT / 2, "what a follower may need stays: {kept:?}");
+    assert!(kept.log_bytes > LIMIT / 2, "recent entries must be retained: {kept:?}");
     cluster.stop(1).await;
     cluster.start(1).await;
-    assert_eq!(cluster.raft(1).status().log_bytes, kept.log_bytes, "it is counted at a start");
+    assert_eq!(cluster.raft(1).status().log_bytes, kept.log_bytes, "size after a restart");
 }
 
 #[tokio::test]
@@ -105,7 +105,7 @@ async fn a_follower_that_was_away_too_long_is_sent_a_snapshot() {
     purge_beyond(&cluster, had + 10).await;
     cluster.start(away).await;
     cluster.agree().await;
-    eventually("a snapshot takes the place of its log", || {
+    eventually("the follower installs a snapshot", || {
         cluster.raft(away).status().purged > Some(had)
     })
     .await;
@@ -115,7 +115,7 @@ async fn a_follower_that_was_away_too_long_is_sent_a_snapshot() {
     );
     assert!(!cluster.path(away).join("state-1.db").exists(), "the old file was left behind");
 
-    // It lives on, and comes back with what it was sent.
+    // The follower keeps working and restarts from the installed snapshot.
     cluster.submit(5).await;
     cluster.stop(away).await;
     cluster.start(away).await;
@@ -151,7 +151,7 @@ async fn damage_is_named_when_it_is_found() {
     }
 }
 
-/// Damages the pages that hold rows of jobs, and lets the directory look as after a crash.
+/// Corrupts the database pages that hold job rows, and removes the clean-shutdown marker.
 fn damage_jobs(cluster: &Cluster, id: u64) {
     fs::remove_file(cluster.path(id).join("CLEAN")).unwrap();
     let path = cluster.path(id).join("state-1.db");
@@ -193,7 +193,7 @@ async fn a_large_state_takes_part_before_its_history_was_checked() {
     assert!(fatal.message.contains("drigs cluster replace"), "{}", fatal.message);
     cluster.stop(1).await;
 
-    // A small one does not even start.
+    // A small database is checked at startup, so the replica does not start.
     cluster.tune = |_| ();
     let error = cluster.try_start(1).await.unwrap_err().to_string();
     assert!(error.contains("state-1.db is damaged"), "{error}");
@@ -217,8 +217,8 @@ async fn a_file_that_is_gone_or_nothing_of_the_kind_is_named() {
         cluster.stop(1).await;
         for (content, says) in [
             ("nothing of the kind, but long enough to be read", "is damaged"),
-            // As file systems leave it that lost what was not synced.
-            ("", "it is empty"),
+            // A filesystem that loses unsynced data can leave an empty file.
+            ("", "the file is empty"),
         ] {
             fs::write(cluster.path(1).join(file), content).unwrap();
             let error = cluster.try_start(1).await.unwrap_err().to_string();
@@ -226,7 +226,7 @@ async fn a_file_that_is_gone_or_nothing_of_the_kind_is_named() {
         }
         fs::remove_file(cluster.path(1).join(file)).unwrap();
         let error = cluster.try_start(1).await.unwrap_err().to_string();
-        assert!(error.contains("it is gone"), "{error}");
+        assert!(error.contains("the file is missing"), "{error}");
     }
 }
 
@@ -240,7 +240,7 @@ async fn a_replica_that_applies_nothing_ends() {
     let (raft, fatals) = (cluster.raft(1).clone(), cluster.nodes[&1].fatals.clone());
     let told = fatals.clone();
     let (hold, held) = oneshot::channel();
-    // Whoever applies waits for those who look.
+    // Holding the state's read lock blocks the applier.
     let looking = std::thread::spawn({
         let raft = raft.clone();
         move || {
@@ -254,7 +254,7 @@ async fn a_replica_that_applies_nothing_ends() {
     });
     held.await.unwrap();
     let proposing = tokio::spawn(async move { raft.propose(vec![submission()]).await });
-    eventually("the process is told to end", || !fatals.lock().unwrap().is_empty()).await;
+    eventually("a fatal error is reported", || !fatals.lock().unwrap().is_empty()).await;
     let fatal = fatals.lock().unwrap()[0].clone();
     assert_eq!(fatal.exit_code, Fatal::CORE);
     assert!(fatal.message.contains("nothing was applied after entry"), "{}", fatal.message);
@@ -266,14 +266,14 @@ async fn a_replica_that_applies_nothing_ends() {
 async fn a_disk_that_fails_ends_the_replica() {
     let cluster = Cluster::started(1).await;
     cluster.submit(1).await;
-    // As if the file were pulled away under it: SQLite can not begin a transaction any more.
+    // Simulate a disk failure by making every log append fail.
     crate::store::sabotage(&cluster.path(1).join("log.db"));
     let proposed = cluster.raft(1).propose(vec![super::harness::submission()]).await;
     assert!(proposed.is_err());
     let fatals = cluster.nodes[&1].fatals.clone();
-    eventually("the process is told to end", || !fatals.lock().unwrap().is_empty()).await;
+    eventually("a fatal error is reported", || !fatals.lock().unwrap().is_empty()).await;
     let fatal = fatals.lock().unwrap()[0].clone();
     assert_eq!(fatal.exit_code, Fatal::STORAGE);
     assert!(fatal.message.contains("log.db"), "{}", fatal.message);
-    assert_eq!(fatals.lock().unwrap().len(), 1, "one alarm is enough");
+    assert_eq!(fatals.lock().unwrap().len(), 1, "only the first fatal error is reported");
 }

@@ -1,4 +1,4 @@
-//! Replicas of two versions in one cluster: the third understands only what the version before did.
+//! Tests of mixed-version clusters, in which the third replica supports only feature level 1.
 
 use std::{sync::Arc, time::Instant};
 
@@ -18,18 +18,18 @@ async fn mixed() -> Cluster {
     Cluster::tuned(3, tune).await
 }
 
-/// The oldest is of the same version as all others from its next start on.
+/// Makes the old replica support the current feature level from its next start.
 fn upgrade(cluster: &mut Cluster) {
     cluster.tune = short_log;
 }
 
-/// What the leader finds it may be raised to.
+/// Returns the feature level that the leader would raise the cluster to.
 async fn next_level(cluster: &Cluster) -> Option<u32> {
     let leader = cluster.leader().await;
     cluster.raft(leader).next_feature_level().await
 }
 
-/// As the leader does when all understand it, or an operator's mistake when not.
+/// Raises the feature level without checking that all members support it.
 async fn raise(cluster: &Cluster) {
     let deadline = Instant::now() + DEADLINE;
     while Instant::now() < deadline {
@@ -53,10 +53,10 @@ async fn versions_live_side_by_side_until_the_last_one_is_replaced() {
     let mut cluster = mixed().await;
     cluster.submit(30).await;
     cluster.agree().await;
-    assert_eq!(next_level(&cluster).await, None, "one would not understand it");
+    assert_eq!(next_level(&cluster).await, None, "one member supports only level 1");
     upgrade(&mut cluster);
     cluster.stop(OLDEST).await;
-    assert_eq!(next_level(&cluster).await, None, "who is away may be of any version");
+    assert_eq!(next_level(&cluster).await, None, "an unreachable member may run any version");
     cluster.start(OLDEST).await;
     cluster.agree().await;
     assert_eq!(next_level(&cluster).await, Some(FEATURE_LEVEL));
@@ -82,7 +82,7 @@ async fn what_a_replica_does_not_understand_stops_it_and_is_not_skipped() {
     cluster.stop(OLDEST).await;
     cluster.submit(5).await;
 
-    // What it did not understand it has not skipped.
+    // After its upgrade, the replica applies the entry at which it stopped.
     upgrade(&mut cluster);
     cluster.start(OLDEST).await;
     cluster.agree().await;
@@ -108,14 +108,14 @@ async fn a_snapshot_or_a_state_of_a_later_level_stops_a_replica_of_before() {
     cluster.agree().await;
     cluster.stop(OLDEST).await;
 
-    // What it holds now is of the later level.
+    // The replica's stored state is now at the newer level.
     cluster.tune = |config| config.feature_level = 1;
     let fatals = Arc::default();
     let Err(OpenError::Store(error)) = Raft::open(cluster.config(OLDEST, &fatals)).await else {
-        panic!("it opens what it does not understand")
+        panic!("the replica opened a state with an unsupported feature level")
     };
     assert!(error.to_string().contains("--max-feature-level"), "{error}");
-    // No restart heals that, so nobody is to try one every second.
+    // A restart cannot fix this, so the exit code must tell the service manager not to retry.
     let told = fatals.lock().unwrap().clone();
     assert_eq!(told, [Fatal { exit_code: Fatal::IDENTITY, message: error.to_string() }]);
 }
@@ -128,7 +128,7 @@ async fn a_newcomer_of_before_is_refused_once_the_level_has_risen() {
     let address = cluster.reserve(2);
     cluster.peers.insert(2, address.clone());
     cluster.start(2).await;
-    eventually("it leads", || cluster.raft(1).leadership().borrow().is_me).await;
+    eventually("controller 1 is the leader", || cluster.raft(1).leadership().borrow().is_me).await;
     let refused = cluster.raft(1).add_learner(2, address).await.unwrap_err();
     assert!(refused.to_string().contains("upgrade it first"), "{refused}");
 }
