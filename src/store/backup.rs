@@ -1,9 +1,9 @@
-//! A backup: one file that holds the state at one place in the log, says what it is, and can be checked by itself.
+//! The backup format: a self-describing, checksummed file that holds the state at one log position.
 //!
 //! ```text
 //! "DRIGS-BACKUP 1\n"
 //! length (u32) and header (JSON)
-//! length (u32) and piece (zstd, a mebibyte of the database at most)   again and again
+//! length (u32) and chunk (zstd, at most 1 MiB of the database), repeated
 //! 0 (u32), length of the database (u64), its BLAKE3 (32 bytes)
 //! BLAKE3 of everything before (32 bytes)
 //! ```
@@ -26,36 +26,36 @@ use crate::store::{
     state_db::STATE,
 };
 
-/// What a backup says of itself. Fields are only added.
+/// Metadata at the start of a backup file. Fields may be added but never removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     pub contents: Contents,
-    /// The controller that made it, and its version.
+    /// ID of the controller that took the backup.
     pub node_id: u64,
     pub version: String,
-    /// When, in milliseconds since the Unix epoch.
+    /// Time of the backup, in milliseconds since the Unix epoch.
     pub taken_at: u64,
-    /// Where the controllers of its cluster were.
+    /// Last known address of each controller of the backed-up cluster.
     #[serde(default)]
     pub members: BTreeMap<u64, String>,
 }
 
-/// What follows from the database itself.
+/// Backup metadata that can be verified against the enclosed database.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contents {
     pub cluster_id: String,
     pub applied_term: u64,
     pub applied_index: u64,
-    /// Of everything applied so far, in hexadecimal.
+    /// Hash of all applied log entries and their row changes, in hexadecimal.
     pub state_hash: String,
     pub feature_level: u32,
     pub jobs_submitted: u64,
-    /// Tasks that had a place on a worker.
+    /// Number of tasks that were placed on a worker.
     pub active_tasks: u64,
     pub workers: u64,
 }
 
-/// Who makes a backup, and when.
+/// The controller, program version and time to record in a backup's header.
 #[derive(Clone, Debug)]
 pub struct Origin {
     pub node_id: u64,
@@ -65,14 +65,12 @@ pub struct Origin {
 
 const MAGIC: &[u8] = b"DRIGS-BACKUP 1\n";
 const MOST_HEADER: usize = 1 << 20;
-/// zstd may make a piece that does not compress a little longer.
+/// Maximum size of a compressed chunk. zstd can slightly enlarge incompressible data.
 const MOST_PIECE: usize = PIECE + (PIECE >> 4);
 const ENDING: &str = "drigs";
 
-/// Writes `snapshot` to `out`. `scratch` is made, and removed again: a slow reader must not hold up the database.
-///
-/// # Errors
-/// When the snapshot can not be read, or `out` does not take it.
+/// Writes `snapshot` to `out` as a backup. Copies it to the temporary file `scratch` first, so that a slow reader does not keep a
+/// database transaction open.
 pub fn write(
     snapshot: Snapshot,
     scratch: &Path,
@@ -93,11 +91,7 @@ pub fn write(
     Ok(header)
 }
 
-/// Writes `snapshot` to `target`: to a draft beside it first, which takes its name once it was read back and found
-/// sound. What was there before stays until then.
-///
-/// # Errors
-/// When the disk refuses, or what was written does not read back.
+/// Saves `snapshot` as a backup file. `target` is replaced atomically, and only after the new backup has been verified.
 pub fn save(snapshot: Snapshot, target: &Path, origin: Origin) -> Result<Header, Error> {
     let draft = Scratch(draft_of(target)?);
     let file = copies::create(&draft.0).map_err(Error::io("write", &draft.0))?;
@@ -108,10 +102,7 @@ pub fn save(snapshot: Snapshot, target: &Path, origin: Origin) -> Result<Header,
     keep(&draft.0, target)
 }
 
-/// Where a backup is written before it takes the name `target`: beside it.
-///
-/// # Errors
-/// When what has that name is something that a file must not take the place of, such as a device.
+/// Returns the temporary path for a backup that will be renamed to `target`. Fails if `target` exists and is not a regular file.
 pub fn draft_of(target: &Path) -> Result<PathBuf, Error> {
     match fs::symlink_metadata(target) {
         Ok(there) if !there.is_file() => Err(Error::NoFile { path: target.to_owned() }),
@@ -119,10 +110,7 @@ pub fn draft_of(target: &Path) -> Result<PathBuf, Error> {
     }
 }
 
-/// Gives a whole backup its name, once it was read back and found sound.
-///
-/// # Errors
-/// Says what is wrong with it; or that the disk refuses.
+/// Verifies the backup in `draft`, then durably renames it to `target`.
 pub fn keep(draft: &Path, target: &Path) -> Result<Header, Error> {
     let header = inspect(draft, &with_ending(target, "check"))?;
     fs::rename(draft, target).map_err(Error::io("write", target))?;
@@ -130,26 +118,19 @@ pub fn keep(draft: &Path, target: &Path) -> Result<Header, Error> {
     Ok(header)
 }
 
-/// Checks all of the backup in `file`: its hashes, the database and that the header speaks the truth. `scratch` is made,
-/// and removed again.
-///
-/// # Errors
-/// Says what is wrong with it.
+/// Verifies the hashes, database and header of the backup in `file`. Uses `scratch` as a temporary file.
 pub fn inspect(file: &Path, scratch: &Path) -> Result<Header, Error> {
     let scratch = Scratch(scratch.to_owned());
     unpack(file, &scratch.0)
 }
 
-/// The same, and leaves the database in `database`, durably.
-///
-/// # Errors
-/// Says what is wrong with it.
+/// Verifies the backup in `file` and durably extracts its database to `database`.
 pub fn unpack(file: &Path, database: &Path) -> Result<Header, Error> {
     let unsound = |problem: String| Error::Backup { path: file.to_owned(), problem };
     let source = File::open(file).map_err(Error::io("open", file))?;
     let mut source = Hashing::new(BufReader::new(source));
     let header = receive(&mut source, database).map_err(|fault| match fault.kind() {
-        io::ErrorKind::UnexpectedEof => unsound(String::from("it is cut off")),
+        io::ErrorKind::UnexpectedEof => unsound(String::from("the file is truncated")),
         io::ErrorKind::InvalidData => unsound(fault.to_string()),
         _ => Error::io("unpack", file)(fault),
     })?;
@@ -159,31 +140,25 @@ pub fn unpack(file: &Path, database: &Path) -> Result<Header, Error> {
     drop(connection);
     let found = describe(database)?;
     if found != header.contents {
-        return Err(unsound(String::from("what it says of itself is not what it holds")));
+        return Err(unsound(String::from("the header does not match the database")));
     }
     Ok(header)
 }
 
-/// Makes the database that [`unpack`] left another cluster's.
-///
-/// # Errors
-/// When it can not be written.
+/// Assigns a new cluster ID to a database extracted by [`unpack`].
 pub fn rename_cluster(database: &Path, cluster_id: &str) -> Result<(), Error> {
     let fault = Error::sqlite("write", database);
     let connection = Connection::open(database).map_err(&fault)?;
     connection
         .execute("INSERT OR REPLACE INTO meta (key, value) VALUES ('cluster_id', ?1)", [cluster_id])
         .map_err(&fault)?;
-    // In another cluster no number was used yet.
+    // In the new cluster, all controller IDs are available again.
     connection.execute("DELETE FROM meta WHERE key = 'members_ever'", []).map_err(&fault)?;
     drop(connection);
     sqlite::sync_with_wal(database)
 }
 
-/// Removes all but the newest `keep` backups in `dir`, by their names, and what a crash left of drafts.
-///
-/// # Errors
-/// When the directory can not be read or changed.
+/// Removes all but the newest `keep` backups in `dir`, ordered by name, and any temporary files left by a crash.
 pub fn keep_newest(dir: &Path, keep: usize) -> Result<(), Error> {
     let entries = fs::read_dir(dir).map_err(Error::io("list", dir))?;
     let mut backups: Vec<PathBuf> = Vec::new();
@@ -209,7 +184,7 @@ fn describe(database: &Path) -> Result<Contents, Error> {
     let applied = load::applied(&connection, database)?;
     let empty = || Error::Backup {
         path: database.to_owned(),
-        problem: String::from("there is nothing in it: this controller belongs to no cluster yet"),
+        problem: String::from("the state is empty because the controller has not joined a cluster"),
     };
     let Position { term, index } = applied.position.ok_or_else(empty)?;
     let counters = load::counters(&connection, database)?;
@@ -255,11 +230,11 @@ fn receive(source: &mut Hashing<impl Read>, database: &Path) -> io::Result<Heade
     let mut magic = [0; MAGIC.len()];
     source.read_exact(&mut magic)?;
     if magic != MAGIC {
-        return Err(unsound("it is no backup of DRIGS, or of a newer one"));
+        return Err(unsound("the file is not a DRIGS backup, or has a newer format"));
     }
     let header = source.block(MOST_HEADER)?;
     let header: Header =
-        serde_json::from_slice(&header).map_err(|_| unsound("its header is damaged"))?;
+        serde_json::from_slice(&header).map_err(|_| unsound("the header is damaged"))?;
     let mut joiner = Joiner::create(database)?;
     loop {
         let piece = source.block(MOST_PIECE)?;
@@ -268,7 +243,7 @@ fn receive(source: &mut Hashing<impl Read>, database: &Path) -> io::Result<Heade
         }
         joiner.add(&piece).map_err(|fault| match fault.raw_os_error() {
             Some(_) => fault,
-            None => unsound("a piece of it is damaged"),
+            None => unsound("a compressed chunk is damaged"),
         })?;
     }
     let (mut length, mut hash) = ([0; 8], [0; 32]);
@@ -279,15 +254,15 @@ fn receive(source: &mut Hashing<impl Read>, database: &Path) -> io::Result<Heade
     source.inner.read_exact(&mut said)?;
     let ends = source.inner.read(&mut [0])? == 0;
     if whole != said || !ends {
-        return Err(unsound("its hash does not match"));
+        return Err(unsound("the file checksum does not match"));
     }
     joiner
         .finish(u64::from_le_bytes(length), &hash)
-        .map_err(|_| unsound("the hash of its database does not match"))?;
+        .map_err(|_| unsound("the database checksum does not match"))?;
     Ok(header)
 }
 
-/// Hashes what passes through.
+/// A reader or writer that hashes all bytes passing through it.
 struct Hashing<T> {
     inner: T,
     hasher: blake3::Hasher,
@@ -322,7 +297,7 @@ impl<T: Read> Hashing<T> {
         self.read_exact(&mut length)?;
         let length = u32::from_le_bytes(length) as usize;
         if length > most {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "a length in it is damaged"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "a length field is damaged"));
         }
         let mut block = vec![0; length];
         self.read_exact(&mut block)?;
@@ -330,7 +305,7 @@ impl<T: Read> Hashing<T> {
     }
 }
 
-/// A file that does not outlive its use.
+/// A temporary file that is removed on drop, with its SQLite side files.
 struct Scratch(PathBuf);
 
 impl Drop for Scratch {

@@ -1,7 +1,7 @@
-//! The body of a row: JSON, and all that the program reads of it.
+//! JSON encoding of the `body` column, from which rows are loaded.
 //!
-//! From feature level 2 on, a job's body leaves out what is as it is where nobody said anything. Most jobs use little of what a
-//! job may have, and a start reads all that wait: there may be a million of them. Programs of level 1 want every field.
+//! From feature level 2, a job's body omits fields with default values, which speeds up loading a million queued jobs.
+//! Controllers at level 1 require every field.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -14,34 +14,34 @@ use crate::model::{
 };
 use crate::state::KeyUse;
 
-/// What has a row of its own.
+/// A value that is stored as the JSON body of a database row.
 pub(super) trait Body: Serialize + DeserializeOwned {
-    /// As it is written while the cluster is at this feature level.
+    /// Encodes the value in the format of the given feature level.
     fn write(&self, _level: u32) -> String {
-        serde_json::to_string(self).expect("rows are plain data")
+        serde_json::to_string(self).expect("rows serialize to JSON")
     }
 
-    /// As any level wrote it.
+    /// Decodes a row body written at any feature level.
     fn read(body: &str) -> Result<Self, serde_json::Error> {
         serde_json::from_str(body)
     }
 
-    /// Shares what is as in the row before: there may be millions.
+    /// Reuses allocations of the previously loaded row where values are equal, to save memory across millions of rows.
     fn share(&mut self, _before: &Self) {}
 }
 
-/// The first level whose programs read short bodies.
+/// First feature level at which job bodies omit default values.
 const SHORT: u32 = 2;
 
 impl Body for Job {
     fn write(&self, level: u32) -> String {
         if level < SHORT {
-            return serde_json::to_string(self).expect("rows are plain data");
+            return serde_json::to_string(self).expect("rows serialize to JSON");
         }
         let mut body = Vec::with_capacity(512);
         ShortJob::serialize(self, &mut serde_json::Serializer::new(&mut body))
-            .expect("rows are plain data");
-        String::from_utf8(body).expect("JSON is text")
+            .expect("rows serialize to JSON");
+        String::from_utf8(body).expect("JSON is valid UTF-8")
     }
 
     fn read(body: &str) -> Result<Self, serde_json::Error> {
@@ -69,13 +69,14 @@ impl Body for Queue {}
 impl Body for Token {}
 
 impl Body for KeyUse {
-    /// Each submission of the last day has one, and a start reads them all: a parser for any JSON takes five times as long.
+    /// Tries a fast path first. Startup loads a key for each submission of the last day, and a general JSON parser is five times
+    /// slower.
     fn read(body: &str) -> Result<Self, serde_json::Error> {
         as_written(body).map_or_else(|| serde_json::from_str(body), Ok)
     }
 }
 
-/// Reads what `write` wrote, and nothing else.
+/// Parses an idempotency key row in exactly the layout that `write` produces. Returns `None` for any other layout.
 fn as_written(body: &str) -> Option<KeyUse> {
     let (job, rest) = body.strip_prefix(r#"{"job":"#)?.split_once(',')?;
     let (at, rest) = rest.strip_prefix(r#""at":"#)?.split_once(',')?;
@@ -87,7 +88,7 @@ fn as_written(body: &str) -> Option<KeyUse> {
     })
 }
 
-/// What is left out, and stands for what is absent, is for ever: rows of any age are read so.
+/// Compact encoding of a job. The defaults must never change, because stored rows rely on them.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Job")]
 struct ShortJob {
@@ -220,7 +221,8 @@ mod tests {
         Bytes, ComputeCapability, EndReason, Ending, GpuRequest, Launcher, MilliCpus, RetryCause,
     };
 
-    /// Both levels are read alike; what they look like is for ever. Here they have a line for each field.
+    /// Asserts that `job` round-trips in the full and compact encodings, which must never change. Snapshots show one field per
+    /// line.
     #[track_caller]
     fn check(job: &Job, full: &Expect, short: &Expect) {
         for (level, expected) in [(1, full), (2, short)] {

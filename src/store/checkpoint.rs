@@ -1,4 +1,4 @@
-//! Moves what was committed from the write-ahead log into the database file, away from the thread that writes.
+//! Checkpoints SQLite's write-ahead log (WAL) into the database file, off the writer thread.
 
 use std::{
     fs,
@@ -15,8 +15,8 @@ use crate::store::{
     sqlite::{BUSY, Kind},
 };
 
-/// Runs passive checkpoints beside the writer, on a connection of its own, until dropped or until one fails: a sync that
-/// failed once may report success the next time, for what was lost.
+/// Runs passive WAL checkpoints on a separate connection until dropped. Stops at the first failure, because a retried fsync can
+/// report success for lost data.
 #[derive(Debug)]
 pub(super) struct Checkpointer {
     path: PathBuf,
@@ -25,13 +25,13 @@ pub(super) struct Checkpointer {
     repeated: Option<Repeated>,
 }
 
-/// How often. Checkpoints are cheap when there is nothing to move.
+/// Interval between WAL checkpoints. A checkpoint of an empty WAL is cheap.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// How long the writer waits for others while commits wait for it.
+/// Time that the writer waits for other connections when it truncates the WAL. Commits are blocked meanwhile.
 const PATIENCE: Duration = Duration::from_millis(5);
 
 impl Checkpointer {
-    /// For the file that `writer` writes, which from now on moves nothing by itself when it is closed.
+    /// Starts checkpointing the database at `path`, and disables checkpoint-on-close for `writer`.
     pub(super) fn start(
         writer: &Connection,
         path: &Path,
@@ -64,21 +64,16 @@ impl Checkpointer {
         Ok(Checkpointer { path: path.to_owned(), failure, wal_limit, repeated: Some(repeated) })
     }
 
-    /// To be called by the writer after each commit.
-    ///
-    /// # Errors
-    /// When a checkpoint failed; the writer must not go on then.
+    /// Limits the WAL size; the writer calls this after each commit. Fails if any checkpoint failed, and the writer must then
+    /// stop.
     pub(super) fn after_commit(&mut self, writer: &Connection) -> Result<(), Error> {
         self.check()?;
         self.wal_limit.after_commit(writer).map_err(Error::sqlite("checkpoint", &self.path))
     }
 
-    /// To be called by the writer when it closes the file: moves everything that no reader still needs.
-    ///
-    /// # Errors
-    /// When that fails, or a checkpoint before it did.
+    /// Runs the final checkpoint before the writer closes the database. Fails if this or an earlier checkpoint failed.
     pub(super) fn finish(&mut self, writer: &Connection) -> Result<(), Error> {
-        // One that is under way would be in the way.
+        // Stop the background checkpoints, which would block this one.
         self.repeated = None;
         self.check()?;
         checkpoint(writer, "TRUNCATE").map(drop).map_err(Error::sqlite("close", &self.path))
@@ -92,20 +87,20 @@ impl Checkpointer {
     }
 }
 
-/// What came of a checkpoint.
+/// Result of a WAL checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// All was moved that was to be.
+    /// The checkpoint finished.
     Complete,
-    /// A reader is in the way of the rest.
+    /// A reader blocked part of the checkpoint.
     Partial,
-    /// Another checkpoint is under way, so nothing was done.
+    /// Another checkpoint was running, so this one did nothing.
     NotBegun,
 }
 
 fn checkpoint(connection: &Connection, mode: &str) -> Result<Outcome, rusqlite::Error> {
     let pragma = format!("PRAGMA wal_checkpoint({mode})");
-    // Whether it was busy, and how many pages the log has, which is not looked at by one that does not begin.
+    // The columns are the busy flag and the WAL's page count, which is -1 if the checkpoint did not start.
     let read = |row: &rusqlite::Row<'_>| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?));
     match connection.query_row(&pragma, [], read) {
         Ok((0, _)) => Ok(Outcome::Complete),
@@ -118,8 +113,8 @@ fn checkpoint(connection: &Connection, mode: &str) -> Result<Outcome, rusqlite::
     }
 }
 
-/// A write-ahead log that is written without a pause is never empty when a passive checkpoint ends, so it would grow
-/// for ever: now and then the writer itself has to wait for the little that is left, and start it anew.
+/// Bounds the WAL size. Under continuous writes a passive checkpoint never empties the WAL, so the writer must occasionally
+/// truncate it.
 #[derive(Debug)]
 struct WalLimit {
     wal: PathBuf,
@@ -152,9 +147,9 @@ impl WalLimit {
         writer.busy_timeout(BUSY)?;
         self.limit = match outcome {
             Outcome::Complete => Self::FIRST,
-            // A reader may hold an old page for a while; then the next try comes when it has grown by as much again.
+            // A reader may hold old pages for a while, so retry only after the WAL has grown further.
             Outcome::Partial => size + Self::FIRST / 2,
-            // The one that is under way leaves little to move: the next try comes as soon as it may have ended.
+            // The running checkpoint will leave little to copy, so retry soon.
             Outcome::NotBegun => self.limit,
         };
         Ok(())

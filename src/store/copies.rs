@@ -1,4 +1,4 @@
-//! Copies of the state beside it. They take room that the log may need, and hold what is for nobody else's eyes.
+//! Disk space checks and file permissions for copies of the state database.
 
 use std::{fs::File, io, os::unix::fs::OpenOptionsExt as _, path::Path};
 
@@ -7,15 +7,12 @@ use rustix::fs::statvfs;
 use crate::model::Bytes;
 use crate::store::Error;
 
-/// A tenth of the disk is kept free for the log, but no more than this.
+/// Upper bound on the disk space reserved for the Raft log, which is otherwise a tenth of the disk.
 const MOST_KEPT: u64 = 1 << 30;
 
-/// Whether `needed` bytes can be written to `dir` beside a log that grows.
-///
-/// # Errors
-/// When they can not.
+/// Fails if writing `needed` bytes to `dir` would use the disk space reserved for the Raft log.
 pub fn check_room(dir: &Path, needed: u64) -> Result<(), Error> {
-    // Where it can not be told, the disk itself will say.
+    // If the free space is unknown, let the write itself fail.
     let Ok(disk) = statvfs(dir) else { return Ok(()) };
     let (size, free) = (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize);
     match fits(needed, size, free) {
@@ -30,7 +27,7 @@ fn fits(needed: u64, size: u64, free: u64) -> bool {
     free >= needed.saturating_add((size / 10).min(MOST_KEPT))
 }
 
-/// A file that only its owner may read: it holds jobs' commands and variables.
+/// Creates a file that only its owner can read, because the state contains job commands and environment variables.
 pub fn create(path: &Path) -> io::Result<File> {
     File::options().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
@@ -42,7 +39,7 @@ mod tests {
     #[test]
     fn some_room_is_always_left() {
         const GIB: u64 = 1 << 30;
-        // The copy of a third of the disk, on one that is full to two thirds.
+        // A copy that needs all remaining space is rejected.
         assert!(!fits(3 * GIB, 9 * GIB, 3 * GIB));
         assert!(fits(2 * GIB, 9 * GIB, 3 * GIB));
         assert!(fits(99 * GIB, 1000 * GIB, 100 * GIB));

@@ -1,4 +1,4 @@
-//! A controller's directory: used by one process, and bound to one controller of one cluster.
+//! A controller's data directory, locked by one process and bound to one controller ID and cluster.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -24,7 +24,7 @@ use crate::store::{
     sqlite::{self, sync_dir},
 };
 
-/// Holds the lock until it is closed or dropped.
+/// An open data directory. Holds the directory's lock until closed or dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -34,19 +34,18 @@ pub struct DataDir {
     lock: Mutex<Option<File>>,
 }
 
-/// What `node.json` says.
+/// Contents of `node.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Identity {
     format: u32,
     node_id: u64,
-    /// Absent until the controller was let into a cluster. A directory that lost it has lost everything.
+    /// The cluster's ID, or `None` until the controller joins a cluster. A directory without it counts as empty.
     cluster_id: Option<String>,
-    /// The inode of the directory. A copy has another one: it must not pass for the original, and what was copied a while ago has
-    /// forgotten what this controller promised since. Absent in what earlier versions wrote, and where an operator says that the
-    /// directory has moved.
+    /// Inode of the directory, used to detect copies. A copy must not act as the original, because it lacks later votes and log
+    /// entries. `None` if written by an older version, or cleared by an operator after moving the directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     home: Option<String>,
-    /// Why it must never be used again.
+    /// If set, the reason why no controller may start from this directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     dismissed: Option<String>,
     /// Set while the cluster is being recovered from this directory.
@@ -54,38 +53,36 @@ struct Identity {
     recovering: Option<Recovery>,
 }
 
-/// What a recovery makes of a directory.
+/// The new cluster ID and term that a recovery assigns to a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
     /// The cluster's new id.
     pub cluster_id: String,
-    /// Of the entries that it adds; all others have lower ones.
+    /// Term of the log entries that the recovery appends, higher than that of all existing entries.
     pub term: u64,
 }
 
 const FORMAT: u32 = 1;
 const LOCK: &str = "LOCK";
-/// A child process that was just started holds its parent's locks until it runs a program of its own.
+/// Time to wait for the directory lock. A forked child holds its parent's locks until it calls `exec`.
 const UNTIL_EXEC: Duration = Duration::from_secs(1);
 const IDENTITY: &str = "node.json";
 const LOG: &str = "log.db";
-/// A link to the file of the present generation: a snapshot is installed by replacing the link.
+/// Symlink to the current state database. A snapshot is installed by replacing the link.
 const STATE: &str = "state.db";
-/// What a worker has in its own.
+/// File that identifies a worker's data directory.
 const WORKERS: &str = "worker.json";
-/// There while nobody has opened the directory since it was last closed in order.
+/// Marker file that a clean shutdown creates and the next open removes.
 const CLEAN: &str = "CLEAN";
-/// Every filesystem of its own may have one.
+/// Directory found at the root of a mounted filesystem. Ignored when checking that a data directory is empty.
 const LOST_AND_FOUND: &str = "lost+found";
-/// Why nobody opens a directory that is being filled from a backup.
+/// Marks an unfinished restore. The text is stored in `node.json` and compared, so it must not change.
 const UNFINISHED: &str =
     "a backup was being restored here, and that broke off: run `drigs cluster restore` again";
 
 impl DataDir {
-    /// Opens the directory of controller `node_id`, making it if it is not there.
-    ///
-    /// # Errors
-    /// When another process uses it, or it is another's, a copy or incomplete.
+    /// Opens or creates the data directory of controller `node_id`. Fails if the directory is locked, incomplete, a copy or owned
+    /// by another controller.
     pub fn open(path: &Path, node_id: u64) -> Result<Self, Error> {
         let dir = DataDir::open_for_recovery(path, node_id)?;
         match dir.recovering() {
@@ -94,10 +91,7 @@ impl DataDir {
         }
     }
 
-    /// As [`DataDir::open`], and also where a recovery was begun and not ended.
-    ///
-    /// # Errors
-    /// When another process uses it, or it is another's, a copy or incomplete.
+    /// Opens the directory like [`DataDir::open`], but also accepts an unfinished recovery.
     pub fn open_for_recovery(path: &Path, node_id: u64) -> Result<Self, Error> {
         let dir = DataDir::open_to_read(path, node_id)?;
         let identity = dir.identity().clone();
@@ -113,18 +107,12 @@ impl DataDir {
         Ok(dir)
     }
 
-    /// The number of the controller whose directory this is, if it is one's.
-    ///
-    /// # Errors
-    /// When it can not be read.
+    /// Returns the ID of the controller that owns the directory at `path`, if any.
     pub fn node_id(path: &Path) -> Result<Option<u64>, Error> {
         Ok(read_identity(&path.join(IDENTITY))?.map(|identity| identity.node_id))
     }
 
-    /// For whoever only wants to know what is in it: a controller that may never take part again can still be read.
-    ///
-    /// # Errors
-    /// When another process uses it, or it is another's or incomplete.
+    /// Opens the directory like [`DataDir::open`], but for inspection, so copies and removed controllers are accepted too.
     pub fn open_to_read(path: &Path, node_id: u64) -> Result<Self, Error> {
         make(path)?;
         let lock = lock(path)?;
@@ -161,11 +149,11 @@ impl DataDir {
         }
         for file in [LOG, STATE] {
             if identity.cluster_id.is_some() && !path.join(file).exists() {
-                return Err(Error::corrupt(&path.join(file), "it is gone"));
+                return Err(Error::corrupt(&path.join(file), "the file is missing"));
             }
-            // A fresh one in its place would have forgotten what this controller promised.
+            // Starting with a fresh database would lose this controller's votes and acknowledged entries.
             if identity.cluster_id.is_some() && !sqlite::has_schema(&path.join(file))? {
-                return Err(Error::corrupt(&path.join(file), "it is empty"));
+                return Err(Error::corrupt(&path.join(file), "the file is empty"));
             }
         }
         let clean = fs::remove_file(path.join(CLEAN)).is_ok();
@@ -178,18 +166,15 @@ impl DataDir {
         })
     }
 
-    /// Begins to fill an empty directory from a backup, or one where that broke off. Nobody opens it until
-    /// [`DataDir::end_restoration`].
-    ///
-    /// # Errors
-    /// When there is anything else in it, or it can not be written.
+    /// Prepares a directory for restoring a backup. It must be empty or hold only an interrupted restore. No controller can start
+    /// from it until [`DataDir::end_restoration`].
     pub fn begin_restoration(path: &Path, node_id: u64) -> Result<Self, Error> {
         make(path)?;
-        // One that was made by others may be open to them; what is mounted there may be another's to change.
+        // Restrict access to an existing directory. This may fail for a mount point that another user owns.
         let _ = fs::set_permissions(path, fs::Permissions::from_mode(0o700));
         check_free(path)?;
         let lock = lock(path)?;
-        // Another one may have filled it meanwhile.
+        // Another process may have filled the directory before the lock was taken.
         check_free(path)?;
         clear(path)?;
         let identity = Identity {
@@ -210,10 +195,7 @@ impl DataDir {
         })
     }
 
-    /// All of it is there: from now on it is a directory of `cluster_id`.
-    ///
-    /// # Errors
-    /// When it can not be written.
+    /// Marks the restore as complete and binds the directory to `cluster_id`.
     pub fn end_restoration(&self, cluster_id: &str) -> Result<(), Error> {
         sync_dir(&self.path)?;
         self.rewrite(|identity| {
@@ -222,10 +204,7 @@ impl DataDir {
         })
     }
 
-    /// Leaves the directory as empty as it was.
-    ///
-    /// # Errors
-    /// When that can not be done.
+    /// Aborts the restore and removes the files that it created.
     pub fn give_up_restoration(self) -> Result<(), Error> {
         clear(&self.path)?;
         let lock = self.path.join(LOCK);
@@ -240,17 +219,17 @@ impl DataDir {
         self.path.join(LOG)
     }
 
-    /// Where the link to the present state is.
+    /// Returns the path of the symlink to the current state database.
     pub fn state(&self) -> PathBuf {
         self.path.join(STATE)
     }
 
-    /// Whether it was closed in order before it was opened now.
+    /// Whether the previous process closed the directory cleanly.
     pub fn was_closed(&self) -> bool {
         self.clean
     }
 
-    /// Its state is in use and was not checked yet: should that never be done, the next start has to know.
+    /// Records that the integrity check was deferred. Until it passes, a shutdown does not count as clean.
     pub(super) fn owe_check(&self) {
         self.owes_check.store(true, Ordering::SeqCst);
     }
@@ -259,15 +238,12 @@ impl DataDir {
         self.owes_check.store(false, Ordering::SeqCst);
     }
 
-    /// Which cluster it was let into.
+    /// Returns the ID of the cluster that this controller has joined, if any.
     pub fn cluster_id(&self) -> Option<String> {
         self.identity().cluster_id.clone()
     }
 
-    /// Binds it to a cluster, durably.
-    ///
-    /// # Errors
-    /// When it belongs to another one, or can not be written.
+    /// Durably binds the directory to a cluster. Fails if it belongs to a different cluster.
     pub fn join(&self, cluster_id: &str) -> Result<(), Error> {
         let mut identity = self.identity();
         if let Some(found) = &identity.cluster_id {
@@ -286,23 +262,17 @@ impl DataDir {
         Ok(())
     }
 
-    /// The recovery that was begun and not ended.
+    /// Returns the recovery in progress, if any.
     pub fn recovering(&self) -> Option<Recovery> {
         self.identity().recovering.clone()
     }
 
-    /// Nobody but a recovery opens it from now on, until that has ended.
-    ///
-    /// # Errors
-    /// When it can not be written.
+    /// Records the start of a recovery. No controller can start from the directory until the recovery ends.
     pub fn begin_recovery(&self, recovery: &Recovery) -> Result<(), Error> {
         self.rewrite(|identity| identity.recovering = Some(recovery.clone()))
     }
 
-    /// The cluster has its new id.
-    ///
-    /// # Errors
-    /// When it can not be written.
+    /// Completes the recovery by switching to the new cluster ID.
     pub fn end_recovery(&self) -> Result<(), Error> {
         self.rewrite(|identity| {
             if let Some(recovered) = identity.recovering.take() {
@@ -320,18 +290,12 @@ impl DataDir {
         Ok(())
     }
 
-    /// From now on nobody opens it as this controller, durably.
-    ///
-    /// # Errors
-    /// When it can not be written.
+    /// Durably prevents any controller from starting from this directory, for the given reason.
     pub fn dismiss(&self, why: &str) -> Result<(), Error> {
         self.rewrite(|identity| identity.dismissed = Some(why.to_owned()))
     }
 
-    /// Lets others have it. `in_order`: everything was written and closed.
-    ///
-    /// # Errors
-    /// When it can not be written.
+    /// Releases the directory lock. `clean` means that all files were flushed and closed.
     pub fn close(&self, in_order: bool) -> Result<(), Error> {
         let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
         if lock.is_none() || !in_order || self.owes_check.load(Ordering::SeqCst) {
@@ -347,20 +311,20 @@ impl DataDir {
     }
 }
 
-/// Always of the same length, so that the file is too.
+/// Returns the directory's inode as fixed-width hexadecimal, so that the size of `node.json` is deterministic.
 fn home(path: &Path) -> Result<String, Error> {
     let found = fs::metadata(path).map_err(Error::io("read", path))?;
     Ok(format!("{:016x}", found.ino()))
 }
 
-/// Jobs' commands and variables are for nobody else's eyes.
+/// Creates the directory with owner-only access, because it holds job commands and environment variables.
 fn make(path: &Path) -> Result<(), Error> {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true);
-    // A worker's may lie beside it, to which users of jobs are let through.
+    // The parent may also contain a worker's directory, which job users must be able to reach.
     let above = path.parent().map_or(Ok(()), |parent| builder.mode(0o711).create(parent));
     let made = above.and_then(|()| builder.mode(0o700).create(path));
-    made.map_err(Error::io("make", path))
+    made.map_err(Error::io("create", path))
 }
 
 fn names(path: &Path) -> Result<Vec<String>, Error> {
@@ -368,7 +332,7 @@ fn names(path: &Path) -> Result<Vec<String>, Error> {
     Ok(entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect())
 }
 
-/// Whether there is nothing in it but what a restoration left that broke off.
+/// Fails unless the directory is empty or holds only the files of an interrupted restore.
 fn check_free(path: &Path) -> Result<(), Error> {
     let identity = read_identity(&path.join(IDENTITY))?;
     let broke_off = identity.is_some_and(|it| it.dismissed.as_deref() == Some(UNFINISHED));
@@ -380,12 +344,12 @@ fn check_free(path: &Path) -> Result<(), Error> {
     }
 }
 
-/// Whether a restoration makes files of this name.
+/// Whether a restore creates a file with this name.
 fn is_own(name: &str) -> bool {
     [IDENTITY, LOG, STATE, "state-", CLEAN].iter().any(|own| name.starts_with(own))
 }
 
-/// Removes what a restoration has made, its identity last.
+/// Removes the files that a restore created, `node.json` last.
 fn clear(path: &Path) -> Result<(), Error> {
     let mut own: Vec<String> = names(path)?.into_iter().filter(|name| is_own(name)).collect();
     own.sort_by_key(|name| name == IDENTITY);
@@ -415,7 +379,7 @@ fn lock(path: &Path) -> Result<File, Error> {
         let mut pid = String::new();
         let _ = lock.read_to_string(&mut pid);
         let pid = match pid.trim() {
-            "" => String::from("of an unknown number"),
+            "" => String::from("(unknown pid)"),
             pid => pid.to_owned(),
         };
         return Err(Error::Locked { path: path.to_owned(), pid });
@@ -444,10 +408,10 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, Error> {
     Ok(Some(identity))
 }
 
-/// Replaces the file as a whole, so that a power cut leaves the old one or the new one.
+/// Replaces `node.json` atomically, so that a power failure leaves either the old or the new file.
 fn write_identity(dir: &Path, identity: &Identity) -> Result<(), Error> {
     let (path, draft) = (dir.join(IDENTITY), dir.join("node.json.new"));
-    let text = serde_json::to_vec_pretty(identity).expect("plain data");
+    let text = serde_json::to_vec_pretty(identity).expect("the identity serializes to JSON");
     let written = File::create(&draft)
         .and_then(|mut file| file.write_all(&text).and_then(|()| file.sync_all()))
         .and_then(|()| fs::rename(&draft, &path));

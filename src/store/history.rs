@@ -1,4 +1,4 @@
-//! Read-only questions about what has left memory.
+//! Read-only queries for archived jobs, tasks and usage, which are no longer held in memory.
 
 use std::{
     path::PathBuf,
@@ -17,7 +17,7 @@ use crate::store::{
     Error, StateDb, UsageQuery, UsageSums, body::Body, sqlite, state_db::StateFiles, usage,
 };
 
-/// Asks the store beside its writer, on a few connections of its own. Clones share them.
+/// Queries the state database through a small pool of read-only connections. Clones share the pool.
 #[derive(Clone, Debug)]
 pub struct History {
     pool: Arc<Pool>,
@@ -25,40 +25,40 @@ pub struct History {
     hands: Hands,
 }
 
-/// How far memory and the store are. What an entry archives leaves memory a little before it is in the store, so who
-/// looks at both looks at memory first, and then waits here until the store has caught up.
+/// The log indexes applied to memory and to the database. An archived row leaves memory before it is stored, so readers check
+/// memory first and then wait for the database to catch up.
 #[derive(Clone, Debug)]
 pub struct Progress {
     in_memory: Arc<AtomicU64>,
     stored: watch::Sender<u64>,
 }
 
-/// Which finished jobs; everything left out matches.
+/// Filter for archived jobs. Empty fields match every job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobQuery {
     pub ids: Vec<JobId>,
     pub states: Vec<TaskState>,
     pub user: Option<String>,
     pub queue: Option<String>,
-    /// Part of the name.
+    /// Substring of the job name.
     pub name: Option<String>,
-    /// Only older ones.
+    /// Matches only jobs with a lower ID, for pagination.
     pub before: Option<JobId>,
     pub limit: u32,
 }
 
-/// Which ended tasks of a job.
+/// Filter for the archived tasks of one job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskQuery {
     pub job: JobId,
     pub index: Option<u32>,
     pub states: Vec<TaskState>,
-    /// Only higher indices.
+    /// Matches only tasks with a higher index, for pagination.
     pub after: Option<u32>,
     pub limit: u32,
 }
 
-/// Questions answered at one time; more wait.
+/// Maximum number of concurrent history queries. Further queries wait.
 const AT_ONCE: usize = 4;
 
 impl History {
@@ -71,40 +71,29 @@ impl History {
         History { pool: Arc::new(pool), progress, hands: db.hands().clone() }
     }
 
-    /// # Errors
-    /// When the store can not be read.
+    /// Returns the stored job with this ID, if any.
     pub async fn job(&self, id: JobId) -> Result<Option<Job>, Error> {
         let select = "SELECT body FROM jobs WHERE id = ?1";
         self.ask(move |asked| asked.one(select, &[&(id.0 as i64)])).await
     }
 
-    /// # Errors
-    /// When the store can not be read.
+    /// Returns the stored task with this ID, if any.
     pub async fn task(&self, id: TaskId) -> Result<Option<Task>, Error> {
         let select = "SELECT body FROM tasks WHERE job = ?1 AND idx = ?2";
         self.ask(move |asked| asked.one(select, &[&(id.job.0 as i64), &id.index])).await
     }
 
-    /// Newest first.
-    ///
-    /// # Errors
-    /// When the store can not be read.
+    /// Returns the archived jobs that match `query`, newest first.
     pub async fn jobs(&self, query: JobQuery) -> Result<Vec<(JobId, Job)>, Error> {
         self.ask(move |asked| asked.jobs(&query)).await
     }
 
-    /// By index.
-    ///
-    /// # Errors
-    /// When the store can not be read.
+    /// Returns the archived tasks that match `query`, in index order.
     pub async fn tasks(&self, query: TaskQuery) -> Result<Vec<(TaskId, Task)>, Error> {
         self.ask(move |asked| asked.tasks(&query)).await
     }
 
-    /// Who held how much, of all that ended.
-    ///
-    /// # Errors
-    /// When the store can not be read.
+    /// Returns the resource usage of finished attempts, grouped as `query` specifies.
     pub async fn usage(&self, query: UsageQuery) -> Result<UsageSums, Error> {
         self.ask(move |asked| {
             usage::sums(&asked.connection, &query).map_err(Error::sqlite("read", &asked.path))
@@ -118,12 +107,12 @@ impl History {
     ) -> Result<T, Error> {
         self.progress.catch_up().await;
         let pool = self.pool.clone();
-        let permit = pool.permits.clone().acquire_owned().await.expect("never closed");
+        let permit = pool.permits.clone().acquire_owned().await.expect("the semaphore stays open");
         let answer = self.hands.blocking(move || {
             let _permit = permit;
             pool.ask(question)
         });
-        answer.await.expect("a question neither panics nor is cancelled")
+        answer.await.expect("a history query neither panics nor is cancelled")
     }
 }
 
@@ -132,12 +121,12 @@ impl Progress {
         Progress { in_memory: Arc::new(AtomicU64::new(index)), stored: watch::Sender::new(index) }
     }
 
-    /// To be called before the state shows the entry.
+    /// Announces log entry `index`. Must be called before the entry becomes visible in the in-memory state.
     pub fn in_memory(&self, index: u64) {
         self.in_memory.store(index, Ordering::Release);
     }
 
-    /// To be called when the entry's rows are committed.
+    /// Records that the rows of log entry `index` are committed to the database.
     pub fn stored(&self, index: u64) {
         self.stored.send_replace(index);
     }
@@ -149,7 +138,7 @@ impl Progress {
     async fn catch_up(&self) {
         let seen = self.in_memory.load(Ordering::Acquire);
         let mut stored = self.stored.subscribe();
-        // The sender lives in `self`; and a store that never catches up has ended the process.
+        // This wait ends: `self` owns the sender, and the process exits if the database stalls.
         let _ = stored.wait_for(|stored| *stored >= seen).await;
     }
 }
@@ -161,7 +150,7 @@ struct Pool {
     permits: Arc<Semaphore>,
 }
 
-/// One connection, to one generation of the file.
+/// A read-only connection to one state database file.
 #[derive(Debug)]
 struct Asked {
     connection: Connection,
@@ -172,7 +161,7 @@ impl Pool {
     fn ask<T>(&self, question: impl FnOnce(&Asked) -> Result<T, Error>) -> Result<T, Error> {
         let path = self.files.current();
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        // A snapshot may have replaced the file since.
+        // Installing a snapshot replaces the file, which makes older connections stale.
         idle.retain(|asked| asked.path == path);
         let known = idle.pop();
         drop(idle);
@@ -259,5 +248,5 @@ impl Asked {
 }
 
 fn as_json<T: serde::Serialize>(list: &[T]) -> String {
-    serde_json::to_string(list).expect("plain data")
+    serde_json::to_string(list).expect("filter values serialize to JSON")
 }

@@ -1,4 +1,4 @@
-//! From rows back to the state.
+//! Loads the in-memory state from database rows.
 
 use std::{borrow::Borrow, collections::BTreeMap, path::Path, sync::Arc};
 
@@ -10,7 +10,7 @@ use crate::model::{IdempotencyKey, Job, JobId, QueueName, TaskId, TokenName, Wor
 use crate::state::{Counters, FEATURE_LEVEL, State, Table};
 use crate::store::{Applied, Error, Loaded, Position, body::Body, sqlite};
 
-/// Everything that is not history.
+/// Loads all rows that are not archived.
 pub(super) fn load(connection: &Connection, path: &Path, hands: &Hands) -> Result<Loaded, Error> {
     let applied = applied(connection, path)?;
     if applied.position.is_none() {
@@ -19,7 +19,7 @@ pub(super) fn load(connection: &Connection, path: &Path, hands: &Hands) -> Resul
     let mut state = State::empty();
     let file = File { connection, path };
     let State { jobs, tasks, workers, queues, tokens, .. } = &mut state;
-    // A third of the work is the keys, of which each submission of the last day has one.
+    // Idempotency keys, one per submission of the last day, are a third of the work, so they load in parallel.
     let keys = || {
         let beside = sqlite::open_reader(path)?;
         let file = File { connection: &beside, path };
@@ -68,7 +68,7 @@ pub(super) fn load(connection: &Connection, path: &Path, hands: &Hands) -> Resul
     Ok(Loaded { state, applied })
 }
 
-/// Where in the log the rows stand.
+/// Reads the last applied log position and its metadata.
 pub(super) fn applied(connection: &Connection, path: &Path) -> Result<Applied, Error> {
     let term: Option<i64> = meta(connection, path, "applied_term")?;
     let index: Option<i64> = meta(connection, path, "applied_index")?;
@@ -87,11 +87,11 @@ pub(super) fn applied(connection: &Connection, path: &Path) -> Result<Applied, E
 
 pub(super) fn counters(connection: &Connection, path: &Path) -> Result<Counters, Error> {
     let text: Option<String> = meta(connection, path, "counters")?;
-    let text = text.ok_or_else(|| Error::corrupt(path, "the counters are missing"))?;
+    let text = text.ok_or_else(|| Error::corrupt(path, "the counters row is missing"))?;
     serde_json::from_str(&text).map_err(|fault| Error::corrupt(path, format!("counters: {fault}")))
 }
 
-/// Empty where an earlier version did not write it.
+/// Reads a JSON collection from the `meta` table. Returns an empty collection if an older version did not write it.
 fn collection<T: DeserializeOwned + Default>(
     connection: &Connection,
     path: &Path,
@@ -115,7 +115,7 @@ struct File<'a> {
 }
 
 impl File<'_> {
-    /// Fills `table` with the body (first column) of every row, and its key.
+    /// Fills `table` from the query `select`, whose first column must be the row body.
     fn read<K: Ord + Clone, V: Body, S: Borrow<V> + From<V>>(
         &self,
         table: &mut Table<K, V, S>,
@@ -147,14 +147,14 @@ impl File<'_> {
         Ok(read)
     }
 
-    /// Some are made only when there is something to put in.
+    /// Whether the table exists. Some tables are created on their first write.
     fn has_table(&self, name: &str) -> Result<bool, Error> {
         let select = "SELECT count(*) FROM sqlite_master WHERE name = ?1";
         let tables = self.connection.query_row(select, [name], |row| row.get::<_, i64>(0));
         Ok(tables.map_err(Error::sqlite("read", self.path))? > 0)
     }
 
-    /// Gives jobs what they have brought with them.
+    /// Loads the uploaded file archives of `jobs`.
     fn bring_files(&self, jobs: &mut [(JobId, Box<Job>)]) -> Result<(), Error> {
         let fault = Error::sqlite("read", self.path);
         if !self.has_table("files")? {
@@ -174,6 +174,6 @@ impl File<'_> {
     }
 
     fn damaged(&self, select: &str, fault: &dyn std::fmt::Display) -> Error {
-        Error::corrupt(self.path, format!("a row of `{select}`: {fault}"))
+        Error::corrupt(self.path, format!("invalid row from `{select}`: {fault}"))
     }
 }

@@ -1,7 +1,7 @@
-//! `log.db`: the replicated log, the vote, and how far the log was purged.
+//! `log.db`: the Raft log, the vote and the purge position.
 //!
-//! One clerk writes. Whatever waits when it looks is one transaction and one fsync, so a slow disk costs latency, not
-//! throughput. Order matters: what was asked first is durable first.
+//! A single writer commits all queued requests in one transaction with one fsync, so a slow disk costs latency, not throughput.
+//! Requests become durable in submission order.
 
 use std::{
     collections::VecDeque,
@@ -22,7 +22,7 @@ use crate::store::{
     sqlite::{self, Kind},
 };
 
-/// One log entry as it is kept.
+/// A Raft log entry in its stored form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     pub index: u64,
@@ -30,14 +30,14 @@ pub struct Record {
     pub body: Bytes,
 }
 
-/// A place in the log.
+/// The term and index of a Raft log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
     pub term: u64,
     pub index: u64,
 }
 
-/// What this replica promised: in this term it follows nobody but `node`.
+/// This replica's Raft vote: in `term`, it follows only `node`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Vote {
     pub term: u64,
@@ -45,30 +45,30 @@ pub struct Vote {
     pub committed: bool,
 }
 
-/// All that is kept beside the entries.
+/// Raft metadata that is stored with the log entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogHead {
     pub vote: Option<Vote>,
-    /// Entries up to here are gone; the state holds what they did.
+    /// Last entry removed by log compaction. The state database covers all entries up to it.
     pub purged: Option<Position>,
-    /// A hint: at least so much was committed. Never waits for the disk on its own account.
+    /// Lower bound on the last committed entry. Updating it never causes an fsync of its own.
     pub committed: Option<Position>,
 }
 
-/// What was found at the start.
+/// Summary of the Raft log, read when it is opened.
 #[derive(Debug)]
 pub struct LogContents {
     pub head: LogHead,
     pub last: Option<Position>,
-    /// The newest entries, as many as were asked for.
+    /// The newest log entries, up to the requested number of bytes.
     pub tail: VecDeque<Record>,
     pub size: LogSize,
 }
 
-/// Called once, when the request is durable or never will be.
+/// Callback that runs once, when a log write is durable or has failed.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// The log. Clones are the same one.
+/// Handle of the Raft log database. Clones share one writer.
 #[derive(Clone)]
 pub struct LogDb {
     shared: Arc<Shared>,
@@ -78,7 +78,7 @@ struct Shared {
     path: PathBuf,
     inode: Option<u64>,
     writer: Desk<Request>,
-    /// Entries that are not in memory are read here, beside the writer.
+    /// Connection for reading uncached entries concurrently with the writer.
     reader: Mutex<Connection>,
 }
 
@@ -91,9 +91,9 @@ enum Write {
     Append(Vec<Record>),
     SaveVote(Vote),
     HintCommitted(Option<Position>),
-    /// Entries above this are taken back.
+    /// Removes the entries after this index, or all entries if `None`.
     TruncateAfter(Option<u64>),
-    /// Entries up to and with this are given up.
+    /// Removes the entries up to and including this position.
     Purge(Position),
     Close,
 }
@@ -102,16 +102,13 @@ const LOG: Kind =
     Kind { application_id: 0x4452_4c47, migrations: &[include_str!("migrations/log_1.sql")] };
 const PRAGMAS: &str =
     "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA wal_autocheckpoint = 0;";
-/// Requests that may wait for the writer.
+/// Capacity of the log writer's request queue.
 const BACKLOG: usize = 16_384;
-/// The most that one transaction takes.
+/// Maximum number of write requests per transaction.
 const MOST_AT_ONCE: usize = 1024;
 
 impl LogDb {
-    /// Opens the log, and reads and checks all of it. `failed` is told of the error that ends the writing.
-    ///
-    /// # Errors
-    /// When it can not be read, or is damaged.
+    /// Opens the log and verifies every entry. `failed` is called with the first write error, after which all writes fail.
     pub fn open(
         path: &Path,
         tail_bytes: usize,
@@ -137,13 +134,12 @@ impl LogDb {
         Ok((LogDb { shared: Arc::new(shared) }, contents))
     }
 
-    /// Whether what is written is found again: a file that was removed or replaced takes everything, and it is gone with the
-    /// process.
+    /// Whether the open log file is still at its path. Writes to a deleted or replaced file succeed but are lost on exit.
     pub fn is_in_place(&self) -> bool {
         inode(&self.shared.path) == self.shared.inode
     }
 
-    /// Appends entries, in order and without a gap to what is there.
+    /// Appends log entries, which must be consecutive and directly follow the last entry.
     pub fn append(&self, records: Vec<Record>, done: Done) {
         self.request(Write::Append(records), done);
     }
@@ -152,7 +148,7 @@ impl LogDb {
         self.request(Write::SaveVote(vote), done);
     }
 
-    /// Goes to the disk with whatever is written next.
+    /// Records the commit position. It is persisted with the next write.
     pub fn hint_committed(&self, committed: Option<Position>) {
         self.request(Write::HintCommitted(committed), Box::new(|_| ()));
     }
@@ -165,17 +161,14 @@ impl LogDb {
         self.request(Write::Purge(upto), done);
     }
 
-    /// Writes what waits, and ends the writing.
+    /// Flushes queued writes and stops the writer.
     pub fn close(&self) {
         self.request(Write::Close, Box::new(|_| ()));
         self.shared.writer.wait();
     }
 
-    /// What is durable of the entries from `from` to before `to`, stopping early after `most_bytes` (but not before
-    /// one). Entries that were purged meanwhile are left out.
-    ///
-    /// # Errors
-    /// When they can not be read, or one of them is damaged or missing between two others.
+    /// Reads the durable, unpurged entries in `from..to`. Stops once `max_bytes` is reached, but not before the first entry.
+    /// Fails if an entry is damaged or the entries have a gap.
     pub fn read(&self, from: u64, to: u64, most_bytes: usize) -> Result<Vec<Record>, Error> {
         let path = &self.shared.path;
         let fault = Error::sqlite("read", path);
@@ -224,9 +217,9 @@ struct Writer {
     path: PathBuf,
     connection: Connection,
     head: LogHead,
-    /// The head has changed since it was written.
+    /// Whether the commit position in `head` has changed since it was last written.
     hinted: bool,
-    /// Nothing may be written after a failure: the next fsync could report success for what was lost.
+    /// Set after a write error. No further write is allowed, because a retried fsync can report success for lost data.
     broken: bool,
     failed: Arc<dyn Fn(&Error) + Send + Sync>,
     checkpointer: Checkpointer,
@@ -280,7 +273,7 @@ impl Writer {
         }
     }
 
-    /// Keeps a hint for the next transaction.
+    /// Keeps the latest commit position for the next transaction. Returns whether it changed.
     fn note_hints(&mut self, writes: &[Write]) -> bool {
         let before = self.head;
         for write in writes {
@@ -291,7 +284,7 @@ impl Writer {
         before != self.head
     }
 
-    /// One transaction, durable when it returns.
+    /// Applies `writes` in one transaction, which is durable on return.
     fn write(&mut self, writes: Vec<Write>, hinted: bool) -> Result<(), Error> {
         let fault = Error::sqlite("write", &self.path);
         let before = self.head;
@@ -367,7 +360,7 @@ fn checksum(parts: &[&[u8]]) -> i64 {
         hasher.update(part);
     }
     let hash = hasher.finalize();
-    i64::from_le_bytes(hash.as_bytes()[..8].try_into().expect("eight bytes"))
+    i64::from_le_bytes(hash.as_bytes()[..8].try_into().expect("the slice has 8 bytes"))
 }
 
 fn write_head(transaction: &Transaction<'_>, head: &LogHead) -> Result<(), rusqlite::Error> {
@@ -421,7 +414,7 @@ fn read_contents(
 ) -> Result<LogContents, Error> {
     let fault = Error::sqlite("read", path);
     let head = read_head(connection, path)?;
-    // Without a purge the log begins at 0, with one right behind it.
+    // The log starts right after the purge position, or at index 0.
     let mut wanted = head.purged.map_or(0, |purged| purged.index + 1);
     let (mut tail, mut bytes, mut last) = (VecDeque::new(), 0, head.purged);
     let mut size = LogSize::default();

@@ -1,8 +1,8 @@
-//! How many bytes the log holds, and behind which entry how many of them.
+//! Tracks the size of the Raft log in bytes, by log index.
 
 use std::collections::VecDeque;
 
-/// Adds up in pieces, so that a long log costs little memory.
+/// Approximate size of the Raft log. Entries are summed in buckets, so that a long log needs little memory.
 #[derive(Clone, Debug, Default)]
 pub struct LogSize {
     pieces: VecDeque<Piece>,
@@ -14,11 +14,11 @@ struct Piece {
     bytes: u64,
 }
 
-/// A piece is closed once it holds so much.
+/// Size in bytes at which a new bucket of entries begins.
 const PIECE: u64 = 64 << 10;
 
 impl LogSize {
-    /// Counts an entry, which is the newest.
+    /// Counts a newly appended log entry.
     pub fn push(&mut self, index: u64, bytes: usize) {
         let bytes = bytes as u64;
         match self.pieces.back_mut() {
@@ -29,14 +29,14 @@ impl LogSize {
         }
     }
 
-    /// Entries up to and with `index` are gone.
+    /// Discounts the entries up to and including `index`.
     pub fn purge(&mut self, index: u64) {
         while self.pieces.front().is_some_and(|piece| piece.last <= index) {
             self.pieces.pop_front();
         }
     }
 
-    /// Entries from `index` on are gone. What is left of a piece that is cut counts as if it were whole.
+    /// Discounts the entries from `index` onwards. A partly truncated bucket keeps its full size.
     pub fn truncate_from(&mut self, index: u64) {
         while self.pieces.back().is_some_and(|piece| piece.last >= index) {
             let Some(cut) = self.pieces.pop_back() else { return };
@@ -48,18 +48,18 @@ impl LogSize {
         }
     }
 
-    /// The bytes of all entries, and what was purged of the oldest piece.
+    /// Returns the total size of the entries, overestimated by the purged part of the oldest bucket.
     pub fn bytes(&self) -> u64 {
         self.pieces.iter().map(|piece| piece.bytes).sum()
     }
 
-    /// The bytes of the entries after `index`, to a piece more.
+    /// Returns the size of the entries after `index`, overestimated by at most one bucket.
     pub fn bytes_after(&self, index: u64) -> u64 {
         let after = self.pieces.iter().rev().take_while(|piece| piece.last > index);
         after.map(|piece| piece.bytes).sum()
     }
 
-    /// The newest entry that is followed by at least `bytes`.
+    /// Returns the last bucket boundary, as a log index, that is followed by at least `bytes` of entries.
     pub fn followed_by(&self, bytes: u64) -> Option<u64> {
         let mut after = 0;
         for piece in self.pieces.iter().rev() {
@@ -76,7 +76,7 @@ impl LogSize {
 mod tests {
     use super::*;
 
-    /// Entries 1 to `count`, each a whole piece.
+    /// Returns the size tracker for entries 1 to `count`, each of which fills one bucket.
     fn pieces(count: u64) -> LogSize {
         let mut size = LogSize::default();
         (1..=count).for_each(|index| size.push(index, PIECE as usize));

@@ -1,4 +1,4 @@
-//! What is kept on disk: the log and the state, each in an SQLite file of its own. No SQL leaves this room.
+//! Persistent storage: one SQLite database for the Raft log and one for the state. All SQL is in this module.
 
 pub mod backup;
 pub mod piece;
@@ -28,11 +28,11 @@ pub use self::snapshot::Snapshot;
 pub use self::state_db::{Applied, Check, Loaded, Snapshots, StateDb};
 pub use self::usage::{UsageQuery, UsageSums, add_to_own, sums_of_own};
 
-/// Makes every later write to the log fail, as a dying disk does.
+/// Makes every later append to the log fail, to simulate a failing disk.
 #[cfg(test)]
 pub(crate) fn sabotage(log: &std::path::Path) {
-    let connection = rusqlite::Connection::open(log).expect("the log is there");
-    connection.execute_batch("DROP TABLE entries").expect("nobody holds it for long");
+    let connection = rusqlite::Connection::open(log).expect("the log exists");
+    connection.execute_batch("DROP TABLE entries").expect("the log is not locked");
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! A snapshot on its way: a file cut into pieces, each compressed by itself, and a hash of the whole at the end.
+//! Splits a snapshot file into independently compressed chunks for transfer, and reassembles and verifies it.
 
 use std::{
     fs::File,
@@ -10,12 +10,12 @@ use bytes::Bytes;
 
 use crate::store::copies;
 
-/// What a piece holds at most, uncompressed.
+/// Maximum uncompressed size of a snapshot chunk.
 pub const PIECE: usize = 1 << 20;
-/// Fast rather than small: the database compresses several times over at any level.
+/// zstd level, chosen for speed. The database compresses well at any level.
 const LEVEL: i32 = 1;
 
-/// Reads a file piece by piece.
+/// Reads a file as a sequence of compressed chunks.
 #[derive(Debug)]
 pub struct Cutter {
     file: File,
@@ -28,7 +28,7 @@ impl Cutter {
         Ok(Cutter { file: File::open(path)?, hasher: blake3::Hasher::new(), length: 0 })
     }
 
-    /// `None` at the end.
+    /// Returns the next compressed chunk, or `None` at the end of the file.
     pub fn cut(&mut self) -> io::Result<Option<Bytes>> {
         let mut raw = Vec::with_capacity(PIECE);
         (&mut self.file).take(PIECE as u64).read_to_end(&mut raw)?;
@@ -45,7 +45,7 @@ impl Cutter {
     }
 }
 
-/// Puts the pieces together.
+/// Reassembles a file from compressed chunks.
 #[derive(Debug)]
 pub struct Joiner {
     file: File,
@@ -65,10 +65,10 @@ impl Joiner {
         self.file.write_all(&raw)
     }
 
-    /// Durable, and just what was sent.
+    /// Verifies the file's length and hash, then syncs it to disk.
     pub fn finish(self, length: u64, hash: &[u8]) -> io::Result<()> {
         if self.length != length || self.hasher.finalize().as_bytes() != hash {
-            return Err(io::Error::other("the snapshot was damaged on its way"));
+            return Err(io::Error::other("the snapshot was damaged in transfer"));
         }
         self.file.sync_all()
     }

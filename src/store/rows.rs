@@ -1,4 +1,4 @@
-//! Rows as they are written: real columns for people, and the whole row as JSON for the program.
+//! Converts state changes to database rows. Each row has its full value as JSON, plus plain columns for SQL queries.
 
 use std::{borrow::Borrow, collections::BTreeMap};
 
@@ -12,7 +12,7 @@ use crate::model::{
 use crate::state::{Change, Changes, KeyUse, State, Table};
 use crate::store::{body::Body, usage};
 
-/// Everything that changed, ready to be written. The last word on each row wins.
+/// Row changes that are ready to be written. The latest change to each row wins.
 #[derive(Debug, Default)]
 pub struct Rows {
     jobs: BTreeMap<JobId, Row<JobColumns>>,
@@ -21,10 +21,9 @@ pub struct Rows {
     queues: BTreeMap<QueueName, Row<Queue>>,
     keys: BTreeMap<IdempotencyKey, Row<KeyColumns>>,
     tokens: BTreeMap<TokenName, Row<()>>,
-    /// What jobs have brought with them; `None` once that is not needed any more. It follows from their rows' history, and
-    /// is not hashed.
+    /// Uploaded file archive of each job; `None` deletes it. Not hashed, because it follows from the job's row changes.
     files: BTreeMap<JobId, Option<bytes::Bytes>>,
-    /// To be added to what is there. Nothing is decided by it, and it is not hashed.
+    /// Usage to add to the stored totals. Not hashed, because no scheduling decision depends on it.
     usage: BTreeMap<Account, Usage>,
 }
 
@@ -79,7 +78,7 @@ struct KeyColumns {
 }
 
 impl Rows {
-    /// The changed rows as they stand in `state`.
+    /// Builds the rows for `changes` from their current values in `state`.
     pub fn of(state: &State, changes: Changes) -> Rows {
         let level = state.counters.feature_level;
         let task_columns = |task: &Task| task_columns(state, task);
@@ -105,7 +104,7 @@ impl Rows {
         }
     }
 
-    /// Adds what changed after this.
+    /// Merges later row changes into these.
     pub fn extend(&mut self, later: Rows) {
         self.jobs.extend(later.jobs);
         self.tasks.extend(later.tasks);
@@ -140,7 +139,7 @@ impl Rows {
         usage::add(connection, &self.usage)
     }
 
-    /// Made by the first that come, as the table of files is.
+    /// Writes token rows, creating the table on first use.
     fn write_tokens(&self, connection: &Connection) -> Result<(), rusqlite::Error> {
         if self.tokens.is_empty() {
             return Ok(());
@@ -160,7 +159,7 @@ impl Rows {
         Ok(())
     }
 
-    /// Made by the first that come: programs of before feature level 5 know no such table, and read the rest.
+    /// Writes job file archives, creating the table on first use.
     fn write_files(&self, connection: &Connection) -> Result<(), rusqlite::Error> {
         if self.files.is_empty() {
             return Ok(());
@@ -329,7 +328,7 @@ where
         body: value.write(level),
     };
     let row_for = |key: &K, change| match change {
-        Change::Put => row(false, table.get(key).expect("what was put is in the table")),
+        Change::Put => row(false, table.get(key).expect("a changed row is in its table")),
         Change::Archive(last) => row(true, &last),
         Change::Delete => Row::Delete,
     };
@@ -345,7 +344,7 @@ where
 fn hash<K: Serialize, C>(table: &str, rows: &BTreeMap<K, Row<C>>, hasher: &mut blake3::Hasher) {
     for (key, row) in rows {
         hasher.update(table.as_bytes());
-        hasher.update(&serde_json::to_vec(key).expect("keys are plain data"));
+        hasher.update(&serde_json::to_vec(key).expect("keys serialize to JSON"));
         match row {
             Row::Write { archived, columns: _, body } => {
                 hasher.update(&[1 + u8::from(*archived)]);
@@ -373,7 +372,7 @@ fn job_columns(job: &Job) -> JobColumns {
     }
 }
 
-/// From the row alone: to look at every task at every change would cost too much. Exact once the job is over.
+/// Approximates a job's state from its row alone, since scanning its tasks on every change is too slow. Exact for finished jobs.
 fn job_state(job: &Job) -> TaskState {
     match job.is_finished() {
         true if !job.failed.is_empty() => TaskState::Failed,
@@ -424,10 +423,10 @@ fn worker_columns(worker: &Worker) -> WorkerColumns {
     }
 }
 
-/// As people read a time: `2026-05-01T12:00:00.123Z`.
+/// Formats a timestamp as RFC 3339, such as `2026-05-01T12:00:00.123Z`.
 fn shown(at: Timestamp) -> String {
     let millis = i64::try_from(at.0).ok();
     let instant = millis.and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok());
-    // Out of the calendar's range: the number itself.
+    // An out-of-range timestamp is shown as raw milliseconds.
     instant.map_or_else(|| at.0.to_string(), |instant| instant.to_string())
 }

@@ -1,4 +1,4 @@
-//! A consistent copy of the state, taken beside the writer.
+//! Consistent snapshots of the state database, taken without blocking the writer.
 
 use std::{
     fs::{self, File},
@@ -10,7 +10,7 @@ use rusqlite::{Connection, backup::Backup};
 
 use crate::store::{Applied, Error, copies, load, sqlite};
 
-/// The state at one place in the log. While it lives, its pages can not be reclaimed: use it up soon.
+/// The state at one log position. SQLite cannot reclaim WAL pages while a snapshot is open, so drop it promptly.
 #[derive(Debug)]
 pub struct Snapshot {
     source: Source,
@@ -19,9 +19,9 @@ pub struct Snapshot {
 
 #[derive(Debug)]
 enum Source {
-    /// An open read transaction: SQLite shows it the same state for as long as it is open.
+    /// An open read transaction, which sees a fixed version of the database.
     Live { connection: Connection, path: PathBuf },
-    /// A file of its own, as it was received.
+    /// A snapshot file received from another controller.
     File(PathBuf),
 }
 
@@ -34,24 +34,18 @@ impl Snapshot {
         Ok(Snapshot { source: Source::Live { connection, path: path.to_owned() }, applied })
     }
 
-    /// A snapshot that came from elsewhere.
-    ///
-    /// # Errors
-    /// When the file is not one.
+    /// Opens a snapshot file received from another controller. Fails if it is not a state database.
     pub fn received(path: PathBuf) -> Result<Self, Error> {
         let applied = load::applied(&sqlite::open_reader(&path)?, &path)?;
         Ok(Snapshot { source: Source::File(path), applied })
     }
 
-    /// Where in the log it stands, as the snapshot itself says.
+    /// Returns the log position and metadata stored in the snapshot.
     pub fn applied(&self) -> &Applied {
         &self.applied
     }
 
-    /// Whether there is room in `dir` for so many copies of it, and some is left.
-    ///
-    /// # Errors
-    /// When there is not, or it can not be read.
+    /// Fails unless `dir` has space for `copies` copies of the snapshot, besides the reserve for the Raft log.
     pub fn check_room(&self, dir: &Path, copies: u64) -> Result<(), Error> {
         let length = match &self.source {
             Source::File(path) => fs::metadata(path).map_err(Error::io("read", path))?.len(),
@@ -65,10 +59,7 @@ impl Snapshot {
         copies::check_room(dir, length * copies)
     }
 
-    /// Writes it to a file of its own, durably; without a write-ahead log. A received one is moved there.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Durably writes the snapshot to `target` as a single file without a WAL. A received snapshot is renamed instead.
     pub fn write_to(self, target: &Path) -> Result<(), Error> {
         match self.source {
             Source::File(path) if path == target => Ok(()),
@@ -85,13 +76,13 @@ impl Snapshot {
     }
 }
 
-/// Pages per step. Between two steps nothing can change what the open transaction sees.
+/// Pages copied per SQLite backup step. The open transaction keeps the source consistent between steps.
 const STEP: i32 = 4096;
 
 fn copy(source: &Connection, target: &Path) -> Result<(), rusqlite::Error> {
     let mut copy = Connection::open(target)?;
     copy.execute_batch("PRAGMA synchronous = OFF")?;
     Backup::new(source, &mut copy)?.run_to_completion(STEP, Duration::ZERO, None)?;
-    // The copied header says that there is a write-ahead log; a file that travels has none.
+    // The copied header enables WAL mode, but a snapshot must be a single file.
     copy.pragma_update(None, "journal_mode", "DELETE")
 }

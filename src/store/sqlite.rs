@@ -1,4 +1,4 @@
-//! How every SQLite file here is opened.
+//! Opening, checking and migrating SQLite databases.
 
 use std::{
     fs::{self, File, Permissions},
@@ -11,19 +11,19 @@ use rusqlite::{Connection, OpenFlags};
 
 use crate::store::Error;
 
-/// One kind of file: what marks it, and how its schema grew. Migration `n` leads from version `n` to `n + 1`.
+/// The application ID and migrations of one kind of database. Migration `n` upgrades version `n` to `n + 1`.
 pub(super) struct Kind {
     pub application_id: i32,
     pub migrations: &'static [&'static str],
 }
 
-/// Nobody else writes these files: whoever holds a lock for so long is a stray process.
+/// SQLite busy timeout. The controller is the only writer, so a longer wait means that a stray process holds the lock.
 pub(super) const BUSY: Duration = Duration::from_secs(5);
 
-/// To read and write for its owner, nothing for others.
+/// File mode that gives access only to the owner.
 const PRIVATE: u32 = 0o600;
 
-/// Opens for writing and brings the schema up to date.
+/// Opens a database for writing and brings its schema up to date.
 pub(super) fn open(path: &Path, kind: &Kind, pragmas: &str) -> Result<Connection, Error> {
     let fault = Error::sqlite("open", path);
     make_private(path);
@@ -35,10 +35,10 @@ pub(super) fn open(path: &Path, kind: &Kind, pragmas: &str) -> Result<Connection
     Ok(connection)
 }
 
-/// Jobs' commands and variables are for nobody else's eyes, whoever may look into the directory. SQLite gives what it makes beside
-/// the file the same mode, and says itself what is wrong with a file that can not be made.
+/// Restricts the database to its owner, because it holds job commands and environment variables. SQLite copies the mode to its
+/// side files. Errors are ignored here, since SQLite reports them on open.
 fn make_private(path: &Path) {
-    // What is there is never opened here: closing it would end the locks that SQLite has on it.
+    // Never open an existing file here: closing it would release SQLite's POSIX locks.
     let _ = File::options().write(true).create_new(true).mode(PRIVATE).open(path);
     let is_open = |found: fs::Metadata| found.permissions().mode() & 0o077 != 0;
     for file in with_companions(path) {
@@ -48,8 +48,8 @@ fn make_private(path: &Path) {
     }
 }
 
-/// A database, and the files that SQLite keeps beside it. A rollback journal that outlived its database would be rolled
-/// back into the next one of that name.
+/// Returns the paths of a database and its SQLite side files. Remove them together, because a leftover journal would be rolled
+/// back into the next database of that name.
 pub(super) fn with_companions(path: &Path) -> [PathBuf; 4] {
     ["", "-wal", "-shm", "-journal"].map(|suffix| {
         let mut name = path.as_os_str().to_owned();
@@ -58,7 +58,7 @@ pub(super) fn with_companions(path: &Path) -> [PathBuf; 4] {
     })
 }
 
-/// Opens for reading only.
+/// Opens a database read-only.
 pub(super) fn open_reader(path: &Path) -> Result<Connection, Error> {
     let fault = Error::sqlite("open", path);
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
@@ -68,18 +68,18 @@ pub(super) fn open_reader(path: &Path) -> Result<Connection, Error> {
     Ok(connection)
 }
 
-/// Whether anything was ever made in the file.
+/// Whether any migration has been applied to the database.
 pub(super) fn has_schema(path: &Path) -> Result<bool, Error> {
     let connection = open_reader(path)?;
     Ok(version(&connection, path)? > 0)
 }
 
-/// Whether this is a file of this kind, of a version that this program knows.
+/// Fails unless the database has the expected application ID and a supported schema version.
 pub(super) fn check(connection: &Connection, path: &Path, kind: &Kind) -> Result<(), Error> {
     let (id, version) = (pragma(connection, path, "application_id")?, version(connection, path)?);
     let known = kind.migrations.len() as i64;
     if version > 0 && id != i64::from(kind.application_id) {
-        return Err(Error::corrupt(path, "it is an SQLite file, but not one of DRIGS"));
+        return Err(Error::corrupt(path, "the file is not a DRIGS database"));
     }
     if version > known {
         return Err(Error::Newer { path: path.to_owned(), found: version, known });
@@ -87,7 +87,7 @@ pub(super) fn check(connection: &Connection, path: &Path, kind: &Kind) -> Result
     Ok(())
 }
 
-/// SQLite's own check of every page.
+/// Runs SQLite's `quick_check` on every page of the database.
 pub(super) fn quick_check(connection: &Connection, path: &Path) -> Result<(), Error> {
     let verdict: String = connection
         .query_row("PRAGMA quick_check(1)", [], |row| row.get(0))
@@ -98,7 +98,7 @@ pub(super) fn quick_check(connection: &Connection, path: &Path) -> Result<(), Er
     }
 }
 
-/// Makes what was written to the file, and to the write-ahead log beside it, survive a power cut.
+/// Syncs the database file and its WAL to disk.
 pub(super) fn sync_with_wal(path: &Path) -> Result<(), Error> {
     let mut wal = path.as_os_str().to_owned();
     wal.push("-wal");

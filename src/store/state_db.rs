@@ -1,7 +1,7 @@
-//! `state.db`: the state as rows, together with the place in the log that it stands for.
+//! `state.db`: the cluster state as rows, with the log position that they reflect.
 //!
-//! A transaction holds whole log entries, so after a crash the file may be behind, and is never torn: the log catches it
-//! up. Commits do not wait for the disk; `take_durable` does, before the log may let go of what it still holds.
+//! Each transaction covers whole log entries, so after a crash the database is consistent, and replaying the log brings it up to
+//! date. Commits are not synced; `take_durable` syncs before the log is compacted.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,29 +23,29 @@ use crate::store::{
     sqlite::{self, Kind},
 };
 
-/// Where in the log the rows stand, and what else must change together with them.
+/// The last applied log position, and the metadata that is committed atomically with the rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
     pub position: Option<Position>,
-    /// Who the members are, in the raft room's own encoding.
+    /// The cluster membership, encoded by the `raft` module.
     pub membership: Vec<u8>,
-    /// Every controller that was ever a member: numbers are not used again.
+    /// IDs of all current and former controllers. IDs are never reused.
     pub members_ever: BTreeSet<u64>,
-    /// Where each of them was last.
+    /// Last known address of each current or former controller.
     pub addresses_ever: BTreeMap<u64, String>,
-    /// Of everything applied so far.
+    /// Running hash of all applied log entries and their row changes.
     pub hash: [u8; 32],
     pub cluster_id: Option<String>,
 }
 
-/// What was found in the file.
+/// The state and log position loaded from the database.
 #[derive(Debug)]
 pub struct Loaded {
     pub state: State,
     pub applied: Applied,
 }
 
-/// The connection that writes.
+/// The write connection to the state database.
 #[derive(Debug)]
 pub struct StateDb {
     connection: Connection,
@@ -54,7 +54,7 @@ pub struct StateDb {
     hands: Hands,
 }
 
-/// Where the present file is; shared with those that read beside the writer.
+/// Path of the current state database file, shared between the writer and readers.
 #[derive(Clone, Debug)]
 pub(super) struct StateFiles {
     link: PathBuf,
@@ -65,13 +65,13 @@ pub(super) const STATE: Kind =
     Kind { application_id: 0x4452_5354, migrations: &[include_str!("migrations/state_1.sql")] };
 const PRAGMAS: &str = "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; \
                        PRAGMA wal_autocheckpoint = 0; PRAGMA cache_size = -65536;";
-/// A file above this size is only checked page by page when it was not closed in order.
+/// Databases of this size or larger get an integrity check only after an unclean shutdown.
 const QUICK_CHECK_BELOW: u64 = 256 << 20;
 
-/// The check that is owed to a file that was loaded without it.
+/// A deferred integrity check of the state database.
 ///
-/// Loading reads, and so checks, all that decisions rest on. What is left is history, and there may be gigabytes of it: to read
-/// those first would keep a cluster waiting that came back from a power cut.
+/// Loading already reads, and so checks, all rows that scheduling depends on. The remaining history can be gigabytes, and
+/// checking it first would delay recovery from a power failure.
 #[derive(Debug)]
 pub struct Check {
     dir: Arc<DataDir>,
@@ -80,10 +80,7 @@ pub struct Check {
 }
 
 impl StateDb {
-    /// Opens and loads the present file; a new one holds a new cluster's state.
-    ///
-    /// # Errors
-    /// When it can not be read, or is damaged.
+    /// Opens the state database, creating it if needed, and loads the state. Fails if it is unreadable or damaged.
     pub fn open(dir: &DataDir, hands: &Hands) -> Result<(StateDb, Loaded), Error> {
         let files = StateFiles::open(dir.state())?;
         let path = files.current();
@@ -92,11 +89,8 @@ impl StateDb {
         StateDb::open_synced(files, check, hands)
     }
 
-    /// The same, but a file of more than `most` bytes that was not closed in order is not checked: the caller owes it that, and
-    /// until it is done the directory does not count as closed in order.
-    ///
-    /// # Errors
-    /// When it can not be read, or what is loaded of it is damaged.
+    /// Like [`StateDb::open`], but skips the integrity check above `max_bytes`. After an unclean shutdown it then returns a
+    /// [`Check`], which must pass before a shutdown counts as clean.
     pub fn open_and_check_later(
         dir: &Arc<DataDir>,
         hands: &Hands,
@@ -120,7 +114,7 @@ impl StateDb {
     ) -> Result<(StateDb, Loaded), Error> {
         let path = files.current();
         let (db, loaded) = StateDb::open_file(files, &path, check, hands)?;
-        // What a crashed process left only in the kernel's memory must not count as durable.
+        // A crashed process may have left writes only in the page cache, so sync before relying on them.
         sqlite::sync_with_wal(&path)?;
         Ok((db, loaded))
     }
@@ -141,10 +135,7 @@ impl StateDb {
         Ok((db, loaded))
     }
 
-    /// Writes the rows that whole log entries changed, and where that leads.
-    ///
-    /// # Errors
-    /// When the disk refuses; then nothing of it was written.
+    /// Atomically writes the row changes of whole log entries, together with the new log position.
     pub fn write(
         &mut self,
         rows: &Rows,
@@ -160,18 +151,15 @@ impl StateDb {
         self.checkpointer.after_commit(&self.connection)
     }
 
-    /// Replaces everything by the snapshot in `file`, which is used up. The old file stays the present one until the
-    /// new one is complete and durable.
-    ///
-    /// # Errors
-    /// When the snapshot is damaged or another cluster's, or the disk refuses.
+    /// Replaces the database with the snapshot in `file`, which is consumed. The old database stays current until the new one is
+    /// durable. Fails if the snapshot is damaged or belongs to another cluster.
     pub fn install(&mut self, file: &Path, cluster_id: Option<&str>) -> Result<Loaded, Error> {
         verify(file, cluster_id)?;
         let old = self.files.current();
         let new = self.files.next();
         remove(&new);
-        // Not before it is certain that the new one meets nothing of an earlier one.
-        sqlite::sync_dir(new.parent().expect("a file in the data directory"))?;
+        // Make the removal durable first, so that the new database cannot pick up a stale journal.
+        sqlite::sync_dir(new.parent().expect("the path is in the data directory"))?;
         fs::rename(file, &new).map_err(Error::io("install", &new))?;
         let (db, loaded) = StateDb::open_file(self.files.clone(), &new, false, &self.hands)?;
         sqlite::sync_with_wal(&new)?;
@@ -185,20 +173,16 @@ impl StateDb {
         &self.hands
     }
 
-    /// For those that read beside the writer.
     pub(super) fn files(&self) -> StateFiles {
         self.files.clone()
     }
 
-    /// Takes snapshots beside the writer.
+    /// Returns a handle for taking snapshots concurrently with writes.
     pub fn snapshots(&self) -> Snapshots {
         Snapshots { files: self.files() }
     }
 
-    /// Writes back everything, so that the next start finds a file without a write-ahead log.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Checkpoints and syncs the database, so that the next start finds an empty WAL.
     pub fn close(mut self) -> Result<(), Error> {
         self.checkpointer.finish(&self.connection)?;
         sqlite::sync_with_wal(&self.files.current())
@@ -206,14 +190,11 @@ impl StateDb {
 }
 
 impl Check {
-    /// Checks every page, beside the writer.
-    ///
-    /// # Errors
-    /// When the file is damaged, or can not be read.
+    /// Checks the integrity of every database page, concurrently with writes.
     pub fn run(self) -> Result<(), Error> {
         let connection = sqlite::open_reader(&self.path);
         let found = connection.and_then(|connection| sqlite::quick_check(&connection, &self.path));
-        // A snapshot that took its place was checked when it came.
+        // If a snapshot has replaced the file, that snapshot was checked on installation.
         if self.files.current() == self.path {
             found?;
         }
@@ -229,18 +210,12 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// The state as it was committed last; it stays as it is for as long as the snapshot lives.
-    ///
-    /// # Errors
-    /// When the file can not be read.
+    /// Takes a snapshot of the last committed state.
     pub fn take(&self) -> Result<Snapshot, Error> {
         Snapshot::take(&self.files.current())
     }
 
-    /// The same, once it would survive a power cut.
-    ///
-    /// # Errors
-    /// When the file can not be read, or the disk refuses.
+    /// Takes a snapshot of the last committed state and syncs that state to disk.
     pub fn take_durable(&self) -> Result<Snapshot, Error> {
         let path = self.files.current();
         let snapshot = Snapshot::take(&path)?;
@@ -251,19 +226,19 @@ impl Snapshots {
 
 impl StateFiles {
     fn open(link: PathBuf) -> Result<Self, Error> {
-        let dir = link.parent().expect("a file in the data directory");
+        let dir = link.parent().expect("the path is in the data directory");
         if fs::symlink_metadata(&link).is_err() {
-            symlink("state-1.db", &link).map_err(Error::io("make", &link))?;
+            symlink("state-1.db", &link).map_err(Error::io("create", &link))?;
             sqlite::sync_dir(dir)?;
         }
-        let target = fs::read_link(&link).map_err(Error::io("follow", &link))?;
+        let target = fs::read_link(&link).map_err(Error::io("read the symlink", &link))?;
         let current = dir.join(target);
         let in_use = sqlite::with_companions(&current);
         for entry in fs::read_dir(dir).map_err(Error::io("list", dir))?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let is_ours = name.starts_with("state-") || name.starts_with("incoming-");
             if is_ours && !in_use.contains(&entry.path()) {
-                // What can not be removed is looked for again at the next start.
+                // A failed removal is retried at the next start.
                 let _ = fs::remove_file(entry.path());
             }
         }
@@ -282,14 +257,14 @@ impl StateFiles {
         self.link.with_file_name(format!("state-{}.db", generation + 1))
     }
 
-    /// The one moment at which the state is replaced: before it the old file counts, after it the new one.
+    /// Atomically makes `path` the current state database by replacing the symlink.
     fn switch_to(&self, path: &Path) -> Result<(), Error> {
         let draft = self.link.with_extension("db.new");
         let _ = fs::remove_file(&draft);
-        let name = path.file_name().expect("a file in the data directory");
-        symlink(name, &draft).map_err(Error::io("make", &draft))?;
+        let name = path.file_name().expect("the path is in the data directory");
+        symlink(name, &draft).map_err(Error::io("create", &draft))?;
         fs::rename(&draft, &self.link).map_err(Error::io("replace", &self.link))?;
-        sqlite::sync_dir(self.link.parent().expect("a file in the data directory"))?;
+        sqlite::sync_dir(self.link.parent().expect("the path is in the data directory"))?;
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = path.to_owned();
         Ok(())
     }
@@ -309,12 +284,12 @@ fn write_meta(
     if let Some(cluster_id) = &applied.cluster_id {
         replace.execute(params!["cluster_id", cluster_id])?;
     }
-    let counters = serde_json::to_string(counters).expect("plain data");
+    let counters = serde_json::to_string(counters).expect("serializes to JSON");
     replace.execute(params!["counters", counters])?;
     replace.execute(params!["membership", applied.membership])?;
-    let ever = serde_json::to_string(&applied.members_ever).expect("plain data");
+    let ever = serde_json::to_string(&applied.members_ever).expect("serializes to JSON");
     replace.execute(params!["members_ever", ever])?;
-    let addresses = serde_json::to_string(&applied.addresses_ever).expect("plain data");
+    let addresses = serde_json::to_string(&applied.addresses_ever).expect("serializes to JSON");
     replace.execute(params!["addresses_ever", addresses])?;
     replace.execute(params!["state_hash", applied.hash])?;
     Ok(())
@@ -335,7 +310,7 @@ fn verify(file: &Path, cluster_id: Option<&str>) -> Result<(), Error> {
 
 fn remove(path: &Path) {
     for file in sqlite::with_companions(path) {
-        // What is not there, or can not be removed, is looked for again at the next start.
+        // A failed removal is retried at the next start.
         let _ = fs::remove_file(file);
     }
 }

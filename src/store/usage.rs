@@ -1,5 +1,5 @@
-//! Who held how much, as sums: a table that is only ever added to. The state has one; what a controller has measured by itself is
-//! in another, in a file of its own.
+//! Resource usage totals. The state database holds allocated usage; each controller keeps its GPU measurements in a separate
+//! database with the same table.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -11,24 +11,24 @@ use crate::store::{
     sqlite::{self, Kind},
 };
 
-/// Of which time, and whose.
+/// Time range, grouping and user filter of a usage report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UsageQuery {
-    /// Both are whole quarters of an hour.
+    /// Start of the time range. `since` and `until` are multiples of 15 minutes.
     pub since: Timestamp,
     pub until: Timestamp,
     pub by: UsageBy,
     pub user: Option<String>,
-    /// So many groups, those with most first.
+    /// Maximum number of groups to return, keeping those with the highest usage.
     pub limit: u32,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UsageSums {
-    /// Since when there are any.
+    /// Time of the earliest usage record.
     pub known_since: Option<Timestamp>,
     pub groups: BTreeMap<String, Usage>,
-    /// How many there are, and all of them together.
+    /// Number of matching groups, including those beyond the limit.
     pub count: u64,
     pub total: Usage,
 }
@@ -45,7 +45,7 @@ const WANTED: &str =
 
 const OWN: Kind = Kind { application_id: 0x4452_5355, migrations: &[TABLE] };
 
-/// Adds to what there is. The table is made by the first that comes, as that of files is.
+/// Adds `usage` to the stored totals.
 pub(super) fn add(
     connection: &Connection,
     usage: &BTreeMap<Account, Usage>,
@@ -79,7 +79,7 @@ pub(super) fn add(
     Ok(())
 }
 
-/// Nothing where there is no table yet.
+/// Returns the usage totals that match `query`.
 pub(super) fn sums(
     connection: &Connection,
     query: &UsageQuery,
@@ -114,7 +114,7 @@ pub(super) fn sums(
     Ok(UsageSums { known_since, groups, count: all.0, total: all.1 })
 }
 
-/// What [`SUMS`] selects, behind one other column.
+/// Reads the [`SUMS`] columns of a row, which start at column 1.
 fn usage(row: &Row<'_>) -> Result<Usage, rusqlite::Error> {
     let length = |column| row.get(column).map(|length: i64| Millis(length as u64));
     Ok(Usage {
@@ -128,10 +128,7 @@ fn usage(row: &Row<'_>) -> Result<Usage, rusqlite::Error> {
     })
 }
 
-/// Adds to a file that holds nothing else. It may be deleted at any time.
-///
-/// # Errors
-/// When the disk refuses, or it is another file.
+/// Adds `usage` to the controller's local usage database, creating it if needed. The file may be deleted at any time.
 pub fn add_to_own(path: &Path, usage: &BTreeMap<Account, Usage>) -> Result<(), Error> {
     let fault = Error::sqlite("write", path);
     let mut connection = sqlite::open(path, &OWN, "PRAGMA synchronous = NORMAL")?;
@@ -140,10 +137,7 @@ pub fn add_to_own(path: &Path, usage: &BTreeMap<Account, Usage>) -> Result<(), E
     transaction.commit().map_err(&fault)
 }
 
-/// What such a file holds; nothing where there is none.
-///
-/// # Errors
-/// When it can not be read.
+/// Queries the controller's local usage database. Returns empty totals if the file does not exist.
 pub fn sums_of_own(path: &Path, query: &UsageQuery) -> Result<UsageSums, Error> {
     if !path.exists() {
         return Ok(UsageSums::default());

@@ -1,11 +1,11 @@
--- The replicated log: what was agreed to happen, in order.
+-- The entries of the Raft log.
 CREATE TABLE entries (
     idx      INTEGER PRIMARY KEY,
     term     INTEGER NOT NULL,
     checksum INTEGER NOT NULL,
     body     BLOB NOT NULL
 );
--- One row: what this replica promised and how far the log reaches back.
+-- A single row with this replica's vote and its purge and commit positions.
 CREATE TABLE head (
     one             INTEGER PRIMARY KEY CHECK (one = 1),
     vote_term       INTEGER,

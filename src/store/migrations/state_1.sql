@@ -1,5 +1,5 @@
--- What the cluster knows. `body` is the whole row as the program reads it; the other columns are for people.
--- Rows with archived = 1 have left the program's memory and stay as history.
+-- The cluster state. Rows are loaded from the JSON in `body`; the other columns exist for SQL queries.
+-- Rows with archived = 1 are history and are not held in memory.
 CREATE TABLE jobs (
     id           INTEGER PRIMARY KEY,
     name         TEXT NOT NULL,

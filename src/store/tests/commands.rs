@@ -1,4 +1,4 @@
-//! Commands from dice: whatever they do, the store must give back what memory holds.
+//! Generates random commands for property tests that compare the stored state with the in-memory state.
 
 use proptest::prelude::*;
 use uuid::Uuid;
@@ -13,7 +13,7 @@ use crate::state::{Batch, Command, FEATURE_LEVEL, RegisterWorker, SubmitJob, Tar
 const WORKERS: u64 = 3;
 const EPOCH: Epoch = Epoch(1);
 
-/// Mostly commands that fit, some that do not.
+/// Generates batches of mostly valid commands, mixed with some that `apply` rejects.
 pub fn batches(most: usize) -> impl Strategy<Value = Vec<Batch>> {
     let batch = (1u64..5_000, prop::collection::vec(command(), 0..8));
     prop::collection::vec(batch, 1..most).prop_map(|batches| {

@@ -21,7 +21,7 @@ fn a_directory_keeps_to_its_controller_and_cluster() {
     assert!(dir.was_closed());
     drop(dir);
     let dir = DataDir::open(temporary.path(), 1).unwrap();
-    assert!(!dir.was_closed(), "nobody closed it in order");
+    assert!(!dir.was_closed(), "the directory was not closed cleanly");
     drop(dir);
     let foreign = DataDir::open(temporary.path(), 2);
     assert!(matches!(foreign, Err(Error::OtherNode { found: 1, expected: 2, .. })));
@@ -38,11 +38,11 @@ fn a_copy_is_not_taken_for_the_original() {
     std::fs::copy(original.join("node.json"), &identity).unwrap();
     let refused = DataDir::open(&copy, 1).unwrap_err();
     assert!(matches!(refused, Error::Copied { .. }), "{refused}");
-    DataDir::open_to_read(&copy, 1).expect("whoever only reads may");
+    DataDir::open_to_read(&copy, 1).expect("a copy can be opened for reading");
 
     std::fs::rename(&original, &moved).unwrap();
-    drop(DataDir::open(&moved, 1).expect("it is the same directory"));
-    // As an operator does it, or an earlier version left it.
+    drop(DataDir::open(&moved, 1).expect("a renamed directory keeps its inode"));
+    // Clear `home`, as an operator would. Older versions did not write it either.
     let mut told: serde_json::Value =
         serde_json::from_slice(&std::fs::read(&identity).unwrap()).unwrap();
     told["home"] = serde_json::Value::Null;
@@ -51,7 +51,7 @@ fn a_copy_is_not_taken_for_the_original() {
     std::fs::rename(&moved, &original).unwrap();
     std::fs::copy(&identity, original.join("node.json")).unwrap();
     let refused = DataDir::open(&original, 1).unwrap_err();
-    assert!(matches!(refused, Error::Copied { .. }), "it has a new home: {refused}");
+    assert!(matches!(refused, Error::Copied { .. }), "the copy's inode was recorded: {refused}");
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn what_is_missing_is_named() {
     dir.join("red").unwrap();
     drop(dir);
     let fault = DataDir::open(temporary.path(), 1).unwrap_err().to_string();
-    assert!(fault.contains("log.db is damaged (it is gone)"), "{fault}");
+    assert!(fault.contains("log.db is damaged (the file is missing)"), "{fault}");
     let identity = temporary.path().join("node.json");
     std::fs::write(&identity, "{ half").unwrap();
     let fault = DataDir::open(temporary.path(), 1).unwrap_err().to_string();

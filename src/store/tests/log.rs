@@ -12,7 +12,7 @@ fn open(path: &Path) -> Result<(LogDb, LogContents), Error> {
     LogDb::open(path, 1 << 20, &Hands::Threads, Arc::new(|_| ()))
 }
 
-/// Waits for one request.
+/// Submits one log write and waits for its result.
 fn durably(request: impl FnOnce(Done)) -> std::io::Result<()> {
     let (sender, answer) = mpsc::channel();
     request(Box::new(move |result| sender.send(result).unwrap()));
@@ -49,9 +49,9 @@ fn what_was_durable_is_found_again() {
     assert_eq!(contents.tail, expected);
     assert_eq!(log.read(0, 100, usize::MAX).unwrap(), expected);
     assert_eq!(log.read(6, 9, usize::MAX).unwrap(), expected[1..4]);
-    assert_eq!(log.read(6, 9, 1).unwrap(), expected[1..2], "at least one, then no more");
+    assert_eq!(log.read(6, 9, 1).unwrap(), expected[1..2], "the first entry is always read");
 
-    // Purging may reach beyond the end.
+    // The purge position may be past the last entry.
     durably(|done| log.purge(Position { term: 5, index: 50 }, done)).unwrap();
     log.close();
     let (_, contents) = open(&path).unwrap();
@@ -76,7 +76,7 @@ fn many_requests_are_answered_in_order() {
     }
     log.close();
     assert_eq!(*answered.lock().unwrap(), (0..2000).collect::<Vec<u64>>());
-    assert!(durably(|done| log.append(Vec::new(), done)).is_err(), "it is closed");
+    assert!(durably(|done| log.append(Vec::new(), done)).is_err(), "the log is closed");
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn a_changed_or_missing_entry_is_named() {
         ("DELETE FROM entries WHERE idx = 5", "entry 5 is missing"),
         ("DELETE FROM entries WHERE idx = 0", "entry 0 is missing"),
         ("UPDATE head SET vote_node = 3", "the vote does not match its checksum"),
-        ("PRAGMA application_id = 5", "not one of DRIGS"),
+        ("PRAGMA application_id = 5", "not a DRIGS database"),
         ("PRAGMA user_version = 99", "newer DRIGS"),
     ];
     for (statement, expected) in damage {
@@ -113,7 +113,7 @@ fn after_a_failure_nothing_is_written_any_more() {
     let failed = move |error: &Error| sender.lock().unwrap().send(error.to_string()).unwrap();
     let (log, _) = LogDb::open(&path, 1 << 20, &Hands::Threads, Arc::new(failed)).unwrap();
     durably(|done| log.append(records(0..5, 1), done)).unwrap();
-    // SQLite refuses: such as a full disk does.
+    // Make inserts fail, as they do on a full disk.
     rusqlite::Connection::open(&path)
         .unwrap()
         .execute_batch(
@@ -139,7 +139,7 @@ fn a_checkpoint_that_failed_ends_the_writing() {
     let deadline = Instant::now() + Duration::from_secs(30);
     let mut next = 0;
     let why = loop {
-        // Commits only add to this file, so they go well; moving what was in it does not.
+        // Truncating the WAL breaks checkpoints but not commits, which only append to it.
         let appended = durably(|done| log.append(records(next..next + 1, 1), done));
         fs::File::options()
             .write(true)

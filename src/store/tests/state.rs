@@ -1,4 +1,4 @@
-//! Rows and back, snapshots, history.
+//! Tests of state persistence, snapshots and history queries.
 
 use std::{
     fs::Permissions,
@@ -17,7 +17,7 @@ use crate::store::{
     Applied, DataDir, Error, History, JobQuery, LogDb, Position, Progress, Rows, StateDb, TaskQuery,
 };
 
-/// A store, and the memory beside it.
+/// A state database and the matching in-memory state.
 struct Replica {
     dir: DataDir,
     db: StateDb,
@@ -32,7 +32,7 @@ impl Replica {
         Replica { dir, db, state: loaded.state, applied: loaded.applied }
     }
 
-    /// Several batches as one transaction, as the replica does when it is behind.
+    /// Applies several batches in one transaction, as a replica does when it catches up.
     fn apply(&mut self, batches: &[Batch]) {
         let mut rows = Rows::default();
         for batch in batches {
@@ -47,7 +47,7 @@ impl Replica {
     }
 }
 
-/// Whoever made the directory: jobs' commands and variables are in these files.
+/// The databases hold job commands and environment variables, so they are private even in a world-readable directory.
 #[test]
 fn only_their_owner_reads_the_files() {
     let temporary = tempfile::tempdir().unwrap();
@@ -69,7 +69,7 @@ fn only_their_owner_reads_the_files() {
     };
     open();
     for file in databases() {
-        // As earlier versions left them.
+        // Check the mode, then loosen it to the mode that older versions used.
         assert_eq!(std::fs::metadata(&file).unwrap().mode() & 0o777, 0o600, "{file:?}");
         std::fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
     }
@@ -97,7 +97,7 @@ proptest! {
                 let Replica { dir, db, state, applied } = replica;
                 drop((db, dir));
                 replica = Replica::open(temporary.path());
-                prop_assert!(replica.state == state, "loaded another state than was written");
+                prop_assert!(replica.state == state, "the loaded state differs from the written state");
                 prop_assert_eq!(&replica.applied, &applied);
                 replica.state.check_invariants();
             }
@@ -112,7 +112,7 @@ proptest! {
         sender.apply(first);
         let snapshot = sender.db.snapshots().take().unwrap();
         let (then, applied) = (sender.state.clone(), sender.applied.clone());
-        // What comes after does not show in it, although it is written out only now.
+        // Later writes must not appear in the snapshot, although it is copied after them.
         sender.apply(second);
 
         let mut receiver = Replica::open(to.path());
@@ -130,7 +130,7 @@ proptest! {
     }
 }
 
-/// After a power cut a journal may be there and its database not; a later database of that name must not meet it.
+/// A power failure can leave a journal without its database. A later database of that name must not pick it up.
 #[test]
 fn what_earlier_generations_left_is_removed() {
     let temporary = tempfile::tempdir().unwrap();
@@ -202,7 +202,7 @@ fn a_foreign_or_damaged_snapshot_is_not_installed() {
     bytes[4096..5000].fill(0xA5);
     std::fs::write(&file, &bytes).unwrap();
     assert!(replica.db.install(&file, Some("theirs")).is_err());
-    // What was there is still there.
+    // The existing database is still usable.
     replica.apply(&[]);
 }
 
@@ -236,7 +236,7 @@ async fn history_answers_what_left_memory() {
 
     let ids = |found: Vec<(JobId, _)>| found.iter().map(|(id, _)| id.0).collect::<Vec<u64>>();
     let query = || JobQuery { limit: 10, ..JobQuery::default() };
-    assert_eq!(ids(history.jobs(query()).await.unwrap()), [4, 3, 2, 1], "only what left memory");
+    assert_eq!(ids(history.jobs(query()).await.unwrap()), [4, 3, 2, 1], "only archived jobs");
     let of_ada = JobQuery { user: Some("ada".to_owned()), ..query() };
     assert_eq!(ids(history.jobs(of_ada).await.unwrap()), [4, 2]);
     let page = JobQuery { before: Some(JobId(4)), limit: 2, ..query() };
@@ -252,9 +252,9 @@ async fn history_answers_what_left_memory() {
     assert_eq!(history.job(JobId(2)).await.unwrap().unwrap().cancelled.len(), 2);
     assert!(history.job(JobId(99)).await.unwrap().is_none());
     let tasks = TaskQuery { job: JobId(2), index: None, states: vec![], after: None, limit: 9 };
-    assert_eq!(history.tasks(tasks).await.unwrap().len(), 0, "they were never started");
+    assert_eq!(history.tasks(tasks).await.unwrap().len(), 0, "the tasks never started");
 
-    // Memory is ahead: the answer waits for the store.
+    // While memory is ahead of the database, the query waits.
     progress.in_memory(5);
     let asked = history.clone();
     let answer = tokio::spawn(async move { asked.job(JobId(1)).await });
