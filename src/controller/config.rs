@@ -1,4 +1,4 @@
-//! The controller's flags, checked.
+//! Parsing and validation of the controller's flags.
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 
@@ -17,71 +17,70 @@ use crate::telemetry::LogFormat;
 /// Flags of `drigs-controller`.
 #[derive(Args, Clone, Debug)]
 pub struct ControllerArgs {
-    /// This controller's number in --peers
+    /// ID of this controller in --peers
     #[arg(long, env = "DRIGS_ID", default_value_t = 1)]
     pub id: u64,
-    /// All controllers of a new cluster, the same on each: 1=host:7070,2=host:7070,3=host:7070. One that is to be added
-    /// names the present ones and itself. A started cluster keeps its own list
+    /// All controllers of a new cluster, identical on each: 1=host:7070,2=host:7070,3=host:7070. To join an existing cluster,
+    /// list its controllers and this one. Once formed, the cluster tracks its own membership
     #[arg(long, env = "DRIGS_PEERS")]
     pub peers: Option<String>,
-    /// Where the log and the state are kept
+    /// Directory for the Raft log and the cluster state
     #[arg(long, env = "DRIGS_DATA_DIR", default_value = "drigs-data/controller")]
     pub data_dir: PathBuf,
-    /// Where clients, workers and peers connect (gRPC)
+    /// gRPC listen address for clients, workers and other controllers
     #[arg(long, env = "DRIGS_LISTEN", default_value = "127.0.0.1:7070")]
     pub listen: SocketAddr,
-    /// Where HTTP is served: the dashboard, the API below /v1, and /metrics
+    /// HTTP listen address for the dashboard, the /v1 API and /metrics
     #[arg(long, env = "DRIGS_HTTP", default_value = "127.0.0.1:8000")]
     pub http: SocketAddr,
     #[command(flatten)]
     pub secret: Secret,
     #[command(flatten)]
     pub tls: TlsArgs,
-    /// Accept anyone who can reach the port
+    /// Allow unauthenticated access for anyone who can reach the port
     #[arg(long, env = "DRIGS_INSECURE", value_parser = clap::builder::BoolishValueParser::new())]
     pub insecure: bool,
-    /// How often the bearer of one token may ask in a second, and ten times as often at once; 0 for any number. Whoever has the
-    /// cluster's secret has no limit
+    /// API rate limit per token, with bursts of ten times as many calls; 0 disables the limit. The cluster secret is exempt
     #[arg(long, env = "DRIGS_CALLS_PER_SECOND", value_name = "N", default_value_t = CALLS_PER_SECOND)]
     pub calls_per_second: u32,
-    /// How long a silent worker is trusted; every other lease follows from it
+    /// Time without a heartbeat after which a worker is unreachable. Other lease timeouts derive from this value
     #[arg(long, env = "DRIGS_LEASE", default_value = "20s", value_parser = parse_length)]
     pub lease: Millis,
-    /// How often the leader shows the others that it lives
+    /// Interval between the leader's Raft heartbeats
     #[arg(long, env = "DRIGS_HEARTBEAT", default_value = "60ms", value_parser = parse_length)]
     pub heartbeat: Millis,
-    /// How long a follower waits at least before it stands for election
+    /// Minimum time without a leader heartbeat before a follower starts an election
     #[arg(long, env = "DRIGS_ELECTION_MIN", default_value = "200ms", value_parser = parse_length)]
     pub election_min: Millis,
-    /// … and at most
+    /// Maximum time without a leader heartbeat before a follower starts an election
     #[arg(long, env = "DRIGS_ELECTION_MAX", default_value = "400ms", value_parser = parse_length)]
     pub election_max: Millis,
-    /// How many snapshots of the state are kept in DATA_DIR/snapshots, as backups; 0 for none
+    /// Number of automatic state backups to keep in DATA_DIR/snapshots; 0 disables them
     #[arg(long, env = "DRIGS_KEEP_SNAPSHOTS", value_name = "N", default_value_t = 3)]
     pub keep_snapshots: usize,
-    /// How often one is taken
+    /// Interval between automatic state backups
     #[arg(long, env = "DRIGS_SNAPSHOT_EVERY", value_name = "TIME", default_value = "1h", value_parser = parse_length)]
     pub snapshot_every: Millis,
-    /// Let nothing leave the replicated log, so that all of it can be read later; it grows without end
+    /// Never compact the Raft log, so that it can be inspected later. The log grows without limit
     #[arg(long, env = "DRIGS_KEEP_LOG", value_parser = clap::builder::BoolishValueParser::new())]
     pub keep_log: bool,
-    /// The highest feature level that this controller lets the cluster rise to, so that the version before can still take its
-    /// place [default: the newest that it knows]
+    /// Highest feature level that the cluster may upgrade to. Set this to keep a rollback to an older version possible [default:
+    /// the newest supported]
     #[arg(long, env = "DRIGS_MAX_FEATURE_LEVEL", value_name = "N")]
     pub max_feature_level: Option<u32>,
-    /// Tell the collector at http://HOST:4317 (OTLP over gRPC) how long each submission, placement and start took [default:
-    /// what OTEL_EXPORTER_OTLP_ENDPOINT says, or nobody]
+    /// Export job traces to this OpenTelemetry collector (OTLP over gRPC), such as http://HOST:4317 [default:
+    /// $OTEL_EXPORTER_OTLP_ENDPOINT, or disabled]
     #[arg(long, env = "DRIGS_OTLP", value_name = "URL")]
     pub otlp: Option<String>,
-    /// How log lines look
+    /// Log format
     #[arg(long, env = "DRIGS_LOG_FORMAT", value_enum, default_value_t)]
     pub log_format: LogFormat,
 }
 
-/// More than a person asks, and many programs together.
+/// Default API rate limit per token, high enough for many scripts at once.
 pub const CALLS_PER_SECOND: u32 = 1000;
 
-/// What a controller needs to know before it starts.
+/// Validated configuration of a controller.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub id: u64,
@@ -106,20 +105,19 @@ pub struct Config {
 }
 
 impl ControllerArgs {
-    /// # Errors
-    /// Says which flag is wrong and what would be right.
+    /// Validates the flags. An error names the invalid flag and its allowed values.
     pub fn check(self) -> anyhow::Result<Config> {
         let token = self.secret.read()?;
         ensure!(
             token.is_some() || self.insecure || is_loopback(self.listen),
-            "--listen {} is reachable from other machines: give a --token-file, or say --insecure to let anyone in",
+            "--listen {} is reachable from other machines; pass --token-file, or --insecure to allow unauthenticated access",
             self.listen
         );
         ensure!(
             token.as_deref().and_then(TokenName::of).is_none(),
-            "the secret is one of `drigs token create`: a controller needs the cluster's own"
+            "a controller needs the cluster secret, but was given an access token from `drigs token create`"
         );
-        ensure!(self.id > 0, "--id 0: controllers are numbered from 1");
+        ensure!(self.id > 0, "--id 0 is invalid: controllers are numbered from 1");
         ensure!(
             self.lease >= Millis::from_secs(1) && self.lease <= Millis::from_hours(1),
             "--lease {} is out of range: 1s to 1h",
@@ -129,17 +127,17 @@ impl ControllerArgs {
             self.heartbeat.0 >= 10
                 && self.election_min.0 >= 2 * self.heartbeat.0
                 && self.election_max > self.election_min,
-            "timings do not fit: --heartbeat (at least 10ms) x 2 <= --election-min < --election-max"
+            "invalid Raft timings; required: --heartbeat (at least 10ms) x 2 <= --election-min < --election-max"
         );
         ensure!(
             self.election_max.0 * 4 <= self.lease.0,
-            "--election-max {} is too long for --lease {}: at most a quarter of it",
+            "--election-max {} must be at most a quarter of --lease {}",
             self.election_max,
             self.lease
         );
         ensure!(
             self.snapshot_every >= Millis::from_secs(1) && self.keep_snapshots <= 10_000,
-            "--snapshot-every {} and --keep-snapshots {} are out of range: at least 1s, at most 10000",
+            "--snapshot-every {} must be at least 1s, and --keep-snapshots {} at most 10000",
             self.snapshot_every,
             self.keep_snapshots
         );
@@ -188,21 +186,22 @@ pub(super) fn is_loopback(address: SocketAddr) -> bool {
     address.ip().to_canonical().is_loopback()
 }
 
-/// Reads `1=host:7070,2=host:7070`.
+/// Parses a `--peers` value such as `1=host:7070,2=host:7070`.
 fn parse_peers(text: &str) -> anyhow::Result<BTreeMap<u64, String>> {
     let mut peers = BTreeMap::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let Some((id, address)) = part.split_once('=') else {
             bail!("`{part}` is not ID=HOST:PORT");
         };
-        let id: u64 = id.parse().with_context(|| format!("`{id}` is not a controller's number"))?;
-        ensure!(id > 0, "a controller's number is 1 or more");
+        let id: u64 =
+            id.parse().with_context(|| format!("`{id}` is not a numeric controller ID"))?;
+        ensure!(id > 0, "controller IDs start at 1");
         let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         ensure!(port.is_some(), "`{address}` has no port: write HOST:PORT");
         ensure!(!peers.values().any(|known| known == address), "{address} is named twice");
         ensure!(peers.insert(id, address.to_owned()).is_none(), "controller {id} is named twice");
     }
-    ensure!(!peers.is_empty(), "names no controller");
+    ensure!(!peers.is_empty(), "the list of controllers is empty");
     Ok(peers)
 }
 

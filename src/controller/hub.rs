@@ -1,4 +1,4 @@
-//! Workers' sessions. A worker talks to the leader only; every other controller sends it on.
+//! Worker sessions. Only the leader serves workers; other controllers redirect them to the leader.
 
 use std::{
     collections::BTreeMap,
@@ -30,7 +30,7 @@ use crate::rpc::{
 };
 use crate::state::{Command, Event, Rejection, State};
 
-/// All sessions of this controller.
+/// The worker sessions of this controller.
 #[derive(Debug)]
 pub struct Sessions {
     raft: Raft,
@@ -40,24 +40,24 @@ pub struct Sessions {
     pub meter: Meter,
 }
 
-/// A worker that is connected here now.
+/// A worker that is currently connected to this controller.
 #[derive(Clone, Debug)]
 pub struct Live {
     incarnation: Uuid,
     pub peer: String,
     pub heard: Instant,
-    /// The worker's wall clock minus ours, in milliseconds.
+    /// The worker's wall clock minus this controller's, in milliseconds.
     pub clock_ahead: i64,
     outbound: mpsc::Sender<ControllerMessage>,
 }
 
-/// Messages to one worker that may wait to be written.
+/// Capacity of the outgoing message queue of each worker session.
 const OUTBOUND: usize = 64;
-/// The first message must come soon; nobody may hold a connection for nothing.
+/// Time allowed for a worker's first message, so that idle connections cannot stay open.
 const HELLO_DEADLINE: Duration = Duration::from_secs(10);
-/// From this feature level on, the state says by which lease a worker has its orders.
+/// First feature level at which the state records the lease length granted to each worker.
 const LEASES_NOTED: u32 = 3;
-/// A clock this far off is worth a word to the operator.
+/// Worker clock skew above which the controller logs a warning.
 const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
 impl Sessions {
@@ -80,7 +80,7 @@ impl Sessions {
         self.lives().keys().copied().collect()
     }
 
-    /// Asks `worker` to dial a log stream.
+    /// Queues `message` for `worker`. Returns false if the worker is disconnected or its queue is full.
     pub fn send(&self, worker: WorkerId, message: ControllerMessage) -> bool {
         self.live(worker).is_some_and(|live| live.outbound.try_send(message).is_ok())
     }
@@ -107,7 +107,7 @@ impl Sessions {
             other => {
                 let reason = match other {
                     Ok(Some(Err(error))) => error.message,
-                    _ => String::from("a session begins with a hello"),
+                    _ => String::from("the first message of a worker session must be Hello"),
                 };
                 let _ = outbound.send(ControllerMessage::Refused { reason, retry: false }).await;
                 return;
@@ -115,7 +115,9 @@ impl Sessions {
         };
         let uuid = hello.registration.uuid;
         if !voice.speaks_for(uuid) {
-            let reason = format!("this token is not that of worker {uuid}: each needs its own");
+            let reason = format!(
+                "this token does not belong to worker {uuid}; each worker needs its own token"
+            );
             let _ = outbound.send(ControllerMessage::Refused { reason, retry: false }).await;
             return;
         }
@@ -147,11 +149,11 @@ impl Sessions {
             outbound: outbound.clone(),
         };
         if live.clock_ahead.unsigned_abs() > CLOCK_TOLERANCE_MS {
-            warn!(%worker, ahead_ms = live.clock_ahead, "a worker's wall clock is far off; nothing depends on it but its log times");
+            warn!(%worker, ahead_ms = live.clock_ahead, "large clock skew on a worker; only its log timestamps are affected");
         }
         self.lives().insert(worker, live);
-        // It was heard just now; without this its old silence would count until its first report, and an earlier connection may
-        // have ended meanwhile.
+        // Renew the lease now. Otherwise, until its first report, the worker could still count as expired, or as disconnected
+        // because an earlier connection has just closed.
         term.renew(worker);
         drop(joining);
         if outbound.send(ControllerMessage::Welcome(welcome)).await.is_ok() {
@@ -167,7 +169,7 @@ impl Sessions {
         }
     }
 
-    /// Registers the worker, or says why not.
+    /// Registers the worker. The error is the rejection or redirect to send to it.
     async fn admit(
         &self,
         term: &Term,
@@ -195,7 +197,7 @@ impl Sessions {
         let registration = hello.registration.clone().for_level(level);
         commands.push(Command::RegisterWorker(RegisterWorker { lease, ..registration }));
         let outcomes = term.propose(commands).await.map_err(|error| {
-            refuse(format!("the registration was not committed: {error}"), true)
+            refuse(format!("cannot commit the worker registration: {error}"), true)
         })?;
         let registered = outcomes.into_iter().next_back().expect("one outcome per command");
         let events = registered.map_err(|rejection| {
@@ -208,7 +210,7 @@ impl Sessions {
                 Event::WorkerRegistered(worker) => Some(*worker),
                 _ => None,
             })
-            .expect("a registration registers");
+            .expect("RegisterWorker emits WorkerRegistered");
         let lost_after =
             self.raft.read(|state| state.workers.get(&worker).map(|row| row.default_lost_after()));
         let lease = term.leases().lease();
@@ -223,28 +225,28 @@ impl Sessions {
         })
     }
 
-    /// Whether a worker of cluster `theirs` may work for this one.
+    /// Checks that a worker that belongs to `worker_cluster` may join this cluster.
     fn compare_clusters(&self, own: &str, theirs: &str) -> Result<(), ControllerMessage> {
         let refuse = |reason: String| ControllerMessage::Refused { reason, retry: false };
         match kinship(own, theirs) {
             Kinship::Same | Kinship::Older => Ok(()),
             Kinship::Newer => {
-                // The worker has seen the cluster as it was recovered, without this controller.
+                // The worker belongs to a newer generation, so the cluster was recovered without this controller.
                 self.raft.left_behind(theirs);
                 Err(ControllerMessage::Redirect { leader: None })
             }
             Kinship::Rival => Err(refuse(format!(
-                "cluster {own} was recovered twice, and the worker belongs to the other one, {theirs}"
+                "cluster {own} was recovered twice, and the worker belongs to the other recovered cluster, {theirs}"
             ))),
             Kinship::Stranger if self.raft.adopts(theirs) => Ok(()),
             Kinship::Stranger => Err(refuse(format!(
                 "this is cluster {own}; the worker's data directory belongs to cluster {theirs}. \
-                 If that one is gone for good, either restore it with --adopt-workers, or end what it runs here with `drigs-worker stop-all` and start the worker with an empty directory"
+                 If that cluster is permanently lost, either restore its backup with --adopt-workers, or stop its jobs with `drigs-worker stop-all` and start the worker with an empty directory"
             ))),
         }
     }
 
-    /// Ends of the worker's earlier life; only for a worker that is known.
+    /// Returns commands for the results that a known worker has not reported from before its restart.
     fn owed(&self, hello: &Hello) -> Vec<Command> {
         self.raft.read(|state| {
             let known = state.worker_of(hello.registration.uuid);
@@ -252,7 +254,7 @@ impl Sessions {
         })
     }
 
-    /// Where another live agent with the same identity is connected from.
+    /// Returns the address of another connected agent with the same worker identity, if any.
     fn other_agent(&self, hello: &Hello) -> Option<String> {
         let uuid = hello.registration.uuid;
         let known = self.raft.read(|state| state.worker_of(uuid).map(|(id, _)| id))?;
@@ -261,11 +263,11 @@ impl Sessions {
     }
 }
 
-/// What the gRPC server calls.
+/// Handles the gRPC calls of workers.
 #[derive(Clone)]
 pub struct Hub {
     pub sessions: Arc<Sessions>,
-    /// Whoever leads is asked to let new workers in.
+    /// Forwards the enrolment of new workers to the leader.
     pub front: Arc<dyn Api>,
 }
 
@@ -273,7 +275,7 @@ impl server::Hub for Hub {
     fn session(&self, inbound: Inbound, peer: Option<SocketAddr>, voice: Voice) -> Outbound {
         let (sender, receiver) = mpsc::channel(OUTBOUND);
         let peer = peer.map_or_else(|| String::from("unknown"), |peer| peer.to_string());
-        // Ends by itself: with its stream, with the term, or when nobody reads its answers.
+        // The task exits when the stream closes, the term ends or the receiver is dropped.
         tokio::spawn(self.sessions.clone().serve(inbound, peer, voice, sender));
         tokio_stream::wrappers::ReceiverStream::new(receiver).boxed()
     }
@@ -300,13 +302,13 @@ impl server::Hub for Hub {
         let enrolling = self.front.change_tokens(change);
         Box::pin(async move {
             let enrolled = enrolling.await;
-            audit(&by, from, "let a worker in", &worker.to_string(), &enrolled);
+            audit(&by, from, "enrol worker", &worker.to_string(), &enrolled);
             enrolled
         })
     }
 }
 
-/// One worker's connection under one leadership.
+/// The connection of one worker during one leader term.
 struct Session {
     worker: WorkerId,
     welcome: Welcome,
@@ -323,7 +325,7 @@ impl Session {
         info!("worker connected");
         let mut applied = self.hub.raft.applied();
         let mut members = self.hub.raft.members();
-        // They may have changed since the welcome was written.
+        // The membership may have changed since the `Welcome` was built.
         members.mark_changed();
         let mut sent = Sent::default();
         loop {
@@ -361,7 +363,7 @@ impl Session {
                 () = self.outbound.closed() => break,
             }
         }
-        info!("session over");
+        info!("worker session closed");
     }
 
     fn was_revoked(&self) -> bool {
@@ -370,7 +372,8 @@ impl Session {
         self.hub.raft.read(|state| !state.tokens.contains(&name))
     }
 
-    /// A worker that does not know the present controllers is lost once those that it knows are gone.
+    /// Sends the controller addresses if they changed, so that the worker can reconnect after its known controllers are replaced.
+    /// Returns false if the session should end.
     async fn tell_members(&mut self, controllers: Vec<String>) -> bool {
         if controllers == self.welcome.controllers {
             return true;
@@ -379,20 +382,21 @@ impl Session {
         self.outbound.send(ControllerMessage::Welcome(self.welcome.clone())).await.is_ok()
     }
 
-    /// Renews the lease, answers with the orders as they stand, and gets what is new into the log.
+    /// Renews the worker's lease, commits the reported changes and replies with its assignments. Returns false if the session
+    /// should end.
     async fn take_report(&self, report: &Report, sent: &mut Sent) -> bool {
         if !self.term.renew(self.worker) {
-            // Without a quorum this leader may not know what others decided: silence is the honest answer.
+            // Without a quorum this leader's state may be stale, so it must not reply.
             return true;
         }
         self.touch();
-        // Before its ends are committed: what is placed anew because of them must not come back here.
+        // Record health before committing results, so that retries are not placed on a worker that has just become unhealthy.
         self.term.note_health(self.worker, report);
         sent.answers = report.number;
         let raft = &self.hub.raft;
         let mut commands = raft.read(|state| {
             let vacancy = reconcile::vacancy(state, self.worker, report.leaving);
-            // First: what has ended there already was stopped for that.
+            // `VacateWorker` goes first, because attempts that have already ended were stopped for the worker's shutdown.
             let mut commands = Vec::from_iter(vacancy);
             commands.extend(reconcile::commands_for(state, self.worker, &report.attempts));
             commands.extend(reconcile::settlement(state, self.worker, report.settled));
@@ -409,7 +413,7 @@ impl Session {
         if !commands.is_empty()
             && let Err(error) = self.term.propose(commands).await
         {
-            warn!(%error, "a worker's report was not committed; it will come again");
+            warn!(%error, "cannot commit a worker's report; the worker will resend it");
             return true;
         }
         let goes_on = self.send_orders(sent).await;
@@ -419,7 +423,7 @@ impl Session {
         goes_on
     }
 
-    /// After the worker has its answer: this may take a disk's time.
+    /// Records GPU usage. May write to disk, so it runs after the reply to the worker.
     async fn measure(&self, usage: &[GpuUsage]) {
         let (meter, now) = (&self.hub.meter, self.term.now());
         self.hub.raft.read(|state| meter.note(state, self.worker, usage, now));
@@ -446,8 +450,8 @@ impl Session {
             let is_noted = !notes_leases(state) || row.lease >= lease.length;
             is_noted.then(|| (reconcile::orders(state, self.worker, lease), version))
         });
-        // It was forgotten, and empty orders would keep it idle for ever; or a later leader could not tell by which lease it
-        // has its orders. A new session registers it anew.
+        // End the session so that the worker registers again. Either it was forgotten and would stay idle forever, or its lease
+        // length is not recorded and a later leader could not respect it.
         let Some((orders, version)) = read else { return false };
         let Some(orders) = orders else { return true };
         sent.version = Some(version);
@@ -485,7 +489,7 @@ impl ClockOffset {
     }
 }
 
-/// What the worker was told last.
+/// The latest report number acknowledged to the worker, and the version of the assignments last sent.
 #[derive(Default)]
 struct Sent {
     answers: u64,

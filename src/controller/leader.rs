@@ -1,5 +1,4 @@
-//! The leader's loop: as long as this controller leads, it compares what is with what should be and proposes the
-//! difference.
+//! The leader's reconcile loop: compares actual with desired state and proposes commands to close the gap.
 
 use std::{
     sync::{
@@ -26,35 +25,34 @@ use crate::rpc::session::Report;
 use crate::scheduler::Planner;
 use crate::state::{Command, Outcome};
 
-/// One leadership of this controller, from its barrier to its end. Sessions hold it, and die with it.
+/// One period of leadership of this controller, starting when its barrier entry commits. Worker sessions end with it.
 #[derive(Debug)]
 pub struct Term {
     pub number: u64,
     raft: Raft,
     fence: Fence,
-    /// No step of the cluster's time may end a lease.
+    /// Monotonic clock, so that a jump in cluster time cannot expire a lease.
     clock: Steady,
     leases: Mutex<Arc<Leases>>,
     rounds: AtomicU64,
     planner: SharedPlanner,
-    /// Cancelled when the leadership is over.
+    /// Cancelled when this controller stops leading.
     pub ended: CancellationToken,
 }
 
-/// One memory of who waits and what is free for the leader's loop and for whoever asks why. Only taken while the state is
-/// being read, so that nobody waits for the one with the other.
+/// The planner, shared by the reconcile loop and `explain`. To avoid deadlock, lock it only while holding the state's read lock.
 pub type SharedPlanner = Arc<Mutex<Planner>>;
 
-/// How often a leader looks for what time alone has changed.
+/// Interval at which an idle leader checks time-based conditions such as lease expiry.
 const TICK: Duration = Duration::from_millis(100);
-/// The part of one core that planning may take when nothing can be placed: one in this many.
+/// After a round without progress, the loop sleeps this many times the round's duration to limit CPU use.
 const IDLE_SHARE: u32 = 5;
-/// A leader that learns that it is later than this by its own time begins anew, as another one would: with full leases.
+/// If cluster time jumps forward by more than this, the leader restarts its loop and gives all workers a full lease.
 const MOST_LATE: Millis = Millis::from_secs(1);
-/// How long a leader that can not get its barrier through waits before it tries again.
+/// Delay before a new leader retries its barrier entry.
 const BARRIER_RETRY: Duration = Duration::from_millis(50);
 
-/// See [`Term::joining`].
+/// Guard that exempts a registering worker from lease expiry. See [`Term::joining`].
 #[derive(Debug)]
 pub struct Joining<'a> {
     term: &'a Term,
@@ -68,10 +66,8 @@ impl Drop for Joining<'_> {
 }
 
 impl Term {
-    /// Proposes under this leadership: a later leader's state is never changed by it.
-    ///
-    /// # Errors
-    /// When the leadership is over or the log does not take it; then nothing, or everything, of it is in the log.
+    /// Proposes `commands`, fenced so that they cannot enter the log under a later leader. After an error, either all or none of
+    /// them are in the log.
     pub async fn propose(&self, commands: Vec<Command>) -> anyhow::Result<Vec<Outcome>> {
         let outcomes = self.raft.propose_fenced(self.fence.clone(), commands).await?;
         spans::happened(&self.raft, &outcomes);
@@ -82,7 +78,7 @@ impl Term {
         self.clock.now()
     }
 
-    /// Records that `worker` was heard, unless a quorum may have chosen another leader meanwhile.
+    /// Renews the lease of `worker`. Returns false, without renewing, if a quorum may have elected another leader.
     pub fn renew(&self, worker: WorkerId) -> bool {
         let now = self.clock.now();
         self.change_leases(|leases| {
@@ -95,18 +91,18 @@ impl Term {
         })
     }
 
-    /// Until the guard is dropped, nobody calls `worker` silent: it is here, and is being registered.
+    /// Prevents `worker` from being marked unreachable while it registers, until the guard is dropped.
     pub fn joining(&self, worker: Uuid) -> Joining<'_> {
         self.change_leases(|leases| leases.begin_to_join(worker));
         Joining { term: self, worker }
     }
 
-    /// Records that the connection of `worker` is over: nothing more is placed there until it is heard again.
+    /// Records that `worker` disconnected. No task is placed on it until it reports again.
     pub fn note_gone(&self, worker: WorkerId) {
         self.change_leases(|leases| leases.note_gone(worker));
     }
 
-    /// What `worker` says of itself: whether it is well, and what its GPUs do.
+    /// Records the health, GPU usage and isolation that `worker` reported.
     pub fn note_health(&self, worker: WorkerId, report: &Report) {
         self.change_leases(|leases| {
             leases.note_health(worker, report.unwell.clone());
@@ -115,30 +111,30 @@ impl Term {
         });
     }
 
-    /// Whether orders may be given now.
+    /// Whether this leader's quorum lease is valid, so that it may send assignments.
     pub fn may_act(&self) -> bool {
         let now = self.clock.now();
         !self.ended.is_cancelled() && self.leases_now().may_act(now)
     }
 
-    /// How often the loop has come round.
+    /// Returns the number of iterations of the reconcile loop in this term.
     pub fn rounds(&self) -> u64 {
         self.rounds.load(Ordering::Relaxed)
     }
 
-    /// As they stood last. No lock is held with them: some look at them while they hold the state, and the leader's loop
-    /// looks at the state while it holds them.
+    /// Returns a snapshot of the leases. Returning a lock guard could deadlock, because callers read the state and the leases in
+    /// both orders.
     pub fn leases(&self) -> Arc<Leases> {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// With what the quorum has acknowledged up to now.
+    /// Returns a snapshot of the leases that includes the latest quorum acknowledgement.
     fn leases_now(&self) -> Arc<Leases> {
         self.change_leases(|leases| self.hear_quorum(leases));
         self.leases()
     }
 
-    /// `change` may not wait for anything.
+    /// Modifies the leases under their lock. `change` must not block.
     fn change_leases<T>(&self, change: impl FnOnce(&mut Leases) -> T) -> T {
         let mut leases = self.leases.lock().unwrap_or_else(PoisonError::into_inner);
         change(Arc::make_mut(&mut leases))
@@ -153,7 +149,7 @@ impl Term {
     }
 }
 
-/// Leads whenever this controller is the leader, until `shutdown`. What it leads by is published on `terms`.
+/// Runs the reconcile loop whenever this controller is the leader, until `shutdown`. Publishes the current term on `terms`.
 pub async fn run(
     raft: Raft,
     lease: Lease,
@@ -165,7 +161,9 @@ pub async fn run(
 ) {
     let _watched = match watchdog::start(raft.clone(), terms.subscribe(), watchdog::LOOK_EVERY) {
         Ok(watched) => watched,
-        Err(error) => return raft.give_up(format!("cannot start a thread: {error}")),
+        Err(error) => {
+            return raft.give_up(format!("cannot start the leader watchdog thread: {error}"));
+        }
     };
     let mut leadership = raft.leadership();
     loop {
@@ -186,17 +184,17 @@ pub async fn run(
     }
 }
 
-/// Why a leader stopped deciding.
+/// The reason why the reconcile loop stopped.
 #[derive(PartialEq, Eq)]
 enum End {
     Deposed,
-    /// The cluster's time made a step: it may go on leading.
+    /// Cluster time jumped forward. This controller may still be the leader.
     Late,
 }
 
 #[expect(
     clippy::too_many_arguments,
-    reason = "one call, and a struct of them would only be unpacked again"
+    reason = "called once; a parameter struct would only be unpacked again"
 )]
 async fn lead(
     raft: &Raft,
@@ -213,7 +211,7 @@ async fn lead(
         let now = raft.leadership().borrow().clone();
         now.is_me && now.term == number
     };
-    // The barrier: from here the state holds everything that earlier leaders committed.
+    // Commit a barrier entry. After it, the state contains everything that earlier leaders committed.
     loop {
         let barrier = tokio::select! {
             barrier = raft.propose_fenced(fence.clone(), Vec::new()) => barrier,
@@ -223,7 +221,7 @@ async fn lead(
         if !still_leads(raft) {
             return End::Deposed;
         }
-        warn!(term = number, %error, "the new leader's barrier is not committed yet");
+        warn!(term = number, %error, "cannot commit the new leader's barrier entry; retrying");
         tokio::time::sleep(BARRIER_RETRY).await;
     }
     tokio::select! {
@@ -233,7 +231,7 @@ async fn lead(
     if !still_leads(raft) {
         return End::Deposed;
     }
-    info!(term = number, "leading");
+    info!(term = number, "became the leader");
     clock.catch_up(raft.read(|state| state.counters.now));
     let steady = clock.steady();
     let leases = Mutex::new(Arc::new(Leases::new(lease, steady.now())));
@@ -253,8 +251,8 @@ async fn lead(
     ended.cancel();
     terms.send_replace(None);
     match end {
-        End::Deposed => info!(term = number, "no longer leading"),
-        End::Late => info!(term = number, "it is later than this leader knew: it begins anew"),
+        End::Deposed => info!(term = number, "no longer the leader"),
+        End::Late => info!(term = number, "cluster time jumped forward; resetting worker leases"),
     }
     end
 }
@@ -266,7 +264,7 @@ async fn decide_until_deposed(raft: &Raft, term: &Term, clock: &Clock, metrics: 
     loop {
         term.rounds.fetch_add(1, Ordering::Relaxed);
         let started = Instant::now();
-        // Without a quorum a decision may wait for long; a controller that ends does not wait with it.
+        // Without a quorum a proposal can block for a long time, which must not delay shutdown.
         let idle = tokio::select! {
             decided = decide(raft, term, metrics) => !decided,
             () = term.ended.cancelled() => return End::Deposed,
@@ -289,14 +287,14 @@ async fn decide_until_deposed(raft: &Raft, term: &Term, clock: &Clock, metrics: 
     }
 }
 
-/// Until something was applied (but not before `next_look`), or a tick went by.
+/// Sleeps until `not_before`, then waits up to one tick for a log entry to be applied.
 async fn wait_for_work(applied: &mut watch::Receiver<u64>, next_look: Instant) {
     tokio::time::sleep_until(next_look).await;
-    // An error means that the raft room has shut down; the caller hears of that elsewhere.
+    // An error means that Raft has shut down, which the caller detects separately.
     let _ = tokio::time::timeout(TICK, applied.changed()).await;
 }
 
-/// One look and its consequence. Says whether anything was accepted.
+/// Runs one reconcile round and proposes its commands. Returns whether any command was accepted.
 async fn decide(raft: &Raft, term: &Term, metrics: &Metrics) -> bool {
     let commands = {
         let now = term.clock.now();
@@ -315,13 +313,13 @@ async fn decide(raft: &Raft, term: &Term, metrics: &Metrics) -> bool {
     match term.propose(commands).await {
         Ok(outcomes) => outcomes.iter().any(Result::is_ok),
         Err(error) => {
-            warn!(term = term.number, %error, "the leader's decisions were not committed");
+            warn!(term = term.number, %error, "cannot commit scheduling decisions");
             false
         }
     }
 }
 
-/// Keeps a loop that finds nothing to do from taking a core for it.
+/// Backoff that keeps an idle reconcile loop from using a whole core.
 #[derive(Default)]
 struct Pause(Duration);
 

@@ -1,4 +1,4 @@
-//! Who was heard of, and when: what only the present leader knows, by its own clock.
+//! Worker leases and reported health. Only the current leader holds them, timed by its own clock; they are not replicated.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,52 +10,51 @@ use uuid::Uuid;
 use crate::model::{Bytes, Confinement, GpuUsage, GpuUuid, LostAfter, Millis, Timestamp, WorkerId};
 use crate::scheduler::MeasuredVram;
 
-/// One setting, and the parts of it that each side may use. The order `quorum + worker < controller` is what keeps two
-/// copies of a job from running at one time: whoever must stop, stops before whoever may start, starts.
+/// The lease length and the timeouts derived from it. The invariant `quorum_part + worker_part < length` ensures that an old
+/// attempt stops before its replacement starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     pub length: Millis,
 }
 
-/// The leases that one leader gives out. Lives as long as its leadership.
+/// The worker leases that a leader grants during one term.
 #[derive(Clone, Debug)]
 pub struct Leases {
     lease: Lease,
     leading_since: Timestamp,
     quorum_heard: Timestamp,
     heard: BTreeMap<WorkerId, Timestamp>,
-    /// Whose connection is over, until they are heard again.
+    /// Workers that disconnected and have not reported since.
     gone: BTreeSet<WorkerId>,
-    /// Who is being registered: the state knows them as connected a moment before they are heard.
+    /// Workers whose registration is in progress. The state shows them as connected before their lease starts.
     joining: BTreeSet<Uuid>,
-    /// What keeps workers from starting anything, in their own words.
+    /// Workers that cannot start jobs, with the reason that each reported.
     unwell: BTreeMap<WorkerId, String>,
-    /// What their drivers say of their GPUs, and why there are not more.
+    /// Latest GPU usage reported by each worker.
     usage: BTreeMap<WorkerId, Arc<[GpuUsage]>>,
     gpu_trouble: BTreeMap<WorkerId, String>,
     confinement: BTreeMap<WorkerId, Confinement>,
-    /// The same for the planner, which only hears of what makes a difference.
+    /// Measured VRAM for the planner, rounded so that small changes do not trigger replanning.
     vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
 }
 
-/// Less VRAM than this makes no difference.
+/// Granularity of the VRAM measurements passed to the planner, in bytes.
 const VRAM_GRAIN: u64 = 64 << 20;
-/// Two clocks may differ by one part in this many: far more than any machine's do, and it costs little.
+/// Tolerated clock rate difference between machines, as one part in this many. Far above real drift, and cheap to allow.
 const CLOCK_TOLERANCE: u64 = 32;
 
 impl Lease {
-    /// For how long a leader acts after a quorum last acknowledged it.
+    /// Returns how long a leader may act after a quorum last acknowledged it.
     pub fn quorum_part(self) -> Millis {
         Millis(self.length.0 / 4)
     }
 
-    /// For how long a worker may run jobs without hearing from a leader, at the least.
+    /// Returns the minimum time for which a worker keeps jobs running without contact with a leader.
     pub fn worker_part(self) -> Millis {
         Millis(self.length.0 / 2)
     }
 
-    /// How long an attempt really runs on in silence: never less than the worker's part of the lease, or a short
-    /// hiccup would end it.
+    /// Raises `lost_after` to at least the worker's part of the lease, so that a brief network outage does not end an attempt.
     pub fn effective(self, lost_after: LostAfter) -> LostAfter {
         match lost_after {
             LostAfter::After(length) => LostAfter::After(length.max(self.worker_part())),
@@ -64,7 +63,7 @@ impl Lease {
     }
 }
 
-/// What is not certainly somebody else's counts as ours: that makes a difference only where it is more than was given out.
+/// Rounds a VRAM reading for the planner. Unattributed VRAM counts as used by jobs, which matters only above their allocation.
 fn measured(usage: &GpuUsage) -> MeasuredVram {
     let grains = |bytes: Bytes| Bytes(bytes.0 / VRAM_GRAIN * VRAM_GRAIN);
     MeasuredVram {
@@ -76,7 +75,7 @@ fn measured(usage: &GpuUsage) -> MeasuredVram {
 }
 
 impl Leases {
-    /// A new leader gives every worker one full lease to find it.
+    /// Creates the leases of a new leader, giving every worker one full lease to reconnect.
     pub fn new(lease: Lease, now: Timestamp) -> Self {
         Leases {
             lease,
@@ -118,17 +117,17 @@ impl Leases {
         self.joining.contains(&worker)
     }
 
-    /// The connection of `worker` is over. What it runs has its lease still.
+    /// Records that `worker` disconnected. Its lease stays valid for the attempts that it runs.
     pub fn note_gone(&mut self, worker: WorkerId) {
         self.gone.insert(worker);
     }
 
-    /// Whether what is placed on `worker` now reaches it at once.
+    /// Whether `worker` is connected with a valid lease, and so receives new placements immediately.
     pub fn is_reached(&self, worker: WorkerId, now: Timestamp) -> bool {
         self.is_in_touch(worker, now) && !self.gone.contains(&worker)
     }
 
-    /// What `worker` says of itself with each report; `None` when it is well.
+    /// Records why `worker` cannot start jobs, or `None` if it is healthy.
     pub fn note_health(&mut self, worker: WorkerId, unwell: Option<String>) {
         match unwell {
             Some(why) => self.unwell.insert(worker, why),
@@ -140,7 +139,7 @@ impl Leases {
         &self.unwell
     }
 
-    /// How `worker` holds its jobs to what they asked for.
+    /// Records which resource limits `worker` enforces on its jobs.
     pub fn note_confinement(&mut self, worker: WorkerId, confinement: Option<&Confinement>) {
         if self.confinement.get(&worker) != confinement {
             self.confinement.extend(confinement.map(|it| (worker, it.clone())));
@@ -151,7 +150,7 @@ impl Leases {
         self.confinement.get(&worker)
     }
 
-    /// How the GPUs of `worker` are used just now, and why there may be more of them.
+    /// Records the current GPU usage of `worker`, and any driver problem that may hide further GPUs.
     pub fn note_gpus(&mut self, worker: WorkerId, usage: &[GpuUsage], trouble: Option<&String>) {
         match trouble {
             Some(why) => self.gpu_trouble.insert(worker, why.clone()),
@@ -192,7 +191,7 @@ impl Leases {
         self.quorum_heard = self.quorum_heard.max(at);
     }
 
-    /// Whether this leader may still give orders, renew leases and propose.
+    /// Whether this leader may still send assignments, renew leases and propose commands.
     pub fn may_act(&self, now: Timestamp) -> bool {
         now.since(self.quorum_heard) <= self.lease.quorum_part()
     }
@@ -202,24 +201,25 @@ impl Leases {
         self.heard.get(&worker).is_some_and(|heard| now.since(*heard) <= self.lease.length)
     }
 
-    /// Whether `worker` had a full lease to report, and did not.
+    /// Whether `worker` has not reported for a full lease.
     pub fn is_expired(&self, worker: WorkerId, now: Timestamp) -> bool {
         now.since(self.silent_since(worker)) > self.lease.length
     }
 
-    /// How much is left of the lease of `worker`, should it not be heard any more.
+    /// Returns the time until the lease of `worker` expires unless it reports again.
     pub fn left(&self, worker: WorkerId, now: Timestamp) -> Millis {
         (self.silent_since(worker) + self.lease.length).since(now)
     }
 
-    /// Since when nothing can have reached `worker` but what this leader knows of.
+    /// Returns the time of the last report from `worker`, or the start of this term if that is later.
     pub fn silent_since(&self, worker: WorkerId) -> Timestamp {
         self.heard.get(&worker).copied().unwrap_or_default().max(self.leading_since)
     }
 
-    /// When an attempt on the silent `worker` is over for certain: its own time to run on, by a clock that may be slower
-    /// than ours, the time that its stop may take, and a lease for the orders of a leader before this one. All of it by the
-    /// longest lease that was `granted` there: an earlier leader's may have been longer than ours.
+    /// Returns when an attempt on the unreachable `worker` has certainly stopped, or `None` if it may run indefinitely.
+    ///
+    /// The delay is `lost_after` on a slow clock, plus the stop grace period, plus one lease for assignments from the previous
+    /// leader. `granted` is the longest lease that the worker was given, which may exceed this leader's.
     pub fn given_up_at(
         &self,
         worker: WorkerId,
@@ -271,6 +271,6 @@ mod tests {
         assert_eq!(first.get(&gpu), Some(&measured));
         let second = tell(Some(Bytes::from_gib(5) + Bytes::from_mib(1)));
         assert!(Arc::ptr_eq(&first, &second));
-        assert!(tell(None).is_empty(), "its driver has fallen silent");
+        assert!(tell(None).is_empty(), "the driver no longer reports the GPU");
     }
 }

@@ -1,4 +1,4 @@
-//! What Prometheus scrapes. Counts come from the state at the time of the scrape; only what has no row is kept here.
+//! Prometheus metrics. Most are computed from the cluster state at scrape time.
 
 use prometheus_client::{
     encoding::{EncodeLabelSet, text::encode},
@@ -15,10 +15,10 @@ use crate::model::Bytes;
 use crate::raft::Raft;
 use crate::rpc::api::{GpuView, StatusView};
 
-/// The numbers that have no row in the state.
+/// The metrics that cannot be computed from the cluster state.
 #[derive(Debug)]
 pub struct Metrics {
-    /// How long the leader takes to decide, in seconds.
+    /// Duration of the leader's scheduling rounds, in seconds.
     pub scheduling_latency: Histogram,
     pub leader_changes: Counter,
 }
@@ -44,25 +44,25 @@ impl Default for Metrics {
     }
 }
 
-/// Everything, in Prometheus' text format.
+/// Renders all metrics in the Prometheus text format.
 pub fn render(metrics: &Metrics, status: &StatusView, gpus: &[GpuView], raft: &Raft) -> String {
     let mut registry = Registry::with_prefix("drigs");
     let tasks = &status.tasks;
     let gauges = [
-        ("active_workers", "Workers that a leader hears from", u64::from(status.workers_ready)),
+        ("active_workers", "Workers that are ready", u64::from(status.workers_ready)),
         ("total_cpus", "CPU cores of connected workers", status.cpus.0 / 1000),
         ("total_gpus", "GPUs of connected workers", u64::from(status.gpus)),
-        ("used_gpus", "GPUs held by attempts", u64::from(status.gpus_used)),
-        ("queued_jobs", "Tasks that wait for room", tasks.queued),
+        ("used_gpus", "GPUs allocated to tasks", u64::from(status.gpus_used)),
+        ("queued_jobs", "Tasks waiting for resources", tasks.queued),
         ("pending_jobs", "Tasks that are held or blocked", tasks.pending),
-        ("running_jobs", "Tasks that run", tasks.running),
-        ("recovering_jobs", "Tasks whose worker is out of touch", tasks.recovering),
+        ("running_jobs", "Running tasks", tasks.running),
+        ("recovering_jobs", "Tasks whose worker is unreachable", tasks.recovering),
     ];
     for (name, help, value) in gauges {
         registry.register(name, help, ConstGauge::new(value as i64));
     }
     let counters = [
-        ("jobs_submitted", "Jobs taken", status.jobs_submitted),
+        ("jobs_submitted", "Jobs submitted", status.jobs_submitted),
         ("completed_jobs", "Tasks that completed", tasks.completed),
         ("failed_jobs", "Tasks that failed", tasks.failed),
         ("cancelled_jobs", "Tasks that were cancelled", tasks.cancelled),
@@ -73,9 +73,9 @@ pub fn render(metrics: &Metrics, status: &StatusView, gpus: &[GpuView], raft: &R
     register_gpus(&mut registry, gpus);
     register_raft(&mut registry, raft);
     let latency = metrics.scheduling_latency.clone();
-    registry.register("scheduling_latency_seconds", "How long the leader takes to decide", latency);
+    registry.register("scheduling_latency_seconds", "Duration of a scheduling round", latency);
     let changes = metrics.leader_changes.clone();
-    registry.register("raft_leader_changes", "Changes of leader seen here", changes);
+    registry.register("raft_leader_changes", "Leader changes seen by this controller", changes);
     let mut text = String::new();
     encode(&mut text, &registry).expect("writing to a string does not fail");
     text
@@ -91,26 +91,34 @@ fn register_gpus(registry: &mut Registry, gpus: &[GpuView]) {
         used.get_or_create(&labels).set(gpu.total_memory_bytes.0.saturating_sub(free) as i64);
     }
     registry.register("gpu_memory_total_bytes", "VRAM of each GPU", total);
-    registry.register("gpu_memory_used_bytes", "VRAM given out or in use on each GPU", used);
+    registry.register("gpu_memory_used_bytes", "VRAM allocated or in use on each GPU", used);
     let bytes = |bytes: Option<Bytes>| bytes.map(|bytes| bytes.0);
-    register_told(registry, gpus, "memory_measured_bytes", "VRAM in use, by its driver", |gpu| {
-        bytes(gpu.used_memory_bytes)
-    });
-    register_told(registry, gpus, "memory_foreign_bytes", "VRAM used by others than jobs", |gpu| {
-        bytes(gpu.foreign_memory_bytes)
-    });
-    register_told(registry, gpus, "utilization_percent", "How much of the time it works", |gpu| {
+    register_told(
+        registry,
+        gpus,
+        "memory_measured_bytes",
+        "VRAM use measured by the driver",
+        |gpu| bytes(gpu.used_memory_bytes),
+    );
+    register_told(
+        registry,
+        gpus,
+        "memory_foreign_bytes",
+        "VRAM used by foreign processes",
+        |gpu| bytes(gpu.foreign_memory_bytes),
+    );
+    register_told(registry, gpus, "utilization_percent", "GPU utilization", |gpu| {
         gpu.utilization_percent.map(u64::from)
     });
-    register_told(registry, gpus, "temperature_celsius", "How warm it is", |gpu| {
+    register_told(registry, gpus, "temperature_celsius", "GPU temperature", |gpu| {
         gpu.temperature_celsius.map(u64::from)
     });
-    register_told(registry, gpus, "power_watts", "What it draws", |gpu| {
+    register_told(registry, gpus, "power_watts", "GPU power draw", |gpu| {
         gpu.power_watts.map(u64::from)
     });
 }
 
-/// What drivers tell the leader. GPUs of which nothing is told have no line.
+/// Registers a per-GPU gauge for a driver reading. GPUs without a reading have no sample.
 fn register_told(
     registry: &mut Registry,
     gpus: &[GpuView],
@@ -128,10 +136,14 @@ fn register_told(
 fn register_raft(registry: &mut Registry, raft: &Raft) {
     let status = raft.status();
     let leads = i64::from(raft.leadership().borrow().is_me);
-    registry.register("raft_is_leader", "1 on the leader", ConstGauge::new(leads));
-    registry.register("raft_term", "Raft's term", ConstGauge::new(status.term as i64));
+    registry.register("raft_is_leader", "1 on the leader, otherwise 0", ConstGauge::new(leads));
+    registry.register("raft_term", "Current Raft term", ConstGauge::new(status.term as i64));
     let applied = status.applied.unwrap_or(0) as i64;
-    registry.register("raft_applied_index", "Last applied entry", ConstGauge::new(applied));
+    registry.register(
+        "raft_applied_index",
+        "Last applied Raft log index",
+        ConstGauge::new(applied),
+    );
     let log = status.log_bytes as i64;
-    registry.register("raft_log_bytes", "What the log holds, of entries", ConstGauge::new(log));
+    registry.register("raft_log_bytes", "Total size of Raft log entries", ConstGauge::new(log));
 }

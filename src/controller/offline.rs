@@ -1,4 +1,4 @@
-//! What `drigs cluster backup|restore|recover` do with files while no controller uses them.
+//! File operations of `drigs cluster backup|restore|recover`, which run without a controller.
 
 use std::path::{Path, PathBuf};
 

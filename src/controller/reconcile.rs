@@ -1,4 +1,5 @@
-//! What the leader wants next. Looks only at what is true now, so a new leader needs no recovery of its own.
+//! Pure functions that compute the leader's next commands. They depend only on the current state, so a new leader needs no
+//! recovery step.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +11,10 @@ use crate::model::{
 use crate::scheduler::{Planner, View};
 use crate::state::{Command, State};
 
-/// How much is decided in one go, and how much is remembered.
+/// Limits on the work per reconcile round and on the history kept in memory.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Placements in one plan.
+    /// Maximum number of placements per round.
     pub placements: usize,
     /// Finished jobs kept in memory; older ones are read from the store.
     pub finished_jobs: usize,
@@ -25,7 +26,7 @@ impl Default for Limits {
     }
 }
 
-/// The commands that the leader proposes next.
+/// Returns the commands that the leader should propose next.
 pub fn reconcile(
     planner: &mut Planner,
     state: &State,
@@ -58,7 +59,7 @@ pub fn reconcile(
     commands
 }
 
-/// What the scheduler may see: work goes only where this leader is heard.
+/// Builds the scheduler's view of the workers. Only workers connected to this leader are eligible for placement.
 pub fn view(state: &State, leases: &Leases, now: Timestamp) -> View {
     let in_touch = |id: &WorkerId| leases.is_reached(*id, now);
     View {
@@ -71,18 +72,18 @@ pub fn view(state: &State, leases: &Leases, now: Timestamp) -> View {
     }
 }
 
-/// What a worker's report leads to; nothing where the state already says the same. One that was silent is back first.
+/// Returns the commands that bring the state up to date with a worker's report. An unreachable worker is reconnected first.
 pub fn commands_for(state: &State, worker: WorkerId, reports: &[AttemptReport]) -> Vec<Command> {
     let row = state.workers.get(&worker).filter(|row| !row.is_connected());
     let back = row.map(|row| Command::ReconnectWorker { worker, epoch: row.epoch });
     let mut reports: Vec<&AttemptReport> = reports.iter().collect();
-    // Ends first: they make the room that the starts of those who waited for it take.
+    // Ended attempts go first, because they free the capacity that prefetched attempts start in.
     reports.sort_by_key(|report| report.phase == Phase::Running);
     let told = reports.into_iter().filter_map(|report| command_for(state, worker, report));
     back.into_iter().chain(told).collect()
 }
 
-/// What runs on a worker whose machine ends soon has to go on elsewhere; a gang is told on all of its workers.
+/// Returns the command that evicts the attempts of a worker that is shutting down, including the other parts of their gangs.
 pub fn vacancy(state: &State, worker: WorkerId, leaving: bool) -> Option<Command> {
     let goes_on = |attempt| state.live_attempt(attempt).is_some_and(|it| it.stop.is_none());
     let epoch = state.workers.get(&worker).filter(|_| leaving)?.epoch;
@@ -91,7 +92,7 @@ pub fn vacancy(state: &State, worker: WorkerId, leaving: bool) -> Option<Command
     (is_known && state.attempts_on(worker).any(goes_on)).then_some(command)
 }
 
-/// A worker that was estranged is not, once it runs nothing but what it is ordered to.
+/// Returns the command that marks a worker as reconciled after a restore, once it runs only its assigned attempts.
 pub fn settlement(state: &State, worker: WorkerId, settled: bool) -> Option<Command> {
     let row = state.workers.get(&worker).filter(|row| row.estranged && settled)?;
     Some(Command::SettleWorker { worker, epoch: row.epoch })
@@ -112,10 +113,10 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
     }
 }
 
-/// Everything that `worker` should have now, those that run first, then those that wait for their turn.
+/// Returns all assignments of `worker`: the attempts to run now, then the prefetched ones.
 ///
-/// `None` while the state holds the worker for silent: a command that gives up what it has may be under way, and orders
-/// let it run on. It gets them once its return is committed, which is behind such a command, or makes it void.
+/// Returns `None` while the worker is marked unreachable. A `GiveUpAttempt` may be in flight, and assignments would let that
+/// attempt keep running. The worker's reconnection either commits after that command or invalidates it.
 pub fn orders(state: &State, worker: WorkerId, lease: Lease) -> Option<Vec<Order>> {
     state.workers.get(&worker).filter(|row| row.is_connected())?;
     let waiting: BTreeSet<AttemptId> = state.prefetched(worker).collect();
@@ -147,8 +148,8 @@ fn order(state: &State, id: WorkerId, attempt_id: AttemptId, lease: Lease) -> Op
     })
 }
 
-/// Where the ranks of a gang meet. Every leader says the same: it follows from the attempt's number, and from what the worker
-/// of rank 0 is known by.
+/// Returns the rendezvous address of a distributed attempt. It derives from the attempt ID and the worker of rank 0, so every
+/// leader computes the same address.
 fn master(state: &State, id: AttemptId, attempt: &Attempt) -> Option<Master> {
     let spec = &state.jobs.get(&id.task.job)?.spec;
     if attempt.parts.len() == 1 && spec.backend != Backend::Distributed {
@@ -166,8 +167,8 @@ fn master(state: &State, id: AttemptId, attempt: &Attempt) -> Option<Master> {
     })
 }
 
-/// Below the ports that the kernel gives out, and `torchrun`'s own. Attempts that run side by side rarely have the same one, also
-/// those of two clusters on one machine; when they do, one of them is tried again with the next.
+/// Chooses a rendezvous port below the ephemeral range and `torchrun`'s default. Concurrent attempts rarely collide, even across
+/// clusters on one machine; after a collision, the retry uses another port.
 fn port_of(AttemptId { task, number }: AttemptId, first: &Worker) -> u16 {
     const FIRST: u64 = 20_000;
     const COUNT: u64 = 9_400;
@@ -177,7 +178,7 @@ fn port_of(AttemptId { task, number }: AttemptId, first: &Worker) -> u16 {
         u64::from(task.index),
         u64::from(number) * 3_571,
     ];
-    u16::try_from(FIRST + steps.iter().sum::<u64>() % COUNT).expect("below 29400")
+    u16::try_from(FIRST + steps.iter().sum::<u64>() % COUNT).expect("the port is below 29400")
 }
 
 fn lost_after(asked: Option<LostAfter>, worker: &Worker) -> LostAfter {
@@ -228,7 +229,7 @@ mod tests {
         }
     }
 
-    /// How long a leader with this lease, which begins now and hears nothing, waits until it gives the attempt up.
+    /// Returns how long a new leader with `lease` waits for an unreachable worker before it gives up the attempt.
     fn patience(world: &World, lease: Lease) -> Millis {
         let leases = Leases::new(lease, world.now);
         let gives_up = |after: &Millis| {
@@ -239,7 +240,7 @@ mod tests {
                 reconcile(&mut Planner::default(), &world.state, &leases, now, Limits::default());
             commands.iter().any(|command| matches!(command, Command::GiveUpAttempt { .. }))
         };
-        (0..600).map(Millis::from_secs).find(gives_up).expect("nothing is waited for so long")
+        (0..600).map(Millis::from_secs).find(gives_up).expect("given up within 10 minutes")
     }
 
     #[test]
@@ -260,7 +261,7 @@ mod tests {
         assert_eq!(commands(&leases), []);
     }
 
-    /// pytorch/pytorch#126510, meta-pytorch/torchtune#392: of two trainings on one machine the second found its port taken.
+    /// Two training jobs on one machine must not use the same port (pytorch/pytorch#126510, meta-pytorch/torchtune#392).
     #[test]
     fn report_46_gangs_that_run_side_by_side_meet_at_ports_of_their_own() {
         let mut world = World::default();
@@ -270,9 +271,12 @@ mod tests {
         }
         let ports = |worker| -> Vec<u16> {
             let orders = orders(&world.state, WorkerId(worker), LONG).unwrap();
-            orders.into_iter().map(|order| order.master.expect("it is a gang").port).collect()
+            orders
+                .into_iter()
+                .map(|order| order.master.expect("a gang has a master").port)
+                .collect()
         };
-        assert_eq!(ports(1), ports(2), "all of a gang are told the same");
+        assert_eq!(ports(1), ports(2), "all workers of a gang get the same port");
         assert_eq!(BTreeSet::from_iter(ports(1)).len(), 50);
     }
 
@@ -282,17 +286,17 @@ mod tests {
         tell(&mut world, &["worker a lease 90s", "job one lost 1s", "place 1.0 on a"]);
         let order = &orders(&world.state, WorkerId(1), LONG).unwrap()[0];
         assert_eq!(order.lost_after, LostAfter::After(LONG.worker_part()));
-        // The earlier leader may have answered the worker for as long as it could act, and the stop takes its time.
+        // The previous leader may have replied until its quorum lease expired, and stopping the attempt takes time.
         let until = LONG.quorum_part() + LONG.worker_part() + LostAfter::GRACE;
         tell(&mut world, &["silence a"]);
         assert!(patience(&world, SHORT) > until);
 
-        // The worker has come to the later leader with what it runs.
+        // The worker registers with the new leader while the attempt still runs.
         tell(&mut world, &["worker a lease 4s", "silence a"]);
         assert!(patience(&world, SHORT) > until);
 
         tell(&mut world, &["worker a lease 4s", "end 1.0.1 exit 1", "worker a lease 4s"]);
         tell(&mut world, &["job two lost 1s", "place 2.0 on a", "silence a"]);
-        assert!(patience(&world, SHORT) < until, "nothing of before runs there any more");
+        assert!(patience(&world, SHORT) < until, "no attempt from the longer lease remains");
     }
 }

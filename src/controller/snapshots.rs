@@ -1,4 +1,4 @@
-//! Backups that a controller keeps by itself, beside its data: against a mistake, not against the loss of the disk.
+//! Periodic backups in the controller's data directory. They protect against operator error, not against disk loss.
 
 use std::{
     fs,
@@ -11,7 +11,7 @@ use tracing::{info, warn};
 
 use crate::raft::Raft;
 
-/// Who missed a turn makes up for it soon, but not together with the others: after this part of its share of the time.
+/// After a missed backup, a controller waits its schedule offset divided by this, so that catch-up backups are staggered too.
 const HURRY: u32 = 100;
 
 pub async fn keep(
@@ -30,35 +30,36 @@ pub async fn keep(
             () = tokio::time::sleep(pause) => {}
             () = stopping.cancelled() => return,
         }
-        // A full disk is met by the log as well, which decides what it means.
+        // A failure is not fatal here. If the disk is full, the log writer detects that too.
         match raft.keep_backup(dir.clone(), count).await {
             Ok(Some(file)) => info!(file = %file.display(), "a snapshot was taken"),
             Ok(None) => {}
             Err(error) => warn!(%error, "no snapshot was taken"),
         }
-        // Not the same turn again, however the clock was set meanwhile.
+        // Wait at least half an interval, so that a clock adjustment cannot repeat the same slot.
         let rest = every / 2;
         pause = rest + until_turn(now() + rest, every, share(&raft, every));
     }
 }
 
-/// Each controller has its turn at another time, or all of them would lack room at once.
+/// Returns this controller's offset in the backup interval. Staggering keeps all disks from filling up at once.
 fn share(raft: &Raft, every: Duration) -> Duration {
     let members = raft.status().members;
     let before = members.iter().filter(|member| member.id < raft.id()).count() as u32;
     every * before / members.len().max(1) as u32
 }
 
-/// Turns are `share` after each multiple of `every`. Times are counted from the Unix epoch.
+/// Returns the time until the next backup slot. Slots are `offset` after each multiple of `every` since the Unix epoch.
 fn until_turn(now: Duration, every: Duration, share: Duration) -> Duration {
     let since = (now + every - share).as_nanos() % every.as_nanos().max(1);
     every.saturating_sub(Duration::from_nanos(u64::try_from(since).unwrap_or(u64::MAX)))
 }
 
-/// One that is often started again does not take one each time: those would be all that it keeps.
+/// Returns the delay before the first backup after startup. A backup is due early only if a slot was missed, so that frequent
+/// restarts do not rotate out all older backups.
 fn until_due(last: Option<Duration>, now: Duration, every: Duration, share: Duration) -> Duration {
     let next = until_turn(now, every, share);
-    // A clock may have been set back since.
+    // The clock may have been set back since the last backup.
     let age = last.and_then(|last| now.checked_sub(last));
     match age {
         Some(age) if age + next <= every => next,
@@ -80,7 +81,7 @@ fn now() -> Duration {
 mod tests {
     use super::*;
 
-    /// Three controllers of which each has its turn every 30 minutes: when the next one is due, in minutes.
+    /// Asserts the minutes until the next backup of three controllers that each back up every 30 minutes.
     #[track_caller]
     fn check(last: Option<u64>, now: u64, expected: [u64; 3]) {
         let minutes = |count: u64| Duration::from_secs(60 * count);
@@ -93,9 +94,9 @@ mod tests {
 
     #[test]
     fn each_controller_has_its_own_turn() {
-        // All have taken theirs since their last turn.
+        // No controller has missed a slot.
         check(Some(85), 85, [5, 15, 25]);
-        // The turn of the first was at 90.
+        // The first controller missed its slot at minute 90.
         check(Some(85), 95, [0, 5, 15]);
         check(Some(95), 95, [25, 5, 15]);
     }
@@ -104,7 +105,7 @@ mod tests {
     fn who_missed_its_turn_makes_up_for_it_soon() {
         check(None, 95, [0, 1, 1]);
         check(Some(5), 95, [0, 1, 1]);
-        // A clock was set back: no age is known.
+        // The clock was set back, so the age of the last backup is unknown.
         check(Some(200), 95, [0, 1, 1]);
     }
 }

@@ -1,5 +1,5 @@
-//! What happens to a job, as one trace: `submit` from the client's call to its answer, and below it `commit`, `wait` for a place, and
-//! `start`. The trace follows from the job's number, so whoever leads then goes on with it.
+//! One trace per job. The root span `submit` covers the API call; its children are `commit`, `wait` and `start`. The trace ID
+//! derives from the job ID, so the trace continues after a leader change.
 
 use std::time::{Duration, SystemTime};
 
@@ -8,7 +8,7 @@ use crate::raft::Raft;
 use crate::state::{Event, Outcome, State};
 use crate::telemetry::traces::{Span, Traces, traces};
 
-/// Of one job.
+/// The trace ID and root span ID of one job.
 struct Journey {
     trace: [u8; 16],
     root: [u8; 8],
@@ -18,8 +18,8 @@ impl Journey {
     fn of(raft: &Raft, job: JobId) -> Journey {
         let hash = blake3::hash(format!("{} {job}", raft.cluster_id()).as_bytes());
         let (trace, rest) = hash.as_bytes().split_at(16);
-        let root = rest[..8].try_into().expect("of 32 bytes 16 are left");
-        Journey { trace: trace.try_into().expect("it was cut so"), root }
+        let root = rest[..8].try_into().expect("the slice has 8 bytes");
+        Journey { trace: trace.try_into().expect("the slice has 16 bytes"), root }
     }
 
     fn part(
@@ -34,7 +34,7 @@ impl Journey {
     }
 }
 
-/// The call that brought `job` was answered, and began at `from`.
+/// Records the root span of `job`, for a submit call that began at `from` and has just returned.
 pub fn submitted(traces: &Traces, raft: &Raft, job: JobId, from: SystemTime) {
     let journey = Journey::of(raft, job);
     let fields = vec![("job", job.to_string()), ("controller", raft.id().to_string())];
@@ -42,14 +42,14 @@ pub fn submitted(traces: &Traces, raft: &Raft, job: JobId, from: SystemTime) {
     traces.note(Span { id: journey.root, parent: None, ..span });
 }
 
-/// A majority has it, in the entry `index`; it was proposed at `from`.
+/// Records the `commit` span of `job`, which was proposed at `from` and committed as log entry `index`.
 pub fn committed(raft: &Raft, job: JobId, index: u64, from: SystemTime) {
     let Some(traces) = traces() else { return };
     let fields = vec![("job", job.to_string()), ("index", index.to_string())];
     traces.note(Journey::of(raft, job).part("commit", from, SystemTime::now(), fields));
 }
 
-/// What the leader has decided, or workers have told it.
+/// Records `wait` and `start` spans for the attempts that were placed or started in `outcomes`.
 pub fn happened(raft: &Raft, outcomes: &[Outcome]) {
     let Some(traces) = traces() else { return };
     for event in outcomes.iter().flatten().flatten() {
@@ -59,7 +59,7 @@ pub fn happened(raft: &Raft, outcomes: &[Outcome]) {
             _ => None,
         };
         let Some((attempt, name)) = told else { continue };
-        // It may be over already.
+        // The attempt may have finished already.
         let Some((from, to, workers)) = raft.read(|state| times(state, attempt, name)) else {
             continue;
         };
@@ -77,7 +77,7 @@ fn times(state: &State, id: AttemptId, name: &str) -> Option<(Timestamp, Timesta
     let placed = attempt.placed_at;
     match name {
         "start" => Some((placed, attempt.started_at?, workers)),
-        // Only the first one has waited since the job came.
+        // Only the first attempt has been waiting since submission.
         _ if id.number == 1 => Some((state.jobs.get(&id.task.job)?.submitted_at, placed, workers)),
         _ => Some((placed, placed, workers)),
     }

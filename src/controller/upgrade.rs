@@ -1,4 +1,4 @@
-//! After a rolling upgrade: the leader raises the cluster's feature level once every member understands it.
+//! Completes a rolling upgrade: the leader raises the cluster's feature level once every controller supports it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::raft::Raft;
 use crate::state::Command;
 
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Delay of the first check in a new term.
+/// Delay before the first feature level check of a new leader.
 const FIRST_LOOK: Duration = Duration::from_millis(200);
 
 pub async fn run(
@@ -32,8 +32,8 @@ pub async fn run(
         let Some(term) = terms.borrow().clone() else { continue };
         let Some(level) = raft.next_feature_level().await else { continue };
         match term.propose(vec![Command::RaiseFeatureLevel { level }]).await {
-            Ok(_) => info!(level, "every controller understands it: the feature level is raised"),
-            Err(error) => warn!(level, %error, "the feature level was not raised yet"),
+            Ok(_) => info!(level, "raised the cluster's feature level"),
+            Err(error) => warn!(level, %error, "cannot raise the feature level; will retry"),
         }
     }
 }

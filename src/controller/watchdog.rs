@@ -1,4 +1,4 @@
-//! A leader whose loop stands still must let another lead: jobs would wait while everything looks well.
+//! Exits a leader whose reconcile loop is stuck. Otherwise jobs would stay queued while the cluster looks healthy.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -9,14 +9,11 @@ use crate::hands::Repeated;
 use crate::raft::Raft;
 
 pub const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// So many looks without a round of the loop are too many. They are counted, and not the time between them: a process
-/// that was stopped for an hour has not been idle.
+/// Consecutive checks without progress after which the loop counts as stuck. Counting checks rather than elapsed time avoids a
+/// false alarm after the process was suspended.
 const LOOKS: u32 = 60;
 
-/// Looks at the loop once in `every`, for as long as the handle lives.
-///
-/// # Errors
-/// When there can be no more threads.
+/// Checks the reconcile loop periodically until the returned handle is dropped. Fails if no thread can be spawned.
 pub fn start(
     raft: Raft,
     terms: watch::Receiver<Option<Arc<Term>>>,
@@ -26,18 +23,18 @@ pub fn start(
     let hands = raft.hands().clone();
     hands.repeat("leader watchdog", every, move || {
         let term = terms.borrow().clone();
-        // Without a quorum nothing is decided, and that is right.
+        // Without a quorum, the loop is expected to block.
         let leads = term.filter(|term| !term.ended.is_cancelled() && !raft.lacks_quorum());
         if rounds.stand(leads.map(|term| (term.number, term.rounds()))) {
             raft.give_up(format!(
-                "the leader's loop has not come round for {:?} while others hear this controller",
+                "the leader's scheduling loop made no progress for {:?} although it has a quorum",
                 every * LOOKS
             ));
         }
     })
 }
 
-/// What was seen of the loop.
+/// Counts consecutive watchdog checks in which the reconcile loop made no progress.
 #[derive(Debug, Default)]
 struct Rounds {
     last: Option<(u64, u64)>,
@@ -45,7 +42,7 @@ struct Rounds {
 }
 
 impl Rounds {
-    /// Takes the term and the round that the loop is in, if it leads.
+    /// Records the loop's term and round (`None` on a follower), and returns whether the loop is stuck.
     fn stand(&mut self, now: Option<(u64, u64)>) -> bool {
         self.looks = if now.is_some() && now == self.last { self.looks + 1 } else { 0 };
         self.last = now;
@@ -62,9 +59,9 @@ mod tests {
         let mut rounds = Rounds::default();
         let mut look = |now, times: u32| (0..times).any(|_| rounds.stand(now));
         assert!(!look(Some((1, 7)), LOOKS));
-        assert!(!look(Some((1, 8)), LOOKS), "it came round");
-        assert!(!look(None, 3 * LOOKS), "it does not lead");
-        assert!(!look(Some((2, 8)), LOOKS), "another term");
+        assert!(!look(Some((1, 8)), LOOKS), "the loop made progress");
+        assert!(!look(None, 3 * LOOKS), "the controller is not the leader");
+        assert!(!look(Some((2, 8)), LOOKS), "a new term resets the count");
         assert!(look(Some((2, 8)), 1));
     }
 }
