@@ -1,8 +1,7 @@
-//! Who does what blocks: the disk's work, mostly.
+//! Runs blocking work, mostly disk I/O, without stalling an async runtime.
 //!
-//! A process has threads for it, so that no runtime waits for a disk. A simulated controller has none: there the same work is
-//! done by tasks that take turns on one thread, each after a pause that stands for the time it would have taken. Everything
-//! above this room is the same in both.
+//! A real process uses threads. The deterministic simulation runs the same work as tasks on one thread, each after a delay that
+//! models its duration. Callers are the same in both cases.
 
 use std::{
     collections::VecDeque,
@@ -20,23 +19,22 @@ use std::{
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use tokio::{sync::Notify, task::AbortHandle};
 
-/// Where blocking work is done.
+/// Runs blocking work on threads or, in simulation, on the current runtime.
 #[derive(Clone, Default)]
 pub enum Hands {
     #[default]
     Threads,
-    /// Says how long the next piece of work takes.
+    /// Simulated execution on the current runtime. The function returns the duration of the next piece of work.
     Turns(Arc<dyn Fn() -> Duration + Send + Sync>),
 }
 
-/// Works through requests, one after the other, with everything that it needs for itself.
+/// Owns some state and handles the requests of a [`Mailbox`] in order.
 pub trait Clerk<R>: Send + 'static {
-    /// Takes `first`, and of the `rest` that waits already as much as it likes to do together with it. A clerk that
-    /// breaks takes nothing more.
+    /// Handles `first`, and may batch it with queued requests taken from `rest`. Returning `Break` stops the actor.
     fn serve(&mut self, first: R, rest: &mut dyn Iterator<Item = R>) -> ControlFlow<()>;
 }
 
-/// Where a clerk's requests are handed in. Clones are the same one; without any of them the clerk goes home.
+/// Request queue of an [`Actor`]. Clones share the queue, and the actor stops when the last clone is dropped.
 pub struct Desk<R> {
     inner: Arc<Inner<R>>,
 }
@@ -46,16 +44,16 @@ enum Inner<R> {
     Turns { turns: Arc<Turns<R>>, task: AbortHandle },
 }
 
-/// A clerk without a thread.
+/// An actor that runs as a task in simulation, without a thread.
 struct Turns<R> {
     waiting: Mutex<VecDeque<R>>,
     clerk: Mutex<Box<dyn Clerk<R>>>,
-    /// Set once it broke.
+    /// Set once the actor has returned `Break`.
     gone: AtomicBool,
     came: Notify,
 }
 
-/// Something that is done again and again, until this is dropped.
+/// Handle of a periodic background task. Dropping the handle stops the task.
 #[derive(Debug)]
 pub struct Repeated {
     inner: Repeating,
@@ -68,10 +66,7 @@ enum Repeating {
 }
 
 impl Hands {
-    /// Does `work` where it holds up nobody.
-    ///
-    /// # Errors
-    /// When the runtime ends before it, or it panics.
+    /// Runs `work` without blocking the async runtime. Fails if `work` panics or the runtime shuts down first.
     pub async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -85,7 +80,7 @@ impl Hands {
         }
     }
 
-    /// Does both, side by side where there are threads.
+    /// Runs two closures and returns both results. They run in parallel, except in simulation.
     pub fn both<A, B: Send>(
         &self,
         one: impl FnOnce() -> A,
@@ -101,10 +96,8 @@ impl Hands {
         }
     }
 
-    /// Gives `clerk` a place to work. More than `backlog` requests wait to be handed in.
-    ///
-    /// # Errors
-    /// When there can be no more threads.
+    /// Starts `actor` and returns its mailbox. Senders block once `backlog` requests are queued. Fails if no thread can be
+    /// spawned.
     pub fn employ<R: Send + 'static>(
         &self,
         name: &str,
@@ -118,10 +111,7 @@ impl Hands {
         Ok(Desk { inner: Arc::new(inner) })
     }
 
-    /// Does `work` once in `every`.
-    ///
-    /// # Errors
-    /// When there can be no more threads.
+    /// Runs `work` periodically until the returned handle is dropped. Fails if no thread can be spawned.
     pub fn repeat(
         &self,
         name: &str,
@@ -206,7 +196,7 @@ impl<R: 'static> Turns<R> {
         !self.waiting().is_empty()
     }
 
-    /// One turn. Without a clerk what waits is dropped, as a channel without a receiver does.
+    /// Handles one batch of requests. If the actor stops, queued requests are dropped, as in a channel without a receiver.
     fn serve(&self) {
         let mut clerk = self.clerk.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(first) = self.waiting().pop_front() else { return };
@@ -219,8 +209,7 @@ impl<R: 'static> Turns<R> {
 }
 
 impl<R: 'static> Desk<R> {
-    /// # Errors
-    /// The clerk is gone; this is what nobody takes.
+    /// Queues `request` for the actor. Returns the request as the error if the actor has stopped.
     pub fn hand_in(&self, request: R) -> Result<(), R> {
         match &*self.inner {
             Inner::Thread { requests, .. } => {
@@ -237,7 +226,7 @@ impl<R: 'static> Desk<R> {
         }
     }
 
-    /// Returns when the clerk has gone home. It goes when it breaks: hand in first what makes it.
+    /// Blocks until the actor has stopped. The caller must first send a request that stops it.
     pub fn wait(&self) {
         match &*self.inner {
             Inner::Thread { thread, .. } => {
@@ -264,7 +253,7 @@ impl<R> Clone for Desk<R> {
 impl<R> Drop for Inner<R> {
     fn drop(&mut self) {
         match self {
-            // Its thread finds the channel closed.
+            // The thread exits when it finds the channel closed.
             Inner::Thread { .. } => {}
             Inner::Turns { task, .. } => task.abort(),
         }
@@ -296,7 +285,7 @@ impl fmt::Debug for Hands {
 
 impl<R> fmt::Debug for Desk<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Desk").finish_non_exhaustive()
+        f.debug_struct("Mailbox").finish_non_exhaustive()
     }
 }
 
@@ -304,7 +293,7 @@ impl<R> fmt::Debug for Desk<R> {
 mod tests {
     use super::*;
 
-    /// Adds up until it is told a zero.
+    /// Test actor that sums numbers, and reports the sum when it receives zero.
     struct Adder(u32, Sender<u32>);
 
     impl Clerk<u32> for Adder {
@@ -334,7 +323,7 @@ mod tests {
             }
             desk.wait();
             assert_eq!(sums.try_recv(), Ok(6), "{hands:?}");
-            assert_eq!(desk.hand_in(5), Err(5), "{hands:?}: nobody is there any more");
+            assert_eq!(desk.hand_in(5), Err(5), "{hands:?}: the actor should have stopped");
         }
     }
 

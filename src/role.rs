@@ -1,4 +1,4 @@
-//! What a program becomes after its flags are read: a controller, a worker, or both in one process.
+//! Entry points that run a process as a controller, a worker or both.
 
 mod memory;
 
@@ -26,19 +26,19 @@ use crate::worker::{
     gpu::guard,
 };
 
-/// Flags of `drigs server`: what one machine needs to say.
+/// Flags of `drigs server`, which runs a controller and a worker on one machine.
 #[derive(Args, Clone, Debug)]
 pub struct ServerArgs {
-    /// Where everything is kept
+    /// Data directory of the controller and the worker
     #[arg(long, env = "DRIGS_DATA_DIR", default_value = "drigs-data")]
     pub data_dir: PathBuf,
-    /// Where clients connect (gRPC)
+    /// gRPC listen address for clients and workers
     #[arg(long, env = "DRIGS_LISTEN", default_value = "127.0.0.1:7070")]
     pub listen: SocketAddr,
-    /// Where HTTP is served: the dashboard, the API below /v1, and /metrics
+    /// HTTP listen address for the dashboard, the /v1 API and /metrics
     #[arg(long, env = "DRIGS_HTTP", default_value = "127.0.0.1:8000")]
     pub http: SocketAddr,
-    /// The two halves of --http, as DRIGS 0.1 said them
+    /// Host part of --http, for compatibility with DRIGS 0.1
     #[arg(long, hide = true, conflicts_with = "http")]
     pub host: Option<IpAddr>,
     #[arg(long, hide = true, conflicts_with = "http")]
@@ -47,29 +47,29 @@ pub struct ServerArgs {
     pub secret: Secret,
     #[command(flatten)]
     pub tls: TlsArgs,
-    /// Accept anyone who can reach the port
+    /// Allow unauthenticated access for anyone who can reach the port
     #[arg(long, env = "DRIGS_INSECURE", value_parser = clap::builder::BoolishValueParser::new())]
     pub insecure: bool,
-    /// CPU cores to offer [default: those of the machine]
+    /// CPU cores to offer to jobs [default: all]
     #[arg(long, env = "DRIGS_CPUS")]
     pub cpus: Option<u32>,
-    /// Memory to offer, such as 60G [default: that of the machine]
+    /// Memory to offer to jobs, such as 60G [default: all]
     #[arg(long, env = "DRIGS_MEMORY")]
     pub memory: Option<String>,
-    /// GPUs to offer: auto (what the NVIDIA driver has), none, or simulated:SPEC such as simulated:2xT4
+    /// GPUs to offer to jobs: auto (detect with the NVIDIA driver), none, or simulated:SPEC such as simulated:2xT4
     #[arg(long, env = "DRIGS_GPUS", default_value = "auto")]
     pub gpus: String,
     /// How CUDA_VISIBLE_DEVICES identifies a job's GPUs
     #[arg(long, env = "DRIGS_GPU_IDS", value_enum, default_value_t)]
     pub gpu_ids: GpuIds,
-    /// What happens to a job that exceeds its VRAM share or uses a GPU that it was not given
+    /// Action to take when a job exceeds its VRAM share or uses a GPU that it was not allocated
     #[arg(long, env = "DRIGS_VRAM_GUARD", value_enum, default_value_t)]
     pub vram_guard: guard::Mode,
-    /// Whom jobs run as: same-name (the user of this machine who is called as whoever submitted the job), agent (the server's
-    /// own user), or a user's name [default: same-name where root starts the server, or else agent]
+    /// User that jobs run as: same-name (the local account with the submitter's name), agent (the server's user), or a user name
+    /// [default: same-name if the server runs as root, otherwise agent]
     #[arg(long, env = "DRIGS_RUN_AS", value_name = "USER")]
     pub run_as: Option<String>,
-    /// How log lines look
+    /// Log format
     #[arg(long, env = "DRIGS_LOG_FORMAT", value_enum, default_value_t)]
     pub log_format: LogFormat,
 }
@@ -100,7 +100,7 @@ impl ServerArgs {
             otlp: None,
             log_format: self.log_format,
         };
-        // A server that listens everywhere is still reached from here by the loopback address.
+        // If the controller listens on all interfaces, the local worker joins over loopback.
         let joins = match self.listen.ip().is_unspecified() {
             true => format!("127.0.0.1:{}", self.listen.port()),
             false => self.listen.to_string(),
@@ -110,7 +110,7 @@ impl ServerArgs {
             join: Some(joins),
             data_dir: self.data_dir.join("worker"),
             name: None,
-            // Others that join it reach it by none of the loopback's.
+            // Workers on other machines cannot reach this worker at a loopback address.
             address: self.listen.ip().is_unspecified().then(worker::outer_address).flatten(),
             secret: self.secret,
             tls_ca: self.tls.tls_ca,
@@ -139,13 +139,13 @@ impl ServerArgs {
     }
 }
 
-/// Wrong flags, as everywhere.
+/// Exit code for invalid flags.
 const USAGE: u8 = 2;
 const IDENTITY: u8 = 78;
-/// How long a role that has ended waits for what it left to threads.
+/// Time that an exiting process waits for its blocking threads.
 const LAST_WORK: Duration = Duration::from_millis(200);
 
-/// Runs a controller until it is told to end.
+/// Runs a controller until SIGTERM or SIGINT.
 pub fn controller(args: ControllerArgs) -> ExitCode {
     memory::grow_in_strides();
     telemetry::init(args.log_format);
@@ -156,7 +156,7 @@ pub fn controller(args: ControllerArgs) -> ExitCode {
     until_told("drigs-controller", |shutdown| controller::run(config, shutdown))
 }
 
-/// Runs a worker until it is told to end. What it started runs on.
+/// Runs a worker until SIGTERM or SIGINT. Its jobs keep running after it exits.
 pub fn worker(args: WorkerArgs) -> ExitCode {
     telemetry::init(args.log_format);
     if let Some(action) = args.action.clone() {
@@ -169,7 +169,7 @@ pub fn worker(args: WorkerArgs) -> ExitCode {
     until_told("drigs-worker", |shutdown| worker::run(config, shutdown))
 }
 
-/// One controller and one worker: a single machine's scheduler.
+/// Runs a controller and a worker in one process until SIGTERM or SIGINT.
 pub fn server(args: ServerArgs) -> ExitCode {
     memory::grow_in_strides();
     telemetry::init(args.log_format);
@@ -217,7 +217,7 @@ where
             told.abort();
             outcome
         });
-        // Whatever still reads or writes a file has had its time; nothing that counts is left to it.
+        // Correctness does not depend on file I/O that is still running, so wait only briefly.
         runtime.shutdown_timeout(LAST_WORK);
         outcome
     });
@@ -237,7 +237,7 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .context("cannot start the runtime")
+        .context("cannot start the async runtime")
 }
 
 async fn cancel_when_told(shutdown: CancellationToken) -> anyhow::Result<()> {
@@ -247,7 +247,7 @@ async fn cancel_when_told(shutdown: CancellationToken) -> anyhow::Result<()> {
         _ = term.recv() => {}
         _ = int.recv() => {}
     }
-    info!("told to end");
+    info!("received a termination signal; shutting down");
     shutdown.cancel();
     Ok(())
 }
@@ -266,7 +266,7 @@ mod tests {
         let flags: Vec<&str> = command.get_arguments().filter_map(|it| it.get_long()).collect();
         assert!(flags.len() > 5);
         for flag in command.get_arguments().filter(|flag| !flag.is_hide_set()) {
-            let long = flag.get_long().expect("roles have no other arguments");
+            let long = flag.get_long().expect("every argument has a long flag");
             let variable = format!("DRIGS_{}", long.to_uppercase().replace('-', "_"));
             let known = flag.get_env().and_then(|name| name.to_str());
             assert_eq!(known, Some(variable.as_str()), "{role} --{long}");
@@ -281,7 +281,8 @@ mod tests {
     fn a_server_is_started_as_of_old() {
         let command = ServerArgs::augment_args(Command::new("server"));
         let said = command.get_matches_from(["server", "--host", "127.0.0.2", "--port", "8123"]);
-        let (controller, _) = ServerArgs::from_arg_matches(&said).expect("they fit").split();
+        let (controller, _) =
+            ServerArgs::from_arg_matches(&said).expect("the flags are valid").split();
         assert_eq!(controller.http.to_string(), "127.0.0.2:8123");
     }
 

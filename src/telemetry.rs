@@ -1,4 +1,4 @@
-//! Structured logs: one line per event on stderr, fields apart from the text.
+//! Structured logging to stderr, one line per event.
 
 pub mod tame;
 pub mod traces;
@@ -7,7 +7,7 @@ use std::io::{self, IsTerminal, Write};
 
 use tracing_subscriber::EnvFilter;
 
-/// How log lines look.
+/// Log output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
     #[default]
@@ -15,19 +15,19 @@ pub enum LogFormat {
     Json,
 }
 
-/// Where events go, each of which is written at once. What callers have put into its fields does not look like another one, and
-/// commands no terminal.
+/// Log writer that escapes newlines and control characters, so that user-supplied fields cannot forge a log line or send terminal
+/// commands. Each `write` call must contain one whole event.
 struct OneLineEach<W> {
     to: W,
     colours: bool,
 }
 
-/// A last word on stderr. Where that is full or gone there is nobody to tell, and nothing ends for it.
+/// Prints a line to stderr. Unlike `eprintln!`, does not panic if stderr is full or closed.
 pub fn say(line: std::fmt::Arguments<'_>) {
     let _ = writeln!(io::stderr(), "{line}");
 }
 
-/// Starts logging to stderr. `DRIGS_LOG` chooses what is said, in `tracing`'s filter syntax (`info`, `drigs=debug`, …).
+/// Starts logging to stderr. `DRIGS_LOG` sets the log filter in `tracing` syntax, such as `info` or `drigs=debug`.
 pub fn init(format: LogFormat) {
     let filter = EnvFilter::try_from_env("DRIGS_LOG")
         .unwrap_or_else(|_| EnvFilter::new("info,openraft=error,tonic=warn,h2=warn,hyper=warn"));
@@ -36,7 +36,7 @@ pub fn init(format: LogFormat) {
         .with_env_filter(filter)
         .with_writer(move || OneLineEach { to: io::stderr(), colours })
         .with_target(false)
-        // It would be told on stderr, and panic when that is full.
+        // Internal errors would go to `eprintln!`, which panics if stderr is full.
         .log_internal_errors(false)
         .with_ansi(colours);
     // A second call, as in tests that start several roles in one process, changes nothing.

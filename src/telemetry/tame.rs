@@ -1,14 +1,14 @@
-//! Names, reasons and messages come from other machines, and a terminal obeys what is hidden in them: it would be given another title,
-//! lose lines, or show some that nobody wrote.
+//! Escapes control characters in untrusted text. Otherwise a job name or message could change the terminal's title, erase lines
+//! or forge output.
 
 use std::borrow::Cow;
 
-/// With every command for a terminal spelled out.
+/// Escapes all control characters except newline and tab as `\uXXXX`.
 pub fn tame(text: &str) -> Cow<'_, str> {
     tame_but_colours(text, false)
 }
 
-/// The same, but `colours` may stay: tables have them.
+/// Escapes control characters like [`sanitize`], but keeps ANSI colour sequences if `colours` is set.
 pub fn tame_but_colours(text: &str, colours: bool) -> Cow<'_, str> {
     let is_wild = |c: char| c.is_control() && !matches!(c, '\n' | '\t');
     if !text.contains(is_wild) {
@@ -22,7 +22,7 @@ pub fn tame_but_colours(text: &str, colours: bool) -> Cow<'_, str> {
         let colour = if colours { colour(rest) } else { "" };
         let length = match colour.len() {
             0 => rest.chars().next().map_or(0, |wild| {
-                // As JSON has it, so that it is still JSON.
+                // Use JSON's escape syntax, so that sanitized JSON stays valid.
                 tamed.push_str(&format!("\\u{:04x}", u32::from(wild)));
                 wild.len_utf8()
             }),
@@ -35,7 +35,7 @@ pub fn tame_but_colours(text: &str, colours: bool) -> Cow<'_, str> {
     Cow::Owned(tamed)
 }
 
-/// What `text` begins with, if that only changes how the following looks (`ESC [ 1 ; 31 m`).
+/// Returns the ANSI colour sequence (such as `ESC [ 1 ; 31 m`) at the start of `text`, or an empty string.
 fn colour(text: &str) -> &str {
     let Some(numbers) = text.strip_prefix("\u{1b}[") else { return "" };
     match numbers.find(|c: char| !c.is_ascii_digit() && c != ';') {

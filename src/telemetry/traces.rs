@@ -1,5 +1,5 @@
-//! Spans for whoever collects them. Each is told once it is over, so that nothing has to travel with a call, and nothing is kept
-//! where nobody asked for them.
+//! OpenTelemetry trace export. Spans are recorded after they end, so calls carry no trace context and nothing is stored while
+//! export is disabled.
 
 use std::{sync::OnceLock, time::SystemTime};
 
@@ -14,7 +14,7 @@ use opentelemetry_sdk::{
     trace::{BatchSpanProcessor, SpanData, SpanEvents, SpanLinks, SpanProcessor as _},
 };
 
-/// Something that took its time, in a trace of several.
+/// A finished span of a trace.
 #[derive(Clone, Debug)]
 pub struct Span {
     pub name: &'static str,
@@ -26,32 +26,30 @@ pub struct Span {
     pub fields: Vec<(&'static str, String)>,
 }
 
-/// On its way to the collector; what it does not take in time is dropped.
+/// Batching span exporter. Drops spans that the collector does not accept in time.
 #[derive(Debug)]
 pub struct Traces(BatchSpanProcessor);
 
 static TRACES: OnceLock<Traces> = OnceLock::new();
 
-/// Tells the collector at `endpoint` (`http://host:4317`, which speaks OTLP over gRPC) from now on. Only within a runtime.
-///
-/// # Errors
-/// It is no such address.
+/// Starts exporting spans to the OTLP/gRPC collector at `endpoint` (`http://host:4317`). Must be called within a tokio runtime.
+/// Fails if the URL is invalid.
 pub fn tell(endpoint: &str, service: &'static str, instance: u64) -> anyhow::Result<()> {
     ensure!(
         endpoint.starts_with("http://"),
-        "--otlp {endpoint} is no collector's address: http://HOST:4317"
+        "--otlp {endpoint} is not a collector URL; expected http://HOST:4317"
     );
     let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).build()?;
     let mut processor = BatchSpanProcessor::builder(exporter).build();
     let instance = KeyValue::new("service.instance.id", instance.to_string());
     let resource = Resource::builder().with_service_name(service).with_attribute(instance);
     processor.set_resource(&resource.build());
-    // A second role in one process tells the same collector.
+    // A second role in the same process shares the first role's exporter.
     let _ = TRACES.set(Traces(processor));
     Ok(())
 }
 
-/// `None` where nobody collects them.
+/// Returns the span exporter, or `None` if trace export is disabled.
 pub fn traces() -> Option<&'static Traces> {
     TRACES.get()
 }
@@ -78,9 +76,9 @@ impl Traces {
         });
     }
 
-    /// Waits until the collector has the last ones, or does not answer.
+    /// Flushes buffered spans to the collector, or times out, and stops the exporter.
     pub fn finish(&self) {
-        // Whoever collects them may be gone: that is no reason to say anything.
+        // An unreachable collector is not worth reporting at shutdown.
         let _ = self.0.shutdown();
     }
 }
