@@ -1,4 +1,4 @@
-//! What a task asks for, without who asks: equal requests share one answer.
+//! Job classes. Jobs with the same resource request and constraints share their cached placement results.
 
 use std::{
     collections::BTreeMap,
@@ -7,23 +7,23 @@ use std::{
 
 use crate::model::{Backend, Bytes, Gpu, JobSpec, Layout, Request, Worker};
 
-/// A worker with this label takes only jobs that have it too. They may run elsewhere as well.
+/// A worker with this label accepts only jobs with the same label value. Those jobs may also run on other workers.
 const TAINT: &str = "taint";
-/// A label that every worker has, without being given it: its name.
+/// Implicit label of every worker. Its value is the worker's name.
 const WORKER: &str = "worker";
 
-/// Tasks of one class fit in the same places.
+/// A job's resource request and placement constraints. All tasks of one class fit on the same workers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Class {
     pub request: Request,
     pub layout: Layout,
     pub backend: Backend,
-    /// Its ranks run in containers.
+    /// Whether the job is a distributed job whose ranks run in containers.
     pub contained: bool,
     pub labels: BTreeMap<String, String>,
 }
 
-/// Stands for a class where there are many. Never leaves this process.
+/// Hash that identifies a job class. Never stored or sent to another process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ClassMark(u64);
 
@@ -34,7 +34,7 @@ impl ClassMark {
         ClassMark(hasher.finish())
     }
 
-    /// The one to try when another class has this mark.
+    /// Returns the next id to probe after a hash collision.
     pub fn next(self) -> Self {
         ClassMark(self.0.wrapping_add(1))
     }
@@ -58,7 +58,7 @@ impl Class {
             && self.labels == spec.labels
     }
 
-    /// How many workers it needs at one time, at least.
+    /// Returns the minimum number of workers that a task needs at the same time.
     pub fn nodes(&self) -> usize {
         match self.layout {
             Layout::Single | Layout::Anywhere => 1,
@@ -66,7 +66,7 @@ impl Class {
         }
     }
 
-    /// Whether `worker` is of the right kind: what no free room can change.
+    /// Whether the worker's backends, labels and taint allow this class, regardless of free resources.
     pub fn admits(&self, worker: &Worker) -> bool {
         self.missing_backend(worker).is_none()
             && self.missing_label(worker).is_none()
@@ -88,12 +88,12 @@ impl Class {
         })
     }
 
-    /// What keeps this class away from `worker`.
+    /// Returns the worker's taint if this class does not tolerate it.
     pub fn taint<'w>(&self, worker: &'w Worker) -> Option<&'w String> {
         worker.labels.get(TAINT).filter(|taint| self.labels.get(TAINT) != Some(*taint))
     }
 
-    /// Whether an idle `worker` with all its GPUs in health could run one node of it.
+    /// Whether one node of the job would fit on `worker` if the worker were idle and all its GPUs healthy.
     pub fn could_run_on(&self, worker: &Worker) -> bool {
         self.admits(worker)
             && self.request.cpus <= worker.cpus
@@ -111,8 +111,8 @@ fn contained(spec: &JobSpec) -> bool {
 }
 
 impl Request {
-    /// The VRAM taken of each GPU when others may use it too. Without a declared amount there is nothing to share by:
-    /// the GPU is taken whole.
+    /// Returns the VRAM requested on each shared GPU, or `None` for exclusive use. A request that allows sharing but declares no
+    /// VRAM gets whole GPUs.
     pub(super) fn gpu_share(&self) -> Option<Bytes> {
         self.gpus.memory.filter(|memory| self.gpus.sharing && *memory > Bytes(0))
     }

@@ -1,4 +1,4 @@
-//! All workers as the planner sees them, kept in step with the state by what was touched.
+//! The planner's cache of all workers, updated incrementally from the state's change log.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,7 @@ use crate::{
     state::State,
 };
 
-/// A worker's place among the rooms; they stand in the order in which they joined.
+/// Index of a worker in the fleet. Workers are in registration order.
 pub(super) type Slot = usize;
 
 #[derive(Debug, Default)]
@@ -25,55 +25,55 @@ pub(super) struct Fleet {
     sites: Vec<Site>,
     slots: BTreeMap<WorkerId, Slot>,
     log: ChangeLog,
-    /// Grows when some worker may take another kind of work than before, not only less or more of it.
+    /// Incremented when a worker's configuration or schedulability changes, but not when only its free capacity does.
     pub kinds: u64,
-    /// The rooms that this round took something from, as they were before it.
+    /// Free capacity at the start of the round, for the workers on which this round placed tasks.
     before: BTreeMap<Slot, Room>,
     seen: Seen,
     rings: BTreeMap<Topology, Arc<Rings>>,
-    /// Workers that can not work with all others, or rather with some; see [`gang`](super::gang).
+    /// Workers whose network, rack or ephemeral status affects multi-node placement; see [`gang`](super::gang).
     pub apart: BTreeSet<WorkerId>,
 }
 
-/// One worker.
+/// The planner's cached data about one worker.
 #[derive(Debug)]
 pub(super) struct Site {
     pub room: Room,
-    /// Whether it takes new work now.
+    /// Whether the worker accepts new tasks.
     pub open: bool,
-    /// Counts the changes of all of this.
+    /// Incremented whenever the worker's free capacity or configuration changes.
     pub stamp: u32,
-    /// What runs there; read when somebody asks.
+    /// The worker's current allocations, loaded on first use.
     held: OnceLock<Vec<Holding>>,
-    /// What its GPUs are worth together, where their links are known.
+    /// Interconnect scores of the worker's GPU sets, if the GPU topology is known.
     pub rings: Option<Arc<Rings>>,
-    /// To the present forecast.
+    /// The worker's type in the current fragmentation forecast.
     pub kind: Option<Kind>,
 }
 
-/// Which rooms changed, in order, for those who keep an order of their own among them.
+/// Ordered log of worker changes, from which other caches update themselves.
 #[derive(Clone, Debug, Default)]
 struct ChangeLog {
-    /// So many are forgotten that came before these.
+    /// Number of older entries that were removed from the log.
     dropped: usize,
     slots: Vec<(Slot, Changed)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Changed {
-    /// Who holds what there, and nothing else.
+    /// Only the worker's allocations changed; its free capacity is the same.
     Holders,
-    /// What is free there.
+    /// The worker's free capacity changed.
     Room,
-    /// What it is, or whether it takes work.
+    /// The worker's hardware, labels or schedulability may have changed.
     Kind,
 }
 
-/// How far somebody has read the changes.
+/// A reader's position in the log of worker changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Read(usize);
 
-/// What the leader said of the workers last.
+/// Worker connectivity, health and VRAM usage from the leader's previous view.
 #[derive(Debug, Default)]
 struct Seen {
     in_touch: BTreeSet<WorkerId>,
@@ -98,25 +98,26 @@ impl Fleet {
         self.sites.len()
     }
 
-    /// Those that take work.
+    /// Returns the workers that accept new tasks.
     pub fn open(&self) -> impl Iterator<Item = (Slot, &Room)> {
         let open = self.sites.iter().enumerate().filter(|(_, site)| site.open);
         open.map(|(slot, site)| (slot, &site.room))
     }
 
-    /// The rooms that this round has taken something from, as they were.
+    /// Returns the workers on which this round placed tasks, with their free capacity at the start of the round.
     pub fn before(&self) -> impl Iterator<Item = (Slot, &Room)> {
         self.before.iter().map(|(slot, room)| (*slot, room))
     }
 
-    /// What changed since `read`, which moves on; `None` when that was so long ago that all of it has to be read.
+    /// Returns the changes since `cursor` and advances it. Returns `None` if the log was trimmed past the cursor; the caller must
+    /// then reload all workers.
     pub fn changes(&self, read: &mut Read) -> Option<&[(Slot, Changed)]> {
         let last = std::mem::replace(read, Read(self.log.dropped + self.log.slots.len()));
         let unread = last.0.checked_sub(self.log.dropped)?;
         Some(&self.log.slots[unread..])
     }
 
-    /// Takes `piece` for this round.
+    /// Subtracts `resources` from a worker's free capacity until the end of this round.
     pub fn take(&mut self, slot: Slot, piece: &Piece) {
         let site = &mut self.sites[slot];
         self.before.entry(slot).or_insert_with(|| site.room.clone());
@@ -124,13 +125,13 @@ impl Fleet {
         self.changed(slot, Changed::Room);
     }
 
-    /// What runs there, without what this round placed.
+    /// Returns a worker's allocations, excluding the placements of this round.
     pub fn holdings(&self, state: &State, slot: Slot) -> &[Holding] {
         let site = &self.sites[slot];
         site.held.get_or_init(|| holdings(state, site.room.id))
     }
 
-    /// What to expect of requests, and of which kind each worker is to that.
+    /// Builds a new fragmentation forecast and records each worker's type in it.
     pub fn forecast(&mut self, state: &State) -> Forecast {
         let forecast = Forecast::of(state, self);
         for site in &mut self.sites {
@@ -145,14 +146,10 @@ impl Fleet {
         self.kinds += u64::from(what == Changed::Kind);
         self.log.slots.push((slot, what));
     }
-}
-
-// Keeping in step.
-impl Fleet {
-    /// Reads the workers again that the last round took from, because its plan may not have been followed, and those of
-    /// which the leader says something else than before.
+    /// Reloads the workers that the last round placed tasks on, because that plan may not have been committed, and the workers
+    /// whose entries in `view` changed.
     pub fn look(&mut self, state: &State, view: &View) {
-        // The later half stays: whoever reads in every round never has to begin anew.
+        // Keep the newer half, so that a cache that is refreshed every round never needs a full reload.
         if self.log.slots.len() > 4 * self.sites.len() + 1024 {
             let old = self.log.slots.len() / 2;
             self.log.slots.drain(..old);
@@ -183,7 +180,7 @@ impl Fleet {
         self.see(view);
     }
 
-    /// From now on only what differs from this `view` is read again.
+    /// Saves `view` as the baseline for the next refresh.
     pub fn see(&mut self, view: &View) {
         self.seen = Seen {
             in_touch: view.in_touch.clone(),
@@ -192,7 +189,7 @@ impl Fleet {
         };
     }
 
-    /// Reads one worker, of which `what` was touched.
+    /// Reloads one worker from the state. `change` says which part of the worker's data was modified.
     pub fn read(&mut self, state: &State, view: &View, id: WorkerId, what: Changed) {
         let slot = self.slot(id);
         let Some(room) = Room::of(state, view, id) else {
@@ -203,7 +200,7 @@ impl Fleet {
             }
             return;
         };
-        let row = state.workers.get(&id).expect("it has a room");
+        let row = state.workers.get(&id).expect("a worker with capacity is registered");
         let open = view.in_touch.contains(&id) && view.takes_work(id, row);
         if what == Changed::Kind && stands_apart(row) {
             self.apart.insert(id);
@@ -237,7 +234,7 @@ impl Fleet {
         self.changed(slot, changed);
     }
 
-    /// Machines of one kind share them.
+    /// Returns the ring scores for a GPU topology. Workers with the same topology share one table.
     fn rings_of(&mut self, topology: &Topology) -> Arc<Rings> {
         let known = self.rings.get(topology).cloned();
         known.unwrap_or_else(|| {

@@ -1,13 +1,13 @@
-//! Puts each request where it leaves the least GPU to waste.
+//! The `fragmentation` placement rule: puts each request where it strands the least GPU capacity.
 //!
-//! A free GPU is wasted when nothing that is asked for can use it: its worker has no CPU left, or the hole beside a shared GPU
-//! is too small. FGD ("Beware of Fragmentation", Weng et al., USENIX ATC 2023) counts what is wasted *now*, over the typical
-//! requests. This rule counts what will be wasted *in the end*: it plays the requests of late again on the worker until that is
-//! full, and sees what GPU stays free. That is a rollout (Bertsekas, Tsitsiklis and Wu, "Rollout Algorithms for Combinatorial
-//! Optimization", 1997). It gives CPU, memory and GPU the worth that they have on each worker, without weights.
+//! A free GPU is stranded when no request can use it: its worker has no CPUs left, or the rest of a shared GPU is too small. FGD
+//! ("Beware of Fragmentation", Weng et al., USENIX ATC 2023) measures what is stranded *now*, over typical requests. This rule
+//! estimates what is stranded *eventually*: it replays recent requests on the worker until the worker is full, and measures the
+//! GPU capacity left. This is a rollout (Bertsekas, Tsitsiklis and Wu, "Rollout Algorithms for Combinatorial Optimization",
+//! 1997). It values CPU, memory and GPU per worker, without configured weights.
 //!
-//! Not every worker gets the same requests: those that need much CPU go where there is plenty. So a worker is filled with what
-//! workers of its kind were given, rather than with what the cluster was asked for.
+//! Workers receive different requests: CPU-heavy jobs go to workers with many CPUs. So a rollout uses the requests that were
+//! placed on workers of the same type, rather than those of the whole cluster.
 
 use std::{
     collections::BTreeMap,
@@ -24,58 +24,58 @@ use crate::{
     state::State,
 };
 
-/// Workers that are alike to requests, by the place of their kind in [`Forecast`].
+/// Index in a [`Forecast`] of a group of workers that have the same GPUs and labels.
 pub(super) type Kind = usize;
 
-/// A worker is filled in several futures, because which requests meet there is chance.
+/// Number of rollouts per worker. Several are needed because the mix of requests on a worker is random.
 const FUTURES: usize = 16;
-/// Enough requests to fill an empty worker, with a choice for the last holes.
+/// Requests per rollout: enough to fill an empty worker, with spare candidates for the last gaps.
 const ARRIVALS: usize = 40;
-/// Sixteen futures are few, and their luck would now and then open empty workers in numbers that later lack for requests of many
-/// GPUs. So, of workers about as good, the fullest is taken. A smaller number packs more firmly.
+/// Biases placement towards the fullest of similarly scored workers; a smaller value packs more tightly. Without the bias, noise
+/// in the few rollouts would use up empty workers that multi-GPU requests need later.
 const TIDINESS: i64 = 16;
-/// So much is remembered of what was worked out already.
+/// Maximum number of cached rollout results.
 const MOST_KNOWN: usize = 1 << 17;
 
-/// What the kinds of workers are to expect, from the requests of late.
+/// Expected future requests for each worker type, sampled from recent jobs.
 #[derive(Debug)]
 pub(super) struct Forecast {
     kinds: BTreeMap<Traits, Kind>,
     futures: Vec<Vec<Vec<Demand>>>,
-    /// How many jobs had been submitted when it was drawn.
+    /// Number of jobs that had been submitted when the forecast was built.
     drawn_at: u64,
-    /// Many workers are in the same state.
+    /// Cached rollout results. Many workers have identical free resources.
     known: Mutex<BTreeMap<(Kind, Hold), i64>>,
 }
 
-/// What decides whether a request may go to a worker, whatever is free there.
+/// The static worker attributes that decide which requests a worker is eligible for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Traits {
     gpus: Vec<(String, Bytes)>,
     labels: BTreeMap<String, String>,
 }
 
-/// What one request takes.
+/// The resources of one request in a rollout.
 #[derive(Clone, Copy, Debug)]
 struct Demand {
     cpus: u64,
     memory: u64,
     gpus: usize,
-    /// Of each GPU; 0 takes them whole.
+    /// VRAM bytes on each GPU, or 0 for whole GPUs.
     share: u64,
 }
 
-/// What is free on a worker, without its names.
+/// A worker's free resources without worker or GPU identities, used as a cache key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Hold {
     cpus: u64,
     memory: u64,
-    /// What is left of each GPU with anything left, and all of it; the fullest first.
+    /// Free and total VRAM of each GPU that is not full, least free first.
     gpus: Vec<(u64, u64)>,
 }
 
 impl Forecast {
-    /// From the jobs that came last, and from what runs on each kind of worker.
+    /// Builds a forecast from the attempts running on each worker type and from the most recent jobs.
     pub fn of(state: &State, fleet: &Fleet) -> Forecast {
         let mut kinds: BTreeMap<Traits, Kind> = BTreeMap::new();
         let mut members: Vec<&Worker> = Vec::new();
@@ -96,7 +96,7 @@ impl Forecast {
             given.sort_unstable_by_key(|(attempt, _)| *attempt);
             let old = given.len().saturating_sub(FUTURES * ARRIVALS);
             let given = given.into_iter().skip(old).map(|(_, demand)| demand);
-            // While that is little, the requests that it might have been given make up for it.
+            // If few attempts run on this worker type, add recent requests that are eligible for it.
             let suits = |class: &Class| {
                 let gpus = suiting(class, worker);
                 gpus.is_some_and(|gpus| gpus.len() >= class.request.gpus.count as usize)
@@ -109,7 +109,7 @@ impl Forecast {
         Forecast { kinds, futures, drawn_at, known: Mutex::default() }
     }
 
-    /// Every new one moves all scores, so they are drawn ever more seldom.
+    /// Whether the forecast should be rebuilt. Rebuilding invalidates all scores, so the interval grows with the job count.
     pub fn is_old(&self, state: &State) -> bool {
         let since = state.counters.jobs_submitted - self.drawn_at;
         since > (self.drawn_at / 2 + 16).min(2000)
@@ -119,7 +119,7 @@ impl Forecast {
         self.kinds.get(&Traits::of(worker)).copied()
     }
 
-    /// What it costs to put `piece` there, in thousandths of a GPU over all futures.
+    /// Returns the GPU capacity that this placement strands, in thousandths of a GPU, summed over all rollouts.
     pub fn cost(&self, kind: Kind, room: &Room, piece: &Piece) -> i64 {
         let mut after = room.clone();
         after.take(piece);
@@ -128,7 +128,7 @@ impl Forecast {
         self.waste(kind, after) + free / TIDINESS - self.waste(kind, Hold::of(room))
     }
 
-    /// The GPU that stays free when the worker is full.
+    /// Returns the GPU capacity that is still free after filling the worker, summed over all rollouts.
     fn waste(&self, kind: Kind, hold: Hold) -> i64 {
         if hold.gpus.is_empty() {
             return 0;
@@ -156,7 +156,7 @@ impl Forecast {
     }
 }
 
-/// Like cards, so that each future has older and newer requests.
+/// Distributes requests round-robin, so that each rollout has both older and newer requests.
 fn deal(requests: impl Iterator<Item = Demand>) -> Vec<Vec<Demand>> {
     let mut futures = vec![Vec::new(); FUTURES];
     for (place, request) in requests.take(FUTURES * ARRIVALS).enumerate() {
@@ -203,7 +203,7 @@ impl Hold {
         Hold { cpus: room.cpus.0, memory: room.memory.0, gpus }
     }
 
-    /// Takes in every request that still fits, in turn, until no GPU is free.
+    /// Allocates, in order, every request that fits, until no GPU capacity is free.
     fn fill(&mut self, arrivals: &[Demand]) {
         for demand in arrivals {
             if self.give(demand) && demand.gpus > 0 && self.gpus.iter().all(|(left, _)| *left == 0)
@@ -213,7 +213,7 @@ impl Hold {
         }
     }
 
-    /// On the first GPUs that do; says whether it fitted.
+    /// Allocates `demand` on the first GPUs that fit. Returns whether the allocation succeeded.
     fn give(&mut self, demand: &Demand) -> bool {
         if self.cpus < demand.cpus || self.memory < demand.memory {
             return false;
@@ -234,7 +234,7 @@ impl Hold {
         true
     }
 
-    /// In thousandths of a GPU.
+    /// Returns the free GPU capacity in thousandths of a GPU.
     fn free_gpu(&self) -> i64 {
         let free = |(left, all): &(u64, u64)| u128::from(*left) * 1000 / u128::from((*all).max(1));
         self.gpus.iter().map(|gpu| free(gpu) as i64).sum()

@@ -1,7 +1,7 @@
-//! Workers that can run one job together.
+//! Selects the workers for a multi-node job.
 //!
-//! Ranks of one job talk to each other, so all its workers must be in one network: they carry the same label `network`, or
-//! none. One that comes and goes (a notebook behind NAT) and carries no such label is in none.
+//! The ranks of a job connect to each other, so all its workers must be in one network: they have the same `network` label, or
+//! none. An ephemeral worker (such as a notebook behind NAT) without that label is in no network.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +15,10 @@ use crate::{
 };
 
 const NETWORK: &str = "network";
-/// Workers close to each other, such as under one switch.
+/// Label that groups nearby workers, such as those on one switch.
 const RACK: &str = "rack";
 
-/// What can reach `worker`; `None` for one that only runs what fits on it alone.
+/// Returns the worker's network, or `None` if the worker can run only single-node jobs.
 pub(super) fn network(worker: &Worker) -> Option<&str> {
     match worker.labels.get(NETWORK) {
         Some(network) => Some(network),
@@ -26,8 +26,8 @@ pub(super) fn network(worker: &Worker) -> Option<&str> {
     }
 }
 
-/// Of those that have room, the best first, `nodes` that reach each other; of one rack if possible, and then of the rack
-/// with the fewest of them, so that others stay whole.
+/// Selects `nodes` workers in one network from `found`, which is sorted best first. Prefers a single rack, and the rack with the
+/// fewest candidates, so that larger racks stay free.
 pub(super) fn together(
     state: &State,
     fleet: &Fleet,
@@ -50,19 +50,20 @@ pub(super) fn together(
     let enough = racks.iter().filter(|(name, count)| name.is_some() && **count >= nodes);
     match enough.min_by_key(|(_, count)| **count).map(|(name, _)| *name) {
         Some(chosen) => found.retain(|(slot, _)| rack(*slot) == chosen),
-        // As few racks as possible.
+        // Span as few racks as possible.
         None => found.sort_by_key(|(slot, _)| std::cmp::Reverse(racks[&rack(*slot)])),
     }
     found.truncate(nodes);
     Some(found)
 }
 
-/// Whether `worker` differs from others in whom it can work with.
+/// Whether the worker's network, rack or ephemeral status affects multi-node placement.
 pub(super) fn stands_apart(worker: &Worker) -> bool {
     worker.ephemeral || worker.labels.contains_key(NETWORK) || worker.labels.contains_key(RACK)
 }
 
-/// GPUs wherever they are within one network: on as few workers as possible, each giving CPUs and memory for its part.
+/// Places a `--nodes any` request on as few workers of one network as possible. Each worker supplies CPUs and memory in
+/// proportion to its GPUs.
 pub(super) fn anywhere(
     state: &State,
     request: &Request,
@@ -106,7 +107,7 @@ fn has_room(room: &Room, request: &Request, gpus: usize) -> bool {
     part.cpus <= room.cpus && part.memory <= room.memory
 }
 
-/// What goes with so many of the request's GPUs, which are some of them.
+/// Scales a request down to `gpus` of its GPUs, with a proportional share of its CPUs and memory.
 pub(super) fn part(request: &Request, gpus: usize) -> Request {
     let count = u128::from(request.gpus.count.max(1));
     let of = |all: u64| (u128::from(all) * gpus as u128).div_ceil(count) as u64;

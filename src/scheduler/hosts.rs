@@ -1,4 +1,4 @@
-//! Where a class would go: its hosts in the order of the placement rule, corrected only where a room changed.
+//! Ranks the candidate workers of each job class by the placement rule. Only workers that changed are rescored.
 
 use std::{
     cmp::Reverse,
@@ -18,30 +18,30 @@ use crate::{
     state::State,
 };
 
-/// More classes than this are forgotten, and made again when somebody asks for them.
+/// Maximum number of cached job classes. Above this, the cache is cleared and rebuilt on demand.
 const MOST_CLASSES: usize = 4096;
 
-/// All classes that somebody asked for.
+/// Cache of the candidate workers of every job class seen so far.
 #[derive(Debug, Default)]
 pub(super) struct Classes(BTreeMap<ClassMark, Hosts>);
 
-/// The hosts of one class.
+/// The candidate workers of one job class, ranked by placement score.
 #[derive(Debug)]
 pub(super) struct Hosts {
     pub class: Arc<Class>,
-    /// By slot: the GPUs that it may have there; `None` where it may not go.
+    /// The GPUs that match the class on each worker, or `None` if the worker is not eligible.
     suiting: Vec<Option<GpuSet>>,
-    /// Those with room, the best first. An entry counts while its stamp is the room's.
+    /// Workers with enough free capacity, best first. An entry is stale if its version differs from the worker's.
     best: BinaryHeap<Reverse<(Score, Slot, u32)>>,
-    /// By slot: the stamp of its latest entry.
+    /// For each worker, the version in its latest heap entry.
     entered: Vec<Option<u32>>,
     read: Option<Read>,
-    /// Whether it could run if nothing else did, and at which count of kinds that was so.
+    /// Cached result of `is_feasible`, with the fleet's configuration version for which it holds.
     feasible: Option<(u64, bool)>,
 }
 
 impl Classes {
-    /// The mark of what `spec` asks for.
+    /// Returns the id of the job's class, adding the class if it is new.
     pub fn enter(&mut self, spec: &JobSpec) -> ClassMark {
         let mut mark = ClassMark::of(spec);
         while self.0.get(&mark).is_some_and(|hosts| !hosts.class.is_of(spec)) {
@@ -51,7 +51,7 @@ impl Classes {
         mark
     }
 
-    /// Brings the class up to date.
+    /// Applies the fleet's changes to the candidates of a class, and returns them.
     pub fn look(
         &mut self,
         mark: ClassMark,
@@ -59,7 +59,7 @@ impl Classes {
         state: &State,
         fleet: &Fleet,
     ) -> &mut Hosts {
-        let hosts = self.0.get_mut(&mark).expect("it was entered");
+        let hosts = self.0.get_mut(&mark).expect("the job class is registered");
         hosts.look(chooser, state, fleet);
         hosts
     }
@@ -68,12 +68,12 @@ impl Classes {
         &self.0[&mark].class
     }
 
-    /// As they were when they were looked at last.
+    /// Returns the candidate workers of a class as of their last refresh.
     pub fn hosts(&self, mark: ClassMark) -> &Hosts {
         &self.0[&mark]
     }
 
-    /// What was scored does not count any more.
+    /// Makes the next refresh of each class rescore all workers.
     pub fn score_anew(&mut self) {
         self.0.values_mut().for_each(|hosts| hosts.read = None);
     }
@@ -102,7 +102,7 @@ impl Hosts {
         self.entered.resize(fleet.len(), None);
         match changes.filter(|_| known) {
             Some(changes) => {
-                // All of these first: a room is judged as it is now, also for a change that came before its worker closed.
+                // Update eligibility first: a worker must not be ranked for a change that preceded its becoming unschedulable.
                 let kinds = changes.iter().filter(|(_, what)| *what == Changed::Kind);
                 kinds.for_each(|(slot, _)| self.suit(state, fleet, *slot));
                 changes.iter().for_each(|(slot, _)| self.enter(chooser, fleet, *slot));
@@ -137,8 +137,8 @@ impl Hosts {
         self.best.push(Reverse((score, slot, site.stamp)));
     }
 
-    /// Offers the hosts with room to `accept`, the best first and each with the GPUs that suit there, until it says that it
-    /// has enough. How many were offered.
+    /// Calls `accept` with each worker that has enough free capacity and its matching GPUs, best first, until `accept` returns
+    /// true. Returns the number of calls.
     pub fn offer(&mut self, fleet: &Fleet, mut accept: impl FnMut(Slot, GpuSet) -> bool) -> usize {
         let mut offered = Vec::new();
         while let Some(Reverse(entry)) = self.best.peek().copied() {
@@ -147,7 +147,7 @@ impl Hosts {
                 self.best.pop();
                 continue;
             }
-            // Most of the time the first one is taken, and it changes by that: it need not leave its place before.
+            // Usually the first worker is accepted, which makes its entry stale, so skip popping and reinserting it.
             let enough = accept(slot, self.suiting[slot].unwrap_or_default());
             if enough && offered.is_empty() {
                 return 1;
@@ -163,23 +163,23 @@ impl Hosts {
         count
     }
 
-    /// The GPUs that it may have there; `None` where it may not go.
+    /// Returns the worker's GPUs that match the class, or `None` if the worker is not eligible.
     pub fn suiting(&self, slot: Slot) -> Option<GpuSet> {
         self.suiting.get(slot).copied().flatten()
     }
 
-    /// Whether it could run there if nothing else did.
+    /// Whether one node of this class would fit on the worker if the worker were idle.
     pub fn could_run_on(&self, fleet: &Fleet, slot: Slot) -> bool {
         let request = &self.class.request;
         self.suiting(slot).is_some_and(|gpus| fleet.room(slot).fits_emptied(request, gpus))
     }
 
-    /// The open workers that could run it if nothing else ran there.
+    /// Returns the schedulable workers on which one node of this class would fit if they were idle.
     pub fn able<'a>(&'a self, fleet: &'a Fleet) -> impl Iterator<Item = Slot> + 'a {
         (0..fleet.len()).filter(|slot| self.could_run_on(fleet, *slot))
     }
 
-    /// Whether the open workers could run it if nothing else ran there.
+    /// Whether the schedulable workers could run a task of this class if they were idle.
     pub fn is_feasible(&mut self, state: &State, fleet: &Fleet) -> bool {
         if let Some((kinds, feasible)) = self.feasible
             && kinds == fleet.kinds
@@ -198,7 +198,8 @@ impl Hosts {
         feasible
     }
 
-    /// Where it would go in parts if each worker were as `then` says, when it may.
+    /// Spreads a `--nodes any` request over the workers, using `project` to derive each worker's capacity. Returns `None` for
+    /// other layouts, or if the request does not fit.
     pub fn spread(
         &self,
         state: &State,

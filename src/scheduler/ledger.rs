@@ -1,4 +1,4 @@
-//! Who holds how much of the cluster: what fair orders and limits go by. Only read when one of them is in force.
+//! Tracks the resources allocated to each queue and user. Maintained only while fair sharing, quotas or guarantees are in use.
 
 use std::collections::BTreeMap;
 
@@ -12,13 +12,13 @@ use crate::{
     state::State,
 };
 
-/// So much of each thing that has to be shared.
+/// Amounts of the resources that count for fair sharing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Amounts {
-    /// Thousandths of cores.
+    /// CPUs in thousandths of a core.
     cpus: u64,
     memory: u64,
-    /// GPUs of which it has something.
+    /// Number of GPUs. A share of a GPU counts as one.
     pub gpus: u64,
     vram: u64,
 }
@@ -28,17 +28,17 @@ pub(super) struct Ledger {
     owners: BTreeMap<Owner, Amounts>,
     queues: BTreeMap<QueueName, Amounts>,
     users: BTreeMap<UserName, Amounts>,
-    /// By slot: what was counted there, to be taken back when it changes.
+    /// The amounts counted for each worker, which are subtracted again when the worker changes.
     counted: Vec<Vec<(Owner, Amounts)>>,
-    /// What the last round placed; from the next one on it is counted where it runs.
+    /// Placements of the last round. The next round counts them from the workers' allocations instead.
     planned: Vec<(Owner, Amounts)>,
     read: Option<Read>,
-    /// Of all workers that take work, at which count of kinds.
+    /// Total resources of all schedulable workers, with the fleet's configuration version for which they were summed.
     all: (u64, Amounts),
 }
 
 impl Ledger {
-    /// Reads the workers where something changed.
+    /// Recounts the allocations on the workers that changed.
     pub fn look(&mut self, state: &State, fleet: &Fleet, lines: &mut Lines) {
         for (owner, amounts) in std::mem::take(&mut self.planned) {
             self.shift(lines, owner, amounts, false);
@@ -73,7 +73,7 @@ impl Ledger {
         }
     }
 
-    /// The round gave this to `owner`.
+    /// Charges a placement of the current round to `owner`.
     pub fn plan(&mut self, lines: &Lines, owner: Owner, piece: &Piece, room: &Room) {
         let amounts = Amounts::of(piece, room);
         self.planned.push((owner, amounts));
@@ -84,7 +84,7 @@ impl Ledger {
         self.queues.get(queue).copied().unwrap_or_default()
     }
 
-    /// In all queues.
+    /// Returns the resources allocated to a user across all queues.
     pub fn of_user(&self, user: &UserName) -> Amounts {
         self.users.get(user).copied().unwrap_or_default()
     }
@@ -93,8 +93,8 @@ impl Ledger {
         self.owners.get(&owner).copied().unwrap_or_default()
     }
 
-    /// The part of the cluster that `held` is, of the thing of which it is the largest part: a dominant share (Ghodsi et
-    /// al., "Dominant Resource Fairness", NSDI 2011), in units of 2⁻³², divided by `weight`.
+    /// Returns the largest fraction of any cluster resource that `held` amounts to, in units of 2⁻³², divided by `weight` (Ghodsi
+    /// et al., "Dominant Resource Fairness", NSDI 2011).
     pub fn dominant_share(&self, held: Amounts, weight: u32) -> u64 {
         let all = self.all.1;
         let shares = [
@@ -149,7 +149,8 @@ impl Amounts {
         self.with(other, u64::wrapping_sub)
     }
 
-    /// Wrapping, so that what was added can be taken back whatever a worker claims to have.
+    /// Combines two amounts field by field. Callers use wrapping arithmetic, so that an addition can be undone even if a worker
+    /// reports huge values.
     fn with(self, other: Amounts, change: fn(u64, u64) -> u64) -> Amounts {
         Amounts {
             cpus: change(self.cpus, other.cpus),
@@ -160,7 +161,7 @@ impl Amounts {
     }
 }
 
-/// How many GPUs one attempt takes, on all its nodes.
+/// Returns the number of GPUs that one attempt needs across all its nodes.
 pub(super) fn gpus_of(request: &Request, nodes: usize) -> u64 {
     u64::from(request.gpus.count) * nodes as u64
 }

@@ -1,4 +1,4 @@
-//! Who waits: every job with tasks to start stands in a line of its like, or is kept back for a reason that no room ends.
+//! Index of jobs with waiting tasks. Each is in a subqueue of equivalent jobs, or blocked for a reason unrelated to capacity.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,7 @@ use crate::{
     state::State,
 };
 
-/// Jobs of one user in one queue that ask for the same, for as long: once the first of them finds no place, none does.
+/// Identifies the jobs with the same queue, user, class and time limit. If the first cannot be placed, neither can the rest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Line {
     pub owner: Owner,
@@ -24,18 +24,18 @@ pub(super) struct Line {
     pub limit: Option<Millis>,
 }
 
-/// A user in a queue, by the place in [`Lines::owners`].
+/// A (queue, user) pair, as an index into [`Subqueues::owners`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Owner(u32);
 
-/// A place in a line: the smallest is served first.
+/// A job's position in its subqueue. The smallest is scheduled first.
 pub(super) type Place = (Rank, JobId);
 
-/// Where a job with waiting tasks stands.
+/// Whether a job with waiting tasks is queued or blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
     InLine(Line, Rank),
-    /// Whatever room there is; for some reasons it is known until when.
+    /// The job cannot start regardless of free capacity. Holds the reason and, if known, when the reason expires.
     Kept(WaitReason, Option<Timestamp>),
 }
 
@@ -45,9 +45,9 @@ pub(super) struct Lines {
     jobs: BTreeMap<JobId, Standing>,
     owners: Vec<(QueueName, UserName)>,
     numbers: BTreeMap<(QueueName, UserName), Owner>,
-    /// How many are kept back, by reason.
+    /// Number of blocked jobs by reason.
     kept: BTreeMap<WaitReason, usize>,
-    /// Those whose time comes.
+    /// Jobs that are blocked until a known time, earliest first.
     later: BTreeSet<(Timestamp, JobId)>,
 }
 
@@ -64,7 +64,7 @@ impl Lines {
         self.lines.get(line).map_or(0, BTreeSet::len)
     }
 
-    /// Who is served in `line` after `place`.
+    /// Returns the next job in `subqueue` after `position`.
     pub fn after(&self, line: &Line, place: Place) -> Option<Place> {
         let behind = (Bound::Excluded(place), Bound::Unbounded);
         self.lines.get(line)?.range(behind).next().copied()
@@ -89,17 +89,17 @@ impl Lines {
         &self.kept
     }
 
-    /// When the next one may stand in line that is kept back now.
+    /// Returns the earliest time at which a blocked job becomes eligible.
     pub fn next_change(&self) -> Option<Timestamp> {
         self.later.first().map(|(at, _)| *at)
     }
 
-    /// Those whose time has come.
+    /// Returns the blocked jobs whose begin time or backoff has passed.
     pub fn due(&self, now: Timestamp) -> Vec<JobId> {
         self.later.range(..=(now, JobId(u64::MAX))).map(|(_, job)| *job).collect()
     }
 
-    /// The jobs that wait for workers of before the cluster was recovered or restored.
+    /// Returns the jobs that wait for workers to reconnect after a cluster recovery or restore.
     pub fn in_doubt(&self) -> Vec<JobId> {
         if !self.kept.contains_key(&WaitReason::Recovering) {
             return Vec::new();
@@ -109,7 +109,7 @@ impl Lines {
         self.jobs.iter().filter(|(_, it)| in_doubt(it)).map(|(id, _)| *id).collect()
     }
 
-    /// Puts the job where it belongs now.
+    /// Re-indexes one job from its current state.
     pub fn read(
         &mut self,
         state: &State,
@@ -180,7 +180,7 @@ impl Lines {
     }
 }
 
-/// Why the job does not stand in line, and until when where that is known. Nothing where none of its tasks waits.
+/// Returns `None` if no task of the job is waiting. Otherwise returns why and until when the job is blocked, if it is.
 fn kept_back(
     state: &State,
     id: JobId,
@@ -202,7 +202,7 @@ fn kept_back(
     Some(retry.map(|at| (WaitReason::Backoff, Some(at))))
 }
 
-/// When the first task that waits for another attempt may have it.
+/// Returns the earliest time at which a requeued task of the job may be retried.
 fn first_retry(state: &State, id: JobId) -> Option<Timestamp> {
     let not_before = |task| match &state.tasks.get(&task)?.status {
         TaskStatus::Queued { not_before, .. } => Some(*not_before),
@@ -211,7 +211,7 @@ fn first_retry(state: &State, id: JobId) -> Option<Timestamp> {
     state.requeued_of(id).filter_map(not_before).min()
 }
 
-/// What keeps all of the job's waiting tasks back, whatever room there is.
+/// Returns the reason, if any, that blocks all of the job's waiting tasks regardless of free capacity.
 pub(super) fn gate(state: &State, id: JobId, job: &Job, now: Timestamp) -> Option<WaitReason> {
     if state.is_in_doubt(id) {
         return Some(WaitReason::Recovering);
@@ -225,7 +225,7 @@ pub(super) fn gate(state: &State, id: JobId, job: &Job, now: Timestamp) -> Optio
     job.spec.begin.filter(|begin| *begin > now).map(|_| WaitReason::BeginTime)
 }
 
-/// How many tasks of the job may run at one time.
+/// Returns the array's limit on simultaneously running tasks.
 pub(super) fn max_running(job: &Job) -> Option<usize> {
     Some(job.spec.array.as_ref()?.max_running? as usize)
 }

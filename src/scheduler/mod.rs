@@ -1,9 +1,9 @@
-//! Which task goes where next, and why the others wait. Reads the state, changes nothing: `apply` checks every placement
-//! again.
+//! Decides which task starts where, and explains why other tasks wait. The scheduler only reads the state; `State::apply`
+//! validates every placement again.
 //!
-//! Jobs that ask for the same wait in one line (`line`); whose turn it is says the policy's order, and which worker
-//! it gets the policy's placement. A [`Planner`] remembers all that between two rounds, so that a round costs what changed.
-//! What keeps the first who finds no room from starving stands in `reservation`.
+//! Equivalent jobs wait in one `subqueue`. The policy's `order` selects the next job, and its `placement` rule selects the
+//! worker. A [`Planner`] caches both between rounds, so the cost of a round depends on what changed. `backfill` keeps the first
+//! job that does not fit from starving.
 
 mod class;
 mod explain;
@@ -39,37 +39,37 @@ use crate::model::{
     AttemptId, Bytes, GpuUuid, JobId, Millis, Placement, Timestamp, WaitReason, Worker, WorkerId,
 };
 
-/// What the scheduler is told beside the state.
+/// Scheduler inputs that are known only to the leader, and are not part of the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct View {
     pub now: Timestamp,
-    /// The workers that this leader hears from, over a connection that stands: only they get placements.
+    /// Workers with a live connection to this leader. Only these receive placements.
     pub in_touch: BTreeSet<WorkerId>,
-    /// Those that can start nothing for now, and why; they get none.
+    /// Unhealthy workers, each with the reason. They receive no placements.
     pub unwell: BTreeMap<WorkerId, String>,
-    /// When this leader began, and its lease: what `explain` says about giving up counts from them.
+    /// Start of this leadership. With `lease`, `explain` uses it to predict when an attempt is marked lost.
     pub leading_since: Timestamp,
     pub lease: Millis,
-    /// What is measured to be in use of each GPU; for those that nobody measures only what was declared counts.
+    /// Measured VRAM usage of each GPU. For a GPU without a measurement, only the declared shares count.
     pub vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
 }
 
 /// VRAM in use on one GPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MeasuredVram {
-    /// By attempts of this cluster, as far as is known.
+    /// VRAM used by this cluster's attempts, as far as it can be attributed.
     pub ours: Bytes,
-    /// By anybody else.
+    /// VRAM used by foreign processes.
     pub others: Bytes,
     /// The part of `others` that a desktop session uses.
     pub desktop: Bytes,
-    /// Kept by the driver.
+    /// VRAM reserved by the driver.
     pub reserved: Bytes,
 }
 
 impl MeasuredVram {
-    /// What can be given of `all` VRAM of a GPU, of which so much is `given`: what others use is gone, and what ours use
-    /// beyond their word as well.
+    /// Returns the allocatable VRAM of a GPU with `total` VRAM, of which `allocated` is allocated. Excludes VRAM that foreign
+    /// processes use, and VRAM that jobs use beyond their shares.
     pub fn left(self, all: Bytes, given: Bytes) -> Bytes {
         all - self.reserved - self.others - given.max(self.ours)
     }
@@ -81,30 +81,30 @@ impl View {
     }
 }
 
-/// What the leader should propose next.
+/// The result of a scheduling round, which the leader proposes as commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// First to be served first. They are meant to be applied in this order.
+    /// New placements, in scheduling order. They must be applied in this order.
     pub placements: Vec<Placement>,
-    /// Prefetched attempts whose turn does not come although there is room elsewhere.
+    /// Prefetched attempts to take back, because they are stalled on their worker.
     pub recalls: Vec<AttemptId>,
-    /// Attempts that have to make room for others.
+    /// Attempts to preempt.
     pub preemptions: Vec<AttemptId>,
-    /// How many jobs are left with waiting tasks, by reason, as far as the round had to look: jobs that could not be placed
-    /// anyway count as waiting for room, and those behind a spent budget not at all.
+    /// Number of jobs that still have waiting tasks, by reason. Jobs behind a blocked job of their subqueue share its reason.
+    /// Jobs that the round did not reach within its budget are not counted.
     pub waiting: BTreeMap<WaitReason, usize>,
-    /// What is kept free for the first job that finds no room.
+    /// The backfill reservation for the first job that does not fit.
     pub reserved: Option<Reserved>,
-    /// When the mere passing of time may change the plan next (a begin time, the end of a backoff).
+    /// The next time at which the plan may change without a state change, such as a begin time or the end of a backoff.
     pub next_change: Option<Timestamp>,
 }
 
-/// Room that jobs behind `job` leave alone until it has started.
+/// A backfill reservation: workers on which later jobs must not delay `job`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reserved {
     pub job: JobId,
     pub workers: Vec<WorkerId>,
-    /// When it starts at the latest, if all that it waits for has a time limit.
+    /// The job's latest start time, if all attempts that it waits for have a time limit.
     pub at: Option<Timestamp>,
 }
 

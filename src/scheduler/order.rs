@@ -1,4 +1,4 @@
-//! Who goes first.
+//! The order in which waiting jobs are scheduled.
 
 use std::cmp::Reverse;
 
@@ -8,28 +8,27 @@ use crate::{
     state::State,
 };
 
-/// Where a job stands among those of the same queue and, under a fair order, the same user. It does not change while the
-/// job waits, however long that is.
+/// A job's rank within its queue or, with fair sharing, among its user's jobs in the queue. The rank does not change while the
+/// job waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank(i64);
 
-/// Whose turn it is: the smallest goes first.
+/// Orders jobs across all queues. The smallest key is scheduled first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Turn {
-    /// Whoever is owed GPUs that are guaranteed to its queue is not: it goes before all that are.
+    /// False if the job fits within its queue's unused GPU guarantee, which puts it before all other jobs.
     pub has_its_own: bool,
     pub queue_priority: Reverse<u32>,
-    /// Under a fair order what the queue, and the user in it, hold already.
+    /// Dominant shares of the queue and of the user in that queue. Zero unless the order is `drf`.
     pub shares: (u64, u64),
     pub place: (Rank, JobId),
 }
 
-/// Completions per millisecond that a job promises while it runs.
+/// Expected job completions per millisecond of running a job.
 pub(super) type Worth = f64;
 
-/// The service, in thousandths of a GPU, that a job is forgiven for the time since it was submitted: one that needs an hour of
-/// a GPU goes before all newcomers after sixteen hours. Age is subtracted from need, so the present time cancels out between
-/// any two jobs.
+/// Service credited for waiting, in thousandths of a GPU: a job that needs one GPU-hour overtakes all new jobs after sixteen
+/// hours. The credit is linear in age, so the current time cancels out when two jobs are compared.
 const EARNED_BY_WAITING: u64 = 1000 / 16;
 
 pub(super) fn rank(state: &State, outlook: Option<&Outlook>, id: JobId, job: &Job) -> Rank {
@@ -37,14 +36,14 @@ pub(super) fn rank(state: &State, outlook: Option<&Outlook>, id: JobId, job: &Jo
     let priority = i64::from(job.spec.priority);
     match (policy.order, policy.ageing) {
         (QueueOrder::Fifo, _) => Rank(0),
-        // A point of priority is worth so much waiting: among jobs that all wait, this order never changes.
+        // One priority point equals `point` of waiting time, so the order of waiting jobs never changes.
         (QueueOrder::Priority, Some(point)) => {
             let head_start = priority.saturating_mul(point.0.try_into().unwrap_or(i64::MAX));
             Rank((job.submitted_at.0 as i64).saturating_sub(head_start))
         }
         (QueueOrder::Priority | QueueOrder::Drf, _) => Rank(-priority),
         (QueueOrder::Srsf | QueueOrder::Las, _) => {
-            // Tasks of an array are told apart only once they run.
+            // The tasks of a waiting array share one rank, so their attained service is ignored.
             let task = state.tasks.get(&TaskId { job: id, index: 0 });
             let attained = task.filter(|_| job.spec.array.is_none()).map(|task| task.served);
             rank_by_service(policy, outlook, job, attained.unwrap_or_default())
@@ -52,8 +51,8 @@ pub(super) fn rank(state: &State, outlook: Option<&Outlook>, id: JobId, job: &Jo
     }
 }
 
-/// The service (GPUs × time) that the job is expected to need still, less what its age has earned it. The least goes first,
-/// which is the order to beat for the mean completion time (Tiresias, NSDI 2019; Muri, SIGCOMM 2022).
+/// Ranks a job by its expected remaining service (GPUs × time), minus a credit for its age. Scheduling the smallest first is the
+/// standard way to reduce mean completion time (Tiresias, NSDI 2019; Muri, SIGCOMM 2022).
 pub(super) fn rank_by_service(
     policy: Policy,
     outlook: Option<&Outlook>,
@@ -69,7 +68,7 @@ pub(super) fn rank_by_service(
 }
 
 impl Rank {
-    /// What a job of this rank is worth `now`, be it waiting or running. The older it is, the shorter it looks.
+    /// Returns the utility at `now` of a waiting or running job with this rank. Utility grows with the job's age.
     pub fn worth(self, spec: &JobSpec, now: Timestamp) -> Worth {
         let second = size(spec) as i64 * 1000;
         let service = (self.0 - earned(now) as i64).max(second);
@@ -77,8 +76,8 @@ impl Rank {
     }
 }
 
-/// What it holds while it runs, in thousandths of a GPU. Eight cores without a GPU count as much as one: they keep others from
-/// using it.
+/// Returns the size of a task in thousandths of a GPU. For a CPU-only job, eight cores count as one GPU, because they keep other
+/// jobs from using one.
 pub(super) fn size(spec: &JobSpec) -> u64 {
     let of_node = match spec.request.gpus.count {
         0 => spec.request.cpus.0 / 8,

@@ -1,4 +1,4 @@
-//! How much longer jobs are expected to run, learnt from those that ended.
+//! Estimates the remaining run time of jobs from the run times of earlier jobs.
 
 use std::{array, collections::BTreeMap};
 
@@ -9,36 +9,36 @@ use crate::{
 };
 
 const LEVELS: usize = 48;
-/// By powers of two: up to 1 GPU, up to 2, up to 4, …
+/// Number of job size classes, by powers of two: up to 1 GPU, up to 2, up to 4, and so on.
 const SIZES: usize = 20;
 const FIRST_LEVEL: Millis = Millis(600_000);
-/// So many imagined jobs in every level speak for a heavy tail before any real one has.
+/// Weight of the heavy-tailed prior, as a number of jobs per run-time level.
 const PRIOR: f64 = 6.0;
-/// The part of them that ends in it: half within two levels.
+/// Fraction of the prior's jobs that finish in each level, which is half within two levels.
 const ENDS: f64 = 0.3;
-/// So many jobs of any size speak beside those of the same size.
+/// Weight, in jobs, of the cluster-wide statistics in the estimate for one size class.
 const HEARSAY: f64 = 3.0;
-/// Jobs of one user and size that came within so long of one another are mostly variations of one thing.
+/// Jobs of one user and size that are submitted at most this far apart count as one parameter sweep.
 const SWEEP: Millis = Millis(10 * 60_000);
-/// So many jobs of the same size speak beside those of the same sweep.
+/// Weight, in jobs, of the size class's statistics in the estimate for one sweep.
 const HEARSAY_OF_SWEEP: f64 = 4.0;
 
-/// What to expect of a job, by what it has attained so far.
+/// Predicts a job's remaining run time from the time that the job has already run.
 ///
-/// Attained time is cut into levels, two for every time that it doubles, as in the queues of Tiresias (NSDI 2019); but nobody
-/// has to set their thresholds.
+/// Run time is divided into levels, two per doubling. They resemble the queues of Tiresias (NSDI 2019), but need no configured
+/// thresholds.
 #[derive(Clone, Debug)]
 pub(super) struct Outlook {
     remaining: [[Millis; LEVELS]; SIZES],
-    /// Those that still wait or run, and of which something is known.
+    /// Remaining run time per level, for unfinished sweeps that have run-time samples.
     sweeps: Sweeps<[Millis; LEVELS]>,
-    /// How long jobs of this name lasted that the user ran before: their sum and number.
+    /// Total run time and number of earlier jobs, by user and job name.
     by_name: BTreeMap<(UserName, String), (Millis, u64)>,
-    /// How many jobs had ended when it was drawn.
+    /// Number of tasks that had finished when the estimator was built.
     ended: u64,
 }
 
-/// How many jobs ended in a level, and how long jobs ran in it, those that went on included.
+/// Statistics of one run-time level: the jobs that finished in it, and the time that all jobs spent in it.
 #[derive(Clone, Copy, Debug, Default)]
 struct Level {
     ended: f64,
@@ -47,10 +47,10 @@ struct Level {
 
 type Levels = [Level; LEVELS];
 
-/// By user and size, in the order in which they came.
+/// Sweeps by user and size class, in submission order.
 type Sweeps<T> = BTreeMap<(UserName, usize), Vec<Sweep<T>>>;
 
-/// Jobs of which each came soon after the one before, and what is known of them.
+/// A series of similar jobs submitted in quick succession, with their statistics.
 #[derive(Clone, Debug)]
 struct Sweep<T> {
     first: Timestamp,
@@ -58,17 +58,17 @@ struct Sweep<T> {
     known: T,
 }
 
-/// What a sweep is known by while an outlook is drawn.
+/// Statistics of a sweep, collected while the estimator is built.
 #[derive(Clone, Debug, Default)]
 struct Heard {
     tasks: u64,
-    /// Whether all of it is over, and nobody will ask.
+    /// Whether all jobs of the sweep have finished, so that no estimate is needed.
     is_over: bool,
     levels: Option<Box<Levels>>,
 }
 
 impl Outlook {
-    /// From the jobs in memory: those that ended lately, and those that run.
+    /// Builds the estimator from the running and recently finished jobs in memory.
     pub fn of(state: &State) -> Outlook {
         let mut all = imagined();
         let mut by_size = [[Level::default(); LEVELS]; SIZES];
@@ -89,7 +89,7 @@ impl Outlook {
             let known = by_name.entry(name).or_default();
             *known = (Millis(known.0.0 + lasted), known.1 + 1);
         }
-        // Left out, those that last longest would not count until they end.
+        // Include unfinished tasks; otherwise the longest jobs would not count until they end.
         for (id, task) in state.tasks.iter() {
             let Some(job) = state.jobs.get(&id.job) else { continue };
             let started_at = task.attempt().and_then(|attempt| attempt.started_at);
@@ -117,24 +117,24 @@ impl Outlook {
         Outlook { remaining, sweeps, by_name, ended: ended(state) }
     }
 
-    /// Every new outlook moves the ranks, so one is drawn only when a twentieth more jobs have ended.
+    /// Whether the estimator should be rebuilt. Rebuilding changes all ranks, so this waits until 5% more tasks have finished.
     pub fn is_old(&self, state: &State) -> bool {
         ended(state) > self.ended + self.ended / 20
     }
 
-    /// By the job's time limit, or what jobs of its name took before.
+    /// Estimates the remaining run time from the job's time limit, or else from the user's earlier jobs with the same name.
     pub fn by_estimate(&self, job: &Job, attained: Millis) -> Millis {
         let name = (job.user.clone(), job.spec.name.clone());
         let known = self.by_name.get(&name).map(|(sum, count)| Millis(sum.0 / count));
         match job.spec.time_limit.or(known) {
             Some(estimate) if estimate > attained => Millis(estimate.0 - attained.0),
-            // It was wrong already, and the more so the longer it lasts.
+            // The job has outlived its estimate, so assume that the error grows with the run time.
             Some(_) => Millis(attained.0 / 2),
             None => self.by_attained(job, attained),
         }
     }
 
-    /// Without a look at anything that somebody said about the job: by what became of others, those of its sweep above all.
+    /// Estimates the remaining run time from other jobs only, mainly those of the same sweep. Ignores the time limit and name.
     pub fn by_attained(&self, job: &Job, attained: Millis) -> Millis {
         let (size, level) = (size_class(job), level_of(attained));
         let sweeps = self.sweeps.get(&(job.user.clone(), size));
@@ -143,7 +143,7 @@ impl Outlook {
     }
 }
 
-/// All of those in memory, of which nothing is known yet.
+/// Groups all jobs in memory into sweeps without run-time samples.
 fn sweeps(state: &State) -> Sweeps<Heard> {
     let mut sweeps: Sweeps<Heard> = BTreeMap::new();
     for job in state.jobs.values() {
@@ -161,7 +161,7 @@ fn sweeps(state: &State) -> Sweeps<Heard> {
     sweeps
 }
 
-/// Where to put what the job tells of its sweep, if anybody will ask.
+/// Returns the statistics of the job's sweep, unless the sweep is finished or has only one task.
 fn heard<'a>(sweeps: &'a mut Sweeps<Heard>, job: &Job) -> Option<&'a mut Levels> {
     let sweeps = sweeps.get_mut(&(job.user.clone(), size_class(job)))?;
     let place = of_time(sweeps, job.submitted_at)?;
@@ -170,7 +170,7 @@ fn heard<'a>(sweeps: &'a mut Sweeps<Heard>, job: &Job) -> Option<&'a mut Levels>
         .then(|| &mut **heard.levels.get_or_insert_with(|| Box::new([Level::default(); LEVELS])))
 }
 
-/// The place of the sweep to which somebody belongs who came at `time`.
+/// Returns the index of the sweep that contains a job submitted at `time`.
 fn of_time<T>(sweeps: &[Sweep<T>], time: Timestamp) -> Option<usize> {
     let place = sweeps.partition_point(|sweep| sweep.first <= time).checked_sub(1)?;
     (time <= sweeps[place].last + SWEEP).then_some(place)
@@ -180,15 +180,15 @@ fn ended(state: &State) -> u64 {
     state.counters.tasks_completed + state.counters.tasks_failed + state.counters.tasks_cancelled
 }
 
-/// Half of those that enter a level are over before the next but one. The expected rest then grows with what was attained, which
-/// makes the order least attained service first until there is something to learn from.
+/// Returns the prior, in which half of the jobs that enter a level finish within two levels. Expected remaining time then grows
+/// with run time, so the order is least attained service first until there are samples.
 fn imagined() -> Levels {
     let length = |level| (end_of(level).0 - start_of(level).0) as f64;
     let spent = |level| PRIOR * (1.0 - ENDS / 2.0) * length(level);
     array::from_fn(|level| Level { ended: PRIOR * ENDS, spent: spent(level) })
 }
 
-/// A job ran for so long in all, and has ended or not.
+/// Records a job that has run for `run_time`, and whether the job has finished.
 fn learn(levels: &mut Levels, lasted: Millis, ended: bool) {
     for (level, record) in levels.iter_mut().enumerate() {
         record.spent += lasted.min(end_of(level)).0.saturating_sub(start_of(level).0) as f64;
@@ -196,7 +196,7 @@ fn learn(levels: &mut Levels, lasted: Millis, ended: bool) {
     levels[level_of(lasted)].ended += f64::from(u8::from(ended));
 }
 
-/// What is known of the job's own kind from `level` on, with so many others beside it.
+/// Returns the statistics `own` from `level` on, mixed with `others` scaled to `weight` jobs.
 fn blend(own: &Levels, others: &Levels, hearsay: f64, level: usize) -> impl Iterator<Item = Level> {
     let ended: f64 = others[level..].iter().map(|it| it.ended).sum();
     let part = hearsay / ended;
@@ -206,7 +206,7 @@ fn blend(own: &Levels, others: &Levels, hearsay: f64, level: usize) -> impl Iter
     })
 }
 
-/// The time spent per job ended, up to the level where that is least: the Gittins index, upside down.
+/// Returns the inverse Gittins index: the time spent per finished job, up to the level that minimizes this ratio.
 fn expected(own: &Levels, others: &Levels, hearsay: f64, level: usize) -> Millis {
     let mut sum = Level::default();
     let mut least = f64::INFINITY;

@@ -1,4 +1,4 @@
-//! The scheduler's memory between its rounds.
+//! The scheduler's entry point, and the caches that it keeps between rounds.
 
 use std::collections::BTreeSet;
 
@@ -18,8 +18,8 @@ use crate::{
     state::{Bookmark, State, Touched},
 };
 
-/// Who waits and what is free, kept in step with a state by what was touched there, so that a round costs what changed and
-/// not what exists. A fresh planner decides the same.
+/// Runs scheduling rounds. Caches waiting jobs and free capacity and updates them from the state's change log, so the cost of a
+/// round depends on what changed, not on the cluster's size. A new planner makes the same decisions.
 #[derive(Debug, Default)]
 pub struct Planner {
     read: Option<Bookmark>,
@@ -27,26 +27,26 @@ pub struct Planner {
     pub(super) lines: Lines,
     pub(super) fleet: Fleet,
     pub(super) classes: Classes,
-    /// Only where shares or limits count.
+    /// Allocated resources per queue and user. Present only with fair sharing, quotas or guarantees.
     pub(super) ledger: Option<Ledger>,
-    /// Only where it matters how long jobs still run.
+    /// Run-time estimates. Present only with the `srsf` and `las` orders.
     pub(super) outlook: Option<Outlook>,
     pub(super) chooser: Chooser,
-    /// Jobs for which others were stopped: until they have their places, they are served before all others, or somebody else
-    /// would take the room. A new leader does not know of them, and serves everybody in turn.
+    /// Jobs for which attempts were preempted. They are scheduled first until they are placed, so that no other job takes the
+    /// freed capacity. This set is not replicated: a new leader uses the normal order.
     pub(super) promised: BTreeSet<JobId>,
 }
 
-/// Placements that the round behind the reasons may make: jobs beyond it are far back in line.
+/// Placement budget of the dry run that computes waiting reasons. Jobs beyond it are far back in the queue.
 const MOST_EXPLAINED: usize = 10_000;
 
 impl Planner {
-    /// Decides what starts now: at most `budget` placements.
+    /// Runs one scheduling round, which makes at most `budget` placements.
     pub fn plan(&mut self, state: &State, view: &View, budget: usize) -> Plan {
         self.round(state, view, budget).0
     }
 
-    /// Why everybody waits who does.
+    /// Computes the waiting reason of every job with a dry run.
     pub fn reasons<'a>(&'a mut self, state: &'a State, view: &'a View) -> Reasons<'a> {
         let (plan, found) = self.round(state, view, MOST_EXPLAINED);
         Reasons { state, view, lines: &self.lines, reserved: plan.reserved, found }
@@ -70,7 +70,7 @@ impl Planner {
         round.end()
     }
 
-    /// All hosts are scored anew by it.
+    /// Rebuilds the fragmentation forecast if it is stale, which invalidates all placement scores.
     fn draw_forecast(&mut self, state: &State) {
         let forecast = &mut self.chooser.forecast;
         let is_old = forecast.as_ref().is_none_or(|forecast| forecast.is_old(state));
@@ -80,7 +80,7 @@ impl Planner {
         }
     }
 
-    /// Catches up with the state.
+    /// Updates the caches with the state changes since the last round.
     fn follow(&mut self, state: &State, view: &View) {
         let touched = self.read.as_ref().and_then(|read| state.touched_since(read));
         let is_old = self.outlook.as_ref().is_some_and(|outlook| outlook.is_old(state));

@@ -1,11 +1,11 @@
-//! Whom to stop for a job that finds no room, if anybody.
+//! Selects the attempts to preempt for a job that does not fit.
 //!
-//! Only jobs that say that they may be stopped are, each no more often than the policy allows, and whole: a gang loses all its
-//! parts. What comes free is kept for the one it was freed for.
+//! Only preemptible jobs are victims, each at most as often as the policy allows. A gang is always preempted on all its nodes.
+//! The freed capacity is reserved for the job that caused the preemption.
 //!
-//! Where jobs have a standing (`fifo`, `priority`, `drf`), the one of lower standing gives way, and so does whoever uses GPUs
-//! that are guaranteed to another queue; those that lose least are stopped. Under `srsf` and `las` an exchange is made when the
-//! cluster promises clearly more completions after it.
+//! With `fifo`, `priority` and `drf`, victims have a lower priority or use GPUs that are guaranteed to another queue, and those
+//! that lose the least work are chosen. With `srsf` and `las`, jobs are preempted if that clearly raises the expected rate of
+//! completions.
 
 use std::{
     cmp::Reverse,
@@ -25,31 +25,31 @@ use crate::{
     },
 };
 
-/// What starts must be worth so many times what stops, or jobs of nearly the same worth would push each other out for ever.
+/// Factor by which a job's utility must exceed its victims', so that similar jobs do not preempt each other forever.
 const MARGIN: Worth = 1.2;
-/// The same where nobody knows how long they last.
+/// The preemption margin for `las`, where run times are unknown.
 const MARGIN_UNKNOWN: Worth = 1.5;
-/// Under `srsf` and `las` whoever has begun is left alone for so long: its place was worth an exchange a moment ago, and jobs that
-/// fill a worker together could take turns in pushing each other out.
+/// With `srsf` and `las`, an attempt cannot be preempted until it has run this long. Otherwise jobs that together fill a worker
+/// could preempt each other in turn.
 const SETTLED: Millis = Millis(5 * 60_000);
-/// So many places are weighed, those that cost least first.
+/// Maximum number of victim sets evaluated per job, cheapest first.
 const PLACES: usize = 8;
-/// So many jobs behind the first count for what they would do with the rest of the room.
+/// Number of later jobs whose use of the leftover capacity counts towards the gain of a preemption.
 const FOLLOWERS: usize = 16;
 
-/// What a refusal holds for: a class, or one line of it.
+/// The jobs to which a failed search for victims applies: a whole class, or one subqueue.
 pub(super) type Claim = (ClassMark, Option<Line>);
 
-/// What it takes to make room on one worker.
+/// The attempts that must be preempted for a job to fit on one worker.
 struct Clearing {
     cost: Worth,
     slot: Slot,
-    /// Each with its part of the cost.
+    /// The attempts to preempt, each with its share of the cost.
     victims: Vec<(AttemptId, Worth)>,
 }
 
 impl Round<'_> {
-    /// Whether room is being made for a job that finds none, or will be from now on. It is kept for the job.
+    /// Reserves capacity for a job from stopping attempts, preempting more if needed. Returns whether the job has a reservation.
     pub(super) fn finds_room_soon(&mut self, line: &Line, place: Place, job: &Job) -> bool {
         if self.is_awaited(place.1) {
             return true;
@@ -77,13 +77,14 @@ impl Round<'_> {
         true
     }
 
-    /// Who is refused alike: under `srsf` and `las` those behind the first of a class are worth less than it.
+    /// Returns the scope of a failed search for victims. With `srsf` and `las` it is the class, whose later jobs have less
+    /// utility.
     fn claim(&self, line: &Line) -> Claim {
         (line.class, (!self.counts_completions()).then_some(*line))
     }
 
-    /// Whether there is anybody whom the job may stop, or somebody is leaving already. Most of the time there is not, and this
-    /// is asked for every line.
+    /// Whether the job could have any victim, or some attempt is already stopping. This fast check runs for every subqueue and is
+    /// usually false.
     fn may_stop(&self, job: &Job) -> bool {
         let standing = |job: &Job| self.standing(job);
         let lowest = || self.state.yielding().map(standing).min();
@@ -97,8 +98,8 @@ impl Round<'_> {
             || queue.is_some_and(|queue| queue.guaranteed_gpus > 0)
     }
 
-    /// The workers where it fits once those are gone that were told to stop already. What is left of their room is theirs before
-    /// it is anybody's who would be served after them.
+    /// Returns the workers on which the job fits once the stopping attempts have ended. Preempted jobs have first claim to their
+    /// leftover capacity over jobs that are scheduled after them.
     fn comes_free(&mut self, line: &Line, place: Place, job: &Job) -> Option<Vec<(Slot, Request)>> {
         if self.leaving.is_empty() || self.is_after_the_stopped(line, place) {
             return None;
@@ -119,17 +120,17 @@ impl Round<'_> {
         (found.len() == nodes).then_some(found)
     }
 
-    /// Whether it takes its GPUs wherever they are, and no one worker has them all.
+    /// Whether the job uses `--nodes any` and fits on no single worker.
     fn is_scattered(&self, line: &Line) -> bool {
         let hosts = self.classes.hosts(line.class);
         hosts.class.layout == Layout::Anywhere && hosts.able(self.fleet).next().is_none()
     }
 
-    /// Finds whom to stop so that the job fits, and puts them on the plan. Where it will run then.
+    /// Selects victims so that the job fits, and adds them to the plan. Returns the workers on which the job will run.
     fn make_room(&mut self, line: &Line, place: Place, job: &Job) -> Option<Vec<(Slot, Request)>> {
         let is_behind = self.is_after_the_stopped(line, place);
         if self.is_scattered(line) {
-            // What an exchange would bring is only known of whole workers.
+            // The gain of a preemption can be computed only for a fixed number of nodes.
             let may_stop = !self.counts_completions() && !is_behind;
             return may_stop.then(|| self.finds_scattered_room(line, place, job, true)).flatten();
         }
@@ -139,7 +140,7 @@ impl Round<'_> {
         let able: Vec<Slot> = able.filter(may_begin).collect();
         let clearing = |slot| self.clearing(line, place, job, &class.request, slot);
         let clearings = able.into_iter().filter_map(clearing);
-        // What others left is not for those behind them.
+        // Capacity that preempted jobs left is not available to jobs behind them in the queue.
         let mut clearings: Vec<Clearing> =
             clearings.filter(|it| !is_behind || !it.victims.is_empty()).collect();
         clearings.sort_by(|a, b| a.cost.total_cmp(&b.cost).then(a.slot.cmp(&b.slot)));
@@ -170,7 +171,7 @@ impl Round<'_> {
         self.leaving.extend(victims);
     }
 
-    /// Whose turn it will be when what was stopped to make room is back in line.
+    /// Returns the sort key that a preempted attempt's job will have once it is requeued.
     pub(super) fn turn_after_stop(&self, victim: AttemptId) -> Option<Turn> {
         let id = victim.task.job;
         let job = self.state.jobs.get(&id)?;
@@ -180,13 +181,13 @@ impl Round<'_> {
         Some(Turn { has_its_own: true, queue_priority, shares: (0, 0), place })
     }
 
-    /// Whether somebody who was stopped to make room will be served before it. Where completions count, both are weighed then.
+    /// Whether a preempted job will be scheduled before this one. Always false with `srsf` and `las`, which compare utilities.
     fn is_after_the_stopped(&self, line: &Line, place: Place) -> bool {
         let turn = self.turn_by_standing(line, place);
         !self.counts_completions() && self.stopped.first().is_some_and(|first| *first < turn)
     }
 
-    /// Stops the cheapest ones until the request fits, then spares those that need not have been stopped, the last first.
+    /// Selects the cheapest victims on a worker until the request fits, then drops unnecessary victims, most expensive first.
     fn clearing(
         &self,
         line: &Line,
@@ -220,7 +221,7 @@ impl Round<'_> {
         Some(Clearing { cost, slot, victims: needed.into_iter().map(|it| (it.1, it.0)).collect() })
     }
 
-    /// What it costs to stop `held` for the job; `None` where that may not be.
+    /// Returns the cost of preempting an allocation for the job, or `None` if that preemption is not allowed.
     pub(super) fn price(
         &self,
         line: &Line,
@@ -244,12 +245,12 @@ impl Round<'_> {
             }
             let attained = Millis(task.served.0 + ran.0);
             let rank = rank_by_service(self.policy, self.outlook, other, attained);
-            // One that runs on several workers counts on each for its part.
+            // A multi-node attempt's cost is divided among its workers.
             return Some(
                 self.margin() * rank.worth(&other.spec, now) / attempt.parts.len() as Worth,
             );
         }
-        // Whoever would be served first once it waits again would take the room back, and be stopped for it again.
+        // A victim that is scheduled first after requeueing would retake the capacity and be preempted again.
         let is_behind = || {
             let then = self.turn_after_stop(held.attempt);
             then.is_some_and(|then| self.turn_by_standing(line, place) < then)
@@ -258,11 +259,11 @@ impl Round<'_> {
             && is_behind()
             && !self.has_only_its_own(line, other);
         let gives_way = is_lower || self.reclaims(line, job, other);
-        // What is lost is what it did since it began.
+        // The cost is the work lost since the attempt started.
         gives_way.then_some((ran.0 + 1) as Worth * (held.piece.gpus.len() + 1) as Worth)
     }
 
-    /// What the exchange brings beyond what it costs.
+    /// Returns the benefit of a preemption minus its cost. Only a positive gain justifies preempting.
     fn gain(
         &self,
         line: &Line,
@@ -272,7 +273,7 @@ impl Round<'_> {
     ) -> Worth {
         let cost: Worth = places.iter().map(|place| place.cost).sum();
         if !self.counts_completions() {
-            // It has the right to it, and the cheapest place is the best.
+            // The job is entitled to preempt, so the cheapest victims are the best.
             return 1.0 / (1.0 + cost);
         }
         let room = |slot| (slot, self.room_after_leaving(slot));
@@ -281,7 +282,7 @@ impl Round<'_> {
             places.iter().flat_map(|place| &place.victims).copied().collect();
         let mut gain = 0.0;
         for (victim, part) in victims {
-            // It leaves all its workers, not only those where it is in the way.
+            // A victim frees all its workers, not only those that the job needs.
             let Some(attempt) = self.state.live_attempt(victim) else { continue };
             gain -= part * attempt.parts.len() as Worth;
             for slot in attempt.parts.iter().filter_map(|it| self.fleet.slot(it.slice.worker)) {
@@ -299,7 +300,7 @@ impl Round<'_> {
         gain
     }
 
-    /// Puts a job of `line` into the rooms, if it fits in them.
+    /// Subtracts one job of `subqueue` from `capacities` if it fits, and returns whether it did.
     fn seat(&self, rooms: &mut BTreeMap<Slot, Room>, line: &Line) -> bool {
         let hosts = self.classes.hosts(line.class);
         let (request, nodes) = (&hosts.class.request, hosts.class.nodes());
@@ -317,7 +318,7 @@ impl Round<'_> {
         true
     }
 
-    /// What is free there once those are gone that were told to stop, and those have come for whom they were.
+    /// Returns a worker's free capacity once stopping attempts have ended and the jobs that preempted them have started.
     pub(super) fn room_after_leaving(&self, slot: Slot) -> Room {
         let mut room = self.fleet.room(slot).clone();
         let runs = self.fleet.holdings(self.state, slot).iter();
@@ -331,8 +332,8 @@ impl Round<'_> {
         room
     }
 
-    /// Whether whoever waits can have the room back at any time: where completions count, each in turn is worth an exchange,
-    /// because age makes it so in the end.
+    /// Whether a task may use capacity that backfill reserved. With `srsf` and `las`, a preemptible task cannot starve a waiting
+    /// job, whose utility grows with age until it can preempt the task.
     pub(super) fn delays_nobody(&self, job: &Job, task: TaskId) -> bool {
         self.counts_completions() && self.may_be_stopped(job, task)
     }
@@ -355,8 +356,8 @@ impl Round<'_> {
         (queue.map_or(0, |queue| queue.priority), job.spec.priority)
     }
 
-    /// Whether the queue of `other`, which is not that of the line, holds no more than is guaranteed to it: nobody of another queue
-    /// may take that, or the two would stop each other for ever.
+    /// Whether `other` is in a different queue that is within its GPU guarantee. Such a job must not be preempted, or the two
+    /// queues would preempt each other forever.
     fn has_only_its_own(&self, line: &Line, other: &Job) -> bool {
         let Some(ledger) = &self.ledger else { return false };
         let (queue, _) = self.lines.owner(line.owner);
@@ -366,7 +367,7 @@ impl Round<'_> {
         *queue != other.spec.queue && (1..=u64::from(guaranteed)).contains(&held)
     }
 
-    /// Whether the job's queue gets back GPUs that are guaranteed to it from a queue that has more than its own.
+    /// Whether the job's queue would reclaim guaranteed GPUs from a queue that exceeds its own guarantee.
     fn reclaims(&self, line: &Line, job: &Job, other: &Job) -> bool {
         let Some(ledger) = &self.ledger else { return false };
         let asked = u64::from(job.spec.request.gpus.count) * u64::from(job.spec.nodes());
@@ -378,7 +379,7 @@ impl Round<'_> {
     }
 }
 
-/// With the first GPUs that would do: only how many they are matters.
+/// Returns the request's resources on the first usable GPUs, for estimates in which only the GPU count matters.
 fn first_piece(room: &Room, request: &Request, suiting: GpuSet) -> Piece {
     let gpus = room.usable(request, suiting).iter().take(request.gpus.count as usize).collect();
     Piece { gpus, share: request.gpu_share(), ..Piece::without_gpus(request) }

@@ -1,8 +1,8 @@
-//! Streams of short tasks.
+//! Prefetching for arrays of short tasks.
 //!
-//! Between two tasks on one worker lies a round trip: the report of an end, its commit, the next placement, its order. For
-//! tasks of a few milliseconds that is most of the time. So where an array's tasks have proven short, and nothing of
-//! higher standing waits for the worker, some more of them are handed out ahead, to begin as others end.
+//! Between two tasks on a worker there is a round trip: the result is reported and committed, and the next task is placed and
+//! sent. For tasks of a few milliseconds, this takes most of the time. So if an array's tasks have proven short and no job ahead
+//! in the queue waits for the worker, extra tasks are queued on the worker and start as others finish.
 
 use crate::{
     model::{Attempt, AttemptId, Job, JobId, Millis, Placement, TaskId, WorkerId},
@@ -10,18 +10,18 @@ use crate::{
     state::{MOST_PREFETCHED, State},
 };
 
-/// How much work waits on each running slot: some round trips' worth, and all that a wrong guess can cost.
+/// Run time to prefetch per running task. It covers several round trips, and bounds the delay that a wrong estimate causes.
 const AHEAD: Millis = Millis(200);
 const MOST_PER_SLOT: u64 = 64;
-/// How many tasks must have ended before their lengths say something about the next ones.
+/// Number of tasks that must have finished before their mean run time is trusted.
 const FEWEST_ENDED: u64 = 8;
-/// A task that runs for longer than this is no longer one of a stream: nothing more waits for its slot, and what waited
-/// for so long is called back when there is room elsewhere.
+/// Nothing is prefetched behind a task that has run this long. A prefetched task that has waited this long is recalled if another
+/// worker has free capacity.
 const STALLED: Millis = Millis(2_000);
 
 impl Round<'_> {
-    /// Hands out tasks of `waiting` behind those of the same job that run now. Called for the first job of its class that
-    /// finds no room: while there is room, tasks go there instead.
+    /// Queues tasks from `waiting` on workers behind running tasks of the same job. Called only for the first job of a class that
+    /// does not fit, because free capacity is used first.
     pub(super) fn prefetch(
         &mut self,
         mark: ClassMark,
@@ -45,7 +45,7 @@ impl Round<'_> {
             let worker = self.fleet.room(slot).id;
             let here = waiting_of(self.state, id, worker);
             if here < self.state.prefetched_on(worker) {
-                continue; // another job's tasks wait there
+                continue; // Another job has prefetched tasks on this worker.
             }
             let wanted = self.fresh_slots(id, worker, here / depth as usize) * depth as usize;
             let more = wanted.min(MOST_PREFETCHED).saturating_sub(here);
@@ -55,7 +55,7 @@ impl Round<'_> {
                     return;
                 }
                 let Some(task) = waiting.next() else { return };
-                // What it will hold when its turn comes.
+                // The resources that the task will hold once it starts.
                 let slices = vec![Piece::without_gpus(request).slice(worker, row)];
                 self.push(Placement { task, slices, prefetch: true });
                 left -= 1;
@@ -63,7 +63,7 @@ impl Round<'_> {
         }
     }
 
-    /// How many tasks may wait behind each running one; `None` when they have not proven short.
+    /// Returns how many tasks to prefetch per running task, or `None` if the job's tasks have not proven short.
     fn depth(&self, id: JobId, job: &Job) -> Option<u64> {
         let ended = job.completed.len() + job.failed.len();
         if ended < FEWEST_ENDED {
@@ -78,7 +78,7 @@ impl Round<'_> {
         let slots = (self.running(id) - waiting.min(self.running(id))).max(1) as u64;
         let elapsed = self.view.now.since(job.started_at?).0.max(1);
         let mean = (elapsed * slots / ended).max(1);
-        // Near the end of an array the rest is left for whoever is free first.
+        // Near the end of an array, leave the remaining tasks for whichever worker is free first.
         let depth = (AHEAD.0 / mean).min(MOST_PER_SLOT).min(job.queued.len() / slots);
         (depth > 0).then_some(depth)
     }
@@ -88,8 +88,8 @@ impl Round<'_> {
         others.map(|other| self.classes.hosts(*other)).any(|it| it.could_run_on(self.fleet, slot))
     }
 
-    /// The job's tasks on `worker` that run, or will with this round, and not for too long yet. Nothing when there cannot
-    /// be more than `enough` of them.
+    /// Counts the job's tasks on `worker` that are running or placed in this round, and are not stalled. Returns 0 early if the
+    /// count cannot exceed `enough`.
     fn fresh_slots(&self, id: JobId, worker: WorkerId, enough: usize) -> usize {
         let planned = self.plan.placements.iter().filter(|it| it.task.job == id && !it.prefetch);
         let planned = planned.filter(|it| it.slices[0].worker == worker).count();
@@ -106,13 +106,12 @@ impl Round<'_> {
         all().filter(|it| self.state.live_attempt(*it).is_some_and(fresh)).count() + planned
     }
 
-    /// Attempts that wait on a worker for a turn that does not come, although there is room elsewhere, or where nothing
-    /// new should start any more.
+    /// Recalls prefetched attempts that are stalled while another worker has capacity, or whose worker accepts no new tasks.
     pub(super) fn stalled(&mut self) {
         for id in self.state.with_prefetched().filter(|id| self.view.in_touch.contains(id)) {
             let row = self.state.workers.get(&id);
             let closed = row.is_some_and(|row| !self.view.takes_work(id, row));
-            // They stand in the order of their placements: behind one that is fresh all are.
+            // Prefetched attempts are in placement order, so none after the first recent one is stalled.
             let waiting = self.state.prefetched(id).map_while(|attempt| {
                 let row = self.state.live_attempt(attempt)?;
                 let waited = self.view.now.since(row.placed_at) >= STALLED;

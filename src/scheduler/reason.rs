@@ -1,4 +1,4 @@
-//! Why jobs wait, in one word each.
+//! Looks up the reason code of each waiting job.
 
 use std::{cmp::Ordering, collections::BTreeSet};
 
@@ -12,14 +12,14 @@ use crate::{
     state::State,
 };
 
-/// The reason of every waiting job, from one look of the [`Planner`](super::Planner).
+/// The reason of every waiting job, from one dry run of the [`Planner`](super::Planner).
 #[derive(Debug)]
 pub struct Reasons<'a> {
     pub(super) state: &'a State,
     pub(super) view: &'a View,
     pub(super) lines: &'a Lines,
     pub(super) found: Found,
-    /// What is kept free, and for whom.
+    /// The round's backfill reservation.
     pub(super) reserved: Option<Reserved>,
 }
 
@@ -28,7 +28,7 @@ impl Reasons<'_> {
         self.view.now
     }
 
-    /// Why tasks of `id` are not running; `None` when all that are not over run.
+    /// Returns why tasks of job `id` are not running, or `None` if all its unfinished tasks are running.
     pub fn of(&self, id: JobId) -> Option<WaitReason> {
         let job = self.state.jobs.get(&id).filter(|job| !job.is_finished())?;
         match self.lines.standing(id) {
@@ -37,14 +37,14 @@ impl Reasons<'_> {
                 let of_line = self.found.lines.get(&line);
                 let of_line = of_line.filter(|(from, _)| *from <= (rank, id));
                 let reason = self.found.jobs.get(&id).or(of_line.map(|(_, reason)| reason));
-                // Whoever got a place, and was not left waiting with other tasks, has its turn.
+                // A queued job without a reason had all its tasks placed in the dry run.
                 Some(reason.copied().unwrap_or(WaitReason::Starting))
             }
             None => self.of_active(id, job),
         }
     }
 
-    /// How many jobs are served before it; nothing while it is kept back, or where turns depend on who holds what.
+    /// Returns the number of jobs scheduled before this one, or `None` if the job is blocked or the order is `drf`.
     pub(super) fn ahead(&self, id: JobId) -> Option<u64> {
         let Some(Standing::InLine(own, rank)) = self.lines.standing(id) else { return None };
         if self.state.policy().order == QueueOrder::Drf {
@@ -79,7 +79,7 @@ impl Reasons<'_> {
 }
 
 impl WaitReason {
-    /// Whether it waits for workers to have room, and for nothing else.
+    /// Whether the job waits only for free capacity.
     pub(super) fn is_for_room(self) -> bool {
         match self {
             WaitReason::Resources | WaitReason::Priority | WaitReason::Reserved => true,

@@ -1,10 +1,9 @@
-//! How the first job that finds no room is kept from starving.
+//! Backfill scheduling, which keeps the first job that does not fit from starving.
 //!
-//! The rule: the first job in line that could run on the workers in touch but finds no room waits for particular ones,
-//! those where it would fit soonest by the time limits of what runs there, or after the fewest ends where limits are not
-//! known. From then on a job behind it may start on these workers only if the waiting one will still fit there once those
-//! attempts have ended, or if its own time limit ends it before that. One reservation at a time is enough: whoever has it
-//! starts sooner or later, and then the next one is first.
+//! The first queued job that is feasible but does not fit reserves specific workers: those where it fits soonest, by the time
+//! limits of running attempts or, without limits, by the fewest attempts that must end. A later job may start on these workers
+//! only if the waiting job still fits once those attempts have ended, or if its own time limit expires first. One reservation at
+//! a time is enough: its job eventually starts, and the next job then gets the reservation.
 
 use std::collections::BTreeMap;
 
@@ -17,16 +16,16 @@ use crate::{
     },
 };
 
-/// What is kept free for one job.
+/// Future capacity that the scheduler reserves for one waiting job.
 #[derive(Debug)]
 pub(super) struct Reservation {
     pub job: JobId,
-    /// When it will fit, if all that it waits for has a time limit.
+    /// Time at which the job will fit, if all attempts that it waits for have a time limit.
     at: Option<Timestamp>,
     futures: BTreeMap<Slot, Prospect>,
 }
 
-/// When a job, or a part of it, will fit on one worker, and what that worker will be like then.
+/// The time at which one node of a job will fit on a worker, and the worker's free capacity at that time.
 #[derive(Clone, Debug)]
 pub(super) struct Prospect {
     pub slot: Slot,
@@ -49,17 +48,17 @@ impl Reservation {
         Reserved { job: self.job, workers, at: self.at }
     }
 
-    /// What it will take of a worker, and the GPUs that suit it there.
+    /// Returns the reserved request on a worker, and the worker's GPUs that match it.
     pub fn claim(&self, slot: Slot) -> Option<(&Request, GpuSet)> {
         self.futures.get(&slot).map(|prospect| (&prospect.request, prospect.suiting))
     }
 
-    /// Whether what ends at `until` is gone before the reserved job could start.
+    /// Whether a task that ends at `until` finishes before the reserved job can start.
     pub fn outlasts(&self, until: Option<Timestamp>) -> bool {
         matches!((self.at, until), (Some(at), Some(until)) if until <= at)
     }
 
-    /// Whether the reserved job will still fit with `piece` beside it.
+    /// Whether the reserved job still fits if `resources` are also allocated on the worker.
     pub fn permits(&self, slot: Slot, piece: &Piece) -> bool {
         let Some(Prospect { future, request, suiting, .. }) = self.futures.get(&slot) else {
             return true;
@@ -69,7 +68,7 @@ impl Reservation {
         future.fits(request, *suiting)
     }
 
-    /// `piece` will still be there when the reserved job starts.
+    /// Records that `resources` will still be allocated when the reserved job starts.
     pub fn take(&mut self, slot: Slot, piece: &Piece) {
         if let Some(prospect) = self.futures.get_mut(&slot) {
             prospect.future.take(piece);
@@ -79,12 +78,12 @@ impl Reservation {
 
 const NEVER: Timestamp = Timestamp(u64::MAX);
 
-/// The soonest first.
+/// Sorts start estimates, earliest first.
 pub(super) fn sort(prospects: &mut [Prospect]) {
     prospects.sort_by_key(|it| (it.at.unwrap_or(NEVER), it.ends_awaited, it.slot));
 }
 
-/// When the request fits in `room` once enough of what is held there has come free; `None` if it never does.
+/// Estimates when the request fits on a worker as the allocations in `held` end. Returns `None` if it never fits.
 pub(super) fn prospect(
     request: &Request,
     suiting: GpuSet,

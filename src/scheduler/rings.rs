@@ -1,10 +1,10 @@
-//! Which GPUs of one machine a `topology_aware` job gets.
+//! Selects the GPUs of one machine for a `topology_aware` job.
 //!
-//! **The rule**: those whose best ring has the fastest slowest link; among equals those that keep together what is
-//! close: in the job, in what stays free, and in what is free once the next job has ended.
+//! The job gets the GPU set whose best ring has the fastest bottleneck link. Ties go to the set that keeps well-connected GPUs
+//! together: in the job, among the free GPUs, and among those free after the next job ends.
 //!
-//! A ring, because that is how GPUs add up their gradients: all of it passes over every link, so the slowest sets the
-//! pace (Patarasuk and Yuan, "Bandwidth optimal all-reduce algorithms for clusters of workstations", 2009).
+//! Rings matter because all-reduce sends all gradients over every link of a ring, so the slowest link limits its speed (Patarasuk
+//! and Yuan, "Bandwidth optimal all-reduce algorithms for clusters of workstations", 2009).
 
 use std::{
     cmp::{Ordering, Reverse},
@@ -20,7 +20,7 @@ use crate::model::{
 /// The bits of a [`GpuSet`].
 type Bits = u64;
 
-/// What the GPUs of a machine are worth together: worked out once for a topology, asked for every job.
+/// Interconnect scores for the GPU sets of a machine. Computed once per topology and queried for every job.
 #[derive(Clone, Debug)]
 pub(super) struct Rings {
     all: Bits,
@@ -29,24 +29,24 @@ pub(super) struct Rings {
 
 #[derive(Clone, Debug)]
 enum Worth {
-    /// All links are alike, so any GPUs will do.
+    /// All links are equal, so every GPU set is equally good.
     Even,
     Known(Table),
-    /// There are too many sets to know each.
+    /// The machine has too many GPUs to score every set.
     Guessed(Topology),
 }
 
-/// What is known of every set of GPUs, at the index that is the set.
+/// Scores of every GPU set, indexed by the set's bitmask.
 #[derive(Clone, Debug)]
 struct Table {
-    /// The slowest link of its best ring, in GB/s.
+    /// Speed of the slowest link in each set's best ring, in GB/s.
     speeds: Vec<u32>,
-    /// How good the rings of every size within it are.
+    /// Combined quality of the rings of every size within each set.
     closeness: Vec<u32>,
 }
 
 impl Rings {
-    /// Every further GPU would double the table, which has half a megabyte for 16.
+    /// Maximum number of GPUs for an exact table. The table takes 512 KiB for 16 GPUs and doubles with each further GPU.
     const MOST_KNOWN: usize = 16;
 
     pub fn of(topology: &Topology) -> Rings {
@@ -59,10 +59,10 @@ impl Rings {
         Rings { all: Bits::MAX >> (Bits::BITS as usize - topology.gpus()), worth }
     }
 
-    /// The best `count` of the `free` GPUs; `None` when there are fewer.
+    /// Returns the best `count` of the `free` GPUs, or `None` if too few are free.
     ///
-    /// `held` has for each job that runs on the machine what it will give back. Left empty, the job gets GPUs just as
-    /// good, and those after it slightly worse ones.
+    /// `held` lists the GPUs of each running job. If it is empty, this job gets an equally fast ring, but later jobs may get
+    /// slightly worse ones.
     pub fn choose(&self, free: GpuSet, held: &[GpuSet], count: u32) -> Option<GpuSet> {
         let free = free.0 & self.all;
         if free.count_ones() < count {
@@ -72,7 +72,7 @@ impl Rings {
         self.best(free, &held, count).map(GpuSet)
     }
 
-    /// How fast the best ring through `gpus` is, in GB/s; 0 where that makes no difference.
+    /// Returns the speed of the best ring through `gpus` in GB/s, or 0 if the machine has no score table.
     pub fn speed(&self, gpus: GpuSet) -> u32 {
         match &self.worth {
             Worth::Known(table) => table.speeds[(gpus.0 & self.all) as usize],
@@ -105,8 +105,8 @@ impl Table {
             .min_by_key(|set| Reverse(self.closeness_after(*set, free, held)))
     }
 
-    /// How close GPUs are once `job` has its own: in it, in what it leaves, and in what is free when the next job has
-    /// ended. Each is as likely to be that one, so this is the sum over all.
+    /// Scores how well connected the GPUs are after allocating `job`: within the job, among the free GPUs, and among those free
+    /// after the next job ends. Sums over all jobs, since each is equally likely to end next.
     fn closeness_after(&self, job: Bits, free: Bits, held: &[Bits]) -> u64 {
         let within =
             |set: Bits| u64::from(self.closeness[set as usize & (self.closeness.len() - 1)]);
@@ -116,9 +116,8 @@ impl Table {
     }
 }
 
-/// GB/s in one direction. An NVLink of a V100 has 25 (NVIDIA's whitepaper), and 9 between NUMA nodes is what the
-/// published results for a DGX-1 imply. How good a job's ring is depends on the order alone; the numbers weigh what it
-/// leaves to others.
+/// Returns a link's speed in GB/s per direction. A V100 NVLink has 25 (NVIDIA's whitepaper), and published DGX-1 results imply 9
+/// between NUMA nodes. A job's own ring depends only on the order of the values; their size weighs the GPUs left for other jobs.
 fn speed(link: Link) -> u32 {
     match link {
         Link::Sys => 9,
@@ -130,7 +129,7 @@ fn speed(link: Link) -> u32 {
     }
 }
 
-/// For every set the slowest link of its best ring; 0 for a single GPU.
+/// Returns, for every GPU set, the speed of the slowest link in its best ring, or 0 for a single GPU.
 fn ring_speeds(topology: &Topology) -> Vec<u32> {
     let mut speeds = vec![0; 1 << topology.gpus()];
     let steps: BTreeSet<u32> = topology.links().map(speed).collect();
@@ -145,10 +144,10 @@ fn ring_speeds(topology: &Topology) -> Vec<u32> {
     speeds
 }
 
-/// For every set whether a ring runs through it on which each GPU is `near` the next.
+/// Returns, for every GPU set, whether it has a ring in which each GPU is `near` the next.
 ///
-/// Paths start at the first GPU of a set and grow through all of it; only where they can end is kept (Held and Karp, "A
-/// dynamic programming approach to sequencing problems", 1962).
+/// Paths start at a set's first GPU and visit all its GPUs. Only their possible end points are stored (Held and Karp, "A dynamic
+/// programming approach to sequencing problems", 1962).
 fn find_rings(near: &[Bits]) -> Vec<bool> {
     let mut ends: Vec<Bits> = vec![0; 1 << near.len()];
     let mut has_ring = vec![false; ends.len()];
@@ -165,8 +164,8 @@ fn find_rings(near: &[Bits]) -> Vec<bool> {
     has_ring
 }
 
-/// For every set the best ring of each size within it, measured by the best on the whole machine, and how close the
-/// GPUs still are, on average, when one of them goes.
+/// Scores every GPU set by its best ring of each size, relative to the machine's best, plus the mean score of its subsets with
+/// one GPU fewer.
 fn closeness(speeds: &[u32], gpus: u32) -> Vec<u32> {
     const IDEAL: u32 = 1 << 16;
     let mut closeness = vec![0; speeds.len()];
@@ -182,7 +181,7 @@ fn closeness(speeds: &[u32], gpus: u32) -> Vec<u32> {
     closeness
 }
 
-/// For every set the fastest ring of `size` GPUs within it; 0 where it has fewer.
+/// Returns, for every GPU set, the speed of its fastest ring of `size` GPUs, or 0 if the set is smaller.
 fn best_within(speeds: &[u32], size: u32) -> Vec<u32> {
     let mut best = vec![0; speeds.len()];
     for set in 1..speeds.len() {
@@ -196,9 +195,9 @@ fn best_within(speeds: &[u32], size: u32) -> Vec<u32> {
     best
 }
 
-/// Good GPUs on a machine too large for a table, though not always the best: from each free GPU a path goes on to the
-/// nearest until it has enough. The fastest as a ring wins; among equals the one that starts with the fewest others as
-/// near, which leaves larger groups whole.
+/// Selects GPUs heuristically on a machine too large for a table. Builds a nearest-neighbour path from each free GPU and takes
+/// the fastest ring. Ties go to the path whose first GPU has the fewest equally close neighbours, which keeps larger groups
+/// intact.
 fn guess(topology: &Topology, free: Bits, count: u32) -> Option<Bits> {
     let rank = |path: &Vec<usize>| {
         let steps = iter::zip(path, path.iter().cycle().skip(1));
@@ -234,10 +233,10 @@ fn lowest(set: Bits, count: u32) -> Bits {
     members(set).take(count as usize).map(bit).sum()
 }
 
-/// The sets of `count` GPUs out of `all`, as rising numbers.
+/// Returns the subsets of `all` that have `count` GPUs, in ascending bitmask order.
 ///
-/// Gosper's hack (HAKMEM, item 175) on the bits of `all` alone: adding to the lowest one carries it across the gaps,
-/// and the ones that the carry swallowed start again from below.
+/// This is Gosper's hack (HAKMEM, item 175) restricted to the bits of `all`: adding the lowest bit carries across the gaps, and
+/// the bits that the carry cleared are refilled from the bottom.
 fn subsets(all: Bits, count: u32) -> impl Iterator<Item = Bits> {
     let next = move |set: &Bits| {
         let carried = (set | !all).wrapping_add(set & set.wrapping_neg()) & all;
@@ -256,7 +255,7 @@ mod tests {
     use super::{Bits, Rings, members, speed};
     use crate::model::{GpuSet, topology::Topology};
 
-    /// Each request is `COUNT of FREE` or `COUNT of FREE beside HELD HELD …`, a set being the digits of its GPUs.
+    /// Checks the GPUs chosen for each request, `COUNT of FREE` or `COUNT of FREE beside HELD HELD …`. A set is its GPUs' digits.
     #[track_caller]
     fn check(topology: &str, requests: &str, expected: Expect) {
         let rings = Rings::of(&topology.parse().unwrap());
@@ -329,13 +328,13 @@ mod tests {
         assert_eq!(
             choose(0b1100_1110_1111, 2),
             Some(0b1100_0000_0000),
-            "the pair, not part of a group"
+            "the free pair must be chosen instead of splitting a larger group"
         );
         assert_eq!(choose(Bits::MAX, 64), Some(Bits::MAX));
         assert_eq!(choose(Bits::MAX, 0), Some(0));
     }
 
-    /// Every free set and every count on the published machines, against rings found by trying every order.
+    /// Compares the chosen GPUs with a brute-force search, for every free set and GPU count.
     #[test]
     fn no_better_ring_was_free() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/data/topo");

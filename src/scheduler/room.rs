@@ -1,4 +1,4 @@
-//! What one worker can still give.
+//! The free capacity and the allocations of one worker.
 
 use crate::{
     model::{
@@ -9,14 +9,14 @@ use crate::{
     state::State,
 };
 
-/// A worker and what nobody holds on it.
+/// The free and total resources of a worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Room {
     pub id: WorkerId,
     pub epoch: Epoch,
     pub cpus: MilliCpus,
     pub memory: Bytes,
-    /// In the worker's own order. Sick ones have nothing, not even in all.
+    /// The GPUs in the worker's order. A quarantined GPU has zero free and zero total VRAM.
     pub gpus: Vec<GpuRoom>,
     pub all_cpus: MilliCpus,
     pub all_memory: Bytes,
@@ -24,30 +24,30 @@ pub(super) struct Room {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct GpuRoom {
-    /// VRAM that may still be given out.
+    /// VRAM that can still be allocated.
     pub left: Bytes,
     pub all: Bytes,
-    /// What attempts were given of it.
+    /// VRAM allocated to attempts.
     pub given: Bytes,
-    /// What others use: it does not come free with any attempt.
+    /// VRAM used by foreign processes. Ending an attempt does not free it.
     pub others: Bytes,
     /// The part of `others` that a desktop session uses.
     pub desktop: Bytes,
-    /// Kept by the driver.
+    /// VRAM reserved by the driver.
     pub reserved: Bytes,
 }
 
-/// What one task takes of one worker.
+/// The resources that one task uses on one worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Piece {
     pub cpus: MilliCpus,
     pub memory: Bytes,
     pub gpus: GpuSet,
-    /// Of each GPU; `None` takes them whole.
+    /// VRAM on each GPU, or `None` for whole GPUs.
     pub share: Option<Bytes>,
 }
 
-/// A piece that somebody has, and until when at the latest.
+/// The resources that an attempt holds on a worker, and their latest release time.
 #[derive(Clone, Debug)]
 pub(super) struct Holding {
     pub attempt: AttemptId,
@@ -55,16 +55,16 @@ pub(super) struct Holding {
     pub user: UserName,
     pub piece: Piece,
     pub end: End,
-    /// What passes at most between its order to stop and its end.
+    /// Maximum time from preempting the attempt until it has ended.
     pub grace: Millis,
 }
 
-/// When an attempt is over at the latest.
+/// The latest time at which an attempt ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     Unknown,
     At(Timestamp),
-    /// So long from now on: its time limit when it has not begun, its grace once it was told to stop.
+    /// A deadline relative to now: the time limit of an attempt that has not started, or the grace period of a stopping one.
     In(Millis),
 }
 
@@ -91,7 +91,7 @@ impl Room {
         })
     }
 
-    /// All of a worker, its sick GPUs too.
+    /// Returns a worker's full capacity, including quarantined GPUs.
     pub fn whole(id: WorkerId, worker: &Worker) -> Room {
         let gpu = |gpu: &Gpu| GpuRoom { left: gpu.memory, all: gpu.memory, ..GpuRoom::NONE };
         let (cpus, memory) = (worker.cpus, worker.memory);
@@ -99,7 +99,7 @@ impl Room {
         Room { id, epoch, cpus, memory, gpus, all_cpus: cpus, all_memory: memory }
     }
 
-    /// The same worker with nothing running on it, by anybody; its sick GPUs stay out.
+    /// Returns the worker's capacity without any jobs or foreign processes. Quarantined GPUs stay excluded.
     pub fn emptied(&self) -> Room {
         let gpus =
             self.gpus.iter().map(|it| GpuRoom { left: it.all, all: it.all, ..GpuRoom::NONE });
@@ -107,7 +107,7 @@ impl Room {
         Room { cpus, memory, gpus: gpus.collect(), ..*self }
     }
 
-    /// The same worker once no job runs on it: what others use of its GPUs stays in use.
+    /// Returns the worker's capacity once all jobs have ended. VRAM of foreign processes stays in use.
     pub fn vacated(&self) -> Room {
         let mut room = self.emptied();
         for (gpu, now) in room.gpus.iter_mut().zip(&self.gpus) {
@@ -116,12 +116,12 @@ impl Room {
         room
     }
 
-    /// The GPUs among `suiting` that could be given now.
+    /// Returns the `eligible` GPUs that can be allocated to the request now.
     pub fn usable(&self, request: &Request, suiting: GpuSet) -> GpuSet {
         suiting.iter().filter(|place| self.gpus[*place].can_give(request)).collect()
     }
 
-    /// Whether one node that asks for this would fit here now.
+    /// Whether one node of the request fits on this worker now.
     pub fn fits(&self, request: &Request, suiting: GpuSet) -> bool {
         let wanted = request.gpus.count as usize;
         request.cpus <= self.cpus
@@ -146,7 +146,7 @@ impl Room {
         }
     }
 
-    /// What `piece` holds has come free.
+    /// Adds `resources` back to the free capacity.
     pub fn give_back(&mut self, piece: &Piece) {
         self.cpus = (self.cpus + piece.cpus).min(self.all_cpus);
         self.memory = (self.memory + piece.memory).min(self.all_memory);
@@ -155,7 +155,7 @@ impl Room {
             let share = piece.share.unwrap_or(gpu.all);
             gpu.given = gpu.given - share;
             let most = gpu.all - gpu.reserved - gpu.others - gpu.given;
-            // The last one leaves what it used beyond its word as well.
+            // When the last attempt on a GPU ends, VRAM used beyond the shares is freed too.
             gpu.left = if gpu.is_held() { (gpu.left + share).min(most) } else { most };
         }
     }
@@ -173,12 +173,12 @@ impl GpuRoom {
     /// How much of the VRAM that a job declared may be in use on a GPU that otherwise counts as whole.
     const SHORTFALL_PERCENT: u64 = 7;
 
-    /// Whether some attempt has it, or a part of it.
+    /// Whether the GPU, or a share of it, is allocated to an attempt.
     pub fn is_held(&self) -> bool {
         self.given > Bytes(0)
     }
 
-    /// What it would be if only so much of it were in use as was given.
+    /// Returns the GPU's capacity if exactly the allocated VRAM were in use.
     pub fn undisturbed(&self) -> GpuRoom {
         GpuRoom {
             left: self.all - self.reserved - self.given,
@@ -217,7 +217,7 @@ impl Piece {
         Piece { cpus, memory, gpus: GpuSet::default(), share: None }
     }
 
-    /// As the log has it.
+    /// Converts the resources to the [`Slice`] that a placement stores in the Raft log.
     pub fn slice(&self, id: WorkerId, worker: &Worker) -> Slice {
         let grant =
             |place: usize| GpuGrant { gpu: worker.gpus[place].uuid.clone(), share: self.share };
@@ -263,7 +263,7 @@ impl End {
     }
 }
 
-/// What the attempts on a worker hold.
+/// Returns the allocations of all attempts on a worker, except prefetched attempts.
 pub(super) fn holdings(state: &State, id: WorkerId) -> Vec<Holding> {
     let Some(worker) = state.workers.get(&id) else { return Vec::new() };
     let holding = |attempt_id: AttemptId| {
@@ -282,7 +282,7 @@ pub(super) fn holdings(state: &State, id: WorkerId) -> Vec<Holding> {
     state.attempts_on(id).filter_map(holding).collect()
 }
 
-/// The GPUs of `worker` that a class may have; `None` where the worker is not of its kind at all.
+/// Returns the worker's GPUs that match `class`, or `None` if the worker's backends, labels or taint exclude the class.
 pub(super) fn suiting(class: &Class, worker: &Worker) -> Option<GpuSet> {
     let suits = |place: &usize| class.request.gpus.suits(&worker.gpus[*place]);
     class.admits(worker).then(|| (0..worker.gpus.len()).filter(suits).collect())

@@ -1,4 +1,4 @@
-//! One pass over the lines: whoever's turn it is gets what it can, or a reason why not.
+//! One scheduling round: visits the waiting jobs in order, and places each or records why it must wait.
 
 use std::{
     cell::{Cell, OnceCell},
@@ -42,55 +42,54 @@ pub(super) struct Round<'a> {
     pub lines: &'a Lines,
     pub fleet: &'a mut Fleet,
     pub classes: &'a mut Classes,
-    /// Only where shares or limits count.
+    /// Allocated resources per queue and user. Present only with fair sharing, quotas or guarantees.
     pub ledger: Option<&'a mut Ledger>,
     pub plan: Plan,
     pub found: Found,
-    /// Why none of its like gets a place in this round, once one of them found none: room only shrinks within a round.
+    /// Failed placements, with the reason. Capacity only shrinks within a round, so equivalent tasks fail too.
     closed: BTreeMap<Like, WaitReason>,
-    /// The classes that found no room so far.
+    /// The job classes that did not fit so far in this round.
     pub blocked: Vec<ClassMark>,
     reservation: Option<Reservation>,
-    /// Room that is being made for others.
+    /// Reservations of the capacity that stopping attempts will free.
     pub kept: Vec<Reservation>,
-    /// Attempts that were told to stop, or are with this plan.
+    /// Attempts that are stopping, or that this round preempts.
     pub leaving: BTreeSet<AttemptId>,
-    /// Where those will stand who were stopped to make room.
+    /// The sort keys that preempted jobs will have once they are requeued.
     pub stopped: BTreeSet<Turn>,
-    /// Workers that a gang has left in part which was stopped to make room, and where it will stand: nobody behind it gets in there
-    /// before the rest of it is gone.
+    /// Workers on which a preempted gang has already stopped, with the gang's sort key. Jobs behind the gang cannot use these
+    /// workers until its other parts have stopped.
     vacated: BTreeMap<Slot, Turn>,
-    /// For whom nobody will be stopped.
+    /// Classes and subqueues for which the search for victims has failed in this round.
     pub unyielding: BTreeSet<Claim>,
-    /// When the next one may be stopped that may not be yet.
+    /// The earliest time at which a recently started attempt becomes preemptible.
     pub settles_at: Cell<Option<Timestamp>>,
-    /// The lowest standing of those that may be stopped.
+    /// The lowest (queue priority, job priority) among preemptible jobs.
     pub lowest: OnceCell<Option<(u32, u32)>>,
     pub outlook: Option<&'a Outlook>,
     pub chooser: &'a Chooser,
     pub promised: &'a mut BTreeSet<JobId>,
-    /// Who is to have the reservation: it is worked out only when somebody behind could take the room.
+    /// The task that gets the backfill reservation, which is computed only once a later job could take the capacity.
     first_in_line: Option<Candidate<'a>>,
-    /// What this round placed, and until when it holds it.
+    /// This round's placements on each worker, with their deadlines.
     planned: BTreeMap<Slot, Vec<(End, Piece)>>,
-    /// The tasks of each job that got a place.
+    /// The task indices of each job that this round placed.
     given: BTreeMap<JobId, BTreeSet<u32>>,
 }
 
-/// Why jobs are left waiting, as far as the round came.
+/// The waiting reasons of the jobs that a round reached.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Found {
-    /// From this place on.
+    /// For each blocked subqueue, its first blocked job and the reason, which also applies to all later jobs.
     pub lines: BTreeMap<Line, (Place, WaitReason)>,
-    /// Those who wait for a reason of their own.
+    /// Reasons that apply to a single job.
     pub jobs: BTreeMap<JobId, WaitReason>,
 }
 
-/// Tasks that may go to the same places now: of one class and time limit and, while workers are booked for some users, of
-/// one owner.
+/// Identifies tasks with the same placement options: the same class, time limit and, while advance reservations exist, owner.
 type Like = (ClassMark, Option<Millis>, Option<Owner>);
 
-/// A task that wants a place.
+/// A task that the round is trying to place.
 #[derive(Clone, Copy)]
 struct Candidate<'a> {
     job: JobId,
@@ -99,13 +98,13 @@ struct Candidate<'a> {
     avoid: Option<&'a BTreeSet<WorkerId>>,
 }
 
-/// What came of a job's turn.
+/// The result of trying to schedule one job.
 enum Served {
-    /// It got something, and has to let others come first again.
+    /// A task was placed. The job is sorted again before its next task is tried.
     Again,
-    /// Nothing of it waits any more, or only for a reason of its own.
+    /// The job is fully placed, or waits for a reason that does not block its subqueue.
     Passed(Option<WaitReason>),
-    /// There is nothing for it, nor for anybody behind it in its line.
+    /// Neither this job nor any later job in its subqueue can be placed.
     Blocked(WaitReason),
 }
 
@@ -165,10 +164,10 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Serves one job after the other.
+    /// Schedules the waiting jobs in order until all are handled or the budget is used up.
     pub fn run(&mut self) {
         let kept = self.keep_promises();
-        // How many of each line had their turn.
+        // Number of jobs already handled in each subqueue.
         let mut passed: BTreeMap<Line, usize> = BTreeMap::new();
         let heads = self.lines.iter().filter_map(|(line, jobs)| Some((line, *jobs.first()?)));
         let heads: Vec<_> = heads.collect();
@@ -178,7 +177,7 @@ impl<'a> Round<'a> {
             if self.is_spent() {
                 return;
             }
-            // Its owner may have got something since it joined.
+            // The owner's share may have grown since this entry was pushed.
             let now = self.turn(&line, turn.place);
             if now > turn {
                 turns.push(Reverse((now, line)));
@@ -210,7 +209,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Serves those first for whom others were stopped. Who needs no other turn.
+    /// Schedules the jobs for which attempts were preempted. Returns those that are now fully placed.
     fn keep_promises(&mut self) -> BTreeSet<JobId> {
         let mut kept = BTreeSet::new();
         for id in std::mem::take(self.promised) {
@@ -254,34 +253,34 @@ impl<'a> Round<'a> {
         Turn { has_its_own, queue_priority, shares, place }
     }
 
-    /// The same whatever is held at present.
+    /// Returns a job's sort key without the fair-share component.
     pub fn turn_by_standing(&self, line: &Line, place: Place) -> Turn {
         Turn { shares: (0, 0), ..self.turn(line, place) }
     }
 
-    /// Whoever stands in `line`, for as long as a job there may last.
+    /// Returns the user and time limit that the jobs of `subqueue` have in common.
     pub fn stay(&self, line: &Line) -> Stay<'a> {
         let lines: &'a Lines = self.lines;
         let (_, user) = lines.owner(line.owner);
         Stay { state: self.state, user, limit: line.limit, now: self.view.now }
     }
 
-    /// Whether the queue holds so much less than what is guaranteed to it.
+    /// Whether the queue stays within its GPU guarantee with `gpus` more GPUs.
     pub fn is_owed(&self, queue: &QueueName, gpus: u64) -> bool {
         let Some(ledger) = self.ledger.as_ref().filter(|_| gpus > 0) else { return false };
         let guaranteed = self.state.queues.get(queue).map_or(0, |row| row.guaranteed_gpus);
         ledger.of_queue(queue).gpus + gpus <= u64::from(guaranteed)
     }
 
-    /// Places what it can of the job.
+    /// Places as many of the job's tasks as possible.
     fn serve(&mut self, line: &Line, place: Place, job: &'a Job) -> Served {
         if let Some(reason) = self.closed.get(&self.like(line)).copied() {
-            // The room is the same for all of its like. What their owners may have is not.
+            // Equivalent tasks see the same capacity, but their owners have different quotas.
             let nodes = self.classes.class(line.class).nodes();
             if self.is_over_quota(line, gpus_of(&job.spec.request, nodes)) {
                 return self.judge(place.1, WaitReason::Quota);
             }
-            // Others of its like may not have had the right to stop anybody.
+            // This job may be allowed to preempt even though the equivalent job was not.
             return match reason.is_for_room() && self.finds_room_soon(line, place, job) {
                 true => Served::Passed(Some(reason)),
                 false => Served::Blocked(reason),
@@ -299,7 +298,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Whether room is being made for it.
+    /// Whether capacity of stopping attempts is reserved for the job.
     pub fn is_awaited(&self, id: JobId) -> bool {
         self.kept.iter().any(|kept| kept.job == id)
     }
@@ -312,8 +311,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Tasks that wait for another attempt go before those that never had one. Also says why some of them were passed
-    /// over, which does not keep the others back.
+    /// Places the job's requeued tasks, which go before tasks that never ran. `Ok` holds the reason why some were skipped, which
+    /// does not block the job's other tasks.
     fn place_requeued(
         &mut self,
         line: &Line,
@@ -336,7 +335,7 @@ impl<'a> Round<'a> {
             let avoid = (!row.avoid.is_empty()).then_some(&row.avoid);
             match self.place(line, &Candidate { avoid, ..candidate }, task, job) {
                 Ok(()) => {}
-                // Another task of the job may run where this one should not.
+                // Another task of the job may use the workers that this one avoids.
                 Err(reason) if avoid.is_some() && reason.is_for_room() => left = Some(reason),
                 Err(reason) => return Err(reason),
             }
@@ -344,7 +343,7 @@ impl<'a> Round<'a> {
         Ok(left)
     }
 
-    /// Says whether more of it may follow once others had their turn.
+    /// Places the job's tasks that never ran. Returns whether the job has more to place after it is sorted again.
     fn place_queued(
         &mut self,
         line: &Line,
@@ -364,7 +363,7 @@ impl<'a> Round<'a> {
                 return Err(reason);
             }
             waiting.next();
-            // What counts by who holds what is looked at after each task.
+            // Shares and guarantees change with every placement, so the order must be recomputed.
             if self.ledger.is_some() {
                 return Ok(waiting.peek().is_some());
             }
@@ -410,7 +409,7 @@ impl<'a> Round<'a> {
             }
             self.take(*slot, piece, end);
             let id = self.fleet.room(*slot).id;
-            let worker = self.state.workers.get(&id).expect("an open room is a worker's");
+            let worker = self.state.workers.get(&id).expect("a schedulable worker is registered");
             slices.push(piece.slice(id, worker));
         }
         number_ranks(&mut slices, &job.spec);
@@ -433,7 +432,7 @@ impl<'a> Round<'a> {
         max_running(job).is_some_and(|most| self.running(id) >= most)
     }
 
-    /// Attempts of the job, with those of this round.
+    /// Counts the job's active attempts, including those placed in this round.
     pub fn running(&self, id: JobId) -> usize {
         self.state.active_of(id) as usize + self.given.get(&id).map_or(0, BTreeSet::len)
     }
@@ -457,11 +456,7 @@ impl<'a> Round<'a> {
     pub fn wake_at(&mut self, at: Option<Timestamp>) {
         self.plan.next_change = self.plan.next_change.into_iter().chain(at).min();
     }
-}
-
-// Finding a place.
-impl<'a> Round<'a> {
-    /// One that `delays_nobody` may take what is reserved for the first in line.
+    /// Finds workers and resources for a task. With `ignores_backfill`, the task may use capacity that backfill reserved.
     fn find(
         &mut self,
         candidate: &Candidate<'a>,
@@ -483,7 +478,7 @@ impl<'a> Round<'a> {
         let (state, fleet) = (self.state, &*self.fleet);
         let (kept, vacated, chooser) = (&self.kept, &self.vacated, self.chooser);
         let reservation = self.reservation.as_ref().filter(|_| !delays_nobody);
-        // Whether it may have this: it may be there for so long, and nobody who waits for it is delayed.
+        // The worker must be available for the whole time limit, and no reserved job may be delayed.
         let may_have = |slot: Slot, piece: &Piece| {
             let harmless = |kept: &Reservation| kept.outlasts(until) || kept.permits(slot, piece);
             stay.may_begin(fleet.room(slot).id, now)
@@ -521,12 +516,12 @@ impl<'a> Round<'a> {
         found.ok_or_else(|| self.why_no_room(candidate, avoid, roomy))
     }
 
-    /// The hosts of a class as they stand now.
+    /// Refreshes and returns the candidate workers of a class.
     fn hosts(&mut self, class: ClassMark) -> &mut Hosts {
         self.classes.look(class, self.chooser, self.state, self.fleet)
     }
 
-    /// The workers where it failed through no fault of its own, unless there are no others that could run it.
+    /// Returns the workers on which the task had a cluster failure, unless too few other workers could run it.
     fn avoided(&mut self, candidate: &Candidate<'a>) -> Option<&'a BTreeSet<WorkerId>> {
         let avoid = candidate.avoid?;
         self.hosts(candidate.line.class);
@@ -535,7 +530,7 @@ impl<'a> Round<'a> {
         (others.count() >= hosts.class.nodes()).then_some(avoid)
     }
 
-    /// `roomy` of those that it may use had room, and yet it got none.
+    /// Returns why a task was not placed. `fitting` is the number of eligible workers that had enough free capacity.
     fn why_no_room(
         &mut self,
         candidate: &Candidate<'a>,
@@ -564,16 +559,12 @@ impl<'a> Round<'a> {
             false => WaitReason::Resources,
         }
     }
-}
-
-// Not finding one.
-impl<'a> Round<'a> {
     fn like(&self, line: &Line) -> Like {
         let booked = !self.state.rules().bookings.is_empty();
         (line.class, line.limit, booked.then_some(line.owner))
     }
 
-    /// Remembers for all of its like that there is no place, and keeps the first one from starving.
+    /// Records a failed placement for all equivalent tasks. The first task that lacks capacity gets the backfill reservation.
     fn note_block(&mut self, candidate: &Candidate<'a>, reason: WaitReason) -> WaitReason {
         if reason.is_for_room() && self.reservation.is_none() {
             self.first_in_line.get_or_insert(*candidate);
@@ -587,7 +578,7 @@ impl<'a> Round<'a> {
         reason
     }
 
-    /// Nothing was placed since it found no room, so this is still what it would have found then.
+    /// Computes the deferred backfill reservation. Nothing was placed since its task failed to fit, so deferring changes nothing.
     fn reserve_for_first_in_line(&mut self) {
         let Some(candidate) = self.first_in_line.take() else { return };
         let avoid = self.avoided(&candidate);
@@ -624,7 +615,7 @@ impl<'a> Round<'a> {
         self.reservation = chosen.map(|chosen| Reservation::new(candidate.job, chosen));
     }
 
-    /// What runs there and what this round placed there, each until when at the latest.
+    /// Returns a worker's allocations, including this round's placements, each with its deadline.
     pub fn held_on(&self, slot: Slot) -> Vec<(Option<Timestamp>, Piece)> {
         let now = self.view.now;
         let planned = self.planned.get(&slot).into_iter().flatten();
@@ -635,7 +626,7 @@ impl<'a> Round<'a> {
         runs.chain(planned.map(|(end, piece)| (end.until(now), *piece))).collect()
     }
 
-    /// Who has the next turns after `place`.
+    /// Returns the next `max` jobs after `position`, in scheduling order.
     pub fn next_in_line(&self, place: Place, most: usize) -> Vec<(Line, Place)> {
         let behind = |(line, jobs): (Line, &BTreeSet<Place>)| {
             let behind = jobs.range((Bound::Excluded(place), Bound::Unbounded)).take(most);
@@ -646,12 +637,12 @@ impl<'a> Round<'a> {
         next.into_iter().take(most).map(|(turn, line)| (line, turn.place)).collect()
     }
 
-    /// The first `nodes` workers that reach each other.
+    /// Selects the first `nodes` workers that are in one network.
     fn first_together(&self, prospects: Vec<Prospect>, nodes: usize) -> Option<Vec<Prospect>> {
         let mut networks: BTreeMap<&str, Vec<Prospect>> = BTreeMap::new();
         for prospect in prospects {
             let worker = self.state.workers.get(&self.fleet.room(prospect.slot).id)?;
-            // On one worker alone it matters to nobody whom that can reach.
+            // The network is irrelevant for a single-node job.
             let network = if nodes == 1 { Some("") } else { network(worker) };
             let Some(network) = network else { continue };
             let together = networks.entry(network).or_default();
@@ -664,8 +655,7 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Ranks are dealt out evenly, the first workers taking what is left over; of a job that takes GPUs wherever they are, each
-/// GPU has one.
+/// Distributes ranks evenly over the workers; the first workers take the remainder. A `--nodes any` job has one rank per GPU.
 fn number_ranks(slices: &mut [Slice], spec: &JobSpec) {
     let workers = slices.len() as u32;
     if spec.layout == Layout::Anywhere && (workers > 1 || spec.backend == Backend::Distributed) {

@@ -1,4 +1,4 @@
-//! Where: how well a request sits on a worker that has room for it, and which GPUs it gets there.
+//! Placement rules: score the workers on which a request fits, and select the GPUs on a worker.
 
 use std::cmp::Reverse;
 
@@ -11,19 +11,19 @@ use crate::{
     },
 };
 
-/// The placement in force, and what it goes by.
+/// Scores workers by the active placement rule.
 #[derive(Debug, Default)]
 pub(super) struct Chooser {
     pub placement: PlacementRule,
-    /// Under [`PlacementRule::Fragmentation`].
+    /// Expected future requests. Present only with [`PlacementRule::Fragmentation`].
     pub forecast: Option<Forecast>,
 }
 
-/// The smallest is the best; the second counts where the first are equal, and then the worker that joined first.
+/// A placement score, compared lexicographically; lower is better. Ties go to the worker that registered first.
 pub(super) type Score = (i64, i64);
 
 impl Chooser {
-    /// How `site` suits the request, which could get the `usable` GPUs there.
+    /// Scores a worker for a request that could get its `usable` GPUs.
     pub fn score(&self, site: &Site, request: &Request, usable: GpuSet) -> Score {
         let room = &site.room;
         if self.wants_links(request) {
@@ -51,7 +51,7 @@ impl Chooser {
         }
     }
 
-    /// What one node of the request takes, with the GPUs that suit it best. `held` is what each attempt there has of them.
+    /// Selects the resources, including the best GPUs, for one node of the request. `held` returns each running attempt's GPUs.
     pub fn piece(
         &self,
         site: &Site,
@@ -72,21 +72,21 @@ impl Chooser {
         Piece { cpus: request.cpus, memory: request.memory, gpus, share: request.gpu_share() }
     }
 
-    /// Whether it matters how its GPUs are connected. Shares are for small jobs, which are packed.
+    /// Whether the GPU topology matters for the request. Shared GPUs are for small jobs, which are packed instead.
     fn wants_links(&self, request: &Request) -> bool {
         let asked = self.placement == PlacementRule::TopologyAware || request.gpus.topology_aware;
         asked && request.gpus.count > 0 && request.gpu_share().is_none()
     }
 }
 
-/// What each attempt on a worker has of its GPUs.
+/// Returns the GPU set of each allocation that has GPUs.
 pub(super) fn sets(holdings: &[Holding]) -> Vec<GpuSet> {
     holdings.iter().map(|held| held.piece.gpus).filter(|gpus| !gpus.is_empty()).collect()
 }
 
-/// First the VRAM of the GPUs it would take (a job that asks for 16G stays off an 80G card, one that shares goes to the
-/// fullest card), then the free GPUs beside it (a job without GPUs stays off GPU machines), then the share of CPU and
-/// memory that would be left over.
+/// Returns the best-fit score. It compares the free VRAM of the chosen GPUs (a 16G job avoids an 80G card, and a sharing job
+/// takes the fullest card), then the number of idle GPUs (a CPU job avoids GPU machines), then the fraction of CPU and memory
+/// left.
 fn misfit(room: &Room, request: &Request, usable: GpuSet) -> Score {
     let vram = match request.gpus.count {
         0 => Bytes(0),
@@ -107,7 +107,7 @@ fn fullest(room: &Room, wanted: u32, usable: GpuSet) -> GpuSet {
 }
 
 impl Room {
-    /// How much of the worker is free, of each thing that it has: 0 to 3000.
+    /// Returns the sum of the worker's free CPU, memory and VRAM fractions in thousandths: 0 to 3000.
     fn emptiness(&self) -> i64 {
         let left: u64 = self.gpus.iter().map(|gpu| gpu.left.0).sum();
         let all: u64 = self.gpus.iter().map(|gpu| gpu.all.0).sum();

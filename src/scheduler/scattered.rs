@@ -1,4 +1,4 @@
-//! Making room for a job that takes its GPUs wherever they are, because no one worker has them all.
+//! Preemption for a `--nodes any` job that fits on no single worker.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,11 +14,11 @@ use crate::{
     },
 };
 
-/// Rooms, and the GPUs there that suit the job.
+/// Each worker's free capacity, and its GPUs that match the job.
 type Rooms = BTreeMap<Slot, (Room, GpuSet)>;
 
 impl Round<'_> {
-    /// What it will take of which worker, once those are gone that were told to stop, and those that `may_stop` puts on the plan.
+    /// Returns the job's request on each worker once stopping attempts have ended. With `may_preempt`, also selects victims.
     pub(super) fn finds_scattered_room(
         &mut self,
         line: &Line,
@@ -45,7 +45,7 @@ impl Round<'_> {
                 }
             }
         }
-        // Some of them need not have been stopped.
+        // Drop the victims that turned out to be unnecessary.
         let mut needed = BTreeSet::new();
         for victim in stopped.into_iter().rev() {
             let mut without = rooms.clone();
@@ -73,7 +73,7 @@ impl Round<'_> {
         anywhere(self.state, request, rooms)
     }
 
-    /// Whom it may stop there, with the GPUs that each holds; the cheapest first.
+    /// Returns the possible victims on these workers with their cost and GPU count, cheapest first.
     fn cheapest(
         &self,
         line: &Line,
@@ -97,7 +97,7 @@ impl Round<'_> {
         victims
     }
 
-    /// Gives back, or takes again, all that `victim` holds in `rooms`.
+    /// Applies `change` (release or allocate) to `capacities` for every allocation of `victim`.
     fn shift(&self, rooms: &mut Rooms, victim: AttemptId, change: fn(&mut Room, &Piece)) {
         for (slot, (room, _)) in rooms {
             let held = self.fleet.holdings(self.state, *slot).iter();

@@ -1,11 +1,11 @@
-//! Whether somebody may be on a worker for as long as a job lasts.
+//! Checks that a worker stays available to a user for a job's whole time limit.
 
 use crate::{
     model::{Millis, Timestamp, UserName, WorkerId},
     state::State,
 };
 
-/// Somebody with a job that lasts no longer than `limit`.
+/// The user and time limit of a job, to be checked against advance reservations and worker shutdown times.
 #[derive(Clone, Copy)]
 pub(super) struct Stay<'a> {
     pub state: &'a State,
@@ -15,8 +15,8 @@ pub(super) struct Stay<'a> {
 }
 
 impl Stay<'_> {
-    /// Whether it may begin on the worker at `at`: it is gone before that is reserved for others, and before it leaves. One
-    /// without a limit may be cut off by a worker that leaves, or no such worker would ever get any.
+    /// Whether a job that starts at `at` ends before the worker is reserved for other users or shuts down. A job without a time
+    /// limit may start on a worker that will shut down; otherwise ephemeral workers would never get such jobs.
     pub fn may_begin(&self, worker: WorkerId, at: Timestamp) -> bool {
         let until = self.limit.map(|limit| at + limit);
         let booked = self.state.rules().booked_from(worker, self.user, self.now);

@@ -1,7 +1,6 @@
-//! Plans and explanations for clusters described in text: the language of `state::testing`, and beside it
-//! `plan [N]` (what would be placed), `follow` (place it), `explain 1`, `reasons`, `infeasible 1`, `mute a` (out of touch
-//! with this leader; `hear a` ends it), `unwell a WHY` (it says that it can start nothing),
-//! `strangers a 0 20G` (others use so much of its GPU), `jobs-use a 0 20G` (all jobs together do).
+//! Scripted scheduler tests. Scripts use the commands of `state::testing`, plus `plan [BUDGET]` (print the plan), `follow` (print
+//! and apply it), `explain 1`, `reasons`, `infeasible 1`, `disconnect a`, `reconnect a`, `unhealthy a REASON`, and `foreign-use a
+//! 0 20G` or `jobs-use a 0 20G` (set the measured VRAM usage of worker a's GPU 0).
 
 mod explaining;
 mod fairness;
@@ -62,20 +61,20 @@ impl Stage {
                 let why = infeasible(&self.world.state, &job.spec);
                 why.unwrap_or_else(|| String::from("feasible")) + "\n"
             }
-            ["mute", name] => {
+            ["disconnect", name] => {
                 self.muted.push(self.world.state.worker_named(name).unwrap().0);
                 String::new()
             }
-            ["hear", name] => {
+            ["reconnect", name] => {
                 let id = self.world.state.worker_named(name).unwrap().0;
                 self.muted.retain(|muted| *muted != id);
                 String::new()
             }
-            [who @ ("strangers" | "jobs-use"), name, place, amount] => {
+            [who @ ("foreign-use" | "jobs-use"), name, place, amount] => {
                 let (_, worker) = self.world.state.worker_named(name).unwrap();
                 let gpu = worker.gpus[place.parse::<usize>().unwrap()].uuid.clone();
                 let MeasuredVram { ours, others, .. } = self.vram.entry(gpu).or_default();
-                let used = if who == "strangers" { others } else { ours };
+                let used = if who == "foreign-use" { others } else { ours };
                 *used = Bytes::parse(amount, Bytes(1)).unwrap();
                 String::new()
             }
@@ -87,7 +86,7 @@ impl Stage {
                 self.vram.extend(worker.gpus.iter().map(|gpu| (gpu.uuid.clone(), measured)));
                 String::new()
             }
-            ["unwell", name, ref why @ ..] => {
+            ["unhealthy", name, ref why @ ..] => {
                 let id = self.world.state.worker_named(name).unwrap().0;
                 self.unwell.insert(id, why.join(" "));
                 String::new()
@@ -108,27 +107,33 @@ impl Stage {
         }
     }
 
-    /// The planner that remembers the rounds before must decide as a new one does.
+    /// Returns the plan, and checks that a planner with warm caches agrees with a new one.
     fn plan(&self, budget: usize) -> Plan {
         let (state, view) = (&self.world.state, self.view());
         let plan = Planner::default().plan(state, &view, budget);
         let kept = self.planner.borrow_mut().plan(state, &view, budget);
-        assert_eq!(kept, plan, "what the planner remembered misled it");
+        assert_eq!(kept, plan, "the cached planner disagrees with a new planner");
         plan
     }
 
-    /// The plan is carried out; whatever of it were refused would be a bug.
+    /// Applies the plan. The state must accept every planned command.
     fn follow(&mut self) -> String {
         let plan = self.plan(1000);
         let text = self.show(&plan);
         for attempt in plan.recalls {
-            self.world.apply(Command::RecallAttempt { attempt }).expect("it waits");
+            self.world
+                .apply(Command::RecallAttempt { attempt })
+                .expect("the state accepts a planned recall");
         }
         for attempt in plan.preemptions {
-            self.world.apply(Command::PreemptAttempt { attempt }).expect("it may be stopped");
+            self.world
+                .apply(Command::PreemptAttempt { attempt })
+                .expect("the state accepts a planned preemption");
         }
         for placement in plan.placements {
-            self.world.apply(Command::PlaceTask(placement)).expect("it was planned for this state");
+            self.world
+                .apply(Command::PlaceTask(placement))
+                .expect("the state accepts a planned placement");
         }
         text
     }
@@ -151,7 +156,7 @@ impl Stage {
             let name = |id: &WorkerId| self.world.state.workers.get(id).unwrap().name.to_string();
             let names: Vec<String> = reserved.workers.iter().map(name).collect();
             let at = reserved.at.map_or(String::from("some time"), clock);
-            let _ = writeln!(text, "{} kept for {} until {at}", names.join(" "), reserved.job);
+            let _ = writeln!(text, "{} reserved for {} until {at}", names.join(" "), reserved.job);
         }
         if let Some(at) = plan.next_change {
             let _ = writeln!(text, "again at {}", clock(at));
@@ -165,7 +170,7 @@ impl Stage {
     fn show_placement(&self, placement: &Placement) -> String {
         let slices: Vec<String> =
             placement.slices.iter().map(|slice| show_slice(&self.world.state, slice)).collect();
-        let prefetch = if placement.prefetch { " in its turn" } else { "" };
+        let prefetch = if placement.prefetch { " (prefetch)" } else { "" };
         format!("{} -> {}{prefetch}", placement.task, slices.join(" + "))
     }
 

@@ -1,4 +1,4 @@
-//! Tasks that have a place: those that run, and those whose worker is out of touch.
+//! Explains placed tasks: those that are starting, running, stopping or on an unreachable worker.
 
 use super::{soon, when, worker_name};
 use crate::{
@@ -10,10 +10,10 @@ use crate::{
     state::State,
 };
 
-/// Tasks told of one by one; of the others only how many they are.
+/// Maximum number of tasks listed individually. The rest are only counted.
 const MOST_TOLD: usize = 5;
 
-/// One line for each of the first tasks that have a place.
+/// Describes the first few placed tasks of a job, or only the task `index`.
 pub(super) fn describe_active(
     state: &State,
     view: &View,
@@ -35,7 +35,7 @@ pub(super) fn describe_active(
         })
         .collect();
     if active.len() > MOST_TOLD {
-        lines.push(format!("and {} more in such a place", active.len() - MOST_TOLD));
+        lines.push(format!("and {} more scheduled or running", active.len() - MOST_TOLD));
     }
     lines
 }
@@ -56,11 +56,13 @@ fn describe_attempt(state: &State, view: &View, id: AttemptId, attempt: &Attempt
     let running = present.iter().any(|part| part.status == PartStatus::Running);
     let mut line = match (attempt.started_at, attempt.prefetched) {
         (Some(at), _) if running => {
-            format!("{id} runs on {}, started {}", names.join(", "), when(at, view.now))
+            format!("{id} is running on {}, started {}", names.join(", "), when(at, view.now))
         }
-        (_, true) => format!("{id} waits on {} for one before it to end", names.join(", ")),
+        (_, true) => {
+            format!("{id} is queued on {} until an earlier task finishes", names.join(", "))
+        }
         _ => format!(
-            "{id} has had its place on {} for {} and starts in a moment",
+            "{id} is starting on {}, scheduled {} ago",
             names.join(", "),
             view.now.since(attempt.placed_at)
         ),
@@ -68,25 +70,25 @@ fn describe_attempt(state: &State, view: &View, id: AttemptId, attempt: &Attempt
     let job = state.jobs.get(&id.task.job);
     let end = job.and_then(|job| End::of(&job.spec, attempt.started_at, None).until(view.now));
     if let Some(end) = end.filter(|_| running) {
-        line += &format!(", ends by its time limit {}", soon(end, view.now));
+        line += &format!(", reaches its time limit {}", soon(end, view.now));
     }
     if let Some(stop) = attempt.stop {
         line += match stop {
-            StopReason::User => "; it was cancelled and is being stopped",
-            StopReason::Preempted => "; it is being stopped to make room",
-            StopReason::Requeue => "; it is being stopped, to run again",
-            StopReason::GangFailed => "; it is being stopped: another part of its gang ended",
+            StopReason::User => "; stopping (cancelled)",
+            StopReason::Preempted => "; stopping (preempted)",
+            StopReason::Requeue => "; stopping (requeued)",
+            StopReason::GangFailed => "; stopping (the job failed on another node)",
         };
     }
     lines.push(line);
     lines
 }
 
-/// What a part on a worker that is out of touch waits for.
+/// Describes an attempt on an unreachable worker, and when the attempt will be marked lost.
 fn describe_lost(state: &State, view: &View, id: AttemptId, part: &Part) -> String {
     let worker_id = part.slice.worker;
     let name = worker_name(state, worker_id);
-    // It was called silent a lease after it was last heard.
+    // The worker was marked unreachable one lease after its last heartbeat.
     let since = silent_since(state, worker_id).unwrap_or(view.now);
     let heard = Timestamp(since.0.saturating_sub(view.lease.0));
     let silence = view.now.since(heard);
@@ -96,21 +98,21 @@ fn describe_lost(state: &State, view: &View, id: AttemptId, part: &Part) -> Stri
         .map_or(LostAfter::Keep, |worker| lost_after(state, id.task.job, worker));
     let estranged = state.workers.get(&worker_id).is_some_and(|worker| worker.estranged);
     let given_up = match lost_after {
-        _ if estranged => String::from(
-            "the cluster was recovered or restored meanwhile, so it is never given up by itself, but",
-        ),
-        LostAfter::Keep => String::from("it is never given up by itself (lost_after keep), but"),
+        _ if estranged => {
+            String::from("is never marked lost automatically after a cluster recovery or restore")
+        }
+        LostAfter::Keep => String::from("is never marked lost automatically (lost_after keep)"),
         LostAfter::After(length) => {
-            // The worker counts from when it last heard a leader.
+            // The worker counts `lost_after` from its last contact with a leader.
             let at = heard.max(view.leading_since) + length + view.lease;
-            format!("it is given up {} (lost_after {length}), or", soon(at, view.now))
+            format!("will otherwise be marked lost {} (lost_after {length})", soon(at, view.now))
         }
     };
     let is_stopped = state.live_attempt(id).is_some_and(|attempt| attempt.stop.is_some());
-    let then = if is_stopped { "is ended" } else { "goes on" };
+    let then = if is_stopped { "stops" } else { "continues" };
     format!(
-        "{id} may still run on {name}, which has been silent for {silence}: it {then} when the worker returns; \
-         {given_up} at once by `drigs worker forget {name}`"
+        "{id} may still be running on {name} (unreachable for {silence}). The attempt {then} if the worker reconnects, \
+         and {given_up}. To mark it lost now, run `drigs worker forget {name}`"
     )
 }
 
@@ -126,18 +128,14 @@ fn silent_since(state: &State, worker: WorkerId) -> Option<Timestamp> {
     }
 }
 
-/// Tasks that were lost and wait for another place.
+/// Describes the job's tasks that were requeued after a cluster failure.
 pub(super) fn describe_recovering(state: &State, view: &View, id: JobId) -> Option<String> {
     let lost = |task: &Task| task.attempt().is_none() && task.cluster_failures > 0;
     let count = state.tasks_of(id).filter(|(_, task)| lost(task)).count() as u64;
     let soonest = state.requeued_of(id).filter_map(|task| super::waiting::not_before(state, task));
     let soonest = soonest.filter(|at| *at > view.now).min();
-    let again =
-        soonest.map_or(String::new(), |at| format!(", the first of them {}", when(at, view.now)));
-    (count > 0).then(|| {
-        format!(
-            "{} ended through no fault of the job and will run again{again}",
-            counted(count, "task")
-        )
-    })
+    let again = soonest
+        .map_or(String::new(), |at| format!("; the first can restart {}", when(at, view.now)));
+    (count > 0)
+        .then(|| format!("{} requeued after a cluster failure{again}", counted(count, "task")))
 }

@@ -1,8 +1,8 @@
-//! Requests that nothing in this cluster could ever meet.
+//! Detects and explains requests that this cluster can never satisfy.
 
 use std::collections::BTreeMap;
 
-use super::obstacle::kind_of_gpu;
+use super::obstacle::describe_gpus;
 use crate::{
     model::{
         Bytes, Gpu, GpuRequest, JobSpec, Layout, MilliCpus, Request, UserName, Worker, counted,
@@ -16,13 +16,13 @@ use crate::{
     state::State,
 };
 
-/// Why no registered worker, whatever its present state, could ever meet the request; `None` when some could, or when
-/// there is no worker to judge by.
+/// Returns why the registered workers could not run the job even if idle and healthy. Returns `None` if they could, or if no
+/// worker is registered.
 pub fn infeasible(state: &State, spec: &JobSpec) -> Option<String> {
     infeasible_class(state, &Class::of(spec))
 }
 
-/// Why the job could not start even if its queue and its user held nothing.
+/// Returns a message if the job alone exceeds the GPU quota of its queue or user.
 pub fn beyond_quota(state: &State, user: &UserName, spec: &JobSpec) -> Option<String> {
     let asked = gpus_of(&spec.request, spec.nodes() as usize);
     let of_queue = state.queues.get(&spec.queue).and_then(|row| row.max_gpus);
@@ -32,7 +32,8 @@ pub fn beyond_quota(state: &State, user: &UserName, spec: &JobSpec) -> Option<St
     let mut beyond = limits.into_iter().filter_map(|(who, most)| {
         let most = u64::from(most?);
         let gpus = counted(asked, "GPU");
-        (asked > most).then(|| format!("it asks for {gpus}, and {who} may hold {most} at one time"))
+        (asked > most)
+            .then(|| format!("the job requests {gpus}, but the GPU quota of {who} is {most}"))
     });
     beyond.next()
 }
@@ -48,19 +49,19 @@ pub(in crate::scheduler) fn infeasible_class(state: &State, class: &Class) -> Op
     }
     let shortage = shortage(state, class);
     Some(match (nodes, able.len()) {
-        (1, _) => format!("no worker could ever run it: {shortage}"),
-        (_, 0) => format!("none of the {nodes} nodes could ever run: {shortage}"),
+        (1, _) => format!("no worker can run this job: {shortage}"),
+        (_, 0) => format!("no worker can run a node of this {nodes}-node job: {shortage}"),
         (_, able) if able >= nodes => format!(
-            "it asks for {nodes} nodes, and no {nodes} workers that could run one of them reach each other (label `network`)"
+            "{nodes} nodes requested, but no {nodes} suitable workers share a network (label `network`)"
         ),
         (_, able) => format!(
-            "it asks for {nodes} nodes, and only {} could ever run one of them",
-            counted(able, "worker")
+            "{nodes} nodes requested, but the cluster has only {}",
+            counted(able, "suitable worker")
         ),
     })
 }
 
-/// Whether it takes its GPUs wherever they are, and there are enough.
+/// Whether the job may spread its GPUs over several workers (`--nodes any`) and one network has enough.
 fn is_scattered(state: &State, class: &Class) -> bool {
     let rooms = (0..).zip(state.workers.iter()).filter_map(|(slot, (id, worker))| {
         Some((slot, Room::whole(*id, worker), suiting(class, worker)?))
@@ -68,7 +69,7 @@ fn is_scattered(state: &State, class: &Class) -> bool {
     class.layout == Layout::Anywhere && anywhere(state, &class.request, rooms).is_some()
 }
 
-/// The most that one network has; a worker alone counts by itself.
+/// Returns the largest sum of `count` over the workers of one network. A worker without a network counts alone.
 fn most_together(workers: &[&Worker], count: impl Fn(&Worker) -> usize) -> usize {
     let mut networks: BTreeMap<&str, usize> = BTreeMap::new();
     for worker in workers {
@@ -80,7 +81,7 @@ fn most_together(workers: &[&Worker], count: impl Fn(&Worker) -> usize) -> usize
     networks.into_values().chain(alone).max().unwrap_or(0)
 }
 
-/// What is asked for beyond the most that one worker has, or that no one worker has all of it.
+/// Describes the requested resources that exceed what the largest eligible worker has.
 fn shortage(state: &State, class: &Class) -> String {
     let all: Vec<&Worker> = state.workers.values().collect();
     let admitted: Vec<&Worker> = all.iter().copied().filter(|it| class.admits(it)).collect();
@@ -91,42 +92,37 @@ fn shortage(state: &State, class: &Class) -> String {
     let most_cpus = admitted.iter().map(|it| it.cpus).max().unwrap_or(MilliCpus(0));
     let most_memory = admitted.iter().map(|it| it.memory).max().unwrap_or(Bytes(0));
     let most_gpus = admitted.iter().map(|it| class.gpus_of_its_kind(it).count()).max().unwrap_or(0);
+    let gpus = describe_gpus(request.gpus.count as usize, request);
     let mut short = Vec::new();
     if request.cpus > most_cpus {
         short.push(format!(
-            "asks for {}, the largest worker has {most_cpus}",
+            "{} requested, but the largest worker has {most_cpus}",
             counted(request.cpus, "CPU")
         ));
     }
     if request.memory > most_memory {
         short.push(format!(
-            "asks for {} of memory, the largest worker has {most_memory}",
+            "{} of memory requested, but the largest worker has {most_memory}",
             request.memory
         ));
     }
     if let Some(largest) = too_small(&admitted, request) {
         short.push(largest);
+    } else if request.gpus.count > 0 && most_gpus == 0 {
+        short.push(format!("the eligible workers have {}", describe_gpus(0, request)));
     } else if class.layout == Layout::Anywhere {
         let together = most_together(&admitted, |it| class.gpus_of_its_kind(it).count());
-        short.push(format!(
-            "asks for {}{}, workers that reach each other have {together} of them",
-            counted(request.gpus.count, "GPU"),
-            kind_of_gpu(request)
-        ));
+        short.push(format!("{gpus} requested, but the largest network of workers has {together}"));
     } else if request.gpus.count as usize > most_gpus {
-        short.push(format!(
-            "asks for {}{}, the largest worker has {most_gpus} of them",
-            counted(request.gpus.count, "GPU"),
-            kind_of_gpu(request)
-        ));
+        short.push(format!("{gpus} requested, but the largest worker has {most_gpus}"));
     }
     match short.is_empty() {
-        true => String::from("each thing is somewhere, but no one worker has all of it"),
+        true => String::from("no single worker has all of the requested CPUs, memory and GPUs"),
         false => short.join("; "),
     }
 }
 
-/// When no GPU is large enough, that is what matters, and not how many there are.
+/// Returns a message if no GPU has the requested VRAM. The number of GPUs is then irrelevant.
 fn too_small(workers: &[&Worker], request: &Request) -> Option<String> {
     let memory = request.gpus.memory.filter(|_| request.gpus.count > 0)?;
     let of_any_size = GpuRequest { memory: None, ..request.gpus.clone() };
@@ -136,22 +132,20 @@ fn too_small(workers: &[&Worker], request: &Request) -> Option<String> {
         let model = request.gpus.model.as_ref().map_or(String::new(), |model| format!("{model} "));
         let fits_whole = memory <= Gpu::advertised_size(largest);
         let hint = if fits_whole { " (the job fits without --gpu-sharing)" } else { "" };
-        format!("asks for {memory} of one GPU's memory, the largest {model}GPU has {largest}{hint}")
+        format!("{memory} of VRAM requested, but the largest {model}GPU has {largest}{hint}")
     })
 }
 
 fn wrong_kind(workers: &[&Worker], class: &Class) -> String {
     if let Some(backend) = workers.iter().map(|it| class.missing_backend(it)).min().flatten() {
-        return format!("none runs {backend:?} jobs").to_lowercase();
+        return format!("no worker supports {backend:?} jobs").to_lowercase();
     }
     if let Some(taint) =
         workers.iter().find_map(|it| class.taint(it).filter(|_| class.missing_label(it).is_none()))
     {
-        return format!(
-            "all that would do are kept for others, such as jobs labelled taint={taint}"
-        );
+        return format!("all matching workers are tainted; add a job label such as taint={taint}");
     }
     let labels: Vec<String> =
         class.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    format!("none that would do carries {}", labels.join(", "))
+    format!("no eligible worker is labelled {}", labels.join(", "))
 }

@@ -1,4 +1,4 @@
-//! Why tasks stand where they stand, in sentences for a person.
+//! Builds the output of `drigs explain`: why a job or task is in its current state.
 
 mod active;
 mod infeasible;
@@ -19,10 +19,10 @@ use crate::{
     state::{Rejection, State, TaskCounts},
 };
 
-/// Why the tasks of a job, or one of them, stand where they stand.
+/// Explains the state of job `id`, or of its task `index`.
 ///
 /// # Errors
-/// No such job is in memory, or it has no such task.
+/// The job is not in memory, or has no such task.
 pub fn explain(
     planner: &mut Planner,
     state: &State,
@@ -140,7 +140,7 @@ fn blank(target: String, state: TaskState) -> Explanation {
     }
 }
 
-/// How it ended, as far as memory knows: of a job's failures only the first is kept there.
+/// Returns the end reason of a finished job or task, if known. Only a job's first failure is kept in memory.
 fn ended_as(job: &Job, index: Option<u32>, status: TaskState) -> Option<EndReason> {
     match status {
         TaskState::Completed => Some(EndReason::Success),
@@ -162,17 +162,17 @@ fn failure(job: &Job, index: Option<u32>) -> Option<&FirstFailure> {
 fn over(job: &Job, index: Option<u32>, status: TaskState) -> String {
     match failure(job, index).filter(|_| status == TaskState::Failed) {
         Some(first) if index.is_none() && job.spec.tasks() > 1 => {
-            format!("it is over: task {} was the first to fail: {}", first.index, first.ending)
+            format!("finished; task {} failed first: {}", first.index, first.ending)
         }
-        Some(failure) => format!("it is over: {}", failure.ending),
-        None => String::from("it is over; `drigs inspect` shows how it ended"),
+        Some(failure) => format!("finished: {}", failure.ending),
+        None => String::from("finished; run `drigs inspect` for details"),
     }
 }
 
 fn count_tasks(counts: &TaskCounts) -> String {
     let groups = [
         (counts.running, "running"),
-        (counts.scheduled, "about to start"),
+        (counts.scheduled, "starting"),
         (counts.recovering, "recovering"),
         (counts.queued, "queued"),
         (counts.pending, "pending"),
@@ -189,7 +189,7 @@ fn worker_name(state: &State, id: WorkerId) -> String {
     state.workers.get(&id).map_or_else(|| id.to_string(), |worker| worker.name.to_string())
 }
 
-/// `5m ago`, or `in 5m` when it lies ahead.
+/// Formats a time relative to `now`: `5m ago` or `in 5m`.
 fn when(at: Timestamp, now: Timestamp) -> String {
     match at <= now {
         true => format!("{} ago", now.since(at)),
@@ -197,7 +197,7 @@ fn when(at: Timestamp, now: Timestamp) -> String {
     }
 }
 
-/// The same of what is still to come, though its time may have passed already.
+/// Formats the time of an expected event: `in 5m`, or `any moment now` if the event is overdue.
 fn soon(at: Timestamp, now: Timestamp) -> String {
     match at <= now {
         true => String::from("any moment now"),
@@ -205,7 +205,7 @@ fn soon(at: Timestamp, now: Timestamp) -> String {
     }
 }
 
-/// When what has a time limit is over.
+/// Formats an upper bound on a time: `in 5m at the latest`.
 fn at_the_latest(at: Timestamp, now: Timestamp) -> String {
     let latest = if at > now { " at the latest" } else { "" };
     format!("{}{latest}", soon(at, now))

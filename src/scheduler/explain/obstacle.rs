@@ -1,4 +1,4 @@
-//! What keeps one worker from running a task, and which workers say the same.
+//! Finds why each worker cannot run a task, and groups workers that have the same reason.
 
 use crate::{
     model::{Layout, Link, Mode, Request, Worker, WorkerId, counted},
@@ -10,26 +10,26 @@ use crate::{
     state::State,
 };
 
-/// Names told of one group of workers.
+/// Maximum number of worker names printed for one reason.
 const MOST_NAMES: usize = 4;
 
-/// Why a worker does not run it, in the order in which people are told.
+/// The reason why a worker cannot run a task. Variants are in display order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Obstacle {
-    /// It has no room for now: what is missing.
+    /// The worker has too few free resources. The text lists them.
     NoRoom(String),
-    /// It takes no work for now.
+    /// The worker is drained, unreachable or unhealthy.
     Away(String),
-    /// It could never run it.
+    /// The worker could not run the task even if idle.
     Unfit(String),
-    /// None: it has room.
+    /// The worker has enough free resources for the task.
     Room,
 }
 
 pub(super) fn obstacle(state: &State, view: &View, id: WorkerId, class: &Class) -> Obstacle {
     let worker = state.workers.get(&id);
     let Some((worker, room)) = worker.zip(Room::of(state, view, id)) else {
-        return Obstacle::Away(String::from("gone"));
+        return Obstacle::Away(String::from("removed from the cluster"));
     };
     if let Some(why) = unfit(worker, class) {
         return Obstacle::Unfit(why);
@@ -38,13 +38,13 @@ pub(super) fn obstacle(state: &State, view: &View, id: WorkerId, class: &Class) 
         return Obstacle::Away(format!("drained ({reason})"));
     }
     if let Link::Silent { since } = worker.link {
-        return Obstacle::Away(format!("silent for {}", view.now.since(since)));
+        return Obstacle::Away(format!("unreachable for {}", view.now.since(since)));
     }
     if !view.in_touch.contains(&id) {
-        return Obstacle::Away(String::from("no connection to the leader"));
+        return Obstacle::Away(String::from("not connected to the leader"));
     }
     if let Some(why) = view.unwell.get(&id) {
-        return Obstacle::Away(format!("starts nothing for now: {why}"));
+        return Obstacle::Away(format!("not accepting jobs: {why}"));
     }
     match missing(&room, worker, class) {
         missing if missing.is_empty() => Obstacle::Room,
@@ -55,62 +55,75 @@ pub(super) fn obstacle(state: &State, view: &View, id: WorkerId, class: &Class) 
 fn unfit(worker: &Worker, class: &Class) -> Option<String> {
     let request = &class.request;
     if let Some(backend) = class.missing_backend(worker) {
-        return Some(format!("no {backend:?} jobs").to_lowercase());
+        return Some(format!("{backend:?} jobs not supported").to_lowercase());
     }
     if let Some((key, value)) = class.missing_label(worker) {
-        return Some(format!("not labelled {key}={value}"));
+        return Some(format!("missing label {key}={value}"));
     }
     if let Some(taint) = class.taint(worker) {
-        return Some(format!("only for jobs labelled taint={taint}"));
+        return Some(format!("requires the job label taint={taint}"));
     }
     if class.could_run_on(worker) {
         return None;
     }
     if request.cpus > worker.cpus {
-        return Some(format!("{} of {} asked", counted(worker.cpus, "CPU"), request.cpus));
+        return Some(format!(
+            "only {} installed, {} requested",
+            counted(worker.cpus, "CPU"),
+            request.cpus
+        ));
     }
     if request.memory > worker.memory {
-        return Some(format!("{} memory of {} asked", worker.memory, request.memory));
+        return Some(format!(
+            "only {} of memory installed, {} requested",
+            worker.memory, request.memory
+        ));
     }
-    let has = class.gpus_of_its_kind(worker).count() as u64;
-    Some(format!("{} of {} asked{}", counted(has, "GPU"), request.gpus.count, kind_of_gpu(request)))
+    Some(match class.gpus_of_its_kind(worker).count() {
+        0 => describe_gpus(0, request),
+        count => {
+            format!("only {}, {} requested", describe_gpus(count, request), request.gpus.count)
+        }
+    })
 }
 
-/// What is not free of what is asked for.
+/// Lists the requested resources of which the worker has too little free.
 fn missing(room: &Room, worker: &Worker, class: &Class) -> Vec<String> {
     let mut missing = Vec::new();
     let request = &class.request;
     let wanted = request.gpus.count as usize;
     let free = suiting(class, worker).map_or(0, |gpus| room.usable(request, gpus).len());
     let sick = worker.gpus.iter().filter(|gpu| !gpu.is_healthy()).count();
-    let sick = if sick > 0 { format!(" ({sick} sick)") } else { String::new() };
+    let sick = if sick > 0 { format!(", {sick} quarantined") } else { String::new() };
     if class.layout == Layout::Anywhere {
         missing.push(format!("{} free{sick}", counted(free, "GPU")));
     } else if free < wanted {
-        missing.push(format!("{} free of {wanted} asked{sick}", counted(free, "GPU")));
+        missing.push(format!("insufficient GPUs ({wanted} requested, {free} free{sick})"));
     }
     if request.cpus > room.cpus {
-        missing.push(format!("{} free of {} asked", counted(room.cpus, "CPU"), request.cpus));
+        missing.push(format!("insufficient CPUs ({} requested, {} free)", request.cpus, room.cpus));
     }
     if request.memory > room.memory {
-        missing.push(format!("{} memory free of {} asked", room.memory, request.memory));
+        missing.push(format!(
+            "insufficient memory ({} requested, {} free)",
+            request.memory, room.memory
+        ));
     }
     missing
 }
 
-/// ` (A100, 40G)`: the kind that is asked for, if any is.
-pub(super) fn kind_of_gpu(request: &Request) -> String {
-    let wanted = &request.gpus;
-    let mut kind: Vec<String> = wanted.model.iter().cloned().collect();
-    kind.extend(wanted.memory.map(|memory| format!("{memory}")));
-    kind.extend(wanted.min_compute_capability.map(|least| format!("capability {least}")));
-    match kind.is_empty() {
-        true => String::new(),
-        false => format!(" ({})", kind.join(", ")),
-    }
+/// Describes `count` GPUs that match the request: `no H100 GPUs`, or `2 GPUs with 40G of VRAM`.
+pub(super) fn describe_gpus(count: usize, request: &Request) -> String {
+    let gpus = &request.gpus;
+    let noun = gpus.model.as_ref().map_or(String::from("GPU"), |model| format!("{model} GPU"));
+    let text = if count == 0 { format!("no {noun}s") } else { counted(count, &noun) };
+    let vram = gpus.memory.map(|memory| format!("{memory} of VRAM"));
+    let capability = gpus.min_compute_capability.map(|min| format!("compute capability {min}+"));
+    let details: Vec<String> = vram.into_iter().chain(capability).collect();
+    if details.is_empty() { text } else { format!("{text} with {}", details.join(" and ")) }
 }
 
-/// `3 workers (a, b, c): 1 GPU free of 2 asked`, a line for each thing that is said.
+/// Returns one line per distinct reason, such as `3 workers (a, b, c): no H100 GPUs`.
 pub(super) fn grouped(state: &State, obstacles: &[(WorkerId, Obstacle)]) -> Vec<String> {
     let mut groups: Vec<(&Obstacle, Vec<WorkerId>)> = Vec::new();
     for (worker, obstacle) in obstacles {
@@ -131,7 +144,7 @@ fn line(state: &State, obstacle: &Obstacle, workers: &[WorkerId]) -> String {
     }
     let says = match obstacle {
         Obstacle::NoRoom(what) | Obstacle::Away(what) | Obstacle::Unfit(what) => what.as_str(),
-        Obstacle::Room => "has room",
+        Obstacle::Room => "resources available",
     };
     format!("{} ({}): {says}", counted(workers.len(), "worker"), names.join(", "))
 }

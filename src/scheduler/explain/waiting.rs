@@ -1,4 +1,4 @@
-//! Tasks that have no place yet.
+//! Explains why a job's tasks have not been placed yet.
 
 use super::{
     at_the_latest,
@@ -23,10 +23,10 @@ use crate::{
     state::State,
 };
 
-/// Holders and dependencies told of one by one.
+/// Maximum number of attempts, workers or dependencies listed individually.
 const MOST_TOLD: usize = 5;
 
-/// A job with tasks that wait.
+/// Builds the explanation for one job that has waiting tasks.
 pub(super) struct Waiting<'a> {
     pub reasons: &'a Reasons<'a>,
     pub id: JobId,
@@ -42,12 +42,12 @@ impl Waiting<'_> {
             WaitReason::Dependency => self.dependencies(),
             WaitReason::BeginTime => {
                 let begin = self.job.spec.begin.unwrap_or(now);
-                vec![format!("its begin time is {}", when(begin, now))]
+                vec![format!("waiting for the begin time, {}", when(begin, now))]
             }
             WaitReason::Quota => self.quota(),
             WaitReason::MaxRunning => vec![format!(
-                "its array runs {}, as many as it may at one time",
-                counted(state.active_of(id), "task")
+                "the array is at its limit of {}",
+                counted(state.active_of(id), "running task")
             )],
             WaitReason::Backoff => self.backoff(),
             WaitReason::Infeasible => infeasible(state, &self.job.spec).into_iter().collect(),
@@ -55,28 +55,28 @@ impl Waiting<'_> {
             WaitReason::Resources => self.resources(),
             WaitReason::Priority => {
                 let mut lines =
-                    vec![String::from("there is room, but jobs before it in line take it")];
+                    vec![String::from("the free resources go to jobs ahead in the queue")];
                 lines.extend(self.obstacles());
                 lines
             }
             WaitReason::Reserved => self.reserved(),
             WaitReason::Recovering => vec![self.in_doubt()],
             WaitReason::Starting => {
-                vec![String::from("it has its turn: the leader places it in its next round")]
+                vec![String::from("the job will be placed in the next scheduling round")]
             }
         }
     }
 
-    /// How many jobs are served before it.
+    /// Returns the number of jobs that are scheduled before this one.
     pub fn ahead(&self, reason: WaitReason) -> Option<u64> {
-        // It would not be served after them either.
+        // An infeasible job would not start after the jobs ahead of it either.
         match reason {
             WaitReason::Infeasible => None,
             _ => self.reasons.ahead(self.id),
         }
     }
 
-    /// The earliest start that follows from what is known; others in line may still make it later.
+    /// Estimates the job's earliest start time. Other queued jobs may delay the start further.
     pub fn earliest_start(&self, reason: WaitReason) -> Option<Timestamp> {
         let (state, now) = (self.reasons.state, self.reasons.view.now);
         match reason {
@@ -98,7 +98,7 @@ impl Waiting<'_> {
         }
     }
 
-    /// When it would fit by the time limits of what runs, if nobody else came.
+    /// Returns when the job would fit if running jobs used their full time limits and no other job started.
     fn first_fit(&self) -> Option<Timestamp> {
         let (state, view) = (self.reasons.state, self.reasons.view);
         let class = Class::of(&self.job.spec);
@@ -112,7 +112,7 @@ impl Waiting<'_> {
                 let held = held.map(|it| (it.end.until(now), it.piece)).collect();
                 let room = Room::of(state, view, *id)?;
                 let mut found = prospect(&class.request, suiting, slot, &room, held, now)?;
-                // Those who reserved the worker leave it to others again.
+                // A worker that is reserved for other users becomes available when the reservation ends.
                 let ends =
                     self.bookings().filter(|it| it.1.workers.contains(id)).map(|it| it.1.until);
                 let is_closed = |at: &Timestamp| !stay.may_begin(*id, *at);
@@ -132,8 +132,8 @@ impl Waiting<'_> {
         names.truncate(MOST_TOLD);
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         format!(
-            "the cluster was recovered or restored, and it may run already on a worker that was not heard since: {}{more}. \
-             It goes on when they connect; for one that is gone, `drigs worker forget NAME`",
+            "the cluster was recovered or restored, and the job may already be running on a worker that has not reconnected: \
+             {}{more}. Scheduling resumes when these workers reconnect; if one is gone, run `drigs worker forget NAME`",
             names.join(", ")
         )
     }
@@ -141,7 +141,10 @@ impl Waiting<'_> {
     fn held(&self) -> Vec<String> {
         let Some(hold) = &self.job.hold else { return Vec::new() };
         let since = when(hold.at, self.reasons.view.now);
-        vec![format!("held by {} {since}; `drigs release {}` lets it go", hold.by, self.id)]
+        vec![format!(
+            "held by {} {since}; run `drigs release {}` to release the job",
+            hold.by, self.id
+        )]
     }
 
     fn dependencies(&self) -> Vec<String> {
@@ -150,12 +153,12 @@ impl Waiting<'_> {
             let stands = state.jobs.get(on).map_or(String::from("no longer known"), |job| {
                 state.counts(*on, job, self.reasons.view.now).summary().to_string()
             });
-            format!("waits for job {on} ({}), which is {stands}", kind.as_str())
+            format!("waiting for job {on} ({}), which is {stands}", kind.as_str())
         };
         let mut lines: Vec<String> = self.job.waits_for.iter().take(MOST_TOLD).map(line).collect();
         let more = self.job.waits_for.len().saturating_sub(MOST_TOLD);
         if more > 0 {
-            lines.push(format!("and for {more} more"));
+            lines.push(format!("and {more} more in the dependency list"));
         }
         lines
     }
@@ -174,7 +177,7 @@ impl Waiting<'_> {
             let most = u64::from(most?);
             (held + asked > most).then(|| {
                 let gpus = counted(most, "GPU");
-                format!("{who} holds {held} of the {gpus} it may hold together; this needs {asked}")
+                format!("{who} is using {held} of its quota of {gpus}; this job needs {asked} more")
             })
         });
         over.collect()
@@ -198,7 +201,7 @@ impl Waiting<'_> {
             let again = soon(*not_before, now);
             let why = last.as_ref().and_then(|ending| ending.message.as_ref());
             let why = why.map_or(String::new(), |message| format!(": {message}"));
-            Some(format!("{task} failed{ended} and is tried again {again}{why}"))
+            Some(format!("{task} failed{ended} and will be retried {again}{why}"))
         };
         state.requeued_of(self.id).filter_map(line).take(MOST_TOLD).collect()
     }
@@ -216,9 +219,15 @@ impl Waiting<'_> {
         let nodes = Class::of(&self.job.spec).nodes();
         let gpus = self.job.spec.request.gpus.count;
         if nodes > 1 {
-            lines.insert(0, format!("it needs {nodes} workers with room at one time"));
+            lines.insert(
+                0,
+                format!("the job needs free resources on {nodes} workers at the same time"),
+            );
         } else if self.job.spec.layout == Layout::Anywhere && gpus > 1 {
-            lines.insert(0, format!("it needs {gpus} GPUs of workers that reach each other"));
+            lines.insert(
+                0,
+                format!("the job needs {gpus} free GPUs on workers in the same network"),
+            );
         }
         lines.extend(self.holders());
         lines
@@ -229,14 +238,14 @@ impl Waiting<'_> {
         Stay { state, user: &self.job.user, limit: self.job.spec.time_limit, now }
     }
 
-    /// What others have reserved.
+    /// Returns the current and future advance reservations that exclude the job's user.
     fn bookings(&self) -> impl Iterator<Item = (&String, &Booking)> {
         let (bookings, now) = (&self.reasons.state.rules().bookings, self.reasons.view.now);
         let user = &self.job.user;
         bookings.iter().filter(move |(_, it)| it.until > now && !it.users.contains(user))
     }
 
-    /// Workers that are reserved for others, or leave too soon.
+    /// Describes workers that are reserved for other users, or that shut down before the job's time limit.
     fn closed(&self) -> Vec<String> {
         let (state, now) = (self.reasons.state, self.reasons.view.now);
         let booked = |(name, booking): (&String, &Booking)| {
@@ -247,7 +256,7 @@ impl Waiting<'_> {
                 false => String::new(),
             };
             let (workers, end) = (workers.join(", "), when(booking.until, now));
-            format!("{workers}: reserved for others ({name}: {begin}ends {end})")
+            format!("{workers}: reserved for other users ({name}: {begin}ends {end})")
         };
         let limit = self.job.spec.time_limit;
         let stay = self.stay();
@@ -257,7 +266,7 @@ impl Waiting<'_> {
             let leaves_at = worker.leaves_at.filter(|at| *at > now && is_fit)?;
             let limit = limit.filter(|_| !stay.may_begin(id, now))?;
             Some(format!(
-                "{} leaves {}, and this may run for {limit}",
+                "{} shuts down {}, but the job's time limit is {limit}",
                 worker.name,
                 when(leaves_at, now)
             ))
@@ -279,7 +288,7 @@ impl Waiting<'_> {
             format!(" and starts {}", at_the_latest(at, self.reasons.view.now))
         });
         let mut lines = vec![format!(
-            "room on {} is kept for job {}, which is before it in line{until}",
+            "resources on {} are reserved for job {}, which is ahead in the queue{until}",
             names.join(", "),
             reserved.job
         )];
@@ -302,17 +311,17 @@ impl Waiting<'_> {
         state.workers.keys().map(|id| (*id, obstacle(state, view, *id, &class))).collect()
     }
 
-    /// What one worker has to have at least.
+    /// Returns the smallest request that a worker must satisfy to take part in the job.
     fn asked_of_one(&self) -> Class {
         let mut class = Class::of(&self.job.spec);
         if class.layout == Layout::Anywhere {
-            // None of them has to have it all.
+            // With `--nodes any`, a worker may contribute a single GPU.
             class.request = part(&class.request, 1);
         }
         class
     }
 
-    /// Who holds the room that is missing, the first to end first.
+    /// Lists the attempts that use the resources this job needs, earliest deadline first.
     fn holders(&self) -> Vec<String> {
         let (state, now) = (self.reasons.state, self.reasons.view.now);
         let wants_gpus = self.job.spec.request.gpus.count > 0;
@@ -327,7 +336,10 @@ impl Waiting<'_> {
         let mut lines: Vec<String> =
             holders.iter().take(MOST_TOLD).map(|holder| self.holder(holder)).collect();
         if holders.len() > MOST_TOLD {
-            lines.push(format!("and {} more hold what it needs", holders.len() - MOST_TOLD));
+            lines.push(format!(
+                "and {} more using resources that this job needs",
+                holders.len() - MOST_TOLD
+            ));
         }
         lines
     }
@@ -344,7 +356,7 @@ impl Waiting<'_> {
         };
         let worker = worker_name(state, *worker);
         format!(
-            "{} holds {gpus}{} on {worker}; {end}",
+            "{} is using {gpus}{} on {worker}; {end}",
             held.attempt,
             counted(held.piece.cpus, "CPU")
         )

@@ -1,4 +1,4 @@
-//! GPUs that a job does not get although no other job has them: they are sick, or their memory is in use.
+//! Explains why unallocated GPU capacity is unavailable: the GPU is quarantined, or its VRAM is in use.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,10 @@ use crate::{
     state::State,
 };
 
-/// Lines told.
+/// Maximum number of lines printed about unavailable GPUs.
 const MOST_TOLD: usize = 5;
 
-/// Why `workers` have fewer GPUs for one of this class than they could.
+/// Describes the GPUs of `workers` that match `class` but are quarantined or have unallocated VRAM in use.
 pub(super) fn withheld(
     state: &State,
     view: &View,
@@ -27,12 +27,12 @@ pub(super) fn withheld(
     let mut lines: Vec<String> = told.by_ref().take(MOST_TOLD).map(|(line, _)| line).collect();
     let more: u64 = told.map(|(_, gpus)| gpus).sum();
     if more > 0 {
-        lines.push(format!("and {}, sick or with memory in use", counted(more, "more GPU")));
+        lines.push(format!("and {}, quarantined or with VRAM in use", counted(more, "more GPU")));
     }
     lines
 }
 
-/// A line for each cause, and of how many GPUs it tells.
+/// Returns one line per cause on this worker, with the number of GPUs that the line covers.
 fn on_worker(state: &State, view: &View, class: &Class, id: WorkerId) -> Vec<(String, u64)> {
     let found = state
         .workers
@@ -68,20 +68,17 @@ fn on_worker(state: &State, view: &View, class: &Class, id: WorkerId) -> Vec<(St
     lines
 }
 
-/// Who has what nobody was given.
+/// Describes the VRAM that is in use on a GPU beyond its allocations.
 fn disturbance(left: &GpuRoom, gpu: &str) -> String {
     let by_jobs = left.undisturbed().left - left.left - left.others;
     let free = Bytes::from_gib(left.left.0 >> 30);
     if left.others > Bytes(0) && !left.is_held() && free > Bytes(0) {
-        format!(
-            "{} of {gpu} is in use by others than jobs; --gpu-mem {free} would fit",
-            left.others
-        )
+        format!("foreign processes use {} of {gpu}; --gpu-mem {free} would fit", left.others)
     } else if left.others > Bytes(0) {
-        format!("{} of {gpu} is in use by others than jobs", left.others)
+        format!("foreign processes use {} of {gpu}", left.others)
     } else if left.is_held() {
-        format!("jobs use {by_jobs} more of {gpu} than they were given")
+        format!("jobs exceed their VRAM shares of {gpu} by {by_jobs}")
     } else {
-        format!("{by_jobs} of {gpu} is still in use, although no job has it")
+        format!("{by_jobs} of {gpu} is still in use, although the GPU is not allocated")
     }
 }

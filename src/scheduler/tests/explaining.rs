@@ -1,4 +1,4 @@
-//! Whoever waits is told why, and what would end the wait.
+//! Tests of the text that `drigs explain` prints.
 
 use expect_test::expect;
 
@@ -230,7 +230,7 @@ fn no_worker_could_ever_run_it() {
          infeasible 1
          job empty label rack=1
          explain 2
-         mute a
+         disconnect a
          job here
          explain 3",
         expect![[r#"

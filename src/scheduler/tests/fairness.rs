@@ -1,5 +1,5 @@
-//! What Ghodsi et al., "Dominant Resource Fairness" (NSDI 2011), section 3, promise of `drf`, on clusters and users at
-//! random. Tasks are whole here, so that each promise holds but for the size of some tasks.
+//! Checks the properties of `drf` (Ghodsi et al., "Dominant Resource Fairness", NSDI 2011, section 3) on random demands. Tasks
+//! are indivisible, so each property holds only within the size of a few tasks.
 
 use proptest::prelude::*;
 
@@ -9,7 +9,7 @@ use Resource::{Cpu, Memory};
 const CPUS: f64 = 400.0;
 const GIBIBYTES: f64 = 400.0;
 
-/// What one task of a user asks for.
+/// The resources that each task of a user requests.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Demand {
     cpus: u32,
@@ -23,7 +23,7 @@ enum Resource {
 }
 
 impl Demand {
-    /// Of all that there is.
+    /// Returns the fraction of the cluster's `resource` that one task needs.
     fn share(self, resource: Resource) -> f64 {
         match resource {
             Cpu => f64::from(self.cpus) / CPUS,
@@ -35,7 +35,7 @@ impl Demand {
         self.share(Cpu).max(self.share(Memory))
     }
 
-    /// How many such tasks so much is worth, in parts as well.
+    /// Returns the fractional number of tasks that fit in these shares of the cluster.
     fn tasks_in(self, cpu: f64, memory: f64) -> f64 {
         (cpu / self.share(Cpu)).min(memory / self.share(Memory))
     }
@@ -49,7 +49,7 @@ fn largest(demands: &[Demand]) -> f64 {
     demands.iter().map(|demand| demand.dominant()).fold(0.0, f64::max)
 }
 
-/// How many tasks each gets when all have more than enough to do.
+/// Returns the number of tasks placed for each user when every user has a backlog.
 fn allocate(demands: &[Demand]) -> Vec<f64> {
     let mut stage = Stage::default();
     stage.run("policy drf");
@@ -67,7 +67,7 @@ fn allocate(demands: &[Demand]) -> Vec<f64> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
-    /// Sharing incentive: nobody would do better with an equal part of the cluster for itself.
+    /// Sharing incentive: no user would do better with a private, equal partition of the cluster.
     #[test]
     fn nobody_gets_less_than_an_equal_part(demands in prop::collection::vec(demand(), 2..6)) {
         let part = 1.0 / demands.len() as f64;
@@ -76,7 +76,7 @@ proptest! {
         }
     }
 
-    /// Envy-freeness: nobody would do better with what another one holds.
+    /// Envy-freeness: no user would do better with another user's allocation.
     #[test]
     fn nobody_envies_another(demands in prop::collection::vec(demand(), 2..6)) {
         let tasks = allocate(&demands);
@@ -88,7 +88,7 @@ proptest! {
         }
     }
 
-    /// Pareto efficiency: nobody could get more without another one getting less.
+    /// Pareto efficiency: no user can get more unless another gets less.
     #[test]
     fn what_is_left_is_of_no_use(demands in prop::collection::vec(demand(), 2..6)) {
         let tasks = allocate(&demands);
@@ -99,7 +99,7 @@ proptest! {
         prop_assert!(left(Cpu).min(left(Memory)) <= largest(&demands));
     }
 
-    /// Strategy-proofness: who asks for more than its tasks need runs no more of them.
+    /// Strategy-proofness: a user who inflates requests does not run more tasks.
     #[test]
     fn false_demands_gain_nothing(
         demands in prop::collection::vec(demand(), 2..6),
@@ -112,7 +112,7 @@ proptest! {
         prop_assert!(gain * honest.dominant() <= 2.0 * largest(&lies));
     }
 
-    /// While there is room for all, dominant shares differ by no more than the largest job's.
+    /// While all jobs fit, dominant shares differ by at most the share of the largest job.
     #[test]
     fn gangs_keep_the_gap_within_the_largest_job(
         gangs in prop::collection::vec((1..=4u32, 1..=8u32), 2..6),

@@ -1,10 +1,10 @@
-//! Gangs that compete, as users of other schedulers have seen them get stuck.
+//! Deadlocks and starvation of gangs that users of other schedulers have reported.
 
 use expect_test::expect;
 
 use super::check;
 
-/// Volcano #5805: a gang that lost a member stayed below its size for ever, and what it still held was of no use.
+/// Volcano #5805: a gang that lost a member stayed incomplete forever while holding its other resources.
 #[test]
 fn a_gang_that_loses_a_member_gives_all_back_and_returns_whole() {
     check(
@@ -40,7 +40,7 @@ fn a_gang_that_loses_a_member_gives_all_back_and_returns_whole() {
             worker c is silent
             1.0.1 must stop
             1 wait: RESOURCES
-            a kept for 2 until 12:02:30
+            a reserved for 2 until 12:02:30
             end 1.0.1 on a NODE_LOST: nothing
             1.0.1 ended: NODE_LOST
             task 1.0 waits again
@@ -53,7 +53,7 @@ fn a_gang_that_loses_a_member_gives_all_back_and_returns_whole() {
             worker c is back
             1 wait: RESOURCES
             1 wait: RESERVED
-            a b c kept for 1 until some time
+            a b c reserved for 1 until some time
             2.0.1 ended: SUCCESS
             task 2.0 is over: SUCCESS
             2.1.1 ended: SUCCESS
@@ -68,7 +68,7 @@ fn a_gang_that_loses_a_member_gives_all_back_and_returns_whole() {
     );
 }
 
-/// Ray #65147: of two gangs that lost a worker each, both took one of the two that were left, and waited for another.
+/// Ray #65147: two gangs each took one of the two remaining workers and waited for a second.
 #[test]
 fn two_gangs_that_could_each_hold_half_run_one_after_the_other() {
     check(
@@ -76,9 +76,9 @@ fn two_gangs_that_could_each_hold_half_run_one_after_the_other() {
          worker b cpus 4
          job red nodes 2 cpus 4
          job blue nodes 2 cpus 4
-         mute b
+         disconnect b
          follow
-         hear b
+         reconnect b
          follow
          end 1.0.1 on a ok
          follow
@@ -98,7 +98,7 @@ fn two_gangs_that_could_each_hold_half_run_one_after_the_other() {
     );
 }
 
-/// Nomad #4746: small jobs of low priority, one after the other, took each room that a large one of high priority needed.
+/// Nomad #4746: a stream of small low-priority jobs starved a large high-priority job.
 #[test]
 fn small_jobs_of_low_priority_do_not_pass_a_large_one_of_high_priority() {
     check(
@@ -123,14 +123,14 @@ fn small_jobs_of_low_priority_do_not_pass_a_large_one_of_high_priority() {
             task 1.0 is over: SUCCESS
             1 wait: RESOURCES
             1 wait: RESERVED
-            a kept for 2 until some time
+            a reserved for 2 until some time
             1.1.1 ended: SUCCESS
             task 1.1 is over: SUCCESS
             1.2.1 ended: SUCCESS
             task 1.2 is over: SUCCESS
             1 wait: RESOURCES
             1 wait: RESERVED
-            a kept for 2 until some time
+            a reserved for 2 until some time
             1.3.1 ended: SUCCESS
             task 1.3 is over: SUCCESS
             2.0 -> a

@@ -1,4 +1,4 @@
-//! Whatever is asked of whatever cluster: all that can run does run in the end, and nobody is passed for ever.
+//! Liveness on random clusters and jobs: every feasible job eventually runs, and no job starves.
 
 use proptest::prelude::*;
 
@@ -32,7 +32,7 @@ fn job() -> impl Strategy<Value = String> {
     )
 }
 
-/// Ends one attempt, and says whether there was one.
+/// Ends one running attempt. Returns false if none is running.
 fn end_one(stage: &mut Stage, place: usize) -> bool {
     let attempts = running(stage);
     let attempt = attempts.get(place % attempts.len().max(1)).copied();
@@ -90,18 +90,18 @@ proptest! {
             if !end_one(&mut stage, places[turn % places.len()]) {
                 break;
             }
-            prop_assert!(turn < 1000, "it never ends");
+            prop_assert!(turn < 1000, "the jobs did not finish within 1000 rounds");
         }
         for (id, job) in stage.world.state.jobs.iter() {
             let hopeless = infeasible(&stage.world.state, &job.spec).is_some();
-            prop_assert!(job.is_finished() || hopeless, "job {id} was left over: {job:?}");
+            prop_assert!(job.is_finished() || hopeless, "feasible job {id} did not finish: {job:?}");
         }
     }
 
-    /// Small jobs keep coming, one for each that ends; the big one starts when those before it have ended.
+    /// A small job arrives whenever an attempt ends. The large job must start once the jobs ahead of it have ended.
     #[test]
     fn a_stream_of_small_jobs_does_not_starve_a_big_one(
-        big in job().prop_filter("that can run", |job| !job.contains("nodes")),
+        big in job().prop_filter("the job must be feasible", |job| !job.contains("nodes")),
         places in prop::collection::vec(any::<usize>(), 1..8),
         small in prop::collection::vec(job(), 1..4),
     ) {
@@ -112,7 +112,7 @@ proptest! {
         stage.follow();
         stage.run(&format!("job big {big} prio 1"));
         for turn in 0.. {
-            // Of no higher standing, and without limits: here it is ends that free room, not time.
+            // Small jobs get no higher priority, and no time limits, because this test does not advance the clock.
             let small = small[turn % small.len()].replace("prio 2", "prio 1");
             let small = small.replace("limit 10s", "").replace("limit 1h", "");
             stage.run(&format!("job small {small}"));
@@ -120,13 +120,13 @@ proptest! {
             if is_started(&stage, 9) {
                 break;
             }
-            // Whatever else ends, nothing runs for ever: every other time it is the oldest that does.
+            // End the oldest attempt every other round, so that no attempt runs forever.
             let ended = match turn % 2 {
                 0 => end_oldest(&mut stage),
                 _ => end_one(&mut stage, places[turn % places.len()]),
             };
             prop_assert!(ended);
-            prop_assert!(turn < 100, "job 9 ({big}) is still not started");
+            prop_assert!(turn < 100, "job 9 ({big}) did not start within 100 rounds");
         }
     }
 }

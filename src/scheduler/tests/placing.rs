@@ -1,4 +1,4 @@
-//! Who goes first, and where.
+//! Tests of job order and worker selection under the default policy.
 
 use expect_test::expect;
 
@@ -67,7 +67,7 @@ fn gpus_are_chosen_by_what_is_asked_of_them() {
             4.0 -> a gpu 0
             2 wait: PRIORITY
             1 wait: INFEASIBLE
-            c kept for 3 until some time
+            c reserved for 3 until some time
         "#]],
     );
 }
@@ -88,12 +88,12 @@ fn shared_gpus_are_filled_before_fresh_ones() {
             1.3 -> a gpu 1 (30G)
             2 wait: PRIORITY
             1 wait: RESERVED
-            a kept for 2 until some time
+            a reserved for 2 until some time
         "#]],
     );
 }
 
-/// ray-project/ray#28064: a GPU that was listed twice hid all of them from the job.
+/// ray-project/ray#28064: listing one GPU twice hid all GPUs from the job.
 #[test]
 fn report_34_shares_of_one_job_are_of_different_gpus() {
     check(
@@ -118,8 +118,8 @@ fn sick_drained_silent_unheard_and_unwell_workers_get_nothing() {
          gpus a sick 0
          drain b new disk
          silence c
-         mute d
-         unwell e its disk is full
+         disconnect d
+         unhealthy e its disk is full
          job one gpus 1
          job two gpus 2
          plan",
@@ -140,7 +140,7 @@ fn a_worker_that_closes_before_its_task_ends_gets_no_other() {
          job one gpus 1
          follow
          start 1.0.1
-         unwell a its machine ends soon
+         unhealthy a its machine ends soon
          end 1.0.1 ok
          job two gpus 1
          plan",

@@ -1,11 +1,11 @@
-//! Orders, placements and the rules that operators lay down.
+//! Tests of queue orders, placement rules, quotas, reservations and preemption.
 
 use expect_test::expect;
 
 use super::{Stage, check};
 
-/// Ghodsi et al., "Dominant Resource Fairness", NSDI 2011, section 4.1: of 9 CPUs and 18 GB, tasks of 1 CPU and 4 GB and
-/// tasks of 3 CPUs and 1 GB get 3 and 2.
+/// The example in Ghodsi et al., "Dominant Resource Fairness", NSDI 2011, section 4.1: on 9 CPUs and 18 GB, one user gets 3 tasks
+/// of (1 CPU, 4 GB) and the other gets 2 tasks of (3 CPUs, 1 GB).
 #[test]
 fn the_paper_of_dominant_resource_fairness() {
     check(
@@ -162,7 +162,7 @@ fn booked_workers_are_empty_in_time() {
             1.0 -> b
             4.0 -> a
             2 wait: RESERVED
-            b kept for 2 until 17:00:00
+            b reserved for 2 until 17:00:00
             1.0 -> a
             2.0 -> b
             2 wait: PRIORITY
@@ -238,7 +238,7 @@ fn gpus_are_gathered_where_they_are() {
             1 wait: RESOURCES
             1 wait: RESERVED
             1 wait: INFEASIBLE
-            a b kept for 4 until some time
+            a b reserved for 4 until some time
         "#]],
     );
 }
@@ -288,7 +288,7 @@ fn what_would_outlast_a_worker_stays_off_it() {
     );
 }
 
-/// Under `fifo` the younger one is served last, whatever its priority: the room would go back to those that were stopped for it.
+/// With `fifo`, the newer job is scheduled last regardless of priority, so its victims would retake the freed capacity.
 #[test]
 fn nobody_is_stopped_who_would_take_the_room_back() {
     check(
@@ -320,12 +320,12 @@ fn nobody_is_stopped_who_would_take_the_room_back() {
             preempt 1.0.1
             preempt 2.0.1
             1 wait: RESOURCES
-            a kept for 3 until 12:01:30
+            a reserved for 3 until 12:01:30
         "#]],
     );
 }
 
-/// What the one in front of it waits for is not what it waits for.
+/// A job over its quota must not inherit the reason of an equivalent job ahead of it.
 #[test]
 fn a_quota_is_named_also_behind_others_of_the_kind() {
     check(
@@ -389,9 +389,9 @@ fn whoever_has_a_higher_standing_may_stop_others() {
             preempt 2.0.1
             preempt 3.0.1
             2 wait: RESOURCES
-            a kept for 5 until 12:02:30
+            a reserved for 5 until 12:02:30
             2 wait: RESOURCES
-            a kept for 5 until 12:02:30
+            a reserved for 5 until 12:02:30
             5: QUEUED RESOURCES, not before 12:02:30
               1 worker (a): 0 GPUs free of 2 asked
               2.0.1 holds 1 GPU, 1 CPU on a; ends in 30s at the latest
@@ -402,7 +402,7 @@ fn whoever_has_a_higher_standing_may_stop_others() {
             task 3.0 waits again
             1 wait: RESOURCES
             2 wait: RESERVED
-            a kept for 5 until 12:02:30
+            a reserved for 5 until 12:02:30
             4.0.1 ended: SIGNAL 15
             task 4.0 is over: SIGNAL 15
             job 4 is over: FAILED
@@ -445,7 +445,7 @@ fn a_queue_gets_its_guaranteed_gpus_back() {
             1 wait: PRIORITY
             preempt 1.0.1
             2 wait: RESOURCES
-            a kept for 2 until 12:00:30
+            a reserved for 2 until 12:00:30
             1.0.1 ended: SIGNAL 15
             task 1.0 waits again
             1.1.1 ended: SIGNAL 15
@@ -485,7 +485,7 @@ fn a_gang_is_stopped_whole_and_not_too_often() {
             start 1.0.1 on b: nothing
             preempt 1.0.1
             1 wait: RESOURCES
-            a kept for 2 until 12:00:30
+            a reserved for 2 until 12:00:30
             end 1.0.1 on a signal 15: nothing
             2.0 -> a
             1.0.1 ended: SIGNAL 15
@@ -521,7 +521,7 @@ fn the_shortest_remaining_service_goes_first() {
             1.0.1 started
             preempt 1.0.1
             2 wait: RESOURCES
-            a kept for 3 until 12:06:30
+            a reserved for 3 until 12:06:30
             1.0.1 ended: SIGNAL 15
             task 1.0 waits again
             3.0 -> a gpu 0
@@ -550,7 +550,7 @@ fn whoever_can_be_stopped_need_not_wait_for_the_first_in_line() {
             4.0 -> a gpu 2
             1 wait: RESOURCES
             1 wait: RESERVED
-            a kept for 2 until 22:00:00
+            a reserved for 2 until 22:00:00
         "#]],
     );
 }
@@ -625,7 +625,7 @@ fn what_is_guaranteed_is_not_taken_back_by_priority() {
             1.0.1 started
             preempt 1.0.1
             1 wait: RESOURCES
-            a kept for 2 until 12:00:30
+            a reserved for 2 until 12:00:30
             1.0.1 ended: SIGNAL 15
             task 1.0 waits again
             2.0 -> a gpu 0 gpu 1 gpu 2 gpu 3
@@ -665,7 +665,7 @@ fn whoever_was_stopped_keeps_its_place_in_line() {
             1 wait: RESOURCES
             preempt 1.0.1
             2 wait: RESOURCES
-            a kept for 3 until 12:00:30
+            a reserved for 3 until 12:00:30
             end 1.0.1 on a signal 15: nothing
             3.0 -> a gpu 0
             1 wait: RESERVED
@@ -673,7 +673,7 @@ fn whoever_was_stopped_keeps_its_place_in_line() {
             task 1.0 waits again
             1 wait: RESOURCES
             1 wait: RESERVED
-            a b kept for 1 until 12:01:00
+            a b reserved for 1 until 12:01:00
             3.0.1 ended: SUCCESS
             task 3.0 is over: SUCCESS
             job 3 is over: COMPLETED
@@ -719,25 +719,25 @@ fn room_is_made_for_gpus_wherever_they_are() {
             preempt 1.0.1
             preempt 3.0.1
             1 wait: RESOURCES
-            a c kept for 5 until 12:00:30
+            a c reserved for 5 until 12:00:30
             1 wait: RESOURCES
-            a c kept for 5 until 12:00:30
+            a c reserved for 5 until 12:00:30
             3.0.1 ended: SIGNAL 15
             task 3.0 waits again
             1 wait: RESOURCES
             1 wait: RESERVED
-            a c kept for 5 until 12:00:30
+            a c reserved for 5 until 12:00:30
             4.0.1 ended: SIGNAL 15
             task 4.0 is over: SIGNAL 15
             job 4 is over: FAILED
             3.0 -> c gpu 0 gpu 1
             1 wait: RESOURCES
-            a c kept for 5 until 12:00:30
+            a c reserved for 5 until 12:00:30
         "#]],
     );
 }
 
-/// The first of the older two took ten hours, the first of the younger two a minute: the other of each is expected to do alike.
+/// The first job of one sweep took ten hours, and that of another one minute. Each sweep's second job is expected to do the same.
 #[test]
 fn where_run_times_are_unknown_jobs_that_came_together_tell_of_each_other() {
     let mut stage = Stage::default();

@@ -1,4 +1,4 @@
-//! What the planner remembers between two rounds stays worth having.
+//! Checks that the planner's caches are updated incrementally.
 
 use super::Stage;
 use crate::scheduler::fleet::Read;
@@ -16,8 +16,9 @@ fn who_looks_in_every_round_never_has_to_read_all_workers_again() {
         stage.run("+1m");
         stage.run(&format!("end 1.{index}.1 ok"));
         let planner = stage.planner.borrow();
-        let changes = planner.fleet.changes(&mut read).expect("it has read all but the latest");
+        let changes =
+            planner.fleet.changes(&mut read).expect("the change log still covers the cursor");
         most = most.max(changes.len());
     }
-    assert!(most <= 4, "one end and one start are {most} changes");
+    assert!(most <= 4, "one end and one start logged {most} changes");
 }

@@ -1,4 +1,4 @@
-//! The first job that finds no room is not passed by those that would take it.
+//! Tests of backfill: later jobs must not delay the first job that does not fit.
 
 use expect_test::expect;
 
@@ -21,7 +21,7 @@ fn small_jobs_do_not_eat_the_room_that_a_big_one_waits_for() {
             1.0 -> a
             1 wait: RESOURCES
             2 wait: RESERVED
-            a kept for 2 until some time
+            a reserved for 2 until some time
             1 running: STARTING
             2 big: RESOURCES
             3 small: RESERVED
@@ -54,7 +54,7 @@ fn they_may_use_what_it_does_not_need() {
             3.3 -> a
             1 wait: RESOURCES
             1 wait: RESERVED
-            a kept for 2 until some time
+            a reserved for 2 until some time
             1.0.1 ended: SUCCESS
             task 1.0 is over: SUCCESS
             job 1 is over: COMPLETED
@@ -90,7 +90,7 @@ fn they_may_pass_where_their_time_limit_ends_before() {
             1 wait: RESOURCES
             1 wait: PRIORITY
             1 wait: RESERVED
-            a kept for 2 until 13:00:00
+            a reserved for 2 until 13:00:00
             1 running: -
             2 big: RESOURCES
             3 long: RESOURCES
@@ -103,7 +103,7 @@ fn they_may_pass_where_their_time_limit_ends_before() {
             7.0 -> a
             1 wait: RESOURCES
             2 wait: RESERVED
-            a kept for 2 until 13:30:00
+            a reserved for 2 until 13:30:00
         "#]],
     );
 }
@@ -131,7 +131,7 @@ fn it_waits_for_the_worker_that_is_free_soonest() {
             6.1 -> c
             1 wait: RESOURCES
             1 wait: PRIORITY
-            b kept for 5 until 13:00:00
+            b reserved for 5 until 13:00:00
         "#]],
     );
 }
@@ -156,7 +156,7 @@ fn a_gang_is_not_starved_by_single_jobs() {
             4.0 -> c
             1 wait: RESOURCES
             1 wait: RESERVED
-            a c kept for 3 until 13:00:00
+            a c reserved for 3 until 13:00:00
             1.0.1 ended: SUCCESS
             task 1.0 is over: SUCCESS
             job 1 is over: COMPLETED
@@ -179,7 +179,7 @@ fn what_is_placed_in_the_same_round_counts_as_well() {
             1.0 -> a
             1 wait: PRIORITY
             1 wait: RESERVED
-            a kept for 2 until some time
+            a reserved for 2 until some time
         "#]],
     );
 }

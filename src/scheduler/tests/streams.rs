@@ -1,4 +1,4 @@
-//! Short tasks are handed out ahead, long ones never.
+//! Tests of prefetching: short tasks are queued on workers in advance, and long tasks are not.
 
 use expect_test::expect;
 
@@ -8,7 +8,7 @@ fn stream(ended: u32, milliseconds: u64) -> Stage {
     stream_of(100_000, ended, milliseconds)
 }
 
-/// An array on a worker with two CPUs of which `ended` tasks have ended within `milliseconds`.
+/// Sets up an array on a two-CPU worker, with `ended` tasks finished within `milliseconds`.
 fn stream_of(tasks: u32, ended: u32, milliseconds: u64) -> Stage {
     let mut stage = Stage::default();
     stage.run("worker a cpus 2");
@@ -67,7 +67,7 @@ fn what_waits_already_is_counted() {
     assert_eq!(stage.run("plan"), "1 wait: RESOURCES\n");
     stage.run("end 1.100.1 ok");
     expect![[r#"
-        1.122 -> a in its turn
+        1.122 -> a (prefetch)
         1 wait: RESOURCES
     "#]]
     .assert_eq(&stage.run("plan"));
@@ -91,8 +91,8 @@ fn room_elsewhere_comes_first() {
         1.102 -> b
         1.103 -> b
         1.104 -> b
-        1.105 -> a in its turn
-        1.106 -> a in its turn"#]]
+        1.105 -> a (prefetch)
+        1.106 -> a (prefetch)"#]]
     .assert_eq(&shown.join("\n"));
     let mut stage = stream(100, 1000);
     stage.run("worker b cpus 3");
@@ -111,23 +111,23 @@ fn nothing_is_handed_out_where_somebody_else_waits() {
     assert_eq!(prefetched(&stage), 0);
     stage.run("cancel 4");
     stage.run("job gpu prio 9 gpus 1");
-    assert!(prefetched(&stage) > 0, "it does not wait for this worker");
+    assert!(prefetched(&stage) > 0, "a job that cannot use this worker must not stop prefetching");
 }
 
 #[test]
 fn the_end_of_an_array_is_left_for_whoever_is_free_first() {
     let left = |queued: u32| {
         let stage = stream_of(102 + queued, 100, 1000);
-        format!("{queued} left: {} handed out ahead\n", prefetched(&stage))
+        format!("{queued} left: {} prefetched\n", prefetched(&stage))
     };
     expect![[r#"
-        30 left: 20 handed out ahead
-        20 left: 20 handed out ahead
-        9 left: 8 handed out ahead
-        3 left: 2 handed out ahead
-        2 left: 2 handed out ahead
-        1 left: 0 handed out ahead
-        0 left: 0 handed out ahead
+        30 left: 20 prefetched
+        20 left: 20 prefetched
+        9 left: 8 prefetched
+        3 left: 2 prefetched
+        2 left: 2 prefetched
+        1 left: 0 prefetched
+        0 left: 0 prefetched
     "#]]
     .assert_eq(&[30, 20, 9, 3, 2, 1, 0].map(left).concat());
 }
@@ -193,13 +193,13 @@ fn an_array_with_a_limit_keeps_to_it() {
             1.7.1 ended: SUCCESS
             task 1.7 is over: SUCCESS
             1.8 -> a
-            1.9 -> a in its turn
-            1.10 -> a in its turn
+            1.9 -> a (prefetch)
+            1.10 -> a (prefetch)
             1 wait: PRIORITY
             1.8.1 ended: SUCCESS
             task 1.8 is over: SUCCESS
             1.9.1 has its turn
-            1.11 -> a in its turn
+            1.11 -> a (prefetch)
             1 wait: RESOURCES
         "#]],
     );
@@ -256,7 +256,7 @@ fn what_waits_for_its_turn_on_an_unwell_worker_is_recalled() {
          start 1.0.1
          place 1.1 on a prefetch
          plan
-         unwell a its disk is full
+         unhealthy a its disk is full
          plan
          explain 1.2",
         expect![[r#"

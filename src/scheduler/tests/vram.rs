@@ -1,4 +1,4 @@
-//! GPUs whose memory is in use by others than those who were given it.
+//! Tests of scheduling when the measured VRAM usage differs from the allocations.
 
 use expect_test::expect;
 
@@ -8,8 +8,8 @@ use super::{Stage, check};
 fn what_strangers_use_of_a_gpu_is_not_given_out() {
     check(
         "worker a cpus 32 gpus 2xA100:80G
-         strangers a 0 20G
-         strangers a 1 1G
+         foreign-use a 0 20G
+         foreign-use a 1 1G
          job whole gpus 1
          job most gpus 1 vram 70G
          job half gpus 1 vram 40G
@@ -18,7 +18,7 @@ fn what_strangers_use_of_a_gpu_is_not_given_out() {
             1.0 -> a gpu 1
             3.0 -> a gpu 0
             1 wait: PRIORITY
-            a kept for 2 until some time
+            a reserved for 2 until some time
         "#]],
     );
 }
@@ -31,10 +31,10 @@ fn nobody_is_stopped_for_vram_that_strangers_keep() {
          job early gpus 1 preemptible
          follow
          start 1.0.1
-         strangers a 0 20G
+         foreign-use a 0 20G
          job urgent prio 9 gpus 1
          plan
-         strangers a 0 0
+         foreign-use a 0 0
          plan",
         expect![[r#"
             feature level 3
@@ -43,12 +43,12 @@ fn nobody_is_stopped_for_vram_that_strangers_keep() {
             1 wait: RESOURCES
             preempt 1.0.1
             1 wait: RESOURCES
-            a kept for 2 until 12:00:30
+            a reserved for 2 until 12:00:30
         "#]],
     );
 }
 
-/// Nearly every job does: what CUDA takes for itself comes on top of its share.
+/// Nearly every job exceeds its VRAM share slightly, because the CUDA context comes on top.
 #[test]
 fn who_uses_a_little_more_than_its_share_leaves_the_gpu_whole() {
     check(
@@ -66,7 +66,7 @@ fn who_uses_a_little_more_than_its_share_leaves_the_gpu_whole() {
             1.0.1 started
             preempt 1.0.1
             1 wait: RESOURCES
-            a kept for 2 until 12:00:30
+            a reserved for 2 until 12:00:30
         "#]],
     );
 }
@@ -77,7 +77,7 @@ fn gpus_that_no_job_has_and_none_gets_are_named_with_the_cause() {
         "worker a cpus 8 gpus 2xT4:16G
          worker b cpus 8 gpus 2xT4:16G
          worker c cpus 8 gpus 2xT4:16G
-         strangers a 1 15G
+         foreign-use a 1 15G
          gpus b sick 0,1
          job pair gpus 2
          job nodes nodes 2 gpus 2
@@ -177,7 +177,7 @@ fn no_room_is_kept_for_a_job_that_waits_for_vram_of_strangers() {
     check(
         "worker a cpus 8 gpus 2xT4:16G
          worker b cpus 8 gpus 2xT4:16G
-         strangers a 1 15G
+         foreign-use a 1 15G
          job wide anywhere gpus 4
          job pair gpus 2
          plan",
