@@ -1,5 +1,5 @@
-//! The world around the core: jobs arrive, attempts start at once where they are placed, and end when they have run for as
-//! long as the trace says.
+//! A discrete-event simulation around the scheduler. Jobs arrive at their submission times, attempts start as soon as they are
+//! placed, and they end after the run time in the trace.
 
 use std::{
     cmp::Reverse,
@@ -19,48 +19,47 @@ use crate::{
     state::{Command, Event, FEATURE_LEVEL, RegisterWorker, State, SubmitJob},
 };
 
-/// What came of a trace under one policy.
+/// The result of replaying a trace under one policy.
 #[derive(Clone, Debug, Default)]
 pub struct Replay {
-    /// One per task that ended, in the order of their ends.
+    /// One entry per finished task, in order of completion.
     pub runs: Vec<Run>,
-    /// Tasks that no machine could ever run, or that were left waiting when nothing happened any more.
+    /// Number of tasks that were infeasible, or still waiting when the simulation ended.
     pub left: u64,
     pub samples: Vec<Sample>,
     pub preemptions: u64,
-    /// All GPUs, or all CPUs of a cluster without GPUs, in thousandths.
+    /// The cluster's GPUs, or its CPUs if it has no GPUs, in thousandths.
     pub capacity: u64,
 }
 
-/// One task, from its submission to its end.
+/// The submission, start and end times of one finished task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// The job's place in the trace.
+    /// Index of the job in the trace.
     pub job: usize,
     pub submitted_at: Timestamp,
     pub started_at: Timestamp,
     pub ended_at: Timestamp,
-    /// How long it had to run, restarts apart.
+    /// The task's run time in the trace, excluding restart costs.
     pub run_time: Millis,
 }
 
-/// How things stood from this moment until the next sample.
+/// The cluster's load from `at` until the next sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sample {
     pub at: Timestamp,
-    /// What of the capacity was in use.
+    /// Allocated capacity, in the units of [`Replay::capacity`].
     pub used: u64,
-    /// Tasks that waited.
+    /// Number of waiting tasks.
     pub waiting: u64,
 }
 
-/// Placements of one round. The live leader's are as many: what it commits at one time.
+/// Maximum placements per scheduling round, as on a real leader.
 const BUDGET: usize = 1000;
-/// So many finished jobs stay in memory, where every table is the slower for them.
+/// Maximum number of finished jobs kept in the state, where they slow down every lookup.
 const MOST_FINISHED: usize = 1000;
 
-/// Runs the trace, which must be sorted, under `policy`. A task that was stopped to make room goes on with what it has done,
-/// `restart_cost` later than it starts.
+/// Replays a sorted trace under `policy`. A preempted task keeps its progress, but loses `restart_cost` at each restart.
 pub fn replay(trace: &Trace, policy: Policy, restart_cost: Millis) -> Replay {
     let mut driver = Driver::new(trace, policy, restart_cost);
     while driver.step() {}
@@ -74,29 +73,29 @@ pub(super) struct Driver<'a> {
     planner: Planner,
     view: View,
     happenings: BinaryHeap<Reverse<(Timestamp, Happening)>>,
-    /// Which job of the trace it is.
+    /// Each job's index in the trace.
     jobs: BTreeMap<JobId, usize>,
     running: BTreeMap<AttemptId, Running>,
-    /// Of tasks that were stopped to make room.
+    /// Progress of the tasks that were preempted.
     stopped: BTreeMap<TaskId, Stopped>,
     waiting: u64,
     held: u64,
     result: Replay,
 }
 
-/// What happens by itself. Of one moment the first is the first here: what comes free is there for those who arrive.
+/// A scheduled simulation event. Simultaneous events run in variant order, so arrivals can use capacity freed at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Happening {
     End(AttemptId),
     Arrival(usize),
-    /// The plan may be another one only because time has passed.
+    /// A scheduler timer, such as the end of a backoff.
     Look,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Running {
     since: Timestamp,
-    /// Of that, before it went on with its work.
+    /// Time that the attempt spends restarting before it makes progress.
     restart: Millis,
     used: u64,
 }
@@ -133,7 +132,7 @@ impl<'a> Driver<'a> {
         driver
     }
 
-    /// Lives through the next moment at which something happens. `false` when nothing does any more.
+    /// Advances to the next event time and processes its events. Returns false if no event is left.
     pub(super) fn step(&mut self) -> bool {
         let Some(Reverse((now, _))) = self.happenings.peek().copied() else { return false };
         self.view.now = now;
@@ -147,7 +146,7 @@ impl<'a> Driver<'a> {
                 Happening::End(attempt) if self.running.contains_key(&attempt) => {
                     self.finish(attempt);
                 }
-                // It was stopped before.
+                // The end of an attempt that was already preempted is ignored.
                 Happening::End(_) | Happening::Look => {}
             }
         }
@@ -161,7 +160,7 @@ impl<'a> Driver<'a> {
         Replay { left: self.waiting, ..self.result }
     }
 
-    /// What the leader does after every change: it plans, and proposes the plan, until there is nothing to do.
+    /// Plans and applies scheduling rounds, as the leader does, until a plan is empty.
     pub(super) fn decide(&mut self) {
         loop {
             let plan = self.planner.plan(&self.state, &self.view, BUDGET);
@@ -201,9 +200,9 @@ impl<'a> Driver<'a> {
         self.happenings.extend(next);
     }
 
-    /// The core must accept whatever the core planned.
+    /// Applies a command and starts the attempts that it places. Panics if the state rejects the command.
     fn apply(&mut self, command: Command) {
-        let events = self.state.apply(command).expect("what is planned for a state fits it");
+        let events = self.state.apply(command).expect("the state accepts a planned command");
         for event in events {
             match event {
                 Event::AttemptPlaced(id) if !self.is_prefetched(id) => self.start(id),
@@ -253,8 +252,8 @@ impl<'a> Driver<'a> {
         });
     }
 
-    /// Carries out that `attempt` makes room: it is told to stop by `command`, does so at once, and its task goes on later with
-    /// what it has done. How long it takes to stop is part of the restart's cost.
+    /// Applies a preemption or recall and ends the attempt at once; its task keeps its progress. The time needed to stop counts
+    /// as part of the restart cost.
     pub(super) fn stop(&mut self, command: Command, attempt: AttemptId) {
         self.apply(command);
         if !self.running.contains_key(&attempt) {
@@ -270,7 +269,7 @@ impl<'a> Driver<'a> {
     }
 
     fn leave(&mut self, id: AttemptId, reason: EndReason) -> Running {
-        let running = self.running.remove(&id).expect("the caller saw it run");
+        let running = self.running.remove(&id).expect("the attempt is running");
         self.held -= running.used;
         self.end_parts(id, reason);
         running
@@ -285,7 +284,7 @@ impl<'a> Driver<'a> {
     }
 
     fn slices(&self, id: AttemptId) -> Vec<Slice> {
-        let attempt = self.state.live_attempt(id).expect("it was placed and is not over");
+        let attempt = self.state.live_attempt(id).expect("the attempt is placed and unfinished");
         attempt.parts.iter().map(|part| part.slice.clone()).collect()
     }
 
@@ -301,7 +300,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Nobody stores this state, and nobody asks for what is over.
+    /// Discards pending state changes and old finished jobs, which a replay neither stores nor queries.
     fn forget(&mut self) {
         self.state.take_changes();
         if self.state.finished_count() > MOST_FINISHED {
@@ -312,7 +311,7 @@ impl<'a> Driver<'a> {
     }
 }
 
-/// A new cluster of these machines.
+/// Returns the state of a new cluster with these machines and this policy.
 pub(super) fn cluster(machines: &[Machine], policy: Policy, now: Timestamp) -> State {
     let mut state = State::default();
     state.advance(now);
@@ -320,13 +319,13 @@ pub(super) fn cluster(machines: &[Machine], policy: Policy, now: Timestamp) -> S
     let rules = Command::ChangeRules(RuleChange::Policy(policy));
     let workers = (1..).zip(machines).map(|it| Command::RegisterWorker(registration(it)));
     for command in [level, rules].into_iter().chain(workers) {
-        state.apply(command).expect("a new cluster takes machines of different names");
+        state.apply(command).expect("a new cluster accepts machines with unique names");
     }
     state.take_changes();
     state
 }
 
-/// All machines are in touch and well.
+/// Returns a scheduler view in which all workers are connected and healthy.
 pub(super) fn view(state: &State, now: Timestamp) -> View {
     let in_touch = state.workers.keys().copied().collect();
     View { now, in_touch, leading_since: now, ..View::default() }
@@ -359,7 +358,7 @@ fn registration((number, machine): (u128, &Machine)) -> RegisterWorker {
     }
 }
 
-/// The GPUs that the slice holds, in thousandths: a share counts as its part of the VRAM.
+/// Returns the GPUs in a slice, in thousandths. A shared GPU counts by its fraction of the VRAM.
 pub(super) fn gpus_of(state: &State, slice: &Slice) -> u64 {
     let worker = state.workers.get(&slice.worker);
     let part = |grant: &GpuGrant| match grant.share {

@@ -1,6 +1,5 @@
-//! The fragmentation protocol (FGD, USENIX ATC'23): jobs arrive one by one until they ask for more GPUs than there are.
-//! Nothing departs, nothing is tried again, and what fits nowhere is dropped. The better a policy places, the more of the
-//! GPUs is in use at the end.
+//! The fragmentation benchmark of FGD (USENIX ATC'23). Jobs arrive one at a time until they request more GPUs than exist. Jobs
+//! never finish, and a job that does not fit is dropped. A better placement rule ends with more GPUs allocated.
 
 use serde::Serialize;
 
@@ -14,25 +13,26 @@ use crate::{
     state::{Command, State, SubmitJob, Target},
 };
 
-/// How full the machines were at the end. GPUs are in thousandths.
+/// The result of one fragmentation benchmark run. GPUs are in thousandths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Filled {
     pub seed: u64,
     pub gpus: u64,
     pub gpus_used: u64,
-    /// Jobs that arrived, and those of them that fitted nowhere.
+    /// Number of jobs submitted, including the `dropped` jobs that did not fit.
     pub jobs: usize,
     pub dropped: usize,
 }
 
 impl Filled {
-    /// Per cent of all GPUs.
+    /// Returns the percentage of GPU capacity that was allocated.
     pub fn allocation(&self) -> f64 {
         self.gpus_used as f64 * 100.0 / self.gpus.max(1) as f64
     }
 }
 
-/// SplitMix64 (Steele, Lea, Flood 2014). Our own, so that a seed means the same in every version of DRIGS.
+/// A SplitMix64 random number generator (Steele, Lea, Flood 2014). Implemented here so that a seed gives the same results in
+/// every DRIGS version.
 #[derive(Clone, Debug)]
 pub struct Dice(u64);
 
@@ -41,7 +41,7 @@ impl Dice {
         Dice(seed)
     }
 
-    /// Below `end`, which is not 0.
+    /// Returns a random number in `0..end`. `end` must be positive.
     pub fn below(&mut self, end: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -52,8 +52,8 @@ impl Dice {
     }
 }
 
-/// Fills the machines once per seed with the trace's jobs, up to `percent` of the GPUs. Ties between machines go to the one that
-/// comes first in the trace, as in the live cluster.
+/// Runs the benchmark once per seed, submitting jobs until they request `percent` of the GPUs. As in a real cluster, ties between
+/// machines go to the first one.
 pub fn fill(trace: &Trace, policy: Policy, percent: u64, seeds: &[u64]) -> Vec<Filled> {
     let empty = cluster(&trace.machines, policy, Timestamp(0));
     seeds.iter().map(|seed| fill_once(trace, empty.clone(), percent, *seed)).collect()
@@ -68,7 +68,7 @@ fn fill_once(trace: &Trace, mut state: State, percent: u64, seed: u64) -> Filled
         let id = submit(&mut state, number, job);
         let plan = planner.plan(&state, &view, 1);
         let apply = |state: &mut State, command| {
-            state.apply(command).expect("what is planned for a state fits it");
+            state.apply(command).expect("the state accepts a planned command");
         };
         match plan.placements.into_iter().next() {
             Some(placement) => {
@@ -92,12 +92,11 @@ fn submit(state: &mut State, number: usize, job: &Job) -> JobId {
     let (spec, user) = (job.spec.clone(), job.user.clone());
     let key = IdempotencyKey::new(number.to_string());
     let submission = Command::SubmitJob(Box::new(SubmitJob { spec, user, key }));
-    state.apply(submission).expect("a new key, and the default queue is open");
+    state.apply(submission).expect("the idempotency key is new and the default queue is open");
     JobId(state.counters.jobs_submitted)
 }
 
-/// Every job once in random order, then any of them again and again, until the next would ask for more than `percent` of
-/// the GPUs.
+/// Returns the jobs in random order, then random repeats, until the next job would exceed `percent` of the GPUs.
 fn arrivals(trace: &Trace, percent: u64, seed: u64) -> Vec<&Job> {
     let mut dice = Dice::new(seed);
     let mut once: Vec<&Job> = trace.jobs.iter().collect();
@@ -106,7 +105,7 @@ fn arrivals(trace: &Trace, percent: u64, seed: u64) -> Vec<&Job> {
     }
     let gpus = trace.machines.iter().flat_map(|machine| &machine.gpus);
     let largest = gpus.map(|gpu| gpu.memory).max().unwrap_or_default();
-    // Jobs without GPUs never fill any: then each comes once.
+    // If no job requests a GPU, the limit is never reached, so submit each job only once.
     let asks = trace.jobs.iter().any(|job| asked(job, largest) > 0);
     let again = std::iter::from_fn(|| asks.then(|| &trace.jobs[dice.below(trace.jobs.len())]));
     let most = trace.gpus() * 10 * percent;
@@ -118,7 +117,7 @@ fn arrivals(trace: &Trace, percent: u64, seed: u64) -> Vec<&Job> {
     once.into_iter().chain(again).take_while(fits).collect()
 }
 
-/// What the job asks for in thousandths of a GPU. Where it goes is not known yet, so a share is taken of the `largest` VRAM.
+/// Returns the job's request in thousandths of a GPU. Its GPU is not yet known, so a share is relative to the `largest` VRAM.
 fn asked(job: &Job, largest: Bytes) -> u64 {
     let gpus = &job.spec.request.gpus;
     let each = match gpus.memory.filter(|_| gpus.sharing) {

@@ -1,7 +1,7 @@
-//! A trace run again through the core of the live cluster, on a virtual clock: what `drigs simulate` shows.
+//! Replays a workload trace through the real scheduler on a virtual clock, for `drigs simulate`.
 //!
-//! Nothing here decides who goes next, or where. The `driver` hands the trace to a [`State`](crate::state::State) as
-//! commands, asks the [`Planner`](crate::scheduler::Planner) as a leader does, and notes what came of it.
+//! This module makes no scheduling decisions. The `driver` submits the trace's jobs to a [`State`](crate::state::State), calls
+//! the [`Planner`](crate::scheduler::Planner) as a leader does, and records the results.
 
 mod driver;
 mod fill;

@@ -1,5 +1,4 @@
-//! The replays over time as one SVG picture: what was in use, and how many waited. It has no scripts, and follows the reader's
-//! choice of light or dark.
+//! Plots utilization and queue length over time as an SVG image, which has no scripts and supports light and dark themes.
 
 use std::fmt::Write as _;
 
@@ -11,11 +10,11 @@ use crate::{
 const WIDTH: f64 = 960.0;
 const LEFT: f64 = 64.0;
 const RIGHT: f64 = 24.0;
-/// Of each of the two panels, and where they begin.
+/// Height of each of the two panels, in pixels.
 const HEIGHT: f64 = 190.0;
 const TOPS: [f64; 2] = [72.0, 308.0];
 
-/// Okabe and Ito's colours, which all eyes tell apart, on light and on dark ground.
+/// Okabe and Ito's colour-blind-safe palette, for light and dark backgrounds.
 const COLOURS: [(&str, &str); 7] = [
     ("#0072b2", "#56b4e9"),
     ("#d55e00", "#ff9248"),
@@ -26,7 +25,7 @@ const COLOURS: [(&str, &str); 7] = [
     ("#6a51a3", "#b3a2e8"),
 ];
 
-/// Draws each replay under its name. `unit` is what was in use, such as `GPUs`.
+/// Returns an SVG with labelled curves for each replay. `unit` names the measured resource, such as `GPUs`.
 pub fn plot(title: &str, unit: &str, replays: &[(String, &Report)]) -> String {
     let end = replays.iter().map(|(_, report)| report.makespan_ms.0).max().unwrap_or(0).max(1);
     let most = replays.iter().flat_map(|(_, report)| &report.timeline).map(|it| it.waiting);
@@ -89,7 +88,7 @@ fn legend(svg: &mut String, replays: &[(String, &Report)]) {
     }
 }
 
-/// The ground on which curves are drawn, with its scales.
+/// Draws a panel's title, grid and axis labels.
 fn panel(svg: &mut String, top: f64, name: &str, most: f64, end: u64) {
     text(svg, LEFT, top - 6.0, "start", "name", name);
     for quarter in 0..=4 {
@@ -133,7 +132,7 @@ fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
-/// The next number that divides well by four.
+/// Rounds an axis maximum up to a value whose quarters are round numbers.
 fn round_up(number: f64) -> f64 {
     let mut scale = 4.0;
     loop {

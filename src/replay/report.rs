@@ -1,4 +1,4 @@
-//! What a replay comes to, in numbers that policies can be compared by.
+//! Summary statistics of a replay, for comparing policies.
 
 use std::collections::BTreeMap;
 
@@ -12,29 +12,29 @@ use crate::{
     },
 };
 
-/// A trace under one policy. Lengths of time are in milliseconds.
+/// Statistics of one trace under one policy. Durations are in milliseconds.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Report {
-    /// Tasks that ran to their end, and those that never could.
+    /// Number of tasks that finished. `left` counts those that did not.
     pub tasks: u64,
     pub left: u64,
-    /// Job completion time: from the submission to the end.
+    /// Job completion time (JCT), from submission to end.
     pub jct_ms: Spread,
-    /// From the submission to the first start.
+    /// Queue wait time, from submission to the first start.
     pub wait_ms: Spread,
-    /// The same by the size of jobs.
+    /// Mean wait time by job size.
     pub waits: Vec<WaitBySize>,
-    /// From the first submission to the last end.
+    /// Time from the first submission to the last completion.
     pub makespan_ms: Millis,
-    /// Per cent of the GPUs (of the CPUs, where there are no GPUs) that were in use, over all of that time.
+    /// Mean percentage of GPUs allocated over the makespan, or of CPUs if the cluster has no GPUs.
     pub used: f64,
-    /// The same, only while somebody waited: what is missing was idle although it was wanted.
+    /// Mean percentage of capacity allocated while at least one task was waiting.
     pub used_while_waiting: f64,
-    /// Jain's index over the users' mean slowdown: 1 when everybody is held up alike, one by the number of users when one
-    /// bears it all. The slowdown of a task is its JCT by its run time, which counts as 10 s at least, and never below 1.
+    /// Jain's index of the users' mean slowdowns: 1 if all are equal, and 1/N if one of N users has all the delay. A task's
+    /// slowdown is its JCT divided by its run time (at least 10 s), and is never below 1.
     pub fairness: f64,
     pub preemptions: u64,
-    /// The most that waited at one time.
+    /// Maximum number of tasks waiting at the same time.
     pub longest_queue: u64,
     pub timeline: Vec<Point>,
 }
@@ -47,28 +47,28 @@ pub struct Spread {
     pub p99: Millis,
 }
 
-/// How long jobs of a size waited.
+/// The mean wait time of the tasks in one size bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct WaitBySize {
-    /// GPUs of a task, or CPUs where there are no GPUs: more than those of the size before, and at most these.
+    /// The bucket's inclusive upper bound in GPUs per task (CPUs if the cluster has no GPUs). `None` for the last bucket.
     pub at_most: Option<u64>,
     pub tasks: u64,
     pub mean_ms: Millis,
 }
 
-/// The mean over one of equal stretches of time.
+/// Mean utilization and queue length during one interval of the timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Point {
-    /// Since the first submission.
+    /// Start of the interval, relative to the first submission.
     pub after_ms: Millis,
     pub used: f64,
     pub waiting: f64,
 }
 
 const SIZES: [u64; 3] = [1, 8, u64::MAX];
-/// Runs shorter than this count as so long: who waits a minute for one second is not held up sixty times.
+/// Minimum run time in milliseconds for computing slowdown, so that very short tasks do not dominate the mean.
 const SHORTEST: u64 = 10_000;
-/// Points of a timeline.
+/// Number of intervals in a report's timeline.
 const POINTS: u64 = 200;
 
 pub fn report(trace: &Trace, replay: &Replay) -> Report {
@@ -94,7 +94,7 @@ pub fn report(trace: &Trace, replay: &Replay) -> Report {
     }
 }
 
-/// Percentiles are the nearest rank: the smallest value that so many per cent do not exceed.
+/// Returns the mean and the nearest-rank percentiles of some durations.
 fn spread(lengths: impl Iterator<Item = Millis>) -> Spread {
     let mut lengths: Vec<Millis> = lengths.collect();
     if lengths.is_empty() {
@@ -135,7 +135,7 @@ fn fairness(trace: &Trace, runs: &[Run]) -> f64 {
     if users.is_empty() { 1.0 } else { sum * sum / (squares * users.len() as f64) }
 }
 
-/// Each state of things with how long it lasted.
+/// Returns each sample's interval as (start, end, used capacity, waiting tasks).
 fn stretches(
     replay: &Replay,
     end: Timestamp,
@@ -153,7 +153,7 @@ fn in_use(replay: &Replay, end: Timestamp) -> (f64, f64) {
         let length = to.since(from).0 as f64;
         let add = |sum: &mut (f64, f64)| *sum = (sum.0 + length * used as f64, sum.1 + length);
         add(&mut all);
-        // What can never run waits for no room.
+        // Tasks that can never run do not count as waiting for capacity.
         if waiting > replay.left {
             add(&mut waited);
         }
@@ -169,7 +169,7 @@ fn timeline(replay: &Replay, begin: Timestamp, end: Timestamp) -> Vec<Point> {
     let step = end.since(begin).0.div_ceil(POINTS).max(1);
     let mut sums = vec![(0.0, 0.0); POINTS as usize];
     for (from, to, used, waiting) in stretches(replay, end) {
-        // Tasks that never ran may have come after the last that did.
+        // Tasks that never ran may have been submitted after the last completion.
         let (mut from, to) = (from.since(begin).0, to.min(end).since(begin).0);
         while from < to {
             let place = from / step;

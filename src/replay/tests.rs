@@ -1,4 +1,4 @@
-//! Traces as text, and what comes of them.
+//! Tests of trace parsing, replay and reports.
 
 use std::fmt::Write as _;
 
@@ -10,7 +10,7 @@ use crate::{
     state::Command,
 };
 
-/// A trace shows as the lines of our own format, whatever it was read from.
+/// Parses a trace in any format, and compares its DRIGS-format lines or the parse error with `expected`.
 #[track_caller]
 fn reads(text: &str, expected: Expect) {
     let shown = match read(text) {
@@ -28,7 +28,7 @@ fn lines(trace: &Trace) -> String {
     machines.chain(trace.jobs.iter().map(super::Job::line)).map(|line| line + "\n").collect()
 }
 
-/// Jobs as `submitted run-time GPUs [user]`, in seconds, on a cluster such as `2x8xV100`.
+/// Builds a trace on a cluster such as `2x8xV100`. Each job is a line `SUBMITTED RUN_TIME GPUS [USER]`, in seconds.
 fn trace(cluster: &str, jobs: &str) -> Trace {
     let mut text = String::new();
     for (number, job) in jobs.lines().map(str::trim).filter(|line| !line.is_empty()).enumerate() {
@@ -87,7 +87,7 @@ fn jobs_run_when_there_is_room() {
             3: 150 to 160
         "#]],
     );
-    // What is larger than a machine takes several, and what is larger than all of them never runs.
+    // A job larger than one machine uses several, and a job larger than the cluster never runs.
     runs(
         "2x4xV100",
         "0 100 8\n 0 10 12\n 5 10 4",
@@ -115,7 +115,7 @@ fn who_was_stopped_goes_on_later() {
     while driver.step() {}
     let replayed = driver.end();
     assert_eq!(replayed.preemptions, 1);
-    // 30 s were done, 10 s are lost, 70 s were left.
+    // The first job ran for 30 s, spends 10 s restarting, and then runs for the remaining 70 s.
     expect![[r#"
         0: 0 to 110
         1: 110 to 130
@@ -133,9 +133,9 @@ fn a_replay_comes_to_a_few_numbers() {
     );
     let mut report = report(&trace, &replay(&trace, Policy::default(), Millis(0)));
     let waited = report.timeline.iter().filter(|point| point.waiting > 0.0).count();
-    assert_eq!(waited, 100, "half of the time");
+    assert_eq!(waited, 100, "tasks must be waiting during half of the timeline");
     report.timeline.truncate(1);
-    // Ada was not held up; Bob's tasks took 2 and 6 times as long as they ran.
+    // The slowdown is 1 for ada's task, and 2 and 6 for bob's tasks.
     expect![[r#"
         {
           "tasks": 3,
@@ -189,7 +189,11 @@ fn a_plot_needs_no_scripts() {
         plot("a < b", "GPUs", &[(String::from("fifo"), &report), (String::from("drf"), &report)]);
     assert!(svg.contains("a &lt; b") && svg.contains("prefers-color-scheme:dark"));
     assert!(!svg.contains("<script"));
-    assert_eq!(svg.matches("class=\"curve").count(), 6, "two curves and a mark for each");
+    assert_eq!(
+        svg.matches("class=\"curve").count(),
+        6,
+        "each replay needs two curves and a legend entry"
+    );
 }
 
 #[test]
@@ -208,7 +212,7 @@ fn our_own_lines() {
     "#]],
     );
     let once = read(text).unwrap();
-    assert_eq!(read(&lines(&once)).unwrap(), once, "what is written is read back");
+    assert_eq!(read(&lines(&once)).unwrap(), once, "a written trace must parse back unchanged");
 
     reads(
         "{\"submitted_at\":\"2026-01-31T12:00:00Z\",\"run_time\":\"1h\"}\n{\"machines\":\"a\"}",
@@ -313,7 +317,7 @@ fn allowed_models_are_kept() {
     trace.prepare(None);
     assert!(!trace.has_times());
     let filled = fill(&trace, Policy::default(), 100, &[1]);
-    // `b` may have neither; what fits in is the half of a G2, and one whole GPU.
+    // Pod `b` matches neither GPU. The others use half of the G2 and all of the A10.
     expect!["[Filled { seed: 1, gpus: 2000, gpus_used: 1500, jobs: 3, dropped: 1 }]"]
         .assert_eq(&format!("{filled:?}"));
 }
@@ -390,7 +394,7 @@ fn dice_fall_alike_for_ever() {
     expect!["[56, 74, 97, 44, 44, 76, 87, 52, 28, 79]"].assert_eq(&format!("{thrown:?}"));
 }
 
-/// Public data beside the repository, where it is there.
+/// Reads a public trace from the data directory next to the repository, if present.
 fn shared(name: &str) -> Option<String> {
     let path = format!("../shared/data/{name}");
     let text = std::fs::read_to_string(&path).ok();
@@ -408,7 +412,7 @@ fn muris_trace_ends_as_others_found() {
     trace.prepare(None);
     let fifo = Policy::default().with("fifo").unwrap();
     let report = report(&trace, &replay(&trace, fifo, Millis::from_secs(10)));
-    // EASY backfilling came to 411,823 s in an independent replay, FIFO without it to 991,215 s.
+    // An independent replay gave a mean JCT of 411,823 s with EASY backfilling, and 991,215 s without.
     let mean = report.jct_ms.mean.0 / 1000;
     assert!(report.tasks == 992 && (350_000..450_000).contains(&mean), "{mean} s");
 }
@@ -422,6 +426,6 @@ fn openbs_machines_fill_as_others_found() {
     trace.prepare(None);
     let best_fit = Policy::default().with("best-fit").unwrap();
     let allocation = fill(&trace, best_fit, 130, &[1]).first().map_or(0.0, Filled::allocation);
-    // Published for another program's best fit: 93.08.
+    // The published allocation for another implementation of best fit is 93.08%.
     assert!((92.0..96.0).contains(&allocation), "{allocation}");
 }

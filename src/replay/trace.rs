@@ -1,4 +1,4 @@
-//! What was there, and what was asked of it.
+//! A workload trace: the machines of a cluster and the jobs submitted to it.
 
 use std::{collections::BTreeMap, str::FromStr};
 
@@ -6,11 +6,11 @@ use crate::model::{
     Bytes, ComputeCapability, JobSpec, Layout, MilliCpus, Millis, Timestamp, UserName,
 };
 
-/// Machines, and the jobs that came to them. Either may be missing in a file and come from another one.
+/// A cluster's machines and submitted jobs. The two may come from separate files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trace {
     pub machines: Vec<Machine>,
-    /// In the order of submission once [`Trace::prepare`] was called.
+    /// The jobs, sorted by submission time after [`Trace::prepare`].
     pub jobs: Vec<Job>,
 }
 
@@ -24,7 +24,7 @@ pub struct Machine {
     pub labels: BTreeMap<String, String>,
 }
 
-/// What is known of a GPU.
+/// The model and VRAM of a GPU in a trace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Model {
     pub name: String,
@@ -36,27 +36,29 @@ pub struct Model {
 pub struct Job {
     pub submitted_at: Timestamp,
     pub user: UserName,
-    /// Of its tasks in turn: a single one holds for all. Empty where the trace does not say.
+    /// Run times, assigned to the job's tasks cyclically. Empty if the trace has no times.
     pub run_times: Vec<Millis>,
     pub spec: JobSpec,
-    /// The trace only counts GPUs or processors: a job that needs more than a machine has is dealt out over several.
+    /// Whether the job is split over several nodes if it exceeds one machine. Set for formats that give only GPU or CPU totals.
     pub divides: bool,
 }
 
-/// Why a text describes no cluster.
+/// An invalid cluster description.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not machines x GPUs x model (such as 8x8xV100; at most 100000 and 128)")]
+#[error(
+    "invalid cluster `{0}`; expected MACHINESxGPUSxMODEL, such as 8x8xV100, with at most 100000 machines of 128 GPUs"
+)]
 pub struct ParseClusterError(String);
 
-/// Machines that are only described by their GPUs have enough of everything else.
+/// CPUs of a machine that is described only by its GPUs: enough never to limit placement.
 const PLENTY_OF_CPUS: MilliCpus = MilliCpus::from_cores(1 << 20);
 const PLENTY_OF_MEMORY: Bytes = Bytes::from_gib(1 << 13);
 
 impl Trace {
-    /// The machines of `8x8xV100`: eight with eight V100 each, and more CPUs and memory than anybody asks for.
+    /// Parses a cluster description such as `8x4xV100`: eight machines with four V100s each, and ample CPUs and memory.
     ///
     /// # Errors
-    /// The text is something else.
+    /// The text is malformed, or a count is out of range.
     pub fn cluster(text: &str) -> Result<Vec<Machine>, ParseClusterError> {
         let fault = || ParseClusterError(text.to_owned());
         let mut parts = text.splitn(3, 'x');
@@ -79,7 +81,7 @@ impl Trace {
         Ok((1..=count).map(machine).collect())
     }
 
-    /// Makes a trace that has its machines ready to run, its jobs coming `load` times as fast if that is said.
+    /// Prepares the trace for replay once its machines are set. `load` multiplies the job arrival rate.
     pub fn prepare(&mut self, load: Option<f64>) {
         self.sort();
         self.label_models();
@@ -89,12 +91,12 @@ impl Trace {
         }
     }
 
-    /// Puts the jobs in the order of submission; those of one moment stay as they were.
+    /// Sorts the jobs by submission time, keeping the order of simultaneous jobs.
     pub(super) fn sort(&mut self) {
         self.jobs.sort_by_key(|job| job.submitted_at);
     }
 
-    /// The same jobs, coming `load` times as fast.
+    /// Multiplies the job arrival rate by `load`.
     fn scale_load(&mut self, load: f64) {
         let Some(first) = self.jobs.iter().map(|job| job.submitted_at).min() else { return };
         for job in &mut self.jobs {
@@ -103,7 +105,7 @@ impl Trace {
         }
     }
 
-    /// Deals jobs that are larger than any machine out over several, as evenly as they go.
+    /// Splits jobs that exceed the largest machine evenly over several nodes.
     fn divide(&mut self) {
         let gpus = self.machines.iter().map(|it| it.gpus.len() as u64).max().unwrap_or(0);
         let cpus = self.machines.iter().map(|it| it.cpus.0).max().unwrap_or(0);
@@ -115,7 +117,7 @@ impl Trace {
                 continue;
             }
             request.gpus.count = u64::from(request.gpus.count).div_ceil(nodes) as u32;
-            // Whole cores stay whole.
+            // Round up to whole cores.
             request.cpus = MilliCpus(request.cpus.0.div_ceil(nodes * 1000) * 1000);
             job.spec.layout = Layout::Nodes(nodes as u32);
         }
@@ -125,7 +127,7 @@ impl Trace {
         self.machines.iter().map(|machine| machine.gpus.len() as u64).sum()
     }
 
-    /// What the cluster is measured by, in thousandths: its GPUs, or its CPUs where it has none.
+    /// Returns the cluster's GPUs, or its CPUs if it has no GPUs, in thousandths.
     pub fn capacity(&self) -> u64 {
         match self.gpus() {
             0 => self.machines.iter().map(|machine| machine.cpus.0).sum(),
@@ -133,7 +135,7 @@ impl Trace {
         }
     }
 
-    /// How much of that each of the job's tasks is, in whole GPUs or CPUs.
+    /// Returns the size of one task in GPUs, or in whole CPUs if the cluster has no GPUs.
     pub fn size(&self, job: &Job) -> u64 {
         match self.gpus() {
             0 => job.spec.request.cpus.0.div_ceil(1000) * u64::from(job.spec.nodes()),
@@ -141,7 +143,7 @@ impl Trace {
         }
     }
 
-    /// Whether it says how long jobs ran.
+    /// Whether every job in the trace has a run time.
     pub fn has_times(&self) -> bool {
         self.jobs.iter().all(|job| !job.run_times.is_empty())
     }
@@ -153,7 +155,7 @@ impl Job {
         times.get(task as usize % times.len().max(1)).copied().unwrap_or_default()
     }
 
-    /// GPUs of each of its tasks, on all nodes together.
+    /// Returns the number of GPUs per task, across all nodes.
     pub fn gpus(&self) -> u64 {
         u64::from(self.spec.request.gpus.count) * u64::from(self.spec.nodes())
     }

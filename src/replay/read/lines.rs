@@ -1,5 +1,5 @@
-//! Our own format: one JSON object per line, for a machine or a job, with the names that a spec file has. It is what
-//! `drigs usage --export` writes.
+//! The DRIGS trace format, written by `drigs usage --export`: one JSON object per machine or job on each line, with the field
+//! names of a job file.
 //!
 //! ```json
 //! {"machine":"gpu-1","cpus":64,"memory":"256G","gpus":[{"model":"A100","memory":"80G","count":8}]}
@@ -40,7 +40,7 @@ struct GpuLine {
     memory: Amount,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     compute_capability: Option<ComputeCapability>,
-    /// So many of its kind.
+    /// Number of GPUs of this model.
     #[serde(default = "one", skip_serializing_if = "is_one", deserialize_with = "count")]
     count: u32,
 }
@@ -49,7 +49,7 @@ struct GpuLine {
 #[serde(deny_unknown_fields, default)]
 struct JobLine {
     submitted_at: Option<Moment>,
-    /// Of its tasks in turn.
+    /// Run times, assigned to the job's tasks cyclically.
     run_time: OneOrMore<Length>,
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
@@ -59,11 +59,11 @@ struct JobLine {
     queue: Option<QueueName>,
     #[serde(skip_serializing_if = "is_zero", deserialize_with = "count")]
     priority: u32,
-    /// On each node, as the memory.
+    /// CPUs per node. `memory` is also per node.
     cpus: Option<Cores>,
     #[serde(skip_serializing_if = "Option::is_none")]
     memory: Option<Amount>,
-    /// On all nodes together.
+    /// Total GPUs across all nodes.
     #[serde(skip_serializing_if = "is_zero", deserialize_with = "count")]
     gpus: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -82,7 +82,6 @@ struct JobLine {
     time_limit: Option<Length>,
     #[serde(skip_serializing_if = "Option::is_none")]
     array: Option<Tasks>,
-    /// Whether it may be stopped to make room.
     #[serde(skip_serializing_if = "is_zero")]
     preemptible: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -103,7 +102,7 @@ pub(super) fn read(text: &str) -> Result<Trace, ReadError> {
         }
         let fault = |error: serde_json::Error| {
             let text = error.to_string();
-            // The line that it counts is always the first.
+            // Each line is parsed separately, so the parser's line number is always 1.
             let message = text.rsplit_once(" at line 1 ").map_or(text.as_str(), |(start, _)| start);
             let column = error.column();
             ReadError::new(
@@ -116,7 +115,7 @@ pub(super) fn read(text: &str) -> Result<Trace, ReadError> {
                 },
             )
         };
-        // Both kinds forbid unknown names, so which one it is has to be known before.
+        // Both line types reject unknown fields, so determine the type before parsing.
         let fields: BTreeMap<String, serde::de::IgnoredAny> =
             serde_json::from_str(line).map_err(fault)?;
         if fields.contains_key("machine") {
@@ -124,8 +123,7 @@ pub(super) fn read(text: &str) -> Result<Trace, ReadError> {
             names.enter(&machine.machine).map_err(|message| ReadError::new(number, message))?;
             let gpus: u64 = machine.gpus.iter().map(|gpu| u64::from(gpu.count)).sum();
             if gpus > MOST_GPUS {
-                let message =
-                    format!("{gpus} GPUs are more than the {MOST_GPUS} that a machine may have");
+                let message = format!("the machine has {gpus} GPUs; the limit is {MOST_GPUS}");
                 return Err(ReadError::new(number, message));
             }
             trace.machines.push(machine.into());
@@ -139,7 +137,7 @@ pub(super) fn read(text: &str) -> Result<Trace, ReadError> {
 }
 
 impl Machine {
-    /// Its line in a trace, without the end of the line.
+    /// Formats the machine as a trace line, without a newline.
     pub fn line(&self) -> String {
         let mut gpus: Vec<GpuLine> = Vec::new();
         for gpu in &self.gpus {
@@ -165,7 +163,7 @@ impl Machine {
 }
 
 impl Job {
-    /// Its line in a trace, without the end of the line. What it runs is nobody's business there.
+    /// Formats the job as a trace line, without a newline. The job's command is omitted for privacy.
     pub fn line(&self) -> String {
         let JobSpec { request, layout, .. } = &self.spec;
         written(&JobLine {
@@ -193,22 +191,22 @@ impl Job {
 }
 
 fn written(line: &impl Serialize) -> String {
-    serde_json::to_string(line).expect("lines have text keys and no failing parts")
+    serde_json::to_string(line).expect("a trace line serializes to JSON")
 }
 
 impl JobLine {
     fn complete(self) -> Result<Job, String> {
         let at = self
             .submitted_at
-            .ok_or("`submitted_at` is missing: when it was submitted, as RFC 3339")?;
+            .ok_or("`submitted_at` is missing; expected the submission time in RFC 3339 format")?;
         if self.run_time.0.is_empty() {
-            return Err(String::from("`run_time` is missing: how long it ran (such as \"90m\")"));
+            return Err(String::from("`run_time` is missing; expected a duration such as \"90m\""));
         }
         let layout = self.nodes.map_or(Layout::Single, |nodes| nodes.0);
         let nodes = if let Layout::Nodes(nodes) = layout { nodes } else { 1 };
         if !self.gpus.is_multiple_of(nodes) {
             return Err(format!(
-                "{} GPUs do not divide over {nodes} nodes; `gpus` counts all",
+                "{} GPUs cannot be split evenly over {nodes} nodes; `gpus` is the total for the job",
                 self.gpus
             ));
         }
@@ -281,24 +279,22 @@ fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
     *number == T::default()
 }
 
-// Quantities as people write them.
-
-/// `"80G"`, or a number of bytes.
+/// A memory size, written as `"80G"` or as a number of bytes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Amount(Bytes);
 /// A number of cores.
 #[derive(Clone, Copy, Debug)]
 struct Cores(MilliCpus);
-/// `"90m"`. A bare number would be of minutes in one place and of seconds in another.
+/// A duration such as `"90m"`. The unit is required, because a bare number could mean minutes or seconds.
 #[derive(Clone, Copy, Debug)]
 struct Length(Millis);
-/// RFC 3339.
+/// A timestamp in RFC 3339 format.
 #[derive(Clone, Copy, Debug)]
 struct Moment(Timestamp);
-/// A number, or `"any"`.
+/// A node count, or `"any"`.
 #[derive(Clone, Copy, Debug)]
 struct Nodes(Layout);
-/// `"0-99%4"`.
+/// A job array's indices and running limit, such as `"0-99%4"`.
 #[derive(Clone, Debug)]
 struct Tasks(Array);
 #[derive(Clone, Debug)]
@@ -338,7 +334,7 @@ impl<'de> Deserialize<'de> for Amount {
 }
 
 impl Serialize for Amount {
-    /// Exact, and short where it can be.
+    /// Writes the size with a unit if that is exact, and otherwise in bytes.
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let text = self.0.to_string();
         match Bytes::parse(&text, Bytes(1)) {
@@ -371,9 +367,7 @@ impl Serialize for Cores {
 impl<'de> Deserialize<'de> for Length {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         parse(from, |text| match text.parse::<f64>() {
-            Ok(_) => {
-                Err(format!("`{text}` is not a length of time: say its unit (such as \"{text}s\")"))
-            }
+            Ok(_) => Err(format!("the duration `{text}` needs a unit, such as \"{text}s\"")),
             Err(_) => Millis::parse(text, Millis(0)).map(Length).map_err(|error| error.to_string()),
         })
     }
@@ -403,7 +397,7 @@ impl Serialize for Moment {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let at =
             i64::try_from(self.0.0).ok().and_then(|it| jiff::Timestamp::from_millisecond(it).ok());
-        let at = at.ok_or_else(|| serde::ser::Error::custom("a time beyond the calendar"))?;
+        let at = at.ok_or_else(|| serde::ser::Error::custom("the timestamp is out of range"))?;
         to.collect_str(&at)
     }
 }
@@ -414,7 +408,7 @@ impl<'de> Deserialize<'de> for Nodes {
             ("any", _) => Ok(Nodes(Layout::Anywhere)),
             (_, Ok(1)) => Ok(Nodes(Layout::Single)),
             (_, Ok(nodes)) if nodes > 1 => Ok(Nodes(Layout::Nodes(nodes))),
-            _ => Err(format!("`{text}` is not a number of nodes (such as 2), nor \"any\"")),
+            _ => Err(format!("`{text}` is not a node count (such as 2) or \"any\"")),
         })
     }
 }
@@ -462,13 +456,13 @@ impl<T> Default for OneOrMore<T> {
 
 impl<'de> Deserialize<'de> for OneOrMore<Length> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        // By hand: an untagged enum would lose what is wrong.
+        // An untagged enum would hide the specific parse error.
         struct Items;
         impl<'de> serde::de::Visitor<'de> for Items {
             type Value = OneOrMore<Length>;
 
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str("a length of time (such as \"90m\"), or a list of them")
+                f.write_str("a duration (such as \"90m\") or a list of durations")
             }
 
             fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Self::Value, E> {

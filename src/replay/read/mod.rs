@@ -1,4 +1,4 @@
-//! Traces as others publish them, and our own. A mistake is named with its line and with what would be right.
+//! Parsers for public trace formats and the DRIGS format. Errors give the line number and the expected value.
 
 mod lines;
 mod muri;
@@ -12,14 +12,14 @@ use self::table::Table;
 use crate::model::text::normalize;
 use crate::replay::trace::Trace;
 
-/// How a trace is written down.
+/// The file format of a trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// A JSON object per machine or job: what `drigs usage --export` writes.
+    /// One JSON object per machine or job, as written by `drigs usage --export`.
     Lines,
-    /// The GPU cluster trace of Alibaba, v2023: nodes.
+    /// The node list of Alibaba's GPU cluster trace, v2023.
     OpenbNodes,
-    /// The same: pods.
+    /// The pod list of Alibaba's GPU cluster trace, v2023.
     OpenbPods,
     /// The traces of Muri (SIGCOMM'22).
     Muri,
@@ -27,7 +27,7 @@ pub enum Format {
     Swf,
 }
 
-/// The first mistake in a trace.
+/// The first parse error in a trace.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {message}")]
 pub struct ReadError {
@@ -35,10 +35,10 @@ pub struct ReadError {
     pub message: String,
 }
 
-/// GPUs of one machine.
+/// Maximum number of GPUs per machine in a trace.
 const MOST_GPUS: u64 = 128;
 
-/// What the machines of a trace are called: no two the same.
+/// The machine names seen so far in a trace, for detecting duplicates.
 #[derive(Default)]
 struct Names(BTreeSet<String>);
 
@@ -47,7 +47,7 @@ impl Names {
         match self.0.insert(name.to_owned()) {
             true => Ok(()),
             false if name.is_empty() => Err(String::from("several machines have no name")),
-            false => Err(format!("there is a machine `{name}` already")),
+            false => Err(format!("duplicate machine name `{name}`")),
         }
     }
 }
@@ -82,10 +82,10 @@ fn known_table(text: &str) -> Option<(Table<'_>, CsvFormat)> {
     })
 }
 
-/// Reads a trace in whatever format it is.
+/// Detects a trace's format and parses the trace.
 ///
 /// # Errors
-/// The format is not known, or a line breaks it.
+/// The format is unknown, or a line is invalid.
 pub fn read(text: &str) -> Result<Trace, ReadError> {
     let text = &normalize(text);
     match Format::of(text) {

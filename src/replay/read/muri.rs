@@ -1,4 +1,4 @@
-//! The traces of Muri (SIGCOMM'22), derived from those of Microsoft's Philly: times in milliseconds.
+//! Parses the traces of Muri (SIGCOMM'22), which derive from Microsoft's Philly trace. Times are in milliseconds.
 
 use crate::{
     model::{GpuRequest, JobSpec, MilliCpus, Millis, Request, Timestamp, UserName},
@@ -8,7 +8,7 @@ use crate::{
     },
 };
 
-/// Published results know how long each job runs, so that is its time limit.
+/// Parses a Muri trace. Each job's run time becomes its time limit, because the published results assume known run times.
 pub(super) fn read(table: &Table<'_>) -> Result<Trace, ReadError> {
     let mut trace = Trace::default();
     table.rows(|row| {

@@ -1,8 +1,8 @@
 //! The GPU cluster trace of Alibaba, v2023 (`openb_node_list_*.csv`, `openb_pod_list_*.csv`).
 //!
-//! A GPU has 1000 units of memory here, and `gpu_milli` is what a pod takes of them, so that the cluster's own rules for shared
-//! VRAM deal it out. Which models a pod may have (`gpu_spec`, joined by bars) is said by labels: a machine has a
-//! label `gpu_spec:LIST` for every list of the trace in which its own model stands, and pods with that list ask for it.
+//! Each GPU gets 1000 units of VRAM, and a pod requests `gpu_milli` of them, so the normal GPU sharing rules apply. A pod's
+//! allowed GPU models (`gpu_spec`, separated by `|`) become the required label `gpu_spec:LIST`. A machine has that label for
+//! every list that contains its model.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// Units of memory of each GPU.
+/// VRAM units of a whole GPU.
 const WHOLE: u64 = 1000;
 const LIST: &str = "gpu_spec:";
 
@@ -46,9 +46,7 @@ fn node(row: &Row<'_>) -> Result<Machine, ReadError> {
     let (cpus, memory) = cpus_and_memory(row)?;
     let gpus: u64 = row.number("gpu", "a number of GPUs")?;
     if gpus > MOST_GPUS {
-        return Err(
-            row.fault(format!("gpu `{gpus}` is more than the {MOST_GPUS} that a machine may have"))
-        );
+        return Err(row.fault(format!("the machine has {gpus} GPUs; the limit is {MOST_GPUS}")));
     }
     let model = row.text("model").to_owned();
     let gpu = Model { name: model, memory: Bytes(WHOLE), compute_capability: None };
@@ -65,7 +63,7 @@ fn pod(row: &Row<'_>) -> Result<Job, ReadError> {
     };
     if share == 0 || share > WHOLE {
         return Err(row.fault(format!(
-            "gpu_milli `{share}` is not from 1 to 1000; several GPUs are said by num_gpu"
+            "gpu_milli `{share}` must be from 1 to 1000; use num_gpu for several GPUs"
         )));
     }
     let sharing = share < WHOLE;
@@ -76,7 +74,7 @@ fn pod(row: &Row<'_>) -> Result<Job, ReadError> {
     let (submitted_at, run_time) = times(row)?;
     Ok(Job {
         submitted_at,
-        // Nobody is named; the class of service is what the trace has of the kind.
+        // The trace has no users, so the QoS class is used as the user name.
         user: UserName::from(Some(row.text("qos")).filter(|it| !it.is_empty()).unwrap_or("pods")),
         run_times: run_time.into_iter().collect(),
         spec: JobSpec {
@@ -95,7 +93,7 @@ fn cpus_and_memory(row: &Row<'_>) -> Result<(MilliCpus, Bytes), ReadError> {
     Ok((MilliCpus(cpus), Bytes::from_mib(memory)))
 }
 
-/// In seconds from the trace's beginning. Some lists have no times: they only serve to fill machines.
+/// Returns a pod's submission time and run time. Pod lists without times can be used only for the fragmentation benchmark.
 fn times(row: &Row<'_>) -> Result<(Timestamp, Option<Millis>), ReadError> {
     if row.text("creation_time").is_empty() {
         return Ok((Timestamp(0), None));
@@ -108,13 +106,15 @@ fn times(row: &Row<'_>) -> Result<(Timestamp, Option<Millis>), ReadError> {
         _ => row.number("scheduled_time", seconds)?,
     };
     if deleted < started {
-        return Err(row.fault(format!("deletion_time {deleted} lies before {started}, its start")));
+        return Err(
+            row.fault(format!("deletion_time {deleted} is before the start time {started}"))
+        );
     }
     Ok((Timestamp(created * 1000), Some(Millis::from_secs(deleted - started))))
 }
 
 impl Trace {
-    /// Says on each machine which lists of allowed models in the trace name its own.
+    /// Labels each machine with the trace's `gpu_spec` lists that contain its GPU model.
     pub(in crate::replay) fn label_models(&mut self) {
         let labels = self.jobs.iter().flat_map(|job| job.spec.labels.keys());
         let lists: BTreeSet<&str> = labels.filter_map(|label| label.strip_prefix(LIST)).collect();

@@ -1,8 +1,8 @@
-//! The Standard Workload Format (<https://www.cs.huji.ac.il/labs/parallel/workload/swf.html>): 18 numbers per job, -1 for
-//! what is not known, and comments that begin with `;`.
+//! Parses the Standard Workload Format (<https://www.cs.huji.ac.il/labs/parallel/workload/swf.html>): 18 numbers per job, with -1
+//! for unknown values and `;` for comments.
 //!
-//! Processors become CPUs. Unless another file describes the machines, they are one that has them all (`; MaxProcs:`), as it is
-//! usual with these traces.
+//! Processors become CPUs. Unless another file describes the machines, one machine has all processors (`; MaxProcs:`), as is
+//! usual for these traces.
 
 use std::collections::BTreeMap;
 
@@ -44,18 +44,18 @@ pub(super) fn read(text: &str) -> Result<Trace, ReadError> {
     Ok(trace)
 }
 
-/// The number in a comment such as `MaxProcs: 128`.
+/// Returns the value of the header field `name` from a comment such as `MaxProcs: 128`.
 fn said(comment: &str, name: &str) -> Option<u64> {
     let (key, value) = comment.split_once(':')?;
     value.split_whitespace().next()?.parse().ok().filter(|_| key.trim() == name)
 }
 
-/// `None` for a job that never ran.
+/// Parses one job line. Returns `None` for a job that never ran.
 fn job(line: u64, text: &str, start: u64) -> Result<Option<Job>, ReadError> {
     let words: Vec<&str> = text.split_whitespace().collect();
     if words.len() != FIELDS {
         let message =
-            format!("{} fields; a job has {FIELDS}, with -1 for what is not known", words.len());
+            format!("found {} fields; expected {FIELDS}, with -1 for unknown values", words.len());
         return Err(ReadError::new(line, message));
     }
     // Some archives write whole numbers with a fraction.

@@ -6,12 +6,12 @@ use crate::model::text::{has_thousands_separators, whole_number};
 use crate::replay::read::ReadError;
 
 const DELIMITERS: [u8; 4] = *b",;\t|";
-/// The header is among the first lines; titles and export details may stand above it.
+/// Number of lines searched for the CSV header, since titles and export details may precede it.
 const MAX_HEADER_LINE: u64 = 20;
 
-/// A text, read with one of its lines as the header.
+/// A CSV file, with one of its lines chosen as the header.
 pub(super) struct Table<'a> {
-    /// Lowercase, with `_` for spaces and hyphens.
+    /// Column names in lowercase, with `_` for spaces and hyphens.
     pub names: Vec<String>,
     header_line: u64,
     delimiter: u8,
@@ -100,7 +100,7 @@ impl<'a> Table<'a> {
         Ok(())
     }
 
-    /// The line of a record. The reader's position lies before the empty lines that it skipped.
+    /// Returns a record's line number. The CSV reader's position is before the empty lines that it skipped.
     fn line_at(&self, position: Option<&csv::Position>) -> u64 {
         let Some(position) = position else { return self.header_line };
         let rest = self.body.get(position.byte() as usize..).unwrap_or_default();
@@ -111,13 +111,13 @@ impl<'a> Table<'a> {
 }
 
 impl Row<'_> {
-    /// Empty where there is no such column.
+    /// Returns the value in column `name`, or an empty string if the column is missing.
     pub fn text(&self, name: &str) -> &str {
         let place = self.table.names.iter().position(|known| known == name);
         unquoted(place.and_then(|place| self.record.get(place)).unwrap_or_default())
     }
 
-    /// A whole number. `what` says what the column holds.
+    /// Parses column `name` as a whole number. `expected` describes the value in error messages.
     pub fn number<T: TryFrom<u64>>(&self, name: &str, what: &str) -> Result<T, ReadError> {
         let header_error = |message| Err(ReadError::new(self.table.header_line, message));
         match self.table.names.iter().filter(|known| *known == name).count() {
