@@ -1,6 +1,6 @@
-//! A `libnvidia-ml.so` for machines without GPUs. Programs load it in place of the driver's, and what it answers stands in
-//! `state.json` beside it (see `state.rs`).
-#![expect(unsafe_code, reason = "it is a C library: it writes where its callers say")]
+//! A mock `libnvidia-ml.so` for machines without GPUs. Programs load it instead of the driver's library, and it answers from the
+//! `state.json` in its directory (see `state.rs`).
+#![expect(unsafe_code, reason = "a C library writes through its callers' pointers")]
 
 mod state;
 
@@ -37,7 +37,7 @@ const MISSING: nvmlReturn_t = nvmlReturn_enum_NVML_ERROR_FUNCTION_NOT_FOUND;
 const LOST: nvmlReturn_t = nvmlReturn_enum_NVML_ERROR_GPU_IS_LOST;
 const WRONG_VERSION: nvmlReturn_t = nvmlReturn_enum_NVML_ERROR_ARGUMENT_VERSION_MISMATCH;
 
-/// What came with driver R510.
+/// Functions that were added in driver R510.
 const NEW: &[&str] = &[
     "nvmlDeviceGetMemoryInfo_v2",
     "nvmlDeviceGetComputeRunningProcesses_v3",
@@ -48,7 +48,7 @@ const NEW: &[&str] = &[
 const XID: c_ulonglong = 8;
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// What a handle stands for: a GPU, or one of its MIG slices.
+/// The GPU or MIG slice that a device handle refers to.
 struct Device<'a> {
     state: &'a State,
     index: usize,
@@ -57,7 +57,7 @@ struct Device<'a> {
     slice: Option<&'a Slice>,
 }
 
-/// Handles are numbers; no caller may look behind them.
+/// Base value of device handles, which are opaque numbers and must not be dereferenced.
 const FIRST_HANDLE: usize = 0x7000_0000;
 const PLACES: usize = 0x100;
 
@@ -75,7 +75,7 @@ impl<'a> Device<'a> {
         Ok(Device { state, index, place, gpu, slice })
     }
 
-    /// Slices do not have what only the whole GPU has.
+    /// Returns an attribute that only a whole GPU has, or `NOT_SUPPORTED` for a MIG slice.
     fn whole<T>(&self, value: Option<T>) -> Result<T, nvmlReturn_t> {
         value.filter(|_| self.place == 0).ok_or(UNSUPPORTED)
     }
@@ -102,7 +102,7 @@ fn ask(
     })
 }
 
-/// Functions of the whole library, each with what it answers from the state.
+/// Exports library-wide NVML functions, each implemented by a closure over the state.
 macro_rules! library {
     ($($name:ident($($argument:ident: $type:ty),*) => $work:expr;)*) => {$(
         #[unsafe(no_mangle)]
@@ -112,7 +112,7 @@ macro_rules! library {
     )*};
 }
 
-/// Functions of one device.
+/// Exports NVML functions whose first argument is a device handle.
 macro_rules! device {
     ($($name:ident($($argument:ident: $type:ty),*) => $work:expr;)*) => {$(
         #[unsafe(no_mangle)]
@@ -248,7 +248,7 @@ device! {
 
 #[unsafe(no_mangle)]
 pub extern "C" fn nvmlErrorString(_code: nvmlReturn_t) -> *const c_char {
-    c"an error that was made up".as_ptr()
+    c"simulated error".as_ptr()
 }
 
 fn find(state: &State, out: *mut nvmlDevice_t, is_it: impl Fn(usize, &Gpu) -> bool) -> Answer {
@@ -268,7 +268,7 @@ fn fill_field(device: &Device<'_>, out: *mut nvmlFieldValue_t) -> Answer {
     put(out, field)
 }
 
-/// Total, reserved, used.
+/// Returns a device's total, reserved and used VRAM in bytes.
 fn memory(device: &Device<'_>) -> Result<(u64, u64, u64), nvmlReturn_t> {
     match device.slice {
         Some(slice) => Ok((slice.memory, 0, 0)),
@@ -279,7 +279,7 @@ fn memory(device: &Device<'_>) -> Result<(u64, u64, u64), nvmlReturn_t> {
     }
 }
 
-/// As a driver writes it whose entries may have another size than the caller believes.
+/// Writes a process list using the configured entry size, which may differ from the size that the caller expects.
 fn list(
     device: &Device<'_>,
     is_listed: fn(&Process) -> bool,
@@ -299,10 +299,10 @@ fn list(
         let mut entry = [0; 32];
         entry[..4].copy_from_slice(&process.pid.to_ne_bytes());
         entry[8..16].copy_from_slice(&process.memory.unwrap_or(u64::MAX).to_ne_bytes());
-        // Neither a GPU instance nor a compute instance.
+        // Mark the GPU instance and compute instance ids as unset.
         entry[16..24].fill(0xff);
         let target = out.cast::<u8>().wrapping_add(place * size);
-        // SAFETY: the caller has room for so many entries; if it has mistaken their size, that is what is tested.
+        // SAFETY: the caller's buffer holds `count` entries. Tests check that the caller allows for every entry size.
         unsafe { target.copy_from_nonoverlapping(entry.as_ptr(), size.min(entry.len())) };
     }
     Ok(())
@@ -334,7 +334,7 @@ fn pci(bus: &str) -> Result<nvmlPciInfo_t, nvmlReturn_t> {
     Ok(info)
 }
 
-/// How many XIDs of each GPU a set has told of.
+/// The number of XID errors that an event set has delivered, by GPU UUID.
 type EventSet = BTreeMap<String, usize>;
 
 fn sets() -> std::sync::MutexGuard<'static, Vec<Option<EventSet>>> {
@@ -342,7 +342,7 @@ fn sets() -> std::sync::MutexGuard<'static, Vec<Option<EventSet>>> {
     SETS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Tells of each XID once, and blocks for the whole time where there is none.
+/// Delivers the next undelivered XID error, or blocks until the timeout if there is none.
 fn wait(set: nvmlEventSet_t, out: *mut nvmlEventData_t, patience: Duration) -> Answer {
     let end = Instant::now() + patience;
     loop {
@@ -375,13 +375,13 @@ fn put<T>(out: *mut T, value: T) -> Answer {
     if out.is_null() {
         return Err(INVALID);
     }
-    // SAFETY: callers give pointers to what they want filled, as `nvml.h` asks of them.
+    // SAFETY: `nvml.h` requires callers to pass valid output pointers.
     unsafe { out.write(value) };
     Ok(())
 }
 
 fn get<T: Copy>(from: *const T) -> Result<T, nvmlReturn_t> {
-    // SAFETY: as for `put`.
+    // SAFETY: `nvml.h` requires callers to pass valid pointers.
     unsafe { from.as_ref() }.copied().ok_or(INVALID)
 }
 
@@ -397,13 +397,13 @@ fn text(from: *const c_char) -> String {
     if from.is_null() {
         return String::new();
     }
-    // SAFETY: as for `put`; it ends with a zero.
+    // SAFETY: `nvml.h` requires callers to pass valid, NUL-terminated strings.
     unsafe { CStr::from_ptr(from) }.to_string_lossy().into_owned()
 }
 
 /// The file that this library was loaded from.
 fn own_path() -> Option<&'static CStr> {
-    // SAFETY: `dladdr` fills what it finds, and its text lives as long as the library is loaded.
+    // SAFETY: `dladdr` initializes `info` on success, and the file name stays valid while the library is loaded.
     unsafe {
         let mut info: libc::Dl_info = mem::zeroed();
         let found = libc::dladdr(own_path as *const c_void, &mut info) != 0;

@@ -1,5 +1,5 @@
-//! What the machine is made up to be: `state.json` beside the library. It is read anew by each call, so whoever replaces it
-//! (by renaming another file over it) changes what a running program sees.
+//! The simulated machine, described by `state.json` in the library's directory. Every call rereads the file, so renaming another
+//! file over it changes what a running program sees.
 
 use std::{
     collections::BTreeMap,
@@ -19,28 +19,28 @@ use serde::Deserialize;
 #[serde(default, deny_unknown_fields)]
 pub struct State {
     pub driver: String,
-    /// It answers as those before R510 did, which lack what came with it.
+    /// Simulates a driver older than R510, which lacks the newer functions.
     pub old_driver: bool,
-    /// Bytes from one process to the next in a list: 16, 24 or 32, by the driver's version.
+    /// Size in bytes of a process list entry: 16, 24 or 32, depending on the driver version.
     pub process_entry: usize,
-    /// By the name of a function.
+    /// Injected faults, by NVML function name.
     pub faults: BTreeMap<String, Fault>,
     pub gpus: Vec<Gpu>,
 }
 
-/// What a function does instead of its work.
+/// A delay or error injected into an NVML function.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Fault {
-    /// Only for these, by index.
+    /// Indices of the affected GPUs. By default, every call is affected.
     gpus: Option<Vec<usize>>,
-    /// First it hangs for so long.
+    /// Milliseconds for which the function blocks before it continues.
     hang_ms: u64,
-    /// Then it returns this; 0 lets it do its work.
+    /// Error code returned after the delay. With 0, the function runs normally.
     code: nvmlReturn_t,
 }
 
-/// `null` is what this GPU does not support.
+/// A simulated GPU. A `null` field means that the GPU does not support the query.
 #[derive(Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Gpu {
@@ -51,31 +51,31 @@ pub struct Gpu {
     pub minor: Option<u32>,
     /// Set if the GPU's memory is a NUMA node.
     pub numa_node: Option<u32>,
-    /// 0 for none, 1 for a reset, 2 for a reboot.
+    /// The recovery action that the driver requests: 0 for none, 1 for a reset, 2 for a reboot.
     pub recovery_action: Option<u32>,
     pub capability: [i32; 2],
     /// VRAM in bytes; `null` where the GPU shares the machine's memory.
     pub memory: Option<u64>,
-    /// What the driver keeps to itself.
+    /// VRAM reserved by the driver, in bytes.
     pub reserved: u64,
-    /// Used, and by no process that lives.
+    /// VRAM that is in use but belongs to no live process, in bytes.
     pub leaked: u64,
     pub processes: Vec<Process>,
     pub utilization: Option<u32>,
     pub temperature: Option<u32>,
     pub power_mw: Option<u32>,
-    /// Fallen off the bus.
+    /// Whether the GPU has fallen off the bus.
     pub lost: bool,
     pub xids: Vec<u64>,
     pub ecc_errors: Option<u64>,
     pub pages_pending: Option<bool>,
-    /// Corrected, uncorrected, pending, failed.
+    /// Remapped memory rows: corrected, uncorrected, pending and failed.
     pub remapped_rows: Option<[u32; 4]>,
-    /// The slices of a GPU that is in MIG mode. Some places may be empty.
+    /// The slices of a GPU in MIG mode. `null` entries are unused slots.
     pub mig: Option<Vec<Option<Slice>>>,
-    /// How far each GPU is, by index, in NVML's numbers: 10 (one PCIe switch) to 50 (another socket).
+    /// NVML topology level to each other GPU, by index: from 10 (same PCIe switch) to 50 (another socket).
     pub levels: Vec<u32>,
-    /// What is at the other end of each NVLink: the bus of a GPU, or of a switch. `null` is a link that is down.
+    /// PCI address of the GPU or switch at the other end of each NVLink, or `null` if the link is down.
     pub nvlinks: Vec<Option<String>>,
 }
 
@@ -91,9 +91,9 @@ pub struct Slice {
 #[serde(deny_unknown_fields)]
 pub struct Process {
     pub pid: u32,
-    /// `null` where the driver can not tell.
+    /// VRAM used in bytes, or `null` if the driver cannot report it.
     pub memory: Option<u64>,
-    /// It is listed although no such process lives.
+    /// Lists the process even if its pid does not exist.
     #[serde(default)]
     pub ghost: bool,
     #[serde(default)]
@@ -121,7 +121,7 @@ impl Default for State {
     }
 }
 
-/// A healthy A100 that does nothing.
+/// The default GPU is a healthy, idle A100.
 impl Default for Gpu {
     fn default() -> Self {
         Gpu {
@@ -152,7 +152,7 @@ impl Default for Gpu {
 }
 
 impl State {
-    /// Whoever makes a mistake in the file shall not test something else than he thinks: the program ends.
+    /// Reads `state.json`. Aborts if the file is invalid, so that a typo cannot silently change what a test checks.
     pub fn read() -> State {
         let path = home().join("state.json");
         let text = fs::read_to_string(&path).map_err(|error| error.to_string());
@@ -171,7 +171,7 @@ impl State {
         state
     }
 
-    /// Carries out the fault of a function: of any GPU for `None`, otherwise of this one.
+    /// Applies the fault configured for `function`: a library-wide fault if `gpu` is `None`, otherwise a fault of that GPU.
     pub fn fail(&self, function: &str, gpu: Option<usize>) -> Result<(), nvmlReturn_t> {
         let Some(fault) = self.faults.get(function) else { return Ok(()) };
         let is_meant = match (&fault.gpus, gpu) {
@@ -186,7 +186,7 @@ impl State {
         if fault.code == 0 { Ok(()) } else { Err(fault.code) }
     }
 
-    /// Who has VRAM of a GPU: those of the state, and whoever wrote `GPU BYTES` into `procs/PID`, as long as it lives.
+    /// Returns the processes on a GPU: those in `state.json`, and live processes that wrote `GPU BYTES` to `procs/PID`.
     pub fn processes(&self, gpu: usize) -> Vec<Process> {
         let files = fs::read_dir(home().join("procs")).into_iter().flatten().flatten();
         let registered = files.filter_map(|file| {
@@ -208,14 +208,14 @@ impl State {
     }
 }
 
-/// A zombie has given its VRAM back already.
+/// Whether the process is alive. A zombie is not, because it has already released its VRAM.
 fn lives(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
     state.is_some_and(|state| !matches!(state, 'Z' | 'X'))
 }
 
-/// Where this library lies: each copy of it is a machine of its own.
+/// Returns the library's directory. Each copy of the library simulates a separate machine.
 fn home() -> &'static Path {
     static HOME: OnceLock<PathBuf> = OnceLock::new();
     HOME.get_or_init(|| {

@@ -1,17 +1,18 @@
-//! Cards that were divided anew (MIG) while a job had them, or a slice of them. What they are now may be the same VRAM under
-//! another name, so nobody gets it before that job is over. Pure.
+//! Handles cards whose MIG layout changed while an attempt used them. The new slices may cover the same VRAM under other UUIDs,
+//! so they are quarantined until that attempt ends.
 
 use super::Sight;
 use crate::model::{AttemptId, GpuHealth, GpuUuid};
 
-/// `held` are the GPUs of all attempts that live here.
+/// Quarantines the slices of repartitioned cards that are still in use. `held` lists the GPUs of all live attempts.
 pub fn keep_back<'a>(seen: &mut Sight, held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>) {
     for (attempt, old) in held {
         if !seen.is_removed(old) {
             continue;
         }
-        let reason =
-            format!("its MIG slices were changed while {attempt} ran on it: that has to end first");
+        let reason = format!(
+            "the MIG layout changed while {attempt} was running; waiting for that attempt to end"
+        );
         let Sight { gpus, cards, .. } = seen;
         let is_same_card = |uuid: &GpuUuid| cards.get(uuid) == cards.get(old);
         let offered = gpus.iter_mut().filter(|gpu| gpu.health == GpuHealth::Healthy);

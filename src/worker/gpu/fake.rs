@@ -1,4 +1,4 @@
-//! Made-up GPUs behind a made-up driver: all of the way to real ones, on a machine that has none.
+//! Simulated GPUs behind a mock NVML library, which exercises the real NVML code on a machine without GPUs.
 
 use std::{
     env, fs,
@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::simulated::Simulated;
 
-/// `2xT4`, or `2xT4@PATH` with the path of the library.
+/// GPUs for the mock NVML library: `2xT4`, or `2xT4@PATH` with the library's path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fake {
     gpus: Simulated,
@@ -22,21 +22,20 @@ pub struct Fake {
 const LIBRARY: &str = "libfake_nvml.so";
 const DIRECTORY: &str = "nvml";
 
-/// Where a worker has its library, if it is one with a made-up driver.
+/// Returns the path at which a worker installs the mock NVML library.
 pub fn installed(data_dir: &Path) -> PathBuf {
     data_dir.join(DIRECTORY).join("libnvidia-ml.so.1")
 }
 
 impl Fake {
-    /// Gives this worker a driver of its own, in `nvml` below its data directory: what `state.json` says there is so, and
-    /// whoever changes it changes the GPUs.
+    /// Installs the mock library and its `state.json` in the worker's `nvml` directory. Editing that file changes the GPUs.
     pub fn install(&self, data_dir: &Path, worker: Uuid) -> anyhow::Result<PathBuf> {
         let installed = installed(data_dir);
         let dir = data_dir.join(DIRECTORY);
         fs::create_dir_all(dir.join("procs"))
-            .with_context(|| format!("cannot make {}", dir.display()))?;
+            .with_context(|| format!("cannot create {}", dir.display()))?;
         let library = self.library()?;
-        // A helper of before may still have the old one loaded.
+        // Replace the library by renaming, because an earlier helper process may still have it loaded.
         let draft = dir.join("library.new");
         fs::copy(&library, &draft)
             .and_then(|_| fs::rename(&draft, &installed))
@@ -67,14 +66,14 @@ impl Fake {
         if let Some(library) = &self.library {
             return Ok(library.clone());
         }
-        let program = env::current_exe().context("cannot find this program")?;
+        let program = env::current_exe().context("cannot find the path of this executable")?;
         let dir = program.parent().unwrap_or(Path::new("/"));
-        // Cargo puts it there when it builds it for the tests.
+        // Cargo puts the library in `deps` when building it for tests.
         let places = [dir.join(LIBRARY), dir.join("deps").join(LIBRARY)];
         let found = places.into_iter().find(|place| place.exists());
         found.with_context(|| {
             format!(
-                "{LIBRARY} is not beside {}: build it (`cargo build -p fake-nvml`), or say where it is",
+                "{LIBRARY} was not found next to {}; build it with `cargo build -p fake-nvml`, or give its path",
                 program.display()
             )
         })

@@ -1,4 +1,4 @@
-//! Keeps jobs to their shares of VRAM, and knows who took whose. Pure: it is told who uses what, look by look.
+//! Enforces the VRAM shares of jobs, and detects jobs whose VRAM was taken by others. Pure: the caller supplies each reading.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,19 +11,19 @@ use crate::{
     worker::process::Process,
 };
 
-/// What becomes of a job that uses more VRAM than its share, or a GPU that it was not given.
+/// The action taken when a job exceeds its VRAM share, or uses a GPU that is not allocated to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Mode {
-    /// It is ended
+    /// Stop the job
     #[default]
     Enforce,
-    /// It is told so in its output
+    /// Write a warning to the job's output
     Warn,
-    /// Nothing
+    /// Do not check VRAM usage
     Off,
 }
 
-/// How the VRAM of one GPU is used at one time.
+/// One measurement of a GPU's VRAM usage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reading {
     pub gpu: GpuUuid,
@@ -33,20 +33,20 @@ pub struct Reading {
     pub users: Vec<User>,
     /// See [`GpuUsage::desktop`](crate::model::GpuUsage::desktop).
     pub desktop: Bytes,
-    /// In use, and by nobody whom the driver names.
+    /// VRAM in use that the driver attributes to no job or foreign process.
     pub unclaimed: Bytes,
-    /// Why `users` can not be relied on.
+    /// The reason why the per-process usage in `users` is unreliable, if it is.
     pub blind: Option<&'static str>,
 }
 
-/// A process that has VRAM.
+/// A process that uses VRAM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     pub owner: Owner,
     pub memory: Option<Bytes>,
 }
 
-/// An attempt that runs here, with the GPUs that it was given.
+/// An attempt on this worker, with its allocated GPUs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tenant {
     pub attempt: AttemptId,
@@ -70,25 +70,25 @@ pub struct Guard {
 #[derive(Debug, Default)]
 struct Watched {
     is_warned: bool,
-    /// In a row.
+    /// Number of consecutive polls in which the attempt exceeded its VRAM limit.
     looks_over: u32,
-    /// GPUs of others that it was seen on.
+    /// GPUs outside the attempt's allocation about which it has been warned.
     strayed: BTreeSet<GpuUuid>,
 }
 
-/// How many looks, a second apart, a job may be over its share while nobody else needs that VRAM.
+/// Number of consecutive one-second polls above the VRAM limit after which a job is stopped, if no other job needs the VRAM.
 const LOOKS: u32 = 4;
-/// What CUDA takes for itself, and a program does not see.
+/// VRAM overhead of a CUDA context, which programs do not see in their own accounting.
 const CONTEXT: Bytes = Bytes::from_mib(512);
 /// OpenGL and Vulkan take a few MiB on each GPU that they enumerate, which only causes a warning. A CUDA context is larger.
 const MAX_STRAY_VRAM: Bytes = Bytes::from_mib(64);
 
-/// What a job may use that has this share.
+/// Returns the VRAM limit for a job with this share.
 pub fn limit(share: Bytes) -> Bytes {
     share + tolerance(share)
 }
 
-/// What a share may be passed by: one part in twenty, or a context of CUDA's.
+/// Returns the allowed excess over a VRAM share: 5%, or the size of a CUDA context if that is more.
 fn tolerance(share: Bytes) -> Bytes {
     Bytes(share.0 / 20).max(CONTEXT)
 }
@@ -98,16 +98,16 @@ impl Guard {
         Guard { mode, watched: BTreeMap::new() }
     }
 
-    /// Why nobody is held to a share of this GPU, if that is so.
+    /// Returns why VRAM shares are not enforced on this GPU, or `None` if they are.
     pub fn gap(&self, reading: &Reading) -> Option<&'static str> {
         match self.mode {
             Mode::Enforce => reading.blind,
-            Mode::Warn => Some("its worker only warns (--vram-guard warn)"),
-            Mode::Off => Some("its worker does not guard them (--vram-guard off)"),
+            Mode::Warn => Some("the worker runs with --vram-guard warn"),
+            Mode::Off => Some("the worker runs with --vram-guard off"),
         }
     }
 
-    /// After each look at the driver: whom to warn, and whom to end. Says so again until it is done.
+    /// Returns the attempts to warn or stop after a driver poll. A stop is repeated on each poll until the attempt has ended.
     pub fn look(&mut self, tenants: &[Tenant], readings: &[Reading]) -> Vec<(AttemptId, Verdict)> {
         let mut before = mem::take(&mut self.watched);
         let mut verdicts = Vec::new();
@@ -137,7 +137,7 @@ impl Watched {
         }
         (used > Bytes(0) && self.strayed.insert(gpu.clone())).then(|| {
             Verdict::Warn(format!(
-                "this job uses {used} of VRAM on {gpu}, which it was not given; CUDA_VISIBLE_DEVICES names those that it was"
+                "this job uses {used} of VRAM on {gpu}, which it was not given; use only the GPUs in CUDA_VISIBLE_DEVICES"
             ))
         })
     }
@@ -149,7 +149,7 @@ impl Watched {
         all: &[Tenant],
         readings: &[Reading],
     ) -> Option<Verdict> {
-        // It has the same share of each.
+        // An attempt has the same share on each GPU, so only its highest usage matters.
         let own = readings.iter().filter(|it| it.blind.is_none() && tenant.is_sharing(it));
         let reading = own.max_by_key(|reading| tenant.uses(reading))?;
         let (used, gpu) = (tenant.uses(reading), &reading.gpu);
@@ -160,7 +160,7 @@ impl Watched {
             || self.looks_over > 0 && reading.free < missing(tenant, all, reading);
         if is_over && mode == Mode::Enforce {
             return Some(Verdict::End(format!(
-                "it used {used} of VRAM on {gpu}, where it had {share}"
+                "the job used {used} of VRAM on {gpu}, exceeding its share of {share}"
             )));
         }
         let is_near = used.0 > share.0 / 20 * 19;
@@ -168,16 +168,16 @@ impl Watched {
             return None;
         }
         let outlook = match mode {
-            Mode::Enforce => format!("beyond {limit} it is ended"),
-            Mode::Warn | Mode::Off => String::from("more may be missing to others"),
+            Mode::Enforce => format!("the job will be stopped above {limit}"),
+            Mode::Warn | Mode::Off => String::from("using more may leave other jobs without VRAM"),
         };
         Some(Verdict::Warn(format!(
-            "this job uses {used} of VRAM on {gpu}, where it has {share}; {outlook}"
+            "this job uses {used} of VRAM on {gpu}, and its share is {share}; {outlook}"
         )))
     }
 }
 
-/// What others were given of this GPU and do not use yet.
+/// Returns the VRAM on this GPU that is allocated to other attempts but not yet used by them.
 fn missing(than: &Tenant, all: &[Tenant], reading: &Reading) -> Bytes {
     let others = all.iter().filter(|tenant| tenant.attempt != than.attempt);
     let unused = others.filter_map(|it| Some(it.share_of(reading)? - it.uses(reading)));
@@ -189,12 +189,12 @@ impl Tenant {
         self.gpus.iter().find(|grant| grant.gpu == reading.gpu)
     }
 
-    /// All of it where it has the GPU to itself.
+    /// Returns the VRAM allocated to the attempt on this GPU: its share, or the total for an exclusive GPU.
     fn share_of(&self, reading: &Reading) -> Option<Bytes> {
         self.grant(reading).map(|grant| grant.share.unwrap_or(reading.total))
     }
 
-    /// Whether it was given the GPU, or a part of it.
+    /// Whether the GPU, or a share of it, is allocated to the attempt.
     pub fn is_on(&self, reading: &Reading) -> bool {
         self.grant(reading).is_some()
     }
@@ -211,14 +211,14 @@ impl Tenant {
         }
     }
 
-    /// All of its processes together.
+    /// Returns the VRAM that all of the attempt's processes use on this GPU.
     pub fn uses(&self, reading: &Reading) -> Bytes {
         let own = reading.users.iter().filter(|user| self.has(user));
         Bytes(own.filter_map(|user| user.memory).map(|memory| memory.0).sum())
     }
 
-    /// Whether others use so much of this GPU that what it was given is not there. Where nobody knows who uses what, this can
-    /// be told only once it has ended: then all that is used is others'.
+    /// Whether other processes use so much of this GPU that the attempt cannot get its share. Without per-process usage, the
+    /// result is valid only after the attempt has ended, when all used VRAM belongs to others.
     pub fn is_robbed(&self, reading: &Reading) -> bool {
         let Some(share) = self.share_of(reading) else { return false };
         let others = match reading.blind {
@@ -230,13 +230,13 @@ impl Tenant {
                 reading.unclaimed + Bytes(named)
             }
         };
-        // The scheduler gives out whole GPUs with the desktop on them.
+        // The scheduler allocates a GPU as a whole even if a desktop session uses it.
         let others = if self.is_sharing(reading) { others } else { others - reading.desktop };
         reading.total - others + tolerance(share) < share
     }
 }
 
-/// A language for tests: who has which GPU, and who uses it.
+/// Test helpers that build GPU allocations and readings from short strings.
 #[cfg(test)]
 pub(super) mod testing {
     use super::*;
@@ -247,7 +247,7 @@ pub(super) mod testing {
         Bytes::parse(text, Bytes(1)).unwrap()
     }
 
-    /// `1:8G`: job 1 has 8G of GPU `a`; `2:all` has all of it.
+    /// Parses allocations of GPU `a`: `1:8G` gives job 1 a share of 8G, and `2:all` gives job 2 the whole GPU.
     pub fn tenants(text: &str) -> Vec<Tenant> {
         let tenant = |word: &str| {
             let (job, share) = word.split_once(':').unwrap();
@@ -262,8 +262,8 @@ pub(super) mod testing {
         text.split_whitespace().map(tenant).collect()
     }
 
-    /// `1:7G` is a process of job 1 that has 7G, `x:1G` a stranger's, `1:?` one of which the driver does not tell it; `?:5G` is in
-    /// use, and the driver names nobody for it.
+    /// Parses a reading: `1:7G` is a process of job 1 using 7G, `x:1G` a foreign process, `1:?` a process with unknown usage, and
+    /// `?:5G` VRAM attributed to no process.
     pub fn reading(gpu: &str, text: &str) -> Reading {
         let user = |word: &str| {
             let (job, memory) = word.split_once(':').unwrap();
@@ -279,7 +279,7 @@ pub(super) mod testing {
         let nameless = nameless.iter().map(|word| bytes(&word[2..]).0);
         let used = users.iter().filter_map(|user| user.memory).map(|it| it.0);
         let used = Bytes(used.chain(nameless).sum());
-        let blind = users.iter().any(|user| user.memory.is_none()).then_some("it does not tell");
+        let blind = users.iter().any(|user| user.memory.is_none()).then_some("unknown usage");
         let (gpu, free, unclaimed) = (GpuUuid::from(gpu), TOTAL - used, Bytes(0));
         Reading { gpu, total: TOTAL, used, free, users, desktop: Bytes(0), unclaimed, blind }
     }
@@ -294,7 +294,7 @@ mod tests {
         *,
     };
 
-    /// One look a line.
+    /// Checks the guard's verdicts for a series of readings, one per line.
     fn check_as(mode: Mode, given: &str, looks: &str, expected: Expect) {
         let (mut guard, tenants) = (Guard::new(mode), tenants(given));
         let mut told = String::new();
@@ -358,7 +358,7 @@ mod tests {
     fn report_38_39_nobody_is_judged_by_what_the_driver_does_not_tell() {
         check("1:8G", "1:20G 1:?\n1:20G 1:?\n1:20G 1:?\n1:20G 1:?\n1:20G 1:?", expect![[""]]);
         let gap = |mode, look| Guard::new(mode).gap(&reading("a", look));
-        assert_eq!(gap(Mode::Enforce, "1:?"), Some("it does not tell"));
+        assert_eq!(gap(Mode::Enforce, "1:?"), Some("unknown usage"));
         assert_eq!(gap(Mode::Enforce, "1:1G"), None);
     }
 

@@ -1,4 +1,4 @@
-//! The GPUs that this worker offers.
+//! Discovers and monitors the worker's GPUs.
 
 mod divided;
 mod fake;
@@ -35,32 +35,32 @@ use crate::{
     worker::{attempt_dir::Exit, clock::BootTime},
 };
 
-/// Where the GPUs come from.
+/// The source of a worker's GPUs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Inventory {
     None,
-    /// Whatever the NVIDIA driver has, if there is one.
+    /// The GPUs that the NVIDIA driver reports, if a driver is installed.
     Auto,
-    /// Made up, so that a laptop can be a cluster: jobs get their UUIDs, and nothing else of them is real.
+    /// Simulated GPUs, for trying a cluster on a laptop. Jobs receive their UUIDs, but no devices.
     Simulated(Simulated),
-    /// Made up as well, but behind a driver.
+    /// Simulated GPUs behind a mock NVML library.
     Fake(Fake),
 }
 
 impl Inventory {
-    /// Whether a container can have them.
+    /// Whether the GPUs are real devices that can be passed to a container.
     pub fn is_real(&self) -> bool {
         matches!(self, Inventory::Auto)
     }
 }
 
-/// What is known of the GPUs at one time.
+/// The inventory, health and usage of the worker's GPUs at one time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sight {
     pub gpus: Vec<Gpu>,
-    /// Of these, in this order.
+    /// The links between the GPUs, in the order of `gpus`.
     pub topology: Option<Topology>,
-    /// Which card each is, or is a slice of; also those that are no more.
+    /// The UUID of the physical card of each GPU or MIG slice, including slices that were removed.
     pub cards: BTreeMap<GpuUuid, String>,
     /// The minor number of each GPU's `/dev/nvidiaN`, if that device node exists.
     pub minors: BTreeMap<GpuUuid, u8>,
@@ -68,13 +68,13 @@ pub struct Sight {
     pub order_is_certain: bool,
     /// GPUs with leaked memory or a hung process, which are quarantined if the next readings confirm it.
     pub suspected: Vec<GpuUuid>,
-    /// Only of those that can be asked.
+    /// Usage of each GPU that responded to the last poll.
     pub usage: Vec<GpuUsage>,
-    /// Of the same, who uses them.
+    /// The processes that use each GPU listed in `usage`.
     pub readings: Vec<Reading>,
-    /// Why there may be more than these.
+    /// A driver or card error because of which `gpus` may be incomplete.
     pub trouble: Option<String>,
-    /// When the look began that found this.
+    /// Start time of the poll that produced this snapshot.
     pub looked_at: BootTime,
 }
 
@@ -87,13 +87,13 @@ impl Sight {
         gpus.iter().map(|gpu| self.minors.get(&GpuUuid::from(gpu.as_str())).copied()).collect()
     }
 
-    /// Whether an operator has divided its card otherwise since it was seen (MIG).
+    /// Whether the GPU has disappeared because its card's MIG layout changed.
     fn is_removed(&self, uuid: &GpuUuid) -> bool {
         self.cards.contains_key(uuid) && self.gpus.iter().all(|gpu| gpu.uuid != *uuid)
     }
 }
 
-/// The GPUs as they are known at any time. To ask never takes long.
+/// The agent's interface to the GPUs. Queries use the latest poll, and never wait for the driver.
 #[derive(Debug)]
 pub struct Gpus {
     seen: watch::Receiver<Sight>,
@@ -102,18 +102,18 @@ pub struct Gpus {
     plights: Plights,
     suspects: Suspects,
     unclaimed: Unclaimed,
-    /// `None` where nothing can change.
+    /// The task that polls the driver. `None` for a fixed inventory.
     watcher: Option<AbortOnDropHandle<()>>,
 }
 
-/// How long a worker that starts waits for its driver. What comes later is told later.
+/// Maximum time that a starting worker waits for the first driver poll. GPUs found later are reported then.
 const FIRST_LOOK: Duration = Duration::from_secs(2);
 
 impl Gpus {
-    /// `worker` makes those that are made up unique in the cluster.
+    /// Starts monitoring the GPUs. `worker` makes the UUIDs of simulated GPUs unique in the cluster.
     ///
     /// # Errors
-    /// What was asked for explicitly is not there.
+    /// The mock NVML library was requested but cannot be installed.
     pub async fn open(
         inventory: &Inventory,
         guard: Mode,
@@ -130,7 +130,7 @@ impl Gpus {
         let (watcher, mut seen) = nvml::Watcher::new(library, data_dir, boot_id);
         let hurry = Arc::new(Notify::new());
         let watcher = AbortOnDropHandle::new(tokio::spawn(watcher.run(hurry.clone())));
-        // Whatever comes of it, `seen` has what was known before.
+        // After a timeout, the snapshot still holds the GPUs from the worker's previous run.
         let _ = timeout(FIRST_LOOK, seen.changed()).await;
         Ok(Gpus {
             seen,
@@ -156,20 +156,20 @@ impl Gpus {
         }
     }
 
-    /// What may be given out. `held` are the GPUs of all attempts that live here.
+    /// Returns the GPUs to offer to the scheduler. `held` lists the GPUs of all live attempts on this worker.
     pub fn offer<'a>(&self, held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>) -> Sight {
         let mut seen = self.now();
         divided::keep_back(&mut seen, held);
         seen
     }
 
-    /// One of these that is no more.
+    /// Returns a GPU in `grants` that a MIG layout change has removed, if any.
     pub fn removed<'a>(&self, grants: &'a [GpuGrant]) -> Option<&'a GpuUuid> {
         let seen = self.seen.borrow();
         grants.iter().map(|grant| &grant.gpu).find(|gpu| seen.is_removed(gpu))
     }
 
-    /// The result of the latest reading.
+    /// Returns the result of the latest driver poll.
     pub fn now(&self) -> Sight {
         let mut seen = self.seen.borrow().clone();
         for reading in &mut seen.readings {
@@ -178,14 +178,14 @@ impl Gpus {
         seen
     }
 
-    /// Waits for the next look; for ever where nothing can change.
+    /// Waits for the next driver poll. Never returns for a fixed inventory.
     pub async fn changed(&mut self) {
         if self.seen.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
-    /// How they are used, and whether those who share them are held to their shares.
+    /// Returns each GPU's usage, and whether VRAM shares are enforced on it.
     pub fn usage(&self) -> Vec<GpuUsage> {
         let seen = self.now();
         let guarded = |(usage, reading): (GpuUsage, &Reading)| {
@@ -199,8 +199,8 @@ impl Gpus {
         seen.usage.into_iter().zip(&seen.readings).map(guarded).collect()
     }
 
-    /// To be asked after each look: which of `tenants` use VRAM that is not theirs. Who else may have a GPU here is only known
-    /// if they `are_all`.
+    /// Returns the attempts to warn or stop for their VRAM usage. Call after each poll. Unattributed VRAM is updated only if
+    /// `is_complete` says that `tenants` lists every attempt on this worker.
     pub fn guard(&mut self, tenants: &[Tenant], are_all: bool) -> Vec<(AttemptId, Verdict)> {
         if are_all {
             self.unclaimed.look(tenants, &self.seen.borrow().readings);
@@ -210,7 +210,7 @@ impl Gpus {
         self.guard.look(tenants, &seen.readings)
     }
 
-    /// Whether a job's process has VRAM, and the job is none of `tenants`: it is over, or not this worker's.
+    /// Whether VRAM is held by a process of an attempt outside `tenants`: a finished one, or another worker's.
     pub fn has_leftovers(&self, tenants: &[Tenant]) -> bool {
         let seen = self.seen.borrow();
         let mut users = seen.readings.iter().flat_map(|reading| &reading.users);
@@ -218,8 +218,8 @@ impl Gpus {
         users.any(|user| is_jobs(user) && !tenants.iter().any(|tenant| tenant.has(user)))
     }
 
-    /// An attempt has ended: what its GPUs have free now is looked at soon. Returns how it ended, or nothing while that is
-    /// not certain; then [`judged`](Self::judged) says it later.
+    /// Triggers an early poll after an attempt has ended. Returns the attempt's outcome, or `None` if the outcome depends on that
+    /// poll; [`take_outcomes`](Self::take_outcomes) then returns it later.
     pub fn release(&mut self, tenant: Tenant, exit: &Exit) -> Option<Ending> {
         if tenant.gpus.is_empty() || self.watcher.is_none() {
             return Some(exit.to_ending());

@@ -1,5 +1,5 @@
-//! What attempts had to live with: VRAM that others took, GPUs that failed. A program may end of that when it is long over, so
-//! it is kept. Pure: it is told what was seen, look by look.
+//! Records the GPU faults and VRAM pressure during each attempt, because a program may fail long after the cause has passed.
+//! Pure: the caller supplies each snapshot.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -13,24 +13,24 @@ use crate::{
     worker::clock::BootTime,
 };
 
-/// By attempt.
+/// The GPU faults and VRAM pressure seen during each running attempt.
 #[derive(Debug, Default)]
 pub struct Plights {
     looked_at: BootTime,
     pasts: BTreeMap<AttemptId, Past>,
 }
 
-/// What an attempt had to live with.
+/// The GPU conditions that could explain an attempt's failure.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plight {
-    /// Others had taken what it was given.
+    /// Whether other processes recently used VRAM that was allocated to the attempt.
     pub is_robbed: bool,
-    /// One of its GPUs had next to nothing free.
+    /// Whether one of the attempt's GPUs recently had almost no free VRAM.
     pub is_full: bool,
     pub fault: Option<Fault>,
 }
 
-/// What is, or was, wrong with a GPU.
+/// A current or past fault of a GPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     gpu: String,
@@ -44,15 +44,15 @@ struct Past {
     fault: Option<Fault>,
 }
 
-/// How long a program may take to end after it was refused VRAM.
+/// Maximum time between VRAM pressure and a failure that is attributed to it.
 const LAST_GASP: Millis = Millis::from_secs(60);
 const NEXT_TO_NOTHING: Bytes = Bytes::from_gib(1);
-const REMOVED: &str = "it was removed while the job had it";
+const REMOVED: &str = "the GPU was removed while the job was using it";
 
 impl Plights {
     pub fn look(&mut self, tenants: &[Tenant], seen: &Sight) {
         self.pasts.retain(|attempt, _| tenants.iter().any(|tenant| tenant.attempt == *attempt));
-        // While the driver as a whole does not answer, nothing is known of any one GPU.
+        // While the whole driver hangs, the snapshot says nothing about individual GPUs.
         if seen.looked_at <= self.looked_at {
             return;
         }
@@ -88,7 +88,7 @@ impl Past {
 }
 
 impl Fault {
-    /// What is wrong with the GPUs of this tenant now.
+    /// Returns the current faults of an attempt's GPUs.
     pub fn of<'a>(tenant: &'a Tenant, seen: &'a Sight) -> impl Iterator<Item = Fault> + 'a {
         tenant.gpus.iter().filter_map(|grant| {
             let Some(gpu) = seen.gpus.iter().find(|gpu| gpu.uuid == grant.gpu) else {
@@ -128,7 +128,7 @@ mod tests {
             let seen = Sight { readings, looked_at: BootTime(1), ..Sight::default() };
             plights.look(&tenants(given), &seen);
             let Plight { is_robbed, is_full, .. } = plights.of("1.0.1".parse().unwrap());
-            format!("{look}: robbed {is_robbed}, full {is_full}\n")
+            format!("{look}: starved {is_robbed}, full {is_full}\n")
         };
         let shown = [
             plight("1:20G 2:10G", "1:20G 2:10G"),
@@ -139,16 +139,16 @@ mod tests {
             plight("1:all", "1:9G x:? x:30G"),
         ];
         expect![[r#"
-            1:20G 2:10G: robbed false, full false
-            1:10G 2:30G: robbed true, full true
-            1:19.9G 2:20G: robbed false, full true
-            1:39G x:300M: robbed false, full true
-            1:9G x:30G: robbed true, full false
-            1:9G x:? x:30G: robbed false, full false
+            1:20G 2:10G: starved false, full false
+            1:10G 2:30G: starved true, full true
+            1:19.9G 2:20G: starved false, full true
+            1:39G x:300M: starved false, full true
+            1:9G x:30G: starved true, full false
+            1:9G x:? x:30G: starved false, full false
         "#]]
         .assert_eq(&shown.concat());
         let leak = Reading { unclaimed: Bytes::from_gib(30), ..reading("a", "1:9G ?:30G") };
         assert!(tenants("1:all")[0].is_robbed(&leak));
-        assert!(!tenants("1:8G")[0].is_robbed(&leak), "its share is there");
+        assert!(!tenants("1:8G")[0].is_robbed(&leak), "the job's share is still available");
     }
 }

@@ -1,4 +1,4 @@
-//! Made-up GPUs: `2xT4`, `8xA100-80GB`, `1xH100+2xT4`, or a JSON file that lists models.
+//! Parses simulated GPUs: `2xT4`, `8xA100-80GB`, `1xH100+2xT4`, or a JSON file that lists models.
 
 use std::{path::Path, str::FromStr};
 
@@ -13,7 +13,7 @@ pub struct Simulated {
     models: Vec<Model>,
 }
 
-/// One made-up GPU.
+/// One simulated GPU.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Model {
@@ -60,7 +60,7 @@ impl Simulated {
     }
 }
 
-/// The same at every start of the same worker, and no other's.
+/// Returns a GPU UUID that is stable across restarts and unique to the worker.
 fn uuid_of(worker: Uuid, index: u32) -> GpuUuid {
     let hash = blake3::hash(format!("{worker} simulated GPU {index}").as_bytes());
     let bytes: [u8; 16] = hash.as_bytes()[..16].try_into().expect("a hash has 32 bytes");
@@ -77,7 +77,7 @@ impl FromStr for Simulated {
         };
         ensure!(
             (1..=MOST).contains(&models.len()),
-            "{} simulated GPUs are out of range: 1 to {MOST}",
+            "cannot simulate {} GPUs; the count must be 1 to {MOST}",
             models.len()
         );
         Ok(Simulated { models })
@@ -104,7 +104,10 @@ fn parse_groups(text: &str) -> anyhow::Result<Vec<Model>> {
             .with_context(|| {
                 format!("`{group}` is not COUNTxMODEL (such as 2xT4 or 8xA100-80GB)")
             })?;
-        ensure!((1..=MOST).contains(&count), "{count} of {name} is out of range: 1 to {MOST}");
+        ensure!(
+            (1..=MOST).contains(&count),
+            "cannot simulate {count} {name} GPUs; the count must be 1 to {MOST}"
+        );
         models.extend(std::iter::repeat_n(parse_model(name)?, count));
     }
     Ok(models)
@@ -123,7 +126,7 @@ fn parse_model(name: &str) -> anyhow::Result<Model> {
     let Some(memory) = memory else {
         let names: Vec<&str> = KNOWN.iter().map(|(name, _, _)| *name).collect();
         bail!(
-            "no known GPU `{base}`: write its VRAM behind it ({base}-24GB), or one of {}",
+            "unknown GPU model `{base}`; append its VRAM ({base}-24GB), or use one of {}",
             names.join(", ")
         );
     };

@@ -1,5 +1,5 @@
-//! Attempts that failed with a GPU. Whether it was the GPU's fault, or a neighbour's, shows at the next look: until then
-//! nobody is told.
+//! Delays reporting a failed GPU attempt until the next driver poll, which shows whether the GPU or another process caused the
+//! failure.
 
 use super::{
     Sight,
@@ -18,19 +18,19 @@ pub struct Suspects(Vec<Suspect>);
 struct Suspect {
     tenant: Tenant,
     ending: Ending,
-    /// What it said would fit a GPU that was full.
+    /// Whether the job's output has an error that a full GPU could cause.
     may_lack_vram: bool,
     since: BootTime,
 }
 
-/// A driver that takes longer is not waited for.
+/// Maximum time that a failed attempt's outcome waits for the next driver poll.
 const PATIENCE: Millis = Millis::from_secs(3);
-/// How long an ending waits for a suspected leak on its GPU to be confirmed or cleared.
+/// Maximum time that an outcome waits for a suspected leak on its GPU to be confirmed or cleared.
 const LEAK_TIMEOUT: Millis = Millis::from_secs(10);
-const ROBBED: &str = "others had taken VRAM that it was given";
+const ROBBED: &str = "other processes used VRAM that was allocated to the job";
 
 impl Suspects {
-    /// Keeps the ending of an attempt that failed by itself or exceeded a limit; gives back any other.
+    /// Defers the outcome of an attempt that crashed or exceeded a limit. Returns any other outcome at once.
     pub fn hold(&mut self, tenant: Tenant, exit: &Exit) -> Option<Ending> {
         let ending = exit.to_ending();
         let is_suspect = match ending.reason {
@@ -59,7 +59,7 @@ impl Suspects {
         None
     }
 
-    /// Those of which enough is known by now, and how they ended.
+    /// Removes and returns the deferred outcomes whose cause can now be determined, or whose wait has timed out.
     pub fn judge(&mut self, seen: &Sight, plights: &Plights) -> Vec<(AttemptId, Ending)> {
         let now = BootTime::now();
         let is_ripe = |suspect: &mut Suspect| {
@@ -114,8 +114,8 @@ mod tests {
         worker::{attempt_dir::Ended, symptom::Finding},
     };
 
-    /// What is seen of GPU `a` each second, until job 1 `exits` and after that: who uses it, or that it is `lost`, `silent` or
-    /// `removed`.
+    /// Returns job 1's outcome after a series of one-second polls of GPU `a`. Each step is a reading, `lost`, `silent` (the
+    /// driver hangs), `removed`, or `exits` (the job ends).
     fn judge(given: &str, symptom: Option<Symptom>, looks: &str) -> String {
         let (mut suspects, mut plights) = (Suspects::default(), Plights::default());
         let (tenants, began) = (tenants(given), BootTime::now());

@@ -1,13 +1,13 @@
-//! What the controllers were told of the GPUs.
+//! Tracks the GPU inventory that the worker has reported to the controllers.
 
 use super::Sight;
 use crate::model::{Gpu, GpuHealth};
 
-/// In one session: with its registration, and since.
+/// The GPUs reported in the current session with the leader.
 #[derive(Debug)]
 pub struct Told {
     first: Sight,
-    /// From then on every report has all of them: one that was not committed would be missed otherwise.
+    /// Whether the GPUs have changed since registration. Every later report then lists them, in case one is not committed.
     amended: bool,
 }
 
@@ -16,18 +16,18 @@ impl Told {
         Told { first, amended: false }
     }
 
-    /// What the registration says.
+    /// Returns the snapshot that was sent with the registration.
     pub fn first(&self) -> &Sight {
         &self.first
     }
 
-    /// What a report has to say beyond that.
+    /// Returns the GPUs to include in the next report, or `None` if they have not changed since registration.
     pub fn news(&mut self, gpus: &[Gpu]) -> Option<Vec<Gpu>> {
         self.amended |= self.first.gpus != gpus;
         self.amended.then(|| gpus.to_vec())
     }
 
-    /// Whether more has changed than the health of the same GPUs: then the worker is another one than it registered.
+    /// Whether the inventory or topology has changed, not only GPU health. The worker must then register again.
     pub fn is_outdated(&self, seen: &Sight) -> bool {
         let card = |gpu: &Gpu| Gpu { health: GpuHealth::Healthy, ..gpu.clone() };
         self.first.topology != seen.topology

@@ -1,5 +1,5 @@
-//! VRAM that is in use, although no job here has it, nor any process that the driver names. Pure: it is told who uses what,
-//! look by look.
+//! Estimates VRAM that is in use but belongs to neither a local attempt nor a listed foreign process. Pure: the caller supplies
+//! each reading.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,24 +9,24 @@ use super::{
 };
 use crate::model::{Bytes, GpuUuid};
 
-/// By GPU.
+/// The unattributed VRAM of each GPU.
 #[derive(Debug, Default)]
 pub struct Unclaimed(BTreeMap<GpuUuid, Rest>);
 
 #[derive(Debug, Default)]
 struct Rest {
-    /// What was left over at the last looks, as far as each could tell.
+    /// The unattributed VRAM in the most recent polls.
     looks: VecDeque<Bytes>,
     certain: Bytes,
 }
 
-/// In a row: what has ended may still be giving its own back, and what has begun is not named at once.
+/// Number of consecutive polls that must show unattributed VRAM. Exiting processes free VRAM late, and new ones are listed late.
 const LOOKS: usize = 3;
-/// What the driver takes for itself, or for a process, and names nobody for.
+/// Unattributed VRAM that is ignored as driver overhead, once per GPU and once per process.
 const TRIFLE: Bytes = Bytes::from_mib(256);
 
 impl Unclaimed {
-    /// `tenants` are all that have GPUs here.
+    /// Records one poll. `tenants` must list every attempt that has a GPU on this worker.
     pub fn look(&mut self, tenants: &[Tenant], readings: &[Reading]) {
         self.0.retain(|gpu, _| readings.iter().any(|reading| reading.gpu == *gpu));
         for reading in readings {
@@ -45,7 +45,7 @@ impl Rest {
         let strangers = strangers.filter_map(|user| user.memory);
         let named = strangers.chain(tenants.iter().map(|tenant| tenant.uses(reading)));
         let rest = reading.used - named.fold(Bytes(0), |sum, memory| sum + memory);
-        // Of a job whose processes are not named, nobody knows what it uses.
+        // If the driver lists no process of some attempt, the remainder may belong to that attempt.
         let mut own = tenants.iter().filter(|tenant| tenant.is_on(reading));
         if own.any(|tenant| tenant.uses(reading) == Bytes(0)) {
             self.looks.clear();
@@ -75,7 +75,7 @@ mod tests {
         *,
     };
 
-    /// A line for each look: who has the GPU, and what is used of it and by whom; see [`reading`].
+    /// Checks the unattributed VRAM after each poll. Each line is `ALLOCATIONS | USAGE`; see [`reading`].
     fn check(looks: &str, expected: Expect) {
         let mut unclaimed = Unclaimed::default();
         let mut told = String::new();

@@ -1,5 +1,5 @@
-//! The process that talks to the driver. A call may hang in the kernel for ever, or damage the memory of whoever made it:
-//! a process can be killed, and another one takes its place.
+//! The helper process that calls NVML. A call can hang in the kernel or corrupt the caller's memory, so it runs in a process that
+//! can be killed and replaced.
 
 use std::{
     env,
@@ -23,39 +23,39 @@ use super::reader::{Cards, Reader, Unavailable};
 use crate::worker::sys;
 
 const ARGUMENT: &str = "__nvml";
-/// How long the driver may take to start; without its persistence mode that is seconds for each GPU.
+/// Timeout for initializing the driver, which takes seconds per GPU without persistence mode.
 const START_DEADLINE: Duration = Duration::from_secs(30);
 pub const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 const REAP_DEADLINE: Duration = Duration::from_millis(500);
-/// Processes that hang in the kernel and can not be ended, whatever they asked: with one of them a further one is tried.
+/// Number of unkillable helper processes at which no further helper is started.
 const MOST_STUCK: usize = 2;
 
-/// What the helper is asked, each in a line of its own.
+/// A request to the NVML helper, sent as one line of JSON.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Request {
     Count,
-    /// By index.
+    /// Reads the card with this index.
     Card(u32),
     Links(u32),
 }
 
-/// Why there is no answer.
+/// A failed request to the NVML helper.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Trouble {
     Unavailable(Unavailable),
-    /// The driver answers, but not what was asked.
+    /// The driver returned an error, or the helper crashed.
     Refused(String),
     Silent,
 }
 
-/// Becomes the helper, and does not return, if this program was started as one.
+/// Runs the NVML helper and exits, if this process was started as the helper.
 pub fn run_if_asked() {
     let mut arguments = env::args_os().skip(1);
     if arguments.next().as_deref() != Some(OsStr::new(ARGUMENT)) {
         return;
     }
     let library = arguments.next().map(PathBuf::from);
-    // A failure is the end of the pipe: the agent is gone.
+    // An error means that the pipe is closed because the agent has exited.
     sys::exit_now(serve(library.as_deref()).map_or(1, |()| 0))
 }
 
@@ -81,7 +81,7 @@ fn answer(mut cards: impl Cards, requests: mpsc::Receiver<Request>) -> io::Resul
     Ok(())
 }
 
-/// On a thread of its own: when the agent ends, so does its helper, also while a call hangs.
+/// Reads requests on a separate thread, so that the helper exits with the agent even while an NVML call hangs.
 fn listen() -> mpsc::Receiver<Request> {
     let (sender, requests) = mpsc::channel();
     thread::spawn(move || {
@@ -104,14 +104,14 @@ fn say(answer: &impl Serialize) -> io::Result<()> {
     out.flush()
 }
 
-/// The agent's end: starts the helper when it is needed, and another one when it hangs.
+/// The agent's client for the NVML helper. Starts the helper on demand, and replaces it if it hangs.
 #[derive(Debug)]
 pub struct Driver {
     library: Option<PathBuf>,
     helper: Option<Helper>,
-    /// Killed, and still there.
+    /// Helper processes that were killed but have not exited.
     stuck: Vec<Child>,
-    /// So many of them may be, because of cards that are not asked any more.
+    /// Number of additional stuck helpers allowed: one for each card that is known to hang.
     excused: usize,
 }
 
@@ -121,7 +121,7 @@ struct Helper {
     requests: ChildStdin,
     answers: Lines<BufReader<ChildStdout>>,
     since: Instant,
-    /// Its driver has started.
+    /// Whether the helper has initialized the driver.
     is_ready: bool,
 }
 
@@ -130,12 +130,12 @@ impl Driver {
         Driver { library, helper: None, stuck: Vec::new(), excused: 0 }
     }
 
-    /// Makes sure that there is a helper, whose driver has started. May be dropped and called again: it goes on.
+    /// Starts a helper if needed, and waits until it has initialized the driver. Cancel-safe: another call resumes waiting.
     pub async fn start(&mut self) -> Result<(), Trouble> {
         if self.helper.is_none() {
             self.spawn()?;
         }
-        let helper = self.helper.as_mut().expect("it was started");
+        let helper = self.helper.as_mut().expect("the NVML helper is running");
         if helper.is_ready {
             return Ok(());
         }
@@ -158,7 +158,7 @@ impl Driver {
             return Err(Trouble::Silent);
         }
         let helper = Helper::spawn(self.library.as_deref()).map_err(|error| {
-            let why = format!("the NVIDIA driver's helper can not be started: {error}");
+            let why = format!("cannot start the NVML helper process: {error}");
             Trouble::Unavailable(Unavailable::Broken(why))
         });
         self.helper = Some(helper?);
@@ -167,7 +167,7 @@ impl Driver {
 
     pub async fn ask<T: DeserializeOwned>(&mut self, request: Request) -> Result<T, Trouble> {
         self.start().await?;
-        let helper = self.helper.as_mut().expect("it was started");
+        let helper = self.helper.as_mut().expect("the NVML helper is running");
         match helper.ask::<Result<T, String>>(request).await {
             Ok(answer) => answer.map_err(Trouble::Refused),
             Err(trouble) => {
@@ -177,15 +177,15 @@ impl Driver {
         }
     }
 
-    /// So many cards hang, and each may keep a helper: that says nothing of the others.
+    /// Allows one more stuck helper for each hanging card, so that the other cards can still be polled.
     pub fn excuse(&mut self, cards: usize) {
         self.excused = cards;
     }
 
-    /// Ends the helper.
+    /// Kills the helper process.
     pub async fn give_up(&mut self) {
         let Some(Helper { mut process, .. }) = self.helper.take() else { return };
-        // It may have ended by itself.
+        // The helper may have exited already.
         let _ = process.start_kill();
         if timeout(REAP_DEADLINE, process.wait()).await.is_err() {
             self.stuck.push(process);
@@ -204,15 +204,15 @@ impl Helper {
             .kill_on_drop(true)
             .spawn()?;
         let pipes = process.stdin.take().zip(process.stdout.take());
-        let (requests, answers) = pipes.expect("both were asked for");
+        let (requests, answers) = pipes.expect("stdin and stdout are piped");
         let answers = BufReader::new(answers).lines();
         Ok(Helper { process, requests, answers, since: Instant::now(), is_ready: false })
     }
 
     async fn ask<T: DeserializeOwned>(&mut self, request: Request) -> Result<T, Trouble> {
-        let mut line = serde_json::to_vec(&request).expect("a request is plain data");
+        let mut line = serde_json::to_vec(&request).expect("a request serializes to JSON");
         line.push(b'\n');
-        // If it is gone, its silence says so.
+        // If the helper has exited, reading the reply reports the error.
         let _ = self.requests.write_all(&line).await;
         self.hear(ANSWER_DEADLINE).await
     }
@@ -222,7 +222,7 @@ impl Helper {
             return Err(Trouble::Silent);
         };
         let answer = line.ok().flatten().and_then(|line| serde_json::from_str(&line).ok());
-        answer.ok_or_else(|| Trouble::Refused(String::from("the NVIDIA driver crashed its helper")))
+        answer.ok_or_else(|| Trouble::Refused(String::from("the NVML helper process crashed")))
     }
 }
 
@@ -230,7 +230,7 @@ impl Helper {
 mod tests {
     use super::*;
 
-    /// One that can not be ended looks like one that nobody ends.
+    /// Returns a long-running process, which stands in for an unkillable helper.
     fn unkillable() -> Child {
         Command::new("sleep").arg("60").kill_on_drop(true).spawn().unwrap()
     }
@@ -242,11 +242,11 @@ mod tests {
         assert_eq!(driver.spawn(), Err(Trouble::Silent));
         assert!(driver.helper.is_none());
         driver.excuse(1);
-        assert_eq!(driver.spawn(), Ok(()), "a card that hangs alone has a helper of its own");
+        assert_eq!(driver.spawn(), Ok(()), "a hanging card must allow one more stuck helper");
         driver.give_up().await;
         driver.excuse(0);
         assert_eq!(driver.spawn(), Err(Trouble::Silent));
         driver.stuck[0].kill().await.unwrap();
-        assert_eq!(driver.spawn(), Ok(()), "one has ended at last");
+        assert_eq!(driver.spawn(), Ok(()), "a helper must start once a stuck one has exited");
     }
 }

@@ -1,4 +1,4 @@
-//! VRAM that is in use although no process has it, or only such as are dead in all but name.
+//! Detects VRAM that is held by no process, or by a killed process that does not exit.
 
 use std::{collections::BTreeMap, fs};
 
@@ -8,23 +8,23 @@ use super::{
 };
 use crate::model::{Bytes, Gpu, GpuUuid};
 
-/// By the cards' UUIDs.
+/// Leak detection state, by card UUID.
 #[derive(Debug, Default)]
 pub struct Leaks(BTreeMap<String, Seen>);
 
 #[derive(Debug, Default)]
 struct Seen {
-    /// Some drivers never tell who has VRAM.
+    /// Whether the driver has ever listed a process on this card. Some drivers never do.
     has_told: bool,
-    /// In a row: what has just ended may still be giving its own back.
+    /// Number of consecutive polls that showed a leak. One is not enough, since an exiting process frees its VRAM with a delay.
     looks: u32,
 }
 
 const LOOKS: u32 = 3;
 const TRIFLE: u64 = 256 << 20;
-pub const LEAK: &str = "its memory is in use, and no process has it";
-pub const HUNG: &str = "a process that was killed hangs in it, and does not end";
-/// The place of SIGKILL in a set of signals.
+pub const LEAK: &str = "VRAM leak: memory is in use but belongs to no process";
+pub const HUNG: &str = "a killed process is hung on the GPU and does not exit";
+/// The bit of SIGKILL in a signal mask.
 const KILL: u64 = 1 << 8;
 
 impl Leaks {
@@ -34,15 +34,15 @@ impl Leaks {
         cards.map(|(uuid, _)| GpuUuid::from(uuid.as_str())).collect()
     }
 
-    /// Why nothing new should begin on this card, if that is why.
+    /// Records a reading, and returns a quarantine reason if the card has a confirmed leak or hung process.
     pub fn of(&mut self, card: &Card, owners: Owners) -> Option<String> {
-        // Slices come and go with their memory.
+        // Skip cards with several MIG slices, whose memory is freed with the slice.
         let [part] = &card.parts[..] else { return None };
         let holders = part.holders.as_ref()?;
         let seen = self.0.entry(card.uuid.clone()).or_default();
         seen.has_told |= !holders.is_empty();
         let is_gone = |pid| owners.of(pid) == Owner::Nobody;
-        // A container may not be told of anybody outside.
+        // Inside a container, the driver may not list the host's processes.
         let is_leak = owners.knows_pids
             && seen.has_told
             && part.used > TRIFLE.max(Gpu::idle_allowance(Bytes(part.total)).0)
@@ -54,7 +54,7 @@ impl Leaks {
     }
 }
 
-/// Whether it was sent SIGKILL, and is still there.
+/// Whether the process has a pending SIGKILL.
 fn is_dying(pid: u32) -> bool {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let pending = |line: &str| {

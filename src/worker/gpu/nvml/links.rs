@@ -1,19 +1,19 @@
-//! How the GPUs are connected, as `nvidia-smi topo -m` would say it. Pure.
+//! Derives the GPU topology, as `nvidia-smi topo -m` shows it, from NVML's link data.
 
 use super::reader::Links;
 use crate::model::topology::Topology;
 
-/// A GPU, and what is known of its connections.
+/// A GPU and its known links to other devices.
 #[derive(Clone, Copy, Debug)]
 pub struct Connected<'a> {
     pub card: &'a str,
     pub bus: &'a str,
     pub links: Option<&'a Links>,
-    /// Slices reach others through the CPU only.
+    /// Whether the GPU is a MIG slice, which cannot use NVLink.
     pub is_slice: bool,
 }
 
-/// `None` where the driver does not tell.
+/// Returns the topology of `gpus`, or `None` if the driver reports no links.
 pub fn topology<'a>(gpus: impl Iterator<Item = Connected<'a>>) -> Option<Topology> {
     let gpus: Vec<Connected<'_>> = gpus.collect();
     let is_told = |gpu: &Connected<'_>| {
@@ -27,14 +27,14 @@ pub fn topology<'a>(gpus: impl Iterator<Item = Connected<'a>>) -> Option<Topolog
         words.collect::<Vec<_>>().join(" ")
     };
     let rows: Vec<String> = gpus.iter().enumerate().skip(1).map(row).collect();
-    // More than it can hold is as good as unknown.
+    // A topology with too many GPUs to represent is treated as unknown.
     rows.join("\n").parse().ok()
 }
 
 fn between(all: &[Connected<'_>], one: &Connected<'_>, other: &Connected<'_>) -> String {
     if one.card != other.card && !one.is_slice && !other.is_slice {
         let direct = count(one, |bus| bus == other.bus).max(count(other, |bus| bus == one.bus));
-        // What is no GPU is a switch, and behind it are all.
+        // An NVLink peer that is not a GPU is an NVSwitch, which connects all GPUs.
         let is_switch = |bus: &str| all.iter().all(|gpu| gpu.bus != bus);
         let links = direct + count(one, is_switch).min(count(other, is_switch));
         if links > 0 {

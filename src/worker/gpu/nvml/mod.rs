@@ -1,5 +1,5 @@
-//! The GPUs of the NVIDIA driver. One task looks at them every second, through a process that can be killed; what it found
-//! last is there for everyone, and nobody ever waits for the driver.
+//! Monitors NVIDIA GPUs. One task polls NVML every second through a killable helper process and publishes the result, so no other
+//! code waits for the driver.
 
 mod helper;
 mod leaks;
@@ -52,7 +52,7 @@ use crate::{
     },
 };
 
-/// Looks at the driver for as long as it lives.
+/// Polls the NVIDIA driver and publishes GPU snapshots.
 #[derive(Debug)]
 pub struct Watcher {
     driver: Driver,
@@ -64,7 +64,7 @@ pub struct Watcher {
     order_is_certain: bool,
     usage: Vec<GpuUsage>,
     readings: Vec<Reading>,
-    /// What is wrong with the driver itself, or with cards that were never seen.
+    /// The current error of the driver, or of cards that have never been read.
     trouble: Option<String>,
     looked_at: BootTime,
     seen: watch::Sender<Sight>,
@@ -72,16 +72,16 @@ pub struct Watcher {
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-pub const SILENT: &str = "the NVIDIA driver does not answer";
-const NOT_SEEN: &str = "the NVIDIA driver was not heard since the worker's start";
+pub const SILENT: &str = "the NVIDIA driver is not responding";
+const NOT_SEEN: &str = "the NVIDIA driver has not responded since the worker started";
 
-/// Whether a GPU that is quarantined for this has failed itself. If not, what ran on it may have gone on all the time.
+/// Whether a quarantine reason means that the GPU itself failed. With other reasons, running jobs may be unaffected.
 pub fn has_failed(reason: &str) -> bool {
     ![SILENT, leaks::LEAK, leaks::HUNG].contains(&reason)
 }
 
 impl Watcher {
-    /// `library` is the driver's own where it is `None`; a made-up one knows the processes by the pids that they have here.
+    /// Creates a watcher for the mock `library`, or for the system's NVML if `None`. A mock reports pids of this pid namespace.
     pub fn new(
         library: Option<PathBuf>,
         dir: &Path,
@@ -109,13 +109,13 @@ impl Watcher {
         (watcher, receiver)
     }
 
-    /// Until there is nobody to tell, or certainly no driver. Whoever wants to know more at once notifies `hurry`.
+    /// Polls until all receivers are dropped, or the machine turns out to have no driver. Notifying `poll_now` skips the wait.
     pub async fn run(mut self, hurry: Arc<Notify>) {
         loop {
             let pause = match self.look().await {
                 Ok(()) => LOOK_EVERY,
                 Err(Trouble::Unavailable(Unavailable::Absent(why))) if self.ward.is_empty() => {
-                    info!(why, "no GPU: this machine has no NVIDIA driver");
+                    info!(reason = why, "no NVIDIA driver found; running without GPUs");
                     self.seen.send_replace(Sight::default());
                     return;
                 }
@@ -133,10 +133,10 @@ impl Watcher {
         }
     }
 
-    /// One look at all cards. What is broken costs only itself.
+    /// Polls all cards once. A broken card does not affect the others.
     async fn look(&mut self) -> Result<(), Trouble> {
         match self.ask_all(false).await {
-            // That may be one card or the whole driver: nothing new begins on any that has not answered for itself since.
+            // One card or the whole driver may hang, so quarantine every card until it responds.
             Err(Trouble::Silent) => {
                 self.fail(&Trouble::Silent);
                 self.publish();
@@ -146,7 +146,7 @@ impl Watcher {
         }
     }
 
-    /// `in_doubt`, each card that answers is offered again at once, and one that does not costs only itself.
+    /// Reads every card. With `after_timeout`, each card that responds is published at once, and a timeout affects only its card.
     async fn ask_all(&mut self, in_doubt: bool) -> Result<(), Trouble> {
         let began = BootTime::now();
         self.start().await?;
@@ -184,8 +184,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// # Errors
-    /// The driver as a whole is of no use any more, or may be. What is wrong with this card alone is said inside.
+    /// Reads one card. The inner error concerns only that card; the outer error may concern the whole driver.
     async fn card(&mut self, index: u32, in_doubt: bool) -> Result<Result<Card, String>, Trouble> {
         if self.silent.has(index) {
             return Ok(Err(SILENT.to_owned()));
@@ -203,21 +202,21 @@ impl Watcher {
         }
     }
 
-    /// Asks for connections that were never asked for. A card that hangs would hold up the answers of all others.
+    /// Reads the links of cards that have none recorded. Skipped while a card hangs, because each query touches all cards.
     async fn connect(&mut self, cards: &[(u32, String)]) {
         if self.silent.count() > 0 {
             return;
         }
         for (index, uuid) in cards {
             if self.ward.lacks_links(uuid) {
-                // Without them it is as good, only further away.
+                // A card without link data is still usable, and counts as far from the others.
                 let links = self.driver.ask(Request::Links(*index)).await.unwrap_or_default();
                 self.ward.connect(uuid, &links);
             }
         }
     }
 
-    /// A driver that takes long to start gets no work meanwhile.
+    /// Initializes the driver. If that is slow, the GPUs are quarantined in the meantime.
     async fn start(&mut self) -> Result<(), Trouble> {
         self.driver.excuse(self.silent.count());
         if let Ok(started) = timeout(ANSWER_DEADLINE, self.driver.start()).await {
@@ -235,7 +234,7 @@ impl Watcher {
             Trouble::Silent => SILENT,
         };
         if self.trouble.as_deref() != Some(why) {
-            warn!(why, "the GPUs can not be used for now");
+            warn!(reason = why, "all GPUs are unavailable; retrying");
         }
         self.ward.quarantine_all(why);
         self.order_is_certain = false;
@@ -256,11 +255,11 @@ impl Watcher {
             .filter(|(holder, user)| holder.graphics && user.owner == Owner::Stranger);
         let desktop = Bytes(desktop.filter_map(|(holder, _)| holder.memory).sum());
         let blind = if part.holders.is_none() {
-            Some("its driver does not say who has VRAM")
+            Some("the driver does not list the processes that use VRAM")
         } else if !self.owners.knows_pids {
-            Some("its worker runs in a container, where the driver's pids are others'")
+            Some("the worker runs in a container, and the driver reports host pids")
         } else if users.iter().any(|user| user.memory.is_none()) {
-            Some("its driver does not say how much VRAM each process has")
+            Some("the driver does not report VRAM usage per process")
         } else {
             None
         };
@@ -297,7 +296,7 @@ impl Watcher {
             let before = self.seen.borrow().gpus.iter().find(|it| it.uuid == gpu.uuid).cloned();
             match &gpu.health {
                 health if before.is_some_and(|before| before.health == *health) => {}
-                GpuHealth::Healthy => info!(gpu = %gpu.uuid, "GPU is well"),
+                GpuHealth::Healthy => info!(gpu = %gpu.uuid, "GPU is healthy"),
                 GpuHealth::Quarantined { reason } => {
                     warn!(gpu = %gpu.uuid, reason, "GPU is quarantined");
                 }
@@ -330,15 +329,15 @@ fn usage_of(card: &Card, part: &Part, reading: &Reading) -> GpuUsage {
     }
 }
 
-/// A process that has VRAM, and that DRIGS did not start.
+/// A process that uses VRAM and was not started by DRIGS.
 #[derive(Clone, Debug)]
 pub struct Stranger {
-    /// Its UUID.
+    /// The UUID of the GPU that the process uses.
     pub gpu: String,
     pub holder: Holder,
 }
 
-/// As the driver of the worker in `data_dir` says; nobody where it says nothing.
+/// Returns the foreign processes on the GPUs of the worker in `data_dir`. Cards that cannot be read are skipped.
 pub async fn strangers(data_dir: &Path) -> Vec<Stranger> {
     let library = Some(fake::installed(data_dir)).filter(|library| library.exists());
     let owners = Owners::new(library.is_some());
@@ -355,7 +354,7 @@ pub async fn strangers(data_dir: &Path) -> Vec<Stranger> {
     strangers
 }
 
-/// `gpus.json`: what was known last.
+/// Stores the GPU inventory and health in `gpus.json`, so that they survive an agent restart.
 #[derive(Debug)]
 struct Records {
     path: PathBuf,
@@ -365,7 +364,7 @@ struct Records {
 
 #[derive(Serialize, Deserialize)]
 struct Record {
-    /// What was known before the machine's last start says nothing of it now.
+    /// The boot during which the record was written. A record from an earlier boot is ignored.
     boot_id: String,
     ward: Ward,
 }
@@ -378,7 +377,7 @@ impl Records {
     fn read(&self) -> Ward {
         let record = fs::read(&self.path).ok();
         let record = record.and_then(|bytes| serde_json::from_slice::<Record>(&bytes).ok());
-        // Damaged or lost, it is made again by the first look.
+        // The first poll rebuilds a missing or corrupt record.
         let record = record.filter(|record| record.boot_id == self.boot_id);
         record.map(|record| record.ward).unwrap_or_default()
     }
@@ -389,8 +388,10 @@ impl Records {
         }
         match self.try_write(ward) {
             Ok(()) => {}
-            // The next change is written again; until then an agent that restarts knows a little less.
-            Err(error) => warn!(%error, path = %self.path.display(), "cannot be written"),
+            // The next change retries the write. Until then, a restarted agent would read older data.
+            Err(error) => {
+                warn!(%error, path = %self.path.display(), "cannot save the GPU health record")
+            }
         }
         self.written = Some(ward.clone());
     }

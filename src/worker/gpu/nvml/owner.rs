@@ -1,4 +1,4 @@
-//! Whose process it is that has VRAM.
+//! Attributes processes that use VRAM to attempts.
 
 use std::fs;
 
@@ -7,38 +7,37 @@ use crate::worker::{
     shim, strays,
 };
 
-/// Judges by what this machine says of a pid.
+/// Looks up the owners of GPU processes in `/proc`.
 #[derive(Clone, Copy, Debug)]
 pub struct Owners {
-    /// Whether a pid of the driver's means the same process here: it counts them from the machine's first process, and
-    /// inside a container that number is another's.
+    /// Whether the driver's pids are valid in this process. The driver reports host pids, which differ inside a container.
     pub knows_pids: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Owner {
     Unknown,
-    /// There is certainly no such process any more.
+    /// The process no longer exists.
     Nobody,
-    /// DRIGS did certainly not start it.
+    /// A foreign process: one that DRIGS did not start.
     Stranger,
     Job(Trace),
 }
 
-/// What leads from a process to its attempt.
+/// The evidence that links a process to its attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Trace {
     Nonce(String),
-    /// Programs may overwrite the environment in which the nonce was.
+    /// The process descends from this shim. Needed because a program can overwrite the nonce in its environment.
     Shim(Process),
 }
 
-/// The pid namespace that the kernel makes first (`PROC_PID_INIT_INO`).
+/// The host's initial pid namespace (`PROC_PID_INIT_INO`).
 const FIRST_NAMESPACE: &str = "pid:[4026531836]";
 const MOST_ANCESTORS: usize = 64;
 
 impl Owners {
-    /// `local` where the driver's pids are this process's own for certain.
+    /// Set `local` if the driver is known to report pids of this process's namespace.
     pub fn new(local: bool) -> Self {
         let namespace = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
         Owners { knows_pids: local || namespace.as_os_str() == FIRST_NAMESPACE }
@@ -55,7 +54,7 @@ impl Owners {
     }
 }
 
-/// Marked by a shim, or below one.
+/// Returns the attempt nonce in a process's environment, or else the shim among its ancestors.
 fn trace(stat: Stat) -> Option<Trace> {
     let environment = fs::read(stat.process.proc_dir().join("environ")).unwrap_or_default();
     let marker = format!("{}=", strays::NONCE);

@@ -1,5 +1,5 @@
-//! Calls that `nvml-wrapper` does not have, or not in a way that holds for every driver.
-#![expect(unsafe_code, reason = "they are calls into a C library")]
+//! NVML calls that `nvml-wrapper` lacks, or does not support on every driver version.
+#![expect(unsafe_code, reason = "NVML is a C library")]
 
 use std::{fs, mem, slice};
 
@@ -9,30 +9,30 @@ use nvml_wrapper::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Somebody who has VRAM.
+/// A process that uses VRAM, as listed by the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
-    /// In the machine's first pid namespace, whichever this process lives in.
+    /// The pid in the host's pid namespace, even if the worker runs in a container.
     pub pid: u32,
-    /// In bytes; not every platform can tell.
+    /// VRAM used in bytes, or `None` if the platform does not report it.
     pub memory: Option<u64>,
     /// The process has a graphics context, as a display server or a browser does.
     pub graphics: bool,
 }
 
-/// Rows of a GPU's memory that were replaced.
+/// The status of a GPU's remapping of faulty memory rows.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RemappedRows {
     pub pending: bool,
     pub failed: bool,
 }
 
-/// Total and used bytes as drivers before R510 count them: with what they keep to themselves.
+/// Returns total and used VRAM in bytes with the call from before driver R510, which counts reserved VRAM as used.
 pub fn old_memory(nvml: &Nvml, device: &Device<'_>) -> Result<(u64, u64), NvmlError> {
     let Ok(function) = nvml.lib().nvmlDeviceGetMemoryInfo.as_ref() else {
         return Err(NvmlError::FunctionNotFound);
     };
-    // SAFETY: the structure is plain numbers, and is filled by the function that it was made for.
+    // SAFETY: all zeroes are valid for the struct, and it is the type that the function expects.
     unsafe {
         let mut memory = mem::zeroed();
         nvml_try(function(device.handle(), &mut memory))?;
@@ -43,7 +43,7 @@ pub fn old_memory(nvml: &Nvml, device: &Device<'_>) -> Result<(u64, u64), NvmlEr
 pub fn remapped_rows(nvml: &Nvml, device: &Device<'_>) -> Option<RemappedRows> {
     let function = nvml.lib().nvmlDeviceGetRemappedRows.as_ref().ok()?;
     let (mut corrected, mut uncorrected, mut pending, mut failed) = (0, 0, 0, 0);
-    // SAFETY: the function fills four numbers.
+    // SAFETY: the function writes only to the four integers.
     let code = unsafe {
         function(device.handle(), &mut corrected, &mut uncorrected, &mut pending, &mut failed)
     };
@@ -51,15 +51,15 @@ pub fn remapped_rows(nvml: &Nvml, device: &Device<'_>) -> Option<RemappedRows> {
     Some(RemappedRows { pending: pending != 0, failed: failed != 0 })
 }
 
-/// Everyone who has VRAM of a GPU with `total` bytes; `None` where the driver's list can not be trusted.
+/// Returns the processes that use a GPU with `total` bytes of VRAM, or `None` if the driver's list is missing or implausible.
 pub fn holders(nvml: &Nvml, device: &Device<'_>, total: u64) -> Option<Vec<Holder>> {
     let lib = nvml.lib();
-    /// What came with R510 is asked first.
+    /// Calls the first of the listed functions that the driver has.
     macro_rules! ask {
         ($($function:ident),*) => {{
             let mut answer = Err(NvmlError::FunctionNotFound);
             $(if let (Err(NvmlError::FunctionNotFound), Ok(function)) = (&answer, &lib.$function) {
-                // SAFETY: it is given room for entries of any size that one of its versions has.
+                // SAFETY: the buffer is large enough for the entry size of every driver version.
                 answer = list(|count, out| unsafe { function(device.handle(), count, out.cast()) });
             })*
             answer
@@ -93,8 +93,8 @@ const WORDS_PER_ENTRY: usize = 4;
 const UNTOUCHED: u8 = 0xA5;
 const TOO_SHORT: u32 = 7;
 
-/// Reads a list of processes. The size of its entries has changed from driver to driver without notice, and who believes
-/// in one of them reads pids such as 0 and -1, or has his memory overwritten: it is deduced from what was written.
+/// Reads an NVML process list, deducing the entry size from the bytes written. Drivers have changed that size without notice, and
+/// assuming one size yields pids such as 0 and -1, or a buffer overflow.
 fn list(call: impl Fn(*mut u32, *mut u8) -> u32) -> Result<Vec<Holder>, NvmlError> {
     let mut room = 64;
     loop {
@@ -108,7 +108,7 @@ fn list(call: impl Fn(*mut u32, *mut u8) -> u32) -> Result<Vec<Holder>, NvmlErro
             }
             code => nvml_try(code)?,
         }
-        // SAFETY: they are the same bytes.
+        // SAFETY: the slice covers exactly the initialized bytes of `words`.
         let bytes = unsafe { slice::from_raw_parts(words.as_ptr().cast::<u8>(), words.len() * 8) };
         let written = bytes.iter().rposition(|byte| *byte != UNTOUCHED).map_or(0, |last| last + 1);
         let count = count as usize;
@@ -123,9 +123,9 @@ fn list(call: impl Fn(*mut u32, *mut u8) -> u32) -> Result<Vec<Holder>, NvmlErro
 
 fn entry(bytes: &[u8]) -> Holder {
     let (pid, memory) = (bytes[..4].try_into(), bytes[8..16].try_into());
-    let memory = u64::from_ne_bytes(memory.expect("they are eight"));
+    let memory = u64::from_ne_bytes(memory.expect("the slice has 8 bytes"));
     Holder {
-        pid: u32::from_ne_bytes(pid.expect("they are four")),
+        pid: u32::from_ne_bytes(pid.expect("the slice has 4 bytes")),
         memory: (memory != u64::MAX).then_some(memory),
         graphics: false,
     }

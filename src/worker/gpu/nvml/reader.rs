@@ -1,4 +1,4 @@
-//! What the driver says, in plain words. Any call here may block for ever.
+//! Reads GPU data from NVML into plain structs. Any call in this file may block forever.
 
 use std::{
     collections::BTreeMap,
@@ -28,37 +28,32 @@ use crate::{
     worker::{cgroup::NVIDIA_MAJOR, machine},
 };
 
-/// What a maker's driver is asked of its cards. NVIDIA's is the only one so far. Who asks, and what becomes of the answers (or
-/// of none), is the same for all. Errors are for people, in the driver's own words.
+/// The queries that a GPU vendor's driver must answer; only NVIDIA's is implemented. Polling and health tracking do not depend on
+/// the vendor. Errors are messages for users.
 pub trait Cards {
-    /// How many the driver lists; the lost ones may be among them.
-    ///
-    /// # Errors
-    /// It does not say.
+    /// Returns the number of cards that the driver lists, possibly including lost ones.
     fn count(&self) -> Result<u32, String>;
 
-    /// # Errors
-    /// Nothing is known of this one now.
+    /// Reads the inventory, usage and health of one card.
     fn card(&mut self, index: u32) -> Result<Card, String>;
 
-    /// # Errors
-    /// As [`card`](Self::card).
+    /// Reads one card's links to other devices.
     fn links(&self, index: u32) -> Result<Links, String>;
 }
 
-/// NVIDIA's library, for as long as the process lives.
+/// The NVML library, which stays loaded until the process exits.
 pub struct Reader {
     nvml: &'static Nvml,
     /// Where the device nodes are: `/dev`, or the directory of a mock library.
     device_dir: PathBuf,
-    /// By the card's UUID: one that is lost takes a set that it is in with it.
+    /// One XID event set per card UUID, because a lost card breaks any set that contains it.
     events: BTreeMap<String, EventSet<'static>>,
 }
 
-/// Why no GPU can be looked at.
+/// The reason why the NVIDIA driver cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Unavailable {
-    /// There is no driver.
+    /// The driver's library is not installed.
     Absent(String),
     Broken(String),
 }
@@ -67,26 +62,26 @@ pub enum Unavailable {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Card {
     pub uuid: String,
-    /// Such as `0000:07:00.0`.
+    /// PCI address, such as `0000:07:00.0`.
     pub bus: String,
     /// The N of `/dev/nvidiaN`, if that device node exists.
     pub minor: Option<u8>,
     pub capability: Option<ComputeCapability>,
-    /// What jobs can have of it: the whole, or its slices in MIG mode.
+    /// The schedulable devices: the whole card, or its slices in MIG mode.
     pub parts: Vec<Part>,
-    /// In percent.
+    /// GPU utilization in percent.
     pub utilization: Option<u32>,
-    /// In °C.
+    /// Temperature in °C.
     pub temperature: Option<u32>,
-    /// In milliwatts.
+    /// Power draw in milliwatts.
     pub power: Option<u32>,
-    /// Errors that were not corrected, since the driver was loaded.
+    /// Number of uncorrected ECC errors since the driver was loaded.
     pub ecc_errors: Option<u64>,
-    /// Since the last look.
+    /// XID errors since the previous poll.
     pub xids: Vec<u64>,
     /// Whether the driver says when this card needs a reset. Older drivers do not.
     pub reports_recovery_action: bool,
-    /// Why nothing new should begin on it.
+    /// The reason to quarantine the card, if any.
     pub sick: Option<String>,
 }
 
@@ -97,20 +92,20 @@ pub struct Part {
     /// VRAM in bytes.
     pub total: u64,
     pub used: u64,
-    /// Less than the rest: the driver keeps some to itself.
+    /// Free VRAM, excluding the driver's reservation.
     pub free: u64,
     /// VRAM that the driver keeps for itself: `total` minus `used` minus `free`.
     pub reserved: u64,
-    /// `None` when that is not known for certain.
+    /// The processes that use VRAM, or `None` if the driver's list is unreliable.
     pub holders: Option<Vec<Holder>>,
 }
 
-/// How a card is connected with others.
+/// A card's PCIe and NVLink connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Links {
-    /// Through PCIe and the CPUs, by the other's bus; words as in [`Link`].
+    /// The PCIe path to each other card, by its PCI address, as the name of a [`Link`].
     pub pcie: BTreeMap<String, String>,
-    /// The bus at the other end of each active NVLink: of a card, or of a switch.
+    /// The PCI address of the card or switch at the other end of each active NVLink.
     pub nvlinks: Vec<String>,
 }
 
@@ -119,20 +114,19 @@ struct Memory {
     total: u64,
     used: u64,
     free: u64,
-    /// What the driver keeps to itself counts as used.
+    /// Whether `used` includes the driver's reservation.
     with_drivers: bool,
 }
 
-/// GPUs that share the machine's memory, and say that they have none.
+/// GPU models with unified memory, which report no VRAM of their own.
 const UNIFIED: [&str; 6] = ["GB10", "Jetson", "Orin", "Thor", "Xavier", "Tegra"];
-/// What an old driver counts as used and nobody has is its own, up to so many bytes.
+/// Maximum unattributed VRAM, in bytes, that is assumed to be an old driver's reservation.
 const DRIVERS_OWN: u64 = 1 << 30;
 const MOST_NVLINKS: u32 = 18;
 const MOST_XIDS: usize = 16;
 
 impl Reader {
-    /// # Errors
-    /// There is no driver, or it is of no use.
+    /// Loads and initializes `library`, or the system's NVML if `None`.
     pub fn open(library: Option<&Path>) -> Result<Reader, Unavailable> {
         let mut builder = Nvml::builder();
         if let Some(library) = library {
@@ -162,7 +156,7 @@ impl Cards for Reader {
         let device = self.nvml.device_by_index(index).map_err(|error| why(&error))?;
         let mut links = Links::default();
         for other in (0..self.count()?).filter(|other| *other != index) {
-            // What one card does not tell, the other may.
+            // Skip errors: the link may still be read from the other card.
             let Ok(other) = self.nvml.device_by_index(other) else { continue };
             let Ok(bus) = bus(&other) else { continue };
             if let Ok(level) = device.topology_common_ancestor(other) {
@@ -222,7 +216,7 @@ impl Reader {
             return Ok(vec![self.part(device)?]);
         }
         let places = 0..device.mig_device_count()?;
-        // Not every place is taken.
+        // Some MIG slots may be unused.
         let slices = places.filter_map(|place| device.mig_device_by_index(place).ok());
         slices.map(|slice| self.part(&slice)).collect()
     }
@@ -277,17 +271,17 @@ impl Reader {
         let rows = raw::remapped_rows(self.nvml, device).unwrap_or_default();
         let pages = device.are_pages_pending_retired().unwrap_or(false);
         match () {
-            () if rows.failed => Some("rows of its memory could not be replaced: it is worn out"),
-            () if rows.pending => Some("rows of its memory wait to be replaced: it needs a reset"),
-            () if pages => Some("pages of its memory wait to be retired: it needs a reset"),
+            () if rows.failed => Some("memory row remapping failed; replace the GPU"),
+            () if rows.pending => Some("memory row remapping is pending; reset the GPU"),
+            () if pages => Some("memory page retirement is pending; reset the GPU"),
             () => None,
         }
     }
 
-    /// The first look at a card only begins to listen.
+    /// Returns a card's XID errors since the previous call. The first call only subscribes to them.
     fn xids(&mut self, device: &Device<'static>, uuid: &str) -> Vec<u64> {
         let Some(set) = self.events.get(uuid) else {
-            // A driver that can not tell of them is asked again at the next look, which costs little.
+            // If subscribing fails, the next poll retries, which is cheap.
             let set = self.nvml.create_event_set().ok();
             let set = set
                 .and_then(|set| device.register_events(EventTypes::CRITICAL_XID_ERROR, set).ok());
@@ -315,7 +309,7 @@ fn recovery_action(device: &Device<'_>) -> Option<u64> {
     }
 }
 
-/// What a GPU does not have is no error; what it can not say any more is one.
+/// Converts an unsupported reading to `None`. Fails only if the GPU is lost or needs a reset.
 fn known<T>(answer: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> {
     match answer {
         Ok(value) => Ok(Some(value)),
@@ -324,7 +318,7 @@ fn known<T>(answer: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> {
     }
 }
 
-/// Whether the driver is too old for a function, in one of the ways in which drivers say so.
+/// Whether an error means that the driver is too old for the function.
 fn is_missing(error: &NvmlError) -> bool {
     const WRONG_VERSION: u32 = 25;
     matches!(
@@ -340,7 +334,7 @@ fn bus(device: &Device<'_>) -> Result<String, NvmlError> {
     device.pci_info().map(|info| short(&info.bus_id))
 }
 
-/// As the kernel writes it: NVML has eight digits for the domain, and capitals.
+/// Converts NVML's PCI address (uppercase, eight-digit domain) to the kernel's format.
 fn short(bus: &str) -> String {
     let bus = bus.to_lowercase();
     let (domain, rest) = bus.split_once(':').unwrap_or(("0", &bus));
@@ -357,17 +351,17 @@ fn link(level: TopologyLevel) -> Link {
     }
 }
 
-/// For people: what it is, and what would help.
+/// Describes an NVML error for users, with the remedy if one is known.
 fn why(error: &NvmlError) -> String {
     let text = match error {
-        NvmlError::GpuLost => "it has fallen off the bus",
-        NvmlError::ResetRequired => "it needs a reset",
-        NvmlError::NoPermission => "this user may not use it",
+        NvmlError::GpuLost => "the GPU has fallen off the bus",
+        NvmlError::ResetRequired => "the GPU needs a reset",
+        NvmlError::NoPermission => "no permission to access the GPU",
         NvmlError::DriverNotLoaded => "the NVIDIA driver is not loaded",
         NvmlError::LibRmVersionMismatch => {
-            "the NVIDIA driver was upgraded, and the old one is still loaded: restart the machine"
+            "the NVIDIA driver was upgraded, but the old version is still loaded; reboot the machine"
         }
-        error => return format!("the NVIDIA driver says: {error}"),
+        error => return format!("NVIDIA driver error: {error}"),
     };
     text.to_owned()
 }

@@ -1,4 +1,4 @@
-//! Cards that do not answer. They are asked again through a helper of their own, so that nobody waits for them.
+//! Retries unresponsive cards through a separate helper process, so that they do not delay the regular polls.
 
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
@@ -13,22 +13,21 @@ use super::{
     reader::Card,
 };
 
-/// Cards go by their index.
+/// The set of unresponsive cards, by NVML index.
 #[derive(Debug)]
 pub struct Silent {
     library: Option<PathBuf>,
     cards: watch::Sender<BTreeSet<u32>>,
-    /// Those that were silent last while others answered: when one of them is so again, that says nothing of the driver.
+    /// Cards that last hung while others responded. If one hangs again, the driver as a whole is not suspected.
     alone: BTreeSet<u32>,
     asking: Option<AbortOnDropHandle<()>>,
 }
 
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// Whoever takes longer would soon be silent again.
+/// Maximum response time of a recovered card. A slower card would probably time out again.
 const PROMPT: Duration = Duration::from_secs(1);
 
 impl Silent {
-    /// `library` as for a [`Driver`].
     pub fn new(library: Option<PathBuf>) -> Self {
         let (cards, _) = watch::channel(BTreeSet::new());
         Silent { library, cards, alone: BTreeSet::new(), asking: None }
@@ -42,7 +41,7 @@ impl Silent {
         self.cards.borrow().len()
     }
 
-    /// From now on it is asked elsewhere, until it answers.
+    /// Marks a card as unresponsive, and retries it in the background until it responds.
     pub fn add(&mut self, card: u32) {
         self.cards.send_modify(|cards| _ = cards.insert(card));
         self.asking.get_or_insert_with(|| {
@@ -51,7 +50,7 @@ impl Silent {
         });
     }
 
-    /// All cards were asked. If none answered, it was the driver that hung.
+    /// Records the result of polling all cards. If none responded, the driver hung, and no single card is blamed.
     pub fn judge(&mut self, has_others: bool) {
         self.alone = if has_others { self.cards.borrow().clone() } else { BTreeSet::new() };
     }
@@ -61,7 +60,7 @@ impl Silent {
     }
 }
 
-/// For ever. A card that answers is taken out of `cards`.
+/// Retries the unresponsive `cards` forever, removing each card that responds.
 async fn ask(mut driver: Driver, cards: watch::Sender<BTreeSet<u32>>) {
     let mut changes = cards.subscribe();
     loop {
@@ -79,7 +78,7 @@ async fn ask(mut driver: Driver, cards: watch::Sender<BTreeSet<u32>>) {
                 is_any_back = true;
             }
         }
-        // What has held one of them up may be over for all.
+        // If one card recovered, the others may have too, so retry without a delay.
         if !is_any_back {
             sleep(RETRY_AFTER).await;
         }

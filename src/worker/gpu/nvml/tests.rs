@@ -1,5 +1,4 @@
-//! What others have reported of NVML and of those who use it, replayed against the made-up library. Names and numbers are
-//! those of the reports.
+//! Reproduces public bug reports about NVML and its clients with the mock library. Test names carry the report numbers.
 
 use std::{env, fs, path::PathBuf};
 
@@ -13,9 +12,9 @@ use super::{
 };
 use crate::model::{GpuHealth, Millis, Timestamp};
 
-/// A machine whose driver says what `state.json` says.
+/// A machine with a mock driver that is controlled by `state.json`.
 struct Machine {
-    /// Before the directory that it reads: it has a last word when it is dropped.
+    /// Declared before `dir`, because dropping the reader calls the mock library, which reads that directory.
     reader: Reader,
     dir: TempDir,
     ward: Ward,
@@ -24,12 +23,12 @@ struct Machine {
 
 const GIB: u64 = 1 << 30;
 
-/// Healthy GPUs of these names.
+/// Returns healthy GPUs with the space-separated UUIDs in `names`.
 fn gpus(names: &str) -> Vec<Value> {
     names.split(' ').map(|name| json!({ "uuid": name })).collect()
 }
 
-/// One GPU on which these have VRAM, with entries of this size.
+/// Returns a mock state with one GPU, these processes, and a process entry size of `entry` bytes.
 fn processes(entry: usize, processes: Value) -> Value {
     json!({ "process_entry": entry, "gpus": [{ "uuid": "a", "processes": processes }] })
 }
@@ -43,7 +42,7 @@ impl Machine {
         Machine::without(&[], state)
     }
 
-    /// The library lacks these functions, as those of old drivers do.
+    /// Creates a machine whose library lacks `functions`, like that of an old driver.
     fn without(functions: &[&str], state: Value) -> Machine {
         let dir = tempfile::tempdir().unwrap();
         write(&dir, &state);
@@ -55,7 +54,7 @@ impl Machine {
         write(&self.dir, &state);
     }
 
-    /// One look, and what is known after it: each GPU with its VRAM and who has it.
+    /// Polls once, and formats each GPU's health, VRAM and processes.
     fn look(&mut self) -> String {
         let mut round = Round::default();
         let mut text = String::new();
@@ -98,7 +97,7 @@ fn write(dir: &TempDir, state: &Value) {
     fs::rename(draft, dir.path().join("state.json")).unwrap();
 }
 
-/// A copy of the library that cargo has built beside this program. Without some functions: nobody finds them by another name.
+/// Copies the mock library into `dir`, hiding the functions in `without` by changing their symbol names.
 fn library(dir: &TempDir, without: &[&str]) -> PathBuf {
     let mut bytes =
         fs::read(env::current_exe().unwrap().with_file_name("libfake_nvml.so")).unwrap();
@@ -106,7 +105,7 @@ fn library(dir: &TempDir, without: &[&str]) -> PathBuf {
         let name = format!("\0{function}\0").into_bytes();
         let places: Vec<usize> =
             (0..bytes.len() - name.len()).filter(|at| bytes[*at..].starts_with(&name)).collect();
-        assert!(!places.is_empty(), "{function} is exported");
+        assert!(!places.is_empty(), "the mock library does not export {function}");
         places.into_iter().for_each(|at| bytes[at + 1] = b'x');
     }
     let path = dir.path().join("libnvidia-ml.so.1");
@@ -155,7 +154,7 @@ fn report_4_6_what_an_old_driver_lacks_is_asked_in_the_old_way() {
     Machine::without(&[&new[..], &old].concat(), state()).check(expect![[r#"
         0 a 40G: healthy; used 600M by unknown
     "#]]);
-    // Newer libraries say it with a code when the driver in the kernel is old.
+    // With an old kernel driver, a newer library has the functions but returns an error code.
     let state = json!({ "old_driver": true, "gpus": [{ "uuid": "a", "leaked": 5 * GIB }] });
     Machine::new(state).check(expect![[r#"
         0 a 40G: healthy; used 4.5G
@@ -172,10 +171,14 @@ fn report_5_7_an_idle_gpu_is_free() {
 #[test]
 fn report_8_9_10_only_a_process_that_is_surely_somebody_elses_counts_as_foreign() {
     let (own, gone) = (std::process::id(), u32::MAX >> 1);
-    assert_eq!(Owners::new(true).of(own), Owner::Stranger, "no shim has started the tests");
+    assert_eq!(
+        Owners::new(true).of(own),
+        Owner::Stranger,
+        "the test process does not belong to a job"
+    );
     assert_eq!(Owners::new(true).of(gone), Owner::Nobody);
     let in_container = Owners { knows_pids: false };
-    assert_eq!(in_container.of(own), Owner::Unknown, "there, this number is another's");
+    assert_eq!(in_container.of(own), Owner::Unknown, "host pids cannot be resolved in a container");
 }
 
 #[test]
@@ -255,7 +258,11 @@ fn report_16_30_what_was_known_outlives_the_agent_but_not_the_machines_boot() {
 
     let (_, seen) = Watcher::new(None, dir, "this boot");
     let quarantined = GpuHealth::Quarantined { reason: NOT_SEEN.to_owned() };
-    assert_eq!(seen.borrow().gpus[0].health, quarantined, "until the driver is heard");
+    assert_eq!(
+        seen.borrow().gpus[0].health,
+        quarantined,
+        "a GPU must be quarantined until the first poll"
+    );
     machine.ward = Records::new(dir, "this boot").read();
     machine.check(expect![[r#"
         0 a 40G: it has fallen off the bus (XID 79); used 0B

@@ -1,4 +1,4 @@
-//! Which GPUs there are and which of them are well: what one look at the driver after the other comes to. Pure.
+//! Tracks the GPU inventory and each GPU's health across driver polls. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +11,12 @@ use super::{
 };
 use crate::model::{Bytes, Gpu, GpuHealth, GpuUuid, Millis, Timestamp, topology::Topology};
 
-/// All GPUs that were seen since the machine was started: nobody takes one out of it while it runs. The worker keeps this
-/// on its disk, so that no GPU is unknown because its driver hangs.
+/// All GPUs seen since the machine booted, with their health. Cards cannot be unplugged from a running machine, so none is
+/// forgotten. The worker stores this on disk, so the GPUs stay known while the driver hangs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ward {
     known: Vec<Known>,
-    /// Those whose card was divided otherwise since, and that card.
+    /// GPUs removed by a MIG layout change, each with the UUID of its card.
     #[serde(default)]
     removed: BTreeMap<GpuUuid, String>,
 }
@@ -24,21 +24,21 @@ pub struct Ward {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Known {
     gpu: Gpu,
-    /// The UUID of the card that it is, or is a slice of.
+    /// The UUID of the physical card.
     card: String,
     bus: String,
     #[serde(default)]
     minor: Option<u8>,
-    /// Among the slices of its card.
+    /// The GPU's position among its card's MIG slices.
     place: usize,
-    /// Of the card, when it was last seen.
+    /// The card's NVML index when it was last read.
     index: u32,
     links: Option<Links>,
     ecc_errors: Option<u64>,
     rest: Option<Rest>,
 }
 
-/// After an error that it may or may not get over, a GPU is left alone: each time for longer.
+/// A timed quarantine after a GPU error that may be transient. Each repeat doubles the duration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Rest {
     reason: String,
@@ -49,7 +49,7 @@ struct Rest {
     needs_reset: bool,
 }
 
-/// One look at all cards.
+/// Collects the results of one poll of all cards.
 #[derive(Clone, Debug, Default)]
 pub struct Round {
     seen: Vec<String>,
@@ -61,7 +61,7 @@ const RESET_HINT: &str =
     "reboot, or stop the worker, run `nvidia-smi -r` and delete gpus.json in its data directory";
 const FIRST_REST: Millis = Millis::from_secs(30);
 const LONGEST_REST: Millis = Millis::from_secs(600);
-const NOT_LISTED: &str = "the NVIDIA driver does not list it any more";
+const NOT_LISTED: &str = "the NVIDIA driver no longer lists the GPU";
 
 impl Ward {
     pub fn is_empty(&self) -> bool {
@@ -72,7 +72,7 @@ impl Ward {
         self.known.iter().map(|known| known.gpu.clone()).collect()
     }
 
-    /// Of all GPUs that there were: the card that each is, or is a slice of.
+    /// Returns the UUID of the physical card of every current or removed GPU.
     pub fn cards(&self) -> BTreeMap<GpuUuid, String> {
         let known = self.known.iter().map(|known| (known.gpu.uuid.clone(), known.card.clone()));
         self.removed.clone().into_iter().chain(known).collect()
@@ -92,7 +92,7 @@ impl Ward {
         }))
     }
 
-    /// Whose connections were never asked for.
+    /// Whether the card's links have not been read yet.
     pub fn lacks_links(&self, card: &str) -> bool {
         self.known.iter().any(|known| known.card == card && known.links.is_none())
     }
@@ -105,7 +105,7 @@ impl Ward {
     fn see(&mut self, index: u32, card: &Card, now: Timestamp) {
         let is_part =
             |known: &Known| card.parts.iter().any(|part| known.gpu.uuid.as_str() == part.uuid);
-        // Slices come and go as an operator says, and with them the card as a whole.
+        // A MIG layout change removes the old slices, or the entry for the whole card.
         let is_removed = |known: &mut Known| known.card == card.uuid && !is_part(known);
         let removed = self.known.extract_if(.., is_removed);
         self.removed.extend(removed.map(|known| (known.gpu.uuid, known.card)));
@@ -143,7 +143,7 @@ impl Ward {
         }
     }
 
-    /// The driver did not tell of the card with this index. Says whether it is one that was known.
+    /// Quarantines the card with this index because it could not be read. Returns whether the card is known.
     pub fn miss(&mut self, index: u32, why: &str) -> bool {
         let mut parts = self.known.iter_mut().filter(|known| known.index == index).peekable();
         let is_known = parts.peek().is_some();
@@ -157,7 +157,7 @@ impl Ward {
 }
 
 impl Round {
-    /// What the driver said of the card with this index, or why it did not.
+    /// Records the reading or error of the card with this index.
     pub fn note(
         &mut self,
         ward: &mut Ward,
@@ -173,13 +173,13 @@ impl Round {
             Err(why) => {
                 self.missed.push(index);
                 if !ward.miss(index, why) {
-                    self.unknown.push(format!("GPU {index} can not be used: {why}"));
+                    self.unknown.push(format!("GPU {index} is unavailable: {why}"));
                 }
             }
         }
     }
 
-    /// All cards that the driver lists were asked for. Returns what is wrong with those that nobody knows.
+    /// Quarantines known cards that the driver no longer lists. Returns the errors of cards that have never been read.
     pub fn close(self, ward: &mut Ward) -> Option<String> {
         let is_gone = |known: &&mut Known| {
             !self.seen.contains(&known.card) && !self.missed.contains(&known.index)
@@ -210,9 +210,7 @@ fn rest(card: &Card, old: Option<&Known>, now: Timestamp) -> Option<Rest> {
     let reason = match (fatal, errors) {
         (Some((reason, _)), _) if needs_reset => format!("{reason}; {RESET_HINT}"),
         (Some((reason, _)), _) => reason,
-        (None, Some((old, new))) if new > old => {
-            String::from("its memory has an error that can not be corrected")
-        }
+        (None, Some((old, new))) if new > old => String::from("uncorrectable ECC error"),
         _ => return before,
     };
     let times = before.map_or(0, |rest| rest.times.min(8));

@@ -1,12 +1,12 @@
 //! Which XID errors quarantine a GPU, following NVIDIA's XID catalogue. Unlisted errors are caused by applications, or end
 //! with them.
 
-/// What the catalogue prescribes after an error.
+/// The recovery action that NVIDIA's catalogue prescribes for an XID error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
     /// A GPU reset or a reboot.
     Reset,
-    /// Depends on details that NVML events do not carry.
+    /// The action depends on details that NVML events do not include.
     Unknown,
 }
 
@@ -18,16 +18,16 @@ pub fn classify(xid: u64, reports_recovery_action: bool) -> Option<(&'static str
     use Remedy::{Reset, Unknown};
 
     Some(match xid {
-        46 => ("it has stopped working", Reset),
-        48 | 140 => ("its memory has an error that can not be corrected", Reset),
-        62 => ("its power management has failed", Reset),
-        64 => ("its memory can not be repaired", Reset),
-        74 => ("an NVLink has failed", Unknown),
-        79 => ("it has fallen off the bus", Reset),
-        95 => ("its memory has an error that was not contained", Reset),
+        46 => ("the GPU stopped processing", Reset),
+        48 | 140 => ("uncorrectable ECC error", Reset),
+        62 => ("power management unit failure", Reset),
+        64 => ("memory row remapping or page retirement failed", Reset),
+        74 => ("NVLink error", Unknown),
+        79 => ("the GPU has fallen off the bus", Reset),
+        95 => ("uncontained memory error", Reset),
         110 => ("security fault", Reset),
-        119 => ("its system processor does not answer", Reset),
-        120 => ("its system processor has failed", Reset),
+        119 => ("GPU system processor (GSP) timeout", Reset),
+        120 => ("GPU system processor (GSP) error", Reset),
         136 => ("link training failed", Reset),
         143 => ("GPU initialization failed", Reset),
         144..=150 if !reports_recovery_action => ("NVLink error", Unknown),
