@@ -9,7 +9,7 @@ use crate::{
 const CONTROLLERS: &str = "controllers";
 const WORKER: &str = "worker";
 
-/// What the cluster reported. The default is for a cluster that was not asked.
+/// Results of the cluster checks. The default is empty, for when the cluster is not queried.
 #[derive(Debug, Default)]
 pub struct Cluster {
     pub(super) checks: Vec<Check>,

@@ -10,12 +10,12 @@ use crate::worker::gpu::nvml::snapshot::{Card, Part};
 pub const NAME: &str = "nvidia-smi";
 const REPORT_A_BUG: &str =
     "report a bug to DRIGS, with the output of `drigs doctor` and `nvidia-smi -q`";
-/// How far a reading may move between the queries.
+/// Maximum change of a reading between the NVML and `nvidia-smi` queries that is not a mismatch.
 const MEMORY_TOLERANCE_MIB: f64 = 64.0;
 const TEMPERATURE_TOLERANCE_CELSIUS: f64 = 5.0;
 const POWER_TOLERANCE_WATTS: f64 = 50.0;
 
-/// What `nvidia-smi` printed.
+/// The parsed output of `nvidia-smi`.
 pub struct Report {
     gpus: Vec<GpuRow>,
     processes: io::Result<Vec<ProcessRow>>,
@@ -49,7 +49,7 @@ impl Report {
         })
     }
 
-    /// `readings` has each card as it was read before and after the report, so that a busy GPU is no mismatch.
+    /// Compares the report with NVML `readings` taken before and after it, so that a busy GPU causes no mismatch.
     pub fn compare(&self, readings: &[Card]) -> Vec<Check> {
         let ours: BTreeSet<_> = readings.iter().map(|card| &card.uuid).collect();
         let theirs: BTreeSet<_> = self.gpus.iter().map(|row| &row.uuid).collect();

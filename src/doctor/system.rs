@@ -31,7 +31,7 @@ fn cgroups(worker: Option<&WorkerView>, service: Option<&Service>, has_gpus: boo
     if service.is_some() {
         return vec![Check::skipped(
             "cgroups",
-            "the cluster gave no report of drigs-worker.service",
+            "the controllers have no isolation report from drigs-worker.service",
         )];
     }
     let support = cgroup::probe();

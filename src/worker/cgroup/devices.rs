@@ -30,7 +30,7 @@ pub struct DeviceFilter {
 }
 
 impl DeviceFilter {
-    /// Tests `place` by denying `/dev/full` to a child process.
+    /// Tests that device filters work below `parent`, by denying `/dev/full` to a child process.
     pub fn probe(place: Place) -> io::Result<DeviceFilter> {
         let filter = DeviceFilter { place, installed: Mutex::default() };
         let group = filter.group(PROBE);

@@ -18,7 +18,7 @@ use crate::worker::process::Process;
 pub struct Group {
     pub path: PathBuf,
     pub kind: Kind,
-    /// What its files are told once it is there.
+    /// Values written to the cgroup's control files after its creation, by file name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
     /// The agent has created the cgroup with a device filter. If the cgroup is missing, the job must not start.
@@ -33,17 +33,17 @@ pub const MEMORY_AND_SWAP_LIMIT: &str = "memory.memsw.limit_in_bytes";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
-    /// Of version 2.
+    /// A cgroup v2.
     Unified,
-    /// Of version 1, as are the others.
+    /// A cgroup in the v1 freezer hierarchy. `Limits` is any other v1 hierarchy.
     Freezer,
     Limits,
 }
 
-/// The way into a group, opened by who may enter it for one who may not.
+/// Open files for entering a cgroup. A privileged process can open them for an unprivileged one.
 #[derive(Debug)]
 pub enum Door {
-    /// A directory of version 2: a process can begin there.
+    /// A cgroup v2, whose directory lets a process be created directly inside the cgroup.
     Unified {
         directory: File,
         processes: File,
@@ -51,12 +51,12 @@ pub enum Door {
     Other(File),
 }
 
-/// How often a freezer is looked at before its processes are ended as they are, and an empty group before it stays.
+/// Maximum number of polls while waiting for a cgroup to freeze, or for an empty cgroup to become removable.
 const LOOKS: u32 = 100;
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(1);
 
 impl Kind {
-    /// Whether all processes of such a group can be found and ended.
+    /// Whether this kind of cgroup can list and kill all its processes.
     pub fn finds(self) -> bool {
         match self {
             Kind::Unified | Kind::Freezer => true,
@@ -66,8 +66,10 @@ impl Kind {
 }
 
 impl Group {
+    /// Creates the cgroup and writes its settings.
+    ///
     /// # Errors
-    /// It cannot be made, or takes no such settings.
+    /// The cgroup cannot be created, or rejects a setting.
     pub fn create(&self) -> io::Result<()> {
         if !self.has_device_filter
             && let Err(error) = fs::create_dir(&self.path)
@@ -93,7 +95,7 @@ impl Group {
     }
 
     /// # Errors
-    /// Nothing may be put into it.
+    /// The cgroup does not exist, or this process may not add processes to it.
     pub fn open(&self) -> io::Result<Door> {
         let processes = OpenOptions::new().write(true).open(self.path.join("cgroup.procs"));
         let processes = processes.map_err(|error| self.named(&error))?;
@@ -104,26 +106,26 @@ impl Group {
     }
 
     fn named(&self, error: &io::Error) -> io::Error {
-        io::Error::new(error.kind(), format!("control group {}: {error}", self.path.display()))
+        io::Error::new(error.kind(), format!("cgroup {}: {error}", self.path.display()))
     }
 
-    /// The processes in it and in all groups that they have made below it.
+    /// Returns the pids in the cgroup and all its descendants.
     pub fn members(&self) -> Vec<i32> {
         members(&self.path)
     }
 
-    /// Ends all of them, as far as they can be ended now: none can escape by being quick.
+    /// Sends SIGKILL to all processes in the cgroup. Where the kernel allows it, no process can escape by forking.
     pub fn kill(&self) {
         let write = |file: &str, text: &str| fs::write(self.path.join(file), text);
         match self.kind {
-            // Since Linux 5.14.
+            // `cgroup.kill` exists since Linux 5.14.
             Kind::Unified => {
                 if write("cgroup.kill", "1").is_err() {
                     self.kill_each();
                 }
             }
             Kind::Freezer => {
-                // Whoever is frozen starts no others, and ends when it is thawed.
+                // A frozen process cannot fork, and handles SIGKILL when it is thawed.
                 let _ = write("freezer.state", "FROZEN");
                 let is_frozen = || {
                     let state = fs::read_to_string(self.path.join("freezer.state"));
@@ -141,14 +143,14 @@ impl Group {
 
     fn kill_each(&self) {
         for process in self.members().into_iter().filter_map(Process::with_pid) {
-            // Failures show in what stays alive.
+            // Callers detect a failure by checking for surviving processes.
             let _ = process.signal(Signal::KILL);
         }
     }
 }
 
 impl Door {
-    /// Where a process can begin in the group, which spares the machine a pause of milliseconds.
+    /// Returns the cgroup v2 directory for `CLONE_INTO_CGROUP`, which avoids the milliseconds that migrating a process takes.
     pub fn directory(&self) -> Option<BorrowedFd<'_>> {
         match self {
             Door::Unified { directory, .. } => Some(directory.as_fd()),
@@ -156,10 +158,10 @@ impl Door {
         }
     }
 
-    /// Puts the calling process into the group.
+    /// Moves the calling process into the cgroup.
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// The kernel rejects the move.
     pub fn enter(&self) -> io::Result<()> {
         let (Door::Unified { processes, .. } | Door::Other(processes)) = self;
         (&*processes).write_all(b"0")
@@ -168,7 +170,7 @@ impl Door {
 
 fn members(group: &Path) -> Vec<i32> {
     let text = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
-    // 0 stands for one that this process cannot see.
+    // A process in another pid namespace is listed as 0.
     let own = text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 0);
     own.chain(below(group).iter().flat_map(|group| members(group))).collect()
 }
@@ -179,10 +181,10 @@ fn below(group: &Path) -> Vec<PathBuf> {
     directories.map(|entry| entry.path()).collect()
 }
 
-/// With all groups below it.
+/// Removes a cgroup and its descendants.
 ///
 /// # Errors
-/// Something lives in it.
+/// The cgroup still contains a process.
 pub fn remove(group: &Path) -> io::Result<()> {
     for group in below(group) {
         remove(&group)?;
@@ -190,7 +192,7 @@ pub fn remove(group: &Path) -> io::Result<()> {
     let mut looks = 0;
     loop {
         match fs::remove_dir(group) {
-            // Whoever has just ended is let go of a moment later.
+            // A cgroup stays busy for a moment after its last process has exited.
             Err(error)
                 if error.kind() == ErrorKind::ResourceBusy
                     && looks < LOOKS

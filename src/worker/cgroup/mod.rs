@@ -1,15 +1,13 @@
-//! Control groups: by which all that an attempt has started is found and ended, whatever it does to hide, and held to the
-//! memory and the CPUs that it asked for. How much of this a machine allows differs, so a worker tries for real when it
-//! starts, and takes for each purpose the best that works:
+//! Uses cgroups to track and kill all processes of an attempt, and to enforce its memory and CPU request. Support differs between
+//! machines, so a starting worker tests each hierarchy and uses the best that works for each purpose:
 //!
-//! | | finds and ends | memory | CPUs |
+//! | hierarchy | process tracking | memory | CPUs |
 //! |---|---|---|---|
-//! | version 2, delegated | yes | a limit | a share |
-//! | version 2 beside version 1, which has the controllers | yes | | |
-//! | version 1 | by its freezer | a limit | a share |
+//! | v2, delegated | yes | limit | share |
+//! | v2 on a hybrid host, where v1 has the controllers | yes | | |
+//! | v1 | with the freezer | limit | share |
 //!
-//! Where nothing works, the shim's own means are left: it is the parent of all, and knows them by a mark in their
-//! environment.
+//! Without cgroups, the shim finds an attempt's processes as its descendants, and by a marker in their environment.
 
 mod bpf;
 mod devices;
@@ -45,18 +43,18 @@ use crate::{
     },
 };
 
-/// Where this worker's attempts have their groups.
+/// Creates and removes the cgroups of this worker's attempts.
 #[derive(Debug, Default)]
 pub struct Groups {
     places: Vec<Place>,
-    /// Why there are not more.
+    /// The hierarchies that cannot be used, each with the reason.
     troubles: Vec<String>,
     device_filter: Option<DeviceFilter>,
     /// Why the preferred hierarchy supports no device filter.
     device_filter_error: Option<String>,
 }
 
-/// What cgroups can do for a worker that is started like the current process.
+/// The cgroup features available to a worker that is started like the current process.
 #[derive(Clone, Debug)]
 pub struct Support {
     pub confinement: Confinement,
@@ -77,14 +75,14 @@ pub fn probe() -> Support {
 const PROBE: &str = "probe";
 const PROBE_PATIENCE: Duration = Duration::from_secs(2);
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(1);
-/// `statfs(2)`: of either version.
+/// The `statfs(2)` filesystem types of cgroup v2 and v1.
 const MAGIC: [u64; 2] = [0x6367_7270, 0x0027_e0eb];
-/// By these systemd says that a group is its service's own.
+/// Extended attributes with which systemd marks a cgroup as delegated to its service.
 const DELEGATED: [&str; 2] = ["user.delegate", "trusted.delegate"];
 
 impl Groups {
-    /// Tries what this machine allows to the worker of this data directory; without `limits` only what finds and ends.
-    /// Takes some milliseconds.
+    /// Detects the usable cgroups for the worker with this data directory. Without `limits`, they are used only to track and kill
+    /// processes. Blocks for some milliseconds.
     pub fn find(data: &Path, limits: bool) -> Groups {
         let places = places().into_iter().map(|place| if limits { place } else { place.bare() });
         let groups = Groups::among(places, data);
@@ -94,15 +92,15 @@ impl Groups {
         info!(
             memory,
             cpus,
-            how,
+            tracking = how,
             device_filter,
-            troubles = groups.troubles.join("; "),
-            "how jobs are held"
+            problems = groups.troubles.join("; "),
+            "detected cgroup support"
         );
         groups
     }
 
-    /// The same for some places only, better ones first.
+    /// Like [`find`](Self::find), but tests only the given parent cgroups, in order of preference.
     pub fn among(places: impl IntoIterator<Item = Place>, data: &Path) -> Groups {
         let mut groups = Groups::default();
         let (v1_devices, places): (Vec<_>, Vec<_>) = places.into_iter().partition(|it| it.devices);
@@ -114,7 +112,7 @@ impl Groups {
                 Ok(place) => groups.places.push(place),
                 Err(error) => {
                     let error = error.to_string();
-                    // Without Rust's number for it.
+                    // Strip the error number from the message.
                     let error = error.split(" (os error").next().unwrap_or_default();
                     groups.troubles.push(format!("{}: {error}", place.dir.display()));
                 }
@@ -166,7 +164,7 @@ impl Groups {
             || (place.cpus && !has(|it| it.cpus))
     }
 
-    /// The same for people.
+    /// Returns the isolation that these cgroups provide, for display to users.
     pub fn confinement(&self) -> Confinement {
         let finder = self.places.iter().find(|place| place.finds());
         let how = match finder.map(|place| place.kind) {
@@ -174,14 +172,14 @@ impl Groups {
             Some(Kind::Freezer | Kind::Limits) => String::from("control groups, version 1"),
             None => {
                 let why = self.troubles.first().map(|why| format!(" ({why})")).unwrap_or_default();
-                format!("their parents: there are no control groups for it{why}")
+                format!("process tree; cgroups are unavailable{why}")
             }
         };
         let has = |what: fn(&Place) -> bool| self.places.iter().any(what);
         Confinement { memory: has(|it| it.memory), cpus: has(|it| it.cpus), how }
     }
 
-    /// Has it run in groups of its own, by what it holds. A container has its own from Docker.
+    /// Adds cgroups with the attempt's resource limits to `launch`. Containers get their cgroups from Docker instead.
     pub fn confine(&self, launch: Launch) -> Launch {
         if launch.container.is_some() {
             return launch;
@@ -199,22 +197,22 @@ impl Groups {
         Launch { groups, ..launch }
     }
 
-    /// Removes the groups of attempts of which nothing is needed any more.
+    /// Removes the cgroups of attempts that are fully cleaned up.
     pub fn remove(&self, attempts: &[AttemptId]) {
         if let Some(filter) = &self.device_filter {
             attempts.iter().for_each(|attempt| filter.forget(*attempt));
         }
         for place in self.all_places() {
             for attempt in attempts {
-                // What is still in use is met again by the sweeper.
+                // A later sweep retries a cgroup that is still busy.
                 let _ = group::remove(&place.dir.join(attempt.to_string()));
             }
         }
     }
 
-    /// Ends what lives in groups of attempts that are over, or that nobody knows, and removes these groups.
+    /// Kills the processes in cgroups of finished or unknown attempts, and removes the cgroups of unknown attempts.
     pub fn sweep(&self, data: &DataDir) {
-        // A disk that is away for a while says nothing of what lives.
+        // While the data directory is unavailable, every attempt would wrongly appear unknown.
         if !data.attempts().is_dir() {
             return;
         }
@@ -233,10 +231,10 @@ impl Groups {
                 let group = place.group(&attempt.to_string(), MilliCpus(0), Bytes(0));
                 let left = group.members().len();
                 if left > 0 {
-                    warn!(%attempt, processes = left, "it is over, but its control group is not empty");
+                    warn!(%attempt, processes = left, "killing processes left in the cgroup of a finished attempt");
                     group.kill();
                 }
-                // Its record may still be read.
+                // Keep a known attempt's cgroup, because its counters may still be read.
                 if !is_known {
                     let _ = group::remove(&group.path);
                 }
@@ -245,28 +243,28 @@ impl Groups {
     }
 }
 
-/// Removes all groups that a worker of this data directory ever made, as far as nothing lives in them.
+/// Removes all empty cgroups that were created by the worker with this data directory.
 pub fn clear(data: &Path) {
     for place in places() {
         let _ = group::remove(&place.dir.join(name_of(data)));
     }
 }
 
-/// Workers of one machine may share the group that theirs are below.
+/// Returns the name of the worker's cgroup. It depends on the data directory, because workers may share a parent cgroup.
 fn name_of(data: &Path) -> String {
     let data = data.canonicalize().unwrap_or_else(|_| data.to_owned());
     let hash = blake3::hash(data.as_os_str().as_encoded_bytes()).to_hex();
     format!("drigs-{:.12}", hash.as_str())
 }
 
-/// Where this process might make groups of its own, better places first.
+/// Returns the cgroups below which this process might create its own, in order of preference.
 pub fn places() -> Vec<Place> {
     let read = |file: &str| fs::read_to_string(file).unwrap_or_default();
     place::find(&read("/proc/self/mountinfo"), &read("/proc/self/cgroup"), &is_given)
 }
 
-/// Whether whoever manages the machine's groups has left this one to us. Older systemds mark it for root's eyes only; what
-/// they give to others begins where it is theirs.
+/// Whether a cgroup is delegated to this process. Older systemd versions set an attribute that only root can read, so for other
+/// users the topmost cgroup that they own also counts.
 fn is_given(group: &Path) -> bool {
     let own = geteuid();
     let is_own = |group: &Path| fs::metadata(group).is_ok_and(|it| it.uid() == own.as_raw());
@@ -274,15 +272,15 @@ fn is_given(group: &Path) -> bool {
     begins_here || DELEGATED.iter().any(|name| getxattr_query(group, *name).is_ok())
 }
 
-/// Makes the worker's own group there, and puts a process into one below it. That a directory could be made proves
-/// nothing: around the groups there is a filesystem like any other.
+/// Creates the worker's cgroup below `parent` and tests it with a real process. Creating a directory proves nothing, because the
+/// path may be on an ordinary filesystem.
 fn settle(place: &Place, name: &str) -> io::Result<Place> {
     if !place.is_ours {
-        return Err(io::Error::other("this group is not the worker's own"));
+        return Err(io::Error::other("the cgroup is not delegated to the worker"));
     }
     place.enable(&place.dir)?;
     let own = Place { dir: place.dir.join(name), ..place.clone() };
-    // All jobs together have a share of the CPUs, too, beside whatever else the machine does.
+    // The worker's cgroup also needs a CPU share, which weighs all jobs against the machine's other processes.
     let all = place.group(name, MilliCpus::from_cores(machine::cpus()), Bytes(0));
     all.create()?;
     let tried = own.enable(&own.dir).and_then(|()| try_out(&own));
@@ -294,7 +292,7 @@ fn settle(place: &Place, name: &str) -> io::Result<Place> {
 
 fn try_out(place: &Place) -> io::Result<()> {
     if !MAGIC.contains(&(statfs(&place.dir)?.f_type as u64)) {
-        return Err(io::Error::other("is no control group"));
+        return Err(io::Error::other("not a cgroup filesystem"));
     }
     let group = place.group(PROBE, MilliCpus::from_cores(1), Bytes::from_gib(1));
     group.create()?;
@@ -308,11 +306,11 @@ fn try_out(place: &Place) -> io::Result<()> {
     tried
 }
 
-/// Puts a child that waits into the group, and ends it by that.
+/// Moves an idle child process into the cgroup, and checks that the cgroup can kill it.
 fn confine(group: &Group, child: &mut Child) -> io::Result<()> {
     fs::write(group.path.join("cgroup.procs"), child.id().to_string())?;
     if !group.members().contains(&child.id().cast_signed()) {
-        return Err(io::Error::other("takes no processes"));
+        return Err(io::Error::other("cannot move a process into the cgroup"));
     }
     if !group.kind.finds() {
         return Ok(());
@@ -321,7 +319,7 @@ fn confine(group: &Group, child: &mut Child) -> io::Result<()> {
     let began = Instant::now();
     while child.try_wait()?.is_none() {
         if began.elapsed() > PROBE_PATIENCE {
-            return Err(io::Error::other("ends no processes"));
+            return Err(io::Error::other("cannot kill the processes in the cgroup"));
         }
         std::thread::sleep(LOOK_AGAIN_AFTER);
     }

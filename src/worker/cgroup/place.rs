@@ -1,4 +1,4 @@
-//! Where in the machine's control groups a worker may have its own. Pure but for looking at files.
+//! Finds the cgroups below which a worker may create its own.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::model::{Bytes, MilliCpus};
 
-/// A group below which others can be made, and what that is good for.
+/// A cgroup below which child cgroups can be created, and the controllers that it offers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     pub dir: PathBuf,
@@ -21,28 +21,28 @@ pub struct Place {
     pub cpus: bool,
     /// This is the `devices` hierarchy of cgroup v1.
     pub devices: bool,
-    /// Nobody else makes groups there.
+    /// Whether the cgroup is delegated to the worker, so that no other manager creates cgroups in it.
     pub is_ours: bool,
 }
 
-/// One hierarchy of groups, and this process's own group in it.
+/// A mounted cgroup hierarchy, and this process's cgroup in it.
 #[derive(Debug)]
 struct Hierarchy {
-    /// Of version 1; none for version 2.
+    /// The controllers of a v1 hierarchy. Empty for v2.
     controllers: Vec<String>,
     top: PathBuf,
     own: PathBuf,
 }
 
-/// Beyond what a job asked for: a sixteenth, and at least this.
+/// Minimum headroom of a memory limit above the job's request. The headroom is otherwise a sixteenth of the request.
 const LEAST_SLACK: Bytes = Bytes::from_mib(64);
 const PER_SLACK: u64 = 16;
-/// What one core weighs. Everything else of the machine has this much too.
+/// `cpu.weight` per requested core. It equals the default weight of other cgroups.
 const WEIGHT_PER_CORE: u64 = 100;
 const SHARES_PER_CORE: u64 = 1024;
 
 impl Place {
-    /// Whether all processes of a group can be found and ended there.
+    /// Whether cgroups in this hierarchy can list and kill all their processes.
     pub fn finds(&self) -> bool {
         self.kind.finds()
     }
@@ -51,7 +51,7 @@ impl Place {
         Place { memory: false, cpus: false, ..self }
     }
 
-    /// Lets groups below `dir` have limits. Those of version 1 always do.
+    /// Enables the memory and CPU controllers for the children of `dir`. Does nothing on cgroup v1, which does not need it.
     pub fn enable(&self, dir: &Path) -> io::Result<()> {
         let wanted = [(self.memory, "+memory"), (self.cpus, "+cpu")];
         let wanted = wanted.iter().filter(|(wanted, _)| *wanted && self.kind == Kind::Unified);
@@ -62,7 +62,7 @@ impl Place {
         }
     }
 
-    /// The group of an attempt that asked for so much.
+    /// Describes a child cgroup with the limits for a request of `cpus` and `memory`.
     pub fn group(&self, name: &str, cpus: MilliCpus, memory: Bytes) -> Group {
         let (memory_file, cpus_file, cpus) = match self.kind {
             Kind::Unified => {
@@ -96,15 +96,15 @@ impl Place {
     }
 }
 
-/// All places, better ones first. `mounts` and `own` are what `/proc/self` says in `mountinfo` and `cgroup`; `is_given` tells
-/// whether a group was left to us by whoever manages the machine's.
+/// Returns all candidate parent cgroups, best first. `mounts` and `own` are the contents of `/proc/self/mountinfo` and
+/// `/proc/self/cgroup`.
 pub fn find(mounts: &str, own: &str, is_given: &dyn Fn(&Path) -> bool) -> Vec<Place> {
     let hierarchies: Vec<Hierarchy> =
         mounts.lines().filter_map(|mount| Hierarchy::read(mount, own)).collect();
     let (unified, separate): (Vec<_>, Vec<_>) =
         hierarchies.iter().partition(|it| it.controllers.is_empty());
     let unified = unified.into_iter().flat_map(|it| it.unified(is_given));
-    // Beside version 1, only the hierarchy by which systemd finds processes says what is given.
+    // With cgroup v1, systemd marks delegation only in the hierarchy that it uses to track processes.
     let is_marked = |group: &Hierarchy| {
         let mut telling = hierarchies.iter().filter(|it| it.is_for_processes());
         telling.any(|it| it.below_top() == group.below_top() && it.is_given(is_given))
@@ -124,7 +124,7 @@ pub fn find(mounts: &str, own: &str, is_given: &dyn Fn(&Path) -> bool) -> Vec<Pl
 }
 
 impl Hierarchy {
-    /// From a line of `mountinfo` and the lines of `cgroup` (`proc_pid_mountinfo(5)`, `cgroups(7)`).
+    /// Parses one line of `mountinfo`, with the contents of `cgroup` (`proc_pid_mountinfo(5)`, `cgroups(7)`).
     fn read(mount: &str, own: &str) -> Option<Hierarchy> {
         let (before, after) = mount.split_once(" - ")?;
         let mut before = before.split(' ').skip(3);
@@ -161,7 +161,7 @@ impl Hierarchy {
         self.own.strip_prefix(&self.top).ok()
     }
 
-    /// What is at the top has nobody above that would manage it. A service's process may be in a group below its service's.
+    /// Whether this process's cgroup is the root, which has no manager above it, or it or its parent is delegated.
     fn is_given(&self, is_given: &dyn Fn(&Path) -> bool) -> bool {
         self.own == self.top || is_given(&self.own) || self.service(is_given).is_some()
     }
@@ -170,8 +170,8 @@ impl Hierarchy {
         self.own.parent().filter(|parent| *parent != self.top && is_given(parent))
     }
 
-    /// With limits first. Only at the machine's own top may a group have processes beside groups with limits: elsewhere the
-    /// worker's own have to be in a group beside these.
+    /// Returns the cgroup v2 candidates, those with controllers first. Only the machine's root cgroup may have both processes and
+    /// children with controllers; elsewhere the worker's processes must be in a sibling cgroup.
     fn unified(&self, is_given: &dyn Fn(&Path) -> bool) -> Vec<Place> {
         let own = (self.own.as_path(), self.is_given(is_given));
         let mut places = Vec::new();
@@ -207,7 +207,7 @@ mod tests {
 
     use super::*;
 
-    /// `files` are lines `PATH: CONTENT` of a tree made for this; `given` is what was left to us.
+    /// Checks the candidates found in a mock cgroup tree. `files` has lines `PATH: CONTENT`, and `delegated` lists cgroups.
     fn check(mounts: &str, own: &str, files: &str, given: &[&str], expected: Expect) {
         let root = TempDir::new().unwrap();
         for line in files.lines() {
