@@ -61,20 +61,20 @@ class Lab(unittest.TestCase):
         leader, here, third = sorted(self.lab["controllers"], key=lambda it: it["id"] != leads)
         self.open(here, f"jobs/{job}")
         self.page.sees("tick 3\n")
-        self.page.sees(f"Controller {leads} leads")
+        self.page.sees(f"Leader: controller {leads}")
         self.page.run("globalThis.isSamePage = true")
 
         self.signal(leader, signal.SIGKILL)
-        self.page.wait(f"/Controller (?!{leads})\\d leads/.test(document.getElementById('link').innerText)")
+        self.page.wait(f"/Leader: controller (?!{leads})\\d/.test(document.getElementById('link').innerText)")
         last = self.page.run("document.querySelector('job-output pre').innerText.length")
         self.page.wait(f"document.querySelector('job-output pre').innerText.length > {last}")
 
         self.signal(third, signal.SIGSTOP)
         try:
-            self.page.sees("No controller leads.")
+            self.page.sees("The cluster has no leader.")
         finally:
             self.signal(third, signal.SIGCONT)
-        self.page.wait("/Controller \\d leads/.test(document.getElementById('link').innerText)")
+        self.page.wait("/Leader: controller \\d/.test(document.getElementById('link').innerText)")
 
         self.page.click("main button.danger")
         self.page.click("dialog button.danger")
@@ -104,7 +104,7 @@ class Lab(unittest.TestCase):
 
     def test_every_view_knows_what_controllers_answer(self):
         self.submit("-a", "0-2", "--hold", "--", "true")
-        for view, text in {"": "What waits, and why", "jobs": "on hold", "workers": "worker-1", "gpus": "T4", "queues": "default", "cluster": "answers this page"}.items():
+        for view, text in {"": "Waiting jobs by reason", "jobs": "on hold", "workers": "worker-1", "gpus": "T4", "queues": "default", "cluster": "serves this page"}.items():
             with self.subTest(view=view):
                 self.open(self.lab["controllers"][-1], view)
                 self.page.sees(text)

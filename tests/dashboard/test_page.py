@@ -45,34 +45,34 @@ class Page(unittest.TestCase):
             self.page.sees("still at it")
 
     def test_a_new_leader_is_seen_without_a_reload(self):
-        self.page.sees("Controller 1 leads")
+        self.page.sees("Leader: controller 1")
         self.page.run("globalThis.isSamePage = true")
         self.cluster.change(leader=None)
-        self.page.sees("No controller leads.")
+        self.page.sees("The cluster has no leader.")
         self.cluster.change(leader=3, term=5)
-        self.page.sees("Controller 3 leads")
-        self.assertFalse(self.page.run("document.body.innerText.includes('No controller leads.')"))
+        self.page.sees("Leader: controller 3")
+        self.assertFalse(self.page.run("document.body.innerText.includes('The cluster has no leader.')"))
         self.page.run("location.hash = '#/cluster'")
         self.page.sees("Controller 3 in term 5")
-        self.page.sees("Nobody")
+        self.page.sees("No leader")
         self.assertTrue(self.page.run("globalThis.isSamePage"))
 
     def test_without_streams_the_controller_is_asked(self):
         self.cluster.change(streams=False)
-        self.page.wait("document.querySelector('#link a')?.title.includes('Asked each second')")
+        self.page.wait("document.querySelector('#link a')?.title.includes('Polling every second')")
         self.cluster.change(leader=2, term=5)
-        self.page.sees("Controller 2 leads")
+        self.page.sees("Leader: controller 2")
         self.cluster.change(streams=True)
         self.page.wait("document.querySelector('#link a')?.title === ''")
 
     def test_a_controller_that_went_away_is_missed_and_found_again(self):
         port = self.server.server_port
         self.server.close()
-        self.page.sees("This controller does not answer.")
-        self.page.sees("What waits, and why")
+        self.page.sees("This controller is unreachable.")
+        self.page.sees("Waiting jobs by reason")
         self.server = fake.Server(port, self.cluster)
         self.addCleanup(self.server.close)
-        self.page.sees("Controller 1 leads")
+        self.page.sees("Leader: controller 1")
 
     def test_ten_thousand_jobs_are_read_a_page_at_a_time(self):
         self.open("jobs?tab=all")
@@ -157,20 +157,20 @@ class Page(unittest.TestCase):
     def test_why_a_job_waits_is_told(self):
         self.open("jobs/10000")
         self.page.sees("hopper-1 and hopper-2 have one free")
-        self.page.sees("3 jobs are served before it.")
+        self.page.sees("3 jobs are ahead in the queue.")
 
     def test_a_token_is_asked_for_and_kept_for_the_tab(self):
         self.cluster.change(token="secret")
         self.page.call("Page.reload")
-        self.page.sees("This cluster wants a token")
+        self.page.sees("Enter your access token")
         self.page.type("wrong")
         self.page.press("Enter")
-        self.page.sees("does not accept this token")
+        self.page.sees("Invalid token")
         self.page.type("secret")
         self.page.press("Enter")
-        self.page.sees("What waits, and why")
+        self.page.sees("Waiting jobs by reason")
         self.page.call("Page.reload")
-        self.page.sees("What waits, and why")
+        self.page.sees("Waiting jobs by reason")
 
     def test_gpus_of_a_drained_worker_are_not_free(self):
         for gpu in self.cluster.gpus:
@@ -182,13 +182,19 @@ class Page(unittest.TestCase):
         told = self.page.run("[...document.querySelectorAll('.tank.closed')].map((it) => it.title).filter((it) => it.includes(' of desk,'))")
         self.assertEqual(len(told), 2)
         for title in told:
-            self.assertTrue(title.endswith("given to nobody while its worker is drained"), title)
+            self.assertTrue(title.endswith("unavailable while its worker is drained"), title)
         self.open("gpus?worker=desk")
-        self.page.sees("Given to nobody")
+        self.page.sees("Unavailable")
+
+    def test_worker_states_have_their_standard_names(self):
+        for state, name in {"SILENT": "unreachable", "UNWELL": "unhealthy"}.items():
+            self.cluster.workers[3].update(state=state)
+            self.cluster.change()
+            self.page.sees(f"desk is {name}")
 
     def test_how_many_controllers_may_be_lost(self):
         members = self.cluster.members()["members"]
-        says = {1: "Only one controller votes", 2: "Both voting controllers are needed", 3: "It goes on while 2 of its 3"}
+        says = {1: "Only one controller votes", 2: "Both voting controllers are needed", 3: "A quorum needs 2 of the 3"}
         for voters, text in says.items():
             with self.subTest(voters=voters):
                 known = members[:voters] + [{**member, "role": "LEARNER"} for member in members[voters:]]

@@ -55,7 +55,7 @@ export async function ask(path, { headers = {}, signal, patience, ...options } =
 
 async function refusal(response) {
   const problem = await response.json().catch(() => ({}));
-  return new Refusal(response.status, problem.detail ?? problem.title ?? `The controller answered ${response.status}.`);
+  return new Refusal(response.status, problem.detail ?? problem.title ?? `The controller returned HTTP ${response.status}.`);
 }
 
 let signingIn = null;
@@ -71,10 +71,10 @@ async function signIn(refused) {
 async function askForToken(wrong) {
   for (;;) {
     const answer = await question({
-      title: "Who goes there?",
+      title: "Sign in",
       text: wrong
-        ? "The cluster does not accept this token. Look for a space too much, or ask whoever runs the cluster."
-        : "This cluster wants a token: the secret in its token file, or one of your own. It is kept until you close this tab.",
+        ? "Invalid token. Check it for typos, or ask your administrator for a new one."
+        : "Enter your access token or the cluster secret. It is kept until you close this tab.",
       field: { label: "Token", type: "password" },
       yes: "Sign in",
       mustAnswer: true,

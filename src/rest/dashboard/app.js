@@ -73,9 +73,9 @@ function draw() {
   const { view, data, refusal } = visit;
   const isDenied = refusal?.status >= 400 && refusal.status < 500;
   // While nobody can answer, what was known last stays.
-  if (isDenied) patch(main, [h("h1", {}, refusal.status === 404 ? "Not found" : "Refused"), h("p.empty", {}, refusal.message), h("a", { href: place("") }, "To the overview")]);
+  if (isDenied) patch(main, [h("h1", {}, refusal.status === 404 ? "Not found" : "Request rejected"), h("p.empty", {}, refusal.message), h("a", { href: place("") }, "Back to overview")]);
   else if (data) patch(main, view.draw(data, visit, refresh));
-  else patch(main, [h("h1", {}, view.title(visit)), h("p.empty", {}, refusal.status ? refusal.message : "The controller does not answer.")]);
+  else patch(main, [h("h1", {}, view.title(visit)), h("p.empty", {}, refusal.status ? refusal.message : "The controller is unreachable.")]);
   main.removeAttribute("aria-busy");
   if (isFinding) find();
   // What had the focus may have gone with the view before.
@@ -86,7 +86,7 @@ function draw() {
 function hear(latest) {
   const hasChanged = latest.link !== news.link || latest.applied !== news.applied || latest.leader !== news.leader;
   news = { ...latest, status: latest.status ?? news.status };
-  if (latest.link !== "gone" && rememberLeader(latest.leader ?? null, latest.term, now()) && latest.leader) say(`Controller ${latest.leader} leads now.`);
+  if (latest.link !== "gone" && rememberLeader(latest.leader ?? null, latest.term, now()) && latest.leader) say(`Controller ${latest.leader} is now the leader.`);
   if (latest.status && isSampleDue(now())) sample(latest.status);
   drawLink();
   drawNavigation();
@@ -103,7 +103,7 @@ function drawNavigation() {
   const tasks = news.status?.tasks;
   const notes = { jobs: tasks && many(tasks.running + tasks.queued, "task") };
   patch(document.getElementById("nav"), Object.entries(VIEWS).map(([name, view]) =>
-    h("a", { key: name, href: place(name), "aria-current": visit.name === name && "page" }, view.title(visit), notes[name] && h("span.note", { title: "Tasks that run or are queued" }, notes[name]))));
+    h("a", { key: name, href: place(name), "aria-current": visit.name === name && "page" }, view.title(visit), notes[name] && h("span.note", { title: "Running and queued tasks" }, notes[name]))));
 }
 
 function drawLink() {
@@ -111,15 +111,15 @@ function drawLink() {
   const away = link === "gone" || !leader;
   patch(document.getElementById("link"), [
     h(`span.lamp.${away ? "off" : "on"}`, {}),
-    h("a", { href: place("cluster"), title: link === "polling" ? "Asked each second: the stream of changes does not come through" : "" },
-      link === "gone" ? "No answer" : leader ? `Controller ${leader} leads` : "No leader"),
-    !away && h("small", {}, here === leader ? "and answers here" : `${here} answers here`),
+    h("a", { href: place("cluster"), title: link === "polling" ? "Polling every second because the event stream is unavailable" : "" },
+      link === "gone" ? "Disconnected" : leader ? `Leader: controller ${leader}` : "No leader"),
+    !away && h("small", {}, here === leader ? "Connected to the leader" : `Connected to controller ${here}`),
   ]);
   const notice = document.getElementById("notice");
   notice.hidden = !away;
   patch(notice, link === "gone"
-    ? [h("b", {}, "This controller does not answer."), " Jobs run on. What you see is what it said last; this page goes on by itself when it is back. The other controllers serve the same page, each at its own address."]
-    : [h("b", {}, "No controller leads."), " Jobs run on, but nothing new starts or is accepted until a majority of the controllers reach each other."]);
+    ? [h("b", {}, "This controller is unreachable."), " Jobs keep running. This page shows the last known state and reconnects automatically. You can also open the dashboard on another controller."]
+    : [h("b", {}, "The cluster has no leader."), " Running jobs continue, but no job can be submitted or started until a majority of the controllers is connected."]);
 }
 
 function press(event) {

@@ -63,7 +63,7 @@ customElements.define("usage-chart", UsageChart);
 
 function content(pointed) {
   const live = seenSamples();
-  if (!live.length) return h("p.quiet", {}, "Nothing was seen yet.");
+  if (!live.length) return h("p.quiet", {}, "No data yet.");
   const samples = [...earlierSamples, ...live];
   const to = samples.at(-1).at;
   const from = Math.min(samples[0].at, to - SHORTEST);
@@ -77,10 +77,10 @@ function content(pointed) {
   return [
     h("p.readout", { "aria-live": "off" },
       h("span.when", {}, pointed === null ? "Now" : clock(shown.at)),
-      figure("held", "GPUs given out", `${shown.held} %`),
-      shown.busy !== null && figure("busy", "GPUs at work", `${shown.busy} %`),
+      figure("held", "GPUs allocated", `${shown.held} %`),
+      shown.busy !== null && figure("busy", "GPU utilization", `${shown.busy} %`),
       shown.waiting !== null && figure("waiting", "tasks waiting", count(shown.waiting))),
-    plot("GPUs given out and at work, in percent", cursor, ["100 %", "0"],
+    plot("GPU allocation and utilization, in percent", cursor, ["100 %", "0"],
       h("path.held.area", { d: area(samples, x, "held", percents) }),
       h("path.busy.line", { d: line(samples, x, "busy", percents) })),
     plot("Tasks waiting", cursor, [count(mostWaiting), "0"],

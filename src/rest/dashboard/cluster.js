@@ -6,7 +6,7 @@ import { ago, count, duration } from "./format.js";
 import { seenLeaders } from "./memory.js";
 import { badge, section, table } from "./parts.js";
 
-const COLUMNS = [["Controller"], ["Role"], ["Reachable"], ["Behind", "number from-medium"], ["Version", "from-medium"], ["State", "from-wide"]];
+const COLUMNS = [["Controller"], ["Role"], ["Reachable"], ["Lag", "number from-medium"], ["Version", "from-medium"], ["State hash", "from-wide"]];
 
 export const title = () => "Cluster";
 
@@ -21,11 +21,11 @@ export function draw(cluster) {
   const { members, answered_by: here, generation, cluster_id: id, feature_level: level } = cluster;
   return [
     h("div.head", {}, h("h1", {}, "Cluster")),
-    h("p.quiet", {}, cluster.waits_for ? `Not in a cluster yet, waiting: ${cluster.waits_for}` : reserve(members)),
+    h("p.quiet", {}, cluster.waits_for ? `Waiting for the cluster to form: ${cluster.waits_for}` : reserve(members)),
     table("Controllers", COLUMNS, members.map((member) => row(member, here))),
-    section("Who led, as this page has seen it", h("ol.lines", {}, seenLeaders().map(change))),
-    cluster.events.length > 0 && section("What happened beside jobs", h("ol.lines", {}, cluster.events.map(event))),
-    section("About", h("dl.facts", {}, [["Cluster", id], ["Generation", generation], ["Feature level", level], ["Term", count(cluster.term)], ["Last entry", cluster.last_log && count(cluster.last_log)]]
+    section("Leaders since this tab was opened", h("ol.lines", {}, seenLeaders().map(change))),
+    cluster.events.length > 0 && section("Cluster events", h("ol.lines", {}, cluster.events.map(event))),
+    section("About", h("dl.facts", {}, [["Cluster", id], ["Generation", generation], ["Feature level", level], ["Term", count(cluster.term)], ["Last log index", cluster.last_log && count(cluster.last_log)]]
       .filter(([, value]) => value).map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]))),
   ];
 }
@@ -34,23 +34,23 @@ export function draw(cluster) {
 function reserve(members) {
   const voters = members.filter((member) => member.role !== "LEARNER").length;
   const spare = Math.floor((voters - 1) / 2);
-  if (spare > 0) return `It goes on while ${voters - spare} of its ${voters} voting controllers reach each other.`;
+  if (spare > 0) return `A quorum needs ${voters - spare} of the ${voters} voting controllers.`;
   const needed = voters === 1 ? "Only one controller votes: while it is down" : "Both voting controllers are needed: while one is down";
-  return `${needed}, nothing is decided. Three would go on without one.`;
+  return `${needed}, no job can be submitted or started. Three controllers tolerate one failure.`;
 }
 
 function row({ id, address, role, reachable, lag, version, state_hash: hash }, here) {
   return h("tr", { key: id },
-    h("td.name", {}, `Controller ${id}`, h("span.under", {}, address, id === here && " · answers this page")),
+    h("td.name", {}, `Controller ${id}`, h("span.under", {}, address, id === here && " · serves this page")),
     h("td", {}, badge(role)),
-    h("td", {}, reachable === null ? "not known" : reachable ? "yes" : h("strong.bad", {}, "no")),
-    h("td.number.from-medium", {}, lag === null || reachable === false ? "–" : lag ? `${count(lag)} ${lag === 1 ? "entry" : "entries"}` : "nothing"),
+    h("td", {}, reachable === null ? "unknown" : reachable ? "yes" : h("strong.bad", {}, "no")),
+    h("td.number.from-medium", {}, lag === null || reachable === false ? "–" : lag ? `${count(lag)} ${lag === 1 ? "entry" : "entries"}` : "0"),
     h("td.from-medium", {}, version ?? "–"),
     h("td.from-wide", {}, h("code", {}, hash?.slice(0, 10) ?? "–")));
 }
 
 function event({ happened_at: at, event: what, text }) {
-  return h("li", { key: `${at} ${what} ${text}` }, h("p.split", {}, h("span", {}, text), ago(at)), h("p.under", {}, what.toLowerCase().replaceAll("_", " ")));
+  return h("li", { key: `${at} ${what} ${text}` }, h("p.split", {}, h("span", {}, text), ago(at)), h("p.under", {}, ({ WORKER_SILENT: "worker unreachable", ASKED: "request" }[what] ?? what).toLowerCase().replaceAll("_", " ")));
 }
 
 /** `later` is what came after this one: the list is newest first. */
@@ -58,6 +58,6 @@ function change({ at, leader, term }, index, changes) {
   const later = changes[index - 1];
   const lasted = later && later.at - at;
   return h("li", { key: at },
-    h("p.split", {}, h("span", {}, h("b", {}, leader ? `Controller ${leader}` : "Nobody"), leader && ` in term ${count(term)}`), ago(at)),
+    h("p.split", {}, h("span", {}, h("b", {}, leader ? `Controller ${leader}` : "No leader"), leader && ` in term ${count(term)}`), ago(at)),
     lasted > 0 && h("p.under", {}, `For ${lasted < 10_000 ? `${(lasted / 1000).toFixed(1)} s` : duration(lasted)}`));
 }

@@ -27,9 +27,9 @@ export function question({ title, text, field, yes, no = "Cancel", danger = fals
 }
 
 const KEYS = [
-  ["/", "find jobs"],
+  ["/", "search jobs"],
   ["j  k", "next and previous row"],
-  ["Enter", "open it"],
+  ["Enter", "open the selected row"],
   ["n  p", "older and newer page"],
   ["1 … 6", "go to a view"],
   ["Esc", "back to the list, or out of a field"],
@@ -38,7 +38,7 @@ const KEYS = [
 
 export function help() {
   show(h("form", { method: "dialog" },
-    h("h2", { id: "keys" }, "Keys"),
+    h("h2", { id: "keys" }, "Keyboard shortcuts"),
     h("dl.keys", {}, KEYS.map(([keys, what]) => [h("dt", {}, keys.split("  ").map((key) => h("kbd", {}, key))), h("dd", {}, what)])),
     h("div.actions", {}, h("button.primary", { type: "submit" }, "Close"))), "keys");
 }

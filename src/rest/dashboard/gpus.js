@@ -21,16 +21,16 @@ export function draw({ gpus, workers, jobs }, { query }) {
   const shown = workers.filter((worker) => worker.gpus && (!query.worker || worker.name === query.worker));
   const held = gpus.filter((gpu) => gpu.held_by.length).length;
   return [
-    h("div.head", {}, h("h1", {}, "GPUs"), gpus.length > 0 && h("p.quiet", {}, `${held} of ${gpus.length} given out`, query.worker && [", only ", query.worker, " shown. ", h("a", { href: place("gpus") }, "Show all")])),
+    h("div.head", {}, h("h1", {}, "GPUs"), gpus.length > 0 && h("p.quiet", {}, `${held} of ${gpus.length} allocated`, query.worker && [", only ", query.worker, " shown. ", h("a", { href: place("gpus") }, "Show all")])),
     gpus.length > 0 && legend(),
-    shown.length === 0 && empty("There is no GPU here."),
+    shown.length === 0 && empty("No GPUs found."),
     shown.map((worker) => machine(worker, gpus.filter((gpu) => gpu.worker === worker.name), jobs)),
   ];
 }
 
 function legend() {
   const mark = (name, text) => h("li", {}, h(`span.swatch.${name}`, {}), text);
-  return h("ul.legend", { "aria-label": "VRAM" }, mark("jobs", "used by jobs"), mark("foreign", "used by strangers"), mark("given", "given out, not used"), mark("free", "free"));
+  return h("ul.legend", { "aria-label": "VRAM" }, mark("jobs", "used by jobs"), mark("foreign", "used by other processes"), mark("given", "allocated, unused"), mark("free", "free"));
 }
 
 function machine(worker, gpus, jobs) {
@@ -48,8 +48,8 @@ function card(gpu, worker, jobs) {
     reason && h("p.reason", {}, reason),
     vram(gpu),
     told.length > 0 && h("p.told", {}, told.map(([value, unit]) => h("span", {}, `${value} ${unit}`))),
-    h("p.owner", {}, gpu.held_by.length ? gpu.held_by.map((attempt) => owner(jobOf(attempt), jobs)) : isFree(gpu, worker) ? "Free" : "Given to nobody"),
-    guard?.startsWith("UNENFORCED") && h("p.under", {}, `Shares of VRAM are not enforced${guard.slice("UNENFORCED".length)}`));
+    h("p.owner", {}, gpu.held_by.length ? gpu.held_by.map((attempt) => owner(jobOf(attempt), jobs)) : isFree(gpu, worker) ? "Free" : "Unavailable"),
+    guard?.startsWith("UNENFORCED") && h("p.under", {}, `VRAM limits are not enforced${guard.slice("UNENFORCED".length)}`));
 }
 
 function vram({ total_memory_bytes: total, available_memory_bytes: available, used_memory_bytes: measured, foreign_memory_bytes: foreign }) {
@@ -59,10 +59,10 @@ function vram({ total_memory_bytes: total, available_memory_bytes: available, us
   const idle = Math.min(Math.max(given - (used - strangers), 0), total - used);
   const part = (name, size) => size > 0 && h(`span.${name}`, { key: name, style: { width: `${(100 * size) / total}%` } });
   // Without a driver that measures, all that is known is what was given out.
-  const text = Number.isFinite(measured) ? bytesOf(used, total) : `${bytesOf(given, total)} given out`;
+  const text = Number.isFinite(measured) ? bytesOf(used, total) : `${bytesOf(given, total)} allocated`;
   return [
     h("div.vram", { role: "img", "aria-label": `VRAM: ${text}` }, part("jobs", used - strangers), part("foreign", strangers), part("given", idle)),
-    h("p.sizes", {}, text, strangers > 0 && h("span.strangers", {}, `${bytes(strangers)} by strangers`)),
+    h("p.sizes", {}, text, strangers > 0 && h("span.strangers", {}, `${bytes(strangers)} by other processes`)),
   ];
 }
 

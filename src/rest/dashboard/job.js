@@ -54,11 +54,11 @@ function explanationOf(job, { lines = [], ahead, earliest_start: start }) {
   const text = [];
   if (hasFailed(job)) text.push(h("p.lead", {}, howItEnded(ended)), ended.message && h("p", {}, capital(ended.message)));
   if (reason || (!isOver(status) && status !== "RUNNING")) {
-    const others = status === "RUNNING" && `${many(tasks.queued + tasks.pending, "task")} more: `;
+    const others = status === "RUNNING" && `${many(tasks.queued + tasks.pending, "task")} not started: `;
     text.push(h("p.lead", {}, others || "", others ? whyItWaits(reason) : capital(whyItWaits(reason))));
     text.push(h("ul", {}, lines.map((line) => h("li", {}, capital(line)))));
-    if (ahead !== null) text.push(h("p", {}, ahead ? `${many(ahead, "job")} ${ahead === 1 ? "is" : "are"} served before it.` : "No job is served before it."));
-    if (start) text.push(h("p", {}, "By known time limits it starts ", clockAndAge(start), "."));
+    if (ahead !== null) text.push(h("p", {}, ahead ? `${many(ahead, "job")} ${ahead === 1 ? "is" : "are"} ahead in the queue.` : "This job is first in the queue."));
+    if (start) text.push(h("p", {}, "Estimated start, based on time limits: ", clockAndAge(start), "."));
   }
   return text.length > 0 && h(`div.explanation.${status.toLowerCase()}`, {}, text);
 }
@@ -96,7 +96,7 @@ function jobFileOf(spec) {
 function tasksOf(job, tasks, next, chosen, query) {
   const columns = [["Task"], ["State"], ["Worker", "from-medium"], ["Attempt", "number from-medium"], ["Started", "number"]];
   return section("Tasks",
-    h("nav.tabs", { "aria-label": "States of tasks" }, stateLinks(job, query)),
+    h("nav.tabs", { "aria-label": "Task states" }, stateLinks(job, query)),
     table("Tasks", columns, tasks.map((task) => h("tr", { key: task.task_id, "aria-current": task.index === chosen?.index && "true" },
       h("td.name", {}, rowLink(place(`jobs/${job.job_id}`, { ...query, task: task.index, attempt: null }), `Task ${task.index}`), task.ended && task.status === "FAILED" && h("span.under", {}, howItEnded(task.ended))),
       h("td", {}, badge(task.status)),
@@ -104,7 +104,7 @@ function tasksOf(job, tasks, next, chosen, query) {
       h("td.number.from-medium", {}, task.attempt || "–"),
       h("td.number", {}, ago(task.started_at))))),
     h("nav.pages", { "aria-label": "Pages of tasks" },
-      query.tasks && h("button", { type: "button", "data-key": "p", onclick: () => history.back() }, "Before"),
+      query.tasks && h("button", { type: "button", "data-key": "p", onclick: () => history.back() }, "Previous"),
       next && h("a", { href: place(`jobs/${job.job_id}`, { ...query, tasks: next }), "data-key": "n" }, "More tasks")));
 }
 
@@ -117,29 +117,29 @@ function stateLinks({ job_id: id, tasks }, query) {
 function about(job) {
   const started = moment(job.started_at);
   const ran = started && (moment(job.completed_at) ?? now()) - started;
-  const each = job.nodes > 1 ? ` on each of ${job.nodes} machines` : "";
+  const each = job.nodes > 1 ? ` on each of ${job.nodes} nodes` : "";
   const env = job.spec.execution?.env ?? {};
   const exported = Object.keys(env).filter((name) => name.startsWith("DRIGS_EXPORT_")).length;
   const facts = [
     ["User", h("a", { href: place("jobs", { tab: "all", user: job.user }) }, job.user)],
     ["Queue", h("a", { href: place("jobs", { queue: job.queue }) }, job.queue)],
     ["Priority", count(job.priority)],
-    ["Asks for", [job.gpus_per_node && many(job.gpus_per_node, "GPU"), many(job.cpus, "CPU"), job.memory && `${bytes(job.memory)} of memory`].filter(Boolean).join(", ") + each],
-    ["Runs on", job.workers.length > 0 && job.workers.map((worker, index) => [index > 0 && ", ", h("a", { href: place("gpus", { worker }) }, worker)])],
+    ["Resources", [job.gpus_per_node && many(job.gpus_per_node, "GPU"), many(job.cpus, "CPU"), job.memory && `${bytes(job.memory)} of memory`].filter(Boolean).join(", ") + each],
+    ["Workers", job.workers.length > 0 && job.workers.map((worker, index) => [index > 0 && ", ", h("a", { href: place("gpus", { worker }) }, worker)])],
     ["GPUs", !job.is_array && job.allocation?.assigned_device_ids?.join(", ")],
     ["Submitted", clockAndAge(job.submitted_at)],
-    ["Begins", job.spec.begin && clockAndAge(job.spec.begin)],
+    ["Earliest start", job.spec.begin && clockAndAge(job.spec.begin)],
     ["Started", job.started_at && clockAndAge(job.started_at)],
     ["Ended", job.completed_at && clockAndAge(job.completed_at)],
     ["Run time", ran > 0 && `${duration(ran)}${job.time_limit ? ` of ${duration(job.time_limit * 1000)}` : ""}`],
     ["Script", env.DRIGS_SCRIPT],
-    ["Submitted in", env.DRIGS_SUBMIT_DIR],
+    ["Submit directory", env.DRIGS_SUBMIT_DIR],
     ["Virtual env", env.DRIGS_VIRTUAL_ENV],
     ["Conda env", env.DRIGS_CONDA_PREFIX],
     ["Umask", env.DRIGS_UMASK],
     ["Exported", exported > 0 && many(exported, "variable")],
     ["Held by", job.held_by],
-    ["Waits for", job.waits_for?.length > 0 && job.waits_for.map((id) => h("a", { href: place(`jobs/${id}`) }, `${id} `))],
+    ["Depends on", job.waits_for?.length > 0 && job.waits_for.map((id) => h("a", { href: place(`jobs/${id}`) }, `${id} `))],
   ];
   return h("dl.facts", {}, facts.filter(([, value]) => value).map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));
 }
@@ -151,12 +151,12 @@ function actions(job, refresh) {
     refresh();
   };
   const cancel = async () => {
-    const what = job.status === "RUNNING" ? "What runs of it is asked to end, and ended if it does not." : "It has not started yet, and will not.";
-    if (await question({ title: `Cancel job ${job.job_id}?`, text: `${job.name}, of ${job.user}. ${what}`, yes: "Cancel the job", no: "Keep it", danger: true })) await act("cancel")();
+    const what = job.status === "RUNNING" ? "Running tasks get the stop signal and are killed after the grace period." : "The job will be removed from the queue.";
+    if (await question({ title: `Cancel job ${job.job_id}?`, text: `${job.name}, submitted by ${job.user}. ${what}`, yes: "Cancel the job", no: "Keep the job", danger: true })) await act("cancel")();
   };
   const button = (text, onclick, name = "button") => h(name, { type: "button", key: text, onclick }, text);
   return h("div.actions", {},
-    isOver(job.status) && job.status !== "COMPLETED" && button("Run again", act("requeue")),
+    isOver(job.status) && job.status !== "COMPLETED" && button("Requeue", act("requeue")),
     job.held_by && button("Release", act("release")),
     ["QUEUED", "PENDING"].includes(job.status) && !job.held_by && button("Hold", act("hold")),
     !isOver(job.status) && button("Cancel", cancel, "button.danger"));

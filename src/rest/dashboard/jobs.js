@@ -18,7 +18,7 @@ const TABS = {
 };
 
 const COLUMNS = [
-  ["Number", "number from-medium"], ["Job"], ["State"], ["User", "from-medium"], ["Queue", "from-wide"], ["GPUs", "number from-medium"], ["Where, or why not", "from-medium"], ["When", "number from-medium"],
+  ["ID", "number from-medium"], ["Job"], ["State"], ["User", "from-medium"], ["Queue", "from-wide"], ["GPUs", "number from-medium"], ["Worker or reason", "from-medium"], ["Updated", "number from-medium"],
 ];
 
 let shown = place("jobs");
@@ -47,7 +47,7 @@ export function draw({ items: jobs, next }, { query }) {
       h("a", { href: place("jobs", { ...filter, tab: name }), "aria-current": name === tab && "page" }, text))),
     jobs.length
       ? table("Jobs", COLUMNS, jobs.map((job) => row(job, tab)))
-      : empty("No job is like that. ", tab !== "all" && h("a", { href: place("jobs", { ...filter, tab: "all" }) }, "Look among all jobs")),
+      : empty("No matching jobs. ", tab !== "all" && h("a", { href: place("jobs", { ...filter, tab: "all" }) }, "Search all jobs")),
     h("nav.pages", { "aria-label": "Pages" },
       cursor && h("a", { href: newest }, "Newest"),
       cursor && h("button", { type: "button", "data-key": "p", onclick: () => history.back() }, "Newer"),
@@ -83,7 +83,7 @@ function searchForm(tab, { name, user, queue }) {
       location.hash = answer(field.value.trim(), tab);
     },
   },
-  h("input", { name: "find", type: "search", value: text, placeholder: "Name, number, user:ada, queue:night", "aria-label": "Find jobs", "aria-keyshortcuts": "/", autocomplete: "off", spellcheck: "false" }),
+  h("input", { name: "find", type: "search", value: text, placeholder: "Name, ID, user:ada, queue:night", "aria-label": "Search jobs", "aria-keyshortcuts": "/", autocomplete: "off", spellcheck: "false" }),
   h("kbd", { "aria-hidden": "true" }, "/"));
 }
 

@@ -16,13 +16,13 @@ class JobOutput extends HTMLElement {
   #state = h("span", { role: "status" });
   #times = h("input", { type: "checkbox", onchange: () => this.#restart() });
   #wrap = h("input", { type: "checkbox", checked: true, onchange: () => this.#text.classList.toggle("wraps") });
-  #newest = h("button", { type: "button", hidden: true, onclick: () => scrollToEnd(this.#text) }, "To the newest");
+  #newest = h("button", { type: "button", hidden: true, onclick: () => scrollToEnd(this.#text) }, "Jump to end");
   #reading = new AbortController();
 
   connectedCallback() {
     this.#text.onscroll = () => (this.#newest.hidden = isAtEnd(this.#text));
     this.replaceChildren(
-      h("div.tools", {}, this.#state, this.#newest, h("label", {}, this.#times, " Times"), h("label", {}, this.#wrap, " Wrap lines")),
+      h("div.tools", {}, this.#state, this.#newest, h("label", {}, this.#times, " Timestamps"), h("label", {}, this.#wrap, " Wrap lines")),
       this.#text);
     this.#restart();
   }
@@ -41,7 +41,7 @@ class JobOutput extends HTMLElement {
     const [task, attempt] = ["task", "attempt"].map((name) => this.getAttribute(name));
     const search = new URLSearchParams({ attempt, tail: TAIL, follow: true, timestamps: this.#times.checked, all_ranks: true, progress: true });
     for (const name of ["rank", "node"]) if (this.hasAttribute(name)) search.set(name, this.getAttribute(name));
-    this.#state.textContent = "Reading …";
+    this.#state.textContent = "Loading …";
     while (!signal.aborted) {
       const paper = new Paper(this.#text);
       try {
@@ -50,7 +50,7 @@ class JobOutput extends HTMLElement {
         for await (const { type, data } of events(response.body)) {
           if (type === "broken") throw new Error(data);
           if (type === "end") {
-            this.#state.textContent = paper.isEmpty ? "It printed nothing" : "That was all";
+            this.#state.textContent = paper.isEmpty ? "No output" : "End of output";
             return;
           }
           if (type === "message") paper.print(data);
@@ -58,7 +58,7 @@ class JobOutput extends HTMLElement {
         }
       } catch (error) {
         if (signal.aborted) return;
-        this.#state.textContent = error.status ? error.message : "The output broke off; trying again …";
+        this.#state.textContent = error.status ? error.message : "Connection lost; retrying …";
       }
       await new Promise((resolve) => setTimeout(resolve, RETRY_AFTER));
     }

@@ -36,26 +36,26 @@ const distinct = (lists) => [...new Map(lists.flat().map((job) => [job.job_id, j
 export function draw({ status, waiting, failed, workers, gpus }) {
   const troubles = [...controllerTroubles(status), ...workerTroubles(workers), ...gpuTroubles(gpus), ...jobTroubles(waiting)];
   return [
-    h("div.head", {}, h("h1", {}, troubles.length ? `${many(troubles.length, "thing")} to look at` : "All is well")),
+    h("div.head", {}, h("h1", {}, troubles.length ? `${many(troubles.length, "problem")} found` : "Cluster is healthy")),
     troubles.length > 0 && h("ul.troubles", {}, troubles.map(([href, what, detail]) => h("li", { key: what }, rowLink(href, what), detail && h("span", {}, `: ${detail}`)))),
     figures(status, workers, gpus),
-    section("GPUs", gpus.length ? fleet(workers, gpus) : empty("No worker with GPUs is there. Start one: ", h("code", {}, "drigs-worker --join HOST:7070"))),
+    section("GPUs", gpus.length ? fleet(workers, gpus) : empty("No worker has GPUs. Start one: ", h("code", {}, "drigs-worker --join HOST:7070"))),
     h("div.beside", {},
       h("div", {},
         section("Usage", h("usage-chart")),
-        section("Failed last", failed.length ? h("ul.lines", {}, failed.map(failure)) : empty("No job has failed."))),
-      section("What waits, and why", waiting.length ? reasons(waiting) : empty("Nothing waits."))),
+        section("Recent failures", failed.length ? h("ul.lines", {}, failed.map(failure)) : empty("No job has failed."))),
+      section("Waiting jobs by reason", waiting.length ? reasons(waiting) : empty("No waiting jobs."))),
   ];
 }
 
 function controllerTroubles(status) {
   const missing = status.controllers - status.controllers_reachable;
-  return missing > 0 ? [[place("cluster"), `${missing} of ${many(status.controllers, "controller")} out of reach`, ""]] : [];
+  return missing > 0 ? [[place("cluster"), `${missing} of ${many(status.controllers, "controller")} unreachable`, ""]] : [];
 }
 
 function workerTroubles(workers) {
   const ill = workers.filter((worker) => !isWell(worker) && !["DRAINING", "DRAINED"].includes(worker.state));
-  return ill.map(({ name, state, reason }) => [place("workers"), `${name} is ${state.toLowerCase()}`, reason]);
+  return ill.map(({ name, state, reason }) => [place("workers"), `${name} is ${words(state).toLowerCase()}`, reason]);
 }
 
 function gpuTroubles(gpus) {
@@ -65,7 +65,7 @@ function gpuTroubles(gpus) {
 
 function jobTroubles(waiting) {
   const never = waiting.filter((job) => job.reason === "INFEASIBLE").length;
-  return never ? [[place("jobs", { tab: "queued" }), `No worker could ever run ${many(never, "job")}`, ""]] : [];
+  return never ? [[place("jobs", { tab: "queued" }), `${many(never, "job")} cannot run on any worker`, ""]] : [];
 }
 
 function figures(status, workers, gpus) {
@@ -80,9 +80,9 @@ function figures(status, workers, gpus) {
   const figure = (name, number, ...rest) => h("div", {}, h("dt", {}, name), h("dd", {}, h("b", {}, number), rest));
   const part = (name, used, total, [number, whole] = [count(used), count(total)]) => figure(name, number, ` of ${whole}`, meter(used, total, name));
   return h("dl.figures", {},
-    part("GPUs given out", status.gpus_used, status.gpus),
+    part("GPUs allocated", status.gpus_used, status.gpus),
     part(isMeasured ? "VRAM in use" : "VRAM allocated", vramUsed, vram, bytesBeside(vramUsed, vram)),
-    part("CPUs given out", cpusUsed, cpus),
+    part("CPUs allocated", cpusUsed, cpus),
     figure("Running", count(tasks.running), h("small", {}, tasks.running === 1 ? "task" : "tasks", tasks.recovering > 0 && `, ${count(tasks.recovering)} recovering`)),
     figure("Waiting", count(tasks.queued), h("small", {}, tasks.queued === 1 ? "task" : "tasks", tasks.pending > 0 && `, and ${count(tasks.pending)} held or blocked`)));
 }
@@ -98,9 +98,9 @@ function fleet(workers, gpus) {
 const workerState = (worker) => words(worker.state).toLowerCase();
 
 function toWhom(gpu, worker, job) {
-  if (job) return `held by job ${job}`;
-  if (!isWell(worker)) return `given to nobody while its worker is ${workerState(worker)}`;
-  return isFree(gpu, worker) ? "free" : "given to nobody";
+  if (job) return `allocated to job ${job}`;
+  if (!isWell(worker)) return `unavailable while its worker is ${workerState(worker)}`;
+  return isFree(gpu, worker) ? "free" : "unavailable";
 }
 
 function tank(gpu, worker) {
@@ -121,14 +121,14 @@ function reasons(waiting) {
       const oldest = jobs.at(-1);
       return h("li", { key: reason },
         h("p.split", {}, h("b", {}, capital(whyItWaits(reason))), many(jobs.length, "job")),
-        h("p.under", {}, "Longest: ", rowLink(place(`jobs/${oldest.job_id}`), oldest.name || `job ${oldest.job_id}`), ` of ${oldest.user}, `, ago(oldest.submitted_at)));
+        h("p.under", {}, "Oldest: ", rowLink(place(`jobs/${oldest.job_id}`), oldest.name || `job ${oldest.job_id}`), ` by ${oldest.user}, `, ago(oldest.submitted_at)));
     })),
-    waiting.length >= LOOKED_AT && h("p.quiet", {}, `Of the newest ${count(waiting.length)} jobs that wait.`),
+    waiting.length >= LOOKED_AT && h("p.quiet", {}, `Based on the newest ${count(waiting.length)} waiting jobs.`),
   ];
 }
 
 function failure(job) {
   return h("li", { key: job.job_id },
-    h("p.split", {}, h("span", {}, rowLink(place(`jobs/${job.job_id}`), job.name || `job ${job.job_id}`), ` of ${job.user}`), ago(job.completed_at)),
+    h("p.split", {}, h("span", {}, rowLink(place(`jobs/${job.job_id}`), job.name || `job ${job.job_id}`), ` by ${job.user}`), ago(job.completed_at)),
     job.ended && h("p.under", {}, howItEnded(job.ended), job.ended.message && `: ${job.ended.message}`));
 }

@@ -43,32 +43,32 @@ export function rowLink(href, text) {
 // These fit one job as well as many.
 const WAITS = {
   HELD: "on hold",
-  DEPENDENCY: "waiting for other jobs",
-  BEGIN_TIME: "not to begin yet",
-  QUOTA: "queue or user at a limit",
+  DEPENDENCY: "waiting for dependencies",
+  BEGIN_TIME: "begin time not reached",
+  QUOTA: "queue or user quota reached",
   MAX_RUNNING: "array at its limit of running tasks",
-  BACKOFF: "pausing before another try",
-  RESOURCES: "no room yet",
-  PRIORITY: "others are served first",
-  RESERVED: "room kept for an older job",
+  BACKOFF: "waiting to retry",
+  RESOURCES: "waiting for resources",
+  PRIORITY: "other jobs have priority",
+  RESERVED: "resources reserved for an older job",
   INFEASIBLE: "fits no worker of this cluster",
-  NO_WORKERS: "no worker takes work",
-  RECOVERING: "worker out of touch",
+  NO_WORKERS: "no worker is ready",
+  RECOVERING: "worker unreachable",
   STARTING: "starting",
 };
 
-export const whyItWaits = (reason) => WAITS[reason] ?? (reason ? words(reason) : "waiting for its turn");
+export const whyItWaits = (reason) => WAITS[reason] ?? (reason ? words(reason) : "waiting to be scheduled");
 
 const ENDS = {
-  TIMEOUT: "Ran into its time limit",
+  TIMEOUT: "Time limit exceeded",
   OUT_OF_MEMORY_HOST: "Out of memory",
   OUT_OF_MEMORY_GPU: "Out of VRAM",
   VRAM_LIMIT: "Used more VRAM than its share",
-  NODE_LOST: "Its machine was lost",
-  START_FAILED: "Could not be started",
-  GANG_FAILED: "Another part of it failed",
+  NODE_LOST: "Node lost",
+  START_FAILED: "Failed to start",
+  GANG_FAILED: "Failed on another node",
   USER: "Cancelled",
-  DEPENDENCY_FAILED: "A job that it waited for failed",
+  DEPENDENCY_FAILED: "Dependency failed",
 };
 
 /** `Out of VRAM, exit code 1` */
@@ -97,7 +97,7 @@ const hasBegun = (tasks) => Object.entries(tasks).some(([state, number]) => numb
 function progress(tasks) {
   const all = Object.values(tasks).reduce((sum, tasks) => sum + tasks, 0);
   const over = tasks.completed + tasks.failed + tasks.cancelled;
-  const parts = [`${count(over)} of ${many(all, "task")} over`, tasks.running && `${count(tasks.running)} running`, tasks.failed && `${count(tasks.failed)} failed`];
+  const parts = [`${count(over)} of ${many(all, "task")} finished`, tasks.running && `${count(tasks.running)} running`, tasks.failed && `${count(tasks.failed)} failed`];
   return parts.filter(Boolean).join(", ");
 }
 

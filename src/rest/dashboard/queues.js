@@ -5,16 +5,16 @@ import { h } from "./dom.js";
 import { clockAndAge, count, duration, many } from "./format.js";
 import { badge, place, rowLink, section, table } from "./parts.js";
 
-const COLUMNS = [["Queue"], ["State"], ["Waiting jobs", "number"], ["Running tasks", "number"], ["Priority", "number from-medium"], ["Weight", "number from-medium"], ["GPUs of its own", "number from-wide"], ["Most GPUs", "number from-wide"]];
+const COLUMNS = [["Queue"], ["State"], ["Waiting jobs", "number"], ["Running tasks", "number"], ["Priority", "number from-medium"], ["Weight", "number from-medium"], ["Guaranteed GPUs", "number from-wide"], ["Max GPUs", "number from-wide"]];
 
-const USAGE = [["User"], ["GPU hours", "number"], ["Used", "number from-medium"], ["In vain", "number"], ["Waited for", "number from-medium"], ["CPU hours", "number from-wide"]];
+const USAGE = [["User"], ["GPU hours", "number"], ["Utilization", "number from-medium"], ["Wasted GPU hours", "number"], ["Queued GPU hours", "number from-medium"], ["CPU hours", "number from-wide"]];
 
 const ORDERS = {
-  fifo: "Whoever was submitted first goes first.",
-  priority: "The higher priority goes first, then the older job.",
-  drf: "Whoever holds the least goes first: queues first, then users.",
-  srsf: "Whoever needs the least GPU time goes first.",
-  las: "Whoever had the least GPU time goes first.",
+  fifo: "Jobs start in submission order.",
+  priority: "Jobs start by priority, then by age.",
+  drf: "Fair share: the queue, and then the user, with the smallest allocation goes first.",
+  srsf: "The job with the least remaining GPU time starts first.",
+  las: "The job that has used the least GPU time starts first.",
 };
 
 export const title = () => "Queues";
@@ -37,13 +37,13 @@ export function draw({ queues, rules: { policy, users = {}, bookings = {} }, usa
   return [
     h("div.head", {}, h("h1", {}, "Queues")),
     table("Queues", COLUMNS, queues.map(row)),
-    usage?.rows.length > 0 && section("Who used how much in the last 30 days", table("Usage", USAGE, usage.rows.map(used))),
-    section("Who goes next",
+    usage?.rows.length > 0 && section("Usage in the last 30 days", table("Usage", USAGE, usage.rows.map(used))),
+    section("Scheduling policy",
       h("p", {}, `${ORDERS[policy.order] ?? `Order: ${policy.order}.`} Queues of higher priority are served before all others.`),
       h("dl.facts", {}, facts(policy).map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]))),
-    Object.keys(users).length > 0 && section("Users with rules of their own",
-      table("Users", [["User"], ["Most GPUs", "number"], ["Weight", "number"]], Object.entries(users).map(([user, { max_gpus: most, weight }]) =>
-        h("tr", { key: user }, h("td.name", {}, rowLink(place("jobs", { user }), user)), h("td.number", {}, most ?? "any"), h("td.number", {}, count(weight)))))),
+    Object.keys(users).length > 0 && section("User limits",
+      table("Users", [["User"], ["Max GPUs", "number"], ["Weight", "number"]], Object.entries(users).map(([user, { max_gpus: most, weight }]) =>
+        h("tr", { key: user }, h("td.name", {}, rowLink(place("jobs", { user }), user)), h("td.number", {}, most ?? "unlimited"), h("td.number", {}, count(weight)))))),
     Object.keys(bookings).length > 0 && section("Reservations", h("ul.lines", {}, Object.entries(bookings).map(booking))),
   ];
 }
@@ -57,7 +57,7 @@ function row({ name, open, waiting_jobs: waiting, active_tasks: active, priority
     h("td.number.from-medium", {}, count(priority)),
     h("td.number.from-medium", {}, count(weight)),
     h("td.number.from-wide", {}, own || "–"),
-    h("td.number.from-wide", {}, most ?? "any"));
+    h("td.number.from-wide", {}, most ?? "unlimited"));
 }
 
 /** Hours, and how busy the GPUs were as far as that was measured. */
@@ -74,8 +74,8 @@ function used({ name, gpu_hours_asked: asked, gpu_hours_measured: measured, gpu_
 function facts({ placement, ageing, preemptions }) {
   return [
     ["Placement", placement],
-    ["Ageing", ageing ? `${duration(ageing)} of waiting are worth one point of priority` : "waiting does not raise a job's priority"],
-    ["Making room", preemptions ? `a preemptible task is stopped ${many(preemptions, "time")} at most` : "nobody is stopped for others"],
+    ["Ageing", ageing ? `priority rises by 1 for every ${duration(ageing)} of waiting` : "waiting does not raise a job's priority"],
+    ["Preemption", preemptions ? `a preemptible task is stopped ${many(preemptions, "time")} at most` : "disabled"],
   ];
 }
 

@@ -6,7 +6,7 @@ import { h } from "./dom.js";
 import { ago, bytesOf, count, many } from "./format.js";
 import { badge, byName, empty, isWell, meter, place, rowLink, table } from "./parts.js";
 
-const COLUMNS = [["Worker"], ["State"], ["GPUs", "from-medium"], ["CPUs", "from-medium"], ["Memory", "from-medium"], ["Tasks", "number from-medium"], ["Heard", "number from-wide"], [""]];
+const COLUMNS = [["Worker"], ["State"], ["GPUs", "from-medium"], ["CPUs", "from-medium"], ["Memory", "from-medium"], ["Tasks", "number from-medium"], ["Last heartbeat", "number from-wide"], [""]];
 
 export const title = () => "Workers";
 
@@ -18,7 +18,7 @@ export function draw(workers, _, refresh) {
   const hasVersions = new Set(workers.map((worker) => worker.version)).size > 1;
   const well = workers.filter(isWell).length;
   return [
-    h("div.head", {}, h("h1", {}, "Workers"), workers.length > 0 && h("p.quiet", {}, `${well} of ${workers.length} take work`)),
+    h("div.head", {}, h("h1", {}, "Workers"), workers.length > 0 && h("p.quiet", {}, `${well} of ${workers.length} ready`)),
     workers.length
       ? table("Workers", COLUMNS, workers.map((worker) => row(worker, hasVersions, refresh)))
       : empty("No worker has joined. On each machine: ", h("code", {}, "drigs-worker --join HOST:7070")),
@@ -27,15 +27,15 @@ export function draw(workers, _, refresh) {
 
 function row(worker, hasVersions, refresh) {
   const { name, hostname, state, reason, version, labels, ephemeral, running } = worker;
-  const marks = [hostname !== name && hostname, ...Object.entries(labels ?? {}).map(([label, value]) => `${label}=${value}`), ephemeral && "comes and goes", hasVersions && `version ${version}`];
+  const marks = [hostname !== name && hostname, ...Object.entries(labels ?? {}).map(([label, value]) => `${label}=${value}`), ephemeral && "ephemeral", hasVersions && `version ${version}`];
   const used = (part, whole, text, label) => (whole ? [text, meter(part, whole, label)] : "–");
   return h("tr", { key: name },
     h("td.name", {}, rowLink(place("gpus", { worker: name }), name), h("span.under", {}, marks.filter(Boolean).join(" · ")),
-      worker.gpus > 0 && h("span.under.until-medium", {}, `${worker.gpus_used} of ${many(worker.gpus, "GPU")} given out`)),
+      worker.gpus > 0 && h("span.under.until-medium", {}, `${worker.gpus_used} of ${many(worker.gpus, "GPU")} allocated`)),
     h("td", {}, badge(state), reason && h("span.under", {}, reason)),
-    h("td.from-medium", {}, used(worker.gpus_used, worker.gpus, `${worker.gpus_used} of ${worker.gpus}`, "GPUs given out")),
-    h("td.from-medium", {}, used(worker.cpus_used, worker.total_cpus, `${count(worker.cpus_used)} of ${count(worker.total_cpus)}`, "CPUs given out")),
-    h("td.from-medium", {}, used(worker.memory_used, worker.total_memory_bytes, bytesOf(worker.memory_used, worker.total_memory_bytes), "Memory given out")),
+    h("td.from-medium", {}, used(worker.gpus_used, worker.gpus, `${worker.gpus_used} of ${worker.gpus}`, "GPUs allocated")),
+    h("td.from-medium", {}, used(worker.cpus_used, worker.total_cpus, `${count(worker.cpus_used)} of ${count(worker.total_cpus)}`, "CPUs allocated")),
+    h("td.from-medium", {}, used(worker.memory_used, worker.total_memory_bytes, bytesOf(worker.memory_used, worker.total_memory_bytes), "Memory allocated")),
     h("td.number.from-medium", {}, count(running)),
     h("td.number.from-wide", {}, ago(worker.last_heartbeat, "not yet")),
     h("td.number", {}, action(worker, refresh)));
@@ -50,22 +50,22 @@ function action({ name, state, running }, refresh) {
   const drain = async () => {
     const reason = await question({
       title: `Drain ${name}?`,
-      text: "It gets no new tasks; what runs there may end.",
-      field: { label: "Why (others see it)" },
-      yes: "Drain it",
+      text: "The worker gets no new tasks. Running tasks continue.",
+      field: { label: "Reason (visible to all users)" },
+      yes: "Drain",
     });
-    if (reason !== null) await act(`drain?${new URLSearchParams({ reason })}`, `${name} gets no new tasks.`);
+    if (reason !== null) await act(`drain?${new URLSearchParams({ reason })}`, `${name} is draining.`);
   };
   const forget = async () => {
     const sure = await question({
-      title: `Is ${name} off for good?`,
-      text: `What ran there starts elsewhere at once. If the machine is only out of reach, those jobs run twice.${running ? ` It had ${many(running, "task")}.` : ""}`,
-      yes: "It is off: forget it",
+      title: `Forget ${name}?`,
+      text: `Its tasks are requeued immediately. Make sure that the machine is off: if it is only unreachable, they will run twice.${running ? ` The worker had ${many(running, "task")}.` : ""}`,
+      yes: "Forget the worker",
       danger: true,
     });
-    if (sure) await act("forget", `${name} is forgotten.`);
+    if (sure) await act("forget", `${name} was removed.`);
   };
   const button = (text, onclick) => h("button.small", { type: "button", key: text, onclick, "aria-label": `${text} ${name}` }, text);
-  if (state === "DRAINING" || state === "DRAINED") return button("Resume", () => act("resume", `${name} takes work again.`));
+  if (state === "DRAINING" || state === "DRAINED") return button("Resume", () => act("resume", `${name} accepts tasks again.`));
   return state === "SILENT" ? button("Forget", forget) : button("Drain", drain);
 }
