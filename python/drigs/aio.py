@@ -38,9 +38,15 @@ class AsyncClient:
     """`await client.submit(…)`, `async for line in client.logs(…)`."""
 
     def __init__(
-        self, url: str | Iterable[str] | None = None, token: str | None = None, *, ca: str | None = None, patience: float = 30.0
+        self,
+        url: str | Iterable[str] | None = None,
+        token: str | None = None,
+        *,
+        ca: str | None = None,
+        timeout: float | None = None,
+        patience: float = 30.0,
     ) -> None:
-        self.client = Client(url, token, ca=ca, patience=patience)
+        self.client = Client(url, token, ca=ca, timeout=timeout, patience=patience)
 
     submit = _later(Client.submit)
     map = _later(Client.map)

@@ -64,8 +64,8 @@ def pack(value: object, trace: str) -> bytes:
     packed = base64.b64encode(zlib.compress(pickle.dumps((pickle.dumps(value), trace)), 1))
     if len(packed) > LARGEST:
         raise ValueError(
-            f"the result has {len(packed) >> 10} KiB when packed, and {LARGEST >> 10} come back at most: "
-            "write it to a file that you can reach, and return the file's name"
+            f"the serialized result is {len(packed) >> 10} KiB and the limit is {LARGEST >> 10} KiB; "
+            "write it to a file on shared storage and return the path"
         )
     return packed
 

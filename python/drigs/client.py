@@ -30,20 +30,26 @@ class Client:
 
     `url` may name several: a list, or a text with commas. Without it DRIGS_URL says where, without `token` DRIGS_API_KEY or
     DRIGS_TOKEN. `ca` is a file with the authority's certificate by which `https` controllers are known, or DRIGS_TLS_CA. While no
-    controller answers, each call tries for `patience` seconds.
+    controller answers, each call retries for `timeout` seconds (default 30). `patience` is the older name of `timeout`.
     """
 
     #: With what `Executor` runs functions on the workers.
     python = "python3"
 
     def __init__(
-        self, url: str | Iterable[str] | None = None, token: str | None = None, *, ca: str | None = None, patience: float = 30.0
+        self,
+        url: str | Iterable[str] | None = None,
+        token: str | None = None,
+        *,
+        ca: str | None = None,
+        timeout: float | None = None,
+        patience: float = 30.0,
     ) -> None:
         url = url or os.environ.get("DRIGS_URL") or DEFAULT_URL
         token = token or os.environ.get("DRIGS_API_KEY") or os.environ.get("DRIGS_TOKEN")
         ca = ca or os.environ.get("DRIGS_TLS_CA")
         self._access_token = token
-        self._transport = Transport(url.split(",") if isinstance(url, str) else url, token, ca, patience)
+        self._transport = Transport(url.split(",") if isinstance(url, str) else url, token, ca, patience if timeout is None else timeout)
 
     def submit(
         self,
@@ -60,15 +66,18 @@ class Client:
         container: str | None = None,
         priority: int | None = None,
         queue: str | None = None,
+        extra: Mapping[str, Any] | None = None,
         more: Mapping[str, Any] | None = None,
         strict: bool = False,
+        idempotency_key: str | None = None,
         key: str | None = None,
         export: str | None = None,
     ) -> str:
         """Returns the job's id, once the cluster will not lose it any more.
 
-        `more` holds what else a job file may say: `{"retry": 3, "depends_on": "afterok:12"}`. With `strict`, what no worker could run
-        is refused rather than left waiting. Submissions with the same `key` are one job.
+        `extra` holds other keys of a job file: `{"retry": 3, "depends_on": "afterok:12"}`. With `strict`, what no worker could run
+        is refused rather than left waiting. Submissions with the same `idempotency_key` are one job. `more` and `key` are the older
+        names of `extra` and `idempotency_key`.
 
         The job gets this process's umask and its venv or conda environment. `export="NONE"` leaves the environment out, and
         `export="ALL"` passes all variables.
@@ -86,8 +95,9 @@ class Client:
             "priority": priority,
             "queue": queue,
             **(more or {}),
+            **(extra or {}),
         }
-        headers = {"Idempotency-Key": key or str(uuid.uuid4())}
+        headers = {"Idempotency-Key": idempotency_key or key or str(uuid.uuid4())}
         job = job_file(work, {name: it for name, it in said.items() if it is not None})
         job["execution"]["env"] = with_context(job["execution"]["env"], export, self._access_token)
         answer = self._json("POST", "/v1/jobs", body=job, headers=headers, query={"strict": strict or None, "default_user": present_user()})
@@ -95,24 +105,35 @@ class Client:
             warnings.warn(f"job {answer['job_id']}: {warning}", stacklevel=2)
         return str(answer["job_id"])
 
-    def map(self, command: Sequence[str] | str, values: Iterable[object], /, *, at_once: int | None = None, **settings: Any) -> str:
+    def map(
+        self,
+        command: Sequence[str] | str,
+        values: Iterable[object],
+        /,
+        *,
+        max_running: int | None = None,
+        at_once: int | None = None,
+        **settings: Any,
+    ) -> str:
         """Runs `command` once for each value, as the tasks of one job, and returns its id.
 
         The value takes the place of each `{}` in the command, or follows it. `settings` are those of `submit`.
+        `max_running` limits the number of concurrent tasks; `at_once` is its older name.
         """
         words = command_words(command)
         texts = [str(value) for value in values]
         if not texts:
-            raise ValueError("there is no value to run the command for")
+            raise ValueError("`values` is empty; map() needs at least one value")
         if not any("{}" in word for word in words):
             words.append("{}")
         line = " ".join('"$1"'.join(shlex.quote(part) if part else "" for part in word.split("{}")) or "''" for word in words)
         # A task's index says how many of the values come before its own.
         program = f'shift "$DRIGS_TASK_ID"; exec {line}'
+        at_once = at_once if max_running is None else max_running
         array = f"0-{len(texts) - 1}" + (f"%{at_once}" if at_once else "")
         script_or_program = next((word for word in words if word.endswith((".py", ".sh"))), words[0])
         settings = {"name": os.path.basename(script_or_program), **settings}
-        settings["more"] = {**settings.get("more", {}), "array": array}
+        settings["more"] = {**settings.get("more", {}), **(settings.pop("extra", None) or {}), "array": array}
         return self.submit(["sh", "-c", program, "map", *texts], **settings)
 
     def job(self, job: str | Job) -> Job:
@@ -127,11 +148,12 @@ class Client:
         name: str | None = None,
         active: bool = False,
         spec: bool = False,
+        page_size: int | None = None,
         page: int = 100,
     ) -> Iterator[Job]:
         """The newest first, with their specs only if asked for. `active` leaves out those that are over, `name` may be a part of it.
 
-        Asks for the next `page` jobs only when it comes to them.
+        Fetches `page_size` jobs at a time (default 100), as they are needed. `page` is the older name of `page_size`.
         """
         query: dict[str, str | int | bool | None] = {
             "status": status and str(status),
@@ -140,7 +162,7 @@ class Client:
             "name": name,
             "active": active,
             "spec": spec,
-            "limit": page,
+            "limit": page if page_size is None else page_size,
         }
         while True:
             answer = self._transport.read("GET", "/v1/jobs", query=query)
@@ -173,7 +195,7 @@ class Client:
             if seen.status.is_over:
                 break
             if deadline is not None and time.monotonic() >= deadline:
-                raise TimeoutError(f"job {job} is {seen.status} after {timeout:g} s")
+                raise TimeoutError(f"job {job} is still {seen.status} after {timeout:g} s")
         if check and seen.status != JobStatus.COMPLETED:
             raise JobFailed(seen, "\n".join(self.logs(seen, tail=20)))
         return seen
@@ -220,7 +242,7 @@ class Client:
                     yield line
             if tail is not None:
                 # Nobody could say where the last lines began.
-                raise Unreachable(f"the output of job {job} broke off")
+                raise Unreachable(f"the log stream of job {job} was interrupted and cannot resume with `tail`; call logs() again")
 
     def explain(self, job: str | Job) -> dict[str, Any]:
         """Why it waits, and what would end the wait."""

@@ -100,7 +100,7 @@ class LocalController(Client):
                 self.stop()
                 log.seek(0)
                 said = log.read().decode(errors="replace").splitlines()[-5:]
-                raise DrigsError("`drigs server` does not start: " + "\n".join(said))
+                raise DrigsError("`drigs server` failed to start: " + "\n".join(said))
         if self.scheduler is not None:
             self.set_scheduler(self.scheduler)
 
@@ -200,10 +200,10 @@ class LocalController(Client):
         asked = dict(job.get("resources") or {})
         for name, most in (("cpus", machine.total_cpus), ("memory_bytes", machine.total_memory_bytes)):
             if isinstance(asked.get(name), (int, float)) and asked[name] > most:
-                warnings.warn(f"{job.get('name')} asks for {name}={asked[name]}; this machine has {most}", stacklevel=3)
+                warnings.warn(f"{job.get('name')} requests {name}={asked[name]}; reduced to this machine's {most}", stacklevel=3)
                 asked[name] = most
         if self._gpus_are_made_up and asked.get("gpus"):
-            warnings.warn(f"{job.get('name')} runs without a GPU: this machine has none, and those it is given are made up", stacklevel=3)
+            warnings.warn(f"{job.get('name')} runs without a GPU: this machine has none, so its GPUs are simulated", stacklevel=3)
         return {**job, "resources": asked}
 
     def _command(self, *words: str) -> None:

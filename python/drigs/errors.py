@@ -53,7 +53,7 @@ class JobFailed(DrigsError):
     """A job did not complete. `job` says how it ended."""
 
     def __init__(self, job: Job, output: str = "") -> None:
-        why = job.error_message or job.reason or "no reason is known"
+        why = job.error_message or job.reason or "unknown reason"
         super().__init__(f"job {job.job_id} ({job.name}) is {job.status}: {why}" + (output and f"\n{output}"))
         self.job = job
         self.output = output

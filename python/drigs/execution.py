@@ -18,7 +18,7 @@ class ExecutionBackend:
         return {**job, **parts}
 
     def launch(self, *_: object) -> None:
-        raise NotImplementedError("the workers run the jobs: `LocalController(backend=…).submit_job(spec)`")
+        raise NotImplementedError("launch() is not supported; use `LocalController(backend=…).submit_job(spec)`")
 
 
 class NativeProcessBackend(ExecutionBackend):

@@ -97,7 +97,7 @@ class Executor(concurrent.futures.Executor):
 
     def __init__(self, client: Client | None = None, *, python: str | None = None, **settings: Any) -> None:
         if "DRIGS_LOADS_MAIN" in os.environ:
-            raise RuntimeError('this script submits jobs when it is only read: put that under `if __name__ == "__main__":`')
+            raise RuntimeError('this script submits jobs when it is imported; move that code under `if __name__ == "__main__":`')
         self._client = client or Client()
         self._python = python or self._client.python
         self._settings = settings
@@ -195,7 +195,7 @@ def _packed(mark: str, fn: Callable[..., Any], args: Any, kwargs: Any) -> dict[s
     paths = [os.path.abspath(path) for path in sys.path if not path.startswith(installed)]
     packed = base64.b64encode(zlib.compress(pickle.dumps((mark, paths, script, pickled)))).decode()
     if len(packed) > MOST:
-        raise ValueError(f"the call has {len(packed) >> 10} KiB when packed, at most {MOST >> 10}: pass large data as a file's name")
+        raise ValueError(f"the serialized call is {len(packed) >> 10} KiB and the limit is {MOST >> 10} KiB; pass large data by path")
     return {f"PYTHON_CALL_{at:07}": packed[at : at + LONGEST] for at in range(0, len(packed), LONGEST)}
 
 
@@ -207,4 +207,4 @@ def _script(fn: Callable[..., Any]) -> tuple[str, str]:
     try:
         return "<notebook>", textwrap.dedent(inspect.getsource(fn))
     except (OSError, TypeError):
-        raise ValueError(f"{fn!r} stands in no file, so it can not be sent: write it into a module") from None
+        raise ValueError(f"cannot send {fn!r} to a worker because it has no source file; define it in a module") from None

@@ -37,6 +37,11 @@ class JobStatus(Word):
     def is_over(self) -> bool:
         return self in (JobStatus.COMPLETED, JobStatus.FAILED, JobStatus.CANCELLED)
 
+    @property
+    def is_finished(self) -> bool:
+        """Whether the job has completed, failed or been cancelled. `is_over` is the older name."""
+        return self.is_over
+
 
 class DeviceType(Word):
     CPU = "CPU"
@@ -140,7 +145,7 @@ class WorkloadSpec:
 
     def __post_init__(self) -> None:
         if (self.command is None) == (self.execution is None):
-            raise ValueError(f"workload {self.name!r}: say either command or execution")
+            raise ValueError(f"workload {self.name!r}: set exactly one of `command` and `execution`")
 
     def job_file(self) -> dict[str, Any]:
         """The same as `drigs submit` reads it from a file."""
@@ -167,6 +172,11 @@ class WorkloadSpec:
             if said.keys() - known:
                 more[name] = {key: value for key, value in said.items() if key not in known}
         return cls(**parts, more=more)
+
+    @classmethod
+    def from_dict(cls, job_file: Mapping[str, Any]) -> WorkloadSpec:
+        """Builds a spec from the keys of a job file. `of` is the older name."""
+        return cls.of(job_file)
 
 
 #: A smaller size without a unit is taken for a mistake.

@@ -10,7 +10,7 @@ class Scheduler:
         self.policy = policy or type(self).__name__
 
     def schedule(self, *_: object) -> None:
-        raise NotImplementedError("the cluster schedules by itself: submit jobs, and `Client.explain` says why one waits")
+        raise NotImplementedError("schedule() is not supported: the controllers schedule jobs. See `Client.submit` and `Client.explain`")
 
 
 class FIFOScheduler(Scheduler):

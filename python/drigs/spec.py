@@ -77,7 +77,7 @@ def parse_memory_bytes(value: str | float) -> int:
         return int(value)
     found = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([KMGT]?)I?B?", value.strip().upper())
     if not found:
-        raise SpecParseError(f"{value!r} is not a size; it looks like 512M or 16GB")
+        raise SpecParseError(f"{value!r} is not a valid size; use a value such as 512M or 16GB")
     return int(float(found[1]) * 1024 ** " KMGT".index(found[2] or " "))
 
 
@@ -85,11 +85,11 @@ def parse_workload_spec(content: str | Mapping[str, Any]) -> WorkloadSpec:
     """A job file's text, or what it says."""
     said = _parsed(content) if isinstance(content, str) else content
     if not isinstance(said, Mapping):
-        raise SpecParseError("a job file is a table of keys; it begins with a line such as `name: train`")
+        raise SpecParseError("a job file must be a mapping, with entries such as `name: train`")
     try:
         return WorkloadSpec.of(said)
     except (TypeError, ValueError, AttributeError) as error:
-        raise SpecParseError(f"not a job: {error}") from error
+        raise SpecParseError(f"invalid job: {error}") from error
 
 
 def load_workload_spec(filepath: str | Path) -> WorkloadSpec:
@@ -111,11 +111,11 @@ def _parsed(text: str) -> object:
     try:
         yaml: Any = importlib.import_module("yaml")
     except ImportError:
-        raise SpecParseError("reading YAML here needs PyYAML; `LocalController.submit_job` takes the text as it is") from None
+        raise SpecParseError("parsing YAML needs PyYAML; install it, or pass the text to `LocalController.submit_job`") from None
     try:
         return yaml.load(text, _loader(yaml))
     except yaml.YAMLError as error:
-        raise SpecParseError(f"not YAML: {error}") from error
+        raise SpecParseError(f"invalid YAML: {error}") from error
 
 
 def _loader(yaml: Any) -> Any:

@@ -93,7 +93,7 @@ class Transport:
                     answer = self._ask(take, url, method, target, content, headers, silence)
                 except LookupPending as error:
                     unresolved.append(url)
-                    failure = failure or NotSent(f"{url} does not answer: {error}")
+                    failure = failure or NotSent(f"cannot connect to {url}: {error}")
                 except (Unreachable, Unavailable) as error:
                     if not twice and not isinstance(error, NotSent):
                         raise
@@ -108,7 +108,7 @@ class Transport:
                 # Each controller gets one attempt, even with no patience at all.
                 urls, pause = unresolved, HEAD_START
             else:
-                raise failure or NotSent("no controller is named")
+                raise failure or NotSent("no controller URL is set; pass `url` or set DRIGS_URL")
             time.sleep(pause)
 
     def _ask(
@@ -131,7 +131,7 @@ class Transport:
         except LookupPending:
             raise
         except OSError as error:
-            raise NotSent(f"{url} does not answer: {error}") from error
+            raise NotSent(f"cannot connect to {url}: {error}") from error
         try:
             connection.sock.settimeout(silence)
             connection.request(method, urlsplit(url).path.rstrip("/") + target, content, dict(headers))
@@ -141,7 +141,7 @@ class Transport:
             detail = _detail(answer)
         except (OSError, http.client.HTTPException) as error:
             connection.close()
-            raise Unreachable(f"{url} does not answer any more: {error}") from error
+            raise Unreachable(f"lost the connection to {url}: {error}") from error
         raise of_status(answer.status, detail, float(answer.headers.get("Retry-After") or 0))
 
     def _connection(self, url: str) -> http.client.HTTPConnection:
@@ -162,7 +162,7 @@ def _checked(url: str) -> str:
     url = url.strip() if "://" in url else f"http://{url.strip()}"
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise ValueError(f"{url!r} is not a controller's address; it looks like http://host:8000")
+        raise ValueError(f"{url!r} is not a valid controller URL; use the form http://host:8000")
     return url
 
 
@@ -177,7 +177,7 @@ def _whole(answer: http.client.HTTPResponse) -> Answer:
     try:
         return Answer(json.loads(text), answer.headers.get("X-Next-Cursor"))
     except ValueError as error:
-        raise http.client.HTTPException(f"it sent no JSON: {error}") from error
+        raise http.client.HTTPException(f"the response is not valid JSON: {error}") from error
 
 
 def _detail(answer: http.client.HTTPResponse) -> str:

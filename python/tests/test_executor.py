@@ -82,7 +82,7 @@ class Executor(unittest.TestCase):
             self.assertEqual(len(pool.submit(much, 2 << 20).result()), 2 << 20)
             with self.assertRaisesRegex(ValueError, "write it to a file"):
                 pool.submit(much, 4 << 20).result()
-            with self.assertRaisesRegex(ValueError, "pass large data as a file's name"):
+            with self.assertRaisesRegex(ValueError, "pass large data by path"):
                 pool.submit(len, os.urandom(1 << 20))
 
     def test_a_waiting_call_can_be_cancelled(self) -> None:
@@ -109,7 +109,7 @@ class Executor(unittest.TestCase):
 
     def test_a_script_without_a_guard_is_told_so(self) -> None:
         unguarded = SCRIPT.replace('if __name__ == "__main__":', "if True:")
-        with self.assertRaisesRegex(RuntimeError, "put that under"):
+        with self.assertRaisesRegex(RuntimeError, "move that code under"):
             self.run_script(unguarded)
 
     def run_script(self, text: str) -> str:

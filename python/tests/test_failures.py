@@ -85,7 +85,7 @@ class Failures(unittest.TestCase):
         )
 
     def test_patience_ends(self) -> None:
-        with self.assertRaisesRegex(drigs.Unreachable, "does not answer"):
+        with self.assertRaisesRegex(drigs.Unreachable, "cannot connect to"):
             drigs.Client(nobody(), patience=0).job("7")
         with Fake(problem(503, "no leader")) as fake, self.assertRaisesRegex(drigs.Unavailable, "no leader"):
             drigs.Client(fake.url, patience=0).job("7")
@@ -115,7 +115,7 @@ class Failures(unittest.TestCase):
         asked = [request.target for request in fake.requests if "logs" in request.target]
         self.assertEqual(asked, ["/v1/jobs/7/logs?follow=true", "/v1/jobs/7/logs?attempt=2&follow=true"])
 
-    @unittest.skipUnless(shutil.which("openssl"), "it needs openssl")
+    @unittest.skipUnless(shutil.which("openssl"), "needs openssl")
     def test_encrypted_controllers_are_known_by_their_authority(self) -> None:
         with tempfile.TemporaryDirectory() as directory:
             key, certificate = f"{directory}/key", f"{directory}/certificate"

@@ -70,7 +70,7 @@ class Original(unittest.TestCase):
         with tempfile.TemporaryDirectory() as directory:
             with mock.patch.dict(os.environ, DRIGS_BIN="/nowhere/drigs"):
                 done = self.run_in(directory, "import drigs; drigs.LocalController()")
-            self.assertRegex(done.stderr, "DrigsError: `drigs server` does not start: .*/nowhere/drigs: not found")
+            self.assertRegex(done.stderr, "DrigsError: `drigs server` failed to start: .*/nowhere/drigs: not found")
             self.assertEqual(os.listdir(directory), [])
 
     def test_what_a_given_directory_knows_is_there_the_next_time(self) -> None:
@@ -135,7 +135,7 @@ class Original(unittest.TestCase):
         self.assertEqual(drigs.core.spec.parse_memory_bytes("16GB"), 16 << 30)  # type: ignore[attr-defined]
 
     def test_what_is_gone_says_what_to_use(self) -> None:
-        with self.assertRaisesRegex(NotImplementedError, r"JobQueue is no part of DRIGS any more; .*Client.jobs"):
+        with self.assertRaisesRegex(NotImplementedError, r"JobQueue was removed after DRIGS 0.1; .*Client.jobs"):
             drigs.JobQueue()
 
     def test_orphans_are_swept_by_the_worker(self) -> None:
