@@ -1,6 +1,6 @@
-//! Everything random in a run comes from here, and all of it from the seed.
+//! The seeded random number generator from which all randomness in a run comes.
 
-/// SplitMix64 (Steele, Lea, Flood 2014): small, and every seed is a good one.
+/// SplitMix64 generator (Steele, Lea, Flood 2014). It is small and has no weak seeds.
 #[derive(Clone, Debug)]
 pub struct Dice(u64);
 
@@ -21,7 +21,7 @@ impl Dice {
         self.roll() % end
     }
 
-    /// Both ends inclusive.
+    /// Returns a number in `first..=last`.
     pub fn between(&mut self, first: u64, last: u64) -> u64 {
         first + self.below(last - first + 1)
     }
@@ -38,7 +38,7 @@ impl Dice {
         from[self.below(from.len() as u64) as usize]
     }
 
-    /// Dice of their own for a part of the world, so that what one part draws changes nothing elsewhere.
+    /// Derives an independent generator for one component, so that its draws do not affect the other components.
     pub fn split(&mut self, part: u64) -> Dice {
         Dice(self.roll() ^ part.wrapping_mul(0xD6E8_FEB8_6659_FD93))
     }

@@ -1,9 +1,9 @@
-//! Disks that keep only what was synced.
+//! Simulated disks on which only synced data is sure to survive a power cut.
 //!
-//! The files are real, in a directory of the world's own, and show what a kernel would show: everything that was written. What
-//! would be left after a power cut is kept here, file by file and name by name; and a crash puts that back into the directory.
-//! As on ext4 and XFS, names change in the order in which they were changed, and syncing any file or directory also
-//! makes the changes of names before it durable. What was written and not synced may be there or not, in any order, by sectors.
+//! The files are real, in a temporary directory, and act as the page cache: they show everything that was written. This module
+//! tracks which contents and directory entries are durable, and writes them back to the directory after a power cut. As on ext4
+//! and XFS, directory changes persist in order, and syncing any file or directory makes all earlier directory changes durable.
+//! Any subset of the unsynced sectors may survive.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ use crate::sweep::{Case, Harm, Operation};
 
 pub type Errno = i32;
 
-/// All disks of a world, one for each controller.
+/// All simulated disks, one per controller.
 #[derive(Debug)]
 pub struct Disks {
     root: PathBuf,
@@ -31,12 +31,12 @@ pub struct Disks {
     swept: Option<Swept>,
 }
 
-/// The calls of one disk are counted, and one of them fails.
+/// State of a sweep, which counts the calls to one disk and fails one of them.
 #[derive(Debug)]
 struct Swept {
     node: u64,
     case: Case,
-    /// A letter for each call.
+    /// The calls so far, each as the letter of its [`Operation`].
     calls: String,
     hit: Hit,
     crash: bool,
@@ -49,40 +49,40 @@ enum Hit {
     Noticed,
 }
 
-/// A name on one of them; none for the directory itself.
+/// A file on a simulated disk. `name` is `None` for the disk's directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     node: u64,
     name: Option<String>,
 }
 
-/// What a disk does to the next ones who use it.
+/// An I/O fault injected into upcoming calls to a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     ReadFails,
     WriteFails,
     SyncFails,
-    /// Every write, until it is told otherwise.
+    /// Every write fails with `ENOSPC` until the disk is repaired.
     Full,
 }
 
 #[derive(Debug, Default)]
 struct Disk {
-    /// Nothing reaches it any more: its machine, or the process, is gone.
+    /// Set when the machine or process has died. All further I/O fails.
     dead: bool,
     fault: Option<Fault>,
-    /// How many more calls go well before the fault.
+    /// Number of calls that succeed before the fault triggers.
     fuse: u64,
     durable: BTreeMap<String, Link>,
     pending: Vec<NameChange>,
     files: BTreeMap<FileId, Contents>,
-    /// Which file has which inode. The real file system gives the number of a file that is gone to another one, here a file
-    /// that is gone may still be what a power cut leaves.
+    /// Maps real inodes to simulated files. The real file system reuses the inode of a deleted file, but a power cut can bring
+    /// that file back, so files need ids of their own.
     inodes: BTreeMap<u64, FileId>,
     files_ever: FileId,
-    /// A sync failed: what it should have made durable is lost for certain.
+    /// A sync has failed since the last power cut. The data that it covered will never be durable.
     pub broken_sync: bool,
-    /// The same, and never forgotten.
+    /// A sync has failed at any time during the run.
     lost_a_sync: bool,
 }
 
@@ -118,16 +118,16 @@ struct Open {
     place: Place,
     file: FileId,
     is_directory: bool,
-    /// A sync of the file failed for somebody else: Linux tells everyone who had it open, once each.
+    /// A sync of this file failed on another descriptor. Linux reports the error once to each open descriptor.
     owes_an_error: bool,
 }
 
-/// What a disk writes as a whole or not at all.
+/// Size of an atomic disk write, in bytes.
 const SECTOR: u64 = 512;
 
 impl Disks {
     /// # Errors
-    /// When the directory can not be made.
+    /// Fails if the directory cannot be created.
     pub fn new(root: &Path, dice: Dice, plant: Option<Plant>) -> io::Result<Disks> {
         fs::create_dir_all(root)?;
         Ok(Disks {
@@ -146,7 +146,7 @@ impl Disks {
         self.root.join(node.to_string())
     }
 
-    /// A new, empty disk.
+    /// Adds an empty disk for `node` and returns its directory.
     pub fn insert(&mut self, node: u64) -> io::Result<PathBuf> {
         let path = self.path(node);
         let _ = fs::remove_dir_all(&path);
@@ -156,46 +156,46 @@ impl Disks {
     }
 
     pub fn break_down(&mut self, node: u64, fault: Fault, fuse: u64) {
-        let disk = self.disks.get_mut(&node).expect("it has a disk");
+        let disk = self.disks.get_mut(&node).expect("every node has a disk");
         (disk.fault, disk.fuse) = (Some(fault), fuse);
     }
 
     pub fn repair(&mut self, node: u64) {
-        self.disks.get_mut(&node).expect("it has a disk").fault = None;
+        self.disks.get_mut(&node).expect("every node has a disk").fault = None;
     }
 
-    /// Whether it may yet end the process that uses it.
+    /// Returns whether a fault is pending that may make the node's process exit.
     pub fn is_faulty(&self, node: u64) -> bool {
         self.disks[&node].fault.is_some()
     }
 
-    /// From now on nothing of what its process does reaches it.
+    /// Makes all further I/O on the node's disk fail.
     pub fn cut_off(&mut self, node: u64) {
-        self.disks.get_mut(&node).expect("it has a disk").dead = true;
+        self.disks.get_mut(&node).expect("every node has a disk").dead = true;
     }
 
-    /// Whether a sync failed since it was last put in order; a restart of the process does not heal that.
+    /// Returns whether a sync has failed since the last power cut. A process restart does not reset this.
     pub fn has_broken_sync(&self, node: u64) -> bool {
         self.disks[&node].broken_sync
     }
 
-    /// In a sweep: whether a sync of it ever failed.
+    /// Returns whether a sync ever failed on the node's disk. Always false outside a sweep.
     pub fn has_lost_a_sync(&self, node: u64) -> bool {
         self.swept.is_some() && self.disks[&node].lost_a_sync
     }
 
-    /// From now on the calls of `node` are counted.
+    /// Starts counting the storage calls of `node`, and fails the one that `case` selects.
     pub fn sweep(&mut self, node: u64, case: Case) {
         let calls = String::new();
         self.swept = Some(Swept { node, case, calls, hit: Hit::NotYet, crash: false });
     }
 
-    /// What was called so far, a letter for each.
+    /// Returns the storage calls counted so far, one letter per call.
     pub fn calls(&self) -> &str {
         self.swept.as_ref().map_or("", |swept| &swept.calls)
     }
 
-    /// Whether a call of `node` failed since this was asked last, and whether its machine lost its power there.
+    /// Returns whether a storage call of `node` failed since the last check, and whether the power was cut during it.
     pub fn take_harm(&mut self, node: u64) -> (bool, bool) {
         let Some(swept) = self.swept.as_mut().filter(|swept| swept.node == node) else {
             return (false, false);
@@ -214,7 +214,7 @@ impl Disks {
         }
     }
 
-    /// Counts a call, and says what happens there.
+    /// Counts a storage call and returns the failure to inject into it, if any.
     fn call(&mut self, node: u64, operation: Operation) -> Option<Harm> {
         let swept = self.swept.as_mut().filter(|swept| swept.node == node)?;
         if swept.hit != Hit::NotYet {
@@ -234,14 +234,14 @@ impl Disks {
                 swept.crash = true;
                 self.disks.get_mut(&node)?.dead = true;
             }
-            // The next call does not reach the disk any more.
+            // The disk is disconnected at the next call.
             Harm::CrashAfter | Harm::Torn => swept.crash = true,
             Harm::Error | Harm::NoSpace | Harm::Short | Harm::SyncFails => {}
         }
         Some(harm)
     }
 
-    /// The same for a call that is done or not, and nothing between.
+    /// Like [`Self::count_call`], for an operation that cannot partly succeed.
     fn call_whole(&mut self, node: u64, operation: Operation) -> Result<(), Errno> {
         match self.call(node, operation) {
             Some(Harm::Error) => Err(libc::EIO),
@@ -251,14 +251,14 @@ impl Disks {
         }
     }
 
-    /// After the process died. With `power_cut` the machine did too, and what was not synced is gone, or partly.
+    /// Prepares the disk for a restart after its process died. With `power_cut`, some or all unsynced data is lost.
     ///
     /// # Errors
-    /// When the real directory can not be written.
+    /// Fails if the real directory cannot be written.
     pub fn restore(&mut self, node: u64, power_cut: bool) -> io::Result<()> {
         let path = self.path(node);
         self.open.retain(|_, open| open.place.node != node);
-        let disk = self.disks.get_mut(&node).expect("it has a disk");
+        let disk = self.disks.get_mut(&node).expect("every node has a disk");
         if power_cut {
             let (image, lost) = disk.survivors(&mut self.dice);
             if lost > 0 {
@@ -277,7 +277,7 @@ impl Disks {
         let (node, name) = below.split_once('/').unwrap_or((below, ""));
         let node = node.parse().ok()?;
         self.disks.contains_key(&node).then_some(())?;
-        // Memory that SQLite's connections share; no disk ever sees it.
+        // SQLite's shared-memory file is not persistent data.
         if name.ends_with("-shm") {
             return None;
         }
@@ -292,7 +292,7 @@ impl Disks {
     }
 
     pub fn opened(&mut self, place: &Place, at: i32, inode: u64, existed: bool, flags: i32) {
-        let disk = self.disks.get_mut(&place.node).expect("a place has a disk");
+        let disk = self.disks.get_mut(&place.node).expect("a resolved path is on a disk");
         let is_directory = place.name.is_none();
         let known = disk.inodes.get(&inode).copied().filter(|_| existed && !is_directory);
         let file = known.unwrap_or_else(|| disk.new_file(inode));
@@ -315,7 +315,7 @@ impl Disks {
         self.open.contains_key(&at)
     }
 
-    /// How many bytes it gives of `length`.
+    /// Returns how many of `length` bytes may be read, or the injected error.
     pub fn may_read(&mut self, at: i32, length: usize) -> Result<usize, Errno> {
         let Some(node) = self.open.get(&at).map(|open| open.place.node) else { return Ok(length) };
         let harm = self.call(node, Operation::Read);
@@ -327,7 +327,7 @@ impl Disks {
         }
     }
 
-    /// How many bytes it takes of `length`.
+    /// Returns how many of `length` bytes may be written, or the injected error.
     pub fn may_write(&mut self, at: i32, length: usize) -> Result<usize, Errno> {
         let Some(node) = self.open.get(&at).map(|open| open.place.node) else { return Ok(length) };
         let harm = self.call(node, Operation::Write);
@@ -344,7 +344,7 @@ impl Disks {
         }
     }
 
-    /// What a planted fault makes of a write that failed: one that seems to have gone well.
+    /// Returns whether the planted bug reports a write that failed with `errno` as successful.
     pub fn hides_failed_writes(&self, errno: Errno) -> bool {
         match self.plant {
             Some(Plant::WriteErrorsIgnored) => errno == libc::EIO,
@@ -353,7 +353,7 @@ impl Disks {
         }
     }
 
-    /// Where a write really lands.
+    /// Returns the offset at which a write really lands. Only a planted bug changes it.
     pub fn lands_at(&mut self, at: i32, offset: i64) -> i64 {
         let misdirected = self.plant == Some(Plant::WritesMisdirected)
             && self.open.contains_key(&at)
@@ -377,7 +377,7 @@ impl Disks {
         }
     }
 
-    /// `None` for what is on no simulated disk.
+    /// Simulates `fsync`. Returns `None` if the descriptor is not on a simulated disk.
     pub fn sync(&mut self, at: i32) -> Option<Result<(), Errno>> {
         let hides = self.plant == Some(Plant::SyncErrorsIgnored);
         let open = self.open.get_mut(&at)?;
@@ -395,10 +395,10 @@ impl Disks {
                 **other != at && (it.place.node, it.file) == (node, open.file)
             };
             self.open.iter_mut().filter(has_it_open).for_each(|(_, it)| it.owes_an_error = true);
-            let disk = self.disks.get_mut(&node).expect("it is open");
+            let disk = self.disks.get_mut(&node).expect("an open file is on a disk");
             let alive = !disk.dead;
             if alive && let Some(file) = disk.files.get_mut(&open.file) {
-                // The kernel takes what it could not write for written, and never tries again.
+                // After a failed sync, the kernel marks the pages as clean and never retries them.
                 file.pending.clear();
                 disk.broken_sync = true;
                 disk.lost_a_sync = true;
@@ -409,7 +409,7 @@ impl Disks {
         if self.plant.is_some_and(|plant| plant.forgets_sync_of(name)) {
             return Some(Ok(()));
         }
-        let disk = self.disks.get_mut(&node).expect("it is open");
+        let disk = self.disks.get_mut(&node).expect("an open file is on a disk");
         if !open.is_directory
             && let Some(file) = disk.files.get_mut(&open.file)
         {
@@ -451,7 +451,7 @@ impl Disks {
     }
 
     fn change(&mut self, node: u64, change: NameChange) {
-        self.disks.get_mut(&node).expect("a place has a disk").pending.push(change);
+        self.disks.get_mut(&node).expect("a resolved path is on a disk").pending.push(change);
     }
 
     fn file(&mut self, at: i32) -> Option<&mut Contents> {
@@ -460,7 +460,7 @@ impl Disks {
     }
 
     fn meet(&mut self, node: u64, kind: Fault) -> Result<(), Errno> {
-        let disk = self.disks.get_mut(&node).expect("it is open");
+        let disk = self.disks.get_mut(&node).expect("an open file is on a disk");
         if disk.dead {
             return Err(libc::EIO);
         }
@@ -483,11 +483,11 @@ impl Disks {
     }
 }
 
-/// How much of what was not synced a power cut leaves.
+/// Selects which unsynced writes survive a power cut.
 #[derive(Clone, Copy)]
 enum Mercy {
     Nothing,
-    /// Of each file the first so many changes.
+    /// A prefix of each file's changes survives.
     InOrder,
     AnyWrites,
     AnySectors,
@@ -507,7 +507,7 @@ impl Disk {
         self.files_ever
     }
 
-    /// What is there after a power cut, and how many changes are not.
+    /// Returns the disk's contents after a power cut, and the number of changes that may be lost.
     fn survivors(&mut self, dice: &mut Dice) -> (Image, usize) {
         let mercy =
             dice.pick(&[Mercy::Nothing, Mercy::InOrder, Mercy::AnyWrites, Mercy::AnySectors]);
@@ -559,7 +559,7 @@ impl Disk {
         Ok(())
     }
 
-    /// The same files anew: whatever the dead process still holds of the old ones holds up nobody.
+    /// Replaces every file with a copy, so that locks and descriptors of the dead process cannot block its successor.
     fn renew_files(&mut self, path: &Path) -> io::Result<()> {
         let mut inodes = BTreeMap::new();
         let mut kept = BTreeSet::new();
@@ -684,7 +684,7 @@ mod tests {
         (scratch, disks)
     }
 
-    /// Writes to a file as the functions of the C library would tell.
+    /// Writes a file and reports it to the disk model, as the interposed libc functions do.
     fn write(disks: &mut Disks, name: &str, text: &str) -> i32 {
         let path = disks.path(1).join(name);
         let existed = path.exists();
@@ -721,7 +721,7 @@ mod tests {
         disks.restore(1, false).unwrap();
         let path = disks.path(1).join("unsynced");
         assert_eq!(fs::read_to_string(&path).unwrap(), "all of it");
-        // But it is as little synced as before.
+        // The data is still unsynced, so a later power cut can lose it.
         let lost = (0..20).any(|_| {
             disks.restore(1, true).unwrap();
             fs::read_to_string(&path).ok().as_deref() != Some("all of it")
@@ -739,9 +739,9 @@ mod tests {
         disks.opened(&place, other, fs::metadata(&path).unwrap().ino(), true, 0);
         disks.break_down(1, Fault::SyncFails, 0);
         assert_eq!(disks.sync(file), Some(Err(libc::EIO)));
-        assert_eq!(disks.sync(file), Some(Ok(())), "as the kernel says");
-        assert_eq!(disks.sync(other), Some(Err(libc::EIO)), "it hears of it too");
-        assert_eq!(disks.sync(other), Some(Ok(())), "and only once");
+        assert_eq!(disks.sync(file), Some(Ok(())), "a second sync succeeds, as on Linux");
+        assert_eq!(disks.sync(other), Some(Err(libc::EIO)), "other descriptors get the error too");
+        assert_eq!(disks.sync(other), Some(Ok(())), "each descriptor gets the error once");
         disks.restore(1, true).unwrap();
         assert_eq!(fs::read(disks.path(1).join("file")).unwrap(), b"");
     }

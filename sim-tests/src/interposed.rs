@@ -1,9 +1,8 @@
-//! The C library's functions through which a program meets chance, time and files, put in front of the real ones.
+//! Replacements for the libc functions that provide randomness, time and file I/O.
 //!
-//! The linker takes these definitions before those of the C library, for Rust's standard library and for SQLite alike. Outside
-//! of a simulated world each does what the real one does. Within one, randomness is drawn from the seed, the wall clock shows
-//! the world's time, nobody really sleeps, and what is done to files below the world's directory is also told to
-//! [`crate::disk`], which may refuse it.
+//! The linker prefers these definitions to libc's, for both Rust's standard library and SQLite. Outside a simulation they behave
+//! like the originals. Inside one, randomness comes from the seed, clocks show simulated time, sleeps return at once, and file
+//! operations under the simulation's directory also go to [`crate::disk`], which may fail them.
 
 #![expect(unsafe_code, reason = "these are definitions of the C library's own symbols")]
 
@@ -23,24 +22,24 @@ thread_local! {
     static DISKS: RefCell<Option<Disks>> = const { RefCell::new(None) };
 }
 
-/// From now on this thread is a simulated world.
+/// Makes the current thread use simulated randomness, time and disks.
 pub fn enter(chance: Dice, disks: Disks) {
     CHANCE.set(Some(chance));
     NANOS.set(Some(0));
     DISKS.set(Some(disks));
 }
 
-/// Shows this time, in nanoseconds since the Unix epoch, to whoever looks at a clock of the C library.
+/// Sets the time that all libc clocks return, in nanoseconds since the Unix epoch.
 pub fn set_time(nanos: u64) {
     NANOS.set(Some(nanos));
 }
 
-/// Meanwhile nothing that is done to files is noticed.
+/// Gives access to the disk model. File I/O inside the closure is not intercepted.
 pub fn with_disks<T>(look: impl FnOnce(&mut Disks) -> T) -> T {
-    DISKS.with_borrow_mut(|disks| look(disks.as_mut().expect("the world has begun")))
+    DISKS.with_borrow_mut(|disks| look(disks.as_mut().expect("the simulation has started")))
 }
 
-/// `None` where there is no world, or its own code is at work.
+/// Like [`with_disks`], but returns `None` outside a simulation or while the disk model itself does I/O.
 fn asked<T>(ask: impl FnOnce(&mut Disks) -> T) -> Option<T> {
     DISKS
         .try_with(|disks| disks.try_borrow_mut().ok().and_then(|mut it| it.as_mut().map(ask)))
@@ -49,27 +48,27 @@ fn asked<T>(ask: impl FnOnce(&mut Disks) -> T) -> Option<T> {
 }
 
 fn refuse(errno: Errno) -> c_int {
-    // SAFETY: the location is this thread's own.
+    // SAFETY: `errno` is thread-local.
     unsafe { *libc::__errno_location() = errno };
     -1
 }
 
-/// SAFETY: `path` is a string of C's.
+/// SAFETY: `path` must be a valid C string.
 unsafe fn text<'a>(path: *const c_char) -> Option<&'a str> {
-    // SAFETY: as above.
+    // SAFETY: guaranteed by the caller.
     unsafe { CStr::from_ptr(path) }.to_str().ok()
 }
 
-/// Fills the buffer, from the seed or from the kernel.
+/// Fills the buffer with random bytes from the seed, or from the kernel outside a simulation.
 ///
 /// # Safety
-/// As the real one: `buffer` has room for `length` bytes. The same holds, in its own words, for every function below.
+/// The caller must meet the contract of the libc function of the same name. Here, `buffer` must hold `length` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: size_t, flags: c_uint) -> ssize_t {
     let drawn = CHANCE.try_with(|chance| {
         let mut chance = chance.try_borrow_mut().ok()?;
         let dice = chance.as_mut()?;
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller meets the libc contract.
         let bytes = unsafe { std::slice::from_raw_parts_mut(buffer.cast::<u8>(), length) };
         for chunk in bytes.chunks_mut(8) {
             let roll = dice.roll().to_le_bytes();
@@ -79,7 +78,7 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: size_t, flags: c
     });
     match drawn.ok().flatten() {
         Some(length) => length,
-        // SAFETY: the caller's arguments, passed on as they are.
+        // SAFETY: the caller's arguments are passed on unchanged.
         None => unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, flags) as ssize_t },
     }
 }
@@ -94,16 +93,16 @@ pub unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) ->
                 tv_sec: (nanos / 1_000_000_000) as i64,
                 tv_nsec: (nanos % 1_000_000_000) as i64,
             };
-            // SAFETY: the caller's promise.
+            // SAFETY: the caller meets the libc contract.
             unsafe { *time = shown };
             0
         }
-        // SAFETY: the caller's arguments, passed on as they are.
+        // SAFETY: the caller's arguments are passed on unchanged.
         None => unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) as c_int },
     }
 }
 
-/// SQLite waits so for a lock; in a world of one thread nobody would ever let go of it meanwhile.
+/// Returns at once in a simulation. SQLite sleeps while it waits for a lock, which no other thread could release.
 ///
 /// # Safety
 /// See [`getrandom`].
@@ -124,11 +123,11 @@ pub unsafe extern "C" fn usleep(micros: c_uint) -> c_int {
 /// See [`getrandom`].
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller meets the libc contract.
     let name = unsafe { text(path) };
     let place = name.and_then(|name| asked(|disks| disks.place(name)).flatten());
     let raw = || {
-        // SAFETY: the caller's arguments, passed on as they are.
+        // SAFETY: the caller's arguments are passed on unchanged.
         unsafe { libc::syscall(libc::SYS_openat, libc::AT_FDCWD, path, flags, mode) as c_int }
     };
     let Some(place) = place else { return refused_or(raw()) };
@@ -148,7 +147,7 @@ pub unsafe extern "C" fn open(path: *const c_char, flags: c_int, mode: mode_t) -
 /// See [`getrandom`].
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller meets the libc contract.
     unsafe { open(path, flags | libc::O_LARGEFILE, mode) }
 }
 
@@ -157,7 +156,7 @@ pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: mode_t)
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn close(descriptor: c_int) -> c_int {
     asked(|disks| disks.closed(descriptor));
-    // SAFETY: the caller's arguments, passed on as they are.
+    // SAFETY: the caller's arguments are passed on unchanged.
     refused_or(unsafe { libc::syscall(libc::SYS_close, descriptor) as c_int })
 }
 
@@ -170,7 +169,7 @@ pub unsafe extern "C" fn read(descriptor: c_int, buffer: *mut c_void, length: si
         Some(Ok(most)) => most.min(length),
         None => length,
     };
-    // SAFETY: the caller's arguments, passed on as they are.
+    // SAFETY: the caller's arguments are passed on unchanged.
     refused_or_length(unsafe { libc::syscall(libc::SYS_read, descriptor, buffer, length) })
 }
 
@@ -179,13 +178,13 @@ pub unsafe extern "C" fn read(descriptor: c_int, buffer: *mut c_void, length: si
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn write(descriptor: c_int, data: *const c_void, length: size_t) -> ssize_t {
     let tracked = asked(|disks| disks.is_open(descriptor)).unwrap_or_default();
-    // SAFETY: it has no memory to do with.
+    // SAFETY: `lseek` takes no pointers.
     let at = match tracked {
         true => unsafe { libc::syscall(libc::SYS_lseek, descriptor, 0, libc::SEEK_CUR) },
         false => 0,
     };
     let raw = |length: size_t| {
-        // SAFETY: the caller's arguments; the length is not longer than theirs.
+        // SAFETY: `length` does not exceed the length of the caller's buffer.
         unsafe { libc::syscall(libc::SYS_write, descriptor, data, length) }
     };
     written(descriptor, data, length, at, raw)
@@ -202,7 +201,7 @@ pub unsafe extern "C" fn pwrite(
 ) -> ssize_t {
     let offset = asked(|disks| disks.lands_at(descriptor, offset)).unwrap_or(offset);
     let raw = |length: size_t| {
-        // SAFETY: the caller's arguments; the length is not longer than theirs.
+        // SAFETY: `length` does not exceed the length of the caller's buffer.
         unsafe { libc::syscall(libc::SYS_pwrite64, descriptor, data, length, offset) }
     };
     written(descriptor, data, length, offset, raw)
@@ -217,7 +216,7 @@ pub unsafe extern "C" fn pwrite64(
     length: size_t,
     offset: off_t,
 ) -> ssize_t {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller meets the libc contract.
     unsafe { pwrite(descriptor, data, length, offset) }
 }
 
@@ -228,7 +227,7 @@ pub unsafe extern "C" fn ftruncate(descriptor: c_int, length: off_t) -> c_int {
     if let Some(Err(errno)) = asked(|disks| disks.may_write(descriptor, 0)) {
         return refuse(errno);
     }
-    // SAFETY: the caller's arguments, passed on as they are.
+    // SAFETY: the caller's arguments are passed on unchanged.
     let done =
         refused_or(unsafe { libc::syscall(libc::SYS_ftruncate, descriptor, length) as c_int });
     if done == 0 {
@@ -241,7 +240,7 @@ pub unsafe extern "C" fn ftruncate(descriptor: c_int, length: off_t) -> c_int {
 /// See [`getrandom`].
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ftruncate64(descriptor: c_int, length: off_t) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller meets the libc contract.
     unsafe { ftruncate(descriptor, length) }
 }
 
@@ -252,7 +251,7 @@ pub unsafe extern "C" fn fsync(descriptor: c_int) -> c_int {
     match asked(|disks| disks.sync(descriptor)).flatten() {
         Some(Ok(())) => 0,
         Some(Err(errno)) => refuse(errno),
-        // SAFETY: the caller's arguments, passed on as they are.
+        // SAFETY: the caller's arguments are passed on unchanged.
         None => refused_or(unsafe { libc::syscall(libc::SYS_fsync, descriptor) as c_int }),
     }
 }
@@ -261,7 +260,7 @@ pub unsafe extern "C" fn fsync(descriptor: c_int) -> c_int {
 /// See [`getrandom`].
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fdatasync(descriptor: c_int) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller meets the libc contract.
     unsafe { fsync(descriptor) }
 }
 
@@ -269,18 +268,18 @@ pub unsafe extern "C" fn fdatasync(descriptor: c_int) -> c_int {
 /// See [`getrandom`].
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller meets the libc contract.
     let names = unsafe { text(from).zip(text(to)) };
     if let Some((incoming, _)) =
         names.filter(|(from, to)| from.contains("/incoming-") && to.contains("/state-"))
         && let Some(plant) = asked(|disks| disks.plant()).flatten()
     {
-        // A file that is no snapshot is found out by whoever receives it.
+        // If the file is not a valid snapshot, the receiving controller detects that.
         let _ = plant.tamper_snapshot(std::path::Path::new(incoming));
     }
     let raw = || {
         let here = libc::AT_FDCWD;
-        // SAFETY: the caller's arguments, passed on as they are.
+        // SAFETY: the caller's arguments are passed on unchanged.
         refused_or(unsafe { libc::syscall(libc::SYS_renameat2, here, from, here, to, 0) } as c_int)
     };
     change(raw, |disks| {
@@ -293,10 +292,10 @@ pub unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int
 /// See [`getrandom`].
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller meets the libc contract.
     let name = unsafe { text(path) };
     let raw = || {
-        // SAFETY: the caller's arguments, passed on as they are.
+        // SAFETY: the caller's arguments are passed on unchanged.
         refused_or(unsafe { libc::syscall(libc::SYS_unlinkat, libc::AT_FDCWD, path, 0) } as c_int)
     };
     change(raw, |disks| Some((disks.place(name?)?, None)))
@@ -306,13 +305,13 @@ pub unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
 /// See [`getrandom`].
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn symlink(target: *const c_char, path: *const c_char) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller meets the libc contract.
     let (points_to, name) = unsafe { (text(target), text(path)) };
     let place = name.and_then(|name| asked(|disks| disks.place(name)).flatten());
     if let Some(Err(errno)) = place.as_ref().and_then(|it| asked(|disks| disks.may_change(it))) {
         return refuse(errno);
     }
-    // SAFETY: the caller's arguments, passed on as they are.
+    // SAFETY: the caller's arguments are passed on unchanged.
     let done = refused_or(unsafe {
         libc::syscall(libc::SYS_symlinkat, target, libc::AT_FDCWD, path) as c_int
     });
@@ -324,7 +323,7 @@ pub unsafe extern "C" fn symlink(target: *const c_char, path: *const c_char) -> 
 
 type Places = (crate::disk::Place, Option<crate::disk::Place>);
 
-/// A rename, or a removal.
+/// Performs a rename or an unlink and records it in the disk model.
 fn change(raw: impl FnOnce() -> c_int, places: impl FnOnce(&Disks) -> Option<Places>) -> c_int {
     let places = asked(|disks| places(disks)).flatten();
     if let Some((place, _)) = &places
@@ -359,14 +358,14 @@ fn written(
     };
     let done = refused_or_length(raw(length));
     if done > 0 {
-        // SAFETY: the kernel has just read so many bytes from there.
+        // SAFETY: the kernel has just read `done` bytes from `data`.
         let bytes = unsafe { std::slice::from_raw_parts(data.cast::<u8>(), done as usize) };
         asked(|disks| disks.written(descriptor, offset as u64, bytes));
     }
     done
 }
 
-/// `syscall` has set the error's number already; this only gives it the right width.
+/// Passes on a syscall's result. `syscall` has already set `errno`.
 fn refused_or(done: c_int) -> c_int {
     done
 }
@@ -376,19 +375,19 @@ fn refused_or_length(done: i64) -> ssize_t {
 }
 
 fn inode(descriptor: c_int) -> u64 {
-    // SAFETY: an empty one is a valid value.
+    // SAFETY: all zeros is a valid `stat`.
     let mut found: libc::stat = unsafe { std::mem::zeroed() };
-    // SAFETY: the descriptor was just opened, and there is room for the answer.
+    // SAFETY: the descriptor was just opened, and `found` is writable.
     match unsafe { libc::fstat(descriptor, &mut found) } {
         0 => found.st_ino,
         _ => 0,
     }
 }
 
-/// The number of what is there itself, be it a link.
+/// Returns the inode of `path`, or `None` if it does not exist.
 fn metadata(path: *const c_char) -> Option<u64> {
-    // SAFETY: an empty one is a valid value.
+    // SAFETY: all zeros is a valid `stat`.
     let mut found: libc::stat = unsafe { std::mem::zeroed() };
-    // SAFETY: the path is the caller's, and there is room for the answer.
+    // SAFETY: `path` is the caller's C string, and `found` is writable.
     (unsafe { libc::stat(path, &mut found) } == 0).then_some(found.st_ino)
 }

@@ -1,4 +1,4 @@
-//! What happened, in order: its hash tells two runs apart, and its lines tell the story.
+//! The ordered trace of a run. Its hash shows whether two runs were identical.
 
 use std::{
     collections::BTreeMap,
@@ -12,12 +12,12 @@ pub struct Journal {
 }
 
 struct Inner {
-    /// Microseconds since the world began.
+    /// Microseconds since the simulation started.
     now: u64,
     lines: u64,
     hasher: blake3::Hasher,
     aloud: bool,
-    /// Where this process keeps the world's files: it differs from process to process.
+    /// The simulation's directory. It differs between processes, so it is removed from trace lines.
     root: String,
     met: BTreeMap<&'static str, u64>,
     violation: Option<String>,
@@ -41,7 +41,7 @@ impl Journal {
         self.lock().now = now;
     }
 
-    /// Microseconds since the world began.
+    /// Returns the microseconds since the simulation started.
     pub fn time(&self) -> u64 {
         self.lock().now
     }
@@ -59,7 +59,7 @@ impl Journal {
         }
     }
 
-    /// Counts what the run has met, to know what it was worth.
+    /// Counts an event for the coverage statistics.
     pub fn met(&self, what: &'static str) {
         *self.lock().met.entry(what).or_default() += 1;
     }
@@ -68,7 +68,7 @@ impl Journal {
         self.lock().met.clone()
     }
 
-    /// Something that must never be. The first is the one that counts.
+    /// Records an invariant violation. The first one becomes the run's result.
     pub fn violate(&self, what: String) {
         self.note(format!("VIOLATION: {what}"));
         let mut inner = self.lock();

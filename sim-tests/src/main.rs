@@ -1,7 +1,7 @@
-//! The control plane in simulation: openraft, the replicas, their stores on SQLite and the controllers' loops, as they are in
-//! the product, in a made-up world of disks, networks and clocks. One seed, one process, one run; the same each time.
+//! Deterministic simulation of the control plane. The real openraft, SQLite stores and controller loops run against simulated
+//! disks, networks and clocks. Each seed runs in its own process and gives the same run every time.
 //!
-//! `simulation run 17 --story` tells what happens at seed 17; `simulation many 1 1000` runs a thousand, a process each.
+//! `simulation run 17 --story` prints the trace of seed 17; `simulation many 1 1000` runs a thousand seeds.
 
 mod dice;
 mod disk;
@@ -34,42 +34,42 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum What {
-    /// One seed, in this process
+    /// Run one seed in this process
     Run {
         seed: u64,
         #[arg(long)]
         plant: Option<Plant>,
-        /// Tell what happens
+        /// Print the trace
         #[arg(long)]
         story: bool,
     },
-    /// Seeds FIRST to LAST, each in a process of its own
+    /// Run seeds FIRST to LAST, each in its own process
     Many {
         first: u64,
         last: u64,
         #[arg(long)]
         plant: Option<Plant>,
-        /// How many at one time
+        /// Number of seeds to run in parallel
         #[arg(long, default_value_t = 2)]
         at_once: usize,
-        /// Each twice: the second must be the same as the first
+        /// Run each seed twice and require identical traces
         #[arg(long)]
         twice: bool,
-        /// End at the first that fails
+        /// Stop at the first failing seed
         #[arg(long)]
         until_failure: bool,
     },
-    /// Every planted fault must be found: seeds from 1 on, until one fails
+    /// Check that some seed finds each planted bug
     Plants {
-        /// The most seeds for each
+        /// Maximum number of seeds per bug
         #[arg(long, default_value_t = 200)]
         seeds: u64,
         #[arg(long)]
         only: Vec<Plant>,
     },
-    /// Every storage call of a standard script fails once, in every way
+    /// Fail each storage call of a fixed scenario once, in every possible way
     Sweep(Sweep),
-    /// One case of the sweep, in this process; without a harm the calls are listed
+    /// Run one case of the sweep in this process; without --harm, list the calls
     SweepCase {
         call: u64,
         #[arg(long)]
@@ -78,11 +78,11 @@ enum What {
         members: u64,
         #[arg(long)]
         plant: Option<Plant>,
-        /// Tell what happens
+        /// Print the trace
         #[arg(long)]
         story: bool,
     },
-    /// The same seed must be the same run, bit for bit
+    /// Check that each seed gives the same trace when run twice
     Replay {
         #[arg(long, default_value_t = 1000)]
         seeds: u64,

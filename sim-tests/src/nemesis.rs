@@ -1,4 +1,4 @@
-//! What goes wrong, when and for how long; by the seed.
+//! Chooses faults, their times and their durations from the seed.
 
 use std::sync::atomic::Ordering;
 
@@ -14,9 +14,9 @@ use crate::world::{CALM, SECOND, Standing, World};
 pub struct Nemesis {
     dice: Dice,
     next: u64,
-    /// What ends by itself, and when.
+    /// Scheduled repairs, each with its due time.
     endings: Vec<(u64, Ending)>,
-    /// How often something happens, in microseconds.
+    /// Typical interval between faults, in microseconds.
     pace: u64,
 }
 
@@ -61,7 +61,7 @@ impl Nemesis {
         }
     }
 
-    /// All that is wrong is put right, and everyone comes back.
+    /// Repairs all faults, and brings back every paused or dead controller within a second.
     pub fn end(&mut self, world: &mut World) {
         world.network.heal_all();
         world.network.set_weather(CALM);
@@ -90,12 +90,12 @@ impl Nemesis {
         for (_, ending) in over {
             match ending {
                 Ending::Heal => {
-                    world.journal.note("the links heal");
+                    world.journal.note("all partitions are healed");
                     world.network.heal_all();
                 }
                 Ending::Weather => world.network.set_weather(CALM),
                 Ending::Room(id) => {
-                    world.journal.note(format!("{id} has room again"));
+                    world.journal.note(format!("{id} has disk space again"));
                     interposed::with_disks(|disks| disks.repair(id));
                 }
                 Ending::Speed(id) => {
@@ -113,7 +113,7 @@ impl Nemesis {
                 continue;
             }
             let away = self.dice.between(10, 4000) * 1000;
-            let what = if power_cut { "loses its power" } else { "is killed" };
+            let what = if power_cut { "loses power" } else { "is killed" };
             world.journal.note(format!("{id} {what}"));
             world.journal.met(if power_cut { "power cut" } else { "kill" });
             world.end(*id, power_cut, !power_cut, away);
@@ -125,10 +125,10 @@ impl Nemesis {
 
     fn pause(&mut self, world: &mut World, id: NodeId) {
         let until = world.now + self.dice.between(100, 6000) * 1000;
-        let seat = world.seats.get_mut(&id).expect("it has a seat");
+        let seat = world.seats.get_mut(&id).expect("every node has a machine");
         if seat.state == Standing::Runs && seat.node.is_some() {
             seat.state = Standing::Paused(until);
-            world.journal.note(format!("{id} is stopped"));
+            world.journal.note(format!("{id} is paused"));
             world.journal.met("pause");
         }
     }
@@ -138,7 +138,9 @@ impl Nemesis {
         let other = self.dice.pick(&others);
         let both = self.dice.percent(60);
         let chosen = if self.dice.percent(50) { others } else { vec![other] };
-        world.journal.note(format!("{one} is cut from {chosen:?}, both ways: {both}"));
+        world
+            .journal
+            .note(format!("{one} is partitioned from {chosen:?}, in both directions: {both}"));
         world.journal.met(if both { "partition" } else { "one-way partition" });
         let outward = self.dice.percent(50);
         for other in chosen {
@@ -160,7 +162,7 @@ impl Nemesis {
             delay: self.dice.between(50_000, 600_000),
         };
         world.journal.note(format!("{weather:?}"));
-        world.journal.met("bad weather");
+        world.journal.met("high latency");
         world.network.set_weather(weather);
         let length = self.dice.between(500, 6000) * 1000;
         self.endings.push((world.now + length, Ending::Weather));
@@ -179,17 +181,17 @@ impl Nemesis {
     fn break_disk(&mut self, world: &mut World, id: NodeId) {
         let fault = self.dice.pick(&[Fault::ReadFails, Fault::WriteFails, Fault::SyncFails]);
         let fuse = self.dice.below(12);
-        let seat = world.seats.get_mut(&id).expect("it has a seat");
+        let seat = world.seats.get_mut(&id).expect("every node has a machine");
         if seat.node.is_none() {
             return;
         }
         seat.may_end = true;
         interposed::with_disks(|disks| disks.break_down(id, fault, fuse));
-        world.journal.note(format!("{id}: {fault:?} after {fuse} more"));
+        world.journal.note(format!("{id}: {fault:?} after {fuse} more calls"));
     }
 
     fn fill_disk(&mut self, world: &mut World, id: NodeId) {
-        world.seats.get_mut(&id).expect("it has a seat").may_end = true;
+        world.seats.get_mut(&id).expect("every node has a machine").may_end = true;
         interposed::with_disks(|disks| disks.break_down(id, Fault::Full, 0));
         world.journal.note(format!("{id} has a full disk"));
         let length = self.dice.between(200, 5000) * 1000;
@@ -201,7 +203,7 @@ impl Nemesis {
         let Some(leader) = world.leader() else { return };
         let Some(node) = world.seats[&leader].node.as_ref() else { return };
         let Some(raft) = Node::raft(node) else { return };
-        world.journal.note(format!("{leader} hands over to {to}"));
+        world.journal.note(format!("{leader} transfers leadership to {to}"));
         world.journal.met("transfer");
         node.spawn(async move {
             let _ = raft.transfer_leadership(Some(to)).await;

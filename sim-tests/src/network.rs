@@ -1,8 +1,8 @@
-//! A network of which every message takes its time, can be held up, and goes the way that its connection goes.
+//! A simulated network with latency, partitions and broken connections.
 //!
-//! What travels are the units of HTTP/2: the head of a request or an answer, a frame of its body, its end, and the word that it
-//! is given up. The units of one call arrive in order; calls overtake each other. What a cut link holds is sent on when it
-//! heals, as TCP does, unless keep-alives found the connection dead before. gRPC's own code is real on both ends.
+//! It carries HTTP/2 units: request and response headers, body frames, end of stream and resets. The units of one call arrive in
+//! order, but calls can overtake each other. As with TCP, data held up by a partition is delivered when the partition heals,
+//! unless a keep-alive closed the connection first. Both ends run the real gRPC code.
 
 mod call;
 mod tamper;
@@ -29,7 +29,7 @@ use self::tamper::{Memory, Tamper};
 use crate::dice::Dice;
 use crate::planted::Plant;
 
-/// Who takes part: a controller, a worker or a client.
+/// Identifies a controller or a client on the network.
 pub type HostId = u64;
 
 #[derive(Clone)]
@@ -37,30 +37,30 @@ pub struct Network {
     inner: Arc<Mutex<Inner>>,
 }
 
-/// The network as one of its hosts sees it.
+/// One host's interface to the network.
 #[derive(Clone)]
 pub struct Outlet {
     network: Network,
     from: HostId,
 }
 
-/// A request that has come.
+/// A request delivered to a server.
 pub struct Arrival {
     pub request: http::Request<tonic::body::Body>,
     pub call: u64,
 }
 
 struct Inner {
-    /// Microseconds since the world began.
+    /// Microseconds since the simulation started.
     now: u64,
     dice: Dice,
     hosts: BTreeMap<HostId, Host>,
     addresses: BTreeMap<String, HostId>,
-    /// Which way nothing goes, and since when.
+    /// Partitioned links as `(from, to)`, each with the time at which it was cut.
     cuts: BTreeMap<(HostId, HostId), u64>,
     calls: BTreeMap<u64, Exchange>,
     next_call: u64,
-    /// By when they arrive, and in the order in which they were sent.
+    /// Packets in flight, keyed by arrival time and then send order.
     under_way: BTreeMap<(u64, u64), Parcel>,
     sent: u64,
     weather: Weather,
@@ -68,25 +68,25 @@ struct Inner {
     pub met: BTreeMap<&'static str, u64>,
 }
 
-/// How long things take, and how often much longer.
+/// The network's latency distribution.
 #[derive(Clone, Copy, Debug)]
 pub struct Weather {
-    /// Microseconds.
+    /// Minimum and maximum of the normal latency, in microseconds.
     pub usual: (u64, u64),
-    /// Of a thousand.
+    /// Number of messages per thousand that get an extra delay of up to `delay` microseconds.
     pub delayed: u64,
     pub delay: u64,
 }
 
 struct Host {
     arrivals: Option<mpsc::UnboundedSender<Arrival>>,
-    /// While nobody listens: whether it says so, or says nothing at all.
+    /// Whether the host refuses connections while nothing listens. Otherwise they time out.
     refuses: bool,
-    /// What it sends now is not sent any more.
+    /// Set when the host's process has died. Anything that it still sends is dropped.
     dead: bool,
 }
 
-/// One call, as long as either end needs it.
+/// The state of one call, kept while either end needs it.
 struct Exchange {
     client: HostId,
     server: HostId,
@@ -94,7 +94,7 @@ struct Exchange {
     head: Option<oneshot::Sender<Result<http::response::Parts, Status>>>,
     answer: Option<mpsc::UnboundedSender<Result<Frame<Bytes>, Status>>>,
     answering: Option<AbortHandle>,
-    /// When the last unit that way arrives; a later one is not earlier.
+    /// Arrival time of the latest unit in each direction. Later units never arrive before it.
     last: [u64; 2],
     held: [Vec<Unit>; 2],
     memory: Memory,
@@ -117,13 +117,13 @@ enum Unit {
     Head(Box<http::response::Parts>),
     Frame(Frame<Bytes>),
     End,
-    /// The sender gave it up, or the connection broke.
+    /// The sender cancelled the call, or the connection broke.
     Reset(Status),
-    /// What works on the answer is told that nobody wants it.
+    /// Aborts the server's handler after a reset.
     Drop,
 }
 
-/// After so long without a sign of life a connection is given up.
+/// A connection is closed after a partition of this many microseconds.
 const KEEP_ALIVE: u64 = 3_000_000;
 
 impl Network {
@@ -155,7 +155,7 @@ impl Network {
         Arc::new(Outlet { network: self.clone(), from })
     }
 
-    /// From now on `host` listens at `address`.
+    /// Makes `host` listen at `address` and returns its incoming requests.
     pub fn listen(&self, host: HostId, address: &str) -> mpsc::UnboundedReceiver<Arrival> {
         let (arrivals, inbox) = mpsc::unbounded_channel();
         let mut inner = self.lock();
@@ -164,7 +164,7 @@ impl Network {
         inbox
     }
 
-    /// The process of `host` is gone; and its machine too unless it still `refuses`.
+    /// Marks the process of `host` as dead. With `refuses`, its machine is still up and refuses connections.
     pub fn silence(&self, host: HostId, refuses: bool) {
         let mut inner = self.lock();
         inner.hosts.insert(host, Host { arrivals: None, refuses, dead: true });
@@ -178,7 +178,7 @@ impl Network {
         }
     }
 
-    /// The power of `host` went while it sent what was sent after the first `sent` units: none of that was sent.
+    /// Discards the units from `host` with a sequence number above `sent`, because it lost power before they left.
     pub fn forget(&self, host: HostId, sent: u64) {
         let mut inner = self.lock();
         let Inner { under_way, calls, .. } = &mut *inner;
@@ -216,12 +216,12 @@ impl Network {
         met
     }
 
-    /// How many units were sent so far.
+    /// Returns the number of units sent so far.
     pub fn sent(&self) -> u64 {
         self.lock().sent
     }
 
-    /// Brings everything that is due, and finds connections dead.
+    /// Delivers all due packets and closes connections whose keep-alive has expired.
     pub fn deliver(&self, now: u64) {
         let mut due = Vec::new();
         {
@@ -258,7 +258,7 @@ impl Network {
                 };
                 drop(inner);
                 let request = http::Request::from_parts(*parts, call::body(body, None));
-                // A host that is just dying takes nothing; its end is told by itself.
+                // A dying host accepts nothing; `disconnect` resets its calls.
                 let _ = arrivals.send(Arrival { request, call: id });
             }
             (Direction::ToServer, Unit::Frame(frame)) => {
@@ -332,7 +332,7 @@ impl Network {
             dead.contains(&(call.client, call.server)) || dead.contains(&(call.server, call.client))
         });
         if !torn.is_empty() {
-            *inner.met.entry("connection found dead").or_default() += 1;
+            *inner.met.entry("keep-alive timeout").or_default() += 1;
         }
         drop(inner);
         for (_, mut call) in torn {
@@ -349,7 +349,7 @@ impl Network {
     fn begin(&self, from: HostId, address: &str) -> Result<Call, Status> {
         let mut inner = self.lock();
         let Some(server) = inner.addresses.get(address).copied() else {
-            return Err(Status::unavailable(format!("nothing is known at {address}")));
+            return Err(Status::unavailable(format!("no host has the address {address}")));
         };
         let (head, headed) = oneshot::channel();
         let (answer, answered) = mpsc::unbounded_channel();
@@ -401,7 +401,7 @@ impl Inner {
         }
         if self.cuts.contains_key(&link) || !call.held[way as usize].is_empty() {
             call.held[way as usize].push(unit);
-            *self.met.entry("message held by a cut").or_default() += 1;
+            *self.met.entry("message held by a partition").or_default() += 1;
             return;
         }
         let at = (self.now + delay).max(call.last[way as usize]);
@@ -409,7 +409,7 @@ impl Inner {
         self.put(at, id, way, unit);
     }
 
-    /// What it is when a planted fault has seen it.
+    /// Applies the planted protocol bug, if any, to a unit.
     fn tamper(&mut self, id: u64, way: Direction, unit: Unit) -> Unit {
         let (Some(tamper), Some(call)) = (&mut self.tamper, self.calls.get_mut(&id)) else {
             return unit;
@@ -453,7 +453,7 @@ impl Inner {
         }
     }
 
-    /// Tells the other end later.
+    /// Sends a reset that arrives `after` microseconds from now.
     fn give_up(&mut self, id: u64, call: Exchange, way: Direction, after: u64) {
         let at = (self.now + after).max(call.last[way as usize]);
         self.calls.insert(id, call);

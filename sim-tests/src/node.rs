@@ -1,4 +1,4 @@
-//! A controller: all of it that is not a port or a process, on a runtime that ends with its life.
+//! A simulated controller process: the real controller without its sockets, on a runtime that is dropped when it dies.
 
 use std::{
     collections::BTreeMap,
@@ -29,10 +29,10 @@ use crate::network::{Network, answer};
 use crate::planted::Plant;
 
 pub const TOKEN: &str = "one token for all";
-/// When the world begins.
+/// Unix time at which the simulation starts, in milliseconds.
 pub const EPOCH_MS: u64 = 1_800_000_000_000;
 
-/// What a controller is told when it starts, life after life.
+/// Controller settings that stay the same across restarts.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub peers: BTreeMap<NodeId, String>,
@@ -47,28 +47,28 @@ pub struct Settings {
     pub lease: Millis,
 }
 
-/// One life of one controller.
+/// One controller process, from start to exit.
 pub struct Node {
     runtime: Option<Runtime>,
     began: u64,
     born: Instant,
-    /// Its clock against the world's, in millionths.
+    /// Clock rate relative to simulated time, in millionths.
     rate: u64,
     said: Arc<Mutex<Said>>,
     stop: CancellationToken,
-    /// How slow its disk is, in microseconds.
+    /// Maximum extra latency of each disk operation, in microseconds.
     pub slowness: Arc<AtomicU64>,
 }
 
-/// What it says of itself.
+/// State that the controller's task shares with the simulation.
 #[derive(Default)]
 struct Said {
     raft: Option<Raft>,
-    /// Why the process ended.
+    /// The reason for the process's exit.
     ended: Option<String>,
 }
 
-/// Everything that one life depends on.
+/// Parameters for starting a controller process.
 pub struct Birth {
     pub id: NodeId,
     pub address: String,
@@ -77,7 +77,7 @@ pub struct Birth {
     pub network: Network,
     pub journal: Journal,
     pub now: u64,
-    /// Milliseconds by which its wall clock is ahead.
+    /// Offset of the wall clock ahead of simulated time, in milliseconds.
     pub wall_ahead: u64,
     pub rate: u64,
     pub feature_level: u32,
@@ -91,7 +91,7 @@ impl Node {
             .enable_time()
             .start_paused(true)
             .build()
-            .expect("a runtime without threads or sockets");
+            .expect("cannot build the Tokio runtime");
         let said = Arc::new(Mutex::new(Said::default()));
         let stop = CancellationToken::new();
         let slowness = Arc::new(AtomicU64::new(0));
@@ -101,7 +101,7 @@ impl Node {
         Node { runtime: Some(runtime), began: now, born, rate, said, stop, slowness }
     }
 
-    /// Lets it do what it does until `until`. After a pause its clock jumps, as that of a process that was stopped.
+    /// Runs the controller up to `until`. After a pause its clock jumps, as it does after SIGSTOP and SIGCONT.
     pub fn run(&self, until: u64, was_paused: bool) {
         let Some(runtime) = &self.runtime else { return };
         let age = (until - self.began) * self.rate / 1_000_000;
@@ -119,25 +119,25 @@ impl Node {
         self.said().raft.clone()
     }
 
-    /// Looks at its replica, by its own time.
+    /// Inspects the Raft replica inside the node's runtime, so that the node's own clock applies.
     pub fn look<T>(&self, look: impl FnOnce(&Raft) -> T) -> Option<T> {
         let _time = self.runtime.as_ref()?.enter();
         self.raft().map(|raft| look(&raft))
     }
 
-    /// Why its process has ended by itself.
+    /// Returns the reason if the process has exited by itself.
     pub fn ended(&self) -> Option<String> {
         self.said().ended.clone()
     }
 
-    /// Begins something on its runtime.
+    /// Spawns a task on the node's runtime.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(runtime) = &self.runtime {
             runtime.spawn(task);
         }
     }
 
-    /// It is asked to end in order, and says so when it has.
+    /// Requests a graceful shutdown. [`Self::exit_reason`] reports its completion.
     pub fn ask_to_stop(&self) {
         self.stop.cancel();
     }
@@ -148,7 +148,7 @@ impl Node {
 }
 
 impl Drop for Node {
-    /// As the end of a process: nothing that runs is asked.
+    /// Drops all tasks without warning, like SIGKILL.
     fn drop(&mut self) {
         self.said().raft = None;
         drop(self.runtime.take());
@@ -168,7 +168,7 @@ async fn live(
     let end = {
         let (said, journal) = (said.clone(), journal.clone());
         move |why: String| {
-            journal.note(format!("{id} ends: {why}"));
+            journal.note(format!("{id} exits: {why}"));
             let mut said = said.lock().unwrap_or_else(PoisonError::into_inner);
             said.ended.get_or_insert(why);
         }
@@ -197,7 +197,7 @@ async fn live(
     };
     let raft = match Raft::open(config).await {
         Ok(raft) => raft,
-        Err(error) => return end(format!("it does not open: {error}")),
+        Err(error) => return end(format!("cannot open: {error}")),
     };
     said.lock().unwrap_or_else(PoisonError::into_inner).raft = Some(raft.clone());
     let stopping = CancellationToken::new();
@@ -215,15 +215,15 @@ async fn live(
             }
         }
     }
-    // As a controller does when it is told to end.
+    // Same shutdown sequence as in a real controller.
     let leads = raft.leadership().borrow().is_me;
     if leads {
         let _ = tokio::time::timeout(Duration::from_secs(2), raft.transfer_leadership(None)).await;
     }
     stopping.cancel();
     match raft.shutdown().await {
-        Ok(()) => end(String::from("in order")),
-        Err(error) => end(format!("not in order: {error:#}")),
+        Ok(()) => end(String::from("clean shutdown")),
+        Err(error) => end(format!("failed shutdown: {error:#}")),
     }
 }
 
@@ -244,7 +244,7 @@ fn clock(birth: &Birth) -> Clock {
     Clock::of(Arc::new(move || ahead + boot()), Arc::new(boot))
 }
 
-/// How long each piece of work takes that blocks.
+/// Returns a function that draws the duration of each blocking operation.
 fn turns(dice: Dice, slowness: Arc<AtomicU64>) -> Arc<dyn Fn() -> Duration + Send + Sync> {
     let dice = Mutex::new(dice);
     Arc::new(move || {

@@ -1,4 +1,4 @@
-//! What must be true of every run, looked at from outside.
+//! Checks the invariants of a run from outside the controllers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +13,7 @@ use drigs::{
 use crate::journal::Journal;
 use crate::node::EPOCH_MS;
 
-/// Clones are one.
+/// The invariant checker. Clones share their state.
 #[derive(Clone)]
 pub struct Oracle {
     known: Arc<Mutex<Known>>,
@@ -22,20 +22,20 @@ pub struct Oracle {
 
 #[derive(Default)]
 struct Known {
-    /// By the job's name: everything that was ever sent, and when.
+    /// The time at which each submission was first sent, by job name.
     sent: BTreeMap<String, u64>,
-    /// Submissions that count as acknowledged, whatever their job is.
+    /// Names of submissions that count as acknowledged although their job id is unknown.
     promised: BTreeSet<String>,
     acknowledged: BTreeMap<String, JobId>,
     cancelled: BTreeSet<JobId>,
-    /// The newest job that anybody was told of.
+    /// The highest job id that any client has seen.
     newest: u64,
     leaders: BTreeMap<u64, NodeId>,
     hashes: BTreeMap<u64, (NodeId, String)>,
     looked_at: BTreeMap<NodeId, u64>,
-    /// Beyond the first, that the cluster has risen to.
+    /// The feature levels above 1 that the cluster has reached.
     levels: BTreeSet<u32>,
-    /// Of whoever was looked at first, at the end; and which of them vote.
+    /// The first replica checked at the end, and its member list as `(id, is_voter)`.
     members: Option<(NodeId, Vec<(NodeId, bool)>)>,
 }
 
@@ -66,16 +66,17 @@ impl Oracle {
         self.lock().cancelled.insert(job);
     }
 
-    /// What a fresh read that begins now must show at least.
+    /// Returns the highest job id that a linearizable read starting now must include.
     pub fn newest(&self) -> u64 {
         self.lock().newest
     }
 
-    /// A fresh read that began when `newest` was known.
+    /// Checks a linearizable read that returned job `shown` and started when job `newest` was already known.
     pub fn has_read(&self, newest: u64, shown: u64) {
         if shown < newest {
-            self.journal
-                .violate(format!("a stale read: job {shown}, after job {newest} was known"));
+            self.journal.violate(format!(
+                "stale read: the newest job was {shown}, but job {newest} was already known"
+            ));
         }
         let mut known = self.lock();
         known.newest = known.newest.max(shown);
@@ -85,7 +86,7 @@ impl Oracle {
         self.lock().acknowledged.values().copied().collect()
     }
 
-    /// Looks at a replica between two moments of its time.
+    /// Checks a replica between steps: one leader per term, and equal state hashes at equal log indexes.
     pub fn look(&self, id: NodeId, raft: &Raft) {
         let (leads, term) = {
             let now = raft.leadership();
@@ -99,7 +100,7 @@ impl Oracle {
                 id
             });
             if leader != id {
-                self.journal.violate(format!("{leader} and {id} lead in term {term}"));
+                self.journal.violate(format!("{leader} and {id} both lead in term {term}"));
             }
         }
         let applied = *raft.applied().borrow();
@@ -109,12 +110,13 @@ impl Oracle {
         self.compare(id, raft);
     }
 
-    /// Nobody is led where its program understands nothing any more.
+    /// Checks that the cluster's feature level does not exceed the level that this controller supports.
     pub fn look_at_the_level(&self, id: NodeId, understands: u32, raft: &Raft) {
         let level = raft.read(|state| state.counters.feature_level);
         if level > understands {
-            self.journal
-                .violate(format!("{id} understands level {understands}, and is at {level}"));
+            self.journal.violate(format!(
+                "{id} supports feature level {understands}, but is at level {level}"
+            ));
         }
         if level > 1 && self.lock().levels.insert(level) {
             self.journal.met("feature level raised");
@@ -128,7 +130,9 @@ impl Oracle {
         let known = self.lock().hashes.get(&index).cloned();
         match known {
             Some((other, hash)) if hash != status.state_hash => {
-                self.journal.violate(format!("{other} and {id} differ at entry {index}"));
+                self.journal.violate(format!(
+                    "{other} and {id} have different state hashes at entry {index}"
+                ));
             }
             Some(_) => {}
             None => {
@@ -137,7 +141,7 @@ impl Oracle {
         }
     }
 
-    /// What is left once everyone has everything.
+    /// Checks a replica's jobs and members after all replicas have converged.
     pub fn look_at_the_end(&self, id: NodeId, raft: &Raft) {
         let known = self.lock();
         let mut faults = Vec::new();
@@ -166,7 +170,7 @@ impl Oracle {
             }
             for name in &known.promised {
                 if !names.contains_key(name.as_str()) {
-                    faults.push(format!("{id} lost `{name}`, which was promised"));
+                    faults.push(format!("{id} lost `{name}`, which was acknowledged"));
                 }
             }
             for job in &known.cancelled {
@@ -194,8 +198,8 @@ impl Oracle {
     }
 }
 
-/// The earliest that any clock could show for what was sent then, microseconds after the world began: no clock is behind, and
-/// the slowest loses one and a half of a hundred.
+/// Returns the earliest valid timestamp for a request sent at simulated microsecond `sent`. No clock starts behind, and the
+/// slowest loses 1.5%.
 fn earliest(sent: u64) -> Timestamp {
     Timestamp((EPOCH_MS + sent / 1000 * 98 / 100).saturating_sub(50))
 }

@@ -1,4 +1,4 @@
-//! Clients: they submit, ask again with the same key until they are answered, read, and change their minds.
+//! Simulated clients that submit, read and cancel jobs. They retry a submission with the same key until it is acknowledged.
 
 use std::{
     sync::{
@@ -27,20 +27,19 @@ use crate::network::{HostId, Network};
 use crate::oracle::Oracle;
 use crate::planted::Plant;
 
-/// What all clients share.
+/// State shared by all clients.
 #[derive(Clone)]
 pub struct People {
     pub network: Network,
     pub oracle: Oracle,
     pub journal: Journal,
     pub plant: Option<Plant>,
-    /// Nobody begins anything new.
+    /// Tells the clients to start no new requests.
     pub closing: Arc<AtomicBool>,
-    /// Who is still at it.
+    /// Number of clients still running.
     pub busy: Arc<AtomicU32>,
 }
 
-/// One of them.
 struct Person {
     people: People,
     number: u64,
@@ -53,7 +52,7 @@ const FIRST_HOST: HostId = 100;
 const DEADLINE: Duration = Duration::from_secs(4);
 
 impl People {
-    /// Lets one more live, on the runtime of whoever calls this.
+    /// Spawns a client on the current runtime.
     pub fn send_in(&self, number: u64, mut dice: Dice, mut controllers: Vec<String>) {
         for last in (1..controllers.len()).rev() {
             controllers.swap(last, dice.below(last as u64 + 1) as usize);
@@ -64,7 +63,7 @@ impl People {
             token: Some(String::from(crate::node::TOKEN)),
             deadline: DEADLINE,
         };
-        let client = Client::over(ways, config).expect("the addresses are sound");
+        let client = Client::over(ways, config).expect("the addresses are valid");
         let person = Person { people: self.clone(), number, client, dice, submitted: 0 };
         self.busy.fetch_add(1, Ordering::SeqCst);
         tokio::spawn(person.live());
@@ -98,7 +97,7 @@ impl Person {
                 _ => name.clone(),
             };
             let request = SubmitRequest {
-                // The key stands for one submission: what is asked again must be the same.
+                // A retry under the same idempotency key must be identical.
                 spec: JobSpec { name: name.clone(), held, ..JobSpec::default() },
                 user: UserName::new(format!("person-{}", self.number)),
                 key: IdempotencyKey::new(key),
@@ -108,10 +107,10 @@ impl Person {
             };
             match self.client.submit(request).await {
                 Ok(submitted) => {
-                    let job = submitted.job_id.expect("it was no dry run");
+                    let job = submitted.job_id.expect("only a dry run has no job id");
                     self.people.journal.note(format!("{name} is {job}"));
                     self.people.journal.met(if tries > 0 {
-                        "submission asked again"
+                        "retried submission"
                     } else {
                         "submission"
                     });
@@ -138,7 +137,7 @@ impl Person {
         match self.client.jobs(filter, consistency).await {
             Ok(page) => {
                 let shown = page.jobs.first().map_or(0, |job| job.job_id.0);
-                self.people.journal.note(format!("person {} reads {shown}", self.number));
+                self.people.journal.note(format!("client {} reads {shown}", self.number));
                 self.people.journal.met("read");
                 self.people.oracle.has_read(newest, shown);
             }
@@ -177,16 +176,16 @@ impl Person {
         }
     }
 
-    /// No answer is an answer; that something made no sense is not.
+    /// Accepts the errors that faults can cause, and reports any other error as a violation.
     fn heed(&self, what: &str, error: &ApiError) {
         match error.kind {
             ErrorKind::Unavailable | ErrorKind::Overloaded => {
-                self.people.journal.met("no answer");
+                self.people.journal.met("unavailable");
             }
-            // It was cancelled before.
+            // The job was already cancelled.
             ErrorKind::Conflict => {}
             ErrorKind::Invalid | ErrorKind::NotFound | ErrorKind::Denied | ErrorKind::Internal => {
-                self.people.journal.violate(format!("{what} was answered: {error}"));
+                self.people.journal.violate(format!("{what} failed unexpectedly: {error}"));
             }
         }
     }

@@ -1,6 +1,6 @@
-//! Faults planted on purpose, each at a seam: what a careless store, replica, network or client would do. The product holds
-//! none of them. In brackets: what is known to have failed that way elsewhere, or the kind of fault (D disk, N network, P
-//! process, C clock, M membership).
+//! Planted bugs that show that the simulation detects a faulty store, replica, network or client. They are injected at the
+//! product's interfaces; the product contains none of them. Parentheses name a similar bug in another system, or the fault class
+//! (D disk, N network, P process, C clock, M membership).
 
 use std::{fs, io, path::Path};
 
@@ -9,162 +9,162 @@ use rusqlite::{Connection, params};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Plant {
-    // What a disk, or a store that is careless with it, does.
+    // Bugs in the disk, or in the store's use of it.
     /// Entries and votes are acknowledged before they are on the disk (robustmq PR #2039, etcd #14370).
     LogNotSynced,
-    /// The state counts as durable before it is, and the log before it is given up (etcd #14140).
+    /// The log is purged before the state is durable (etcd #14140).
     StateNotSynced,
-    /// Who one is, and of which cluster, is not synced.
+    /// The file with the node and cluster ids is not synced.
     IdentityNotSynced,
-    /// New files are synced, their names are not (D14).
+    /// New files are synced, but their directory entries are not (D14).
     NamesNotSynced,
-    /// A sync that failed counts as one that went well (D3).
+    /// A failed sync is reported as successful (D3).
     SyncErrorsIgnored,
-    /// A write that failed counts as one that went well (D2).
+    /// A failed write is reported as successful (D2).
     WriteErrorsIgnored,
-    /// A full disk takes everything, and keeps nothing (D1).
+    /// Writes to a full disk are dropped and reported as successful (D1).
     FullDiskIgnored,
-    /// One write of a few hundred lands a page too far (D7).
+    /// One write in 300 lands one page too far (D7).
     WritesMisdirected,
-    /// Every sync goes well, and none keeps anything (D4).
+    /// Every sync succeeds without making anything durable (D4).
     SyncLies,
-    /// What stopped the replica is not told to anyone, and its process stays (P9; openraft #1761, restate #5033).
+    /// The process keeps running after a fatal replica error (P9; openraft #1761, restate #5033).
     FatalIgnored,
 
-    // What a store finds after a restart.
-    /// The log's vote is an older one (robustmq PR #2039).
+    // Damage to stored data, found after a restart or in a snapshot.
+    /// The stored vote goes back one term (robustmq PR #2039).
     VoteForgotten,
-    /// There is no vote at all (robustmq PR #2039).
+    /// The stored vote is lost (robustmq PR #2039).
     VoteDropped,
     /// The newest entries of the log are gone (etcd #14370).
     LogTailLost,
-    /// The newest entry of the log has lost what was in it.
+    /// The newest log entry loses its commands.
     EntryBlanked,
     /// All of the log counts as committed (openraft #1802).
     CommittedTooFar,
-    /// The log was purged further than the state reaches (openraft #511).
+    /// The log is purged beyond the applied index (openraft #511).
     PurgedTooFar,
-    /// The state says that it is three entries behind where it is (rqlite #2759).
+    /// The stored applied index is three too low (rqlite #2759).
     AppliedTwice,
-    /// The state says that it is an entry ahead of where it is (rqlite #2747).
+    /// The stored applied index is one too high (rqlite #2747).
     EntrySkipped,
     /// The state has lost its newest job.
     RowLost,
-    /// The state has lost the keys of earlier submissions (N9).
+    /// The state has lost its idempotency keys (N9).
     KeysForgotten,
-    /// The state counts fewer jobs than there are.
+    /// The job counter is too low.
     CountersReset,
-    /// The state's hash begins anew, as that of a replica that computes something else (etcd #13766).
+    /// The state hash is reset, as if the replica had diverged (etcd #13766).
     HashForgotten,
-    /// The state knows other members.
+    /// The state has lost its member list.
     MembershipForgotten,
-    /// The whole disk is as it was at the start before (D9).
+    /// The whole disk is rolled back to the previous start (D9).
     DiskRolledBack,
-    /// What was written since the last checkpoint of the log is gone (D11).
+    /// The write-ahead log of `log.db` is deleted (D11).
     LogJournalGone,
-    /// The log is a file without a byte (rqlite #1010).
+    /// `log.db` is truncated to zero bytes (rqlite #1010).
     LogFileEmpty,
-    /// The log lacks an entry in its midst (D13; openraft #1795).
+    /// An entry is missing from the middle of the log (D13; openraft #1795).
     LogHole,
-    /// The newest entry is one of a later term (D9).
+    /// The newest log entry is replaced by one from a later term (D9).
     EntryOfALaterTerm,
-    /// How far the log was purged is not known any more (spur #368).
+    /// The log's purge index is lost (spur #368).
     PurgeForgotten,
-    /// The state counts as having all that is in the log (rqlite #2747).
+    /// The applied index jumps to the end of the log (rqlite #2747).
     IndexAdopted,
-    /// Who one is, and of which cluster, is gone (M3).
+    /// The file with the node and cluster ids is deleted (M3).
     IdentityGone,
-    /// Numbers of jobs are given out again (P11).
+    /// Job ids are reused (P11).
     NumbersReused,
-    /// A wiped controller comes back under its old number as if it had never been (D10; openraft #898).
+    /// A wiped controller rejoins under its old id (D10; openraft #898).
     WipedAndBack,
-    /// A snapshot that comes in lacks its last job.
+    /// A received snapshot lacks its last job.
     SnapshotWithoutLastRow,
-    /// A snapshot that comes in is applied, and its last entries once more (rqlite #2759, ClickHouse #54572).
+    /// The last entries of a received snapshot are applied again (rqlite #2759, ClickHouse #54572).
     SnapshotAppliedTwice,
-    /// A snapshot that comes in has the hash of another state (D7).
+    /// A received snapshot has the wrong state hash (D7).
     SnapshotOtherHash,
 
-    // What a replica that does not keep to the protocol says.
-    /// A follower's acceptance of entries is told, and it never has them (openraft #1802).
+    // Protocol and clock bugs in a replica.
+    /// A follower acknowledges entries that it never stored (openraft #1802).
     AcceptanceForged,
-    /// That entries do not fit what a follower has is taken for their acceptance.
+    /// A follower's log conflict is treated as an acknowledgement.
     ConflictHidden,
     /// Entries count as committed once they are sent (openraft #1802).
     CommittedEarly,
-    /// A follower takes another entry than the leader sent.
+    /// A follower stores a different entry than the leader sent.
     EntryChanged,
-    /// Entries of an earlier leader are taken for those of the present one (hashicorp/raft #695).
+    /// Entries from a deposed leader are accepted as the current leader's (hashicorp/raft #695).
     OldLeaderObeyed,
-    /// A vote is granted whatever was promised before (camunda #1068).
+    /// Every vote request is granted, regardless of earlier votes (camunda #1068).
     VotesForAll,
-    /// Who stands for election is not asked whether its log is complete (openraft PR #1220).
+    /// Voters do not check that a candidate's log is up to date (openraft PR #1220).
     IncompleteLogElected,
-    /// A leader out of reach is acknowledged by followers who do not hear it (N2).
+    /// A partitioned leader gets acknowledgements from followers that it cannot reach (N2).
     AcknowledgedInSilence,
-    /// A snapshot's membership is not the one of its place in the log.
+    /// A snapshot's membership does not match its log index.
     SnapshotOtherMembers,
-    /// A snapshot is told to be newer than it is (rqlite #2747).
+    /// A snapshot claims a later log index than it has (rqlite #2747).
     SnapshotIndexAhead,
-    /// A piece of each snapshot does not arrive (rqlite #1627, hashicorp/raft #697).
+    /// One chunk of each snapshot is lost (rqlite #1627, hashicorp/raft #697).
     SnapshotPieceLost,
-    /// A leader does not say what its entries follow on (openraft #1795).
+    /// Append requests omit the previous log id (openraft #1795).
     PrevLogOmitted,
     /// The first of several entries is left out (openraft #1795).
     FirstEntryDropped,
-    /// A follower tells that it has one entry more than it has (openraft #1802).
+    /// A follower acknowledges one entry more than it has (openraft #1802).
     AcceptanceOverstated,
-    /// A leader is acknowledged by those who follow a newer one (hashicorp/raft #695, kubernetes #89466).
+    /// Followers of a newer leader acknowledge the old one (hashicorp/raft #695, kubernetes #89466).
     HigherVoteHidden,
-    /// Who has promised nothing to another grants its vote to a log that lacks entries (openraft PR #1220).
+    /// A node that has not voted yet votes for a candidate with an outdated log (openraft PR #1220).
     StaleCandidateGranted,
-    /// A leader takes its heartbeats for answered, and no follower hears them (camunda #6269).
+    /// Heartbeats are acknowledged without reaching any follower (camunda #6269).
     HeartbeatsForged,
-    /// Two entries are taken in each other's place (openraft PR #1964).
+    /// Two log entries swap their commands (openraft PR #1964).
     EntriesSwapped,
-    /// An entry holds what the one before it holds (rqlite #2759, chronos #371).
+    /// A log entry repeats the commands of the previous entry (rqlite #2759, chronos #371).
     EntryDoubled,
-    /// Entries of earlier terms are taken for those of the leader's term (D9).
+    /// Entries from earlier terms are relabelled with the leader's term (D9).
     TermRewritten,
-    /// A bit of an entry is another one (N7).
+    /// One bit of a log entry is flipped (N7).
     BitFlipped,
-    /// A membership that a follower takes from the log lacks a member (M4).
+    /// A follower receives a membership entry that lacks a member (M4).
     MembershipEntryChanged,
-    /// A controller says that it understands more than it does (consul #2889).
+    /// A controller reports a higher feature level than it supports (consul #2889).
     LevelOverstated,
-    /// A submission is answered with the job of the one before (etcd #20418).
+    /// A submission gets the job id of the previous submission (etcd #20418).
     AnswerOfAnother,
-    /// A fresh read is answered with what an earlier one was answered (etcd #20418, dqlite #258).
+    /// A linearizable read gets the response to an earlier read (etcd #20418, dqlite #258).
     OldAnswerServed,
-    /// A controller does not look at the key of a submission (flynn #2545).
+    /// A controller ignores idempotency keys (flynn #2545).
     KeysIgnored,
-    /// A controller remembers only the beginning of a key (flynn #2545).
+    /// A controller truncates idempotency keys (flynn #2545).
     KeysCutShort,
-    /// A controller answers fresh reads from what it has (dqlite #258).
+    /// A controller serves linearizable reads without confirming its leadership (dqlite #258).
     ReadsUnchecked,
-    /// The clock by which a leader stamps and leases run out stands still (C4).
+    /// The clock for timestamps and leases stands still (C4).
     LeaseClockStands,
-    /// That clock is an hour behind (C1; kubernetes #125761).
+    /// The wall clock is an hour behind (C1; kubernetes #125761).
     ClockBehind,
-    /// It loses a half of all time (C3).
+    /// The clock runs at half speed (C3).
     ClockSlow,
 
-    // What a careless client does.
-    /// Reads that must be fresh are asked for as stale ones.
+    // Client bugs.
+    /// The client requests stale reads where it needs linearizable ones.
     StaleReads,
-    /// A submission that is asked again is asked with another key (flynn #2545).
+    /// The client retries a submission with a new idempotency key (flynn #2545).
     NewKeyForARetry,
     /// A submission counts as acknowledged once it was sent.
     AcknowledgedUnheard,
     /// A cancel counts as done once it was sent.
     CancelUnheard,
-    /// A cancel goes to another job than the one that was meant (spur PR #474).
+    /// The client cancels the wrong job (spur PR #474).
     CancelMisdirected,
 }
 
 impl Plant {
     pub fn name(self) -> String {
-        let value = self.to_possible_value().expect("no plant is hidden");
+        let value = self.to_possible_value().expect("clap skips no variant");
         value.get_name().to_owned()
     }
 
@@ -178,10 +178,10 @@ impl Plant {
         }
     }
 
-    /// Changes the files of a controller between two of its lives. `earlier` has its disk as it was before the last.
+    /// Damages a controller's files before a restart. `earlier` holds a copy of them from the previous restart.
     ///
     /// # Errors
-    /// When it can not, because the disk refuses or there is nothing to change yet.
+    /// Fails if the disk returns an error or the data to damage does not exist yet.
     pub fn tamper(self, dir: &Path, earlier: &Path) -> Result<(), Box<dyn std::error::Error>> {
         match self {
             Plant::VoteForgotten => rewrite_head(dir, |head| {
@@ -266,10 +266,10 @@ impl Plant {
         }
     }
 
-    /// Changes a snapshot that has come in, before it becomes the state.
+    /// Damages a received snapshot before it is installed.
     ///
     /// # Errors
-    /// When it is none.
+    /// Fails if the file is not a snapshot.
     pub fn tamper_snapshot(self, file: &Path) -> Result<(), rusqlite::Error> {
         let statements = match self {
             Plant::SnapshotWithoutLastRow => {
@@ -289,7 +289,7 @@ impl Plant {
     }
 }
 
-/// As the store keeps it.
+/// The `head` row of `log.db`.
 struct Head {
     vote: Option<[u64; 3]>,
     purged: Option<[u64; 3]>,
@@ -308,7 +308,7 @@ impl Head {
 }
 
 fn open(dir: &Path, name: &str) -> Result<Connection, rusqlite::Error> {
-    // SQLite follows the link by itself, and would not see that the name stands for a file of the disk.
+    // Resolve the symlink here, so that the disk model sees the name of the real file.
     let target = fs::read_link(dir.join(name));
     let path = target.map_or_else(|_| dir.join(name), |target| dir.join(target));
     Connection::open_with_flags(path, rusqlite::OpenFlags::SQLITE_OPEN_READ_WRITE)
@@ -364,7 +364,7 @@ fn rewrite_head(
     Ok(())
 }
 
-/// As one without content, `later` terms later.
+/// Replaces the newest log entry with a blank one whose term is higher by `later`.
 fn rewrite_the_newest_entry(dir: &Path, later: u64) -> Result<(), Box<dyn std::error::Error>> {
     let log = open(dir, "log.db")?;
     let (index, term): (u64, u64) =
@@ -390,7 +390,7 @@ fn checksum(parts: &[&[u8]]) -> i64 {
     i64::from_le_bytes(hash.as_bytes()[..8].try_into().expect("eight bytes"))
 }
 
-/// Puts the disk back to what `earlier` has, and keeps there what it is now.
+/// Restores `dir` from `earlier`, and saves the replaced contents in `earlier`.
 fn roll_back(dir: &Path, earlier: &Path) -> io::Result<()> {
     let present = contents(dir)?;
     if earlier.exists() {
@@ -442,7 +442,7 @@ fn clear(dir: &Path) -> io::Result<()> {
     names(dir)?.iter().try_for_each(|name| fs::remove_file(dir.join(name)))
 }
 
-/// Sorted: the order in which a directory lists them is no part of the seed.
+/// Returns the file names in `dir`, sorted because directory order is not deterministic.
 fn names(dir: &Path) -> io::Result<Vec<String>> {
     let names =
         fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));

@@ -20,7 +20,7 @@ use crate::planted::Plant;
 use crate::sweep::Case;
 use crate::world::World;
 
-/// What one run of one seed says, on one line.
+/// Runs one seed, prints a one-line result and exits.
 pub fn run(seed: u64, plant: Option<Plant>, story: bool) -> ExitCode {
     show_logs(story);
     watch(format!("seed {seed}"));
@@ -38,16 +38,16 @@ pub fn run(seed: u64, plant: Option<Plant>, story: bool) -> ExitCode {
         Err(why) => format!("FAILED {}", why.replace('\n', " ")),
     };
     println!(
-        "seed {seed} trace {hash} seconds {now} units {sent} met {} : {verdict}",
+        "seed {seed} trace {hash} seconds {now} units {sent} events {} : {verdict}",
         met.join(",")
     );
     let _ = std::io::stdout().flush();
     let _ = std::fs::remove_dir_all(&root);
-    // What is left of the world need not be taken down.
+    // Exit at once: the simulation needs no teardown.
     std::process::exit(i32::from(outcome.is_err()))
 }
 
-/// What one case of the sweep says, on one line.
+/// Runs one sweep case, prints a one-line result and exits.
 pub fn sweep_case(case: Case, members: u64, plant: Option<Plant>, story: bool) -> ExitCode {
     show_logs(story);
     watch(format!("call {}", case.call));
@@ -65,13 +65,13 @@ pub fn sweep_case(case: Case, members: u64, plant: Option<Plant>, story: bool) -
     std::process::exit(i32::from(outcome.is_err()))
 }
 
-/// The longest that any run takes, by the clock on the wall. One in which the made-up time stands still never ends.
+/// Real-time limit for one run. It catches livelocks, in which simulated time stops advancing.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 fn watch(name: String) {
     thread::spawn(move || {
         thread::sleep(PATIENCE);
-        println!("{name} : FAILED it goes round in circles");
+        println!("{name} : FAILED timed out, probably in a livelock");
         std::process::exit(2);
     });
 }
@@ -101,11 +101,11 @@ pub struct Many {
     pub until_failure: bool,
 }
 
-/// Looks for each planted fault until a seed finds it.
+/// Runs seeds against each planted bug until one detects it.
 pub fn plants(seeds: u64, only: &[Plant]) -> ExitCode {
     let plants = if only.is_empty() { Plant::value_variants() } else { only };
     let found = plants.iter().filter(|plant| is_found(**plant, seeds)).count();
-    println!("{found} of {} planted faults found", plants.len());
+    println!("{found} of {} planted bugs found", plants.len());
     match found == plants.len() {
         true => ExitCode::SUCCESS,
         false => ExitCode::FAILURE,
@@ -168,20 +168,20 @@ impl Many {
         tally.print(began.elapsed().as_secs_f64())
     }
 
-    /// The line that the seed's process printed.
+    /// Runs a seed in a child process, twice if requested, and returns its result line.
     fn check(&self, seed: u64) -> String {
         let line = self.once(seed);
         if self.twice {
             let again = self.once(seed);
             if again != line {
-                return format!("{line}\nseed {seed} : FAILED not the same again:\n{again}");
+                return format!("{line}\nseed {seed} : FAILED the second run differs:\n{again}");
             }
         }
         line
     }
 
     fn once(&self, seed: u64) -> String {
-        let program = std::env::current_exe().expect("this program has a name");
+        let program = std::env::current_exe().expect("cannot find this executable");
         let mut command = Command::new(program);
         command.args(["run", &seed.to_string()]);
         if let Some(plant) = self.plant {
@@ -193,13 +193,13 @@ impl Many {
                 match text.contains(" : ") {
                     true => text,
                     false => format!(
-                        "{text} seed {seed} : FAILED its process ended with {}: {}",
+                        "{text} seed {seed} : FAILED the process exited with {}: {}",
                         output.status,
                         String::from_utf8_lossy(&output.stderr).trim()
                     ),
                 }
             }
-            Err(error) => format!("seed {seed} : FAILED it can not be run: {error}"),
+            Err(error) => format!("seed {seed} : FAILED cannot start the process: {error}"),
         }
     }
 }
@@ -211,7 +211,7 @@ impl Tally {
         if words.by_ref().any(|word| word == "seconds") {
             self.seconds += words.next().and_then(|word| word.parse::<u64>().ok()).unwrap_or(0);
         }
-        if let Some((_, rest)) = line.split_once(" met ") {
+        if let Some((_, rest)) = line.split_once(" events ") {
             let met = rest.split(" : ").next().unwrap_or_default();
             for (what, many) in met.split(',').filter_map(|part| part.split_once('=')) {
                 *self.met.entry(what.to_owned()).or_default() += many.parse::<u64>().unwrap_or(0);
@@ -226,7 +226,7 @@ impl Tally {
     }
 
     fn print(&self, took: f64) -> ExitCode {
-        println!("met: {:#?}", self.met);
+        println!("events: {:#?}", self.met);
         println!(
             "{} seeds, {} failed, {} simulated seconds in {took:.1} s: {:.0} seeds per minute",
             self.done,

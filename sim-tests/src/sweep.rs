@@ -1,8 +1,8 @@
-//! Every storage call of a standard script fails once, in every way that such a call can fail.
+//! Fails each storage call of a fixed scenario once, in every way that the call can fail.
 //!
-//! A first run lists what the calls are. Then each case is a process of its own, the same up to its call. Whoever is hit may
-//! go on, or must end and start again by itself; only what a failed sync really lost may keep it from that, and then in one
-//! line. The others, and what was acknowledged, must be as ever.
+//! A first run lists the calls. Each case then runs in its own process, identically up to the failing call. The affected
+//! controller must either continue, or exit and restart without help. It may refuse to start, with a one-line error, only if a
+//! failed sync lost data. The other controllers and all acknowledged writes must be unaffected.
 
 use std::{
     collections::BTreeMap,
@@ -19,22 +19,22 @@ use clap::{Args, ValueEnum};
 
 use crate::planted::Plant;
 
-/// The one whose calls fail.
+/// Id of the controller whose storage calls fail.
 pub const SWEPT: u64 = 1;
 
-/// What happens at the call.
+/// The way in which a storage call fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Harm {
     Error,
     NoSpace,
-    /// Half of it is done, and said so.
+    /// The call transfers half of the bytes and returns that count.
     Short,
-    /// Half of it is done, and the machine loses its power.
+    /// Half of the bytes are written, then the power is cut.
     Torn,
     SyncFails,
-    /// The machine loses its power before it.
+    /// The power is cut just before the call.
     CrashBefore,
-    /// The same, right after it.
+    /// The power is cut just after the call.
     CrashAfter,
 }
 
@@ -44,11 +44,11 @@ pub enum Operation {
     Read,
     Write,
     Sync,
-    /// Of a name.
+    /// A rename, unlink or symlink.
     Change,
 }
 
-/// One call, of those of member 1, and what happens there. No harm: only to list them.
+/// One storage call of controller 1 and its failure. Without a failure, the run only lists the calls.
 #[derive(Clone, Copy, Debug)]
 pub struct Case {
     pub call: u64,
@@ -57,24 +57,24 @@ pub struct Case {
 
 #[derive(Args)]
 pub struct Sweep {
-    /// So many calls, from the first on
+    /// Number of the last call to fail
     #[arg(long, default_value_t = 500)]
     calls: usize,
-    /// Controllers: 1 or 3
+    /// Number of controllers
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=5))]
     members: u64,
-    /// Begin with this call, to go on with a sweep that was ended
+    /// Number of the first call to fail, to resume an interrupted sweep
     #[arg(long, default_value_t = 1)]
     from: usize,
-    /// Only every so many-th call
+    /// Fail only every Nth call
     #[arg(long, default_value_t = 1)]
     every: usize,
-    /// Only these ways to fail
+    /// Use only these failure modes
     #[arg(long)]
     harm: Vec<Harm>,
     #[arg(long)]
     plant: Option<Plant>,
-    /// End at the first violation
+    /// Stop at the first violation
     #[arg(long)]
     until_failure: bool,
 }
@@ -93,7 +93,7 @@ impl Operation {
 
 impl Harm {
     pub fn name(self) -> String {
-        let value = self.to_possible_value().expect("no harm is hidden");
+        let value = self.to_possible_value().expect("clap skips no variant");
         value.get_name().to_owned()
     }
 
@@ -114,7 +114,7 @@ impl Sweep {
         let began = Instant::now();
         let listed = self.case(0, None);
         let Some((_, calls)) = listed.split_once(" calls ") else {
-            println!("the script itself fails: {listed}");
+            println!("the scenario fails without any fault: {listed}");
             return ExitCode::FAILURE;
         };
         let calls: Vec<char> = calls.chars().take_while(|it| it.is_alphabetic()).collect();
@@ -171,9 +171,9 @@ impl Sweep {
         }
     }
 
-    /// The line that the case's process printed.
+    /// Runs a case in a child process and returns its result line.
     fn case(&self, call: u64, harm: Option<Harm>) -> String {
-        let program = std::env::current_exe().expect("this program has a name");
+        let program = std::env::current_exe().expect("cannot find this executable");
         let mut command = Command::new(program);
         command.args(["sweep-case", &call.to_string(), "--members", &self.members.to_string()]);
         if let Some(harm) = harm {
@@ -184,10 +184,10 @@ impl Sweep {
         }
         match command.output() {
             Ok(output) if output.stdout.is_empty() => {
-                format!("its process ended with {}", output.status)
+                format!("the process exited with {}", output.status)
             }
             Ok(output) => String::from_utf8_lossy(&output.stdout).trim().to_owned(),
-            Err(error) => format!("it can not be run: {error}"),
+            Err(error) => format!("cannot start the process: {error}"),
         }
     }
 }

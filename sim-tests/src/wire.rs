@@ -1,4 +1,4 @@
-//! The messages between controllers, as `proto/drigs/v1/raft.proto` has them: as much of each as planted faults change.
+//! Partial copies of the messages in `proto/drigs/v1/raft.proto`, for the planted bugs that rewrite them.
 
 use std::collections::HashMap;
 
@@ -60,7 +60,7 @@ pub struct Membership {
 #[derive(Clone, PartialEq, Message)]
 pub struct Blank {}
 
-/// A `oneof` has the same bytes as its variants, each by itself.
+/// A Raft log entry. Its `oneof` is declared as optional fields, which have the same encoding.
 #[derive(Clone, PartialEq, Message)]
 pub struct LogEntry {
     #[prost(message, optional, tag = "1")]
@@ -133,7 +133,7 @@ pub struct SnapshotHeader {
     pub membership: Option<StoredMembership>,
 }
 
-/// Only what planted faults change of what clients and controllers say to each other.
+/// The field of a submit response that a planted bug changes.
 #[derive(Clone, PartialEq, Message)]
 pub struct Submitted {
     #[prost(uint64, optional, tag = "1")]
@@ -146,7 +146,7 @@ pub struct Submission {
     pub key: String,
 }
 
-/// What else a piece may be is passed on as it is.
+/// One message of a snapshot stream. `data` and `end` are passed on unchanged.
 #[derive(Clone, PartialEq, Message)]
 pub struct SnapshotPiece {
     #[prost(message, optional, tag = "1")]
@@ -185,7 +185,7 @@ pub struct ProbeResponse {
     pub sender_is_member: bool,
 }
 
-/// The messages of a frame of gRPC; none where they are not whole, or compressed.
+/// Splits a gRPC frame into messages. Returns `None` if one is incomplete or compressed.
 pub fn messages(frame: &Bytes) -> Option<Vec<Bytes>> {
     let (mut found, mut rest) = (Vec::new(), frame.clone());
     while !rest.is_empty() {
@@ -207,7 +207,7 @@ pub fn frame(messages: &[Bytes]) -> Bytes {
     let mut frame = BytesMut::new();
     for message in messages {
         frame.put_u8(0);
-        frame.put_u32(u32::try_from(message.len()).expect("no message is so long"));
+        frame.put_u32(u32::try_from(message.len()).expect("a message is under 4 GiB"));
         frame.put_slice(message);
     }
     frame.freeze()

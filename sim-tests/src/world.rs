@@ -1,4 +1,4 @@
-//! The world: controllers, clients, the network between them and the time that they share. One thread, one seed.
+//! The simulated cluster: controllers, clients, network and time, run on one thread from one seed.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +37,7 @@ pub struct World {
     pub journal: Journal,
     pub oracle: Oracle,
     pub settings: Settings,
-    /// Everyone who is, or was, a controller.
+    /// The machine of each controller, whether or not its process is running.
     pub seats: BTreeMap<NodeId, Seat>,
     people: People,
     town: Runtime,
@@ -45,20 +45,20 @@ pub struct World {
     panics: Arc<Mutex<Option<String>>>,
 }
 
-/// Where one controller lives, life after life.
+/// A controller's machine. It holds the state that outlives a process restart.
 pub struct Seat {
     pub address: String,
     pub node: Option<Node>,
     pub lives: u64,
-    /// Milliseconds.
+    /// Offset of the wall clock ahead of simulated time, in milliseconds.
     pub wall_ahead: u64,
     rate: u64,
     pub state: Standing,
-    /// What its program understands: some are of the version before, until they are started again.
+    /// Highest feature level that the installed version supports. Some machines start one level behind and upgrade on a restart.
     feature_level: u32,
-    /// Set when its disk did something that ends a process.
+    /// Set when an injected disk fault allows the process to exit.
     pub may_end: bool,
-    /// How often in a row it did not open for what a failed sync lost.
+    /// Number of consecutive starts that failed because a failed sync lost data.
     refusals: u32,
     power_ends: Option<u64>,
 }
@@ -66,20 +66,20 @@ pub struct Seat {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     Runs,
-    /// Nobody gives it any time, until then.
+    /// Suspended until the given time.
     Paused(u64),
     Resumes,
-    /// Ends in order, unless that takes too long.
+    /// Shutting down gracefully, with the given deadline.
     Stops(u64),
     Down(u64),
 }
 
 pub const SECOND: u64 = 1_000_000;
-/// So much is done on each host before the next one has its turn. No message is faster.
+/// Each host runs for this many microseconds per step. It is also the minimum network latency.
 const WINDOW: u64 = 2_000;
 pub const CALM: Weather = Weather { usual: (2_000, 5_000), delayed: 0, delay: 0 };
 const CLIENTS: u64 = 3;
-/// Percent of the controllers that begin with the version before.
+/// Percentage of controllers that start at the previous feature level.
 const OLDER: u64 = 25;
 
 impl World {
@@ -87,7 +87,7 @@ impl World {
         World::build(seed, None, plant, aloud, root)
     }
 
-    /// The same script for all cases: without any other trouble, and with checkpoints, purges and a snapshot in it.
+    /// Builds the cluster for a sweep case. It has no other faults, and its settings force checkpoints, purges and a snapshot.
     pub fn for_sweep(
         case: Case,
         members: u64,
@@ -108,7 +108,8 @@ impl World {
         root: &Path,
     ) -> World {
         let mut dice = Dice::new(seed);
-        let disks = Disks::new(root, dice.split(1), plant).expect("a directory for the disks");
+        let disks =
+            Disks::new(root, dice.split(1), plant).expect("cannot create the disks' directory");
         interposed::enter(dice.split(2), disks);
         let panics = note_panics();
         let journal = Journal::new(aloud, root);
@@ -125,10 +126,11 @@ impl World {
             settings.recent_bytes = 200;
         }
         journal.note(format!("{settings:?}"));
-        // Of their own, so that what else happens at a seed does not depend on them.
+        // A separate generator, so that the choice of versions does not change the rest of a seed's run.
         let mut versions = Dice::new(!seed);
         let seats = peers.iter().map(|(id, address)| {
-            interposed::with_disks(|disks| disks.insert(*id)).expect("a directory for a disk");
+            interposed::with_disks(|disks| disks.insert(*id))
+                .expect("cannot create a disk's directory");
             let is_older = members.is_none() && versions.percent(OLDER);
             let level = if is_older { FEATURE_LEVEL - 1 } else { FEATURE_LEVEL };
             (*id, Seat::new(address.clone(), level, &mut dice))
@@ -146,7 +148,7 @@ impl World {
             .enable_time()
             .start_paused(true)
             .build()
-            .expect("a runtime without threads or sockets");
+            .expect("cannot build the Tokio runtime");
         let town_born = town.block_on(async { Instant::now() });
         World {
             now: 0,
@@ -165,13 +167,13 @@ impl World {
         }
     }
 
-    /// All of a run. Says what was wrong with it.
+    /// Runs the whole simulation. The error describes the first violation.
     pub fn run(&mut self) -> Result<(), String> {
         let ids: Vec<NodeId> = self.seats.keys().copied().collect();
         ids.iter().for_each(|id| self.start(*id));
         self.run_until(40 * SECOND, World::has_leader)?;
         if !self.has_leader() {
-            return Err(String::from("nobody leads a new cluster in time"));
+            return Err(String::from("the new cluster elected no leader in time"));
         }
         self.send_people();
         let troubled = self.dice.between(5, 25) * SECOND;
@@ -185,7 +187,8 @@ impl World {
         self.check_the_end()
     }
 
-    /// All of one case: a start, work, a restart in order, work, a power cut, work. Says how the one who was hit ended.
+    /// Runs one sweep case: a start, a graceful restart and a power cut, each followed by load. Returns the outcome for the
+    /// affected controller.
     pub fn run_sweep(&mut self) -> Result<String, String> {
         let ids: Vec<NodeId> = self.seats.keys().copied().collect();
         ids.iter().for_each(|id| self.start(*id));
@@ -199,44 +202,44 @@ impl World {
             self.end(SWEPT, true, false, SECOND / 4);
         }
         self.run_until(begin + 7 * SECOND, |_| false)?;
-        self.journal.note("calm");
+        self.journal.note("fault injection ends");
         self.people.closing.store(true, Ordering::SeqCst);
-        // What nobody can take any more is no work to wait for.
+        // If the only controller cannot start, the clients will never finish.
         let over = |world: &World| {
             world.is_at_rest() || (world.seats.len() == 1 && world.seats[&SWEPT].refuses())
         };
         self.run_until(begin + 60 * SECOND, over)?;
         if !over(self) {
-            return Err(format!("no rest in time: {}", self.describe()));
+            return Err(format!("the cluster did not converge in time: {}", self.describe()));
         }
         self.check_the_end()?;
         let how = interposed::with_disks(|disks| disks.how_it_ended());
         Ok(String::from(if self.seats[&SWEPT].refuses() { "refused" } else { how }))
     }
 
-    /// In order, unless that takes too long.
+    /// Requests a graceful shutdown of a running controller, which must finish within ten seconds.
     pub fn ask_to_stop(&mut self, id: NodeId) {
         let latest = self.now + 10 * SECOND;
-        let seat = self.seats.get_mut(&id).expect("it has a seat");
+        let seat = self.seats.get_mut(&id).expect("every node has a machine");
         if let (Standing::Runs, Some(node)) = (seat.state, &seat.node)
             && node.raft().is_some()
         {
             node.ask_to_stop();
             seat.state = Standing::Stops(latest);
-            self.journal.note(format!("{id} is told to end"));
-            self.journal.met("restart in order");
+            self.journal.note(format!("{id} is asked to shut down"));
+            self.journal.met("graceful restart");
         }
     }
 
     fn calm_down(&mut self, mut nemesis: Nemesis) -> Result<(), String> {
-        self.journal.note("calm");
+        self.journal.note("fault injection ends");
         nemesis.end(self);
         self.people.closing.store(true, Ordering::SeqCst);
         let latest = self.now + 90 * SECOND;
         self.run_until(latest, World::is_at_rest)?;
         match self.is_at_rest() {
             true => Ok(()),
-            false => Err(format!("no rest in time: {}", self.describe())),
+            false => Err(format!("the cluster did not converge in time: {}", self.describe())),
         }
     }
 
@@ -254,7 +257,7 @@ impl World {
         Ok(())
     }
 
-    /// One window of everyone's time.
+    /// Advances every host by one time step and checks the invariants.
     pub fn step(&mut self) -> Result<(), String> {
         let until = self.now + WINDOW;
         self.network.deliver(self.now);
@@ -278,8 +281,8 @@ impl World {
     }
 
     fn verdict(&self) -> Result<(), String> {
-        if let Some(panic) = self.panics.lock().expect("no panic holds it").clone() {
-            return Err(format!("a panic: {panic}"));
+        if let Some(panic) = self.panics.lock().expect("the lock is not poisoned").clone() {
+            return Err(format!("panic: {panic}"));
         }
         self.journal.violation().map_or(Ok(()), Err)
     }
@@ -289,7 +292,7 @@ impl World {
     }
 
     fn give_turn(&mut self, id: NodeId, until: u64) {
-        let seat = self.seats.get_mut(&id).expect("it has a seat");
+        let seat = self.seats.get_mut(&id).expect("every node has a machine");
         match seat.state {
             Standing::Paused(end) if end > until => return,
             Standing::Paused(_) => seat.state = Standing::Resumes,
@@ -300,10 +303,10 @@ impl World {
         let resumes = seat.state == Standing::Resumes;
         if resumes {
             seat.state = Standing::Runs;
-            self.journal.note(format!("{id} continues"));
+            self.journal.note(format!("{id} resumes"));
         }
         if seat.power_ends.is_some_and(|end| end <= self.now) && seat.node.is_some() {
-            self.journal.note(format!("{id} loses its power some time after a sync failed"));
+            self.journal.note(format!("{id} loses power after a failed sync"));
             return self.end(id, true, false, SECOND / 4);
         }
         let Some(node) = &seat.node else { return };
@@ -312,30 +315,29 @@ impl World {
         let (hit, crashed) = interposed::with_disks(|disks| disks.take_harm(id));
         seat.may_end |= hit;
         if hit && interposed::with_disks(|disks| disks.has_lost_a_sync(id)) {
-            // Who goes on as if nothing had been has not long to live.
+            // Cut the power soon, to expose a controller that ignores the failed sync.
             seat.power_ends = Some(self.now + SECOND / 10);
         }
         if crashed {
             self.network.forget(id, sent);
-            self.journal.note(format!("{id} loses its power in the midst of a call"));
+            self.journal.note(format!("{id} loses power during a storage call"));
             return self.end(id, true, false, SECOND / 4);
         }
         let late = matches!(seat.state, Standing::Stops(latest) if latest < until);
-        let Some(why) =
-            node.ended().or_else(|| late.then(|| String::from("told to end, and did not")))
+        let Some(why) = node.ended().or_else(|| late.then(|| String::from("shutdown timed out")))
         else {
             return;
         };
         let asked = matches!(seat.state, Standing::Stops(_));
-        // What a sync that failed lost for certain: it can not go on, and must say so.
+        // A controller that lost data to a failed sync may refuse to start, and must report that.
         let lost = interposed::with_disks(|disks| disks.has_lost_a_sync(id));
-        let refuses = lost && why.starts_with("it does not open: ");
+        let refuses = lost && why.starts_with("cannot open: ");
         seat.refusals = if refuses { seat.refusals + 1 } else { 0 };
         let expected = seat.may_end
             || refuses
-            || (asked && (why == "in order" || why.starts_with("not in order")));
+            || (asked && (why == "clean shutdown" || why.starts_with("failed shutdown")));
         if !expected {
-            self.journal.violate(format!("{id} ended by itself: {why}"));
+            self.journal.violate(format!("{id} exited unexpectedly: {why}"));
         }
         let broken = interposed::with_disks(|disks| disks.has_broken_sync(id));
         let away = self.dice.between(50, 1500) * 1000;
@@ -344,7 +346,7 @@ impl World {
 
     pub fn start(&mut self, id: NodeId) {
         let dice = self.dice.split(id);
-        let seat = self.seats.get_mut(&id).expect("it has a seat");
+        let seat = self.seats.get_mut(&id).expect("every node has a machine");
         seat.lives += 1;
         seat.state = Standing::Runs;
         seat.may_end = interposed::with_disks(|disks| disks.is_faulty(id));
@@ -352,7 +354,7 @@ impl World {
             seat.feature_level = FEATURE_LEVEL;
             self.journal.met("upgrade");
         }
-        self.journal.note(format!("{id} starts, of level {}", seat.feature_level));
+        self.journal.note(format!("{id} starts at feature level {}", seat.feature_level));
         let data_dir = interposed::with_disks(|disks| disks.path(id));
         if seat.lives > 1
             && let Some(plant) = self.plant
@@ -377,9 +379,9 @@ impl World {
         }));
     }
 
-    /// Ends the life of `id` at once, for `away` microseconds. With `power_cut` its machine is gone as well.
+    /// Kills controller `id` and restarts it after `downtime` microseconds. With `power_cut`, unsynced data may be lost.
     pub fn end(&mut self, id: NodeId, power_cut: bool, refuses: bool, away: u64) {
-        let seat = self.seats.get_mut(&id).expect("it has a seat");
+        let seat = self.seats.get_mut(&id).expect("every node has a machine");
         self.network.silence(id, refuses);
         interposed::with_disks(|disks| disks.cut_off(id));
         seat.node = None;
@@ -399,7 +401,7 @@ impl World {
         self.seats.iter().find(|(_, seat)| leads(seat) == Some(true)).map(|(id, _)| *id)
     }
 
-    /// Nobody waits for anything, and all have the same.
+    /// Returns whether all clients have finished and all replicas have the same state.
     fn is_at_rest(&self) -> bool {
         if self.people.busy.load(Ordering::SeqCst) > 0 || !self.has_leader() {
             return false;
@@ -425,7 +427,7 @@ impl World {
         };
         let seats: Vec<String> = self.seats.iter().map(seat).collect();
         let busy = self.people.busy.load(Ordering::SeqCst);
-        format!("{busy} clients wait; {}", seats.join("; "))
+        format!("{busy} clients are waiting; {}", seats.join("; "))
     }
 
     fn send_people(&mut self) {
@@ -440,7 +442,7 @@ impl World {
 
 fn restore(id: NodeId, power_cut: bool) {
     let restored = interposed::with_disks(|disks| disks.restore(id, power_cut));
-    restored.expect("the world's own directory can be written");
+    restored.expect("cannot write the simulation's directory");
 }
 
 impl Seat {
@@ -448,7 +450,7 @@ impl Seat {
         self.node.as_ref()?.look(look)
     }
 
-    /// It was started again and again, and does not open.
+    /// Returns whether the controller has failed to open its store three times in a row.
     fn refuses(&self) -> bool {
         self.refusals >= 3 && self.look(|_| ()).is_none()
     }
@@ -456,7 +458,7 @@ impl Seat {
     fn new(address: String, feature_level: u32, dice: &mut Dice) -> Seat {
         let rate = match dice.percent(50) {
             true => 1_000_000,
-            // Within what leases allow for.
+            // Stay within the clock drift that leases tolerate.
             false => dice.between(985_000, 1_015_000),
         };
         let wall_ahead = if dice.percent(30) { dice.below(7_200_000) } else { dice.below(50) };
@@ -491,13 +493,13 @@ fn settings(dice: &mut Dice, peers: BTreeMap<NodeId, String>) -> Settings {
     }
 }
 
-/// A panic of any task is one of the program's: there it ends the process.
+/// Records the first panic of any task. In a real controller, a panic ends the process.
 fn note_panics() -> Arc<Mutex<Option<String>>> {
     let panics: Arc<Mutex<Option<String>>> = Arc::default();
     let noted = panics.clone();
     std::panic::set_hook(Box::new(move |panic| {
         eprintln!("{panic}");
-        let mut noted = noted.lock().expect("no panic holds it");
+        let mut noted = noted.lock().expect("the lock is not poisoned");
         noted.get_or_insert(panic.to_string().replace('\n', " "));
     }));
     panics

@@ -1,5 +1,4 @@
-//! The program itself: seeds that must pass, runs that must be the same again, and planted faults that must be found; and calls of
-//! the disk that fail.
+//! Runs the `simulation` program: passing seeds, determinism, planted bugs and the storage sweep.
 
 use std::{env, process::Command};
 
@@ -12,7 +11,7 @@ fn simulation(words: &[&str]) -> (bool, String) {
     (output.status.success(), said.concat())
 }
 
-/// `DRIGS_SEEDS=1000` looks at more of them.
+/// Set `DRIGS_SEEDS=1000` to run more seeds.
 #[test]
 fn nothing_that_is_promised_breaks_at_any_seed() {
     let seeds = env::var("DRIGS_SEEDS").unwrap_or_else(|_| String::from("60"));
@@ -21,7 +20,7 @@ fn nothing_that_is_promised_breaks_at_any_seed() {
     assert!(passed && said.contains(&format!("{last} seeds, 0 failed")), "{said}");
 }
 
-/// A rollback journal outlived its database in a power cut, and was rolled back into the next snapshot that was received.
+/// Regression: a rollback journal outlived its database in a power cut, and was rolled back into the next received snapshot.
 #[test]
 fn seeds_that_once_found_something_find_nothing_any_more() {
     for seed in ["604", "1159", "1357"] {
@@ -36,7 +35,7 @@ fn a_seed_is_the_same_run_each_time() {
     assert!(passed && said.contains("12 seeds, 0 failed"), "{said}");
 }
 
-/// Those that are soon found; `simulation plants` looks for all of them.
+/// Covers bugs that early seeds find. `simulation plants` checks all of them.
 #[test]
 fn planted_faults_are_found() {
     let plants = [
@@ -52,17 +51,17 @@ fn planted_faults_are_found() {
     let only = plants.iter().flat_map(|plant| ["--only", plant]);
     let words: Vec<&str> = ["plants", "--seeds", "10"].into_iter().chain(only).collect();
     let (passed, said) = simulation(&words);
-    assert!(passed && said.contains("8 of 8 planted faults found"), "{said}");
+    assert!(passed && said.contains("8 of 8 planted bugs found"), "{said}");
 }
 
-/// Every 25th of the first 500 storage calls of the script, on a single controller; `simulation sweep` tries all.
+/// Fails every 25th of the first 500 storage calls on a single controller. `simulation sweep` fails all of them.
 #[test]
 fn storage_calls_that_fail_break_no_promise() {
     let (passed, said) = simulation(&["sweep", "--calls", "500", "--every", "25"]);
     assert!(passed && said.contains(", 0 violations"), "{said}");
 }
 
-/// The sweep is worth something: it finds a store that takes a failed sync for a good one.
+/// Checks the sweep itself: it must detect a store that ignores failed syncs or writes.
 #[test]
 fn the_sweep_finds_a_store_that_ignores_errors() {
     for (plant, harm) in [("sync-errors-ignored", "sync-fails"), ("write-errors-ignored", "error")]

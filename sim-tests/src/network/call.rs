@@ -1,4 +1,4 @@
-//! One call: what the caller holds, what the one who is called does, and the bodies between them.
+//! The client and server sides of one simulated gRPC call.
 
 use std::{
     pin::Pin,
@@ -23,7 +23,7 @@ use crate::network::{Arrival, Direction, Network, Outlet, Unit};
 
 type Frames = mpsc::UnboundedReceiver<Result<Frame<Bytes>, Status>>;
 
-/// Held by the caller until it has the whole answer; dropped before, the call is given up.
+/// The client's handle on a call. Dropping it before the response is complete cancels the call.
 pub(super) struct Call {
     network: Network,
     id: u64,
@@ -50,16 +50,16 @@ impl Drop for Call {
             sending.abort();
         }
         if !self.over {
-            let gone = Status::cancelled("the caller gave it up");
+            let gone = Status::cancelled("cancelled by the caller");
             self.network.send(self.id, Direction::ToServer, Unit::Reset(gone));
         }
     }
 }
 
-/// What arrives of a body.
+/// A request or response body that is being received.
 struct Incoming {
     frames: Frames,
-    /// On the caller's side.
+    /// Keeps the call open while the client reads the response. `None` on the server.
     call: Option<Call>,
 }
 
@@ -111,7 +111,7 @@ impl Service<http::Request<Body>> for Calls {
             let limit = limit(&request);
             let called = make(outlet, &address, request);
             match limit {
-                // In the words of tonic's own channel.
+                // Same status and text as tonic's own channel.
                 Some(limit) => match tokio::time::timeout(limit, called).await {
                     Ok(answer) => answer,
                     Err(_) => Err(Status::cancelled("Timeout expired").into()),
@@ -133,13 +133,13 @@ async fn make(
     network.send(call.id, Direction::ToServer, Unit::Open(Box::new(parts)));
     let sending = tokio::spawn(send_body(network, call.id, Direction::ToServer, body));
     call.sending = Some(sending.abort_handle());
-    let head = call.head.take().expect("it is waited for once");
+    let head = call.head.take().expect("the headers are awaited once");
     let Ok(head) = head.await else {
         call.over = true;
         return Err(Status::unavailable("the connection broke").into());
     };
     let parts = head.inspect_err(|_| call.over = true)?;
-    let frames = call.answer.take().expect("it is read once");
+    let frames = call.answer.take().expect("the body is read once");
     Ok(http::Response::from_parts(parts, self::body(frames, Some(call))))
 }
 
@@ -153,7 +153,7 @@ async fn send_body(network: Network, call: u64, way: Direction, mut body: Body) 
     network.send(call, way, Unit::End);
 }
 
-/// Lets `service` answer a call that has come, on the runtime of whoever calls this.
+/// Spawns a task on the current runtime in which `service` handles an incoming call.
 pub fn answer<S>(network: &Network, arrival: Arrival, mut service: S)
 where
     S: Service<
@@ -188,7 +188,7 @@ where
     network.set_answering(call, answering.abort_handle());
 }
 
-/// gRPC's deadline: a number and the letter of its unit.
+/// Parses the `grpc-timeout` header: a number followed by a unit letter.
 fn limit(request: &http::Request<Body>) -> Option<Duration> {
     let text = request.headers().get("grpc-timeout")?.to_str().ok()?;
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;

@@ -1,5 +1,4 @@
-//! Planted faults of the protocol: what passes between controllers is rewritten, as one of them would say it that does not
-//! keep to it.
+//! Planted protocol bugs: rewrites messages in transit to imitate a controller that violates the protocol.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -15,25 +14,25 @@ use crate::wire::{
 pub(super) struct Tamper {
     pub plant: Plant,
     pub dice: Dice,
-    /// The newest leader's.
+    /// The vote of the newest leader seen.
     newest: Vote,
-    /// What was answered last to a fresh read, and to a submission.
+    /// The latest `ListJobs` response.
     read: Option<Bytes>,
     submitted: Option<u64>,
     pub done: u64,
 }
 
-/// What is known of a call.
+/// Facts remembered from the earlier messages of one call.
 #[derive(Default)]
 pub(super) struct Memory {
     pub path: String,
     vote: Option<Vote>,
-    /// Of the entries that were sent last.
+    /// Id of the last log entry sent.
     last: Option<LogId>,
     pieces: u64,
 }
 
-/// What is sent on, and what is answered in the other's place.
+/// The messages to forward, and a forged response to return to the sender.
 #[derive(Default)]
 pub(super) struct Tampered {
     pub forward: Vec<Bytes>,
@@ -45,7 +44,7 @@ impl Tamper {
         Tamper { plant, dice, newest: Vote::default(), read: None, submitted: None, done: 0 }
     }
 
-    /// `cut`: nothing of it would arrive now.
+    /// Returns the rewritten frame and any forged response. `cut` says that the link is partitioned.
     pub(super) fn pass(
         &mut self,
         memory: &mut Memory,
@@ -109,7 +108,7 @@ impl Tamper {
                 let mut answer = VoteResponse::decode(message.clone()).ok()?;
                 let granted_too = match self.plant {
                     Plant::VotesForAll => true,
-                    // The vote in the answer is the older one: nobody else was promised anything.
+                    // The voter's term is older, so it has not voted for another candidate in this term.
                     Plant::StaleCandidateGranted => answer.vote?.term < memory.vote?.term,
                     _ => false,
                 };
@@ -165,7 +164,7 @@ impl Tamper {
                 Some(ending_with(message, &Submitted { job: Some(before) }))
             }
             ("ListJobs", Direction::ToServer) if self.plant == Plant::ReadsUnchecked => {
-                // `stale`: the last mention of a field is the one that counts.
+                // Appends `stale = true`. In protobuf, the last occurrence of a field wins.
                 let stale = [&message[..], &[9 << 3, 1]].concat();
                 Some(Tampered { forward: vec![stale.into()], answer: None })
             }
@@ -254,13 +253,13 @@ fn only(message: &impl prost::Message) -> Tampered {
     Tampered { forward: vec![message.encode_to_vec().into()], answer: None }
 }
 
-/// The last mention of a field is the one that counts.
+/// Overrides fields by appending them. In protobuf, the last occurrence of a field wins.
 fn ending_with(message: &Bytes, fields: &impl prost::Message) -> Tampered {
     let changed = [&message[..], &fields.encode_to_vec()].concat();
     Tampered { forward: vec![changed.into()], answer: None }
 }
 
-/// The receiver never sees it, and its answer is made up.
+/// Drops the request and forges the response.
 fn instead(answer: &AppendResponse) -> Tampered {
     Tampered { forward: Vec::new(), answer: Some(answer.encode_to_vec().into()) }
 }
