@@ -1,19 +1,18 @@
-//! What a run leaves behind, in one directory.
+//! The format of a run's record, which is one directory:
 //!
-//! - `history.jsonl`: one [`Record`] a line, in the order in which the run's own process wrote them.
-//! - `witness.jsonl`: one [`Testimony`] a line, written by the jobs themselves with single appends, so that it survives
-//!   whatever happens to DRIGS.
-//! - `log-N.jsonl`: what replica N committed and applied, one [`Committed`] a line, read after all has been stopped.
-//! - `end.json`: an [`End`], what the cluster answered once it had been healed.
-//! - `run.json`: what the run was, and its figures, for people and for comparison; nothing is judged by it.
+//! - `history.jsonl`: one [`Record`] per line, in the order in which the harness wrote them.
+//! - `witness.jsonl`: one [`WitnessRecord`] per line. Jobs append these directly, so they survive any failure of DRIGS.
+//! - `log-N.jsonl`: the log of replica N, one [`Committed`] per line, exported after shutdown.
+//! - `end.json`: the cluster's final state, an [`End`].
+//! - `run.json`: the run's options and statistics.
 //!
-//! Times are microseconds of the machine's monotonic clock (`CLOCK_MONOTONIC`) since the run began, which no clock jump moves.
+//! Times are microseconds since the start of the run on `CLOCK_MONOTONIC`, which clock faults do not affect.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// A controller's number.
+/// A controller id.
 pub type Node = u64;
 pub type Micros = u64;
 
@@ -29,17 +28,17 @@ pub struct Record {
 pub enum What {
     /// A client is about to call. `call` is unique in the run.
     Invoke { call: u64, client: u32, node: Node, op: Op },
-    /// The call has ended. A call without one never ended: it may have taken effect at any later time.
+    /// A call returned. A call without this event may have taken effect at any later time.
     Return { call: u64, outcome: Outcome },
-    /// A nemesis begins to do harm.
+    /// A nemesis starts to inject a fault.
     Fault { fault: u64, nemesis: String, target: String },
-    /// Whether the harm was done: what was seen to change, such as "pid 12 gone" or "31 packets dropped".
+    /// The fault had an observed effect, such as "pid 12 is gone" or "31 packets".
     Met { fault: u64, evidence: String },
-    /// The nemesis has put right what it broke.
+    /// The fault was healed.
     Healed { fault: u64 },
-    /// A replica was asked for its health.
+    /// A replica reported its status.
     Health { node: Node, role: String, term: u64, applied: u64, hash: Option<String> },
-    /// All faults are over; what is checked for liveness begins here.
+    /// All faults are healed. Liveness deadlines count from this event.
     AllHealed,
 }
 
@@ -61,7 +60,7 @@ pub enum Op {
     Release {
         job: u64,
     },
-    /// Read one job. `stale` reads promise no more than a state that once was.
+    /// Read one job. A `stale` read may return any earlier state.
     Read {
         job: u64,
         stale: bool,
@@ -71,15 +70,15 @@ pub enum Op {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "outcome", rename_all = "snake_case")]
 pub enum Outcome {
-    /// Answered, from the state after the log's entry `at`.
+    /// The call succeeded, and its response reflects the log up to `at`.
     Done { at: Position, answer: Answer },
-    /// Certainly without effect; `code` is the API's.
+    /// The call was rejected and had no effect. `code` is the API error code.
     Refused { code: String, message: String },
-    /// Nobody can tell whether it took effect.
+    /// The call may or may not have taken effect.
     Unknown { message: String },
 }
 
-/// Where in the log, and who said so.
+/// A log position and the controller that reported it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
     pub index: u64,
@@ -90,7 +89,7 @@ pub struct Position {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "answer", rename_all = "snake_case")]
 pub enum Answer {
-    /// The id that the submission has now and for ever.
+    /// The job id assigned to the submission.
     Submitted {
         job: u64,
     },
@@ -101,17 +100,17 @@ pub enum Answer {
     Missing,
 }
 
-/// A job as a read saw it: tasks by phase.
+/// A job as returned by a read.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct JobSeen {
     pub job: u64,
     pub name: String,
     pub held: bool,
-    /// Such as `QUEUED`, `RUNNING`, `COMPLETED`: how many tasks are in it.
+    /// Number of tasks in each state, such as `QUEUED` or `RUNNING`.
     pub tasks: BTreeMap<String, u64>,
 }
 
-/// What a job saw of its own life. `attempt` counts from 1 within the task.
+/// An event that a job process logged about itself. `attempt` counts from 1 within the task.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Testimony {
     pub at: Micros,
@@ -119,7 +118,7 @@ pub struct Testimony {
     pub task: u64,
     pub attempt: u64,
     pub rank: u64,
-    /// On which worker, by name.
+    /// The worker's name.
     pub worker: String,
     pub pid: u32,
     pub gpus: Vec<String>,
@@ -131,17 +130,17 @@ pub struct Testimony {
 #[serde(tag = "says", rename_all = "snake_case")]
 pub enum Says {
     Start,
-    /// It lives: said several times a second.
+    /// A heartbeat, logged several times a second.
     Beat,
-    /// It ends of itself with this exit code.
+    /// The process exits by itself with this code.
     Stop {
         code: i32,
     },
-    /// It was told to end by this signal.
+    /// The process received this signal and exits.
     Signalled {
         signal: i32,
     },
-    /// Another attempt held the lock of one of its simulated GPUs: a real overlap.
+    /// Another attempt held the lock on one of this job's GPUs, which proves an overlap.
     GpuTaken {
         gpu: String,
         by: String,
@@ -159,7 +158,7 @@ pub struct Committed {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct End {
-    /// Each replica once all had caught up.
+    /// The state of each replica after all had caught up.
     pub replicas: BTreeMap<Node, Replica>,
     /// Every job of the cluster, as the leader listed them.
     pub jobs: Vec<JobSeen>,

@@ -1,5 +1,5 @@
-//! DRIGS under fire. A run attacks a real cluster and records what everyone saw; the checkers judge the record alone, so
-//! that a record can be judged again, or made up to try the checkers.
+//! Fault injection tests for DRIGS. A run injects faults into a real cluster and records the history. The checkers use only that
+//! record, so they can be rerun, and tested on synthetic records.
 
 pub mod attack;
 pub mod check;

@@ -1,4 +1,4 @@
-//! `chaos run` attacks a cluster of its own; `chaos check` judges what came of it.
+//! `chaos run` injects faults into a cluster that it starts; `chaos check` checks the recorded history.
 
 use std::{ffi::OsString, process::ExitCode};
 
@@ -9,11 +9,15 @@ use chaos_tests::{
 use clap::Parser;
 
 #[derive(Parser)]
-#[command(name = "chaos", about = "DRIGS under fire", disable_help_subcommand = true)]
+#[command(
+    name = "chaos",
+    about = "Fault injection tests for DRIGS",
+    disable_help_subcommand = true
+)]
 enum Task {
-    /// Attack a cluster of real processes, and record what everyone saw
+    /// Inject faults into a cluster of real processes and record the history
     Run(RunArgs),
-    /// Judge a record
+    /// Check the record of a run
     Check(CheckArgs),
 }
 
@@ -22,7 +26,7 @@ fn main() -> ExitCode {
     let program = words.next().unwrap_or_default();
     let mut rest: Vec<OsString> = words.collect();
     let done = match rest.first() {
-        // What jobs are is started by the thousand: it must not read flags for people first.
+        // Witness jobs start by the thousand, so they skip the main argument parser.
         Some(first) if first == "witness" => {
             rest[0] = program;
             attack::witness::run(rest.into_iter())

@@ -1,4 +1,4 @@
-//! The program itself, on loopback, where every machine can run it: a few faults, and the record that is left.
+//! Runs `chaos` with a few faults on loopback, which needs no privileges, and checks its record.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,7 @@ use chaos_tests::history::{Answer, Committed, End, Outcome, Record, Says, Testim
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// The product's program lies beside this one, if the workspace was built.
+/// Runs `chaos run`. It needs `drigs` next to `chaos`, where a workspace build puts it.
 fn run(dir: &Path, flags: &[&str]) -> String {
     let chaos = Path::new(env!("CARGO_BIN_EXE_chaos"));
     let output = Command::new(chaos)
@@ -61,10 +61,10 @@ fn a_short_run_leaves_a_whole_record() {
         }
     }
     let struck: BTreeSet<&str> = met.keys().map(|fault| begun[fault]).collect();
-    assert_eq!(struck, nemeses.split(',').collect(), "every nemesis did its harm");
+    assert_eq!(struck, nemeses.split(',').collect(), "every nemesis has an observed effect");
     assert!(acknowledged.len() > 5, "{} submissions", acknowledged.len());
 
-    // What was acknowledged is in the log of each, in the entry that the answer named.
+    // Every replica has each acknowledged submission in the entry that the response cited.
     for id in 1..=3 {
         let log: Vec<Committed> = lines(&dir.join(format!("log-{id}.jsonl")));
         let entries: BTreeMap<u64, String> =
@@ -91,7 +91,7 @@ fn a_short_run_leaves_a_whole_record() {
     assert!(ran.len() > 3, "jobs {ran:?} ran");
 }
 
-/// The library, built where nobody else builds: it need not lie beside the program when only this package is tested.
+/// Builds the preload library in a private target directory, because testing only this package does not build it.
 fn library() -> PathBuf {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("preload");
     let built = Command::new(env!("CARGO"))

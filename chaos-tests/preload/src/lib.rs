@@ -1,21 +1,20 @@
-//! Makes the disk and the clock of one process bad. It is loaded into that process by `LD_PRELOAD`, stands before some
-//! functions of the C library, and does what a small file says, which both sides map or read and write:
+//! Injects disk and clock faults into one process. Loaded with `LD_PRELOAD`, it replaces some libc functions and follows a small
+//! control file that it shares with the test harness:
 //!
-//! | word | what |
+//! | word | meaning |
 //! |---|---|
-//! | 0 | every write and sync takes so many microseconds longer |
-//! | 1, 2 | so many writes fail from now on (all ones: all do); with this `errno` |
-//! | 3, 4 | the same of syncs |
-//! | 5 | `CLOCK_REALTIME` is so many nanoseconds ahead (signed) |
-//! | 6, 7, 8 | counted here: calls that were slowed, calls that failed, readings of a clock that was set |
-//! | 9 | counted here: processes that have loaded this |
+//! | 0 | delay of every write and sync, in microseconds |
+//! | 1, 2 | number of upcoming writes to fail (`u64::MAX`: all), and their `errno` |
+//! | 3, 4 | the same for syncs |
+//! | 5 | signed offset of `CLOCK_REALTIME`, in nanoseconds |
+//! | 6, 7, 8 | counters: delayed calls, failed calls, shifted clock readings |
+//! | 9 | counter: processes that have loaded this library |
 //!
-//! Words are of 64 bits, in the machine's order. `CHAOS_INJECT` names the file, which must be there and have its whole
-//! length, for good; `CHAOS_INJECT_DIR` is the directory whose files are on the bad disk. Without them this does nothing.
+//! Words are 64 bits in native byte order. `CHAOS_INJECT` names the control file, which must keep its full length while it is
+//! mapped. Disk faults apply to files under `CHAOS_INJECT_DIR`. Without both variables, the library does nothing.
 //!
-//! It runs within whatever the process does, so it allocates nothing, takes no lock, and never panics. Only the C
-//! library's functions can be replaced so: what a program asks the kernel itself passes by unseen. SQLite and Rust's
-//! standard library use the C library.
+//! This code runs inside arbitrary calls of the process, so it never allocates, locks or panics. It cannot intercept direct
+//! system calls; SQLite and Rust's standard library go through libc.
 #![expect(
     unsafe_code,
     reason = "it replaces functions of the C library and shares memory with another process"
@@ -30,7 +29,7 @@ use std::{
 
 use libc::{clockid_t, off_t, off64_t, size_t, ssize_t, timespec};
 
-/// The file, as it is mapped.
+/// Layout of the mapped control file.
 #[repr(C)]
 struct Control {
     delay_micros: AtomicU64,
@@ -38,7 +37,7 @@ struct Control {
     write_errno: AtomicU64,
     failing_syncs: AtomicU64,
     sync_errno: AtomicU64,
-    /// Of two's complement: negative when the clock is behind.
+    /// Clock offset in two's complement: negative when the clock is behind.
     ahead_nanos: AtomicU64,
     slowed: AtomicU64,
     failed: AtomicU64,
@@ -49,16 +48,15 @@ struct Control {
 const ALWAYS: u64 = u64::MAX;
 
 static CONTROL: AtomicPtr<Control> = AtomicPtr::new(ptr::null_mut());
-/// The directory's name, within the environment as it was at the start, which nobody takes away: programs that change
-/// their environment get new strings and leave the old ones.
+/// The value of `CHAOS_INJECT_DIR`. It points into the initial environment, which is never freed: `setenv` allocates new strings.
 static DIR: AtomicPtr<u8> = AtomicPtr::new(ptr::null_mut());
 static DIR_LENGTH: AtomicUsize = AtomicUsize::new(0);
-/// The C library's own `clock_gettime`, which asks the kernel without entering it.
+/// libc's own `clock_gettime`, which uses the vDSO instead of a system call.
 static CLOCK: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
 
 /// Run by the loader before the program's own `main`.
 #[used]
-// SAFETY: the loader calls what lies in this section, as functions without arguments; this is one.
+// SAFETY: the loader calls the entries of this section as functions without arguments, which `start` is.
 #[unsafe(link_section = ".init_array")]
 static START: extern "C" fn() = start;
 
@@ -70,17 +68,17 @@ extern "C" fn start() {
     };
     DIR.store(dir.as_ptr().cast_mut().cast(), Relaxed);
     DIR_LENGTH.store(dir.to_bytes().len(), Relaxed);
-    // SAFETY: `file` is a string that ends with a zero.
+    // SAFETY: `file` is NUL-terminated.
     let opened = unsafe { libc::open(file.as_ptr(), libc::O_RDWR | libc::O_CLOEXEC) };
     if opened < 0 {
         return;
     }
     let access = libc::PROT_READ | libc::PROT_WRITE;
     let length = size_of::<Control>();
-    // SAFETY: a new mapping, wherever the kernel finds room for it.
+    // SAFETY: creates a new mapping at an address that the kernel chooses.
     let mapped =
         unsafe { libc::mmap(ptr::null_mut(), length, access, libc::MAP_SHARED, opened, 0) };
-    // SAFETY: opened above and nobody else's; the mapping stays without it.
+    // SAFETY: this function owns the descriptor, and the mapping outlives it.
     unsafe { libc::close(opened) };
     if mapped == libc::MAP_FAILED {
         return;
@@ -92,15 +90,15 @@ extern "C" fn start() {
 }
 
 fn variable(name: &CStr) -> Option<&'static CStr> {
-    // SAFETY: `name` ends with a zero, and no other thread is there yet that could change the environment.
+    // SAFETY: `name` is NUL-terminated, and no other thread exists yet to change the environment.
     let value = unsafe { libc::getenv(name.as_ptr()) };
-    // SAFETY: a string of the environment; see `DIR` for how long it is there.
+    // SAFETY: strings of the initial environment are never freed.
     (!value.is_null()).then(|| unsafe { CStr::from_ptr(value) })
 }
 
 fn control() -> Option<&'static Control> {
-    // SAFETY: null, or a mapping of this size that nobody takes away, aligned to a page. All of it is atomic, so that it
-    // may change at any time; and every pattern of bits is a number.
+    // SAFETY: the pointer is null or a page-aligned mapping of this size that is never unmapped. All fields are atomic integers,
+    // so concurrent changes and any bit pattern are valid.
     unsafe { CONTROL.load(Relaxed).as_ref() }
 }
 
@@ -110,7 +108,7 @@ enum Call {
     Sync,
 }
 
-/// What happens to a call before it comes to the kernel: it waits, or ends with an `errno` that is returned.
+/// Applies the configured delay to a call, and returns an `errno` if the call must fail.
 fn meddle(call: Call, fd: c_int) -> Result<(), c_int> {
     let Some(control) = control() else { return Ok(()) };
     let delay = control.delay_micros.load(Relaxed);
@@ -143,7 +141,7 @@ fn sleep(micros: u64) {
     let mut left = timespec { tv_sec: seconds, tv_nsec: nanos };
     loop {
         let wanted = left;
-        // SAFETY: both are on this stack.
+        // SAFETY: both pointers refer to local variables.
         let slept = unsafe { libc::nanosleep(&raw const wanted, &raw mut left) };
         if slept == 0 || errno() != libc::EINTR {
             return;
@@ -153,12 +151,12 @@ fn sleep(micros: u64) {
 
 const LONGEST_NAME: usize = 4096;
 
-/// Whether the file lies in the directory whose disk is bad: by its present name.
+/// Returns whether the file's current path is under `CHAOS_INJECT_DIR`.
 fn is_on_the_disk(fd: c_int) -> bool {
     let Ok(number) = u32::try_from(fd) else { return false };
     let link = name_of_link(number);
     let mut name = [0_u8; LONGEST_NAME];
-    // SAFETY: `link` ends with a zero, and no more is written than there is room for.
+    // SAFETY: `link` is NUL-terminated, and at most `name.len()` bytes are written.
     let length =
         unsafe { libc::readlink(link.as_ptr().cast(), name.as_mut_ptr().cast(), name.len()) };
     let Ok(length) = usize::try_from(length) else { return false };
@@ -166,13 +164,13 @@ fn is_on_the_disk(fd: c_int) -> bool {
     if dir.is_null() {
         return false;
     }
-    // SAFETY: set together with its length, before `CONTROL` was, and never changed.
+    // SAFETY: `DIR` and its length are set before `CONTROL` and never change.
     let dir = unsafe { std::slice::from_raw_parts(dir, dir_length) };
     let below = name.get(..length).and_then(|name| name.strip_prefix(dir));
     below.is_some_and(|rest| rest.first().is_none_or(|next| *next == b'/'))
 }
 
-/// `/proc/self/fd/NUMBER`, with the zero that ends it; without allocating.
+/// Returns `/proc/self/fd/NUMBER`, NUL-terminated, without allocating.
 fn name_of_link(number: u32) -> [u8; 32] {
     const BEFORE: &[u8] = b"/proc/self/fd/";
     let mut link = [0; 32];
@@ -193,32 +191,31 @@ fn name_of_link(number: u32) -> [u8; 32] {
 }
 
 fn errno() -> c_int {
-    // SAFETY: this thread's own, which is always there.
+    // SAFETY: `errno` is thread-local and always valid.
     unsafe { *libc::__errno_location() }
 }
 
 fn refuse(errno: c_int) -> c_int {
-    // SAFETY: as above.
+    // SAFETY: `errno` is thread-local and always valid.
     unsafe { *libc::__errno_location() = errno };
     -1
 }
 
 /// # Safety
-/// As write(2).
-// SAFETY: this name is the C library's, with its very signature; to stand before it is what this library is for. So are
-// all below.
+/// Same contract as write(2).
+// SAFETY: this and the following functions deliberately replace libc symbols and have the same signatures.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn write(fd: c_int, bytes: *const c_void, length: size_t) -> ssize_t {
     if let Err(errno) = meddle(Call::Write, fd) {
         return refuse(errno) as ssize_t;
     }
-    // SAFETY: what the caller has given, to whom it is meant for; the C library does the same, and sets `errno`.
+    // SAFETY: the caller's arguments are passed on unchanged. `syscall` sets `errno`.
     unsafe { libc::syscall(libc::SYS_write, fd, bytes, length) as ssize_t }
 }
 
 /// # Safety
-/// As pwrite(2).
-// SAFETY: as of `write`.
+/// Same contract as pwrite(2).
+// SAFETY: see `write`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn pwrite(
     fd: c_int,
@@ -229,13 +226,13 @@ pub unsafe extern "C" fn pwrite(
     if let Err(errno) = meddle(Call::Write, fd) {
         return refuse(errno) as ssize_t;
     }
-    // SAFETY: as of `write`.
+    // SAFETY: see `write`.
     unsafe { libc::syscall(libc::SYS_pwrite64, fd, bytes, length, at) as ssize_t }
 }
 
 /// # Safety
-/// As pwrite(2).
-// SAFETY: as of `write`.
+/// Same contract as pwrite(2).
+// SAFETY: see `write`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn pwrite64(
     fd: c_int,
@@ -243,7 +240,7 @@ pub unsafe extern "C" fn pwrite64(
     length: size_t,
     at: off64_t,
 ) -> ssize_t {
-    // SAFETY: the caller's promises are those of `pwrite`; where this is built both kinds of offset are one.
+    // SAFETY: the contract is that of `pwrite`, and `off_t` is 64 bits on the supported targets.
     unsafe { pwrite(fd, bytes, length, at) }
 }
 
@@ -252,7 +249,7 @@ pub extern "C" fn fsync(fd: c_int) -> c_int {
     if let Err(errno) = meddle(Call::Sync, fd) {
         return refuse(errno);
     }
-    // SAFETY: no memory is concerned.
+    // SAFETY: the call takes no pointers.
     unsafe { libc::syscall(libc::SYS_fsync, fd) as c_int }
 }
 
@@ -261,25 +258,25 @@ pub extern "C" fn fdatasync(fd: c_int) -> c_int {
     if let Err(errno) = meddle(Call::Sync, fd) {
         return refuse(errno);
     }
-    // SAFETY: no memory is concerned.
+    // SAFETY: the call takes no pointers.
     unsafe { libc::syscall(libc::SYS_fdatasync, fd) as c_int }
 }
 
 type ReadClock = unsafe extern "C" fn(clockid_t, *mut timespec) -> c_int;
 
 /// # Safety
-/// As clock_gettime(2).
-// SAFETY: as of `write`.
+/// Same contract as clock_gettime(2).
+// SAFETY: see `write`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
     let real = CLOCK.load(Relaxed);
     let read = if real.is_null() {
-        // SAFETY: what the caller has given, to whom it is meant for.
+        // SAFETY: the caller's arguments are passed on unchanged.
         unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) as c_int }
     } else {
         // SAFETY: the C library's function of this name has this signature.
         let real: ReadClock = unsafe { std::mem::transmute::<*mut c_void, ReadClock>(real) };
-        // SAFETY: as above.
+        // SAFETY: the caller's arguments are passed on unchanged.
         unsafe { real(clock, time) }
     };
     let Some(control) = control() else { return read };
@@ -287,7 +284,7 @@ pub unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) ->
     let is_wall = clock == libc::CLOCK_REALTIME || clock == libc::CLOCK_REALTIME_COARSE;
     if read == 0 && is_wall && ahead != 0 {
         control.shifted.fetch_add(1, Relaxed);
-        // SAFETY: the call has succeeded, so there is a time to be changed.
+        // SAFETY: the call succeeded, so `time` is valid and initialized.
         unsafe { *time = shift(*time, ahead) };
     }
     read

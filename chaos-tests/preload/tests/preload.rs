@@ -1,4 +1,4 @@
-//! Programs of the system with the library in them, steered while they run.
+//! Loads the library into `dd` and `date`, and changes its faults while they run.
 
 use std::{
     fs::{self, File},
@@ -23,7 +23,7 @@ const FAILED: u64 = 7;
 const SHIFTED: u64 = 8;
 const LOADED: u64 = 9;
 
-/// A bad disk, another one, and the file that steers.
+/// A faulty directory, a healthy one, and the control file.
 struct Bad {
     root: TempDir,
     file: File,
@@ -67,14 +67,14 @@ impl Bad {
         command
     }
 
-    /// A `dd` that writes each byte that it is given to `name`, and calls fdatasync in the end.
+    /// Starts a `dd` that writes each input byte to `name` and calls `fdatasync` at the end.
     fn dd(&self, name: &str) -> Child {
         let target = format!("of={}", self.path(name).display());
         self.command("dd").args(["bs=1", "conv=fdatasync", &target]).spawn().unwrap()
     }
 }
 
-/// Cargo lays it beside this program, or one above.
+/// Finds the library, which Cargo puts in this executable's directory or its parent.
 fn library() -> PathBuf {
     let own = std::env::current_exe().unwrap();
     let mut dirs = own.ancestors().skip(1).take(2).map(|dir| dir.join("libchaos_preload.so"));
@@ -93,7 +93,7 @@ fn end(mut child: Child) -> Output {
 fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !is_so() {
-        assert!(Instant::now() < deadline, "not within 30 s: {what}");
+        assert!(Instant::now() < deadline, "timed out after 30 s waiting for {what}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }
@@ -148,7 +148,7 @@ fn syncs_fail_for_good_and_writes_do_not() {
         let output = end(dd);
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(said.contains("No space left") && !output.status.success(), "{said}");
-        // Some versions try again.
+        // Some versions of `dd` retry the sync.
         assert!(bad.get(FAILED) > before);
         assert_eq!(length(&bad.path("disk/file")), 1);
     }
@@ -159,7 +159,7 @@ fn other_disks_are_well() {
     let bad = Bad::new();
     bad.set(FAILING_WRITES, u64::MAX);
     bad.set(WRITE_ERRNO, 5);
-    // A name that begins like the directory's, too.
+    // `disk-2` has the faulty directory's name as a prefix.
     for name in ["file", "disk-2/file"] {
         let mut dd = bad.dd(name);
         give(&mut dd, b"a");

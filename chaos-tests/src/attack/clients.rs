@@ -1,4 +1,4 @@
-//! Those who use the cluster meanwhile, and record what they are told.
+//! Clients that put load on the cluster and record every request and response.
 
 use std::{
     path::Path,
@@ -29,16 +29,16 @@ use super::{
 };
 use crate::history::{Answer, JobSeen, Op, Outcome, Position, What};
 
-/// How hard the clients work.
+/// Rate and mix of the clients' requests.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// Between two calls of one client, on average.
+    /// Mean pause between two calls of one client.
     pub pause: Duration,
-    /// Until so many are acknowledged, if it is not the time that ends the run.
+    /// Stop submitting after this many acknowledged submissions. `None` in a timed run.
     pub submissions: Option<u64>,
-    /// Which share of the jobs is more than a moment's work.
+    /// Fraction of jobs that may be long, use GPUs, or have several tasks.
     pub heavy: f64,
-    /// How many calls in a hundred submit, if they may.
+    /// Percentage of calls that are submissions, unless the cluster is backlogged.
     pub submits: u32,
 }
 
@@ -47,27 +47,27 @@ pub struct ClientTask {
     number: u32,
     pace: Pace,
     dice: StdRng,
-    /// One for each controller: a client chooses whom it asks.
+    /// One connection per controller, so that the client chooses the target of each call.
     controllers: Vec<(Host, Client)>,
     submitted: u64,
     /// Jobs that this client holds and has to release.
     held: Vec<JobId>,
 }
 
-/// How long one call may take.
+/// Timeout of one call.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Before a submission whose fate is unknown is tried again.
+/// Delay before retrying a submission whose outcome is unknown.
 const RETRY: Duration = Duration::from_millis(200);
-/// How many jobs one client holds at a time.
+/// Maximum number of jobs that one client keeps on hold.
 const MOST_HELD: usize = 5;
-/// For how long some jobs run on while their worker hears from nobody. Longer than most outages of the controllers here.
+/// The `lost_after` of some jobs. It is longer than most injected controller outages.
 const LOST_AFTER: Millis = Millis(8_000);
-/// How long the longest jobs live, in milliseconds: some longer than [`LOST_AFTER`].
+/// Run time range of the longest jobs, in milliseconds. Some exceed [`LOST_AFTER`].
 const LONG: (u64, u64) = (3000, 14_000);
 
 impl ClientTask {
     /// # Errors
-    /// Never, with addresses such as these.
+    /// Fails if a controller address is invalid.
     pub fn new(world: Arc<World>, number: u32, seed: u64, pace: Pace) -> anyhow::Result<Self> {
         let hosts = world.cluster.controllers();
         let controllers = hosts.map(|host| Ok((host, world.cluster.client(&[host], DEADLINE)?)));
@@ -82,7 +82,7 @@ impl ClientTask {
         })
     }
 
-    /// Works until the run is over, and then releases what it holds.
+    /// Sends requests until fault injection ends, then releases the jobs that it holds.
     pub async fn run(mut self) {
         while !self.world.is_over() {
             let (drawn, step) = (self.dice.random_range(0..100), self.dice.random_range(0..45));
@@ -105,12 +105,12 @@ impl ClientTask {
         while !self.held.is_empty() {
             self.release().await;
         }
-        // Whoever has been through all of it is still served.
+        // A client that lived through all faults must still be served.
         self.submit().await;
         self.read(false).await;
     }
 
-    /// Until it is acknowledged: with the same key, whomever it asks and however often.
+    /// Submits a job, retrying on random controllers with the same key until the outcome is known.
     async fn submit(&mut self) {
         self.submitted += 1;
         let name = format!("client-{}-{}", self.number, self.submitted);
@@ -174,7 +174,7 @@ impl ClientTask {
         }
     }
 
-    /// Over and over until there is an answer: nothing is to stay on hold.
+    /// Releases one held job. If the outcome is unknown, the job is kept for a retry, so that none stays on hold.
     async fn release(&mut self) {
         let Some(job) = self.held.pop() else { return };
         let outcome = self.act(job, JobAction::Release, Op::Release { job: job.0 }).await;
@@ -201,7 +201,7 @@ impl ClientTask {
         self.world.some_job(drawn)
     }
 
-    /// Asks a controller that is drawn, and records the question and the answer.
+    /// Calls a random controller and records the request and response.
     async fn call<F>(&mut self, op: Op, ask: impl FnOnce(Client) -> F) -> Outcome
     where
         F: Future<Output = Result<(Answer, Option<drigs::rpc::api::Position>), ApiError>>,
@@ -212,7 +212,7 @@ impl ClientTask {
     }
 }
 
-/// What is asked for, of the controller on `host`, and what came of it.
+/// Records a call to the controller on `host`, and its outcome.
 pub async fn record_call(
     world: &World,
     client: u32,
@@ -225,7 +225,9 @@ pub async fn record_call(
     world.journal.record(What::Invoke { call, client, node, op: op.clone() });
     let outcome = match asked.await {
         Ok((answer, Some(at))) => Outcome::Done { at: position(at), answer },
-        Ok((_, None)) => Outcome::Unknown { message: String::from("without a position") },
+        Ok((_, None)) => {
+            Outcome::Unknown { message: String::from("the response has no log position") }
+        }
         Err(error) => failed(&op, &error),
     };
     world.journal.record(What::Return { call, outcome: outcome.clone() });
@@ -236,8 +238,8 @@ fn position(at: drigs::rpc::api::Position) -> Position {
     Position { index: at.index, term: at.term, node: at.node }
 }
 
-/// The client asks again by itself when an answer is lost. So what is refused at last may have been done at first: only
-/// what no state could accept is certainly without effect.
+/// Classifies a failed call. The client library retries when a response is lost, so a rejected retry may follow a successful
+/// first try. Only errors that an earlier success cannot explain count as having no effect.
 fn failed(op: &Op, error: &ApiError) -> Outcome {
     let code = match error.kind {
         ErrorKind::Invalid => "INVALID",
@@ -267,8 +269,7 @@ fn failed(op: &Op, error: &ApiError) -> Outcome {
     }
 }
 
-/// A job of some kind: light ones are short and small; of the heavy ones some have GPUs, are arrays or gangs, last, or
-/// fail.
+/// Generates a job. Light jobs are short and small. Heavy jobs may use GPUs, be arrays or gangs, run long, or fail.
 fn spec(
     dice: &mut StdRng,
     heavy: bool,
@@ -297,7 +298,7 @@ fn spec(
     };
     let millis = dice.random_range(least..=most);
     let code = i32::from(dice.random_bool(0.05));
-    // What lasts and takes a lot would be all that a run has to wait for at its end.
+    // Keep long jobs small, or draining them would dominate the end of the run.
     let lasts = millis >= LONG.0;
     let gpus = match dice.random_range(0..100) {
         0..60 => 0,
@@ -338,7 +339,7 @@ fn seen(detail: &JobDetail) -> JobSeen {
     }
 }
 
-/// By phase, without the empty ones.
+/// Returns the nonzero task counts by state.
 pub fn tasks(counts: &TaskCountsView) -> std::collections::BTreeMap<String, u64> {
     let TaskCountsView {
         pending,

@@ -1,4 +1,4 @@
-//! The cluster under attack: its processes, where they keep their data, and whom to ask.
+//! The cluster under test: its processes, data directories and addresses.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +26,7 @@ use super::{
     process::{Process, Program, describe, log_since},
 };
 
-/// What the cluster is made of.
+/// Size and settings of the cluster.
 #[derive(Clone, Debug)]
 pub struct Shape {
     pub controllers: u8,
@@ -36,15 +36,15 @@ pub struct Shape {
     pub cpus: u32,
 }
 
-/// Where everything of a run is.
+/// The directory and executables of a run.
 #[derive(Clone, Debug)]
 pub struct Places {
     pub dir: PathBuf,
-    /// The product's own program.
+    /// The `drigs` executable.
     pub drigs: PathBuf,
-    /// Another build of it.
+    /// A second `drigs` executable, for upgrades.
     pub other: PathBuf,
-    /// This program, which the jobs are.
+    /// The `chaos` executable, which the jobs run.
     pub chaos: PathBuf,
 }
 
@@ -54,35 +54,35 @@ pub struct Cluster {
     pub hosts: Arc<Hosts>,
     token: String,
     members: Mutex<BTreeMap<Host, Member>>,
-    /// What is done to the disk and the clock of each; nothing without the library.
+    /// Disk and clock fault controls for each host. Empty without the preload library.
     injects: BTreeMap<Host, Inject>,
-    /// Ends of processes that nothing was done to.
+    /// Descriptions of process exits that no fault explains.
     unexpected: Mutex<Vec<String>>,
-    /// Nothing of it runs any more.
+    /// Set once all processes and jobs have been stopped.
     pub stopped: AtomicBool,
 }
 
 struct Member {
-    /// Of a controller.
+    /// The controller id; 0 for a worker.
     id: u64,
     data_dir: PathBuf,
     process: Option<Process>,
-    /// Beside those that it inherits.
+    /// Environment variables added to the inherited ones.
     env: Vec<(String, String)>,
-    /// It is being attacked: that its process ends is no news.
+    /// Set while a fault targets the process, so its exit is expected.
     may_end: bool,
-    /// Its next start is one of the other build.
+    /// Whether the next start uses the second executable.
     is_other: bool,
 }
 
 pub const PORT: u16 = 7070;
 const HTTP_PORT: u16 = 8000;
-/// How long a process may take to end by itself.
+/// Time allowed for a process to exit.
 pub const END: Duration = Duration::from_secs(45);
 
 impl Cluster {
     /// # Errors
-    /// When the directories cannot be made, or a process does not start.
+    /// Fails if the directories cannot be created, or a process does not start.
     pub fn start(
         places: Places,
         shape: Shape,
@@ -90,7 +90,8 @@ impl Cluster {
         preload: Option<&Path>,
     ) -> anyhow::Result<Cluster> {
         for name in ["logs", "gpus", "controllers", "workers", "inject"] {
-            fs::create_dir_all(places.dir.join(name)).context("cannot make the directories")?;
+            fs::create_dir_all(places.dir.join(name))
+                .context("cannot create the run's directories")?;
         }
         let mut injects = BTreeMap::new();
         for host in shape.members().filter(|_| preload.is_some()) {
@@ -103,7 +104,7 @@ impl Cluster {
                     (u64::from(number), places.dir.join("controllers").join(number.to_string()))
                 }
                 Host::Worker(number) => (0, places.dir.join("workers").join(format!("w{number}"))),
-                Host::Clients => unreachable!("no process of the cluster runs there"),
+                Host::Clients => unreachable!("the client host runs no cluster process"),
             };
             let env = match (injects.get(&host), preload) {
                 (Some(inject), Some(library)) => inject.env(library, &data_dir),
@@ -141,11 +142,11 @@ impl Cluster {
     /// Starts the process of `host` if it does not run.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// Fails if the process cannot be started.
     pub fn begin(&self, host: Host) -> anyhow::Result<()> {
         let program = self.program(host);
         let mut members = self.members();
-        let member = members.get_mut(&host).expect("it is of this cluster");
+        let member = members.get_mut(&host).expect("the host belongs to this cluster");
         if member.process.as_mut().is_some_and(|process| process.ended().is_none()) {
             return Ok(());
         }
@@ -162,7 +163,7 @@ impl Cluster {
         let (name, mut arguments) = match host {
             Host::Controller(_) => (format!("controller-{id}"), self.controller(host, id)),
             Host::Worker(number) => (format!("w{number}"), self.worker(number)),
-            Host::Clients => unreachable!("no process of the cluster runs there"),
+            Host::Clients => unreachable!("the client host runs no cluster process"),
         };
         let token = self.places.dir.join("token");
         arguments.extend(["--data-dir".into(), data_dir.display().to_string()]);
@@ -209,7 +210,7 @@ impl Cluster {
         self.controllers().map(peer).collect::<Vec<_>>().join(",")
     }
 
-    /// Every controller, as `--join` wants them.
+    /// Returns all controller addresses in the format of `--join`.
     pub fn addresses(&self) -> String {
         self.controllers().map(|host| self.address(host)).collect::<Vec<_>>().join(",")
     }
@@ -218,15 +219,15 @@ impl Cluster {
         SocketAddr::from((self.hosts.address(host), PORT)).to_string()
     }
 
-    /// The number of the controller that lives on `host` now.
+    /// Returns the id of the controller currently on `host`.
     pub fn id(&self, host: Host) -> u64 {
         self.members()[&host].id
     }
 
-    /// Another controller is to live on `host` from its next start on, with nothing of the last one's.
+    /// Wipes the data directory on `host`, and assigns a new controller id for its next start.
     ///
     /// # Errors
-    /// When the data cannot be put away.
+    /// Fails if the data cannot be deleted.
     pub fn replace(&self, host: Host, id: u64) -> anyhow::Result<()> {
         let dir = self.data_dir(host);
         for entry in fs::read_dir(&dir).context("cannot list the data directory")? {
@@ -234,22 +235,24 @@ impl Cluster {
             let is_dir = path.symlink_metadata()?.is_dir();
             if is_dir { fs::remove_dir_all(&path)? } else { fs::remove_file(&path)? }
         }
-        self.members().get_mut(&host).expect("it is of this cluster").id = id;
+        self.members().get_mut(&host).expect("the host belongs to this cluster").id = id;
         Ok(())
     }
 
-    /// From its next start on `host` runs the build that it does not run now. Says whether that is the other one.
+    /// Switches `host` to the other executable for its next start. Returns whether that is the second one.
     pub fn swap_build(&self, host: Host) -> bool {
         let mut members = self.members();
-        let member = members.get_mut(&host).expect("it is of this cluster");
+        let member = members.get_mut(&host).expect("the host belongs to this cluster");
         member.is_other = !member.is_other;
         member.is_other
     }
 
     /// # Errors
-    /// When the library is not in its process.
+    /// Fails if the host runs without the preload library.
     pub fn inject(&self, host: Host) -> anyhow::Result<&Inject> {
-        self.injects.get(&host).with_context(|| format!("{host:?} does without the library"))
+        self.injects
+            .get(&host)
+            .with_context(|| format!("{host:?} runs without the preload library"))
     }
 
     pub fn data_dir(&self, host: Host) -> PathBuf {
@@ -265,32 +268,32 @@ impl Cluster {
     }
 
     /// # Errors
-    /// When there is no process.
+    /// Fails if there is no process.
     pub fn signal(&self, host: Host, signal: Signal) -> anyhow::Result<()> {
         let members = self.members();
         let process = members[&host].process.as_ref();
         process.with_context(|| format!("{host:?} has no process"))?.signal(signal)
     }
 
-    /// From now on until [`Cluster::mend`] its process may end without being missed.
+    /// Treats an exit of the host's process as expected, until [`Cluster::recover`].
     pub fn attack(&self, host: Host) {
-        self.members().get_mut(&host).expect("it is of this cluster").may_end = true;
+        self.members().get_mut(&host).expect("the host belongs to this cluster").may_end = true;
     }
 
-    /// Its process runs again, and is missed if it ends.
+    /// Restarts the host's process if needed, and treats an exit as unexpected again.
     ///
     /// # Errors
-    /// When it does not start.
+    /// Fails if the process cannot be started.
     pub fn mend(&self, host: Host) -> anyhow::Result<()> {
         self.begin(host)?;
-        self.members().get_mut(&host).expect("it is of this cluster").may_end = false;
+        self.members().get_mut(&host).expect("the host belongs to this cluster").may_end = false;
         Ok(())
     }
 
     /// Waits until the process of `host` has ended.
     ///
     /// # Errors
-    /// When it is still there after `patience`.
+    /// Fails if the process is still running after `timeout`.
     pub async fn wait_for_end(
         &self,
         host: Host,
@@ -301,17 +304,17 @@ impl Cluster {
         match process.wait(patience).await {
             Ok(status) => Ok(Some(status)),
             Err(error) => {
-                self.members().get_mut(&host).expect("it is of this cluster").process =
+                self.members().get_mut(&host).expect("the host belongs to this cluster").process =
                     Some(process);
                 Err(error)
             }
         }
     }
 
-    /// `kill -9`, and the evidence that it is gone.
+    /// Kills the host's process with SIGKILL, and returns evidence for the history.
     ///
     /// # Errors
-    /// When it does not end, or there is none.
+    /// Fails if there is no process or it does not exit.
     pub async fn kill(&self, host: Host) -> anyhow::Result<String> {
         let pid = self.pid(host).with_context(|| format!("{host:?} has no process"))?;
         self.signal(host, Signal::KILL)?;
@@ -319,10 +322,10 @@ impl Cluster {
         Ok(format!("pid {pid} is gone"))
     }
 
-    /// Notes processes that ended although nothing was done to them, and starts them again.
+    /// Records unexpected process exits and restarts those processes.
     ///
     /// # Errors
-    /// When one does not start.
+    /// Fails if a process cannot be started.
     pub fn look_after(&self) -> anyhow::Result<()> {
         let mut ended = Vec::new();
         for (host, member) in self.members().iter_mut() {
@@ -336,7 +339,7 @@ impl Cluster {
             let log = log_since(&program.log, 0);
             let last: Vec<&str> = log.lines().rev().take(3).collect();
             let told =
-                format!("{} {} by itself: {}", program.name, describe(status), last.join(" | "));
+                format!("{} {} unexpectedly: {}", program.name, describe(status), last.join(" | "));
             eprintln!("chaos: {told}");
             self.unexpected().push(told);
             self.begin(host)?;
@@ -348,18 +351,18 @@ impl Cluster {
         self.unexpected.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A client that asks the controllers on `hosts` only.
+    /// Returns a client that calls only the controllers on `hosts`.
     ///
     /// # Errors
-    /// Never, with addresses such as these.
+    /// Fails if an address is invalid.
     pub fn client(&self, hosts: &[Host], deadline: Duration) -> anyhow::Result<Client> {
         Ok(Client::new(self.client_config(hosts, deadline))?)
     }
 
-    /// One that is answered by the controller on `host` itself, leader or not.
+    /// Returns a client whose calls the controller on `host` answers itself, without forwarding.
     ///
     /// # Errors
-    /// Never, with addresses such as these.
+    /// Fails if the address is invalid.
     pub fn direct(&self, host: Host, deadline: Duration) -> anyhow::Result<Client> {
         Ok(Client::passing_on(Ways::Tcp, self.client_config(&[host], deadline))?)
     }
@@ -372,10 +375,10 @@ impl Cluster {
         }
     }
 
-    /// Runs `drigs` with `words` on the clients' host.
+    /// Runs `drigs` on the client host and returns its stdout.
     ///
     /// # Errors
-    /// When it fails; with what it said.
+    /// Returns the command's stderr if it fails.
     pub fn run_drigs(&self, words: &[&str]) -> anyhow::Result<String> {
         let output = self.hosts.on(Host::Clients, || {
             let mut command = std::process::Command::new(&self.places.drigs);
@@ -388,10 +391,10 @@ impl Cluster {
         Ok(said)
     }
 
-    /// Ends what the workers' agents have left running, as they do by design.
+    /// Stops the job processes, which by design outlive their worker agents.
     ///
     /// # Errors
-    /// When that fails.
+    /// Fails if `drigs worker stop-all` fails.
     pub fn stop_jobs(&self) -> anyhow::Result<()> {
         for host in self.workers() {
             let dir = self.data_dir(host).display().to_string();
@@ -405,14 +408,14 @@ impl Cluster {
     }
 }
 
-/// A run that breaks off leaves nothing running.
+/// Stops all processes and jobs if the run is aborted.
 impl Drop for Cluster {
     fn drop(&mut self) {
         self.members().values_mut().for_each(|member| drop(member.process.take()));
         if !self.stopped.load(Ordering::Relaxed)
             && let Err(error) = self.stop_jobs()
         {
-            eprintln!("chaos: not all jobs could be ended: {error:#}");
+            eprintln!("chaos: cannot stop all jobs: {error:#}");
         }
     }
 }
@@ -424,7 +427,7 @@ impl Shape {
     }
 }
 
-/// What a worker's launcher and shims are called.
+/// Returns the command-line arguments that identify a worker's launcher and shims.
 pub fn launcher_words(data_dir: &Path) -> [String; 2] {
     [String::from("__launcher"), data_dir.display().to_string()]
 }

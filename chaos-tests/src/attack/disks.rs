@@ -1,5 +1,4 @@
-//! The one controller whose disk is small, so that it can be filled without filling anybody else's: a filesystem in
-//! memory, whose size is changed while it is used.
+//! Gives one controller a resizable tmpfs, so that its disk can be filled without affecting any other.
 
 use std::{fs, path::Path, process::Command};
 
@@ -7,19 +6,19 @@ use anyhow::{Context as _, ensure};
 
 use super::hosts::Host;
 
-/// Who has it.
+/// The host whose data directory is on the tmpfs.
 pub const SMALL: Host = Host::Controller(3);
 const SIZE: u64 = 4 << 30;
 const TRIES: u32 = 100;
 
-/// A small disk, until it is dropped: then what it held is on the disk below.
+/// A mounted tmpfs. Dropping it copies the contents to the underlying disk and unmounts it.
 pub struct Small(std::path::PathBuf);
 
 impl Small {
     /// # Errors
-    /// When it cannot be mounted.
+    /// Fails if the tmpfs cannot be mounted.
     pub fn mount(path: &Path, prefix: &str) -> anyhow::Result<Small> {
-        fs::create_dir_all(path).context("cannot make the data directory")?;
+        fs::create_dir_all(path).context("cannot create the data directory")?;
         let size = format!("size={SIZE}");
         let (source, target) = (source(prefix), path.display().to_string());
         run("mount", &["-t", "tmpfs", "-o", &size, &source, &target])?;
@@ -37,20 +36,19 @@ impl Drop for Small {
             .and_then(|()| run("rmdir", &[&path]))
             .and_then(|()| run("mv", &[&kept, &path]));
         if let Err(error) = done {
-            eprintln!("chaos: the small disk stays mounted: {error:#}");
+            eprintln!("chaos: cannot unmount the tmpfs: {error:#}");
         }
     }
 }
 
-/// Leaves room for nothing. What is on the disk may grow meanwhile, and no disk can be made smaller than that; then it is
-/// asked again.
+/// Shrinks the tmpfs to its current usage. Retries, because the resize fails if usage grows in between.
 ///
 /// # Errors
-/// When the disk refuses.
+/// Fails if the tmpfs cannot be resized.
 pub fn fill(path: &Path) -> anyhow::Result<()> {
     let mut tries = 0;
     loop {
-        let disk = rustix::fs::statvfs(path).context("cannot ask how full the disk is")?;
+        let disk = rustix::fs::statvfs(path).context("cannot read the disk usage")?;
         match resize(path, (disk.f_blocks - disk.f_bfree) * disk.f_frsize) {
             Err(_) if tries < TRIES => tries += 1,
             done => return done,
@@ -59,7 +57,7 @@ pub fn fill(path: &Path) -> anyhow::Result<()> {
 }
 
 /// # Errors
-/// When the disk refuses.
+/// Fails if the tmpfs cannot be resized.
 pub fn free(path: &Path) -> anyhow::Result<()> {
     resize(path, SIZE)
 }
@@ -69,10 +67,10 @@ fn resize(path: &Path, size: u64) -> anyhow::Result<()> {
     run("mount", &["-o", &size, &path.display().to_string()])
 }
 
-/// Takes away what an earlier run that was cut short has left.
+/// Unmounts any tmpfs that an interrupted run left behind.
 ///
 /// # Errors
-/// When the list of mounts cannot be read.
+/// Fails if the list of mounts cannot be read.
 pub fn remove_stale(prefix: &str) -> anyhow::Result<()> {
     let mounts = fs::read_to_string("/proc/mounts").context("cannot read the mounts")?;
     for line in mounts.lines() {
@@ -86,7 +84,7 @@ pub fn remove_stale(prefix: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What it is called in the list of mounts.
+/// Returns the source name of the tmpfs in `/proc/mounts`.
 fn source(prefix: &str) -> String {
     format!("{prefix}-disk")
 }

@@ -1,4 +1,4 @@
-//! The end of a run: everything is put right, everything comes to its end, and what is left is written down.
+//! Finishes a run: heals all faults, waits for the jobs, and saves the final state.
 
 use std::{
     collections::BTreeMap,
@@ -25,14 +25,14 @@ use super::{
 };
 use crate::history::{Committed, End, JobSeen, Replica, What};
 
-/// How long processes of ended jobs may take to be gone.
+/// Time allowed for the processes of finished jobs to exit.
 const LEFT_OVER: Duration = Duration::from_secs(15);
 const AGREE: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(200);
 const PAGE: u32 = 10_000;
 
 /// # Errors
-/// When something does not come right in time.
+/// Fails if the cluster does not recover in time.
 pub async fn heal(world: &World) -> anyhow::Result<()> {
     let cluster = &world.cluster;
     world.mend(cluster.controllers().chain(cluster.workers()))?;
@@ -41,10 +41,10 @@ pub async fn heal(world: &World) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until every job is over. Nothing is helped along.
+/// Waits until every job has finished, without cancelling any.
 ///
 /// # Errors
-/// When one is not in time.
+/// Fails if a job is unfinished after `timeout`.
 pub async fn wait_for_jobs(world: &World, patience: Duration) -> anyhow::Result<()> {
     let deadline = Instant::now() + patience;
     loop {
@@ -58,15 +58,15 @@ pub async fn wait_for_jobs(world: &World, patience: Duration) -> anyhow::Result<
             }
             Err(error) => error.to_string(),
         };
-        ensure!(Instant::now() < deadline, "not all jobs are over within {patience:?}: {left}");
+        ensure!(Instant::now() < deadline, "jobs are still unfinished after {patience:?}: {left}");
         tokio::time::sleep(LOOK).await;
     }
 }
 
-/// What the cluster knows at its end.
+/// Reads the cluster's final state.
 ///
 /// # Errors
-/// When the replicas do not come to agree, or cannot be asked.
+/// Fails if the replicas are unreachable or do not converge.
 pub async fn collect(world: &World) -> anyhow::Result<End> {
     let jobs = all_jobs(world).await?;
     let left_over = left_over(&world.cluster).await;
@@ -92,7 +92,7 @@ async fn all_jobs(world: &World) -> anyhow::Result<Vec<JobSeen>> {
     }
 }
 
-/// Witnesses that still live although every job is over.
+/// Returns the job processes that are still alive after all jobs have finished.
 async fn left_over(cluster: &Cluster) -> Vec<String> {
     let dir = cluster.places.dir.display().to_string();
     let deadline = Instant::now() + LEFT_OVER;
@@ -105,7 +105,7 @@ async fn left_over(cluster: &Cluster) -> Vec<String> {
     }
 }
 
-/// Until all have applied the same entry. That their hashes are equal then is for the checkers to find.
+/// Waits until all replicas have the same applied index. The checkers compare their hashes.
 async fn agree(world: &World) -> anyhow::Result<BTreeMap<u64, Replica>> {
     let deadline = Instant::now() + AGREE;
     loop {
@@ -126,16 +126,16 @@ async fn agree(world: &World) -> anyhow::Result<BTreeMap<u64, Replica>> {
             return Ok(replicas);
         }
         if Instant::now() > deadline {
-            bail!("the replicas do not come to the same entry: {replicas:?}");
+            bail!("the replicas did not reach the same applied index: {replicas:?}");
         }
         tokio::time::sleep(LOOK).await;
     }
 }
 
-/// Ends everything in order: the workers first, so that the controllers hear of it.
+/// Shuts down all processes, workers first so that they can notify the controllers.
 ///
 /// # Errors
-/// When one does not end by itself, or not in order.
+/// Fails if a process does not exit cleanly in time.
 pub async fn stop(world: &World) -> anyhow::Result<()> {
     let cluster = &world.cluster;
     world.closing.store(true, Ordering::Relaxed);
@@ -146,7 +146,7 @@ pub async fn stop(world: &World) -> anyhow::Result<()> {
         cluster.signal(host, Signal::TERM)?;
         let ended = cluster.wait_for_end(host, END).await?;
         if let Some(status) = ended.filter(|status| !status.success()) {
-            bail!("{host:?} did not end in order: {}", describe(status));
+            bail!("{host:?} did not shut down cleanly: {}", describe(status));
         }
     }
     cluster.stop_jobs()?;
@@ -154,18 +154,18 @@ pub async fn stop(world: &World) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The log of every controller, as it is on its disk.
+/// Exports the Raft log of every controller.
 ///
 /// # Errors
-/// When one cannot be read.
+/// Fails if a log cannot be read.
 pub fn write_logs(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.controllers().try_for_each(|host| write_log(cluster, host))
 }
 
-/// The log of a controller that does not run, as far as it knows it to be committed.
+/// Exports the committed entries of a stopped controller to `log-N.jsonl`.
 ///
 /// # Errors
-/// When it cannot be read.
+/// Fails if the log cannot be read.
 pub fn write_log(cluster: &Cluster, host: Host) -> anyhow::Result<()> {
     let id = cluster.id(host);
     let path = cluster.places.dir.join(format!("log-{id}.jsonl"));
@@ -177,12 +177,12 @@ pub fn write_log(cluster: &Cluster, host: Host) -> anyhow::Result<()> {
         serde_json::to_writer(&mut file, &committed)?;
         Ok(file.write_all(b"\n")?)
     });
-    read.with_context(|| format!("the log of controller {id}"))?;
+    read.with_context(|| format!("cannot read the log of controller {id}"))?;
     file.flush().with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// # Errors
-/// When it cannot be written.
+/// Fails if `end.json` cannot be written.
 pub fn write_end(dir: &Path, end: &End) -> anyhow::Result<()> {
     let path = dir.join("end.json");
     std::fs::write(&path, serde_json::to_vec_pretty(end)?)

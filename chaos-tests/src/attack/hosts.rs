@@ -1,5 +1,4 @@
-//! Where processes run: each on a host of its own (a network namespace that the run makes), or all on loopback where
-//! that is not permitted.
+//! Simulated hosts: one network namespace each, or loopback addresses where namespaces are not permitted.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -24,28 +23,28 @@ use super::network::{self, Rules};
 /// One machine, as the cluster sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Host {
-    /// Counted from 1, like workers. Which controller lives there may change.
+    /// A controller host, numbered from 1. Its controller id changes when the member is replaced.
     Controller(u8),
     Worker(u8),
     Clients,
 }
 
-/// How the hosts are apart from each other.
+/// The way in which hosts are separated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
     /// Network namespaces, connected by the switch.
     Namespaces,
-    /// Addresses of loopback: nothing can be done to the network.
+    /// Loopback addresses. Network faults are not possible.
     Loopback,
 }
 
 pub struct Hosts {
     pub form: Form,
-    /// What is done to packets. Without effect on loopback.
+    /// The active packet faults. They have no effect on loopback.
     pub rules: Rules,
     addresses: BTreeMap<Host, Ipv4Addr>,
     prefix: String,
-    /// Held while the namespaces are this run's.
+    /// Keeps other runs from using the same namespace prefix.
     _lock: Option<File>,
 }
 
@@ -53,13 +52,13 @@ const INTERFACE: &str = "tun0";
 
 impl Hosts {
     /// # Errors
-    /// When another run has the same prefix, or the system refuses.
+    /// Fails if another run uses the prefix, or the namespaces cannot be created.
     pub fn make(form: Form, prefix: &str, all: &[Host], seed: u64) -> anyhow::Result<Hosts> {
         let lock = match form {
             Form::Namespaces => Some(lock(prefix)?),
             Form::Loopback => None,
         };
-        // Another run on the same machine is most likely somewhere else in 127/8.
+        // A random subnet of 127/8 makes a collision with another run unlikely.
         let place = u32::from(u16::from_ne_bytes(uuid::Uuid::new_v4().as_bytes()[..2].try_into()?));
         let address = |host: Host| match form {
             Form::Namespaces => Ipv4Addr::new(10, 77, 0, host.number()),
@@ -93,7 +92,7 @@ impl Hosts {
     /// Moves the calling thread, and what it starts from now on, to `host`.
     ///
     /// # Errors
-    /// When the host is gone.
+    /// Fails if the host is gone.
     pub fn enter(&self, host: Host) -> anyhow::Result<()> {
         match self.form {
             Form::Loopback => Ok(()),
@@ -104,7 +103,7 @@ impl Hosts {
     /// Does `work` on `host`.
     ///
     /// # Errors
-    /// When the host is gone, or the work fails.
+    /// Fails if the host is gone, or the work fails.
     pub fn on<T: Send>(
         &self,
         host: Host,
@@ -142,7 +141,7 @@ impl Hosts {
         network::start(devices, &self.rules, seed)
     }
 
-    /// Ends whatever still runs on hosts of this prefix, of this run or of an earlier one, and removes them.
+    /// Kills the processes in all namespaces with this prefix, including those of earlier runs, and deletes the namespaces.
     fn remove_all(&self) -> anyhow::Result<()> {
         let prefix = format!("{}-", self.prefix);
         let listed = ip(&["netns", "list"])?;
@@ -150,7 +149,7 @@ impl Hosts {
         for name in names.filter(|name| name.starts_with(&prefix)) {
             for pid in ip(&["netns", "pids", name])?.split_whitespace() {
                 let pid = pid.parse().ok().and_then(Pid::from_raw);
-                // It may have ended meanwhile.
+                // The process may have exited already.
                 let _ = pid.map(|pid| kill_process(pid, Signal::KILL));
             }
             ip(&["netns", "delete", name])?;
@@ -164,7 +163,7 @@ impl Drop for Hosts {
         if self.form == Form::Namespaces
             && let Err(error) = self.remove_all()
         {
-            eprintln!("chaos: not all hosts could be removed: {error:#}");
+            eprintln!("chaos: cannot remove all namespaces: {error:#}");
         }
     }
 }
@@ -180,7 +179,7 @@ impl Host {
 }
 
 impl Form {
-    /// Namespaces where they are permitted.
+    /// Chooses namespaces if they are permitted, and loopback otherwise.
     pub fn best() -> Form {
         let is_root = rustix::process::geteuid().is_root();
         let has_tun = PathBuf::from("/dev/net/tun").exists();
@@ -193,8 +192,8 @@ impl Form {
 
     pub fn describe(self) -> &'static str {
         match self {
-            Form::Namespaces => "each process group on a host of its own (network namespaces)",
-            Form::Loopback => "all on loopback: nothing is done to the network",
+            Form::Namespaces => "one network namespace per host",
+            Form::Loopback => "loopback only, without network faults",
         }
     }
 }
@@ -204,7 +203,7 @@ fn lock(prefix: &str) -> anyhow::Result<File> {
     let file = File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
     ensure!(
         file.try_lock().is_ok(),
-        "another run has the hosts {prefix}-…: wait for it, or give --prefix"
+        "another run uses the namespace prefix {prefix}; wait for it or set --prefix"
     );
     Ok(file)
 }

@@ -1,5 +1,5 @@
-//! The other end of the library in `preload/`: a small file for each process, by which its disk and its clock are made
-//! bad. The library says what its words mean.
+//! Writes the control files through which the library in `preload/` injects disk and clock faults. The library documents the
+//! format.
 
 use std::{
     fs::{self, File},
@@ -9,21 +9,21 @@ use std::{
 
 use anyhow::Context as _;
 
-/// What is done to one process.
+/// The fault controls of one process.
 pub struct Inject {
     path: PathBuf,
     file: File,
 }
 
-/// What the library has counted.
+/// Counters maintained by the preload library.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counted {
-    /// Writes and syncs that took longer.
+    /// Number of delayed writes and syncs.
     pub slowed: u64,
     pub failed: u64,
-    /// Readings of a clock that was set.
+    /// Number of shifted clock readings.
     pub shifted: u64,
-    /// How many processes have loaded the library.
+    /// Number of processes that have loaded the library.
     pub loaded: u64,
 }
 
@@ -33,12 +33,12 @@ pub enum Call {
     Sync,
 }
 
-/// A fault of the disk.
+/// An injected disk error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub call: Call,
     pub errno: rustix::io::Errno,
-    /// Only the next one, or all.
+    /// Fail only the next call instead of all calls.
     pub once: bool,
 }
 
@@ -54,15 +54,15 @@ const LOADED: u64 = 9;
 
 impl Inject {
     /// # Errors
-    /// When the file cannot be made.
+    /// Fails if the file cannot be created.
     pub fn create(path: PathBuf) -> anyhow::Result<Inject> {
-        let told = || format!("cannot make {}", path.display());
+        let told = || format!("cannot create {}", path.display());
         fs::write(&path, [0; WORDS * 8]).with_context(told)?;
         let file = File::options().read(true).write(true).open(&path).with_context(told)?;
         Ok(Inject { path, file })
     }
 
-    /// What brings `library` into a process whose bad disk is `dir`.
+    /// Returns the environment that preloads `library` and applies disk faults to `dir`.
     pub fn env(&self, library: &Path, dir: &Path) -> Vec<(String, String)> {
         let named = |name: &str, path: &Path| (name.to_owned(), path.display().to_string());
         vec![
@@ -72,16 +72,16 @@ impl Inject {
         ]
     }
 
-    /// Every write and sync takes so much longer.
+    /// Delays every write and sync by `micros`.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn slow(&self, micros: u64) -> anyhow::Result<()> {
         self.set(DELAY, micros)
     }
 
     /// # Errors
-    /// When the file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn fail(&self, failure: Failure) -> anyhow::Result<()> {
         let word = match failure.call {
             Call::Write => FAILING_WRITES,
@@ -91,22 +91,22 @@ impl Inject {
         self.set(word, if failure.once { 1 } else { u64::MAX })
     }
 
-    /// The wall clock is so many seconds ahead, or behind.
+    /// Offsets the process's wall clock by `seconds`.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn set_clock(&self, seconds: i64) -> anyhow::Result<()> {
         self.set(AHEAD, seconds.saturating_mul(1_000_000_000).cast_unsigned())
     }
 
     /// # Errors
-    /// When the file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn heal_disk(&self) -> anyhow::Result<()> {
         [DELAY, FAILING_WRITES, FAILING_SYNCS].into_iter().try_for_each(|it| self.set(it, 0))
     }
 
     /// # Errors
-    /// When the file cannot be read.
+    /// Fails if the file cannot be read.
     pub fn counted(&self) -> anyhow::Result<Counted> {
         Ok(Counted {
             slowed: self.get(SLOWED)?,

@@ -1,4 +1,4 @@
-//! The record of a run, as it is written: one line at a time, so that whatever ends the run leaves what came before.
+//! Writes `history.jsonl` one line at a time, so that an aborted run keeps its history.
 
 use std::{
     fs::File,
@@ -15,7 +15,7 @@ use anyhow::Context as _;
 use super::tally::Tally;
 use crate::history::{Micros, Record, What};
 
-/// Since when times are counted: the monotonic clock's reading, which every process of the machine shares.
+/// The start of a run on the monotonic clock, which all processes on the machine share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Began(pub Micros);
 
@@ -48,7 +48,7 @@ struct Written {
 
 impl Journal {
     /// # Errors
-    /// When the file cannot be made.
+    /// Fails if the file cannot be created.
     pub fn create(dir: &Path) -> anyhow::Result<Journal> {
         let path = dir.join("history.jsonl");
         let file =
@@ -61,17 +61,17 @@ impl Journal {
         })
     }
 
-    /// The time is taken within the lock, so that the lines are in its order.
+    /// Appends an event. The timestamp is taken under the lock, so lines are in time order.
     pub fn record(&self, what: What) {
         let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
         let record = Record { at: self.began.elapsed(), what };
-        let mut line = serde_json::to_vec(&record).expect("plain data");
+        let mut line = serde_json::to_vec(&record).expect("a record serializes to JSON");
         line.push(b'\n');
-        written.file.write_all(&line).expect("a run without its record is worth nothing");
+        written.file.write_all(&line).expect("cannot write history.jsonl");
         written.tally.see(&record);
     }
 
-    /// Asks for what was counted so far.
+    /// Gives access to the running statistics.
     pub fn tally<T>(&self, ask: impl FnOnce(&mut Tally) -> T) -> T {
         ask(&mut self.written.lock().unwrap_or_else(PoisonError::into_inner).tally)
     }

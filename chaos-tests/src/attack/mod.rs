@@ -1,5 +1,4 @@
-//! The attack: a cluster of real processes on hosts of their own, clients and jobs that record what they see, and those
-//! who do harm meanwhile.
+//! Runs a cluster of real processes under load, injects faults, and records what clients and jobs observe.
 
 mod clients;
 mod cluster;
@@ -49,14 +48,14 @@ use crate::history::What;
 const CONTROLLERS: u8 = 3;
 const WORKERS: u8 = 3;
 const WATCH_EVERY: Duration = Duration::from_millis(500);
-/// How long clients may take for what they have under way.
+/// Time allowed for the clients to finish their pending calls.
 const CLIENTS_END: Duration = Duration::from_secs(60);
-/// How long the last job may take once all is well. The longest ones live for 14 s; those whose attempts were lost again
-/// and again wait for 10 minutes at most before they begin anew.
+/// Time allowed for the last job after all faults are healed. Jobs run for up to 14 s, but one that lost many attempts backs off
+/// for up to 10 minutes.
 const JOBS_END: Duration = Duration::from_secs(660);
 
 /// # Errors
-/// When the run could not be made, or did not come to its end.
+/// Fails if the run cannot be set up or its summary cannot be written.
 pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let form = args.form();
     let nemeses = args.nemeses(form)?;
@@ -64,7 +63,7 @@ pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let (dir, drigs) = (args.empty_dir()?, args.program()?);
     let other = args.other_program(&drigs, &dir)?;
     let places = Places { dir, drigs, other, chaos };
-    println!("The hosts: {}.", form.describe());
+    println!("Hosts: {}.", form.describe());
     let shape = Shape {
         controllers: CONTROLLERS,
         workers: WORKERS,
@@ -86,9 +85,9 @@ pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let cluster = Arc::new(cluster);
     let world = Arc::new(World::new(journal, cluster, hosts.clone())?);
     let attack = Attack { args: args.clone(), world: world.clone(), nemeses };
-    // Everything that asks the cluster does so from the clients' host.
+    // All calls to the cluster come from the client host.
     let done = thread::scope(|scope| scope.spawn(|| attack.run_on_clients_host()).join());
-    if let Err(error) = done.map_err(|_| anyhow::anyhow!("the attack panicked")).flatten() {
+    if let Err(error) = done.map_err(|_| anyhow::anyhow!("the harness panicked")).flatten() {
         world.fail(format!("{error:#}"));
     }
     attack.report()
@@ -108,7 +107,7 @@ impl Attack {
             .worker_threads(2)
             .enable_all()
             .on_thread_start(move || {
-                hosts.enter(Host::Clients).expect("this thread's own parent is there");
+                hosts.enter(Host::Clients).expect("cannot enter the client namespace");
             })
             .build()
             .context("cannot start the runtime")?;
@@ -118,7 +117,7 @@ impl Attack {
             tokio::select! {
                 done = self.run() => done,
                 _ = interrupted.recv() => bail!("interrupted"),
-                _ = terminated.recv() => bail!("told to end"),
+                _ = terminated.recv() => bail!("terminated"),
             }
         })
     }
@@ -139,16 +138,16 @@ impl Attack {
             lanes.spawn(strike_after_strike(world.clone(), lane, schedule));
         }
         self.until_over().await;
-        // From here on nothing new begins; what is under way is put right by those who began it.
+        // No new faults start from here on. Each nemesis heals its current fault.
         world.over.store(true, Ordering::Relaxed);
         while let Some(lane) = lanes.join_next().await {
             lane.context("a nemesis panicked")?;
         }
         ending::heal(world).await?;
-        println!("All is healed.");
+        println!("All faults are healed.");
         let all_clients = async { while clients.join_next().await.is_some() {} };
         if tokio::time::timeout(CLIENTS_END, all_clients).await.is_err() {
-            world.fail(String::from("the clients did not come to an end"));
+            world.fail(String::from("the clients did not finish in time"));
         }
         if let Err(error) = ending::wait_for_jobs(world, JOBS_END).await {
             world.fail(format!("{error:#}"));
@@ -156,7 +155,7 @@ impl Attack {
         let end = ending::collect(world).await?;
         ending::write_end(&world.cluster.places.dir, &end)?;
         world.closing.store(true, Ordering::Relaxed);
-        watch.await.context("the watch panicked")?;
+        watch.await.context("the health monitor panicked")?;
         ending::stop(world).await?;
         ending::write_logs(&world.cluster)
     }
@@ -181,8 +180,8 @@ impl Attack {
                 let now = journal.began.elapsed();
                 let (called, longest) = journal.tally(|tally| tally.progress(now));
                 println!(
-                    "{} s: {} faults met, {acknowledged} submissions acknowledged, {called} calls, \
-                     at most {:.1} s without an answer",
+                    "{} s: {} faults observed, {acknowledged} submissions acknowledged, {called} calls, \
+                     longest unavailability {:.1} s",
                     began.elapsed().as_secs(),
                     journal.tally(|tally| tally.met()),
                     longest.as_secs_f64()
@@ -197,11 +196,11 @@ impl Attack {
         let summary = Summary::of(&self.args, &self.world, &self.nemeses)?;
         summary.write(dir)?;
         if self.args.other_binary.is_none() {
-            // Only a copy, and large.
+            // The second executable is only a large copy of the first.
             let _ = std::fs::remove_file(&self.world.cluster.places.other);
         }
         println!(
-            "{} faults of {} were met, {} submissions acknowledged in {:.0} s; the record is in {}",
+            "{} of {} faults had an observed effect, {} submissions acknowledged in {:.0} s; the record is in {}",
             summary.faults_met,
             summary.faults_struck,
             summary.submissions_acknowledged,
@@ -209,7 +208,7 @@ impl Attack {
             dir.display()
         );
         if !summary.never_met.is_empty() {
-            println!("Never met: {}.", summary.never_met.join(", "));
+            println!("No observed effect: {}.", summary.never_met.join(", "));
         }
         for failure in &summary.failures {
             println!("FAILED: {failure}");
@@ -218,7 +217,7 @@ impl Attack {
     }
 }
 
-/// One lane: strikes, each after the cluster has recovered from the one before.
+/// Injects the faults of one lane, each after recovery from the previous one.
 async fn strike_after_strike(world: Arc<World>, lane: Lane, schedule: Schedule) {
     for planned in schedule {
         tokio::time::sleep(planned.rest).await;

@@ -1,4 +1,4 @@
-//! What a run is told.
+//! Command-line options of `chaos run`.
 
 use std::{
     path::{Path, PathBuf},
@@ -10,54 +10,54 @@ use clap::Args;
 
 use super::{clients::Pace, hosts::Form, nemesis::Nemesis};
 
-/// Attacks a cluster of real processes, and records what everyone saw
+/// Inject faults into a cluster of real processes and record the history
 #[derive(Args, Clone, Debug)]
 pub struct RunArgs {
-    /// Where the record is left, and where the cluster has its data: an empty directory, or none yet
+    /// Directory for the record and the cluster's data; must be empty or not exist
     #[arg(long)]
     pub dir: PathBuf,
-    /// Draws the schedule, the network's whims and what the clients do
+    /// Seed for the fault schedule, packet faults and client requests
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Attack for so long and no longer, with every nemesis at least once if it can be
+    /// Inject faults for a fixed time (see --length)
     #[arg(long, conflicts_with_all = ["faults", "submissions"])]
     pub short: bool,
-    /// How long a short run attacks, in seconds
+    /// Duration of a short run, in seconds
     #[arg(long, default_value_t = 170, requires = "short", value_name = "SECONDS")]
     pub length: u64,
-    /// Go on until so many faults were met
+    /// Run until this many faults have had an observed effect
     #[arg(long, required_unless_present = "short", value_name = "N")]
     pub faults: Option<u64>,
-    /// … and so many submissions were acknowledged
+    /// Also run until this many submissions are acknowledged
     #[arg(long, requires = "faults", value_name = "N")]
     pub submissions: Option<u64>,
-    /// Only these [default: all that can do their harm here]
+    /// Kinds of fault to inject [default: all that this machine supports]
     #[arg(long, value_enum, value_delimiter = ',', value_name = "LIST")]
     pub nemeses: Vec<Nemesis>,
-    /// Everything on loopback, even where hosts of their own could be made
+    /// Use loopback even if network namespaces are available
     #[arg(long)]
     pub loopback: bool,
-    /// The product's program [default: `drigs` beside this one]
+    /// Path of the drigs executable [default: next to this program]
     #[arg(long)]
     pub drigs: Option<PathBuf>,
-    /// Another build of it, such as an older one, that members change to and back from [default: a copy of the first]
+    /// Second drigs executable for upgrade faults, such as an older version [default: a copy of the first]
     #[arg(long, value_name = "PATH")]
     pub other_binary: Option<PathBuf>,
-    /// The library that makes disks and clocks bad [default: `libchaos_preload.so` beside this program]
+    /// Library that injects disk and clock faults [default: `libchaos_preload.so` next to this program]
     #[arg(long)]
     pub preload: Option<PathBuf>,
-    /// What the hosts' names begin with
+    /// Prefix of the network namespace names
     #[arg(long, default_value = "dc")]
     pub prefix: String,
-    /// How many clients there are [default: 8; 24 if --submissions are asked for]
+    /// Number of clients [default: 8, or 24 with --submissions]
     #[arg(long, value_name = "N")]
     pub clients: Option<u32>,
-    /// Between two calls of one client, on average, in milliseconds
+    /// Mean pause between two calls of one client, in milliseconds
     #[arg(long, default_value_t = 100, value_name = "MILLISECONDS")]
     pub pause: u64,
 }
 
-/// When the attack is over.
+/// The condition that ends fault injection.
 #[derive(Clone, Copy, Debug)]
 pub enum Until {
     Time(Duration),
@@ -73,7 +73,7 @@ impl RunArgs {
     }
 
     pub fn pace(&self) -> Pace {
-        // Many submissions are many small ones: the machine has to run them all.
+        // With a submission target, keep most jobs small, because this machine must run them all.
         let (heavy, submits) = if self.submissions.is_some() { (0.02, 80) } else { (0.5, 55) };
         let pause = Duration::from_millis(self.pause);
         Pace { pause, submissions: self.submissions, heavy, submits }
@@ -87,10 +87,10 @@ impl RunArgs {
         if self.loopback { Form::Loopback } else { Form::best() }
     }
 
-    /// Those that are to strike.
+    /// Returns the nemeses to run.
     ///
     /// # Errors
-    /// When one was asked for that can do no harm here.
+    /// Fails if a requested nemesis is not supported here.
     pub fn nemeses(&self, form: Form) -> anyhow::Result<Vec<Nemesis>> {
         let has_preload = self.preload().is_some();
         let fits = |nemesis: &Nemesis| nemesis.fits(form, has_preload);
@@ -100,13 +100,16 @@ impl RunArgs {
             self.nemeses.clone()
         };
         if let Some(unfit) = wanted.iter().find(|nemesis| !fits(nemesis)) {
-            anyhow::bail!("{} can do no harm here: {}", unfit.name(), form.describe());
+            anyhow::bail!(
+                "{} needs network namespaces or the preload library (hosts: {})",
+                unfit.name(),
+                form.describe()
+            );
         }
         Ok(wanted)
     }
 
-    /// Cargo lays it beside this program when it builds the workspace, and one below when it only tests it. The newest is
-    /// that of this program.
+    /// Finds the preload library. `cargo build` puts it next to this program and `cargo test` in `deps/`; the newer one wins.
     pub fn preload(&self) -> Option<PathBuf> {
         const NAME: &str = "libchaos_preload.so";
         let found = match &self.preload {
@@ -121,30 +124,30 @@ impl RunArgs {
         found.canonicalize().ok()
     }
 
-    /// Whether there is time for what takes minutes.
+    /// Returns whether the run has time for faults that last minutes.
     pub fn is_long(&self) -> bool {
         self.faults.is_some()
     }
 
-    /// The other build, in `dir` if it is only a copy: to the product even that is another program.
+    /// Returns the second executable. By default it is a copy in `dir`, which DRIGS treats as a different program.
     ///
     /// # Errors
-    /// When it is not there, or cannot be copied.
+    /// Fails if the executable does not exist or cannot be copied.
     pub fn other_program(&self, first: &Path, dir: &Path) -> anyhow::Result<PathBuf> {
         match &self.other_binary {
             Some(path) => {
-                path.canonicalize().with_context(|| format!("{} is not there", path.display()))
+                path.canonicalize().with_context(|| format!("{} does not exist", path.display()))
             }
             None => {
                 let path = dir.join("drigs-copy");
-                std::fs::copy(first, &path).context("cannot copy the product's program")?;
+                std::fs::copy(first, &path).context("cannot copy the drigs executable")?;
                 Ok(path)
             }
         }
     }
 
     /// # Errors
-    /// When it is not there.
+    /// Fails if the `drigs` executable does not exist.
     pub fn program(&self) -> anyhow::Result<PathBuf> {
         let path = match &self.drigs {
             Some(path) => path.clone(),
@@ -155,17 +158,17 @@ impl RunArgs {
         };
         let found = path.canonicalize();
         found.with_context(|| {
-            format!("{} is not there: build drigs, or name it with --drigs", path.display())
+            format!("{} does not exist: build drigs, or name it with --drigs", path.display())
         })
     }
 
     /// # Errors
-    /// When there is something in it.
+    /// Fails if the directory is not empty or cannot be created.
     pub fn empty_dir(&self) -> anyhow::Result<PathBuf> {
         std::fs::create_dir_all(&self.dir)
-            .with_context(|| format!("cannot make {}", self.dir.display()))?;
+            .with_context(|| format!("cannot create {}", self.dir.display()))?;
         let dir = self.dir.canonicalize().context("cannot find the directory")?;
-        let is_empty = std::fs::read_dir(&dir).context("cannot list it")?.next().is_none();
+        let is_empty = std::fs::read_dir(&dir).context("cannot list --dir")?.next().is_none();
         ensure!(is_empty, "{} is not empty", dir.display());
         Ok(dir)
     }

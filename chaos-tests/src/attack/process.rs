@@ -1,4 +1,4 @@
-//! One process of the cluster under attack.
+//! Starts, signals and inspects the cluster's processes.
 
 use std::{
     env,
@@ -12,15 +12,15 @@ use std::{
 use anyhow::{Context as _, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// How to start it, as often as needed.
+/// The command that starts a process. It is reused for restarts.
 #[derive(Clone, Debug)]
 pub struct Program {
     pub name: String,
     pub path: PathBuf,
     pub arguments: Vec<String>,
-    /// Such as a library that injects errors.
+    /// Extra environment variables, such as `LD_PRELOAD`.
     pub env: Vec<(String, String)>,
-    /// Where its output goes.
+    /// The file that receives stdout and stderr.
     pub log: PathBuf,
 }
 
@@ -32,15 +32,15 @@ pub struct Process {
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 impl Program {
-    /// Starts it on the host of the calling thread.
+    /// Starts the process in the calling thread's network namespace.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// Fails if the log cannot be opened or the process cannot be spawned.
     pub fn start(&self) -> anyhow::Result<Process> {
         let open = File::options().create(true).append(true).open(&self.log);
         let log = open.with_context(|| format!("cannot write {}", self.log.display()))?;
         let mut command = Command::new(&self.path);
-        // Whoever runs this may use a cluster of theirs.
+        // The user's `DRIGS_*` variables may refer to a real cluster.
         let variables = env::vars_os().map(|(name, _)| name);
         for name in variables.filter(|name| name.to_string_lossy().starts_with("DRIGS_")) {
             command.env_remove(name);
@@ -51,7 +51,7 @@ impl Program {
             .stdin(Stdio::null())
             .stdout(log.try_clone().context("cannot share the log file")?)
             .stderr(log)
-            // A Ctrl-C at the terminal is for the run, which ends its processes in order.
+            // Ctrl-C must reach only the harness, which then stops its processes.
             .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {}", self.name))?;
@@ -64,19 +64,19 @@ impl Process {
         self.child.id()
     }
 
-    /// How it ended, if it did.
+    /// Returns the exit status if the process has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
 
     /// # Errors
-    /// When there is no such process any more.
+    /// Fails if there is no such process any more.
     pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         send(self.pid(), signal)
     }
 
     /// # Errors
-    /// When it is still there after `patience`.
+    /// Fails if the process is still running after `timeout`.
     pub async fn wait(&mut self, patience: Duration) -> anyhow::Result<ExitStatus> {
         let deadline = Instant::now() + patience;
         loop {
@@ -84,14 +84,14 @@ impl Process {
                 return Ok(status);
             }
             if Instant::now() > deadline {
-                bail!("{} (pid {}) did not end within {patience:?}", self.name, self.pid());
+                bail!("{} (pid {}) did not exit within {patience:?}", self.name, self.pid());
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
     }
 }
 
-/// A run that breaks off leaves no process behind.
+/// Kills the process if the run is aborted.
 impl Drop for Process {
     fn drop(&mut self) {
         if self.ended().is_none() {
@@ -102,7 +102,7 @@ impl Drop for Process {
 }
 
 /// # Errors
-/// When there is no such process.
+/// Fails if there is no such process.
 pub fn send(pid: u32, signal: Signal) -> anyhow::Result<()> {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).context("not a pid")?;
     kill_process(pid, signal).with_context(|| format!("pid {pid:?} is gone"))
@@ -116,7 +116,7 @@ pub fn describe(status: ExitStatus) -> String {
     }
 }
 
-/// Every process of the machine whose command line has all of `words`, with that line.
+/// Returns the pid and command line of every process that has all of `words` as arguments.
 pub fn with_words(words: &[&str]) -> Vec<(u32, String)> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
@@ -130,18 +130,18 @@ fn command_line(pid: u32) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).trim_end_matches('\0').replace('\0', " "))
 }
 
-/// `T` for a stopped process; see proc(5).
+/// Returns the process's state letter from proc(5), such as `T` for stopped.
 pub fn state(pid: u32) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(')')?.1.trim_start().chars().next()
 }
 
-/// Whether it lives: one that has ended and waits for its parent does not.
+/// Returns whether the process exists and is not a zombie.
 pub fn runs(pid: u32) -> bool {
     state(pid).is_some_and(|state| state != 'Z' && state != 'X')
 }
 
-/// What the log says from `offset` on.
+/// Returns the contents of a log file from byte `offset` on.
 pub fn log_since(path: &Path, offset: u64) -> String {
     let bytes = fs::read(path).unwrap_or_default();
     let from = usize::try_from(offset).unwrap_or(usize::MAX).min(bytes.len());

@@ -1,5 +1,4 @@
-//! Which nemesis strikes when. The same seed gives the same schedule; whom it hits (such as the leader) is found when it
-//! strikes.
+//! The fault schedule, determined by the seed. Targets, such as the leader, are resolved at injection time.
 
 use std::time::Duration;
 
@@ -7,31 +6,30 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
 use super::nemesis::{Lane, Nemesis};
 
-/// One strike.
+/// One scheduled fault.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Planned {
     pub nemesis: Nemesis,
-    /// The cluster has so long to itself before.
+    /// Pause before the fault.
     pub rest: Duration,
-    /// For how long the harm lasts.
+    /// Duration of the fault.
     pub hold: Duration,
-    /// For what the nemesis chooses itself.
+    /// Seed for the nemesis's own random choices.
     pub dice: u64,
 }
 
-/// The strikes of one lane, without end. Within a lane they follow each other; lanes run side by side.
+/// The endless sequence of faults in one lane.
 pub struct Schedule {
     dice: StdRng,
     nemeses: Vec<Nemesis>,
-    /// What is left of the present round: in each round every nemesis strikes once, in another order, but for those that
-    /// are rarer.
+    /// The nemeses left in the current round. A round runs each nemesis once in random order; rare ones skip some rounds.
     round: Vec<Nemesis>,
     rounds: usize,
     is_long: bool,
 }
 
 impl Schedule {
-    /// `nemeses` are those that may strike at all. A long run has longer outages.
+    /// Schedules those of `nemeses` that belong to `lane`. A long run has longer outages.
     pub fn new(seed: u64, lane: Lane, nemeses: &[Nemesis], is_long: bool) -> Self {
         let of_lane = |nemesis: &&Nemesis| nemesis.lane() == lane;
         Schedule {
@@ -47,7 +45,7 @@ impl Schedule {
 impl Iterator for Schedule {
     type Item = Planned;
 
-    /// `None` only if the lane has no nemesis.
+    /// Returns `None` if a round has no nemesis.
     fn next(&mut self) -> Option<Planned> {
         if self.round.is_empty() {
             let of_round = |nemesis: &&Nemesis| self.rounds.is_multiple_of(nemesis.every());

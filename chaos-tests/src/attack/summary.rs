@@ -1,4 +1,4 @@
-//! `run.json`: what the run was, and what it comes to.
+//! Writes `run.json`: the options and statistics of a run.
 
 use std::{collections::BTreeMap, fs, path::Path, process::Command};
 
@@ -14,13 +14,13 @@ use super::{
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Summary {
-    /// What makes such a run again.
+    /// The command that repeats the run.
     pub again: String,
     pub seed: u64,
     pub options: Options,
-    /// Of the programs: `drigs`, the other build of it, and this one.
+    /// Versions of both `drigs` executables and of `chaos`.
     pub versions: BTreeMap<String, String>,
-    /// How the hosts were apart.
+    /// Describes the network mode: namespaces or loopback.
     pub hosts: String,
     pub seconds: f64,
     pub submissions_acknowledged: u64,
@@ -28,18 +28,18 @@ pub struct Summary {
     pub faults_met: u64,
     pub ops: BTreeMap<String, Ops>,
     pub faults: BTreeMap<String, FaultsView>,
-    /// Nemeses that were to strike, and never did harm that was seen.
+    /// Selected nemeses that never had an observed effect.
     pub never_met: Vec<String>,
-    /// What makes the run a failure, before any checker has looked.
+    /// Failures that the harness found, independently of the checkers.
     pub failures: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Options {
     pub short: bool,
-    /// Of a short run.
+    /// Duration of a short run.
     pub length_seconds: Option<u64>,
-    /// Of a long one.
+    /// Target number of faults in a long run.
     pub faults: Option<u64>,
     pub submissions: Option<u64>,
     pub clients: u32,
@@ -50,7 +50,7 @@ pub struct Options {
 
 impl Summary {
     /// # Errors
-    /// When a program does not say what it is.
+    /// Fails if `drigs --version` fails.
     pub fn of(args: &RunArgs, world: &World, nemeses: &[Nemesis]) -> anyhow::Result<Summary> {
         let (ops, faults) = world.journal.tally(|tally| (tally.ops(), tally.faults()));
         let names: Vec<String> = nemeses.iter().map(|nemesis| nemesis.name()).collect();
@@ -89,7 +89,7 @@ impl Summary {
     }
 
     /// # Errors
-    /// When it cannot be written.
+    /// Fails if `run.json` cannot be written.
     pub fn write(&self, dir: &Path) -> anyhow::Result<()> {
         let path = dir.join("run.json");
         fs::write(&path, serde_json::to_vec_pretty(self)?)
@@ -104,7 +104,7 @@ fn version(program: &Path) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// As a shell understands it.
+/// Joins arguments into a shell command, quoting them where needed.
 fn command_line(words: impl Iterator<Item = String>) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./=,:@%+".contains(c);
     let quote = |word: String| match word.chars().all(is_plain) && !word.is_empty() {

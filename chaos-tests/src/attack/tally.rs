@@ -1,4 +1,4 @@
-//! What a run comes to in figures, counted while it is recorded, so that a long record need not be read again.
+//! Run statistics, computed while the history is written so that it need not be read again.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -9,19 +9,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::history::{Micros, Op, Outcome, Record, What};
 
-/// Bounded: it keeps what is under way, and one number for each fault.
+/// Running statistics. Memory is limited to pending calls, active faults and one number per past fault.
 #[derive(Default)]
 pub struct Tally {
     calls: HashMap<u64, &'static str>,
     ops: BTreeMap<&'static str, Ops>,
     faults: BTreeMap<String, Faults>,
     open: BTreeMap<u64, Open>,
-    /// When a quorum was last known to have answered.
+    /// Time of the latest response that needed a quorum.
     answered: Micros,
     longest: Micros,
 }
 
-/// Calls of one kind, by how they ended.
+/// Counts of one kind of call, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ops {
     pub called: u64,
@@ -30,7 +30,7 @@ pub struct Ops {
     pub unknown: u64,
 }
 
-/// What one nemesis did.
+/// Statistics of one nemesis.
 #[derive(Clone, Debug, Default)]
 struct Faults {
     struck: u64,
@@ -38,7 +38,7 @@ struct Faults {
     gaps: Vec<Micros>,
 }
 
-/// A fault that is not over: it is when somebody was answered after it was healed.
+/// A fault that stays active until the first successful call after it is healed.
 struct Open {
     nemesis: String,
     began: Micros,
@@ -47,15 +47,14 @@ struct Open {
     longest: Micros,
 }
 
-/// The same as it is written down.
+/// Statistics of one nemesis, as written to `run.json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct FaultsView {
     pub struck: u64,
-    /// Those whose harm was seen.
+    /// Number of faults with an observed effect.
     pub met: u64,
-    /// Of each fault the longest time, from its beginning on until it was healed and somebody was answered, in which no
-    /// client was answered by a quorum, in milliseconds. Nemeses of other lanes strike meanwhile, and have their part in
-    /// it; only what is under an outage is that one's alone.
+    /// Distribution of each fault's longest unavailability, in milliseconds. Concurrent faults in other lanes contribute to it,
+    /// except that time during an `outage` counts only for the outage.
     pub gap_ms: Spread,
 }
 
@@ -100,7 +99,7 @@ impl Tally {
             }
             What::Met { fault, .. } => {
                 let Some(open) = self.open.get_mut(fault) else { return };
-                // Some are met in several ways.
+                // A fault can have several pieces of evidence.
                 if !open.is_met {
                     open.is_met = true;
                     self.faults.entry(open.nemesis.clone()).or_default().met += 1;
@@ -118,7 +117,7 @@ impl Tally {
     fn answer(&mut self, at: Micros) {
         let since = std::mem::replace(&mut self.answered, at);
         self.longest = self.longest.max(at.saturating_sub(since));
-        // It would drown what the others cost.
+        // An outage would hide the cost of concurrent faults.
         let all_are_away = self.open.values().any(|open| open.nemesis == OUTAGE);
         for open in self.open.values_mut().filter(|it| !all_are_away || it.nemesis == OUTAGE) {
             open.longest = open.longest.max(at.saturating_sub(since.max(open.began)));
@@ -145,12 +144,12 @@ impl Tally {
         self.faults.iter().map(|(name, faults)| (name.clone(), view(faults))).collect()
     }
 
-    /// How many faults were met.
+    /// Returns the number of faults with an observed effect.
     pub fn met(&self) -> u64 {
         self.faults.values().map(|faults| faults.met).sum()
     }
 
-    /// How many calls were made, and the longest time without an answer since this was asked last.
+    /// Returns the total number of calls, and the longest unavailability since the previous report.
     pub fn progress(&mut self, now: Micros) -> (u64, Duration) {
         let called = self.ops.values().map(|ops| ops.called).sum();
         let longest = std::mem::take(&mut self.longest).max(now.saturating_sub(self.answered));
@@ -158,7 +157,7 @@ impl Tally {
     }
 }
 
-/// The nemesis whose harm is that nobody is answered.
+/// The nemesis that makes the cluster unavailable on purpose.
 const OUTAGE: &str = "outage";
 const STALE: &str = "read_stale";
 
@@ -174,7 +173,7 @@ fn name(op: &Op) -> &'static str {
 }
 
 impl Spread {
-    /// Nearest ranks; all zero of nothing.
+    /// Computes nearest-rank percentiles. They are zero for an empty input.
     fn of(mut values: Vec<Micros>) -> Spread {
         values.sort_unstable();
         let at = |percent: usize| {
@@ -220,13 +219,13 @@ mod tests {
             (2_500, What::Met { fault: 7, evidence: "gone".to_owned() }),
             (2_600, What::Met { fault: 7, evidence: "as well".to_owned() }),
             (3_000, invoke(2, read)),
-            // It needs no quorum, so it says nothing of one.
+            // A stale read needs no quorum, so it does not end the gap.
             (4_000, done(2)),
             (5_000, What::Healed { fault: 7 }),
             (5_000, invoke(3, cancel())),
             (9_000, done(3)),
             (9_000, invoke(4, cancel())),
-            // The fault is over.
+            // This gap starts after the fault has ended.
             (99_000, done(4)),
         ]);
         let faults = &tally.faults()["kill-leader"];
@@ -234,7 +233,7 @@ mod tests {
         assert_eq!(faults.gap_ms, Spread { p50: 7.0, p99: 7.0, max: 7.0 });
         assert_eq!(tally.met(), 1);
         assert_eq!(tally.progress(99_000), (4, Duration::from_micros(90_000)));
-        assert_eq!(tally.progress(104_000).1, Duration::from_millis(5), "nobody has answered yet");
+        assert_eq!(tally.progress(104_000).1, Duration::from_millis(5), "an ongoing gap counts");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! What the jobs of a run are: they tell of their own life, in a file that DRIGS knows nothing of.
+//! The program that test jobs run. It logs its start, heartbeats and exit to a file that DRIGS does not know about.
 
 use std::{
     env,
@@ -19,26 +19,26 @@ use super::journal::Began;
 use crate::history::{Micros, Says, Testimony};
 
 #[derive(Parser, Clone, Debug)]
-#[command(name = "chaos witness", about = "What the jobs of a run are; not for people")]
+#[command(name = "chaos witness", about = "Internal: the program that test jobs run")]
 pub struct Args {
     /// The run's directory
     #[arg(long)]
     pub dir: PathBuf,
-    /// When the run began, in microseconds of the monotonic clock
+    /// Start of the run, in microseconds on the monotonic clock
     #[arg(long)]
     pub began: Micros,
-    /// How long to live, in milliseconds
+    /// Run time in milliseconds
     #[arg(long)]
     pub life: u64,
-    /// What to exit with
+    /// Exit code
     #[arg(long, default_value_t = 0)]
     pub code: i32,
-    /// One of several, each on a worker of its own: the worker's number tells which
+    /// Run as part of a gang, using the worker's number as the rank
     #[arg(long)]
     pub gang: bool,
 }
 
-/// What a witness is to do.
+/// Run time, exit code and layout of a test job.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Life {
     pub millis: u64,
@@ -47,10 +47,10 @@ pub struct Life {
 }
 
 const BEAT: Duration = Duration::from_millis(100);
-/// Whoever holds a GPU beats faster: two on one GPU are to be seen.
+/// Jobs with a GPU log heartbeats more often, so that short overlaps on one GPU are visible.
 const GPU_BEAT: Duration = Duration::from_millis(20);
 
-/// The command of a job.
+/// Returns the command line of a test job.
 pub fn command(program: &Path, dir: &Path, began: Began, life: Life) -> Vec<String> {
     let flags = [("--began", began.0.to_string()), ("--life", life.millis.to_string())];
     let mut words = vec![program.display().to_string(), String::from("witness")];
@@ -66,7 +66,7 @@ pub fn command(program: &Path, dir: &Path, began: Began, life: Life) -> Vec<Stri
 }
 
 /// # Errors
-/// When it cannot tell.
+/// Fails if the job's environment is incomplete or `witness.jsonl` cannot be written.
 pub fn run(words: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode> {
     let args = Args::parse_from(words);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -74,7 +74,7 @@ pub fn run(words: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode> {
 }
 
 async fn live(args: Args) -> anyhow::Result<ExitCode> {
-    // Before anything is said: whoever is told to end meanwhile shall say so.
+    // Install the handler before logging the start, so that every later SIGTERM is logged.
     let mut terminated = signal(SignalKind::terminate())?;
     let witness = Witness::new(&args)?;
     let end = Instant::now() + Duration::from_millis(args.life);
@@ -101,7 +101,7 @@ async fn live(args: Args) -> anyhow::Result<ExitCode> {
 struct Witness {
     began: Began,
     file: File,
-    /// Every testimony, but for its time and its words.
+    /// The fields that all records of this process share.
     person: Testimony,
 }
 
@@ -115,7 +115,11 @@ impl Witness {
         let gpus = gpus.split(',').filter(|gpu| !gpu.is_empty()).map(str::to_owned).collect();
         let worker = variable("DRIGS_WORKER_ID").context("DRIGS_WORKER_ID is not set")?;
         let of_worker = worker.trim_start_matches(|c: char| !c.is_ascii_digit());
-        let rank = if args.gang { of_worker.parse().context("the worker's number")? } else { 0 };
+        let rank = if args.gang {
+            of_worker.parse().context("DRIGS_WORKER_ID has no number")?
+        } else {
+            0
+        };
         let person = Testimony {
             at: 0,
             job: number("DRIGS_JOB_ID")?,
@@ -130,16 +134,15 @@ impl Witness {
         Ok(Witness { began: Began(args.began), file, person })
     }
 
-    /// With a single append, so that lines of many witnesses never mix.
+    /// Logs an event with a single append, so that lines from concurrent jobs never interleave.
     fn say(&self, says: Says) -> anyhow::Result<()> {
         let testimony = Testimony { at: self.began.elapsed(), says, ..self.person.clone() };
         let mut line = serde_json::to_vec(&testimony)?;
         line.push(b'\n');
-        (&self.file).write_all(&line).context("cannot testify")
+        (&self.file).write_all(&line).context("cannot write witness.jsonl")
     }
 
-    /// Locks a file for each GPU, which the kernel lets go of when this process ends. Whoever finds one locked has seen
-    /// two owners of one GPU.
+    /// Locks one file per GPU until this process exits. A file that is already locked proves that the GPU has two owners.
     fn take_gpus(&self, dir: &Path) -> anyhow::Result<Vec<File>> {
         let mut held = Vec::new();
         for gpu in &self.person.gpus {
@@ -167,5 +170,5 @@ fn variable(name: &str) -> Option<String> {
 
 fn number(name: &str) -> anyhow::Result<u64> {
     let text = variable(name).with_context(|| format!("{name} is not set"))?;
-    text.parse().with_context(|| format!("{name} is {text}"))
+    text.parse().with_context(|| format!("{name} is not a number: {text}"))
 }

@@ -1,4 +1,4 @@
-//! What everyone who takes part in a run has at hand.
+//! State shared by the clients and nemeses of a run.
 
 use std::{
     collections::BTreeMap,
@@ -29,41 +29,41 @@ pub struct World {
     pub journal: Journal,
     pub cluster: Arc<Cluster>,
     pub hosts: Arc<Hosts>,
-    /// Asks any controller, for as long as it takes.
+    /// A client for all controllers, with a long timeout.
     pub api: Client,
-    /// Asks one controller of itself.
+    /// One client per controller, whose calls are not forwarded.
     direct: BTreeMap<Host, Client>,
-    /// The last jobs that were acknowledged to anyone, for all clients to read and to act on.
+    /// The most recently acknowledged jobs, which all clients read and modify.
     jobs: Mutex<Vec<JobId>>,
     pub acknowledged: AtomicU64,
-    /// Held by who does something to workers, or needs that nobody does.
+    /// Held during a worker fault, and by a nemesis that must exclude worker faults.
     pub fleet: tokio::sync::Mutex<()>,
-    /// So much waits that the clients should submit no more for the moment.
+    /// Set while the backlog is so large that clients must pause their submissions.
     crowded: AtomicBool,
-    /// No new faults and no new submissions.
+    /// Set when no new faults or submissions may start.
     pub over: AtomicBool,
-    /// The clients, too, are to come to an end.
+    /// Tells the clients and the health monitor to stop.
     pub closing: AtomicBool,
-    /// What makes the run a failure, whatever the checkers find.
+    /// Failures that the harness found, independently of the checkers.
     failures: Mutex<Vec<String>>,
     term: AtomicU64,
 }
 
-/// How long the cluster may take to find a leader, on a machine that is busy.
+/// Time allowed for electing a leader on a busy machine.
 const FIND: Duration = Duration::from_secs(60);
-/// How long it may take to be whole again after a fault.
+/// Time allowed for the cluster to recover from a fault.
 const SETTLE: Duration = Duration::from_secs(120);
-/// How far a member may be behind and still count as whole, in entries.
+/// Number of log entries by which a healthy member may lag.
 const LAG: u64 = 200;
 const DIRECT: Duration = Duration::from_millis(800);
 const LOOK: Duration = Duration::from_millis(50);
 const KNOWN_JOBS: usize = 64;
-/// Tasks that may wait or run before the clients hold back.
+/// Number of unfinished tasks above which clients pause their submissions.
 const CROWD: u64 = 150;
 
 impl World {
     /// # Errors
-    /// Never, with addresses such as these.
+    /// Fails if a controller address is invalid.
     pub fn new(
         journal: Journal,
         cluster: Arc<Cluster>,
@@ -89,15 +89,15 @@ impl World {
         })
     }
 
-    /// What the controller on `host` says of itself and of the others.
+    /// Returns the cluster status as the controller on `host` sees it.
     pub async fn view(&self, host: Host) -> Option<ClusterView> {
         self.direct[&host].cluster().await.ok()
     }
 
-    /// Who leads. Of several that think so, the one of the latest term.
+    /// Returns the leader's host. If several controllers claim to lead, the highest term wins.
     ///
     /// # Errors
-    /// When nobody does for a long time.
+    /// Fails if no leader appears in time.
     pub async fn leader(&self) -> anyhow::Result<Host> {
         let deadline = Instant::now() + FIND;
         loop {
@@ -113,16 +113,16 @@ impl World {
                 return Ok(host);
             }
             if Instant::now() > deadline {
-                bail!("no controller leads");
+                bail!("the cluster has no leader");
             }
             tokio::time::sleep(LOOK).await;
         }
     }
 
-    /// Waits until all controllers are voters, follow one leader, and have what it has.
+    /// Waits until all controllers are voters, follow one leader, and have caught up.
     ///
     /// # Errors
-    /// When that is not so for a long time.
+    /// Fails if the cluster does not recover in time.
     pub async fn settle(&self) -> anyhow::Result<()> {
         let deadline = Instant::now() + SETTLE;
         loop {
@@ -131,7 +131,7 @@ impl World {
                 Some(problem) => problem,
             };
             if Instant::now() > deadline {
-                bail!("the cluster was not whole again within {SETTLE:?}: {problem}");
+                bail!("the cluster did not recover within {SETTLE:?}: {problem}");
             }
             tokio::time::sleep(LOOK).await;
         }
@@ -151,7 +151,7 @@ impl World {
             }
             for id in self.cluster.controllers().map(|host| self.cluster.id(host)) {
                 let Some(member) = view.members.iter().find(|member| member.id == id) else {
-                    return Some(format!("controller {id} is no member"));
+                    return Some(format!("controller {id} is not a member"));
                 };
                 if member.role == "LEARNER" || !member.has_caught_up(LAG) {
                     return Some(format!("controller {id} lags: {member:?}"));
@@ -161,7 +161,7 @@ impl World {
         None
     }
 
-    /// Asks every controller for its health, over and over, and looks after their processes.
+    /// Polls every controller's health, and restarts processes that exit unexpectedly.
     pub async fn watch(self: Arc<Self>, every: Duration) {
         while !self.closing.load(Ordering::Relaxed) {
             for host in self.cluster.controllers() {
@@ -171,18 +171,18 @@ impl World {
                 }
             }
             if let Err(error) = self.cluster.look_after() {
-                self.fail(format!("a process could not be started again: {error:#}"));
+                self.fail(format!("cannot restart a process: {error:#}"));
             }
             tokio::time::sleep(every).await;
         }
     }
 
-    /// The latest that any controller spoke of.
+    /// Returns the highest term that any controller has reported.
     pub fn term(&self) -> u64 {
         self.term.load(Ordering::Relaxed)
     }
 
-    /// Records what a controller said of itself.
+    /// Records a controller's role, term, applied index and state hash.
     pub fn note(&self, view: &ClusterView) {
         self.term.fetch_max(view.term, Ordering::Relaxed);
         let Some(own) = view.members.iter().find(|member| member.id == view.answered_by) else {
@@ -225,7 +225,7 @@ impl World {
         jobs.push(job);
     }
 
-    /// One of the last jobs, by a number that is drawn.
+    /// Picks a recent job using the given random number.
     pub fn some_job(&self, drawn: usize) -> Option<JobId> {
         let jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
         let index = drawn.checked_rem(jobs.len())?;
@@ -237,26 +237,26 @@ impl World {
         self.failures.lock().unwrap_or_else(PoisonError::into_inner).push(what);
     }
 
-    /// The same, and there is no use in going on.
+    /// Records a failure and ends fault injection.
     pub fn give_up(&self, what: String) {
         self.fail(what);
         self.over.store(true, Ordering::Relaxed);
     }
 
-    /// Everything that makes the run a failure.
+    /// Returns all failures, including unexpected process exits.
     pub fn failures(&self) -> Vec<String> {
         let mut all = self.failures.lock().unwrap_or_else(PoisonError::into_inner).clone();
         all.extend(self.cluster.unexpected().iter().cloned());
         all
     }
 
-    /// Puts everything right, whatever state a strike left it in.
+    /// Resumes or restarts the processes on `hosts`, whatever state a fault left them in.
     ///
     /// # Errors
-    /// When a process does not start.
+    /// Fails if a process does not start.
     pub fn mend(&self, hosts: impl Iterator<Item = Host>) -> anyhow::Result<()> {
         for host in hosts {
-            // Without effect on one that is not stopped; one that is gone is started.
+            // SIGCONT is harmless if the process is running or has exited.
             let _ = self.cluster.signal(host, rustix::process::Signal::CONT);
             self.cluster.mend(host).with_context(|| format!("{host:?}"))?;
         }

@@ -1,4 +1,4 @@
-//! What the workers really ran, by the jobs' own words, against what the log allowed.
+//! Compares what the jobs recorded about themselves with what the Raft log allowed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use super::{
 };
 use crate::history::{Micros, Says, Testimony};
 
-/// One process of an attempt on one worker: from its first word to its last.
+/// The records of one job process, from first to last.
 struct Life<'a> {
     attempt: AttemptId,
     worker: &'a str,
@@ -19,18 +19,18 @@ struct Life<'a> {
     words: Vec<&'a Testimony>,
 }
 
-/// From when to when a GPU was used, how much of it, and by whom.
+/// One use of a GPU: start, end, VRAM, and a description of the process.
 type Span = (Micros, Micros, u64, String);
 
-/// How long after a strike's harm was put right its effects may still be seen: silence, and the time after it.
+/// Time after healing in which a fault can still end an attempt, through lease expiry and `lost_after`.
 const AFTERMATH: Micros = 60_000_000;
-/// An agent or its machine is away, or the processes that look after jobs are.
+/// Nemeses that may end attempts, because they disconnect a worker or kill its shims.
 const ENDS_WORK: [&str; 5] =
     ["kill-worker", "kill-shim", "stop-worker", "partition-worker", "zombie-worker"];
 const KILLS_SHIMS: [&str; 2] = ["kill-worker", "kill-shim"];
-/// What an agent was about to start when it ended is never started, and runs elsewhere.
+/// Nemeses that stop an agent. An attempt that it was about to start is lost and runs elsewhere.
 const ENDS_AGENTS: [&str; 2] = ["kill-agent", "upgrade-worker"];
-/// May keep leaders from workers, or workers from leaders, for longer than a job that asks for it is kept.
+/// Nemeses that may separate workers from the leader for longer than a job's `lost_after`.
 const ENDS_CONTACT: [&str; 12] = [
     "outage",
     "kill-all",
@@ -46,7 +46,7 @@ const ENDS_CONTACT: [&str; 12] = [
     "kill-leader",
 ];
 
-/// At no time two attempts of one task, and each attempt once.
+/// Checks that no task has overlapping attempts and that each attempt starts once.
 pub fn exclusion(facts: &Facts, _: &Least) -> Vec<Fault> {
     const NAME: &str = "exclusion";
     let mut faults = Vec::new();
@@ -58,10 +58,7 @@ pub fn exclusion(facts: &Facts, _: &Least) -> Vec<Fault> {
         let mut once: BTreeMap<(u64, &str), &Life> = BTreeMap::new();
         for life in &lives {
             if life.starts != 1 {
-                let what = format!(
-                    "a process of job {} said {} times that it starts",
-                    task.job, life.starts
-                );
+                let what = format!("a process of job {} recorded {} starts", task.job, life.starts);
                 faults.push(Fault::new(NAME, what).with(life.show()));
             }
             if let Some(other) = once.insert((life.attempt.number, life.worker), life) {
@@ -77,10 +74,8 @@ pub fn exclusion(facts: &Facts, _: &Least) -> Vec<Fault> {
                     (other, one)
                 };
                 if early.attempt.number < late.attempt.number && early.last.at >= late.first.at {
-                    let what = format!(
-                        "two attempts of task {} of job {} at one time",
-                        task.index, task.job
-                    );
+                    let what =
+                        format!("two attempts of task {} of job {} overlap", task.index, task.job);
                     faults.push(Fault::new(NAME, what).with(early.show()).with(late.show()));
                 }
             }
@@ -89,14 +84,14 @@ pub fn exclusion(facts: &Facts, _: &Least) -> Vec<Fault> {
     faults
 }
 
-/// Nothing runs that was not placed, before it was placed, or after its end.
+/// Checks that an attempt runs only where it was placed, after its placement and before its end in the log.
 pub fn fencing(facts: &Facts, _: &Least) -> Vec<Fault> {
     const NAME: &str = "fencing";
     let mut faults = Vec::new();
     for life in lives(facts) {
         let Some((attempt, part)) = placed(facts, &life) else {
             let what = format!(
-                "{:?} ran on {}, and the log never placed it there",
+                "{:?} ran on {}, but the log never placed it there",
                 life.attempt, life.worker
             );
             faults.push(Fault::new(NAME, what).with(life.show()));
@@ -112,15 +107,16 @@ pub fn fencing(facts: &Facts, _: &Least) -> Vec<Fault> {
         let Some(end) = &part.end else { continue };
         let latest = facts.bounds.latest(end.index);
         if life.last.at > latest {
-            let what = format!("{:?} went on after entry {} had ended it", life.attempt, end.index);
-            let shown = format!("known by {latest}: {end:?}");
+            let what =
+                format!("{:?} kept running after entry {} had ended it", life.attempt, end.index);
+            let shown = format!("committed by {latest}: {end:?}");
             faults.push(Fault::new(NAME, what).with(life.show()).with(shown));
         }
     }
     faults
 }
 
-/// No GPU is given out, or used, beyond what it has.
+/// Checks that jobs have exactly the GPUs granted to them, and that no GPU is overcommitted.
 pub fn gpus(facts: &Facts, _: &Least) -> Vec<Fault> {
     const NAME: &str = "GPUs";
     let mut faults = Vec::new();
@@ -136,7 +132,7 @@ pub fn gpus(facts: &Facts, _: &Least) -> Vec<Fault> {
             part.iter().flat_map(|part| &part.slice.gpus).map(|grant| grant.gpu.as_str()).collect();
         let had: BTreeSet<&str> = life.first.gpus.iter().map(String::as_str).collect();
         if part.is_some() && granted != had {
-            let what = format!("{:?} was given {granted:?} and had {had:?}", life.attempt);
+            let what = format!("{:?} was given {granted:?} but had {had:?}", life.attempt);
             faults.push(Fault::new(NAME, what).with(life.show()));
         }
         for gpu in had {
@@ -163,7 +159,7 @@ pub fn gpus(facts: &Facts, _: &Least) -> Vec<Fault> {
             open.retain(|other| other.1 >= span.0);
             let used: u64 = open.iter().map(|other| other.2).sum();
             if !open.is_empty() && used + span.2 > size {
-                let what = format!("{gpu} of {worker} was used beyond what it has");
+                let what = format!("{gpu} of {worker} was overcommitted");
                 faults.push(Fault::new(NAME, what).with(open[0].3.clone()).with(span.3.clone()));
             }
             open.push(span);
@@ -172,8 +168,8 @@ pub fn gpus(facts: &Facts, _: &Least) -> Vec<Fault> {
     faults
 }
 
-/// Attempts end of themselves, by a person's word, or because something was done to their worker; nothing that is done to
-/// controllers ends one.
+/// Checks that each attempt ended by its own exit, a user's request or a worker fault. Controller faults may end only attempts
+/// with `lost_after`.
 pub fn running_work(facts: &Facts, _: &Least) -> Vec<Fault> {
     const NAME: &str = "running work";
     let mut faults = Vec::new();
@@ -214,7 +210,7 @@ fn had_cause(
         || asked_to_be_given_up && was_struck(facts, None, end.index, &ENDS_CONTACT);
     let was_signalled = words().any(|word| matches!(word.says, Says::Signalled { .. }));
     if was_signalled && end.stop.is_none() && !was_lost {
-        return Err(String::from("it was told to end, and nobody had asked for that"));
+        return Err(String::from("the attempt got SIGTERM although no stop was requested"));
     }
     let is_so = match end.ending.reason.as_str() {
         "SUCCESS" => stopped_with(0),
@@ -229,11 +225,11 @@ fn had_cause(
     if is_so {
         Ok(())
     } else {
-        Err(format!("it ended as {}, which has no cause", end.ending.reason))
+        Err(format!("nothing explains why the attempt ended as {}", end.ending.reason))
     }
 }
 
-/// Whether one of `nemeses` may have had a part in what entry `index` says: at `worker`, or at anyone.
+/// Returns whether one of `nemeses` could have caused entry `index`. With `worker`, only faults on that worker count.
 fn was_struck(facts: &Facts, worker: Option<&str>, index: u64, nemeses: &[&str]) -> bool {
     let (earliest, latest) = (facts.bounds.earliest(index), facts.bounds.latest(index));
     facts.strikes.iter().any(|strike| {
@@ -260,8 +256,8 @@ fn lives<'a>(facts: &'a Facts) -> Vec<Life<'a>> {
         all.entry((attempt, &word.worker, word.pid)).or_default().push(word);
     }
     let life = |((attempt, worker, pid), words): (_, Vec<&'a Testimony>)| {
-        let first = words.iter().min_by_key(|word| word.at).expect("each has a word");
-        let last = words.iter().max_by_key(|word| word.at).expect("each has a word");
+        let first = words.iter().min_by_key(|word| word.at).expect("a process has a record");
+        let last = words.iter().max_by_key(|word| word.at).expect("a process has a record");
         let starts = words.iter().filter(|word| word.says == Says::Start).count();
         Life { attempt, worker, pid, first, last, starts, words }
     };

@@ -1,4 +1,4 @@
-//! A run that never met its faults, or did next to nothing, proves nothing.
+//! Checks that a run had enough load and effective faults to be meaningful.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,16 +9,16 @@ use crate::history::{Answer, Op, What};
 
 const NAME: &str = "coverage";
 
-/// How much must have been done for a run to count.
+/// The minimum load for a valid run.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct Least {
-    /// Acknowledged submissions without which a run proves nothing
+    /// Minimum number of acknowledged submissions
     #[arg(long, default_value_t = 20, value_name = "N")]
     pub submissions: u64,
-    /// … and answered reads of each kind
+    /// Minimum number of successful reads, both linearizable and stale
     #[arg(long, default_value_t = 5, value_name = "N")]
     pub reads: u64,
-    /// … and acknowledged cancellations, holds and releases, of each
+    /// Minimum number each of acknowledged cancellations, holds and releases
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub acts: u64,
 }
@@ -34,8 +34,10 @@ pub fn check(facts: &Facts, least: &Least) -> Vec<Fault> {
             faults.push(Fault::new(NAME, what).with(format!("{strike:?}")));
         }
         if facts.run.all_healed().is_some_and(|all| strike.healed.is_some_and(|at| at > all)) {
-            let what =
-                format!("fault {}, {}, was healed after all were", strike.fault, strike.nemesis);
+            let what = format!(
+                "fault {}, {}, was healed after fault injection ended",
+                strike.fault, strike.nemesis
+            );
             faults.push(Fault::new(NAME, what).with(format!("{strike:?}")));
         }
     }
@@ -43,18 +45,20 @@ pub fn check(facts: &Facts, least: &Least) -> Vec<Fault> {
         met.entry(name.as_str().unwrap_or_default()).or_default();
     }
     if met.is_empty() {
-        faults.push(Fault::new(NAME, "no nemesis struck"));
+        faults.push(Fault::new(NAME, "no fault was injected"));
     }
     for (nemesis, _) in met.iter().filter(|(_, met)| !**met) {
-        faults.push(Fault::new(NAME, format!("{nemesis} was never met")));
+        faults.push(Fault::new(NAME, format!("{nemesis} had no observed effect")));
     }
     let known: BTreeSet<u64> = facts.strikes.iter().map(|strike| strike.fault).collect();
     for record in &facts.run.history {
         if let What::Met { fault, .. } | What::Healed { fault } = record.what
             && !known.contains(&fault)
         {
-            faults
-                .push(Fault::new(NAME, format!("fault {fault} is met or healed, and never began")));
+            faults.push(Fault::new(
+                NAME,
+                format!("fault {fault} was observed or healed but never injected"),
+            ));
         }
     }
     if facts.run.witnesses.is_empty() {
@@ -66,7 +70,7 @@ pub fn check(facts: &Facts, least: &Least) -> Vec<Fault> {
     let terms: BTreeSet<u64> =
         facts.log.values().map(|entry| entry.term).filter(|term| *term > 0).collect();
     if begins && terms.len() < 2 {
-        faults.push(Fault::new(NAME, "the leader was struck, and nobody else ever led"));
+        faults.push(Fault::new(NAME, "the leader was targeted, but leadership never changed"));
     }
     faults
 }
@@ -84,12 +88,12 @@ fn ops(run: &Run, least: &Least) -> Vec<Fault> {
     let few = |(name, least): &(&str, u64)| counts.get(name).copied().unwrap_or_default() < *least;
     let fault = |(name, least): (&str, u64)| {
         let count = counts.get(name).copied().unwrap_or_default();
-        Fault::new(NAME, format!("{count} times {name} was answered, and not {least}"))
+        Fault::new(NAME, format!("only {count} {name} calls succeeded; the minimum is {least}"))
     };
     wanted.into_iter().filter(few).map(fault).collect()
 }
 
-/// How often each kind of call was answered.
+/// Counts the successful calls of each kind.
 fn counts(run: &Run) -> BTreeMap<&'static str, u64> {
     let mut counts = BTreeMap::new();
     for call in run.calls() {
@@ -108,7 +112,7 @@ fn counts(run: &Run) -> BTreeMap<&'static str, u64> {
     counts
 }
 
-/// What the run was, in one line.
+/// Returns a one-line summary of the run.
 pub fn figures(run: &Run) -> String {
     let shown: Vec<String> =
         counts(run).into_iter().map(|(name, count)| format!("{count} {name}")).collect();
@@ -117,7 +121,7 @@ pub fn figures(run: &Run) -> String {
     let (log, words) = (run.log().len(), run.witnesses.len());
     let answered = shown.join(", ");
     format!(
-        "Answered: {answered}; {met} of {} faults met; {log} entries, {words} words of witnesses",
+        "Successful calls: {answered}; {met} of {} faults observed; {log} log entries, {words} witness records",
         strikes.len()
     )
 }

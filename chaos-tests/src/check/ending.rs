@@ -1,10 +1,10 @@
-//! Once all is healed, everything comes to its end, in time.
+//! Checks that all jobs and calls finish in time once the faults are healed.
 
 use super::{Facts, Fault, Least};
 use crate::history::Micros;
 
 const NAME: &str = "liveness";
-/// The longest jobs live for 20 s, and may have begun again after what happened to their worker.
+/// Time allowed after healing. Jobs run for seconds, but may need retries after worker faults.
 const DEADLINE: Micros = 150_000_000;
 const OVER: [&str; 3] = ["COMPLETED", "FAILED", "CANCELLED"];
 
@@ -26,20 +26,23 @@ pub fn liveness(facts: &Facts, _: &Least) -> Vec<Fault> {
     };
     let last = facts.run.witnesses.iter().max_by_key(|word| word.at);
     if let Some(last) = last.filter(|last| last.at > healed + DEADLINE) {
-        faults.push(Fault::new(NAME, "a job ran on for too long").with(format!("{last:?}")));
+        faults.push(
+            Fault::new(NAME, "a job was still running long after healing")
+                .with(format!("{last:?}")),
+        );
     }
     let is_served = |call: &super::Call| {
         call.invoked > healed
             && !call.is_stale_read()
             && call.done().is_some_and(|(at, ..)| at < healed + DEADLINE)
     };
-    // Clients may have ended before; but those who asked later were served.
+    // The clients may have finished before healing. If any called later, some call must succeed.
     let has_asked = facts.calls.iter().any(|call| call.invoked > healed);
     if has_asked && !facts.calls.iter().any(is_served) {
-        faults.push(Fault::new(NAME, "nobody was served after all had been healed"));
+        faults.push(Fault::new(NAME, "no call succeeded after all faults were healed"));
     }
     for call in facts.calls.iter().filter(|call| call.returned.is_none()) {
-        faults.push(Fault::new(NAME, "a call never ended").with(call.show()));
+        faults.push(Fault::new(NAME, "a call never returned").with(call.show()));
     }
     faults
 }

@@ -1,8 +1,7 @@
-//! Whether the calls of each job could have happened one after another, each at one time between its invocation and its
-//! return. The search is that of Wing and Gong ("Testing and verifying concurrent objects", 1993) with the memory of
-//! visited states that Lowe added ("Testing for linearizability", 2017), as in Porcupine; job by job, which is enough
-//! because linearizability is local (Herlihy and Wing, 1990). It does not look at positions, so that a log that lies about
-//! them hides nothing.
+//! Checks that the calls on each job are linearizable. It uses the search of Wing and Gong ("Testing and verifying concurrent
+//! objects", 1993) with Lowe's memoization ("Testing for linearizability", 2017), as Porcupine does. Checking each job separately
+//! is enough because linearizability is local (Herlihy and Wing, 1990). Log positions are ignored, so wrong positions cannot hide
+//! a violation.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -10,24 +9,24 @@ use super::{Facts, Fault, Least, model::Command, record::Call};
 use crate::history::{Answer, JobSeen, Micros, Op, Outcome};
 
 const NAME: &str = "linearizable";
-/// How many states are visited for one job; beyond that the run is not held to be judged.
+/// Search limit per job. Exceeding it fails the check as inconclusive.
 const MOST_STATES: usize = 300_000;
 
-/// What is known of a job, as far as clients can tell. Its tasks go on by themselves: a read says how far they are.
+/// A job's state as visible to clients. Tasks progress independently of calls; reads reveal how far.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct State {
     exists: bool,
     held: bool,
     cancelled: bool,
     over: bool,
-    /// How many tasks are known to have ended, in each way.
+    /// Numbers of tasks known to be completed, failed and cancelled.
     ended: [u64; 3],
 }
 
 struct Event<'a> {
     call: &'a Call,
     invoked: Micros,
-    /// `MAX` for one that may take effect at any later time, or never.
+    /// Return time, or `MAX` for a call that may take effect at any later time or never.
     returned: Micros,
     answer: Option<&'a Answer>,
 }
@@ -45,7 +44,7 @@ pub fn check(facts: &Facts, _: &Least) -> Vec<Fault> {
     faults
 }
 
-/// Submissions belong to the job of their key, be it known by another call only.
+/// Groups calls by job. A submission belongs to the job of its key, even if only another call learned the job's id.
 fn by_job<'a>(facts: &'a Facts) -> BTreeMap<u64, Vec<Event<'a>>> {
     let mut keys: BTreeMap<&str, u64> = BTreeMap::new();
     for call in &facts.calls {
@@ -85,8 +84,8 @@ fn by_job<'a>(facts: &'a Facts) -> BTreeMap<u64, Vec<Event<'a>>> {
     by_job
 }
 
-/// A client asks again by itself when an answer is lost, so that one call without a key may take effect more than once. How
-/// often the log has more commands than there were calls is how many such effects there may be, at any time.
+/// Adds events for automatic retries, through which a call without a key can take effect more than once. Each command in the log
+/// beyond the number of calls allows one extra effect at any later time.
 fn add_repeated<'a>(facts: &'a Facts, by_job: &mut BTreeMap<u64, Vec<Event<'a>>>) {
     let mut commands: BTreeMap<(u64, &str), usize> = BTreeMap::new();
     let mut keys = BTreeSet::new();
@@ -119,7 +118,7 @@ fn add_repeated<'a>(facts: &'a Facts, by_job: &mut BTreeMap<u64, Vec<Event<'a>>>
     }
 }
 
-/// Why there is no order, if there is none.
+/// Searches for a valid order of the events. Returns the reason if it finds none.
 fn search(events: &[Event]) -> Option<String> {
     let mut visited: HashSet<(Vec<u64>, State)> = HashSet::new();
     let mut stack = vec![(vec![0_u64; events.len().div_ceil(64)], State::default())];
@@ -128,7 +127,7 @@ fn search(events: &[Event]) -> Option<String> {
     while let Some((done, state)) = stack.pop() {
         let is_left = |number: &usize| !has(&done, *number);
         let left = || (0..events.len()).filter(is_left);
-        // Whatever happens next was invoked before the first of those that are left returned.
+        // The next event must have been invoked before any remaining event returned.
         let until = left().map(|number| events[number].returned).min()?;
         if until == Micros::MAX {
             return None;
@@ -144,13 +143,16 @@ fn search(events: &[Event]) -> Option<String> {
             }
         }
         if visited.len() > MOST_STATES {
-            return Some(format!("no judgement after {MOST_STATES} states"));
+            return Some(format!("inconclusive after {MOST_STATES} states"));
         }
     }
-    Some(format!("no order of its {} calls explains their answers; {deepest} fit", events.len()))
+    Some(format!(
+        "no order of its {} calls explains their responses; the longest valid prefix has {deepest}",
+        events.len()
+    ))
 }
 
-/// The states that `event` may lead to; none if it cannot happen now.
+/// Returns the states that `event` can lead to, or none if it is invalid in `state`.
 fn after(state: &State, event: &Event) -> Vec<State> {
     let state = state.clone();
     let acts = state.exists && !state.over;
@@ -178,7 +180,7 @@ fn read(state: State, seen: &JobSeen) -> Option<State> {
         && goes_on
         && seen.held == held
         && (over || !state.over)
-        // Nothing of a job that was cancelled waits to be begun.
+        // A cancelled job has no waiting tasks.
         && !(state.cancelled && waits);
     fits.then_some(State { held, over, ended, ..state })
 }
@@ -187,7 +189,7 @@ fn read(state: State, seen: &JobSeen) -> Option<State> {
 mod tests {
     use super::*;
 
-    /// `letter from to`: submit, hold, release, cancel, or a read that says q(ueued), h(eld) or o(ver).
+    /// Parses lines of `operation invoked [returned]`. `queued`, `held`, `over` and `none` are reads with that result.
     fn calls(text: &str) -> Vec<Call> {
         let call = |(id, line): (usize, &str)| {
             let words: Vec<&str> = line.split_whitespace().collect();
@@ -272,6 +274,6 @@ mod tests {
             }
         };
         let events: Vec<Event> = calls.iter().map(event).collect();
-        assert!(search(&events).unwrap().starts_with("no judgement"));
+        assert!(search(&events).unwrap().starts_with("inconclusive"));
     }
 }

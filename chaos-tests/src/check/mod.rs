@@ -1,4 +1,4 @@
-//! The judgement of a run, by its record alone. Each checker is a pure function from what the record says to faults.
+//! Checks a run using only its record. Each checker is a pure function from the record to a list of violations.
 
 mod attempts;
 mod coverage;
@@ -29,43 +29,43 @@ use self::{
 };
 use crate::history::Committed;
 
-/// Judges the record of a run
+/// Check the record of a run
 #[derive(Args, Clone, Debug)]
 pub struct CheckArgs {
-    /// Where the run left its record
+    /// Directory that holds the record
     pub dir: PathBuf,
     #[command(flatten)]
     pub least: Least,
 }
 
-/// Something that was promised and not kept.
+/// A broken guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     pub checker: &'static str,
     pub what: String,
-    /// The lines of the record that show it.
+    /// The lines of the record that show the violation.
     pub evidence: Vec<String>,
 }
 
-/// What the checkers share: the record, and what follows from it.
+/// The record and the data derived from it, shared by all checkers.
 struct Facts<'a> {
     run: &'a Run,
     log: BTreeMap<u64, &'a Committed>,
     calls: Vec<Call>,
     strikes: Vec<Strike>,
     batches: BTreeMap<u64, Batch>,
-    /// After the whole log.
+    /// The reference model after replaying the whole log.
     model: Model,
-    /// By index: what each command of the entry led to.
+    /// The result of each command, by log index.
     outcomes: BTreeMap<u64, Vec<Done>>,
     bounds: Bounds,
-    /// What the model does not know.
+    /// One violation for each entry that the model cannot parse.
     unread: Vec<Fault>,
 }
 
 type Checker = fn(&Facts, &Least) -> Vec<Fault>;
 
-/// In the order of the report.
+/// All checkers, in report order.
 const CHECKERS: [(&str, Checker); 12] = [
     ("replicas", replicas::check),
     ("replay", replay::check),
@@ -83,7 +83,7 @@ const CHECKERS: [(&str, Checker); 12] = [
 const MOST_SHOWN: usize = 5;
 
 /// # Errors
-/// When the record cannot be read.
+/// Fails if the record cannot be read.
 pub fn run(args: &CheckArgs) -> anyhow::Result<ExitCode> {
     let run = Run::load(&args.dir)?;
     let faults = judge(&run, &args.least);
@@ -105,7 +105,7 @@ pub fn report(run: &Run, dir: &Path, faults: &[Fault]) -> String {
             let _ = writeln!(text, "{name:13} holds");
             continue;
         }
-        let _ = writeln!(text, "{name:13} FAILED: {} faults", of_it.len());
+        let _ = writeln!(text, "{name:13} FAILED: {} violations", of_it.len());
         for fault in of_it.iter().take(MOST_SHOWN) {
             let _ = writeln!(text, "    {}", fault.what);
             for line in fault.evidence.iter().take(MOST_SHOWN) {
@@ -118,8 +118,10 @@ pub fn report(run: &Run, dir: &Path, faults: &[Fault]) -> String {
         let seed = &run.about["seed"];
         let command = run.about["again"].as_str().unwrap_or("not in the record");
         let dir = dir.display();
-        let _ =
-            writeln!(text, "Seed {seed}; the run: {command}; judge it again: chaos check {dir}");
+        let _ = writeln!(
+            text,
+            "Seed {seed}; repeat the run: {command}; repeat the check: chaos check {dir}"
+        );
     }
     text
 }
@@ -148,7 +150,7 @@ impl Facts<'_> {
             match serde_json::from_value::<Batch>(entry.payload.clone()) {
                 Ok(batch) => drop(batches.insert(*index, batch)),
                 Err(error) => {
-                    let what = format!("entry {index} says what the model does not know: {error}");
+                    let what = format!("the model cannot parse entry {index}: {error}");
                     unread.push(Fault::new("replay", what).with(entry.payload.to_string()));
                 }
             }

@@ -1,5 +1,5 @@
-//! A second, simple model of jobs, written from what is promised and sharing no code with the product: it is what the
-//! committed log must mean. It knows the commands of which attacks are made; another one is a fault of the record.
+//! A simple reference model of jobs that defines what the committed log must mean. It follows the documented guarantees and
+//! shares no code with DRIGS. It supports only the commands that chaos runs produce; any other is reported as a violation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,7 +84,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// What it does, whether it was asked for under a key or not.
+    /// Returns the command without its idempotency wrapper.
     pub fn plain(&self) -> &Command {
         match self {
             Command::Once { command, .. } => command.plain(),
@@ -146,7 +146,7 @@ pub struct Ending {
     pub exit_code: Option<i64>,
 }
 
-/// From the least to the weightiest: a later reason replaces only a lesser one.
+/// A reason for stopping an attempt, in ascending precedence. A new reason replaces only a lower one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stop {
     GangFailed,
@@ -171,7 +171,7 @@ pub struct Job {
     pub key: String,
     pub held: bool,
     pub tasks: BTreeMap<u64, Task>,
-    /// It asked to be given up after a while without a leader.
+    /// Whether the job sets `lost_after`.
     pub given_up_soon: bool,
     retries: u64,
     most_running: Option<u64>,
@@ -190,7 +190,7 @@ pub struct Task {
 pub enum Status {
     #[default]
     New,
-    /// Lost, or stopped to run again.
+    /// Waiting for another attempt.
     Again {
         lost: bool,
     },
@@ -221,7 +221,7 @@ pub struct End {
     pub stop: Option<Stop>,
 }
 
-/// What a command led to: the job of a submission, nothing, or why it changed nothing.
+/// The result of a command: the job id for a submission, or the reason for a rejection.
 pub type Done = Result<Option<u64>, String>;
 
 #[derive(Clone, Debug, Default)]
@@ -229,10 +229,10 @@ pub struct Model {
     pub jobs: BTreeMap<u64, Job>,
     pub workers: BTreeMap<u64, Worker>,
     pub attempts: BTreeMap<AttemptId, Attempt>,
-    /// The attempts that live: few, however long the log is.
+    /// The unfinished attempts. This set stays small however long the log is.
     active: BTreeSet<AttemptId>,
     keys: BTreeMap<String, (u64, Value)>,
-    /// Keys of what was done once.
+    /// Idempotency keys of the job actions already applied.
     done: BTreeSet<String>,
     registered: u64,
     now: u64,
@@ -301,7 +301,7 @@ impl Model {
             Command::GiveUpAttempt { attempt, worker } => {
                 self.live_part(*attempt, *worker, None)?;
                 if self.workers.get(worker).is_some_and(|worker| worker.connected) {
-                    return Err(format!("worker {worker} is not silent"));
+                    return Err(format!("worker {worker} is still connected"));
                 }
                 self.close(*attempt, *worker, &lost());
                 self.promote(*worker);
@@ -309,7 +309,7 @@ impl Model {
             Command::RecallAttempt { attempt } => {
                 let attempt = self.active_attempt(*attempt)?;
                 if attempt.waits.is_none() {
-                    return Err(String::from("it waits for nothing"));
+                    return Err(String::from("the attempt is not prefetched"));
                 }
                 attempt.stop = attempt.stop.max(Some(Stop::Recalled));
             }
@@ -327,13 +327,17 @@ impl Model {
     fn submit(&mut self, spec: &Value, user: &str, key: &str) -> Result<u64, String> {
         let body = serde_json::json!([spec, user]);
         if let Some((job, first)) = self.keys.get(key) {
-            return if *first == body { Ok(*job) } else { Err(format!("{key} is of job {job}")) };
+            return if *first == body {
+                Ok(*job)
+            } else {
+                Err(format!("{key} belongs to job {job}"))
+            };
         }
         let asks_more = |list: &Value| list.as_array().is_some_and(|it| !it.is_empty());
         let is_new = asks_more(&spec["dependencies"]) || asks_more(&spec["retry"]["on"]);
         if is_new || !spec["begin"].is_null() {
             return Err(String::from(
-                "the model does not know dependencies, begin times and causes to retry",
+                "the model does not support dependencies, begin times or retry conditions",
             ));
         }
         let id = self.jobs.len() as u64 + 1;
@@ -371,7 +375,7 @@ impl Model {
         }
         job.settle();
         for id in active {
-            let attempt = self.attempts.get_mut(&id).expect("active tasks have one");
+            let attempt = self.attempts.get_mut(&id).expect("an active task has an attempt");
             attempt.stop = attempt.stop.max(Some(Stop::Cancelled));
         }
         Ok(())
@@ -388,11 +392,11 @@ impl Model {
             let shares = |gpu: &Gpu| worker.gpus.iter().any(|own| own.uuid == gpu.uuid);
             let is_claimed = worker.name == new.name || new.gpus.iter().any(shares);
             if is_claimed && (worker.connected || !is_idle) {
-                return Err(format!("{} or its GPUs are another's", new.name));
+                return Err(format!("another worker has the name or GPUs of {}", new.name));
             }
         }
         if old_epoch.is_some_and(|old| new.epoch < old) {
-            return Err(String::from("an old epoch"));
+            return Err(String::from("stale epoch"));
         }
         self.workers.retain(|id, worker| Some(*id) == own || worker.name != new.name);
         let id = own.unwrap_or_else(|| {
@@ -415,11 +419,11 @@ impl Model {
         let task = job.tasks.get(&id.index).ok_or("no such task")?;
         let waits_for_attempt = matches!(task.status, Status::New | Status::Again { .. });
         if job.held || !waits_for_attempt {
-            return Err(String::from("it does not wait to be placed"));
+            return Err(String::from("the task is not waiting for placement"));
         }
         let running = job.tasks.values().filter(|task| task.status == Status::Active).count();
         if job.most_running.is_some_and(|most| running as u64 >= most) {
-            return Err(String::from("as many run as may"));
+            return Err(String::from("the array's concurrency limit is reached"));
         }
         let number = task.attempts + 1;
         let mut waits = false;
@@ -427,17 +431,17 @@ impl Model {
         for slice in slices {
             let worker = self.worker(slice.worker, slice.epoch)?;
             if !worker.connected {
-                return Err(String::from("its worker is silent"));
+                return Err(String::from("the worker is unreachable"));
             }
             let fits = self.fits(slice);
             let may_wait = prefetch && slices.len() == 1 && self.may_wait(id, slice);
             if !(fits || may_wait) || !taken.insert(slice.worker) {
-                return Err(String::from("no room"));
+                return Err(String::from("insufficient capacity"));
             }
             waits = !fits;
         }
         if slices.is_empty() {
-            return Err(String::from("nowhere"));
+            return Err(String::from("the placement has no slices"));
         }
         let parts = slices.iter().map(|slice| Part {
             slice: slice.clone(),
@@ -460,7 +464,8 @@ impl Model {
         Ok(())
     }
 
-    /// Only behind one of its own job that holds as much, and with no other job's.
+    /// Returns whether a task may be prefetched. It must queue behind an attempt of its own job that is at least as large, and no
+    /// other job may have prefetched tasks on the worker.
     fn may_wait(&self, task: TaskId, slice: &Slice) -> bool {
         let here = || self.active.iter().filter(|id| self.has_live_part(**id, slice.worker));
         let is_ahead = |id: &AttemptId| {
@@ -512,7 +517,7 @@ impl Model {
     fn start(&mut self, id: AttemptId, worker: u64, epoch: u64) -> Result<(), String> {
         let slice = self.live_part(id, worker, Some(epoch))?.slice.clone();
         if self.attempts[&id].waits.is_some() && !self.fits(&slice) {
-            return Err(String::from("no room yet"));
+            return Err(String::from("no capacity is free yet"));
         }
         self.live_part(id, worker, Some(epoch))?.running = true;
         self.active_attempt(id)?.waits = None;
@@ -521,10 +526,11 @@ impl Model {
 
     fn close(&mut self, id: AttemptId, worker: u64, ending: &Ending) {
         let index = self.index;
-        let attempt = self.attempts.get_mut(&id).expect("the caller found it");
+        let attempt = self.attempts.get_mut(&id).expect("the caller checked the id");
         let stop = attempt.stop;
         let mut parts = attempt.parts.iter_mut();
-        let part = parts.find(|part| part.slice.worker == worker).expect("the caller found it");
+        let part =
+            parts.find(|part| part.slice.worker == worker).expect("the caller checked the id");
         part.end = Some(End { index, ending: ending.clone(), stop });
         if attempt.parts.iter().any(|part| part.end.is_none()) {
             if ending.reason != "SUCCESS" {
@@ -541,15 +547,15 @@ impl Model {
             "NODE_LOST" | "GPU_FAULT" | "SUPERVISOR_LOST" => -1,
             _ => 0,
         };
-        let first = ends.min_by_key(|end| (rank(end), end.index)).expect("each has ended");
+        let first = ends.min_by_key(|end| (rank(end), end.index)).expect("an attempt has a part");
         let (reason, stop) = (first.ending.reason.clone(), attempt.stop);
         let retries = self.jobs[&id.task.job].retries;
         let task = self.task(id.task);
         task.status = task.after(&reason, stop, retries);
-        self.jobs.get_mut(&id.task.job).expect("it has a task").settle();
+        self.jobs.get_mut(&id.task.job).expect("a task has a job").settle();
     }
 
-    /// Room came free: those that wait get it in their order.
+    /// Gives freed capacity to prefetched attempts, oldest first.
     fn promote(&mut self, worker: u64) {
         loop {
             let here = self.active.iter().filter(|id| self.has_live_part(**id, worker));
@@ -564,24 +570,24 @@ impl Model {
 
     fn unfinished(&mut self, id: u64) -> Result<&mut Job, String> {
         let job = self.jobs.get_mut(&id).filter(|job| !job.retired).ok_or("no such job")?;
-        if job.is_over() { Err(format!("job {id} is over")) } else { Ok(job) }
+        if job.is_over() { Err(format!("job {id} has finished")) } else { Ok(job) }
     }
 
     fn worker(&mut self, id: u64, epoch: u64) -> Result<&mut Worker, String> {
         let worker = self.workers.get_mut(&id).ok_or("no such worker")?;
-        if worker.epoch == epoch { Ok(worker) } else { Err(String::from("another epoch")) }
+        if worker.epoch == epoch { Ok(worker) } else { Err(String::from("wrong epoch")) }
     }
 
     fn task(&mut self, id: TaskId) -> &mut Task {
-        let job = self.jobs.get_mut(&id.job).expect("the caller found it");
-        job.tasks.get_mut(&id.index).expect("the caller found it")
+        let job = self.jobs.get_mut(&id.job).expect("the caller checked the id");
+        job.tasks.get_mut(&id.index).expect("the caller checked the id")
     }
 
     fn active_attempt(&mut self, id: AttemptId) -> Result<&mut Attempt, String> {
         if !self.active.contains(&id) {
-            return Err(String::from("not its task's present attempt"));
+            return Err(String::from("not the task's current attempt"));
         }
-        Ok(self.attempts.get_mut(&id).expect("active ones are known"))
+        Ok(self.attempts.get_mut(&id).expect("an active attempt is recorded"))
     }
 
     fn live_part(
@@ -592,9 +598,9 @@ impl Model {
     ) -> Result<&mut Part, String> {
         let mut parts = self.active_attempt(id)?.parts.iter_mut();
         let part = parts.find(|part| part.slice.worker == worker && part.end.is_none());
-        let part = part.ok_or("it has no such part, or it has ended")?;
+        let part = part.ok_or("the attempt has no live part on this worker")?;
         let fits = epoch.is_none_or(|epoch| epoch == part.slice.epoch);
-        if fits { Ok(part) } else { Err(String::from("another epoch")) }
+        if fits { Ok(part) } else { Err(String::from("wrong epoch")) }
     }
 
     fn has_live_part(&self, id: AttemptId, worker: u64) -> bool {
@@ -602,7 +608,7 @@ impl Model {
         parts.any(|part| part.slice.worker == worker && part.end.is_none())
     }
 
-    /// How many tasks of a job are in each phase, in the words of the API.
+    /// Counts a job's tasks by their API state name.
     pub fn phases(&self, id: u64) -> BTreeMap<String, u64> {
         let mut phases = BTreeMap::new();
         let Some(job) = self.jobs.get(&id) else { return phases };
@@ -676,7 +682,7 @@ fn lost() -> Ending {
     Ending { reason: String::from("NODE_LOST"), exit_code: None }
 }
 
-/// Such as `0-4,7`.
+/// Parses an index set such as `0-4,7`.
 fn indices(text: &str) -> Vec<u64> {
     let mut all = Vec::new();
     for range in text.split(',') {

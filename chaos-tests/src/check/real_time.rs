@@ -1,4 +1,4 @@
-//! The log's order is time's order: what was acknowledged before something was asked is before it.
+//! Checks that log order respects real time: a call comes after every call that returned before it started.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ pub fn check(facts: &Facts, _: &Least) -> Vec<Fault> {
     faults
 }
 
-/// A write is behind all that anyone had been told of before it was asked for; a read that is no stale one is not older.
+/// Checks that a write comes after every position seen before it started, and that a linearizable read is no older.
 fn linear(facts: &Facts) -> Vec<Fault> {
     let mut faults = Vec::new();
     let mut returns: Vec<(Micros, Position, &Call)> = facts
@@ -37,14 +37,14 @@ fn linear(facts: &Facts) -> Vec<Fault> {
         let is_behind = if call.is_read() { at.index >= most.index } else { at.index > most.index };
         if !call.is_stale_read() && !is_behind {
             let what = format!(
-                "entry {} was known, and what was asked then is of entry {}",
+                "entry {} was already visible, but a later call returned entry {}",
                 most.index, at.index
             );
             faults.push(Fault::new(NAME, what).with(before.show()).with(call.show()));
         }
         if at.term < most.term && !call.is_stale_read() {
             let what = format!(
-                "term {} was known, and what was asked then is of term {}",
+                "term {} was already visible, but a later call returned term {}",
                 most.term, at.term
             );
             faults.push(Fault::new(NAME, what).with(before.show()).with(call.show()));
@@ -53,7 +53,7 @@ fn linear(facts: &Facts) -> Vec<Fault> {
     faults
 }
 
-/// Nobody is told of what has not been asked for yet.
+/// Checks that no response includes a command that had not been requested yet.
 fn future(facts: &Facts) -> Vec<Fault> {
     let mut faults = Vec::new();
     for call in &facts.calls {
@@ -61,7 +61,7 @@ fn future(facts: &Facts) -> Vec<Fault> {
         let earliest = facts.bounds.earliest(position.index);
         if at < earliest {
             let what = format!(
-                "entry {} was answered at {at}, and asked for at {earliest}",
+                "entry {} was visible at {at}, before it was requested at {earliest}",
                 position.index
             );
             faults.push(Fault::new(NAME, what).with(call.show()));
@@ -70,7 +70,7 @@ fn future(facts: &Facts) -> Vec<Fault> {
     faults
 }
 
-/// One replica does not go back, unless it was struck meanwhile: a process that begins anew may first know less.
+/// Checks that stale reads on one replica are monotonic, except across a fault: a restarted replica may lag at first.
 fn backward(facts: &Facts) -> Vec<Fault> {
     let mut faults = Vec::new();
     let mut reads: Vec<(Micros, Position, &Call)> = facts

@@ -1,4 +1,4 @@
-//! A run's record, read and put in order.
+//! Loads and indexes the record of a run.
 
 use std::{
     collections::BTreeMap,
@@ -16,30 +16,30 @@ use crate::history::{
     Committed, End, Micros, Node, Op, Outcome, Position, Record, Testimony, What,
 };
 
-/// Everything that a run left, as it was written.
+/// The contents of a run's record files.
 #[derive(Clone, Debug, Default)]
 pub struct Run {
     pub history: Vec<Record>,
     pub witnesses: Vec<Testimony>,
-    /// Replicas share what they agree on.
+    /// The log of each replica. Equal entries share their memory.
     pub logs: BTreeMap<Node, Vec<Arc<Committed>>>,
     pub end: End,
-    /// What `run.json` says, if there is one: only for what reproduces the run, and what was to strike.
+    /// The contents of `run.json`, if present. Only the seed, the command and the list of nemeses are used.
     pub about: serde_json::Value,
 }
 
-/// A client's call, and what came of it.
+/// A client call and its outcome.
 #[derive(Clone, Debug)]
 pub struct Call {
     pub id: u64,
     pub client: u32,
     pub op: Op,
     pub invoked: Micros,
-    /// When it ended, and how; a call that never ended may take effect at any time.
+    /// Return time and outcome. A call that never returned may take effect at any time.
     pub returned: Option<(Micros, Outcome)>,
 }
 
-/// A strike, from its beginning to where its harm was put right.
+/// An injected fault, from its start until it was healed.
 #[derive(Clone, Debug)]
 pub struct Strike {
     pub fault: u64,
@@ -52,10 +52,10 @@ pub struct Strike {
 
 impl Run {
     /// # Errors
-    /// When a file is missing, or a line of one cannot be read.
+    /// Fails if a file is missing, or a line of one cannot be read.
     pub fn load(dir: &Path) -> anyhow::Result<Run> {
         let end = fs::read(dir.join("end.json"))
-            .context("cannot read end.json: the run did not come to its end")?;
+            .context("cannot read end.json; the run did not finish")?;
         let mut logs = BTreeMap::new();
         let mut known = BTreeMap::new();
         let listed = fs::read_dir(dir).with_context(|| format!("cannot list {}", dir.display()))?;
@@ -140,7 +140,7 @@ impl Run {
         self.history.iter().find(is_it).map(|record| record.at)
     }
 
-    /// The entries that any replica kept, by index. That they do not contradict each other is for `replicas` to see.
+    /// Returns the union of all replicas' entries, by index. The `replicas` checker verifies that they agree.
     pub fn log(&self) -> BTreeMap<u64, &Committed> {
         let mut all = BTreeMap::new();
         for entry in self.logs.values().flatten() {
@@ -151,7 +151,7 @@ impl Run {
 }
 
 impl Call {
-    /// The position and the answer of a call that was done.
+    /// Returns the time, log position and response of a successful call.
     pub fn done(&self) -> Option<(Micros, Position, &crate::history::Answer)> {
         match &self.returned {
             Some((at, Outcome::Done { at: position, answer })) => Some((*at, *position, answer)),
@@ -167,7 +167,7 @@ impl Call {
         matches!(self.op, Op::Read { .. })
     }
 
-    /// As evidence.
+    /// Formats the call as evidence for a violation.
     pub fn show(&self) -> String {
         let op = serde_json::to_string(&self.op).unwrap_or_default();
         match &self.returned {
@@ -186,12 +186,12 @@ impl Call {
     }
 }
 
-/// Between which times an entry was committed, by what was seen from outside: no clock of the cluster is asked.
+/// Bounds on each entry's commit time, derived from outside observations instead of the cluster's clocks.
 #[derive(Clone, Debug, Default)]
 pub struct Bounds {
-    /// By index: the earliest time by which someone had seen the entry, or a later one.
+    /// By index: the first time that this or a later entry was observed.
     latest: BTreeMap<u64, Micros>,
-    /// By index: when the last of the commands up to there was asked for.
+    /// By index: the latest request time among the commands up to this entry.
     earliest: BTreeMap<u64, Micros>,
 }
 
@@ -231,18 +231,18 @@ impl Bounds {
         Bounds { latest, earliest }
     }
 
-    /// The entry was committed by then.
+    /// Returns the latest possible commit time of an entry.
     pub fn latest(&self, index: u64) -> Micros {
         self.latest.range(index..).next().map_or(Micros::MAX, |(_, at)| *at)
     }
 
-    /// The entry was not committed before.
+    /// Returns the earliest possible commit time of an entry.
     pub fn earliest(&self, index: u64) -> Micros {
         self.earliest.range(..=index).next_back().map_or(0, |(_, at)| *at)
     }
 }
 
-/// What a call and the command that it became have in common.
+/// Returns a key that matches a call with its command in the log.
 fn asked_by_call(call: &Call) -> String {
     match &call.op {
         Op::Submit { key, .. } => format!("submit {key}"),
@@ -263,7 +263,7 @@ fn asked_by_command(command: &Command) -> Option<String> {
     }
 }
 
-/// Many replicas of a long log would not fit into memory one by one.
+/// Deduplicates equal entries, because separate copies of a long log would not fit in memory.
 fn share(known: &mut BTreeMap<u64, Arc<Committed>>, entry: Committed) -> Arc<Committed> {
     let first = known.entry(entry.index).or_insert_with(|| Arc::new(entry.clone()));
     match **first == entry {

@@ -1,5 +1,4 @@
-//! The committed log, replayed through the second model: what the clients saw, and what the cluster said at its end, is
-//! what the log means.
+//! Replays the committed log through the reference model, and compares every response and the final state with it.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +21,7 @@ pub fn check(facts: &Facts, _: &Least) -> Vec<Fault> {
     faults
 }
 
-/// Whoever names an entry names one that is there, of the term that wrote it.
+/// Checks that each response's log position exists and has the right term.
 fn positions(facts: &Facts) -> Vec<Fault> {
     let mut faults = Vec::new();
     for call in &facts.calls {
@@ -31,7 +30,7 @@ fn positions(facts: &Facts) -> Vec<Fault> {
         if entry.is_none_or(|entry| entry.term != at.term) {
             let term = entry.map(|entry| entry.term);
             let what = format!(
-                "an answer of entry {} of term {}; the log has term {term:?}",
+                "a response cites entry {} with term {}, but the log has term {term:?}",
                 at.index, at.term
             );
             faults.push(Fault::new(NAME, what).with(call.show()));
@@ -62,14 +61,14 @@ fn reads(facts: &Facts) -> Vec<Fault> {
                 Answer::Missing => None,
                 Answer::Submitted { .. } | Answer::Acted => {
                     faults.push(
-                        Fault::new(NAME, "a read that answers something else").with(call.show()),
+                        Fault::new(NAME, "a read got the response to a write").with(call.show()),
                     );
                     continue;
                 }
             };
             if got != wanted {
                 let what =
-                    format!("a read saw what the log does not say after {index}: {wanted:?}");
+                    format!("a read at entry {index} differs from the model, which has {wanted:?}");
                 faults.push(Fault::new(NAME, what).with(call.show()));
             }
         }
@@ -82,17 +81,15 @@ fn seen(model: &Model, id: u64) -> Option<JobSeen> {
     Some(JobSeen { job: id, name: job.name.clone(), held: job.held, tasks: model.phases(id) })
 }
 
-/// The entry that an answer names has the command, and it took effect.
+/// Checks that the entry cited by a write's response contains its command, and that the command succeeded.
 fn commands(facts: &Facts) -> Vec<Fault> {
     let mut faults = Vec::new();
     for call in facts.calls.iter().filter(|call| !call.is_read()) {
         let Some((_, at, answer)) = call.done() else { continue };
         if let Err(why) = took_effect(facts, call, at, answer) {
             let entry = facts.log.get(&at.index).map(|entry| entry.payload.to_string());
-            let fault = Fault::new(
-                NAME,
-                format!("an answer that entry {} does not bear out: {why}", at.index),
-            );
+            let fault =
+                Fault::new(NAME, format!("entry {} does not match the response: {why}", at.index));
             faults.push(fault.with(call.show()).with(entry.unwrap_or_default()));
         }
     }
@@ -100,7 +97,7 @@ fn commands(facts: &Facts) -> Vec<Fault> {
 }
 
 fn took_effect(facts: &Facts, call: &Call, at: Position, answer: &Answer) -> Result<(), String> {
-    let batch = facts.batches.get(&at.index).ok_or("it has no commands")?;
+    let batch = facts.batches.get(&at.index).ok_or("the entry has no commands")?;
     let outcomes = &facts.outcomes[&at.index];
     let mut found =
         batch.commands.iter().zip(outcomes).filter(|(command, _)| matches(call, command));
@@ -110,11 +107,11 @@ fn took_effect(facts: &Facts, call: &Call, at: Position, answer: &Answer) -> Res
         (_, _) => false,
     };
     match found.clone().next() {
-        None => Err(String::from("the command is not in it")),
+        None => Err(String::from("the entry lacks the command")),
         Some((_, first)) => {
             match found.any(|(_, done)| done.as_ref().is_ok_and(has_right_answer)) {
                 true => Ok(()),
-                false => Err(format!("there it led to {first:?}")),
+                false => Err(format!("the model's result is {first:?}")),
             }
         }
     }
@@ -130,7 +127,7 @@ fn matches(call: &Call, command: &Command) -> bool {
     }
 }
 
-/// What was refused for certain, with a key that was never accepted, is not there.
+/// Checks that no job exists for a key whose submissions were all rejected.
 fn refused(facts: &Facts) -> Vec<Fault> {
     let mut by_key: BTreeMap<&str, Vec<&Call>> = BTreeMap::new();
     for call in &facts.calls {
@@ -142,14 +139,14 @@ fn refused(facts: &Facts) -> Vec<Fault> {
     let mut faults = Vec::new();
     for (key, calls) in by_key {
         if calls.iter().all(is_refused) && facts.model.jobs.values().any(|job| job.key == key) {
-            let fault = Fault::new(NAME, format!("{key} was refused, and its job is there"));
+            let fault = Fault::new(NAME, format!("{key} was rejected, but its job exists"));
             faults.push(fault.with(calls[0].show()));
         }
     }
     faults
 }
 
-/// What the cluster listed at its end.
+/// Compares the cluster's final job list with the model.
 fn end(facts: &Facts) -> Vec<Fault> {
     let mut faults = Vec::new();
     let listed: BTreeMap<u64, &JobSeen> =
@@ -164,7 +161,8 @@ fn end(facts: &Facts) -> Vec<Fault> {
         // A list does not say whether a job is held.
         let told = |job: Option<JobSeen>| job.map(|job| JobSeen { held: false, ..job });
         if told(wanted.clone()) != told(got.clone()) {
-            let fault = Fault::new(NAME, format!("job {id} ended otherwise than the log says"));
+            let fault =
+                Fault::new(NAME, format!("the final state of job {id} differs from the log"));
             faults.push(
                 fault.with(format!("the log: {wanted:?}")).with(format!("the cluster: {got:?}")),
             );

@@ -1,4 +1,4 @@
-//! Replicas are equal: what each applied, what each kept, and who led.
+//! Checks that the replicas agree on state hashes, log entries and leaders.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub fn check(facts: &Facts, _: &Least) -> Vec<Fault> {
     faults
 }
 
-/// After the same entry, the same state.
+/// Checks that replicas with the same applied index have the same state hash.
 fn hashes(facts: &Facts) -> Vec<Fault> {
     let mut faults = Vec::new();
     let mut first: BTreeMap<u64, (String, String)> = BTreeMap::new();
@@ -34,21 +34,21 @@ fn hashes(facts: &Facts) -> Vec<Fault> {
     for (applied, hash, said) in healths.chain(at_end) {
         let (known, by) = first.entry(applied).or_insert_with(|| (hash.clone(), said.clone()));
         if *known != hash {
-            let what = format!("two states after entry {applied}");
+            let what = format!("state hashes differ after entry {applied}");
             faults.push(Fault::new(NAME, what).with(by.clone()).with(said));
         }
     }
     faults
 }
 
-/// No two in one term, and nobody's term goes back.
+/// Checks that each term has one leader and that no controller's term decreases.
 fn leaders(facts: &Facts) -> Vec<Fault> {
     let mut faults = Vec::new();
     let mut leaders: BTreeMap<u64, Node> = BTreeMap::new();
     let mut terms: BTreeMap<Node, u64> = BTreeMap::new();
     for record in &facts.run.history {
         let What::Health { node, role, term, .. } = &record.what else { continue };
-        // A backup is noted with the term of its last entry, which is older than that of whoever made it.
+        // A backup has the term of its last entry, which can be older than its controller's term.
         if role == "BACKUP" {
             continue;
         }
@@ -79,7 +79,7 @@ fn logs(facts: &Facts) -> Vec<Fault> {
         }
         for entry in log {
             let (by, known) = first.entry(entry.index).or_insert((*node, entry));
-            // Most are the same piece of memory.
+            // Equal entries usually share their memory, so compare pointers first.
             if !std::ptr::eq(*known, entry.as_ref()) && *known != entry.as_ref() {
                 let what = format!("controllers {by} and {node} differ in entry {}", entry.index);
                 faults.push(Fault::new(NAME, what).with(show(known)).with(show(entry)));
@@ -104,20 +104,22 @@ fn ends(facts: &Facts) -> Vec<Fault> {
     for (node, replica) in replicas {
         if replica.applied != most {
             let what =
-                format!("controller {node} ended after {}, others after {most}", replica.applied);
+                format!("controller {node} ended at entry {}, others at {most}", replica.applied);
             faults.push(Fault::new(NAME, what));
         }
         // There are more logs than replicas: members that were replaced left theirs.
         let last = facts.run.logs.get(node).and_then(|log| log.last());
         if last.is_none_or(|last| last.index < replica.applied) {
             let last = last.map(|last| last.index);
-            let what =
-                format!("controller {node} applied {} and kept up to {last:?}", replica.applied);
+            let what = format!(
+                "controller {node} applied entry {}, but its log ends at {last:?}",
+                replica.applied
+            );
             faults.push(Fault::new(NAME, what));
         }
     }
     if replicas.is_empty() {
-        faults.push(Fault::new(NAME, "no replica left its state"));
+        faults.push(Fault::new(NAME, "no replica's final state was recorded"));
     }
     faults
 }

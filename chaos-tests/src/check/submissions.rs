@@ -1,4 +1,4 @@
-//! What was acknowledged is there, and once.
+//! Checks that every acknowledged submission exists exactly once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,14 +19,14 @@ pub fn durable(facts: &Facts, _: &Least) -> Vec<Fault> {
         if !right {
             let fault = Fault::new(
                 "durable",
-                format!("job {job} was acknowledged, and is not so in the log"),
+                format!("job {job} was acknowledged, but is missing or different in the log"),
             );
             faults.push(fault.with(call.show()).with(format!("{in_log:?}")));
         }
         if at_end.get(job) != Some(&name.as_str()) {
             let fault = Fault::new(
                 "durable",
-                format!("job {job} was acknowledged, and is not there at the end"),
+                format!("job {job} was acknowledged, but is missing from the final state"),
             );
             faults.push(fault.with(call.show()));
         }
@@ -46,18 +46,20 @@ pub fn idempotent(facts: &Facts, _: &Least) -> Vec<Fault> {
         let Some((_, _, Answer::Submitted { job })) = call.done() else { continue };
         let (first, by) = answers.entry(key).or_insert_with(|| (*job, call.show()));
         if first != job {
-            let fault = Fault::new(NAME, format!("{key} is of job {first} and of job {job}"));
+            let fault = Fault::new(NAME, format!("{key} created both job {first} and job {job}"));
             faults.push(fault.with(by.clone()).with(call.show()));
         }
         if *keys.entry(*job).or_insert(key) != key {
-            let fault = Fault::new(NAME, format!("job {job} is of {key} and of {}", keys[job]));
+            let fault =
+                Fault::new(NAME, format!("job {job} has two keys: {key} and {}", keys[job]));
             faults.push(fault.with(call.show()));
         }
     }
     let mut names: BTreeMap<&str, u64> = BTreeMap::new();
     for job in &facts.run.end.jobs {
         if let Some(first) = names.insert(&job.name, job.job) {
-            let what = format!("jobs {first} and {} are one submission, {}", job.job, job.name);
+            let what =
+                format!("jobs {first} and {} come from one submission, {}", job.job, job.name);
             faults.push(Fault::new(NAME, what));
         }
     }
@@ -66,7 +68,7 @@ pub fn idempotent(facts: &Facts, _: &Least) -> Vec<Fault> {
             if let Command::SubmitJob { key, .. } = command
                 && !asked.contains(key.as_str())
             {
-                let what = format!("entry {index} has {key}, which nobody asked for");
+                let what = format!("entry {index} has {key}, which no client submitted");
                 faults.push(Fault::new(NAME, what));
             }
         }

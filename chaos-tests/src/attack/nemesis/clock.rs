@@ -1,4 +1,4 @@
-//! Clocks that somebody sets.
+//! Wall clock faults.
 
 use rand::RngExt as _;
 
@@ -7,7 +7,7 @@ use super::Strike;
 /// The longest jump, in seconds.
 const FAR: i64 = 3600;
 
-/// The wall clock of one process jumps, ahead or back, and later back again. All that counts on it is what people read.
+/// Moves the wall clock of one process forward or back, then restores it. Only displayed times may be affected.
 pub async fn jump(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let cluster = &strike.world.cluster;
     let victim = strike.one_of(cluster.shape.members().collect());
@@ -21,7 +21,7 @@ pub async fn jump(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     inject.set_clock(0)?;
     let readings = inject.counted()?.shifted - before;
     if readings > 0 {
-        strike.met(format!("it was read {readings} times"));
+        strike.met(format!("the shifted clock was read {readings} times"));
     }
     strike.healed();
     Ok(())

@@ -1,4 +1,4 @@
-//! Disks that are full, slow, or refuse.
+//! Full, slow and failing disks.
 
 use std::time::{Duration, Instant};
 
@@ -14,15 +14,14 @@ use crate::attack::{
     process::{describe, log_since},
 };
 
-/// How long a controller may take to notice that its disk is full. It writes all the time.
+/// Time allowed for a controller to hit a disk fault. It writes continuously under load.
 const NOTICE: Duration = Duration::from_secs(45);
 const FILL_EVERY: Duration = Duration::from_millis(250);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// A controller's own words.
+/// The controller's log message for a failed snapshot.
 const SNAPSHOT_GIVEN_UP: &str = "no snapshot was taken";
 
-/// No room is left on the disk of the one controller that has a small one of its own. It must end, for it cannot write,
-/// and be as it was once there is room.
+/// Fills the tmpfs of one controller. The controller must exit, and recover once there is space again.
 pub async fn full(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let victim = disks::SMALL;
     let cluster = &strike.world.cluster;
@@ -34,7 +33,7 @@ pub async fn full(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let before = std::fs::metadata(&log).map_or(0, |file| file.len());
     let disk = cluster.data_dir(victim);
     let deadline = Instant::now() + NOTICE;
-    // It makes room itself at times, when it lets go of an older snapshot.
+    // Keep filling: the controller frees space when it deletes an old snapshot.
     let ended = loop {
         disks::fill(&disk)?;
         match cluster.wait_for_end(victim, FILL_EVERY).await {
@@ -54,10 +53,10 @@ pub async fn full(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     ended.map(drop)
 }
 
-/// A library in the controller's process makes its disk slow for a while.
+/// Delays a controller's writes and syncs through the preload library.
 pub async fn slow(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let millis = strike.dice.random_range(20..=200);
-    let victim = either(strike, &format!("{millis} ms late")).await?;
+    let victim = either(strike, &format!("{millis} ms delay")).await?;
     let inject = strike.world.cluster.inject(victim)?;
     let before = inject.counted()?.slowed;
     inject.slow(millis * 1000)?;
@@ -71,8 +70,8 @@ pub async fn slow(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// … or makes writes or syncs of it fail, one or all, whereupon the controller must end: what it wrote may not be there.
-/// Only a snapshot it may give up, in which nothing is promised, when the one call that failed was of that.
+/// Fails one or all of a controller's writes or syncs. The controller must exit, because its data may not be durable. It may
+/// continue only if the single failed call belonged to a snapshot, on which nothing depends.
 pub async fn failing(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let call = strike.one_of(vec![Call::Write, Call::Sync]);
     let errno = strike.one_of(vec![Errno::IO, Errno::NOSPC]);
@@ -99,7 +98,7 @@ pub async fn failing(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let lives_on = ended.is_err() && snapshot_given_up();
     match &ended {
         Ok(Some(status)) => strike.met(format!("{failed} calls failed; {}", describe(*status))),
-        Err(_) if lives_on => strike.met(String::from("a snapshot was given up")),
+        Err(_) if lives_on => strike.met(String::from("a snapshot was abandoned")),
         Ok(None) | Err(_) => {}
     }
     if ended.is_ok() {
@@ -111,13 +110,16 @@ pub async fn failing(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     if lives_on {
         return Ok(());
     }
-    let lived = || format!("a controller lived on with a disk on which {failed} calls failed");
+    let lived = || format!("a controller kept running after {failed} failed disk calls");
     let ended = ended.with_context(lived)?;
-    ensure!(ended.is_none_or(|status| !status.success()), "it ended as if all were well");
+    ensure!(
+        ended.is_none_or(|status| !status.success()),
+        "the controller exited with status 0 after a disk error"
+    );
     Ok(())
 }
 
-/// The leader or a follower, whose disk is about to go bad.
+/// Picks the leader or a follower, and records the start of its disk fault.
 async fn either(strike: &mut Strike<'_>, how: &str) -> anyhow::Result<Host> {
     let role = if strike.dice.random_bool(0.5) { Role::Leader } else { Role::Follower };
     let victim = strike.find(role).await?;

@@ -1,4 +1,4 @@
-//! Workers lose their agent, their supervisors, the network, or their uniqueness.
+//! Worker faults: killed agents and shims, pauses, partitions, upgrades and cloned data directories.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -23,15 +23,15 @@ use crate::attack::{
     process::{describe, log_since, runs, send, with_words},
 };
 
-/// For how long a job runs on alone that is to be given to another worker.
+/// The `lost_after` of the job that `zombie-worker` moves to another worker.
 const ZOMBIE_LOST_AFTER: Millis = Millis(4_000);
 
-/// How long a copied worker may take to notice what it is.
+/// Time allowed for a cloned worker to be rejected.
 const REFUSAL: Duration = Duration::from_secs(60);
-/// What it says then.
+/// Part of the error that a cloned worker prints.
 const REFUSED: &str = "was copied from another";
 
-/// The agent alone: what it started lives on, and the next one finds it.
+/// Kills only the agent. Its jobs keep running, and the restarted agent adopts them.
 pub async fn kill_agent(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let victim = strike.worker();
     let cluster = &strike.world.cluster;
@@ -45,7 +45,7 @@ pub async fn kill_agent(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The agent and every shim: nobody waits for the jobs any more.
+/// Kills the agent and all shims, which leaves the jobs unsupervised.
 pub async fn kill_all(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let victim = strike.worker();
     let cluster = &strike.world.cluster;
@@ -55,7 +55,7 @@ pub async fn kill_all(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let agent = cluster.kill(victim).await?;
     let shims = with_words(&[&words[0], &words[1]]);
     for (pid, _) in &shims {
-        // One that ended by itself meanwhile is as good.
+        // The shim may have exited already.
         let _ = send(*pid, Signal::KILL);
     }
     strike.met(format!("{agent}, and {} of its launcher and shims", shims.len()));
@@ -65,7 +65,7 @@ pub async fn kill_all(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The agent is silent for longer than its lease, and then goes on as if nothing had been.
+/// Suspends the agent for longer than its lease, then resumes it.
 pub async fn stop(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let victim = strike.worker();
     let cluster = &strike.world.cluster;
@@ -80,7 +80,7 @@ pub async fn stop(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Nobody reaches the worker, for so long that some of its jobs must end.
+/// Partitions a worker for long enough that some of its jobs must stop.
 pub async fn partition(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let victim = strike.worker();
     let others = strike.all_but(&[victim]);
@@ -88,7 +88,7 @@ pub async fn partition(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     strike.disturb(&target, both_ways(&[victim], &others, None), Effect::Drop).await
 }
 
-/// A shim alone: nobody waits for the job any more. Its attempt must end, once, and its processes with it.
+/// Kills one shim. Its attempt must end exactly once, and the job's processes must exit.
 pub async fn kill_shim(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let wanted = Wanted { millis: 300_000, tasks: 1, gpus: 0, lost_after: None };
     let job = strike.submit_own(wanted).await?;
@@ -99,8 +99,8 @@ pub async fn kill_shim(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     strike.wait_until_gone(shim).await?;
     let took = strike.wait_until_gone(main).await?.as_millis();
     let is_over = |task: &TaskView| task.attempt > attempt || task.status == TaskState::Failed;
-    let task = strike.wait_for_task(job, 0, "over", is_over).await?;
-    let next = if task.attempt > attempt { "another one" } else { "no other" };
+    let task = strike.wait_for_task(job, 0, "finished", is_over).await?;
+    let next = if task.attempt > attempt { "a new attempt" } else { "no new attempt" };
     strike.met(format!(
         "shim {shim} is gone, and pid {main} of its job {took} ms later; {next} follows"
     ));
@@ -108,8 +108,8 @@ pub async fn kill_shim(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     strike.cancel_own(job).await
 }
 
-/// A worker is cut off until what it ran was given to others, and comes back. By then it must have ended all of that,
-/// and it must not begin it again.
+/// Disconnects a worker until its task is rescheduled elsewhere. The worker must have stopped the old attempt by then, and must
+/// not restart it after reconnecting.
 pub async fn zombie(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let lost_after = Some(ZOMBIE_LOST_AFTER);
     let wanted = Wanted { millis: 300_000, tasks: 2, gpus: 1, lost_after };
@@ -129,7 +129,7 @@ pub async fn zombie(strike: &mut Strike<'_>) -> anyhow::Result<()> {
         None
     };
     let given = given_to_another(strike, job, &before).await;
-    // It comes back, whatever came of it.
+    // Reconnect the worker even if the check failed.
     drop(disturbance);
     cluster.signal(victim, Signal::CONT)?;
     if given.is_err() {
@@ -160,25 +160,28 @@ async fn given_to_another(
         task.attempt > before.attempt
             && matches!(task.status, TaskState::Scheduled | TaskState::Running)
     };
-    let task = strike.wait_for_task(job, 0, "given to another worker", is_next).await?;
+    let task = strike.wait_for_task(job, 0, "rescheduled", is_next).await?;
     ensure!(
         !runs(before.main),
-        "{job} was placed again ({task:?}) while pid {} of its attempt {} lived",
+        "{job} was placed again ({task:?}) while pid {} of its attempt {} was still alive",
         before.main,
         before.attempt
     );
     let after = strike.wait_until_runs(job, 0).await?;
-    ensure!(after.worker != before.worker, "it runs on the worker that is cut off: {after:?}");
+    ensure!(
+        after.worker != before.worker,
+        "the new attempt runs on the disconnected worker: {after:?}"
+    );
     Ok(after)
 }
 
-/// Another build of the program is put in its place, while its jobs run on.
+/// Restarts a worker with the other executable while its jobs keep running.
 pub async fn upgrade(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let victim = strike.worker();
     strike.swap_build(victim).await
 }
 
-/// A copy of a worker's data directory is started elsewhere, beside the original. It must refuse.
+/// Starts a second worker from a copy of a running worker's data directory. The copy must be rejected.
 pub async fn clone(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let original = strike.worker();
     let elsewhere = strike.worker();
@@ -206,9 +209,9 @@ pub async fn clone(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     ended.map(drop)
 }
 
-/// Files alone, as a copy of a disk would have them: no sockets. What vanishes meanwhile is left out.
+/// Copies regular files and directories, skipping sockets and files that vanish during the copy.
 fn copy_files(from: &Path, to: &Path) -> anyhow::Result<()> {
-    fs::create_dir_all(to).with_context(|| format!("cannot make {}", to.display()))?;
+    fs::create_dir_all(to).with_context(|| format!("cannot create {}", to.display()))?;
     let Ok(entries) = fs::read_dir(from) else { return Ok(()) };
     for entry in entries {
         let entry = entry?;
@@ -216,7 +219,7 @@ fn copy_files(from: &Path, to: &Path) -> anyhow::Result<()> {
         match entry.file_type() {
             Ok(kind) if kind.is_dir() => copy_files(&entry.path(), &target)?,
             Ok(kind) if kind.is_file() => {
-                // It may be gone by now.
+                // The file may have been deleted.
                 let _ = fs::copy(entry.path(), target);
             }
             Ok(_) | Err(_) => {}

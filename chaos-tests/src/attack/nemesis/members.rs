@@ -1,4 +1,4 @@
-//! What operators do while there is load: members are replaced, the leadership moves, backups are made.
+//! Administrative operations under load: member replacement, leadership transfer and backup.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::{Role, Strike};
 use crate::{attack::ending::write_log, history::What};
 
-/// As much of what `drigs cluster backup -o json` says as is recorded.
+/// The recorded fields of `drigs cluster backup -o json`.
 #[derive(Deserialize)]
 struct Made {
     file_bytes: u64,
@@ -19,12 +19,11 @@ struct Made {
     state_hash: String,
 }
 
-/// How long a change of members may take, with all that it waits for, when nothing comes nearer to it: a newcomer that
-/// reads a long log meanwhile is not slow.
+/// Time allowed for a membership change without progress. It restarts whenever a new member replicates more of the log.
 const CHANGE: Duration = Duration::from_secs(60);
 const TRY_AGAIN: Duration = Duration::from_millis(100);
 
-/// A controller's disk is lost: it is taken out, and another one is added in its place.
+/// Wipes a follower, removes it from the cluster, and adds a new controller on its host.
 pub async fn replace(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let victim = strike.find(Role::Follower).await?;
     let cluster = &strike.world.cluster;
@@ -33,7 +32,7 @@ pub async fn replace(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     strike.begin(&format!("{} loses its data", strike.named(Role::Follower, victim)));
     cluster.attack(victim);
     let gone = cluster.kill(victim).await?;
-    // What it had is part of the record: the others may have begun with a snapshot.
+    // Export its log first: the other members may have started from a snapshot.
     let had = cluster.clone();
     let written = tokio::task::spawn_blocking(move || write_log(&had, victim)).await;
     written.context("reading a log panicked")??;
@@ -47,7 +46,7 @@ pub async fn replace(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Asks until it is so: a change that is asked for twice may be refused the second time, because it was done.
+/// Retries a membership change until the member list shows it. A retry may be rejected because the first try succeeded.
 async fn change(strike: &Strike<'_>, action: MemberAction) -> anyhow::Result<()> {
     let world = strike.world;
     let mut deadline = Instant::now() + CHANGE;
@@ -77,7 +76,7 @@ async fn change(strike: &Strike<'_>, action: MemberAction) -> anyhow::Result<()>
         match asked {
             _ if is_done => return Ok(()),
             Err(error) if Instant::now() > deadline => {
-                bail!("the members were not changed ({action:?}): {error}")
+                bail!("the membership change {action:?} failed: {error}")
             }
             Ok(()) | Err(_) => tokio::time::sleep(TRY_AGAIN).await,
         }
@@ -96,11 +95,11 @@ pub async fn transfer(strike: &mut Strike<'_>) -> anyhow::Result<()> {
         strike.met(format!("controller {to} leads"));
     }
     strike.healed();
-    // It may have been asked again by the client's own retry, when it was done already.
+    // Ignore errors: the client may have retried a transfer that had already succeeded.
     asked.or(Ok(()))
 }
 
-/// Of any controller, while all the rest goes on; and what it holds is checked.
+/// Takes a backup from any controller under load, and records its state hash.
 pub async fn backup(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let world = strike.world;
     let file = world.cluster.places.dir.join(format!("backup-{}.drigs", strike.fault));
@@ -112,9 +111,10 @@ pub async fn backup(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     });
     let made = made.await.context("the backup panicked")?;
     if let Ok(said) = &made {
-        let view: Made = serde_json::from_str(said).context("not a backup's description")?;
+        let view: Made = serde_json::from_str(said)
+            .context("cannot parse the output of `drigs cluster backup`")?;
         strike.met(format!("{} bytes at entry {}", view.file_bytes, view.applied_index));
-        // Its hash is a replica's at that entry, to be compared with what the others say of it.
+        // The checkers compare this hash with those of the replicas at the same index.
         world.journal.record(What::Health {
             node: view.controller,
             role: String::from("BACKUP"),
@@ -123,9 +123,9 @@ pub async fn backup(strike: &mut Strike<'_>) -> anyhow::Result<()> {
             hash: Some(view.state_hash),
         });
     }
-    // Many of them would fill the disk, and each was checked when it was made.
+    // Backups would fill the disk, and each was verified when it was taken.
     let _ = std::fs::remove_file(&file);
     strike.healed();
-    // Controllers die meanwhile, and a backup that breaks off says so.
+    // A backup may fail, because another lane kills controllers at the same time.
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Those who do harm. Each injects it, sees that it was really met, and puts it right.
+//! The kinds of fault. Each nemesis injects its fault, records evidence of the effect, and heals it.
 
 mod clock;
 mod disk;
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::history::What;
 
-/// In the order of the catalogue in the README.
+/// A kind of fault, in the order of the table in the README.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Nemesis {
     KillLeader,
@@ -57,12 +57,12 @@ pub enum Nemesis {
     CloneWorker,
 }
 
-/// Strikes of one lane follow each other; lanes run side by side. So there is never more than one strike at a time that
-/// takes a controller away.
+/// A sequence of faults. Lanes run concurrently, but each has one fault at a time, so faults that take controllers down never
+/// overlap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     Controllers,
-    /// What slows everyone down and takes nobody away.
+    /// Faults that degrade the cluster without taking a member down.
     Weather,
     Fleet,
 }
@@ -70,7 +70,7 @@ pub enum Lane {
 impl Lane {
     pub const ALL: [Lane; 3] = [Lane::Controllers, Lane::Weather, Lane::Fleet];
 
-    /// How long the cluster has to itself between two strikes, in milliseconds: least and most.
+    /// Returns the minimum and maximum pause between two faults, in milliseconds.
     pub fn rest(self) -> (u64, u64) {
         match self {
             Lane::Controllers => (200, 1500),
@@ -117,7 +117,7 @@ impl Nemesis {
     ];
 
     pub fn name(self) -> String {
-        let value = clap::ValueEnum::to_possible_value(&self).expect("none is hidden");
+        let value = clap::ValueEnum::to_possible_value(&self).expect("clap skips no variant");
         value.get_name().to_owned()
     }
 
@@ -159,7 +159,7 @@ impl Nemesis {
         }
     }
 
-    /// For how long its harm lasts, in milliseconds: least and most.
+    /// Returns the minimum and maximum duration of the fault, in milliseconds.
     pub fn hold(self, is_long: bool) -> (u64, u64) {
         match self {
             Nemesis::Restart
@@ -184,18 +184,18 @@ impl Nemesis {
             Nemesis::Delay | Nemesis::Loss | Nemesis::Reorder | Nemesis::Duplicate => (3000, 8000),
             Nemesis::ClockJump => (2000, 8000),
             Nemesis::KillAgent | Nemesis::KillWorker => (0, 3000),
-            // Longer than the lease, and than the time for which some jobs run on alone.
+            // Longer than the lease, and often longer than the `lost_after` of some jobs.
             Nemesis::StopWorker | Nemesis::PartitionWorker => (5000, 18_000),
             Nemesis::ZombieWorker => (0, 1000),
         }
     }
 
-    /// It strikes in one of so many rounds of its lane: what takes minutes would take the whole run.
+    /// Returns N if the nemesis runs in every Nth round. Outages take minutes and would otherwise dominate a run.
     pub fn every(self) -> usize {
         if self == Nemesis::Outage { 8 } else { 1 }
     }
 
-    /// Whether it can do its harm where the cluster runs.
+    /// Returns whether this fault can be injected in the given environment.
     pub fn fits(self, form: Form, has_preload: bool) -> bool {
         let apart = form == Form::Namespaces;
         match self {
@@ -234,7 +234,7 @@ impl Nemesis {
     }
 }
 
-/// One strike under way.
+/// A fault injection in progress.
 pub struct Strike<'a> {
     world: &'a World,
     nemesis: Nemesis,
@@ -244,7 +244,7 @@ pub struct Strike<'a> {
 }
 
 /// # Errors
-/// When the harm could not be done, or not be put right.
+/// Fails if the fault cannot be injected or healed, or the cluster reacts incorrectly.
 pub async fn strike(world: &World, planned: &Planned, fault: u64) -> anyhow::Result<()> {
     let strike = &mut Strike {
         world,
@@ -290,7 +290,7 @@ pub async fn strike(world: &World, planned: &Planned, fault: u64) -> anyhow::Res
     }
 }
 
-/// Which controller.
+/// The Raft role of the controller to target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     Leader,

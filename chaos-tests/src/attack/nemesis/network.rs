@@ -1,4 +1,4 @@
-//! Packets are lost, late, twice, or out of order.
+//! Network faults: partitions, and packet loss, delay, duplication and reordering.
 
 use std::{collections::BTreeSet, net::Ipv4Addr, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::attack::{
     network::{Disturbance, Effect, Rule},
 };
 
-/// The leader is cut off from everyone.
+/// Isolates the leader from all other hosts.
 pub async fn partition_leader(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let leader = strike.find(Role::Leader).await?;
     let others = strike.all_but(&[leader]);
@@ -19,7 +19,7 @@ pub async fn partition_leader(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     strike.disturb(&target, both_ways(&[leader], &others, None), Effect::Drop).await
 }
 
-/// The leader and one follower are cut off from each other; both are reached by all others.
+/// Cuts the link between the leader and one follower. All other links work.
 pub async fn partition_pair(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let leader = strike.find(Role::Leader).await?;
     let follower = strike.follower_of(leader);
@@ -27,8 +27,7 @@ pub async fn partition_pair(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     strike.disturb(&target, both_ways(&[leader], &[follower], None), Effect::Drop).await
 }
 
-/// Two halves that only the leader belongs to both of: each has one follower, and some of the workers; the
-/// clients are in one of them.
+/// Splits the followers, workers and clients into two groups that only the leader can both reach.
 pub async fn bridge(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let leader = strike.find(Role::Leader).await?;
     let mut one: Vec<Host> = Vec::new();
@@ -43,38 +42,38 @@ pub async fn bridge(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     strike.disturb(&target, both_ways(&one, &other, None), Effect::Drop).await
 }
 
-/// The leader hears nobody, or nobody hears it.
+/// Drops all packets to the leader, or all packets from it.
 pub async fn one_way(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let leader = strike.find(Role::Leader).await?;
     let others = strike.all_but(&[leader]);
     let name = format!("the leader, {},", strike.describe(leader));
     let (target, pair) = if strike.dice.random_bool(0.5) {
-        (format!("{name} hears nobody"), (others, vec![leader]))
+        (format!("{name} receives nothing"), (others, vec![leader]))
     } else {
-        (format!("nobody hears {name}"), (vec![leader], others))
+        (format!("{name} reaches nobody"), (vec![leader], others))
     };
     strike
         .disturb(&target, vec![Between { from: pair.0, to: pair.1, port: None }], Effect::Drop)
         .await
 }
 
-/// The leader's port is shut to its peers and open to all others, or the reverse.
+/// Blocks the leader's gRPC port for its peers only, or for workers and clients only.
 pub async fn port_only(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let leader = strike.find(Role::Leader).await?;
     let peers: Vec<Host> =
         strike.world.cluster.controllers().filter(|host| *host != leader).collect();
     let name = format!("the leader, {},", strike.describe(leader));
     let (target, shut_to) = if strike.dice.random_bool(0.5) {
-        (format!("the port of {name} is shut to its peers"), peers)
+        (format!("the port of {name} is blocked for its peers"), peers)
     } else {
         let mut known = peers;
         known.push(leader);
-        (format!("the port of {name} is shut to workers and clients"), strike.all_but(&known))
+        (format!("the port of {name} is blocked for workers and clients"), strike.all_but(&known))
     };
     strike.disturb(&target, both_ways(&[leader], &shut_to, Some(PORT)), Effect::Drop).await
 }
 
-/// Every connection of the leader goes dead without a word, as when something between forgets them; new ones work.
+/// Silently drops the leader's existing connections, as when a NAT loses its state. New connections work.
 pub async fn half_open(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let leader = strike.find(Role::Leader).await?;
     let others = strike.all_but(&[leader]);
@@ -86,24 +85,24 @@ pub async fn delay(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let least = Duration::from_millis(strike.dice.random_range(1..=30));
     let most = least + Duration::from_millis(strike.dice.random_range(1..=60));
     let all = strike.all_but(&[]);
-    let target = format!("everyone, {least:?} to {most:?} each way");
+    let target = format!("all hosts, {least:?} to {most:?} each way");
     strike.disturb(&target, among(&all), Effect::Delay { least, most }).await
 }
 
 pub async fn loss(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let chance = strike.dice.random_range(0.01..0.15);
     let all = strike.all_but(&[]);
-    let target = format!("everyone, {:.0} %", chance * 100.0);
+    let target = format!("all hosts, {:.0} %", chance * 100.0);
     strike.disturb(&target, among(&all), Effect::Lose(chance)).await
 }
 
-/// Some packets are overtaken by others.
+/// Delays some packets so that others overtake them.
 pub async fn reorder(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let (chance, late) = (strike.dice.random_range(0.02..0.3), lateness(strike));
     everyone(strike, Effect::Reorder { chance, late }).await
 }
 
-/// Some packets come twice.
+/// Delivers some packets twice.
 pub async fn duplicate(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let (chance, late) = (strike.dice.random_range(0.02..0.3), lateness(strike));
     everyone(strike, Effect::Duplicate { chance, late }).await
@@ -115,10 +114,10 @@ fn lateness(strike: &mut Strike<'_>) -> Duration {
 
 async fn everyone(strike: &mut Strike<'_>, effect: Effect) -> anyhow::Result<()> {
     let all = strike.all_but(&[]);
-    strike.disturb(&format!("everyone: {effect:?}"), among(&all), effect).await
+    strike.disturb(&format!("all hosts: {effect:?}"), among(&all), effect).await
 }
 
-/// The packets of one rule.
+/// Selects packets by source, destination and port.
 pub struct Between {
     from: Vec<Host>,
     to: Vec<Host>,

@@ -1,4 +1,4 @@
-//! Jobs of a nemesis's own, so that what it does to a job is done to one that it knows all about.
+//! Probe jobs, which a nemesis submits so that it knows exactly what must happen to them.
 
 use std::{
     fs,
@@ -27,7 +27,7 @@ use crate::{
     history::{Answer, Op, Outcome},
 };
 
-/// What such a job is to be.
+/// Parameters of a probe job.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted {
     pub millis: u64,
@@ -36,18 +36,18 @@ pub struct Wanted {
     pub lost_after: Option<Millis>,
 }
 
-/// One attempt that runs.
+/// A running attempt and its processes.
 #[derive(Clone, Debug)]
 pub struct Running {
     pub worker: Host,
     pub attempt: u32,
-    /// Of the process that supervises it.
+    /// Pid of the shim.
     pub shim: u32,
-    /// Of its main process.
+    /// Pid of the job's main process.
     pub main: u32,
 }
 
-/// As much of a line of `shim.json` as matters here: the first names the shim, the second the main process.
+/// The first line of `shim.json`, which names the shim. The second line names the main process.
 #[derive(Deserialize)]
 struct Claim {
     shim: Option<Process>,
@@ -58,19 +58,19 @@ struct Process {
     pid: u32,
 }
 
-/// How long anything of such a job may take that must come by itself, on a machine that is busy.
+/// Time allowed for each step of a probe job on a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(90);
-/// However often the leaders change meanwhile.
+/// Overall limit on a wait whose timeout restarts at each leader change.
 const ALL_PATIENCE: Duration = Duration::from_secs(600);
 const CALL: Duration = Duration::from_secs(5);
 const LOOK: Duration = Duration::from_millis(50);
-/// Before all others, so that it need not wait for them.
+/// High enough that probe jobs do not wait behind the clients' jobs.
 const PRIORITY: u32 = 1000;
-/// So that no two clients of a run have one number.
+/// First client number for nemeses, above those of the regular clients.
 const CLIENTS: u32 = 1_000_000;
 
 impl Strike<'_> {
-    /// Submits a job, and again until it is known to be there.
+    /// Submits a probe job, retrying until it is acknowledged.
     pub async fn submit_own(&mut self, wanted: Wanted) -> anyhow::Result<JobId> {
         let name = format!("{}-{}", self.nemesis.name(), self.fault);
         let places = &self.world.cluster.places;
@@ -115,17 +115,17 @@ impl Strike<'_> {
             match outcome {
                 Outcome::Done { answer: Answer::Submitted { job }, .. } => return Ok(JobId(job)),
                 Outcome::Unknown { message } if Instant::now() > deadline => {
-                    bail!("its own job was not accepted: {message}")
+                    bail!("the probe job was not accepted: {message}")
                 }
                 Outcome::Unknown { .. } => tokio::time::sleep(LOOK).await,
                 Outcome::Done { .. } | Outcome::Refused { .. } => {
-                    bail!("its own job was not accepted: {outcome:?}")
+                    bail!("the probe job was not accepted: {outcome:?}")
                 }
             }
         }
     }
 
-    /// It has served; until that is known.
+    /// Cancels a probe job, retrying until the outcome is known.
     pub async fn cancel_own(&mut self, job: JobId) -> anyhow::Result<()> {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -139,7 +139,7 @@ impl Strike<'_> {
             match self.ask(host, Op::Cancel { job: job.0 }, asked).await {
                 Outcome::Unknown { message } if !message.starts_with("CONFLICT") => {
                     if Instant::now() > deadline {
-                        bail!("its own job could not be cancelled: {message}");
+                        bail!("the probe job could not be cancelled: {message}");
                     }
                     tokio::time::sleep(LOOK).await;
                 }
@@ -164,7 +164,7 @@ impl Strike<'_> {
         format!("nemesis-{}", self.fault)
     }
 
-    /// Waits until a task is as wanted.
+    /// Waits until a task meets a condition.
     pub async fn wait_for_task(
         &self,
         job: JobId,
@@ -187,7 +187,7 @@ impl Strike<'_> {
                 }
                 Err(error) => error.to_string(),
             };
-            // A new leader gives every worker a whole lease to find it before it takes one for lost.
+            // A new leader gives every worker a full lease to reconnect, so restart the timeout.
             if self.world.term() > term {
                 term = self.world.term();
                 deadline = at_the_latest.min(Instant::now() + PATIENCE);
@@ -199,7 +199,7 @@ impl Strike<'_> {
         }
     }
 
-    /// Waits until it runs, and finds its processes.
+    /// Waits until a task is running, and finds its processes.
     pub async fn wait_until_runs(&self, job: JobId, index: u32) -> anyhow::Result<Running> {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -209,7 +209,7 @@ impl Strike<'_> {
                 return Ok(running);
             }
             if Instant::now() > deadline {
-                bail!("{job} runs, and its processes are nowhere: {task:?}");
+                bail!("{job} is running, but its processes were not found: {task:?}");
             }
             tokio::time::sleep(LOOK).await;
         }
@@ -229,8 +229,7 @@ impl Strike<'_> {
         Some(Running { worker, attempt: task.attempt, shim: claim.shim?.pid, main: main.pid })
     }
 
-    /// Waits until `worker` has put an attempt aside, which it does when it was told that the attempt is none of its any
-    /// more.
+    /// Waits until `worker` archives an attempt's directory, which it does once the attempt is no longer assigned to it.
     pub async fn wait_until_settled(&self, worker: Host, attempt: &str) -> anyhow::Result<()> {
         let dir = self.world.cluster.data_dir(worker).join("attempts").join(attempt);
         let began = Instant::now();
@@ -243,7 +242,7 @@ impl Strike<'_> {
         Ok(())
     }
 
-    /// Waits until a process is gone, or a zombie that nobody has taken note of. Says how long that took.
+    /// Waits until a process has exited, reaped or not, and returns the time taken.
     pub async fn wait_until_gone(&self, pid: u32) -> anyhow::Result<Duration> {
         let began = Instant::now();
         loop {
@@ -251,7 +250,7 @@ impl Strike<'_> {
                 return Ok(began.elapsed());
             }
             if began.elapsed() > PATIENCE {
-                bail!("pid {pid} still lives after {PATIENCE:?}");
+                bail!("pid {pid} is still running after {PATIENCE:?}");
             }
             tokio::time::sleep(LOOK).await;
         }

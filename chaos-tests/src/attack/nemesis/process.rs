@@ -1,4 +1,4 @@
-//! Controllers die, stop, and are restarted.
+//! Controller process faults: kills, pauses, restarts and upgrades.
 
 use std::time::{Duration, Instant};
 
@@ -14,9 +14,9 @@ use crate::attack::{
     process::{describe, state},
 };
 
-/// How much longer than an outage a job lives that is to see all of it, in milliseconds.
+/// Milliseconds by which the probe job outlasts an outage.
 const OUTAGE_MORE: u64 = 10_000;
-/// How long a stopped process may take to be stopped.
+/// Time allowed for SIGSTOP to take effect.
 const STOP: Duration = Duration::from_secs(20);
 
 pub async fn kill(strike: &mut Strike<'_>, role: Role) -> anyhow::Result<()> {
@@ -32,10 +32,10 @@ pub async fn kill(strike: &mut Strike<'_>, role: Role) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The only one that takes the quorum away: of all controllers at once.
+/// Kills all controllers at once, which loses the quorum.
 pub async fn kill_all(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let cluster = &strike.world.cluster;
-    strike.begin("all controllers, the leader too");
+    strike.begin("all controllers");
     let all: Vec<Host> = cluster.controllers().collect();
     for host in &all {
         cluster.attack(*host);
@@ -56,8 +56,8 @@ pub async fn kill_all(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// All controllers are away for a long time. Work that runs must not notice, but for what must not run on alone; so
-/// there is a job that may, and nothing is done to workers meanwhile.
+/// Keeps all controllers down for a long time. A probe job without `lost_after` must run through the outage as the same attempt,
+/// so worker faults are suspended meanwhile.
 pub async fn outage(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let workers = strike.world.fleet.lock().await;
     let millis = u64::try_from(strike.hold.as_millis())? + OUTAGE_MORE;
@@ -70,17 +70,17 @@ pub async fn outage(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     kill_all(strike).await?;
     for (index, before) in (0..).zip(mains) {
         let is_over = |task: &TaskView| task.status.is_final() || task.attempt > before.attempt;
-        let task = strike.wait_for_task(job, index, "over", is_over).await?;
+        let task = strike.wait_for_task(job, index, "finished", is_over).await?;
         ensure!(
             task.status == TaskState::Completed && task.attempt == before.attempt,
-            "what ran before an outage did not run on through it: {task:?}"
+            "a running task did not survive the outage: {task:?}"
         );
     }
     drop(workers);
     Ok(())
 }
 
-/// As an operator does it: SIGTERM, and a start once it has ended.
+/// Restarts a controller gracefully with SIGTERM.
 pub async fn restart(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let role = if strike.dice.random_bool(0.6) { Role::Leader } else { Role::Follower };
     let victim = strike.find(role).await?;
@@ -91,7 +91,7 @@ pub async fn restart(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The same, and what is started is another build.
+/// Restarts a controller gracefully with the other executable.
 pub async fn upgrade(strike: &mut Strike<'_>) -> anyhow::Result<()> {
     let role = if strike.dice.random_bool(0.5) { Role::Leader } else { Role::Follower };
     let victim = strike.find(role).await?;
@@ -99,7 +99,7 @@ pub async fn upgrade(strike: &mut Strike<'_>) -> anyhow::Result<()> {
 }
 
 impl Strike<'_> {
-    /// SIGTERM, whereupon it must end in order, and a start. Says how it ended.
+    /// Sends SIGTERM, requires a clean exit, and restarts the process. Returns a description of the exit.
     async fn restart(&self, victim: Host) -> anyhow::Result<String> {
         let cluster = &self.world.cluster;
         cluster.attack(victim);
@@ -111,7 +111,7 @@ impl Strike<'_> {
             .map_or_else(String::new, |status| format!("{} after {took} ms", describe(status)));
         cluster.mend(victim)?;
         let in_order = ended.is_some_and(|status| status.success());
-        ensure!(in_order, "{} did not end in order: {told}", self.describe(victim));
+        ensure!(in_order, "{} did not shut down cleanly: {told}", self.describe(victim));
         Ok(told)
     }
 
@@ -119,7 +119,7 @@ impl Strike<'_> {
         let cluster = &self.world.cluster;
         let is_other = cluster.swap_build(victim);
         let build = if is_other { "the other build" } else { "the first build" };
-        self.begin(&format!("{} becomes one of {build}", self.describe(victim)));
+        self.begin(&format!("{} switches to {build}", self.describe(victim)));
         let told = self.restart(victim).await?;
         let pid = cluster.pid(victim).unwrap_or_default();
         self.met(format!("{told}; pid {pid} is {}", program_of(pid)));
@@ -128,7 +128,7 @@ impl Strike<'_> {
     }
 }
 
-/// The file that a process was started from.
+/// Returns the path of a process's executable.
 fn program_of(pid: u32) -> String {
     let link = std::fs::read_link(format!("/proc/{pid}/exe"));
     link.map_or_else(|error| error.to_string(), |path| path.display().to_string())

@@ -1,5 +1,4 @@
-//! The network between the hosts: our own switch, because that is the only way to delay, repeat and overtake packets
-//! where the kernel has no traffic control.
+//! A software switch between the hosts. It can delay, duplicate and reorder packets on kernels without traffic control.
 
 mod packet;
 mod rules;

@@ -1,8 +1,8 @@
-//! As much of a packet as the switch must know.
+//! Parses the IPv4 and TCP header fields that the switch needs.
 
 use std::net::Ipv4Addr;
 
-/// From whom to whom. Anything but TCP has the ports 0.
+/// Source and destination of a packet. The ports are 0 unless it is TCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Flow {
     pub from: (Ipv4Addr, u16),
@@ -12,7 +12,7 @@ pub struct Flow {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Packet {
     pub flow: Flow,
-    /// The first packet of a TCP connection.
+    /// Whether this is the initial SYN of a TCP connection.
     pub opens: bool,
 }
 
@@ -21,14 +21,14 @@ const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
 
 impl Flow {
-    /// The same connection, seen from either end.
+    /// Returns a key that is the same for both directions of a connection.
     pub fn connection(self) -> Flow {
         if self.from <= self.to { self } else { Flow { from: self.to, to: self.from } }
     }
 }
 
 impl Packet {
-    /// `None` for what is not IPv4.
+    /// Returns `None` if the packet is truncated or not IPv4.
     pub fn parse(bytes: &[u8]) -> Option<Packet> {
         let first = *bytes.first()?;
         if first >> 4 != 4 {
@@ -76,7 +76,7 @@ mod tests {
         assert!(packet.opens);
         bytes[33] = SYN | ACK;
         let answer = Packet::parse(&bytes).unwrap();
-        assert!(!answer.opens, "the second one answers");
+        assert!(!answer.opens, "a SYN-ACK opens no connection");
         let back = Flow { from: packet.flow.to, to: packet.flow.from };
         assert_eq!(back.connection(), packet.flow.connection());
     }

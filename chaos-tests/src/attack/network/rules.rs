@@ -1,4 +1,4 @@
-//! What is done to packets, and to whose.
+//! Rules that select packets and drop, delay or duplicate them.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -14,12 +14,12 @@ use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 
 use super::packet::{Flow, Packet};
 
-/// One disturbance: packets from one of `from` to one of `to`.
+/// Applies an effect to packets from any address in `from` to any in `to`.
 #[derive(Clone, Debug)]
 pub struct Rule {
     pub from: BTreeSet<Ipv4Addr>,
     pub to: BTreeSet<Ipv4Addr>,
-    /// Only of connections to this port, answers included.
+    /// Restricts the rule to packets to or from this port.
     pub port: Option<u16>,
     pub effect: Effect,
 }
@@ -29,26 +29,26 @@ pub enum Effect {
     Drop,
     /// Each packet is dropped with this probability.
     Lose(f64),
-    /// All are late by so much, and stay in order.
+    /// Delays every packet by a random time in this range, preserving order.
     Delay {
         least: Duration,
         most: Duration,
     },
-    /// With this probability a packet comes twice, the second time late by up to so much.
+    /// With probability `chance`, sends a second copy up to `max_delay` later.
     Duplicate {
         chance: f64,
         late: Duration,
     },
-    /// With this probability a packet is late by up to so much, and overtaken.
+    /// With probability `chance`, delays a packet by up to `max_delay`, so that others overtake it.
     Reorder {
         chance: f64,
         late: Duration,
     },
-    /// Connections that exist go dead without a word; new ones work.
+    /// Drops the packets of existing connections. New connections work.
     Forget,
 }
 
-/// All disturbances of the moment. Clones are the same.
+/// The active rules. Clones share them.
 #[derive(Clone, Default)]
 pub struct Rules {
     active: Arc<RwLock<BTreeMap<u64, Active>>>,
@@ -58,27 +58,27 @@ pub struct Rules {
 struct Active {
     rule: Rule,
     met: Arc<AtomicU64>,
-    /// Connections that were opened since, for [`Effect::Forget`].
+    /// Connections opened after the rule was added, for [`Effect::DropExisting`].
     young: RwLock<HashSet<Flow>>,
 }
 
-/// A disturbance that is under way; it ends when it is dropped.
+/// Keeps a set of rules active until it is dropped.
 pub struct Disturbance {
     rules: Rules,
     ids: Vec<u64>,
     met: Vec<Arc<AtomicU64>>,
 }
 
-/// When the copies of a packet go out; none if it is lost.
+/// The delivery time of each copy of a packet. Empty if the packet is dropped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fate {
     pub copies: Vec<Instant>,
 }
 
-/// The dice and the memory of one direction between two hosts.
+/// The RNG and ordering state of one direction between two hosts.
 pub struct Direction {
     dice: SmallRng,
-    /// Nothing that keeps its order goes out before this.
+    /// Delivery time of the latest in-order packet.
     last: Instant,
 }
 
@@ -178,7 +178,7 @@ impl Active {
 }
 
 impl Disturbance {
-    /// How many packets it touched so far.
+    /// Returns the number of packets affected so far.
     pub fn met(&self) -> u64 {
         self.met.iter().map(|met| met.load(Ordering::Relaxed)).sum()
     }
@@ -214,7 +214,7 @@ mod tests {
         Packet { flow: Flow { from: (from, 4000), to: (to, 7070) }, opens }
     }
 
-    /// How many copies of each of 1,000 packets go out, and how late the last of all is.
+    /// Sends 1,000 packets. Returns the number of copies delivered and the longest delay.
     fn send(rules: &Rules, from: Ipv4Addr, to: Ipv4Addr) -> (usize, Duration) {
         let mut direction = Direction::new(1, from, to);
         let now = Instant::now();
@@ -243,7 +243,7 @@ mod tests {
         let (arrived, _) = send(&rules, ONE, TWO);
         assert!((700..900).contains(&arrived), "{arrived} arrived");
         assert_eq!(loss.met(), 1000 - arrived as u64);
-        assert_eq!(send(&rules, ONE, TWO).0, arrived, "the same dice");
+        assert_eq!(send(&rules, ONE, TWO).0, arrived, "the same seed drops the same packets");
         drop(loss);
         let late = Duration::from_millis(5);
         let twice = rules.disturb([rule(Effect::Duplicate { chance: 0.2, late })]);
@@ -282,7 +282,7 @@ mod tests {
             |opens| !rules.decide(packet(ONE, TWO, opens), &mut direction, now).copies.is_empty();
         assert!(!lives(false));
         assert!(lives(true));
-        assert!(lives(false), "it is a new connection now");
+        assert!(lives(false), "the connection now counts as new");
         assert_eq!(forgotten.met(), 1);
     }
 

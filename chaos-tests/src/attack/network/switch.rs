@@ -1,4 +1,4 @@
-//! Carries packets between the hosts: a thread for each host reads what it sends, and one hands out what is late.
+//! Forwards packets between hosts. One thread per host reads its packets, and one more delivers delayed packets.
 
 use std::{
     cmp::Reverse,
@@ -20,13 +20,13 @@ use super::{
     rules::{Direction, Rules},
 };
 
-/// Packets that may be under way; what comes on top is lost, as on any network.
+/// Maximum number of delayed packets. Further packets are dropped.
 const MOST_UNDER_WAY: usize = 100_000;
 const LONGEST_PACKET: usize = 65_536;
 
 type Ports = Arc<HashMap<Ipv4Addr, Arc<SyncDevice>>>;
 
-/// What has not arrived yet, the most urgent first.
+/// Delayed packets, earliest first.
 #[derive(Default)]
 struct UnderWay {
     late: Mutex<BinaryHeap<Reverse<Late>>>,
@@ -36,7 +36,7 @@ struct UnderWay {
 
 struct Late {
     due: Instant,
-    /// What is due at one time goes out in the order in which it came.
+    /// Sequence number that orders packets due at the same time.
     number: u64,
     to: Ipv4Addr,
     bytes: Box<[u8]>,
@@ -45,7 +45,7 @@ struct Late {
 /// Starts the threads. They end with the process, or when the hosts' interfaces are gone.
 ///
 /// # Errors
-/// When a thread cannot be started.
+/// Fails if a thread cannot be started.
 pub fn start(
     devices: HashMap<Ipv4Addr, Arc<SyncDevice>>,
     rules: &Rules,
@@ -68,9 +68,9 @@ pub fn start(
             .context("cannot start a thread of the switch")?;
     }
     thread::Builder::new()
-        .name(String::from("late"))
+        .name(String::from("delay queue"))
         .spawn(move || hand_out(&ports, &under_way))
-        .context("cannot start the switch's clock")?;
+        .context("cannot start the switch's delay thread")?;
     Ok(())
 }
 

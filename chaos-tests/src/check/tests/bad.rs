@@ -1,4 +1,4 @@
-//! What must not be: the checker that finds it, what it is, and how the good record becomes it.
+//! Invalid histories. Each case has the checker that must detect it, a name, and a change to the valid sample.
 
 use super::{Change, sample::*};
 use crate::history::{Answer, Op, Outcome, Record, Says, What};
@@ -7,82 +7,82 @@ use crate::history::{Answer, Op, Outcome, Record, Says, What};
 pub const ALL: &[(&str, &str, Change)] = &[
     // Replicas.
     ("replicas", "two hashes at one entry", |run| health(run, 9, |_, _, hash| *hash = Some("x".into()))),
-    ("replicas", "a hash at the end", |run| run.end.replicas.get_mut(&2).unwrap().hash = "x".into()),
-    ("replicas", "one is behind at the end", |run| run.end.replicas.get_mut(&2).unwrap().applied = 30),
+    ("replicas", "final hash differs", |run| run.end.replicas.get_mut(&2).unwrap().hash = "x".into()),
+    ("replicas", "a replica lags at the end", |run| run.end.replicas.get_mut(&2).unwrap().applied = 30),
     ("replicas", "two leaders in a term", |run| health(run, 9, |role, _, _| *role = "LEADER".into())),
     ("replicas", "a term goes back", |run| health(run, 20, |_, term, _| *term = 1)),
     ("replicas", "an entry differs", |run| log_of(run, 2, 18, "\"job\":4", "\"job\":5")),
     ("replicas", "an entry of another term", |run| entry(run, 3, 13).term = 2),
     ("replicas", "a hole in one log", |run| drop(run.logs.get_mut(&2).unwrap().remove(8))),
     ("replicas", "a hole in all logs", |run| for log in run.logs.values_mut() { log.remove(8); }),
-    ("replicas", "an order", |run| run.logs.get_mut(&2).unwrap().swap(8, 9)),
-    ("replicas", "a term that falls", |run| for node in 1..=3 { entry(run, node, 20).term = 1; }),
-    ("replicas", "applied more than is kept", |run| drop(run.logs.get_mut(&3).unwrap().pop())),
+    ("replicas", "entries out of order", |run| run.logs.get_mut(&2).unwrap().swap(8, 9)),
+    ("replicas", "entry terms decrease", |run| for node in 1..=3 { entry(run, node, 20).term = 1; }),
+    ("replicas", "applied index beyond the log", |run| drop(run.logs.get_mut(&3).unwrap().pop())),
     ("replicas", "a log is missing", |run| drop(run.logs.remove(&3))),
     // Replay.
     ("replay", "a read of another phase", |run| see(run, 101, false, &[("QUEUED", 1)])),
-    ("replay", "a stale read of what never was", |run| see(run, 107, false, &[("QUEUED", 2)])),
+    ("replay", "a stale read of a state that never existed", |run| see(run, 107, false, &[("QUEUED", 2)])),
     ("replay", "a read that sees a hold", |run| see(run, 100, true, &[("QUEUED", 1)])),
     ("replay", "a read of another name", |run| {
         let Answer::Job(job) = answer(run, 101).2 else { panic!() };
         job.name = "other".into();
     }),
-    ("replay", "missing, and there", |run| *answer(run, 101).2 = Answer::Missing),
+    ("replay", "an existing job is not found", |run| *answer(run, 101).2 = Answer::Missing),
     ("replay", "a read answered like a write", |run| *answer(run, 101).2 = Answer::Acted),
     ("replay", "a position of another term", |run| answer(run, 20).1.term = 1),
     ("replay", "a position that is not there", |run| answer(run, 120).1.index = 99),
     ("replay", "the command is not in the entry", |run| answer(run, 23).1.index = 24),
     ("replay", "the command had been rejected", |run| without(run, 17)),
     ("replay", "another job's id", |run| *answer(run, 7).2 = Answer::Submitted { job: 3 }),
-    ("replay", "done, what was refused", |run| {
+    ("replay", "a rejected submission exists", |run| {
         let refused = Outcome::Refused { code: "INVALID".into(), message: "no".into() };
         *outcome(run, 26) = refused;
     }),
-    ("replay", "another end", |run| run.end.jobs[1].tasks = phases(&[("FAILED", 1)])),
+    ("replay", "wrong final state", |run| run.end.jobs[1].tasks = phases(&[("FAILED", 1)])),
     ("replay", "a job that was not submitted", |run| run.end.jobs.push(seen(7, false, &[("COMPLETED", 1)]))),
     ("replay", "a job listed twice", |run| run.end.jobs.push(run.end.jobs[0].clone())),
-    ("replay", "an end that the log has not", |run| without(run, 16)),
-    ("replay", "an attempt on a silent worker", |run| {
+    ("replay", "a completion missing from the log", |run| without(run, 16)),
+    ("replay", "an attempt on an unreachable worker", |run| {
         log(run, 13, "ReconnectWorker", "SilenceWorker");
         log(run, 14, "\"worker\":1", "\"worker\":2");
     }),
     ("replay", "an end of an old epoch", |run| log(run, 15, "\"epoch\":1", "\"epoch\":0")),
-    ("replay", "an end of an attempt that is over", |run| log(run, 16, "\"number\":2", "\"number\":1")),
-    ("replay", "given up while in touch", |run| without(run, 11)),
+    ("replay", "an end of a finished attempt", |run| log(run, 16, "\"number\":2", "\"number\":1")),
+    ("replay", "given up while connected", |run| without(run, 11)),
     ("replay", "a task placed twice at a time", |run| without(run, 12)),
-    ("replay", "one GPU for two", |run| log(run, 14, "g1b", "g1a")),
+    ("replay", "one GPU granted twice", |run| log(run, 14, "g1b", "g1a")),
     ("replay", "more CPUs than there are", |run| log(run, 8, "\"cpus\":100", "\"cpus\":2000")),
     ("replay", "a command that is unknown", |run| log(run, 5, "StartPart", "StartParty")),
     // Real time.
-    ("real time", "a write before one that was known", |run| swap(run, 18, 19)),
-    ("real time", "two writes of one entry, one after another", |run| answer(run, 19).1.index = 18),
+    ("real time", "writes in reverse order", |run| swap(run, 18, 19)),
+    ("real time", "sequential writes share an entry", |run| answer(run, 19).1.index = 18),
     ("real time", "an old read", |run| answer(run, 106).1.index = 19),
     ("real time", "a read of an old term", |run| answer(run, 106).1.term = 1),
     ("real time", "a write of an old term", |run| answer(run, 20).1.term = 1),
-    ("real time", "known before it was asked for", |run| answer(run, 101).1.index = 9),
+    ("real time", "an entry is visible before its request", |run| answer(run, 101).1.index = 9),
     ("real time", "a stale read of the future", |run| answer(run, 103).1.index = 26),
     ("real time", "a replica that goes back", |run| {
         stale(run, 130, 30, time(30) + 20_000);
         stale(run, 131, 29, time(30) + 60_000);
     }),
     // Linearizable.
-    ("linearizable", "a read before its job was", |run| read(run, 130, 1, 3, (1, 2), Some(seen(1, false, &[("QUEUED", 1)])))),
+    ("linearizable", "a read sees a job before its submission", |run| read(run, 130, 1, 3, (1, 2), Some(seen(1, false, &[("QUEUED", 1)])))),
     ("linearizable", "missing after it was acknowledged", |run| *answer(run, 100).2 = Answer::Missing),
     ("linearizable", "a hold that is not seen", |run| see(run, 105, false, &[("PENDING", 1)])),
     ("linearizable", "a hold before it was asked for", |run| see(run, 104, true, &[("PENDING", 1)])),
-    ("linearizable", "it waits after it was cancelled", |run| see(run, 106, false, &[("QUEUED", 1)])),
-    ("linearizable", "a job that was over goes on", |run|
+    ("linearizable", "queued after a cancellation", |run| see(run, 106, false, &[("QUEUED", 1)])),
+    ("linearizable", "a finished job runs again", |run|
         read(run, 130, 1, 8, (time(8), time(8) + 10), Some(seen(1, false, &[("RUNNING", 1)])))),
-    ("linearizable", "a hold of a job that is over", |run| {
+    ("linearizable", "a hold of a finished job", |run| {
         call(run, 130, Op::Hold { job: 1 }, 8, 1, (time(8), time(8) + 10), Answer::Acted);
     }),
-    ("linearizable", "another end than was seen before", |run|
+    ("linearizable", "the final state changes", |run|
         read(run, 130, 1, 8, (time(8), time(8) + 10), Some(seen(1, false, &[("FAILED", 1)])))),
     // Durable.
     ("durable", "not in the log", |run| without(run, 26)),
     ("durable", "not there at the end", |run| drop(run.end.jobs.remove(2))),
     ("durable", "another name at the end", |run| run.end.jobs[2].name = "other".into()),
-    ("durable", "of another key in the log", |run| log(run, 21, "k5", "k50")),
+    ("durable", "wrong key in the log", |run| log(run, 21, "k5", "k50")),
     ("durable", "fewer tasks", |run| log(run, 26, "0-1", "0-0")),
     // Idempotent.
     ("idempotent", "a key with two jobs", |run| *answer(run, 31).2 = Answer::Submitted { job: 7 }),
@@ -95,76 +95,76 @@ pub const ALL: &[(&str, &str, Change)] = &[
     ("idempotent", "a key that nobody used", |run| log(run, 31, "k1", "k9")),
     // Exclusion.
     ("exclusion", "two attempts at one time", |run| words(run, 2)[2].at = time(15)),
-    ("exclusion", "the later one first", |run| words(run, 3).iter_mut().for_each(|it| it.at -= 450_000)),
+    ("exclusion", "attempts in reverse order", |run| words(run, 3).iter_mut().for_each(|it| it.at -= 450_000)),
     ("exclusion", "an attempt started twice", |run| {
         let twin = words(run, 0).to_vec();
         run.witnesses.extend(twin.into_iter().map(|mut it| { it.pid = 9; it }));
     }),
-    ("exclusion", "it said twice that it starts", |run| words(run, 0)[1].says = Says::Start),
-    ("exclusion", "it never said that it starts", |run| words(run, 0)[0].says = Says::Beat),
+    ("exclusion", "two start records", |run| words(run, 0)[1].says = Says::Start),
+    ("exclusion", "no start record", |run| words(run, 0)[0].says = Says::Beat),
     // Fencing.
-    ("fencing", "on after it was given up", |run| words(run, 2)[2].at = time(13)),
-    ("fencing", "on after its end", |run| words(run, 0)[2].at = time(7)),
+    ("fencing", "running after it was given up", |run| words(run, 2)[2].at = time(13)),
+    ("fencing", "running after its end", |run| words(run, 0)[2].at = time(7)),
     ("fencing", "never placed", |run| words(run, 0).iter_mut().for_each(|it| it.attempt = 4)),
     ("fencing", "on another worker", |run| words(run, 0).iter_mut().for_each(|it| it.worker = "w2".into())),
     ("fencing", "before it was placed", |run| words(run, 8)[0].at = time(20)),
     ("fencing", "a job that nobody submitted", |run| words(run, 0).iter_mut().for_each(|it| it.job = 77)),
     // GPUs.
-    ("GPUs", "another than it was given", |run| words(run, 1).iter_mut().for_each(|it| it.gpus = vec!["g1b".into()])),
-    ("GPUs", "one without a grant", |run| words(run, 0).iter_mut().for_each(|it| it.gpus = vec!["g1a".into()])),
-    ("GPUs", "none, though it was given one", |run| words(run, 1).iter_mut().for_each(|it| it.gpus.clear())),
-    ("GPUs", "two on one", |run| words(run, 3).iter_mut().for_each(|it| it.gpus = vec!["g1a".into()])),
-    ("GPUs", "it found one taken", |run| {
+    ("GPUs", "wrong GPU", |run| words(run, 1).iter_mut().for_each(|it| it.gpus = vec!["g1b".into()])),
+    ("GPUs", "a GPU without a grant", |run| words(run, 0).iter_mut().for_each(|it| it.gpus = vec!["g1a".into()])),
+    ("GPUs", "a granted GPU is missing", |run| words(run, 1).iter_mut().for_each(|it| it.gpus.clear())),
+    ("GPUs", "two jobs on one GPU", |run| words(run, 3).iter_mut().for_each(|it| it.gpus = vec!["g1a".into()])),
+    ("GPUs", "a GPU lock is already held", |run| {
         words(run, 1)[1].says = Says::GpuTaken { gpu: "g1a".into(), by: "9.0.1 pid 3".into() };
     }),
-    ("GPUs", "shares beyond the card", |run| {
+    ("GPUs", "shares exceed the VRAM", |run| {
         log(run, 8, "\"share\":null", "\"share\":60");
         log(run, 14, "\"share\":null", "\"share\":60");
         words(run, 3).iter_mut().for_each(|it| it.gpus = vec!["g1a".into()]);
     }),
     // Running work.
-    ("running work", "lost with nothing done to its worker", |run| strike(run, 0, "partition-leader", "leader, controller 1")),
-    ("running work", "lost for what was done to another", |run| strike(run, 0, "partition-worker", "worker w1 | all others")),
-    ("running work", "lost in an outage, and had not asked to be given up", |run| strike(run, 0, "outage", "all controllers")),
+    ("running work", "lost without a worker fault", |run| strike(run, 0, "partition-leader", "leader, controller 1")),
+    ("running work", "lost after a fault on another worker", |run| strike(run, 0, "partition-worker", "worker w1 | all others")),
+    ("running work", "lost in an outage without lost_after", |run| strike(run, 0, "outage", "all controllers")),
     ("running work", "killed with the agent alone", |run| strike(run, 0, "kill-agent", "the agent of worker w2")),
-    ("running work", "success that was none", |run| words(run, 0)[2].says = Says::Stop { code: 1 }),
+    ("running work", "a failure reported as success", |run| words(run, 0)[2].says = Says::Stop { code: 1 }),
     ("running work", "another exit code", |run| words(run, 6)[2].says = Says::Stop { code: 3 }),
     ("running work", "a success that never ran", |run| drop(run.witnesses.drain(0..3))),
-    ("running work", "told to end for nothing", |run| words(run, 1)[1].says = Says::Signalled { signal: 15 }),
+    ("running work", "unexplained SIGTERM", |run| words(run, 1)[1].says = Says::Signalled { signal: 15 }),
     ("running work", "a cancellation that nobody asked for", |run| without(run, 23)),
-    ("running work", "its supervisor was lost for nothing", |run| log(run, 15, "SUCCESS", "SUPERVISOR_LOST")),
-    ("running work", "it could not be started", |run| log(run, 15, "SUCCESS", "START_FAILED")),
+    ("running work", "unexplained loss of the shim", |run| log(run, 15, "SUCCESS", "SUPERVISOR_LOST")),
+    ("running work", "a failed start", |run| log(run, 15, "SUCCESS", "START_FAILED")),
     // Liveness.
     ("liveness", "a job that never ended", |run| run.end.jobs[0].tasks = phases(&[("RUNNING", 1)])),
     ("liveness", "a process that outlived its job", |run| run.end.left_over.push("12 sleep".into())),
     ("liveness", "never healed", |run| run.history.retain(|it| it.what != What::AllHealed)),
-    ("liveness", "a job that ran on", |run| words(run, 0)[2].at = time(3000)),
-    ("liveness", "nobody is served", |run| *outcome(run, 120) = Outcome::Unknown { message: "no".into() }),
+    ("liveness", "a job runs past the deadline", |run| words(run, 0)[2].at = time(3000)),
+    ("liveness", "no call succeeds after healing", |run| *outcome(run, 120) = Outcome::Unknown { message: "no".into() }),
     ("liveness", "a call that never ended", |run|
         run.history.retain(|it| !matches!(it.what, What::Return { call: 120, .. }))),
     // Coverage.
-    ("coverage", "a nemesis that was not met", |run|
+    ("coverage", "a nemesis without an observed effect", |run|
         run.history.retain(|it| !matches!(it.what, What::Met { fault: 1, .. }))),
-    ("coverage", "met without evidence", |run| for record in &mut run.history {
+    ("coverage", "observed without evidence", |run| for record in &mut run.history {
         if let What::Met { evidence, .. } = &mut record.what { evidence.clear(); }
     }),
     ("coverage", "a fault that was not healed", |run|
         run.history.retain(|it| !matches!(it.what, What::Healed { fault: 1 }))),
     ("coverage", "no faults", |run| run.history.retain(|it|
         !matches!(it.what, What::Met { .. } | What::Healed { .. } | What::Fault { .. }))),
-    ("coverage", "a nemesis that never struck", |run|
+    ("coverage", "a nemesis that never ran", |run|
         run.about = serde_json::json!({"options": {"nemeses": ["kill-leader", "full-disk"]}})),
-    ("coverage", "met, and never begun", |run|
+    ("coverage", "observed but never injected", |run|
         run.history.retain(|it| !matches!(it.what, What::Fault { fault: 1, .. }))),
     ("coverage", "no cancellation", |run| run.history.retain(|it| !matches!(it.what, What::Return { call: 20 | 23, .. }))),
     ("coverage", "no reads", |run| run.history.retain(|it| !matches!(it.what, What::Return { call: 100.., .. }))),
     ("coverage", "no jobs ran", |run| run.witnesses.clear()),
-    ("coverage", "nobody else ever led", |run| for log in run.logs.values_mut() {
+    ("coverage", "no leader change", |run| for log in run.logs.values_mut() {
         log.iter_mut().for_each(|entry| std::sync::Arc::make_mut(entry).term = 1);
     }),
 ];
 
-/// What controller 3 said after an entry.
+/// Changes the health record of controller 3 at the given applied index.
 fn health(
     run: &mut crate::check::Run,
     index: u64,
@@ -190,7 +190,7 @@ fn stale(run: &mut crate::check::Run, id: u64, index: u64, at: u64) {
     call(run, id, Op::Read { job: 1, stale: true }, index, 3, (at, at + 10_000), answer);
 }
 
-/// A fault becomes another one.
+/// Replaces the nemesis and target of a recorded fault.
 pub fn strike(run: &mut crate::check::Run, number: u64, name: &str, whom: &str) {
     for record in &mut run.history {
         if let What::Fault { fault, nemesis, target } = &mut record.what

@@ -1,4 +1,4 @@
-//! Bad histories, each of which is found by the checker that it is for, and odd ones that are legal.
+//! Tests the checkers: each invalid history must fail the intended checker, and unusual but valid ones must pass.
 
 mod bad;
 mod odd;
@@ -8,7 +8,7 @@ use super::{Fault, Least, Run, judge};
 
 const LEAST: Least = Least { submissions: 6, reads: 2, acts: 1 };
 
-/// A change of the good record.
+/// A mutation of the valid sample record.
 type Change = fn(&mut Run);
 
 fn faults(change: Change) -> Vec<Fault> {
@@ -59,9 +59,9 @@ fn a_report_says_what_reproduces_the_run() {
     run.end.left_over.push(String::from("12 sleep"));
     let found = judge(&run, &LEAST);
     let report = super::report(&run, std::path::Path::new("/runs/7"), &found);
-    assert!(report.contains("liveness      FAILED: 1 faults"), "{report}");
+    assert!(report.contains("liveness      FAILED: 1 violations"), "{report}");
     assert!(report.contains("12 sleep"), "{report}");
-    assert!(
-        report.contains("Seed 7; the run: chaos run --seed 7; judge it again: chaos check /runs/7")
-    );
+    assert!(report.contains(
+        "Seed 7; repeat the run: chaos run --seed 7; repeat the check: chaos check /runs/7"
+    ));
 }

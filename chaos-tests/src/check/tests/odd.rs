@@ -1,11 +1,11 @@
-//! What is strange and may be: the checkers must not cry wolf.
+//! Unusual but valid histories, which no checker may reject.
 
 use super::{Change, bad::strike, sample::*};
 use crate::history::{Answer, Op, Outcome, Record, Says, What};
 
 #[rustfmt::skip]
 pub const ALL: &[(&str, Change)] = &[
-    ("an answer that was lost, of a submission that is there", |run| *outcome(run, 26) = unknown()),
+    ("a successful submission whose response was lost", |run| *outcome(run, 26) = unknown()),
     ("a hold whose answer was lost, and that took effect", |run| {
         *outcome(run, 18) = unknown();
         call(run, 150, Op::Hold { job: 4 }, 18, 1, (time(18) - 9_000, time(18) + 9_000), Answer::Acted);
@@ -22,7 +22,7 @@ pub const ALL: &[(&str, Change)] = &[
         run.history.push(Record { at: 9, what: What::Return { call: 150, outcome } });
     }),
     ("a stale read that is old", |run| stale(run, 150, 4, time(25))),
-    ("a replica that knows less after it was killed", |run| {
+    ("a replica that lags after it was killed", |run| {
         stale(run, 150, 13, time(13) + 20_000);
         stale(run, 151, 12, time(14) + 20_000);
     }),
@@ -34,23 +34,23 @@ pub const ALL: &[(&str, Change)] = &[
         read(run, 150, 4, 17, (time(18) - 10_000, time(18) + 8_000), Some(queued));
     }),
     ("a read that waited longer than the writes after it", |run| *answer(run, 104).0 = time(25)),
-    ("a log whose beginning went with a snapshot", |run| drop(run.logs.get_mut(&3).unwrap().drain(0..20))),
+    ("a log truncated by a snapshot", |run| drop(run.logs.get_mut(&3).unwrap().drain(0..20))),
     ("a replica without a hash", |run| for record in &mut run.history {
         if let What::Health { hash, node: 2, .. } = &mut record.what { *hash = None; }
     }),
     ("a replica that lags for long", |run| run.history.retain(|it|
         !matches!(it.what, What::Health { node: 3, applied: 5..=25, .. }))),
-    ("a leader that does not know yet that it is none", |run| for record in &mut run.history {
+    ("a deposed leader that still claims to lead", |run| for record in &mut run.history {
         if let What::Health { node: 1, role, term, applied: 14, .. } = &mut record.what {
             (*role, *term) = ("LEADER".into(), 1);
         }
     }),
-    ("a job that was killed without a last word, and given up", |run| {
+    ("a job that was killed without a final record, and given up", |run| {
         run.witnesses.remove(8);
     }),
     ("an attempt that was placed and never began", |run| drop(run.witnesses.drain(6..9))),
-    ("a job that ended well while it was told to end", |run| words(run, 4)[1].says = Says::Signalled { signal: 15 }),
-    ("a job that asked for it is given up without a leader", |run| {
+    ("a job that records SIGTERM twice", |run| words(run, 4)[1].says = Says::Signalled { signal: 15 }),
+    ("a job with lost_after is lost in an outage", |run| {
         strike(run, 0, "outage", "all controllers");
         log(run, 9, "\"name\":\"n3\"", "\"lost_after\":{\"after\":10000},\"name\":\"n3\"");
     }),
@@ -66,7 +66,7 @@ pub const ALL: &[(&str, Change)] = &[
         words(run, 3).iter_mut().for_each(|it| it.gpus = vec!["g1a".into()]);
         words(run, 3)[0].says = Says::Start;
     }),
-    ("a fault that was not met, of a nemesis that was met elsewhere", |run| {
+    ("only one of two faults of a nemesis has an effect", |run| {
         let (nemesis, target) = ("kill-leader".to_owned(), "leader, controller 2".to_owned());
         run.history.push(Record { at: time(20), what: What::Fault { fault: 9, nemesis, target } });
         run.history.push(Record { at: time(21), what: What::Healed { fault: 9 } });

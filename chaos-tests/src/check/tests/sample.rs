@@ -1,5 +1,4 @@
-//! A small good record, made by hand. Entry N is committed at N tenths of a second, and the call that asked for it has the
-//! number N; reads have numbers from 100 on.
+//! A small valid record. Entry N is committed at N tenths of a second and was requested by call N. Reads are numbered from 100.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -207,13 +206,13 @@ fn faults(run: &mut Run) {
     for (fault, nemesis, target, from, to) in strikes {
         let what = What::Fault { fault, nemesis: nemesis.to_owned(), target: target.to_owned() };
         run.history.push(Record { at: time(from) + 50_000, what });
-        let what = What::Met { fault, evidence: String::from("it was so") };
+        let what = What::Met { fault, evidence: String::from("observed") };
         run.history.push(Record { at: time(from) + 60_000, what });
         run.history.push(Record { at: time(to) + 50_000, what: What::Healed { fault } });
     }
 }
 
-/// Of an attempt that begins after entry `from` and ends before entry `to`.
+/// Adds the witness records of an attempt that starts after entry `from` and ends before entry `to`.
 fn life(
     run: &mut Run,
     who: (u64, u64, u64),
@@ -265,7 +264,7 @@ pub fn entry(run: &mut Run, node: Node, index: u64) -> &mut Committed {
     Arc::make_mut(log.iter_mut().find(|entry| entry.index == index).expect("an entry"))
 }
 
-/// An entry loses its commands.
+/// Removes all commands from an entry.
 pub fn without(run: &mut Run, index: u64) {
     for node in 1..=3 {
         entry(run, node, index).payload = Value::Null;
@@ -293,11 +292,11 @@ pub fn outcome(run: &mut Run, id: u64) -> &mut Outcome {
 
 pub fn see(run: &mut Run, id: u64, held: bool, tasks: &[(&str, u64)]) {
     let (_, _, answer) = answer(run, id);
-    let Answer::Job(job) = answer else { panic!("call {id} is no read") };
+    let Answer::Job(job) = answer else { panic!("call {id} is not a read") };
     *job = seen(job.job, held, tasks);
 }
 
-/// A process by its place in `witnesses` above, from 0: its start, a beat and its last word.
+/// Returns the start, heartbeat and exit records of the Nth process in [`witnesses`], counting from 0.
 pub fn words(run: &mut Run, number: usize) -> &mut [Testimony] {
     &mut run.witnesses[3 * number..3 * number + 3]
 }
