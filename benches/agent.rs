@@ -1,4 +1,4 @@
-//! What a worker costs its own machine: idle with eight GPUs, and while 200 attempts run.
+//! CPU and memory overhead of a worker with eight GPUs, both idle and running 200 attempts.
 
 mod common;
 
@@ -17,20 +17,20 @@ use drigs::{
     worker::{clock::BootTime, process::Stat},
 };
 
-/// Looks at the processes of a worker that has nothing to do, and of one that has much.
+/// Measure the overhead of an idle and a busy worker
 #[derive(Parser, Debug)]
 struct Options {
     #[command(flatten)]
     harness: Harness,
-    /// For how long each time, in seconds [default: 60; 1 in a test]
+    /// Duration of each measurement, in seconds [default: 60; 1 in a test]
     #[arg(long)]
     seconds: Option<u64>,
 }
 
-/// The driver is made up, and asked as a real one is.
+/// Uses the mock NVML library, so that the worker polls its GPUs through the real code path.
 const GPUS: [&str; 3] = ["--fake-nvml", "--gpus", "simulated:8xH100"];
 const START_DEADLINE: Duration = Duration::from_secs(120);
-/// After a start there is more to do than later.
+/// Pause before measuring, to exclude start-up work.
 const REST: Duration = Duration::from_secs(5);
 
 fn main() -> ExitCode {
@@ -57,12 +57,12 @@ async fn measure(options: Options) -> anyhow::Result<()> {
         ..JobSpec::default()
     };
     lab::submit(&lab.client()?, sleepers).await?;
-    wait_until("all run", START_DEADLINE, async || {
+    wait_until("all attempts are running", START_DEADLINE, async || {
         worker.parts()[SHIMS].1.len() == attempts as usize
     })
     .await?;
-    worker.observe(&format!("{attempts} run"), length, &mut figures).await?;
-    figures.print("What a worker with 8 GPUs costs its machine");
+    worker.observe(&format!("{attempts} running"), length, &mut figures).await?;
+    figures.print("Overhead of a worker with 8 GPUs");
     Ok(())
 }
 
@@ -74,7 +74,7 @@ struct Worker {
 const SHIMS: usize = 3;
 
 impl Worker {
-    /// Its processes by what they do, without the jobs.
+    /// Returns the worker's pids by role, excluding job processes.
     fn parts(&self) -> [(&'static str, Vec<u32>); SHIMS + 1] {
         let all = Stat::read_all();
         let pids = |is_it: &dyn Fn(&Stat) -> bool| -> Vec<u32> {
@@ -90,7 +90,7 @@ impl Worker {
         };
         [
             ("agent", vec![self.agent]),
-            ("… who asks the driver", pids(&|stat| stat.parent == self.agent.cast_signed())),
+            ("NVML helper", pids(&|stat| stat.parent == self.agent.cast_signed())),
             ("launcher", named("drigs-launcher")),
             ("shims", named("drigs-shim")),
         ]
@@ -119,7 +119,7 @@ impl Worker {
     }
 }
 
-/// What it has used so far; nothing where it is gone.
+/// Returns the CPU time that a process has used, or 0 if it has exited.
 fn cpu_seconds(pid: u32) -> f64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     // The fields after the name: see proc_pid_stat(5).

@@ -1,5 +1,5 @@
-//! How long nobody's submission is acknowledged when the leader dies or stands still, or when all members are restarted
-//! one after the other, beside a three-node etcd's puts; and that nothing is lost, doubled or disturbed by it.
+//! Measures write unavailability during leader failures and rolling restarts, compared with a three-member etcd. Also checks that
+//! no job is lost, duplicated or interrupted.
 
 mod common;
 
@@ -32,20 +32,20 @@ use rand::RngExt;
 use rustix::process::Signal;
 use tokio::{sync::watch, task::JoinSet};
 
-/// Does harm to the leader under submitting clients, over and over.
+/// Repeatedly fail the leader while clients submit jobs
 #[derive(Parser, Debug)]
 struct Options {
     #[command(flatten)]
     harness: Harness,
     #[command(flatten)]
     stall: Stall,
-    /// How often it is done [default: 50; 2 in a test]
+    /// Number of faults [default: 50; 2 in a test]
     #[arg(long)]
     times: Option<usize>,
-    /// What is done
+    /// Kind of fault
     #[arg(long, value_enum, default_value_t = Harm::Kill)]
     harm: Harm,
-    /// Clients that write all the time
+    /// Number of clients that write continuously
     #[arg(long, default_value_t = 8)]
     clients: u64,
     /// How long each client pauses between an acknowledgement and its next write, in milliseconds
@@ -55,30 +55,30 @@ struct Options {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Harm {
-    /// The leader is killed (SIGKILL), and started again once writes flow
+    /// Kill the leader with SIGKILL, and restart it once writes resume
     Kill,
-    /// The leader is asked to end (SIGTERM), and started again; no client may see an error
+    /// Stop the leader with SIGTERM and restart it; clients must see no error
     Term,
-    /// The leader stands still (SIGSTOP) until two seconds after writes flow again, and then goes on
+    /// Suspend the leader with SIGSTOP until two seconds after writes resume
     Stop,
-    /// Every member is asked to end and started again, one after the other; no client may see an error
+    /// Restart each member in turn with SIGTERM; clients must see no error
     Rolling,
 }
 
-/// How long a stopped leader stands still after the others went on.
+/// Time that a suspended leader stays suspended after writes resume.
 const STANDSTILL: Duration = Duration::from_secs(2);
-/// Harm to one cluster in a row, before it is the other one's turn: so both see the same machine.
+/// Number of faults per turn. DRIGS and etcd alternate, so that both see the same machine conditions.
 const TURN: usize = 10;
 const LONG_JOBS: usize = 8;
 const WORKERS: usize = 2;
-/// Of each worker: the long jobs and some short ones beside them.
+/// CPUs per worker: enough for the long jobs and some short ones.
 const CPUS: u32 = 8;
 const PUT_BYTES: usize = 256;
-/// An etcd member that lost its leader may keep a put for seven seconds; a client with any sense asks another one.
+/// An etcd member without a leader can hold a put for seven seconds, so the client tries another member after this time.
 const PUT_PATIENCE: Duration = Duration::from_millis(250);
-/// How long a client goes on with one write.
+/// Time for which a client retries one write.
 const WRITE_DEADLINE: Duration = Duration::from_secs(60);
-/// How long the jobs of one turn may take to end.
+/// Time allowed for the jobs of one turn to finish.
 const DRAIN_DEADLINE: Duration = Duration::from_secs(600);
 
 fn main() -> ExitCode {
@@ -126,9 +126,9 @@ fn print_comparison(plan: &Plan, ours: &Outcome, theirs: Option<&Outcome>) {
     let mut figures = Figures::new([""].into_iter().chain(Spread::HEADINGS));
     type Measure = (&'static str, fn(&Outcome) -> Spread);
     let measures: [Measure; 3] = [
-        ("nobody acknowledged", Outcome::gaps),
+        ("write gap", Outcome::gaps),
         ("longest wait of each client", Outcome::waits),
-        ("nobody acknowledged once it is back", Outcome::rejoin_gaps),
+        ("write gap when the member rejoins", Outcome::rejoin_gaps),
     ];
     for (what, of) in measures {
         let mine = of(ours);
@@ -141,12 +141,12 @@ fn print_comparison(plan: &Plan, ours: &Outcome, theirs: Option<&Outcome>) {
     }
     let home = ours.homecomings();
     if home.len() > 0 {
-        figures.row("all workers with the next leader: drigs", home.cells());
+        figures.row("all workers reconnected: drigs", home.cells());
     }
     let what = match plan.harm {
         Harm::Kill => "The leader is killed (SIGKILL)",
-        Harm::Term => "The leader is asked to end (SIGTERM)",
-        Harm::Stop => "The leader stands still (SIGSTOP)",
+        Harm::Term => "The leader is shut down (SIGTERM)",
+        Harm::Stop => "The leader is suspended (SIGSTOP)",
         Harm::Rolling => "All members are restarted one after the other (SIGTERM)",
     };
     figures.print(&format!("{what} under {} clients", plan.clients));
@@ -162,28 +162,28 @@ fn print_comparison(plan: &Plan, ours: &Outcome, theirs: Option<&Outcome>) {
     }
 }
 
-/// What is done to a cluster, whichever it is.
+/// The load and faults applied to both DRIGS and etcd.
 struct Plan {
     stall: Stall,
     harm: Harm,
     clients: u64,
     pause: Duration,
-    /// How long the load runs undisturbed between two ends, at least; at most twice as long.
+    /// Minimum time between two faults. The actual time is random, up to twice this.
     settle_ms: u64,
 }
 
-/// What such a plan needs of a cluster.
+/// The operations that a [`Plan`] needs from a cluster.
 trait Cluster {
     type Client: Writer;
     fn connect(&self, client: u64) -> anyhow::Result<Self::Client>;
     fn ids(&self) -> Vec<u64>;
     async fn leader(&self) -> anyhow::Result<u64>;
-    /// Returns at once; the end comes when it comes.
+    /// Sends a signal without waiting for its effect.
     fn signal(&mut self, id: u64, signal: Signal) -> anyhow::Result<()>;
-    /// Once it has ended.
+    /// Waits for a member to exit, restarts it, and waits until it has caught up.
     async fn start_again(&mut self, id: u64) -> anyhow::Result<()>;
     async fn wait_until_caught_up(&mut self, id: u64) -> anyhow::Result<()>;
-    /// Until all that hangs on the leader has found the present one; `false` where nothing does.
+    /// Waits until all workers have connected to the current leader. Returns `false` if the system has no workers.
     async fn wait_until_followed(&self) -> anyhow::Result<bool>;
     /// Stalls are planted only in DRIGS.
     fn plant(&mut self, _: Stall) -> anyhow::Result<()> {
@@ -191,11 +191,11 @@ trait Cluster {
     }
 }
 
-/// One client of it.
+/// A client that writes to a [`Cluster`].
 trait Writer: Send + Sync + 'static {
-    /// One try; the same name again writes the same thing again, and not a second one.
+    /// Tries one write. Writes with the same name are idempotent.
     fn write(&self, name: &str) -> impl Future<Output = anyhow::Result<Option<JobId>>> + Send;
-    /// After a failure.
+    /// Switches to another member after a failure.
     fn turn_elsewhere(&self);
 }
 
@@ -208,13 +208,13 @@ struct Acknowledged {
     at: Instant,
 }
 
-/// Harm done once and what came after it.
+/// The timeline of one fault.
 #[derive(Clone, Copy, Debug)]
 struct Round {
     harmed: Instant,
-    /// When whatever hangs on the leader had found the next one.
+    /// Time at which all workers had connected to the new leader.
     followed: Option<Instant>,
-    /// What was harmed is back.
+    /// Time at which the failed member was restarted or resumed.
     healed: Instant,
     over: Instant,
 }
@@ -258,7 +258,7 @@ impl Plan {
         while let Some(writer) = writers.join_next().await {
             writer.context("a client panicked")??;
         }
-        // The next harm is the last moment that belongs to a round.
+        // A round lasts until the next fault.
         let harmed: Vec<Instant> = rounds.iter().map(|round| round.harmed).skip(1).collect();
         let overs = harmed.into_iter().chain([Instant::now()]);
         let rounds = rounds.into_iter().zip(overs).map(|(round, over)| Round { over, ..round });
@@ -307,7 +307,7 @@ impl Plan {
         Ok(Round { harmed, followed, healed, over: healed })
     }
 
-    /// What the harmed one had still acknowledged comes at once; every client asks again after its pause.
+    /// Waits for the acknowledgement of a write sent after the fault. The old leader may still have answered earlier ones.
     async fn wait_until_writes_flow(
         &self,
         cluster: &mut impl Cluster,
@@ -316,7 +316,7 @@ impl Plan {
     ) -> anyhow::Result<()> {
         let quiet = harmed + self.pause + Duration::from_millis(20);
         let flows = async || journal.last_asked().is_some_and(|asked| asked > quiet);
-        wait_until("writes go on without the leader", WRITE_DEADLINE, flows).await?;
+        wait_until("writes resume", WRITE_DEADLINE, flows).await?;
         if self.stall.is_planted() {
             // The hardest case: the stall begins after the first acknowledgement and outlasts the measured interval.
             cluster.plant(self.stall)?;
@@ -326,7 +326,7 @@ impl Plan {
     }
 }
 
-/// What the clients of a turn write down.
+/// Collects the acknowledgements and errors of one turn.
 #[derive(Debug, Default)]
 struct Journal(Mutex<Outcome>);
 
@@ -339,7 +339,7 @@ impl Journal {
         self.lock().errors.push(error);
     }
 
-    /// When the write was asked for that was acknowledged last.
+    /// Returns the send time of the most recently acknowledged write.
     fn last_asked(&self) -> Option<Instant> {
         self.lock().acknowledged.last().map(|last| last.asked)
     }
@@ -374,7 +374,7 @@ async fn write_until<W: Writer>(
                 Ok(job) => break job,
                 Err(error) => {
                     let waited = asked.elapsed();
-                    ensure!(waited < WRITE_DEADLINE, "{name} is not taken: {error:#}");
+                    ensure!(waited < WRITE_DEADLINE, "{name} was not acknowledged: {error:#}");
                     journal
                         .note_error(format!("{name}, after {} ms: {error:#}", waited.as_millis()));
                     writer.turn_elsewhere();
@@ -395,22 +395,22 @@ impl Outcome {
         self.errors.extend(other.errors);
     }
 
-    /// The longest time in which clients waited and none was acknowledged anything, while harm was done.
+    /// Returns the longest write gap during each fault.
     fn gaps(&self) -> Spread {
         self.rounds.iter().map(|it| self.longest_silence(it.harmed, it.healed)).collect()
     }
 
-    /// The same afterwards: what the return of a member costs.
+    /// Returns the longest write gap after each failed member came back.
     fn rejoin_gaps(&self) -> Spread {
         self.rounds.iter().map(|it| self.longest_silence(it.healed, it.over)).collect()
     }
 
-    /// From the harm until all workers had found the next leader.
+    /// Returns the time from each fault until all workers had connected to the new leader.
     fn homecomings(&self) -> Spread {
         self.rounds.iter().filter_map(|it| Some(it.followed? - it.harmed)).collect()
     }
 
-    /// A time in which nobody asked does not count. A gap that is still open at `to` counts until its end.
+    /// Returns the longest interval with pending writes and no acknowledgement. A gap still open at `to` counts in full.
     fn longest_silence(&self, from: Instant, to: Instant) -> Duration {
         let first = self.acknowledged.partition_point(|it| it.at < from);
         let last = self.acknowledged.partition_point(|it| it.at <= to);
@@ -420,7 +420,7 @@ impl Outcome {
             self.acknowledged[last..].iter().map(|it| it.asked).min().unwrap_or_else(Instant::now);
         for next in (first..last).rev() {
             let it = &self.acknowledged[next];
-            // By all that were acknowledged from here on: the first of them waited the longest.
+            // The gap starts no earlier than the oldest write that was still pending.
             asked = asked.min(it.asked);
             let before = if next == first { from } else { self.acknowledged[next - 1].at };
             longest = longest.max(it.at - before.max(asked));
@@ -442,12 +442,12 @@ impl Outcome {
     }
 }
 
-/// DRIGS with jobs of its own that must not notice.
+/// A DRIGS cluster with long-running jobs that failovers must not affect.
 struct Drigs {
     lab: Lab,
     client: Client,
     witness: Witness,
-    /// Where each long job was at the beginning.
+    /// The initial attempt and pid of each long job.
     long_jobs: BTreeMap<String, (JobId, lab::Start)>,
 }
 
@@ -483,7 +483,7 @@ impl Drigs {
         Ok(Drigs { lab, client, witness, long_jobs })
     }
 
-    /// The short jobs of a turn must not be the load of the other cluster's turn.
+    /// Waits for a turn's short jobs, so that they do not load the machine during etcd's turn.
     async fn wait_until_drained(&self, outcome: &Outcome) -> anyhow::Result<()> {
         let jobs: Vec<JobId> = outcome.acknowledged.iter().filter_map(|it| it.job).collect();
         match jobs.last() {
@@ -492,7 +492,7 @@ impl Drigs {
         }
     }
 
-    /// Compares what was acknowledged with what there is, and with what really ran.
+    /// Compares the acknowledged submissions with the cluster's jobs and with the recorded starts.
     async fn check(&self, outcome: &Outcome) -> anyhow::Result<String> {
         let acknowledged: Vec<(&str, JobId)> = outcome
             .acknowledged
@@ -523,10 +523,10 @@ impl Drigs {
         faults.extend(not_started.map(|(name, job)| format!("{name} (job {job}) never ran")));
         faults.extend(self.disturbed_long_jobs().await?);
         let first: Vec<&String> = faults.iter().take(10).collect();
-        ensure!(faults.is_empty(), "{} faults, such as {first:#?}", faults.len());
+        ensure!(faults.is_empty(), "{} violations, such as {first:#?}", faults.len());
         Ok(format!(
             "checked: {} acknowledged submissions, each known once and started once (0 lost, 0 doubled); \
-             {LONG_JOBS} long jobs untouched, harm done {} times",
+             {LONG_JOBS} long jobs untouched, {} faults injected",
             acknowledged.len(),
             outcome.rounds.len()
         ))
@@ -583,7 +583,7 @@ impl Cluster for Drigs {
         self.lab.wait_until_caught_up(id).await
     }
 
-    /// A leader knows how long ago it heard of a worker only once it did.
+    /// A new leader reports a worker's heartbeat age only after it has received a heartbeat.
     async fn wait_until_followed(&self) -> anyhow::Result<bool> {
         wait_until("the workers find the next leader", WRITE_DEADLINE, async || {
             let workers = self.client.workers(Consistency::Linearizable).await;
@@ -595,7 +595,7 @@ impl Cluster for Drigs {
 }
 
 impl DrigsClient {
-    /// A short job on a tenth of a core, so that they do not queue up.
+    /// Builds a short job that requests a tenth of a core, so that no backlog forms.
     fn submission(&self, name: &str) -> SubmitRequest {
         lab::submission(JobSpec {
             name: name.to_owned(),
@@ -617,14 +617,14 @@ impl Writer for DrigsClient {
         Ok(Some(submitted.job_id.context("acknowledged without a job")?))
     }
 
-    /// The client does that by itself.
+    /// The DRIGS client switches controllers by itself.
     fn turn_elsewhere(&self) {}
 }
 
 impl Cluster for Etcd {
     type Client = EtcdClient;
 
-    /// Spread over the members, as clients with a list of them are.
+    /// Distributes the clients over the members, as a client with an endpoint list would be.
     fn connect(&self, client: u64) -> anyhow::Result<EtcdClient> {
         let ids = self.ids();
         self.client(ids[client as usize % ids.len()], PUT_PATIENCE)

@@ -1,4 +1,4 @@
-//! How many attempts of `true` one worker starts and finishes per second, records on the disk included.
+//! Measures how many attempts of `true` one worker runs per second, including their records on disk.
 //!
 //! `cargo bench --bench launch [-- ATTEMPTS [AT_A_TIME]]`
 
@@ -17,7 +17,7 @@ async fn main() {
     let mut numbers = std::env::args().filter_map(|argument| argument.parse::<u64>().ok());
     let attempts = numbers.next().unwrap_or(200);
     let at_a_time = numbers.next().unwrap_or(8);
-    let root = tempfile::TempDir::new().expect("a temporary directory can be made");
+    let root = tempfile::TempDir::new().expect("cannot create a temporary directory");
     let program = Path::new(env!("CARGO_BIN_EXE_drigs-worker"));
     let opened = Supervisor::open_with(root.path(), program).await;
     let (supervisor, mut events, _) = opened.expect("the directory is free");
@@ -33,7 +33,7 @@ async fn main() {
             let event = events.next().await.expect("the supervisor runs");
             let Event::Ended { attempt, exit } = event else { continue };
             assert_eq!(exit.ended, Ended::Exit(0));
-            supervisor.forget(vec![attempt]).await.expect("it is there");
+            supervisor.forget(vec![attempt]).await.expect("the attempt exists");
             (ended, running) = (ended + 1, running - 1);
             break;
         }

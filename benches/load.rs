@@ -1,5 +1,5 @@
-//! What the start of one controller that knows very many jobs spends on its state: reading and checking it, and, when its
-//! disk was lost, receiving all of it from another. Without a cluster, so that each step can be seen alone.
+//! Times each step of loading a large state and of transferring it as a snapshot. It runs without a cluster, to isolate the
+//! steps.
 
 mod common;
 
@@ -30,21 +30,21 @@ use drigs::{
 };
 use rustix::time::{ClockId, clock_gettime};
 
-/// Fills a state with jobs, and loads, copies and installs it.
+/// Fill a store with jobs, then load, copy and install it
 #[derive(Parser, Debug)]
 struct Options {
     #[command(flatten)]
     harness: Harness,
-    /// Jobs that wait, each a submission of its own [default: 1000000; 200 in a test]
+    /// Number of queued jobs [default: 1000000; 200 in a test]
     #[arg(long)]
     queued: Option<u64>,
-    /// Jobs that are over, each a submission of its own [default: 1000000; 200 in a test]
+    /// Number of finished jobs [default: 1000000; 200 in a test]
     #[arg(long)]
     finished: Option<u64>,
-    /// The feature level of the cluster, which decides how rows are written [default: the highest]
+    /// Feature level, which determines the row format [default: the highest]
     #[arg(long, default_value_t = FEATURE_LEVEL)]
     level: u32,
-    /// Keep the filled directory here, and take it as it is where it is there already: that shows the memory too
+    /// Keep the filled store in this directory and reuse it; a run that reuses it also reports memory use
     #[arg(long)]
     keep: Option<PathBuf>,
 }
@@ -82,20 +82,20 @@ fn measure(filled: &Path, scratch: &Path, queued: u64, filled_now: bool) -> anyh
     let grown = memory()?.rss - before.rss;
     let known = loaded.state.jobs.len();
     let each = grown * f64::from(1 << 20) / known as f64;
-    // What was freed after the filling is taken again, and does not show.
+    // Memory freed after filling the store is reused, which would hide the growth.
     if !filled_now {
         println!("{known} jobs in memory: {grown:.0} MiB, {each:.0} bytes each, with all keys");
     }
     ensure!(known as u64 == queued, "{known} jobs are in memory, of {queued}");
 
     let began = Begun::now();
-    owed.context("it was not closed in order")?.run()?;
-    println!("checked, which a large state is only later, in {}", began.took());
+    owed.context("expected a deferred integrity check after an unclean shutdown")?.run()?;
+    println!("deferred integrity check took {}", began.took());
 
     let began = Begun::now();
     let copy = scratch.join("copy.db");
     db.snapshots().take()?.write_to(&copy)?;
-    println!("copied for another controller in {}", began.took());
+    println!("snapshot copied in {}", began.took());
     let began = Begun::now();
     let (mut cutter, received) = (Cutter::open(&copy)?, scratch.join("received.db"));
     let mut joiner = Joiner::create(&received)?;
@@ -107,7 +107,7 @@ fn measure(filled: &Path, scratch: &Path, queued: u64, filled_now: bool) -> anyh
     let (length, hash) = cutter.end();
     joiner.finish(length, &hash)?;
     let mib = sent as f64 / f64::from(1 << 20);
-    println!("cut into pieces and joined again in {}; {mib:.0} MiB travel", began.took());
+    println!("split into chunks and reassembled in {}; {mib:.0} MiB to transfer", began.took());
 
     let dir = DataDir::open(&scratch.join("other"), 2)?;
     let (mut other, _) = StateDb::open(&dir, &Hands::Threads)?;
@@ -116,8 +116,11 @@ fn measure(filled: &Path, scratch: &Path, queued: u64, filled_now: bool) -> anyh
     Snapshot::received(received)?.write_to(&target)?;
     let installed = other.install(&target, None)?;
     println!("checked and installed in {}", began.took());
-    ensure!(installed.state == loaded.state, "what was installed is not what was sent");
-    ensure!(installed.applied == loaded.applied, "what was installed is not where it was");
+    ensure!(installed.state == loaded.state, "the installed state differs from the original");
+    ensure!(
+        installed.applied == loaded.applied,
+        "the installed log position differs from the original"
+    );
     Ok(())
 }
 
@@ -132,12 +135,12 @@ fn fill(path: &Path, jobs: Jobs) -> anyhow::Result<()> {
     println!("{finished} finished and {queued} queued jobs written in {}", began.took());
     let log = fs::metadata(path.join("state-1.db-wal"))?.len() >> 20;
     println!("the write-ahead log of the state grew to {log} MiB");
-    // What is loaded was all moved before, as it is when not much was written lately.
+    // Checkpoint the write-ahead log, as in a store with few recent writes.
     db.close()?;
     Ok(())
 }
 
-/// When something began, and what this process had taken of the CPUs by then.
+/// Measures elapsed time and this process's CPU time.
 struct Begun(Instant, Duration);
 
 impl Begun {

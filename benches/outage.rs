@@ -1,4 +1,4 @@
-//! All controllers die at one time, with jobs queued and running, and come back after a while.
+//! Kills all controllers while jobs are queued and running, restarts them later, and measures the recovery.
 
 mod common;
 
@@ -30,20 +30,20 @@ use rustix::process::Signal;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// Kills all controllers, and looks at what is left when they return.
+/// Kill all controllers and check that no job is affected
 #[derive(Parser, Debug)]
 struct Options {
     #[command(flatten)]
     harness: Harness,
     #[command(flatten)]
     stall: Stall,
-    /// How long the controllers stay away, in seconds [default: 60; 5 in a test]
+    /// Duration of the outage, in seconds [default: 60; 5 in a test]
     #[arg(long)]
     pause: Option<u64>,
-    /// Jobs in the queue [default: 10000; 200 in a test]
+    /// Number of queued jobs [default: 10000; 200 in a test]
     #[arg(long)]
     queued: Option<usize>,
-    /// Jobs that run [default: 50; 4 in a test]
+    /// Number of running jobs [default: 50; 4 in a test]
     #[arg(long)]
     running: Option<usize>,
 }
@@ -51,9 +51,9 @@ struct Options {
 const WORKERS: usize = 2;
 /// Clients that fill the queue.
 const CLIENTS: usize = 32;
-/// Clients that submit while the controllers die, and until they are back.
+/// Number of clients that keep submitting through the outage.
 const STUBBORN: usize = 4;
-/// How long a submission may be tried: longer than any pause.
+/// Time for which a submission is retried. It must exceed the outage.
 const SUBMIT_DEADLINE: Duration = Duration::from_secs(300);
 const START_DEADLINE: Duration = Duration::from_secs(60);
 const DRAIN_DEADLINE: Duration = Duration::from_secs(600);
@@ -85,7 +85,7 @@ async fn survive(options: Options) -> anyhow::Result<()> {
     for id in lab.ids() {
         lab.controller(id)?.wait_until_gone().await?;
     }
-    println!("all controllers are killed; {} s without any", pause.as_secs());
+    println!("all controllers are killed; restarting them in {} s", pause.as_secs());
     tokio::time::sleep(pause).await;
     let back = Instant::now();
     for id in lab.ids() {
@@ -117,7 +117,7 @@ async fn survive(options: Options) -> anyhow::Result<()> {
 type LongJobs = BTreeMap<String, (JobId, Start)>;
 type Acknowledged = BTreeMap<String, JobId>;
 
-/// Enough to take every CPU.
+/// Starts `count` long jobs, which occupy every CPU.
 async fn start_long_jobs(
     client: &Client,
     witness: &Witness,
@@ -145,7 +145,7 @@ async fn start_long_jobs(
 }
 
 fn short_job(witness: &Witness, name: &str) -> JobSpec {
-    // A file per client: tens of thousands of them would be a load of their own.
+    // Use one file per client, because one per job would add significant load.
     let file = name.rsplit_once('-').map_or(name, |(client, _)| client);
     let command = witness.command(file, name, "true");
     JobSpec { name: name.to_owned(), command, ..JobSpec::default() }
@@ -164,7 +164,7 @@ async fn fill_queue(lab: &Lab, witness: &Witness, count: usize) -> anyhow::Resul
         let (connection, taken) = (clients[client].clone(), taken.clone());
         async move {
             if number >= count {
-                // Its last turn: there is nothing left to ask for.
+                // All jobs have been submitted.
                 return std::future::pending().await;
             }
             let job = lab::submit(&connection, spec).await?;
@@ -183,7 +183,7 @@ async fn fill_queue(lab: &Lab, witness: &Witness, count: usize) -> anyhow::Resul
     Ok(std::mem::take(&mut *acknowledged.lock().unwrap_or_else(PoisonError::into_inner)))
 }
 
-/// Clients that do not give up while nobody answers.
+/// Clients that keep retrying during the outage.
 struct Stubborn {
     stop: CancellationToken,
     tasks: JoinSet<anyhow::Result<()>>,
@@ -200,7 +200,7 @@ impl Stubborn {
             let (connection, witness, taken) = (lab.client()?, witness.clone(), taken.clone());
             tasks.spawn(async move {
                 for number in (0_u64..).take_while(|_| !stop.is_cancelled()) {
-                    let name = format!("stubborn-{client}-{number}");
+                    let name = format!("retrying-{client}-{number}");
                     let job = submit_stubbornly(&connection, short_job(&witness, &name)).await?;
                     let now = Instant::now();
                     taken.lock().unwrap_or_else(PoisonError::into_inner).push((name, job, now));
@@ -214,13 +214,13 @@ impl Stubborn {
 
     async fn first_after(&self, back: Instant) -> anyhow::Result<Duration> {
         let mut first = None;
-        wait_until("submissions are taken again", SUBMIT_DEADLINE, async || {
+        wait_until("a submission is acknowledged", SUBMIT_DEADLINE, async || {
             let taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
             first = taken.iter().map(|(.., at)| *at).find(|at| *at > back);
             first.is_some()
         })
         .await?;
-        Ok(first.context("nothing was taken")? - back)
+        Ok(first.context("no submission was acknowledged")? - back)
     }
 
     /// Stops the clients after one more second, and waits for their last submissions. Returns all acknowledged jobs, and the
@@ -241,7 +241,7 @@ impl Stubborn {
     }
 }
 
-/// The same key every time, so that it is taken once.
+/// Retries a submission with the same idempotency key until it is acknowledged.
 async fn submit_stubbornly(client: &Client, spec: JobSpec) -> anyhow::Result<JobId> {
     let deadline = Instant::now() + SUBMIT_DEADLINE;
     loop {
@@ -288,7 +288,7 @@ async fn check_nothing_moved(
     Ok(())
 }
 
-/// Gives the workers to the queue. Answers how long it took to run it.
+/// Cancels the long jobs and returns the time that the queued jobs take to finish.
 async fn drain(
     client: &Client,
     witness: &Witness,

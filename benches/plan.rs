@@ -1,4 +1,4 @@
-//! What a plan, an explanation and a command cost. `cargo bench --bench plan`; as a test, each runs once.
+//! Microbenchmarks of planning, explaining and applying commands. Run `cargo bench --bench plan`; as a test, each runs once.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -85,7 +85,7 @@ fn follow(state: &mut State) {
     }
 }
 
-/// Thirty workers, every CPU and GPU held, and behind them `queued` jobs of `classes` different requests.
+/// Builds 30 fully allocated workers and a queue of `queued` jobs with `classes` distinct requests.
 fn full(queued: u64, classes: u64) -> State {
     let mut state = cluster(30, 8);
     (0..240).for_each(|_| submit(&mut state, job(1, 1024)));
@@ -134,7 +134,7 @@ fn plan_1000_tasks_of_an_array_on_30_empty_workers(bencher: Bencher) {
         .bench_local(|| Planner::default().plan(black_box(&state), &view, 1000));
 }
 
-/// What a large site asks for: mostly one GPU, some two, four or eight, some none.
+/// Returns a job from a typical mix: mostly one GPU, sometimes none, two, four or eight.
 fn mixed(number: u64) -> JobSpec {
     let gpus = [1, 1, 0, 2, 1, 4, 1, 8, 0, 1][number as usize % 10];
     job(gpus, 1024 << (number % 4))
@@ -156,7 +156,7 @@ fn plan_50000_mixed_jobs_on_5000_empty_workers(bencher: Bencher) {
         .bench_local_values(|mut planner| planner.plan(black_box(&state), &view, usize::MAX));
 }
 
-/// One of the running jobs ends, and a plan fills its place: three commands and a plan.
+/// Measures one job finishing and its replacement starting: three commands and one plan.
 #[divan::bench(args = [30, 1000, 5000], sample_count = 100, sample_size = 10)]
 fn one_job_ends_and_another_of_10000_takes_its_place(bencher: Bencher, workers: u64) {
     let mut state = cluster(workers, 8);
@@ -165,11 +165,11 @@ fn one_job_ends_and_another_of_10000_takes_its_place(bencher: Bencher, workers: 
     let mut planner = Planner::default();
     let mut running: VecDeque<_> = planner.plan(&state, &view, usize::MAX).placements.into();
     running.iter().for_each(|placement| begin(&mut state, placement));
-    // It reads that all of them began, which is no part of what one end costs.
+    // Let the planner process the initial starts outside the measurement.
     assert!(planner.plan(&state, &view, 1000).placements.is_empty());
     bencher.bench_local(|| {
         let [_, _, end] = life(running.pop_front().expect("every GPU is held"));
-        state.apply(end).expect("it runs");
+        state.apply(end).expect("the attempt is running");
         let next = planner.plan(&state, &view, 1000).placements.pop().expect("one GPU is free");
         begin(&mut state, &next);
         running.push_back(next);
@@ -207,7 +207,7 @@ fn apply_1000_submissions(bencher: Bencher) {
     );
 }
 
-/// Placed, started and ended: three commands for each task.
+/// Applies three commands per task: place, start and end.
 #[divan::bench]
 fn apply_the_lives_of_1000_array_tasks(bencher: Bencher) {
     let mut state = cluster(30, 8);
@@ -219,7 +219,7 @@ fn apply_the_lives_of_1000_array_tasks(bencher: Bencher) {
         .with_inputs(|| (state.clone(), lives.clone()))
         .bench_local_values(|(mut state, lives)| {
             for command in lives {
-                state.apply(command).expect("one after the other");
+                state.apply(command).expect("the commands are in order");
             }
             state
         });

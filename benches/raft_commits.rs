@@ -1,5 +1,5 @@
-//! The replication alone: three replicas in one process, over gRPC on loopback, with real disks. How many submissions
-//! they commit per second, and for how long none is when the leader dies or hands over.
+//! Measures Raft replication alone: three replicas in one process, with gRPC on loopback and real disks. Reports commits per
+//! second, and the write gap after a leader failure or transfer.
 
 mod common;
 
@@ -31,15 +31,15 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-/// Commits per second, and the gaps when the leader changes.
+/// Measure commits per second and the write gap at leader changes
 #[derive(Parser, Debug)]
 struct Options {
     #[command(flatten)]
     harness: Harness,
-    /// How long each load runs [default: 5; 1 in a test]
+    /// Duration of each load, in seconds [default: 5; 1 in a test]
     #[arg(long)]
     seconds: Option<u64>,
-    /// How often the leader dies, and hands over [default: 20; 1 in a test]
+    /// Number of leader kills and transfers [default: 20; 1 in a test]
     #[arg(long)]
     rounds: Option<usize>,
 }
@@ -47,7 +47,7 @@ struct Options {
 const PROPOSERS: [usize; 2] = [1, 256];
 const DEADLINE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(1);
-/// What a submission's environment holds, so that the whole of it is about 256 bytes.
+/// Bytes of environment padding that bring a submission to about 256 bytes.
 const PADDING: usize = 150;
 
 fn main() -> ExitCode {
@@ -62,7 +62,7 @@ async fn measure(options: Options) -> anyhow::Result<()> {
     table::print_machine(options.harness.dir())?;
 
     let mut commits =
-        Figures::new(["proposers", "commits/s", "a log entry", "p50 ms", "p99 ms", "max ms"]);
+        Figures::new(["proposers", "commits/s", "per log entry", "p50 ms", "p99 ms", "max ms"]);
     for proposers in PROPOSERS {
         commits.row(&proposers.to_string(), cluster.load(proposers, length).await?);
     }
@@ -77,7 +77,7 @@ async fn measure(options: Options) -> anyhow::Result<()> {
     }
     gaps.row("dies", killed.into_iter().collect::<Spread>().cells());
     gaps.row("hands over", handed.into_iter().collect::<Spread>().cells());
-    gaps.print("Until the next submission is committed");
+    gaps.print("Time until the next commit");
     cluster.stop().await
 }
 
@@ -126,7 +126,7 @@ impl Cluster {
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         tokio::spawn(async move {
-            // Dropped, not drained: as a process that dies.
+            // Drop the server without draining it, as in a crash.
             tokio::select! {
                 _ = server => {}
                 () = stopped.cancelled() => {}
@@ -147,10 +147,10 @@ impl Cluster {
             }
             tokio::time::sleep(PAUSE).await;
         }
-        anyhow::bail!("nobody leads")
+        anyhow::bail!("no leader was elected")
     }
 
-    /// Cells of the table: what `proposers` that each wait for their answer commit.
+    /// Runs `proposers` closed-loop clients and returns a row of the result table.
     async fn load(&self, proposers: usize, length: Duration) -> anyhow::Result<[String; 5]> {
         let raft = self.nodes[&self.leader().await?].raft.clone();
         let over = Arc::new(AtomicBool::new(false));
@@ -177,11 +177,11 @@ impl Cluster {
         ])
     }
 
-    /// From its end to the next acknowledgement.
+    /// Kills the leader and returns the time until the next commit.
     async fn kill_leader(&mut self) -> anyhow::Result<Duration> {
         let old = self.leader().await?;
         self.settle().await?;
-        let dead = self.nodes.remove(&old).context("it was there")?;
+        let dead = self.nodes.remove(&old).context("the leader is not running")?;
         let started = Instant::now();
         dead.stop.cancel();
         let ending = tokio::spawn(async move { dead.raft.shutdown().await });
@@ -192,14 +192,14 @@ impl Cluster {
         Ok(gap)
     }
 
-    /// From the order to hand over to the next acknowledgement.
+    /// Transfers leadership and returns the time until the next commit.
     async fn hand_over(&self) -> anyhow::Result<Duration> {
         self.settle().await?;
         let old = self.leader().await?;
         let started = Instant::now();
         self.nodes[&old].raft.transfer_leadership(None).await?;
         let gap = self.next_acknowledgement(started).await?;
-        ensure!(self.leader().await? != old, "the same one leads");
+        ensure!(self.leader().await? != old, "the leader did not change");
         Ok(gap)
     }
 
@@ -213,10 +213,10 @@ impl Cluster {
             }
             tokio::time::sleep(PAUSE).await;
         }
-        anyhow::bail!("nothing was acknowledged any more")
+        anyhow::bail!("no submission was committed in time")
     }
 
-    /// Until every replica has what the leader has.
+    /// Waits until every replica has caught up with the leader.
     async fn settle(&self) -> anyhow::Result<()> {
         let last = self.nodes[&self.leader().await?].raft.status().applied;
         common::wait_until("the replicas agree", DEADLINE, async || {

@@ -1,5 +1,4 @@
-//! How soon a cluster that knows very many jobs is there again: after all its controllers were killed, and with a member
-//! whose disk was lost.
+//! Measures recovery of a cluster with millions of jobs, after all controllers are killed and after one loses its disk.
 
 mod common;
 
@@ -37,27 +36,27 @@ use drigs::{
 use rustix::process::Signal;
 use tokio::task::JoinSet;
 
-/// Fills a cluster with jobs, kills all controllers, and later takes one of them its disk.
+/// Fill a cluster with jobs, restart all controllers, then replace one
 #[derive(Parser, Debug)]
 struct Options {
     #[command(flatten)]
     harness: Harness,
     #[command(flatten)]
     stall: Stall,
-    /// Jobs that wait, each a submission of its own [default: 1000000; 200 in a test]
+    /// Number of queued jobs written directly to the stores [default: 1000000; 200 in a test]
     #[arg(long)]
     queued: Option<u64>,
-    /// Jobs that ran and are over, each a submission of its own [default: 1000000; 200 in a test]
+    /// Number of finished jobs written directly to the stores [default: 1000000; 200 in a test]
     #[arg(long)]
     finished: Option<u64>,
-    /// Jobs that are submitted beside those, and wait [default: 20000; 200 in a test]
+    /// Number of further queued jobs submitted through the API [default: 20000; 200 in a test]
     #[arg(long)]
     submitted: Option<u64>,
 }
 
-/// Clients that submit, each one job after the other.
+/// Number of closed-loop clients.
 const CLIENTS: usize = 128;
-/// How many connections they share.
+/// Number of connections that the clients share.
 const CONNECTIONS: usize = 16;
 const START_DEADLINE: Duration = Duration::from_secs(300);
 
@@ -73,12 +72,12 @@ async fn restart(options: Options) -> anyhow::Result<()> {
     let submitted = options.submitted.unwrap_or(harness.pick(20_000, 200));
     let mut lab = Lab::start(harness.dir(), Shape { workers: 1, cpus: 1 }).await?;
     let client = lab.client()?;
-    // Takes the only CPU, so that what is queued stays so.
+    // Occupy the only CPU, so that queued jobs stay queued.
     let long = JobSpec { priority: JobSpec::MAX_PRIORITY, ..job("long", &["sleep", "86400"]) };
     lab::submit(&client, long).await?;
 
     let began = Instant::now();
-    // A leader that ends in order hands over, which is one more entry: not all would have it.
+    // Use SIGKILL: a graceful shutdown transfers leadership, which adds an entry that not every replica would have.
     lab.wait_until_all_applied().await?;
     end_all(&mut lab, Signal::KILL).await?;
     fill_all(&lab, Jobs { finished, queued, level: FEATURE_LEVEL }).await?;
@@ -89,7 +88,7 @@ async fn restart(options: Options) -> anyhow::Result<()> {
     start_all(&mut lab)?;
     lab.cluster().await?;
     let began = Instant::now();
-    // What is submitted now is in the log, too.
+    // Unlike the jobs above, these are also in the Raft log.
     each(&lab, submitted, |client, number| async move {
         let job = lab::submit(&client, job(&format!("waits-{number}"), &["true"])).await;
         job.map(|_| ())
@@ -101,10 +100,10 @@ async fn restart(options: Options) -> anyhow::Result<()> {
     ensure!(before.0 == queued, "{} tasks are queued, of {queued}", before.0);
     print_memory(&lab, "before")?;
 
-    // Two decide, and on a machine with two cores each has one, as if it had its own machine.
+    // Two controllers form a quorum, and on a two-core machine each gets its own core.
     end_all(&mut lab, Signal::KILL).await?;
     let mut two = lab.ids();
-    let last = two.pop().context("there are three")?;
+    let last = two.pop().context("expected three controllers")?;
     let back = Instant::now();
     two.into_iter().try_for_each(|id| lab.start_again(id))?;
     let first = first_acknowledgement(&client, "first-with-two", back).await?;
@@ -127,15 +126,19 @@ async fn restart(options: Options) -> anyhow::Result<()> {
     }
     let after = counts(&client).await?;
     let expected = (before.0 + 2, before.1 + 2);
-    ensure!(after == expected, "queued and submitted were {before:?} and two, and are {after:?}");
+    ensure!(
+        after == expected,
+        "expected (queued, submitted) to be two more than {before:?}, but found {after:?}"
+    );
     println!("checked: {queued} queued and {finished} finished jobs are known as before");
     print_memory(&lab, "after")?;
 
-    let leader = lab.cluster().await?.leader.context("a cluster has a leader")?;
-    let lost = lab.ids().into_iter().find(|id| *id != leader).context("there are three")?;
+    let leader = lab.cluster().await?.leader.context("the cluster has no leader")?;
+    let lost =
+        lab.ids().into_iter().find(|id| *id != leader).context("expected three controllers")?;
     let took = lab.replace(lost, 4).await?;
     println!(
-        "controller {lost} lost its disk: a new one was whole {} ms after its start",
+        "controller {lost} lost its disk: its replacement was a voter {} ms after starting",
         ms(took)
     );
     let view = lab.cluster().await?;
@@ -162,13 +165,13 @@ fn start_all(lab: &mut Lab) -> anyhow::Result<()> {
     lab.ids().into_iter().try_for_each(|id| lab.start_again(id))
 }
 
-/// Writes the same into the stores of all controllers, which have ended at the same place: as if it had come with the entry that they
-/// applied last.
+/// Writes the same jobs into all stores, as if they came with the last applied entry. All controllers must have stopped at that
+/// entry.
 async fn fill_all(lab: &Lab, jobs: Jobs) -> anyhow::Result<()> {
     let mut stores = Vec::new();
     for id in lab.ids() {
         let path = lab.data_of(id);
-        // What a process holds is let go of a moment after it was killed.
+        // A killed process releases its directory lock after a short delay.
         let is_free = async || DataDir::open(&path, id).is_ok();
         wait_until("the directory is free", START_DEADLINE, is_free).await?;
         let dir = DataDir::open(&path, id)?;
@@ -177,7 +180,10 @@ async fn fill_all(lab: &Lab, jobs: Jobs) -> anyhow::Result<()> {
     }
     let (dir, mut db, mut loaded) = stores.swap_remove(0);
     for (_, _, other) in &stores {
-        ensure!(other.applied == loaded.applied, "the controllers ended at different places");
+        ensure!(
+            other.applied == loaded.applied,
+            "the controllers stopped at different log positions"
+        );
     }
     fill::fill(&mut db, &mut loaded.state, &loaded.applied, jobs)?;
     db.close()?;
@@ -191,7 +197,7 @@ async fn fill_all(lab: &Lab, jobs: Jobs) -> anyhow::Result<()> {
     Ok(dir.close(true)?)
 }
 
-/// The log does not have what was written into the store, so nobody may begin with it.
+/// Purges the log, which lacks the added jobs, so that new members must start from a snapshot.
 fn purge(dir: &DataDir, applied: &Applied) -> anyhow::Result<()> {
     let upto = applied.position.context("nothing was applied yet")?;
     let (log, _) = LogDb::open(&dir.log(), 1 << 20, &Hands::Threads, Arc::new(|_: &_| ()))?;
@@ -207,7 +213,7 @@ fn job(name: &str, words: &[&str]) -> JobSpec {
     JobSpec { name: name.to_owned(), command, ..JobSpec::default() }
 }
 
-/// Does `work` once for each number, by many clients.
+/// Runs `work` for each number below `count`, on concurrent clients.
 async fn each<F, A>(lab: &Lab, count: u64, work: F) -> anyhow::Result<()>
 where
     F: Fn(Client, u64) -> A + Clone + Send + 'static,
@@ -236,20 +242,20 @@ where
     Ok(())
 }
 
-/// Tasks that are queued, and jobs ever submitted.
+/// Returns the number of queued tasks and the total number of submitted jobs.
 async fn counts(client: &Client) -> anyhow::Result<(u64, u64)> {
     let status = client.status(Consistency::Linearizable).await?;
     Ok((status.tasks.queued, status.jobs_submitted))
 }
 
-/// `name` is the submission's key as well, so each needs its own.
+/// Returns the time until a submission succeeds. `name` is also the idempotency key, so it must be unique.
 async fn first_acknowledgement(
     client: &Client,
     name: &str,
     back: Instant,
 ) -> anyhow::Result<Duration> {
     let mut taken: Option<JobId> = None;
-    wait_until("submissions are taken again", START_DEADLINE, async || {
+    wait_until("a submission is acknowledged", START_DEADLINE, async || {
         taken = lab::submit(client, job(name, &["true"])).await.ok();
         taken.is_some()
     })

@@ -1,4 +1,4 @@
-//! Full load for a long time, without any fault: nobody may lose the leadership.
+//! Checks that sustained full load causes no leader change.
 
 mod common;
 
@@ -24,26 +24,26 @@ use drigs::{
     },
 };
 
-/// Loads a cluster as much as it takes and watches its leadership.
+/// Saturate a cluster and watch for leader changes
 #[derive(Parser, Debug)]
 struct Options {
     #[command(flatten)]
     harness: Harness,
     #[command(flatten)]
     stall: Stall,
-    /// How long, in seconds [default: 600; 5 in a test]
+    /// Duration in seconds [default: 600; 5 in a test]
     #[arg(long)]
     seconds: Option<u64>,
 }
 
 const WORKERS: usize = 2;
 const CPUS: u32 = 2;
-/// Clients that submit small arrays and wait for their end: these fill the workers.
+/// Number of clients that load the workers by running small arrays.
 const RUNNERS: usize = 8;
 const TASKS: u32 = 20;
-/// Clients that submit and cancel at once: these fill the log.
+/// Number of clients that load the Raft log by submitting and cancelling jobs.
 const CHURNERS: usize = 16;
-/// Clients that read.
+/// Number of clients that read the cluster status.
 const READERS: usize = 4;
 const TASKS_DEADLINE: Duration = Duration::from_secs(300);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -144,7 +144,7 @@ async fn read(client: Client, length: Duration) -> anyhow::Result<Load> {
     .await
 }
 
-/// Counts how often another leader is seen, or none.
+/// Counts leader changes, including changes to no leader.
 async fn watch_leader(lab: &Lab, length: Duration) -> anyhow::Result<u64> {
     let mut changes = 0;
     let client = lab.client()?;

@@ -1,5 +1,5 @@
-//! How fast submissions become durable, beside a three-node etcd's puts of about the same size; how fast an array is
-//! taken; and how fast short tasks run. With `--rest`, submissions over HTTP beside those over gRPC.
+//! Measures durable submissions against etcd puts of similar size, array submission, and the throughput of short tasks. With
+//! `--rest`, compares HTTP with gRPC.
 
 mod common;
 
@@ -27,36 +27,36 @@ use drigs::{
 };
 use tokio::sync::Mutex;
 
-/// Submissions per second, and what comes after them.
+/// Measure submission and task throughput
 #[derive(Parser, Debug)]
 struct Options {
     #[command(flatten)]
     harness: Harness,
     #[command(flatten)]
     stall: Stall,
-    /// How long each load runs [default: 10; 1 in a test]
+    /// Duration of each load, in seconds [default: 10; 1 in a test]
     #[arg(long)]
     seconds: Option<u64>,
-    /// How often both are measured, in turns; the median counts [default: 3; 1 in a test]
+    /// Number of alternating rounds; the median is reported [default: 3; 1 in a test]
     #[arg(long)]
     rounds: Option<usize>,
-    /// Only the submissions, not the tasks
+    /// Measure only submissions
     #[arg(long)]
     submissions_only: bool,
-    /// Only the tasks, not the submissions
+    /// Measure only task execution
     #[arg(long, conflicts_with = "plant_stall")]
     tasks_only: bool,
-    /// Only submissions, over HTTP beside gRPC
+    /// Compare submissions over HTTP and gRPC
     #[arg(long, conflicts_with_all = ["submissions_only", "tasks_only"])]
     rest: bool,
 }
 
 const FEW: usize = 1;
 const MANY: usize = 256;
-/// Over how many connections the clients of one load share; the same for both clusters.
+/// Number of connections that the clients share, for both DRIGS and etcd.
 const CONNECTIONS: usize = 16;
 const PUT_BYTES: usize = 256;
-/// What a submission's environment holds, so that the whole of it is about as large as the peer's put.
+/// Bytes of environment padding that make a submission about as large as an etcd put.
 const PADDING: usize = 150;
 const PUT_PATIENCE: Duration = Duration::from_secs(20);
 const TASKS_DEADLINE: Duration = Duration::from_secs(300);
@@ -79,7 +79,7 @@ async fn measure(options: Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One kind of load on one cluster, in every round.
+/// The results of one load on one system, one per round.
 #[derive(Debug, Default)]
 struct Runs(Vec<Load>);
 
@@ -89,7 +89,7 @@ impl Runs {
         self.0.iter().map(|load| load.latency.max()).max().unwrap_or_default()
     }
 
-    /// The one in the middle by speed.
+    /// Returns the round with the median throughput.
     fn median(&self) -> Option<&Load> {
         let mut runs: Vec<&Load> = self.0.iter().collect();
         runs.sort_by(|a, b| a.per_second.total_cmp(&b.per_second));
@@ -115,7 +115,7 @@ impl Options {
     }
 }
 
-/// The same jobs over gRPC and over HTTP.
+/// Submits the same jobs over gRPC and over HTTP.
 async fn compare_ways(options: &Options) -> anyhow::Result<()> {
     let (mut grpc, mut rest) = (Side::default(), Side::default());
     for round in 1..=options.rounds() {
@@ -212,7 +212,7 @@ async fn submit_to_lab(
 
 async fn put_to_etcd(harness: &Harness, length: Duration, side: &mut Side) -> anyhow::Result<()> {
     let etcd = Etcd::start(harness.dir()).await?;
-    // The leader takes puts fastest.
+    // Connect to the leader, which is etcd's fastest path.
     let leader = etcd.leader().await?;
     let clients: Vec<EtcdClient> = (0..CONNECTIONS)
         .map(|_| etcd.client(leader, PUT_PATIENCE))
@@ -236,7 +236,7 @@ async fn put_to_etcd(harness: &Harness, length: Duration, side: &mut Side) -> an
     Ok(())
 }
 
-/// Takes the lab's only CPU, so that what is submitted after it stays in the queue.
+/// Occupies the lab's only CPU, so that later jobs stay queued.
 async fn occupy(client: &Client) -> anyhow::Result<()> {
     let spec = JobSpec {
         name: String::from("occupant"),
@@ -272,7 +272,7 @@ fn print_submissions(held: &Side, queued: &Side, etcd: Option<&Side>) {
         }
     }
     figures.print(
-        "Durable submissions beside puts of 256 bytes (median round by speed; max of all rounds)",
+        "Durable submissions and etcd puts of 256 bytes (median round by speed; max of all rounds)",
     );
 }
 
@@ -308,7 +308,7 @@ fn print_memory(held: &Side, queued: &Side, etcd: Option<&Side>) {
     figures.print("Memory after the last round");
 }
 
-/// Tasks of `true` on one worker with two CPUs.
+/// Measures tasks that run `true` on one worker with two CPUs.
 async fn measure_tasks(harness: &Harness) -> anyhow::Result<()> {
     let lab = Lab::start(harness.dir(), Shape { workers: 1, cpus: 2 }).await?;
     let client = lab.client()?;

@@ -1,4 +1,4 @@
-//! The peer: three members of etcd with its default timeouts, and a client of it that is as light as ours.
+//! The baseline: a three-member etcd cluster with default timeouts, and a minimal gRPC client for it.
 
 use std::{
     collections::BTreeMap,
@@ -31,10 +31,10 @@ use super::{
 const MEMBERS: u64 = 3;
 const START_DEADLINE: Duration = Duration::from_secs(30);
 const STATUS_DEADLINE: Duration = Duration::from_millis(500);
-/// A member that lacks no more entries than this follows closely.
+/// A member counts as caught up if it lags by at most this many entries.
 const CAUGHT_UP: u64 = 100;
 
-/// The part of `rpc.proto` that is needed.
+/// The messages of etcd's `rpc.proto` that the benchmarks use.
 mod wire {
     #[derive(Clone, PartialEq, prost::Message)]
     pub struct PutRequest {
@@ -85,7 +85,7 @@ pub fn is_installed() -> bool {
 #[derive(Debug)]
 pub struct Etcd {
     members: BTreeMap<u64, Node>,
-    /// Removed after the processes have ended.
+    /// The data directory, deleted after the processes have exited.
     _place: TempDir,
 }
 
@@ -100,7 +100,7 @@ impl Etcd {
         let place = tempfile::Builder::new()
             .prefix("etcd-")
             .tempdir_in(root)
-            .with_context(|| format!("cannot make a directory in {}", root.display()))?;
+            .with_context(|| format!("cannot create a directory in {}", root.display()))?;
         let urls = free_urls(2 * MEMBERS as usize)?;
         let cluster: Vec<String> =
             (1..=MEMBERS).map(|id| format!("m{id}={}", urls[2 * id as usize - 1])).collect();
@@ -118,7 +118,7 @@ impl Etcd {
         Ok(etcd)
     }
 
-    /// Asks the members one after the other, beginning with `first`: its connection is its own.
+    /// Returns a client with its own connections, which starts with member `first`.
     pub fn client(&self, first: u64, patience: Duration) -> anyhow::Result<EtcdClient> {
         let rest = self.members.iter().filter(|(id, _)| **id != first);
         let all = self.members.get_key_value(&first).into_iter().chain(rest);
@@ -136,12 +136,12 @@ impl Etcd {
 
     pub fn member(&mut self, id: u64) -> anyhow::Result<&mut Member> {
         let node = self.members.get_mut(&id);
-        Ok(&mut node.with_context(|| format!("etcd member {id} is not ours"))?.member)
+        Ok(&mut node.with_context(|| format!("unknown etcd member {id}"))?.member)
     }
 
     pub async fn leader(&self) -> anyhow::Result<u64> {
         let mut leader = None;
-        wait_until("a leader of etcd", START_DEADLINE, async || {
+        wait_until("etcd has a leader", START_DEADLINE, async || {
             for id in self.ids() {
                 if let Ok(status) = self.status(id).await
                     && status.header.is_some_and(|header| header.member_id == status.leader)
@@ -152,7 +152,7 @@ impl Etcd {
             leader.is_some()
         })
         .await?;
-        leader.context("no leader of etcd")
+        leader.context("etcd has no leader")
     }
 
     pub async fn wait_until_caught_up(&self, id: u64) -> anyhow::Result<()> {
@@ -201,14 +201,14 @@ fn words(id: u64, url: &str, peer: &str, cluster: &str, dir: &Path) -> Vec<OsStr
         ("--initial-cluster-state", String::from("new")),
         ("--logger", String::from("zap")),
         ("--log-level", String::from("warn")),
-        // The default of 2 GiB is soon full of puts, and then none are taken.
+        // The benchmark soon fills the default quota of 2 GiB, after which etcd rejects puts.
         ("--quota-backend-bytes", String::from("8589934592")),
     ];
     let flags = flags.into_iter().flat_map(|(flag, value)| [flag.into(), value.into()]);
     [OsString::from("etcd")].into_iter().chain(flags).collect()
 }
 
-/// All are held until all are found, so that none is found twice.
+/// Returns URLs with distinct free ports. All ports stay bound until the last one is chosen.
 fn free_urls(count: usize) -> anyhow::Result<Vec<String>> {
     let held: Vec<TcpListener> = (0..count)
         .map(|_| TcpListener::bind("127.0.0.1:0").context("no free port on 127.0.0.1"))
@@ -216,17 +216,17 @@ fn free_urls(count: usize) -> anyhow::Result<Vec<String>> {
     held.iter().map(|port| Ok(format!("http://{}", port.local_addr()?))).collect()
 }
 
-/// Clones ask over the same connections.
+/// An etcd client. Clones share their connections.
 #[derive(Clone, Debug)]
 pub struct EtcdClient {
     channels: Arc<Vec<Channel>>,
     at: Arc<AtomicUsize>,
-    /// How long one try may take.
+    /// Timeout of one request.
     patience: Duration,
 }
 
 impl EtcdClient {
-    /// One try.
+    /// Writes a key, without retrying.
     pub async fn put(&self, key: &str, value: bytes::Bytes) -> Result<(), Status> {
         let key = bytes::Bytes::copy_from_slice(key.as_bytes());
         let request = wire::PutRequest { key, value };
@@ -234,7 +234,7 @@ impl EtcdClient {
         Ok(())
     }
 
-    /// From now on the next member is asked.
+    /// Sends future requests to the next member.
     pub fn turn_to_next(&self) {
         self.at.fetch_add(1, Ordering::Relaxed);
     }
@@ -252,7 +252,7 @@ impl EtcdClient {
             grpc.unary(Request::new(question), path, ProstCodec::default()).await
         };
         let answer = tokio::time::timeout(self.patience, call).await;
-        let answer = answer.map_err(|_| Status::deadline_exceeded("no answer in time"))??;
+        let answer = answer.map_err(|_| Status::deadline_exceeded("request timed out"))??;
         Ok(answer.into_inner())
     }
 }

@@ -1,5 +1,4 @@
-//! Very many jobs at once: written into a store as its controller would have written them, without the hour that it takes to
-//! submit them one by one.
+//! Writes millions of jobs directly into a store, as a controller would. Submitting them would take about an hour.
 
 use std::collections::BTreeMap;
 
@@ -14,21 +13,21 @@ use drigs::{
 };
 use uuid::Uuid;
 
-/// Jobs, each a submission of its own with a name, a command and a key that no other has.
+/// The jobs to write. Each is a separate submission with a unique name, command and key.
 #[derive(Clone, Copy, Debug)]
 pub struct Jobs {
-    /// They ran once, and completed; what is known of them has left memory.
+    /// Number of jobs that completed and were moved from memory to history.
     pub finished: u64,
     pub queued: u64,
-    /// The cluster's feature level, which says how rows are written.
+    /// The cluster's feature level, which determines the row format.
     pub level: u32,
 }
 
-/// Jobs of one transaction.
+/// Number of jobs per transaction.
 const AT_ONCE: u64 = 500;
 const EPOCH: Epoch = Epoch(1);
 
-/// Adds `jobs` to `state` and to `db`. For as long as nothing else is written, `applied` stays as it is.
+/// Adds `jobs` to `state` and `db`, without advancing the applied log position.
 pub fn fill(
     db: &mut StateDb,
     state: &mut State,
@@ -43,7 +42,7 @@ pub fn fill(
     for batch in batches(jobs.finished) {
         store.finish(batch, worker)?;
     }
-    // Nothing of it is left but the finished jobs' attempts.
+    // Remove the worker. Only the finished attempts still refer to it.
     let gone = [Command::SilenceWorker { worker, epoch: EPOCH }, Command::ForgetWorker { worker }];
     store.apply(gone.into())?;
     for batch in batches(jobs.queued) {
@@ -116,7 +115,7 @@ fn submission(number: u64) -> Command {
         command: vec![String::from("train"), String::from("--seed"), number.to_string()],
         ..JobSpec::default()
     };
-    // Odd, so that no two products are alike; and they come in no order.
+    // An odd multiplier gives unique keys in pseudo-random order.
     let mixed = u128::from(number).wrapping_mul(0x9E37_79B9_7F4A_7C15_F39C_C060_5CED_C835);
     let key = IdempotencyKey::new(Uuid::from_u128(mixed).to_string());
     Command::SubmitJob(Box::new(SubmitJob { spec, user: UserName::from("bench"), key }))
@@ -140,7 +139,7 @@ fn register(store: &mut Store<'_>) -> anyhow::Result<WorkerId> {
         leaves_at: None,
     })])?;
     let [Event::WorkerRegistered(worker)] = events[..] else {
-        bail!("a worker that registers leads to {events:?}");
+        bail!("unexpected events after registering a worker: {events:?}");
     };
     Ok(worker)
 }

@@ -1,4 +1,4 @@
-//! A DRIGS cluster of real processes, as `drigs lab` makes it.
+//! A DRIGS cluster of real processes, started with `drigs lab`.
 
 use std::{
     collections::BTreeMap,
@@ -30,22 +30,22 @@ use super::{
 };
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_drigs");
-/// How long a call may look for a leader: longer than any election.
+/// Timeout of a call. It is longer than any election.
 const CALL_DEADLINE: Duration = Duration::from_secs(20);
-/// How long a cluster may take to have a leader, or a member to catch up.
+/// Time allowed for electing a leader, or for a member to catch up.
 const CLUSTER_DEADLINE: Duration = Duration::from_secs(60);
-/// A member that lacks no more entries than this follows closely.
+/// A member counts as caught up if it lags by at most this many entries.
 const CAUGHT_UP: u64 = 100;
-/// Longer than anything that a controller does by itself soon after its start.
+/// Long enough for a controller to write the entries that follow its start.
 const QUIET: Duration = Duration::from_secs(6);
-/// Jobs that are asked for at one time.
+/// Page size for listing jobs.
 const PAGE: u32 = 10_000;
 
-/// How large a lab is.
+/// The size of a lab.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     pub workers: usize,
-    /// Of each worker.
+    /// CPUs per worker.
     pub cpus: u32,
 }
 
@@ -56,7 +56,7 @@ pub struct Lab {
     token: String,
     controllers: BTreeMap<u64, Member>,
     workers: Vec<Member>,
-    /// Removed after the processes have ended.
+    /// The temporary directory, deleted after the processes have exited.
     place: TempDir,
 }
 
@@ -65,12 +65,12 @@ impl Lab {
         Lab::start_with(root, shape, &["--gpus", "none"]).await
     }
 
-    /// With more flags of `drigs lab`.
+    /// Starts a lab with extra flags for `drigs lab`.
     pub async fn start_with(root: &Path, shape: Shape, flags: &[&str]) -> anyhow::Result<Lab> {
         let place = tempfile::Builder::new()
             .prefix("drigs-")
             .tempdir_in(root)
-            .with_context(|| format!("cannot make a directory in {}", root.display()))?;
+            .with_context(|| format!("cannot create a directory in {}", root.display()))?;
         let dir = place.path().canonicalize()?.join("lab");
         Starting::begin(&dir, place.path(), shape, flags)?.finish().await?;
         let pids = read_pids(&dir)?;
@@ -78,7 +78,7 @@ impl Lab {
         let variable = |name: &str| {
             let prefix = format!("export {name}=");
             let value = env.lines().find_map(|line| line.strip_prefix(&prefix));
-            value.map(str::to_owned).with_context(|| format!("lab.env does not say {name}"))
+            value.map(str::to_owned).with_context(|| format!("lab.env does not set {name}"))
         };
         let mut lab = Lab {
             addresses: variable("DRIGS_CONTROLLERS")?.split(',').map(str::to_owned).collect(),
@@ -98,7 +98,7 @@ impl Lab {
         Ok(lab)
     }
 
-    /// A connection of its own.
+    /// Returns a gRPC client with its own connection.
     pub fn client(&self) -> anyhow::Result<Client> {
         Ok(Client::new(ClientConfig {
             controllers: self.addresses.clone(),
@@ -107,14 +107,14 @@ impl Lab {
         })?)
     }
 
-    /// The same over HTTP, to the controllers in turn.
+    /// Returns an HTTP client. `number` selects the controller, round-robin.
     pub async fn rest_client(&self, number: usize) -> anyhow::Result<RestClient> {
         let asked = self.controllers.values().cycle().nth(number % self.controllers.len().max(1));
         let words = asked.context("there are no controllers")?.words();
         RestClient::connect(value_of(words, "--http")?, &self.token).await
     }
 
-    /// Beside the lab's own files, and removed with them.
+    /// Creates a record of job starts in the lab's temporary directory.
     pub fn witness(&self) -> anyhow::Result<Witness> {
         Witness::create(self.place.path().join("witness"))
     }
@@ -124,10 +124,10 @@ impl Lab {
     }
 
     pub fn controller(&mut self, id: u64) -> anyhow::Result<&mut Member> {
-        self.controllers.get_mut(&id).with_context(|| format!("controller {id} is not ours"))
+        self.controllers.get_mut(&id).with_context(|| format!("unknown controller {id}"))
     }
 
-    /// Where a controller of the lab keeps its data.
+    /// Returns a controller's data directory.
     pub fn data_of(&self, id: u64) -> PathBuf {
         self.dir.join(format!("controller-{id}"))
     }
@@ -135,7 +135,7 @@ impl Lab {
     pub async fn cluster(&self) -> anyhow::Result<ClusterView> {
         let client = self.client()?;
         let mut view = client.cluster().await;
-        wait_until("a leader", CLUSTER_DEADLINE, async || {
+        wait_until("the cluster has a leader", CLUSTER_DEADLINE, async || {
             if !matches!(&view, Ok(view) if view.leader.is_some()) {
                 view = client.cluster().await;
             }
@@ -145,19 +145,19 @@ impl Lab {
         Ok(view?)
     }
 
-    /// Starts one that has ended, with the words it was first started with.
+    /// Restarts an exited controller with its original command line.
     pub fn start_again(&mut self, id: u64) -> anyhow::Result<()> {
         let member = self.controller(id)?;
         member.start_again()?;
         let pid = member.pid();
-        // So that `drigs lab stop` finds it.
+        // Update the pid file so that `drigs lab stop` finds the new process.
         let mut pids = read_pids(&self.dir)?;
         pids["controllers"][id.to_string()] = pid.into();
         fs::write(self.dir.join("pids.json"), pids.to_string()).context("cannot write pids.json")
     }
 
-    /// Puts a new, empty controller in the place of one whose process and data are gone. Answers how long it took from the
-    /// newcomer's start until it votes and the old one is no member any more.
+    /// Kills and wipes a controller, and replaces it with a new one. Returns the time from the new controller's start until it is
+    /// a voter and the old one is removed.
     pub async fn replace(&mut self, lost: u64, newcomer: u64) -> anyhow::Result<Duration> {
         let old =
             self.controllers.get_mut(&lost).with_context(|| format!("no controller {lost}"))?;
@@ -172,7 +172,7 @@ impl Lab {
         replace_value(&mut words, "--listen", &address)?;
         replace_value(&mut words, "--http", "127.0.0.1:0")?;
         let data = self.data_of(newcomer);
-        replace_value(&mut words, "--data-dir", data.to_str().context("a path in UTF-8")?)?;
+        replace_value(&mut words, "--data-dir", data.to_str().context("the path is not UTF-8")?)?;
         let began = Instant::now();
         let member = Member::start(words, self.dir.join(format!("{name}.log")))?;
         self.controllers.remove(&lost);
@@ -185,7 +185,7 @@ impl Lab {
             .output()
             .await?;
         let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "controller {newcomer} was not let in:\n{said}");
+        ensure!(output.status.success(), "controller {newcomer} could not join:\n{said}");
         Ok(began.elapsed())
     }
 
@@ -200,11 +200,11 @@ impl Lab {
         .await
     }
 
-    /// Until all have applied the same, and nothing more comes.
+    /// Waits until all controllers have the same applied index and it has stopped changing.
     pub async fn wait_until_all_applied(&self) -> anyhow::Result<()> {
         let client = self.client()?;
         let mut before = Vec::new();
-        wait_until("all have applied the same", CLUSTER_DEADLINE, async || {
+        wait_until("all controllers have the same applied index", CLUSTER_DEADLINE, async || {
             tokio::time::sleep(QUIET).await;
             let Ok(view) = client.cluster().await else { return false };
             let now: Vec<_> = view.members.iter().map(|member| member.applied).collect();
@@ -220,9 +220,11 @@ impl Lab {
         self.controllers.values().map(Member::memory).collect()
     }
 
-    /// The agent of the only worker, and where it keeps its data.
+    /// Returns the agent's pid and data directory for a lab with one worker.
     pub fn agent(&self) -> anyhow::Result<(u32, PathBuf)> {
-        let [agent] = &self.workers[..] else { bail!("there are {} workers", self.workers.len()) };
+        let [agent] = &self.workers[..] else {
+            bail!("expected one worker, found {}", self.workers.len())
+        };
         Ok((agent.pid(), self.dir.join("worker-1")))
     }
 
@@ -242,19 +244,18 @@ impl Drop for Lab {
             Ok(output) if output.status.success() => {}
             Ok(output) => {
                 let said = String::from_utf8_lossy(&output.stderr);
-                eprintln!("the lab in {} did not stop in order:\n{said}", self.dir.display());
+                eprintln!("the lab in {} did not stop cleanly:\n{said}", self.dir.display());
             }
             Err(error) => eprintln!("cannot run {PROGRAM}: {error}"),
         }
-        // Those that were down are not the lab's any more, and after a failure none of them may stay.
+        // Kill any process that `drigs lab stop` does not know or could not stop.
         for member in self.controllers.values_mut().chain(&mut self.workers) {
             member.kill();
         }
     }
 }
 
-/// `drigs lab --detach` while it starts: ended politely when nobody waits for it any more, since it then ends what it
-/// has started.
+/// A running `drigs lab --detach`. Dropping it sends SIGTERM, so that it stops the processes that it has started.
 #[derive(Debug)]
 struct Starting {
     child: Child,
@@ -283,7 +284,7 @@ impl Starting {
 
     async fn finish(mut self) -> anyhow::Result<()> {
         let mut ended: Option<ExitStatus> = None;
-        wait_until("the lab serves", 2 * CLUSTER_DEADLINE, async || {
+        wait_until("the lab is ready", 2 * CLUSTER_DEADLINE, async || {
             ended = self.child.try_wait().ok().flatten();
             ended.is_some()
         })
@@ -300,10 +301,10 @@ impl Drop for Starting {
     fn drop(&mut self) {
         if matches!(self.child.try_wait(), Ok(None)) {
             if let Some(pid) = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw) {
-                // It may have ended just now.
+                // The process may have just exited.
                 let _ = kill_process(pid, Signal::TERM);
             }
-            // It ends within its own deadlines.
+            // The lab's own timeouts bound this wait.
             let _ = self.child.wait();
         }
     }
@@ -311,7 +312,8 @@ impl Drop for Starting {
 
 fn place_of(words: &[OsString], flag: &str) -> anyhow::Result<usize> {
     let at = words.iter().position(|word| word == flag).map(|at| at + 1);
-    at.filter(|at| *at < words.len()).with_context(|| format!("a controller without {flag}"))
+    at.filter(|at| *at < words.len())
+        .with_context(|| format!("the controller's command line has no {flag}"))
 }
 
 fn value_of<'a>(words: &'a [OsString], flag: &str) -> anyhow::Result<&'a str> {
@@ -340,7 +342,7 @@ fn pids_of(pids: &Value, role: &str) -> anyhow::Result<Vec<(String, u32)>> {
         .collect()
 }
 
-/// Files to which jobs append a line when they start: what really ran, whatever anybody believes.
+/// Files to which jobs append a line when they start. They show what ran, independently of DRIGS.
 #[derive(Clone, Debug)]
 pub struct Witness {
     dir: PathBuf,
@@ -348,25 +350,25 @@ pub struct Witness {
 
 impl Witness {
     fn create(dir: PathBuf) -> anyhow::Result<Witness> {
-        fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         Ok(Witness { dir })
     }
 
-    /// A job that writes `NAME ATTEMPT PID` to `file`, then becomes `then`. So short an append is atomic.
+    /// Returns a command that appends `NAME ATTEMPT PID` to `file` and then executes `then`. Such a short append is atomic.
     pub fn command(&self, file: &str, name: &str, then: &str) -> Vec<String> {
         let file = self.dir.join(file);
         let line = format!("echo {name} $DRIGS_ATTEMPT_ID $$ >> '{}'", file.display());
         vec![String::from("/bin/sh"), String::from("-c"), format!("{line}; exec {then}")]
     }
 
-    /// Everything that was written, by name.
+    /// Returns all recorded starts, by job name.
     pub fn read(&self) -> anyhow::Result<BTreeMap<String, Vec<Start>>> {
         let mut starts: BTreeMap<String, Vec<Start>> = BTreeMap::new();
         for entry in fs::read_dir(&self.dir)? {
             for line in fs::read_to_string(entry?.path())?.lines() {
                 let words: Vec<&str> = line.split(' ').collect();
                 let [name, attempt, pid] = words[..] else {
-                    bail!("a witness says `{line}`: two jobs wrote at one time");
+                    bail!("malformed witness line `{line}`; two writes were interleaved");
                 };
                 let start = Start { attempt: attempt.to_owned(), pid: pid.parse()? };
                 starts.entry(name.to_owned()).or_default().push(start);
@@ -382,13 +384,13 @@ pub struct Start {
     pub pid: u32,
 }
 
-/// Submits under a key of its own, and again with the same key when that fails: the number of failures is told too.
+/// Submits a job and returns its id.
 pub async fn submit(client: &Client, spec: JobSpec) -> anyhow::Result<JobId> {
     let submitted = client.submit(submission(spec)).await?;
     submitted.job_id.context("a submission was acknowledged without a job")
 }
 
-/// The name is the key, too.
+/// Builds a submit request that uses the job's name as the idempotency key.
 pub fn submission(spec: JobSpec) -> SubmitRequest {
     SubmitRequest {
         key: IdempotencyKey::new(spec.name.clone()),
@@ -400,7 +402,7 @@ pub fn submission(spec: JobSpec) -> SubmitRequest {
     }
 }
 
-/// Every job there ever was.
+/// Lists all jobs, including finished ones.
 pub async fn all_jobs(client: &Client) -> anyhow::Result<Vec<JobView>> {
     let mut jobs = Vec::new();
     let mut before = None;
@@ -431,7 +433,7 @@ pub async fn wait_until_over(
         while !client.wait(vec![*job], Duration::from_secs(5)).await?.done {
             ensure!(
                 std::time::Instant::now() < deadline,
-                "job {job} is not over within {} s",
+                "job {job} did not finish within {} s",
                 within.as_secs()
             );
         }

@@ -1,4 +1,4 @@
-//! Clients that each have one request under way at any time.
+//! Closed-loop load generator: each client has one request in flight.
 
 use std::{
     future::Future,
@@ -10,15 +10,15 @@ use tokio::task::JoinSet;
 
 use super::spread::Spread;
 
-/// What a number of clients got done.
+/// Measured throughput and latency.
 #[derive(Clone, Debug)]
 pub struct Load {
     pub per_second: f64,
     pub latency: Spread,
 }
 
-/// Lets `clients` ask for `length`, one request after the other; `request` is told which client asks, and for which
-/// time. The first failure ends it.
+/// Runs `clients` request loops for `length`, stopping at the first error. `request` gets the client's number and the request's
+/// sequence number.
 pub async fn closed_loop<F, A>(clients: usize, length: Duration, request: F) -> anyhow::Result<Load>
 where
     F: Fn(usize, u64) -> A + Clone + Send + 'static,

@@ -1,6 +1,6 @@
-//! What the benchmarks share: clusters of real processes that leave nothing behind, and figures side by side.
+//! Shared benchmark code: temporary clusters, load generation and result tables.
 
-#![allow(dead_code, reason = "each benchmark is a program of its own and uses a part of this")]
+#![allow(dead_code, reason = "each benchmark is a separate program that uses part of this module")]
 
 pub mod etcd;
 pub mod fill;
@@ -26,22 +26,22 @@ use tokio::signal::unix::{SignalKind, signal};
 /// Flags that every benchmark has.
 #[derive(clap::Args, Debug)]
 pub struct Harness {
-    /// What `cargo bench` adds; without it this is a test
+    /// Set by `cargo bench`; without it, the benchmark runs as a test
     #[arg(long, hide = true)]
     bench: bool,
-    /// A small input: shows that the program works, not how fast
+    /// Use a small input, only to check that the benchmark works
     #[arg(long)]
     test: bool,
-    /// Where the clusters keep their data; the disk is part of what is measured
+    /// Directory for the clusters' data; its disk affects the results
     #[arg(long, default_value = env!("CARGO_TARGET_TMPDIR"))]
     dir: PathBuf,
-    /// Measure DRIGS without its peer
+    /// Skip the comparison with etcd
     #[arg(long)]
     alone: bool,
 }
 
 impl Harness {
-    /// `full` when measuring, `small` in a test.
+    /// Returns `full` when measuring and `small` in a test.
     pub fn pick<T>(&self, full: T, small: T) -> T {
         if self.test || !self.bench { small } else { full }
     }
@@ -50,13 +50,13 @@ impl Harness {
         &self.dir
     }
 
-    /// Whether there is a peer to measure beside.
+    /// Returns whether to measure etcd for comparison.
     pub fn has_etcd(&self) -> bool {
         !self.alone && etcd::is_installed()
     }
 }
 
-/// Runs a benchmark to its end, or until it is told to end. Either way what it started is ended with it.
+/// Runs a benchmark until it finishes or gets SIGINT or SIGTERM. Its processes are stopped in either case.
 pub fn run(benchmark: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
     let outcome = runtime().and_then(|runtime| runtime.block_on(until_interrupted(benchmark)));
     match outcome {
@@ -84,11 +84,11 @@ async fn until_interrupted(
     tokio::select! {
         outcome = benchmark => outcome,
         _ = int.recv() => bail!("interrupted"),
-        _ = term.recv() => bail!("told to end"),
+        _ = term.recv() => bail!("terminated"),
     }
 }
 
-/// Asks until the answer is yes.
+/// Polls a condition until it holds, or fails after `within`.
 pub async fn wait_until(
     what: &str,
     within: Duration,
@@ -97,7 +97,7 @@ pub async fn wait_until(
     let deadline = Instant::now() + within;
     while !ask().await {
         if Instant::now() > deadline {
-            bail!("{what}: not within {} s", within.as_secs());
+            bail!("timed out after {} s waiting until {what}", within.as_secs());
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

@@ -1,4 +1,4 @@
-//! Members of a cluster as processes: ended by signal, and started again with the words they were first started with.
+//! Signals, restarts and measures the processes of a cluster.
 
 use std::{
     ffi::OsString,
@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::wait_until;
 
-/// How long a process may take to end.
+/// Time allowed for a process to exit.
 const END_DEADLINE: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
@@ -22,15 +22,15 @@ pub struct Member {
     pid: u32,
     words: Vec<OsString>,
     log: PathBuf,
-    /// When this process started it, and so has to reap it.
+    /// Set if the benchmark started the process and must reap it.
     child: Option<Child>,
 }
 
-/// What a process takes of the machine's memory, in MiB.
+/// Memory use of a process, in MiB.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Memory {
     pub rss: f64,
-    /// What it shares with others counts by its part.
+    /// Proportional set size: shared pages are divided among their users.
     pub pss: f64,
 }
 
@@ -41,14 +41,14 @@ impl Memory {
         let mib = |name: &str| {
             let line = text.lines().find_map(|line| line.strip_prefix(name));
             let kib = line.and_then(|it| it.trim().trim_end_matches(" kB").parse::<f64>().ok());
-            kib.map(|kib| kib / 1024.0).with_context(|| format!("{path} does not say {name}"))
+            kib.map(|kib| kib / 1024.0).with_context(|| format!("{path} has no {name}"))
         };
         Ok(Memory { rss: mib("Rss:")?, pss: mib("Pss:")? })
     }
 }
 
 impl Member {
-    /// A process that another one started.
+    /// Takes control of a process that another program started.
     pub fn adopt(pid: u32, log: PathBuf) -> anyhow::Result<Member> {
         let words = words(pid);
         ensure!(!words.is_empty(), "process {pid} is gone");
@@ -61,7 +61,7 @@ impl Member {
         Ok(member)
     }
 
-    /// With the same words, after it has ended.
+    /// Restarts the exited process with the same command line.
     pub fn start_again(&mut self) -> anyhow::Result<()> {
         ensure!(!self.is_alive(), "process {} still runs", self.pid);
         let log = File::options()
@@ -69,14 +69,14 @@ impl Member {
             .append(true)
             .open(&self.log)
             .with_context(|| format!("cannot write {}", self.log.display()))?;
-        let (program, arguments) = self.words.split_first().context("a program has a name")?;
+        let (program, arguments) = self.words.split_first().context("the command line is empty")?;
         let child = Command::new(program)
             .args(arguments)
             .env_remove("DRIGS_TOKEN")
             .stdin(Stdio::null())
             .stdout(log.try_clone().context("cannot share the log file")?)
             .stderr(log)
-            // A Ctrl-C at the terminal is for the benchmark, which ends its processes in order.
+            // Ctrl-C must reach only the benchmark, which then stops its processes.
             .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {}", program.display()))?;
@@ -85,7 +85,6 @@ impl Member {
         Ok(())
     }
 
-    /// With what it was first started.
     pub fn words(&self) -> &[OsString] {
         &self.words
     }
@@ -94,7 +93,7 @@ impl Member {
         self.pid
     }
 
-    /// Neither gone, nor a zombie, nor another process that was given its number.
+    /// Returns whether the process is running. A zombie or a reused pid does not count.
     pub fn is_alive(&self) -> bool {
         self.pid != 0 && words(self.pid) == self.words
     }
@@ -103,19 +102,19 @@ impl Member {
         if self.is_alive()
             && let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw)
         {
-            // It may have ended just now.
+            // The process may have just exited.
             let _ = kill_process(pid, signal);
         }
     }
 
     pub async fn wait_until_gone(&mut self) -> anyhow::Result<()> {
-        let what = format!("the end of process {}", self.pid);
+        let what = format!("process {} exits", self.pid);
         wait_until(&what, END_DEADLINE, async || !self.is_alive()).await?;
         self.reap();
         Ok(())
     }
 
-    /// For when there is no time to be polite.
+    /// Sends SIGKILL and reaps the process.
     pub fn kill(&mut self) {
         self.signal(Signal::KILL);
         self.reap();
@@ -123,7 +122,7 @@ impl Member {
 
     fn reap(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // It is dead or dying, so this ends.
+            // The process has exited or been killed, so the wait is short.
             let _ = child.wait();
         }
     }

@@ -1,4 +1,4 @@
-//! Submissions over HTTP/1.1, by a client with a connection of its own, as most programs have.
+//! A minimal HTTP/1.1 client that submits jobs over its own connection.
 
 use anyhow::{Context as _, ensure};
 use tokio::{
@@ -19,7 +19,7 @@ impl RestClient {
         Ok(RestClient { stream: BufStream::new(stream), token: token.to_owned() })
     }
 
-    /// Submits a job that waits to be released. `key` is its name, too.
+    /// Submits a held job, with `key` as both name and idempotency key.
     pub async fn submit(&mut self, key: &str, padding: &str) -> anyhow::Result<()> {
         let job = serde_json::json!({
             "name": key,
@@ -41,7 +41,7 @@ impl RestClient {
             ensure!(self.stream.read_line(&mut line).await? > 0, "the connection ended");
             let Some((name, value)) = line.trim_end().split_once(": ") else { break };
             if name.eq_ignore_ascii_case("content-length") {
-                length = value.parse().context("an answer of no length")?;
+                length = value.parse().context("invalid Content-Length")?;
             }
         }
         let mut body = vec![0; length];

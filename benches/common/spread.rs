@@ -1,4 +1,4 @@
-//! How durations spread.
+//! Percentiles of measured durations.
 
 use std::{fmt, time::Duration};
 
@@ -12,7 +12,7 @@ impl Spread {
         self.sorted.len()
     }
 
-    /// By nearest rank, so that it is one that was measured; zero when nothing was.
+    /// Returns the nearest-rank percentile, or zero if there are no samples.
     pub fn percentile(&self, percent: usize) -> Duration {
         let rank = (self.sorted.len() * percent).div_ceil(100);
         self.sorted.get(rank.saturating_sub(1)).copied().unwrap_or_default()
@@ -34,7 +34,7 @@ impl Spread {
         self.percentile(100)
     }
 
-    /// The cells of a table's row, in the order of [`Spread::HEADINGS`].
+    /// Returns table cells in the order of [`Self::HEADINGS`].
     pub fn cells(&self) -> [String; 5] {
         let number = self.len().to_string();
         [number, ms(self.min()), ms(self.median()), ms(self.p99()), ms(self.max())]
@@ -42,7 +42,7 @@ impl Spread {
 
     pub const HEADINGS: [&str; 5] = ["n", "min ms", "p50 ms", "p99 ms", "max ms"];
 
-    /// How much of `other` this is, in the same order.
+    /// Returns the ratios to `other`, in the order of [`Self::HEADINGS`].
     pub fn ratios(&self, other: &Spread) -> [String; 5] {
         let of = |mine: Duration, theirs: Duration| ratio(mine.as_secs_f64(), theirs.as_secs_f64());
         [
@@ -70,7 +70,7 @@ impl fmt::Display for Spread {
     }
 }
 
-/// Milliseconds to three places that matter.
+/// Formats a duration in milliseconds with about three significant digits.
 pub fn ms(duration: Duration) -> String {
     let ms = duration.as_secs_f64() * 1000.0;
     match ms {

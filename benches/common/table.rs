@@ -1,4 +1,4 @@
-//! Figures side by side.
+//! Prints result tables and a description of the machine.
 
 use std::{
     fs::{self, File},
@@ -13,7 +13,7 @@ use comfy_table::{CellAlignment, Table, presets};
 use super::{etcd, spread::Spread};
 
 const FSYNCS: usize = 200;
-/// About what one small entry of a log takes.
+/// Approximate size of a small Raft log entry.
 const FSYNC_BYTES: usize = 256;
 
 /// A table whose first column says what was measured.
@@ -45,7 +45,7 @@ impl Figures {
     }
 }
 
-/// Says on what the figures were measured: they compare within one run, and not between machines.
+/// Prints the CPU count, load and disk latency. Results are comparable only within one run.
 pub fn print_machine(dir: &Path) -> anyhow::Result<()> {
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
@@ -54,8 +54,8 @@ pub fn print_machine(dir: &Path) -> anyhow::Result<()> {
     println!("machine: {cores} cores, Linux {}, load {load} at the start", kernel.trim());
     println!("disk: append of {FSYNC_BYTES} bytes and fdatasync: {}", fsync_times(dir)?);
     match etcd::version() {
-        Some(version) => println!("peer: {version}"),
-        None => println!("peer: etcd is not installed, so DRIGS is measured alone"),
+        Some(version) => println!("baseline: {version}"),
+        None => println!("baseline: etcd is not installed, so DRIGS is measured alone"),
     }
     Ok(())
 }
@@ -73,7 +73,7 @@ fn fsync_times(dir: &Path) -> anyhow::Result<Spread> {
             })
             .collect::<std::io::Result<Spread>>()
     })();
-    // It may never have been made.
+    // The file may not have been created.
     let _ = fs::remove_file(&path);
     times.with_context(|| format!("cannot write in {}", dir.display()))
 }
