@@ -7,9 +7,9 @@ use std::{fs, path::PathBuf, process::ExitCode, time::Duration};
 use clap::Parser;
 use common::{
     Harness,
-    lab::{self, Lab, Shape},
+    lab::{self, Lab, LabSize},
     process::Memory,
-    table::{self, Figures},
+    table::{self, ResultTable},
     wait_until,
 };
 use drigs::{
@@ -31,7 +31,7 @@ struct Options {
 const GPUS: [&str; 3] = ["--fake-nvml", "--gpus", "simulated:8xH100"];
 const START_DEADLINE: Duration = Duration::from_secs(120);
 /// Pause before measuring, to exclude start-up work.
-const REST: Duration = Duration::from_secs(5);
+const WARM_UP: Duration = Duration::from_secs(5);
 
 fn main() -> ExitCode {
     common::run(measure(Options::parse()))
@@ -42,12 +42,12 @@ async fn measure(options: Options) -> anyhow::Result<()> {
     table::print_machine(harness.dir())?;
     let attempts: u32 = harness.pick(200, 5);
     let length = Duration::from_secs(options.seconds.unwrap_or(harness.pick(60, 1)));
-    let lab = Lab::start_with(harness.dir(), Shape { workers: 1, cpus: attempts }, &GPUS).await?;
+    let lab = Lab::start_with(harness.dir(), LabSize { workers: 1, cpus: attempts }, &GPUS).await?;
     let (agent, dir) = lab.agent()?;
     let worker = Worker { agent, dir };
     let headings = ["", "processes", "CPU, % of a core", "memory (PSS), MiB"];
-    let mut figures = Figures::new(headings);
-    worker.observe("idle", length, &mut figures).await?;
+    let mut results = ResultTable::new(headings);
+    worker.observe("idle", length, &mut results).await?;
 
     let array = Array { indices: IndexSet::from_range(0, attempts - 1), max_running: None };
     let sleepers = JobSpec {
@@ -58,11 +58,11 @@ async fn measure(options: Options) -> anyhow::Result<()> {
     };
     lab::submit(&lab.client()?, sleepers).await?;
     wait_until("all attempts are running", START_DEADLINE, async || {
-        worker.parts()[SHIMS].1.len() == attempts as usize
+        worker.processes()[SHIMS].1.len() == attempts as usize
     })
     .await?;
-    worker.observe(&format!("{attempts} running"), length, &mut figures).await?;
-    figures.print("Overhead of a worker with 8 GPUs");
+    worker.observe(&format!("{attempts} running"), length, &mut results).await?;
+    results.print("Overhead of a worker with 8 GPUs");
     Ok(())
 }
 
@@ -75,17 +75,17 @@ const SHIMS: usize = 3;
 
 impl Worker {
     /// Returns the worker's pids by role, excluding job processes.
-    fn parts(&self) -> [(&'static str, Vec<u32>); SHIMS + 1] {
+    fn processes(&self) -> [(&'static str, Vec<u32>); SHIMS + 1] {
         let all = Stat::read_all();
-        let pids = |is_it: &dyn Fn(&Stat) -> bool| -> Vec<u32> {
-            let found = all.iter().filter(|stat| !stat.zombie && is_it(stat));
+        let pids = |predicate: &dyn Fn(&Stat) -> bool| -> Vec<u32> {
+            let found = all.iter().filter(|stat| !stat.zombie && predicate(stat));
             found.map(|stat| stat.process.pid.cast_unsigned()).collect()
         };
         let named = |name: &'static str| {
             pids(&move |stat: &Stat| {
-                let place = stat.process.proc_dir();
-                fs::read_link(place.join("cwd")).is_ok_and(|home| home == self.dir)
-                    && fs::read_to_string(place.join("comm")).is_ok_and(|it| it.trim_end() == name)
+                let proc_dir = stat.process.proc_dir();
+                fs::read_link(proc_dir.join("cwd")).is_ok_and(|cwd| cwd == self.dir)
+                    && fs::read_to_string(proc_dir.join("comm")).is_ok_and(|it| it.trim_end() == name)
             })
         };
         [
@@ -100,20 +100,20 @@ impl Worker {
         &self,
         when: &str,
         length: Duration,
-        figures: &mut Figures,
+        results: &mut ResultTable,
     ) -> anyhow::Result<()> {
-        tokio::time::sleep(REST).await;
-        let parts = self.parts();
+        tokio::time::sleep(WARM_UP).await;
+        let processes = self.processes();
         let cpu = |pids: &[u32]| pids.iter().map(|pid| cpu_seconds(*pid)).sum::<f64>();
-        let before: Vec<f64> = parts.iter().map(|(_, pids)| cpu(pids)).collect();
+        let before: Vec<f64> = processes.iter().map(|(_, pids)| cpu(pids)).collect();
         tokio::time::sleep(length).await;
-        for ((what, pids), before) in parts.iter().zip(before) {
+        for ((role, pids), before) in processes.iter().zip(before) {
             let used = 100.0 * (cpu(pids) - before) / length.as_secs_f64();
             let memory: Vec<f64> =
-                pids.iter().map(|pid| Ok(Memory::of(*pid)?.pss)).collect::<anyhow::Result<_>>()?;
+                pids.iter().map(|pid| Ok(Memory::read(*pid)?.pss)).collect::<anyhow::Result<_>>()?;
             let cells = [used, memory.iter().sum()].map(|number| format!("{number:.1}"));
             let cells = [pids.len().to_string()].into_iter().chain(cells);
-            figures.row(&format!("{when}: {what}"), cells);
+            results.row(&format!("{when}: {role}"), cells);
         }
         Ok(())
     }

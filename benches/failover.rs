@@ -15,10 +15,10 @@ use clap::{Parser, ValueEnum};
 use common::{
     Harness,
     etcd::{Etcd, EtcdClient},
-    lab::{self, Lab, Shape, Witness},
-    spread::Spread,
+    lab::{self, Lab, LabSize, Witness},
+    latency::Latencies,
     stall::Stall,
-    table::{self, Figures},
+    table::{self, ResultTable},
     wait_until,
 };
 use drigs::{
@@ -43,8 +43,8 @@ struct Options {
     #[arg(long)]
     times: Option<usize>,
     /// Kind of fault
-    #[arg(long, value_enum, default_value_t = Harm::Kill)]
-    harm: Harm,
+    #[arg(long, value_enum, default_value_t = Fault::Kill)]
+    harm: Fault,
     /// Number of clients that write continuously
     #[arg(long, default_value_t = 8)]
     clients: u64,
@@ -54,7 +54,7 @@ struct Options {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Harm {
+enum Fault {
     /// Kill the leader with SIGKILL, and restart it once writes resume
     Kill,
     /// Stop the leader with SIGTERM and restart it; clients must see no error
@@ -66,7 +66,7 @@ enum Harm {
 }
 
 /// Time that a suspended leader stays suspended after writes resume.
-const STANDSTILL: Duration = Duration::from_secs(2);
+const SUSPEND_TIME: Duration = Duration::from_secs(2);
 /// Number of faults per turn. DRIGS and etcd alternate, so that both see the same machine conditions.
 const TURN: usize = 10;
 const LONG_JOBS: usize = 8;
@@ -75,7 +75,7 @@ const WORKERS: usize = 2;
 const CPUS: u32 = 8;
 const PUT_BYTES: usize = 256;
 /// An etcd member without a leader can hold a put for seven seconds, so the client tries another member after this time.
-const PUT_PATIENCE: Duration = Duration::from_millis(250);
+const PUT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time for which a client retries one write.
 const WRITE_DEADLINE: Duration = Duration::from_secs(60);
 /// Time allowed for the jobs of one turn to finish.
@@ -90,67 +90,67 @@ async fn compare(options: Options) -> anyhow::Result<()> {
     table::print_machine(root)?;
     let times = options.times.unwrap_or(options.harness.pick(50, 2));
     let plan = Plan {
-        harm: options.harm,
+        fault: options.harm,
         stall: options.stall,
         clients: options.clients,
         pause: Duration::from_millis(options.pause),
         settle_ms: options.harness.pick(800, 200),
     };
     let mut drigs =
-        Drigs::start(Lab::start(root, Shape { workers: WORKERS, cpus: CPUS }).await?).await?;
+        Drigs::start(Lab::start(root, LabSize { workers: WORKERS, cpus: CPUS }).await?).await?;
     let mut etcd = match options.harness.has_etcd() {
         true => Some(Etcd::start(root).await?),
         false => None,
     };
-    let (mut ours, mut theirs) = (Outcome::default(), Outcome::default());
+    let (mut ours, mut baseline) = (Outcome::default(), Outcome::default());
     for first in (0..times).step_by(TURN) {
         let turn = TURN.min(times - first);
-        ours.add(plan.carry_out(&mut drigs, first, turn).await?);
+        ours.add(plan.run(&mut drigs, first, turn).await?);
         drigs.wait_until_drained(&ours).await?;
         if let Some(etcd) = &mut etcd {
-            theirs.add(plan.carry_out(etcd, first, turn).await?);
+            baseline.add(plan.run(etcd, first, turn).await?);
         }
         println!("{} of {times} done", first + turn);
     }
-    print_comparison(&plan, &ours, etcd.is_some().then_some(&theirs));
+    print_comparison(&plan, &ours, etcd.is_some().then_some(&baseline));
     options.stall.check(ours.gaps().max())?;
     let verdict = drigs.check(&ours).await?;
     println!("{verdict}");
-    if matches!(options.harm, Harm::Term | Harm::Rolling) {
+    if matches!(options.harm, Fault::Term | Fault::Rolling) {
         ensure!(ours.errors.is_empty(), "clients saw {} errors", ours.errors.len());
     }
     Ok(())
 }
 
-fn print_comparison(plan: &Plan, ours: &Outcome, theirs: Option<&Outcome>) {
-    let mut figures = Figures::new([""].into_iter().chain(Spread::HEADINGS));
-    type Measure = (&'static str, fn(&Outcome) -> Spread);
+fn print_comparison(plan: &Plan, ours: &Outcome, baseline: Option<&Outcome>) {
+    let mut results = ResultTable::new([""].into_iter().chain(Latencies::HEADINGS));
+    type Measure = (&'static str, fn(&Outcome) -> Latencies);
     let measures: [Measure; 3] = [
         ("write gap", Outcome::gaps),
         ("longest wait of each client", Outcome::waits),
         ("write gap when the member rejoins", Outcome::rejoin_gaps),
     ];
-    for (what, of) in measures {
-        let mine = of(ours);
-        figures.row(&format!("{what}: drigs"), mine.cells());
-        if let Some(theirs) = theirs {
-            let theirs = of(theirs);
-            figures.row(&format!("{what}: etcd"), theirs.cells());
-            figures.row("drigs / etcd", mine.ratios(&theirs));
+    for (what, measure) in measures {
+        let mine = measure(ours);
+        results.row(&format!("{what}: drigs"), mine.cells());
+        if let Some(baseline) = baseline {
+            let baseline = measure(baseline);
+            results.row(&format!("{what}: etcd"), baseline.cells());
+            results.row("drigs / etcd", mine.ratios(&baseline));
         }
     }
-    let home = ours.homecomings();
-    if home.len() > 0 {
-        figures.row("all workers reconnected: drigs", home.cells());
+    let reconnects = ours.reconnect_times();
+    if reconnects.len() > 0 {
+        results.row("all workers reconnected: drigs", reconnects.cells());
     }
-    let what = match plan.harm {
-        Harm::Kill => "The leader is killed (SIGKILL)",
-        Harm::Term => "The leader is shut down (SIGTERM)",
-        Harm::Stop => "The leader is suspended (SIGSTOP)",
-        Harm::Rolling => "All members are restarted one after the other (SIGTERM)",
+    let what = match plan.fault {
+        Fault::Kill => "The leader is killed (SIGKILL)",
+        Fault::Term => "The leader is shut down (SIGTERM)",
+        Fault::Stop => "The leader is suspended (SIGSTOP)",
+        Fault::Rolling => "All members are restarted one after the other (SIGTERM)",
     };
-    figures.print(&format!("{what} under {} clients", plan.clients));
-    for (name, outcome) in [("drigs", Some(ours)), ("etcd", theirs)] {
+    results.print(&format!("{what} under {} clients", plan.clients));
+    for (name, outcome) in [("drigs", Some(ours)), ("etcd", baseline)] {
         let Some(outcome) = outcome else { continue };
         let first = outcome.errors.first().map(|error| format!(", first: {error}"));
         println!(
@@ -165,7 +165,7 @@ fn print_comparison(plan: &Plan, ours: &Outcome, theirs: Option<&Outcome>) {
 /// The load and faults applied to both DRIGS and etcd.
 struct Plan {
     stall: Stall,
-    harm: Harm,
+    fault: Fault,
     clients: u64,
     pause: Duration,
     /// Minimum time between two faults. The actual time is random, up to twice this.
@@ -181,10 +181,10 @@ trait Cluster {
     /// Sends a signal without waiting for its effect.
     fn signal(&mut self, id: u64, signal: Signal) -> anyhow::Result<()>;
     /// Waits for a member to exit, restarts it, and waits until it has caught up.
-    async fn start_again(&mut self, id: u64) -> anyhow::Result<()>;
+    async fn restart(&mut self, id: u64) -> anyhow::Result<()>;
     async fn wait_until_caught_up(&mut self, id: u64) -> anyhow::Result<()>;
     /// Waits until all workers have connected to the current leader. Returns `false` if the system has no workers.
-    async fn wait_until_followed(&self) -> anyhow::Result<bool>;
+    async fn wait_for_workers(&self) -> anyhow::Result<bool>;
     /// Stalls are planted only in DRIGS.
     fn plant(&mut self, _: Stall) -> anyhow::Result<()> {
         Ok(())
@@ -196,7 +196,7 @@ trait Writer: Send + Sync + 'static {
     /// Tries one write. Writes with the same name are idempotent.
     fn write(&self, name: &str) -> impl Future<Output = anyhow::Result<Option<JobId>>> + Send;
     /// Switches to another member after a failure.
-    fn turn_elsewhere(&self);
+    fn fail_over(&self);
 }
 
 #[derive(Debug)]
@@ -204,19 +204,19 @@ struct Acknowledged {
     client: u64,
     name: String,
     job: Option<JobId>,
-    asked: Instant,
+    sent_at: Instant,
     at: Instant,
 }
 
 /// The timeline of one fault.
 #[derive(Clone, Copy, Debug)]
 struct Round {
-    harmed: Instant,
+    injected_at: Instant,
     /// Time at which all workers had connected to the new leader.
-    followed: Option<Instant>,
+    reconnected_at: Option<Instant>,
     /// Time at which the failed member was restarted or resumed.
     healed: Instant,
-    over: Instant,
+    ended_at: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -227,11 +227,11 @@ struct Outcome {
 }
 
 impl Plan {
-    async fn carry_out<C: Cluster>(
+    async fn run<C: Cluster>(
         &self,
         cluster: &mut C,
         first: usize,
-        ends: usize,
+        count: usize,
     ) -> anyhow::Result<Outcome> {
         let journal = Arc::new(Journal::default());
         let (stop, stopped) = watch::channel(false);
@@ -249,9 +249,9 @@ impl Plan {
             ));
         }
         let mut rounds = Vec::new();
-        for _ in 0..ends {
+        for _ in 0..count {
             self.settle().await;
-            rounds.push(self.harm(cluster, &journal).await?);
+            rounds.push(self.inject(cluster, &journal).await?);
         }
         self.settle().await;
         stop.send_replace(true);
@@ -259,9 +259,9 @@ impl Plan {
             writer.context("a client panicked")??;
         }
         // A round lasts until the next fault.
-        let harmed: Vec<Instant> = rounds.iter().map(|round| round.harmed).skip(1).collect();
-        let overs = harmed.into_iter().chain([Instant::now()]);
-        let rounds = rounds.into_iter().zip(overs).map(|(round, over)| Round { over, ..round });
+        let injected_at: Vec<Instant> = rounds.iter().map(|round| round.injected_at).skip(1).collect();
+        let end_times = injected_at.into_iter().chain([Instant::now()]);
+        let rounds = rounds.into_iter().zip(end_times).map(|(round, ended_at)| Round { ended_at, ..round });
         Ok(journal.finish(rounds.collect()))
     }
 
@@ -270,52 +270,52 @@ impl Plan {
         tokio::time::sleep(Duration::from_millis(length)).await;
     }
 
-    async fn harm<C: Cluster>(&self, cluster: &mut C, journal: &Journal) -> anyhow::Result<Round> {
+    async fn inject<C: Cluster>(&self, cluster: &mut C, journal: &Journal) -> anyhow::Result<Round> {
         let leader = cluster.leader().await?;
-        let harmed = Instant::now();
-        let mut followed = None;
-        let healed = match self.harm {
-            Harm::Kill | Harm::Term => {
-                let how = if self.harm == Harm::Kill { Signal::KILL } else { Signal::TERM };
+        let injected_at = Instant::now();
+        let mut reconnected_at = None;
+        let healed = match self.fault {
+            Fault::Kill | Fault::Term => {
+                let how = if self.fault == Fault::Kill { Signal::KILL } else { Signal::TERM };
                 cluster.signal(leader, how)?;
-                self.wait_until_writes_flow(cluster, harmed, journal).await?;
+                self.wait_until_writes_flow(cluster, injected_at, journal).await?;
                 let healed = Instant::now();
-                cluster.start_again(leader).await?;
+                cluster.restart(leader).await?;
                 healed
             }
-            Harm::Stop => {
+            Fault::Stop => {
                 cluster.signal(leader, Signal::STOP)?;
-                self.wait_until_writes_flow(cluster, harmed, journal).await?;
-                if cluster.wait_until_followed().await? {
-                    followed = Some(Instant::now());
+                self.wait_until_writes_flow(cluster, injected_at, journal).await?;
+                if cluster.wait_for_workers().await? {
+                    reconnected_at = Some(Instant::now());
                 }
-                tokio::time::sleep(STANDSTILL).await;
+                tokio::time::sleep(SUSPEND_TIME).await;
                 let healed = Instant::now();
                 cluster.signal(leader, Signal::CONT)?;
                 cluster.wait_until_caught_up(leader).await?;
                 healed
             }
-            Harm::Rolling => {
+            Fault::Rolling => {
                 for id in cluster.ids() {
                     cluster.signal(id, Signal::TERM)?;
-                    cluster.start_again(id).await?;
+                    cluster.restart(id).await?;
                 }
                 self.wait_until_writes_flow(cluster, Instant::now(), journal).await?;
                 Instant::now()
             }
         };
-        Ok(Round { harmed, followed, healed, over: healed })
+        Ok(Round { injected_at, reconnected_at, healed, ended_at: healed })
     }
 
     /// Waits for the acknowledgement of a write sent after the fault. The old leader may still have answered earlier ones.
     async fn wait_until_writes_flow(
         &self,
         cluster: &mut impl Cluster,
-        harmed: Instant,
+        injected_at: Instant,
         journal: &Journal,
     ) -> anyhow::Result<()> {
-        let quiet = harmed + self.pause + Duration::from_millis(20);
-        let flows = async || journal.last_asked().is_some_and(|asked| asked > quiet);
+        let quiet = injected_at + self.pause + Duration::from_millis(20);
+        let flows = async || journal.last_sent_at().is_some_and(|sent_at| sent_at > quiet);
         wait_until("writes resume", WRITE_DEADLINE, flows).await?;
         if self.stall.is_planted() {
             // The hardest case: the stall begins after the first acknowledgement and outlasts the measured interval.
@@ -331,17 +331,17 @@ impl Plan {
 struct Journal(Mutex<Outcome>);
 
 impl Journal {
-    fn note(&self, acknowledged: Acknowledged) {
+    fn record(&self, acknowledged: Acknowledged) {
         self.lock().acknowledged.push(acknowledged);
     }
 
-    fn note_error(&self, error: String) {
+    fn record_error(&self, error: String) {
         self.lock().errors.push(error);
     }
 
     /// Returns the send time of the most recently acknowledged write.
-    fn last_asked(&self) -> Option<Instant> {
-        self.lock().acknowledged.last().map(|last| last.asked)
+    fn last_sent_at(&self) -> Option<Instant> {
+        self.lock().acknowledged.last().map(|last| last.sent_at)
     }
 
     fn finish(&self, rounds: Vec<Round>) -> Outcome {
@@ -368,21 +368,21 @@ async fn write_until<W: Writer>(
     while !*stopped.borrow() {
         number += 1;
         let name = format!("{names}-{number}");
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let job = loop {
             match writer.write(&name).await {
                 Ok(job) => break job,
                 Err(error) => {
-                    let waited = asked.elapsed();
+                    let waited = sent_at.elapsed();
                     ensure!(waited < WRITE_DEADLINE, "{name} was not acknowledged: {error:#}");
                     journal
-                        .note_error(format!("{name}, after {} ms: {error:#}", waited.as_millis()));
-                    writer.turn_elsewhere();
+                        .record_error(format!("{name}, after {} ms: {error:#}", waited.as_millis()));
+                    writer.fail_over();
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
             }
         };
-        journal.note(Acknowledged { client, name, job, asked, at: Instant::now() });
+        journal.record(Acknowledged { client, name, job, sent_at, at: Instant::now() });
         tokio::time::sleep(pause).await;
     }
     Ok(())
@@ -396,46 +396,46 @@ impl Outcome {
     }
 
     /// Returns the longest write gap during each fault.
-    fn gaps(&self) -> Spread {
-        self.rounds.iter().map(|it| self.longest_silence(it.harmed, it.healed)).collect()
+    fn gaps(&self) -> Latencies {
+        self.rounds.iter().map(|it| self.longest_gap(it.injected_at, it.healed)).collect()
     }
 
     /// Returns the longest write gap after each failed member came back.
-    fn rejoin_gaps(&self) -> Spread {
-        self.rounds.iter().map(|it| self.longest_silence(it.healed, it.over)).collect()
+    fn rejoin_gaps(&self) -> Latencies {
+        self.rounds.iter().map(|it| self.longest_gap(it.healed, it.ended_at)).collect()
     }
 
     /// Returns the time from each fault until all workers had connected to the new leader.
-    fn homecomings(&self) -> Spread {
-        self.rounds.iter().filter_map(|it| Some(it.followed? - it.harmed)).collect()
+    fn reconnect_times(&self) -> Latencies {
+        self.rounds.iter().filter_map(|it| Some(it.reconnected_at? - it.injected_at)).collect()
     }
 
     /// Returns the longest interval with pending writes and no acknowledgement. A gap still open at `to` counts in full.
-    fn longest_silence(&self, from: Instant, to: Instant) -> Duration {
+    fn longest_gap(&self, from: Instant, to: Instant) -> Duration {
         let first = self.acknowledged.partition_point(|it| it.at < from);
         let last = self.acknowledged.partition_point(|it| it.at <= to);
         let last = (last + 1).min(self.acknowledged.len());
         let mut longest = Duration::ZERO;
-        let mut asked =
-            self.acknowledged[last..].iter().map(|it| it.asked).min().unwrap_or_else(Instant::now);
+        let mut sent_at =
+            self.acknowledged[last..].iter().map(|it| it.sent_at).min().unwrap_or_else(Instant::now);
         for next in (first..last).rev() {
             let it = &self.acknowledged[next];
             // The gap starts no earlier than the oldest write that was still pending.
-            asked = asked.min(it.asked);
+            sent_at = sent_at.min(it.sent_at);
             let before = if next == first { from } else { self.acknowledged[next - 1].at };
-            longest = longest.max(it.at - before.max(asked));
+            longest = longest.max(it.at - before.max(sent_at));
         }
         longest
     }
 
     /// For each client, the longest it waited for one acknowledgement in each round. A write that spans two rounds counts in both.
-    fn waits(&self) -> Spread {
+    fn waits(&self) -> Latencies {
         let mut longest: BTreeMap<(usize, u64), Duration> = BTreeMap::new();
         for (number, round) in self.rounds.iter().enumerate() {
-            let first = self.acknowledged.partition_point(|it| it.at < round.harmed);
-            for it in self.acknowledged[first..].iter().filter(|it| it.asked <= round.over) {
+            let first = self.acknowledged.partition_point(|it| it.at < round.injected_at);
+            for it in self.acknowledged[first..].iter().filter(|it| it.sent_at <= round.ended_at) {
                 let wait = longest.entry((number, it.client)).or_default();
-                *wait = (*wait).max(it.at - it.asked);
+                *wait = (*wait).max(it.at - it.sent_at);
             }
         }
         longest.into_values().collect()
@@ -487,7 +487,7 @@ impl Drigs {
     async fn wait_until_drained(&self, outcome: &Outcome) -> anyhow::Result<()> {
         let jobs: Vec<JobId> = outcome.acknowledged.iter().filter_map(|it| it.job).collect();
         match jobs.last() {
-            Some(last) => lab::wait_until_over(&self.client, &[*last], DRAIN_DEADLINE).await,
+            Some(last) => lab::wait_until_finished(&self.client, &[*last], DRAIN_DEADLINE).await,
             None => Ok(()),
         }
     }
@@ -500,30 +500,30 @@ impl Drigs {
             .map(|it| Ok((it.name.as_str(), it.job.context("no job for a submission")?)))
             .collect::<anyhow::Result<_>>()?;
         let jobs: Vec<JobId> = acknowledged.iter().map(|(_, job)| *job).collect();
-        lab::wait_until_over(&self.client, &jobs, DRAIN_DEADLINE).await?;
+        lab::wait_until_finished(&self.client, &jobs, DRAIN_DEADLINE).await?;
 
         let mut known: BTreeMap<String, Vec<(JobId, TaskState)>> = BTreeMap::new();
         for job in lab::all_jobs(&self.client).await? {
             known.entry(job.name).or_default().push((job.job_id, job.status));
         }
         let starts = self.witness.read()?;
-        let mut faults = Vec::new();
+        let mut violations = Vec::new();
         for (name, job) in &acknowledged {
             match known.get(*name).map(Vec::as_slice) {
                 Some([(it, TaskState::Completed)]) if it == job => {}
-                other => faults.push(format!("{name} (job {job}) is known as {other:?}")),
+                other => violations.push(format!("{name} (job {job}) is known as {other:?}")),
             }
         }
         for (name, starts) in &starts {
             if starts.len() != 1 {
-                faults.push(format!("{name} was started {} times: {starts:?}", starts.len()));
+                violations.push(format!("{name} was started {} times: {starts:?}", starts.len()));
             }
         }
         let not_started = acknowledged.iter().filter(|(name, _)| !starts.contains_key(*name));
-        faults.extend(not_started.map(|(name, job)| format!("{name} (job {job}) never ran")));
-        faults.extend(self.disturbed_long_jobs().await?);
-        let first: Vec<&String> = faults.iter().take(10).collect();
-        ensure!(faults.is_empty(), "{} violations, such as {first:#?}", faults.len());
+        violations.extend(not_started.map(|(name, job)| format!("{name} (job {job}) never ran")));
+        violations.extend(self.disturbed_long_jobs().await?);
+        let first: Vec<&String> = violations.iter().take(10).collect();
+        ensure!(violations.is_empty(), "{} violations, such as {first:#?}", violations.len());
         Ok(format!(
             "checked: {} acknowledged submissions, each known once and started once (0 lost, 0 doubled); \
              {LONG_JOBS} long jobs untouched, {} faults injected",
@@ -533,19 +533,19 @@ impl Drigs {
     }
 
     async fn disturbed_long_jobs(&self) -> anyhow::Result<Vec<String>> {
-        let mut faults = Vec::new();
+        let mut violations = Vec::new();
         for (name, (job, start)) in &self.long_jobs {
             let task = lab::only_task(&self.client, *job).await?;
             let attempt = format!("{job}.0.{}", task.attempt);
             if task.status != TaskState::Running || attempt != start.attempt {
-                faults.push(format!("{name} is {:?} as attempt {attempt}", task.status));
+                violations.push(format!("{name} is {:?} as attempt {attempt}", task.status));
             }
-            let words = common::process::words(start.pid);
-            if words.first().is_none_or(|word| word != "sleep") {
-                faults.push(format!("the process of {name} is gone"));
+            let argv = common::process::argv(start.pid);
+            if argv.first().is_none_or(|word| word != "sleep") {
+                violations.push(format!("the process of {name} is gone"));
             }
         }
-        Ok(faults)
+        Ok(violations)
     }
 }
 
@@ -573,9 +573,9 @@ impl Cluster for Drigs {
         Ok(())
     }
 
-    async fn start_again(&mut self, id: u64) -> anyhow::Result<()> {
+    async fn restart(&mut self, id: u64) -> anyhow::Result<()> {
         self.lab.controller(id)?.wait_until_gone().await?;
-        self.lab.start_again(id)?;
+        self.lab.restart(id)?;
         self.lab.wait_until_caught_up(id).await
     }
 
@@ -584,7 +584,7 @@ impl Cluster for Drigs {
     }
 
     /// A new leader reports a worker's heartbeat age only after it has received a heartbeat.
-    async fn wait_until_followed(&self) -> anyhow::Result<bool> {
+    async fn wait_for_workers(&self) -> anyhow::Result<bool> {
         wait_until("the workers find the next leader", WRITE_DEADLINE, async || {
             let workers = self.client.workers(Consistency::Linearizable).await;
             workers.is_ok_and(|all| all.iter().all(|it| it.heard_ms_ago.is_some()))
@@ -618,7 +618,7 @@ impl Writer for DrigsClient {
     }
 
     /// The DRIGS client switches controllers by itself.
-    fn turn_elsewhere(&self) {}
+    fn fail_over(&self) {}
 }
 
 impl Cluster for Etcd {
@@ -627,7 +627,7 @@ impl Cluster for Etcd {
     /// Distributes the clients over the members, as a client with an endpoint list would be.
     fn connect(&self, client: u64) -> anyhow::Result<EtcdClient> {
         let ids = self.ids();
-        self.client(ids[client as usize % ids.len()], PUT_PATIENCE)
+        self.client(ids[client as usize % ids.len()], PUT_TIMEOUT)
     }
 
     fn ids(&self) -> Vec<u64> {
@@ -643,9 +643,9 @@ impl Cluster for Etcd {
         Ok(())
     }
 
-    async fn start_again(&mut self, id: u64) -> anyhow::Result<()> {
+    async fn restart(&mut self, id: u64) -> anyhow::Result<()> {
         self.member(id)?.wait_until_gone().await?;
-        self.member(id)?.start_again()?;
+        self.member(id)?.restart()?;
         Etcd::wait_until_caught_up(self, id).await
     }
 
@@ -653,7 +653,7 @@ impl Cluster for Etcd {
         Etcd::wait_until_caught_up(self, id).await
     }
 
-    async fn wait_until_followed(&self) -> anyhow::Result<bool> {
+    async fn wait_for_workers(&self) -> anyhow::Result<bool> {
         Ok(false)
     }
 }
@@ -664,7 +664,7 @@ impl Writer for EtcdClient {
         Ok(None)
     }
 
-    fn turn_elsewhere(&self) {
-        self.turn_to_next();
+    fn fail_over(&self) {
+        self.next_member();
     }
 }

@@ -23,12 +23,12 @@ async fn main() {
     let (supervisor, mut events, _) = opened.expect("the directory is free");
 
     let began = Instant::now();
-    let (mut asked, mut ended, mut running) = (0, 0, 0);
+    let (mut started, mut ended, mut running) = (0, 0, 0);
     while ended < attempts {
-        let batch = (at_a_time - running).min(attempts - asked);
-        let launches = (asked + 1..=asked + batch).map(launch).collect();
+        let batch = (at_a_time - running).min(attempts - started);
+        let launches = (started + 1..=started + batch).map(launch).collect();
         supervisor.start(launches).await.expect("the supervisor runs");
-        (asked, running) = (asked + batch, running + batch);
+        (started, running) = (started + batch, running + batch);
         loop {
             let event = events.next().await.expect("the supervisor runs");
             let Event::Ended { attempt, exit } = event else { continue };

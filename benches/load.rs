@@ -17,7 +17,7 @@ use common::{
     Harness,
     fill::{self, Jobs},
     process::Memory,
-    spread::ms,
+    latency::ms,
     table,
 };
 use drigs::{
@@ -76,8 +76,8 @@ fn measure(filled: &Path, scratch: &Path, queued: u64, filled_now: bool) -> anyh
 
     let before = memory()?;
     let dir = Arc::new(DataDir::open(filled, 1)?);
-    let began = Begun::now();
-    let (db, loaded, owed) = StateDb::open_and_check_later(&dir, &Hands::Threads, 0)?;
+    let began = Stopwatch::now();
+    let (db, loaded, deferred_check) = StateDb::open_and_check_later(&dir, &Hands::Threads, 0)?;
     println!("loaded after a crash in {}", began.took());
     let grown = memory()?.rss - before.rss;
     let known = loaded.state.jobs.len();
@@ -88,15 +88,15 @@ fn measure(filled: &Path, scratch: &Path, queued: u64, filled_now: bool) -> anyh
     }
     ensure!(known as u64 == queued, "{known} jobs are in memory, of {queued}");
 
-    let began = Begun::now();
-    owed.context("expected a deferred integrity check after an unclean shutdown")?.run()?;
+    let began = Stopwatch::now();
+    deferred_check.context("expected a deferred integrity check after an unclean shutdown")?.run()?;
     println!("deferred integrity check took {}", began.took());
 
-    let began = Begun::now();
+    let began = Stopwatch::now();
     let copy = scratch.join("copy.db");
     db.snapshots().take()?.write_to(&copy)?;
     println!("snapshot copied in {}", began.took());
-    let began = Begun::now();
+    let began = Stopwatch::now();
     let (mut cutter, received) = (Cutter::open(&copy)?, scratch.join("received.db"));
     let mut joiner = Joiner::create(&received)?;
     let mut sent = 0;
@@ -111,7 +111,7 @@ fn measure(filled: &Path, scratch: &Path, queued: u64, filled_now: bool) -> anyh
 
     let dir = DataDir::open(&scratch.join("other"), 2)?;
     let (mut other, _) = StateDb::open(&dir, &Hands::Threads)?;
-    let began = Begun::now();
+    let began = Stopwatch::now();
     let target = scratch.join("other/incoming-0.db");
     Snapshot::received(received)?.write_to(&target)?;
     let installed = other.install(&target, None)?;
@@ -125,7 +125,7 @@ fn measure(filled: &Path, scratch: &Path, queued: u64, filled_now: bool) -> anyh
 }
 
 fn fill(path: &Path, jobs: Jobs) -> anyhow::Result<()> {
-    let began = Begun::now();
+    let began = Stopwatch::now();
     let dir = DataDir::open(path, 1)?;
     let (mut db, loaded) = StateDb::open(&dir, &Hands::Threads)?;
     let mut state = loaded.state;
@@ -141,11 +141,11 @@ fn fill(path: &Path, jobs: Jobs) -> anyhow::Result<()> {
 }
 
 /// Measures elapsed time and this process's CPU time.
-struct Begun(Instant, Duration);
+struct Stopwatch(Instant, Duration);
 
-impl Begun {
+impl Stopwatch {
     fn now() -> Self {
-        Begun(Instant::now(), Self::cpu())
+        Stopwatch(Instant::now(), Self::cpu())
     }
 
     fn took(&self) -> String {
@@ -159,5 +159,5 @@ impl Begun {
 }
 
 fn memory() -> anyhow::Result<Memory> {
-    Memory::of(std::process::id())
+    Memory::read(std::process::id())
 }

@@ -16,9 +16,9 @@ use anyhow::{Context as _, ensure};
 use clap::Parser;
 use common::{
     Harness,
-    lab::{self, Lab, Shape, Start, Witness},
+    lab::{self, Lab, LabSize, Start, Witness},
     load::closed_loop,
-    spread::ms,
+    latency::ms,
     stall::Stall,
     table, wait_until,
 };
@@ -52,24 +52,24 @@ const WORKERS: usize = 2;
 /// Clients that fill the queue.
 const CLIENTS: usize = 32;
 /// Number of clients that keep submitting through the outage.
-const STUBBORN: usize = 4;
+const RETRYING_CLIENTS: usize = 4;
 /// Time for which a submission is retried. It must exceed the outage.
 const SUBMIT_DEADLINE: Duration = Duration::from_secs(300);
 const START_DEADLINE: Duration = Duration::from_secs(60);
 const DRAIN_DEADLINE: Duration = Duration::from_secs(600);
 
 fn main() -> ExitCode {
-    common::run(survive(Options::parse()))
+    common::run(measure(Options::parse()))
 }
 
-async fn survive(options: Options) -> anyhow::Result<()> {
+async fn measure(options: Options) -> anyhow::Result<()> {
     let harness = &options.harness;
     table::print_machine(harness.dir())?;
     let pause = Duration::from_secs(options.pause.unwrap_or(harness.pick(60, 5)));
     let queued = options.queued.unwrap_or(harness.pick(10_000, 200));
     let running = options.running.unwrap_or(harness.pick(50, 4));
     let cpus = u32::try_from(running.div_ceil(WORKERS)).context("--running is too large")?;
-    let mut lab = Lab::start(harness.dir(), Shape { workers: WORKERS, cpus }).await?;
+    let mut lab = Lab::start(harness.dir(), LabSize { workers: WORKERS, cpus }).await?;
     let (client, witness) = (lab.client()?, lab.witness()?);
 
     let fill = cpus as usize * WORKERS;
@@ -77,7 +77,7 @@ async fn survive(options: Options) -> anyhow::Result<()> {
     let mut acknowledged = fill_queue(&lab, &witness, queued).await?;
     println!("{} jobs run and {} are queued", long_jobs.len(), acknowledged.len());
 
-    let stubborn = Stubborn::start(&lab, &witness)?;
+    let retrying = RetryingClients::start(&lab, &witness)?;
     tokio::time::sleep(Duration::from_millis(500)).await;
     for id in lab.ids() {
         lab.controller(id)?.signal(Signal::KILL);
@@ -87,19 +87,19 @@ async fn survive(options: Options) -> anyhow::Result<()> {
     }
     println!("all controllers are killed; restarting them in {} s", pause.as_secs());
     tokio::time::sleep(pause).await;
-    let back = Instant::now();
+    let restarted_at = Instant::now();
     for id in lab.ids() {
-        lab.start_again(id)?;
+        lab.restart(id)?;
     }
-    let first = stubborn.first_after(back).await?;
+    let first = retrying.first_after(restarted_at).await?;
     println!("first acknowledgement {} ms after the restart", ms(first));
     options.stall.plant(&mut lab, Duration::ZERO)?;
-    let (submitted, gap) = stubborn.finish(back + first).await?;
+    let (submitted, gap) = retrying.finish(restarted_at + first).await?;
     println!("longest time without an acknowledgement after that: {} ms", ms(gap));
     options.stall.check(gap)?;
     acknowledged.extend(submitted);
 
-    check_nothing_moved(&client, &witness, &long_jobs, &acknowledged).await?;
+    check_jobs_intact(&client, &witness, &long_jobs, &acknowledged).await?;
     println!(
         "checked: {} acknowledged submissions are known, each once; {} running jobs are untouched",
         acknowledged.len(),
@@ -155,72 +155,72 @@ async fn fill_queue(lab: &Lab, witness: &Witness, count: usize) -> anyhow::Resul
     let clients: Vec<Client> = (0..CLIENTS).map(|_| lab.client()).collect::<anyhow::Result<_>>()?;
     let acknowledged = Arc::new(Mutex::new(Acknowledged::new()));
     let next = Arc::new(AtomicUsize::new(0));
-    let (witness, taken) = (witness.clone(), acknowledged.clone());
-    let all_asked = next.clone();
+    let (witness, accepted) = (witness.clone(), acknowledged.clone());
+    let issued = next.clone();
     let mut filling = std::pin::pin!(closed_loop(CLIENTS, DRAIN_DEADLINE, move |client, _| {
         let number = next.fetch_add(1, Ordering::Relaxed);
         let name = format!("queued-{client}-{number}");
         let spec = short_job(&witness, &name);
-        let (connection, taken) = (clients[client].clone(), taken.clone());
+        let (connection, accepted) = (clients[client].clone(), accepted.clone());
         async move {
             if number >= count {
                 // All jobs have been submitted.
                 return std::future::pending().await;
             }
             let job = lab::submit(&connection, spec).await?;
-            taken.lock().unwrap_or_else(PoisonError::into_inner).insert(name, job);
+            accepted.lock().unwrap_or_else(PoisonError::into_inner).insert(name, job);
             Ok(())
         }
     }));
-    let all_taken = async || {
-        all_asked.load(Ordering::Relaxed) >= count
+    let all_accepted = async || {
+        issued.load(Ordering::Relaxed) >= count
             && acknowledged.lock().unwrap_or_else(PoisonError::into_inner).len() >= count
     };
     tokio::select! {
         filled = &mut filling => { filled?; }
-        waited = wait_until("the queue is full", DRAIN_DEADLINE, all_taken) => waited?,
+        waited = wait_until("the queue is full", DRAIN_DEADLINE, all_accepted) => waited?,
     }
     Ok(std::mem::take(&mut *acknowledged.lock().unwrap_or_else(PoisonError::into_inner)))
 }
 
 /// Clients that keep retrying during the outage.
-struct Stubborn {
+struct RetryingClients {
     stop: CancellationToken,
     tasks: JoinSet<anyhow::Result<()>>,
-    taken: Arc<Mutex<Vec<(String, JobId, Instant)>>>,
+    accepted: Arc<Mutex<Vec<(String, JobId, Instant)>>>,
 }
 
-impl Stubborn {
-    fn start(lab: &Lab, witness: &Witness) -> anyhow::Result<Stubborn> {
-        let taken = Arc::new(Mutex::new(Vec::new()));
+impl RetryingClients {
+    fn start(lab: &Lab, witness: &Witness) -> anyhow::Result<RetryingClients> {
+        let accepted = Arc::new(Mutex::new(Vec::new()));
         let mut tasks = JoinSet::new();
         let stop = CancellationToken::new();
-        for client in 0..STUBBORN {
+        for client in 0..RETRYING_CLIENTS {
             let stop = stop.clone();
-            let (connection, witness, taken) = (lab.client()?, witness.clone(), taken.clone());
+            let (connection, witness, accepted) = (lab.client()?, witness.clone(), accepted.clone());
             tasks.spawn(async move {
                 for number in (0_u64..).take_while(|_| !stop.is_cancelled()) {
                     let name = format!("retrying-{client}-{number}");
-                    let job = submit_stubbornly(&connection, short_job(&witness, &name)).await?;
+                    let job = submit_with_retry(&connection, short_job(&witness, &name)).await?;
                     let now = Instant::now();
-                    taken.lock().unwrap_or_else(PoisonError::into_inner).push((name, job, now));
+                    accepted.lock().unwrap_or_else(PoisonError::into_inner).push((name, job, now));
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
                 Ok(())
             });
         }
-        Ok(Stubborn { stop, tasks, taken })
+        Ok(RetryingClients { stop, tasks, accepted })
     }
 
-    async fn first_after(&self, back: Instant) -> anyhow::Result<Duration> {
+    async fn first_after(&self, restarted_at: Instant) -> anyhow::Result<Duration> {
         let mut first = None;
         wait_until("a submission is acknowledged", SUBMIT_DEADLINE, async || {
-            let taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
-            first = taken.iter().map(|(.., at)| *at).find(|at| *at > back);
+            let accepted = self.accepted.lock().unwrap_or_else(PoisonError::into_inner);
+            first = accepted.iter().map(|(.., at)| *at).find(|at| *at > restarted_at);
             first.is_some()
         })
         .await?;
-        Ok(first.context("no submission was acknowledged")? - back)
+        Ok(first.context("no submission was acknowledged")? - restarted_at)
     }
 
     /// Stops the clients after one more second, and waits for their last submissions. Returns all acknowledged jobs, and the
@@ -231,18 +231,18 @@ impl Stubborn {
         while let Some(ended) = self.tasks.join_next().await {
             ended.context("a client panicked")??;
         }
-        let taken = std::mem::take(&mut *self.taken.lock().unwrap_or_else(PoisonError::into_inner));
+        let accepted = std::mem::take(&mut *self.accepted.lock().unwrap_or_else(PoisonError::into_inner));
         let mut times: Vec<Instant> =
-            taken.iter().map(|(.., at)| *at).filter(|at| *at >= since).collect();
+            accepted.iter().map(|(.., at)| *at).filter(|at| *at >= since).collect();
         times.push(Instant::now());
         times.sort();
         let gap = times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
-        Ok((taken.into_iter().map(|(name, job, _)| (name, job)).collect(), gap))
+        Ok((accepted.into_iter().map(|(name, job, _)| (name, job)).collect(), gap))
     }
 }
 
 /// Retries a submission with the same idempotency key until it is acknowledged.
-async fn submit_stubbornly(client: &Client, spec: JobSpec) -> anyhow::Result<JobId> {
+async fn submit_with_retry(client: &Client, spec: JobSpec) -> anyhow::Result<JobId> {
     let deadline = Instant::now() + SUBMIT_DEADLINE;
     loop {
         match lab::submit(client, spec.clone()).await {
@@ -253,7 +253,7 @@ async fn submit_stubbornly(client: &Client, spec: JobSpec) -> anyhow::Result<Job
     }
 }
 
-async fn check_nothing_moved(
+async fn check_jobs_intact(
     client: &Client,
     witness: &Witness,
     long_jobs: &LongJobs,
@@ -282,8 +282,8 @@ async fn check_nothing_moved(
             start.attempt
         );
         ensure!(starts.get(name).is_some_and(|it| it.len() == 1), "{name} was started again");
-        let words = common::process::words(start.pid);
-        ensure!(words.first().is_some_and(|word| word == "sleep"), "the process of {name} is gone");
+        let argv = common::process::argv(start.pid);
+        ensure!(argv.first().is_some_and(|word| word == "sleep"), "the process of {name} is gone");
     }
     Ok(())
 }
@@ -300,7 +300,7 @@ async fn drain(
         lab::cancel(client, *job).await?;
     }
     let jobs: Vec<JobId> = acknowledged.values().copied().collect();
-    lab::wait_until_over(client, &jobs, DRAIN_DEADLINE).await?;
+    lab::wait_until_finished(client, &jobs, DRAIN_DEADLINE).await?;
     let took = began.elapsed();
     let starts = witness.read()?;
     for name in acknowledged.keys() {

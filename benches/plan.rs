@@ -78,7 +78,7 @@ fn view(state: &State) -> View {
     }
 }
 
-fn follow(state: &mut State) {
+fn apply_plan(state: &mut State) {
     let plan = Planner::default().plan(state, &view(state), usize::MAX);
     for placement in plan.placements {
         state.apply(Command::PlaceTask(placement)).expect("planned for this state");
@@ -90,7 +90,7 @@ fn full(queued: u64, classes: u64) -> State {
     let mut state = cluster(30, 8);
     (0..240).for_each(|_| submit(&mut state, job(1, 1024)));
     submit(&mut state, array(30 * 56));
-    follow(&mut state);
+    apply_plan(&mut state);
     (0..queued).for_each(|number| submit(&mut state, job(1, 1024 + number % classes)));
     state
 }
@@ -168,7 +168,7 @@ fn one_job_ends_and_another_of_10000_takes_its_place(bencher: Bencher, workers: 
     // Let the planner process the initial starts outside the measurement.
     assert!(planner.plan(&state, &view, 1000).placements.is_empty());
     bencher.bench_local(|| {
-        let [_, _, end] = life(running.pop_front().expect("every GPU is held"));
+        let [_, _, end] = lifecycle(running.pop_front().expect("every GPU is held"));
         state.apply(end).expect("the attempt is running");
         let next = planner.plan(&state, &view, 1000).placements.pop().expect("one GPU is free");
         begin(&mut state, &next);
@@ -213,12 +213,12 @@ fn apply_the_lives_of_1000_array_tasks(bencher: Bencher) {
     let mut state = cluster(30, 8);
     submit(&mut state, array(1_000_000));
     let placements = Planner::default().plan(&state, &view(&state), 1000).placements;
-    let lives: Vec<Command> = placements.into_iter().flat_map(life).collect();
+    let commands: Vec<Command> = placements.into_iter().flat_map(lifecycle).collect();
     bencher
-        .counter(ItemsCount::new(lives.len()))
-        .with_inputs(|| (state.clone(), lives.clone()))
-        .bench_local_values(|(mut state, lives)| {
-            for command in lives {
+        .counter(ItemsCount::new(commands.len()))
+        .with_inputs(|| (state.clone(), commands.clone()))
+        .bench_local_values(|(mut state, commands)| {
+            for command in commands {
                 state.apply(command).expect("the commands are in order");
             }
             state
@@ -226,13 +226,13 @@ fn apply_the_lives_of_1000_array_tasks(bencher: Bencher) {
 }
 
 fn begin(state: &mut State, placement: &Placement) {
-    let [place, start, _] = life(placement.clone());
+    let [place, start, _] = lifecycle(placement.clone());
     for command in [place, start] {
         state.apply(command).expect("planned for this state");
     }
 }
 
-fn life(placement: Placement) -> [Command; 3] {
+fn lifecycle(placement: Placement) -> [Command; 3] {
     let attempt = AttemptId { task: placement.task, number: 1 };
     let worker: WorkerId = placement.slices[0].worker;
     let epoch = Epoch(1);

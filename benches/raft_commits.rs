@@ -19,8 +19,8 @@ use anyhow::{Context as _, ensure};
 use clap::Parser;
 use common::{
     Harness,
-    spread::{Spread, ms},
-    table::{self, Figures},
+    latency::{Latencies, ms},
+    table::{self, ResultTable},
 };
 use drigs::{
     model::{IdempotencyKey, JobSpec, UserName},
@@ -62,21 +62,21 @@ async fn measure(options: Options) -> anyhow::Result<()> {
     table::print_machine(options.harness.dir())?;
 
     let mut commits =
-        Figures::new(["proposers", "commits/s", "per log entry", "p50 ms", "p99 ms", "max ms"]);
+        ResultTable::new(["proposers", "commits/s", "per log entry", "p50 ms", "p99 ms", "max ms"]);
     for proposers in PROPOSERS {
         commits.row(&proposers.to_string(), cluster.load(proposers, length).await?);
     }
     commits.print("Submissions committed by three replicas");
 
-    let mut gaps = Figures::new(["the leader"].into_iter().chain(Spread::HEADINGS));
+    let mut gaps = ResultTable::new(["the leader"].into_iter().chain(Latencies::HEADINGS));
     let mut killed = Vec::new();
     let mut handed = Vec::new();
     for _ in 0..rounds {
         killed.push(cluster.kill_leader().await?);
         handed.push(cluster.hand_over().await?);
     }
-    gaps.row("dies", killed.into_iter().collect::<Spread>().cells());
-    gaps.row("hands over", handed.into_iter().collect::<Spread>().cells());
+    gaps.row("dies", killed.into_iter().collect::<Latencies>().cells());
+    gaps.row("hands over", handed.into_iter().collect::<Latencies>().cells());
     gaps.print("Time until the next commit");
     cluster.stop().await
 }
@@ -153,13 +153,13 @@ impl Cluster {
     /// Runs `proposers` closed-loop clients and returns a row of the result table.
     async fn load(&self, proposers: usize, length: Duration) -> anyhow::Result<[String; 5]> {
         let raft = self.nodes[&self.leader().await?].raft.clone();
-        let over = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(AtomicBool::new(false));
         let before = raft.status().last_log.unwrap_or(0);
         let started = Instant::now();
-        let propose = |_| tokio::spawn(propose_until(raft.clone(), over.clone()));
+        let propose = |_| tokio::spawn(propose_until(raft.clone(), stop.clone()));
         let all: Vec<_> = (0..proposers).map(propose).collect();
         tokio::time::sleep(length).await;
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         let mut took = Vec::new();
         for proposer in all {
             took.extend(proposer.await??);
@@ -167,7 +167,7 @@ impl Cluster {
         let per_second = took.len() as f64 / started.elapsed().as_secs_f64();
         let entries = raft.status().last_log.unwrap_or(0) - before;
         let per_entry = took.len() as f64 / entries.max(1) as f64;
-        let took: Spread = took.into_iter().collect();
+        let took: Latencies = took.into_iter().collect();
         Ok([
             format!("{per_second:.0}"),
             format!("{per_entry:.1}"),
@@ -180,21 +180,21 @@ impl Cluster {
     /// Kills the leader and returns the time until the next commit.
     async fn kill_leader(&mut self) -> anyhow::Result<Duration> {
         let old = self.leader().await?;
-        self.settle().await?;
+        self.wait_until_caught_up().await?;
         let dead = self.nodes.remove(&old).context("the leader is not running")?;
         let started = Instant::now();
         dead.stop.cancel();
-        let ending = tokio::spawn(async move { dead.raft.shutdown().await });
+        let shutdown = tokio::spawn(async move { dead.raft.shutdown().await });
         let gap = self.next_acknowledgement(started).await?;
-        ending.await??;
+        shutdown.await??;
         self.start_node(old).await?;
-        self.settle().await?;
+        self.wait_until_caught_up().await?;
         Ok(gap)
     }
 
     /// Transfers leadership and returns the time until the next commit.
     async fn hand_over(&self) -> anyhow::Result<Duration> {
-        self.settle().await?;
+        self.wait_until_caught_up().await?;
         let old = self.leader().await?;
         let started = Instant::now();
         self.nodes[&old].raft.transfer_leadership(None).await?;
@@ -217,7 +217,7 @@ impl Cluster {
     }
 
     /// Waits until every replica has caught up with the leader.
-    async fn settle(&self) -> anyhow::Result<()> {
+    async fn wait_until_caught_up(&self) -> anyhow::Result<()> {
         let last = self.nodes[&self.leader().await?].raft.status().applied;
         common::wait_until("the replicas agree", DEADLINE, async || {
             self.nodes.values().all(|node| node.raft.status().applied >= last)
@@ -234,9 +234,9 @@ impl Cluster {
     }
 }
 
-async fn propose_until(raft: Raft, over: Arc<AtomicBool>) -> anyhow::Result<Vec<Duration>> {
+async fn propose_until(raft: Raft, stop: Arc<AtomicBool>) -> anyhow::Result<Vec<Duration>> {
     let mut took = Vec::new();
-    while !over.load(Ordering::Relaxed) {
+    while !stop.load(Ordering::Relaxed) {
         let started = Instant::now();
         let written = raft.propose(vec![submission()]).await?;
         ensure!(written.outcomes.iter().all(Result::is_ok), "a submission was rejected");

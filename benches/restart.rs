@@ -18,8 +18,8 @@ use clap::Parser;
 use common::{
     Harness,
     fill::{self, Jobs},
-    lab::{self, Lab, Shape},
-    spread::ms,
+    lab::{self, Lab, LabSize},
+    latency::ms,
     stall::Stall,
     table, wait_until,
 };
@@ -70,7 +70,7 @@ async fn restart(options: Options) -> anyhow::Result<()> {
     let queued = options.queued.unwrap_or(harness.pick(1_000_000, 200));
     let finished = options.finished.unwrap_or(harness.pick(1_000_000, 200));
     let submitted = options.submitted.unwrap_or(harness.pick(20_000, 200));
-    let mut lab = Lab::start(harness.dir(), Shape { workers: 1, cpus: 1 }).await?;
+    let mut lab = Lab::start(harness.dir(), LabSize { workers: 1, cpus: 1 }).await?;
     let client = lab.client()?;
     // Occupy the only CPU, so that queued jobs stay queued.
     let long = JobSpec { priority: JobSpec::MAX_PRIORITY, ..job("long", &["sleep", "86400"]) };
@@ -79,7 +79,7 @@ async fn restart(options: Options) -> anyhow::Result<()> {
     let began = Instant::now();
     // Use SIGKILL: a graceful shutdown transfers leadership, which adds an entry that not every replica would have.
     lab.wait_until_all_applied().await?;
-    end_all(&mut lab, Signal::KILL).await?;
+    stop_all(&mut lab, Signal::KILL).await?;
     fill_all(&lab, Jobs { finished, queued, level: FEATURE_LEVEL }).await?;
     println!(
         "{finished} finished and {queued} queued jobs, each a submission of its own, were written into the stores in {:.0} s",
@@ -89,7 +89,7 @@ async fn restart(options: Options) -> anyhow::Result<()> {
     lab.cluster().await?;
     let began = Instant::now();
     // Unlike the jobs above, these are also in the Raft log.
-    each(&lab, submitted, |client, number| async move {
+    for_each_concurrent(&lab, submitted, |client, number| async move {
         let job = lab::submit(&client, job(&format!("waits-{number}"), &["true"])).await;
         job.map(|_| ())
     })
@@ -101,24 +101,24 @@ async fn restart(options: Options) -> anyhow::Result<()> {
     print_memory(&lab, "before")?;
 
     // Two controllers form a quorum, and on a two-core machine each gets its own core.
-    end_all(&mut lab, Signal::KILL).await?;
+    stop_all(&mut lab, Signal::KILL).await?;
     let mut two = lab.ids();
     let last = two.pop().context("expected three controllers")?;
-    let back = Instant::now();
-    two.into_iter().try_for_each(|id| lab.start_again(id))?;
-    let first = first_acknowledgement(&client, "first-with-two", back).await?;
+    let restarted_at = Instant::now();
+    two.into_iter().try_for_each(|id| lab.restart(id))?;
+    let first = first_acknowledgement(&client, "first-with-two", restarted_at).await?;
     println!(
         "first acknowledgement {} ms after all were killed and two of them restarted",
         ms(first)
     );
-    lab.start_again(last)?;
+    lab.restart(last)?;
     lab.wait_until_caught_up(last).await?;
 
-    end_all(&mut lab, Signal::KILL).await?;
-    let back = Instant::now();
+    stop_all(&mut lab, Signal::KILL).await?;
+    let restarted_at = Instant::now();
     start_all(&mut lab)?;
     options.stall.plant(&mut lab, Duration::ZERO)?;
-    let first = first_acknowledgement(&client, "first-with-all", back).await?;
+    let first = first_acknowledgement(&client, "first-with-all", restarted_at).await?;
     options.stall.check(first)?;
     println!("first acknowledgement {} ms after all were killed and restarted", ms(first));
     for id in lab.ids() {
@@ -151,7 +151,7 @@ async fn restart(options: Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn end_all(lab: &mut Lab, signal: Signal) -> anyhow::Result<()> {
+async fn stop_all(lab: &mut Lab, signal: Signal) -> anyhow::Result<()> {
     for id in lab.ids() {
         lab.controller(id)?.signal(signal);
     }
@@ -162,7 +162,7 @@ async fn end_all(lab: &mut Lab, signal: Signal) -> anyhow::Result<()> {
 }
 
 fn start_all(lab: &mut Lab) -> anyhow::Result<()> {
-    lab.ids().into_iter().try_for_each(|id| lab.start_again(id))
+    lab.ids().into_iter().try_for_each(|id| lab.restart(id))
 }
 
 /// Writes the same jobs into all stores, as if they came with the last applied entry. All controllers must have stopped at that
@@ -170,7 +170,7 @@ fn start_all(lab: &mut Lab) -> anyhow::Result<()> {
 async fn fill_all(lab: &Lab, jobs: Jobs) -> anyhow::Result<()> {
     let mut stores = Vec::new();
     for id in lab.ids() {
-        let path = lab.data_of(id);
+        let path = lab.data_dir(id);
         // A killed process releases its directory lock after a short delay.
         let is_free = async || DataDir::open(&path, id).is_ok();
         wait_until("the directory is free", START_DEADLINE, is_free).await?;
@@ -208,13 +208,13 @@ fn purge(dir: &DataDir, applied: &Applied) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn job(name: &str, words: &[&str]) -> JobSpec {
-    let command = words.iter().copied().map(String::from).collect();
+fn job(name: &str, argv: &[&str]) -> JobSpec {
+    let command = argv.iter().copied().map(String::from).collect();
     JobSpec { name: name.to_owned(), command, ..JobSpec::default() }
 }
 
 /// Runs `work` for each number below `count`, on concurrent clients.
-async fn each<F, A>(lab: &Lab, count: u64, work: F) -> anyhow::Result<()>
+async fn for_each_concurrent<F, A>(lab: &Lab, count: u64, work: F) -> anyhow::Result<()>
 where
     F: Fn(Client, u64) -> A + Clone + Send + 'static,
     A: Future<Output = anyhow::Result<()>> + Send,
@@ -252,15 +252,15 @@ async fn counts(client: &Client) -> anyhow::Result<(u64, u64)> {
 async fn first_acknowledgement(
     client: &Client,
     name: &str,
-    back: Instant,
+    restarted_at: Instant,
 ) -> anyhow::Result<Duration> {
-    let mut taken: Option<JobId> = None;
+    let mut accepted: Option<JobId> = None;
     wait_until("a submission is acknowledged", START_DEADLINE, async || {
-        taken = lab::submit(client, job(name, &["true"])).await.ok();
-        taken.is_some()
+        accepted = lab::submit(client, job(name, &["true"])).await.ok();
+        accepted.is_some()
     })
     .await?;
-    Ok(back.elapsed())
+    Ok(restarted_at.elapsed())
 }
 
 fn print_memory(lab: &Lab, when: &str) -> anyhow::Result<()> {

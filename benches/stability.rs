@@ -11,10 +11,10 @@ use anyhow::ensure;
 use clap::Parser;
 use common::{
     Harness,
-    lab::{self, Lab, Shape},
+    lab::{self, Lab, LabSize},
     load::{Load, closed_loop},
     stall::Stall,
-    table::{self, Figures},
+    table::{self, ResultTable},
 };
 use drigs::{
     model::{Array, IndexSet, JobSpec},
@@ -46,17 +46,17 @@ const CHURNERS: usize = 16;
 /// Number of clients that read the cluster status.
 const READERS: usize = 4;
 const TASKS_DEADLINE: Duration = Duration::from_secs(300);
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 fn main() -> ExitCode {
-    common::run(endure(Options::parse()))
+    common::run(measure(Options::parse()))
 }
 
-async fn endure(options: Options) -> anyhow::Result<()> {
+async fn measure(options: Options) -> anyhow::Result<()> {
     let harness = &options.harness;
     table::print_machine(harness.dir())?;
     let length = Duration::from_secs(options.seconds.unwrap_or(harness.pick(600, 5)));
-    let mut lab = Lab::start(harness.dir(), Shape { workers: WORKERS, cpus: CPUS }).await?;
+    let mut lab = Lab::start(harness.dir(), LabSize { workers: WORKERS, cpus: CPUS }).await?;
     let before = lab.cluster().await?;
     options.stall.plant(&mut lab, length.mul_f64(0.8))?;
     let (run, churn, read, changes) = tokio::try_join!(
@@ -90,7 +90,7 @@ async fn endure(options: Options) -> anyhow::Result<()> {
 }
 
 fn print(run: &Load, churn: &Load, read: &Load) {
-    let mut figures = Figures::new(["", "per second", "p50 ms", "p99 ms", "max ms"]);
+    let mut results = ResultTable::new(["", "per second", "p50 ms", "p99 ms", "max ms"]);
     let rows = [
         (format!("arrays of {TASKS} tasks run ({RUNNERS} clients)"), run),
         (format!("submitted and cancelled ({CHURNERS} clients)"), churn),
@@ -98,9 +98,9 @@ fn print(run: &Load, churn: &Load, read: &Load) {
     ];
     for (what, load) in rows {
         let [_, _, median, p99, max] = load.latency.cells();
-        figures.row(&what, [format!("{:.1}", load.per_second), median, p99, max]);
+        results.row(&what, [format!("{:.1}", load.per_second), median, p99, max]);
     }
-    figures.print("Load without a fault");
+    results.print("Load without a fault");
 }
 
 async fn run_arrays(client: Client, length: Duration) -> anyhow::Result<Load> {
@@ -114,7 +114,7 @@ async fn run_arrays(client: Client, length: Duration) -> anyhow::Result<Load> {
         };
         async move {
             let job = lab::submit(&client, spec).await?;
-            lab::wait_until_over(&client, &[job], TASKS_DEADLINE).await
+            lab::wait_until_finished(&client, &[job], TASKS_DEADLINE).await
         }
     })
     .await
@@ -151,7 +151,7 @@ async fn watch_leader(lab: &Lab, length: Duration) -> anyhow::Result<u64> {
     let deadline = Instant::now() + length;
     let mut last = lab.cluster().await?.leader;
     while Instant::now() < deadline {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let leader = client.cluster().await?.leader;
         if leader != last {
             changes += 1;

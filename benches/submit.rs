@@ -14,12 +14,12 @@ use clap::Parser;
 use common::{
     Harness,
     etcd::{Etcd, EtcdClient},
-    lab::{self, Lab, Shape},
+    lab::{self, Lab, LabSize},
     load::{Load, closed_loop},
     process::Memory,
-    spread::{Spread, ms, ratio},
+    latency::{Latencies, ms, ratio},
     stall::Stall,
-    table::{self, Figures},
+    table::{self, ResultTable},
 };
 use drigs::{
     model::{Array, IndexSet, JobSpec, TaskState},
@@ -58,7 +58,7 @@ const CONNECTIONS: usize = 16;
 const PUT_BYTES: usize = 256;
 /// Bytes of environment padding that make a submission about as large as an etcd put.
 const PADDING: usize = 150;
-const PUT_PATIENCE: Duration = Duration::from_secs(20);
+const PUT_TIMEOUT: Duration = Duration::from_secs(20);
 const TASKS_DEADLINE: Duration = Duration::from_secs(300);
 
 fn main() -> ExitCode {
@@ -68,7 +68,7 @@ fn main() -> ExitCode {
 async fn measure(options: Options) -> anyhow::Result<()> {
     table::print_machine(options.harness.dir())?;
     if options.rest {
-        return compare_ways(&options).await;
+        return compare_protocols(&options).await;
     }
     if !options.tasks_only {
         compare_submissions(&options).await?;
@@ -116,21 +116,21 @@ impl Options {
 }
 
 /// Submits the same jobs over gRPC and over HTTP.
-async fn compare_ways(options: &Options) -> anyhow::Result<()> {
+async fn compare_protocols(options: &Options) -> anyhow::Result<()> {
     let (mut grpc, mut rest) = (Side::default(), Side::default());
     for round in 1..=options.rounds() {
         submit_to_lab(options, options.length(), true, &mut grpc).await?;
         submit_over_http(&options.harness, options.length(), &mut rest).await?;
         println!("round {round} of {} done", options.rounds());
     }
-    let mut figures =
-        Figures::new(["", "per second", "p50 ms", "p99 ms", "max ms", "of gRPC's rate"]);
+    let mut results =
+        ResultTable::new(["", "per second", "p50 ms", "p99 ms", "max ms", "of gRPC's rate"]);
     for (clients, grpc, rest) in [(FEW, &grpc.few, &rest.few), (MANY, &grpc.many, &rest.many)] {
         for (name, runs) in [("gRPC", grpc), ("HTTP", rest)] {
-            figures.row(&format!("{clients} clients: {name}"), cells(runs, grpc.median()));
+            results.row(&format!("{clients} clients: {name}"), cells(runs, grpc.median()));
         }
     }
-    figures.print("Durable submissions of held jobs (median round by speed; max of all rounds)");
+    results.print("Durable submissions of held jobs (median round by speed; max of all rounds)");
     options.stall.check(grpc.few.max_latency())
 }
 
@@ -139,7 +139,7 @@ async fn submit_over_http(
     length: Duration,
     side: &mut Side,
 ) -> anyhow::Result<()> {
-    let lab = Lab::start(harness.dir(), Shape { workers: 1, cpus: 1 }).await?;
+    let lab = Lab::start(harness.dir(), LabSize { workers: 1, cpus: 1 }).await?;
     let mut clients = Vec::new();
     for number in 0..MANY {
         clients.push(Arc::new(Mutex::new(lab.rest_client(number).await?)));
@@ -183,7 +183,7 @@ async fn submit_to_lab(
     held: bool,
     side: &mut Side,
 ) -> anyhow::Result<()> {
-    let mut lab = Lab::start(options.harness.dir(), Shape { workers: 1, cpus: 1 }).await?;
+    let mut lab = Lab::start(options.harness.dir(), LabSize { workers: 1, cpus: 1 }).await?;
     let clients: Vec<Client> =
         (0..CONNECTIONS).map(|_| lab.client()).collect::<anyhow::Result<_>>()?;
     if !held {
@@ -215,7 +215,7 @@ async fn put_to_etcd(harness: &Harness, length: Duration, side: &mut Side) -> an
     // Connect to the leader, which is etcd's fastest path.
     let leader = etcd.leader().await?;
     let clients: Vec<EtcdClient> = (0..CONNECTIONS)
-        .map(|_| etcd.client(leader, PUT_PATIENCE))
+        .map(|_| etcd.client(leader, PUT_TIMEOUT))
         .collect::<anyhow::Result<_>>()?;
     let mut writes = 0.0;
     for (count, runs) in [(FEW, &mut side.few), (MANY, &mut side.many)] {
@@ -259,24 +259,24 @@ fn padded(name: String) -> JobSpec {
 
 fn print_submissions(held: &Side, queued: &Side, etcd: Option<&Side>) {
     let headings = ["", "per second", "p50 ms", "p99 ms", "max ms", "of etcd's rate"];
-    let mut figures = Figures::new(headings);
+    let mut results = ResultTable::new(headings);
     type Pick = fn(&Side) -> &Runs;
     let picks: [(usize, Pick); 2] = [(FEW, |side| &side.few), (MANY, |side| &side.many)];
-    for (clients, of) in picks {
-        let peer = etcd.and_then(|etcd| of(etcd).median());
+    for (clients, select) in picks {
+        let baseline = etcd.and_then(|etcd| select(etcd).median());
         let sides =
             [("drigs, held", Some(held)), ("drigs, queued", Some(queued)), ("etcd puts", etcd)];
         for (name, side) in sides {
-            let Some(runs) = side.map(of) else { continue };
-            figures.row(&format!("{clients} clients: {name}"), cells(runs, peer));
+            let Some(runs) = side.map(select) else { continue };
+            results.row(&format!("{clients} clients: {name}"), cells(runs, baseline));
         }
     }
-    figures.print(
+    results.print(
         "Durable submissions and etcd puts of 256 bytes (median round by speed; max of all rounds)",
     );
 }
 
-fn cells(runs: &Runs, peer: Option<&Load>) -> [String; 5] {
+fn cells(runs: &Runs, baseline: Option<&Load>) -> [String; 5] {
     let Some(load) = runs.median() else { return Default::default() };
     let latency = &load.latency;
     [
@@ -284,12 +284,12 @@ fn cells(runs: &Runs, peer: Option<&Load>) -> [String; 5] {
         ms(latency.median()),
         ms(latency.p99()),
         ms(runs.max_latency()),
-        peer.map_or(String::from("-"), |peer| ratio(load.per_second, peer.per_second)),
+        baseline.map_or(String::from("-"), |baseline| ratio(load.per_second, baseline.per_second)),
     ]
 }
 
 fn print_memory(held: &Side, queued: &Side, etcd: Option<&Side>) {
-    let mut figures = Figures::new(["", "entries", "RSS MiB of each", "PSS MiB of each"]);
+    let mut results = ResultTable::new(["", "entries", "RSS MiB of each", "PSS MiB of each"]);
     let sides = [
         ("drigs controllers, held jobs", Some(held)),
         ("drigs controllers, queued jobs", Some(queued)),
@@ -303,22 +303,22 @@ fn print_memory(held: &Side, queued: &Side, etcd: Option<&Side>) {
             all.join(" / ")
         };
         let cells = [format!("{:.0}", side.writes), list(|it| it.rss), list(|it| it.pss)];
-        figures.row(name, cells);
+        results.row(name, cells);
     }
-    figures.print("Memory after the last round");
+    results.print("Memory after the last round");
 }
 
 /// Measures tasks that run `true` on one worker with two CPUs.
 async fn measure_tasks(harness: &Harness) -> anyhow::Result<()> {
-    let lab = Lab::start(harness.dir(), Shape { workers: 1, cpus: 2 }).await?;
+    let lab = Lab::start(harness.dir(), LabSize { workers: 1, cpus: 2 }).await?;
     let client = lab.client()?;
     let idle_memory = lab.memory_of_controllers()?;
     let worker_memory = lab.memory_of_workers()?;
     let (acknowledged, finished) = one_by_one(&client, harness.pick(200, 10)).await?;
-    let mut figures = Figures::new([""].into_iter().chain(Spread::HEADINGS));
-    figures.row("submit to acknowledged", acknowledged.cells());
-    figures.row("submit to finished", finished.cells());
-    figures
+    let mut results = ResultTable::new([""].into_iter().chain(Latencies::HEADINGS));
+    results.row("submit to acknowledged", acknowledged.cells());
+    results.row("submit to finished", finished.cells());
+    results
         .print("One `true` at a time on an idle worker (HyperQueue, not replicated: 9.5 ms p50)");
 
     let tasks = harness.pick(1_000, 20);
@@ -342,24 +342,24 @@ async fn measure_tasks(harness: &Harness) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn one_by_one(client: &Client, jobs: usize) -> anyhow::Result<(Spread, Spread)> {
+async fn one_by_one(client: &Client, jobs: usize) -> anyhow::Result<(Latencies, Latencies)> {
     let (mut acknowledged, mut finished) = (Vec::new(), Vec::new());
     for number in 0..jobs {
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let spec = JobSpec { name: format!("one-{number}"), ..JobSpec::default() };
         let job = lab::submit(client, spec).await?;
-        acknowledged.push(asked.elapsed());
-        lab::wait_until_over(client, &[job], TASKS_DEADLINE).await?;
-        finished.push(asked.elapsed());
+        acknowledged.push(sent_at.elapsed());
+        lab::wait_until_finished(client, &[job], TASKS_DEADLINE).await?;
+        finished.push(sent_at.elapsed());
     }
     Ok((acknowledged.into_iter().collect(), finished.into_iter().collect()))
 }
 
 async fn array_of_true(client: &Client, name: &str, tasks: u32) -> anyhow::Result<Duration> {
-    let asked = Instant::now();
+    let sent_at = Instant::now();
     let job = lab::submit(client, array(name, tasks)).await?;
-    lab::wait_until_over(client, &[job], TASKS_DEADLINE).await?;
-    let took = asked.elapsed();
+    lab::wait_until_finished(client, &[job], TASKS_DEADLINE).await?;
+    let took = sent_at.elapsed();
     let answer = client.wait(vec![job], Duration::ZERO).await?;
     let view = answer.jobs.first().context("the array is not known")?;
     ensure!(
@@ -371,10 +371,10 @@ async fn array_of_true(client: &Client, name: &str, tasks: u32) -> anyhow::Resul
 }
 
 async fn huge_array(client: &Client) -> anyhow::Result<Duration> {
-    let asked = Instant::now();
+    let sent_at = Instant::now();
     let tasks = u32::try_from(JobSpec::MAX_TASKS).context("too many tasks")?;
     let job = lab::submit(client, array("huge", tasks)).await?;
-    let took = asked.elapsed();
+    let took = sent_at.elapsed();
     lab::cancel(client, job).await?;
     Ok(took)
 }

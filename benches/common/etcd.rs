@@ -32,7 +32,7 @@ const MEMBERS: u64 = 3;
 const START_DEADLINE: Duration = Duration::from_secs(30);
 const STATUS_DEADLINE: Duration = Duration::from_millis(500);
 /// A member counts as caught up if it lags by at most this many entries.
-const CAUGHT_UP: u64 = 100;
+const MAX_LAG: u64 = 100;
 
 /// The messages of etcd's `rpc.proto` that the benchmarks use.
 mod wire {
@@ -86,7 +86,7 @@ pub fn is_installed() -> bool {
 pub struct Etcd {
     members: BTreeMap<u64, Node>,
     /// The data directory, deleted after the processes have exited.
-    _place: TempDir,
+    _dir: TempDir,
 }
 
 #[derive(Debug)]
@@ -97,19 +97,19 @@ struct Node {
 
 impl Etcd {
     pub async fn start(root: &Path) -> anyhow::Result<Etcd> {
-        let place = tempfile::Builder::new()
+        let dir = tempfile::Builder::new()
             .prefix("etcd-")
             .tempdir_in(root)
             .with_context(|| format!("cannot create a directory in {}", root.display()))?;
         let urls = free_urls(2 * MEMBERS as usize)?;
         let cluster: Vec<String> =
             (1..=MEMBERS).map(|id| format!("m{id}={}", urls[2 * id as usize - 1])).collect();
-        let mut etcd = Etcd { members: BTreeMap::new(), _place: place };
+        let mut etcd = Etcd { members: BTreeMap::new(), _dir: dir };
         for id in 1..=MEMBERS {
             let (url, peer) = (&urls[2 * id as usize - 2], &urls[2 * id as usize - 1]);
-            let words = words(id, url, peer, &cluster.join(","), etcd._place.path());
-            let log = etcd._place.path().join(format!("m{id}.log"));
-            let node = Node { member: Member::start(words, log)?, url: url.clone() };
+            let argv = argv(id, url, peer, &cluster.join(","), etcd._dir.path());
+            let log = etcd._dir.path().join(format!("m{id}.log"));
+            let node = Node { member: Member::start(argv, log)?, url: url.clone() };
             etcd.members.insert(id, node);
         }
         for id in 1..=MEMBERS {
@@ -119,7 +119,7 @@ impl Etcd {
     }
 
     /// Returns a client with its own connections, which starts with member `first`.
-    pub fn client(&self, first: u64, patience: Duration) -> anyhow::Result<EtcdClient> {
+    pub fn client(&self, first: u64, timeout: Duration) -> anyhow::Result<EtcdClient> {
         let rest = self.members.iter().filter(|(id, _)| **id != first);
         let all = self.members.get_key_value(&first).into_iter().chain(rest);
         let channels = all
@@ -127,7 +127,7 @@ impl Etcd {
                 Ok(Endpoint::from_shared(node.url.clone())?.tcp_nodelay(true).connect_lazy())
             })
             .collect::<anyhow::Result<Vec<Channel>>>()?;
-        Ok(EtcdClient { channels: Arc::new(channels), at: Arc::default(), patience })
+        Ok(EtcdClient { channels: Arc::new(channels), at: Arc::default(), timeout })
     }
 
     pub fn ids(&self) -> Vec<u64> {
@@ -158,14 +158,14 @@ impl Etcd {
     pub async fn wait_until_caught_up(&self, id: u64) -> anyhow::Result<()> {
         let what = format!("etcd member {id} catches up");
         wait_until(&what, START_DEADLINE, async || {
-            let Ok(mine) = self.status(id).await else { return false };
-            let mut most = 0;
+            let Ok(status) = self.status(id).await else { return false };
+            let mut highest = 0;
             for other in self.ids() {
-                if let Ok(theirs) = self.status(other).await {
-                    most = most.max(theirs.applied);
+                if let Ok(other_status) = self.status(other).await {
+                    highest = highest.max(other_status.applied);
                 }
             }
-            mine.leader != 0 && mine.applied + CAUGHT_UP >= most
+            status.leader != 0 && status.applied + MAX_LAG >= highest
         })
         .await
     }
@@ -188,7 +188,7 @@ impl Drop for Etcd {
     }
 }
 
-fn words(id: u64, url: &str, peer: &str, cluster: &str, dir: &Path) -> Vec<OsString> {
+fn argv(id: u64, url: &str, peer: &str, cluster: &str, dir: &Path) -> Vec<OsString> {
     let flags = [
         ("--name", format!("m{id}")),
         ("--data-dir", dir.join(format!("m{id}")).display().to_string()),
@@ -222,7 +222,7 @@ pub struct EtcdClient {
     channels: Arc<Vec<Channel>>,
     at: Arc<AtomicUsize>,
     /// Timeout of one request.
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl EtcdClient {
@@ -235,11 +235,11 @@ impl EtcdClient {
     }
 
     /// Sends future requests to the next member.
-    pub fn turn_to_next(&self) {
+    pub fn next_member(&self) {
         self.at.fetch_add(1, Ordering::Relaxed);
     }
 
-    async fn unary<Q, A>(&self, path: &'static str, question: Q) -> Result<A, Status>
+    async fn unary<Q, A>(&self, path: &'static str, request: Q) -> Result<A, Status>
     where
         Q: prost::Message + Send + Sync + 'static,
         A: prost::Message + Default + Send + Sync + 'static,
@@ -249,10 +249,10 @@ impl EtcdClient {
             let mut grpc = Grpc::new(self.channels[at].clone());
             grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
             let path = PathAndQuery::from_static(path);
-            grpc.unary(Request::new(question), path, ProstCodec::default()).await
+            grpc.unary(Request::new(request), path, ProstCodec::default()).await
         };
-        let answer = tokio::time::timeout(self.patience, call).await;
-        let answer = answer.map_err(|_| Status::deadline_exceeded("request timed out"))??;
-        Ok(answer.into_inner())
+        let response = tokio::time::timeout(self.timeout, call).await;
+        let response = response.map_err(|_| Status::deadline_exceeded("request timed out"))??;
+        Ok(response.into_inner())
     }
 }

@@ -24,7 +24,7 @@ pub struct Jobs {
 }
 
 /// Number of jobs per transaction.
-const AT_ONCE: u64 = 500;
+const BATCH_SIZE: u64 = 500;
 const EPOCH: Epoch = Epoch(1);
 
 /// Adds `jobs` to `state` and `db`, without advancing the applied log position.
@@ -106,7 +106,7 @@ impl Store<'_> {
 }
 
 fn batches(count: u64) -> impl Iterator<Item = u64> {
-    (0..count).step_by(AT_ONCE as usize).map(move |done| AT_ONCE.min(count - done))
+    (0..count).step_by(BATCH_SIZE as usize).map(move |done| BATCH_SIZE.min(count - done))
 }
 
 fn submission(number: u64) -> Command {
@@ -128,7 +128,7 @@ fn register(store: &mut Store<'_>) -> anyhow::Result<WorkerId> {
         epoch: EPOCH,
         address: String::new(),
         version: String::new(),
-        cpus: MilliCpus::from_cores(AT_ONCE),
+        cpus: MilliCpus::from_cores(BATCH_SIZE),
         memory: Bytes(0),
         gpus: Vec::new(),
         labels: BTreeMap::new(),

@@ -35,7 +35,7 @@ const CALL_DEADLINE: Duration = Duration::from_secs(20);
 /// Time allowed for electing a leader, or for a member to catch up.
 const CLUSTER_DEADLINE: Duration = Duration::from_secs(60);
 /// A member counts as caught up if it lags by at most this many entries.
-const CAUGHT_UP: u64 = 100;
+const MAX_LAG: u64 = 100;
 /// Long enough for a controller to write the entries that follow its start.
 const QUIET: Duration = Duration::from_secs(6);
 /// Page size for listing jobs.
@@ -43,7 +43,7 @@ const PAGE: u32 = 10_000;
 
 /// The size of a lab.
 #[derive(Clone, Copy, Debug)]
-pub struct Shape {
+pub struct LabSize {
     pub workers: usize,
     /// CPUs per worker.
     pub cpus: u32,
@@ -57,22 +57,22 @@ pub struct Lab {
     controllers: BTreeMap<u64, Member>,
     workers: Vec<Member>,
     /// The temporary directory, deleted after the processes have exited.
-    place: TempDir,
+    scratch: TempDir,
 }
 
 impl Lab {
-    pub async fn start(root: &Path, shape: Shape) -> anyhow::Result<Lab> {
-        Lab::start_with(root, shape, &["--gpus", "none"]).await
+    pub async fn start(root: &Path, size: LabSize) -> anyhow::Result<Lab> {
+        Lab::start_with(root, size, &["--gpus", "none"]).await
     }
 
     /// Starts a lab with extra flags for `drigs lab`.
-    pub async fn start_with(root: &Path, shape: Shape, flags: &[&str]) -> anyhow::Result<Lab> {
-        let place = tempfile::Builder::new()
+    pub async fn start_with(root: &Path, size: LabSize, flags: &[&str]) -> anyhow::Result<Lab> {
+        let scratch = tempfile::Builder::new()
             .prefix("drigs-")
             .tempdir_in(root)
             .with_context(|| format!("cannot create a directory in {}", root.display()))?;
-        let dir = place.path().canonicalize()?.join("lab");
-        Starting::begin(&dir, place.path(), shape, flags)?.finish().await?;
+        let dir = scratch.path().canonicalize()?.join("lab");
+        Starting::begin(&dir, scratch.path(), size, flags)?.finish().await?;
         let pids = read_pids(&dir)?;
         let env = fs::read_to_string(dir.join("lab.env")).context("the lab left no lab.env")?;
         let variable = |name: &str| {
@@ -86,7 +86,7 @@ impl Lab {
             controllers: BTreeMap::new(),
             workers: Vec::new(),
             dir,
-            place,
+            scratch,
         };
         for (id, pid) in pids_of(&pids, "controllers")? {
             let member = Member::adopt(pid, lab.dir.join(format!("controller-{id}.log")))?;
@@ -109,14 +109,14 @@ impl Lab {
 
     /// Returns an HTTP client. `number` selects the controller, round-robin.
     pub async fn rest_client(&self, number: usize) -> anyhow::Result<RestClient> {
-        let asked = self.controllers.values().cycle().nth(number % self.controllers.len().max(1));
-        let words = asked.context("there are no controllers")?.words();
-        RestClient::connect(value_of(words, "--http")?, &self.token).await
+        let controller = self.controllers.values().cycle().nth(number % self.controllers.len().max(1));
+        let argv = controller.context("there are no controllers")?.argv();
+        RestClient::connect(flag_value(argv, "--http")?, &self.token).await
     }
 
     /// Creates a record of job starts in the lab's temporary directory.
     pub fn witness(&self) -> anyhow::Result<Witness> {
-        Witness::create(self.place.path().join("witness"))
+        Witness::create(self.scratch.path().join("witness"))
     }
 
     pub fn ids(&self) -> Vec<u64> {
@@ -128,7 +128,7 @@ impl Lab {
     }
 
     /// Returns a controller's data directory.
-    pub fn data_of(&self, id: u64) -> PathBuf {
+    pub fn data_dir(&self, id: u64) -> PathBuf {
         self.dir.join(format!("controller-{id}"))
     }
 
@@ -146,9 +146,9 @@ impl Lab {
     }
 
     /// Restarts an exited controller with its original command line.
-    pub fn start_again(&mut self, id: u64) -> anyhow::Result<()> {
+    pub fn restart(&mut self, id: u64) -> anyhow::Result<()> {
         let member = self.controller(id)?;
-        member.start_again()?;
+        member.restart()?;
         let pid = member.pid();
         // Update the pid file so that `drigs lab stop` finds the new process.
         let mut pids = read_pids(&self.dir)?;
@@ -162,19 +162,19 @@ impl Lab {
         let old =
             self.controllers.get_mut(&lost).with_context(|| format!("no controller {lost}"))?;
         old.kill();
-        let (mut words, data) = (old.words().to_vec(), self.data_of(lost));
+        let (mut argv, data) = (old.argv().to_vec(), self.data_dir(lost));
         fs::remove_dir_all(&data).with_context(|| format!("cannot wipe {}", data.display()))?;
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
         let name = format!("controller-{newcomer}");
-        let peers = value_of(&words, "--peers")?.to_owned();
-        replace_value(&mut words, "--peers", &format!("{peers},{newcomer}={address}"))?;
-        replace_value(&mut words, "--id", &newcomer.to_string())?;
-        replace_value(&mut words, "--listen", &address)?;
-        replace_value(&mut words, "--http", "127.0.0.1:0")?;
-        let data = self.data_of(newcomer);
-        replace_value(&mut words, "--data-dir", data.to_str().context("the path is not UTF-8")?)?;
+        let peers = flag_value(&argv, "--peers")?.to_owned();
+        replace_value(&mut argv, "--peers", &format!("{peers},{newcomer}={address}"))?;
+        replace_value(&mut argv, "--id", &newcomer.to_string())?;
+        replace_value(&mut argv, "--listen", &address)?;
+        replace_value(&mut argv, "--http", "127.0.0.1:0")?;
+        let data = self.data_dir(newcomer);
+        replace_value(&mut argv, "--data-dir", data.to_str().context("the path is not UTF-8")?)?;
         let began = Instant::now();
-        let member = Member::start(words, self.dir.join(format!("{name}.log")))?;
+        let member = Member::start(argv, self.dir.join(format!("{name}.log")))?;
         self.controllers.remove(&lost);
         self.controllers.insert(newcomer, member);
         let output = tokio::process::Command::new(PROGRAM)
@@ -184,8 +184,8 @@ impl Lab {
             .stdin(Stdio::null())
             .output()
             .await?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "controller {newcomer} could not join:\n{said}");
+        let printed = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "controller {newcomer} could not join:\n{printed}");
         Ok(began.elapsed())
     }
 
@@ -195,7 +195,7 @@ impl Lab {
         wait_until(&what, CLUSTER_DEADLINE, async || {
             let Ok(view) = client.cluster().await else { return false };
             let member = view.members.iter().find(|member| member.id == id);
-            member.is_some_and(|member| member.has_caught_up(CAUGHT_UP))
+            member.is_some_and(|member| member.has_caught_up(MAX_LAG))
         })
         .await
     }
@@ -209,9 +209,9 @@ impl Lab {
             let Ok(view) = client.cluster().await else { return false };
             let now: Vec<_> = view.members.iter().map(|member| member.applied).collect();
             let agree = now.iter().all(|applied| *applied == now[0] && applied.is_some());
-            let came_to_rest = agree && now == before;
+            let is_stable = agree && now == before;
             before = now;
-            came_to_rest
+            is_stable
         })
         .await
     }
@@ -243,8 +243,8 @@ impl Drop for Lab {
         match stopped {
             Ok(output) if output.status.success() => {}
             Ok(output) => {
-                let said = String::from_utf8_lossy(&output.stderr);
-                eprintln!("the lab in {} did not stop cleanly:\n{said}", self.dir.display());
+                let printed = String::from_utf8_lossy(&output.stderr);
+                eprintln!("the lab in {} did not stop cleanly:\n{printed}", self.dir.display());
             }
             Err(error) => eprintln!("cannot run {PROGRAM}: {error}"),
         }
@@ -263,14 +263,14 @@ struct Starting {
 }
 
 impl Starting {
-    fn begin(dir: &Path, place: &Path, shape: Shape, flags: &[&str]) -> anyhow::Result<Starting> {
-        let log = place.join("start.log");
+    fn begin(dir: &Path, scratch: &Path, size: LabSize, flags: &[&str]) -> anyhow::Result<Starting> {
+        let log = scratch.join("start.log");
         let output = fs::File::create(&log).context("cannot write the lab's log")?;
         let child = Command::new(PROGRAM)
             .args(["lab", "--detach", "--controllers", "3"])
             .args(flags)
-            .args(["--workers", &shape.workers.to_string()])
-            .args(["--cpus", &shape.cpus.to_string()])
+            .args(["--workers", &size.workers.to_string()])
+            .args(["--cpus", &size.cpus.to_string()])
             .arg("--dir")
             .arg(dir)
             .env_remove("DRIGS_TOKEN")
@@ -290,8 +290,8 @@ impl Starting {
         })
         .await?;
         if !ended.is_some_and(|status| status.success()) {
-            let said = fs::read_to_string(&self.log).unwrap_or_default();
-            bail!("the lab did not start:\n{said}");
+            let printed = fs::read_to_string(&self.log).unwrap_or_default();
+            bail!("the lab did not start:\n{printed}");
         }
         Ok(())
     }
@@ -310,19 +310,19 @@ impl Drop for Starting {
     }
 }
 
-fn place_of(words: &[OsString], flag: &str) -> anyhow::Result<usize> {
-    let at = words.iter().position(|word| word == flag).map(|at| at + 1);
-    at.filter(|at| *at < words.len())
+fn flag_index(argv: &[OsString], flag: &str) -> anyhow::Result<usize> {
+    let at = argv.iter().position(|word| word == flag).map(|at| at + 1);
+    at.filter(|at| *at < argv.len())
         .with_context(|| format!("the controller's command line has no {flag}"))
 }
 
-fn value_of<'a>(words: &'a [OsString], flag: &str) -> anyhow::Result<&'a str> {
-    words[place_of(words, flag)?].to_str().with_context(|| format!("{flag} is not UTF-8"))
+fn flag_value<'a>(argv: &'a [OsString], flag: &str) -> anyhow::Result<&'a str> {
+    argv[flag_index(argv, flag)?].to_str().with_context(|| format!("{flag} is not UTF-8"))
 }
 
-fn replace_value(words: &mut [OsString], flag: &str, value: &str) -> anyhow::Result<()> {
-    let at = place_of(words, flag)?;
-    words[at] = value.into();
+fn replace_value(argv: &mut [OsString], flag: &str, value: &str) -> anyhow::Result<()> {
+    let at = flag_index(argv, flag)?;
+    argv[at] = value.into();
     Ok(())
 }
 
@@ -366,8 +366,8 @@ impl Witness {
         let mut starts: BTreeMap<String, Vec<Start>> = BTreeMap::new();
         for entry in fs::read_dir(&self.dir)? {
             for line in fs::read_to_string(entry?.path())?.lines() {
-                let words: Vec<&str> = line.split(' ').collect();
-                let [name, attempt, pid] = words[..] else {
+                let fields: Vec<&str> = line.split(' ').collect();
+                let [name, attempt, pid] = fields[..] else {
                     bail!("malformed witness line `{line}`; two writes were interleaved");
                 };
                 let start = Start { attempt: attempt.to_owned(), pid: pid.parse()? };
@@ -423,7 +423,7 @@ pub async fn only_task(client: &Client, job: JobId) -> anyhow::Result<TaskView> 
     page.tasks.into_iter().next().with_context(|| format!("job {job} has no task"))
 }
 
-pub async fn wait_until_over(
+pub async fn wait_until_finished(
     client: &Client,
     jobs: &[JobId],
     within: Duration,

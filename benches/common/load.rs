@@ -8,13 +8,13 @@ use std::{
 use anyhow::Context as _;
 use tokio::task::JoinSet;
 
-use super::spread::Spread;
+use super::latency::Latencies;
 
 /// Measured throughput and latency.
 #[derive(Clone, Debug)]
 pub struct Load {
     pub per_second: f64,
-    pub latency: Spread,
+    pub latency: Latencies,
 }
 
 /// Runs `clients` request loops for `length`, stopping at the first error. `request` gets the client's number and the request's
@@ -31,9 +31,9 @@ where
         tasks.spawn(async move {
             let mut latencies = Vec::new();
             while began.elapsed() < length {
-                let asked = Instant::now();
+                let sent_at = Instant::now();
                 request(client, latencies.len() as u64).await?;
-                latencies.push(asked.elapsed());
+                latencies.push(sent_at.elapsed());
             }
             anyhow::Ok(latencies)
         });

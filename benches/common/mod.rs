@@ -8,7 +8,7 @@ pub mod lab;
 pub mod load;
 pub mod process;
 pub mod rest;
-pub mod spread;
+pub mod latency;
 pub mod stall;
 pub mod table;
 
@@ -92,10 +92,10 @@ async fn until_interrupted(
 pub async fn wait_until(
     what: &str,
     within: Duration,
-    mut ask: impl AsyncFnMut() -> bool,
+    mut condition: impl AsyncFnMut() -> bool,
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + within;
-    while !ask().await {
+    while !condition().await {
         if Instant::now() > deadline {
             bail!("timed out after {} s waiting until {what}", within.as_secs());
         }

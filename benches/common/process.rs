@@ -15,12 +15,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::wait_until;
 
 /// Time allowed for a process to exit.
-const END_DEADLINE: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 pub struct Member {
     pid: u32,
-    words: Vec<OsString>,
+    argv: Vec<OsString>,
     log: PathBuf,
     /// Set if the benchmark started the process and must reap it.
     child: Option<Child>,
@@ -35,7 +35,7 @@ pub struct Memory {
 }
 
 impl Memory {
-    pub fn of(pid: u32) -> anyhow::Result<Memory> {
+    pub fn read(pid: u32) -> anyhow::Result<Memory> {
         let path = format!("/proc/{pid}/smaps_rollup");
         let text = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
         let mib = |name: &str| {
@@ -50,26 +50,26 @@ impl Memory {
 impl Member {
     /// Takes control of a process that another program started.
     pub fn adopt(pid: u32, log: PathBuf) -> anyhow::Result<Member> {
-        let words = words(pid);
-        ensure!(!words.is_empty(), "process {pid} is gone");
-        Ok(Member { pid, words, log, child: None })
+        let argv = argv(pid);
+        ensure!(!argv.is_empty(), "process {pid} is gone");
+        Ok(Member { pid, argv, log, child: None })
     }
 
-    pub fn start(words: Vec<OsString>, log: PathBuf) -> anyhow::Result<Member> {
-        let mut member = Member { pid: 0, words, log, child: None };
-        member.start_again()?;
+    pub fn start(argv: Vec<OsString>, log: PathBuf) -> anyhow::Result<Member> {
+        let mut member = Member { pid: 0, argv, log, child: None };
+        member.restart()?;
         Ok(member)
     }
 
     /// Restarts the exited process with the same command line.
-    pub fn start_again(&mut self) -> anyhow::Result<()> {
+    pub fn restart(&mut self) -> anyhow::Result<()> {
         ensure!(!self.is_alive(), "process {} still runs", self.pid);
         let log = File::options()
             .create(true)
             .append(true)
             .open(&self.log)
             .with_context(|| format!("cannot write {}", self.log.display()))?;
-        let (program, arguments) = self.words.split_first().context("the command line is empty")?;
+        let (program, arguments) = self.argv.split_first().context("the command line is empty")?;
         let child = Command::new(program)
             .args(arguments)
             .env_remove("DRIGS_TOKEN")
@@ -85,8 +85,8 @@ impl Member {
         Ok(())
     }
 
-    pub fn words(&self) -> &[OsString] {
-        &self.words
+    pub fn argv(&self) -> &[OsString] {
+        &self.argv
     }
 
     pub fn pid(&self) -> u32 {
@@ -95,7 +95,7 @@ impl Member {
 
     /// Returns whether the process is running. A zombie or a reused pid does not count.
     pub fn is_alive(&self) -> bool {
-        self.pid != 0 && words(self.pid) == self.words
+        self.pid != 0 && argv(self.pid) == self.argv
     }
 
     pub fn signal(&self, signal: Signal) {
@@ -109,7 +109,7 @@ impl Member {
 
     pub async fn wait_until_gone(&mut self) -> anyhow::Result<()> {
         let what = format!("process {} exits", self.pid);
-        wait_until(&what, END_DEADLINE, async || !self.is_alive()).await?;
+        wait_until(&what, EXIT_TIMEOUT, async || !self.is_alive()).await?;
         self.reap();
         Ok(())
     }
@@ -128,12 +128,12 @@ impl Member {
     }
 
     pub fn memory(&self) -> anyhow::Result<Memory> {
-        Memory::of(self.pid)
+        Memory::read(self.pid)
     }
 }
 
 /// A process's command line; empty when it is gone or a zombie.
-pub fn words(pid: u32) -> Vec<OsString> {
+pub fn argv(pid: u32) -> Vec<OsString> {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let line = line.strip_suffix(&[0]).unwrap_or(&line);
     if line.is_empty() {

@@ -46,8 +46,8 @@ impl RestClient {
         }
         let mut body = vec![0; length];
         self.stream.read_exact(&mut body).await?;
-        let is_taken = status.contains(" 201 ");
-        ensure!(is_taken, "{} {}", status.trim_end(), String::from_utf8_lossy(&body));
+        let is_created = status.contains(" 201 ");
+        ensure!(is_created, "{} {}", status.trim_end(), String::from_utf8_lossy(&body));
         Ok(())
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{lab::Lab, spread::ms};
+use super::{lab::Lab, latency::ms};
 
 #[derive(clap::Args, Clone, Copy, Debug, Default)]
 pub struct Stall {

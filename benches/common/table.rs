@@ -10,7 +10,7 @@ use std::{
 use anyhow::Context as _;
 use comfy_table::{CellAlignment, Table, presets};
 
-use super::{etcd, spread::Spread};
+use super::{etcd, latency::Latencies};
 
 const FSYNCS: usize = 200;
 /// Approximate size of a small Raft log entry.
@@ -18,21 +18,21 @@ const FSYNC_BYTES: usize = 256;
 
 /// A table whose first column says what was measured.
 #[derive(Debug)]
-pub struct Figures {
+pub struct ResultTable {
     table: Table,
     columns: usize,
 }
 
-impl Figures {
-    pub fn new<'a>(headings: impl IntoIterator<Item = &'a str>) -> Figures {
+impl ResultTable {
+    pub fn new<'a>(headings: impl IntoIterator<Item = &'a str>) -> ResultTable {
         let mut table = Table::new();
         let headings: Vec<&str> = headings.into_iter().collect();
         table.load_style(presets::ASCII_MARKDOWN).set_header(headings.iter().copied());
-        Figures { table, columns: headings.len() }
+        ResultTable { table, columns: headings.len() }
     }
 
-    pub fn row(&mut self, what: &str, cells: impl IntoIterator<Item = String>) {
-        self.table.add_row([what.to_owned()].into_iter().chain(cells));
+    pub fn row(&mut self, label: &str, cells: impl IntoIterator<Item = String>) {
+        self.table.add_row([label.to_owned()].into_iter().chain(cells));
     }
 
     pub fn print(mut self, title: &str) {
@@ -60,7 +60,7 @@ pub fn print_machine(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn fsync_times(dir: &Path) -> anyhow::Result<Spread> {
+fn fsync_times(dir: &Path) -> anyhow::Result<Latencies> {
     let path = dir.join(format!("fsync-{}", std::process::id()));
     let times = (|| {
         let mut file = File::create(&path)?;
@@ -71,7 +71,7 @@ fn fsync_times(dir: &Path) -> anyhow::Result<Spread> {
                 file.sync_data()?;
                 Ok(began.elapsed())
             })
-            .collect::<std::io::Result<Spread>>()
+            .collect::<std::io::Result<Latencies>>()
     })();
     // The file may not have been created.
     let _ = fs::remove_file(&path);

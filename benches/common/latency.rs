@@ -3,11 +3,11 @@
 use std::{fmt, time::Duration};
 
 #[derive(Clone, Debug)]
-pub struct Spread {
+pub struct Latencies {
     sorted: Vec<Duration>,
 }
 
-impl Spread {
+impl Latencies {
     pub fn len(&self) -> usize {
         self.sorted.len()
     }
@@ -43,27 +43,27 @@ impl Spread {
     pub const HEADINGS: [&str; 5] = ["n", "min ms", "p50 ms", "p99 ms", "max ms"];
 
     /// Returns the ratios to `other`, in the order of [`Self::HEADINGS`].
-    pub fn ratios(&self, other: &Spread) -> [String; 5] {
-        let of = |mine: Duration, theirs: Duration| ratio(mine.as_secs_f64(), theirs.as_secs_f64());
+    pub fn ratios(&self, other: &Latencies) -> [String; 5] {
+        let compare = |value: Duration, baseline: Duration| ratio(value.as_secs_f64(), baseline.as_secs_f64());
         [
             String::new(),
-            of(self.min(), other.min()),
-            of(self.median(), other.median()),
-            of(self.p99(), other.p99()),
-            of(self.max(), other.max()),
+            compare(self.min(), other.min()),
+            compare(self.median(), other.median()),
+            compare(self.p99(), other.p99()),
+            compare(self.max(), other.max()),
         ]
     }
 }
 
-impl FromIterator<Duration> for Spread {
+impl FromIterator<Duration> for Latencies {
     fn from_iter<I: IntoIterator<Item = Duration>>(durations: I) -> Self {
         let mut sorted: Vec<Duration> = durations.into_iter().collect();
         sorted.sort_unstable();
-        Spread { sorted }
+        Latencies { sorted }
     }
 }
 
-impl fmt::Display for Spread {
+impl fmt::Display for Latencies {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [number, min, median, p99, max] = self.cells();
         write!(f, "min {min} ms, p50 {median} ms, p99 {p99} ms, max {max} ms (n={number})")
@@ -80,6 +80,6 @@ pub fn ms(duration: Duration) -> String {
     }
 }
 
-pub fn ratio(mine: f64, theirs: f64) -> String {
-    if theirs > 0.0 { format!("{:.2} x", mine / theirs) } else { String::from("-") }
+pub fn ratio(value: f64, baseline: f64) -> String {
+    if baseline > 0.0 { format!("{:.2} x", value / baseline) } else { String::from("-") }
 }
