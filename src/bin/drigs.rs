@@ -27,11 +27,11 @@ enum Role {
 
 fn main() -> ExitCode {
     worker::run_if_asked();
-    let words: Vec<OsString> = std::env::args_os().collect();
-    if !is_role(&words, std::env::var_os("DRIGS_JOIN").is_some()) {
-        return cli::main(words, &controller::OfflineTools, &Role::command());
+    let args: Vec<OsString> = std::env::args_os().collect();
+    if !is_role(&args, std::env::var_os("DRIGS_JOIN").is_some()) {
+        return cli::main(args, &controller::OfflineTools, &Role::command());
     }
-    match cli::parse("drigs", words) {
+    match cli::parse("drigs", args) {
         Ok(Role::Controller(args)) => role::controller(args),
         Ok(Role::Worker(args)) => role::worker(*args),
         Ok(Role::Server(args)) => role::server(args),
@@ -42,25 +42,25 @@ fn main() -> ExitCode {
 
 /// Returns whether the arguments start a service. `drigs worker drain NAME` is a client command, while `drigs worker --join …`
 /// starts the agent. So does a bare `drigs worker`, which takes its settings from environment variables.
-fn is_role(words: &[OsString], joins: bool) -> bool {
-    let words: Vec<&str> = words.iter().skip(1).filter_map(|word| word.to_str()).collect();
-    let Some((role, rest)) = words.split_first() else { return false };
+fn is_role(args: &[OsString], has_join_env: bool) -> bool {
+    let args: Vec<&str> = args.iter().skip(1).filter_map(|arg| arg.to_str()).collect();
+    let Some((role, rest)) = args.split_first() else { return false };
     match *role {
         "controller" | "server" | "lab" => true,
-        "worker" => is_agent(rest, joins),
+        "worker" => is_agent(rest, has_join_env),
         _ => false,
     }
 }
 
-fn is_agent(words: &[&str], joins: bool) -> bool {
-    let is_verb = |word: &&str| ["drain", "resume", "forget"].contains(word);
-    let is_join = |word: &&str| *word == "--join" || word.starts_with("--join=");
-    let Some(first) = words.first() else { return true };
+fn is_agent(args: &[&str], has_join_env: bool) -> bool {
+    let is_verb = |arg: &&str| ["drain", "resume", "forget"].contains(arg);
+    let is_join = |arg: &&str| *arg == "--join" || arg.starts_with("--join=");
+    let Some(first) = args.first() else { return true };
     match *first {
         "stop-all" | "sweep" => true,
-        "-h" | "--help" => joins,
-        _ if words.iter().any(is_join) => true,
-        _ => first.starts_with('-') && !words.iter().any(is_verb),
+        "-h" | "--help" => has_join_env,
+        _ if args.iter().any(is_join) => true,
+        _ => first.starts_with('-') && !args.iter().any(is_verb),
     }
 }
 
@@ -69,13 +69,13 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(line: &str, joins: bool, role: bool) {
-        let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-        assert_eq!(is_role(&words, joins), role, "{line}");
+    fn check(line: &str, has_join_env: bool, role: bool) {
+        let args: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+        assert_eq!(is_role(&args, has_join_env), role, "{line}");
     }
 
     #[test]
-    fn the_agent_is_told_from_the_cluster() {
+    fn distinguishes_services_from_client_commands() {
         check("drigs jobs", false, false);
         check("drigs lab --demo", false, true);
         check("drigs workers", true, false);
