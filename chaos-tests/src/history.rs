@@ -20,12 +20,12 @@ pub type Micros = u64;
 pub struct Record {
     pub at: Micros,
     #[serde(flatten)]
-    pub what: What,
+    pub what: HistoryEvent,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "what", rename_all = "snake_case")]
-pub enum What {
+pub enum HistoryEvent {
     /// A client is about to call. `call` is unique in the run.
     Invoke { call: u64, client: u32, node: Node, op: Op },
     /// A call returned. A call without this event may have taken effect at any later time.
@@ -112,7 +112,7 @@ pub struct JobSeen {
 
 /// An event that a job process logged about itself. `attempt` counts from 1 within the task.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Testimony {
+pub struct WitnessRecord {
     pub at: Micros,
     pub job: u64,
     pub task: u64,
@@ -123,12 +123,12 @@ pub struct Testimony {
     pub pid: u32,
     pub gpus: Vec<String>,
     #[serde(flatten)]
-    pub says: Says,
+    pub says: WitnessEvent,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "says", rename_all = "snake_case")]
-pub enum Says {
+pub enum WitnessEvent {
     Start,
     /// A heartbeat, logged several times a second.
     Beat,

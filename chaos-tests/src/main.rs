@@ -3,7 +3,7 @@
 use std::{ffi::OsString, process::ExitCode};
 
 use chaos_tests::{
-    attack::{self, RunArgs},
+    harness::{self, RunArgs},
     check::{self, CheckArgs},
 };
 use clap::Parser;
@@ -29,10 +29,10 @@ fn main() -> ExitCode {
         // Witness jobs start by the thousand, so they skip the main argument parser.
         Some(first) if first == "witness" => {
             rest[0] = program;
-            attack::witness::run(rest.into_iter())
+            harness::witness::run(rest.into_iter())
         }
         _ => match Task::parse() {
-            Task::Run(args) => attack::run(&args),
+            Task::Run(args) => harness::run(&args),
             Task::Check(args) => check::run(&args),
         },
     };

@@ -7,7 +7,7 @@ use std::{
     process::Command,
 };
 
-use chaos_tests::history::{Answer, Committed, End, Outcome, Record, Says, Testimony, What};
+use chaos_tests::history::{Answer, Committed, End, Outcome, Record, WitnessEvent, WitnessRecord, HistoryEvent};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -20,9 +20,9 @@ fn run(dir: &Path, flags: &[&str]) -> String {
         .args(flags)
         .output()
         .expect("the program starts");
-    let said = [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
-    assert!(output.status.success(), "{}\n{}", said[0], said[1]);
-    said.concat()
+    let printed = [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+    assert!(output.status.success(), "{}\n{}", printed[0], printed[1]);
+    printed.concat()
 }
 
 fn lines<T: DeserializeOwned>(path: &Path) -> Vec<T> {
@@ -32,7 +32,7 @@ fn lines<T: DeserializeOwned>(path: &Path) -> Vec<T> {
 }
 
 #[test]
-fn a_short_run_leaves_a_whole_record() {
+fn short_run_writes_a_complete_record() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let dir = root.path().join("run");
     let nemeses = "kill-leader,stop-follower,upgrade-controller,kill-agent,kill-shim";
@@ -40,28 +40,28 @@ fn a_short_run_leaves_a_whole_record() {
 
     let history: Vec<Record> = lines(&dir.join("history.jsonl"));
     assert!(history.is_sorted_by_key(|record| record.at));
-    let mut met: BTreeMap<u64, &str> = BTreeMap::new();
+    let mut observed: BTreeMap<u64, &str> = BTreeMap::new();
     let mut begun: BTreeMap<u64, &str> = BTreeMap::new();
     let mut acknowledged = BTreeSet::new();
     for record in &history {
         match &record.what {
-            What::Fault { fault, nemesis, .. } => drop(begun.insert(*fault, nemesis)),
-            What::Met { fault, evidence } => drop(met.insert(*fault, evidence)),
-            What::Return {
+            HistoryEvent::Fault { fault, nemesis, .. } => drop(begun.insert(*fault, nemesis)),
+            HistoryEvent::Met { fault, evidence } => drop(observed.insert(*fault, evidence)),
+            HistoryEvent::Return {
                 outcome: Outcome::Done { answer: Answer::Submitted { job }, at },
                 ..
             } => {
                 acknowledged.insert((*job, at.index));
             }
-            What::Invoke { .. }
-            | What::Return { .. }
-            | What::Healed { .. }
-            | What::Health { .. }
-            | What::AllHealed => {}
+            HistoryEvent::Invoke { .. }
+            | HistoryEvent::Return { .. }
+            | HistoryEvent::Healed { .. }
+            | HistoryEvent::Health { .. }
+            | HistoryEvent::AllHealed => {}
         }
     }
-    let struck: BTreeSet<&str> = met.keys().map(|fault| begun[fault]).collect();
-    assert_eq!(struck, nemeses.split(',').collect(), "every nemesis has an observed effect");
+    let effective: BTreeSet<&str> = observed.keys().map(|fault| begun[fault]).collect();
+    assert_eq!(effective, nemeses.split(',').collect(), "every nemesis has an observed effect");
     assert!(acknowledged.len() > 5, "{} submissions", acknowledged.len());
 
     // Every replica has each acknowledged submission in the entry that the response cited.
@@ -76,7 +76,7 @@ fn a_short_run_leaves_a_whole_record() {
     let summary: Value = serde_json::from_slice(&fs::read(dir.join("run.json")).unwrap()).unwrap();
     assert_eq!(summary["seed"], 3);
     assert_eq!(summary["submissions_acknowledged"], acknowledged.len());
-    assert_eq!(summary["faults_met"], met.len());
+    assert_eq!(summary["faults_met"], observed.len());
     assert_eq!(summary["never_met"], serde_json::json!([]));
     assert_eq!(summary["failures"], serde_json::json!([]));
     assert!(summary["faults"]["kill-leader"]["gap_ms"]["max"].as_f64() > Some(0.0), "{summary}");
@@ -84,8 +84,8 @@ fn a_short_run_leaves_a_whole_record() {
     assert_eq!(end.replicas.len(), 3);
     assert_eq!(end.replicas.values().collect::<Vec<_>>()[0], &end.replicas[&3]);
     assert!(end.left_over.is_empty(), "{:?}", end.left_over);
-    let witnesses: Vec<Testimony> = lines(&dir.join("witness.jsonl"));
-    let taken = |it: &&Testimony| matches!(it.says, Says::GpuTaken { .. });
+    let witnesses: Vec<WitnessRecord> = lines(&dir.join("witness.jsonl"));
+    let taken = |it: &&WitnessRecord| matches!(it.says, WitnessEvent::GpuTaken { .. });
     assert_eq!(witnesses.iter().find(taken), None);
     let ran: BTreeSet<u64> = witnesses.iter().map(|it| it.job).collect();
     assert!(ran.len() > 3, "jobs {ran:?} ran");
@@ -105,7 +105,7 @@ fn library() -> PathBuf {
 }
 
 #[test]
-fn the_library_makes_disks_and_clocks_bad() {
+fn preload_library_injects_disk_and_clock_faults() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let dir = root.path().join("run");
     let library = library();

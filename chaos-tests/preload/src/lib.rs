@@ -109,14 +109,14 @@ enum Call {
 }
 
 /// Applies the configured delay to a call, and returns an `errno` if the call must fail.
-fn meddle(call: Call, fd: c_int) -> Result<(), c_int> {
+fn inject_fault(call: Call, fd: c_int) -> Result<(), c_int> {
     let Some(control) = control() else { return Ok(()) };
     let delay = control.delay_micros.load(Relaxed);
     let (left, errno) = match call {
         Call::Write => (&control.failing_writes, &control.write_errno),
         Call::Sync => (&control.failing_syncs, &control.sync_errno),
     };
-    if (delay == 0 && left.load(Relaxed) == 0) || !is_on_the_disk(fd) {
+    if (delay == 0 && left.load(Relaxed) == 0) || !is_in_faulty_dir(fd) {
         return Ok(());
     }
     if delay > 0 {
@@ -149,13 +149,13 @@ fn sleep(micros: u64) {
     }
 }
 
-const LONGEST_NAME: usize = 4096;
+const MAX_PATH: usize = 4096;
 
 /// Returns whether the file's current path is under `CHAOS_INJECT_DIR`.
-fn is_on_the_disk(fd: c_int) -> bool {
+fn is_in_faulty_dir(fd: c_int) -> bool {
     let Ok(number) = u32::try_from(fd) else { return false };
-    let link = name_of_link(number);
-    let mut name = [0_u8; LONGEST_NAME];
+    let link = fd_link_path(number);
+    let mut name = [0_u8; MAX_PATH];
     // SAFETY: `link` is NUL-terminated, and at most `name.len()` bytes are written.
     let length =
         unsafe { libc::readlink(link.as_ptr().cast(), name.as_mut_ptr().cast(), name.len()) };
@@ -171,18 +171,18 @@ fn is_on_the_disk(fd: c_int) -> bool {
 }
 
 /// Returns `/proc/self/fd/NUMBER`, NUL-terminated, without allocating.
-fn name_of_link(number: u32) -> [u8; 32] {
-    const BEFORE: &[u8] = b"/proc/self/fd/";
+fn fd_link_path(number: u32) -> [u8; 32] {
+    const PREFIX: &[u8] = b"/proc/self/fd/";
     let mut link = [0; 32];
     let digits = number.checked_ilog10().map_or(1, |log| log as usize + 1);
     let mut rest = number;
     for (at, byte) in link.iter_mut().enumerate() {
-        if let Some(constant) = BEFORE.get(at) {
+        if let Some(constant) = PREFIX.get(at) {
             *byte = *constant;
         }
     }
     for digit in (0..digits).rev() {
-        if let Some(byte) = link.get_mut(BEFORE.len() + digit) {
+        if let Some(byte) = link.get_mut(PREFIX.len() + digit) {
             *byte = b'0' + u8::try_from(rest % 10).unwrap_or_default();
         }
         rest /= 10;
@@ -195,7 +195,7 @@ fn errno() -> c_int {
     unsafe { *libc::__errno_location() }
 }
 
-fn refuse(errno: c_int) -> c_int {
+fn fail_with(errno: c_int) -> c_int {
     // SAFETY: `errno` is thread-local and always valid.
     unsafe { *libc::__errno_location() = errno };
     -1
@@ -206,8 +206,8 @@ fn refuse(errno: c_int) -> c_int {
 // SAFETY: this and the following functions deliberately replace libc symbols and have the same signatures.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn write(fd: c_int, bytes: *const c_void, length: size_t) -> ssize_t {
-    if let Err(errno) = meddle(Call::Write, fd) {
-        return refuse(errno) as ssize_t;
+    if let Err(errno) = inject_fault(Call::Write, fd) {
+        return fail_with(errno) as ssize_t;
     }
     // SAFETY: the caller's arguments are passed on unchanged. `syscall` sets `errno`.
     unsafe { libc::syscall(libc::SYS_write, fd, bytes, length) as ssize_t }
@@ -223,8 +223,8 @@ pub unsafe extern "C" fn pwrite(
     length: size_t,
     at: off_t,
 ) -> ssize_t {
-    if let Err(errno) = meddle(Call::Write, fd) {
-        return refuse(errno) as ssize_t;
+    if let Err(errno) = inject_fault(Call::Write, fd) {
+        return fail_with(errno) as ssize_t;
     }
     // SAFETY: see `write`.
     unsafe { libc::syscall(libc::SYS_pwrite64, fd, bytes, length, at) as ssize_t }
@@ -246,8 +246,8 @@ pub unsafe extern "C" fn pwrite64(
 
 #[unsafe(no_mangle)]
 pub extern "C" fn fsync(fd: c_int) -> c_int {
-    if let Err(errno) = meddle(Call::Sync, fd) {
-        return refuse(errno);
+    if let Err(errno) = inject_fault(Call::Sync, fd) {
+        return fail_with(errno);
     }
     // SAFETY: the call takes no pointers.
     unsafe { libc::syscall(libc::SYS_fsync, fd) as c_int }
@@ -255,8 +255,8 @@ pub extern "C" fn fsync(fd: c_int) -> c_int {
 
 #[unsafe(no_mangle)]
 pub extern "C" fn fdatasync(fd: c_int) -> c_int {
-    if let Err(errno) = meddle(Call::Sync, fd) {
-        return refuse(errno);
+    if let Err(errno) = inject_fault(Call::Sync, fd) {
+        return fail_with(errno);
     }
     // SAFETY: the call takes no pointers.
     unsafe { libc::syscall(libc::SYS_fdatasync, fd) as c_int }
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_is_shifted_both_ways_and_stays_a_time() {
+    fn shift_normalizes_nanoseconds() {
         assert_eq!(shifted(100, 5, 3 * NANOS), (103, 5));
         assert_eq!(shifted(100, 5, -3 * NANOS), (97, 5));
         assert_eq!(shifted(100, 999_999_999, 2), (101, 1));
@@ -316,9 +316,9 @@ mod tests {
     }
 
     #[test]
-    fn the_name_of_a_descriptor_is_made_without_allocating() {
+    fn fd_link_path_formats_any_descriptor() {
         let name = |number| {
-            let link = name_of_link(number);
+            let link = fd_link_path(number);
             CStr::from_bytes_until_nul(&link).unwrap().to_str().unwrap().to_owned()
         };
         assert_eq!(name(0), "/proc/self/fd/0");

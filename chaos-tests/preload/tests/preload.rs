@@ -24,20 +24,20 @@ const SHIFTED: u64 = 8;
 const LOADED: u64 = 9;
 
 /// A faulty directory, a healthy one, and the control file.
-struct Bad {
+struct Fixture {
     root: TempDir,
     file: File,
 }
 
-impl Bad {
-    fn new() -> Bad {
+impl Fixture {
+    fn new() -> Fixture {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("disk")).unwrap();
         fs::create_dir(root.path().join("disk-2")).unwrap();
         let path = root.path().join("inject");
         fs::write(&path, [0; WORDS * 8]).unwrap();
         let file = File::options().read(true).write(true).open(&path).unwrap();
-        Bad { root, file }
+        Fixture { root, file }
     }
 
     fn set(&self, word: u64, value: u64) {
@@ -81,18 +81,18 @@ fn library() -> PathBuf {
     dirs.find(|path| path.exists()).expect("cargo has built the library")
 }
 
-fn give(child: &mut Child, bytes: &[u8]) {
+fn feed(child: &mut Child, bytes: &[u8]) {
     child.stdin.as_mut().unwrap().write_all(bytes).unwrap();
 }
 
-fn end(mut child: Child) -> Output {
+fn finish(mut child: Child) -> Output {
     drop(child.stdin.take());
     child.wait_with_output().unwrap()
 }
 
-fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
-    while !is_so() {
+    while !condition() {
         assert!(Instant::now() < deadline, "timed out after 30 s waiting for {what}");
         std::thread::sleep(Duration::from_millis(2));
     }
@@ -103,99 +103,99 @@ fn length(path: &Path) -> u64 {
 }
 
 #[test]
-fn a_disk_is_slow_from_one_moment_to_another() {
-    let bad = Bad::new();
-    let mut dd = bad.dd("disk/file");
-    give(&mut dd, b"a");
-    wait_until("the first byte", || length(&bad.path("disk/file")) == 1);
-    assert_eq!(bad.get(SLOWED), 0);
-    bad.set(DELAY, 300_000);
+fn delay_applies_to_a_running_process() {
+    let fixture = Fixture::new();
+    let mut dd = fixture.dd("disk/file");
+    feed(&mut dd, b"a");
+    wait_until("the first byte", || length(&fixture.path("disk/file")) == 1);
+    assert_eq!(fixture.get(SLOWED), 0);
+    fixture.set(DELAY, 300_000);
     let began = Instant::now();
-    give(&mut dd, b"b");
-    wait_until("the second byte", || length(&bad.path("disk/file")) == 2);
+    feed(&mut dd, b"b");
+    wait_until("the second byte", || length(&fixture.path("disk/file")) == 2);
     assert!(began.elapsed() >= Duration::from_millis(300), "after {:?}", began.elapsed());
-    let output = end(dd);
+    let output = finish(dd);
     assert!(output.status.success(), "{output:?}");
-    assert_eq!(bad.get(SLOWED), 2, "a write and a sync");
-    assert_eq!(bad.get(LOADED), 1);
+    assert_eq!(fixture.get(SLOWED), 2, "a write and a sync");
+    assert_eq!(fixture.get(LOADED), 1);
 }
 
 #[test]
 fn the_next_write_fails_and_those_after_it_do_not() {
-    let bad = Bad::new();
-    bad.set(WRITE_ERRNO, 5);
-    bad.set(FAILING_WRITES, 1);
-    let mut dd = bad.dd("disk/file");
-    give(&mut dd, b"a");
-    let output = end(dd);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("Input/output error") && !output.status.success(), "{said}");
-    assert_eq!(bad.get(FAILED), 1);
-    let mut dd = bad.dd("disk/file");
-    give(&mut dd, b"a");
-    assert!(end(dd).status.success());
+    let fixture = Fixture::new();
+    fixture.set(WRITE_ERRNO, 5);
+    fixture.set(FAILING_WRITES, 1);
+    let mut dd = fixture.dd("disk/file");
+    feed(&mut dd, b"a");
+    let output = finish(dd);
+    let printed = String::from_utf8_lossy(&output.stderr);
+    assert!(printed.contains("Input/output error") && !output.status.success(), "{printed}");
+    assert_eq!(fixture.get(FAILED), 1);
+    let mut dd = fixture.dd("disk/file");
+    feed(&mut dd, b"a");
+    assert!(finish(dd).status.success());
 }
 
 #[test]
-fn syncs_fail_for_good_and_writes_do_not() {
-    let bad = Bad::new();
-    bad.set(SYNC_ERRNO, 28);
-    bad.set(FAILING_SYNCS, u64::MAX);
+fn all_syncs_fail_while_writes_succeed() {
+    let fixture = Fixture::new();
+    fixture.set(SYNC_ERRNO, 28);
+    fixture.set(FAILING_SYNCS, u64::MAX);
     for _ in 0..2 {
-        let before = bad.get(FAILED);
-        let mut dd = bad.dd("disk/file");
-        give(&mut dd, b"a");
-        let output = end(dd);
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(said.contains("No space left") && !output.status.success(), "{said}");
+        let before = fixture.get(FAILED);
+        let mut dd = fixture.dd("disk/file");
+        feed(&mut dd, b"a");
+        let output = finish(dd);
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert!(printed.contains("No space left") && !output.status.success(), "{printed}");
         // Some versions of `dd` retry the sync.
-        assert!(bad.get(FAILED) > before);
-        assert_eq!(length(&bad.path("disk/file")), 1);
+        assert!(fixture.get(FAILED) > before);
+        assert_eq!(length(&fixture.path("disk/file")), 1);
     }
 }
 
 #[test]
-fn other_disks_are_well() {
-    let bad = Bad::new();
-    bad.set(FAILING_WRITES, u64::MAX);
-    bad.set(WRITE_ERRNO, 5);
+fn other_directories_are_unaffected() {
+    let fixture = Fixture::new();
+    fixture.set(FAILING_WRITES, u64::MAX);
+    fixture.set(WRITE_ERRNO, 5);
     // `disk-2` has the faulty directory's name as a prefix.
     for name in ["file", "disk-2/file"] {
-        let mut dd = bad.dd(name);
-        give(&mut dd, b"a");
-        assert!(end(dd).status.success(), "{name}");
+        let mut dd = fixture.dd(name);
+        feed(&mut dd, b"a");
+        assert!(finish(dd).status.success(), "{name}");
     }
-    assert_eq!(bad.get(FAILED), 0);
+    assert_eq!(fixture.get(FAILED), 0);
 }
 
 #[test]
-fn a_clock_jumps_there_and_back_while_it_is_read() {
-    let bad = Bad::new();
-    let mut date = bad.command("date").args(["-f", "-", "+%s"]).spawn().unwrap();
+fn clock_offset_applies_to_a_running_process() {
+    let fixture = Fixture::new();
+    let mut date = fixture.command("date").args(["-f", "-", "+%s"]).spawn().unwrap();
     let hour = 3600;
-    bad.set(AHEAD, hour * 1_000_000_000);
-    give(&mut date, b"now\n");
-    wait_until("a reading", || bad.get(SHIFTED) > 0);
-    let readings = bad.get(SHIFTED);
-    bad.set(AHEAD, (hour * 1_000_000_000).wrapping_neg());
-    give(&mut date, b"now\n");
-    wait_until("another reading", || bad.get(SHIFTED) > readings);
-    let output = end(date);
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    let told: Vec<u64> = said.lines().map(|line| line.parse().unwrap()).collect();
+    fixture.set(AHEAD, hour * 1_000_000_000);
+    feed(&mut date, b"now\n");
+    wait_until("a reading", || fixture.get(SHIFTED) > 0);
+    let readings = fixture.get(SHIFTED);
+    fixture.set(AHEAD, (hour * 1_000_000_000).wrapping_neg());
+    feed(&mut date, b"now\n");
+    wait_until("another reading", || fixture.get(SHIFTED) > readings);
+    let output = finish(date);
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    let seconds: Vec<u64> = printed.lines().map(|line| line.parse().unwrap()).collect();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    assert!(told[0].abs_diff(now + hour) < 100, "{said} at {now}");
-    assert!(told[1].abs_diff(now - hour) < 100, "{said} at {now}");
+    assert!(seconds[0].abs_diff(now + hour) < 100, "{printed} at {now}");
+    assert!(seconds[1].abs_diff(now - hour) < 100, "{printed} at {now}");
 }
 
 #[test]
-fn without_being_told_where_it_does_nothing() {
-    let bad = Bad::new();
-    bad.set(AHEAD, u64::MAX / 4);
-    let mut command = bad.command("date");
+fn inactive_without_a_control_file() {
+    let fixture = Fixture::new();
+    fixture.set(AHEAD, u64::MAX / 4);
+    let mut command = fixture.command("date");
     let output = command.arg("+%s").env_remove("CHAOS_INJECT").output().unwrap();
-    let told: u64 = String::from_utf8_lossy(&output.stdout).trim().parse().unwrap();
+    let seconds: u64 = String::from_utf8_lossy(&output.stdout).trim().parse().unwrap();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    assert!(told.abs_diff(now) < 100, "{told} at {now}");
-    assert_eq!(bad.get(LOADED), 0);
+    assert!(seconds.abs_diff(now) < 100, "{seconds} at {now}");
+    assert_eq!(fixture.get(LOADED), 0);
 }

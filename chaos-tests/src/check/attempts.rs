@@ -3,27 +3,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Facts, Fault, Least,
+    Facts, Violation, Minimums,
     model::{Attempt, AttemptId, Part, Stop, TaskId},
 };
-use crate::history::{Micros, Says, Testimony};
+use crate::history::{Micros, WitnessEvent, WitnessRecord};
 
 /// The records of one job process, from first to last.
-struct Life<'a> {
+struct Process<'a> {
     attempt: AttemptId,
     worker: &'a str,
     pid: u32,
-    first: &'a Testimony,
-    last: &'a Testimony,
+    first: &'a WitnessRecord,
+    last: &'a WitnessRecord,
     starts: usize,
-    words: Vec<&'a Testimony>,
+    records: Vec<&'a WitnessRecord>,
 }
 
 /// One use of a GPU: start, end, VRAM, and a description of the process.
 type Span = (Micros, Micros, u64, String);
 
 /// Time after healing in which a fault can still end an attempt, through lease expiry and `lost_after`.
-const AFTERMATH: Micros = 60_000_000;
+const EFFECT_WINDOW: Micros = 60_000_000;
 /// Nemeses that may end attempts, because they disconnect a worker or kill its shims.
 const ENDS_WORK: [&str; 5] =
     ["kill-worker", "kill-shim", "stop-worker", "partition-worker", "zombie-worker"];
@@ -47,107 +47,107 @@ const ENDS_CONTACT: [&str; 12] = [
 ];
 
 /// Checks that no task has overlapping attempts and that each attempt starts once.
-pub fn exclusion(facts: &Facts, _: &Least) -> Vec<Fault> {
+pub fn exclusion(facts: &Facts, _: &Minimums) -> Vec<Violation> {
     const NAME: &str = "exclusion";
-    let mut faults = Vec::new();
-    let mut by_task: BTreeMap<TaskId, Vec<Life>> = BTreeMap::new();
-    for life in lives(facts) {
-        by_task.entry(life.attempt.task).or_default().push(life);
+    let mut violations = Vec::new();
+    let mut by_task: BTreeMap<TaskId, Vec<Process>> = BTreeMap::new();
+    for process in processes(facts) {
+        by_task.entry(process.attempt.task).or_default().push(process);
     }
-    for (task, lives) in by_task {
-        let mut once: BTreeMap<(u64, &str), &Life> = BTreeMap::new();
-        for life in &lives {
-            if life.starts != 1 {
-                let what = format!("a process of job {} recorded {} starts", task.job, life.starts);
-                faults.push(Fault::new(NAME, what).with(life.show()));
+    for (task, processes) in by_task {
+        let mut once: BTreeMap<(u64, &str), &Process> = BTreeMap::new();
+        for process in &processes {
+            if process.starts != 1 {
+                let message = format!("a process of job {} recorded {} starts", task.job, process.starts);
+                violations.push(Violation::new(NAME, message).with(process.show()));
             }
-            if let Some(other) = once.insert((life.attempt.number, life.worker), life) {
-                let what = format!("{:?} was started twice", life.attempt);
-                faults.push(Fault::new(NAME, what).with(other.show()).with(life.show()));
+            if let Some(other) = once.insert((process.attempt.number, process.worker), process) {
+                let message = format!("{:?} was started twice", process.attempt);
+                violations.push(Violation::new(NAME, message).with(other.show()).with(process.show()));
             }
         }
-        for (number, one) in lives.iter().enumerate() {
-            for other in &lives[number + 1..] {
+        for (number, one) in processes.iter().enumerate() {
+            for other in &processes[number + 1..] {
                 let (early, late) = if one.attempt.number < other.attempt.number {
                     (one, other)
                 } else {
                     (other, one)
                 };
                 if early.attempt.number < late.attempt.number && early.last.at >= late.first.at {
-                    let what =
+                    let message =
                         format!("two attempts of task {} of job {} overlap", task.index, task.job);
-                    faults.push(Fault::new(NAME, what).with(early.show()).with(late.show()));
+                    violations.push(Violation::new(NAME, message).with(early.show()).with(late.show()));
                 }
             }
         }
     }
-    faults
+    violations
 }
 
 /// Checks that an attempt runs only where it was placed, after its placement and before its end in the log.
-pub fn fencing(facts: &Facts, _: &Least) -> Vec<Fault> {
+pub fn fencing(facts: &Facts, _: &Minimums) -> Vec<Violation> {
     const NAME: &str = "fencing";
-    let mut faults = Vec::new();
-    for life in lives(facts) {
-        let Some((attempt, part)) = placed(facts, &life) else {
-            let what = format!(
+    let mut violations = Vec::new();
+    for process in processes(facts) {
+        let Some((attempt, part)) = placed(facts, &process) else {
+            let message = format!(
                 "{:?} ran on {}, but the log never placed it there",
-                life.attempt, life.worker
+                process.attempt, process.worker
             );
-            faults.push(Fault::new(NAME, what).with(life.show()));
+            violations.push(Violation::new(NAME, message).with(process.show()));
             continue;
         };
         let earliest = facts.bounds.earliest(attempt.placed);
-        if life.first.at < earliest {
-            let what = format!("{:?} ran before entry {} placed it", life.attempt, attempt.placed);
-            faults.push(
-                Fault::new(NAME, what).with(life.show()).with(format!("not before {earliest}")),
+        if process.first.at < earliest {
+            let message = format!("{:?} ran before entry {} placed it", process.attempt, attempt.placed);
+            violations.push(
+                Violation::new(NAME, message).with(process.show()).with(format!("not before {earliest}")),
             );
         }
         let Some(end) = &part.end else { continue };
         let latest = facts.bounds.latest(end.index);
-        if life.last.at > latest {
-            let what =
-                format!("{:?} kept running after entry {} had ended it", life.attempt, end.index);
+        if process.last.at > latest {
+            let message =
+                format!("{:?} kept running after entry {} had ended it", process.attempt, end.index);
             let shown = format!("committed by {latest}: {end:?}");
-            faults.push(Fault::new(NAME, what).with(life.show()).with(shown));
+            violations.push(Violation::new(NAME, message).with(process.show()).with(shown));
         }
     }
-    faults
+    violations
 }
 
 /// Checks that jobs have exactly the GPUs granted to them, and that no GPU is overcommitted.
-pub fn gpus(facts: &Facts, _: &Least) -> Vec<Fault> {
+pub fn gpus(facts: &Facts, _: &Minimums) -> Vec<Violation> {
     const NAME: &str = "GPUs";
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     let mut uses: BTreeMap<(&str, &str), Vec<Span>> = BTreeMap::new();
     let mut sizes: BTreeMap<&str, u64> = BTreeMap::new();
     for gpu in facts.model.workers.values().flat_map(|worker| &worker.gpus) {
         sizes.insert(&gpu.uuid, gpu.memory);
     }
-    let all = lives(facts);
-    for life in &all {
-        let part = placed(facts, life).map(|(_, part)| part);
+    let all = processes(facts);
+    for process in &all {
+        let part = placed(facts, process).map(|(_, part)| part);
         let granted: BTreeSet<&str> =
             part.iter().flat_map(|part| &part.slice.gpus).map(|grant| grant.gpu.as_str()).collect();
-        let had: BTreeSet<&str> = life.first.gpus.iter().map(String::as_str).collect();
+        let had: BTreeSet<&str> = process.first.gpus.iter().map(String::as_str).collect();
         if part.is_some() && granted != had {
-            let what = format!("{:?} was given {granted:?} but had {had:?}", life.attempt);
-            faults.push(Fault::new(NAME, what).with(life.show()));
+            let message = format!("{:?} was given {granted:?} but had {had:?}", process.attempt);
+            violations.push(Violation::new(NAME, message).with(process.show()));
         }
         for gpu in had {
             let mut grants = part.iter().flat_map(|part| &part.slice.gpus);
             let share = grants.find(|grant| grant.gpu == gpu).and_then(|grant| grant.share);
             let size = sizes.get(gpu).copied().unwrap_or_default();
-            let span = (life.first.at, life.last.at, share.unwrap_or(size), life.show());
-            uses.entry((life.worker, gpu)).or_default().push(span);
+            let span = (process.first.at, process.last.at, share.unwrap_or(size), process.show());
+            uses.entry((process.worker, gpu)).or_default().push(span);
         }
-        for word in &life.words {
-            let Says::GpuTaken { gpu, by } = &word.says else { continue };
+        for record in &process.records {
+            let WitnessEvent::GpuTaken { gpu, by } = &record.says else { continue };
             let mut grants = part.iter().flat_map(|part| &part.slice.gpus);
             if !grants.any(|grant| grant.gpu == *gpu && grant.share.is_some()) {
-                let what = format!("{:?} found {gpu} taken by {by}", life.attempt);
-                faults.push(Fault::new(NAME, what).with(show(word)));
+                let message = format!("{:?} found {gpu} taken by {by}", process.attempt);
+                violations.push(Violation::new(NAME, message).with(show(record)));
             }
         }
     }
@@ -159,70 +159,70 @@ pub fn gpus(facts: &Facts, _: &Least) -> Vec<Fault> {
             open.retain(|other| other.1 >= span.0);
             let used: u64 = open.iter().map(|other| other.2).sum();
             if !open.is_empty() && used + span.2 > size {
-                let what = format!("{gpu} of {worker} was overcommitted");
-                faults.push(Fault::new(NAME, what).with(open[0].3.clone()).with(span.3.clone()));
+                let message = format!("{gpu} of {worker} was overcommitted");
+                violations.push(Violation::new(NAME, message).with(open[0].3.clone()).with(span.3.clone()));
             }
             open.push(span);
         }
     }
-    faults
+    violations
 }
 
 /// Checks that each attempt ended by its own exit, a user's request or a worker fault. Controller faults may end only attempts
 /// with `lost_after`.
-pub fn running_work(facts: &Facts, _: &Least) -> Vec<Fault> {
+pub fn running_work(facts: &Facts, _: &Minimums) -> Vec<Violation> {
     const NAME: &str = "running work";
-    let mut faults = Vec::new();
-    let all = lives(facts);
-    let mut by_part: BTreeMap<(AttemptId, &str), Vec<&Life>> = BTreeMap::new();
-    for life in &all {
-        by_part.entry((life.attempt, life.worker)).or_default().push(life);
+    let mut violations = Vec::new();
+    let all = processes(facts);
+    let mut by_part: BTreeMap<(AttemptId, &str), Vec<&Process>> = BTreeMap::new();
+    for process in &all {
+        by_part.entry((process.attempt, process.worker)).or_default().push(process);
     }
     for (id, attempt) in &facts.model.attempts {
         for part in &attempt.parts {
-            let lives = by_part.get(&(*id, part.worker.as_str()));
-            let asked = facts.model.jobs.get(&id.task.job).is_some_and(|job| job.given_up_soon);
-            let lives = lives.map_or(&[][..], Vec::as_slice);
-            if let Err(why) = had_cause(facts, attempt, part, asked, lives) {
-                let fault = Fault::new(NAME, format!("{id:?} on {}: {why}", part.worker));
-                let shown = lives.iter().map(|life| life.show());
-                faults.push(shown.fold(fault.with(format!("{:?}", part.end)), Fault::with));
+            let processes = by_part.get(&(*id, part.worker.as_str()));
+            let has_lost_after = facts.model.jobs.get(&id.task.job).is_some_and(|job| job.has_lost_after);
+            let processes = processes.map_or(&[][..], Vec::as_slice);
+            if let Err(reason) = check_cause(facts, attempt, part, has_lost_after, processes) {
+                let violation = Violation::new(NAME, format!("{id:?} on {}: {reason}", part.worker));
+                let shown = processes.iter().map(|process| process.show());
+                violations.push(shown.fold(violation.with(format!("{:?}", part.end)), Violation::with));
             }
         }
     }
-    faults
+    violations
 }
 
-fn had_cause(
+fn check_cause(
     facts: &Facts,
     attempt: &Attempt,
     part: &Part,
-    asked_to_be_given_up: bool,
-    lives: &[&Life],
+    has_lost_after: bool,
+    processes: &[&Process],
 ) -> Result<(), String> {
     let Some(end) = &part.end else { return Ok(()) };
-    let words = || lives.iter().flat_map(|life| &life.words);
+    let records = || processes.iter().flat_map(|process| &process.records);
     let stopped_with = |code: i64| {
-        words().any(|word| matches!(word.says, Says::Stop { code: own } if i64::from(own) == code))
+        records().any(|record| matches!(record.says, WitnessEvent::Stop { code: own } if i64::from(own) == code))
     };
-    let struck = |nemeses: &[&str]| was_struck(facts, Some(&part.worker), end.index, nemeses);
-    let was_lost = struck(&ENDS_WORK)
-        || asked_to_be_given_up && was_struck(facts, None, end.index, &ENDS_CONTACT);
-    let was_signalled = words().any(|word| matches!(word.says, Says::Signalled { .. }));
+    let hit = |nemeses: &[&str]| was_hit(facts, Some(&part.worker), end.index, nemeses);
+    let was_lost = hit(&ENDS_WORK)
+        || has_lost_after && was_hit(facts, None, end.index, &ENDS_CONTACT);
+    let was_signalled = records().any(|record| matches!(record.says, WitnessEvent::Signalled { .. }));
     if was_signalled && end.stop.is_none() && !was_lost {
         return Err(String::from("the attempt got SIGTERM although no stop was requested"));
     }
-    let is_so = match end.ending.reason.as_str() {
+    let is_explained = match end.ending.reason.as_str() {
         "SUCCESS" => stopped_with(0),
         "EXIT" => stopped_with(end.ending.exit_code.unwrap_or_default()),
         "USER" => end.stop == Some(Stop::Cancelled),
         "GANG_FAILED" => end.stop == Some(Stop::GangFailed) && attempt.parts.len() > 1,
         "PREEMPTED" => end.stop == Some(Stop::Recalled),
-        "NODE_LOST" => was_lost || lives.is_empty() && struck(&ENDS_AGENTS),
-        "SUPERVISOR_LOST" | "SIGNAL" => struck(&KILLS_SHIMS),
+        "NODE_LOST" => was_lost || processes.is_empty() && hit(&ENDS_AGENTS),
+        "SUPERVISOR_LOST" | "SIGNAL" => hit(&KILLS_SHIMS),
         _ => false,
     };
-    if is_so {
+    if is_explained {
         Ok(())
     } else {
         Err(format!("nothing explains why the attempt ended as {}", end.ending.reason))
@@ -230,44 +230,44 @@ fn had_cause(
 }
 
 /// Returns whether one of `nemeses` could have caused entry `index`. With `worker`, only faults on that worker count.
-fn was_struck(facts: &Facts, worker: Option<&str>, index: u64, nemeses: &[&str]) -> bool {
+fn was_hit(facts: &Facts, worker: Option<&str>, index: u64, nemeses: &[&str]) -> bool {
     let (earliest, latest) = (facts.bounds.earliest(index), facts.bounds.latest(index));
-    facts.strikes.iter().any(|strike| {
-        let mut words = strike.target.split(|c: char| !c.is_ascii_alphanumeric());
-        let names_it = worker.is_none_or(|worker| words.any(|it| it == worker));
-        nemeses.contains(&strike.nemesis.as_str())
+    facts.injections.iter().any(|injection| {
+        let mut tokens = injection.target.split(|c: char| !c.is_ascii_alphanumeric());
+        let names_it = worker.is_none_or(|worker| tokens.any(|it| it == worker));
+        nemeses.contains(&injection.nemesis.as_str())
             && names_it
-            && strike.at <= latest
-            && strike.healed.is_none_or(|healed| earliest <= healed + AFTERMATH)
+            && injection.at <= latest
+            && injection.healed.is_none_or(|healed| earliest <= healed + EFFECT_WINDOW)
     })
 }
 
-fn placed<'a>(facts: &'a Facts, life: &Life) -> Option<(&'a Attempt, &'a Part)> {
-    let attempt = facts.model.attempts.get(&life.attempt)?;
-    let part = attempt.parts.iter().find(|part| part.worker == life.worker)?;
+fn placed<'a>(facts: &'a Facts, process: &Process) -> Option<(&'a Attempt, &'a Part)> {
+    let attempt = facts.model.attempts.get(&process.attempt)?;
+    let part = attempt.parts.iter().find(|part| part.worker == process.worker)?;
     Some((attempt, part))
 }
 
-fn lives<'a>(facts: &'a Facts) -> Vec<Life<'a>> {
-    let mut all: BTreeMap<(AttemptId, &str, u32), Vec<&Testimony>> = BTreeMap::new();
-    for word in &facts.run.witnesses {
-        let task = TaskId { job: word.job, index: word.task };
-        let attempt = AttemptId { task, number: word.attempt };
-        all.entry((attempt, &word.worker, word.pid)).or_default().push(word);
+fn processes<'a>(facts: &'a Facts) -> Vec<Process<'a>> {
+    let mut all: BTreeMap<(AttemptId, &str, u32), Vec<&WitnessRecord>> = BTreeMap::new();
+    for record in &facts.run.witnesses {
+        let task = TaskId { job: record.job, index: record.task };
+        let attempt = AttemptId { task, number: record.attempt };
+        all.entry((attempt, &record.worker, record.pid)).or_default().push(record);
     }
-    let life = |((attempt, worker, pid), words): (_, Vec<&'a Testimony>)| {
-        let first = words.iter().min_by_key(|word| word.at).expect("a process has a record");
-        let last = words.iter().max_by_key(|word| word.at).expect("a process has a record");
-        let starts = words.iter().filter(|word| word.says == Says::Start).count();
-        Life { attempt, worker, pid, first, last, starts, words }
+    let process = |((attempt, worker, pid), records): (_, Vec<&'a WitnessRecord>)| {
+        let first = records.iter().min_by_key(|record| record.at).expect("a process has a record");
+        let last = records.iter().max_by_key(|record| record.at).expect("a process has a record");
+        let starts = records.iter().filter(|record| record.says == WitnessEvent::Start).count();
+        Process { attempt, worker, pid, first, last, starts, records }
     };
-    all.into_iter().map(life).collect()
+    all.into_iter().map(process).collect()
 }
 
-impl Life<'_> {
+impl Process<'_> {
     fn show(&self) -> String {
         let AttemptId { task, number } = self.attempt;
-        let Life { worker, pid, first, last, .. } = self;
+        let Process { worker, pid, first, last, .. } = self;
         let (job, index) = (task.job, task.index);
         format!(
             "job {job}, task {index}, attempt {number} on {worker}, pid {pid}: {} to {}, {:?}",
@@ -276,6 +276,6 @@ impl Life<'_> {
     }
 }
 
-fn show(word: &Testimony) -> String {
-    serde_json::to_string(word).unwrap_or_default()
+fn show(record: &WitnessRecord) -> String {
+    serde_json::to_string(record).unwrap_or_default()
 }

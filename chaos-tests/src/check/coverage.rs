@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 
-use super::{Facts, Fault, Run};
-use crate::history::{Answer, Op, What};
+use super::{Facts, Violation, Run};
+use crate::history::{Answer, Op, HistoryEvent};
 
 const NAME: &str = "coverage";
 
 /// The minimum load for a valid run.
 #[derive(Args, Clone, Copy, Debug)]
-pub struct Least {
+pub struct Minimums {
     /// Minimum number of acknowledged submissions
     #[arg(long, default_value_t = 20, value_name = "N")]
     pub submissions: u64,
@@ -23,74 +23,74 @@ pub struct Least {
     pub acts: u64,
 }
 
-pub fn check(facts: &Facts, least: &Least) -> Vec<Fault> {
-    let mut faults = ops(facts.run, least);
-    let mut met: BTreeMap<&str, bool> = BTreeMap::new();
-    for strike in &facts.strikes {
-        let is_met = strike.evidence.as_ref().is_some_and(|evidence| !evidence.trim().is_empty());
-        *met.entry(&strike.nemesis).or_default() |= is_met;
-        if strike.healed.is_none() {
-            let what = format!("fault {}, {}, was never healed", strike.fault, strike.nemesis);
-            faults.push(Fault::new(NAME, what).with(format!("{strike:?}")));
+pub fn check(facts: &Facts, minimum: &Minimums) -> Vec<Violation> {
+    let mut violations = ops(facts.run, minimum);
+    let mut observed: BTreeMap<&str, bool> = BTreeMap::new();
+    for injection in &facts.injections {
+        let is_observed = injection.evidence.as_ref().is_some_and(|evidence| !evidence.trim().is_empty());
+        *observed.entry(&injection.nemesis).or_default() |= is_observed;
+        if injection.healed.is_none() {
+            let message = format!("fault {}, {}, was never healed", injection.fault, injection.nemesis);
+            violations.push(Violation::new(NAME, message).with(format!("{injection:?}")));
         }
-        if facts.run.all_healed().is_some_and(|all| strike.healed.is_some_and(|at| at > all)) {
-            let what = format!(
+        if facts.run.all_healed().is_some_and(|all| injection.healed.is_some_and(|at| at > all)) {
+            let message = format!(
                 "fault {}, {}, was healed after fault injection ended",
-                strike.fault, strike.nemesis
+                injection.fault, injection.nemesis
             );
-            faults.push(Fault::new(NAME, what).with(format!("{strike:?}")));
+            violations.push(Violation::new(NAME, message).with(format!("{injection:?}")));
         }
     }
     for name in facts.run.about["options"]["nemeses"].as_array().into_iter().flatten() {
-        met.entry(name.as_str().unwrap_or_default()).or_default();
+        observed.entry(name.as_str().unwrap_or_default()).or_default();
     }
-    if met.is_empty() {
-        faults.push(Fault::new(NAME, "no fault was injected"));
+    if observed.is_empty() {
+        violations.push(Violation::new(NAME, "no fault was injected"));
     }
-    for (nemesis, _) in met.iter().filter(|(_, met)| !**met) {
-        faults.push(Fault::new(NAME, format!("{nemesis} had no observed effect")));
+    for (nemesis, _) in observed.iter().filter(|(_, observed)| !**observed) {
+        violations.push(Violation::new(NAME, format!("{nemesis} had no observed effect")));
     }
-    let known: BTreeSet<u64> = facts.strikes.iter().map(|strike| strike.fault).collect();
+    let known: BTreeSet<u64> = facts.injections.iter().map(|injection| injection.fault).collect();
     for record in &facts.run.history {
-        if let What::Met { fault, .. } | What::Healed { fault } = record.what
+        if let HistoryEvent::Met { fault, .. } | HistoryEvent::Healed { fault } = record.what
             && !known.contains(&fault)
         {
-            faults.push(Fault::new(
+            violations.push(Violation::new(
                 NAME,
                 format!("fault {fault} was observed or healed but never injected"),
             ));
         }
     }
     if facts.run.witnesses.is_empty() {
-        faults.push(Fault::new(NAME, "no job ran"));
+        violations.push(Violation::new(NAME, "no job ran"));
     }
-    let begins = met
+    let targets_leader = observed
         .keys()
         .any(|name| ["kill-leader", "partition-leader", "transfer-leader"].contains(name));
     let terms: BTreeSet<u64> =
         facts.log.values().map(|entry| entry.term).filter(|term| *term > 0).collect();
-    if begins && terms.len() < 2 {
-        faults.push(Fault::new(NAME, "the leader was targeted, but leadership never changed"));
+    if targets_leader && terms.len() < 2 {
+        violations.push(Violation::new(NAME, "the leader was targeted, but leadership never changed"));
     }
-    faults
+    violations
 }
 
-fn ops(run: &Run, least: &Least) -> Vec<Fault> {
+fn ops(run: &Run, minimum: &Minimums) -> Vec<Violation> {
     let counts = counts(run);
-    let wanted = [
-        ("submit", least.submissions),
-        ("read", least.reads),
-        ("stale read", least.reads),
-        ("cancel", least.acts),
-        ("hold", least.acts),
-        ("release", least.acts),
+    let expected = [
+        ("submit", minimum.submissions),
+        ("read", minimum.reads),
+        ("stale read", minimum.reads),
+        ("cancel", minimum.acts),
+        ("hold", minimum.acts),
+        ("release", minimum.acts),
     ];
-    let few = |(name, least): &(&str, u64)| counts.get(name).copied().unwrap_or_default() < *least;
-    let fault = |(name, least): (&str, u64)| {
+    let few = |(name, minimum): &(&str, u64)| counts.get(name).copied().unwrap_or_default() < *minimum;
+    let violation = |(name, minimum): (&str, u64)| {
         let count = counts.get(name).copied().unwrap_or_default();
-        Fault::new(NAME, format!("only {count} {name} calls succeeded; the minimum is {least}"))
+        Violation::new(NAME, format!("only {count} {name} calls succeeded; the minimum is {minimum}"))
     };
-    wanted.into_iter().filter(few).map(fault).collect()
+    expected.into_iter().filter(few).map(violation).collect()
 }
 
 /// Counts the successful calls of each kind.
@@ -113,15 +113,15 @@ fn counts(run: &Run) -> BTreeMap<&'static str, u64> {
 }
 
 /// Returns a one-line summary of the run.
-pub fn figures(run: &Run) -> String {
+pub fn summary(run: &Run) -> String {
     let shown: Vec<String> =
         counts(run).into_iter().map(|(name, count)| format!("{count} {name}")).collect();
-    let strikes = run.strikes();
-    let met = strikes.iter().filter(|strike| strike.evidence.is_some()).count();
-    let (log, words) = (run.log().len(), run.witnesses.len());
+    let injections = run.injections();
+    let observed = injections.iter().filter(|injection| injection.evidence.is_some()).count();
+    let (log, records) = (run.log().len(), run.witnesses.len());
     let answered = shown.join(", ");
     format!(
-        "Successful calls: {answered}; {met} of {} faults observed; {log} log entries, {words} witness records",
-        strikes.len()
+        "Successful calls: {answered}; {observed} of {} faults observed; {log} log entries, {records} witness records",
+        injections.len()
     )
 }

@@ -5,12 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use super::{Facts, Fault, Least, model::Command, record::Call};
+use super::{Facts, Violation, Minimums, model::Command, record::Call};
 use crate::history::{Answer, JobSeen, Micros, Op, Outcome};
 
 const NAME: &str = "linearizable";
 /// Search limit per job. Exceeding it fails the check as inconclusive.
-const MOST_STATES: usize = 300_000;
+const MAX_STATES: usize = 300_000;
 
 /// A job's state as visible to clients. Tasks progress independently of calls; reads reveal how far.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -18,7 +18,7 @@ struct State {
     exists: bool,
     held: bool,
     cancelled: bool,
-    over: bool,
+    finished: bool,
     /// Numbers of tasks known to be completed, failed and cancelled.
     ended: [u64; 3],
 }
@@ -31,17 +31,17 @@ struct Event<'a> {
     answer: Option<&'a Answer>,
 }
 
-pub fn check(facts: &Facts, _: &Least) -> Vec<Fault> {
+pub fn check(facts: &Facts, _: &Minimums) -> Vec<Violation> {
     let mut by_job = by_job(facts);
     add_repeated(facts, &mut by_job);
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for (job, mut events) in by_job {
         events.sort_by_key(|event| (event.invoked, event.call.id));
-        let Some(why) = search(&events) else { continue };
-        let fault = Fault::new(NAME, format!("job {job}: {why}"));
-        faults.push(events.iter().map(|event| event.call.show()).fold(fault, Fault::with));
+        let Some(reason) = search(&events) else { continue };
+        let violation = Violation::new(NAME, format!("job {job}: {reason}"));
+        violations.push(events.iter().map(|event| event.call.show()).fold(violation, Violation::with));
     }
-    faults
+    violations
 }
 
 /// Groups calls by job. A submission belongs to the job of its key, even if only another call learned the job's id.
@@ -93,7 +93,7 @@ fn add_repeated<'a>(facts: &'a Facts, by_job: &mut BTreeMap<u64, Vec<Event<'a>>>
         if matches!(command, Command::Once { key, .. } if !keys.insert(key)) {
             continue;
         }
-        let key = match command.plain() {
+        let key = match command.inner() {
             Command::HoldJob { job } => (*job, "hold"),
             Command::ReleaseJob { job } => (*job, "release"),
             Command::CancelTasks { target } => (target.job(), "cancel"),
@@ -134,7 +134,7 @@ fn search(events: &[Event]) -> Option<String> {
         }
         deepest = deepest.max(events.len() - left().count());
         for number in left().take_while(|number| events[*number].invoked <= until) {
-            for next in after(&state, &events[number]) {
+            for next in next_states(&state, &events[number]) {
                 let mut done = done.clone();
                 done[number / 64] |= 1 << (number % 64);
                 if visited.insert((done.clone(), next.clone())) {
@@ -142,8 +142,8 @@ fn search(events: &[Event]) -> Option<String> {
                 }
             }
         }
-        if visited.len() > MOST_STATES {
-            return Some(format!("inconclusive after {MOST_STATES} states"));
+        if visited.len() > MAX_STATES {
+            return Some(format!("inconclusive after {MAX_STATES} states"));
         }
     }
     Some(format!(
@@ -153,14 +153,14 @@ fn search(events: &[Event]) -> Option<String> {
 }
 
 /// Returns the states that `event` can lead to, or none if it is invalid in `state`.
-fn after(state: &State, event: &Event) -> Vec<State> {
+fn next_states(state: &State, event: &Event) -> Vec<State> {
     let state = state.clone();
-    let acts = state.exists && !state.over;
+    let is_active = state.exists && !state.finished;
     match (&event.call.op, event.answer) {
         (Op::Submit { .. }, _) => vec![State { exists: true, ..state }],
-        (Op::Hold { .. }, _) if acts => vec![State { held: true, ..state }],
-        (Op::Release { .. }, _) if acts => vec![State { held: false, ..state }],
-        (Op::Cancel { .. }, _) if acts => vec![State { cancelled: true, ..state }],
+        (Op::Hold { .. }, _) if is_active => vec![State { held: true, ..state }],
+        (Op::Release { .. }, _) if is_active => vec![State { held: false, ..state }],
+        (Op::Cancel { .. }, _) if is_active => vec![State { cancelled: true, ..state }],
         (Op::Hold { .. } | Op::Release { .. } | Op::Cancel { .. }, _) => Vec::new(),
         (Op::Read { .. }, Some(Answer::Missing)) if !state.exists => vec![state],
         (Op::Read { .. }, Some(Answer::Job(seen))) => read(state, seen).into_iter().collect(),
@@ -171,18 +171,18 @@ fn after(state: &State, event: &Event) -> Vec<State> {
 fn read(state: State, seen: &JobSeen) -> Option<State> {
     let count = |phase: &str| seen.tasks.get(phase).copied().unwrap_or_default();
     let ended = ["COMPLETED", "FAILED", "CANCELLED"].map(count);
-    let over = ended.iter().sum::<u64>() == seen.tasks.values().sum::<u64>();
+    let finished = ended.iter().sum::<u64>() == seen.tasks.values().sum::<u64>();
     let may_wait: BTreeSet<&str> = BTreeSet::from(["PENDING", "QUEUED"]);
     let waits = seen.tasks.keys().any(|phase| may_wait.contains(phase.as_str()));
-    let goes_on = state.ended.iter().zip(&ended).all(|(before, now)| before <= now);
-    let held = if over { false } else { state.held };
+    let is_monotonic = state.ended.iter().zip(&ended).all(|(before, now)| before <= now);
+    let held = if finished { false } else { state.held };
     let fits = state.exists
-        && goes_on
+        && is_monotonic
         && seen.held == held
-        && (over || !state.over)
+        && (finished || !state.finished)
         // A cancelled job has no waiting tasks.
         && !(state.cancelled && waits);
-    fits.then_some(State { held, over, ended, ..state })
+    fits.then_some(State { held, finished, ended, ..state })
 }
 
 #[cfg(test)]
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn orders_are_found_where_there_are_some_and_only_there() {
+    fn accepts_exactly_the_linearizable_histories() {
         let cases = [
             ("submit 1 2\nqueued 3 4", true),
             ("none 1 2\nsubmit 3 4\nqueued 5 6", true),
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_search_too_long_is_no_judgement() {
+    fn search_beyond_the_limit_is_inconclusive() {
         let many: Vec<String> =
             (0..60).map(|at| format!("{} {at} 100", ["hold", "release"][at % 2])).collect();
         let text = format!("submit 0 1\n{}\nnone 200 201", many.join("\n"));

@@ -2,7 +2,7 @@
 
 mod attempts;
 mod coverage;
-mod ending;
+mod liveness;
 mod linearizable;
 mod model;
 mod real_time;
@@ -22,10 +22,10 @@ use std::{
 
 use clap::Args;
 
-pub use self::{coverage::Least, record::Run};
+pub use self::{coverage::Minimums, record::Run};
 use self::{
-    model::{Batch, Done, Model},
-    record::{Bounds, Call, Strike},
+    model::{Batch, CommandResult, Model},
+    record::{Bounds, Call, Injection},
 };
 use crate::history::Committed;
 
@@ -35,14 +35,14 @@ pub struct CheckArgs {
     /// Directory that holds the record
     pub dir: PathBuf,
     #[command(flatten)]
-    pub least: Least,
+    pub least: Minimums,
 }
 
 /// A broken guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fault {
+pub struct Violation {
     pub checker: &'static str,
-    pub what: String,
+    pub message: String,
     /// The lines of the record that show the violation.
     pub evidence: Vec<String>,
 }
@@ -52,18 +52,18 @@ struct Facts<'a> {
     run: &'a Run,
     log: BTreeMap<u64, &'a Committed>,
     calls: Vec<Call>,
-    strikes: Vec<Strike>,
+    injections: Vec<Injection>,
     batches: BTreeMap<u64, Batch>,
     /// The reference model after replaying the whole log.
     model: Model,
     /// The result of each command, by log index.
-    outcomes: BTreeMap<u64, Vec<Done>>,
+    outcomes: BTreeMap<u64, Vec<CommandResult>>,
     bounds: Bounds,
     /// One violation for each entry that the model cannot parse.
-    unread: Vec<Fault>,
+    parse_errors: Vec<Violation>,
 }
 
-type Checker = fn(&Facts, &Least) -> Vec<Fault>;
+type Checker = fn(&Facts, &Minimums) -> Vec<Violation>;
 
 /// All checkers, in report order.
 const CHECKERS: [(&str, Checker); 12] = [
@@ -77,44 +77,44 @@ const CHECKERS: [(&str, Checker); 12] = [
     ("fencing", attempts::fencing),
     ("GPUs", attempts::gpus),
     ("running work", attempts::running_work),
-    ("liveness", ending::liveness),
+    ("liveness", liveness::check),
     ("coverage", coverage::check),
 ];
-const MOST_SHOWN: usize = 5;
+const MAX_SHOWN: usize = 5;
 
 /// # Errors
 /// Fails if the record cannot be read.
 pub fn run(args: &CheckArgs) -> anyhow::Result<ExitCode> {
     let run = Run::load(&args.dir)?;
-    let faults = judge(&run, &args.least);
-    print!("{}", report(&run, &args.dir, &faults));
-    Ok(if faults.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let violations = check_all(&run, &args.least);
+    print!("{}", report(&run, &args.dir, &violations));
+    Ok(if violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-pub fn judge(run: &Run, least: &Least) -> Vec<Fault> {
-    let facts = Facts::of(run);
-    CHECKERS.iter().flat_map(|(_, check)| check(&facts, least)).collect()
+pub fn check_all(run: &Run, minimum: &Minimums) -> Vec<Violation> {
+    let facts = Facts::new(run);
+    CHECKERS.iter().flat_map(|(_, check)| check(&facts, minimum)).collect()
 }
 
-pub fn report(run: &Run, dir: &Path, faults: &[Fault]) -> String {
+pub fn report(run: &Run, dir: &Path, violations: &[Violation]) -> String {
     let mut text = String::new();
-    let _ = writeln!(text, "{}", coverage::figures(run));
+    let _ = writeln!(text, "{}", coverage::summary(run));
     for (name, _) in CHECKERS {
-        let of_it: Vec<&Fault> = faults.iter().filter(|fault| fault.checker == name).collect();
-        if of_it.is_empty() {
+        let found: Vec<&Violation> = violations.iter().filter(|violation| violation.checker == name).collect();
+        if found.is_empty() {
             let _ = writeln!(text, "{name:13} holds");
             continue;
         }
-        let _ = writeln!(text, "{name:13} FAILED: {} violations", of_it.len());
-        for fault in of_it.iter().take(MOST_SHOWN) {
-            let _ = writeln!(text, "    {}", fault.what);
-            for line in fault.evidence.iter().take(MOST_SHOWN) {
+        let _ = writeln!(text, "{name:13} FAILED: {} violations", found.len());
+        for violation in found.iter().take(MAX_SHOWN) {
+            let _ = writeln!(text, "    {}", violation.message);
+            for line in violation.evidence.iter().take(MAX_SHOWN) {
                 let shown: String = line.chars().take(400).collect();
                 let _ = writeln!(text, "        {shown}");
             }
         }
     }
-    if !faults.is_empty() {
+    if !violations.is_empty() {
         let seed = &run.about["seed"];
         let command = run.about["again"].as_str().unwrap_or("not in the record");
         let dir = dir.display();
@@ -126,22 +126,22 @@ pub fn report(run: &Run, dir: &Path, faults: &[Fault]) -> String {
     text
 }
 
-impl Fault {
-    fn new(checker: &'static str, what: impl Into<String>) -> Fault {
-        Fault { checker, what: what.into(), evidence: Vec::new() }
+impl Violation {
+    fn new(checker: &'static str, message: impl Into<String>) -> Violation {
+        Violation { checker, message: message.into(), evidence: Vec::new() }
     }
 
-    fn with(mut self, line: impl Into<String>) -> Fault {
+    fn with(mut self, line: impl Into<String>) -> Violation {
         self.evidence.push(line.into());
         self
     }
 }
 
 impl Facts<'_> {
-    fn of(run: &Run) -> Facts<'_> {
+    fn new(run: &Run) -> Facts<'_> {
         let calls = run.calls();
         let mut batches = BTreeMap::new();
-        let mut unread = Vec::new();
+        let mut parse_errors = Vec::new();
         let log = run.log();
         for (index, entry) in &log {
             if entry.payload.is_null() {
@@ -150,8 +150,8 @@ impl Facts<'_> {
             match serde_json::from_value::<Batch>(entry.payload.clone()) {
                 Ok(batch) => drop(batches.insert(*index, batch)),
                 Err(error) => {
-                    let what = format!("the model cannot parse entry {index}: {error}");
-                    unread.push(Fault::new("replay", what).with(entry.payload.to_string()));
+                    let message = format!("the model cannot parse entry {index}: {error}");
+                    parse_errors.push(Violation::new("replay", message).with(entry.payload.to_string()));
                 }
             }
         }
@@ -160,7 +160,7 @@ impl Facts<'_> {
         for (index, batch) in &batches {
             outcomes.insert(*index, model.apply(*index, batch));
         }
-        let bounds = Bounds::of(run, &calls, &batches);
-        Facts { run, log, strikes: run.strikes(), calls, batches, model, outcomes, bounds, unread }
+        let bounds = Bounds::new(run, &calls, &batches);
+        Facts { run, log, injections: run.injections(), calls, batches, model, outcomes, bounds, parse_errors }
     }
 }

@@ -55,7 +55,7 @@ pub enum Command {
         attempt: AttemptId,
         worker: u64,
         epoch: u64,
-        ending: Ending,
+        ending: Outcome,
     },
     PlaceTask {
         task: TaskId,
@@ -85,9 +85,9 @@ pub enum Command {
 
 impl Command {
     /// Returns the command without its idempotency wrapper.
-    pub fn plain(&self) -> &Command {
+    pub fn inner(&self) -> &Command {
         match self {
-            Command::Once { command, .. } => command.plain(),
+            Command::Once { command, .. } => command.inner(),
             command => command,
         }
     }
@@ -141,7 +141,7 @@ pub struct Grant {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Ending {
+pub struct Outcome {
     pub reason: String,
     pub exit_code: Option<i64>,
 }
@@ -172,9 +172,9 @@ pub struct Job {
     pub held: bool,
     pub tasks: BTreeMap<u64, Task>,
     /// Whether the job sets `lost_after`.
-    pub given_up_soon: bool,
+    pub has_lost_after: bool,
     retries: u64,
-    most_running: Option<u64>,
+    max_running: Option<u64>,
     retired: bool,
 }
 
@@ -191,11 +191,11 @@ pub enum Status {
     #[default]
     New,
     /// Waiting for another attempt.
-    Again {
+    Retrying {
         lost: bool,
     },
     Active,
-    Over(&'static str),
+    Finished(&'static str),
 }
 
 #[derive(Clone, Debug)]
@@ -217,12 +217,12 @@ pub struct Part {
 #[derive(Clone, Debug)]
 pub struct End {
     pub index: u64,
-    pub ending: Ending,
+    pub ending: Outcome,
     pub stop: Option<Stop>,
 }
 
 /// The result of a command: the job id for a submission, or the reason for a rejection.
-pub type Done = Result<Option<u64>, String>;
+pub type CommandResult = Result<Option<u64>, String>;
 
 #[derive(Clone, Debug, Default)]
 pub struct Model {
@@ -239,19 +239,19 @@ pub struct Model {
     index: u64,
 }
 
-const MOST_CLUSTER_FAILURES: u64 = 16;
-const MOST_WAITING: usize = 256;
-const CLUSTERS_FAULT: [&str; 5] =
+const MAX_CLUSTER_FAILURES: u64 = 16;
+const MAX_WAITING: usize = 256;
+const CLUSTER_FAILURES: [&str; 5] =
     ["NODE_LOST", "PREEMPTED", "GPU_FAULT", "SUPERVISOR_LOST", "GANG_FAILED"];
 
 impl Model {
-    pub fn apply(&mut self, index: u64, batch: &Batch) -> Vec<Done> {
+    pub fn apply(&mut self, index: u64, batch: &Batch) -> Vec<CommandResult> {
         self.index = index;
         self.now = self.now.max(batch.at);
-        batch.commands.iter().map(|command| self.one(command)).collect()
+        batch.commands.iter().map(|command| self.apply_command(command)).collect()
     }
 
-    fn one(&mut self, command: &Command) -> Done {
+    fn apply_command(&mut self, command: &Command) -> CommandResult {
         match command {
             Command::SubmitJob { spec, user, key } => {
                 return self.submit(spec, user, key).map(Some);
@@ -262,7 +262,7 @@ impl Model {
             Command::SetPriority {} | Command::RaiseFeatureLevel {} => {}
             Command::Once { key, command } => {
                 if !self.done.contains(key) {
-                    self.one(command)?;
+                    self.apply_command(command)?;
                     self.done.insert(key.clone());
                 }
             }
@@ -315,7 +315,7 @@ impl Model {
             }
             Command::RetireJobs { jobs } => {
                 for job in jobs {
-                    if let Some(job) = self.jobs.get_mut(job).filter(|job| job.is_over()) {
+                    if let Some(job) = self.jobs.get_mut(job).filter(|job| job.is_finished()) {
                         job.retired = true;
                     }
                 }
@@ -347,9 +347,9 @@ impl Model {
             key: key.to_owned(),
             held: spec["held"].as_bool().unwrap_or_default(),
             tasks: indices.into_iter().map(|index| (index, Task::default())).collect(),
-            given_up_soon: !spec["lost_after"].is_null(),
+            has_lost_after: !spec["lost_after"].is_null(),
             retries: spec["retry"]["max"].as_u64().unwrap_or_default(),
-            most_running: spec["array"]["max_running"].as_u64(),
+            max_running: spec["array"]["max_running"].as_u64(),
             retired: false,
         };
         self.keys.insert(key.to_owned(), (id, body));
@@ -365,15 +365,15 @@ impl Model {
                 continue;
             }
             match task.status {
-                Status::New | Status::Again { .. } => task.status = Status::Over("CANCELLED"),
+                Status::New | Status::Retrying { .. } => task.status = Status::Finished("CANCELLED"),
                 Status::Active => {
                     let task_id = TaskId { job: target.job(), index: *index };
                     active.push(AttemptId { task: task_id, number: task.attempts });
                 }
-                Status::Over(_) => {}
+                Status::Finished(_) => {}
             }
         }
-        job.settle();
+        job.clear_hold_if_finished();
         for id in active {
             let attempt = self.attempts.get_mut(&id).expect("an active task has an attempt");
             attempt.stop = attempt.stop.max(Some(Stop::Cancelled));
@@ -417,12 +417,12 @@ impl Model {
     fn place(&mut self, id: TaskId, slices: &[Slice], prefetch: bool) -> Result<(), String> {
         let job = self.jobs.get(&id.job).filter(|job| !job.retired).ok_or("no such job")?;
         let task = job.tasks.get(&id.index).ok_or("no such task")?;
-        let waits_for_attempt = matches!(task.status, Status::New | Status::Again { .. });
+        let waits_for_attempt = matches!(task.status, Status::New | Status::Retrying { .. });
         if job.held || !waits_for_attempt {
             return Err(String::from("the task is not waiting for placement"));
         }
         let running = job.tasks.values().filter(|task| task.status == Status::Active).count();
-        if job.most_running.is_some_and(|most| running as u64 >= most) {
+        if job.max_running.is_some_and(|max| running as u64 >= max) {
             return Err(String::from("the array's concurrency limit is reached"));
         }
         let number = task.attempts + 1;
@@ -434,8 +434,8 @@ impl Model {
                 return Err(String::from("the worker is unreachable"));
             }
             let fits = self.fits(slice);
-            let may_wait = prefetch && slices.len() == 1 && self.may_wait(id, slice);
-            if !(fits || may_wait) || !taken.insert(slice.worker) {
+            let may_prefetch = prefetch && slices.len() == 1 && self.may_prefetch(id, slice);
+            if !(fits || may_prefetch) || !taken.insert(slice.worker) {
                 return Err(String::from("insufficient capacity"));
             }
             waits = !fits;
@@ -466,7 +466,7 @@ impl Model {
 
     /// Returns whether a task may be prefetched. It must queue behind an attempt of its own job that is at least as large, and no
     /// other job may have prefetched tasks on the worker.
-    fn may_wait(&self, task: TaskId, slice: &Slice) -> bool {
+    fn may_prefetch(&self, task: TaskId, slice: &Slice) -> bool {
         let here = || self.active.iter().filter(|id| self.has_live_part(**id, slice.worker));
         let is_ahead = |id: &AttemptId| {
             let attempt = &self.attempts[id];
@@ -478,7 +478,7 @@ impl Model {
         };
         let waiting: Vec<_> = here().filter(|id| self.attempts[*id].waits.is_some()).collect();
         slice.gpus.is_empty()
-            && waiting.len() < MOST_WAITING
+            && waiting.len() < MAX_WAITING
             && waiting.iter().all(|id| id.task.job == task.job)
             && here().any(is_ahead)
     }
@@ -506,10 +506,10 @@ impl Model {
         for grant in grants.into_iter().chain(&slice.gpus) {
             *gpus.entry(&grant.gpu).or_default() += grant.share.unwrap_or(size(&grant.gpu).max(1));
         }
-        let asked = slice.gpus.iter();
+        let requested = slice.gpus.iter();
         cpus <= worker.cpus
             && memory <= worker.memory
-            && asked
+            && requested
                 .clone()
                 .all(|grant| grant.share != Some(0) && gpus[grant.gpu.as_str()] <= size(&grant.gpu))
     }
@@ -524,7 +524,7 @@ impl Model {
         Ok(())
     }
 
-    fn close(&mut self, id: AttemptId, worker: u64, ending: &Ending) {
+    fn close(&mut self, id: AttemptId, worker: u64, ending: &Outcome) {
         let index = self.index;
         let attempt = self.attempts.get_mut(&id).expect("the caller checked the id");
         let stop = attempt.stop;
@@ -552,7 +552,7 @@ impl Model {
         let retries = self.jobs[&id.task.job].retries;
         let task = self.task(id.task);
         task.status = task.after(&reason, stop, retries);
-        self.jobs.get_mut(&id.task.job).expect("a task has a job").settle();
+        self.jobs.get_mut(&id.task.job).expect("a task has a job").clear_hold_if_finished();
     }
 
     /// Gives freed capacity to prefetched attempts, oldest first.
@@ -570,7 +570,7 @@ impl Model {
 
     fn unfinished(&mut self, id: u64) -> Result<&mut Job, String> {
         let job = self.jobs.get_mut(&id).filter(|job| !job.retired).ok_or("no such job")?;
-        if job.is_over() { Err(format!("job {id} has finished")) } else { Ok(job) }
+        if job.is_finished() { Err(format!("job {id} has finished")) } else { Ok(job) }
     }
 
     fn worker(&mut self, id: u64, epoch: u64) -> Result<&mut Worker, String> {
@@ -616,11 +616,11 @@ impl Model {
             let attempt =
                 AttemptId { task: TaskId { job: id, index: *index }, number: task.attempts };
             let phase = match task.status {
-                Status::Again { lost: true } => "RECOVERING",
-                Status::New | Status::Again { lost: false } if job.held => "PENDING",
-                Status::New | Status::Again { lost: false } => "QUEUED",
+                Status::Retrying { lost: true } => "RECOVERING",
+                Status::New | Status::Retrying { lost: false } if job.held => "PENDING",
+                Status::New | Status::Retrying { lost: false } => "QUEUED",
                 Status::Active => self.phase_of(attempt),
-                Status::Over(phase) => phase,
+                Status::Finished(phase) => phase,
             };
             *phases.entry(phase.to_owned()).or_default() += 1;
         }
@@ -629,9 +629,9 @@ impl Model {
 
     fn phase_of(&self, id: AttemptId) -> &'static str {
         let live = || self.attempts[&id].parts.iter().filter(|part| part.end.is_none());
-        let is_away =
+        let is_unreachable =
             |part: &Part| !self.workers.get(&part.slice.worker).is_some_and(|it| it.connected);
-        if live().any(is_away) {
+        if live().any(is_unreachable) {
             return "RECOVERING";
         }
         if live().any(|part| part.running) { "RUNNING" } else { "SCHEDULED" }
@@ -639,47 +639,47 @@ impl Model {
 }
 
 impl Job {
-    pub fn is_over(&self) -> bool {
-        self.tasks.values().all(|task| matches!(task.status, Status::Over(_)))
+    pub fn is_finished(&self) -> bool {
+        self.tasks.values().all(|task| matches!(task.status, Status::Finished(_)))
     }
 
-    fn settle(&mut self) {
-        self.held &= !self.is_over();
+    fn clear_hold_if_finished(&mut self) {
+        self.held &= !self.is_finished();
     }
 }
 
 impl Status {
-    fn again_after(reason: &str) -> Status {
-        Status::Again { lost: CLUSTERS_FAULT.contains(&reason) && reason != "PREEMPTED" }
+    fn retry_after(reason: &str) -> Status {
+        Status::Retrying { lost: CLUSTER_FAILURES.contains(&reason) && reason != "PREEMPTED" }
     }
 }
 
 impl Task {
     fn after(&mut self, reason: &str, stop: Option<Stop>, retries: u64) -> Status {
         match (stop, reason) {
-            (_, "SUCCESS") => return Status::Over("COMPLETED"),
-            (Some(Stop::Cancelled), _) => return Status::Over("CANCELLED"),
+            (_, "SUCCESS") => return Status::Finished("COMPLETED"),
+            (Some(Stop::Cancelled), _) => return Status::Finished("CANCELLED"),
             (Some(Stop::Recalled), _) => {
-                return Status::again_after(reason);
+                return Status::retry_after(reason);
             }
             (Some(Stop::GangFailed) | None, _) => {}
         }
-        if CLUSTERS_FAULT.contains(&reason) {
+        if CLUSTER_FAILURES.contains(&reason) {
             self.cluster_failures += 1;
-            let again = self.cluster_failures <= MOST_CLUSTER_FAILURES;
-            return if again { Status::again_after(reason) } else { Status::Over("FAILED") };
+            let again = self.cluster_failures <= MAX_CLUSTER_FAILURES;
+            return if again { Status::retry_after(reason) } else { Status::Finished("FAILED") };
         }
         if reason == "USER" {
-            return Status::Over("CANCELLED");
+            return Status::Finished("CANCELLED");
         }
         self.failures += 1;
         let again = self.failures <= retries;
-        if again { Status::again_after(reason) } else { Status::Over("FAILED") }
+        if again { Status::retry_after(reason) } else { Status::Finished("FAILED") }
     }
 }
 
-fn lost() -> Ending {
-    Ending { reason: String::from("NODE_LOST"), exit_code: None }
+fn lost() -> Outcome {
+    Outcome { reason: String::from("NODE_LOST"), exit_code: None }
 }
 
 /// Parses an index set such as `0-4,7`.

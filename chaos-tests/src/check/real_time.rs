@@ -2,21 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use super::{Facts, Fault, Least, record::Call};
+use super::{Facts, Violation, Minimums, record::Call};
 use crate::history::{Micros, Node, Position};
 
 const NAME: &str = "real time";
 
-pub fn check(facts: &Facts, _: &Least) -> Vec<Fault> {
-    let mut faults = linear(facts);
-    faults.extend(future(facts));
-    faults.extend(backward(facts));
-    faults
+pub fn check(facts: &Facts, _: &Minimums) -> Vec<Violation> {
+    let mut violations = check_order(facts);
+    violations.extend(check_causality(facts));
+    violations.extend(check_monotonic_reads(facts));
+    violations
 }
 
 /// Checks that a write comes after every position seen before it started, and that a linearizable read is no older.
-fn linear(facts: &Facts) -> Vec<Fault> {
-    let mut faults = Vec::new();
+fn check_order(facts: &Facts) -> Vec<Violation> {
+    let mut violations = Vec::new();
     let mut returns: Vec<(Micros, Position, &Call)> = facts
         .calls
         .iter()
@@ -29,50 +29,50 @@ fn linear(facts: &Facts) -> Vec<Fault> {
     let mut last: Option<(Position, &Call)> = None;
     for call in calls {
         while let Some((_, at, before)) = returns.next_if(|(at, ..)| *at < call.invoked) {
-            if last.is_none_or(|(most, _)| (most.term, most.index) < (at.term, at.index)) {
+            if last.is_none_or(|(max, _)| (max.term, max.index) < (at.term, at.index)) {
                 last = Some((at, before));
             }
         }
-        let (Some((most, before)), Some((_, at, _))) = (last, call.done()) else { continue };
-        let is_behind = if call.is_read() { at.index >= most.index } else { at.index > most.index };
-        if !call.is_stale_read() && !is_behind {
-            let what = format!(
+        let (Some((max, before)), Some((_, at, _))) = (last, call.done()) else { continue };
+        let is_ordered = if call.is_read() { at.index >= max.index } else { at.index > max.index };
+        if !call.is_stale_read() && !is_ordered {
+            let message = format!(
                 "entry {} was already visible, but a later call returned entry {}",
-                most.index, at.index
+                max.index, at.index
             );
-            faults.push(Fault::new(NAME, what).with(before.show()).with(call.show()));
+            violations.push(Violation::new(NAME, message).with(before.show()).with(call.show()));
         }
-        if at.term < most.term && !call.is_stale_read() {
-            let what = format!(
+        if at.term < max.term && !call.is_stale_read() {
+            let message = format!(
                 "term {} was already visible, but a later call returned term {}",
-                most.term, at.term
+                max.term, at.term
             );
-            faults.push(Fault::new(NAME, what).with(before.show()).with(call.show()));
+            violations.push(Violation::new(NAME, message).with(before.show()).with(call.show()));
         }
     }
-    faults
+    violations
 }
 
 /// Checks that no response includes a command that had not been requested yet.
-fn future(facts: &Facts) -> Vec<Fault> {
-    let mut faults = Vec::new();
+fn check_causality(facts: &Facts) -> Vec<Violation> {
+    let mut violations = Vec::new();
     for call in &facts.calls {
         let Some((at, position, _)) = call.done() else { continue };
         let earliest = facts.bounds.earliest(position.index);
         if at < earliest {
-            let what = format!(
+            let message = format!(
                 "entry {} was visible at {at}, before it was requested at {earliest}",
                 position.index
             );
-            faults.push(Fault::new(NAME, what).with(call.show()));
+            violations.push(Violation::new(NAME, message).with(call.show()));
         }
     }
-    faults
+    violations
 }
 
 /// Checks that stale reads on one replica are monotonic, except across a fault: a restarted replica may lag at first.
-fn backward(facts: &Facts) -> Vec<Fault> {
-    let mut faults = Vec::new();
+fn check_monotonic_reads(facts: &Facts) -> Vec<Violation> {
+    let mut violations = Vec::new();
     let mut reads: Vec<(Micros, Position, &Call)> = facts
         .calls
         .iter()
@@ -84,21 +84,21 @@ fn backward(facts: &Facts) -> Vec<Fault> {
     for (at, position, call) in reads {
         let earlier = before.entry(position.node).or_default();
         let done = earlier.iter().filter(|(returned, ..)| *returned < call.invoked);
-        if let Some((since, most, first)) = done.max_by_key(|(_, position, _)| position.index)
-            && most.index > position.index
-            && !was_struck(facts, *since, at)
+        if let Some((since, max, first)) = done.max_by_key(|(_, position, _)| position.index)
+            && max.index > position.index
+            && !had_fault(facts, *since, at)
         {
-            let what = format!(
+            let message = format!(
                 "controller {} went back from {} to {}",
-                position.node, most.index, position.index
+                position.node, max.index, position.index
             );
-            faults.push(Fault::new(NAME, what).with(first.show()).with(call.show()));
+            violations.push(Violation::new(NAME, message).with(first.show()).with(call.show()));
         }
         earlier.push((at, position, call));
     }
-    faults
+    violations
 }
 
-fn was_struck(facts: &Facts, from: Micros, to: Micros) -> bool {
-    facts.strikes.iter().any(|it| it.at <= to && it.healed.is_none_or(|healed| healed >= from))
+fn had_fault(facts: &Facts, from: Micros, to: Micros) -> bool {
+    facts.injections.iter().any(|it| it.at <= to && it.healed.is_none_or(|healed| healed >= from))
 }

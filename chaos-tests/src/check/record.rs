@@ -13,14 +13,14 @@ use serde::de::DeserializeOwned;
 
 use super::model::{Batch, Command};
 use crate::history::{
-    Committed, End, Micros, Node, Op, Outcome, Position, Record, Testimony, What,
+    Committed, End, Micros, Node, Op, Outcome, Position, Record, WitnessRecord, HistoryEvent,
 };
 
 /// The contents of a run's record files.
 #[derive(Clone, Debug, Default)]
 pub struct Run {
     pub history: Vec<Record>,
-    pub witnesses: Vec<Testimony>,
+    pub witnesses: Vec<WitnessRecord>,
     /// The log of each replica. Equal entries share their memory.
     pub logs: BTreeMap<Node, Vec<Arc<Committed>>>,
     pub end: End,
@@ -41,7 +41,7 @@ pub struct Call {
 
 /// An injected fault, from its start until it was healed.
 #[derive(Clone, Debug)]
-pub struct Strike {
+pub struct Injection {
     pub fault: u64,
     pub nemesis: String,
     pub target: String,
@@ -82,31 +82,31 @@ impl Run {
         let mut calls: BTreeMap<u64, Call> = BTreeMap::new();
         for record in &self.history {
             match &record.what {
-                What::Invoke { call, client, op, .. } => {
+                HistoryEvent::Invoke { call, client, op, .. } => {
                     let (id, client, op, invoked) = (*call, *client, op.clone(), record.at);
                     calls.insert(id, Call { id, client, op, invoked, returned: None });
                 }
-                What::Return { call, outcome } => {
+                HistoryEvent::Return { call, outcome } => {
                     if let Some(call) = calls.get_mut(call) {
                         call.returned = Some((record.at, outcome.clone()));
                     }
                 }
-                What::Fault { .. }
-                | What::Met { .. }
-                | What::Healed { .. }
-                | What::Health { .. }
-                | What::AllHealed => {}
+                HistoryEvent::Fault { .. }
+                | HistoryEvent::Met { .. }
+                | HistoryEvent::Healed { .. }
+                | HistoryEvent::Health { .. }
+                | HistoryEvent::AllHealed => {}
             }
         }
         calls.into_values().collect()
     }
 
-    pub fn strikes(&self) -> Vec<Strike> {
-        let mut strikes: BTreeMap<u64, Strike> = BTreeMap::new();
+    pub fn injections(&self) -> Vec<Injection> {
+        let mut injections: BTreeMap<u64, Injection> = BTreeMap::new();
         for record in &self.history {
             match &record.what {
-                What::Fault { fault, nemesis, target } => {
-                    let strike = Strike {
+                HistoryEvent::Fault { fault, nemesis, target } => {
+                    let injection = Injection {
                         fault: *fault,
                         nemesis: nemesis.clone(),
                         target: target.clone(),
@@ -114,29 +114,29 @@ impl Run {
                         evidence: None,
                         healed: None,
                     };
-                    strikes.insert(*fault, strike);
+                    injections.insert(*fault, injection);
                 }
-                What::Met { fault, evidence } => {
-                    if let Some(strike) = strikes.get_mut(fault) {
-                        strike.evidence = Some(evidence.clone());
+                HistoryEvent::Met { fault, evidence } => {
+                    if let Some(injection) = injections.get_mut(fault) {
+                        injection.evidence = Some(evidence.clone());
                     }
                 }
-                What::Healed { fault } => {
-                    if let Some(strike) = strikes.get_mut(fault) {
-                        strike.healed = Some(record.at);
+                HistoryEvent::Healed { fault } => {
+                    if let Some(injection) = injections.get_mut(fault) {
+                        injection.healed = Some(record.at);
                     }
                 }
-                What::Invoke { .. }
-                | What::Return { .. }
-                | What::Health { .. }
-                | What::AllHealed => {}
+                HistoryEvent::Invoke { .. }
+                | HistoryEvent::Return { .. }
+                | HistoryEvent::Health { .. }
+                | HistoryEvent::AllHealed => {}
             }
         }
-        strikes.into_values().collect()
+        injections.into_values().collect()
     }
 
     pub fn all_healed(&self) -> Option<Micros> {
-        let is_it = |record: &&Record| record.what == What::AllHealed;
+        let is_it = |record: &&Record| record.what == HistoryEvent::AllHealed;
         self.history.iter().find(is_it).map(|record| record.at)
     }
 
@@ -196,7 +196,7 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    pub fn of(run: &Run, calls: &[Call], batches: &BTreeMap<u64, Batch>) -> Bounds {
+    pub fn new(run: &Run, calls: &[Call], batches: &BTreeMap<u64, Batch>) -> Bounds {
         let mut seen: BTreeMap<u64, Micros> = BTreeMap::new();
         let mut note = |index: u64, at: Micros| {
             let time = seen.entry(index).or_insert(at);
@@ -206,27 +206,27 @@ impl Bounds {
             note(position.index, at);
         }
         for record in &run.history {
-            if let What::Health { applied, .. } = record.what {
+            if let HistoryEvent::Health { applied, .. } = record.what {
                 note(applied, record.at);
             }
         }
-        let mut least = Micros::MAX;
+        let mut minimum = Micros::MAX;
         let mut latest = BTreeMap::new();
         for (index, at) in seen.into_iter().rev() {
-            least = least.min(at);
-            latest.insert(index, least);
+            minimum = minimum.min(at);
+            latest.insert(index, minimum);
         }
-        let mut asked: BTreeMap<String, Micros> = BTreeMap::new();
+        let mut requested: BTreeMap<String, Micros> = BTreeMap::new();
         for call in calls {
-            let at = asked.entry(asked_by_call(call)).or_insert(call.invoked);
+            let at = requested.entry(call_key(call)).or_insert(call.invoked);
             *at = call.invoked.min(*at);
         }
-        let mut most = 0;
+        let mut max = 0;
         let mut earliest = BTreeMap::new();
         for (index, batch) in batches {
-            let names = batch.commands.iter().filter_map(asked_by_command);
-            most = names.filter_map(|name| asked.get(&name)).copied().fold(most, Micros::max);
-            earliest.insert(*index, most);
+            let names = batch.commands.iter().filter_map(command_key);
+            max = names.filter_map(|name| requested.get(&name)).copied().fold(max, Micros::max);
+            earliest.insert(*index, max);
         }
         Bounds { latest, earliest }
     }
@@ -243,7 +243,7 @@ impl Bounds {
 }
 
 /// Returns a key that matches a call with its command in the log.
-fn asked_by_call(call: &Call) -> String {
+fn call_key(call: &Call) -> String {
     match &call.op {
         Op::Submit { key, .. } => format!("submit {key}"),
         Op::Cancel { job } => format!("cancel {job}"),
@@ -253,8 +253,8 @@ fn asked_by_call(call: &Call) -> String {
     }
 }
 
-fn asked_by_command(command: &Command) -> Option<String> {
-    match command.plain() {
+fn command_key(command: &Command) -> Option<String> {
+    match command.inner() {
         Command::SubmitJob { key, .. } => Some(format!("submit {key}")),
         Command::CancelTasks { target, .. } => Some(format!("cancel {}", target.job())),
         Command::HoldJob { job } => Some(format!("hold {job}")),
@@ -276,11 +276,11 @@ fn lines<T: DeserializeOwned, K>(
     path: &Path,
     mut keep: impl FnMut(T) -> K,
 ) -> anyhow::Result<Vec<K>> {
-    let cannot = || format!("cannot read {}", path.display());
-    let file = File::open(path).with_context(cannot)?;
+    let context = || format!("cannot read {}", path.display());
+    let file = File::open(path).with_context(context)?;
     let mut kept = Vec::new();
     for (number, line) in BufReader::new(file).lines().enumerate() {
-        let read = serde_json::from_str(&line.with_context(cannot)?);
+        let read = serde_json::from_str(&line.with_context(context)?);
         kept.push(keep(read.with_context(|| format!("{}, line {}", path.display(), number + 1))?));
     }
     Ok(kept)

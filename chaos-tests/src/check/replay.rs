@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Facts, Fault, Least,
+    Facts, Violation, Minimums,
     model::{Command, Model},
     record::Call,
 };
@@ -11,69 +11,69 @@ use crate::history::{Answer, JobSeen, Op, Outcome, Position};
 
 const NAME: &str = "replay";
 
-pub fn check(facts: &Facts, _: &Least) -> Vec<Fault> {
-    let mut faults = facts.unread.clone();
-    faults.extend(positions(facts));
-    faults.extend(reads(facts));
-    faults.extend(commands(facts));
-    faults.extend(refused(facts));
-    faults.extend(end(facts));
-    faults
+pub fn check(facts: &Facts, _: &Minimums) -> Vec<Violation> {
+    let mut violations = facts.parse_errors.clone();
+    violations.extend(positions(facts));
+    violations.extend(reads(facts));
+    violations.extend(commands(facts));
+    violations.extend(refused(facts));
+    violations.extend(end(facts));
+    violations
 }
 
 /// Checks that each response's log position exists and has the right term.
-fn positions(facts: &Facts) -> Vec<Fault> {
-    let mut faults = Vec::new();
+fn positions(facts: &Facts) -> Vec<Violation> {
+    let mut violations = Vec::new();
     for call in &facts.calls {
         let Some((_, at, _)) = call.done() else { continue };
         let entry = facts.log.get(&at.index);
         if entry.is_none_or(|entry| entry.term != at.term) {
             let term = entry.map(|entry| entry.term);
-            let what = format!(
+            let message = format!(
                 "a response cites entry {} with term {}, but the log has term {term:?}",
                 at.index, at.term
             );
-            faults.push(Fault::new(NAME, what).with(call.show()));
+            violations.push(Violation::new(NAME, message).with(call.show()));
         }
     }
-    faults
+    violations
 }
 
-fn reads(facts: &Facts) -> Vec<Fault> {
+fn reads(facts: &Facts) -> Vec<Violation> {
     let mut by_index: BTreeMap<u64, Vec<(&Call, &Answer)>> = BTreeMap::new();
     for call in facts.calls.iter().filter(|call| call.is_read()) {
         if let Some((_, at, answer)) = call.done() {
             by_index.entry(at.index).or_default().push((call, answer));
         }
     }
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     let mut model = Model::default();
     let mut batches = facts.batches.iter().peekable();
     for (index, calls) in by_index {
-        while let Some((place, batch)) = batches.next_if(|(place, _)| **place <= index) {
-            model.apply(*place, batch);
+        while let Some((entry_index, batch)) = batches.next_if(|(entry_index, _)| **entry_index <= index) {
+            model.apply(*entry_index, batch);
         }
         for (call, answer) in calls {
             let Op::Read { job, .. } = call.op else { continue };
-            let wanted = seen(&model, job);
+            let expected = seen(&model, job);
             let got = match answer {
                 Answer::Job(seen) => Some(seen.clone()),
                 Answer::Missing => None,
                 Answer::Submitted { .. } | Answer::Acted => {
-                    faults.push(
-                        Fault::new(NAME, "a read got the response to a write").with(call.show()),
+                    violations.push(
+                        Violation::new(NAME, "a read got the response to a write").with(call.show()),
                     );
                     continue;
                 }
             };
-            if got != wanted {
-                let what =
-                    format!("a read at entry {index} differs from the model, which has {wanted:?}");
-                faults.push(Fault::new(NAME, what).with(call.show()));
+            if got != expected {
+                let message =
+                    format!("a read at entry {index} differs from the model, which has {expected:?}");
+                violations.push(Violation::new(NAME, message).with(call.show()));
             }
         }
     }
-    faults
+    violations
 }
 
 fn seen(model: &Model, id: u64) -> Option<JobSeen> {
@@ -82,18 +82,18 @@ fn seen(model: &Model, id: u64) -> Option<JobSeen> {
 }
 
 /// Checks that the entry cited by a write's response contains its command, and that the command succeeded.
-fn commands(facts: &Facts) -> Vec<Fault> {
-    let mut faults = Vec::new();
+fn commands(facts: &Facts) -> Vec<Violation> {
+    let mut violations = Vec::new();
     for call in facts.calls.iter().filter(|call| !call.is_read()) {
         let Some((_, at, answer)) = call.done() else { continue };
-        if let Err(why) = took_effect(facts, call, at, answer) {
+        if let Err(reason) = took_effect(facts, call, at, answer) {
             let entry = facts.log.get(&at.index).map(|entry| entry.payload.to_string());
-            let fault =
-                Fault::new(NAME, format!("entry {} does not match the response: {why}", at.index));
-            faults.push(fault.with(call.show()).with(entry.unwrap_or_default()));
+            let violation =
+                Violation::new(NAME, format!("entry {} does not match the response: {reason}", at.index));
+            violations.push(violation.with(call.show()).with(entry.unwrap_or_default()));
         }
     }
-    faults
+    violations
 }
 
 fn took_effect(facts: &Facts, call: &Call, at: Position, answer: &Answer) -> Result<(), String> {
@@ -118,7 +118,7 @@ fn took_effect(facts: &Facts, call: &Call, at: Position, answer: &Answer) -> Res
 }
 
 fn matches(call: &Call, command: &Command) -> bool {
-    match (&call.op, command.plain()) {
+    match (&call.op, command.inner()) {
         (Op::Submit { key, .. }, Command::SubmitJob { key: own, .. }) => key == own,
         (Op::Cancel { job }, Command::CancelTasks { target }) => *job == target.job(),
         (Op::Hold { job }, Command::HoldJob { job: own })
@@ -128,7 +128,7 @@ fn matches(call: &Call, command: &Command) -> bool {
 }
 
 /// Checks that no job exists for a key whose submissions were all rejected.
-fn refused(facts: &Facts) -> Vec<Fault> {
+fn refused(facts: &Facts) -> Vec<Violation> {
     let mut by_key: BTreeMap<&str, Vec<&Call>> = BTreeMap::new();
     for call in &facts.calls {
         if let Op::Submit { key, .. } = &call.op {
@@ -136,37 +136,37 @@ fn refused(facts: &Facts) -> Vec<Fault> {
         }
     }
     let is_refused = |call: &&Call| matches!(call.returned, Some((_, Outcome::Refused { .. })));
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for (key, calls) in by_key {
         if calls.iter().all(is_refused) && facts.model.jobs.values().any(|job| job.key == key) {
-            let fault = Fault::new(NAME, format!("{key} was rejected, but its job exists"));
-            faults.push(fault.with(calls[0].show()));
+            let violation = Violation::new(NAME, format!("{key} was rejected, but its job exists"));
+            violations.push(violation.with(calls[0].show()));
         }
     }
-    faults
+    violations
 }
 
 /// Compares the cluster's final job list with the model.
-fn end(facts: &Facts) -> Vec<Fault> {
-    let mut faults = Vec::new();
+fn end(facts: &Facts) -> Vec<Violation> {
+    let mut violations = Vec::new();
     let listed: BTreeMap<u64, &JobSeen> =
         facts.run.end.jobs.iter().map(|job| (job.job, job)).collect();
     if listed.len() != facts.run.end.jobs.len() {
-        faults.push(Fault::new(NAME, "a job is listed twice at the end"));
+        violations.push(Violation::new(NAME, "a job is listed twice at the end"));
     }
     let all = facts.model.jobs.keys().chain(listed.keys());
     for id in all.collect::<std::collections::BTreeSet<_>>() {
-        let wanted = seen(&facts.model, *id);
+        let expected = seen(&facts.model, *id);
         let got = listed.get(id).map(|job| (*job).clone());
         // A list does not say whether a job is held.
-        let told = |job: Option<JobSeen>| job.map(|job| JobSeen { held: false, ..job });
-        if told(wanted.clone()) != told(got.clone()) {
-            let fault =
-                Fault::new(NAME, format!("the final state of job {id} differs from the log"));
-            faults.push(
-                fault.with(format!("the log: {wanted:?}")).with(format!("the cluster: {got:?}")),
+        let ignore_held = |job: Option<JobSeen>| job.map(|job| JobSeen { held: false, ..job });
+        if ignore_held(expected.clone()) != ignore_held(got.clone()) {
+            let violation =
+                Violation::new(NAME, format!("the final state of job {id} differs from the log"));
+            violations.push(
+                violation.with(format!("the log: {expected:?}")).with(format!("the cluster: {got:?}")),
             );
         }
     }
-    faults
+    violations
 }

@@ -2,126 +2,126 @@
 
 use std::collections::BTreeMap;
 
-use super::{Facts, Fault, Least};
-use crate::history::{Committed, Node, What};
+use super::{Facts, Violation, Minimums};
+use crate::history::{Committed, Node, HistoryEvent};
 
 const NAME: &str = "replicas";
 
-pub fn check(facts: &Facts, _: &Least) -> Vec<Fault> {
-    let mut faults = hashes(facts);
-    faults.extend(leaders(facts));
-    faults.extend(logs(facts));
-    faults.extend(ends(facts));
-    faults
+pub fn check(facts: &Facts, _: &Minimums) -> Vec<Violation> {
+    let mut violations = hashes(facts);
+    violations.extend(leaders(facts));
+    violations.extend(logs(facts));
+    violations.extend(final_states(facts));
+    violations
 }
 
 /// Checks that replicas with the same applied index have the same state hash.
-fn hashes(facts: &Facts) -> Vec<Fault> {
-    let mut faults = Vec::new();
+fn hashes(facts: &Facts) -> Vec<Violation> {
+    let mut violations = Vec::new();
     let mut first: BTreeMap<u64, (String, String)> = BTreeMap::new();
     let healths = facts.run.history.iter().filter_map(|record| match &record.what {
-        What::Health { applied, hash: Some(hash), node, .. } => {
-            let said = format!("controller {node} at {}: {hash} after {applied}", record.at);
-            Some((*applied, hash.clone(), said))
+        HistoryEvent::Health { applied, hash: Some(hash), node, .. } => {
+            let evidence = format!("controller {node} at {}: {hash} after {applied}", record.at);
+            Some((*applied, hash.clone(), evidence))
         }
         _ => None,
     });
     let at_end = facts.run.end.replicas.iter().map(|(node, replica)| {
-        let said =
+        let evidence =
             format!("controller {node} at the end: {} after {}", replica.hash, replica.applied);
-        (replica.applied, replica.hash.clone(), said)
+        (replica.applied, replica.hash.clone(), evidence)
     });
-    for (applied, hash, said) in healths.chain(at_end) {
-        let (known, by) = first.entry(applied).or_insert_with(|| (hash.clone(), said.clone()));
+    for (applied, hash, evidence) in healths.chain(at_end) {
+        let (known, by) = first.entry(applied).or_insert_with(|| (hash.clone(), evidence.clone()));
         if *known != hash {
-            let what = format!("state hashes differ after entry {applied}");
-            faults.push(Fault::new(NAME, what).with(by.clone()).with(said));
+            let message = format!("state hashes differ after entry {applied}");
+            violations.push(Violation::new(NAME, message).with(by.clone()).with(evidence));
         }
     }
-    faults
+    violations
 }
 
 /// Checks that each term has one leader and that no controller's term decreases.
-fn leaders(facts: &Facts) -> Vec<Fault> {
-    let mut faults = Vec::new();
+fn leaders(facts: &Facts) -> Vec<Violation> {
+    let mut violations = Vec::new();
     let mut leaders: BTreeMap<u64, Node> = BTreeMap::new();
     let mut terms: BTreeMap<Node, u64> = BTreeMap::new();
     for record in &facts.run.history {
-        let What::Health { node, role, term, .. } = &record.what else { continue };
+        let HistoryEvent::Health { node, role, term, .. } = &record.what else { continue };
         // A backup has the term of its last entry, which can be older than its controller's term.
         if role == "BACKUP" {
             continue;
         }
-        let said = format!("{record:?}");
+        let evidence = format!("{record:?}");
         if role == "LEADER" && *leaders.entry(*term).or_insert(*node) != *node {
-            let what = format!("controllers {} and {node} both led in term {term}", leaders[term]);
-            faults.push(Fault::new(NAME, what).with(said.clone()));
+            let message = format!("controllers {} and {node} both led in term {term}", leaders[term]);
+            violations.push(Violation::new(NAME, message).with(evidence.clone()));
         }
         let before = terms.insert(*node, *term).unwrap_or_default();
         if before > *term {
-            let what = format!("controller {node} went back from term {before} to {term}");
-            faults.push(Fault::new(NAME, what).with(said));
+            let message = format!("controller {node} went back from term {before} to {term}");
+            violations.push(Violation::new(NAME, message).with(evidence));
         }
     }
-    faults
+    violations
 }
 
-fn logs(facts: &Facts) -> Vec<Fault> {
-    let mut faults = Vec::new();
+fn logs(facts: &Facts) -> Vec<Violation> {
+    let mut violations = Vec::new();
     let mut first: BTreeMap<u64, (Node, &Committed)> = BTreeMap::new();
     for (node, log) in &facts.run.logs {
         for pair in log.windows(2) {
             if pair[1].index != pair[0].index + 1 || pair[1].term < pair[0].term {
-                let what =
+                let message =
                     format!("the log of controller {node} is out of order at {}", pair[1].index);
-                faults.push(Fault::new(NAME, what).with(show(&pair[0])).with(show(&pair[1])));
+                violations.push(Violation::new(NAME, message).with(show(&pair[0])).with(show(&pair[1])));
             }
         }
         for entry in log {
             let (by, known) = first.entry(entry.index).or_insert((*node, entry));
             // Equal entries usually share their memory, so compare pointers first.
             if !std::ptr::eq(*known, entry.as_ref()) && *known != entry.as_ref() {
-                let what = format!("controllers {by} and {node} differ in entry {}", entry.index);
-                faults.push(Fault::new(NAME, what).with(show(known)).with(show(entry)));
+                let message = format!("controllers {by} and {node} differ in entry {}", entry.index);
+                violations.push(Violation::new(NAME, message).with(show(known)).with(show(entry)));
             }
         }
     }
-    let mut wanted = 0;
+    let mut expected = 0;
     for index in first.keys() {
-        if *index > wanted + 1 {
-            faults
-                .push(Fault::new(NAME, format!("no replica has the entries {wanted} to {index}")));
+        if *index > expected + 1 {
+            violations
+                .push(Violation::new(NAME, format!("no replica has the entries {expected} to {index}")));
         }
-        wanted = *index;
+        expected = *index;
     }
-    faults
+    violations
 }
 
-fn ends(facts: &Facts) -> Vec<Fault> {
-    let mut faults = Vec::new();
+fn final_states(facts: &Facts) -> Vec<Violation> {
+    let mut violations = Vec::new();
     let replicas = &facts.run.end.replicas;
-    let most = replicas.values().map(|it| it.applied).max().unwrap_or_default();
+    let max = replicas.values().map(|it| it.applied).max().unwrap_or_default();
     for (node, replica) in replicas {
-        if replica.applied != most {
-            let what =
-                format!("controller {node} ended at entry {}, others at {most}", replica.applied);
-            faults.push(Fault::new(NAME, what));
+        if replica.applied != max {
+            let message =
+                format!("controller {node} ended at entry {}, others at {max}", replica.applied);
+            violations.push(Violation::new(NAME, message));
         }
         // There are more logs than replicas: members that were replaced left theirs.
         let last = facts.run.logs.get(node).and_then(|log| log.last());
         if last.is_none_or(|last| last.index < replica.applied) {
             let last = last.map(|last| last.index);
-            let what = format!(
+            let message = format!(
                 "controller {node} applied entry {}, but its log ends at {last:?}",
                 replica.applied
             );
-            faults.push(Fault::new(NAME, what));
+            violations.push(Violation::new(NAME, message));
         }
     }
     if replicas.is_empty() {
-        faults.push(Fault::new(NAME, "no replica's final state was recorded"));
+        violations.push(Violation::new(NAME, "no replica's final state was recorded"));
     }
-    faults
+    violations
 }
 
 fn show(entry: &Committed) -> String {

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Facts, Fault, Least, model::Command};
+use super::{Facts, Violation, Minimums, model::Command};
 use crate::history::{Answer, Op};
 
-pub fn durable(facts: &Facts, _: &Least) -> Vec<Fault> {
-    let mut faults = Vec::new();
+pub fn durable(facts: &Facts, _: &Minimums) -> Vec<Violation> {
+    let mut violations = Vec::new();
     let at_end: BTreeMap<u64, &str> =
         facts.run.end.jobs.iter().map(|job| (job.job, job.name.as_str())).collect();
     for call in &facts.calls {
@@ -17,61 +17,61 @@ pub fn durable(facts: &Facts, _: &Least) -> Vec<Fault> {
             it.key == *key && it.name == *name && it.tasks.len() as u64 == *tasks
         });
         if !right {
-            let fault = Fault::new(
+            let violation = Violation::new(
                 "durable",
                 format!("job {job} was acknowledged, but is missing or different in the log"),
             );
-            faults.push(fault.with(call.show()).with(format!("{in_log:?}")));
+            violations.push(violation.with(call.show()).with(format!("{in_log:?}")));
         }
         if at_end.get(job) != Some(&name.as_str()) {
-            let fault = Fault::new(
+            let violation = Violation::new(
                 "durable",
                 format!("job {job} was acknowledged, but is missing from the final state"),
             );
-            faults.push(fault.with(call.show()));
+            violations.push(violation.with(call.show()));
         }
     }
-    faults
+    violations
 }
 
-pub fn idempotent(facts: &Facts, _: &Least) -> Vec<Fault> {
+pub fn idempotent(facts: &Facts, _: &Minimums) -> Vec<Violation> {
     const NAME: &str = "idempotent";
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     let mut answers: BTreeMap<&str, (u64, String)> = BTreeMap::new();
     let mut keys: BTreeMap<u64, &str> = BTreeMap::new();
-    let mut asked: BTreeSet<&str> = BTreeSet::new();
+    let mut submitted: BTreeSet<&str> = BTreeSet::new();
     for call in &facts.calls {
         let Op::Submit { key, .. } = &call.op else { continue };
-        asked.insert(key);
+        submitted.insert(key);
         let Some((_, _, Answer::Submitted { job })) = call.done() else { continue };
         let (first, by) = answers.entry(key).or_insert_with(|| (*job, call.show()));
         if first != job {
-            let fault = Fault::new(NAME, format!("{key} created both job {first} and job {job}"));
-            faults.push(fault.with(by.clone()).with(call.show()));
+            let violation = Violation::new(NAME, format!("{key} created both job {first} and job {job}"));
+            violations.push(violation.with(by.clone()).with(call.show()));
         }
         if *keys.entry(*job).or_insert(key) != key {
-            let fault =
-                Fault::new(NAME, format!("job {job} has two keys: {key} and {}", keys[job]));
-            faults.push(fault.with(call.show()));
+            let violation =
+                Violation::new(NAME, format!("job {job} has two keys: {key} and {}", keys[job]));
+            violations.push(violation.with(call.show()));
         }
     }
     let mut names: BTreeMap<&str, u64> = BTreeMap::new();
     for job in &facts.run.end.jobs {
         if let Some(first) = names.insert(&job.name, job.job) {
-            let what =
+            let message =
                 format!("jobs {first} and {} come from one submission, {}", job.job, job.name);
-            faults.push(Fault::new(NAME, what));
+            violations.push(Violation::new(NAME, message));
         }
     }
     for (index, batch) in &facts.batches {
         for command in &batch.commands {
             if let Command::SubmitJob { key, .. } = command
-                && !asked.contains(key.as_str())
+                && !submitted.contains(key.as_str())
             {
-                let what = format!("entry {index} has {key}, which no client submitted");
-                faults.push(Fault::new(NAME, what));
+                let message = format!("entry {index} has {key}, which no client submitted");
+                violations.push(Violation::new(NAME, message));
             }
         }
     }
-    faults
+    violations
 }

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use crate::{
     check::Run,
     history::{
-        Answer, Committed, JobSeen, Micros, Node, Op, Outcome, Position, Record, Replica, Says,
-        Testimony, What,
+        Answer, Committed, JobSeen, Micros, Node, Op, Outcome, Position, Record, Replica, WitnessEvent,
+        WitnessRecord, HistoryEvent,
     },
 };
 
@@ -22,7 +22,7 @@ pub fn term(index: u64) -> u64 {
     if index < 14 { 1 } else { 2 }
 }
 
-pub fn good() -> Run {
+pub fn valid() -> Run {
     let mut run = Run::default();
     let entries = entries();
     for node in 1..=3 {
@@ -35,7 +35,7 @@ pub fn good() -> Run {
         run.end.replicas.insert(node, Replica { applied: LAST, hash: format!("h{LAST}") });
         for index in 1..=LAST {
             let role = if node == term(index) { "LEADER" } else { "FOLLOWER" };
-            let what = What::Health {
+            let what = HistoryEvent::Health {
                 node,
                 role: role.to_owned(),
                 term: term(index),
@@ -46,8 +46,8 @@ pub fn good() -> Run {
         }
     }
     calls(&mut run);
-    faults(&mut run);
-    run.history.push(Record { at: time(32), what: What::AllHealed });
+    add_faults(&mut run);
+    run.history.push(Record { at: time(32), what: HistoryEvent::AllHealed });
     run.history.sort_by_key(|record| record.at);
     witnesses(&mut run);
     let ended: [&[(&str, u64)]; 6] = [
@@ -157,9 +157,9 @@ pub fn call(
     answer: Answer,
 ) {
     let at = Position { index, term: term(index), node };
-    run.history.push(Record { at: span.0, what: What::Invoke { call: id, client: 1, node, op } });
+    run.history.push(Record { at: span.0, what: HistoryEvent::Invoke { call: id, client: 1, node, op } });
     let outcome = Outcome::Done { at, answer };
-    run.history.push(Record { at: span.1, what: What::Return { call: id, outcome } });
+    run.history.push(Record { at: span.1, what: HistoryEvent::Return { call: id, outcome } });
 }
 
 fn calls(run: &mut Run) {
@@ -198,51 +198,51 @@ fn calls(run: &mut Run) {
     call(run, 120, op, LAST, 2, (time(33), time(34)), Answer::Missing);
 }
 
-fn faults(run: &mut Run) {
-    let strikes = [
+fn add_faults(run: &mut Run) {
+    let injections = [
         (0, "partition-worker", "worker w2 | all others", 10, 13),
         (1, "kill-leader", "leader, controller 1", 13, 14),
     ];
-    for (fault, nemesis, target, from, to) in strikes {
-        let what = What::Fault { fault, nemesis: nemesis.to_owned(), target: target.to_owned() };
+    for (fault, nemesis, target, from, to) in injections {
+        let what = HistoryEvent::Fault { fault, nemesis: nemesis.to_owned(), target: target.to_owned() };
         run.history.push(Record { at: time(from) + 50_000, what });
-        let what = What::Met { fault, evidence: String::from("observed") };
+        let what = HistoryEvent::Met { fault, evidence: String::from("observed") };
         run.history.push(Record { at: time(from) + 60_000, what });
-        run.history.push(Record { at: time(to) + 50_000, what: What::Healed { fault } });
+        run.history.push(Record { at: time(to) + 50_000, what: HistoryEvent::Healed { fault } });
     }
 }
 
 /// Adds the witness records of an attempt that starts after entry `from` and ends before entry `to`.
-fn life(
+fn add_process(
     run: &mut Run,
     who: (u64, u64, u64),
     worker: &str,
     gpu: &str,
     (from, to): (u64, u64),
-    says: Says,
+    says: WitnessEvent,
 ) {
     let (job, task, attempt) = who;
     let gpus = if gpu.is_empty() { Vec::new() } else { vec![gpu.to_owned()] };
     let pid = 1000 + run.witnesses.len() as u32;
     let (begins, ends) = (time(from) + 20_000, time(to) - 20_000);
-    for (at, says) in [(begins, Says::Start), (ends - 10_000, Says::Beat), (ends, says)] {
+    for (at, says) in [(begins, WitnessEvent::Start), (ends - 10_000, WitnessEvent::Beat), (ends, says)] {
         let (worker, gpus) = (worker.to_owned(), gpus.clone());
-        run.witnesses.push(Testimony { at, job, task, attempt, rank: 0, worker, pid, gpus, says });
+        run.witnesses.push(WitnessRecord { at, job, task, attempt, rank: 0, worker, pid, gpus, says });
     }
 }
 
 fn witnesses(run: &mut Run) {
-    let ended = |code| Says::Stop { code };
-    let told = || Says::Signalled { signal: 15 };
-    life(run, (1, 0, 1), "w1", "", (4, 6), ended(0));
-    life(run, (2, 0, 1), "w1", "g1a", (8, 15), ended(0));
-    life(run, (3, 0, 1), "w2", "g2a", (10, 12), told());
-    life(run, (3, 0, 2), "w1", "g1b", (14, 16), ended(0));
-    life(run, (5, 0, 1), "w1", "", (22, 24), told());
-    life(run, (5, 0, 1), "w2", "", (22, 25), told());
-    life(run, (6, 0, 1), "w1", "", (27, 28), ended(1));
-    life(run, (6, 1, 1), "w1", "", (27, 28), ended(0));
-    life(run, (6, 0, 2), "w1", "", (29, 30), ended(0));
+    let ended = |code| WitnessEvent::Stop { code };
+    let signalled = || WitnessEvent::Signalled { signal: 15 };
+    add_process(run, (1, 0, 1), "w1", "", (4, 6), ended(0));
+    add_process(run, (2, 0, 1), "w1", "g1a", (8, 15), ended(0));
+    add_process(run, (3, 0, 1), "w2", "g2a", (10, 12), signalled());
+    add_process(run, (3, 0, 2), "w1", "g1b", (14, 16), ended(0));
+    add_process(run, (5, 0, 1), "w1", "", (22, 24), signalled());
+    add_process(run, (5, 0, 1), "w2", "", (22, 25), signalled());
+    add_process(run, (6, 0, 1), "w1", "", (27, 28), ended(1));
+    add_process(run, (6, 1, 1), "w1", "", (27, 28), ended(0));
+    add_process(run, (6, 0, 2), "w1", "", (29, 30), ended(0));
 }
 
 /// Replaces a part of an entry's text, on every replica.
@@ -265,7 +265,7 @@ pub fn entry(run: &mut Run, node: Node, index: u64) -> &mut Committed {
 }
 
 /// Removes all commands from an entry.
-pub fn without(run: &mut Run, index: u64) {
+pub fn clear_entry(run: &mut Run, index: u64) {
     for node in 1..=3 {
         entry(run, node, index).payload = Value::Null;
     }
@@ -273,7 +273,7 @@ pub fn without(run: &mut Run, index: u64) {
 
 pub fn answer(run: &mut Run, id: u64) -> (&mut Micros, &mut Position, &mut Answer) {
     for Record { at, what } in &mut run.history {
-        if let What::Return { call, outcome: Outcome::Done { at: position, answer } } = what
+        if let HistoryEvent::Return { call, outcome: Outcome::Done { at: position, answer } } = what
             && *call == id
         {
             return (at, position, answer);
@@ -284,20 +284,20 @@ pub fn answer(run: &mut Run, id: u64) -> (&mut Micros, &mut Position, &mut Answe
 
 pub fn outcome(run: &mut Run, id: u64) -> &mut Outcome {
     let mut found = run.history.iter_mut().filter_map(|record| match &mut record.what {
-        What::Return { call, outcome } if *call == id => Some(outcome),
+        HistoryEvent::Return { call, outcome } if *call == id => Some(outcome),
         _ => None,
     });
     found.next().expect("a call")
 }
 
-pub fn see(run: &mut Run, id: u64, held: bool, tasks: &[(&str, u64)]) {
+pub fn set_read(run: &mut Run, id: u64, held: bool, tasks: &[(&str, u64)]) {
     let (_, _, answer) = answer(run, id);
     let Answer::Job(job) = answer else { panic!("call {id} is not a read") };
     *job = seen(job.job, held, tasks);
 }
 
 /// Returns the start, heartbeat and exit records of the Nth process in [`witnesses`], counting from 0.
-pub fn words(run: &mut Run, number: usize) -> &mut [Testimony] {
+pub fn records(run: &mut Run, number: usize) -> &mut [WitnessRecord] {
     &mut run.witnesses[3 * number..3 * number + 3]
 }
 

@@ -1,8 +1,0 @@
-//! A software switch between the hosts. It can delay, duplicate and reorder packets on kernels without traffic control.
-
-mod packet;
-mod rules;
-mod switch;
-
-pub use self::rules::{Disturbance, Effect, Rule, Rules};
-pub use self::switch::start;

@@ -1,0 +1,48 @@
+//! Checks that all jobs and calls finish in time once the faults are healed.
+
+use super::{Facts, Violation, Minimums};
+use crate::history::Micros;
+
+const NAME: &str = "liveness";
+/// Time allowed after healing. Jobs run for seconds, but may need retries after worker faults.
+const DEADLINE: Micros = 150_000_000;
+const FINAL_STATES: [&str; 3] = ["COMPLETED", "FAILED", "CANCELLED"];
+
+pub fn check(facts: &Facts, _: &Minimums) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for job in &facts.run.end.jobs {
+        if job.tasks.keys().any(|phase| !FINAL_STATES.contains(&phase.as_str())) || job.tasks.is_empty() {
+            violations.push(
+                Violation::new(NAME, format!("job {} never ended", job.job)).with(format!("{job:?}")),
+            );
+        }
+    }
+    for line in &facts.run.end.left_over {
+        violations.push(Violation::new(NAME, "a process outlived its job").with(line.clone()));
+    }
+    let Some(healed) = facts.run.all_healed() else {
+        violations.push(Violation::new(NAME, "the run was never healed"));
+        return violations;
+    };
+    let last = facts.run.witnesses.iter().max_by_key(|record| record.at);
+    if let Some(last) = last.filter(|last| last.at > healed + DEADLINE) {
+        violations.push(
+            Violation::new(NAME, "a job was still running long after healing")
+                .with(format!("{last:?}")),
+        );
+    }
+    let is_served = |call: &super::Call| {
+        call.invoked > healed
+            && !call.is_stale_read()
+            && call.done().is_some_and(|(at, ..)| at < healed + DEADLINE)
+    };
+    // The clients may have finished before healing. If any called later, some call must succeed.
+    let has_calls = facts.calls.iter().any(|call| call.invoked > healed);
+    if has_calls && !facts.calls.iter().any(is_served) {
+        violations.push(Violation::new(NAME, "no call succeeded after all faults were healed"));
+    }
+    for call in facts.calls.iter().filter(|call| call.returned.is_none()) {
+        violations.push(Violation::new(NAME, "a call never returned").with(call.show()));
+    }
+    violations
+}

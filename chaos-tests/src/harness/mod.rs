@@ -1,0 +1,253 @@
+//! Runs a cluster of real processes under load, injects faults, and records what clients and jobs observe.
+
+mod clients;
+mod cluster;
+mod tmpfs;
+mod finish;
+mod hosts;
+mod inject;
+mod journal;
+mod nemesis;
+mod network;
+mod options;
+mod process;
+mod schedule;
+mod summary;
+mod stats;
+pub mod witness;
+mod world;
+
+use std::{
+    process::ExitCode,
+    sync::{Arc, atomic::Ordering},
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, bail};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    task::JoinSet,
+};
+
+pub use self::options::RunArgs;
+use self::{
+    clients::ClientTask,
+    cluster::{Cluster, Paths, ClusterConfig},
+    tmpfs::Tmpfs,
+    hosts::{NetworkMode, Host, Hosts},
+    journal::Journal,
+    nemesis::{Lane, Nemesis},
+    options::Until,
+    schedule::Schedule,
+    summary::Summary,
+    world::World,
+};
+use crate::history::HistoryEvent;
+
+const CONTROLLERS: u8 = 3;
+const WORKERS: u8 = 3;
+const WATCH_EVERY: Duration = Duration::from_millis(500);
+/// Time allowed for the clients to finish their pending calls.
+const CLIENTS_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time allowed for the last job after all faults are healed. Jobs run for up to 14 s, but one that lost many attempts backs off
+/// for up to 10 minutes.
+const JOBS_TIMEOUT: Duration = Duration::from_secs(660);
+
+/// # Errors
+/// Fails if the run cannot be set up or its summary cannot be written.
+pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
+    let mode = args.network_mode();
+    let nemeses = args.nemeses(mode)?;
+    let chaos = std::env::current_exe().context("cannot find this program")?;
+    let (dir, drigs) = (args.empty_dir()?, args.program()?);
+    let other = args.other_program(&drigs, &dir)?;
+    let paths = Paths { dir, drigs, other, chaos };
+    println!("Hosts: {}.", mode.describe());
+    let config = ClusterConfig {
+        controllers: CONTROLLERS,
+        workers: WORKERS,
+        lease: String::from("3s"),
+        gpus: String::from("simulated:4xT4"),
+        cpus: 8,
+    };
+    let all: Vec<Host> = config.members().chain([Host::Clients]).collect();
+    let hosts = Arc::new(Hosts::create(mode, &args.prefix, &all, args.seed)?);
+    if mode == NetworkMode::Namespaces {
+        tmpfs::remove_stale(&args.prefix)?;
+    }
+    let needs_tmpfs = nemeses.contains(&Nemesis::FullDisk);
+    let tmpfs_dir = paths.dir.join("controllers").join("3");
+    // Dropped in the reverse order: the processes, then the disk, then the hosts.
+    let _tmpfs = if needs_tmpfs { Some(Tmpfs::mount(&tmpfs_dir, &args.prefix)?) } else { None };
+    let journal = Journal::create(&paths.dir)?;
+    let cluster = Cluster::start(paths, config, hosts.clone(), args.preload().as_deref())?;
+    let cluster = Arc::new(cluster);
+    let world = Arc::new(World::new(journal, cluster, hosts.clone())?);
+    let harness = Harness { args: args.clone(), world: world.clone(), nemeses };
+    // All calls to the cluster come from the client host.
+    let done = thread::scope(|scope| scope.spawn(|| harness.run_on_clients_host()).join());
+    if let Err(error) = done.map_err(|_| anyhow::anyhow!("the harness panicked")).flatten() {
+        world.fail(format!("{error:#}"));
+    }
+    harness.report()
+}
+
+struct Harness {
+    args: RunArgs,
+    world: Arc<World>,
+    nemeses: Vec<Nemesis>,
+}
+
+impl Harness {
+    fn run_on_clients_host(&self) -> anyhow::Result<()> {
+        let hosts = self.world.hosts.clone();
+        hosts.enter(Host::Clients)?;
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .on_thread_start(move || {
+                hosts.enter(Host::Clients).expect("cannot enter the client namespace");
+            })
+            .build()
+            .context("cannot start the runtime")?;
+        runtime.block_on(async {
+            let mut interrupted = signal(SignalKind::interrupt())?;
+            let mut terminated = signal(SignalKind::terminate())?;
+            tokio::select! {
+                done = self.run() => done,
+                _ = interrupted.recv() => bail!("interrupted"),
+                _ = terminated.recv() => bail!("terminated"),
+            }
+        })
+    }
+
+    async fn run(&self) -> anyhow::Result<()> {
+        let world = &self.world;
+        world.wait_until_healthy().await.context("the cluster did not form")?;
+        println!("The cluster is up. {} nemeses, seed {}.", self.nemeses.len(), self.args.seed);
+        let watch = tokio::spawn(world.clone().watch(WATCH_EVERY));
+        let mut clients = JoinSet::new();
+        for number in 1..=self.args.clients() {
+            let client = ClientTask::new(world.clone(), number, self.args.seed, self.args.workload())?;
+            clients.spawn(client.run());
+        }
+        let mut lanes = JoinSet::new();
+        for lane in Lane::ALL {
+            let schedule = Schedule::new(self.args.seed, lane, &self.nemeses, self.args.is_long());
+            lanes.spawn(run_lane(world.clone(), lane, schedule));
+        }
+        self.wait_for_target().await;
+        // No new faults start from here on. Each nemesis heals its current fault.
+        world.finished.store(true, Ordering::Relaxed);
+        while let Some(lane) = lanes.join_next().await {
+            lane.context("a nemesis panicked")?;
+        }
+        finish::heal(world).await?;
+        println!("All faults are healed.");
+        let all_clients = async { while clients.join_next().await.is_some() {} };
+        if tokio::time::timeout(CLIENTS_TIMEOUT, all_clients).await.is_err() {
+            world.fail(String::from("the clients did not finish in time"));
+        }
+        if let Err(error) = finish::wait_for_jobs(world, JOBS_TIMEOUT).await {
+            world.fail(format!("{error:#}"));
+        }
+        let end = finish::collect(world).await?;
+        finish::write_end(&world.cluster.paths.dir, &end)?;
+        world.closing.store(true, Ordering::Relaxed);
+        watch.await.context("the health monitor panicked")?;
+        finish::stop(world).await?;
+        finish::write_logs(&world.cluster)
+    }
+
+    async fn wait_for_target(&self) {
+        let journal = &self.world.journal;
+        let began = Instant::now();
+        let mut last_report = began;
+        loop {
+            let acknowledged = self.world.acknowledged.load(Ordering::Relaxed);
+            let is_finished = match self.args.until() {
+                Until::Time(length) => began.elapsed() >= length,
+                Until::Done { faults, submissions } => {
+                    acknowledged >= submissions && journal.stats(|stats| stats.observed()) >= faults
+                }
+            };
+            if is_finished || self.world.is_finished() {
+                return;
+            }
+            if last_report.elapsed() > Duration::from_secs(30) {
+                last_report = Instant::now();
+                let now = journal.began.elapsed();
+                let (called, longest) = journal.stats(|stats| stats.progress(now));
+                println!(
+                    "{} s: {} faults observed, {acknowledged} submissions acknowledged, {called} calls, \
+                     longest unavailability {:.1} s",
+                    began.elapsed().as_secs(),
+                    journal.stats(|stats| stats.observed()),
+                    longest.as_secs_f64()
+                );
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    fn report(&self) -> anyhow::Result<ExitCode> {
+        let dir = &self.world.cluster.paths.dir;
+        let summary = Summary::new(&self.args, &self.world, &self.nemeses)?;
+        summary.write(dir)?;
+        if self.args.other_binary.is_none() {
+            // The second executable is only a large copy of the first.
+            let _ = std::fs::remove_file(&self.world.cluster.paths.other);
+        }
+        println!(
+            "{} of {} faults had an observed effect, {} submissions acknowledged in {:.0} s; the record is in {}",
+            summary.faults_met,
+            summary.faults_struck,
+            summary.submissions_acknowledged,
+            summary.seconds,
+            dir.display()
+        );
+        if !summary.never_met.is_empty() {
+            println!("No observed effect: {}.", summary.never_met.join(", "));
+        }
+        for failure in &summary.failures {
+            println!("FAILED: {failure}");
+        }
+        Ok(if summary.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    }
+}
+
+/// Injects the faults of one lane, each after recovery from the previous one.
+async fn run_lane(world: Arc<World>, lane: Lane, schedule: Schedule) {
+    for planned in schedule {
+        tokio::time::sleep(planned.pause).await;
+        if world.is_finished() {
+            return;
+        }
+        let name = planned.nemesis.name();
+        let fault = world.journal.next_fault();
+        let workers = match lane {
+            Lane::Workers => Some(world.worker_faults.lock().await),
+            Lane::Controllers | Lane::Background => None,
+        };
+        let result = nemesis::inject(&world, &planned, fault).await;
+        drop(workers);
+        if let Err(error) = result {
+            world.fail(format!("{name}: {error:#}"));
+            let recovered = match lane {
+                Lane::Controllers => world.recover(world.cluster.controllers()),
+                Lane::Background => Ok(()),
+                Lane::Workers => world.recover(world.cluster.workers()),
+            };
+            if let Err(error) = recovered {
+                return world.abort(format!("{error:#}"));
+            }
+            world.journal.record(HistoryEvent::Healed { fault });
+        }
+        if lane == Lane::Controllers
+            && let Err(error) = world.wait_until_healthy().await
+        {
+            return world.abort(format!("after {name}: {error:#}"));
+        }
+    }
+}

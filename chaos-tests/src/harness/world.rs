@@ -1,0 +1,265 @@
+//! State shared by the clients and nemeses of a run.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, bail};
+use drigs::{
+    model::JobId,
+    rpc::{
+        api::{Api as _, ClusterView, Consistency},
+        client::Client,
+    },
+};
+
+use super::{
+    cluster::Cluster,
+    hosts::{Host, Hosts},
+    journal::Journal,
+};
+use crate::history::HistoryEvent;
+
+pub struct World {
+    pub journal: Journal,
+    pub cluster: Arc<Cluster>,
+    pub hosts: Arc<Hosts>,
+    /// A client for all controllers, with a long timeout.
+    pub api: Client,
+    /// One client per controller, whose calls are not forwarded.
+    direct: BTreeMap<Host, Client>,
+    /// The most recently acknowledged jobs, which all clients read and modify.
+    jobs: Mutex<Vec<JobId>>,
+    pub acknowledged: AtomicU64,
+    /// Held during a worker fault, and by a nemesis that must exclude worker faults.
+    pub worker_faults: tokio::sync::Mutex<()>,
+    /// Set while the backlog is so large that clients must pause their submissions.
+    backlogged: AtomicBool,
+    /// Set when no new faults or submissions may start.
+    pub finished: AtomicBool,
+    /// Tells the clients and the health monitor to stop.
+    pub closing: AtomicBool,
+    /// Failures that the harness found, independently of the checkers.
+    failures: Mutex<Vec<String>>,
+    term: AtomicU64,
+}
+
+/// Time allowed for electing a leader on a busy machine.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time allowed for the cluster to recover from a fault.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Number of log entries by which a healthy member may lag.
+const MAX_LAG: u64 = 200;
+const DIRECT_TIMEOUT: Duration = Duration::from_millis(800);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const KNOWN_JOBS: usize = 64;
+/// Number of unfinished tasks above which clients pause their submissions.
+const MAX_BACKLOG: u64 = 150;
+
+impl World {
+    /// # Errors
+    /// Fails if a controller address is invalid.
+    pub fn new(
+        journal: Journal,
+        cluster: Arc<Cluster>,
+        hosts: Arc<Hosts>,
+    ) -> anyhow::Result<World> {
+        let controllers: Vec<Host> = cluster.controllers().collect();
+        let api = cluster.client(&controllers, Duration::from_secs(20))?;
+        let direct = controllers.iter().map(|host| Ok((*host, cluster.direct(*host, DIRECT_TIMEOUT)?)));
+        Ok(World {
+            direct: direct.collect::<anyhow::Result<_>>()?,
+            journal,
+            cluster,
+            hosts,
+            api,
+            jobs: Mutex::default(),
+            acknowledged: AtomicU64::new(0),
+            worker_faults: tokio::sync::Mutex::default(),
+            backlogged: AtomicBool::new(false),
+            finished: AtomicBool::new(false),
+            closing: AtomicBool::new(false),
+            failures: Mutex::default(),
+            term: AtomicU64::new(0),
+        })
+    }
+
+    /// Returns the cluster status as the controller on `host` sees it.
+    pub async fn view(&self, host: Host) -> Option<ClusterView> {
+        self.direct[&host].cluster().await.ok()
+    }
+
+    /// Returns the leader's host. If several controllers claim to lead, the highest term wins.
+    ///
+    /// # Errors
+    /// Fails if no leader appears in time.
+    pub async fn leader(&self) -> anyhow::Result<Host> {
+        let deadline = Instant::now() + ELECTION_TIMEOUT;
+        loop {
+            let mut leaders = Vec::new();
+            for host in self.cluster.controllers() {
+                if let Some(view) = self.view(host).await
+                    && view.leader == Some(view.answered_by)
+                {
+                    leaders.push((view.term, host));
+                }
+            }
+            if let Some((_, host)) = leaders.into_iter().max() {
+                return Ok(host);
+            }
+            if Instant::now() > deadline {
+                bail!("the cluster has no leader");
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until all controllers are voters, follow one leader, and have caught up.
+    ///
+    /// # Errors
+    /// Fails if the cluster does not recover in time.
+    pub async fn wait_until_healthy(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        loop {
+            let problem = match self.health_problem().await {
+                None => return Ok(()),
+                Some(problem) => problem,
+            };
+            if Instant::now() > deadline {
+                bail!("the cluster did not recover within {RECOVERY_TIMEOUT:?}: {problem}");
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn health_problem(&self) -> Option<String> {
+        let mut leader = None;
+        for host in self.cluster.controllers() {
+            let Some(view) = self.view(host).await else {
+                return Some(format!("{host:?} does not answer"));
+            };
+            if view.leader.is_none() || *leader.get_or_insert(view.leader) != view.leader {
+                return Some(format!("{host:?} follows {:?}", view.leader));
+            }
+            if view.leader != Some(view.answered_by) {
+                continue;
+            }
+            for id in self.cluster.controllers().map(|host| self.cluster.id(host)) {
+                let Some(member) = view.members.iter().find(|member| member.id == id) else {
+                    return Some(format!("controller {id} is not a member"));
+                };
+                if member.role == "LEARNER" || !member.has_caught_up(MAX_LAG) {
+                    return Some(format!("controller {id} lags: {member:?}"));
+                }
+            }
+        }
+        None
+    }
+
+    /// Polls every controller's health, and restarts processes that exit unexpectedly.
+    pub async fn watch(self: Arc<Self>, every: Duration) {
+        while !self.closing.load(Ordering::Relaxed) {
+            for host in self.cluster.controllers() {
+                if let Some(view) = self.view(host).await {
+                    self.record_health(&view);
+                    self.check_backlog(host).await;
+                }
+            }
+            if let Err(error) = self.cluster.restart_crashed() {
+                self.fail(format!("cannot restart a process: {error:#}"));
+            }
+            tokio::time::sleep(every).await;
+        }
+    }
+
+    /// Returns the highest term that any controller has reported.
+    pub fn term(&self) -> u64 {
+        self.term.load(Ordering::Relaxed)
+    }
+
+    /// Records a controller's role, term, applied index and state hash.
+    pub fn record_health(&self, view: &ClusterView) {
+        self.term.fetch_max(view.term, Ordering::Relaxed);
+        let Some(own) = view.members.iter().find(|member| member.id == view.answered_by) else {
+            return;
+        };
+        self.journal.record(HistoryEvent::Health {
+            node: view.answered_by,
+            role: own.role.clone(),
+            term: view.term,
+            applied: own.applied.unwrap_or_default(),
+            hash: own.state_hash.clone(),
+        });
+    }
+
+    async fn check_backlog(&self, host: Host) {
+        if let Ok(status) = self.direct[&host].status(Consistency::Stale).await {
+            let tasks = status.tasks;
+            let waiting = tasks.queued + tasks.scheduled + tasks.running + tasks.recovering;
+            self.backlogged.store(waiting > MAX_BACKLOG, Ordering::Relaxed);
+        }
+    }
+
+    pub fn is_backlogged(&self) -> bool {
+        self.backlogged.load(Ordering::Relaxed)
+    }
+
+    pub fn is_finished(&self) -> bool {
+        self.finished.load(Ordering::Relaxed)
+    }
+
+    pub fn is_closing(&self) -> bool {
+        self.closing.load(Ordering::Relaxed)
+    }
+
+    pub fn add_job(&self, job: JobId) {
+        let mut jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
+        if jobs.len() == KNOWN_JOBS {
+            jobs.remove(0);
+        }
+        jobs.push(job);
+    }
+
+    /// Picks a recent job using the given random number.
+    pub fn random_job(&self, drawn: usize) -> Option<JobId> {
+        let jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
+        let index = drawn.checked_rem(jobs.len())?;
+        Some(jobs[index])
+    }
+
+    pub fn fail(&self, message: String) {
+        eprintln!("chaos: {message}");
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner).push(message);
+    }
+
+    /// Records a failure and ends fault injection.
+    pub fn abort(&self, message: String) {
+        self.fail(message);
+        self.finished.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns all failures, including unexpected process exits.
+    pub fn failures(&self) -> Vec<String> {
+        let mut all = self.failures.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        all.extend(self.cluster.unexpected().iter().cloned());
+        all
+    }
+
+    /// Resumes or restarts the processes on `hosts`, whatever state a fault left them in.
+    ///
+    /// # Errors
+    /// Fails if a process does not start.
+    pub fn recover(&self, hosts: impl Iterator<Item = Host>) -> anyhow::Result<()> {
+        for host in hosts {
+            // SIGCONT is harmless if the process is running or has exited.
+            let _ = self.cluster.signal(host, rustix::process::Signal::CONT);
+            self.cluster.recover(host).with_context(|| format!("{host:?}"))?;
+        }
+        Ok(())
+    }
+}
