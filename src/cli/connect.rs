@@ -20,7 +20,7 @@ use crate::spec::parse_error;
 
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Global options")]
-pub struct Global {
+pub struct GlobalArgs {
     /// Controller addresses, comma-separated [default: 127.0.0.1:7070]
     #[arg(short = 'H', long, global = true, env = "DRIGS_CONTROLLERS", value_name = "LIST")]
     controllers: Option<String>,
@@ -67,7 +67,7 @@ const DEFAULT_CONTROLLER: &str = "127.0.0.1:7070";
 /// The resolved connection and output settings.
 pub struct Connection {
     client: ClientConfig,
-    ways: Ways,
+    connector: Ways,
     pub user: UserName,
     pub format: Format,
     pub no_header: bool,
@@ -78,7 +78,7 @@ impl Connection {
     /// # Errors
     /// An address or the token is malformed.
     pub fn client(&self) -> Result<Client, Failure> {
-        Ok(Client::over(self.ways.clone(), self.client.clone())?)
+        Ok(Client::over(self.connector.clone(), self.client.clone())?)
     }
 
     pub fn controllers(&self) -> String {
@@ -89,13 +89,13 @@ impl Connection {
     ///
     /// # Errors
     /// The address is malformed.
-    pub fn client_of(&self, address: String) -> Result<Client, Failure> {
+    pub fn client_for(&self, address: String) -> Result<Client, Failure> {
         let config = ClientConfig { controllers: vec![address], ..self.client.clone() };
-        Ok(Client::over(self.ways.clone(), config)?)
+        Ok(Client::over(self.connector.clone(), config)?)
     }
 }
 
-impl Global {
+impl GlobalArgs {
     /// # Errors
     /// The config file or the token file is unreadable or invalid.
     pub fn connect(self) -> Result<Connection, Failure> {
@@ -123,16 +123,16 @@ impl Global {
             (None, None, None) => None,
         };
         let ca = self.tls_ca.or(config.tls_ca).filter(|file| !file.as_os_str().is_empty());
-        let known = ca.map(Tls::towards).transpose();
-        let known = known.map_err(|error| Failure::usage(format!("--tls-ca: {error:#}")))?;
-        let controllers = controllers.iter().map(|name| tls::address(name, known.is_some()));
+        let tls = ca.map(Tls::towards).transpose();
+        let tls = tls.map_err(|error| Failure::usage(format!("--tls-ca: {error:#}")))?;
+        let controllers = controllers.iter().map(|name| tls::address(name, tls.is_some()));
         let controllers = controllers.collect::<anyhow::Result<_>>();
         let controllers = controllers.map_err(|error| Failure::usage(error.to_string()))?;
         let deadline = self.deadline.map_or(ClientConfig::DEFAULT_DEADLINE, |it| {
             it.to_duration().max(Duration::from_millis(1))
         });
         Ok(Connection {
-            ways: known.into(),
+            connector: tls.into(),
             client: ClientConfig {
                 controllers,
                 token: token.map(|token| token.trim().to_owned()).filter(|token| !token.is_empty()),
@@ -147,9 +147,9 @@ impl Global {
 }
 
 /// Formats the notice shown on a terminal while a request is being retried.
-pub fn still_trying(whom: &str, left: Duration) -> String {
+pub fn retry_notice(controllers: &str, left: Duration) -> String {
     let left = Millis::from_secs(left.as_secs_f64().round() as u64);
-    format!("drigs: no response from {whom}; retrying for another {left}")
+    format!("drigs: no response from {controllers}; retrying for another {left}")
 }
 
 impl Config {
@@ -197,8 +197,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_hears_for_whom_and_for_how_long() {
+    fn retry_notice_names_controllers_and_remaining_time() {
         expect!["drigs: no response from a:7070, b:7070; retrying for another 8s"]
-            .assert_eq(&still_trying("a:7070, b:7070", Duration::from_millis(7998)));
+            .assert_eq(&retry_notice("a:7070, b:7070", Duration::from_millis(7998)));
     }
 }

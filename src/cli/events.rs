@@ -42,9 +42,9 @@ pub struct EventsArgs {
 }
 
 /// Timeout of one long poll for new events.
-const PATIENCE: Duration = Duration::from_secs(2);
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between polls, so that bursts of events arrive in batches.
-const PACE: Duration = Duration::from_millis(100);
+const POLL_PAUSE: Duration = Duration::from_millis(100);
 
 pub async fn run(args: EventsArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let screen = &session.screen;
@@ -62,22 +62,22 @@ pub async fn run(args: EventsArgs, session: &mut Session<'_, impl Api>) -> Resul
     let page = session.api.events(filter.clone(), session.consistency).await?;
     if !args.follow {
         session.screen.show(&page.events, |screen| lines(&page.events, screen))?;
-        let has_room = page.events.len() < filter.limit as usize;
-        if (since.is_some() || has_room) && since.unwrap_or_default() < page.known_since_at {
-            let since = session.screen.moment(page.known_since_at);
+        let below_limit = page.events.len() < filter.limit as usize;
+        if (since.is_some() || below_limit) && since.unwrap_or_default() < page.known_since_at {
+            let since = session.screen.time(page.known_since_at);
             session.screen.note(format!("(events before {since} may no longer be available)"));
         }
         return Ok(());
     }
     let following = async {
         let mut page = page;
-        let mut filter = EventFilter { patience: PATIENCE, ..filter };
+        let mut filter = EventFilter { patience: POLL_TIMEOUT, ..filter };
         loop {
-            show_more(&page.events, &mut session.screen)?;
+            print_batch(&page.events, &mut session.screen)?;
             // Print the header only once.
             session.screen.header = false;
             filter.after = Some(page.next);
-            tokio::time::sleep(PACE).await;
+            tokio::time::sleep(POLL_PAUSE).await;
             page = loop {
                 match session.api.events(filter.clone(), session.consistency).await {
                     Ok(page) => break page,
@@ -97,7 +97,7 @@ pub async fn run(args: EventsArgs, session: &mut Session<'_, impl Api>) -> Resul
 }
 
 /// Prints a batch of streamed events. JSON has one object per line, because a parser would wait for the end of an array.
-fn show_more(events: &[EventView], screen: &mut Screen<'_>) -> Result<(), Failure> {
+fn print_batch(events: &[EventView], screen: &mut Screen<'_>) -> Result<(), Failure> {
     if events.is_empty() {
         return Ok(());
     }
@@ -114,13 +114,13 @@ fn show_more(events: &[EventView], screen: &mut Screen<'_>) -> Result<(), Failur
 fn lines(events: &[EventView], screen: &Screen<'_>) -> String {
     // Only dates of another year are wider, and later events are never older.
     let width =
-        events.iter().map(|event| screen.moment(event.happened_at).len()).fold(12, usize::max);
+        events.iter().map(|event| screen.time(event.happened_at).len()).fold(12, usize::max);
     let line =
-        |time: &str, event: &str, what: &str| format!("{time:<width$}  {event:<16}  {what}\n");
+        |time: &str, event: &str, message: &str| format!("{time:<width$}  {event:<16}  {message}\n");
     let mut text = if screen.header { line("TIME", "EVENT", "WHAT") } else { String::new() };
     for event in events {
-        let what = event.text.lines().next().unwrap_or_default();
-        text += &line(&screen.moment(event.happened_at), &event.event, what);
+        let message = event.text.lines().next().unwrap_or_default();
+        text += &line(&screen.time(event.happened_at), &event.event, message);
     }
     text
 }

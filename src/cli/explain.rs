@@ -51,7 +51,7 @@ pub fn text(explanation: &Explanation, screen: &Screen<'_>) -> String {
         let _ = writeln!(
             text,
             "  Estimated start, based on time limits: {}.",
-            screen.moment_and_age(start)
+            screen.time_and_age(start)
         );
     }
     text

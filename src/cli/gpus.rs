@@ -63,8 +63,8 @@ fn table(gpus: &[GpuView], screen: &Screen<'_>) -> Table {
     let wide = [">FOREIGN", ">BUSY", ">TEMP", ">POWER", ">CC", "UUID", "REASON"];
     let more = if screen.is_wide() { &wide[..] } else { &[] };
     // Show the VRAM GUARD column only if some GPU's limits are not enforced.
-    let has_gaps = gpus.iter().any(|gpu| gpu.vram_guard.as_deref() == Some("UNENFORCED"));
-    let guard = has_gaps.then_some("VRAM GUARD");
+    let any_unenforced = gpus.iter().any(|gpu| gpu.vram_guard.as_deref() == Some("UNENFORCED"));
+    let guard = any_unenforced.then_some("VRAM GUARD");
     let columns = narrow.into_iter().chain(guard).chain(more.iter().copied());
     let mut table = Table::new(columns);
     for gpu in gpus {
@@ -74,20 +74,20 @@ fn table(gpus: &[GpuView], screen: &Screen<'_>) -> Table {
             (&gpu.model_name).into(),
             gpu.available_memory_bytes.into(),
             gpu.total_memory_bytes.into(),
-            told(gpu.used_memory_bytes, ""),
+            reading(gpu.used_memory_bytes, ""),
             Cell::health(&gpu.state, "HEALTHY"),
             gpu.held_by.join(",").into(),
         ];
-        if has_gaps {
+        if any_unenforced {
             cells.push(gpu.vram_guard.as_deref().unwrap_or_default().into());
         }
         if screen.is_wide() {
             let capability = gpu.compute_capability.map(|it| it.to_string());
             cells.extend([
-                told(gpu.foreign_memory_bytes, ""),
-                told(gpu.utilization_percent, "%"),
-                told(gpu.temperature_celsius, "°C"),
-                told(gpu.power_watts, "W"),
+                reading(gpu.foreign_memory_bytes, ""),
+                reading(gpu.utilization_percent, "%"),
+                reading(gpu.temperature_celsius, "°C"),
+                reading(gpu.power_watts, "W"),
                 Cell::from(capability.unwrap_or_default()),
                 (&gpu.uuid).into(),
                 gpu.reason.as_deref().unwrap_or_default().into(),
@@ -99,6 +99,6 @@ fn table(gpus: &[GpuView], screen: &Screen<'_>) -> Table {
 }
 
 /// Formats a driver reading with its unit. The cell is empty if the driver reported none.
-fn told(value: Option<impl std::fmt::Display>, unit: &str) -> Cell {
+fn reading(value: Option<impl std::fmt::Display>, unit: &str) -> Cell {
     value.map(|value| format!("{value}{unit}")).unwrap_or_default().into()
 }

@@ -113,18 +113,18 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
     line("Virtual env", context(submit_context::VIRTUAL_ENV).unwrap_or_default());
     line("Conda env", context(submit_context::CONDA_PREFIX).unwrap_or_default());
     line("Umask", context(submit_context::UMASK).unwrap_or_default());
-    line("Resources", needs(spec));
-    line("VRAM guard", unguarded(detail, gpus));
+    line("Resources", resources(spec));
+    line("VRAM guard", unenforced_gpus(detail, gpus));
     line("Labels", pairs(&spec.labels));
     line("Array", array(detail));
     line("Limits", limits(spec));
     line("Depends on", dependencies(spec));
     line("Waits for", joined(detail.waits_for.iter()));
     line("Held by", joined(detail.held_by.iter()));
-    line("Begins", spec.begin.map(|at| screen.moment_and_age(at)).unwrap_or_default());
-    line("Submitted", screen.moment_and_age(job.submitted_at));
-    line("Started", job.started_at.map(|at| screen.moment_and_age(at)).unwrap_or_default());
-    line("Ended", job.completed_at.map(|at| screen.moment_and_age(at)).unwrap_or_default());
+    line("Begins", spec.begin.map(|at| screen.time_and_age(at)).unwrap_or_default());
+    line("Submitted", screen.time_and_age(job.submitted_at));
+    line("Started", job.started_at.map(|at| screen.time_and_age(at)).unwrap_or_default());
+    line("Ended", job.completed_at.map(|at| screen.time_and_age(at)).unwrap_or_default());
     line("Environment", submit_context::variable_names(spec).join(" "));
     if !detail.task_list.is_empty() {
         text.push('\n');
@@ -146,17 +146,17 @@ fn command(spec: &JobSpec) -> String {
 }
 
 /// Lists the job's shared GPUs on which VRAM limits are not enforced.
-fn unguarded(detail: &JobDetail, gpus: &[GpuView]) -> String {
+fn unenforced_gpus(detail: &JobDetail, gpus: &[GpuView]) -> String {
     if !detail.spec.request.gpus.sharing || detail.job.status.is_final() {
         return String::new();
     }
-    let is_its = |gpu: &&GpuView| detail.task_list.iter().any(|task| task.gpus.contains(&gpu.uuid));
-    let gaps = gpus.iter().filter(|gpu| gpu.vram_guard.as_deref() == Some("UNENFORCED"));
-    let gaps = gaps.filter(is_its).map(|gpu| {
-        let why = gpu.reason.as_deref().unwrap_or_default();
-        format!("UNENFORCED on {} {}: {why}", gpu.worker, gpu.device_id)
+    let is_allocated = |gpu: &&GpuView| detail.task_list.iter().any(|task| task.gpus.contains(&gpu.uuid));
+    let unenforced = gpus.iter().filter(|gpu| gpu.vram_guard.as_deref() == Some("UNENFORCED"));
+    let unenforced = unenforced.filter(is_allocated).map(|gpu| {
+        let reason = gpu.reason.as_deref().unwrap_or_default();
+        format!("UNENFORCED on {} {}: {reason}", gpu.worker, gpu.device_id)
     });
-    gaps.collect::<Vec<_>>().join("; ")
+    unenforced.collect::<Vec<_>>().join("; ")
 }
 
 fn worker(worker: &WorkerView, screen: &Screen<'_>) -> String {
@@ -187,7 +187,7 @@ fn worker(worker: &WorkerView, screen: &Screen<'_>) -> String {
         line("Enforces", enforced);
         line("Job tracking", confinement.how.clone());
     }
-    line("Registered", screen.moment_and_age(worker.registered_at));
+    line("Registered", screen.time_and_age(worker.registered_at));
     text
 }
 
@@ -198,7 +198,7 @@ fn state(detail: &JobDetail) -> String {
         let _ = write!(text, " ({reason}; see `drigs explain {}`)", job.job_id);
     }
     if let (true, Some(ended)) = (job.status.is_final(), &job.ended) {
-        let _ = write!(text, " ({})", jobs::ending(ended));
+        let _ = write!(text, " ({})", jobs::outcome(ended));
         if let Some(message) = &ended.message {
             let _ = write!(text, ": {message}");
         }
@@ -211,7 +211,7 @@ fn dependencies(spec: &JobSpec) -> String {
     joined(each.map(|on| format!("{}:{}", on.kind.as_str(), on.job)))
 }
 
-pub(super) fn needs(spec: &JobSpec) -> String {
+pub(super) fn resources(spec: &JobSpec) -> String {
     let request = &spec.request;
     let mut parts = vec![counted(request.cpus, "CPU")];
     if request.memory.0 > 0 {
@@ -258,8 +258,8 @@ fn array(detail: &JobDetail) -> String {
     ];
     let counts = named.iter().filter(|(count, _)| *count > 0);
     let counts: Vec<String> = counts.map(|(count, name)| format!("{count} {name}")).collect();
-    let most = array.max_running.map(|most| format!(", {most} at a time")).unwrap_or_default();
-    format!("{}{most}: {}", array.indices, counts.join(", "))
+    let max = array.max_running.map(|max| format!(", {max} at a time")).unwrap_or_default();
+    format!("{}{max}: {}", array.indices, counts.join(", "))
 }
 
 fn limits(spec: &JobSpec) -> String {
@@ -271,7 +271,7 @@ fn limits(spec: &JobSpec) -> String {
         });
         let tries = match spec.retry.max {
             1 => String::from("1 retry"),
-            most => format!("up to {most} retries"),
+            max => format!("up to {max} retries"),
         };
         parts.push(tries + &more.unwrap_or_default());
     }
@@ -292,13 +292,13 @@ fn tasks(tasks: &[TaskView], gpus: &[GpuView], screen: &Screen<'_>) -> String {
             Cell::state(task.status),
             task.attempt.into(),
             task.worker_names.join(",").into(),
-            task.started_at.map(|at| screen.moment(at)).unwrap_or_default().into(),
+            task.started_at.map(|at| screen.time(at)).unwrap_or_default().into(),
             time.as_ref().map(Millis::to_string).unwrap_or_default().into(),
             match screen.is_wide() {
                 true => task.gpus.join(",").into(),
                 false => gpu_names(task, gpus).into(),
             },
-            task.ended.as_ref().map(end).unwrap_or_default().into(),
+            task.ended.as_ref().map(outcome).unwrap_or_default().into(),
         ]);
     }
     table.draw(screen)
@@ -311,26 +311,26 @@ fn gpu_names(task: &TaskView, gpus: &[GpuView]) -> String {
         Some(gpu) => (gpu.worker.as_str(), gpu.device_id.clone()),
         None => ("", uuid.chars().take(12).collect()),
     };
-    let mut of_workers: Vec<(&str, Vec<String>)> = Vec::new();
+    let mut by_worker: Vec<(&str, Vec<String>)> = Vec::new();
     for (worker, name) in task.gpus.iter().map(found) {
-        match of_workers.iter_mut().find(|(other, _)| *other == worker) {
+        match by_worker.iter_mut().find(|(other, _)| *other == worker) {
             Some((_, names)) => names.push(name),
-            None => of_workers.push((worker, vec![name])),
+            None => by_worker.push((worker, vec![name])),
         }
     }
     let is_named = task.worker_names.len() > 1;
-    let names = of_workers.iter().map(|(worker, names)| match names.join(",") {
+    let names = by_worker.iter().map(|(worker, names)| match names.join(",") {
         names if is_named && !worker.is_empty() => format!("{worker}:{names}"),
         names => names,
     });
     names.collect::<Vec<_>>().join(if is_named { " " } else { "," })
 }
 
-fn end(ended: &EndingView) -> String {
-    let how = jobs::ending(ended);
+fn outcome(ended: &EndingView) -> String {
+    let summary = jobs::outcome(ended);
     match &ended.message {
-        Some(message) => format!("{how}: {message}"),
-        None => how,
+        Some(message) => format!("{summary}: {message}"),
+        None => summary,
     }
 }
 

@@ -49,7 +49,7 @@ pub async fn run(args: JobsArgs, session: &mut Session<'_, impl Api>) -> Result<
         limit: args.limit,
         before: None,
     };
-    let narrows = !filter.states.is_empty()
+    let is_filtered = !filter.states.is_empty()
         || filter.user.is_some()
         || filter.queue.is_some()
         || filter.name.is_some();
@@ -58,16 +58,16 @@ pub async fn run(args: JobsArgs, session: &mut Session<'_, impl Api>) -> Result<
             let page = session.api.jobs(filter.clone(), session.consistency).await?;
             session.screen.show(&page.jobs, |screen| table(&page.jobs, screen).draw(screen))?;
             note_omissions(&page, session);
-            if narrows { Ok(()) } else { all_known(&filter.ids, &page) }
+            if is_filtered { Ok(()) } else { check_all_found(&filter.ids, &page) }
         })
         .await
 }
 
 /// Fails if a job that was requested by ID does not exist.
-fn all_known(asked: &[JobId], page: &JobPage) -> Result<(), Failure> {
+fn check_all_found(ids: &[JobId], page: &JobPage) -> Result<(), Failure> {
     let is_shown = |id: &&JobId| page.jobs.iter().any(|job| job.job_id == **id);
     let unknown: Vec<String> =
-        asked.iter().filter(|id| !is_shown(id)).map(JobId::to_string).collect();
+        ids.iter().filter(|id| !is_shown(id)).map(JobId::to_string).collect();
     match unknown.is_empty() || page.next.is_some() {
         true => Ok(()),
         false => Err(Failure::new(
@@ -131,7 +131,7 @@ fn wide_table(jobs: &[JobView], screen: &Screen<'_>) -> Table {
             job.cpus.into(),
             (if job.memory.0 > 0 { job.memory.to_string() } else { String::new() }).into(),
             limit.into(),
-            screen.moment(job.submitted_at).into(),
+            screen.time(job.submitted_at).into(),
         ];
         table.row(common(job, screen).into_iter().chain(more));
     }
@@ -147,7 +147,7 @@ fn common(job: &JobView, screen: &Screen<'_>) -> [Cell; 9] {
         Cell::state(job.status),
         tasks(job).into(),
         job.gpus.into(),
-        time(job, screen).into(),
+        run_time(job, screen).into(),
         reason_or_worker(job).into(),
     ]
 }
@@ -155,13 +155,13 @@ fn common(job: &JobView, screen: &Screen<'_>) -> [Cell; 9] {
 /// Formats an array's task counts as `finished/total`. Empty for other jobs.
 fn tasks(job: &JobView) -> String {
     let it = &job.tasks;
-    let over = it.completed + it.failed + it.cancelled;
-    let all = over + it.pending + it.queued + it.scheduled + it.running + it.recovering;
-    if job.is_array { format!("{over}/{all}") } else { String::new() }
+    let finished = it.completed + it.failed + it.cancelled;
+    let all = finished + it.pending + it.queued + it.scheduled + it.running + it.recovering;
+    if job.is_array { format!("{finished}/{all}") } else { String::new() }
 }
 
 /// Formats the job's run time so far. Empty while the job waits, including for a retry.
-pub fn time(job: &JobView, screen: &Screen<'_>) -> String {
+pub fn run_time(job: &JobView, screen: &Screen<'_>) -> String {
     let waits = match job.status {
         TaskState::Pending | TaskState::Queued | TaskState::Scheduled => true,
         TaskState::Recovering => job.workers.is_empty(),
@@ -177,7 +177,7 @@ pub fn time(job: &JobView, screen: &Screen<'_>) -> String {
 
 pub fn reason_or_worker(job: &JobView) -> String {
     if let (true, Some(ended)) = (job.status.is_final(), &job.ended) {
-        return ending(ended);
+        return outcome(ended);
     }
     match (&job.reason, job.workers.as_slice()) {
         (_, [first, second, third, rest @ ..]) if !rest.is_empty() => {
@@ -189,7 +189,7 @@ pub fn reason_or_worker(job: &JobView) -> String {
 }
 
 /// Formats an outcome as `EXIT 3`, `SIGNAL 9` or a bare reason such as `TIMEOUT`.
-pub fn ending(ended: &EndingView) -> String {
+pub fn outcome(ended: &EndingView) -> String {
     let number = match ended.reason.as_str() {
         "EXIT" => ended.exit_code,
         "SIGNAL" => ended.signal,

@@ -2,7 +2,7 @@
 
 mod all;
 mod attempts;
-mod marked;
+mod prefixed;
 mod ranks;
 
 use std::time::Duration;
@@ -50,20 +50,20 @@ pub struct LogsArgs {
 }
 
 /// Maximum number of times that an interrupted log stream is resumed.
-const MOST_RESUMPTIONS: u32 = 20;
+const MAX_RESUMPTIONS: u32 = 20;
 const RESUME_AFTER: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(500);
 
 pub async fn run(args: LogsArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let follow = args.follow;
-    let shown = args.target;
+    let target = args.target;
     tokio::select! {
         ended = show(args, session) => return ended,
         Ok(()) = tokio::signal::ctrl_c(), if follow => {}
     }
     session
         .screen
-        .note(format!("\n{shown} was not cancelled; resume with `drigs logs -f {shown}`"));
+        .note(format!("\n{target} was not cancelled; resume with `drigs logs -f {target}`"));
     Err(Failure::quiet(code::INTERRUPTED))
 }
 
@@ -95,37 +95,37 @@ async fn show(args: LogsArgs, session: &mut Session<'_, impl Api>) -> Result<(),
         };
         match read(next, parts, session).await {
             Ok(seen) => shown = number.max(seen),
-            Err(Trouble { failure, kind: Some(_) })
-                if attempts::is_followed(task, Some(number), session).await =>
+            Err(StreamError { failure, kind: Some(_) })
+                if attempts::is_superseded(task, Some(number), session).await =>
             {
                 session.screen.note(format!("({})", failure.message));
                 shown = number;
             }
-            Err(trouble) => return Err(trouble.failure),
+            Err(error) => return Err(error.failure),
         }
     }
     if shown == 0 {
-        read(request, parts, session).await.map_err(|trouble| trouble.failure)?;
+        read(request, parts, session).await.map_err(|error| error.failure)?;
     }
     Ok(())
 }
 
 /// An error that interrupts a log stream.
-struct Trouble {
+struct StreamError {
     failure: Failure,
     /// The kind of API error, or `None` if writing to stdout failed.
     kind: Option<ErrorKind>,
 }
 
-impl From<ApiError> for Trouble {
-    fn from(error: ApiError) -> Trouble {
-        Trouble { kind: Some(error.kind), failure: error.into() }
+impl From<ApiError> for StreamError {
+    fn from(error: ApiError) -> StreamError {
+        StreamError { kind: Some(error.kind), failure: error.into() }
     }
 }
 
-impl From<Failure> for Trouble {
-    fn from(failure: Failure) -> Trouble {
-        Trouble { failure, kind: None }
+impl From<Failure> for StreamError {
+    fn from(failure: Failure) -> StreamError {
+        StreamError { failure, kind: None }
     }
 }
 
@@ -134,29 +134,29 @@ async fn read(
     mut request: LogRequest,
     parts: Option<(Part, u32)>,
     session: &mut Session<'_, impl Api>,
-) -> Result<u32, Trouble> {
+) -> Result<u32, StreamError> {
     if let Some((part, count)) = parts {
         return ranks::show(request, part, count, session).await;
     }
     let mut stamps = Stamps::new(&session.screen.time_zone, request.times);
     let mut resumptions = 0;
     loop {
-        let Err(trouble) = stream(&mut request, &mut stamps, session).await else {
+        let Err(error) = stream(&mut request, &mut stamps, session).await else {
             return Ok(request.attempt.unwrap_or(0));
         };
-        let broken = matches!(trouble.kind, Some(ErrorKind::Unavailable | ErrorKind::Overloaded));
+        let transient = matches!(error.kind, Some(ErrorKind::Unavailable | ErrorKind::Overloaded));
         // If no output has arrived, the client has already retried until the request timeout.
-        let is_elsewhere = !request.follow && request.from == 0;
-        if !broken
-            || is_elsewhere
-            || resumptions == MOST_RESUMPTIONS
-            || attempts::is_followed(request.task, request.attempt, session).await
+        let already_retried = !request.follow && request.from == 0;
+        if !transient
+            || already_retried
+            || resumptions == MAX_RESUMPTIONS
+            || attempts::is_superseded(request.task, request.attempt, session).await
         {
-            return Err(trouble);
+            return Err(error);
         }
         if resumptions == 0 && request.follow {
-            let why = &trouble.failure.message;
-            session.screen.note(format!("({why}; reconnecting)"));
+            let reason = &error.failure.message;
+            session.screen.note(format!("({reason}; reconnecting)"));
         }
         resumptions += 1;
         tokio::time::sleep(RESUME_AFTER).await;
@@ -195,7 +195,7 @@ async fn stream(
     request: &mut LogRequest,
     stamps: &mut Stamps,
     session: &mut Session<'_, impl Api>,
-) -> Result<(), Trouble> {
+) -> Result<(), StreamError> {
     let mut chunks = session.api.logs(request.clone()).await?;
     while let Some(chunk) = chunks.next().await.transpose()? {
         if chunk.dropped > 0 && request.from == 0 && request.tail.is_none() {

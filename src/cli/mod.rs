@@ -2,7 +2,7 @@
 
 pub mod lab;
 
-mod act;
+mod job_actions;
 mod cluster;
 mod completions;
 mod connect;
@@ -37,7 +37,7 @@ use std::{
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use self::{
-    connect::Global,
+    connect::GlobalArgs,
     failure::{Failure, code},
     screen::Screen,
 };
@@ -61,7 +61,7 @@ use crate::telemetry::tame::tame;
 )]
 struct Arguments {
     #[command(flatten)]
-    global: Global,
+    global: GlobalArgs,
     #[command(subcommand)]
     command: Command,
 }
@@ -101,15 +101,15 @@ enum Command {
     /// Wait for jobs to finish and exit with their exit code
     Wait(wait::WaitArgs),
     /// Cancel jobs or tasks
-    Cancel(act::CancelArgs),
+    Cancel(job_actions::CancelArgs),
     /// Prevent waiting jobs from starting
-    Hold(act::WholeJobs),
+    Hold(job_actions::JobTargets),
     /// Release held jobs
-    Release(act::WholeJobs),
+    Release(job_actions::JobTargets),
     /// Restart jobs or tasks
-    Requeue(act::Targets),
+    Requeue(job_actions::Targets),
     /// Change the priority of unfinished jobs
-    Update(act::UpdateArgs),
+    Update(job_actions::UpdateArgs),
     /// List workers
     Workers(workers::WorkersArgs),
     /// Run, drain, resume or forget a worker
@@ -152,7 +152,7 @@ enum Command {
 struct Session<'a, A> {
     api: A,
     /// Creates a client for one controller address, which need not be a configured one.
-    reach: &'a dyn Fn(String) -> Result<A, Failure>,
+    connect_to: &'a dyn Fn(String) -> Result<A, Failure>,
     screen: Screen<'a>,
     user: UserName,
     consistency: Consistency,
@@ -163,15 +163,15 @@ struct Session<'a, A> {
 /// Runs the `drigs` client. The first argument is the program name. `roles` describes the service subcommands, such as `drigs
 /// lab`.
 pub fn main(
-    words: impl IntoIterator<Item = OsString>,
+    args: impl IntoIterator<Item = OsString>,
     offline: &dyn Offline,
     roles: &clap::Command,
 ) -> ExitCode {
-    let words = words.into_iter().collect();
-    let words = submit::script_arguments_apart(words, Arguments::command());
-    let arguments = match Arguments::try_parse_from(words) {
+    let args = args.into_iter().collect();
+    let args = submit::separate_script_args(args, Arguments::command());
+    let arguments = match Arguments::try_parse_from(args) {
         Ok(arguments) => arguments,
-        Err(error) => return refuse("drigs", &error),
+        Err(error) => return report_usage("drigs", &error),
     };
     match run(arguments, offline, roles) {
         Ok(()) => ExitCode::SUCCESS,
@@ -186,10 +186,10 @@ pub fn main(
 
 /// Runs `drigs lab`.
 pub fn run_lab(args: lab::LabArgs) -> ExitCode {
-    let ended = tokio::runtime::Runtime::new()
+    let result = tokio::runtime::Runtime::new()
         .map_err(anyhow::Error::from)
         .and_then(|runtime| runtime.block_on(lab::run(args)));
-    match ended {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let _ = writeln!(io::stderr(), "drigs: {error:#}");
@@ -204,13 +204,13 @@ pub fn run_lab(args: lab::LabArgs) -> ExitCode {
 /// Returns the exit code after printing help or a usage error.
 pub fn parse<P: Parser>(
     program: &str,
-    words: impl IntoIterator<Item = OsString>,
+    args: impl IntoIterator<Item = OsString>,
 ) -> Result<P, ExitCode> {
-    P::try_parse_from(words).map_err(|error| refuse(program, &error))
+    P::try_parse_from(args).map_err(|error| report_usage(program, &error))
 }
 
 /// Prints help or a usage error, and returns the exit code.
-fn refuse(program: &str, error: &clap::Error) -> ExitCode {
+fn report_usage(program: &str, error: &clap::Error) -> ExitCode {
     if !error.use_stderr() {
         let _ = error.print();
         return ExitCode::SUCCESS;
@@ -247,24 +247,24 @@ fn run(arguments: Arguments, offline: &dyn Offline, roles: &clap::Command) -> Re
     };
     let consistency = connection.consistency;
     // No retry notices for scripts, which need only the final error, or for the full-screen `top`.
-    let tells = io::stderr().is_terminal() && !matches!(arguments.command, Command::Top(_));
-    let reach = |address| connection.client_of(address);
+    let shows_retries = io::stderr().is_terminal() && !matches!(arguments.command, Command::Top(_));
+    let connect_to = |address| connection.client_for(address);
     // Create the client inside the runtime that owns its connections.
     runtime.block_on(async {
         let api = connection.client()?;
-        if tells {
-            let whom = connection.controllers();
+        if shows_retries {
+            let controllers = connection.controllers();
             api.when_it_takes_long(move |left| {
-                let _ = writeln!(io::stderr(), "{}", connect::still_trying(&whom, left));
+                let _ = writeln!(io::stderr(), "{}", connect::retry_notice(&controllers, left));
             });
         }
         let user = connection.user.clone();
-        let session = Session { api, reach: &reach, screen, user, consistency, offline };
-        carry_out(arguments.command, session).await
+        let session = Session { api, connect_to: &connect_to, screen, user, consistency, offline };
+        dispatch(arguments.command, session).await
     })
 }
 
-async fn carry_out(command: Command, mut session: Session<'_, impl Api>) -> Result<(), Failure> {
+async fn dispatch(command: Command, mut session: Session<'_, impl Api>) -> Result<(), Failure> {
     let session = &mut session;
     match command {
         Command::Submit(args) => submit::run(*args, session).await,
@@ -274,11 +274,11 @@ async fn carry_out(command: Command, mut session: Session<'_, impl Api>) -> Resu
         Command::Explain(args) => explain::run(args, session).await,
         Command::Logs(args) => logs::run(args, session).await,
         Command::Wait(args) => wait::run(args, session).await,
-        Command::Cancel(args) => act::cancel(args, session).await,
-        Command::Hold(args) => act::hold(args, session).await,
-        Command::Release(args) => act::release(args, session).await,
-        Command::Requeue(args) => act::requeue(args, session).await,
-        Command::Update(args) => act::update(args, session).await,
+        Command::Cancel(args) => job_actions::cancel(args, session).await,
+        Command::Hold(args) => job_actions::hold(args, session).await,
+        Command::Release(args) => job_actions::release(args, session).await,
+        Command::Requeue(args) => job_actions::requeue(args, session).await,
+        Command::Update(args) => job_actions::update(args, session).await,
         Command::Workers(args) => workers::list(args, session).await,
         Command::Worker(args) => workers::act(args, session).await,
         Command::Gpus(args) => gpus::run(args, session).await,

@@ -74,7 +74,7 @@ fn users(text: &str) -> Result<Users, String> {
 pub(super) fn max_gpus(text: &str) -> Result<MaxGpus, String> {
     match (text, text.parse()) {
         ("none", _) => Ok(MaxGpus(None)),
-        (_, Ok(most)) => Ok(MaxGpus(Some(most))),
+        (_, Ok(max)) => Ok(MaxGpus(Some(max))),
         (_, Err(_)) => Err(format!("expected a number of GPUs or `none`, got `{text}`")),
     }
 }
@@ -110,7 +110,7 @@ fn table(queues: &[QueueView], screen: &Screen<'_>) -> Table {
             Cell::health(if queue.open { "OPEN" } else { "CLOSED" }, "OPEN"),
             queue.priority.into(),
             queue.weight.into(),
-            queue.max_gpus.map(|most| most.to_string()).unwrap_or_default().into(),
+            queue.max_gpus.map(|max| max.to_string()).unwrap_or_default().into(),
             queue.guaranteed_gpus.into(),
             view.waiting_jobs.into(),
             view.active_tasks.into(),
@@ -121,7 +121,7 @@ fn table(queues: &[QueueView], screen: &Screen<'_>) -> Table {
 }
 
 /// Warns if the queues' guarantees add up to more GPUs than the cluster has.
-async fn warn_of_guarantees(session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+async fn warn_if_overcommitted(session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let queues = session.api.queues(session.consistency).await?;
     let guaranteed: u64 = queues.iter().map(|view| u64::from(view.queue.guaranteed_gpus)).sum();
     let gpus = session.api.gpus(session.consistency).await?.len() as u64;
@@ -136,28 +136,28 @@ async fn warn_of_guarantees(session: &mut Session<'_, impl Api>) -> Result<(), F
 
 /// Creates or updates a queue. Settings without a flag keep their values.
 pub async fn set(args: QueueSetArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
-    let known = session.api.queues(session.consistency).await?;
-    let known = known.into_iter().find(|view| view.name == args.name);
-    let verb = if known.is_some() { "changed" } else { "created" };
-    let old = known.map(|view| view.queue).unwrap_or_default();
+    let existing = session.api.queues(session.consistency).await?;
+    let existing = existing.into_iter().find(|view| view.name == args.name);
+    let verb = if existing.is_some() { "changed" } else { "created" };
+    let old = existing.map(|view| view.queue).unwrap_or_default();
     let queue = Queue {
         priority: args.priority.unwrap_or(old.priority),
         weight: args.weight.unwrap_or(old.weight),
-        max_gpus: args.max_gpus.map_or(old.max_gpus, |most| most.0),
+        max_gpus: args.max_gpus.map_or(old.max_gpus, |max| max.0),
         guaranteed_gpus: args.guaranteed_gpus.unwrap_or(old.guaranteed_gpus),
         open: args.open || (old.open && !args.close),
         users: args.users.map_or(old.users, |users| users.0),
     };
-    if let Some(most) = queue.max_gpus.filter(|most| *most < queue.guaranteed_gpus) {
+    if let Some(max) = queue.max_gpus.filter(|max| *max < queue.guaranteed_gpus) {
         let guaranteed = counted(queue.guaranteed_gpus, "GPU");
         return Err(Failure::usage(format!(
-            "queue {} cannot be guaranteed {guaranteed} with a limit of {most}; lower --guaranteed-gpus or raise --max-gpus",
+            "queue {} cannot be guaranteed {guaranteed} with a limit of {max}; lower --guaranteed-gpus or raise --max-gpus",
             args.name
         )));
     }
     session.api.put_queue(args.name.clone(), queue).await?;
     if args.guaranteed_gpus.is_some() {
-        warn_of_guarantees(session).await?;
+        warn_if_overcommitted(session).await?;
     }
     session.screen.note(format!("{verb} queue {}", args.name));
     session.screen.report(&serde_json::json!({ "queue": args.name, "done": verb }))

@@ -137,15 +137,15 @@ pub async fn quota(args: QuotaArgs, session: &mut Session<'_, impl Api>) -> Resu
     };
     let name = UserName::new(set.user);
     let mut rule = rules.of_user(&name);
-    rule.max_gpus = set.max_gpus.map_or(rule.max_gpus, |most| most.0);
+    rule.max_gpus = set.max_gpus.map_or(rule.max_gpus, |max| max.0);
     rule.weight = set.weight.unwrap_or(rule.weight);
-    let most = match rule.max_gpus {
-        Some(most) => {
-            format!("at most {} (running jobs continue)", counted(most, "GPU"))
+    let max = match rule.max_gpus {
+        Some(max) => {
+            format!("at most {} (running jobs continue)", counted(max, "GPU"))
         }
         None => String::from("no GPU limit"),
     };
-    let note = format!("changed the quota of {name}: {most}, weight {}", rule.weight);
+    let note = format!("changed the quota of {name}: {max}, weight {}", rule.weight);
     let done = serde_json::json!({ "user": name, "done": "changed" });
     session.api.change_rules(RuleChange::User { name, rule }).await?;
     session.screen.note(note);
@@ -155,8 +155,8 @@ pub async fn quota(args: QuotaArgs, session: &mut Session<'_, impl Api>) -> Resu
 fn show_users(rules: &Rules) -> Table {
     let mut table = Table::new(["~USER", ">MAX GPUS", ">WEIGHT"]);
     for (name, rule) in &rules.users {
-        let most = rule.max_gpus.map(|most| most.to_string()).unwrap_or_default();
-        table.row([name.as_str().into(), most.into(), rule.weight.into()]);
+        let max = rule.max_gpus.map(|max| max.to_string()).unwrap_or_default();
+        table.row([name.as_str().into(), max.into(), rule.weight.into()]);
     }
     table
 }
@@ -187,7 +187,7 @@ pub async fn reserve(
     let booking = Booking { workers, users, from, until };
     session.api.change_rules(RuleChange::Book { name: name.clone(), booking }).await?;
     let screen = &mut session.screen;
-    let (from, until) = (screen.moment(from), screen.moment(until));
+    let (from, until) = (screen.time(from), screen.time(until));
     let workers = args.workers.join(", ");
     screen.note(format!("reserved {workers} as {name}, from {from} until {until}"));
     session.screen.report(&serde_json::json!({ "reservation": name, "done": "reserved" }))
@@ -213,15 +213,15 @@ pub async fn reservations(session: &mut Session<'_, impl Api>) -> Result<(), Fai
     };
     session.screen.show(&rules.bookings, |screen| {
         let mut table = Table::new(["~NAME", "WORKERS", "USERS", "FROM", "UNTIL"]);
-        for (booked_as, booking) in &rules.bookings {
+        for (label, booking) in &rules.bookings {
             let names: Vec<String> = booking.workers.iter().map(name).collect();
             let users: Vec<&str> = booking.users.iter().map(UserName::as_str).collect();
             table.row([
-                booked_as.as_str().into(),
+                label.as_str().into(),
                 names.join(",").into(),
                 users.join(",").into(),
-                Cell::from(screen.moment(booking.from)),
-                Cell::from(screen.moment(booking.until)),
+                Cell::from(screen.time(booking.from)),
+                Cell::from(screen.time(booking.until)),
             ]);
         }
         table.draw(screen)

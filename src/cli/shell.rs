@@ -47,15 +47,15 @@ pub struct ShellArgs {
     spec: SpecFlags,
 }
 
-type Line = TlsStream<TcpStream>;
+type Connection = TlsStream<TcpStream>;
 
-const FAR_END: &str = include_str!("shell/far_end.py");
-const SECRET: usize = 32;
+const REMOTE_SCRIPT: &str = include_str!("shell/far_end.py");
+const SECRET_LEN: usize = 32;
 /// Time allowed for a connection to authenticate, so that an idle one cannot block the job's connection.
-const GREETING: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time to wait for the job to finish after its connection closes.
-const ENDS_WITHIN: Millis = Millis::from_secs(30);
+const EXIT_TIMEOUT: Millis = Millis::from_secs(30);
 /// Capacity of the channel that buffers keyboard input.
 const BACKLOG: usize = 64;
 
@@ -65,50 +65,50 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_, impl Api>) -> Result
             "shell needs a terminal; in scripts, use `drigs submit --wait -- COMMAND`",
         ));
     }
-    let cannot = |error: io::Error| Failure::new(code::FAILED, format!("cannot listen: {error}"));
-    let host = own_address(&session.api).await?;
-    let listener = TcpListener::bind((host, 0)).await.map_err(cannot)?;
-    let port = listener.local_addr().map_err(cannot)?.port();
+    let to_failure = |error: io::Error| Failure::new(code::FAILED, format!("cannot listen: {error}"));
+    let host = local_address(&session.api).await?;
+    let listener = TcpListener::bind((host, 0)).await.map_err(to_failure)?;
+    let port = listener.local_addr().map_err(to_failure)?.port();
     let (acceptor, certificate) = tls::passing().map_err(|error| {
         Failure::new(code::FAILED, format!("cannot create a certificate: {error:#}"))
     })?;
-    let secret: [u8; SECRET] = rand::rng().random();
-    let how = json!({
+    let secret: [u8; SECRET_LEN] = rand::rng().random();
+    let config = json!({
         "host": host,
         "port": port,
-        "certificate": in_hex(&certificate),
-        "secret": in_hex(&secret),
+        "certificate": hex(&certificate),
+        "secret": hex(&secret),
         "command": args.words,
         "term": std::env::var("TERM").unwrap_or_else(|_| String::from("xterm")),
     });
-    let id = begin(args, &how.to_string(), session).await?;
-    let come = tokio::select! {
-        line = accept(&listener, &acceptor, secret) => line.map_err(cannot),
-        why = never_comes(id, session) => Err(why),
+    let id = submit_job(args, &config.to_string(), session).await?;
+    let accepted = tokio::select! {
+        conn = accept(&listener, &acceptor, secret) => conn.map_err(to_failure),
+        reason = monitor_job(id, session) => Err(reason),
         Ok(()) = tokio::signal::ctrl_c() => Err(Failure::quiet(code::INTERRUPTED)),
     };
-    let talked = match come {
-        Ok(line) => talk(line).await.map_err(Failure::from),
+    let result = match accepted {
+        Ok(conn) => relay(conn).await.map_err(Failure::from),
         Err(failure) => Err(failure),
     };
-    if let Err(failure) = talked {
+    if let Err(failure) = result {
         // Free the job's resources. Ignore errors, because the job may already have finished.
         let by = session.user.clone();
         let _ = session.api.act(TargetRef::Job(id), JobAction::Cancel, by).await;
         return Err(failure);
     }
-    let over = wait::until_over(&[id], Some(ENDS_WITHIN), session).await?;
-    wait::outcome(&over)
+    let finished = wait::until_finished(&[id], Some(EXIT_TIMEOUT), session).await?;
+    wait::exit_status(&finished)
 }
 
-fn in_hex(bytes: &[u8]) -> String {
+fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Submits the job that connects back to this machine.
-async fn begin(
+async fn submit_job(
     args: ShellArgs,
-    how: &str,
+    config: &str,
     session: &mut Session<'_, impl Api>,
 ) -> Result<JobId, Failure> {
     let words = ["python3", "drigs-shell.py"].map(str::to_owned);
@@ -116,7 +116,7 @@ async fn begin(
     if spec.files.is_some() || spec.array.is_some() || spec.container.is_some() {
         return Err(Failure::usage("shell does not support --files, --array or --container"));
     }
-    let files = spec::pack_texts(&[("drigs-shell.py", FAR_END), ("drigs-shell.json", how)]);
+    let files = spec::pack_texts(&[("drigs-shell.py", REMOTE_SCRIPT), ("drigs-shell.json", config)]);
     spec.files = Some(Box::new(files.map_err(|error| Failure::new(code::FAILED, error))?));
     // Replace the default job name, which is that of the helper script.
     if spec.name.starts_with("python3") || spec.name.starts_with("drigs-shell") {
@@ -138,17 +138,17 @@ async fn begin(
 }
 
 /// Returns the local IP address on the route to the controllers, assuming that workers are on the same network.
-async fn own_address(api: &impl Api) -> Result<IpAddr, Failure> {
+async fn local_address(api: &impl Api) -> Result<IpAddr, Failure> {
     let cluster = api.cluster().await?;
     let names: Vec<String> = cluster.members.into_iter().map(|member| member.address).collect();
     for start in 0..names.len() {
         let addresses = dns::resolve_first(&names[start..]).await.into_iter().flatten().flatten();
         for address in addresses.filter(SocketAddr::is_ipv4) {
             // Connecting a UDP socket only looks up the route; no packet is sent.
-            let way = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0));
-            let own = way.and_then(|way| way.connect(address).and_then(|()| way.local_addr()));
-            if let Ok(own) = own {
-                return Ok(own.ip());
+            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0));
+            let local = socket.and_then(|socket| socket.connect(address).and_then(|()| socket.local_addr()));
+            if let Ok(local) = local {
+                return Ok(local.ip());
             }
         }
     }
@@ -159,63 +159,63 @@ async fn own_address(api: &impl Api) -> Result<IpAddr, Failure> {
 async fn accept(
     listener: &TcpListener,
     acceptor: &TlsAcceptor,
-    secret: [u8; SECRET],
-) -> io::Result<Line> {
+    secret: [u8; SECRET_LEN],
+) -> io::Result<Connection> {
     loop {
         let (stream, _) = listener.accept().await?;
-        let greeted = async {
-            let mut line = acceptor.accept(stream).await?;
-            let mut said = [0; SECRET];
-            line.read_exact(&mut said).await?;
-            io::Result::Ok((line, said))
+        let handshake = async {
+            let mut conn = acceptor.accept(stream).await?;
+            let mut received = [0; SECRET_LEN];
+            conn.read_exact(&mut received).await?;
+            io::Result::Ok((conn, received))
         };
         // Hashes are compared in constant time.
-        if let Ok(Ok((line, said))) = timeout(GREETING, greeted).await
-            && blake3::hash(&said) == blake3::hash(&secret)
+        if let Ok(Ok((conn, received))) = timeout(HANDSHAKE_TIMEOUT, handshake).await
+            && blake3::hash(&received) == blake3::hash(&secret)
         {
-            return Ok(line);
+            return Ok(conn);
         }
     }
 }
 
 /// Prints why the job is waiting. Returns an error if the job finishes without connecting.
-async fn never_comes(id: JobId, session: &mut Session<'_, impl Api>) -> Failure {
-    let mut told = None;
+async fn monitor_job(id: JobId, session: &mut Session<'_, impl Api>) -> Failure {
+    let mut last_reason = None;
     loop {
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
         let explained = session.api.explain(TargetRef::Job(id), session.consistency).await;
         // Retry, for example during a leader election.
         let Ok(explained) = explained else { continue };
         if explained.state.is_final() {
-            let why = explained.lines.first().cloned().unwrap_or_default();
+            let reason = explained.lines.first().cloned().unwrap_or_default();
             let message = format!(
-                "job {id} finished before connecting to this machine: {why}; see `drigs logs {id}`"
+                "job {id} finished before connecting to this machine: {reason}; see `drigs logs {id}`"
             );
             return Failure::new(code::FAILED, message);
         }
         let waits = matches!(explained.state, TaskState::Queued | TaskState::Pending);
-        let why = explained.lines.first().cloned().filter(|_| waits);
-        if why.is_some() && why != told {
+        let reason = explained.lines.first().cloned().filter(|_| waits);
+        if reason.is_some() && reason != last_reason {
             session
                 .screen
-                .note(format!("job {id} is waiting: {}", why.clone().unwrap_or_default()));
-            told = why;
+                .note(format!("job {id} is waiting: {}", reason.clone().unwrap_or_default()));
+            last_reason = reason;
         }
     }
 }
 
 /// Relays keyboard input, window sizes and output until the worker closes the connection.
-async fn talk(line: Line) -> io::Result<()> {
-    let (mut shown, mut keys) = tokio::io::split(line);
+async fn relay(conn: Connection) -> io::Result<()> {
+    let (mut reader, mut writer) = tokio::io::split(conn);
     let mut resized = signal(SignalKind::window_change())?;
-    let mut pressed = pressed_keys();
-    let _raw = Raw::begin()?;
-    tell(&mut keys, &size()).await?;
+    let mut input = read_stdin();
+    let _raw = RawMode::enable()?;
+    send(&mut writer, &size()).await?;
     let mut out = io::stdout();
     let mut bytes = vec![0; 65_536];
     loop {
         tokio::select! {
-            count = shown.read(&mut bytes) => match count {
+            count = reader.read(&mut bytes) => match count {
                 Ok(0) | Err(_) => return Ok(()),
                 Ok(count) => {
                     out.write_all(&bytes[..count])?;
@@ -223,19 +223,19 @@ async fn talk(line: Line) -> io::Result<()> {
                 }
             },
             // Keep printing output after stdin has closed.
-            Some(typed) = pressed.recv() => tell(&mut keys, &frame(0, &typed)).await?,
-            _ = resized.recv() => tell(&mut keys, &size()).await?,
+            Some(typed) = input.recv() => send(&mut writer, &frame(0, &typed)).await?,
+            _ = resized.recv() => send(&mut writer, &size()).await?,
         }
     }
 }
 
-async fn tell(line: &mut WriteHalf<Line>, frame: &[u8]) -> io::Result<()> {
-    line.write_all(frame).await?;
-    line.flush().await
+async fn send(conn: &mut WriteHalf<Connection>, frame: &[u8]) -> io::Result<()> {
+    conn.write_all(frame).await?;
+    conn.flush().await
 }
 
 /// Reads stdin on a detached thread, because a blocking read cannot be cancelled.
-fn pressed_keys() -> mpsc::Receiver<Vec<u8>> {
+fn read_stdin() -> mpsc::Receiver<Vec<u8>> {
     let (sender, keys) = mpsc::channel(BACKLOG);
     std::thread::spawn(move || {
         let mut bytes = [0; 4096];
@@ -260,15 +260,15 @@ fn size() -> Vec<u8> {
 }
 
 /// Keeps the terminal in raw mode until dropped.
-struct Raw;
+struct RawMode;
 
-impl Raw {
-    fn begin() -> io::Result<Raw> {
-        terminal::enable_raw_mode().map(|()| Raw)
+impl RawMode {
+    fn enable() -> io::Result<RawMode> {
+        terminal::enable_raw_mode().map(|()| RawMode)
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawMode {
     fn drop(&mut self) {
         // Ignore errors: a closed terminal does not need restoring.
         let _ = terminal::disable_raw_mode();

@@ -74,14 +74,14 @@ struct Cluster(Vec<Machine>);
 
 /// The simulation result of one policy.
 #[derive(Debug, Serialize)]
-struct Simulated {
+struct PolicyResult {
     policy: String,
     #[serde(flatten)]
     report: Report,
 }
 
 #[derive(Debug, Serialize)]
-struct Packed {
+struct PackingResult {
     policy: String,
     /// Percentage of GPUs allocated, averaged over all seeds.
     allocation: f64,
@@ -108,9 +108,9 @@ pub fn run<A>(args: SimulateArgs, session: &mut Session<'_, A>) -> Result<(), Fa
     let policies = args.policies()?;
     let trace = args.trace()?;
     if let Some(plot) = &args.plot {
-        let is_read = |file: &PathBuf| fs::canonicalize(file).ok() == fs::canonicalize(plot).ok();
-        let reads = std::iter::once(&args.trace).chain(&args.machines);
-        if plot.exists() && reads.into_iter().any(is_read) {
+        let is_plot = |file: &PathBuf| fs::canonicalize(file).ok() == fs::canonicalize(plot).ok();
+        let inputs = std::iter::once(&args.trace).chain(&args.machines);
+        if plot.exists() && inputs.into_iter().any(is_plot) {
             let plot = plot.display();
             return Err(Failure::usage(format!("--plot {plot} would overwrite an input file")));
         }
@@ -124,11 +124,11 @@ pub fn run<A>(args: SimulateArgs, session: &mut Session<'_, A>) -> Result<(), Fa
             args.trace.display()
         )));
     }
-    let simulate = |(name, policy): &(String, Policy)| Simulated {
+    let simulate = |(name, policy): &(String, Policy)| PolicyResult {
         policy: name.clone(),
         report: replay::report(&trace, &replay::replay(&trace, *policy, args.restart_cost)),
     };
-    let simulated: Vec<Simulated> = policies.iter().map(simulate).collect();
+    let simulated: Vec<PolicyResult> = policies.iter().map(simulate).collect();
     session.screen.show(&simulated, |screen| table(&simulated, screen).draw(screen))?;
     let unit = if trace.gpus() > 0 { "GPU" } else { "CPU" };
     for note in notes(&simulated, unit) {
@@ -136,8 +136,8 @@ pub fn run<A>(args: SimulateArgs, session: &mut Session<'_, A>) -> Result<(), Fa
     }
     let Some(file) = &args.plot else { return Ok(()) };
     let curves: Vec<_> = simulated.iter().map(|it| (it.policy.clone(), &it.report)).collect();
-    let drawn = replay::plot(&args.trace.display().to_string(), &format!("{unit}s"), &curves);
-    fs::write(file, drawn).map_err(|error| {
+    let svg = replay::plot(&args.trace.display().to_string(), &format!("{unit}s"), &curves);
+    fs::write(file, svg).map_err(|error| {
         Failure::new(code::FAILED, format!("cannot write {}: {error}", file.display()))
     })
 }
@@ -215,7 +215,7 @@ fn read(file: &Path) -> Result<Trace, Failure> {
     trace.map_err(|error| Failure::usage(format!("{name}:{}: {}", error.line, error.message)))
 }
 
-fn table(simulated: &[Simulated], screen: &Screen<'_>) -> Table {
+fn table(simulated: &[PolicyResult], screen: &Screen<'_>) -> Table {
     let narrow = [
         "POLICY", ">JCT", ">P95", ">WAIT", ">SMALL", ">MEDIUM", ">LARGE", ">USED", ">FAIR",
         ">STOPPED",
@@ -234,15 +234,15 @@ fn table(simulated: &[Simulated], screen: &Screen<'_>) -> Table {
     ];
     let more = if screen.is_wide() { &wide[..] } else { &[] };
     let mut table = Table::new(narrow.into_iter().chain(more.iter().copied()));
-    for Simulated { policy, report } in simulated {
+    for PolicyResult { policy, report } in simulated {
         let narrow: [Cell; 10] = [
             policy.into(),
             report.jct_ms.mean.into(),
             report.jct_ms.p95.into(),
             report.wait_ms.mean.into(),
-            wait_of(report, Some(1)).into(),
-            wait_of(report, Some(8)).into(),
-            wait_of(report, None).into(),
+            mean_wait(report, Some(1)).into(),
+            mean_wait(report, Some(8)).into(),
+            mean_wait(report, None).into(),
             format!("{:.1}%", report.used).into(),
             format!("{:.2}", report.fairness).into(),
             report.preemptions.into(),
@@ -265,13 +265,13 @@ fn table(simulated: &[Simulated], screen: &Screen<'_>) -> Table {
     table
 }
 
-fn wait_of(report: &Report, at_most: Option<u64>) -> String {
+fn mean_wait(report: &Report, at_most: Option<u64>) -> String {
     let row = report.waits.iter().find(|row| row.at_most == at_most);
     row.map(|row| row.mean_ms.to_string()).unwrap_or_default()
 }
 
 /// Returns the table's legend and a comparison of the best policy with the baseline.
-fn notes(simulated: &[Simulated], unit: &str) -> Vec<String> {
+fn notes(simulated: &[PolicyResult], unit: &str) -> Vec<String> {
     let Some(first) = simulated.first() else { return Vec::new() };
     let mut notes = vec![format!(
         "(JCT: job completion time. WAIT: time to first start; SMALL is up to 1 {unit}, MEDIUM up to 8. USED: {unit} allocation. \
@@ -281,14 +281,14 @@ fn notes(simulated: &[Simulated], unit: &str) -> Vec<String> {
         let left = counted(first.report.left, "task");
         notes.push(format!("{left} never ran, because no machine meets the requirements"));
     }
-    let mean = |it: &&Simulated| it.report.jct_ms.mean;
+    let mean = |it: &&PolicyResult| it.report.jct_ms.mean;
     let Some(best) = simulated.iter().min_by_key(mean).filter(|best| mean(best) < mean(&first))
     else {
         return notes;
     };
-    let times = mean(&first).0 as f64 / mean(&best).0.max(1) as f64;
+    let speedup = mean(&first).0 as f64 / mean(&best).0.max(1) as f64;
     let mut note = format!(
-        "With {}, jobs complete {times:.1} times as fast as with {}, on average",
+        "With {}, jobs complete {speedup:.1} times as fast as with {}, on average",
         best.policy, first.policy
     );
     let rows = || first.report.waits.iter().zip(&best.report.waits);
@@ -320,9 +320,9 @@ fn fill<A>(
     let pack = |(name, policy): &(String, Policy)| {
         let filled = replay::fill(trace, *policy, args.fill, &seeds);
         let sum: f64 = filled.iter().map(Filled::allocation).sum();
-        Packed { policy: name.clone(), allocation: sum / filled.len() as f64, seeds: filled }
+        PackingResult { policy: name.clone(), allocation: sum / filled.len() as f64, seeds: filled }
     };
-    let packed: Vec<Packed> = policies.iter().map(pack).collect();
+    let packed: Vec<PackingResult> = policies.iter().map(pack).collect();
     session.screen.show(&packed, |screen| {
         let mut table = Table::new(["POLICY", ">GPUS USED", "~BY SEED"]);
         for row in &packed {

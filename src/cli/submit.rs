@@ -2,7 +2,7 @@
 
 mod context;
 mod dry_run;
-mod words;
+mod script_args;
 
 use std::{fs, io::Read as _, path::Path};
 
@@ -14,7 +14,7 @@ use crate::model::{IdempotencyKey, JobSpec, UserName, check_user, submit_context
 use crate::rpc::api::{Api, ApiError, ErrorKind, SubmitRequest, Submitted};
 use crate::spec::{self, Draft, Fault, Place, SpecFlags, Surroundings};
 
-pub use self::words::script_arguments_apart;
+pub use self::script_args::separate_script_args;
 
 #[derive(Args, Clone, Debug)]
 #[command(
@@ -85,9 +85,9 @@ fn has_extension(name: &str, known: &[&str]) -> bool {
 }
 
 pub async fn run(args: SubmitArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
-    let around = around(&session.screen);
+    let env = submit_env(&session.screen);
     let environment = |name: &str| std::env::var(name).ok();
-    let (spec, warnings) = read(&args, &around, &environment)?;
+    let (spec, warnings) = read(&args, &env, &environment)?;
     for warning in warnings {
         session.screen.note(format!("drigs: warning: {warning}"));
     }
@@ -103,11 +103,11 @@ pub async fn run(args: SubmitArgs, session: &mut Session<'_, impl Api>) -> Resul
         dry_run: args.dry_run,
         user_is_meant: args.user.is_some(),
     };
-    let submitted = session.api.submit(request).await.map_err(|error| maybe_taken(error, &key))?;
+    let submitted = session.api.submit(request).await.map_err(|error| with_retry_hint(error, &key))?;
     for warning in &submitted.warnings {
         session.screen.note(format!("drigs: warning: {warning}"));
     }
-    let of_tasks =
+    let suffix =
         if submitted.tasks > 1 { format!(", {}", tasks(&submitted)) } else { String::new() };
     let Some(id) = submitted.job_id else {
         let dry_run = dry_run::DryRun::new(&spec, &submitted);
@@ -115,16 +115,16 @@ pub async fn run(args: SubmitArgs, session: &mut Session<'_, impl Api>) -> Resul
     };
     match args.parsable {
         true => session.screen.print(&format!("{id}\n"))?,
-        false => session.screen.show(&submitted, |_| format!("submitted job {id}{of_tasks}\n"))?,
+        false => session.screen.show(&submitted, |_| format!("submitted job {id}{suffix}\n"))?,
     }
     if !args.wait {
         return Ok(());
     }
-    let finished = wait::until_over(&[id], None, session).await?;
+    let finished = wait::until_finished(&[id], None, session).await?;
     for job in &finished {
-        session.screen.note(wait::epitaph(job));
+        session.screen.note(wait::summary(job));
     }
-    wait::outcome(&finished)
+    wait::exit_status(&finished)
 }
 
 fn tasks(submitted: &Submitted) -> String {
@@ -135,7 +135,7 @@ fn tasks(submitted: &Submitted) -> String {
 }
 
 /// Adds the idempotency key to an `Unavailable` error. The job may have been accepted, and a retry with the same key is safe.
-fn maybe_taken(error: ApiError, key: &str) -> Failure {
+fn with_retry_hint(error: ApiError, key: &str) -> Failure {
     let unknown = error.kind == ErrorKind::Unavailable;
     let mut failure = Failure::from(error);
     if unknown {
@@ -153,30 +153,30 @@ pub fn read_command(
     flags: SpecFlags,
     screen: &Screen<'_>,
 ) -> Result<JobSpec, Failure> {
-    let around = around(screen);
+    let env = submit_env(screen);
     let environment = |name: &str| std::env::var(name).ok();
     let mut flags = flags.into_draft(&environment, Place::new)?;
     flags.command = Some(words);
     flags.places.insert("command", Place::new("submit"));
-    Ok(context::capture(flags).finish(&around)?)
+    Ok(context::capture(flags).finish(&env)?)
 }
 
-fn around(screen: &Screen<'_>) -> Surroundings {
+fn submit_env(screen: &Screen<'_>) -> Surroundings {
     Surroundings {
         now: screen.now(),
         time_zone: screen.time_zone.clone(),
-        directory: Some(present_directory()),
+        directory: Some(working_dir()),
     }
 }
 
 /// Builds the job spec from the arguments. Also returns warnings for the user.
 fn read(
     args: &SubmitArgs,
-    around: &Surroundings,
+    env: &Surroundings,
     environment: &dyn Fn(&str) -> Option<String>,
 ) -> Result<(JobSpec, Vec<String>), Fault> {
     let mut flags = args.spec.clone().into_draft(environment, Place::new)?;
-    let (below, warnings) = match &args.file {
+    let (base, warnings) = match &args.file {
         None => {
             if !args.words.is_empty() {
                 flags.command = Some(args.words.clone());
@@ -186,7 +186,7 @@ fn read(
         }
         Some(file) => read_source(file, &args.words, environment)?,
     };
-    Ok((context::capture(flags.over(below)).finish(around)?, warnings))
+    Ok((context::capture(flags.over(base)).finish(env)?, warnings))
 }
 
 fn read_source(
@@ -244,7 +244,7 @@ fn read_text(name: &str, source: &mut dyn std::io::Read) -> Result<String, Fault
 }
 
 /// Returns the working directory. Prefers a valid `$PWD`, which preserves symbolic links.
-fn present_directory() -> String {
+fn working_dir() -> String {
     let physical = std::env::current_dir().ok();
     let logical = std::env::var("PWD")
         .ok()

@@ -37,8 +37,8 @@ struct CreateArgs {
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
     /// Role that the token grants
-    #[arg(long, value_enum, default_value_t = Bearer::User)]
-    role: Bearer,
+    #[arg(long, value_enum, default_value_t = TokenRole::User)]
+    role: TokenRole,
     /// Lifetime, such as 12h or 30d [default: unlimited; 1h for --role worker]
     #[arg(long, value_name = "TIME", value_parser = lifetime)]
     expires: Option<Millis>,
@@ -51,7 +51,7 @@ struct CreateArgs {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Bearer {
+enum TokenRole {
     /// Read-only access
     Viewer,
     /// Also submit and manage own jobs
@@ -63,7 +63,7 @@ enum Bearer {
 }
 
 /// Default lifetime of a join token. It is short because the token is needed only during setup.
-const TO_JOIN: Millis = Millis::from_hours(1);
+const JOIN_LIFETIME: Millis = Millis::from_hours(1);
 
 fn lifetime(text: &str) -> Result<Millis, String> {
     match Millis::parse(text, Millis::from_hours(24)) {
@@ -81,7 +81,7 @@ pub async fn run(args: TokenArgs, session: &mut Session<'_, impl Api>) -> Result
                 let mut table = Table::new(["~NAME", "ROLE", "USER", "CREATED", "EXPIRES"]);
                 tokens
                     .iter()
-                    .for_each(|token| table.row(row(token, screen.now(), |at| screen.moment(at))));
+                    .for_each(|token| table.row(row(token, screen.now(), |at| screen.time(at))));
                 table.draw(screen)
             })
         }
@@ -101,17 +101,17 @@ async fn create(args: CreateArgs, session: &mut Session<'_, impl Api>) -> Result
     let grant = grant(&args)?;
     let secret: [u8; 32] = rand::random();
     let name = args.name.unwrap_or_else(|| {
-        let whose = match &grant {
+        let prefix = match &grant {
             Grant::Person { user, .. } => user.as_str(),
             Grant::Join { .. } | Grant::Worker { .. } => "join",
         };
-        let whose: String = whose.chars().filter(char::is_ascii_alphanumeric).collect();
-        format!("{whose}-{}", &uuid::Uuid::new_v4().simple().to_string()[..6])
+        let prefix: String = prefix.chars().filter(char::is_ascii_alphanumeric).collect();
+        format!("{prefix}-{}", &uuid::Uuid::new_v4().simple().to_string()[..6])
     });
     let name = TokenName::new(name);
     let token = name.token(secret);
     let lifetime = match grant {
-        Grant::Join { .. } => args.expires.or(Some(TO_JOIN)),
+        Grant::Join { .. } => args.expires.or(Some(JOIN_LIFETIME)),
         Grant::Person { .. } | Grant::Worker { .. } => args.expires,
     };
     let hash = TokenHash::of(&token);
@@ -119,19 +119,19 @@ async fn create(args: CreateArgs, session: &mut Session<'_, impl Api>) -> Result
     session.api.change_tokens(change).await?;
     let until = lifetime.map_or(String::from("until revoked"), |it| format!("for {it}"));
     session.screen.note(format!("created {name}, valid {until}; it will not be shown again:"));
-    let shown = json!({ "name": name, "token": token });
-    session.screen.show(&shown, |_| format!("{token}\n"))
+    let result = json!({ "name": name, "token": token });
+    session.screen.show(&result, |_| format!("{token}\n"))
 }
 
 fn grant(args: &CreateArgs) -> Result<Grant, Failure> {
     let role = match args.role {
-        Bearer::Viewer => Role::Viewer,
-        Bearer::User => Role::User,
-        Bearer::Admin => Role::Admin,
-        Bearer::Worker if args.user.is_some() => {
+        TokenRole::Viewer => Role::Viewer,
+        TokenRole::User => Role::User,
+        TokenRole::Admin => Role::Admin,
+        TokenRole::Worker if args.user.is_some() => {
             return Err(Failure::usage("--user cannot be used with --role worker"));
         }
-        Bearer::Worker => return Ok(Grant::Join { uses: args.uses }),
+        TokenRole::Worker => return Ok(Grant::Join { uses: args.uses }),
     };
     if args.uses.is_some() {
         return Err(Failure::usage("--uses requires --role worker"));
@@ -142,7 +142,7 @@ fn grant(args: &CreateArgs) -> Result<Grant, Failure> {
     }
 }
 
-fn row(token: &TokenView, now: Timestamp, moment: impl Fn(Timestamp) -> String) -> [Cell; 5] {
+fn row(token: &TokenView, now: Timestamp, time: impl Fn(Timestamp) -> String) -> [Cell; 5] {
     let (role, user) = match &token.grant {
         Grant::Person { user, role } => (role.to_string(), user.to_string()),
         Grant::Join { uses: None } => (String::from("join"), String::new()),
@@ -152,13 +152,13 @@ fn row(token: &TokenView, now: Timestamp, moment: impl Fn(Timestamp) -> String) 
     let expires = match token.expires_at {
         None => String::from("never"),
         Some(at) if at <= now => String::from("EXPIRED"),
-        Some(at) => moment(at),
+        Some(at) => time(at),
     };
     [
         token.name.as_str().into(),
         role.into(),
         user.into(),
-        moment(token.created_at).into(),
+        time(token.created_at).into(),
         expires.into(),
     ]
 }

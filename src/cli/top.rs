@@ -14,7 +14,7 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use self::app::{App, Closer, Seen, Wish};
+use self::app::{App, Details, Snapshot, Action};
 use crate::cli::{
     Session, explain,
     failure::{Failure, code},
@@ -33,10 +33,10 @@ pub struct TopArgs {
 }
 
 /// Maximum number of jobs listed; the newest are shown.
-const MOST_JOBS: u32 = 1000;
-const MOST_LINES: u64 = 200;
+const MAX_JOBS: u32 = 1000;
+const MAX_LINES: u64 = 200;
 /// Timeout for fetching a job's log tail from its worker.
-const OUTPUT_WITHIN: Duration = Duration::from_secs(2);
+const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn run(args: TopArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     if session.screen.width.is_none() {
@@ -44,19 +44,19 @@ pub async fn run(args: TopArgs, session: &mut Session<'_, impl Api>) -> Result<(
             "top needs a terminal; in scripts, use `drigs status` or `drigs jobs`",
         ));
     }
-    let cannot = |error: io::Error| Failure::new(code::FAILED, format!("terminal error: {error}"));
-    let mut ended = signal(SignalKind::terminate()).map_err(cannot)?;
+    let to_failure = |error: io::Error| Failure::new(code::FAILED, format!("terminal error: {error}"));
+    let mut sigterm = signal(SignalKind::terminate()).map_err(to_failure)?;
     // `try_init` installs a panic hook that restores the terminal.
-    let mut terminal = ratatui::try_init().map_err(cannot)?;
+    let mut terminal = ratatui::try_init().map_err(to_failure)?;
     let every = Duration::from_secs(args.every);
-    let shown = tokio::select! {
-        shown = watch(&mut terminal, EventStream::new(), every, session) => shown,
+    let result = tokio::select! {
+        result = watch(&mut terminal, EventStream::new(), every, session) => result,
         // In raw mode Ctrl-C is a key press, so these signals come from other processes.
-        _ = ended.recv() => Err(Failure::quiet(code::INTERRUPTED)),
+        _ = sigterm.recv() => Err(Failure::quiet(code::INTERRUPTED)),
         Ok(()) = tokio::signal::ctrl_c() => Err(Failure::quiet(code::INTERRUPTED)),
     };
     ratatui::restore();
-    shown
+    result
 }
 
 /// Runs the event loop until the user quits or the input ends.
@@ -69,44 +69,44 @@ pub async fn watch<B: Backend>(
     let Session { api, screen, user, consistency, .. } = session;
     let consistency = *consistency;
     let mut app = App::default();
-    let mut looking = look(api, consistency, Duration::ZERO);
-    let mut doing: Option<LocalBoxFuture<'_, Done>> = None;
+    let mut refresh = fetch_snapshot(api, consistency, Duration::ZERO);
+    let mut pending: Option<LocalBoxFuture<'_, Reply>> = None;
     loop {
         let drawn = terminal.draw(|frame| draw::draw(frame, &mut app, screen));
         drawn.map_err(|error| Failure::new(code::FAILED, format!("cannot draw: {error}")))?;
         tokio::select! {
             biased;
-            seen = &mut looking => {
-                match seen {
-                    Ok(seen) => app.see(seen),
+            snapshot = &mut refresh => {
+                match snapshot {
+                    Ok(snapshot) => app.update(snapshot),
                     // The cluster may be electing a leader. Keep showing the last snapshot.
-                    Err(error) if app.has_seen() || Failure::from(error.clone()).is_unreachable() => {
-                        app.trouble = Some(error.message);
+                    Err(error) if app.has_snapshot() || Failure::from(error.clone()).is_unreachable() => {
+                        app.error = Some(error.message);
                     }
                     Err(error) => return Err(error.into()),
                 }
-                if let (Some(job), None) = (app.closer_at(), &doing) {
-                    doing = Some(look_closer(api, screen, consistency, job));
+                if let (Some(job), None) = (app.detail_job(), &pending) {
+                    pending = Some(fetch_details(api, screen, consistency, job));
                 }
-                looking = look(api, consistency, every);
+                refresh = fetch_snapshot(api, consistency, every);
             }
-            done = async { doing.as_mut().expect("guarded below").await }, if doing.is_some() => {
-                doing = None;
+            done = async { pending.as_mut().expect("guarded below").await }, if pending.is_some() => {
+                pending = None;
                 match done {
-                    Done::Closer(closer) => app.look_closer(closer),
-                    Done::Said(text) => {
-                        app.said = Some(text);
-                        looking = look(api, consistency, Duration::ZERO);
+                    Reply::Details(details) => app.set_details(details),
+                    Reply::Message(text) => {
+                        app.message = Some(text);
+                        refresh = fetch_snapshot(api, consistency, Duration::ZERO);
                     }
                 }
             }
             event = keys.next() => match event {
                 Some(Ok(Event::Key(key))) => match app.press(key) {
-                    Some(Wish::Quit) => return Ok(()),
-                    Some(Wish::Closer(job)) => {
-                        doing = Some(look_closer(api, screen, consistency, job));
+                    Some(Action::Quit) => return Ok(()),
+                    Some(Action::Details(job)) => {
+                        pending = Some(fetch_details(api, screen, consistency, job));
                     }
-                    Some(Wish::Cancel(job)) => doing = Some(cancel(api, job, user.clone())),
+                    Some(Action::Cancel(job)) => pending = Some(cancel(api, job, user.clone())),
                     None => {}
                 },
                 // Other events, such as a resize, need only the redraw at the top of the loop.
@@ -121,48 +121,48 @@ pub async fn watch<B: Backend>(
 }
 
 /// The result of a background request that a key press started.
-enum Done {
-    Closer(Closer),
-    Said(String),
+enum Reply {
+    Details(Details),
+    Message(String),
 }
 
 /// Fetches a cluster snapshot after the delay `after`.
-fn look(
+fn fetch_snapshot(
     api: &impl Api,
     consistency: Consistency,
     after: Duration,
-) -> LocalBoxFuture<'_, Result<Seen, ApiError>> {
+) -> LocalBoxFuture<'_, Result<Snapshot, ApiError>> {
     Box::pin(async move {
         if after > Duration::ZERO {
             sleep(after).await;
         }
-        let filter = JobFilter { limit: MOST_JOBS, ..JobFilter::default() };
+        let filter = JobFilter { limit: MAX_JOBS, ..JobFilter::default() };
         let (status, workers, gpus, page) = tokio::try_join!(
             api.status(consistency),
             api.workers(consistency),
             api.gpus(consistency),
             api.jobs(filter, consistency),
         )?;
-        Ok(Seen { status, workers, gpus, jobs: page.jobs, more: page.next.is_some() })
+        Ok(Snapshot { status, workers, gpus, jobs: page.jobs, truncated: page.next.is_some() })
     })
 }
 
-fn cancel(api: &impl Api, job: JobId, user: UserName) -> LocalBoxFuture<'_, Done> {
+fn cancel(api: &impl Api, job: JobId, user: UserName) -> LocalBoxFuture<'_, Reply> {
     Box::pin(async move {
         match api.act(TargetRef::Job(job), JobAction::Cancel, user).await {
-            Ok(_) => Done::Said(format!("job {job} is being cancelled")),
-            Err(error) => Done::Said(error.message),
+            Ok(_) => Reply::Message(format!("job {job} is being cancelled")),
+            Err(error) => Reply::Message(error.message),
         }
     })
 }
 
 /// Fetches a job's explanation and log tail.
-fn look_closer<'a>(
+fn fetch_details<'a>(
     api: &'a impl Api,
     screen: &'a Screen<'_>,
     consistency: Consistency,
     job: JobId,
-) -> LocalBoxFuture<'a, Done> {
+) -> LocalBoxFuture<'a, Reply> {
     Box::pin(async move {
         let explanation = match api.explain(TargetRef::Job(job), consistency).await {
             Ok(explanation) => explain::text(&explanation, screen),
@@ -172,7 +172,7 @@ fn look_closer<'a>(
             Ok(detail) => output(api, &detail).await.unwrap_or_else(|error| error.message),
             Err(error) => error.message,
         };
-        Done::Closer(Closer { job, explanation, output })
+        Reply::Details(Details { job, explanation, output })
     })
 }
 
@@ -185,11 +185,11 @@ async fn output(api: &impl Api, detail: &JobDetail) -> Result<String, ApiError> 
         node: 0,
         rank: None,
         follow: false,
-        tail: Some(MOST_LINES),
+        tail: Some(MAX_LINES),
         from: 0,
         times: false,
     };
-    let deadline = Instant::now() + OUTPUT_WITHIN;
+    let deadline = Instant::now() + LOG_TIMEOUT;
     let Ok(chunks) = timeout_at(deadline, api.logs(request)).await else {
         return Ok(String::from("(timed out fetching the output from the worker)"));
     };

@@ -18,8 +18,8 @@ use crate::spec;
 #[derive(Args, Clone, Debug)]
 pub struct UsageArgs {
     /// Group by user, queue or job name
-    #[arg(long, value_enum, default_value_t = By::User)]
-    by: By,
+    #[arg(long, value_enum, default_value_t = GroupBy::User)]
+    by: GroupBy,
     /// Start of the period: a duration ago (7d) or a date (2026-01-31) [default: 30d; all history with --export]
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
@@ -38,27 +38,27 @@ pub struct UsageArgs {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum By {
+enum GroupBy {
     User,
     Queue,
     Name,
 }
 
-const LATELY: Millis = Millis::from_hours(30 * 24);
+const DEFAULT_PERIOD: Millis = Millis::from_hours(30 * 24);
 
 pub async fn run(args: UsageArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let (now, zone) = (session.screen.now(), session.screen.time_zone.clone());
-    let moment = |flag: &str, text: &Option<String>| {
+    let parse_time = |flag: &str, text: &Option<String>| {
         let read = text.as_deref().map(|text| spec::moment(text, now, &zone));
         read.transpose().map_err(|fault| Failure::usage(format!("{flag}: {fault}")))
     };
-    let since = moment("--since", &args.since)?;
+    let since = parse_time("--since", &args.since)?;
     if let Some(target) = &args.export {
         return export::run(target, since.unwrap_or_default(), session).await;
     }
     let filter = UsageFilter {
-        since: since.unwrap_or(Timestamp(now.0.saturating_sub(LATELY.0))),
-        until: moment("--until", &args.until)?,
+        since: since.unwrap_or(Timestamp(now.0.saturating_sub(DEFAULT_PERIOD.0))),
+        until: parse_time("--until", &args.until)?,
         by: args.by.into(),
         user: args.user,
         limit: args.limit,
@@ -117,23 +117,23 @@ fn notes<A>(report: &UsageReport, session: &mut Session<'_, A>) {
     }
     let known = report.known_since_at.filter(|known| *known > report.since_at);
     if let Some(known) = known.filter(|known| *known >= report.until_at) {
-        let begun = screen.moment(known);
+        let begun = screen.time(known);
         return screen.note(format!("(no data for this period: accounting began {begun})"));
     }
-    let since = screen.moment(known.unwrap_or(report.since_at));
+    let since = screen.time(known.unwrap_or(report.since_at));
     let more = match report.more {
         0 => String::new(),
         more => format!("; {more} more not shown, use -n to show more"),
     };
-    let nothing_before = if known.is_some() { ", when accounting began" } else { "" };
+    let start_note = if known.is_some() { ", when accounting began" } else { "" };
     screen.note(format!(
-        "(since {since}{nothing_before}, until {}{more})",
-        screen.moment(report.until_at)
+        "(since {since}{start_note}, until {}{more})",
+        screen.time(report.until_at)
     ));
     if !report.unheard.is_empty() {
-        let silent: Vec<String> = report.unheard.iter().map(u64::to_string).collect();
-        let silent = silent.join(", ");
-        screen.note(format!("(USED lacks measurements from unreachable controller {silent})"));
+        let ids: Vec<String> = report.unheard.iter().map(u64::to_string).collect();
+        let ids = ids.join(", ");
+        screen.note(format!("(USED lacks measurements from unreachable controller {ids})"));
     }
 }
 
@@ -150,12 +150,12 @@ fn percent(part: Millis, whole: Millis) -> String {
     }
 }
 
-impl From<By> for UsageBy {
-    fn from(by: By) -> UsageBy {
+impl From<GroupBy> for UsageBy {
+    fn from(by: GroupBy) -> UsageBy {
         match by {
-            By::User => UsageBy::User,
-            By::Queue => UsageBy::Queue,
-            By::Name => UsageBy::Name,
+            GroupBy::User => UsageBy::User,
+            GroupBy::Queue => UsageBy::Queue,
+            GroupBy::Name => UsageBy::Name,
         }
     }
 }

@@ -25,24 +25,24 @@ pub struct WaitArgs {
 }
 
 /// Timeout of one long poll for the jobs' completion.
-const PATIENCE: Duration = Duration::from_secs(30);
+const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Waiting fails once the cluster has been unreachable for this long.
-const MOST_SILENCE: Duration = Duration::from_secs(600);
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const MAX_OUTAGE: Duration = Duration::from_secs(600);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Extra time after `--timeout` for the response to the last long poll to arrive.
-const LAST_ANSWER: Duration = Duration::from_secs(1);
+const REPLY_GRACE: Duration = Duration::from_secs(1);
 
 pub async fn run(args: WaitArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
-    let finished = until_over(&args.ids, args.timeout, session).await?;
+    let finished = until_finished(&args.ids, args.timeout, session).await?;
     session.screen.show(&finished, |screen| jobs::table(&finished, screen).draw(screen))?;
-    outcome(&finished)
+    exit_status(&finished)
 }
 
 /// Waits until all jobs in `ids` have finished. Ctrl-C stops waiting but does not cancel the jobs.
 ///
 /// # Errors
 /// The timeout expires, a job does not exist, or the cluster is unreachable for too long.
-pub async fn until_over(
+pub async fn until_finished(
     ids: &[JobId],
     timeout: Option<Millis>,
     session: &mut Session<'_, impl Api>,
@@ -50,7 +50,7 @@ pub async fn until_over(
     let names: Vec<String> = ids.iter().map(JobId::to_string).collect();
     let names = names.join(" ");
     tokio::select! {
-        jobs = ask_until_over(ids, timeout, session) => return jobs,
+        jobs = poll(ids, timeout, session) => return jobs,
         Ok(()) = tokio::signal::ctrl_c() => {}
     }
     session.screen.note(format!(
@@ -59,84 +59,84 @@ pub async fn until_over(
     Err(Failure::quiet(code::INTERRUPTED))
 }
 
-async fn ask_until_over(
+async fn poll(
     ids: &[JobId],
     timeout: Option<Millis>,
     session: &mut Session<'_, impl Api>,
 ) -> Result<Vec<JobView>, Failure> {
     let deadline = timeout.map(|timeout| Instant::now() + timeout.to_duration());
     let left = || deadline.map(|it| it.saturating_duration_since(Instant::now()));
-    let mut heard = Instant::now();
+    let mut last_reply = Instant::now();
     loop {
-        let patience = left().map_or(PATIENCE, |left| left.min(PATIENCE));
-        let asked = session.api.wait(ids.to_vec(), patience);
-        let answer = match deadline {
+        let poll_timeout = left().map_or(POLL_TIMEOUT, |left| left.min(POLL_TIMEOUT));
+        let call = session.api.wait(ids.to_vec(), poll_timeout);
+        let reply = match deadline {
             Some(deadline) => {
-                timeout_at(deadline + LAST_ANSWER, asked).await.unwrap_or_else(|_| {
+                timeout_at(deadline + REPLY_GRACE, call).await.unwrap_or_else(|_| {
                     let message = "timed out: no controller responded";
                     Err(ApiError::new(ErrorKind::Unavailable, message))
                 })
             }
-            None => asked.await,
+            None => call.await,
         };
-        let is_over = left().is_some_and(|left| left.is_zero());
-        match answer {
-            Ok(answer) if answer.done => return Ok(answer.jobs),
-            Ok(answer) => {
-                heard = Instant::now();
-                if is_over {
-                    return Err(not_yet(&answer.jobs));
+        let expired = left().is_some_and(|left| left.is_zero());
+        match reply {
+            Ok(reply) if reply.done => return Ok(reply.jobs),
+            Ok(reply) => {
+                last_reply = Instant::now();
+                if expired {
+                    return Err(timeout_error(&reply.jobs));
                 }
             }
             Err(error)
-                if error.kind == ErrorKind::Unavailable && heard.elapsed() < MOST_SILENCE =>
+                if error.kind == ErrorKind::Unavailable && last_reply.elapsed() < MAX_OUTAGE =>
             {
-                if is_over {
+                if expired {
                     return Err(error.into());
                 }
                 session.screen.note(format!("{}; retrying", error.message));
-                tokio::time::sleep(ASK_AGAIN).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             Err(error) => return Err(error.into()),
         }
     }
 }
 
-fn not_yet(jobs: &[JobView]) -> Failure {
-    let still = jobs.iter().filter(|job| !job.status.is_final());
-    let still: Vec<String> =
-        still.map(|job| format!("job {} is {}", job.job_id, job.status)).collect();
-    Failure::new(code::FAILED, format!("timed out: {}", still.join(", ")))
+fn timeout_error(jobs: &[JobView]) -> Failure {
+    let unfinished = jobs.iter().filter(|job| !job.status.is_final());
+    let unfinished: Vec<String> =
+        unfinished.map(|job| format!("job {} is {}", job.job_id, job.status)).collect();
+    Failure::new(code::FAILED, format!("timed out: {}", unfinished.join(", ")))
 }
 
 /// Fails with the first non-zero exit code among `jobs`.
-pub fn outcome(jobs: &[JobView]) -> Result<(), Failure> {
-    match jobs.iter().map(own_code).find(|code| *code != 0) {
+pub fn exit_status(jobs: &[JobView]) -> Result<(), Failure> {
+    match jobs.iter().map(exit_code).find(|code| *code != 0) {
         Some(code) => Err(Failure::quiet(code)),
         None => Ok(()),
     }
 }
 
 /// Returns the job's exit code as a shell would report it, or 1 for an unsuccessful job without one.
-fn own_code(job: &JobView) -> u8 {
+fn exit_code(job: &JobView) -> u8 {
     if job.status == TaskState::Completed {
         return 0;
     }
     let ended = job.ended.as_ref();
     let by_signal = ended.and_then(|ended| ended.signal).map(|signal| 128 + signal);
-    let by_itself = ended.and_then(|ended| ended.exit_code);
+    let by_exit = ended.and_then(|ended| ended.exit_code);
     by_signal
-        .or(by_itself)
+        .or(by_exit)
         .and_then(|code| u8::try_from(code).ok())
         .filter(|code| *code != 0)
         .unwrap_or(code::FAILED)
 }
 
 /// Formats the job's outcome as one line.
-pub fn epitaph(job: &JobView) -> String {
+pub fn summary(job: &JobView) -> String {
     let mut text = format!("job {} {}", job.job_id, job.status);
     if let Some(ended) = &job.ended {
-        text = format!("{text}: {}", jobs::ending(ended));
+        text = format!("{text}: {}", jobs::outcome(ended));
         if let Some(message) = &ended.message {
             text = format!("{text} ({message})");
         }

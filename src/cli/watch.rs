@@ -32,7 +32,7 @@ impl Watch {
         mut show: impl AsyncFnMut(&mut Session<'_, A>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let Some(seconds) = self.watch else { return show(session).await };
-        let again = async {
+        let repeat = async {
             loop {
                 session.screen.clear = session.screen.width.is_some();
                 match show(session).await {
@@ -41,13 +41,13 @@ impl Watch {
                             session.screen.note(failure.message);
                         }
                     }
-                    answer => answer?,
+                    result => result?,
                 }
                 tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
             }
         };
         tokio::select! {
-            ended = again => ended,
+            ended = repeat => ended,
             Ok(()) = tokio::signal::ctrl_c() => Err(Failure::quiet(code::INTERRUPTED)),
         }
     }

@@ -20,14 +20,14 @@ pub struct WorkersArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-#[command(after_help = AGENT)]
+#[command(after_help = AGENT_HELP)]
 pub struct WorkerArgs {
     #[command(subcommand)]
-    verb: Verb,
+    verb: Action,
 }
 
 #[derive(Clone, Debug, Subcommand)]
-enum Verb {
+enum Action {
     /// Stop scheduling jobs on a worker; running jobs continue
     Drain {
         /// Worker name or ID, such as gpu-box-1 or w3
@@ -42,7 +42,7 @@ enum Verb {
         name: String,
     },
     /// Remove an unreachable worker and reschedule its jobs immediately
-    #[command(long_about = FORGET)]
+    #[command(long_about = FORGET_HELP)]
     Forget {
         /// Worker name or ID
         name: String,
@@ -53,13 +53,13 @@ enum Verb {
 }
 
 /// Help for the agent's commands, which share the name `drigs worker`.
-const AGENT: &str = "\
+const AGENT_HELP: &str = "\
 On a worker's own machine (each has its own --help):
   drigs worker --join HOST:PORT          Run the worker agent
   drigs worker sweep --data-dir DIR      Kill leftover job processes; list other GPU processes
   drigs worker stop-all --data-dir DIR   Stop all jobs, after the agent has been stopped";
 
-const FORGET: &str = "\
+const FORGET_HELP: &str = "\
 Remove an unreachable worker and reschedule its jobs immediately.
 
 An unreachable worker may still be running its jobs, so they are normally rescheduled only after their \
@@ -92,12 +92,12 @@ fn table(workers: &[WorkerView], screen: &Screen<'_>) -> Table {
             worker.reason.as_deref().unwrap_or_default().into(),
         ];
         if screen.is_wide() {
-            let heard = worker.heard_ms_ago.map(|ago| format!("{} ago", Millis(ago)));
+            let heartbeat = worker.heard_ms_ago.map(|ago| format!("{} ago", Millis(ago)));
             let labels = worker.labels.iter().map(|(key, value)| format!("{key}={value}"));
             let labels: Vec<String> = labels.collect();
             cells.extend([
                 Cell::from(&worker.address),
-                heard.unwrap_or_default().into(),
+                heartbeat.unwrap_or_default().into(),
                 (&worker.version).into(),
                 worker.confinement.as_ref().map(limits).unwrap_or_default().into(),
                 labels.join(",").into(),
@@ -109,8 +109,8 @@ fn table(workers: &[WorkerView], screen: &Screen<'_>) -> Table {
 }
 
 /// Lists the resource limits that the worker enforces on jobs.
-pub fn limits(confinement: &Confinement) -> &'static str {
-    match (confinement.memory, confinement.cpus) {
+pub fn limits(isolation: &Confinement) -> &'static str {
+    match (isolation.memory, isolation.cpus) {
         (true, true) => "memory,cpus",
         (true, false) => "memory",
         (false, true) => "cpus",
@@ -120,9 +120,9 @@ pub fn limits(confinement: &Confinement) -> &'static str {
 
 pub async fn act(args: WorkerArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let (name, action, done) = match args.verb {
-        Verb::Drain { name, reason } => (name, WorkerAction::Drain { reason }, "draining"),
-        Verb::Resume { name } => (name, WorkerAction::Resume, "resumed"),
-        Verb::Forget { name, yes } => {
+        Action::Drain { name, reason } => (name, WorkerAction::Drain { reason }, "draining"),
+        Action::Resume { name } => (name, WorkerAction::Resume, "resumed"),
+        Action::Forget { name, yes } => {
             if !yes && io::stdin().is_terminal() {
                 confirm(&name, session)?;
             }

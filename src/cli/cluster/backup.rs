@@ -86,34 +86,34 @@ pub fn inspect(file: &Path, session: &mut Session<'_, impl Api>) -> Result<(), F
 
 /// Downloads a backup to a temporary file, which replaces `file` only after it has been verified.
 async fn fetch(file: &Path, session: &Session<'_, impl Api>) -> Result<BackupView, Failure> {
-    let draft = session.offline.draft_of(file)?;
-    let fetched = fetch_into(&draft, file, session).await;
+    let temp = session.offline.draft_of(file)?;
+    let fetched = fetch_into(&temp, file, session).await;
     if fetched.is_err() {
-        let _ = fs::remove_file(&draft);
+        let _ = fs::remove_file(&temp);
     }
     fetched
 }
 
 async fn fetch_into(
-    draft: &Path,
+    temp: &Path,
     file: &Path,
     session: &Session<'_, impl Api>,
 ) -> Result<BackupView, Failure> {
-    let cannot = |error: std::io::Error| {
+    let to_failure = |error: std::io::Error| {
         Failure::new(code::FAILED, format!("cannot write {}: {error}", file.display()))
     };
     // Mode 0600, because job commands and environment variables can contain secrets.
-    let private = File::options().write(true).create(true).truncate(true).mode(0o600).open(draft);
-    let mut out = private.map_err(cannot)?;
+    let private = File::options().write(true).create(true).truncate(true).mode(0o600).open(temp);
+    let mut out = private.map_err(to_failure)?;
     let mut chunks = session.api.backup().await?;
     while let Some(chunk) = chunks.next().await {
-        out.write_all(&chunk.map_err(broken)?).map_err(cannot)?;
+        out.write_all(&chunk.map_err(interrupted)?).map_err(to_failure)?;
     }
-    out.sync_all().map_err(cannot)?;
-    Ok(session.offline.keep(draft, file)?)
+    out.sync_all().map_err(to_failure)?;
+    Ok(session.offline.keep(temp, file)?)
 }
 
-fn broken(error: ApiError) -> Failure {
+fn interrupted(error: ApiError) -> Failure {
     ApiError::new(error.kind, format!("the backup was interrupted; try again: {}", error.message))
         .into()
 }
@@ -124,7 +124,7 @@ fn show(view: &BackupView, session: &mut Session<'_, impl Api>) -> Result<(), Fa
 
 fn text(view: &BackupView, screen: &Screen<'_>) -> String {
     let BackupView { file, cluster_id, controller, version, state_hash, .. } = view;
-    let beyond = match view.entries_beyond {
+    let missing = match view.entries_beyond {
         0 => String::new(),
         count => format!(
             "\nMissing      {} that this controller had not applied; start it and repeat the backup",
@@ -139,9 +139,9 @@ fn text(view: &BackupView, screen: &Screen<'_>) -> String {
          Cluster      {cluster_id}\n\
          Taken        {} by controller {controller}, version {version}\n\
          State        entry {} of term {}, hash {}, feature level {}\n\
-         Jobs         {} submitted; {} running on {}{beyond}\n",
+         Jobs         {} submitted; {} running on {}{missing}\n",
         view.file_bytes,
-        screen.moment_and_age(view.taken_at),
+        screen.time_and_age(view.taken_at),
         view.applied_index,
         view.applied_term,
         state_hash.get(..10).unwrap_or(state_hash),
@@ -159,7 +159,7 @@ pub async fn restore(
     let RestoreArgs { file, data_dir, id, peers, adopt_workers, abandon_majority } = args;
     let address = address_of(id, &peers)?;
     if !abandon_majority {
-        takes_nobodys_place(&file, &address, session).await?;
+        check_address_unused(&file, &address, session).await?;
     }
     let request = RestoreRequest { file, data_dir, id, address, adopt_workers };
     let restored = session.offline.restore(request)?;
@@ -168,7 +168,7 @@ pub async fn restore(
 
 /// Fails if `address` belongs to the original cluster and that cluster is running. Its clients would submit to the restored
 /// cluster by mistake, and those jobs would be lost.
-async fn takes_nobodys_place(
+async fn check_address_unused(
     file: &Path,
     address: &str,
     session: &Session<'_, impl Api>,
@@ -177,12 +177,12 @@ async fn takes_nobodys_place(
     if backup.members.iter().all(|member| member.address != address) {
         return Ok(());
     }
-    match recover::living(&backup.cluster_id, &backup.members, session).await {
+    match recover::find_quorum(&backup.cluster_id, &backup.members, session).await {
         None => Ok(()),
-        Some((LostMember { id, address: there }, _)) => Err(Failure::new(
+        Some((LostMember { id, address: peer }, _)) => Err(Failure::new(
             code::FAILED,
             format!(
-                "restore aborted: the original cluster is still running (controller {id} at {there} responded), and its clients use {address}, \
+                "restore aborted: the original cluster is still running (controller {id} at {peer} responded), and its clients use {address}, \
                  so they would submit to the restored cluster. Choose another address, or pass --abandon-majority"
             ),
         )),
@@ -224,7 +224,7 @@ fn restored_text(restored: &RestoredView, adopts: bool, screen: &Screen<'_>) -> 
            drigs-controller --id {controller} --peers {controller}={address} --data-dir {data_dir} …\n  \
            drigs cluster add ID HOST:7070      for each additional controller, started with an empty data directory\n",
         backup.file,
-        screen.moment(backup.taken_at),
+        screen.time(backup.taken_at),
         counted(backup.active_tasks, "task"),
         backup.workers,
     )

@@ -31,69 +31,69 @@ pub struct InitArgs {
     hosts: Vec<String>,
 }
 
-const AUTHORITY: &str = "DRIGS cluster authority";
-const AUTHORITY_DAYS: u64 = 3650;
+const CA_NAME: &str = "DRIGS cluster authority";
+const CA_DAYS: u64 = 3650;
 /// Validity of controller certificates. Some TLS clients reject longer periods.
 const CONTROLLER_DAYS: u64 = 820;
 
 pub fn init(args: &InitArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let InitArgs { dir, hosts } = args;
-    if let Some(odd) =
+    if let Some(invalid) =
         hosts.iter().find(|host| host.is_empty() || *host == "ca" || host.contains(['/', ' ']))
     {
-        return Err(Failure::usage(format!("--hosts: `{odd}` is not a valid host name")));
+        return Err(Failure::usage(format!("--hosts: `{invalid}` is not a valid host name")));
     }
-    fs::create_dir_all(dir).map_err(|error| unwritten(dir, error))?;
+    fs::create_dir_all(dir).map_err(|error| write_error(dir, error))?;
     let now = session.screen.now();
-    let authority = authority(dir, now)?;
+    let ca = load_or_create_ca(dir, now)?;
     for host in hosts {
-        let (cert, key) = controller(host, &authority, now).map_err(refused)?;
-        write(&dir.join(format!("{host}.key")), &key, 0o600)?;
-        write(&dir.join(format!("{host}.pem")), &cert, 0o644)?;
+        let (cert, key) = issue_certificate(host, &ca, now).map_err(cert_error)?;
+        write_atomic(&dir.join(format!("{host}.key")), &key, 0o600)?;
+        write_atomic(&dir.join(format!("{host}.pem")), &cert, 0o644)?;
     }
-    let place = dir.display();
+    let path = dir.display();
     session.screen.note(format!(
-        "{place}/ca.key can sign any certificate; do not copy it to cluster machines. Start each controller with its flags:"
+        "{path}/ca.key can sign any certificate; do not copy it to cluster machines. Start each controller with its flags:"
     ));
-    let shown = json!({ "ca": format!("{place}/ca.pem"), "hosts": hosts });
-    session.screen.show(&shown, |_| {
+    let result = json!({ "ca": format!("{path}/ca.pem"), "hosts": hosts });
+    session.screen.show(&result, |_| {
         let line = |host: &String| {
-            format!("--tls-cert {place}/{host}.pem --tls-key {place}/{host}.key --tls-ca {place}/ca.pem\n")
+            format!("--tls-cert {path}/{host}.pem --tls-key {path}/{host}.key --tls-ca {path}/ca.pem\n")
         };
         hosts.iter().map(line).collect()
     })
 }
 
 /// Loads the CA from `dir`, or creates one there.
-fn authority(dir: &Path, now: Timestamp) -> Result<Issuer<'static, KeyPair>, Failure> {
-    let (path, secret) = (dir.join("ca.pem"), dir.join("ca.key"));
-    let mut params = valid(Vec::new(), now, AUTHORITY_DAYS).map_err(refused)?;
-    params.distinguished_name.push(DnType::CommonName, AUTHORITY);
+fn load_or_create_ca(dir: &Path, now: Timestamp) -> Result<Issuer<'static, KeyPair>, Failure> {
+    let (path, key_path) = (dir.join("ca.pem"), dir.join("ca.key"));
+    let mut params = base_params(Vec::new(), now, CA_DAYS).map_err(cert_error)?;
+    params.distinguished_name.push(DnType::CommonName, CA_NAME);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    if let Ok(text) = fs::read_to_string(&secret) {
+    if let Ok(text) = fs::read_to_string(&key_path) {
         let key = KeyPair::from_pem(&text).map_err(|error| {
             Failure::new(
                 code::FAILED,
-                format!("{} is not a valid private key: {error}", secret.display()),
+                format!("{} is not a valid private key: {error}", key_path.display()),
             )
         })?;
         return Ok(Issuer::new(params, key));
     }
-    let key = KeyPair::generate().map_err(refused)?;
-    write(&secret, &key.serialize_pem(), 0o600)?;
-    write(&path, &params.self_signed(&key).map_err(refused)?.pem(), 0o644)?;
+    let key = KeyPair::generate().map_err(cert_error)?;
+    write_atomic(&key_path, &key.serialize_pem(), 0o600)?;
+    write_atomic(&path, &params.self_signed(&key).map_err(cert_error)?.pem(), 0o644)?;
     Ok(Issuer::new(params, key))
 }
 
 /// Returns a controller's certificate and private key in PEM format.
-fn controller(
+fn issue_certificate(
     host: &str,
-    authority: &Issuer<'_, KeyPair>,
+    ca: &Issuer<'_, KeyPair>,
     now: Timestamp,
 ) -> Result<(String, String), rcgen::Error> {
     let names = [CONTROLLER, host, "localhost", "127.0.0.1", "::1"].map(str::to_owned);
-    let mut params = valid(names.into(), now, CONTROLLER_DAYS)?;
+    let mut params = base_params(names.into(), now, CONTROLLER_DAYS)?;
     params.distinguished_name.push(DnType::CommonName, host);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     // Controllers are also TLS clients of each other.
@@ -101,11 +101,11 @@ fn controller(
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
     let key = KeyPair::generate()?;
-    Ok((params.signed_by(&key, authority)?.pem(), key.serialize_pem()))
+    Ok((params.signed_by(&key, ca)?.pem(), key.serialize_pem()))
 }
 
 /// Returns certificate parameters valid for `days`, backdated by one day to allow for clock skew.
-fn valid(names: Vec<String>, now: Timestamp, days: u64) -> Result<CertificateParams, rcgen::Error> {
+fn base_params(names: Vec<String>, now: Timestamp, days: u64) -> Result<CertificateParams, rcgen::Error> {
     let day = Millis::from_hours(24);
     let date = |at: Timestamp| {
         let instant = jiff::Timestamp::from_millisecond(at.0 as i64).unwrap_or_default();
@@ -120,23 +120,23 @@ fn valid(names: Vec<String>, now: Timestamp, days: u64) -> Result<CertificatePar
 }
 
 /// Replaces the file atomically, because a controller may reload it at any time.
-fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
-    let draft = path.with_extension("new");
+fn write_atomic(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
+    let temp = path.with_extension("new");
     let written = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(mode)
-        .open(&draft)
+        .open(&temp)
         .and_then(|mut file| file.write_all(text.as_bytes()))
-        .and_then(|()| fs::rename(&draft, path));
-    written.map_err(|error| unwritten(path, error))
+        .and_then(|()| fs::rename(&temp, path));
+    written.map_err(|error| write_error(path, error))
 }
 
-fn unwritten(path: &Path, error: std::io::Error) -> Failure {
+fn write_error(path: &Path, error: std::io::Error) -> Failure {
     Failure::new(code::FAILED, format!("cannot write {}: {error}", path.display()))
 }
 
-fn refused(error: rcgen::Error) -> Failure {
+fn cert_error(error: rcgen::Error) -> Failure {
     Failure::new(code::FAILED, format!("cannot create a certificate: {error}"))
 }

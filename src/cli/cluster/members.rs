@@ -21,15 +21,15 @@ pub struct CatchUp {
 
 /// ID and address of a controller to add, written as `4=ctl4:7070`.
 #[derive(Clone, Debug)]
-pub struct Newcomer {
+pub struct NewMember {
     pub id: u64,
     pub address: String,
 }
 
 /// A learner counts as caught up when it lags by at most this many log entries.
-const CLOSE_ENOUGH: u64 = 128;
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-const SAY_EVERY: Duration = Duration::from_secs(2);
+const MAX_LAG: u64 = 128;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Validates a `HOST:PORT` argument.
 pub fn address(text: &str) -> Result<String, String> {
@@ -41,7 +41,7 @@ pub fn address(text: &str) -> Result<String, String> {
     }
 }
 
-impl std::str::FromStr for Newcomer {
+impl std::str::FromStr for NewMember {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -50,17 +50,17 @@ impl std::str::FromStr for Newcomer {
         });
         let (id, address) =
             parts.ok_or_else(|| format!("`{text}` is not ID=HOST:PORT, such as 4=ctl4:7070"))?;
-        Ok(Newcomer { id, address })
+        Ok(NewMember { id, address })
     }
 }
 
 pub async fn add(
-    newcomer: Newcomer,
+    new: NewMember,
     wait: CatchUp,
     session: &mut Session<'_, impl Api>,
 ) -> Result<(), Failure> {
-    let Newcomer { id, address } = &newcomer;
-    let_in(&newcomer, wait, session).await?;
+    let NewMember { id, address } = &new;
+    add_learner(&new, wait, session).await?;
     session.api.act_on_members(MemberAction::Promote { id: *id }).await?;
     session.screen.note(format!("added controller {id} at {address} as a voter"));
     Ok(())
@@ -72,12 +72,12 @@ pub async fn remove(id: u64, session: &mut Session<'_, impl Api>) -> Result<(), 
     Ok(())
 }
 
-async fn let_in(
-    newcomer: &Newcomer,
+async fn add_learner(
+    new: &NewMember,
     wait: CatchUp,
     session: &mut Session<'_, impl Api>,
 ) -> Result<(), Failure> {
-    let Newcomer { id, address } = newcomer;
+    let NewMember { id, address } = new;
     session.api.act_on_members(MemberAction::Add { id: *id, address: address.clone() }).await?;
     catch_up(*id, address, wait, session).await
 }
@@ -85,29 +85,29 @@ async fn let_in(
 /// Replaces a voter only after the new controller has caught up, so that fault tolerance never drops.
 pub async fn replace(
     old: u64,
-    newcomer: Newcomer,
+    new: NewMember,
     wait: CatchUp,
     session: &mut Session<'_, impl Api>,
 ) -> Result<(), Failure> {
     let members = session.api.cluster().await?.members;
-    let knows = |id: u64| members.iter().any(|member| member.id == id);
-    if old == newcomer.id {
+    let is_member = |id: u64| members.iter().any(|member| member.id == id);
+    if old == new.id {
         return Err(Failure::usage(format!(
             "the new controller needs an ID other than {old}; to change a controller's address, use `drigs cluster move`"
         )));
     }
-    if !knows(old) && !knows(newcomer.id) {
+    if !is_member(old) && !is_member(new.id) {
         return Err(Failure::new(code::NOT_FOUND, format!("there is no controller {old}")));
     }
-    let votes = |id: u64| members.iter().any(|it| it.id == id && it.role != "LEARNER");
-    if votes(old) && votes(newcomer.id) {
+    let is_voter = |id: u64| members.iter().any(|it| it.id == id && it.role != "LEARNER");
+    if is_voter(old) && is_voter(new.id) {
         return Err(Failure::usage(format!(
             "controller {} is already a voter and cannot replace another; to shrink the cluster, use `drigs cluster remove {old}`",
-            newcomer.id
+            new.id
         )));
     }
-    let_in(&newcomer, wait, session).await?;
-    let Newcomer { id, address } = newcomer;
+    add_learner(&new, wait, session).await?;
+    let NewMember { id, address } = new;
     session.api.act_on_members(MemberAction::Replace { old, new: id }).await?;
     session.screen.note(format!("added controller {id} at {address} as a voter"));
     session.screen.note(format!("removed controller {old}"));
@@ -121,9 +121,9 @@ async fn catch_up(
     session: &mut Session<'_, impl Api>,
 ) -> Result<(), Failure> {
     let deadline = Instant::now() + wait.wait.to_duration();
-    let mut said: Option<Instant> = None;
+    let mut reported: Option<Instant> = None;
     loop {
-        let stands = match session.api.cluster().await {
+        let status = match session.api.cluster().await {
             Ok(cluster) => {
                 let Some(member) = cluster.members.into_iter().find(|member| member.id == id)
                 else {
@@ -132,7 +132,7 @@ async fn catch_up(
                         format!("controller {id} was removed while it was catching up"),
                     ));
                 };
-                if member.role != "LEARNER" || member.lag.is_some_and(|lag| lag <= CLOSE_ENOUGH) {
+                if member.role != "LEARNER" || member.lag.is_some_and(|lag| lag <= MAX_LAG) {
                     return Ok(());
                 }
                 progress(&member, cluster.last_log)
@@ -144,17 +144,17 @@ async fn catch_up(
             return Err(Failure::new(
                 code::FAILED,
                 format!(
-                    "controller {id} has not caught up within {}: {stands}. It remains a non-voting learner and does not affect the quorum. \
+                    "controller {id} has not caught up within {}: {status}. It remains a non-voting learner and does not affect the quorum. \
                      Check its log and network. Run `drigs cluster add {id} {address}` to keep waiting, or `drigs cluster remove {id}` to remove it",
                     wait.wait
                 ),
             ));
         }
-        if said.is_none_or(|said| said.elapsed() >= SAY_EVERY) {
-            said = Some(Instant::now());
-            session.screen.note(format!("controller {id} is catching up: {stands}"));
+        if reported.is_none_or(|reported| reported.elapsed() >= PROGRESS_INTERVAL) {
+            reported = Some(Instant::now());
+            session.screen.note(format!("controller {id} is catching up: {status}"));
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -12,7 +12,7 @@ use clap::{Args, Subcommand};
 use self::{
     backup::{BackupArgs, RestoreArgs},
     certificates::InitArgs,
-    members::{CatchUp, Newcomer, percent},
+    members::{CatchUp, NewMember, percent},
     recover::RecoverArgs,
 };
 use crate::cli::{
@@ -56,11 +56,11 @@ Examples:
 #[derive(Args, Clone, Debug)]
 pub struct ClusterArgs {
     #[command(subcommand)]
-    verb: Verb,
+    verb: Action,
 }
 
 #[derive(Clone, Debug, Subcommand)]
-enum Verb {
+enum Action {
     /// Create or renew the controllers' TLS certificates
     #[command(after_help = INIT_EXAMPLES)]
     Init(InitArgs),
@@ -92,7 +92,7 @@ enum Verb {
         old: u64,
         /// ID and address of the new controller, started with an empty data directory
         #[arg(value_name = "NEW=ADDRESS")]
-        newcomer: Newcomer,
+        newcomer: NewMember,
         #[command(flatten)]
         wait: CatchUp,
     },
@@ -129,24 +129,24 @@ enum Verb {
 
 pub async fn run(args: ClusterArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let (action, done) = match args.verb {
-        Verb::Init(args) => return certificates::init(&args, session),
-        Verb::Status { watch } => return status(watch, session).await,
-        Verb::Add { id, address, wait } => {
-            return members::add(Newcomer { id, address }, wait, session).await;
+        Action::Init(args) => return certificates::init(&args, session),
+        Action::Status { watch } => return status(watch, session).await,
+        Action::Add { id, address, wait } => {
+            return members::add(NewMember { id, address }, wait, session).await;
         }
-        Verb::Remove { id } => return members::remove(id, session).await,
-        Verb::Replace { old, newcomer, wait } => {
+        Action::Remove { id } => return members::remove(id, session).await,
+        Action::Replace { old, newcomer, wait } => {
             return members::replace(old, newcomer, wait, session).await;
         }
-        Verb::Backup(args) => return backup::backup(args, session).await,
-        Verb::InspectBackup { file } => return backup::inspect(&file, session),
-        Verb::Restore(args) => return backup::restore(args, session).await,
-        Verb::Recover(args) => return recover::run(args, session).await,
-        Verb::Move { id, address } => {
+        Action::Backup(args) => return backup::backup(args, session).await,
+        Action::InspectBackup { file } => return backup::inspect(&file, session),
+        Action::Restore(args) => return backup::restore(args, session).await,
+        Action::Recover(args) => return recover::run(args, session).await,
+        Action::Move { id, address } => {
             let done = format!("changed the address of controller {id} to {address}");
             (MemberAction::Move { id, address }, done)
         }
-        Verb::TransferLeader { to } => {
+        Action::TransferLeader { to } => {
             let done = to.map_or_else(
                 || String::from("leadership transferred"),
                 |to| format!("controller {to} is now the leader"),
@@ -171,18 +171,18 @@ async fn status(watch: Watch, session: &mut Session<'_, impl Api>) -> Result<(),
 }
 
 /// Returns the summary line, which names the leader or the reason why there is none.
-fn head(cluster: &ClusterView) -> String {
+fn summary(cluster: &ClusterView) -> String {
     let ClusterView { cluster_id: id, answered_by, term, .. } = cluster;
-    if let Some(why) = &cluster.waits_for {
+    if let Some(reason) = &cluster.waits_for {
         return format!(
-            "Not in a cluster yet, waiting: {why} (reported by controller {answered_by})"
+            "Not in a cluster yet, waiting: {reason} (reported by controller {answered_by})"
         );
     }
     let leader = match cluster.leader {
         Some(leader) => format!("controller {leader} is the leader in term {term}"),
         None => format!("no leader in term {term}"),
     };
-    let quorum = lacking_quorum(cluster).unwrap_or_default();
+    let quorum = quorum_warning(cluster).unwrap_or_default();
     let level = cluster.feature_level;
     format!(
         "Cluster {id}: {leader}{quorum}, feature level {level} (reported by controller {answered_by})"
@@ -223,17 +223,17 @@ fn text(cluster: &ClusterView, screen: &Screen<'_>) -> String {
             number(member.feature_level.map(u64::from)).into(),
         ]);
     }
-    format!("{}\n\n{}", head(cluster), table.draw(screen))
+    format!("{}\n\n{}", summary(cluster), table.draw(screen))
 }
 
 /// Returns a note for the summary line if too few voters are reachable for a quorum.
-fn lacking_quorum(cluster: &ClusterView) -> Option<String> {
+fn quorum_warning(cluster: &ClusterView) -> Option<String> {
     let voters = || cluster.members.iter().filter(|member| member.role != "LEARNER");
-    let (all, silent) =
+    let (all, down) =
         (voters().count(), voters().filter(|member| member.reachable == Some(false)).count());
-    let answer = all - silent;
-    (silent > 0 && 2 * answer <= all)
-        .then(|| format!(" (no quorum: {answer} of {all} voters reachable)"))
+    let up = all - down;
+    (down > 0 && 2 * up <= all)
+        .then(|| format!(" (no quorum: {up} of {all} voters reachable)"))
 }
 
 /// Formats a member's role, with the replication progress of a learner.

@@ -38,7 +38,7 @@ pub struct RecoverArgs {
 }
 
 /// Timeout for asking each of the other controllers for its status.
-const PATIENCE: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn run(args: RecoverArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let survivor = session.offline.survey(&args.data_dir)?;
@@ -49,14 +49,14 @@ pub async fn run(args: RecoverArgs, session: &mut Session<'_, impl Api>) -> Resu
         ));
         return Ok(());
     }
-    session.screen.note(survey_text(&survivor, &session.screen));
+    session.screen.note(plan_text(&survivor, &session.screen));
     if !args.abandon_majority {
-        nobody_goes_on(&survivor, session).await?;
+        check_peers_lost(&survivor, session).await?;
     }
     let confirmed = match (args.yes, args.confirm) {
         (true, _) => survivor.cluster_id.clone(),
         (false, Some(typed)) => typed,
-        (false, None) => ask(&survivor, session)?,
+        (false, None) => prompt(&survivor, session)?,
     };
     if confirmed.trim() != survivor.cluster_id {
         return Err(Failure::new(
@@ -75,19 +75,19 @@ pub async fn run(args: RecoverArgs, session: &mut Session<'_, impl Api>) -> Resu
 
 /// Fails if the other controllers are still working. A healthy majority would shut down on learning of the recovery, and all
 /// entries that the survivor lacks would be lost.
-async fn nobody_goes_on(
+async fn check_peers_lost(
     survivor: &SurvivorView,
     session: &Session<'_, impl Api>,
 ) -> Result<(), Failure> {
-    let asking = survivor.others.iter().map(async |other| {
-        let api = (session.reach)(other.address.clone()).ok()?;
-        Some((other, timeout(PATIENCE, api.cluster()).await.ok()?))
+    let probes = survivor.others.iter().map(async |other| {
+        let api = (session.connect_to)(other.address.clone()).ok()?;
+        Some((other, timeout(PROBE_TIMEOUT, api.cluster()).await.ok()?))
     });
-    let answers: Vec<_> = join_all(asking).await.into_iter().flatten().collect();
-    for (LostMember { id, address }, answer) in &answers {
-        let why = match answer {
-            Ok(cluster) => match why_not(survivor, cluster) {
-                Some(why) => why,
+    let replies: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
+    for (LostMember { id, address }, reply) in &replies {
+        let reason = match reply {
+            Ok(cluster) => match abort_reason(survivor, cluster) {
+                Some(reason) => reason,
                 None => continue,
             },
             Err(error) if error.kind == ErrorKind::Denied => String::from(
@@ -98,20 +98,20 @@ async fn nobody_goes_on(
         return Err(Failure::new(
             code::FAILED,
             format!(
-                "recovery aborted: controller {id} at {address} is running {why}. To recover anyway, pass --abandon-majority"
+                "recovery aborted: controller {id} at {address} is running {reason}. To recover anyway, pass --abandon-majority"
             ),
         ));
     }
-    let clusters = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
-    nobody_knows_more(survivor, clusters)
+    let clusters = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
+    check_log_is_newest(survivor, clusters)
 }
 
 /// Fails if another controller has a newer log, which may hold the only copy of recently committed entries.
-fn nobody_knows_more<'a>(
+fn check_log_is_newest<'a>(
     survivor: &SurvivorView,
-    answers: impl Iterator<Item = &'a ClusterView>,
+    replies: impl Iterator<Item = &'a ClusterView>,
 ) -> Result<(), Failure> {
-    let same = answers.filter(|cluster| cluster.cluster_id == survivor.cluster_id);
+    let same = replies.filter(|cluster| cluster.cluster_id == survivor.cluster_id);
     // If a controller does not report its last log term, compare by index only.
     let ends = same.filter_map(|cluster| {
         Some((cluster.last_log_term.unwrap_or(survivor.last_term), cluster.last_log?, cluster))
@@ -124,31 +124,31 @@ fn nobody_knows_more<'a>(
         return Ok(());
     }
     let id = cluster.answered_by;
-    let place = cluster.members.iter().find(|member| member.id == id);
-    let place = place.map_or_else(String::new, |member| format!(" at {}", member.address));
+    let location = cluster.members.iter().find(|member| member.id == id);
+    let location = location.map_or_else(String::new, |member| format!(" at {}", member.address));
     Err(Failure::new(
         code::FAILED,
         format!(
-            "recovery aborted: controller {id}{place} has a newer log, up to entry {index} of term {term}, and those entries would be lost. \
+            "recovery aborted: controller {id}{location} has a newer log, up to entry {index} of term {term}, and those entries would be lost. \
              Stop that controller and run `drigs cluster recover` on its data directory instead. To recover from this one anyway, pass --abandon-majority"
         ),
     ))
 }
 
 /// Returns why another controller's view of the cluster rules out recovery, if it does.
-fn why_not(survivor: &SurvivorView, cluster: &ClusterView) -> Option<String> {
+fn abort_reason(survivor: &SurvivorView, cluster: &ClusterView) -> Option<String> {
     let SurvivorView { controller, cluster_id, .. } = survivor;
-    let theirs = &cluster.cluster_id;
-    match kinship(cluster_id, theirs) {
+    let peer_cluster = &cluster.cluster_id;
+    match kinship(cluster_id, peer_cluster) {
         Kinship::Same if has_quorum(cluster) => Some(String::from(
             "and has a leader and a quorum. Start this controller normally, and it will rejoin",
         )),
         Kinship::Newer => Some(format!(
-            "in cluster {theirs}, which was already recovered without controller {controller}, so this controller cannot rejoin. \
+            "in cluster {peer_cluster}, which was already recovered without controller {controller}, so this controller cannot rejoin. \
              To reuse this machine, start a controller with an empty data directory and an unused ID, then run `drigs cluster add`"
         )),
         Kinship::Rival if has_quorum(cluster) => Some(format!(
-            "in cluster {theirs}, which was recovered from another controller and has a quorum. Keep only one of the two clusters: \
+            "in cluster {peer_cluster}, which was recovered from another controller and has a quorum. Keep only one of the two clusters: \
              restart the other's controllers with empty data directories and unused IDs, then run `drigs cluster add` for each"
         )),
         Kinship::Same | Kinship::Rival | Kinship::Older | Kinship::Stranger => None,
@@ -156,22 +156,22 @@ fn why_not(survivor: &SurvivorView, cluster: &ClusterView) -> Option<String> {
 }
 
 /// Returns a member that reports a leader and a quorum in this cluster, or in a cluster recovered from it.
-pub async fn living(
+pub async fn find_quorum(
     cluster_id: &str,
     members: &[LostMember],
     session: &Session<'_, impl Api>,
 ) -> Option<(LostMember, ClusterView)> {
-    let asking = members.iter().map(async |member| {
-        let api = (session.reach)(member.address.clone()).ok()?;
-        let cluster = timeout(PATIENCE, api.cluster()).await.ok()?.ok()?;
+    let probes = members.iter().map(async |member| {
+        let api = (session.connect_to)(member.address.clone()).ok()?;
+        let cluster = timeout(PROBE_TIMEOUT, api.cluster()).await.ok()?.ok()?;
         Some((member.clone(), cluster))
     });
-    let mut answers = join_all(asking).await.into_iter().flatten();
-    answers.find(|(_, cluster)| is_kin(cluster_id, cluster) && has_quorum(cluster))
+    let mut replies = join_all(probes).await.into_iter().flatten();
+    replies.find(|(_, cluster)| is_related(cluster_id, cluster) && has_quorum(cluster))
 }
 
 /// Returns whether `cluster` is the same cluster or the result of another recovery of it.
-fn is_kin(cluster_id: &str, cluster: &ClusterView) -> bool {
+fn is_related(cluster_id: &str, cluster: &ClusterView) -> bool {
     match kinship(cluster_id, &cluster.cluster_id) {
         Kinship::Same | Kinship::Newer | Kinship::Rival => true,
         Kinship::Older | Kinship::Stranger => false,
@@ -186,7 +186,7 @@ fn has_quorum(cluster: &ClusterView) -> bool {
     cluster.leader.is_some() && 2 * reached > all
 }
 
-fn ask(survivor: &SurvivorView, session: &mut Session<'_, impl Api>) -> Result<String, Failure> {
+fn prompt(survivor: &SurvivorView, session: &mut Session<'_, impl Api>) -> Result<String, Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::usage(format!(
             "recovery needs confirmation: pass --yes or --confirm {}",
@@ -199,19 +199,19 @@ fn ask(survivor: &SurvivorView, session: &mut Session<'_, impl Api>) -> Result<S
     Ok(typed)
 }
 
-fn survey_text(survivor: &SurvivorView, screen: &Screen<'_>) -> String {
+fn plan_text(survivor: &SurvivorView, screen: &Screen<'_>) -> String {
     let SurvivorView { cluster_id, controller, address, last_index, last_term, .. } = survivor;
     let others: Vec<String> =
         survivor.others.iter().map(|other| format!("{} at {}", other.id, other.address)).collect();
     let others = if others.is_empty() { String::from("none") } else { others.join(", ") };
     let written = survivor
         .last_written_at
-        .map_or_else(|| String::from("at an unknown time"), |at| screen.moment_and_age(at));
-    let unsure = match survivor.known_committed {
+        .map_or_else(|| String::from("at an unknown time"), |at| screen.time_and_age(at));
+    let uncommitted = match survivor.known_committed {
         None => *last_index,
         Some(known) => last_index.saturating_sub(known),
     };
-    let unsure = match unsure {
+    let uncommitted = match uncommitted {
         0 => String::new(),
         1 => String::from(
             "- The last log entry may not have been committed. It will be treated as committed.\n",
@@ -220,16 +220,16 @@ fn survey_text(survivor: &SurvivorView, screen: &Screen<'_>) -> String {
             "- The last {many} log entries may not have been committed. They will be treated as committed.\n"
         ),
     };
-    let again = match survivor.begun {
+    let resumed = match survivor.begun {
         true => "Resuming an interrupted recovery.\n",
         false => "",
     };
     format!(
-        "{again}Controller {controller} ({address}) will become the only member of cluster {cluster_id}. Controllers to remove: {others}.\n\
+        "{resumed}Controller {controller} ({address}) will become the only member of cluster {cluster_id}. Controllers to remove: {others}.\n\
          Its log ends with entry {last_index} of term {last_term}, written {written}.\n\n\
          Risks:\n\
          - Changes committed after that entry will be lost: submissions, cancellations and task results.\n\
-         {unsure}\
+         {uncommitted}\
          - If the other controllers are still running and connected, they will continue as a separate cluster.\n  \
            Recover only if they and their data are permanently lost."
     )

@@ -38,12 +38,12 @@ pub async fn run(
     let demo = Demo { client: client.clone(), witness: layout.dir.join("witness") };
     fs::create_dir_all(&demo.witness).context("cannot create the witness directory")?;
 
-    say("Submitting an array of 40 tasks and a long-running job.");
+    step("Submitting an array of 40 tasks and a long-running job.");
     let array = demo.submit("array", demo.array()).await?;
     let long = demo.submit("long", demo.long_job()).await?;
     demo.wait_for_ticks(long, 3).await?;
     let before = demo.only_task(long).await?;
-    say(&format!(
+    step(&format!(
         "Job {long} is running on {}: tick 3 of {TICKS}.",
         before.worker_names.join(", ")
     ));
@@ -55,7 +55,7 @@ pub async fn run(
     tokio::time::sleep(Duration::from_millis(500)).await;
     let leader = demo.leader().await?;
     let pid = processes.controller_pid(leader).context("the leader is not in this lab")?;
-    say(&format!(
+    step(&format!(
         "Killing the leader, controller {leader} (pid {pid}), with SIGKILL while {SUBMITTERS} clients keep submitting."
     ));
     let killed = Instant::now();
@@ -70,27 +70,27 @@ pub async fn run(
         longest_gap(killed, Instant::now(), acknowledged.iter().map(|submission| submission.at))
             .context("no submission was acknowledged after the leader was killed")?;
     let new_leader = demo.leader().await?;
-    say(&format!(
+    step(&format!(
         "Controller {new_leader} is the new leader. The longest time without an acknowledged submission was {} ms.",
         gap.as_millis()
     ));
 
     let ticks = demo.ticks(long).await?;
     demo.wait_for_ticks(long, (ticks + 2).min(TICKS as usize)).await?;
-    say(&format!("The long job was not interrupted: it continued past tick {ticks}."));
-    let place = layout.controllers.iter().find(|it| it.id == leader).context("unknown leader")?;
-    processes.start_controller(place)?;
-    say(&format!("Restarted controller {leader}, which is catching up."));
+    step(&format!("The long job was not interrupted: it continued past tick {ticks}."));
+    let ports = layout.controllers.iter().find(|it| it.id == leader).context("unknown leader")?;
+    processes.start_controller(ports)?;
+    step(&format!("Restarted controller {leader}, which is catching up."));
 
     let jobs: Vec<JobId> =
         [array, long].into_iter().chain(acknowledged.iter().map(|it| it.job)).collect();
-    demo.wait_until_over(&jobs).await?;
+    demo.wait_for_jobs(&jobs).await?;
     let after = demo.only_task(long).await?;
     ensure!(after.attempt == before.attempt, "the long job was started a second time");
     ensure!(demo.ticks(long).await? == TICKS as usize, "the long job lost output");
     let tasks = demo.check_witnesses(array, &acknowledged)?;
     demo.wait_for_member(leader).await?;
-    say(&format!(
+    step(&format!(
         "Checked: {} acknowledged submissions, {tasks} tasks: none lost, none run twice; gap {} ms.",
         jobs.len(),
         gap.as_millis()
@@ -99,7 +99,7 @@ pub async fn run(
     Ok(())
 }
 
-fn say(line: &str) {
+fn step(line: &str) {
     say!("• {line}");
 }
 
@@ -216,13 +216,13 @@ impl Demo {
         }
     }
 
-    async fn wait_until_over(&self, jobs: &[JobId]) -> anyhow::Result<()> {
+    async fn wait_for_jobs(&self, jobs: &[JobId]) -> anyhow::Result<()> {
         let deadline = Instant::now() + DEADLINE;
         for job in jobs {
             loop {
-                let answer = self.client.wait(vec![*job], Duration::from_secs(2)).await?;
-                if answer.done {
-                    let status = answer.jobs.first().map(|job| job.status);
+                let reply = self.client.wait(vec![*job], Duration::from_secs(2)).await?;
+                if reply.done {
+                    let status = reply.jobs.first().map(|job| job.status);
                     ensure!(status == Some(TaskState::Completed), "job {job} ended as {status:?}");
                     break;
                 }
@@ -264,8 +264,8 @@ impl Demo {
         for (task, times) in &starts {
             ensure!(*times == 1, "task {task} was started {times} times");
         }
-        let of_array = format!("{array}.");
-        let array_tasks = starts.keys().filter(|task| task.starts_with(&of_array)).count();
+        let prefix = format!("{array}.");
+        let array_tasks = starts.keys().filter(|task| task.starts_with(&prefix)).count();
         ensure!(array_tasks == ARRAY_TASKS as usize, "{array_tasks} tasks of the array ran");
         for submission in acknowledged {
             let times = files.get(&submission.name).copied().unwrap_or(0);

@@ -19,7 +19,7 @@ pub struct Layout {
     pub dir: PathBuf,
     pub temporary: bool,
     pub token: String,
-    pub controllers: Vec<ControllerPlace>,
+    pub controllers: Vec<Endpoints>,
     pub workers: Vec<String>,
     pub cpus: u32,
     pub gpus: String,
@@ -27,7 +27,7 @@ pub struct Layout {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ControllerPlace {
+pub struct Endpoints {
     pub id: u64,
     pub grpc: String,
     pub http: String,
@@ -36,7 +36,7 @@ pub struct ControllerPlace {
 const FILE: &str = "lab.json";
 const FIRST_PORT: u16 = 10_000;
 /// Number of random ports to try before letting the kernel choose one.
-const TRIES: usize = 100;
+const MAX_BIND_TRIES: usize = 100;
 
 impl Layout {
     /// Creates the lab's directory, or loads the lab that is already there.
@@ -59,7 +59,7 @@ impl Layout {
         let layout = Layout {
             temporary: args.dir.is_none(),
             token: uuid::Uuid::new_v4().simple().to_string(),
-            controllers: places(args.controllers)?,
+            controllers: pick_ports(args.controllers)?,
             workers: (1..=args.workers).map(|number| format!("worker-{number}")).collect(),
             cpus: args.cpus,
             gpus: args.worker_gpus()?,
@@ -146,13 +146,13 @@ impl Layout {
 }
 
 /// Picks free ports for `count` controllers. All stay bound until the end, so that none is picked twice.
-fn places(count: usize) -> anyhow::Result<Vec<ControllerPlace>> {
+fn pick_ports(count: usize) -> anyhow::Result<Vec<Endpoints>> {
     let held: Vec<(TcpListener, TcpListener)> =
         (0..count).map(|_| Ok((bind()?, bind()?))).collect::<anyhow::Result<_>>()?;
     (1..)
         .zip(&held)
         .map(|(id, (grpc, http))| {
-            Ok(ControllerPlace {
+            Ok(Endpoints {
                 id,
                 grpc: grpc.local_addr()?.to_string(),
                 http: http.local_addr()?.to_string(),
@@ -164,7 +164,7 @@ fn places(count: usize) -> anyhow::Result<Vec<ControllerPlace>> {
 /// Binds a port below the ephemeral range, so that no outgoing connection takes it while its controller is down.
 fn bind() -> anyhow::Result<TcpListener> {
     let below = first_ephemeral_port().max(FIRST_PORT + 1);
-    (0..TRIES)
+    (0..MAX_BIND_TRIES)
         .find_map(|_| {
             let port = rand::random_range(FIRST_PORT..below);
             TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()

@@ -95,8 +95,8 @@ pub enum LabAction {
 }
 
 /// Maximum time for a lab to become ready.
-const START_DEADLINE: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs `drigs lab`.
 ///
@@ -115,12 +115,12 @@ pub async fn run(args: LabArgs) -> anyhow::Result<()> {
     ensure!(args.workers <= 64, "--workers must be 0 to 64");
     ensure!(args.workers > 0 || !args.demo, "--demo needs at least one worker");
     let layout = Layout::create(&args)?;
-    let living = processes::living(&layout);
+    let running = processes::running_names(&layout);
     ensure!(
-        living.is_empty(),
+        running.is_empty(),
         "a lab is already running in {0} ({1}); see `drigs lab status --dir {0}`, or stop it with `drigs lab stop --dir {0}`, which keeps its job queue",
         layout.dir.display(),
-        living.join(", ")
+        running.join(", ")
     );
     let mut interrupted = Interrupt::listen()?;
     say!(
@@ -136,7 +136,7 @@ pub async fn run(args: LabArgs) -> anyhow::Result<()> {
         () = interrupted.wait() => Err(anyhow::anyhow!("interrupted")),
     };
     if let Err(error) = ready {
-        let error = error.context(processes.last_words());
+        let error = error.context(processes.log_tails());
         processes.stop().await;
         return Err(error);
     }
@@ -177,42 +177,42 @@ async fn wait_until_ready(
     workers: usize,
     processes: &mut Processes,
 ) -> anyhow::Result<()> {
-    let deadline = tokio::time::Instant::now() + START_DEADLINE;
+    let deadline = tokio::time::Instant::now() + START_TIMEOUT;
     loop {
-        if let Some(dead) = processes.first_dead() {
+        if let Some(dead) = processes.first_exited() {
             bail!("{dead} exited while the lab was starting");
         }
         let status = tokio::time::timeout_at(deadline, client.status(Consistency::Linearizable));
         match status.await {
             Ok(Ok(status)) if status.workers_ready as usize >= workers => return Ok(()),
             Ok(Ok(_) | Err(_)) if tokio::time::Instant::now() < deadline => {}
-            _ => bail!("the lab is not ready after {} s", START_DEADLINE.as_secs()),
+            _ => bail!("the lab is not ready after {} s", START_TIMEOUT.as_secs()),
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Restarts exited processes of a lab and waits until they are ready.
 async fn start(layout: &Layout, names: &[String]) -> anyhow::Result<()> {
-    let mut processes = Processes::start_again(layout, names).await?;
+    let mut processes = Processes::restart(layout, names).await?;
     let (started, began) = (processes.all(), Instant::now());
     if started.is_empty() {
         say!("All lab processes are already running.");
     }
     let client = client(layout)?;
     for (name, pid) in started {
-        while !is_back(layout, &client, &name, began).await {
-            if let Some(dead) = processes.first_dead() {
-                bail!("{dead} exited during startup; {}", processes.last_words());
+        while !is_ready(layout, &client, &name, began).await {
+            if let Some(dead) = processes.first_exited() {
+                bail!("{dead} exited during startup; {}", processes.log_tails());
             }
             let log = layout.log_file(&name);
             ensure!(
-                began.elapsed() < START_DEADLINE,
+                began.elapsed() < START_TIMEOUT,
                 "{name} (pid {pid}) is not ready after {} s; see {}",
-                START_DEADLINE.as_secs(),
+                START_TIMEOUT.as_secs(),
                 log.display()
             );
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         say!("Restarted {name} (pid {pid}).");
     }
@@ -220,14 +220,14 @@ async fn start(layout: &Layout, names: &[String]) -> anyhow::Result<()> {
 }
 
 /// Returns whether a restarted controller accepts connections, or a restarted worker has sent a heartbeat since `began`.
-async fn is_back(layout: &Layout, client: &Client, name: &str, began: Instant) -> bool {
-    let place = layout.controllers.iter().find(|it| controller_name(it.id) == name);
-    if let Some(place) = place {
-        return TcpStream::connect(&place.grpc).await.is_ok();
+async fn is_ready(layout: &Layout, client: &Client, name: &str, began: Instant) -> bool {
+    let ports = layout.controllers.iter().find(|it| controller_name(it.id) == name);
+    if let Some(ports) = ports {
+        return TcpStream::connect(&ports.grpc).await.is_ok();
     }
     let workers = client.workers(Consistency::Linearizable).await.unwrap_or_default();
-    let heard = workers.iter().find(|it| it.name == name).and_then(|it| it.heard_ms_ago);
-    heard.is_some_and(|ago| Duration::from_millis(ago) < began.elapsed())
+    let heartbeat = workers.iter().find(|it| it.name == name).and_then(|it| it.heard_ms_ago);
+    heartbeat.is_some_and(|ago| Duration::from_millis(ago) < began.elapsed())
 }
 
 fn print_usage(layout: &Layout) {
@@ -248,15 +248,15 @@ fn print_usage(layout: &Layout) {
 }
 
 async fn status(layout: &Layout) -> anyhow::Result<()> {
-    let mut gone = Vec::new();
+    let mut exited = Vec::new();
     for (name, pid) in processes::recorded(layout)? {
-        let place = layout.controllers.iter().find(|it| controller_name(it.id) == name);
-        let url = place.map_or(String::new(), |place| format!("  http://{}", place.http));
-        match processes::is_ours(pid, layout) {
+        let ports = layout.controllers.iter().find(|it| controller_name(it.id) == name);
+        let url = ports.map_or(String::new(), |ports| format!("  http://{}", ports.http));
+        match processes::is_running(pid, layout) {
             true => say!("{name:<14} pid {pid:<8} running{url}"),
             false => {
                 say!("{name:<14} pid {pid:<8} exited");
-                gone.push(name);
+                exited.push(name);
             }
         }
     }
@@ -269,13 +269,13 @@ async fn status(layout: &Layout) -> anyhow::Result<()> {
             counted(status.tasks.queued, "task"),
             status.tasks.running
         ),
-        Err(error) if gone.is_empty() => return Err(error.into()),
+        Err(error) if exited.is_empty() => return Err(error.into()),
         Err(error) => say!("{}", error.message),
     }
     ensure!(
-        gone.is_empty(),
+        exited.is_empty(),
         "not running: {}; restart with `drigs lab start --dir {}`",
-        gone.join(", "),
+        exited.join(", "),
         layout.dir.display()
     );
     Ok(())

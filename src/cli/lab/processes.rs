@@ -13,7 +13,7 @@ use anyhow::{Context as _, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::lab::layout::{ControllerPlace, Layout};
+use crate::cli::lab::layout::{Endpoints, Layout};
 
 /// The processes of a lab that this process started.
 pub struct Processes {
@@ -29,16 +29,16 @@ struct Pids {
 }
 
 /// Time allowed for a process to exit after SIGTERM.
-const STOP_DEADLINE: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of log lines shown for a process that exited unexpectedly.
-const LAST_WORDS: usize = 5;
+const LOG_TAIL_LINES: usize = 5;
 
 impl Processes {
     pub fn start(layout: &Layout) -> anyhow::Result<Processes> {
         let mut processes = Processes { layout: layout.clone(), running: BTreeMap::new() };
-        for place in &layout.controllers {
-            processes.start_controller(place)?;
+        for ports in &layout.controllers {
+            processes.start_controller(ports)?;
         }
         for name in &layout.workers {
             processes.start_worker(name)?;
@@ -47,7 +47,7 @@ impl Processes {
     }
 
     /// Restarts the named processes, or all exited ones if `names` is empty.
-    pub async fn start_again(layout: &Layout, names: &[String]) -> anyhow::Result<Processes> {
+    pub async fn restart(layout: &Layout, names: &[String]) -> anyhow::Result<Processes> {
         let recorded = recorded(layout)?;
         for name in names {
             let known = recorded.iter().find(|(it, _)| it == name);
@@ -55,18 +55,18 @@ impl Processes {
                 let all: Vec<&str> = recorded.iter().map(|(name, _)| name.as_str()).collect();
                 format!("the lab has no process `{name}`; choose from {}", all.join(", "))
             })?;
-            ensure!(!is_ours(*pid, layout), "{name} is already running (pid {pid})");
+            ensure!(!is_running(*pid, layout), "{name} is already running (pid {pid})");
         }
         let is_wanted = |name: &String| names.is_empty() || names.contains(name);
         let mut processes = Processes { layout: layout.clone(), running: BTreeMap::new() };
         for (name, pid) in recorded.iter().filter(|(name, _)| is_wanted(name)) {
-            if is_ours(*pid, layout) {
+            if is_running(*pid, layout) {
                 continue;
             }
             // A process that was just killed may still hold its ports.
-            wait_until_gone(*pid, layout, name).await?;
+            wait_for_exit(*pid, layout, name).await?;
             match layout.controllers.iter().find(|it| controller_name(it.id) == *name) {
-                Some(place) => processes.start_controller(place)?,
+                Some(ports) => processes.start_controller(ports)?,
                 None => processes.start_worker(name)?,
             }
         }
@@ -74,14 +74,14 @@ impl Processes {
         Ok(processes)
     }
 
-    pub fn start_controller(&mut self, place: &ControllerPlace) -> anyhow::Result<()> {
-        let name = controller_name(place.id);
+    pub fn start_controller(&mut self, ports: &Endpoints) -> anyhow::Result<()> {
+        let name = controller_name(ports.id);
         let mut command = self.command(&name, "controller")?;
         command
-            .args(["--id", &place.id.to_string()])
+            .args(["--id", &ports.id.to_string()])
             .args(["--peers", &self.layout.peers()])
-            .args(["--listen", &place.grpc])
-            .args(["--http", &place.http])
+            .args(["--listen", &ports.grpc])
+            .args(["--http", &ports.http])
             .args(["--lease", &self.layout.lease]);
         self.spawn(name, command)
     }
@@ -129,26 +129,26 @@ impl Processes {
     }
 
     /// Returns the name of a process that has exited unexpectedly.
-    pub fn first_dead(&mut self) -> Option<String> {
+    pub fn first_exited(&mut self) -> Option<String> {
         self.running
             .iter_mut()
             .find_map(|(name, child)| (!matches!(child.try_wait(), Ok(None))).then(|| name.clone()))
     }
 
     /// Returns the last log lines of each exited process.
-    pub fn last_words(&mut self) -> String {
-        let mut words = String::from("last log lines of exited processes:");
+    pub fn log_tails(&mut self) -> String {
+        let mut text = String::from("last log lines of exited processes:");
         for (name, child) in &mut self.running {
             if matches!(child.try_wait(), Ok(None)) {
                 continue;
             }
             let log = fs::read_to_string(self.layout.log_file(name)).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
-            for line in &lines[lines.len().saturating_sub(LAST_WORDS)..] {
-                words.push_str(&format!("\n  {name}: {line}"));
+            for line in &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..] {
+                text.push_str(&format!("\n  {name}: {line}"));
             }
         }
-        words
+        text
     }
 
     /// Returns the name and PID of each process.
@@ -188,33 +188,33 @@ impl Processes {
     pub async fn stop(mut self) {
         let workers: Vec<String> = self.layout.workers.clone();
         for name in &workers {
-            self.end(name).await;
+            self.stop_one(name).await;
             stop_attempts(&self.layout, name);
         }
-        for place in &self.layout.controllers.clone() {
-            self.end(&controller_name(place.id)).await;
+        for ports in &self.layout.controllers.clone() {
+            self.stop_one(&controller_name(ports.id)).await;
         }
     }
 
-    async fn end(&mut self, name: &str) {
+    async fn stop_one(&mut self, name: &str) {
         if let Some(child) = self.running.remove(name) {
-            end_child(name, child).await;
+            stop_child(name, child).await;
         }
         // `drigs lab start` may have restarted the process under a new PID.
         let recorded = recorded(&self.layout).unwrap_or_default();
-        let living = |(it, pid): &(String, u32)| it == name && is_ours(*pid, &self.layout);
-        if let Some((_, pid)) = recorded.into_iter().find(living) {
+        let alive = |(it, pid): &(String, u32)| it == name && is_running(*pid, &self.layout);
+        if let Some((_, pid)) = recorded.into_iter().find(alive) {
             terminate(pid);
-            if let Err(error) = wait_until_gone(pid, &self.layout, name).await {
+            if let Err(error) = wait_for_exit(pid, &self.layout, name).await {
                 eprintln!("drigs: {error:#}");
             }
         }
     }
 }
 
-async fn end_child(name: &str, mut child: Child) {
+async fn stop_child(name: &str, mut child: Child) {
     terminate(child.id());
-    let deadline = Instant::now() + STOP_DEADLINE;
+    let deadline = Instant::now() + STOP_TIMEOUT;
     while matches!(child.try_wait(), Ok(None)) {
         if Instant::now() > deadline {
             eprintln!("drigs: {name} did not exit after SIGTERM; killing it");
@@ -223,7 +223,7 @@ async fn end_child(name: &str, mut child: Child) {
             let _ = child.wait();
             return;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -243,21 +243,21 @@ pub fn recorded(layout: &Layout) -> anyhow::Result<Vec<(String, u32)>> {
 }
 
 /// Returns the names of the lab's running processes.
-pub fn living(layout: &Layout) -> Vec<String> {
+pub fn running_names(layout: &Layout) -> Vec<String> {
     let recorded = recorded(layout).unwrap_or_default();
-    let living = recorded.into_iter().filter(|(_, pid)| is_ours(*pid, layout));
-    living.map(|(name, _)| name).collect()
+    let alive = recorded.into_iter().filter(|(_, pid)| is_running(*pid, layout));
+    alive.map(|(name, _)| name).collect()
 }
 
 /// Whether `pid` is still the process that the lab started: its command line names the lab's directory.
-pub fn is_ours(pid: u32, layout: &Layout) -> bool {
+pub fn is_running(pid: u32, layout: &Layout) -> bool {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let dir = layout.dir.display().to_string();
     String::from_utf8_lossy(&line).contains(&dir)
 }
 
 /// Returns whether the process is exiting: its command line is empty, but some threads may still hold its files and ports.
-fn is_ending(pid: u32) -> bool {
+fn is_exiting(pid: u32) -> bool {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let stats = threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
     let state = |stat: String| stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
@@ -268,9 +268,9 @@ fn is_ending(pid: u32) -> bool {
 /// Stops a lab that was started with `--detach`.
 pub async fn stop_detached(layout: &Layout) -> anyhow::Result<()> {
     for (name, pid) in recorded(layout)? {
-        if is_ours(pid, layout) {
+        if is_running(pid, layout) {
             terminate(pid);
-            wait_until_gone(pid, layout, &name).await?;
+            wait_for_exit(pid, layout, &name).await?;
         }
         if layout.workers.contains(&name) {
             stop_attempts(layout, &name);
@@ -281,11 +281,11 @@ pub async fn stop_detached(layout: &Layout) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn wait_until_gone(pid: u32, layout: &Layout, name: &str) -> anyhow::Result<()> {
-    let deadline = Instant::now() + STOP_DEADLINE;
-    while is_ours(pid, layout) || is_ending(pid) {
+async fn wait_for_exit(pid: u32, layout: &Layout, name: &str) -> anyhow::Result<()> {
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while is_running(pid, layout) || is_exiting(pid) {
         ensure!(Instant::now() < deadline, "{name} (pid {pid}) did not exit in time");
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use futures::{StreamExt as _, stream};
 
-use super::marked;
+use super::prefixed;
 use crate::cli::{
     Session,
     failure::{Failure, code},
@@ -14,7 +14,7 @@ use crate::rpc::{
 };
 
 /// Number of log streams that are opened concurrently. They are printed one at a time.
-const AT_ONCE: usize = 8;
+const CONCURRENCY: usize = 8;
 
 /// Prints the output of every task, using `request` as the template for each.
 pub async fn show(
@@ -27,31 +27,31 @@ pub async fn show(
     let indices = spec.indices();
     let width = indices.ranges().last().map_or(0, |(_, last)| last).to_string().len();
     let (part, count) = parts(spec);
-    let places = indices.iter().flat_map(|index| (0..count).map(move |number| (index, number)));
+    let sources = indices.iter().flat_map(|index| (0..count).map(move |number| (index, number)));
     let open = |(index, number): (u32, u32)| {
         let task = TaskId { index, ..request.task };
         let request = part.of(LogRequest { task, ..request.clone() }, number);
         async move { (task, number, output::open(api, request).await) }
     };
-    let mut outputs = stream::iter(places).map(open).buffered(AT_ONCE).boxed();
+    let mut outputs = stream::iter(sources).map(open).buffered(CONCURRENCY).boxed();
     let (mut waiting, mut missing) = (0, 0);
     while let Some((task, number, output)) = outputs.next().await {
-        let mark = match count {
+        let label = match count {
             1 => format!("{:>width$}", task.index),
             _ => format!("{:>width$}:{number}", task.index),
         };
-        let shown = match output {
-            Ok(output) => marked::print(pieces(mark, output), &request, screen).await,
+        let result = match output {
+            Ok(output) => prefixed::print(pieces(label, output), &request, screen).await,
             Err(error) => Err(error.into()),
         };
-        match shown {
+        match result {
             Ok(_) => {}
-            Err(trouble) if trouble.kind == Some(ErrorKind::Conflict) => waiting += 1,
-            Err(trouble) if trouble.kind.is_some() => {
-                screen.note(format!("({task}: {})", trouble.failure.message));
+            Err(error) if error.kind == Some(ErrorKind::Conflict) => waiting += 1,
+            Err(error) if error.kind.is_some() => {
+                screen.note(format!("({task}: {})", error.failure.message));
                 missing += 1;
             }
-            Err(trouble) => return Err(trouble.failure),
+            Err(error) => return Err(error.failure),
         }
     }
     if waiting > 0 {

@@ -17,20 +17,20 @@ pub async fn next(
     shown: u32,
     session: &mut Session<'_, impl Api>,
 ) -> Result<Option<u32>, Failure> {
-    let (mut pause, mut said) = (FIRST_PAUSE, false);
+    let (mut pause, mut notified) = (FIRST_PAUSE, false);
     loop {
         // If the task does not exist or never started, the caller's log request reports that.
-        let Some(view) = look(task, session).await? else { return Ok(None) };
+        let Some(view) = fetch_task(task, session).await? else { return Ok(None) };
         let is_new = view.attempt > shown;
         if view.status.is_final() {
             return Ok((shown > 0 && is_new && has_output(&view)).then_some(view.attempt));
         }
-        let has_begun = is_new && (view.started_at.is_some() || is_between(&view));
-        if !said && let Some(line) = announcement(task, shown, &view, has_begun) {
+        let has_started = is_new && (view.started_at.is_some() || awaits_retry(&view));
+        if !notified && let Some(line) = notice(task, shown, &view, has_started) {
             session.screen.note(line);
-            said = true;
+            notified = true;
         }
-        if has_begun {
+        if has_started {
             return Ok(Some(view.attempt));
         }
         tokio::time::sleep(pause).await;
@@ -39,17 +39,17 @@ pub async fn next(
 }
 
 /// Returns whether the task has moved on to a later attempt or is waiting for one, so that retrying the old worker is pointless.
-pub async fn is_followed(
+pub async fn is_superseded(
     task: TaskId,
     attempt: Option<u32>,
     session: &Session<'_, impl Api>,
 ) -> bool {
-    let Ok(Some(view)) = look(task, session).await else { return false };
+    let Ok(Some(view)) = fetch_task(task, session).await else { return false };
     let is_later = attempt.is_some_and(|attempt| view.attempt > attempt);
-    !view.status.is_final() && (is_between(&view) || is_later)
+    !view.status.is_final() && (awaits_retry(&view) || is_later)
 }
 
-async fn look(task: TaskId, session: &Session<'_, impl Api>) -> Result<Option<TaskView>, Failure> {
+async fn fetch_task(task: TaskId, session: &Session<'_, impl Api>) -> Result<Option<TaskView>, Failure> {
     let TaskId { job, index } = task;
     let filter = TaskFilter { job, index: Some(index), states: Vec::new(), limit: 1, after: None };
     let page = session.api.tasks(filter, session.consistency).await?;
@@ -57,33 +57,33 @@ async fn look(task: TaskId, session: &Session<'_, impl Api>) -> Result<Option<Ta
 }
 
 /// Returns whether the task's last attempt has finished and the next one is not yet placed.
-fn is_between(view: &TaskView) -> bool {
+fn awaits_retry(view: &TaskView) -> bool {
     view.attempt > 0 && view.placed_at.is_none()
 }
 
 /// Returns whether the latest attempt has output. A failed start has its error message as output.
 fn has_output(view: &TaskView) -> bool {
-    let why = view.ended.as_ref().map(|ended| ended.reason.as_str());
-    view.started_at.is_some() || why == Some(EndReason::StartFailed.as_str())
+    let reason = view.ended.as_ref().map(|ended| ended.reason.as_str());
+    view.started_at.is_some() || reason == Some(EndReason::StartFailed.as_str())
 }
 
-fn announcement(task: TaskId, shown: u32, view: &TaskView, has_begun: bool) -> Option<String> {
+fn notice(task: TaskId, shown: u32, view: &TaskView, has_started: bool) -> Option<String> {
     let next = view.attempt;
     match &view.ended {
-        _ if shown == 0 && has_begun => None,
+        _ if shown == 0 && has_started => None,
         _ if shown == 0 => Some(format!("{task} is {}; waiting for it to start", view.status)),
         _ if next > shown => Some(format!("{task} restarted; following attempt {next}")),
-        Some(ended) => Some(format!("{task} {}; waiting for attempt {}", end(ended), next + 1)),
+        Some(ended) => Some(format!("{task} {}; waiting for attempt {}", outcome(ended), next + 1)),
         // The controllers do not know yet that the attempt has finished.
         None => None,
     }
 }
 
-fn end(ended: &EndingView) -> String {
+fn outcome(ended: &EndingView) -> String {
     match ended.exit_code {
         Some(code) if ended.reason == EndReason::Exit.as_str() => {
             format!("failed with exit code {code}")
         }
-        _ => format!("ended ({})", jobs::ending(ended)),
+        _ => format!("ended ({})", jobs::outcome(ended)),
     }
 }

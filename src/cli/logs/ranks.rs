@@ -1,6 +1,6 @@
 //! Prints the output of all ranks or nodes of a task, with the rank or node number before each line.
 
-use super::{Trouble, marked};
+use super::{StreamError, prefixed};
 use crate::cli::Session;
 use crate::rpc::{
     api::{Api, LogRequest},
@@ -13,7 +13,7 @@ pub async fn show(
     part: Part,
     count: u32,
     session: &mut Session<'_, impl Api>,
-) -> Result<u32, Trouble> {
+) -> Result<u32, StreamError> {
     let Session { api, screen, .. } = session;
     let api = &*api;
     if count > MAX_PARTS {
@@ -22,5 +22,5 @@ pub async fn show(
             "(the first {MAX_PARTS} of {count} {name}s; `drigs logs {task} --{name} N` shows another one)"
         ));
     }
-    marked::print(all_parts(api, &request, part, count), &request, screen).await
+    prefixed::print(all_parts(api, &request, part, count), &request, screen).await
 }

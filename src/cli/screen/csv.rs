@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_for_each() {
+    fn writes_one_row_per_element() {
         let rows = json!([
             {"cpus": 1.5, "name": "a, b", "tags": ["x"], "user": null},
             {"cpus": 2, "name": "says \"no\"", "tags": [], "user": "ann"},

@@ -1,7 +1,7 @@
 //! Output formatting for stdout and stderr.
 
 mod csv;
-mod moment;
+mod time;
 mod table;
 
 use std::{fmt, io::Write};
@@ -107,16 +107,16 @@ impl Screen<'_> {
     }
 
     /// Formats a timestamp in short form, in the local time zone.
-    pub fn moment(&self, at: Timestamp) -> String {
-        moment::short(at, self.now(), &self.time_zone)
+    pub fn time(&self, at: Timestamp) -> String {
+        time::short(at, self.now(), &self.time_zone)
     }
 
     /// Formats a timestamp with its distance from now, such as `11:00:00 (1h ago)`.
-    pub fn moment_and_age(&self, at: Timestamp) -> String {
+    pub fn time_and_age(&self, at: Timestamp) -> String {
         let now = self.now();
         match at > now {
-            true => format!("{} (in {})", self.moment(at), at.since(now)),
-            false => format!("{} ({} ago)", self.moment(at), now.since(at)),
+            true => format!("{} (in {})", self.time(at), at.since(now)),
+            false => format!("{} ({} ago)", self.time(at), now.since(at)),
         }
     }
 

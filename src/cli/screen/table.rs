@@ -67,9 +67,9 @@ impl Table {
         }
         for (drawn, column) in canvas.column_iter_mut().zip(&self.columns) {
             drawn.set_padding((0, GAP));
-            let least = Width::Fixed(column.name.len() as u16 + GAP);
+            let min_width = Width::Fixed(column.name.len() as u16 + GAP);
             drawn.set_constraint(match column.shrinks {
-                true => ColumnConstraint::LowerBoundary(least),
+                true => ColumnConstraint::LowerBoundary(min_width),
                 false => ColumnConstraint::ContentWidth,
             });
             if column.right {

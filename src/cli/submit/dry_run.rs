@@ -4,7 +4,7 @@ use std::{borrow::Cow, fmt::Write as _};
 
 use serde::Serialize;
 
-use crate::cli::inspect::needs;
+use crate::cli::inspect::resources;
 use crate::model::{
     JobSpec,
     submit_context::{self, CONDA_PREFIX, SUBMIT_DIR, VIRTUAL_ENV},
@@ -34,7 +34,7 @@ impl<'a> DryRun<'a> {
         DryRun {
             submitted,
             command: submit_context::display_command(spec),
-            resources: needs(spec),
+            resources: resources(spec),
             directory: spec.working_dir.as_ref().or(submit_dir),
             python_environment: on_host(VIRTUAL_ENV).or(on_host(CONDA_PREFIX)),
             variables: submit_context::variable_names(spec),

@@ -30,15 +30,15 @@ pub const NOW: Timestamp = Timestamp(1_769_860_800_000);
 
 #[derive(Clone, Debug, Default)]
 pub struct Fake {
-    pub asked: Arc<Mutex<Vec<String>>>,
+    pub calls: Arc<Mutex<Vec<String>>>,
     /// Errors to return from the next calls, in order.
     pub faults: Arc<Mutex<VecDeque<ErrorKind>>>,
     /// Whether controllers other than the configured one are reachable.
-    pub others_live: bool,
+    pub peers_up: bool,
     /// Overrides the cluster status that all controllers report.
     pub cluster: Option<ClusterView>,
     /// States of task 14.3 to return from successive queries.
-    pub looks: Arc<Mutex<VecDeque<TaskView>>>,
+    pub task_states: Arc<Mutex<VecDeque<TaskView>>>,
     /// Whether the controller is still waiting for its peers to bootstrap the cluster.
     pub is_forming: bool,
 }
@@ -50,15 +50,15 @@ impl Fake {
     }
 
     /// Returns a fake of another controller in the same cluster.
-    pub fn other(&self) -> Fake {
-        match self.others_live {
+    pub fn peer(&self) -> Fake {
+        match self.peers_up {
             true => Fake { cluster: self.cluster.clone(), ..Fake::default() },
             false => Fake::failing([ErrorKind::Unavailable]),
         }
     }
 
-    fn answer<T: Send + 'static>(&self, asked: String, answer: T) -> Answer<T> {
-        self.asked.lock().unwrap().push(asked);
+    fn answer<T: Send + 'static>(&self, call: String, answer: T) -> Answer<T> {
+        self.calls.lock().unwrap().push(call);
         let fault = self.faults.lock().unwrap().pop_front();
         let answer = match fault {
             Some(kind) => Err(ApiError::new(kind, format!("the cluster says {kind:?}"))),
@@ -179,7 +179,7 @@ pub fn task(index: u32, status: TaskState) -> TaskView {
 
 impl Api for Fake {
     fn submit(&self, request: SubmitRequest) -> Answer<Submitted> {
-        let asked = format!(
+        let call = format!(
             "submit {:?} as {}{}{}{}",
             request.spec.command,
             request.user,
@@ -193,7 +193,7 @@ impl Api for Fake {
         );
         let warned = request.spec.request.gpus.count > 100;
         self.answer(
-            asked,
+            call,
             Submitted {
                 job_id: (!request.dry_run).then_some(JobId(12)),
                 tasks: request.spec.tasks(),
@@ -208,10 +208,10 @@ impl Api for Fake {
 
     fn jobs(&self, filter: JobFilter, consistency: Consistency) -> Answer<JobPage> {
         let first = filter.before.is_none();
-        let asked = format!("jobs {filter:?} {consistency:?}");
+        let call = format!("jobs {filter:?} {consistency:?}");
         let jobs = jobs().into_iter().filter(|job| filter.finished || !job.status.is_final());
         let jobs = jobs.filter(|job| first == (job.job_id > JobId(14)));
-        self.answer(asked, JobPage { jobs: jobs.collect(), next: first.then_some(JobId(15)) })
+        self.answer(call, JobPage { jobs: jobs.collect(), next: first.then_some(JobId(15)) })
     }
 
     fn job(&self, id: JobId, _: Consistency) -> Answer<JobDetail> {
@@ -240,10 +240,10 @@ impl Api for Fake {
     }
 
     fn tasks(&self, filter: TaskFilter, _: Consistency) -> Answer<TaskPage> {
-        let is_read = |asked: &String| asked.starts_with("logs") && !asked.contains("from: 0");
-        let is_over = self.asked.lock().unwrap().iter().any(is_read);
-        let status = if is_over { TaskState::Completed } else { TaskState::Running };
-        let next = self.looks.lock().unwrap().pop_front();
+        let is_read = |call: &String| call.starts_with("logs") && !call.contains("from: 0");
+        let is_finished = self.calls.lock().unwrap().iter().any(is_read);
+        let status = if is_finished { TaskState::Completed } else { TaskState::Running };
+        let next = self.task_states.lock().unwrap().pop_front();
         let tasks = match filter.index {
             Some(GANG) => vec![TaskView {
                 worker_names: ["gpu-box-1", "gpu-box-2"].map(String::from).into(),
@@ -522,15 +522,15 @@ impl Api for Fake {
             version: Some(String::from("0.2.0")),
             feature_level: Some(2),
         };
-        if let Some(said) = &self.cluster {
-            return self.answer(String::from("cluster"), said.clone());
+        if let Some(view) = &self.cluster {
+            return self.answer(String::from("cluster"), view.clone());
         }
         if self.is_forming {
-            let founder = |id, is_there| MemberView {
+            let founder = |id, is_up| MemberView {
                 id,
                 address: format!("10.0.0.{id}:7070"),
                 role: String::from("VOTER"),
-                reachable: Some(is_there),
+                reachable: Some(is_up),
                 ..MemberView::default()
             };
             let forming = ClusterView {
@@ -541,8 +541,8 @@ impl Api for Fake {
             };
             return self.answer(String::from("cluster"), forming);
         }
-        let joins = self.asked.lock().unwrap().iter().any(|asked| asked.contains("Add { id: 4"));
-        let newcomer = joins.then(|| member(4, "LEARNER", Some(0)));
+        let joins = self.calls.lock().unwrap().iter().any(|call| call.contains("Add { id: 4"));
+        let learner = joins.then(|| member(4, "LEARNER", Some(0)));
         self.answer(
             String::from("cluster"),
             ClusterView {
@@ -560,7 +560,7 @@ impl Api for Fake {
                     member(3, "VOTER", None),
                 ]
                 .into_iter()
-                .chain(newcomer)
+                .chain(learner)
                 .collect(),
                 waits_for: None,
             },

@@ -3,8 +3,8 @@
 use super::*;
 
 #[test]
-fn machines() {
-    shows(
+fn worker_and_gpu_commands() {
+    check(
         "workers",
         expect![[r#"
         ID  NAME       STATUS      CPUS    MEMORY  GPUS  RUNNING  REASON
@@ -12,7 +12,7 @@ fn machines() {
         w2  gpu-box-2  DRAINING  1.5/64  64G/512G   1/8        1  new driver
     "#]],
     );
-    shows(
+    check(
         "workers -o wide",
         expect![[r#"
             ID  NAME       STATUS      CPUS    MEMORY  GPUS  RUNNING  REASON      ADDRESS    HEARD  VERSION  ENFORCES     LABELS
@@ -20,7 +20,7 @@ fn machines() {
             w2  gpu-box-2  DRAINING  1.5/64  64G/512G   1/8        1  new driver  10.0.0.5  1s ago  0.2.0    cpus         zone=a
         "#]],
     );
-    shows(
+    check(
         "inspect gpu-box-2",
         expect![[r#"
             Worker        w2 (gpu-box-2)
@@ -38,14 +38,14 @@ fn machines() {
             Registered    Jan 30 08:13 (1d3h ago)
         "#]],
     );
-    shows(
+    check(
         "inspect gpu-box-7",
         expect![[r#"
         ! drigs: there is no job or worker `gpu-box-7`
         exit 3
     "#]],
     );
-    shows(
+    check(
         "workers -o json",
         expect![[r#"
             [
@@ -104,7 +104,7 @@ fn machines() {
             ]
         "#]],
     );
-    shows(
+    check(
         "worker resume w1 -o json",
         expect![[r#"
         {
@@ -114,28 +114,28 @@ fn machines() {
         ! resumed w1
     "#]],
     );
-    asks(
+    check_calls(
         "worker drain gpu-box-1 --reason 'new driver'",
         expect![[r#"
         ! draining gpu-box-1
         ? worker gpu-box-1 Drain { reason: "new driver" }
     "#]],
     );
-    asks(
+    check_calls(
         "worker resume w1",
         expect![[r#"
         ! resumed w1
         ? worker w1 Resume
     "#]],
     );
-    asks(
+    check_calls(
         "worker forget w1 --yes",
         expect![[r#"
         ! forgotten w1
         ? worker w1 Forget
     "#]],
     );
-    shows(
+    check(
         "gpus",
         expect![[r#"
             WORKER     GPU    MODEL                  FREE  MEMORY  USED  STATE    HELD BY
@@ -144,7 +144,7 @@ fn machines() {
             gpu-box-2  gpu-0  NVIDIA A100-SXM4-80GB   80G     80G    0B  HEALTHY  -
         "#]],
     );
-    shows(
+    check(
         "gpus --free -o wide",
         expect![[r#"
             WORKER     GPU    MODEL                  FREE  MEMORY  USED  STATE    HELD BY  FOREIGN  BUSY  TEMP  POWER   CC  UUID        REASON
@@ -155,8 +155,8 @@ fn machines() {
 }
 
 #[test]
-fn the_cluster() {
-    shows(
+fn cluster_policy_and_queue_commands() {
+    check(
         "status",
         expect![[r#"
         Cluster      c-1, version 0.2.0
@@ -171,7 +171,7 @@ fn the_cluster() {
         Submitted    16 jobs so far
     "#]],
     );
-    shows(
+    check(
         "status -o json",
         expect![[r#"
         {
@@ -202,7 +202,7 @@ fn the_cluster() {
         }
     "#]],
     );
-    shows(
+    check(
         "cluster status",
         expect![[r#"
             Cluster c-1: controller 2 leads in term 7, feature level 1 (says controller 1)
@@ -223,7 +223,7 @@ fn the_cluster() {
         exit 4
     "#]]
     .assert_eq(&run_on(&forming, "cluster status"));
-    asks(
+    check_calls(
         "cluster add 4 10.0.0.4:7070",
         expect![[r#"
         ! added controller 4 at 10.0.0.4:7070: it votes
@@ -232,7 +232,7 @@ fn the_cluster() {
         ? member Promote { id: 4 }
     "#]],
     );
-    asks(
+    check_calls(
         "cluster replace 3 4=10.0.0.4:7070",
         expect![[r#"
         ! added controller 4 at 10.0.0.4:7070: it votes
@@ -243,7 +243,7 @@ fn the_cluster() {
         ? member Replace { old: 3, new: 4 }
     "#]],
     );
-    asks(
+    check_calls(
         "cluster replace 9 8=10.0.0.8:7070",
         expect![[r#"
         ! drigs: there is no controller 9
@@ -251,7 +251,7 @@ fn the_cluster() {
         ? cluster
     "#]],
     );
-    asks(
+    check_calls(
         "cluster replace 3 3=10.0.0.4:7070",
         expect![[r#"
         ! drigs: the new controller needs a number of its own, other than 3; for the same controller at another address there is `drigs cluster move`
@@ -259,47 +259,47 @@ fn the_cluster() {
         ? cluster
     "#]],
     );
-    asks(
+    check_calls(
         "cluster replace 3 10.0.0.4",
         expect![[r#"
             usage: NEW: `10.0.0.4` is not NUMBER=HOST:PORT, such as 4=ctl4:7070
         "#]],
     );
-    asks(
+    check_calls(
         "cluster move 3 10.0.0.9:7070",
         expect![[r#"
         ! controller 3 is at 10.0.0.9:7070 from now on
         ? member Move { id: 3, address: "10.0.0.9:7070" }
     "#]],
     );
-    asks(
+    check_calls(
         "cluster remove 1",
         expect![[r#"
         ! removed controller 1
         ? member Remove { id: 1 }
     "#]],
     );
-    asks(
+    check_calls(
         "cluster transfer-leader",
         expect![[r#"
         ! leadership was handed over
         ? member TransferLeader { to: None }
     "#]],
     );
-    asks(
+    check_calls(
         "cluster transfer-leader 3",
         expect![[r#"
         ! controller 3 leads
         ? member TransferLeader { to: Some(3) }
     "#]],
     );
-    shows(
+    check(
         "policy set --ageing 10m",
         expect![[r#"
             ! policy: priority best-fit, ageing 10m, preemptions 3
         "#]],
     );
-    shows(
+    check(
         "policy set drf --preemptions 0 -o json",
         expect![[r#"
             {
@@ -311,7 +311,7 @@ fn the_cluster() {
             ! policy: drf best-fit, ageing none, preemptions 0
         "#]],
     );
-    shows(
+    check(
         "quota set ann --max-gpus 4 -o json",
         expect![[r#"
             {
@@ -321,7 +321,7 @@ fn the_cluster() {
             ! changed the quota of ann: at most 4 GPUs together (what runs is not stopped), weight 1
         "#]],
     );
-    shows(
+    check(
         "queues",
         expect![[r#"
             NAME     STATE  PRIORITY  WEIGHT  MAX GPUS  GUARANTEED  WAITING  ACTIVE
@@ -329,7 +329,7 @@ fn the_cluster() {
             night    OPEN          0       1         4           0        2       4
         "#]],
     );
-    asks(
+    check_calls(
         "queue-set night --weight 5 --max-gpus none --close",
         expect![[r#"
             ! changed queue night
@@ -337,7 +337,7 @@ fn the_cluster() {
             ? queue night Queue { priority: 0, weight: 5, max_gpus: None, guaranteed_gpus: 0, open: false, users: {} }
         "#]],
     );
-    asks(
+    check_calls(
         "queue-set night --users ann,bob",
         expect![[r#"
         ! changed queue night
@@ -345,13 +345,13 @@ fn the_cluster() {
         ? queue night Queue { priority: 0, weight: 1, max_gpus: Some(4), guaranteed_gpus: 0, open: true, users: {UserName("ann"), UserName("bob")} }
     "#]],
     );
-    shows(
+    check(
         "queue-set night --users all,ann",
         expect![[r#"
             usage: --users: `all` means everybody, so it goes with no other name
         "#]],
     );
-    shows(
+    check(
         "-o wide queues",
         expect![[r#"
         NAME     STATE  PRIORITY  WEIGHT  MAX GPUS  GUARANTEED  WAITING  ACTIVE  USERS
@@ -359,7 +359,7 @@ fn the_cluster() {
         night    OPEN          0       1         4           0        2       4  all
     "#]],
     );
-    asks(
+    check_calls(
         "queue-set new",
         expect![[r#"
             ! created queue new
@@ -370,9 +370,9 @@ fn the_cluster() {
 }
 
 /// A stdout whose reader has closed the pipe.
-struct Gone;
+struct ClosedPipe;
 
-impl Write for Gone {
+impl Write for ClosedPipe {
     fn write(&mut self, _: &[u8]) -> io::Result<usize> {
         Err(io::ErrorKind::BrokenPipe.into())
     }
@@ -383,14 +383,14 @@ impl Write for Gone {
 }
 
 #[test]
-fn a_reader_that_went_away_is_no_failure() {
-    let failure = crate::cli::Failure::from(Gone.write(b"x").unwrap_err());
+fn broken_pipe_exits_with_zero() {
+    let failure = crate::cli::Failure::from(ClosedPipe.write(b"x").unwrap_err());
     assert_eq!((failure.code, failure.message.as_str()), (0, ""));
 }
 
 #[test]
-fn backups_and_the_lost_majority() {
-    shows(
+fn backup_restore_and_recover() {
+    check(
         "cluster inspect-backup b.drigs",
         expect![[r#"
             Backup       b.drigs, 4096 bytes, sound
@@ -400,7 +400,7 @@ fn backups_and_the_lost_majority() {
             Jobs         16 submitted; 3 tasks had a place on 2 workers
         "#]],
     );
-    shows(
+    check(
         "cluster backup --data-dir /d b.drigs",
         expect![[r#"
             Backup       b.drigs, 4096 bytes, sound
@@ -411,21 +411,21 @@ fn backups_and_the_lost_majority() {
             Not in it    5 entries of the log that this controller had not applied: start it and back it up again to have all
         "#]],
     );
-    shows(
+    check(
         "cluster backup --data-dir /d -",
         expect![[r#"
             ! drigs: with --data-dir the backup goes to a file, so that it can be read back: name one
             exit 2
         "#]],
     );
-    asks(
+    check_calls(
         "cluster backup -",
         expect![[r#"
             a backup! the backup is complete; `drigs cluster inspect-backup FILE` checks it where it lies
             ? backup
         "#]],
     );
-    shows(
+    check(
         "cluster restore b.drigs --data-dir /d --id 1 --peers 1=a:7070,2=b:7070",
         expect![[r#"
             Restored cluster c-2 (a new one) in /d, from b.drigs of 11:00:00.
@@ -443,14 +443,14 @@ fn backups_and_the_lost_majority() {
               drigs cluster add NUMBER HOST:7070      for each further controller, started with an empty directory
         "#]],
     );
-    shows(
+    check(
         "cluster restore b.drigs --data-dir /d --id 3 --peers 1=a:7070",
         expect![[r#"
             ! drigs: --peers 1=a:7070 does not say where controller 3 listens: write 3=HOST:PORT
             exit 2
         "#]],
     );
-    shows(
+    check(
         "cluster recover --data-dir /d --confirm c-9",
         expect![[r#"
             ! Controller 1 (10.0.0.1:7070) of cluster c-1 is to become its only one. Left behind: 2 at 10.0.0.2:7070.
@@ -465,7 +465,7 @@ fn backups_and_the_lost_majority() {
             exit 2
         "#]],
     );
-    shows(
+    check(
         "cluster recover --data-dir /sure --confirm c-9",
         expect![[r#"
         ! Controller 1 (10.0.0.1:7070) of cluster c-1 is to become its only one. Left behind: 2 at 10.0.0.2:7070.
@@ -479,7 +479,7 @@ fn backups_and_the_lost_majority() {
         exit 2
     "#]],
     );
-    shows(
+    check(
         "cluster recover --data-dir /d --yes",
         expect![[r#"
             Controller 1 is the only one of cluster c-1-g2, generation 2.
@@ -503,21 +503,21 @@ fn backups_and_the_lost_majority() {
 }
 
 #[test]
-fn a_majority_that_lives_is_not_left_behind_by_mistake() {
-    let fake = Fake { others_live: true, ..Fake::default() };
+fn recover_aborts_if_peers_have_a_quorum() {
+    let fake = Fake { peers_up: true, ..Fake::default() };
     let refused = run_on(&fake, "cluster recover --data-dir /d --yes");
-    let why =
+    let reason =
         "recovery aborted: controller 2 at 10.0.0.2:7070 is running and has a leader and a quorum";
-    assert!(refused.contains(why) && refused.ends_with("exit 1\n"), "{refused}");
+    assert!(refused.contains(reason) && refused.ends_with("exit 1\n"), "{refused}");
     let done = run_on(&fake, "cluster recover --data-dir /d --yes --abandon-majority");
     assert!(done.contains("the only member of cluster c-1-g2"), "{done}");
 }
 
 #[test]
-fn the_survivor_that_knows_most_is_the_one_to_recover_from() {
+fn recover_aborts_if_a_peer_has_a_newer_log() {
     // The data directory ends with entry 100 of term 7.
     let ends = [(7, 101, true), (8, 90, true), (7, 100, false), (6, 200, false)];
-    for (term, index, is_further) in ends {
+    for (term, index, is_newer) in ends {
         let survivor = ClusterView {
             cluster_id: String::from("c-1"),
             answered_by: 3,
@@ -525,35 +525,35 @@ fn the_survivor_that_knows_most_is_the_one_to_recover_from() {
             last_log_term: Some(term),
             ..ClusterView::default()
         };
-        let fake = Fake { others_live: true, cluster: Some(survivor), ..Fake::default() };
-        let said = run_on(&fake, "cluster recover --data-dir /d --yes");
-        let why = format!(
+        let fake = Fake { peers_up: true, cluster: Some(survivor), ..Fake::default() };
+        let output = run_on(&fake, "cluster recover --data-dir /d --yes");
+        let reason = format!(
             "recovery aborted: controller 3 has a newer log, up to entry {index} of term {term}"
         );
-        assert_eq!(said.contains(&why), is_further, "{said}");
-        assert_eq!(said.contains("the only member of cluster c-1-g2"), !is_further, "{said}");
+        assert_eq!(output.contains(&reason), is_newer, "{output}");
+        assert_eq!(output.contains("the only member of cluster c-1-g2"), !is_newer, "{output}");
         let done = run_on(&fake, "cluster recover --data-dir /d --yes --abandon-majority");
         assert!(done.contains("the only member of cluster c-1-g2"), "{done}");
     }
 }
 
 #[test]
-fn a_controller_that_was_left_behind_is_not_said_to_take_part_again() {
+fn recover_reports_that_a_removed_controller_cannot_rejoin() {
     let recovered = ClusterView {
         cluster_id: String::from("c-1-g2-0a0b0c0d"),
         answered_by: 2,
         ..ClusterView::default()
     };
-    let fake = Fake { others_live: true, cluster: Some(recovered), ..Fake::default() };
+    let fake = Fake { peers_up: true, cluster: Some(recovered), ..Fake::default() };
     let refused = run_on(&fake, "cluster recover --data-dir /d --yes");
-    let why = "was already recovered without controller 1, so this controller cannot rejoin";
-    assert!(refused.contains(why) && refused.ends_with("exit 1\n"), "{refused}");
+    let reason = "was already recovered without controller 1, so this controller cannot rejoin";
+    assert!(refused.contains(reason) && refused.ends_with("exit 1\n"), "{refused}");
     assert!(!refused.contains("will rejoin"), "{refused}");
 }
 
 #[test]
 fn tokens() {
-    shows(
+    check(
         "token list",
         expect![[r#"
         NAME      ROLE           USER  CREATED       EXPIRES
@@ -562,7 +562,7 @@ fn tokens() {
         worker-7  worker         -     Jan 30 08:13  12:10:00
     "#]],
     );
-    asks(
+    check_calls(
         "token revoke ann-1 rack",
         expect![[r#"
         ! revoked ann-1
@@ -571,28 +571,28 @@ fn tokens() {
         ? Revoke { name: TokenName("rack") }
     "#]],
     );
-    shows(
+    check(
         "token create --role viewer",
         expect![[r#"
         ! drigs: whose token is it? --user NAME, beside --role viewer
         exit 2
     "#]],
     );
-    shows(
+    check(
         "token create --role worker --user ann",
         expect![[r#"
         ! drigs: --user: a worker's token is nobody's; leave it out
         exit 2
     "#]],
     );
-    shows(
+    check(
         "token create --user ann --uses 2",
         expect![[r#"
         ! drigs: --uses is for --role worker
         exit 2
     "#]],
     );
-    asks(
+    check_calls(
         "token list --output json",
         expect![[r#"
         [
@@ -629,7 +629,7 @@ fn tokens() {
 
 /// A new token is printed once, alone on stdout, and only its hash is sent to the cluster.
 #[test]
-fn a_new_token() {
+fn token_create_sends_only_the_hash() {
     let fake = Fake::default();
     let text = run_on(&fake, "token create --user 'Ann B' --expires 30d");
     let token = text.lines().next().unwrap();
@@ -637,6 +637,6 @@ fn a_new_token() {
     assert!(name.starts_with("AnnB-"), "{text}");
     let note = format!("! created {name}, valid for 30d; it will not be shown again:");
     assert_eq!(text.lines().skip(1).collect::<Vec<_>>(), [note]);
-    let asked = fake.asked.lock().unwrap().join("\n");
-    assert!(!asked.contains(token) && asked.contains("Create"), "{asked}");
+    let calls = fake.calls.lock().unwrap().join("\n");
+    assert!(!calls.contains(token) && calls.contains("Create"), "{calls}");
 }

@@ -2,11 +2,11 @@
 
 use expect_test::expect;
 
-use super::{asks, shows};
+use super::{check_calls, check};
 
 #[test]
-fn who_used_how_much() {
-    shows(
+fn usage_reports() {
+    check(
         "usage",
         expect![[r#"
         USER   GPU HOURS  USED  MEASURED  WASTED  WAITED  CPU HOURS  ATTEMPTS
@@ -17,7 +17,7 @@ fn who_used_how_much() {
         ! (since Jan 30 11:00, when counting began, until 12:00:00)
     "#]],
     );
-    asks(
+    check_calls(
         "usage --by name --since 7d --until 2026-01-31 -u ada -n 3",
         expect![[r#"
         NAME   GPU HOURS  USED  MEASURED  WASTED  WAITED  CPU HOURS  ATTEMPTS
@@ -30,7 +30,7 @@ fn who_used_how_much() {
         ? UsageFilter { since: Timestamp(1769256000000), until: Some(Timestamp(1769817600000)), by: Name, user: Some("ada"), limit: 3 }
     "#]],
     );
-    shows(
+    check(
         "usage -o csv",
         expect![[r#"
         name,attempts,cpu_hours,gpu_hours_asked,gpu_hours_measured,gpu_hours_used,gpu_hours_waited,gpu_hours_wasted
@@ -40,7 +40,7 @@ fn who_used_how_much() {
         ! (since Jan 30 11:00, when counting began, until 12:00:00)
     "#]],
     );
-    shows(
+    check(
         "usage --by queue -o json",
         expect![[r#"
         {
@@ -95,40 +95,40 @@ fn who_used_how_much() {
         }
     "#]],
     );
-    shows(
+    check(
         "usage --until 2d",
         expect![[r#"
             USER  GPU HOURS  USED  MEASURED  WASTED  WAITED  CPU HOURS  ATTEMPTS
             ! (nothing is known of that time: counting began Jan 30 11:00)
         "#]],
     );
-    shows(
+    check(
         "usage --until soon",
         expect![[r#"
             ! drigs: --until: `soon` is no length of time (30d), time of day (09:00) or day (2026-01-31)
             exit 2
         "#]],
     );
-    shows(
+    check(
         "usage --until 40d",
         expect![[r#"
             ! drigs: that time ends before it begins: see --since and --until
             exit 2
         "#]],
     );
-    shows(
+    check(
         "usage --by team",
         expect![[r#"
             usage: --by: `team` is not one of user, queue, name
         "#]],
     );
-    shows(
+    check(
         "usage --by",
         expect![[r#"
             usage: --by: say one of user, queue, name
         "#]],
     );
-    shows(
+    check(
         "usage --export - --by user",
         expect![[r#"
         usage: the argument '--export <FILE>' cannot be used with '--by <BY>'
@@ -137,8 +137,8 @@ fn who_used_how_much() {
 }
 
 #[test]
-fn what_happened() {
-    shows(
+fn event_listings() {
+    check(
         "events",
         expect![[r#"
         TIME          EVENT             WHAT
@@ -147,7 +147,7 @@ fn what_happened() {
         ! (of what was before Jan 30 08:13, some may be forgotten)
     "#]],
     );
-    asks(
+    check_calls(
         "events --since 1d --job 14 --worker gpu-box-1 -u ada -n 5 -o json",
         expect![[r#"
         [
@@ -175,7 +175,7 @@ fn what_happened() {
         ? EventFilter { since: Some(Timestamp(1769774400000)), job: Some(JobId(14)), worker: Some("gpu-box-1"), user: Some("ada"), no_jobs: false, after: None, limit: 5, patience: 0ns, own: false }
     "#]],
     );
-    shows(
+    check(
         "events -o csv",
         expect![[r#"
         job_id,by,event,happened_at,text,user,workers
@@ -184,7 +184,7 @@ fn what_happened() {
         ! (of what was before Jan 30 08:13, some may be forgotten)
     "#]],
     );
-    shows(
+    check(
         "events --since later",
         expect![[r#"
             ! drigs: --since: `later` is no length of time (30d), time of day (09:00) or day (2026-01-31)
@@ -194,8 +194,8 @@ fn what_happened() {
 }
 
 #[test]
-fn a_history_is_written_as_a_trace() {
-    shows(
+fn usage_export_writes_a_trace() {
+    check(
         "usage --export -",
         expect![[r#"
             {"machine":"gpu-box-1","cpus":64,"memory":"512G","gpus":[{"model":"NVIDIA A100-SXM4-80GB","memory":"80G","compute_capability":"8.0","count":2}],"labels":{"zone":"a"}}
@@ -206,7 +206,7 @@ fn a_history_is_written_as_a_trace() {
             {"submitted_at":"2026-01-31T10:00:00Z","run_time":"3661s","name":"job","user":"ada","cpus":1,"gpus":1,"array":"0-6%4"}
         "#]],
     );
-    shows(
+    check(
         "usage --export - --since yesterdayish",
         expect![[r#"
             ! drigs: --since: `yesterdayish` is no length of time (30d), time of day (09:00) or day (2026-01-31)

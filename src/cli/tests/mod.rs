@@ -14,7 +14,7 @@ use clap::Parser as _;
 use expect_test::{Expect, expect};
 
 use self::fake::{Fake, FakeFiles, NOW, task};
-use super::{Arguments, Session, carry_out, screen::Screen};
+use super::{Arguments, Session, dispatch, screen::Screen};
 use crate::model::{TaskState, UserName};
 use crate::rpc::api::{ClusterView, Consistency, EndingView, ErrorKind, TaskView};
 
@@ -39,15 +39,15 @@ fn run_on(fake: &Fake, line: &str) -> String {
     };
     let (api, user) = (fake.clone(), UserName::from("ada"));
     let consistency = Consistency::Linearizable;
-    let reach = |_| Ok(fake.other());
-    let session = Session { api, reach: &reach, screen, user, consistency, offline: &FakeFiles };
+    let connect_to = |_| Ok(fake.peer());
+    let session = Session { api, connect_to: &connect_to, screen, user, consistency, offline: &FakeFiles };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let ended = runtime.block_on(carry_out(arguments.command, session));
+    let result = runtime.block_on(dispatch(arguments.command, session));
     let mut text = String::from_utf8(out).unwrap();
     for line in String::from_utf8(err).unwrap().lines() {
         text += &format!("! {line}\n");
     }
-    if let Err(failure) = ended {
+    if let Err(failure) = result {
         if !failure.message.is_empty() {
             text += &format!("! drigs: {}\n", failure.message);
         }
@@ -56,29 +56,29 @@ fn run_on(fake: &Fake, line: &str) -> String {
     text
 }
 
-fn shows(line: &str, expected: Expect) {
+fn check(line: &str, expected: Expect) {
     expected.assert_eq(&run_on(&Fake::default(), line));
 }
 
 /// Checks a command's output and the API calls that it makes (prefixed with `?`).
-fn asks(line: &str, expected: Expect) {
+fn check_calls(line: &str, expected: Expect) {
     let fake = Fake::default();
     let mut text = run_on(&fake, line);
-    for asked in fake.asked.lock().unwrap().iter() {
-        text += &format!("? {asked}\n");
+    for call in fake.calls.lock().unwrap().iter() {
+        text += &format!("? {call}\n");
     }
     expected.assert_eq(&text);
 }
 
 #[test]
-fn the_words_fit_together() {
+fn argument_definitions_are_consistent() {
     use clap::CommandFactory as _;
     Arguments::command().debug_assert();
 }
 
 #[test]
-fn lists_of_jobs() {
-    shows(
+fn job_listings() {
+    check(
         "jobs",
         expect![[r#"
         ID  NAME              USER  QUEUE    STATE    TASKS  GPUS  TIME  REASON/WORKER
@@ -87,7 +87,7 @@ fn lists_of_jobs() {
         ! (2 shown, there are more: -n raises the limit)
     "#]],
     );
-    shows(
+    check(
         "jobs -a --no-header",
         expect![[r#"
             16  held                       ada   default  PENDING  -   0  -  HELD
@@ -95,7 +95,7 @@ fn lists_of_jobs() {
             ! (2 shown, there are more: -n raises the limit)
         "#]],
     );
-    shows(
+    check(
         "queue -o wide",
         expect![[r#"
             ID  NAME                                           USER  QUEUE    STATE    TASKS  GPUS  TIME  REASON/WORKER  PRIORITY  NODES  CPUS  MEMORY  LIMIT  SUBMITTED
@@ -104,7 +104,7 @@ fn lists_of_jobs() {
             ! (2 shown, there are more: -n raises the limit)
         "#]],
     );
-    shows(
+    check(
         "jobs -o json -n 1",
         expect![[r#"
         [
@@ -174,7 +174,7 @@ fn lists_of_jobs() {
         ! (2 shown, there are more: -n raises the limit)
     "#]],
     );
-    asks(
+    check_calls(
         "jobs 3 4 -s R,pd -u eve -p night --name x -n 5 --no-header",
         expect![[r#"
             16  held                       ada   default  PENDING  -   0  -  HELD
@@ -183,19 +183,19 @@ fn lists_of_jobs() {
             ? jobs JobFilter { ids: [JobId(3), JobId(4)], states: [Running, Pending], user: Some("eve"), queue: Some("night"), name: Some("x"), finished: false, limit: 5, before: None } Linearizable
         "#]],
     );
-    shows(
+    check(
         "jobs -s gone",
         expect![[r#"
         usage: --state: `gone` is not a state: pending, queued, scheduled, running, recovering, completed, failed or cancelled; waiting selects the first three
     "#]],
     );
-    shows(
+    check(
         "jobs -n 0",
         expect![[r#"
         usage: --limit: 0 is not in 1..=10000
     "#]],
     );
-    shows(
+    check(
         "jobs twelve",
         expect![[r#"
             usage: ID: `twelve` is not a job id (a number such as 12)
@@ -204,8 +204,8 @@ fn lists_of_jobs() {
 }
 
 #[test]
-fn one_job() {
-    shows(
+fn inspect_and_explain() {
+    check(
         "inspect 15",
         expect![[r#"
             Job          15 (a-very-long-name-of-a-job-that-somebody-chose)
@@ -220,7 +220,7 @@ fn one_job() {
             Environment  HF_HOME
         "#]],
     );
-    shows(
+    check(
         "inspect 14",
         expect![[r#"
             Job          14 (sweep)
@@ -239,7 +239,7 @@ fn one_job() {
             14.3  RUNNING        1  gpu-box-1  11:58:59  1m1s  gpu-0,GPU-9b1f2c3d  -
         "#]],
     );
-    shows(
+    check(
         "inspect 12",
         expect![[r#"
             Job          12 (exits)
@@ -255,42 +255,42 @@ fn one_job() {
             Environment  HF_HOME
         "#]],
     );
-    shows(
+    check(
         "inspect 14.3",
         expect![[r#"
         TASK  STATE    ATTEMPT  WORKER     STARTED   TIME  GPUS                END
         14.3  RUNNING        1  gpu-box-1  11:58:59  1m1s  gpu-0,GPU-9b1f2c3d  -
     "#]],
     );
-    shows(
+    check(
         "inspect 14.3 -o wide",
         expect![[r#"
         TASK  STATE    ATTEMPT  WORKER     STARTED   TIME  GPUS                          END
         14.3  RUNNING        1  gpu-box-1  11:58:59  1m1s  GPU-0000-0,GPU-9b1f2c3d-77aa  -
     "#]],
     );
-    shows(
+    check(
         "inspect 14.50",
         expect![[r#"
              TASK  STATE    ATTEMPT  WORKER               STARTED   TIME  GPUS                                   END
             14.50  RUNNING        1  gpu-box-1,gpu-box-2  11:58:59  1m1s  gpu-box-1:gpu-0,gpu-1 gpu-box-2:gpu-0  -
         "#]],
     );
-    shows(
+    check(
         "inspect 14_100",
         expect![[r#"
         ! drigs: job 14 has no task 100
         exit 3
     "#]],
     );
-    shows(
+    check(
         "inspect 99",
         expect![[r#"
         ! drigs: no job 99; `drigs jobs -a` lists them
         exit 3
     "#]],
     );
-    shows(
+    check(
         "inspect 14 -o yaml",
         expect![[r#"
         completed_at: null
@@ -389,7 +389,7 @@ fn one_job() {
         - gpu-box-5
     "#]],
     );
-    shows(
+    check(
         "explain 15",
         expect![[r#"
         job 15 is QUEUED (RESOURCES)
@@ -399,14 +399,14 @@ fn one_job() {
           By known time limits it starts at 12:10:00 (in 10m).
     "#]],
     );
-    shows(
+    check(
         "explain 2",
         expect![[r#"
             job 2 is RECOVERING
               2.0.1 may still run on gpu-box-1.
         "#]],
     );
-    shows(
+    check(
         "diagnose 15 -o json",
         expect![[r#"
             {
@@ -427,21 +427,21 @@ fn one_job() {
 
 #[test]
 fn submissions() {
-    asks(
+    check_calls(
         "submit -- true",
         expect![[r#"
         submitted job 12
         ? submit ["true"] as ada
     "#]],
     );
-    asks(
+    check_calls(
         "submit --parsable -u eve --strict --key k1 -- true",
         expect![[r#"
         12
         ? submit ["true"] as eve strict key k1
     "#]],
     );
-    asks(
+    check_calls(
         "submit -a 0-9 -o json -- true",
         expect![[r#"
         {
@@ -452,7 +452,7 @@ fn submissions() {
         ? submit ["true"] as ada
     "#]],
     );
-    asks(
+    check_calls(
         "submit --dry-run --export NONE -C /data -a 0-9 -G 101 -- true",
         expect![[r#"
         this would be taken: 10 tasks in queue default
@@ -465,7 +465,7 @@ fn submissions() {
         ? submit ["true"] as ada dry
     "#]],
     );
-    asks(
+    check_calls(
         "submit --wait -- sh -c 'exit 3'",
         expect![[r#"
         submitted job 12
@@ -475,27 +475,27 @@ fn submissions() {
         ? wait [JobId(12)]
     "#]],
     );
-    shows(
+    check(
         "submit",
         expect![[r#"
         ! drigs: submit: nothing to run: give the command after `--`, a script, or a file with `execution.entrypoint`
         exit 2
     "#]],
     );
-    shows(
+    check(
         "submit --key '' -- true",
         expect![[r#"
         usage: --key: a key is 1 to 200 characters, without line breaks
     "#]],
     );
-    shows(
+    check(
         "submit no-such-program",
         expect![[r#"
         ! drigs: no-such-program: no such file; a command goes after `--`: drigs submit -- no-such-program …
         exit 2
     "#]],
     );
-    shows(
+    check(
         "submit no-such.yaml",
         expect![[r#"
         ! drigs: no-such.yaml: no such file
@@ -520,15 +520,15 @@ fn submissions() {
 }
 
 #[test]
-fn waiting_passes_the_jobs_code_on() {
-    shows(
+fn wait_exits_with_the_job_exit_code() {
+    check(
         "wait 13",
         expect![[r#"
         ID  NAME  USER  QUEUE    STATE      TASKS  GPUS  TIME  REASON/WORKER
         13  true  ada   default  COMPLETED      -     0    2s  -
     "#]],
     );
-    shows(
+    check(
         "wait 13 12 11",
         expect![[r#"
         ID  NAME   USER  QUEUE    STATE      TASKS  GPUS  TIME  REASON/WORKER
@@ -538,14 +538,14 @@ fn waiting_passes_the_jobs_code_on() {
         exit 3
     "#]],
     );
-    shows(
+    check(
         "wait 11 --no-header",
         expect![[r#"
             11  dies  ada   default  FAILED  -  0  1m  SIGNAL 9
             exit 137
         "#]],
     );
-    shows(
+    check(
         "wait 10 -o json --no-header",
         expect![[r#"
         [
@@ -589,7 +589,7 @@ fn waiting_passes_the_jobs_code_on() {
         exit 1
     "#]],
     );
-    shows(
+    check(
         "wait 14 --timeout 0",
         expect![[r#"
         ! drigs: the time is up: job 14 is RUNNING
@@ -599,8 +599,8 @@ fn waiting_passes_the_jobs_code_on() {
 }
 
 #[test]
-fn output_of_jobs() {
-    asks(
+fn logs_resume_and_follow_retries() {
+    check_calls(
         "logs 14",
         expect![[r#"
             epoch 1
@@ -613,7 +613,7 @@ fn output_of_jobs() {
             ? logs LogRequest { task: TaskId { job: JobId(14), index: 0 }, attempt: Some(2), node: 0, rank: None, follow: false, tail: None, from: 8, times: false }
         "#]],
     );
-    asks(
+    check_calls(
         "logs -f 14.3 --tail 5 --node 1",
         expect![[r#"
             epoch 1
@@ -640,10 +640,10 @@ fn output_of_jobs() {
         ended: Some(failed),
         ..task(3, TaskState::Queued)
     };
-    let over = TaskView { attempt: 3, ..task(3, TaskState::Completed) };
+    let finished = TaskView { attempt: 3, ..task(3, TaskState::Completed) };
     // Each stream fails once, which causes an extra query of the task.
-    let looks = [running(2), running(2), running(2), waiting, running(3), running(3), over];
-    let fake = Fake { looks: Arc::new(Mutex::new(looks.into())), ..Fake::default() };
+    let states = [running(2), running(2), running(2), waiting, running(3), running(3), finished];
+    let fake = Fake { task_states: Arc::new(Mutex::new(states.into())), ..Fake::default() };
     expect![[r#"
         epoch 1
         epoch 2
@@ -656,7 +656,7 @@ fn output_of_jobs() {
         ! (the stream broke; going on as soon as it can)
     "#]]
     .assert_eq(&run_on(&fake, "logs -f 14.3"));
-    shows(
+    check(
         "logs 99",
         expect![[r#"
         ! drigs: no job 99; `drigs jobs -a` lists them
@@ -666,8 +666,8 @@ fn output_of_jobs() {
 }
 
 #[test]
-fn acting_on_jobs() {
-    asks(
+fn job_actions() {
+    check_calls(
         "cancel 3 14.3",
         expect![[r#"
         ! cancelled 3
@@ -676,7 +676,7 @@ fn acting_on_jobs() {
         ? act Task(TaskId { job: JobId(14), index: 3 }) Cancel by ada
     "#]],
     );
-    shows(
+    check(
         "cancel 3 14.3 -o json",
         expect![[r#"
         [
@@ -693,7 +693,7 @@ fn acting_on_jobs() {
         ! cancelled 14.3
     "#]],
     );
-    shows(
+    check(
         "submit -W -o json -- true",
         expect![[r#"
         {
@@ -705,7 +705,7 @@ fn acting_on_jobs() {
         exit 3
     "#]],
     );
-    asks(
+    check_calls(
         "cancel -u eve",
         expect![[r#"
         ! cancelled 16
@@ -718,55 +718,55 @@ fn acting_on_jobs() {
         ? act Job(JobId(14)) Cancel by ada
     "#]],
     );
-    shows(
+    check(
         "cancel",
         expect![[r#"
         usage: the following required arguments were not provided: <ID>...
     "#]],
     );
-    shows(
+    check(
         "cancel 3 -u eve",
         expect![[r#"
         ! drigs: cancel: name jobs, or say which ones by a filter, not both
         exit 2
     "#]],
     );
-    shows(
+    check(
         "cancel -s failed",
         expect![[r#"
         ! drigs: --state: jobs that are FAILED cannot be cancelled
         exit 2
     "#]],
     );
-    asks(
+    check_calls(
         "hold 3",
         expect![[r#"
         ! held 3
         ? act Job(JobId(3)) Hold by ada
     "#]],
     );
-    asks(
+    check_calls(
         "release 3",
         expect![[r#"
         ! released 3
         ? act Job(JobId(3)) Release by ada
     "#]],
     );
-    asks(
+    check_calls(
         "requeue 14_3",
         expect![[r#"
         ! requeued 14.3
         ? act Task(TaskId { job: JobId(14), index: 3 }) Requeue by ada
     "#]],
     );
-    asks(
+    check_calls(
         "update 3 --priority 9",
         expect![[r#"
         ! updated 3
         ? act Job(JobId(3)) SetPriority(9) by ada
     "#]],
     );
-    shows(
+    check(
         "update 3 --priority -1",
         expect![[r#"
         usage: --priority: `-1` is not a priority (0 to 1000000)

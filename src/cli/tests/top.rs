@@ -35,9 +35,9 @@ fn screen_of_height(fake: &Fake, keys: &str, height: u16) -> String {
         clear: false,
     };
     let (api, user) = (fake.clone(), UserName::from("ada"));
-    let reach = |_| Ok(fake.other());
+    let connect_to = |_| Ok(fake.peer());
     let consistency = Consistency::Linearizable;
-    let session = Session { api, reach: &reach, screen, user, consistency, offline: &FakeFiles };
+    let session = Session { api, connect_to: &connect_to, screen, user, consistency, offline: &FakeFiles };
     let mut terminal = Terminal::new(TestBackend::new(100, height)).unwrap();
     let press = |letter| {
         let key = match letter {
@@ -62,21 +62,21 @@ fn screen_of_height(fake: &Fake, keys: &str, height: u16) -> String {
     if let Err(failure) = ended {
         text += &format!("! {}\n", failure.message);
     }
-    let asked = fake.asked.lock().unwrap();
-    for asked in asked.iter().filter(|it| it.starts_with("act")) {
-        text += &format!("? {asked}\n");
+    let calls = fake.calls.lock().unwrap();
+    for call in calls.iter().filter(|it| it.starts_with("act")) {
+        text += &format!("? {call}\n");
     }
     text
 }
 
 #[track_caller]
-fn shows(keys: &str, expected: Expect) {
+fn check(keys: &str, expected: Expect) {
     expected.assert_eq(&screen_after(&Fake::default(), keys));
 }
 
 #[test]
-fn the_cluster_on_one_screen() {
-    shows(
+fn shows_workers_gpus_and_jobs() {
+    check(
         "",
         expect![[r#"
             "DRIGS  controller 2 leads  2 of 3 controllers  2 of 3 workers  12:00:00                             "
@@ -100,8 +100,8 @@ fn the_cluster_on_one_screen() {
 }
 
 #[test]
-fn a_job_looked_at_closely() {
-    shows(
+fn enter_opens_job_details() {
+    check(
         "j\n",
         expect![[r#"
         "DRIGS  controller 2 leads  2 of 3 controllers  2 of 3 workers  12:00:00                             "
@@ -122,7 +122,7 @@ fn a_job_looked_at_closely() {
         "esc back  c cancel  q quit                                                                          "
     "#]],
     );
-    shows(
+    check(
         "j\n⎋",
         expect![[r#"
             "DRIGS  controller 2 leads  2 of 3 controllers  2 of 3 workers  12:00:00                             "
@@ -146,8 +146,8 @@ fn a_job_looked_at_closely() {
 }
 
 #[test]
-fn nothing_is_cancelled_by_accident() {
-    shows(
+fn cancel_needs_confirmation() {
+    check(
         "c",
         expect![[r#"
             "DRIGS  controller 2 leads  2 of 3 controllers  2 of 3 workers  12:00:00                             "
@@ -168,7 +168,7 @@ fn nothing_is_cancelled_by_accident() {
             "Cancel job 16? y for yes, any other key for no                                                      "
         "#]],
     );
-    shows(
+    check(
         "cn",
         expect![[r#"
             "DRIGS  controller 2 leads  2 of 3 controllers  2 of 3 workers  12:00:00                             "
@@ -189,7 +189,7 @@ fn nothing_is_cancelled_by_accident() {
             "job 16 goes on                                                                                      "
         "#]],
     );
-    shows(
+    check(
         "↓cy",
         expect![[r#"
             "DRIGS  controller 2 leads  2 of 3 controllers  2 of 3 workers  12:00:00                             "
@@ -215,7 +215,7 @@ fn nothing_is_cancelled_by_accident() {
 
 #[test]
 fn filtered_and_sorted() {
-    shows(
+    check(
         "/HELD",
         expect![[r#"
             "DRIGS  controller 2 leads  2 of 3 controllers  2 of 3 workers  12:00:00                             "
@@ -236,7 +236,7 @@ fn filtered_and_sorted() {
             "/HELD▏                                                                                              "
         "#]],
     );
-    shows(
+    check(
         "/held\nsss",
         expect![[r#"
             "DRIGS  controller 2 leads  2 of 3 controllers  2 of 3 workers  12:00:00                             "
@@ -260,9 +260,9 @@ fn filtered_and_sorted() {
 }
 
 #[test]
-fn a_change_of_leaders_is_sat_out() {
+fn keeps_running_during_a_leader_change() {
     // The last snapshot stays on the screen.
-    shows(
+    check(
         "✂cy",
         expect![[r#"
             "DRIGS  not up to date: the cluster says Unavailable  2 of 3 controllers  2 of 3 workers  12:00:00   "

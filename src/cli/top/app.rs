@@ -9,29 +9,29 @@ use crate::rpc::api::{GpuView, JobView, StatusView, WorkerView};
 
 #[derive(Debug, Default)]
 pub struct App {
-    seen: Option<Seen>,
+    snapshot: Option<Snapshot>,
     /// Error of the last refresh. While set, the displayed snapshot is stale.
-    pub trouble: Option<String>,
+    pub error: Option<String>,
     /// Result of the user's last action, shown in the footer.
-    pub said: Option<String>,
+    pub message: Option<String>,
     pub mode: Mode,
     pub focus: Focus,
     pub order: Order,
     pub filter: String,
     pub selected: Option<JobId>,
     /// Scroll offset of the worker pane, in rows.
-    pub skipped: usize,
+    pub scroll: usize,
 }
 
 /// The cluster state as of the last successful refresh.
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct Snapshot {
     pub status: StatusView,
     pub workers: Vec<WorkerView>,
     pub gpus: Vec<GpuView>,
     pub jobs: Vec<JobView>,
     /// Whether the job list was truncated.
-    pub more: bool,
+    pub truncated: bool,
 }
 
 #[derive(Debug, Default)]
@@ -43,11 +43,11 @@ pub enum Mode {
     /// Asks for confirmation before cancelling the job.
     Cancel(JobId),
     /// Shows one job's details, which are `None` while loading.
-    Closer(JobId, Option<Closer>),
+    Details(JobId, Option<Details>),
 }
 
 #[derive(Debug)]
-pub struct Closer {
+pub struct Details {
     pub job: JobId,
     pub explanation: String,
     pub output: String,
@@ -58,7 +58,7 @@ pub struct Closer {
 pub enum Focus {
     #[default]
     Jobs,
-    Machines,
+    Workers,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,52 +74,52 @@ pub enum Order {
 
 /// An action that a key press requests from the event loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum Action {
     Quit,
-    Closer(JobId),
+    Details(JobId),
     Cancel(JobId),
 }
 
 const PAGE: isize = 10;
 
 impl App {
-    pub fn see(&mut self, seen: Seen) {
-        self.trouble = None;
-        self.seen = Some(seen);
+    pub fn update(&mut self, snapshot: Snapshot) {
+        self.error = None;
+        self.snapshot = Some(snapshot);
     }
 
-    pub fn has_seen(&self) -> bool {
-        self.seen.is_some()
+    pub fn has_snapshot(&self) -> bool {
+        self.snapshot.is_some()
     }
 
-    pub fn seen(&self) -> Option<&Seen> {
-        self.seen.as_ref()
+    pub fn snapshot(&self) -> Option<&Snapshot> {
+        self.snapshot.as_ref()
     }
 
     /// Returns the job whose details are open.
-    pub fn closer_at(&self) -> Option<JobId> {
+    pub fn detail_job(&self) -> Option<JobId> {
         match &self.mode {
-            Mode::Closer(job, _) => Some(*job),
+            Mode::Details(job, _) => Some(*job),
             Mode::List | Mode::Filter | Mode::Cancel(_) => None,
         }
     }
 
-    pub fn look_closer(&mut self, closer: Closer) {
-        if let Mode::Closer(job, known) = &mut self.mode
-            && *job == closer.job
+    pub fn set_details(&mut self, details: Details) {
+        if let Mode::Details(job, loaded) = &mut self.mode
+            && *job == details.job
         {
-            *known = Some(closer);
+            *loaded = Some(details);
         }
     }
 
     /// Returns the jobs that match the filter, in the selected order.
     pub fn jobs(&self) -> Vec<&JobView> {
-        let wanted = self.filter.to_lowercase();
-        let jobs = self.seen.iter().flat_map(|seen| &seen.jobs);
-        let mut jobs: Vec<&JobView> = jobs.filter(|job| is_meant(job, &wanted)).collect();
+        let filter = self.filter.to_lowercase();
+        let jobs = self.snapshot.iter().flat_map(|snapshot| &snapshot.jobs);
+        let mut jobs: Vec<&JobView> = jobs.filter(|job| matches_filter(job, &filter)).collect();
         match self.order {
             Order::Newest => {}
-            Order::State => jobs.sort_by_key(|job| liveliness(job.status)),
+            Order::State => jobs.sort_by_key(|job| state_order(job.status)),
             Order::User => jobs.sort_by(|one, other| one.user.cmp(&other.user)),
             Order::Gpus => jobs.sort_by_key(|job| Reverse(job.gpus)),
             Order::Time => jobs.sort_by_key(|job| (job.started_at.is_none(), job.started_at)),
@@ -127,14 +127,14 @@ impl App {
         jobs
     }
 
-    pub fn press(&mut self, key: KeyEvent) -> Option<Wish> {
+    pub fn press(&mut self, key: KeyEvent) -> Option<Action> {
         if key.kind == KeyEventKind::Release {
             return None;
         }
-        self.said = None;
+        self.message = None;
         let with_control = key.modifiers.contains(KeyModifiers::CONTROL);
         if with_control && matches!(key.code, KeyCode::Char('c' | 'd')) {
-            return Some(Wish::Quit);
+            return Some(Action::Quit);
         }
         match std::mem::take(&mut self.mode) {
             Mode::List => self.press_in_list(key.code),
@@ -143,30 +143,30 @@ impl App {
                 None
             }
             Mode::Cancel(job) => match key.code {
-                KeyCode::Char('y' | 'Y') => Some(Wish::Cancel(job)),
+                KeyCode::Char('y' | 'Y') => Some(Action::Cancel(job)),
                 _ => {
-                    self.said = Some(format!("job {job} was not cancelled"));
+                    self.message = Some(format!("job {job} was not cancelled"));
                     None
                 }
             },
-            Mode::Closer(job, known) => match key.code {
-                KeyCode::Char('q') => Some(Wish::Quit),
+            Mode::Details(job, loaded) => match key.code {
+                KeyCode::Char('q') => Some(Action::Quit),
                 KeyCode::Char('c') => {
                     self.mode = Mode::Cancel(job);
                     None
                 }
                 KeyCode::Esc | KeyCode::Enter | KeyCode::Left | KeyCode::Backspace => None,
                 _ => {
-                    self.mode = Mode::Closer(job, known);
+                    self.mode = Mode::Details(job, loaded);
                     None
                 }
             },
         }
     }
 
-    fn press_in_list(&mut self, key: KeyCode) -> Option<Wish> {
+    fn press_in_list(&mut self, key: KeyCode) -> Option<Action> {
         match key {
-            KeyCode::Char('q') => return Some(Wish::Quit),
+            KeyCode::Char('q') => return Some(Action::Quit),
             KeyCode::Up | KeyCode::Char('k') => self.step(-1),
             KeyCode::Down | KeyCode::Char('j') => self.step(1),
             KeyCode::PageUp => self.step(-PAGE),
@@ -175,19 +175,19 @@ impl App {
             KeyCode::End | KeyCode::Char('G') => self.step(isize::MAX),
             KeyCode::Tab => {
                 self.focus = match self.focus {
-                    Focus::Jobs => Focus::Machines,
-                    Focus::Machines => Focus::Jobs,
+                    Focus::Jobs => Focus::Workers,
+                    Focus::Workers => Focus::Jobs,
                 };
             }
             KeyCode::Char('/') => self.mode = Mode::Filter,
             KeyCode::Esc => self.filter.clear(),
             KeyCode::Char('s') => self.order = self.order.next(),
             KeyCode::Enter | KeyCode::Right => {
-                let job = self.marked()?;
-                self.mode = Mode::Closer(job, None);
-                return Some(Wish::Closer(job));
+                let job = self.current()?;
+                self.mode = Mode::Details(job, None);
+                return Some(Action::Details(job));
             }
-            KeyCode::Char('c') => self.mode = Mode::Cancel(self.marked()?),
+            KeyCode::Char('c') => self.mode = Mode::Cancel(self.current()?),
             _ => {}
         }
         None
@@ -205,7 +205,7 @@ impl App {
     }
 
     /// Returns the highlighted job: the selected one if it is still listed, otherwise the first.
-    pub fn marked(&self) -> Option<JobId> {
+    pub fn current(&self) -> Option<JobId> {
         let jobs = self.jobs();
         let chosen = jobs.iter().find(|job| Some(job.job_id) == self.selected);
         chosen.or(jobs.first()).map(|job| job.job_id)
@@ -214,11 +214,11 @@ impl App {
     fn step(&mut self, by: isize) {
         match self.focus {
             // The renderer clamps the offset, because only it knows the pane's height.
-            Focus::Machines => self.skipped = self.skipped.saturating_add_signed(by),
+            Focus::Workers => self.scroll = self.scroll.saturating_add_signed(by),
             Focus::Jobs => {
-                let marked = self.marked();
+                let current = self.current();
                 let jobs = self.jobs();
-                let at = jobs.iter().position(|job| Some(job.job_id) == marked).unwrap_or(0);
+                let at = jobs.iter().position(|job| Some(job.job_id) == current).unwrap_or(0);
                 let last = jobs.len().saturating_sub(1);
                 self.selected =
                     jobs.get(at.saturating_add_signed(by).min(last)).map(|it| it.job_id);
@@ -228,15 +228,15 @@ impl App {
 }
 
 /// Returns whether any displayed field of `job` contains the lowercase filter text.
-fn is_meant(job: &JobView, wanted: &str) -> bool {
+fn matches_filter(job: &JobView, filter: &str) -> bool {
     let reason = job.reason.map(|reason| reason.to_string()).unwrap_or_default();
     let words = [&job.name, &job.queue, &reason];
     let more = [job.job_id.to_string(), job.user.to_string(), job.status.to_string()];
     let all = words.into_iter().chain(&more).chain(&job.workers);
-    wanted.is_empty() || all.into_iter().any(|word| word.to_lowercase().contains(wanted))
+    filter.is_empty() || all.into_iter().any(|word| word.to_lowercase().contains(filter))
 }
 
-fn liveliness(state: TaskState) -> u8 {
+fn state_order(state: TaskState) -> u8 {
     match state {
         TaskState::Running => 0,
         TaskState::Scheduled => 1,

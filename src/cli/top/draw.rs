@@ -10,38 +10,38 @@ use ratatui::{
     widgets::{Block, Borders, Cell, Paragraph, Row, Table, TableState, Wrap},
 };
 
-use super::app::{App, Closer, Focus, Mode, Seen};
+use super::app::{App, Details, Focus, Mode, Snapshot};
 use crate::cli::{
-    jobs::{reason_or_worker, time},
+    jobs::{reason_or_worker, run_time},
     screen::Screen,
 };
 use crate::model::{JobId, TaskState, UserName, counted};
 use crate::rpc::api::{GpuView, JobView, WorkerView};
 
 /// Width of a usage bar, in characters.
-const BAR: usize = 10;
+const BAR_WIDTH: usize = 10;
 /// Percentage of the body's height that the worker pane gets when the job list fills the rest.
-const MACHINES: u16 = 40;
+const WORKER_PANE_PERCENT: u16 = 40;
 
 pub fn draw(frame: &mut Frame<'_>, app: &mut App, screen: &Screen<'_>) {
     let rows = Layout::vertical([Constraint::Length(2), Constraint::Min(0), Constraint::Length(1)]);
     let [head, body, foot] = rows.areas(frame.area());
-    let Some(seen) = app.seen() else {
-        let text = app.trouble.clone().unwrap_or_else(|| String::from("connecting …"));
+    let Some(snapshot) = app.snapshot() else {
+        let text = app.error.clone().unwrap_or_else(|| String::from("connecting …"));
         frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), frame.area());
         return;
     };
-    frame.render_widget(summary(seen, app.trouble.as_deref(), screen), head);
+    frame.render_widget(summary(snapshot, app.error.as_deref(), screen), head);
     match &app.mode {
-        Mode::Closer(job, known) => frame.render_widget(closer(*job, known.as_ref(), body), body),
+        Mode::Details(job, details) => frame.render_widget(details_pane(*job, details.as_ref(), body), body),
         Mode::List | Mode::Filter | Mode::Cancel(_) => {
-            let machines = machines(seen);
+            let workers = worker_rows(snapshot);
             let job_rows = u16::try_from(app.jobs().len().max(1) + 1).unwrap_or(u16::MAX);
-            let most = (body.height * MACHINES / 100).max(body.height.saturating_sub(job_rows));
-            let height = (machines.len() as u16).saturating_add(1).min(most.max(3));
+            let max = (body.height * WORKER_PANE_PERCENT / 100).max(body.height.saturating_sub(job_rows));
+            let height = (workers.len() as u16).saturating_add(1).min(max.max(3));
             let parts = Layout::vertical([Constraint::Length(height), Constraint::Min(0)]);
             let [above, below] = parts.areas(body);
-            draw_machines(frame, app, machines, above);
+            draw_workers(frame, app, workers, above);
             draw_jobs(frame, app, screen, below);
         }
     }
@@ -49,16 +49,16 @@ pub fn draw(frame: &mut Frame<'_>, app: &mut App, screen: &Screen<'_>) {
 }
 
 /// Returns the two header lines: cluster health and resource usage.
-fn summary(seen: &Seen, trouble: Option<&str>, screen: &Screen<'_>) -> Text<'static> {
-    let status = &seen.status;
-    let leader = match (trouble, status.leader) {
-        (Some(trouble), _) => format!("not up to date: {trouble}").red().bold(),
+fn summary(snapshot: &Snapshot, error: Option<&str>, screen: &Screen<'_>) -> Text<'static> {
+    let status = &snapshot.status;
+    let leader = match (error, status.leader) {
+        (Some(error), _) => format!("not up to date: {error}").red().bold(),
         (None, None) => String::from("no leader: nothing starts until one is elected").red().bold(),
         (None, Some(leader)) => Span::from(format!("leader: controller {leader}")),
     };
-    let there = (status.controllers_reachable, status.controllers);
-    let controllers = format!("  {} of {}", there.0, counted(there.1, "controller"));
-    let controllers = match there.0 == there.1 {
+    let counts = (status.controllers_reachable, status.controllers);
+    let controllers = format!("  {} of {}", counts.0, counted(counts.1, "controller"));
+    let controllers = match counts.0 == counts.1 {
         true => Span::from(controllers),
         false => controllers.yellow(),
     };
@@ -67,7 +67,7 @@ fn summary(seen: &Seen, trouble: Option<&str>, screen: &Screen<'_>) -> Text<'sta
         leader,
         controllers,
         Span::from(format!("  {} of {}", status.workers_ready, counted(status.workers, "worker"))),
-        Span::from(format!("  {}", screen.moment(screen.now()))),
+        Span::from(format!("  {}", screen.time(screen.now()))),
     ];
     let tasks = &status.tasks;
     let waiting = tasks.queued + tasks.pending;
@@ -85,28 +85,28 @@ fn summary(seen: &Seen, trouble: Option<&str>, screen: &Screen<'_>) -> Text<'sta
 
 /// Returns a usage bar that shows `part` as a fraction of `whole`.
 fn bar(part: u64, whole: u64) -> String {
-    let full = (part * BAR as u64).div_ceil(whole.max(1)).min(BAR as u64) as usize;
-    format!("{}{}", "█".repeat(full), "░".repeat(BAR - full))
+    let full = (part * BAR_WIDTH as u64).div_ceil(whole.max(1)).min(BAR_WIDTH as u64) as usize;
+    format!("{}{}", "█".repeat(full), "░".repeat(BAR_WIDTH - full))
 }
 
 /// Returns one row per GPU, with the worker's name on its first row. A worker without GPUs gets one row.
-fn machines(seen: &Seen) -> Vec<Row<'static>> {
-    let owners = seen.jobs.iter().map(|job| (job.job_id, job.user.clone())).collect();
+fn worker_rows(snapshot: &Snapshot) -> Vec<Row<'static>> {
+    let owners = snapshot.jobs.iter().map(|job| (job.job_id, job.user.clone())).collect();
     let mut rows = Vec::new();
-    for worker in &seen.workers {
+    for worker in &snapshot.workers {
         // Show why a worker is not ready on its first row only.
-        let why = worker.reason.as_deref().and_then(|reason| reason.lines().next());
-        let why = why.unwrap_or_default();
-        let gpus = seen.gpus.iter().filter(|gpu| gpu.worker == worker.name).enumerate();
+        let reason = worker.reason.as_deref().and_then(|reason| reason.lines().next());
+        let reason = reason.unwrap_or_default();
+        let gpus = snapshot.gpus.iter().filter(|gpu| gpu.worker == worker.name).enumerate();
         let mut gpus: Vec<[Cell<'static>; 5]> = gpus
-            .map(|(place, gpu)| gpu_cells(gpu, &owners, if place == 0 { why } else { "" }))
+            .map(|(index, gpu)| gpu_cells(gpu, &owners, if index == 0 { reason } else { "" }))
             .collect();
         if gpus.is_empty() {
-            gpus.push(["no GPU", "", "", "", why].map(|text| Cell::from(text.to_owned())));
+            gpus.push(["no GPU", "", "", "", reason].map(|text| Cell::from(text.to_owned())));
         }
-        for (place, cells) in gpus.into_iter().enumerate() {
+        for (index, cells) in gpus.into_iter().enumerate() {
             let name =
-                if place == 0 { worker_cells(worker) } else { [Cell::from(""), Cell::from("")] };
+                if index == 0 { worker_cells(worker) } else { [Cell::from(""), Cell::from("")] };
             rows.push(Row::new(name.into_iter().chain(cells)));
         }
     }
@@ -122,7 +122,7 @@ fn worker_cells(worker: &WorkerView) -> [Cell<'static>; 2] {
     [Cell::from(worker.name.clone().bold()), Cell::from(worker.status.clone().fg(colour))]
 }
 
-fn gpu_cells(gpu: &GpuView, owners: &BTreeMap<JobId, UserName>, why: &str) -> [Cell<'static>; 5] {
+fn gpu_cells(gpu: &GpuView, owners: &BTreeMap<JobId, UserName>, reason: &str) -> [Cell<'static>; 5] {
     let total = gpu.total_memory_bytes;
     // Fall back to the allocated VRAM if the driver does not report usage.
     let used = gpu.used_memory_bytes.unwrap_or(total - gpu.available_memory_bytes);
@@ -142,7 +142,7 @@ fn gpu_cells(gpu: &GpuView, owners: &BTreeMap<JobId, UserName>, why: &str) -> [C
     let foreign = gpu.foreign_memory_bytes.filter(|bytes| bytes.0 >> 28 > 0);
     let foreign = foreign.map(|bytes| format!("{bytes} used by other processes"));
     let held_by = held_by.join(", ");
-    let more = [foreign.as_deref(), gpu.reason.as_deref(), Some(why)].into_iter().flatten();
+    let more = [foreign.as_deref(), gpu.reason.as_deref(), Some(reason)].into_iter().flatten();
     let last = [held_by.as_str()].into_iter().chain(more).filter(|text| !text.is_empty());
     let last: Vec<&str> = last.collect();
     [
@@ -154,13 +154,13 @@ fn gpu_cells(gpu: &GpuView, owners: &BTreeMap<JobId, UserName>, why: &str) -> [C
     ]
 }
 
-fn draw_machines(frame: &mut Frame<'_>, app: &mut App, machines: Vec<Row<'static>>, area: Rect) {
-    let overflows = machines.len() >= usize::from(area.height);
+fn draw_workers(frame: &mut Frame<'_>, app: &mut App, workers: Vec<Row<'static>>, area: Rect) {
+    let overflows = workers.len() >= usize::from(area.height);
     let [area, footer] =
         Layout::vertical([Constraint::Min(0), Constraint::Length(overflows.into())]).areas(area);
-    let room = usize::from(area.height.saturating_sub(1));
-    app.skipped = app.skipped.min(machines.len().saturating_sub(room));
-    let hidden = machines.len().saturating_sub(room);
+    let visible = usize::from(area.height.saturating_sub(1));
+    app.scroll = app.scroll.min(workers.len().saturating_sub(visible));
+    let hidden = workers.len().saturating_sub(visible);
     let widths = [
         Constraint::Max(20),
         Constraint::Length(8),
@@ -170,16 +170,16 @@ fn draw_machines(frame: &mut Frame<'_>, app: &mut App, machines: Vec<Row<'static
         Constraint::Length(11),
         Constraint::Fill(1),
     ];
-    let keys = if app.focus == Focus::Machines { "↑↓" } else { "tab, then ↑↓" };
+    let keys = if app.focus == Focus::Workers { "↑↓" } else { "tab, then ↑↓" };
     let hint = format!(
         "{hidden} more of {} rows ({} above); {keys} to scroll",
-        machines.len(),
-        app.skipped
+        workers.len(),
+        app.scroll
     );
     frame.render_widget(Line::from(hint.yellow()), footer);
     let names = ["WORKER", "STATE", "GPU", "VRAM", "BUSY", "HEALTH", "HELD BY"];
-    let rows = machines.into_iter().skip(app.skipped);
-    let table = Table::new(rows, widths).header(header(&names, app.focus == Focus::Machines));
+    let rows = workers.into_iter().skip(app.scroll);
+    let table = Table::new(rows, widths).header(header(&names, app.focus == Focus::Workers));
     frame.render_widget(table, area);
 }
 
@@ -191,7 +191,7 @@ fn header(names: &[&'static str], in_focus: bool) -> Row<'static> {
 
 fn draw_jobs(frame: &mut Frame<'_>, app: &App, screen: &Screen<'_>, area: Rect) {
     let jobs = app.jobs();
-    let marked = app.marked();
+    let current = app.current();
     let rows = jobs.iter().map(|job| job_row(job, screen));
     let widths = [
         Constraint::Length(7),
@@ -207,8 +207,8 @@ fn draw_jobs(frame: &mut Frame<'_>, app: &App, screen: &Screen<'_>, area: Rect) 
         .header(header(&names, app.focus == Focus::Jobs))
         .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED))
         .highlight_symbol("> ");
-    let place = jobs.iter().position(|job| Some(job.job_id) == marked);
-    let mut state = TableState::new().with_selected(place);
+    let index = jobs.iter().position(|job| Some(job.job_id) == current);
+    let mut state = TableState::new().with_selected(index);
     frame.render_stateful_widget(table, area, &mut state);
 }
 
@@ -223,7 +223,7 @@ fn job_row(job: &JobView, screen: &Screen<'_>) -> Row<'static> {
         }
     };
     let waited = screen.elapsed(job.submitted_at, None);
-    let time = Some(time(job, screen)).filter(|time| !time.is_empty());
+    let time = Some(run_time(job, screen)).filter(|time| !time.is_empty());
     Row::new([
         Cell::from(job.job_id.to_string()),
         Cell::from(job.name.clone()),
@@ -237,22 +237,22 @@ fn job_row(job: &JobView, screen: &Screen<'_>) -> Row<'static> {
 }
 
 /// Returns the details pane: the full explanation, then as much of the log tail as fits.
-fn closer(job: JobId, known: Option<&Closer>, area: Rect) -> Paragraph<'static> {
-    let Some(known) = known else { return Paragraph::new(format!("job {job} …")) };
+fn details_pane(job: JobId, details: Option<&Details>, area: Rect) -> Paragraph<'static> {
+    let Some(details) = details else { return Paragraph::new(format!("job {job} …")) };
     let mut lines: Vec<Line<'static>> =
-        known.explanation.lines().map(|line| Line::from(line.to_owned())).collect();
+        details.explanation.lines().map(|line| Line::from(line.to_owned())).collect();
     if let Some(first) = lines.first_mut() {
         *first = std::mem::take(first).bold();
     }
     lines.push(Line::from(""));
-    let room = usize::from(area.height).saturating_sub(lines.len() + 1);
+    let visible = usize::from(area.height).saturating_sub(lines.len() + 1);
     // Like a terminal, drop text that a carriage return overwrites.
-    let printed = known
+    let printed = details
         .output
         .lines()
         .map(|line| line.rsplit('\r').find(|part| !part.is_empty()).unwrap_or_default());
     let printed: Vec<&str> = printed.collect();
-    let last = &printed[printed.len().saturating_sub(room)..];
+    let last = &printed[printed.len().saturating_sub(visible)..];
     lines.extend(last.iter().map(|line| Line::from((*line).to_owned())));
     Paragraph::new(lines).block(Block::new().borders(Borders::TOP))
 }
@@ -266,13 +266,13 @@ fn keys(app: &App) -> Line<'static> {
         Mode::Filter => {
             return Line::from(vec!["/".bold(), Span::from(format!("{}▏", app.filter))]);
         }
-        Mode::Closer(..) => String::from("esc back  c cancel  q quit"),
-        Mode::List if app.said.is_some() => app.said.clone().unwrap_or_default(),
+        Mode::Details(..) => String::from("esc back  c cancel  q quit"),
+        Mode::List if app.message.is_some() => app.message.clone().unwrap_or_default(),
         Mode::List if !app.filter.is_empty() => {
             format!("only `{}`, esc for all  {sorted}  q quit", app.filter)
         }
         Mode::List => {
-            let more = app.seen().is_some_and(|seen| seen.more);
+            let more = app.snapshot().is_some_and(|snapshot| snapshot.truncated);
             let more = if more { "  + older" } else { "" };
             format!(
                 "↑↓ select  enter explain  c cancel  / filter  {sorted}  tab workers  q quit{more}"

@@ -14,9 +14,9 @@ use crate::rpc::api::{Api, Consistency, JobDetail, JobFilter, JobView, TaskFilte
 
 /// Page size for listing jobs and tasks.
 const PAGE: u32 = 1000;
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 /// Maximum number of run times exported per array. The simulator cycles through them for larger arrays.
-const MOST_TASKS: usize = 1000;
+const MAX_TASKS: usize = 1000;
 
 /// Writes the trace to `target`, or to stdout for `-`.
 pub async fn run(
@@ -32,16 +32,16 @@ pub async fn run(
         let filter = JobFilter { finished: true, limit: PAGE, before, ..JobFilter::default() };
         let page = session.api.jobs(filter, session.consistency).await?;
         // Job IDs increase with submission time, so all later pages are older.
-        let is_over = page.next.is_none() || page.jobs.iter().any(|job| job.submitted_at < since);
+        let is_last_page = page.next.is_none() || page.jobs.iter().any(|job| job.submitted_at < since);
         let ran = page
             .jobs
             .into_iter()
             .filter(|job| job.submitted_at >= since && job.started_at.is_some());
         let (api, consistency) = (&session.api, session.consistency);
         let read = stream::iter(ran).map(|view| job(api, consistency, view, now));
-        jobs.extend(read.buffered(AT_ONCE).try_collect::<Vec<Job>>().await?);
+        jobs.extend(read.buffered(CONCURRENCY).try_collect::<Vec<Job>>().await?);
         before = page.next;
-        if is_over {
+        if is_last_page {
             break;
         }
     }
@@ -52,8 +52,8 @@ pub async fn run(
         return session.screen.print(&text);
     }
     let file = target.display();
-    let cannot = |error| Failure::new(code::FAILED, format!("cannot write {file}: {error}"));
-    fs::write(target, text).map_err(cannot)?;
+    let to_failure = |error| Failure::new(code::FAILED, format!("cannot write {file}: {error}"));
+    fs::write(target, text).map_err(to_failure)?;
     let (machines, jobs) = (counted(machines.len(), "machine"), counted(jobs.len(), "job"));
     session.screen.note(format!(
         "wrote {machines} and {jobs}; compare policies with `drigs simulate {file}`"
@@ -105,8 +105,8 @@ async fn job(
     // Omit array tasks that never ran.
     let array = detail.spec.array.map(|array| {
         let counts = &view.tasks;
-        let over = counts.completed + counts.failed + counts.running + counts.recovering;
-        let ran = (run_times.len() as u64).max(over).min(array.indices.len());
+        let started = counts.completed + counts.failed + counts.running + counts.recovering;
+        let ran = (run_times.len() as u64).max(started).min(array.indices.len());
         let last = u32::try_from(ran.saturating_sub(1)).unwrap_or(u32::MAX);
         Box::new(Array { indices: IndexSet::from_range(0, last), ..*array })
     });
@@ -135,7 +135,7 @@ async fn tasks(
 ) -> Result<Vec<TaskView>, Failure> {
     let mut tasks = Vec::new();
     let mut after = None;
-    while tasks.len() < MOST_TASKS {
+    while tasks.len() < MAX_TASKS {
         let (job, limit) = (detail.job.job_id, PAGE);
         let filter = TaskFilter { job, index: None, states: Vec::new(), limit, after };
         let page = api.tasks(filter, consistency).await?;

@@ -18,7 +18,7 @@ pub struct Targets {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct WholeJobs {
+pub struct JobTargets {
     /// Job IDs. Applies to all tasks of an array
     // Task IDs are parsed too, so that the controller can explain why it rejects them.
     #[arg(value_name = "JOB", required = true)]
@@ -55,7 +55,7 @@ pub struct UpdateArgs {
 }
 
 /// Page size for listing the jobs or tasks that match a filter.
-const PAGE: u32 = 1000;
+const PAGE_SIZE: u32 = 1000;
 
 pub async fn cancel(args: CancelArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let by_filter = args.user.is_some()
@@ -63,7 +63,7 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_, impl Api>) -> Re
         || args.queue.is_some()
         || !args.states.is_empty();
     if !by_filter {
-        return all("cancelled", args.targets, JobAction::Cancel, session).await;
+        return apply_to_all("cancelled", args.targets, JobAction::Cancel, session).await;
     }
     let has_tasks = args.targets.iter().any(|target| matches!(target, TargetRef::Task(_)));
     if has_tasks || (!args.targets.is_empty() && args.states.is_empty()) {
@@ -79,16 +79,16 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_, impl Api>) -> Re
         user: args.user,
         name: args.name,
         queue: args.queue,
-        limit: PAGE,
+        limit: PAGE_SIZE,
         ..JobFilter::default()
     };
-    let chosen = matching(filter, session).await?;
-    if chosen.is_empty() {
+    let jobs = matching_jobs(filter, session).await?;
+    if jobs.is_empty() {
         session.screen.note("no unfinished job matches the filters");
         return Ok(());
     }
     let states = if states.is_empty() { StateSet::ALL } else { states.into() };
-    let actions = chosen.iter().map(|job| (TargetRef::Job(job.job_id), cancel_action(job, states)));
+    let actions = jobs.iter().map(|job| (TargetRef::Job(job.job_id), cancel_action(job, states)));
     perform_all("cancelled", actions.collect(), session).await
 }
 
@@ -116,7 +116,7 @@ async fn perform(
     };
     let job = target.job();
     let mut filter =
-        TaskFilter { job, index: None, states: states.into(), limit: PAGE, after: None };
+        TaskFilter { job, index: None, states: states.into(), limit: PAGE_SIZE, after: None };
     // List first: cancelling a running task lets a waiting task start, which must not be selected too.
     let mut indices = Vec::new();
     loop {
@@ -134,51 +134,51 @@ async fn perform(
 }
 
 /// Returns all jobs that match `filter`, across all pages.
-async fn matching(
+async fn matching_jobs(
     mut filter: JobFilter,
     session: &Session<'_, impl Api>,
 ) -> Result<Vec<JobView>, Failure> {
-    let mut chosen = Vec::new();
+    let mut jobs = Vec::new();
     loop {
         let page = session.api.jobs(filter.clone(), session.consistency).await?;
-        chosen.extend(page.jobs);
+        jobs.extend(page.jobs);
         match page.next {
             Some(next) => filter.before = Some(next),
-            None => return Ok(chosen),
+            None => return Ok(jobs),
         }
     }
 }
 
-pub async fn hold(args: WholeJobs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
-    all("held", args.targets, JobAction::Hold, session).await
+pub async fn hold(args: JobTargets, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+    apply_to_all("held", args.targets, JobAction::Hold, session).await
 }
 
-pub async fn release(args: WholeJobs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
-    all("released", args.targets, JobAction::Release, session).await
+pub async fn release(args: JobTargets, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+    apply_to_all("released", args.targets, JobAction::Release, session).await
 }
 
 pub async fn requeue(args: Targets, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     // A job depends only on jobs with lower ids, which must be requeued first.
     let mut targets = args.targets;
     targets.sort_by_key(|target| target.job());
-    all("requeued", targets, JobAction::Requeue, session).await
+    apply_to_all("requeued", targets, JobAction::Requeue, session).await
 }
 
 pub async fn update(args: UpdateArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let priority = args.priority.unwrap_or_default();
     let targets = args.ids.into_iter().map(TargetRef::Job).collect();
-    all("updated", targets, JobAction::SetPriority(priority), session).await
+    apply_to_all("updated", targets, JobAction::SetPriority(priority), session).await
 }
 
 /// One successful action in machine-readable output.
 #[derive(Debug, Serialize)]
-struct Deed<'a> {
+struct ActionResult<'a> {
     id: String,
     done: &'a str,
 }
 
 /// Applies `action` to each target, continuing after errors that concern only one job.
-async fn all(
+async fn apply_to_all(
     done: &str,
     targets: Vec<TargetRef>,
     action: JobAction,
@@ -192,20 +192,20 @@ async fn perform_all(
     actions: Vec<(TargetRef, JobAction)>,
     session: &mut Session<'_, impl Api>,
 ) -> Result<(), Failure> {
-    let mut deeds = Vec::new();
+    let mut results = Vec::new();
     let mut failed: Option<Failure> = None;
     for (target, action) in actions {
-        let shown = target.to_string();
+        let id = target.to_string();
         match perform(target, action, session).await {
             Ok(()) => {
                 if let JobAction::CancelInStates(states) = action {
-                    session.screen.note(format!("{done} the {states} tasks of {shown}"));
+                    session.screen.note(format!("{done} the {states} tasks of {id}"));
                 } else {
-                    session.screen.note(format!("{done} {shown}"));
+                    session.screen.note(format!("{done} {id}"));
                 }
-                deeds.push(Deed { id: shown, done });
+                results.push(ActionResult { id, done });
             }
-            Err(error) if ends_it_all(&error) => {
+            Err(error) if is_fatal(&error) => {
                 failed = Some(error.into());
                 break;
             }
@@ -218,7 +218,7 @@ async fn perform_all(
             }
         }
     }
-    session.screen.report(&deeds)?;
+    session.screen.report(&results)?;
     match failed {
         Some(failure) => Err(failure),
         None => Ok(()),
@@ -226,7 +226,7 @@ async fn perform_all(
 }
 
 /// Returns whether `error` would also occur for all remaining jobs.
-fn ends_it_all(error: &ApiError) -> bool {
+fn is_fatal(error: &ApiError) -> bool {
     match error.kind {
         ErrorKind::Unavailable | ErrorKind::Denied => true,
         ErrorKind::Invalid

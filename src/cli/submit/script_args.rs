@@ -8,39 +8,39 @@ use crate::cli::submit::is_spec_file;
 
 /// Rewrites `drigs submit -G 1 job.sh --wait` to `drigs submit -G 1 job.sh -- --wait`. A job file takes no arguments, so flags
 /// after it still belong to `submit`.
-pub fn script_arguments_apart(mut words: Vec<OsString>, mut root: Command) -> Vec<OsString> {
+pub fn separate_script_args(mut args: Vec<OsString>, mut root: Command) -> Vec<OsString> {
     root.build();
-    let Some(verb) = first_bare(&words, 1, &root) else { return words };
-    let submit = root.find_subcommand("submit").filter(|_| words[verb] == "submit");
-    let file = submit.and_then(|submit| first_bare(&words, verb + 1, submit));
-    let Some(file) = file else { return words };
-    let takes_flags = words[file].to_str().is_none_or(is_spec_file) || words[file] == "-";
-    let has_more = words.get(file + 1).is_some_and(|next| next != "--");
+    let Some(verb) = first_positional(&args, 1, &root) else { return args };
+    let submit = root.find_subcommand("submit").filter(|_| args[verb] == "submit");
+    let file = submit.and_then(|submit| first_positional(&args, verb + 1, submit));
+    let Some(file) = file else { return args };
+    let takes_flags = args[file].to_str().is_none_or(is_spec_file) || args[file] == "-";
+    let has_more = args.get(file + 1).is_some_and(|next| next != "--");
     if has_more && !takes_flags {
-        words.insert(file + 1, OsString::from("--"));
+        args.insert(file + 1, OsString::from("--"));
     }
-    words
+    args
 }
 
 /// Returns the index of the first positional argument at or after `from`, unless `--` precedes it.
-fn first_bare(words: &[OsString], from: usize, command: &Command) -> Option<usize> {
-    let mut place = from;
-    while let Some(word) = words.get(place) {
-        let word = word.to_str().unwrap_or("bare");
-        if word == "--" {
+fn first_positional(args: &[OsString], from: usize, command: &Command) -> Option<usize> {
+    let mut index = from;
+    while let Some(arg) = args.get(index) {
+        let arg = arg.to_str().unwrap_or("bare");
+        if arg == "--" {
             return None;
         }
-        if word == "-" || !word.starts_with('-') {
-            return Some(place);
+        if arg == "-" || !arg.starts_with('-') {
+            return Some(index);
         }
-        place += if takes_next(word, command) { 2 } else { 1 };
+        index += if takes_next(arg, command) { 2 } else { 1 };
     }
     None
 }
 
 /// Returns whether this flag takes the next argument as its value.
-fn takes_next(word: &str, command: &Command) -> bool {
-    if let Some(long) = word.strip_prefix("--") {
+fn takes_next(arg: &str, command: &Command) -> bool {
+    if let Some(long) = arg.strip_prefix("--") {
         let mut flags = command.get_arguments();
         return flags.any(|flag| {
             let named = flag.get_long() == Some(long)
@@ -50,12 +50,12 @@ fn takes_next(word: &str, command: &Command) -> bool {
     }
     // In combined short flags such as `-WG2`, the first flag with a value takes the rest of the argument, or else the next
     // argument.
-    let letters: Vec<char> = word.chars().skip(1).collect();
+    let letters: Vec<char> = arg.chars().skip(1).collect();
     let with_value = letters.iter().position(|letter| {
         let mut flags = command.get_arguments();
         flags.any(|flag| flag.get_short() == Some(*letter) && flag.get_action().takes_values())
     });
-    with_value.is_some_and(|place| place + 1 == letters.len())
+    with_value.is_some_and(|index| index + 1 == letters.len())
 }
 
 #[cfg(test)]
@@ -66,14 +66,14 @@ mod tests {
     use crate::cli::Arguments;
 
     fn check(line: &str, expected: &str) {
-        let words = line.split(' ').map(OsString::from).collect();
-        let apart = script_arguments_apart(words, Arguments::command());
-        let apart: Vec<&str> = apart.iter().filter_map(|word| word.to_str()).collect();
-        assert_eq!(apart.join(" "), expected);
+        let args = line.split(' ').map(OsString::from).collect();
+        let result = separate_script_args(args, Arguments::command());
+        let result: Vec<&str> = result.iter().filter_map(|arg| arg.to_str()).collect();
+        assert_eq!(result.join(" "), expected);
     }
 
     #[test]
-    fn a_scripts_arguments_are_its_own() {
+    fn arguments_after_a_script_go_to_the_script() {
         check("drigs submit job.sh", "drigs submit job.sh");
         check("drigs submit job.sh --wait x", "drigs submit job.sh -- --wait x");
         check("drigs submit job.sh -- x", "drigs submit job.sh -- x");

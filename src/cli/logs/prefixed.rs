@@ -2,7 +2,7 @@
 
 use futures::{StreamExt as _, stream::BoxStream};
 
-use super::Trouble;
+use super::StreamError;
 use crate::cli::screen::Screen;
 use crate::rpc::{
     api::LogRequest,
@@ -17,7 +17,7 @@ pub async fn print(
     mut pieces: BoxStream<'_, Piece>,
     request: &LogRequest,
     screen: &mut Screen<'_>,
-) -> Result<u32, Trouble> {
+) -> Result<u32, StreamError> {
     let redraws = match (screen.width, request.follow) {
         (Some(_), _) => Redraws::InPlace,
         (None, true) => Redraws::AsLines,
