@@ -11,7 +11,7 @@ use std::{
 };
 
 use drigs::{
-    controller::{Seat, lease::Lease},
+    controller::{ControllerServices, lease::Lease},
     hands::Hands,
     model::{Millis, Timestamp},
     raft::{Clock, Config, NodeId, Raft},
@@ -203,7 +203,7 @@ async fn live(
     let stopping = CancellationToken::new();
     let lease = Lease { length: settings.lease };
     let token = Some(String::from(TOKEN));
-    let seat = Seat::take(raft.clone(), clock, lease, token, 0, ways, &stopping);
+    let seat = ControllerServices::start(raft.clone(), clock, lease, token, 0, ways, &stopping);
     let routes = seat.services.into_routes();
     loop {
         tokio::select! {

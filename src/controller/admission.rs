@@ -5,7 +5,7 @@ use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use crate::controller::authentication::Authentication;
-use crate::controller::toll::{Network, Toll, network};
+use crate::controller::rate_limiter::{Network, RateLimiter, network};
 use crate::model::{Grant, Role, TokenHash, TokenName, UserName};
 use crate::raft::{Clock, Raft};
 use crate::rpc::{
@@ -23,78 +23,78 @@ pub struct Admission {
     raft: Raft,
     clock: Clock,
     auth: Authentication,
-    guesses: Toll<Network>,
-    calls: Toll<TokenName>,
-    calls_by_uid: Toll<u32>,
+    failures: RateLimiter<Network>,
+    calls: RateLimiter<TokenName>,
+    calls_by_uid: RateLimiter<u32>,
 }
 
 /// Admits the requests of clients.
-pub struct Outer {
+pub struct ClientAdmission {
     pub admission: Admission,
-    pub front: Arc<dyn Api>,
-    pub book: AuditBook,
+    pub router: Arc<dyn Api>,
+    pub audit: AuditBook,
 }
 
 /// Admits requests that another controller has authorized and forwarded.
-pub struct Inner {
+pub struct PeerAdmission {
     pub admission: Admission,
     pub local: Arc<dyn Api>,
 }
 
 /// The identity that a credential or uid proves.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Bearer {
+pub enum Identity {
     Cluster,
     Token(TokenName, Grant),
     LocalUser { uid: u32, role: Role },
 }
 
 /// Invalid tokens allowed per address and second.
-const GUESSES: u32 = 4;
+const FAILURES_PER_SECOND: u32 = 4;
 /// Time to wait for an unknown token to replicate. A new token can be used before the next Raft heartbeat reaches this
 /// controller.
-const HEARS_WITHIN: Duration = Duration::from_millis(250);
+const REPLICATION_TIMEOUT: Duration = Duration::from_millis(250);
 /// Accounts may come from a directory service.
 const ACCOUNT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Admission {
     /// `calls` limits the requests per second for each token and uid; 0 disables the limit.
     pub fn new(raft: Raft, clock: Clock, auth: Authentication, calls: u32) -> Self {
-        let calls_by_uid = Toll::per_second(calls);
-        let (guesses, calls) = (Toll::per_second(GUESSES), Toll::per_second(calls));
-        Admission { raft, clock, auth, guesses, calls, calls_by_uid }
+        let calls_by_uid = RateLimiter::per_second(calls);
+        let (failures, calls) = (RateLimiter::per_second(FAILURES_PER_SECOND), RateLimiter::per_second(calls));
+        Admission { raft, clock, auth, failures, calls, calls_by_uid }
     }
 
     /// # Errors
     /// `Denied` if the token is missing, invalid or expired. `Overloaded` if the caller is rate-limited.
-    pub async fn identify(&self, credential: Option<&str>, peer: Peer) -> Result<Bearer, ApiError> {
-        let bearer = match self.identify_without_token(peer) {
+    pub async fn identify(&self, credential: Option<&str>, peer: Peer) -> Result<Identity, ApiError> {
+        let identity = match self.identify_without_token(peer) {
             // A valid token overrides the uid. An invalid token, such as one for another cluster, is ignored.
             Some(fallback) => match credential {
-                Some(token) if self.auth.grants_full_access(token) => Bearer::Cluster,
+                Some(token) if self.auth.grants_full_access(token) => Identity::Cluster,
                 Some(token) => self.look_up(token).and_then(Result::ok).unwrap_or(fallback),
                 None => fallback,
             },
             None => self.require_token(credential, network(peer.address)).await?,
         };
-        match &bearer {
-            Bearer::Cluster => {}
-            Bearer::Token(name, _) => count_call(&self.calls, name, "token")?,
-            Bearer::LocalUser { uid, .. } => count_call(&self.calls_by_uid, uid, "uid")?,
+        match &identity {
+            Identity::Cluster => {}
+            Identity::Token(name, _) => count_call(&self.calls, name, "token")?,
+            Identity::LocalUser { uid, .. } => count_call(&self.calls_by_uid, uid, "uid")?,
         }
-        Ok(bearer)
+        Ok(identity)
     }
 
     /// Returns `None` if `peer` needs a token.
-    fn identify_without_token(&self, peer: Peer) -> Option<Bearer> {
+    fn identify_without_token(&self, peer: Peer) -> Option<Identity> {
         if peer.cross_origin {
             return None;
         }
         match self.auth {
             Authentication::Secret(_) => None,
-            Authentication::Disabled => Some(Bearer::Cluster),
+            Authentication::Disabled => Some(Identity::Cluster),
             Authentication::LocalUsers { role, .. } => peer.uid.map(|uid| {
-                if is_root_or_self(uid) { Bearer::Cluster } else { Bearer::LocalUser { uid, role } }
+                if is_root_or_self(uid) { Identity::Cluster } else { Identity::LocalUser { uid, role } }
             }),
         }
     }
@@ -103,27 +103,27 @@ impl Admission {
         &self,
         credential: Option<&str>,
         from: Network,
-    ) -> Result<Bearer, ApiError> {
-        if self.guesses.is_too_much(&from, Instant::now()) {
+    ) -> Result<Identity, ApiError> {
+        if self.failures.is_limited(&from, Instant::now()) {
             let message = "too many invalid tokens from your address; retry later";
             return Err(ApiError::new(ErrorKind::Overloaded, message));
         }
-        let bearer = self.recognise(credential.ok_or_else(auth::missing)?).await;
-        bearer.inspect_err(|_| self.guesses.charge(from, Instant::now()))
+        let identity = self.verify_token(credential.ok_or_else(auth::missing)?).await;
+        identity.inspect_err(|_| self.failures.charge(from, Instant::now()))
     }
 
-    async fn recognise(&self, credential: &str) -> Result<Bearer, ApiError> {
+    async fn verify_token(&self, credential: &str) -> Result<Identity, ApiError> {
         if self.auth.grants_full_access(credential) {
-            return Ok(Bearer::Cluster);
+            return Ok(Identity::Cluster);
         }
         let found = match TokenName::of(credential) {
-            Some(_) => tokio::time::timeout(HEARS_WITHIN, self.hear_of(credential)).await.ok(),
+            Some(_) => tokio::time::timeout(REPLICATION_TIMEOUT, self.wait_for_token(credential)).await.ok(),
             None => None,
         };
         found.unwrap_or_else(|| Err(auth::wrong()))
     }
 
-    async fn hear_of(&self, credential: &str) -> Result<Bearer, ApiError> {
+    async fn wait_for_token(&self, credential: &str) -> Result<Identity, ApiError> {
         let mut applied = self.raft.applied();
         loop {
             if let Some(found) = self.look_up(credential) {
@@ -137,7 +137,7 @@ impl Admission {
     }
 
     /// Checks that a previously accepted token has not been revoked or expired.
-    fn still_admits(&self, credential: Option<&str>) -> Result<(), ApiError> {
+    fn revalidate(&self, credential: Option<&str>) -> Result<(), ApiError> {
         let found = credential.and_then(|credential| self.look_up(credential));
         found.map_or_else(
             || {
@@ -146,12 +146,12 @@ impl Admission {
                 let message = format!("the token{name} was revoked: ask an admin for another");
                 Err(ApiError::new(ErrorKind::Denied, message))
             },
-            |bearer| bearer.map(drop),
+            |identity| identity.map(drop),
         )
     }
 
     /// Returns `None` if this controller's state has no such token.
-    fn look_up(&self, credential: &str) -> Option<Result<Bearer, ApiError>> {
+    fn look_up(&self, credential: &str) -> Option<Result<Identity, ApiError>> {
         let name = TokenName::of(credential)?;
         let token = self.raft.read(|state| state.tokens.get(&name).cloned())?;
         if token.hash != TokenHash::of(credential) {
@@ -161,17 +161,17 @@ impl Admission {
             let message = format!("the token `{name}` has expired: ask an admin for another");
             return Some(Err(ApiError::new(ErrorKind::Denied, message)));
         }
-        Some(Ok(Bearer::Token(name, token.grant)))
+        Some(Ok(Identity::Token(name, token.grant)))
     }
 }
 
 /// Counts one call against the rate limit of `caller`. `kind` names the type of caller in the error.
 fn count_call<K: Ord + Clone + fmt::Display>(
-    limit: &Toll<K>,
+    limit: &RateLimiter<K>,
     caller: &K,
     kind: &str,
 ) -> Result<(), ApiError> {
-    if limit.is_too_much(caller, Instant::now()) {
+    if limit.is_limited(caller, Instant::now()) {
         let message = format!("rate limit exceeded for {kind} `{caller}`; retry later");
         return Err(ApiError::new(ErrorKind::Overloaded, message));
     }
@@ -189,31 +189,31 @@ async fn user_name(uid: u32) -> Result<UserName, ApiError> {
     Ok(UserName::new(name))
 }
 
-impl fmt::Debug for Outer {
+impl fmt::Debug for ClientAdmission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Outer(…)")
     }
 }
 
-impl Admit for Outer {
+impl Admit for ClientAdmission {
     fn admit(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Arc<dyn Api>> {
         self.admit_peer(credential, from.into())
     }
 
     fn admit_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Arc<dyn Api>> {
-        let (admission, front) = (self.admission.clone(), self.front.clone());
-        let book = self.book.clone();
+        let (admission, router) = (self.admission.clone(), self.router.clone());
+        let audit = self.audit.clone();
         let credential = credential.map(str::to_owned);
         Box::pin(async move {
             let caller = match admission.identify(credential.as_deref(), peer).await? {
-                Bearer::Cluster => Caller::Cluster,
-                Bearer::LocalUser { uid, role } => {
+                Identity::Cluster => Caller::Cluster,
+                Identity::LocalUser { uid, role } => {
                     Caller::LocalUser { uid, user: user_name(uid).await?, role }
                 }
-                Bearer::Token(token, Grant::Person { user, role }) => {
+                Identity::Token(token, Grant::Person { user, role }) => {
                     Caller::Person { token, user, role }
                 }
-                Bearer::Token(name, Grant::Join { .. } | Grant::Worker { .. }) => {
+                Identity::Token(name, Grant::Join { .. } | Grant::Worker { .. }) => {
                     let message = format!(
                         "token `{name}` is a worker token and cannot call the client API; use a user token"
                     );
@@ -221,10 +221,10 @@ impl Admit for Outer {
                 }
             };
             let is_revocable = matches!(caller, Caller::Person { .. });
-            let pass = Arc::new(move || {
-                if is_revocable { admission.still_admits(credential.as_deref()) } else { Ok(()) }
+            let check = Arc::new(move || {
+                if is_revocable { admission.revalidate(credential.as_deref()) } else { Ok(()) }
             });
-            Ok(Arc::new(Access::new(front, caller, peer.address, book, pass)) as Arc<dyn Api>)
+            Ok(Arc::new(Access::new(router, caller, peer.address, audit, check)) as Arc<dyn Api>)
         })
     }
 }
@@ -238,16 +238,16 @@ impl AdmitWorker for Admission {
         let (this, credential) = (self.clone(), credential.map(str::to_owned));
         Box::pin(async move {
             match this.identify(credential.as_deref(), peer).await? {
-                Bearer::Cluster => Ok(Voice::Any),
-                Bearer::LocalUser { uid, .. } => {
+                Identity::Cluster => Ok(Voice::Any),
+                Identity::LocalUser { uid, .. } => {
                     let message = format!(
                         "a worker that runs as uid {uid} needs a join token: ask the controller's owner for one (`drigs token create --role worker`)"
                     );
                     Err(ApiError::new(ErrorKind::Denied, message))
                 }
-                Bearer::Token(_, Grant::Worker { uuid }) => Ok(Voice::Worker(uuid)),
-                Bearer::Token(name, Grant::Join { .. }) => Ok(Voice::Joining(name)),
-                Bearer::Token(name, Grant::Person { .. }) => {
+                Identity::Token(_, Grant::Worker { uuid }) => Ok(Voice::Worker(uuid)),
+                Identity::Token(name, Grant::Join { .. }) => Ok(Voice::Joining(name)),
+                Identity::Token(name, Grant::Person { .. }) => {
                     let message = format!(
                         "token `{name}` is a user token; workers need a join token from `drigs token create --role worker`"
                     );
@@ -258,7 +258,7 @@ impl AdmitWorker for Admission {
     }
 }
 
-impl Admit for Inner {
+impl Admit for PeerAdmission {
     fn admit(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Arc<dyn Api>> {
         self.admit_peer(credential, from.into())
     }
@@ -268,9 +268,9 @@ impl Admit for Inner {
         let credential = credential.map(str::to_owned);
         Box::pin(async move {
             match admission.identify(credential.as_deref(), peer).await? {
-                Bearer::Cluster => Ok(local),
-                Bearer::Token(..) => Err(auth::wrong()),
-                Bearer::LocalUser { .. } => Err(auth::missing()),
+                Identity::Cluster => Ok(local),
+                Identity::Token(..) => Err(auth::wrong()),
+                Identity::LocalUser { .. } => Err(auth::missing()),
             }
         })
     }

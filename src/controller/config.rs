@@ -44,22 +44,22 @@ pub struct ControllerArgs {
     #[arg(long, env = "DRIGS_CALLS_PER_SECOND", value_name = "N", default_value_t = CALLS_PER_SECOND)]
     pub calls_per_second: u32,
     /// Time without a heartbeat after which a worker is unreachable. Other lease timeouts derive from this value
-    #[arg(long, env = "DRIGS_LEASE", default_value = "20s", value_parser = parse_length)]
+    #[arg(long, env = "DRIGS_LEASE", default_value = "20s", value_parser = parse_duration)]
     pub lease: Millis,
     /// Interval between the leader's Raft heartbeats
-    #[arg(long, env = "DRIGS_HEARTBEAT", default_value = "60ms", value_parser = parse_length)]
+    #[arg(long, env = "DRIGS_HEARTBEAT", default_value = "60ms", value_parser = parse_duration)]
     pub heartbeat: Millis,
     /// Minimum time without a leader heartbeat before a follower starts an election
-    #[arg(long, env = "DRIGS_ELECTION_MIN", default_value = "200ms", value_parser = parse_length)]
+    #[arg(long, env = "DRIGS_ELECTION_MIN", default_value = "200ms", value_parser = parse_duration)]
     pub election_min: Millis,
     /// Maximum time without a leader heartbeat before a follower starts an election
-    #[arg(long, env = "DRIGS_ELECTION_MAX", default_value = "400ms", value_parser = parse_length)]
+    #[arg(long, env = "DRIGS_ELECTION_MAX", default_value = "400ms", value_parser = parse_duration)]
     pub election_max: Millis,
     /// Number of automatic state backups to keep in DATA_DIR/snapshots; 0 disables them
     #[arg(long, env = "DRIGS_KEEP_SNAPSHOTS", value_name = "N", default_value_t = 3)]
     pub keep_snapshots: usize,
     /// Interval between automatic state backups
-    #[arg(long, env = "DRIGS_SNAPSHOT_EVERY", value_name = "TIME", default_value = "1h", value_parser = parse_length)]
+    #[arg(long, env = "DRIGS_SNAPSHOT_EVERY", value_name = "TIME", default_value = "1h", value_parser = parse_duration)]
     pub snapshot_every: Millis,
     /// Never compact the Raft log, so that it can be inspected later. The log grows without limit
     #[arg(long, env = "DRIGS_KEEP_LOG", value_parser = clap::builder::BoolishValueParser::new())]
@@ -205,6 +205,6 @@ fn parse_peers(text: &str) -> anyhow::Result<BTreeMap<u64, String>> {
     Ok(peers)
 }
 
-fn parse_length(text: &str) -> Result<Millis, String> {
-    Millis::parse(text, Millis::from_secs(1)).map_err(|fault| fault.to_string())
+fn parse_duration(text: &str) -> Result<Millis, String> {
+    Millis::parse(text, Millis::from_secs(1)).map_err(|error| error.to_string())
 }

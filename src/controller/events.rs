@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::controller::local::Local;
+use crate::controller::local::LocalApi;
 use crate::model::{Happening, Timestamp, What};
 use crate::raft::NodeId;
 use crate::rpc::{
@@ -13,29 +13,29 @@ use crate::rpc::{
 };
 
 /// Maximum duration of one long poll.
-const MOST_PATIENCE: Duration = Duration::from_secs(30);
+const MAX_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Local {
+impl LocalApi {
     /// Returns as soon as an event matches, or with an empty page at the filter's timeout.
-    pub(super) async fn tell_events(
+    pub(super) async fn poll(
         &self,
         mut filter: EventFilter,
         consistency: Consistency,
     ) -> EventPage {
-        let deadline = Instant::now() + filter.patience.min(MOST_PATIENCE);
-        let mut happenings = self.raft.chronicle().watch();
-        let mut asked = self.book.watch();
+        let deadline = Instant::now() + filter.patience.min(MAX_TIMEOUT);
+        let mut events = self.raft.chronicle().watch();
+        let mut audited = self.audit.watch();
         loop {
-            happenings.mark_unchanged();
-            asked.mark_unchanged();
-            let page = self.look_at_events(&filter, consistency);
+            events.mark_unchanged();
+            audited.mark_unchanged();
+            let page = self.read(&filter, consistency);
             if !page.events.is_empty() {
                 return page;
             }
             let more = async {
                 tokio::select! {
-                    changed = happenings.changed(), if !filter.own => changed.is_ok(),
-                    changed = asked.changed() => changed.is_ok(),
+                    changed = events.changed(), if !filter.own => changed.is_ok(),
+                    changed = audited.changed() => changed.is_ok(),
                 }
             };
             if !matches!(tokio::time::timeout_at(deadline, more).await, Ok(true)) {
@@ -49,53 +49,53 @@ impl Local {
     /// Describes who cancelled `target`, if the event is still buffered. The state does not record the user.
     pub(super) fn who_cancelled(&self, target: TargetRef) -> Option<String> {
         let job = target.job();
-        let whole = format!("job {job} ");
-        let meant = match target {
+        let job_prefix = format!("job {job} ");
+        let task_prefix = match target {
             TargetRef::Job(_) => String::new(),
             TargetRef::Task(task) => format!("task {task} "),
         };
-        let is_it = |it: &Happening| match &it.what {
+        let is_cancel = |it: &Happening| match &it.what {
             What::Other(note) if note.event == "CANCEL" && note.job == Some(job) => {
-                note.text.starts_with(&whole) || note.text.starts_with(&meant)
+                note.text.starts_with(&job_prefix) || note.text.starts_with(&task_prefix)
             }
             _ => false,
         };
-        let (_, last) = self.raft.chronicle().read(None, 1, is_it).happenings.pop()?;
+        let (_, last) = self.raft.chronicle().read(None, 1, is_cancel).happenings.pop()?;
         let ago = self.clock.now().since(last.at);
         Some(format!("cancelled by {} {ago} ago", last.what.by()?))
     }
 
-    fn look_at_events(&self, filter: &EventFilter, consistency: Consistency) -> EventPage {
-        let (id, most) = (self.raft.id(), filter.limit.clamp(1, 10_000) as usize);
+    fn read(&self, filter: &EventFilter, consistency: Consistency) -> EventPage {
+        let (id, limit) = (self.raft.id(), filter.limit.clamp(1, 10_000) as usize);
         let after = filter.after.clone();
         // After a linearizable read, a cursor beyond the log must come from another history, such as before a restore.
         let applied = self.raft.read_at(|_| ()).1.index;
-        let is_strange = consistency == Consistency::Linearizable
+        let is_foreign = consistency == Consistency::Linearizable
             && after.as_ref().is_some_and(|after| after.log.0 > applied);
-        let place = after.as_ref().map(|after| if is_strange { (0, 0) } else { after.log });
-        let told = match filter.own {
+        let position = after.as_ref().map(|after| if is_foreign { (0, 0) } else { after.log });
+        let logged = match filter.own {
             true => None,
-            false => Some(self.raft.chronicle().read(place, most, |it| filter.wants(it))),
+            false => Some(self.raft.chronicle().read(position, limit, |it| filter.matches_event(it))),
         };
         // If the cursor has no entry for this controller, skip its old records instead of delivering them late.
-        let told_to = |after: &EventCursor| after.own.get(&id).copied();
+        let audit_cursor = |after: &EventCursor| after.own.get(&id).copied();
         let number =
-            after.as_ref().map(|after| told_to(after).unwrap_or_else(|| self.book.latest()));
-        let latest = self.book.latest();
-        let asked = self.book.read(number, most, |it| filter.wants_to_know(it));
-        let last = asked.last().map_or(0, |it| it.number);
+            after.as_ref().map(|after| audit_cursor(after).unwrap_or_else(|| self.audit.latest()));
+        let latest = self.audit.latest();
+        let records = self.audit.read(number, limit, |it| filter.matches_record(it));
+        let last = records.last().map_or(0, |it| it.number);
         let mut next = after.unwrap_or_default();
         // Advance the cursor past the records that did not match.
-        let number = if asked.len() == most { last } else { last.max(latest) };
+        let number = if records.len() == limit { last } else { last.max(latest) };
         next.own.insert(id, number);
         let mut page = EventPage { answered_by: id, next, ..EventPage::default() };
-        if let Some(told) = told {
-            page.next.log = told.next;
-            page.known_since_at = told.known_since;
-            page.events.extend((told.has_gap || is_strange).then(|| gap(told.known_since)));
-            page.events.extend(told.happenings.into_iter().map(|(_, it)| view(it)));
+        if let Some(logged) = logged {
+            page.next.log = logged.next;
+            page.known_since_at = logged.known_since;
+            page.events.extend((logged.has_gap || is_foreign).then(|| gap(logged.known_since)));
+            page.events.extend(logged.happenings.into_iter().map(|(_, it)| view(it)));
         }
-        page.events.extend(asked.into_iter().map(asked_view));
+        page.events.extend(records.into_iter().map(audit_view));
         // The stable sort keeps log order for events with the same time.
         page.events.sort_by_key(|event| event.happened_at);
         page
@@ -103,8 +103,8 @@ impl Local {
 }
 
 impl EventFilter {
-    fn wants(&self, happening: &Happening) -> bool {
-        let Happening { at, user, what } = happening;
+    fn matches_event(&self, event: &Happening) -> bool {
+        let Happening { at, user, what } = event;
         let is = |wanted: &String, name: Option<&str>| name == Some(wanted.as_str());
         self.since.is_none_or(|since| *at >= since)
             && self.job.is_none_or(|job| what.job() == Some(job))
@@ -118,13 +118,13 @@ impl EventFilter {
             })
     }
 
-    fn wants_to_know(&self, asked: &Audited) -> bool {
-        self.since.is_none_or(|since| asked.at >= since)
-            && self.job.is_none_or(|job| asked.job().map(TargetRef::job) == Some(job))
-            && !(self.no_jobs && asked.job().is_some())
-            && self.worker.as_ref().is_none_or(|worker| asked.on == *worker)
+    fn matches_record(&self, record: &Audited) -> bool {
+        self.since.is_none_or(|since| record.at >= since)
+            && self.job.is_none_or(|job| record.job().map(TargetRef::job) == Some(job))
+            && !(self.no_jobs && record.job().is_some())
+            && self.worker.as_ref().is_none_or(|worker| record.on == *worker)
             && self.user.as_ref().is_none_or(|wanted| {
-                asked.user.as_ref().is_some_and(|user| user.as_str() == wanted)
+                record.user.as_ref().is_some_and(|user| user.as_str() == wanted)
             })
     }
 }
@@ -141,8 +141,8 @@ fn gap(known_since: Timestamp) -> EventView {
     }
 }
 
-fn view(happening: Happening) -> EventView {
-    let Happening { at, user, what } = happening;
+fn view(event: Happening) -> EventView {
+    let Happening { at, user, what } = event;
     EventView {
         happened_at: at,
         event: what.event().to_owned(),
@@ -154,18 +154,18 @@ fn view(happening: Happening) -> EventView {
     }
 }
 
-fn asked_view(asked: Audited) -> EventView {
-    let text = match &asked.denied {
-        Some(why) => format!("{asked}: {why}"),
-        None => asked.to_string(),
+fn audit_view(record: Audited) -> EventView {
+    let text = match &record.denied {
+        Some(reason) => format!("{record}: {reason}"),
+        None => record.to_string(),
     };
-    let is_worker = asked.what.ends_with(" workers") && !asked.on.is_empty();
+    let is_worker = record.what.ends_with(" workers") && !record.on.is_empty();
     EventView {
-        happened_at: asked.at,
-        event: String::from(if asked.denied.is_some() { "DENIED" } else { "ASKED" }),
-        job_id: asked.job().map(TargetRef::job),
-        workers: Vec::from_iter(is_worker.then(|| asked.on.clone())),
-        by: Some(asked.who),
+        happened_at: record.at,
+        event: String::from(if record.denied.is_some() { "DENIED" } else { "ASKED" }),
+        job_id: record.job().map(TargetRef::job),
+        workers: Vec::from_iter(is_worker.then(|| record.on.clone())),
+        by: Some(record.who),
         user: None,
         text,
     }
@@ -174,31 +174,31 @@ fn asked_view(asked: Audited) -> EventView {
 /// Merges the audit records of other controllers into `page`. `limit` is set for a request without a cursor. Older events are
 /// then added from the controller with the longest history, as the leader may have just restarted, and only the latest `limit`
 /// events are kept.
-pub fn merge(page: &mut EventPage, others: Vec<(NodeId, EventPage)>, most: Option<usize>) {
-    let mut remembers_most: Option<(Timestamp, Vec<EventView>)> = None;
+pub fn merge(page: &mut EventPage, others: Vec<(NodeId, EventPage)>, limit: Option<usize>) {
+    let mut oldest: Option<(Timestamp, Vec<EventView>)> = None;
     for (id, other) in others {
         page.next.own.extend(other.next.own.get(&id).map(|number| (id, *number)));
-        let is_own = |event: &EventView| matches!(&*event.event, "ASKED" | "DENIED");
-        let (asked, told) = other.events.into_iter().partition(is_own);
-        page.events.extend(asked);
-        let best = remembers_most.as_ref().map_or(page.known_since_at, |(since, _)| *since);
-        if most.is_some() && other.known_since_at < best {
-            remembers_most = Some((other.known_since_at, told));
+        let is_audit = |event: &EventView| matches!(&*event.event, "ASKED" | "DENIED");
+        let (records, logged) = other.events.into_iter().partition(is_audit);
+        page.events.extend(records);
+        let best = oldest.as_ref().map_or(page.known_since_at, |(since, _)| *since);
+        if limit.is_some() && other.known_since_at < best {
+            oldest = Some((other.known_since_at, logged));
         }
     }
-    if let Some((since, mut told)) = remembers_most {
+    if let Some((since, mut logged)) = oldest {
         // Both controllers may have the events at exactly the boundary time.
         let is_new = |event: &EventView| {
             event.happened_at < page.known_since_at
                 || (event.happened_at == page.known_since_at && !page.events.contains(event))
         };
-        told.retain(is_new);
-        page.events.extend(told);
+        logged.retain(is_new);
+        page.events.extend(logged);
         page.known_since_at = since;
     }
     page.events.sort_by_key(|event| event.happened_at);
-    if let Some(most) = most {
-        page.events.drain(..page.events.len().saturating_sub(most));
+    if let Some(limit) = limit {
+        page.events.drain(..page.events.len().saturating_sub(limit));
     }
 }
 
@@ -220,20 +220,20 @@ mod tests {
         EventPage { events, known_since_at, answered_by, ..EventPage::default() }
     }
 
-    fn merged(most: usize) -> String {
+    fn merged(limit: usize) -> String {
         let mut page = page(1, 50, &[(50, "STARTED"), (60, "COMPLETED"), (61, "ASKED")]);
         let at_50 = page.events[0].clone();
         let mut second = self::page(2, 20, &[(30, "SUBMITTED"), (50, "QUEUE"), (60, "COMPLETED")]);
         second.events.insert(2, at_50);
         let third = self::page(3, 40, &[(45, "HOLD"), (55, "DENIED")]);
-        merge(&mut page, vec![(2, second), (3, third)], Some(most));
+        merge(&mut page, vec![(2, second), (3, third)], Some(limit));
         let line = |it: &EventView| format!("{} {} {}\n", it.happened_at.0, it.event, it.text);
-        let told: String = page.events.iter().map(line).collect();
-        format!("known since {}\n{told}", page.known_since_at.0)
+        let logged: String = page.events.iter().map(line).collect();
+        format!("known since {}\n{logged}", page.known_since_at.0)
     }
 
     #[test]
-    fn who_remembers_most_tells_what_was_before_the_leader_started() {
+    fn the_longest_history_supplies_older_events() {
         expect![[r#"
             known since 20
             30 SUBMITTED from 2

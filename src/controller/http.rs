@@ -27,11 +27,11 @@ use tokio::{
 };
 
 use crate::controller::{
-    admission::Outer,
-    local::Local,
+    admission::ClientAdmission,
+    local::LocalApi,
     metrics,
     metrics::Metrics,
-    toll::{Network, Toll, network},
+    rate_limiter::{Network, RateLimiter, network},
     views,
 };
 use crate::model::UserName;
@@ -47,12 +47,12 @@ use crate::rpc::{
 
 /// State shared by the HTTP handlers.
 #[derive(Clone, Debug)]
-pub struct Site {
-    pub local: Local,
-    pub people: Arc<Outer>,
+pub struct HttpState {
+    pub local: LocalApi,
+    pub clients: Arc<ClientAdmission>,
     pub metrics: Arc<Metrics>,
     /// Limits requests to the endpoints that need no token.
-    pub toll: Toll<Network>,
+    pub limiter: RateLimiter<Network>,
     /// The owner of jobs that are submitted without a user name.
     pub user: UserName,
 }
@@ -75,42 +75,42 @@ struct Health {
 }
 
 /// A connection is closed after this long without any response bytes.
-const PATIENCE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An HTTP listener that closes idle connections.
 #[derive(Debug)]
-pub struct Door {
+pub struct HttpListener {
     listener: TcpListener,
     tls: Option<Tls>,
     look_up_uids: bool,
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// An HTTP connection with an idle timer. Only writes reset the timer, so an endless request cannot hold the connection.
 #[derive(Debug)]
-pub struct Guest {
+pub struct Connection {
     stream: Wire,
     peer: Peer,
-    patience: Duration,
-    leaves: Pin<Box<Sleep>>,
+    timeout: Duration,
+    idle_timer: Pin<Box<Sleep>>,
 }
 
-impl Door {
-    pub fn new(listener: TcpListener, tls: Option<Tls>, look_up_uids: bool) -> Door {
-        Door { listener, tls, look_up_uids, patience: PATIENCE }
+impl HttpListener {
+    pub fn new(listener: TcpListener, tls: Option<Tls>, look_up_uids: bool) -> HttpListener {
+        HttpListener { listener, tls, look_up_uids, timeout: IDLE_TIMEOUT }
     }
 }
 
-impl Listener for Door {
-    type Io = Guest;
+impl Listener for HttpListener {
+    type Io = Connection;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Guest, SocketAddr) {
+    async fn accept(&mut self) -> (Connection, SocketAddr) {
         let (stream, address) = Listener::accept(&mut self.listener).await;
         let peer = Peer::accepted(&stream, self.look_up_uids);
-        let (stream, patience) =
-            (Wire::strict(stream, self.tls.as_ref().and_then(Tls::http)), self.patience);
-        (Guest { stream, peer, patience, leaves: Box::pin(sleep(patience)) }, address)
+        let (stream, timeout) =
+            (Wire::strict(stream, self.tls.as_ref().and_then(Tls::http)), self.timeout);
+        (Connection { stream, peer, timeout, idle_timer: Box::pin(sleep(timeout)) }, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -118,20 +118,20 @@ impl Listener for Door {
     }
 }
 
-impl AsyncRead for Guest {
+impl AsyncRead for Connection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.leaves.as_mut().poll(cx).is_ready() {
+        if self.idle_timer.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
 
-impl AsyncWrite for Guest {
+impl AsyncWrite for Connection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -139,8 +139,8 @@ impl AsyncWrite for Guest {
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
         if let Poll::Ready(Ok(_)) = written {
-            let next = Instant::now() + self.patience;
-            self.leaves.as_mut().reset(next);
+            let next = Instant::now() + self.timeout;
+            self.idle_timer.as_mut().reset(next);
         }
         written
     }
@@ -154,44 +154,44 @@ impl AsyncWrite for Guest {
     }
 }
 
-pub fn router(site: Site) -> Router {
-    let entrance = Arc::new(site.clone());
+pub fn router(app: HttpState) -> Router {
+    let backend = Arc::new(app.clone());
     Router::new()
         .route("/v1/health", get(health))
         .route("/metrics", get(render_metrics))
-        .route_layer(from_fn_with_state(site.clone(), not_too_often))
-        .with_state(site)
-        .merge(rest::router(rest::Site::new(entrance)))
+        .route_layer(from_fn_with_state(app.clone(), rate_limit))
+        .with_state(app)
+        .merge(rest::router(rest::Site::new(backend)))
 }
 
-async fn not_too_often(State(site): State<Site>, request: Request, next: Next) -> Response {
+async fn rate_limit(State(app): State<HttpState>, request: Request, next: Next) -> Response {
     let from = request.extensions().get::<ConnectInfo<Peer>>().and_then(|peer| peer.address);
     let (from, now) = (network(from), Instant::now());
-    if site.toll.is_too_much(&from, now) {
+    if app.limiter.is_limited(&from, now) {
         let detail = "rate limit exceeded for your address; retry later";
         return Problem::new(ErrorKind::Overloaded, detail).into_response();
     }
-    site.toll.charge(from, now);
+    app.limiter.charge(from, now);
     next.run(request).await
 }
 
-impl Admit for Site {
+impl Admit for HttpState {
     fn admit(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Arc<dyn Api>> {
-        self.people.admit(credential, from)
+        self.clients.admit(credential, from)
     }
 
     fn admit_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Arc<dyn Api>> {
-        self.people.admit_peer(credential, peer)
+        self.clients.admit_peer(credential, peer)
     }
 }
 
-impl Connected<IncomingStream<'_, Door>> for Peer {
-    fn connect_info(guest: IncomingStream<'_, Door>) -> Peer {
-        guest.io().peer
+impl Connected<IncomingStream<'_, HttpListener>> for Peer {
+    fn connect_info(stream: IncomingStream<'_, HttpListener>) -> Peer {
+        stream.io().peer
     }
 }
 
-impl Entrance for Site {
+impl Entrance for HttpState {
     fn pulse(&self) -> BoxFuture<'static, Pulse> {
         let raft = self.local.raft.clone();
         Box::pin(async move {
@@ -207,15 +207,15 @@ impl Entrance for Site {
 }
 
 /// Returns 200 while this controller is in contact with a leader, or leads with a quorum; 503 otherwise.
-async fn health(State(site): State<Site>) -> impl IntoResponse {
-    let status = site.local.raft.status();
-    let leader = site.local.raft.living_leader().await;
-    let (code, word) = match leader {
+async fn health(State(app): State<HttpState>) -> impl IntoResponse {
+    let status = app.local.raft.status();
+    let leader = app.local.raft.living_leader().await;
+    let (code, summary) = match leader {
         Some(_) => (StatusCode::OK, "ok"),
         None => (StatusCode::SERVICE_UNAVAILABLE, "no leader"),
     };
     let health = Health {
-        status: word,
+        status: summary,
         service: "drigs-control-plane",
         version: env!("CARGO_PKG_VERSION"),
         id: status.id,
@@ -228,14 +228,14 @@ async fn health(State(site): State<Site>) -> impl IntoResponse {
     (code, Json(health))
 }
 
-async fn render_metrics(State(site): State<Site>) -> impl IntoResponse {
-    let now = site.local.clock.now();
-    let leases = site.local.term().map(|term| term.leases());
-    let (status, gpus) = site
+async fn render_metrics(State(app): State<HttpState>) -> impl IntoResponse {
+    let now = app.local.clock.now();
+    let leases = app.local.term().map(|term| term.leases());
+    let (status, gpus) = app
         .local
         .raft
         .read(|state| (views::status(state, now), views::gpus(state, leases.as_deref())));
-    let text = metrics::render(&site.metrics, &status, &gpus, &site.local.raft);
+    let text = metrics::render(&app.metrics, &status, &gpus, &app.local.raft);
     ([(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text)
 }
 
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     /// Reads until the server closes the connection.
-    async fn rest(stream: &mut TcpStream) -> String {
+    async fn read_to_close(stream: &mut TcpStream) -> String {
         let mut answer = Vec::new();
         let read = tokio::time::timeout(Duration::from_secs(20), stream.read_to_end(&mut answer));
         // A connection reset also counts as closed.
@@ -261,19 +261,19 @@ mod tests {
     async fn a_request_that_never_ends_loses_its_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let door =
-            Door { listener, tls: None, look_up_uids: false, patience: Duration::from_millis(300) };
+        let http =
+            HttpListener { listener, tls: None, look_up_uids: false, timeout: Duration::from_millis(300) };
         let router = Router::new().route("/", get(|| async { "here" }));
-        let serving = tokio::spawn(axum::serve(door, router).into_future());
+        let serving = tokio::spawn(axum::serve(http, router).into_future());
 
         let mut silent = TcpStream::connect(address).await.unwrap();
-        assert_eq!(rest(&mut silent).await, "");
-        let mut halting = TcpStream::connect(address).await.unwrap();
-        halting.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nX-").await.unwrap();
-        assert!(!rest(&mut halting).await.contains("here"));
-        let mut asking = TcpStream::connect(address).await.unwrap();
-        asking.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
-        assert!(rest(&mut asking).await.ends_with("here"), "a complete request gets a response");
+        assert_eq!(read_to_close(&mut silent).await, "");
+        let mut partial = TcpStream::connect(address).await.unwrap();
+        partial.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nX-").await.unwrap();
+        assert!(!read_to_close(&mut partial).await.contains("here"));
+        let mut complete = TcpStream::connect(address).await.unwrap();
+        complete.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+        assert!(read_to_close(&mut complete).await.ends_with("here"), "a complete request gets a response");
         serving.abort();
     }
 }

@@ -15,7 +15,7 @@ use tokio::{
 use tracing::{Instrument, info, info_span, warn};
 use uuid::Uuid;
 
-use crate::controller::{leader::Term, logs::LogBroker, meter::Meter, reconcile};
+use crate::controller::{leader::Term, log_broker::LogBroker, meter::Meter, reconcile};
 use crate::model::{
     GpuUsage, OrderStamp, Orders, Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
     lineage::{Kinship, kinship},
@@ -35,28 +35,28 @@ use crate::state::{Command, Event, Rejection, State};
 pub struct Sessions {
     raft: Raft,
     terms: watch::Receiver<Option<Arc<Term>>>,
-    live: Mutex<BTreeMap<WorkerId, Live>>,
+    live: Mutex<BTreeMap<WorkerId, ConnectedWorker>>,
     pub logs: LogBroker,
     pub meter: Meter,
 }
 
 /// A worker that is currently connected to this controller.
 #[derive(Clone, Debug)]
-pub struct Live {
+pub struct ConnectedWorker {
     incarnation: Uuid,
     pub peer: String,
-    pub heard: Instant,
+    pub last_report: Instant,
     /// The worker's wall clock minus this controller's, in milliseconds.
     pub clock_ahead: i64,
     outbound: mpsc::Sender<ControllerMessage>,
 }
 
 /// Capacity of the outgoing message queue of each worker session.
-const OUTBOUND: usize = 64;
+const OUTBOUND_CAPACITY: usize = 64;
 /// Time allowed for a worker's first message, so that idle connections cannot stay open.
-const HELLO_DEADLINE: Duration = Duration::from_secs(10);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// First feature level at which the state records the lease length granted to each worker.
-const LEASES_NOTED: u32 = 3;
+const RECORDED_LEASE_LEVEL: u32 = 3;
 /// Worker clock skew above which the controller logs a warning.
 const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
@@ -72,12 +72,12 @@ impl Sessions {
         })
     }
 
-    pub fn live(&self, worker: WorkerId) -> Option<Live> {
-        self.lives().get(&worker).cloned()
+    pub fn live(&self, worker: WorkerId) -> Option<ConnectedWorker> {
+        self.connections().get(&worker).cloned()
     }
 
     pub fn connected(&self) -> Vec<WorkerId> {
-        self.lives().keys().copied().collect()
+        self.connections().keys().copied().collect()
     }
 
     /// Queues `message` for `worker`. Returns false if the worker is disconnected or its queue is full.
@@ -85,7 +85,7 @@ impl Sessions {
         self.live(worker).is_some_and(|live| live.outbound.try_send(message).is_ok())
     }
 
-    fn lives(&self) -> MutexGuard<'_, BTreeMap<WorkerId, Live>> {
+    fn connections(&self) -> MutexGuard<'_, BTreeMap<WorkerId, ConnectedWorker>> {
         self.live.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -93,7 +93,7 @@ impl Sessions {
         self: Arc<Self>,
         mut inbound: Inbound,
         peer: String,
-        voice: Voice,
+        principal: Voice,
         outbound: mpsc::Sender<ControllerMessage>,
     ) {
         let Some(term) = self.terms.borrow().clone() else {
@@ -101,7 +101,7 @@ impl Sessions {
             let _ = outbound.send(ControllerMessage::Redirect { leader }).await;
             return;
         };
-        let first = tokio::time::timeout(HELLO_DEADLINE, inbound.next()).await;
+        let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.next()).await;
         let hello = match first {
             Ok(Some(Ok(WorkerMessage::Hello(hello)))) => hello,
             other => {
@@ -114,7 +114,7 @@ impl Sessions {
             }
         };
         let uuid = hello.registration.uuid;
-        if !voice.speaks_for(uuid) {
+        if !principal.speaks_for(uuid) {
             let reason = format!(
                 "this token does not belong to worker {uuid}; each worker needs its own token"
             );
@@ -123,7 +123,7 @@ impl Sessions {
         }
         let joining = term.joining(uuid);
         let clock = ClockOffset::between(Timestamp(hello.clock), term.now());
-        let welcome = match self.admit(&term, &hello, clock).await {
+        let welcome = match self.register(&term, &hello, clock).await {
             Ok(welcome) => welcome,
             Err(refusal) => {
                 let _ = outbound.send(refusal).await;
@@ -134,24 +134,24 @@ impl Sessions {
         let session = Session {
             worker,
             welcome: welcome.clone(),
-            voice,
+            principal,
             clock,
             incarnation: hello.incarnation,
             hub: self.clone(),
             term: term.clone(),
             outbound: outbound.clone(),
         };
-        let live = Live {
+        let live = ConnectedWorker {
             incarnation: hello.incarnation,
             peer: peer.clone(),
-            heard: Instant::now(),
+            last_report: Instant::now(),
             clock_ahead: clock_ahead(&hello),
             outbound: outbound.clone(),
         };
         if live.clock_ahead.unsigned_abs() > CLOCK_TOLERANCE_MS {
             warn!(%worker, ahead_ms = live.clock_ahead, "large clock skew on a worker; only its log timestamps are affected");
         }
-        self.lives().insert(worker, live);
+        self.connections().insert(worker, live);
         // Renew the lease now. Otherwise, until its first report, the worker could still count as expired, or as disconnected
         // because an earlier connection has just closed.
         term.renew(worker);
@@ -160,17 +160,17 @@ impl Sessions {
             let span = info_span!("session", %worker, name = %hello.registration.name, peer);
             session.run(inbound).instrument(span).await;
         }
-        let mut lives = self.lives();
-        if lives.get(&worker).is_some_and(|live| {
+        let mut connections = self.connections();
+        if connections.get(&worker).is_some_and(|live| {
             live.incarnation == hello.incarnation && live.outbound.same_channel(&outbound)
         }) {
-            lives.remove(&worker);
-            term.note_gone(worker);
+            connections.remove(&worker);
+            term.record_disconnect(worker);
         }
     }
 
     /// Registers the worker. The error is the rejection or redirect to send to it.
-    async fn admit(
+    async fn register(
         &self,
         term: &Term,
         hello: &Hello,
@@ -178,10 +178,10 @@ impl Sessions {
     ) -> Result<Welcome, ControllerMessage> {
         let refuse = |reason: String, retry: bool| ControllerMessage::Refused { reason, retry };
         let cluster_id = self.raft.cluster_id();
-        if let Some(theirs) = &hello.cluster_id {
-            self.compare_clusters(&cluster_id, theirs)?;
+        if let Some(worker_cluster) = &hello.cluster_id {
+            self.check_cluster(&cluster_id, worker_cluster)?;
         }
-        if let Some(other) = self.other_agent(hello) {
+        if let Some(other) = self.duplicate_agent(hello) {
             return Err(refuse(
                 format!(
                     "a worker with this identity ({}) is already connected from {other}; if this data directory is a copy, delete its worker.json",
@@ -190,10 +190,10 @@ impl Sessions {
                 true,
             ));
         }
-        let mut commands = self.owed(hello);
+        let mut commands = self.unreported_results(hello);
         clock.correct_end_times(&mut commands);
         let level = self.raft.read(|state| state.counters.feature_level);
-        let lease = self.raft.read(notes_leases).then_some(term.leases().lease().length);
+        let lease = self.raft.read(records_leases).then_some(term.leases().lease().length);
         let registration = hello.registration.clone().for_level(level);
         commands.push(Command::RegisterWorker(RegisterWorker { lease, ..registration }));
         let outcomes = term.propose(commands).await.map_err(|error| {
@@ -226,28 +226,28 @@ impl Sessions {
     }
 
     /// Checks that a worker that belongs to `worker_cluster` may join this cluster.
-    fn compare_clusters(&self, own: &str, theirs: &str) -> Result<(), ControllerMessage> {
+    fn check_cluster(&self, own: &str, worker_cluster: &str) -> Result<(), ControllerMessage> {
         let refuse = |reason: String| ControllerMessage::Refused { reason, retry: false };
-        match kinship(own, theirs) {
+        match kinship(own, worker_cluster) {
             Kinship::Same | Kinship::Older => Ok(()),
             Kinship::Newer => {
                 // The worker belongs to a newer generation, so the cluster was recovered without this controller.
-                self.raft.left_behind(theirs);
+                self.raft.left_behind(worker_cluster);
                 Err(ControllerMessage::Redirect { leader: None })
             }
             Kinship::Rival => Err(refuse(format!(
-                "cluster {own} was recovered twice, and the worker belongs to the other recovered cluster, {theirs}"
+                "cluster {own} was recovered twice, and the worker belongs to the other recovered cluster, {worker_cluster}"
             ))),
-            Kinship::Stranger if self.raft.adopts(theirs) => Ok(()),
+            Kinship::Stranger if self.raft.adopts(worker_cluster) => Ok(()),
             Kinship::Stranger => Err(refuse(format!(
-                "this is cluster {own}; the worker's data directory belongs to cluster {theirs}. \
+                "this is cluster {own}; the worker's data directory belongs to cluster {worker_cluster}. \
                  If that cluster is permanently lost, either restore its backup with --adopt-workers, or stop its jobs with `drigs-worker stop-all` and start the worker with an empty directory"
             ))),
         }
     }
 
     /// Returns commands for the results that a known worker has not reported from before its restart.
-    fn owed(&self, hello: &Hello) -> Vec<Command> {
+    fn unreported_results(&self, hello: &Hello) -> Vec<Command> {
         self.raft.read(|state| {
             let known = state.worker_of(hello.registration.uuid);
             known.map_or_else(Vec::new, |(id, _)| reconcile::commands_for(state, id, &hello.owed))
@@ -255,7 +255,7 @@ impl Sessions {
     }
 
     /// Returns the address of another connected agent with the same worker identity, if any.
-    fn other_agent(&self, hello: &Hello) -> Option<String> {
+    fn duplicate_agent(&self, hello: &Hello) -> Option<String> {
         let uuid = hello.registration.uuid;
         let known = self.raft.read(|state| state.worker_of(uuid).map(|(id, _)| id))?;
         let live = self.live(known)?;
@@ -268,26 +268,26 @@ impl Sessions {
 pub struct Hub {
     pub sessions: Arc<Sessions>,
     /// Forwards the enrolment of new workers to the leader.
-    pub front: Arc<dyn Api>,
+    pub router: Arc<dyn Api>,
 }
 
 impl server::Hub for Hub {
-    fn session(&self, inbound: Inbound, peer: Option<SocketAddr>, voice: Voice) -> Outbound {
-        let (sender, receiver) = mpsc::channel(OUTBOUND);
+    fn session(&self, inbound: Inbound, peer: Option<SocketAddr>, principal: Voice) -> Outbound {
+        let (sender, receiver) = mpsc::channel(OUTBOUND_CAPACITY);
         let peer = peer.map_or_else(|| String::from("unknown"), |peer| peer.to_string());
         // The task exits when the stream closes, the term ends or the receiver is dropped.
-        tokio::spawn(self.sessions.clone().serve(inbound, peer, voice, sender));
+        tokio::spawn(self.sessions.clone().serve(inbound, peer, principal, sender));
         tokio_stream::wrappers::ReceiverStream::new(receiver).boxed()
     }
 
-    fn log_upload(&self, stream: u64, chunks: LogUpload, voice: Voice) -> Answer<()> {
+    fn log_upload(&self, stream: u64, chunks: LogUpload, principal: Voice) -> Answer<()> {
         let sessions = self.sessions.clone();
         Box::pin(async move {
-            let speaks_for = |worker| {
+            let is_authorized = |worker| {
                 let uuid = sessions.raft.read(|state| state.workers.get(&worker).map(|it| it.uuid));
-                uuid.is_some_and(|uuid| voice.speaks_for(uuid))
+                uuid.is_some_and(|uuid| principal.speaks_for(uuid))
             };
-            sessions.logs.relay(stream, chunks, speaks_for).await
+            sessions.logs.relay(stream, chunks, is_authorized).await
         })
     }
 
@@ -299,7 +299,7 @@ impl server::Hub for Hub {
         from: Option<IpAddr>,
     ) -> Answer<()> {
         let change = TokenChange::Enrol { by: by.clone(), worker, hash };
-        let enrolling = self.front.change_tokens(change);
+        let enrolling = self.router.change_tokens(change);
         Box::pin(async move {
             let enrolled = enrolling.await;
             audit(&by, from, "enrol worker", &worker.to_string(), &enrolled);
@@ -312,7 +312,7 @@ impl server::Hub for Hub {
 struct Session {
     worker: WorkerId,
     welcome: Welcome,
-    voice: Voice,
+    principal: Voice,
     clock: ClockOffset,
     incarnation: Uuid,
     hub: Arc<Sessions>,
@@ -338,13 +338,13 @@ impl Session {
                 }
                 changed = members.changed() => {
                     let controllers = members.borrow_and_update().values().cloned().collect();
-                    if changed.is_err() || !self.tell_members(controllers).await {
+                    if changed.is_err() || !self.send_members(controllers).await {
                         break;
                     }
                 }
                 message = inbound.next() => match message {
                     Some(Ok(WorkerMessage::Report(report))) => {
-                        if !self.take_report(&report, &mut sent).await {
+                        if !self.handle_report(&report, &mut sent).await {
                             break;
                         }
                     }
@@ -367,14 +367,14 @@ impl Session {
     }
 
     fn was_revoked(&self) -> bool {
-        let Voice::Worker(uuid) = &self.voice else { return false };
+        let Voice::Worker(uuid) = &self.principal else { return false };
         let name = TokenName::of_worker(*uuid);
         self.hub.raft.read(|state| !state.tokens.contains(&name))
     }
 
     /// Sends the controller addresses if they changed, so that the worker can reconnect after its known controllers are replaced.
     /// Returns false if the session should end.
-    async fn tell_members(&mut self, controllers: Vec<String>) -> bool {
+    async fn send_members(&mut self, controllers: Vec<String>) -> bool {
         if controllers == self.welcome.controllers {
             return true;
         }
@@ -384,22 +384,22 @@ impl Session {
 
     /// Renews the worker's lease, commits the reported changes and replies with its assignments. Returns false if the session
     /// should end.
-    async fn take_report(&self, report: &Report, sent: &mut Sent) -> bool {
+    async fn handle_report(&self, report: &Report, sent: &mut Sent) -> bool {
         if !self.term.renew(self.worker) {
             // Without a quorum this leader's state may be stale, so it must not reply.
             return true;
         }
         self.touch();
         // Record health before committing results, so that retries are not placed on a worker that has just become unhealthy.
-        self.term.note_health(self.worker, report);
-        sent.answers = report.number;
+        self.term.record_health(self.worker, report);
+        sent.report_number = report.number;
         let raft = &self.hub.raft;
         let mut commands = raft.read(|state| {
-            let vacancy = reconcile::vacancy(state, self.worker, report.leaving);
+            let vacancy = reconcile::vacate_command(state, self.worker, report.leaving);
             // `VacateWorker` goes first, because attempts that have already ended were stopped for the worker's shutdown.
             let mut commands = Vec::from_iter(vacancy);
             commands.extend(reconcile::commands_for(state, self.worker, &report.attempts));
-            commands.extend(reconcile::settlement(state, self.worker, report.settled));
+            commands.extend(reconcile::settle_command(state, self.worker, report.settled));
             commands
         });
         self.clock.correct_end_times(&mut commands);
@@ -416,18 +416,18 @@ impl Session {
             warn!(%error, "cannot commit a worker's report; the worker will resend it");
             return true;
         }
-        let goes_on = self.send_orders(sent).await;
+        let is_open = self.send_assignments(sent).await;
         if !report.usage.is_empty() {
-            self.measure(&report.usage).await;
+            self.record_usage(&report.usage).await;
         }
-        goes_on
+        is_open
     }
 
     /// Records GPU usage. May write to disk, so it runs after the reply to the worker.
-    async fn measure(&self, usage: &[GpuUsage]) {
+    async fn record_usage(&self, usage: &[GpuUsage]) {
         let (meter, now) = (&self.hub.meter, self.term.now());
-        self.hub.raft.read(|state| meter.note(state, self.worker, usage, now));
-        meter.write_if_due(now).await;
+        self.hub.raft.read(|state| meter.record(state, self.worker, usage, now));
+        meter.flush_if_due(now).await;
     }
 
     async fn send_changes(&self, sent: &mut Sent) -> bool {
@@ -435,10 +435,10 @@ impl Session {
         if sent.version == Some(version) {
             return true;
         }
-        self.send_orders(sent).await
+        self.send_assignments(sent).await
     }
 
-    async fn send_orders(&self, sent: &mut Sent) -> bool {
+    async fn send_assignments(&self, sent: &mut Sent) -> bool {
         if !self.term.may_act() {
             return true;
         }
@@ -447,8 +447,8 @@ impl Session {
         let read = self.hub.raft.read(|state| {
             let version = state.orders_version(self.worker);
             let row = state.workers.get(&self.worker)?;
-            let is_noted = !notes_leases(state) || row.lease >= lease.length;
-            is_noted.then(|| (reconcile::orders(state, self.worker, lease), version))
+            let is_recorded = !records_leases(state) || row.lease >= lease.length;
+            is_recorded.then(|| (reconcile::orders(state, self.worker, lease), version))
         });
         // End the session so that the worker registers again. Either it was forgotten and would stay idle forever, or its lease
         // length is not recorded and a later leader could not respect it.
@@ -457,15 +457,15 @@ impl Session {
         sent.version = Some(version);
         let stamp = OrderStamp { term: self.term.number, index };
         let orders = Orders { stamp, orders, lease: lease.worker_part() };
-        let message = ControllerMessage::Orders { answers: sent.answers, orders };
+        let message = ControllerMessage::Orders { answers: sent.report_number, orders };
         self.outbound.send(message).await.is_ok()
     }
 
     fn touch(&self) {
-        if let Some(live) = self.hub.lives().get_mut(&self.worker)
+        if let Some(live) = self.hub.connections().get_mut(&self.worker)
             && live.incarnation == self.incarnation
         {
-            live.heard = Instant::now();
+            live.last_report = Instant::now();
         }
     }
 }
@@ -492,15 +492,15 @@ impl ClockOffset {
 /// The latest report number acknowledged to the worker, and the version of the assignments last sent.
 #[derive(Default)]
 struct Sent {
-    answers: u64,
+    report_number: u64,
     version: Option<u64>,
 }
 
-fn notes_leases(state: &State) -> bool {
-    state.counters.feature_level >= LEASES_NOTED
+fn records_leases(state: &State) -> bool {
+    state.counters.feature_level >= RECORDED_LEASE_LEVEL
 }
 
 fn clock_ahead(hello: &Hello) -> i64 {
-    let ours = jiff::Timestamp::now().as_millisecond();
-    i64::try_from(hello.clock).unwrap_or(i64::MAX).saturating_sub(ours)
+    let now = jiff::Timestamp::now().as_millisecond();
+    i64::try_from(hello.clock).unwrap_or(i64::MAX).saturating_sub(now)
 }

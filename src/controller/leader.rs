@@ -46,20 +46,20 @@ pub type SharedPlanner = Arc<Mutex<Planner>>;
 /// Interval at which an idle leader checks time-based conditions such as lease expiry.
 const TICK: Duration = Duration::from_millis(100);
 /// After a round without progress, the loop sleeps this many times the round's duration to limit CPU use.
-const IDLE_SHARE: u32 = 5;
+const IDLE_BACKOFF_FACTOR: u32 = 5;
 /// If cluster time jumps forward by more than this, the leader restarts its loop and gives all workers a full lease.
-const MOST_LATE: Millis = Millis::from_secs(1);
+const MAX_CLOCK_JUMP: Millis = Millis::from_secs(1);
 /// Delay before a new leader retries its barrier entry.
 const BARRIER_RETRY: Duration = Duration::from_millis(50);
 
 /// Guard that exempts a registering worker from lease expiry. See [`Term::joining`].
 #[derive(Debug)]
-pub struct Joining<'a> {
+pub struct JoinGuard<'a> {
     term: &'a Term,
     worker: Uuid,
 }
 
-impl Drop for Joining<'_> {
+impl Drop for JoinGuard<'_> {
     fn drop(&mut self) {
         self.term.change_leases(|leases| leases.end_to_join(self.worker));
     }
@@ -70,7 +70,7 @@ impl Term {
     /// them are in the log.
     pub async fn propose(&self, commands: Vec<Command>) -> anyhow::Result<Vec<Outcome>> {
         let outcomes = self.raft.propose_fenced(self.fence.clone(), commands).await?;
-        spans::happened(&self.raft, &outcomes);
+        spans::record_attempts(&self.raft, &outcomes);
         Ok(outcomes)
     }
 
@@ -82,7 +82,7 @@ impl Term {
     pub fn renew(&self, worker: WorkerId) -> bool {
         let now = self.clock.now();
         self.change_leases(|leases| {
-            self.hear_quorum(leases);
+            self.refresh_quorum(leases);
             let may_act = leases.may_act(now);
             if may_act {
                 leases.renew(worker, now);
@@ -92,22 +92,22 @@ impl Term {
     }
 
     /// Prevents `worker` from being marked unreachable while it registers, until the guard is dropped.
-    pub fn joining(&self, worker: Uuid) -> Joining<'_> {
+    pub fn joining(&self, worker: Uuid) -> JoinGuard<'_> {
         self.change_leases(|leases| leases.begin_to_join(worker));
-        Joining { term: self, worker }
+        JoinGuard { term: self, worker }
     }
 
     /// Records that `worker` disconnected. No task is placed on it until it reports again.
-    pub fn note_gone(&self, worker: WorkerId) {
-        self.change_leases(|leases| leases.note_gone(worker));
+    pub fn record_disconnect(&self, worker: WorkerId) {
+        self.change_leases(|leases| leases.record_disconnect(worker));
     }
 
     /// Records the health, GPU usage and isolation that `worker` reported.
-    pub fn note_health(&self, worker: WorkerId, report: &Report) {
+    pub fn record_health(&self, worker: WorkerId, report: &Report) {
         self.change_leases(|leases| {
-            leases.note_health(worker, report.unwell.clone());
-            leases.note_gpus(worker, &report.usage, report.gpu_trouble.as_ref());
-            leases.note_confinement(worker, report.confinement.as_ref());
+            leases.record_health(worker, report.unwell.clone());
+            leases.record_gpus(worker, &report.usage, report.gpu_trouble.as_ref());
+            leases.record_isolation(worker, report.confinement.as_ref());
         });
     }
 
@@ -130,7 +130,7 @@ impl Term {
 
     /// Returns a snapshot of the leases that includes the latest quorum acknowledgement.
     fn leases_now(&self) -> Arc<Leases> {
-        self.change_leases(|leases| self.hear_quorum(leases));
+        self.change_leases(|leases| self.refresh_quorum(leases));
         self.leases()
     }
 
@@ -140,7 +140,7 @@ impl Term {
         change(Arc::make_mut(&mut leases))
     }
 
-    fn hear_quorum(&self, leases: &mut Leases) {
+    fn refresh_quorum(&self, leases: &mut Leases) {
         if let Some(age) = self.raft.quorum_age() {
             let age = Millis(u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
             let now = self.clock.now();
@@ -159,7 +159,7 @@ pub async fn run(
     terms: watch::Sender<Option<Arc<Term>>>,
     shutdown: CancellationToken,
 ) {
-    let _watched = match watchdog::start(raft.clone(), terms.subscribe(), watchdog::LOOK_EVERY) {
+    let _watched = match watchdog::start(raft.clone(), terms.subscribe(), watchdog::CHECK_INTERVAL) {
         Ok(watched) => watched,
         Err(error) => {
             return raft.give_up(format!("cannot start the leader watchdog thread: {error}"));
@@ -173,7 +173,7 @@ pub async fn run(
             let planner = planner.clone();
             let end =
                 lead(&raft, lease, &clock, planner, &metrics, fence, now.term, &terms, ended).await;
-            if end == End::Late {
+            if end == LoopExit::ClockJumped {
                 continue;
             }
         }
@@ -186,10 +186,10 @@ pub async fn run(
 
 /// The reason why the reconcile loop stopped.
 #[derive(PartialEq, Eq)]
-enum End {
+enum LoopExit {
     Deposed,
     /// Cluster time jumped forward. This controller may still be the leader.
-    Late,
+    ClockJumped,
 }
 
 #[expect(
@@ -206,7 +206,7 @@ async fn lead(
     number: u64,
     terms: &watch::Sender<Option<Arc<Term>>>,
     ended: CancellationToken,
-) -> End {
+) -> LoopExit {
     let still_leads = |raft: &Raft| {
         let now = raft.leadership().borrow().clone();
         now.is_me && now.term == number
@@ -215,21 +215,21 @@ async fn lead(
     loop {
         let barrier = tokio::select! {
             barrier = raft.propose_fenced(fence.clone(), Vec::new()) => barrier,
-            () = ended.cancelled() => return End::Deposed,
+            () = ended.cancelled() => return LoopExit::Deposed,
         };
         let Err(error) = barrier else { break };
         if !still_leads(raft) {
-            return End::Deposed;
+            return LoopExit::Deposed;
         }
         warn!(term = number, %error, "cannot commit the new leader's barrier entry; retrying");
         tokio::time::sleep(BARRIER_RETRY).await;
     }
     tokio::select! {
         () = raft.raise_level_of_new_cluster(&fence) => {}
-        () = ended.cancelled() => return End::Deposed,
+        () = ended.cancelled() => return LoopExit::Deposed,
     }
     if !still_leads(raft) {
-        return End::Deposed;
+        return LoopExit::Deposed;
     }
     info!(term = number, "became the leader");
     clock.catch_up(raft.read(|state| state.counters.now));
@@ -247,17 +247,17 @@ async fn lead(
         ended: ended.clone(),
     });
     terms.send_replace(Some(term.clone()));
-    let end = decide_until_deposed(raft, &term, clock, metrics).await;
+    let end = reconcile_loop(raft, &term, clock, metrics).await;
     ended.cancel();
     terms.send_replace(None);
     match end {
-        End::Deposed => info!(term = number, "no longer the leader"),
-        End::Late => info!(term = number, "cluster time jumped forward; resetting worker leases"),
+        LoopExit::Deposed => info!(term = number, "no longer the leader"),
+        LoopExit::ClockJumped => info!(term = number, "cluster time jumped forward; resetting worker leases"),
     }
     end
 }
 
-async fn decide_until_deposed(raft: &Raft, term: &Term, clock: &Clock, metrics: &Metrics) -> End {
+async fn reconcile_loop(raft: &Raft, term: &Term, clock: &Clock, metrics: &Metrics) -> LoopExit {
     let mut applied = raft.applied();
     let mut leadership = raft.leadership();
     let mut pause = Pause::default();
@@ -266,36 +266,36 @@ async fn decide_until_deposed(raft: &Raft, term: &Term, clock: &Clock, metrics: 
         let started = Instant::now();
         // Without a quorum a proposal can block for a long time, which must not delay shutdown.
         let idle = tokio::select! {
-            decided = decide(raft, term, metrics) => !decided,
-            () = term.ended.cancelled() => return End::Deposed,
+            decided = reconcile_once(raft, term, metrics) => !decided,
+            () = term.ended.cancelled() => return LoopExit::Deposed,
         };
-        if clock.now().since(term.clock.now()) > MOST_LATE {
-            return End::Late;
+        if clock.now().since(term.clock.now()) > MAX_CLOCK_JUMP {
+            return LoopExit::ClockJumped;
         }
         pause.after(idle, started.elapsed());
-        let next_look = Instant::now() + pause.length();
+        let not_before = Instant::now() + pause.length();
         tokio::select! {
-            () = term.ended.cancelled() => return End::Deposed,
+            () = term.ended.cancelled() => return LoopExit::Deposed,
             changed = leadership.changed() => {
                 let now = leadership.borrow_and_update().clone();
                 if changed.is_err() || !now.is_me || now.term != term.number {
-                    return End::Deposed;
+                    return LoopExit::Deposed;
                 }
             }
-            () = wait_for_work(&mut applied, next_look) => {}
+            () = wait_for_work(&mut applied, not_before) => {}
         }
     }
 }
 
 /// Sleeps until `not_before`, then waits up to one tick for a log entry to be applied.
-async fn wait_for_work(applied: &mut watch::Receiver<u64>, next_look: Instant) {
-    tokio::time::sleep_until(next_look).await;
+async fn wait_for_work(applied: &mut watch::Receiver<u64>, not_before: Instant) {
+    tokio::time::sleep_until(not_before).await;
     // An error means that Raft has shut down, which the caller detects separately.
     let _ = tokio::time::timeout(TICK, applied.changed()).await;
 }
 
 /// Runs one reconcile round and proposes its commands. Returns whether any command was accepted.
-async fn decide(raft: &Raft, term: &Term, metrics: &Metrics) -> bool {
+async fn reconcile_once(raft: &Raft, term: &Term, metrics: &Metrics) -> bool {
     let commands = {
         let now = term.clock.now();
         let leases = term.leases_now();
@@ -325,7 +325,7 @@ struct Pause(Duration);
 
 impl Pause {
     fn after(&mut self, idle: bool, took: Duration) {
-        self.0 = if idle { (took * IDLE_SHARE).min(TICK) } else { Duration::ZERO };
+        self.0 = if idle { (took * IDLE_BACKOFF_FACTOR).min(TICK) } else { Duration::ZERO };
     }
 
     fn length(&self) -> Duration {

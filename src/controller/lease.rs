@@ -22,24 +22,24 @@ pub struct Lease {
 pub struct Leases {
     lease: Lease,
     leading_since: Timestamp,
-    quorum_heard: Timestamp,
-    heard: BTreeMap<WorkerId, Timestamp>,
+    last_quorum_ack: Timestamp,
+    last_report: BTreeMap<WorkerId, Timestamp>,
     /// Workers that disconnected and have not reported since.
-    gone: BTreeSet<WorkerId>,
+    disconnected: BTreeSet<WorkerId>,
     /// Workers whose registration is in progress. The state shows them as connected before their lease starts.
     joining: BTreeSet<Uuid>,
     /// Workers that cannot start jobs, with the reason that each reported.
-    unwell: BTreeMap<WorkerId, String>,
+    unhealthy: BTreeMap<WorkerId, String>,
     /// Latest GPU usage reported by each worker.
     usage: BTreeMap<WorkerId, Arc<[GpuUsage]>>,
     gpu_trouble: BTreeMap<WorkerId, String>,
-    confinement: BTreeMap<WorkerId, Confinement>,
+    isolation: BTreeMap<WorkerId, Confinement>,
     /// Measured VRAM for the planner, rounded so that small changes do not trigger replanning.
     vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
 }
 
 /// Granularity of the VRAM measurements passed to the planner, in bytes.
-const VRAM_GRAIN: u64 = 64 << 20;
+const VRAM_GRANULARITY: u64 = 64 << 20;
 /// Tolerated clock rate difference between machines, as one part in this many. Far above real drift, and cheap to allow.
 const CLOCK_TOLERANCE: u64 = 32;
 
@@ -65,11 +65,11 @@ impl Lease {
 
 /// Rounds a VRAM reading for the planner. Unattributed VRAM counts as used by jobs, which matters only above their allocation.
 fn measured(usage: &GpuUsage) -> MeasuredVram {
-    let grains = |bytes: Bytes| Bytes(bytes.0 / VRAM_GRAIN * VRAM_GRAIN);
+    let round_down = |bytes: Bytes| Bytes(bytes.0 / VRAM_GRANULARITY * VRAM_GRANULARITY);
     MeasuredVram {
-        ours: grains(usage.used - usage.foreign),
-        others: grains(usage.foreign),
-        desktop: grains(usage.desktop.min(usage.foreign)),
+        ours: round_down(usage.used - usage.foreign),
+        others: round_down(usage.foreign),
+        desktop: round_down(usage.desktop.min(usage.foreign)),
         reserved: Bytes::from_mib(usage.reserved.0 >> 20),
     }
 }
@@ -80,14 +80,14 @@ impl Leases {
         Leases {
             lease,
             leading_since: now,
-            quorum_heard: now,
-            heard: BTreeMap::new(),
-            gone: BTreeSet::new(),
+            last_quorum_ack: now,
+            last_report: BTreeMap::new(),
+            disconnected: BTreeSet::new(),
             joining: BTreeSet::new(),
-            unwell: BTreeMap::new(),
+            unhealthy: BTreeMap::new(),
             usage: BTreeMap::new(),
             gpu_trouble: BTreeMap::new(),
-            confinement: BTreeMap::new(),
+            isolation: BTreeMap::new(),
             vram: Arc::default(),
         }
     }
@@ -101,8 +101,8 @@ impl Leases {
     }
 
     pub fn renew(&mut self, worker: WorkerId, now: Timestamp) {
-        self.heard.insert(worker, now);
-        self.gone.remove(&worker);
+        self.last_report.insert(worker, now);
+        self.disconnected.remove(&worker);
     }
 
     pub fn begin_to_join(&mut self, worker: Uuid) {
@@ -118,52 +118,52 @@ impl Leases {
     }
 
     /// Records that `worker` disconnected. Its lease stays valid for the attempts that it runs.
-    pub fn note_gone(&mut self, worker: WorkerId) {
-        self.gone.insert(worker);
+    pub fn record_disconnect(&mut self, worker: WorkerId) {
+        self.disconnected.insert(worker);
     }
 
     /// Whether `worker` is connected with a valid lease, and so receives new placements immediately.
     pub fn is_reached(&self, worker: WorkerId, now: Timestamp) -> bool {
-        self.is_in_touch(worker, now) && !self.gone.contains(&worker)
+        self.is_in_touch(worker, now) && !self.disconnected.contains(&worker)
     }
 
     /// Records why `worker` cannot start jobs, or `None` if it is healthy.
-    pub fn note_health(&mut self, worker: WorkerId, unwell: Option<String>) {
-        match unwell {
-            Some(why) => self.unwell.insert(worker, why),
-            None => self.unwell.remove(&worker),
+    pub fn record_health(&mut self, worker: WorkerId, unhealthy: Option<String>) {
+        match unhealthy {
+            Some(reason) => self.unhealthy.insert(worker, reason),
+            None => self.unhealthy.remove(&worker),
         };
     }
 
-    pub fn unwell(&self) -> &BTreeMap<WorkerId, String> {
-        &self.unwell
+    pub fn unhealthy(&self) -> &BTreeMap<WorkerId, String> {
+        &self.unhealthy
     }
 
     /// Records which resource limits `worker` enforces on its jobs.
-    pub fn note_confinement(&mut self, worker: WorkerId, confinement: Option<&Confinement>) {
-        if self.confinement.get(&worker) != confinement {
-            self.confinement.extend(confinement.map(|it| (worker, it.clone())));
+    pub fn record_isolation(&mut self, worker: WorkerId, isolation: Option<&Confinement>) {
+        if self.isolation.get(&worker) != isolation {
+            self.isolation.extend(isolation.map(|it| (worker, it.clone())));
         }
     }
 
-    pub fn confinement(&self, worker: WorkerId) -> Option<&Confinement> {
-        self.confinement.get(&worker)
+    pub fn isolation(&self, worker: WorkerId) -> Option<&Confinement> {
+        self.isolation.get(&worker)
     }
 
     /// Records the current GPU usage of `worker`, and any driver problem that may hide further GPUs.
-    pub fn note_gpus(&mut self, worker: WorkerId, usage: &[GpuUsage], trouble: Option<&String>) {
+    pub fn record_gpus(&mut self, worker: WorkerId, usage: &[GpuUsage], trouble: Option<&String>) {
         match trouble {
-            Some(why) => self.gpu_trouble.insert(worker, why.clone()),
+            Some(reason) => self.gpu_trouble.insert(worker, reason.clone()),
             None => self.gpu_trouble.remove(&worker),
         };
         let before = match usage.is_empty() {
             true => self.usage.remove(&worker),
             false => self.usage.insert(worker, usage.into()),
         };
-        let silent = before.iter().flat_map(|before| before.iter());
-        let silent = silent.filter(|old| usage.iter().all(|new| new.gpu != old.gpu));
-        let silent = silent.map(|old| (&old.gpu, MeasuredVram::default()));
-        for (gpu, vram) in usage.iter().map(|usage| (&usage.gpu, measured(usage))).chain(silent) {
+        let unreported = before.iter().flat_map(|before| before.iter());
+        let unreported = unreported.filter(|old| usage.iter().all(|new| new.gpu != old.gpu));
+        let unreported = unreported.map(|old| (&old.gpu, MeasuredVram::default()));
+        for (gpu, vram) in usage.iter().map(|usage| (&usage.gpu, measured(usage))).chain(unreported) {
             if self.vram.get(gpu).copied().unwrap_or_default() == vram {
                 continue;
             }
@@ -188,32 +188,32 @@ impl Leases {
     }
 
     pub fn quorum_acknowledged(&mut self, at: Timestamp) {
-        self.quorum_heard = self.quorum_heard.max(at);
+        self.last_quorum_ack = self.last_quorum_ack.max(at);
     }
 
     /// Whether this leader may still send assignments, renew leases and propose commands.
     pub fn may_act(&self, now: Timestamp) -> bool {
-        now.since(self.quorum_heard) <= self.lease.quorum_part()
+        now.since(self.last_quorum_ack) <= self.lease.quorum_part()
     }
 
     /// Whether `worker` reported to this leader within a lease.
     pub fn is_in_touch(&self, worker: WorkerId, now: Timestamp) -> bool {
-        self.heard.get(&worker).is_some_and(|heard| now.since(*heard) <= self.lease.length)
+        self.last_report.get(&worker).is_some_and(|last_report| now.since(*last_report) <= self.lease.length)
     }
 
     /// Whether `worker` has not reported for a full lease.
     pub fn is_expired(&self, worker: WorkerId, now: Timestamp) -> bool {
-        now.since(self.silent_since(worker)) > self.lease.length
+        now.since(self.last_contact(worker)) > self.lease.length
     }
 
     /// Returns the time until the lease of `worker` expires unless it reports again.
     pub fn left(&self, worker: WorkerId, now: Timestamp) -> Millis {
-        (self.silent_since(worker) + self.lease.length).since(now)
+        (self.last_contact(worker) + self.lease.length).since(now)
     }
 
     /// Returns the time of the last report from `worker`, or the start of this term if that is later.
-    pub fn silent_since(&self, worker: WorkerId) -> Timestamp {
-        self.heard.get(&worker).copied().unwrap_or_default().max(self.leading_since)
+    pub fn last_contact(&self, worker: WorkerId) -> Timestamp {
+        self.last_report.get(&worker).copied().unwrap_or_default().max(self.leading_since)
     }
 
     /// Returns when an attempt on the unreachable `worker` has certainly stopped, or `None` if it may run indefinitely.
@@ -229,9 +229,9 @@ impl Leases {
         let lease = Lease { length: self.lease.length.max(granted) };
         match lease.effective(lost_after) {
             LostAfter::After(length) => {
-                let by_a_slow_clock = length + Millis(length.0 / CLOCK_TOLERANCE);
-                let stopped = by_a_slow_clock + LostAfter::GRACE;
-                Some(self.silent_since(worker) + stopped + lease.length)
+                let with_drift = length + Millis(length.0 / CLOCK_TOLERANCE);
+                let stopped = with_drift + LostAfter::GRACE;
+                Some(self.last_contact(worker) + stopped + lease.length)
             }
             LostAfter::Keep => None,
         }
@@ -243,10 +243,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_planner_hears_of_vram_only_what_makes_a_difference() {
+    fn small_vram_changes_do_not_reach_the_planner() {
         let mut leases = Leases::new(Lease { length: Millis::from_secs(20) }, Timestamp(0));
         let gpu = GpuUuid::from("GPU-1");
-        let mut tell = |used: Option<Bytes>| {
+        let mut report = |used: Option<Bytes>| {
             let usage = used.map(|used| GpuUsage {
                 gpu: gpu.clone(),
                 used,
@@ -258,10 +258,10 @@ mod tests {
                 power: None,
                 guard: None,
             });
-            leases.note_gpus(WorkerId(1), usage.as_slice(), None);
+            leases.record_gpus(WorkerId(1), usage.as_slice(), None);
             leases.vram().clone()
         };
-        let first = tell(Some(Bytes::from_gib(5)));
+        let first = report(Some(Bytes::from_gib(5)));
         let measured = MeasuredVram {
             ours: Bytes::from_gib(3),
             others: Bytes::from_gib(2),
@@ -269,8 +269,8 @@ mod tests {
             reserved: Bytes::from_mib(450),
         };
         assert_eq!(first.get(&gpu), Some(&measured));
-        let second = tell(Some(Bytes::from_gib(5) + Bytes::from_mib(1)));
+        let second = report(Some(Bytes::from_gib(5) + Bytes::from_mib(1)));
         assert!(Arc::ptr_eq(&first, &second));
-        assert!(tell(None).is_empty(), "the driver no longer reports the GPU");
+        assert!(report(None).is_empty(), "the driver no longer reports the GPU");
     }
 }

@@ -39,13 +39,13 @@ use crate::store;
 
 /// One controller's answers.
 #[derive(Clone, Debug)]
-pub struct Local {
+pub struct LocalApi {
     pub raft: Raft,
     pub terms: watch::Receiver<Option<Arc<Term>>>,
     pub sessions: Arc<Sessions>,
     pub clock: Clock,
     pub planner: SharedPlanner,
-    pub book: AuditBook,
+    pub audit: AuditBook,
 }
 
 /// Where a job was found.
@@ -56,7 +56,7 @@ enum Found<T> {
 }
 
 /// The longest that one `wait` call is held.
-const MOST_PATIENCE: Duration = Duration::from_secs(60);
+const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a question that waits for other controllers looks whether they are there at all.
 const LOOK_FOR_QUORUM: Duration = Duration::from_millis(200);
 /// The feature level from which on they are.
@@ -64,7 +64,7 @@ const ACTIONS_REMEMBERED: u32 = 3;
 /// Tasks listed with their job.
 const TASKS_WITH_JOB: u32 = 20;
 
-impl Api for Local {
+impl Api for LocalApi {
     fn members(&self) -> Vec<String> {
         self.raft.members().borrow().values().cloned().collect()
     }
@@ -124,11 +124,11 @@ impl Api for Local {
         })
     }
 
-    fn wait(&self, jobs: Vec<JobId>, patience: Duration) -> Answer<WaitAnswer> {
+    fn wait(&self, jobs: Vec<JobId>, timeout: Duration) -> Answer<WaitAnswer> {
         let this = self.clone();
         Box::pin(async move {
             this.reach(Consistency::Linearizable).await?;
-            this.wait_for(jobs, patience.min(MOST_PATIENCE)).await
+            this.wait_for(jobs, timeout.min(MAX_TIMEOUT)).await
         })
     }
 
@@ -219,7 +219,7 @@ impl Api for Local {
             change.check().map_err(invalid)?;
             if let RuleChange::Book { name, booking } = &change {
                 this.reach(Consistency::Linearizable).await?;
-                this.raft.read(|state| not_booked_twice(state, name, booking))?;
+                this.raft.read(|state| check_overlap(state, name, booking))?;
             }
             this.propose(Command::ChangeRules(change)).await.map(|_| ())
         })
@@ -256,7 +256,7 @@ impl Api for Local {
         let this = self.clone();
         Box::pin(async move {
             this.reach(consistency).await?;
-            Ok(this.tell_events(filter, consistency).await)
+            Ok(this.poll(filter, consistency).await)
         })
     }
 
@@ -265,14 +265,14 @@ impl Api for Local {
         Box::pin(async move {
             this.reach(consistency).await?;
             let now = this.clock.now();
-            let mut shown = this.raft.read(|state| views::status(state, now));
+            let mut summary = this.raft.read(|state| views::status(state, now));
             let cluster = this.raft.cluster_view().await;
-            shown.cluster_id = cluster.cluster_id;
-            shown.leader = this.raft.living_leader().await;
-            shown.controllers = cluster.members.len() as u32;
+            summary.cluster_id = cluster.cluster_id;
+            summary.leader = this.raft.living_leader().await;
+            summary.controllers = cluster.members.len() as u32;
             let reachable = cluster.members.iter().filter(|it| it.reachable == Some(true));
-            shown.controllers_reachable = reachable.count() as u32;
-            Ok(shown)
+            summary.controllers_reachable = reachable.count() as u32;
+            Ok(summary)
         })
     }
 
@@ -314,7 +314,7 @@ impl Api for Local {
     }
 }
 
-impl Local {
+impl LocalApi {
     pub fn term(&self) -> Option<Arc<Term>> {
         self.terms.borrow().clone()
     }
@@ -461,7 +461,7 @@ impl Local {
                 .range(..JobId(newest))
                 .rev()
                 .filter(|(id, job)| may_match(&filter, **id, job))
-                .map(|(id, job)| (views::job(state, &reasons, *id, job), ran_again(*id, job)))
+                .map(|(id, job)| (views::job(state, &reasons, *id, job), retried_task(*id, job)))
                 .filter(|(job, _)| {
                     filter.states.is_empty()
                         || filter.states.iter().any(|it| job.matches_state(*it))
@@ -471,10 +471,10 @@ impl Local {
         });
         // Jobs leave memory in the order in which they finish, so older ones may still be there when newer ones are not.
         if wants_finished(&filter) {
-            let stored = self.raft.history().jobs(filter.clone()).await.map_err(unread)?;
-            let shown =
-                |(id, job): &(JobId, Job)| (views::finished_job(*id, job), ran_again(*id, job));
-            jobs.extend(stored.iter().map(shown));
+            let stored = self.raft.history().jobs(filter.clone()).await.map_err(store_error)?;
+            let summary =
+                |(id, job): &(JobId, Job)| (views::finished_job(*id, job), retried_task(*id, job));
+            jobs.extend(stored.iter().map(summary));
             jobs.sort_by_key(|(job, _)| std::cmp::Reverse(job.job_id));
             jobs.dedup_by_key(|(job, _)| job.job_id);
         }
@@ -482,7 +482,7 @@ impl Local {
         jobs.truncate(limit);
         for (job, task) in &mut jobs {
             let Some(task) = task else { continue };
-            let row = self.raft.history().task(*task).await.map_err(unread)?;
+            let row = self.raft.history().task(*task).await.map_err(store_error)?;
             let attempt = row.as_ref().and_then(last_attempt);
             job.started_at = attempt.and_then(|it| it.started_at).or(job.started_at);
         }
@@ -494,14 +494,14 @@ impl Local {
     async fn describe_job(&self, id: JobId) -> Result<JobDetail, ApiError> {
         let now = self.clock.now();
         let term = self.term();
-        let look = |state: &State| {
+        let lookup = |state: &State| {
             let view = views::scheduler_view(state, term.as_deref(), now);
             let job = state.jobs.get(&id)?;
             let mut planner = self.planner();
             Some((views::job(state, &planner.reasons(state, &view), id, job), job.clone()))
         };
-        let (found, at) = self.find_job(id, look).await?;
-        let (mut shown, job) = match found {
+        let (found, at) = self.find_job(id, lookup).await?;
+        let (mut summary, job) = match found {
             Found::InMemory(found) => found,
             Found::Stored(job) => (views::finished_job(id, &job), *job),
         };
@@ -513,11 +513,11 @@ impl Local {
             after: None,
         };
         let task_list = self.list_tasks(filter).await?.tasks;
-        if let (Some(_), [task]) = (ran_again(id, &job), task_list.as_slice()) {
-            shown.started_at = task.started_at.or(shown.started_at);
+        if let (Some(_), [task]) = (retried_task(id, &job), task_list.as_slice()) {
+            summary.started_at = task.started_at.or(summary.started_at);
         }
         Ok(JobDetail {
-            job: shown,
+            job: summary,
             spec: job.spec.described(),
             waits_for: job.waits_for.keys().copied().collect(),
             held_by: job.hold.as_ref().map(|hold| hold.by.clone()),
@@ -530,14 +530,14 @@ impl Local {
     async fn find_job<T>(
         &self,
         id: JobId,
-        look: impl Fn(&State) -> Option<T>,
+        lookup: impl Fn(&State) -> Option<T>,
     ) -> Result<(Found<T>, Position), ApiError> {
         loop {
-            let (seen, at) = self.raft.read_at(&look);
-            if let Some(seen) = seen {
-                return Ok((Found::InMemory(seen), at));
+            let (found, at) = self.raft.read_at(&lookup);
+            if let Some(found) = found {
+                return Ok((Found::InMemory(found), at));
             }
-            let stored = self.raft.history().job(id).await.map_err(unread)?;
+            let stored = self.raft.history().job(id).await.map_err(store_error)?;
             let stored = stored.ok_or_else(|| ApiError::from(Rejection::UnknownJob(id)).at(at))?;
             // One that is not over was submitted after the look at memory, and is there by now.
             if stored.is_finished() {
@@ -549,9 +549,9 @@ impl Local {
 
     async fn list_tasks(&self, filter: TaskFilter) -> Result<TaskPage, ApiError> {
         let now = self.clock.now();
-        let look =
+        let lookup =
             |state: &State| Some(tasks::page(state, state.jobs.get(&filter.job)?, &filter, now));
-        let mut page = match self.find_job(filter.job, look).await?.0 {
+        let mut page = match self.find_job(filter.job, lookup).await?.0 {
             Found::InMemory(page) => page,
             Found::Stored(job) => self.raft.read(|state| tasks::page(state, &job, &filter, now)),
         };
@@ -560,7 +560,7 @@ impl Local {
         let mut missing: Vec<u32> = finished.map(|task| task.index).collect();
         while let Some(first) = missing.first() {
             let query = TaskFilter { after: first.checked_sub(1), ..filter.clone() };
-            let stored = self.raft.history().tasks(query).await.map_err(unread)?;
+            let stored = self.raft.history().tasks(query).await.map_err(store_error)?;
             self.raft.read(|state| tasks::add_details(state, &mut page, &stored));
             missing.retain(|index| stored.last().is_some_and(|(last, _)| *index > last.index));
         }
@@ -574,48 +574,48 @@ impl Local {
             TargetRef::Job(job) => (job, None),
             TargetRef::Task(task) => (task.job, Some(task.index)),
         };
-        let look = |state: &State| {
+        let lookup = |state: &State| {
             let view = views::scheduler_view(state, term.as_deref(), now);
-            let culprit = culprit(job, state.jobs.get(&job)?, index);
-            let told = scheduler::explain(&mut self.planner(), state, &view, job, index);
-            Some((told, culprit))
+            let failed = failed_task(job, state.jobs.get(&job)?, index);
+            let explanation = scheduler::explain(&mut self.planner(), state, &view, job, index);
+            Some((explanation, failed))
         };
-        let (mut told, culprit) = match self.find_job(job, look).await?.0 {
-            Found::InMemory((told, culprit)) => (told?, culprit),
+        let (mut explanation, failed) = match self.find_job(job, lookup).await?.0 {
+            Found::InMemory((explanation, failed)) => (explanation?, failed),
             Found::Stored(stored) => {
-                let told = Explanation {
+                let explanation = Explanation {
                     target: job.to_string(),
                     state: views::finished_job(job, &stored).status,
                     reason: None,
                     ended: stored.first_failure.as_ref().map(|failure| failure.ending.reason),
-                    lines: vec![how_it_ended(job, &stored)],
+                    lines: vec![describe_outcome(job, &stored)],
                     ahead: None,
                     earliest_start: None,
                 };
-                (told, culprit(job, &stored, None))
+                (explanation, failed_task(job, &stored, None))
             }
         };
-        if let (TaskState::Failed, Some((task, name))) = (told.state, culprit) {
+        if let (TaskState::Failed, Some((task, name))) = (explanation.state, failed) {
             // What is known without the store is told all the same.
-            told.lines.extend(self.last_words(task, name).await.unwrap_or_default());
+            explanation.lines.extend(self.failure_excerpt(task, name).await.unwrap_or_default());
         }
-        if told.state == TaskState::Cancelled {
-            told.lines.splice(..0, self.who_cancelled(target));
+        if explanation.state == TaskState::Cancelled {
+            explanation.lines.splice(..0, self.who_cancelled(target));
         }
-        Ok(told)
+        Ok(explanation)
     }
 
-    async fn wait_for(&self, ids: Vec<JobId>, patience: Duration) -> Result<WaitAnswer, ApiError> {
-        let deadline = Instant::now() + patience;
+    async fn wait_for(&self, ids: Vec<JobId>, timeout: Duration) -> Result<WaitAnswer, ApiError> {
+        let deadline = Instant::now() + timeout;
         let mut applied = self.raft.applied();
         loop {
             applied.borrow_and_update();
-            let over = self.raft.read(|state| {
+            let done = self.raft.read(|state| {
                 ids.iter().all(|id| state.jobs.get(id).is_none_or(|job| job.is_finished()))
             });
             let out_of_time = tokio::time::timeout_at(deadline, applied.changed());
-            if over || !matches!(out_of_time.await, Ok(Ok(()))) {
-                return self.standing(&ids, over).await;
+            if done || !matches!(out_of_time.await, Ok(Ok(()))) {
+                return self.standing(&ids, done).await;
             }
             if self.term().is_none() {
                 return Err(ApiError::new(
@@ -640,7 +640,7 @@ fn invalid(fault: SpecError) -> ApiError {
 }
 
 /// Of a job that has left memory.
-fn how_it_ended(id: JobId, job: &Job) -> String {
+fn describe_outcome(id: JobId, job: &Job) -> String {
     match &job.first_failure {
         None => format!(
             "finished; `drigs inspect {id}` shows how each task ended, and `drigs logs {id}` shows the output"
@@ -657,16 +657,16 @@ fn how_it_ended(id: JobId, job: &Job) -> String {
 
 /// The only task of a job that is over and had more than one attempt. It knows when the last one began, and the job when
 /// the first one did.
-fn ran_again(id: JobId, job: &Job) -> Option<TaskId> {
-    let is_it = job.is_finished() && job.highest_attempt > 1 && job.spec.tasks() == 1;
-    let index = job.spec.indices().first().filter(|_| is_it)?;
+fn retried_task(id: JobId, job: &Job) -> Option<TaskId> {
+    let was_retried = job.is_finished() && job.highest_attempt > 1 && job.spec.tasks() == 1;
+    let index = job.spec.indices().first().filter(|_| was_retried)?;
     Some(TaskId { job: id, index })
 }
 
 /// The task whose output may say why a job failed, and by what name people ask for it.
-fn culprit(id: JobId, job: &Job, asked: Option<u32>) -> Option<(TaskId, TargetRef)> {
+fn failed_task(id: JobId, job: &Job, index: Option<u32>) -> Option<(TaskId, TargetRef)> {
     let first = job.first_failure.as_ref().map(|failure| failure.index);
-    let task = TaskId { job: id, index: asked.or(first)? };
+    let task = TaskId { job: id, index: index.or(first)? };
     let name = if job.spec.tasks() > 1 { TargetRef::Task(task) } else { TargetRef::Job(id) };
     Some((task, name))
 }
@@ -698,7 +698,7 @@ fn command_for(target: TargetRef, action: JobAction, by: UserName) -> Result<Com
 }
 
 /// Where two groups have reserved a worker for themselves, neither may use it.
-fn not_booked_twice(state: &State, name: &str, booking: &Booking) -> Result<(), ApiError> {
+fn check_overlap(state: &State, name: &str, booking: &Booking) -> Result<(), ApiError> {
     let Some((other, present, user)) = state.rules().in_the_way(name, booking) else {
         return Ok(());
     };
@@ -748,7 +748,7 @@ fn may_match(filter: &JobFilter, id: JobId, job: &Job) -> bool {
 }
 
 /// What is damaged stays so; whatever else went wrong may be over when it is asked again.
-pub(super) fn unread(error: store::Error) -> ApiError {
+pub(super) fn store_error(error: store::Error) -> ApiError {
     let kind = match error {
         store::Error::Corrupt { .. } => ErrorKind::Internal,
         _ => ErrorKind::Unavailable,

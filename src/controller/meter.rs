@@ -17,68 +17,68 @@ use crate::store::{self, UsageQuery, UsageSums};
 
 #[derive(Clone)]
 pub struct Meter {
-    hands: Hands,
+    executor: Hands,
     file: PathBuf,
-    book: Arc<Mutex<Book>>,
+    buffer: Arc<Mutex<Buffer>>,
 }
 
 /// Measurements that have not been written to the file yet.
 #[derive(Default)]
-struct Book {
+struct Buffer {
     /// The time of each worker's last report.
-    heard: BTreeMap<WorkerId, Timestamp>,
+    last_report: BTreeMap<WorkerId, Timestamp>,
     sums: BTreeMap<Account, Usage>,
-    written: Timestamp,
+    flushed_at: Timestamp,
 }
 
 const FILE: &str = "usage.db";
 /// A longer gap between two reports counts as unmeasured.
-const MOST_APART: Millis = Millis::from_secs(60);
-const WRITE_EVERY: Millis = Millis::from_secs(60);
+const MAX_REPORT_GAP: Millis = Millis::from_secs(60);
+const FLUSH_INTERVAL: Millis = Millis::from_secs(60);
 /// Bounds the buffer's memory when the disk hangs.
-const MOST_ACCOUNTS: usize = 100_000;
+const MAX_ACCOUNTS: usize = 100_000;
 
 impl Meter {
     pub fn new(raft: &Raft) -> Meter {
-        let (hands, file) = (raft.hands().clone(), raft.dir().join(FILE));
-        Meter { hands, file, book: Arc::default() }
+        let (executor, file) = (raft.hands().clone(), raft.dir().join(FILE));
+        Meter { executor, file, buffer: Arc::default() }
     }
 
     /// Records a worker's GPU utilization, which is assumed constant since its previous report.
-    pub fn note(&self, state: &State, worker: WorkerId, told: &[GpuUsage], now: Timestamp) {
-        let mut book = self.book();
-        let before = book.heard.insert(worker, now);
-        let Some(from) = before.filter(|at| now.since(*at) <= MOST_APART) else { return };
-        for (account, usage) in told.iter().flat_map(|gpu| state.measured(worker, gpu, from, now)) {
-            if book.sums.len() < MOST_ACCOUNTS || book.sums.contains_key(&account) {
-                *book.sums.entry(account).or_default() += usage;
+    pub fn record(&self, state: &State, worker: WorkerId, gpus: &[GpuUsage], now: Timestamp) {
+        let mut buffer = self.buffer();
+        let before = buffer.last_report.insert(worker, now);
+        let Some(from) = before.filter(|at| now.since(*at) <= MAX_REPORT_GAP) else { return };
+        for (account, usage) in gpus.iter().flat_map(|gpu| state.measured(worker, gpu, from, now)) {
+            if buffer.sums.len() < MAX_ACCOUNTS || buffer.sums.contains_key(&account) {
+                *buffer.sums.entry(account).or_default() += usage;
             }
         }
     }
 
     /// Writes the buffered measurements to the file, at most once per [`FLUSH_INTERVAL`].
-    pub async fn write_if_due(&self, now: Timestamp) {
+    pub async fn flush_if_due(&self, now: Timestamp) {
         let is_due = {
-            let mut book = self.book();
-            let is_due = !book.sums.is_empty() && now.since(book.written) >= WRITE_EVERY;
+            let mut buffer = self.buffer();
+            let is_due = !buffer.sums.is_empty() && now.since(buffer.flushed_at) >= FLUSH_INTERVAL;
             if is_due {
-                book.written = now;
-                book.heard.retain(|_, at| now.since(*at) <= MOST_APART);
+                buffer.flushed_at = now;
+                buffer.last_report.retain(|_, at| now.since(*at) <= MAX_REPORT_GAP);
             }
             is_due
         };
         if is_due {
             let this = self.clone();
             // This fails only when the process is exiting.
-            let _ = self.hands.blocking(move || this.write()).await;
+            let _ = self.executor.blocking(move || this.flush()).await;
         }
     }
 
     /// Returns the totals that this controller measured.
     pub async fn sums(&self, query: UsageQuery) -> UsageSums {
         let this = self.clone();
-        let read = self.hands.blocking(move || {
-            this.write();
+        let read = self.executor.blocking(move || {
+            this.flush();
             store::sums_of_own(&this.file, &query)
         });
         match read.await {
@@ -91,8 +91,8 @@ impl Meter {
         }
     }
 
-    fn write(&self) {
-        let sums = std::mem::take(&mut self.book().sums);
+    fn flush(&self) {
+        let sums = std::mem::take(&mut self.buffer().sums);
         if sums.is_empty() {
             return;
         }
@@ -101,8 +101,8 @@ impl Meter {
         }
     }
 
-    fn book(&self) -> MutexGuard<'_, Book> {
-        self.book.lock().unwrap_or_else(PoisonError::into_inner)
+    fn buffer(&self) -> MutexGuard<'_, Buffer> {
+        self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

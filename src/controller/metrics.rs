@@ -30,7 +30,7 @@ struct GpuLabels {
 }
 
 impl GpuLabels {
-    fn of(gpu: &GpuView) -> Self {
+    fn new(gpu: &GpuView) -> Self {
         GpuLabels { worker_id: gpu.worker.clone(), device_id: gpu.device_id.clone() }
     }
 }
@@ -85,7 +85,7 @@ fn register_gpus(registry: &mut Registry, gpus: &[GpuView]) {
     let total = Family::<GpuLabels, Gauge>::default();
     let used = Family::<GpuLabels, Gauge>::default();
     for gpu in gpus {
-        let labels = GpuLabels::of(gpu);
+        let labels = GpuLabels::new(gpu);
         let free = gpu.available_memory_bytes.0;
         total.get_or_create(&labels).set(gpu.total_memory_bytes.0 as i64);
         used.get_or_create(&labels).set(gpu.total_memory_bytes.0.saturating_sub(free) as i64);
@@ -93,33 +93,33 @@ fn register_gpus(registry: &mut Registry, gpus: &[GpuView]) {
     registry.register("gpu_memory_total_bytes", "VRAM of each GPU", total);
     registry.register("gpu_memory_used_bytes", "VRAM allocated or in use on each GPU", used);
     let bytes = |bytes: Option<Bytes>| bytes.map(|bytes| bytes.0);
-    register_told(
+    register_gauge(
         registry,
         gpus,
         "memory_measured_bytes",
         "VRAM use measured by the driver",
         |gpu| bytes(gpu.used_memory_bytes),
     );
-    register_told(
+    register_gauge(
         registry,
         gpus,
         "memory_foreign_bytes",
         "VRAM used by foreign processes",
         |gpu| bytes(gpu.foreign_memory_bytes),
     );
-    register_told(registry, gpus, "utilization_percent", "GPU utilization", |gpu| {
+    register_gauge(registry, gpus, "utilization_percent", "GPU utilization", |gpu| {
         gpu.utilization_percent.map(u64::from)
     });
-    register_told(registry, gpus, "temperature_celsius", "GPU temperature", |gpu| {
+    register_gauge(registry, gpus, "temperature_celsius", "GPU temperature", |gpu| {
         gpu.temperature_celsius.map(u64::from)
     });
-    register_told(registry, gpus, "power_watts", "GPU power draw", |gpu| {
+    register_gauge(registry, gpus, "power_watts", "GPU power draw", |gpu| {
         gpu.power_watts.map(u64::from)
     });
 }
 
 /// Registers a per-GPU gauge for a driver reading. GPUs without a reading have no sample.
-fn register_told(
+fn register_gauge(
     registry: &mut Registry,
     gpus: &[GpuView],
     name: &str,
@@ -128,7 +128,7 @@ fn register_told(
 ) {
     let family = Family::<GpuLabels, Gauge>::default();
     for (gpu, value) in gpus.iter().filter_map(|gpu| Some((gpu, value(gpu)?))) {
-        family.get_or_create(&GpuLabels::of(gpu)).set(value as i64);
+        family.get_or_create(&GpuLabels::new(gpu)).set(value as i64);
     }
     registry.register(format!("gpu_{name}"), help, family);
 }

@@ -10,22 +10,22 @@ mod admission;
 mod authentication;
 mod config;
 mod events;
-mod front;
+mod router;
 mod http;
 mod hub;
 mod leader;
 mod local;
-mod logs;
+mod log_broker;
 mod meter;
 mod metrics;
 mod offline;
 mod output;
 mod port;
-mod remains;
-mod seat;
+mod log_tail;
+mod services;
 mod snapshots;
 mod spans;
-mod toll;
+mod rate_limiter;
 mod upgrade;
 mod usage;
 mod views;
@@ -43,70 +43,70 @@ use tracing::{info, warn};
 
 pub use self::config::{CALLS_PER_SECOND, Config, ControllerArgs};
 pub use self::offline::Tools as OfflineTools;
-pub use self::seat::Seat;
+pub use self::services::ControllerServices;
 use self::{
     authentication::Authentication,
-    http::{Door, Site},
+    http::{HttpListener, HttpState},
     metrics::Metrics,
     port::Port,
-    toll::Toll,
+    rate_limiter::RateLimiter,
 };
 use crate::raft::{self, Clock, Raft};
 use crate::rpc::{account::present_user, peer::Peer, server, ways::Ways};
 use crate::telemetry::traces;
 
 /// How long a leader that shuts down waits for another to take over.
-const HAND_OVER: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time to wait after a leadership transfer for the new leader to commit this controller's pending proposals.
-const SETTLE: Duration = Duration::from_millis(500);
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time allowed for requests in flight to finish at shutdown.
-const DRAIN: Duration = Duration::from_millis(800);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(800);
 /// Time allowed for all server tasks to finish at shutdown, including the drain.
-const END: Duration = Duration::from_millis(1500);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Rate limit per address for the health and metrics endpoints, which need no token.
-const LOOKS_PER_SECOND: u32 = 100;
+const ANONYMOUS_CALLS_PER_SECOND: u32 = 100;
 
 /// Runs a controller until `shutdown`, then transfers leadership and stops.
 ///
 /// # Errors
 /// The controller cannot start, for example because its data directory or a port is in use.
 pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
-    raise_the_limit_of_files();
+    raise_open_file_limit();
     if let Some(endpoint) = &config.otlp {
         traces::tell(endpoint, "drigs-controller", config.id)?;
     }
-    let (port, http) = (Port::take(config.listen).await?, Port::take(config.http).await?);
+    let (port, http) = (Port::bind(config.listen).await?, Port::bind(config.http).await?);
     let clock = Clock::start();
     let raft = Raft::open(raft_config(&config, clock.clone())).await?;
     let authentication = Authentication::prepare(&config)?;
     let look_up_uids = authentication.uses_uids();
-    let (listener, http) = (port.open()?, http.open()?);
+    let (listener, http) = (port.listen()?, http.listen()?);
     let stopping = CancellationToken::new();
-    let (ways, tls) = (Ways::from(config.tls.clone()), config.tls.clone());
+    let (connector, tls) = (Ways::from(config.tls.clone()), config.tls.clone());
     let (lease, calls) = (config.lease, config.calls_per_second);
-    let seat = Seat::start(raft.clone(), clock, lease, authentication, calls, ways, &stopping);
-    let services = seat.services;
+    let started = ControllerServices::start_with(raft.clone(), clock, lease, authentication, calls, connector, &stopping);
+    let services = started.services;
     let serving = tokio::spawn(server::serve(
         listener,
         services,
         tls.clone(),
         stopping.clone().cancelled_owned(),
-        DRAIN,
+        DRAIN_TIMEOUT,
     ));
-    let site = Site {
-        local: seat.local,
-        people: seat.people,
-        metrics: seat.metrics.clone(),
-        toll: Toll::per_second(LOOKS_PER_SECOND),
+    let app = HttpState {
+        local: started.local,
+        clients: started.clients,
+        metrics: started.metrics.clone(),
+        limiter: RateLimiter::per_second(ANONYMOUS_CALLS_PER_SECOND),
         user: present_user(),
     };
-    let site = http::router(site).into_make_service_with_connect_info::<Peer>();
-    let web = axum::serve(Door::new(http, tls, look_up_uids), site)
+    let app = http::router(app).into_make_service_with_connect_info::<Peer>();
+    let web = axum::serve(HttpListener::new(http, tls, look_up_uids), app)
         .with_graceful_shutdown(stopping.clone().cancelled_owned());
     let web = tokio::spawn(web.into_future());
-    let (leading, upgrading) = (seat.leading, seat.upgrading);
-    let counting = tokio::spawn(count_leader_changes(raft.clone(), seat.metrics, stopping.clone()));
-    let keeping = tokio::spawn(snapshots::keep(
+    let (leading, upgrading) = (started.leading, started.upgrading);
+    let counting = tokio::spawn(count_leader_changes(raft.clone(), started.metrics, stopping.clone()));
+    let snapshots = tokio::spawn(snapshots::run(
         raft.clone(),
         config.data_dir.join("snapshots"),
         config.snapshot_every.to_duration(),
@@ -129,11 +129,11 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
         leading.abort_handle(),
         web.abort_handle(),
         counting.abort_handle(),
-        keeping.abort_handle(),
+        snapshots.abort_handle(),
         upgrading.abort_handle(),
     ];
-    let ended = async { tokio::join!(serving, leading, web, counting, keeping, upgrading) };
-    if tokio::time::timeout(END, ended).await.is_err() {
+    let ended = async { tokio::join!(serving, leading, web, counting, snapshots, upgrading) };
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_err() {
         info!("aborting requests that did not finish before shutdown");
         tasks.iter().for_each(tokio::task::AbortHandle::abort);
     }
@@ -146,13 +146,13 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
 
 /// Transfers leadership. Must run before the port closes, because the new leader reports commits through that port.
 async fn step_down(raft: &Raft) {
-    let handed_over = tokio::time::timeout(HAND_OVER, raft.transfer_leadership(None))
+    let handed_over = tokio::time::timeout(TRANSFER_TIMEOUT, raft.transfer_leadership(None))
         .await
         .map_err(anyhow::Error::from)
         .and_then(|done| Ok(done?));
     if let Err(error) = handed_over {
         warn!(%error, "leadership transfer failed");
-    } else if tokio::time::timeout(SETTLE, raft.settle()).await.is_err() {
+    } else if tokio::time::timeout(SETTLE_TIMEOUT, raft.settle()).await.is_err() {
         warn!(
             "shutting down with unresolved proposals; clients will retry them with the next leader"
         );
@@ -160,7 +160,7 @@ async fn step_down(raft: &Raft) {
 }
 
 /// Every client and worker needs a file descriptor. The usual soft limit of 1,024 exists only for programs that use `select`.
-fn raise_the_limit_of_files() {
+fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, ..limit };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {

@@ -13,34 +13,34 @@ pub struct Tools;
 
 impl Offline for Tools {
     fn backup(&self, data_dir: &Path, target: &Path) -> Result<BackupView, ApiError> {
-        offline::backup(data_dir, target).map_err(refused)
+        offline::backup(data_dir, target).map_err(conflict)
     }
 
     fn inspect(&self, file: &Path) -> Result<BackupView, ApiError> {
-        offline::inspect(file).map_err(refused)
+        offline::inspect(file).map_err(conflict)
     }
 
     fn draft_of(&self, target: &Path) -> Result<PathBuf, ApiError> {
-        offline::draft_of(target).map_err(refused)
+        offline::draft_of(target).map_err(conflict)
     }
 
     fn keep(&self, draft: &Path, target: &Path) -> Result<BackupView, ApiError> {
-        offline::keep_backup(draft, target).map_err(refused)
+        offline::keep_backup(draft, target).map_err(conflict)
     }
 
     fn restore(&self, request: RestoreRequest) -> Result<RestoredView, ApiError> {
-        offline::restore(&request).map_err(refused)
+        offline::restore(&request).map_err(conflict)
     }
 
     fn survey(&self, data_dir: &Path) -> Result<SurvivorView, ApiError> {
-        offline::survey(data_dir).map_err(refused)
+        offline::survey(data_dir).map_err(conflict)
     }
 
     fn recover(&self, data_dir: &Path, cluster_id: &str) -> Result<RecoveredView, ApiError> {
-        offline::recover(data_dir, cluster_id).map_err(refused)
+        offline::recover(data_dir, cluster_id).map_err(conflict)
     }
 }
 
-fn refused(error: anyhow::Error) -> ApiError {
+fn conflict(error: anyhow::Error) -> ApiError {
     ApiError::new(ErrorKind::Conflict, format!("{error:#}"))
 }

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::{StreamExt, stream};
 
 use crate::controller::{
-    local::{Local, unread},
-    remains,
+    local::{LocalApi, store_error},
+    log_tail,
 };
 use crate::model::{
     Attempt, AttemptId, EndReason, Happening, Part, PartStatus, Task, TaskId, TaskStatus, What,
@@ -19,24 +19,24 @@ use crate::rpc::{
 use crate::state::Rejection;
 
 /// Time allowed for a worker to open a requested log stream.
-const LOG_DEADLINE: Duration = Duration::from_secs(10);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of workers that are searched concurrently for an output.
-const ASKED_AT_ONCE: usize = 32;
+const SEARCH_CONCURRENCY: usize = 32;
 
-impl Local {
+impl LocalApi {
     /// Opens the output of the requested attempt, or else of the latest attempt that has any.
     pub(super) async fn open_logs(&self, request: LogRequest) -> Result<LogStream, ApiError> {
         let task = request.task;
         let in_memory = self.raft.read(|state| state.tasks.get(&task).cloned());
         let row = match in_memory {
             Some(row) => Some(row),
-            None => self.raft.history().task(task).await.map_err(unread)?,
+            None => self.raft.history().task(task).await.map_err(store_error)?,
         };
-        let Some(row) = row else { return Err(self.why_never_started(task).await) };
+        let Some(row) = row else { return Err(self.unstarted_error(task).await) };
         let is_known = |number: &u32| (1..=row.attempts).contains(number);
         if let Some(wanted) = request.attempt.filter(|wanted| !is_known(wanted)) {
             let latest = row.attempts;
-            return Err(missing(format!(
+            return Err(not_found(format!(
                 "task {task} has no attempt {wanted}: its latest is {latest}"
             )));
         }
@@ -68,35 +68,35 @@ impl Local {
         let part = part_with_output(request.task, latest, request)?;
         let ending = part.ending();
         let opened = self.open_logs_on(part.slice.worker, request).await.map(|opened| opened.1);
-        if let Some(why) = ending.and_then(|ending| remains::start_error(attempt, ending)) {
+        if let Some(start_error) = ending.and_then(|ending| log_tail::start_error(attempt, ending)) {
             let printed = match opened {
-                Ok(output) => if_any(output).await,
+                Ok(output) => non_empty(output).await,
                 Err(_) => None,
             };
-            return Ok(printed.unwrap_or_else(|| only(remains::of(&why, attempt, request, ""))));
+            return Ok(printed.unwrap_or_else(|| single_chunk(log_tail::to_chunk(&start_error, attempt, request, ""))));
         }
         opened.or_else(|error| {
             let error = match error.kind {
-                ErrorKind::NotFound => self.why_absent(attempt, latest, part),
+                ErrorKind::NotFound => self.absent_error(attempt, latest, part),
                 _ => error,
             };
             let tail = ending.and_then(|ending| ending.tail.as_deref());
             let tail = tail.ok_or_else(|| error.clone())?;
-            Ok(only(remains::of(tail, attempt, request, &error.message)))
+            Ok(single_chunk(log_tail::to_chunk(tail, attempt, request, &error.message)))
         })
     }
 
     /// Searches all workers for the output of an earlier attempt, whose placement is no longer in the state. `latest` is the
     /// highest attempt number to expect.
     async fn find_output(&self, request: &LogRequest, latest: u32) -> Result<LogStream, ApiError> {
-        let ask = |worker| async move { (worker, self.open_logs_on(worker, request).await) };
+        let open = |worker| async move { (worker, self.open_logs_on(worker, request).await) };
         let workers = stream::iter(self.sessions.connected());
-        let mut answers = workers.map(ask).buffer_unordered(ASKED_AT_ONCE);
+        let mut results = workers.map(open).buffer_unordered(SEARCH_CONCURRENCY);
         let wanted = request.attempt.unwrap_or(latest);
         let mut best: Option<(u32, LogStream)> = None;
         let mut without = BTreeSet::new();
-        while let Some((worker, answer)) = answers.next().await {
-            match answer {
+        while let Some((worker, result)) = results.next().await {
+            match result {
                 Ok((number, output)) => {
                     if best.as_ref().is_none_or(|(best, _)| number > *best) {
                         best = Some((number, output));
@@ -111,26 +111,26 @@ impl Local {
             }
         }
         let attempt = AttemptId { task: request.task, number: wanted };
-        best.map(|(_, output)| output).ok_or_else(|| self.why_not_found(attempt, &without))
+        best.map(|(_, output)| output).ok_or_else(|| self.search_error(attempt, &without))
     }
 
     /// Returns lines for `drigs explain` with the stored end of a failed task's output, and the command that shows the rest.
-    pub(super) async fn last_words(
+    pub(super) async fn failure_excerpt(
         &self,
         task: TaskId,
         name: TargetRef,
     ) -> Result<Vec<String>, ApiError> {
-        let row = self.raft.history().task(task).await.map_err(unread)?;
+        let row = self.raft.history().task(task).await.map_err(store_error)?;
         let Some(TaskStatus::Ended { attempt: Some(attempt), ending }) = row.map(|it| it.status)
         else {
             return Ok(Vec::new());
         };
-        let endings = attempt.parts.iter().filter_map(Part::ending);
-        let mut guilty = endings.filter(|it| it.reason == ending.reason);
-        Ok(match guilty.find_map(|it| it.tail.as_deref()) {
+        let outcomes = attempt.parts.iter().filter_map(Part::ending);
+        let mut causes = outcomes.filter(|it| it.reason == ending.reason);
+        Ok(match causes.find_map(|it| it.tail.as_deref()) {
             // The start error is already part of the explanation.
             _ if ending.reason == EndReason::StartFailed => Vec::new(),
-            Some(tail) => remains::last_words(tail, name),
+            Some(tail) => log_tail::excerpt(tail, name),
             None => vec![format!("`drigs logs {name}` shows the output")],
         })
     }
@@ -141,8 +141,8 @@ impl Local {
         worker: WorkerId,
         request: &LogRequest,
     ) -> Result<(u32, LogStream), ApiError> {
-        let (awaited, mut chunks) = self.sessions.logs.expect(worker);
-        let (stream, request) = (awaited.stream, request.clone());
+        let (pending, mut chunks) = self.sessions.logs.register(worker);
+        let (stream, request) = (pending.stream, request.clone());
         let unavailable = |what: &str| {
             let name = self.name_of(worker);
             ApiError::new(ErrorKind::Unavailable, format!("worker {name} {what}"))
@@ -150,7 +150,7 @@ impl Local {
         if !self.sessions.send(worker, ControllerMessage::OpenLog { stream, request }) {
             return Err(unavailable("has the output but is not connected"));
         }
-        let first = tokio::time::timeout(LOG_DEADLINE, chunks.recv()).await;
+        let first = tokio::time::timeout(OPEN_TIMEOUT, chunks.recv()).await;
         let first = first.ok().flatten();
         let first = first.ok_or_else(|| unavailable("did not send the output in time"))??;
         let number = first.attempt.number;
@@ -159,39 +159,39 @@ impl Local {
     }
 
     /// Returns the error for a connected worker that has no output of the latest attempt.
-    fn why_absent(&self, id: AttemptId, attempt: &Attempt, part: &Part) -> ApiError {
+    fn absent_error(&self, id: AttemptId, attempt: &Attempt, part: &Part) -> ApiError {
         let worker = self.name_of(part.slice.worker);
         match (&part.status, attempt.started_at) {
-            (PartStatus::Assigned, None) => not_yet(id.task),
+            (PartStatus::Assigned, None) => not_started(id.task),
             (PartStatus::Assigned, Some(_)) => {
-                missing(format!("attempt {id} has not started on worker {worker} yet"))
+                not_found(format!("attempt {id} has not started on worker {worker} yet"))
             }
             (PartStatus::Ended(_), None) => {
                 let message = format!("attempt {id} never started, so it has no output");
                 ApiError::new(ErrorKind::Conflict, message)
             }
             (PartStatus::Running | PartStatus::Ended(_), _) => {
-                missing(format!("worker {worker} no longer has the output of attempt {id}"))
+                not_found(format!("worker {worker} no longer has the output of attempt {id}"))
             }
         }
     }
 
     /// Returns the error for a failed search. `without` lists the workers that replied that they do not have the output.
-    fn why_not_found(&self, attempt: AttemptId, without: &BTreeSet<WorkerId>) -> ApiError {
-        let is_its_start = |it: &Happening| matches!(&it.what, What::Started { attempt: id, .. } if *id == attempt);
-        let told = self.raft.chronicle().read(None, 1, is_its_start);
-        let ran_on = told.happenings.first().map_or(&[][..], |(_, it)| it.what.workers());
-        let is_silent = |name: &&WorkerName| !without.iter().any(|id| self.name_of(*id) == **name);
-        let silent: Vec<&str> = ran_on.iter().filter(is_silent).map(WorkerName::as_str).collect();
-        if !silent.is_empty() {
+    fn search_error(&self, attempt: AttemptId, without: &BTreeSet<WorkerId>) -> ApiError {
+        let is_start = |it: &Happening| matches!(&it.what, What::Started { attempt: id, .. } if *id == attempt);
+        let found = self.raft.chronicle().read(None, 1, is_start);
+        let ran_on = found.happenings.first().map_or(&[][..], |(_, it)| it.what.workers());
+        let is_unreachable = |name: &&WorkerName| !without.iter().any(|id| self.name_of(*id) == **name);
+        let unreachable: Vec<&str> = ran_on.iter().filter(is_unreachable).map(WorkerName::as_str).collect();
+        if !unreachable.is_empty() {
             // Not `Unavailable`: clients should not retry, because the task has moved or finished.
-            return missing(format!(
+            return not_found(format!(
                 "attempt {attempt} ran on {}, which is unreachable",
-                silent.join(" and ")
+                unreachable.join(" and ")
             ));
         }
         let names: Vec<&str> = ran_on.iter().map(WorkerName::as_str).collect();
-        missing(match names.is_empty() {
+        not_found(match names.is_empty() {
             true => format!("no connected worker has the output of attempt {attempt}"),
             false => format!(
                 "attempt {attempt} ran on {}, which no longer has its output",
@@ -201,7 +201,7 @@ impl Local {
     }
 
     /// Returns the error for a task that has no row, because it never started or does not exist.
-    async fn why_never_started(&self, task: TaskId) -> ApiError {
+    async fn unstarted_error(&self, task: TaskId) -> ApiError {
         let in_memory = self.raft.read(|state| state.jobs.get(&task.job).cloned());
         let job = match in_memory {
             Some(job) => Ok(Some(job)),
@@ -210,18 +210,18 @@ impl Local {
         let job = match job {
             Ok(Some(job)) => job,
             Ok(None) => return Rejection::UnknownJob(task.job).into(),
-            Err(error) => return unread(error),
+            Err(error) => return store_error(error),
         };
         if !job.spec.indices().contains(task.index) {
             return Rejection::UnknownTask(task.job, task.index).into();
         }
-        let over = [&job.completed, &job.failed, &job.cancelled];
-        match over.iter().any(|tasks| tasks.contains(task.index)) {
+        let finished = [&job.completed, &job.failed, &job.cancelled];
+        match finished.iter().any(|tasks| tasks.contains(task.index)) {
             true => ApiError::new(
                 ErrorKind::Conflict,
                 format!("task {task} never started, so it has no output"),
             ),
-            false => not_yet(task),
+            false => not_started(task),
         }
     }
 
@@ -239,23 +239,23 @@ pub(super) fn last_attempt(row: &Task) -> Option<&Attempt> {
     }
 }
 
-fn missing(what: String) -> ApiError {
+fn not_found(what: String) -> ApiError {
     ApiError::new(ErrorKind::NotFound, what)
 }
 
-fn not_yet(task: TaskId) -> ApiError {
+fn not_started(task: TaskId) -> ApiError {
     let message = format!(
         "task {task} has not started yet, so it has no output; `drigs explain {task}` shows why it is waiting"
     );
     ApiError::new(ErrorKind::Conflict, message)
 }
 
-fn only(chunk: LogChunk) -> LogStream {
+fn single_chunk(chunk: LogChunk) -> LogStream {
     stream::iter([Ok(chunk)]).boxed()
 }
 
 /// Returns `output`, or `None` if it is empty.
-async fn if_any(mut output: LogStream) -> Option<LogStream> {
+async fn non_empty(mut output: LogStream) -> Option<LogStream> {
     let first = output.next().await?.ok().filter(|chunk| !chunk.bytes.is_empty())?;
     Some(stream::iter([Ok(first)]).chain(output).boxed())
 }
@@ -271,11 +271,11 @@ fn part_with_output<'a>(
         let has = |part: &&Part| (part.slice.first_rank..after(part)).contains(&rank);
         let world = latest.parts.iter().map(after).max().unwrap_or(1);
         return latest.parts.iter().find(has).ok_or_else(|| {
-            missing(format!("task {task} has no rank {rank}: its last is {}", world - 1))
+            not_found(format!("task {task} has no rank {rank}: its last is {}", world - 1))
         });
     }
     latest.parts.get(request.node as usize).ok_or_else(|| {
         let last = latest.parts.len() - 1;
-        missing(format!("task {task} has no node {}: its last is {last}", request.node))
+        not_found(format!("task {task} has no node {}: its last is {last}", request.node))
     })
 }

@@ -13,7 +13,7 @@ use tokio::{
 };
 
 /// Time to wait for another process to release the port.
-const PATIENCE: Duration = Duration::from_secs(1);
+const BIND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of connections waiting to be accepted.
 const BACKLOG: u32 = 1024;
 
@@ -25,15 +25,15 @@ pub struct Port {
 impl Port {
     /// # Errors
     /// When another process listens there, or the machine has no such address.
-    pub async fn take(address: SocketAddr) -> anyhow::Result<Port> {
-        let deadline = Instant::now() + PATIENCE;
+    pub async fn bind(address: SocketAddr) -> anyhow::Result<Port> {
+        let deadline = Instant::now() + BIND_TIMEOUT;
         loop {
-            match bound(address) {
+            match bind_socket(address) {
                 // A process that was just killed can still hold the port.
                 Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
-                    tokio::time::sleep(PATIENCE / 20).await;
+                    tokio::time::sleep(BIND_TIMEOUT / 20).await;
                 }
-                Err(error) => return Err(refused(address, error)),
+                Err(error) => return Err(listen_error(address, error)),
                 Ok(socket) => return Ok(Port { socket, address }),
             }
         }
@@ -41,12 +41,12 @@ impl Port {
 
     /// # Errors
     /// Another process also bound the port and listened first.
-    pub fn open(self) -> anyhow::Result<TcpListener> {
-        self.socket.listen(BACKLOG).map_err(|error| refused(self.address, error))
+    pub fn listen(self) -> anyhow::Result<TcpListener> {
+        self.socket.listen(BACKLOG).map_err(|error| listen_error(self.address, error))
     }
 }
 
-fn bound(address: SocketAddr) -> io::Result<TcpSocket> {
+fn bind_socket(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
@@ -57,7 +57,7 @@ fn bound(address: SocketAddr) -> io::Result<TcpSocket> {
     Ok(socket)
 }
 
-fn refused(address: SocketAddr, error: io::Error) -> anyhow::Error {
+fn listen_error(address: SocketAddr, error: io::Error) -> anyhow::Error {
     let hint = match error.kind() {
         ErrorKind::AddrInUse => ": another process is using the port",
         ErrorKind::AddrNotAvailable => ": this machine has no such address",
@@ -73,25 +73,25 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_that_is_not_open_yet_refuses_whoever_dials() {
-        let port = Port::take("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    async fn a_bound_port_refuses_connections_until_it_listens() {
+        let port = Port::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = port.socket.local_addr().unwrap();
         let refused = TcpStream::connect(address).await.unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
 
-        let listener = port.open().unwrap();
+        let listener = port.listen().unwrap();
         let (dialled, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
         assert!(dialled.is_ok() && accepted.is_ok());
-        assert!(Port::take(address).await.is_err(), "a listening port cannot be bound again");
+        assert!(Port::bind(address).await.is_err(), "a listening port cannot be bound again");
     }
 
     #[tokio::test]
-    async fn of_two_that_took_the_same_one_opens_it() {
-        let one = Port::take("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    async fn only_one_of_two_bound_sockets_can_listen() {
+        let one = Port::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = one.socket.local_addr().unwrap();
-        let other = Port::take(address).await.unwrap();
-        let _listener = one.open().unwrap();
-        let refused = other.open().unwrap_err().to_string();
+        let other = Port::bind(address).await.unwrap();
+        let _listener = one.listen().unwrap();
+        let refused = other.listen().unwrap_err().to_string();
         assert!(refused.contains("another process is using the port"), "{refused}");
     }
 }

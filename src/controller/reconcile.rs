@@ -65,7 +65,7 @@ pub fn view(state: &State, leases: &Leases, now: Timestamp) -> View {
     View {
         now,
         in_touch: state.workers.keys().copied().filter(in_touch).collect(),
-        unwell: leases.unwell().clone(),
+        unwell: leases.unhealthy().clone(),
         leading_since: leases.leading_since(),
         lease: leases.lease().length,
         vram: leases.vram().clone(),
@@ -75,25 +75,25 @@ pub fn view(state: &State, leases: &Leases, now: Timestamp) -> View {
 /// Returns the commands that bring the state up to date with a worker's report. An unreachable worker is reconnected first.
 pub fn commands_for(state: &State, worker: WorkerId, reports: &[AttemptReport]) -> Vec<Command> {
     let row = state.workers.get(&worker).filter(|row| !row.is_connected());
-    let back = row.map(|row| Command::ReconnectWorker { worker, epoch: row.epoch });
+    let reconnect = row.map(|row| Command::ReconnectWorker { worker, epoch: row.epoch });
     let mut reports: Vec<&AttemptReport> = reports.iter().collect();
     // Ended attempts go first, because they free the capacity that prefetched attempts start in.
     reports.sort_by_key(|report| report.phase == Phase::Running);
-    let told = reports.into_iter().filter_map(|report| command_for(state, worker, report));
-    back.into_iter().chain(told).collect()
+    let updates = reports.into_iter().filter_map(|report| command_for(state, worker, report));
+    reconnect.into_iter().chain(updates).collect()
 }
 
 /// Returns the command that evicts the attempts of a worker that is shutting down, including the other parts of their gangs.
-pub fn vacancy(state: &State, worker: WorkerId, leaving: bool) -> Option<Command> {
-    let goes_on = |attempt| state.live_attempt(attempt).is_some_and(|it| it.stop.is_none());
+pub fn vacate_command(state: &State, worker: WorkerId, leaving: bool) -> Option<Command> {
+    let is_running = |attempt| state.live_attempt(attempt).is_some_and(|it| it.stop.is_none());
     let epoch = state.workers.get(&worker).filter(|_| leaving)?.epoch;
     let command = Command::VacateWorker { worker, epoch };
-    let is_known = state.counters.feature_level >= command.level();
-    (is_known && state.attempts_on(worker).any(goes_on)).then_some(command)
+    let is_supported = state.counters.feature_level >= command.level();
+    (is_supported && state.attempts_on(worker).any(is_running)).then_some(command)
 }
 
 /// Returns the command that marks a worker as reconciled after a restore, once it runs only its assigned attempts.
-pub fn settlement(state: &State, worker: WorkerId, settled: bool) -> Option<Command> {
+pub fn settle_command(state: &State, worker: WorkerId, settled: bool) -> Option<Command> {
     let row = state.workers.get(&worker).filter(|row| row.estranged && settled)?;
     Some(Command::SettleWorker { worker, epoch: row.epoch })
 }
@@ -120,8 +120,8 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
 pub fn orders(state: &State, worker: WorkerId, lease: Lease) -> Option<Vec<Order>> {
     state.workers.get(&worker).filter(|row| row.is_connected())?;
     let waiting: BTreeSet<AttemptId> = state.prefetched(worker).collect();
-    let at_once = state.attempts_on(worker).filter(|attempt| !waiting.contains(attempt));
-    let all = at_once.chain(state.prefetched(worker));
+    let immediate = state.attempts_on(worker).filter(|attempt| !waiting.contains(attempt));
+    let all = immediate.chain(state.prefetched(worker));
     Some(all.filter_map(|attempt| order(state, worker, attempt, lease)).collect())
 }
 
@@ -155,21 +155,21 @@ fn master(state: &State, id: AttemptId, attempt: &Attempt) -> Option<Master> {
     if attempt.parts.len() == 1 && spec.backend != Backend::Distributed {
         return None;
     }
-    let asked = spec.distribution.as_ref();
+    let requested = spec.distribution.as_ref();
     let first = state.workers.get(&attempt.parts.first()?.slice.worker)?;
-    let address = asked.and_then(|it| it.master_addr.clone());
+    let address = requested.and_then(|it| it.master_addr.clone());
     Some(Master {
         address: address.unwrap_or_else(|| first.address.clone()),
-        port: asked
+        port: requested
             .and_then(|it| it.master_port)
             .or_else(|| submit_context::master_port(spec))
-            .unwrap_or_else(|| port_of(id, first)),
+            .unwrap_or_else(|| master_port(id, first)),
     })
 }
 
 /// Chooses a rendezvous port below the ephemeral range and `torchrun`'s default. Concurrent attempts rarely collide, even across
 /// clusters on one machine; after a collision, the retry uses another port.
-fn port_of(AttemptId { task, number }: AttemptId, first: &Worker) -> u16 {
+fn master_port(AttemptId { task, number }: AttemptId, first: &Worker) -> u16 {
     const FIRST: u64 = 20_000;
     const COUNT: u64 = 9_400;
     let steps = [
@@ -181,8 +181,8 @@ fn port_of(AttemptId { task, number }: AttemptId, first: &Worker) -> u16 {
     u16::try_from(FIRST + steps.iter().sum::<u64>() % COUNT).expect("the port is below 29400")
 }
 
-fn lost_after(asked: Option<LostAfter>, worker: &Worker) -> LostAfter {
-    asked.unwrap_or_else(|| worker.default_lost_after())
+fn lost_after(requested: Option<LostAfter>, worker: &Worker) -> LostAfter {
+    requested.unwrap_or_else(|| worker.default_lost_after())
 }
 
 fn give_up_attempts(
@@ -203,8 +203,8 @@ fn give_up_attempts(
     }
 }
 
-fn retire_jobs(state: &State, most: usize, commands: &mut Vec<Command>) {
-    let excess = state.finished_count().saturating_sub(most);
+fn retire_jobs(state: &State, keep: usize, commands: &mut Vec<Command>) {
+    let excess = state.finished_count().saturating_sub(keep);
     if excess > 0 {
         let jobs = state.finished().take(excess).map(|(_, job)| job).collect();
         commands.push(Command::RetireJobs { jobs });
@@ -222,15 +222,15 @@ mod tests {
     const LONG: Lease = Lease { length: Millis::from_secs(90) };
     const SHORT: Lease = Lease { length: Millis::from_secs(4) };
 
-    fn tell(world: &mut World, lines: &[&str]) {
+    fn run(world: &mut World, lines: &[&str]) {
         for line in lines {
-            let told = world.run(line);
-            assert!(!told.contains("NO"), "{told}");
+            let output = world.run(line);
+            assert!(!output.contains("NO"), "{output}");
         }
     }
 
     /// Returns how long a new leader with `lease` waits for an unreachable worker before it gives up the attempt.
-    fn patience(world: &World, lease: Lease) -> Millis {
+    fn give_up_delay(world: &World, lease: Lease) -> Millis {
         let leases = Leases::new(lease, world.now);
         let gives_up = |after: &Millis| {
             let now = world.now + *after;
@@ -244,10 +244,10 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_that_joins_is_not_called_silent() {
+    fn registering_worker_is_not_marked_unreachable() {
         let mut world = World::default();
         let mut leases = Leases::new(SHORT, world.now);
-        tell(&mut world, &["+1h", "worker a"]);
+        run(&mut world, &["+1h", "worker a"]);
         leases.quorum_acknowledged(world.now);
         let commands = |leases: &Leases| {
             reconcile(&mut Planner::default(), &world.state, leases, world.now, Limits::default())
@@ -263,11 +263,11 @@ mod tests {
 
     /// Two training jobs on one machine must not use the same port (pytorch/pytorch#126510, meta-pytorch/torchtune#392).
     #[test]
-    fn report_46_gangs_that_run_side_by_side_meet_at_ports_of_their_own() {
+    fn report_46_concurrent_gangs_get_distinct_ports() {
         let mut world = World::default();
-        tell(&mut world, &["worker a cpus 99", "worker b cpus 99"]);
+        run(&mut world, &["worker a cpus 99", "worker b cpus 99"]);
         for job in 1..=50 {
-            tell(&mut world, &["job gang nodes 2", &format!("place {job}.0 on a on b")]);
+            run(&mut world, &["job gang nodes 2", &format!("place {job}.0 on a on b")]);
         }
         let ports = |worker| -> Vec<u16> {
             let orders = orders(&world.state, WorkerId(worker), LONG).unwrap();
@@ -281,22 +281,22 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_leader_granted_is_waited_for() {
+    fn longer_lease_of_an_earlier_leader_is_respected() {
         let mut world = World::default();
-        tell(&mut world, &["worker a lease 90s", "job one lost 1s", "place 1.0 on a"]);
+        run(&mut world, &["worker a lease 90s", "job one lost 1s", "place 1.0 on a"]);
         let order = &orders(&world.state, WorkerId(1), LONG).unwrap()[0];
         assert_eq!(order.lost_after, LostAfter::After(LONG.worker_part()));
         // The previous leader may have replied until its quorum lease expired, and stopping the attempt takes time.
         let until = LONG.quorum_part() + LONG.worker_part() + LostAfter::GRACE;
-        tell(&mut world, &["silence a"]);
-        assert!(patience(&world, SHORT) > until);
+        run(&mut world, &["silence a"]);
+        assert!(give_up_delay(&world, SHORT) > until);
 
         // The worker registers with the new leader while the attempt still runs.
-        tell(&mut world, &["worker a lease 4s", "silence a"]);
-        assert!(patience(&world, SHORT) > until);
+        run(&mut world, &["worker a lease 4s", "silence a"]);
+        assert!(give_up_delay(&world, SHORT) > until);
 
-        tell(&mut world, &["worker a lease 4s", "end 1.0.1 exit 1", "worker a lease 4s"]);
-        tell(&mut world, &["job two lost 1s", "place 2.0 on a", "silence a"]);
-        assert!(patience(&world, SHORT) < until, "no attempt from the longer lease remains");
+        run(&mut world, &["worker a lease 4s", "end 1.0.1 exit 1", "worker a lease 4s"]);
+        run(&mut world, &["job two lost 1s", "place 2.0 on a", "silence a"]);
+        assert!(give_up_delay(&world, SHORT) < until, "no attempt from the longer lease remains");
     }
 }

@@ -12,9 +12,9 @@ use tracing::{info, warn};
 use crate::raft::Raft;
 
 /// After a missed backup, a controller waits its schedule offset divided by this, so that catch-up backups are staggered too.
-const HURRY: u32 = 100;
+const CATCH_UP_DIVISOR: u32 = 100;
 
-pub async fn keep(
+pub async fn run(
     raft: Raft,
     dir: PathBuf,
     every: Duration,
@@ -24,7 +24,7 @@ pub async fn keep(
     if count == 0 {
         return;
     }
-    let mut pause = until_due(last_taken(&dir), now(), every, share(&raft, every));
+    let mut pause = until_due(last_taken(&dir), now(), every, offset(&raft, every));
     loop {
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
@@ -37,33 +37,33 @@ pub async fn keep(
             Err(error) => warn!(%error, "no snapshot was taken"),
         }
         // Wait at least half an interval, so that a clock adjustment cannot repeat the same slot.
-        let rest = every / 2;
-        pause = rest + until_turn(now() + rest, every, share(&raft, every));
+        let min_delay = every / 2;
+        pause = min_delay + until_slot(now() + min_delay, every, offset(&raft, every));
     }
 }
 
 /// Returns this controller's offset in the backup interval. Staggering keeps all disks from filling up at once.
-fn share(raft: &Raft, every: Duration) -> Duration {
+fn offset(raft: &Raft, every: Duration) -> Duration {
     let members = raft.status().members;
     let before = members.iter().filter(|member| member.id < raft.id()).count() as u32;
     every * before / members.len().max(1) as u32
 }
 
 /// Returns the time until the next backup slot. Slots are `offset` after each multiple of `every` since the Unix epoch.
-fn until_turn(now: Duration, every: Duration, share: Duration) -> Duration {
-    let since = (now + every - share).as_nanos() % every.as_nanos().max(1);
+fn until_slot(now: Duration, every: Duration, offset: Duration) -> Duration {
+    let since = (now + every - offset).as_nanos() % every.as_nanos().max(1);
     every.saturating_sub(Duration::from_nanos(u64::try_from(since).unwrap_or(u64::MAX)))
 }
 
 /// Returns the delay before the first backup after startup. A backup is due early only if a slot was missed, so that frequent
 /// restarts do not rotate out all older backups.
-fn until_due(last: Option<Duration>, now: Duration, every: Duration, share: Duration) -> Duration {
-    let next = until_turn(now, every, share);
+fn until_due(last: Option<Duration>, now: Duration, every: Duration, offset: Duration) -> Duration {
+    let next = until_slot(now, every, offset);
     // The clock may have been set back since the last backup.
     let age = last.and_then(|last| now.checked_sub(last));
     match age {
         Some(age) if age + next <= every => next,
-        _ => share / HURRY,
+        _ => offset / CATCH_UP_DIVISOR,
     }
 }
 
@@ -85,15 +85,15 @@ mod tests {
     #[track_caller]
     fn check(last: Option<u64>, now: u64, expected: [u64; 3]) {
         let minutes = |count: u64| Duration::from_secs(60 * count);
-        let due = [0, 10, 20].map(|share| {
-            let due = until_due(last.map(minutes), minutes(now), minutes(30), minutes(share));
+        let due = [0, 10, 20].map(|offset| {
+            let due = until_due(last.map(minutes), minutes(now), minutes(30), minutes(offset));
             due.as_secs().div_ceil(60)
         });
         assert_eq!(due, expected, "at {now}, last at {last:?}");
     }
 
     #[test]
-    fn each_controller_has_its_own_turn() {
+    fn backups_are_staggered() {
         // No controller has missed a slot.
         check(Some(85), 85, [5, 15, 25]);
         // The first controller missed its slot at minute 90.
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn who_missed_its_turn_makes_up_for_it_soon() {
+    fn missed_backup_is_taken_soon() {
         check(None, 95, [0, 1, 1]);
         check(Some(5), 95, [0, 1, 1]);
         // The clock was set back, so the age of the last backup is unknown.

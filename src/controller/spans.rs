@@ -9,20 +9,20 @@ use crate::state::{Event, Outcome, State};
 use crate::telemetry::traces::{Span, Traces, traces};
 
 /// The trace ID and root span ID of one job.
-struct Journey {
+struct JobTrace {
     trace: [u8; 16],
     root: [u8; 8],
 }
 
-impl Journey {
-    fn of(raft: &Raft, job: JobId) -> Journey {
+impl JobTrace {
+    fn new(raft: &Raft, job: JobId) -> JobTrace {
         let hash = blake3::hash(format!("{} {job}", raft.cluster_id()).as_bytes());
         let (trace, rest) = hash.as_bytes().split_at(16);
         let root = rest[..8].try_into().expect("the slice has 8 bytes");
-        Journey { trace: trace.try_into().expect("the slice has 16 bytes"), root }
+        JobTrace { trace: trace.try_into().expect("the slice has 16 bytes"), root }
     }
 
-    fn part(
+    fn span(
         &self,
         name: &'static str,
         from: SystemTime,
@@ -36,29 +36,29 @@ impl Journey {
 
 /// Records the root span of `job`, for a submit call that began at `from` and has just returned.
 pub fn submitted(traces: &Traces, raft: &Raft, job: JobId, from: SystemTime) {
-    let journey = Journey::of(raft, job);
+    let trace = JobTrace::new(raft, job);
     let fields = vec![("job", job.to_string()), ("controller", raft.id().to_string())];
-    let span = journey.part("submit", from, SystemTime::now(), fields);
-    traces.note(Span { id: journey.root, parent: None, ..span });
+    let span = trace.span("submit", from, SystemTime::now(), fields);
+    traces.note(Span { id: trace.root, parent: None, ..span });
 }
 
 /// Records the `commit` span of `job`, which was proposed at `from` and committed as log entry `index`.
 pub fn committed(raft: &Raft, job: JobId, index: u64, from: SystemTime) {
     let Some(traces) = traces() else { return };
     let fields = vec![("job", job.to_string()), ("index", index.to_string())];
-    traces.note(Journey::of(raft, job).part("commit", from, SystemTime::now(), fields));
+    traces.note(JobTrace::new(raft, job).span("commit", from, SystemTime::now(), fields));
 }
 
 /// Records `wait` and `start` spans for the attempts that were placed or started in `outcomes`.
-pub fn happened(raft: &Raft, outcomes: &[Outcome]) {
+pub fn record_attempts(raft: &Raft, outcomes: &[Outcome]) {
     let Some(traces) = traces() else { return };
     for event in outcomes.iter().flatten().flatten() {
-        let told = match event {
+        let phase = match event {
             Event::AttemptPlaced(attempt) => Some((*attempt, "wait")),
             Event::AttemptStarted(attempt) => Some((*attempt, "start")),
             _ => None,
         };
-        let Some((attempt, name)) = told else { continue };
+        let Some((attempt, name)) = phase else { continue };
         // The attempt may have finished already.
         let Some((from, to, workers)) = raft.read(|state| times(state, attempt, name)) else {
             continue;
@@ -66,7 +66,7 @@ pub fn happened(raft: &Raft, outcomes: &[Outcome]) {
         let job = attempt.task.job;
         let fields =
             vec![("job", job.to_string()), ("attempt", attempt.to_string()), ("workers", workers)];
-        traces.note(Journey::of(raft, job).part(name, moment(from), moment(to), fields));
+        traces.note(JobTrace::new(raft, job).span(name, system_time(from), system_time(to), fields));
     }
 }
 
@@ -83,6 +83,6 @@ fn times(state: &State, id: AttemptId, name: &str) -> Option<(Timestamp, Timesta
     }
 }
 
-fn moment(at: Timestamp) -> SystemTime {
+fn system_time(at: Timestamp) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_millis(at.0)
 }

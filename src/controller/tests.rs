@@ -13,7 +13,7 @@ use futures::StreamExt as _;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use crate::controller::{hub::Sessions, leader, lease::Lease, local::Local, watchdog};
+use crate::controller::{hub::Sessions, leader, lease::Lease, local::LocalApi, watchdog};
 use crate::model::{
     AttemptId, Backend, Bytes, EndReason, Ending, Epoch, IdempotencyKey, JobId, JobSpec, MilliCpus,
     Millis, Placement, Queue, QueueName, Slice, Tail, TaskId, Timestamp, UserName, WorkerId,
@@ -29,17 +29,17 @@ use crate::state::{Command, FEATURE_LEVEL, RegisterWorker, SubmitJob, Target};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
-struct One {
-    local: Local,
+struct TestNode {
+    local: LocalApi,
     _dir: tempfile::TempDir,
 }
 
-impl One {
-    async fn start() -> One {
-        One::start_with(|fatal| panic!("{fatal:?}")).await
+impl TestNode {
+    async fn start() -> TestNode {
+        TestNode::start_with(|fatal| panic!("{fatal:?}")).await
     }
 
-    async fn start_with(on_fatal: impl Fn(Fatal) + Send + Sync + 'static) -> One {
+    async fn start_with(on_fatal: impl Fn(Fatal) + Send + Sync + 'static) -> TestNode {
         let dir = tempfile::tempdir().unwrap();
         let peers = [(1, String::from("127.0.0.1:1"))].into();
         let config = raft::Config {
@@ -55,9 +55,9 @@ impl One {
         }
         let (_, terms) = watch::channel(None);
         let sessions = Sessions::new(raft.clone(), terms.clone());
-        let book = AuditBook::new(|| Timestamp(7));
-        let local = Local { raft, terms, sessions, clock, planner: Default::default(), book };
-        One { local, _dir: dir }
+        let audit = AuditBook::new(|| Timestamp(7));
+        let local = LocalApi { raft, terms, sessions, clock, planner: Default::default(), audit };
+        TestNode { local, _dir: dir }
     }
 
     async fn run(&self, command: Command) {
@@ -142,8 +142,8 @@ impl One {
 }
 
 #[tokio::test]
-async fn answers_say_of_which_state_they_tell() {
-    let one = One::start().await;
+async fn responses_carry_their_log_position() {
+    let node = TestNode::start().await;
     let request = |key: &str| SubmitRequest {
         spec: JobSpec { command: vec![String::from("true")], ..JobSpec::default() },
         user: UserName::from("ada"),
@@ -152,22 +152,22 @@ async fn answers_say_of_which_state_they_tell() {
         dry_run: false,
         user_is_meant: false,
     };
-    let too_early = one.local.submit(request("one")).await.unwrap_err();
+    let too_early = node.local.submit(request("one")).await.unwrap_err();
     assert_eq!(too_early.message, "the cluster is still starting");
-    one.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
-    let first = one.local.submit(request("one")).await.unwrap();
+    node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
+    let first = node.local.submit(request("one")).await.unwrap();
     let (id, entered) = (first.job_id.unwrap(), first.at.unwrap());
     assert_eq!(entered.node, 1);
-    let second = one.local.submit(request("two")).await.unwrap().at.unwrap();
+    let second = node.local.submit(request("two")).await.unwrap().at.unwrap();
     assert_eq!((second.index, second.term), (entered.index + 1, entered.term));
     for consistency in [Consistency::Linearizable, Consistency::Stale] {
-        assert_eq!(one.local.job(id, consistency).await.unwrap().at, Some(second));
-        let missing = one.local.job(JobId(99), consistency).await.unwrap_err();
+        assert_eq!(node.local.job(id, consistency).await.unwrap().at, Some(second));
+        let missing = node.local.job(JobId(99), consistency).await.unwrap_err();
         assert_eq!((missing.kind, missing.at), (ErrorKind::NotFound, Some(second)));
     }
     let cancel = || {
         let (target, by) = (TargetRef::Job(id), UserName::from("ada"));
-        one.local.act_once(ActRequest { target, action: JobAction::Cancel, by, key: None })
+        node.local.act_once(ActRequest { target, action: JobAction::Cancel, by, key: None })
     };
     let cancelled = cancel().await.unwrap().at.unwrap();
     assert_eq!(cancelled.index, second.index + 1);
@@ -175,33 +175,33 @@ async fn answers_say_of_which_state_they_tell() {
     assert_eq!(refused.kind, ErrorKind::Conflict);
     assert_eq!(refused.at.map(|at| at.index), Some(cancelled.index + 1));
     let dry = SubmitRequest { dry_run: true, ..request("three") };
-    assert_eq!(one.local.submit(dry).await.unwrap().at, None);
+    assert_eq!(node.local.submit(dry).await.unwrap().at, None);
 }
 
 #[tokio::test]
-async fn a_task_is_not_held_by_holding_its_whole_job() {
-    let one = One::start().await;
-    one.submit("one").await;
+async fn hold_and_release_reject_single_tasks() {
+    let node = TestNode::start().await;
+    node.submit("one").await;
     let task = TargetRef::Task(TaskId { job: JobId(1), index: 0 });
-    for (action, right) in [
+    for (action, expected) in [
         (JobAction::Hold, "only whole jobs can be held: `drigs hold 1`"),
         (JobAction::Release, "only whole jobs can be released: `drigs release 1`"),
     ] {
-        let refused = one.local.act(task, action, UserName::from("ada")).await.unwrap_err();
-        assert_eq!((refused.kind, refused.message.as_str()), (ErrorKind::Invalid, right));
+        let refused = node.local.act(task, action, UserName::from("ada")).await.unwrap_err();
+        assert_eq!((refused.kind, refused.message.as_str()), (ErrorKind::Invalid, expected));
     }
-    let job = one.local.job(JobId(1), Consistency::Stale).await.unwrap();
+    let job = node.local.job(JobId(1), Consistency::Stale).await.unwrap();
     assert_eq!(job.held_by, None);
 }
 
 #[tokio::test]
-async fn output_that_there_is_not_is_asked_for_in_vain() {
-    let one = One::start().await;
-    one.submit("one").await;
-    one.run_task(JobId(1)).await;
-    one.submit("cancelled").await;
-    one.cancel(2).await;
-    let ask = |job, index, attempt, node| LogRequest {
+async fn missing_output_gives_a_specific_error() {
+    let node = TestNode::start().await;
+    node.submit("one").await;
+    node.run_task(JobId(1)).await;
+    node.submit("cancelled").await;
+    node.cancel(2).await;
+    let log = |job, index, attempt, node| LogRequest {
         task: TaskId { job: JobId(job), index },
         attempt,
         node,
@@ -211,25 +211,25 @@ async fn output_that_there_is_not_is_asked_for_in_vain() {
         from: 0,
         times: false,
     };
-    for (request, kind, why) in [
-        (ask(1, 77, None, 0), ErrorKind::NotFound, "job 1 has no task 77"),
-        (ask(1, 0, None, 3), ErrorKind::NotFound, "task 1.0 has no node 3: its last is 0"),
-        (ask(1, 0, Some(9), 0), ErrorKind::NotFound, "task 1.0 has no attempt 9: its latest is 1"),
-        (ask(2, 0, None, 0), ErrorKind::Conflict, "task 2.0 never started, so it has no output"),
+    for (request, kind, expected) in [
+        (log(1, 77, None, 0), ErrorKind::NotFound, "job 1 has no task 77"),
+        (log(1, 0, None, 3), ErrorKind::NotFound, "task 1.0 has no node 3: its last is 0"),
+        (log(1, 0, Some(9), 0), ErrorKind::NotFound, "task 1.0 has no attempt 9: its latest is 1"),
+        (log(2, 0, None, 0), ErrorKind::Conflict, "task 2.0 never started, so it has no output"),
     ] {
-        let refused = one.local.logs(request).await.map(drop).unwrap_err();
-        assert_eq!((refused.kind, refused.message.as_str()), (kind, why));
+        let refused = node.local.logs(request).await.map(drop).unwrap_err();
+        assert_eq!((refused.kind, refused.message.as_str()), (kind, expected));
     }
 }
 
 /// The worker may reconnect, so the error must not claim that there was no output.
 #[tokio::test]
-async fn a_task_that_waits_to_be_tried_again_has_had_an_output() {
-    let one = One::start().await;
-    one.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
-    one.submit("one").await;
-    let ending = Ending::new(EndReason::Exit, one.local.clock.now());
-    one.end_task(JobId(1), Ending { exit_code: Some(3), blameless: true, ..ending }).await;
+async fn logs_of_a_requeued_task_name_the_unreachable_worker() {
+    let node = TestNode::start().await;
+    node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
+    node.submit("one").await;
+    let ending = Ending::new(EndReason::Exit, node.local.clock.now());
+    node.end_task(JobId(1), Ending { exit_code: Some(3), blameless: true, ..ending }).await;
     let request = LogRequest {
         task: TaskId { job: JobId(1), index: 0 },
         attempt: None,
@@ -242,21 +242,21 @@ async fn a_task_that_waits_to_be_tried_again_has_had_an_output() {
     };
     for is_cancelled in [false, true] {
         if is_cancelled {
-            one.cancel(1).await;
+            node.cancel(1).await;
         }
-        let refused = one.local.logs(request.clone()).await.map(drop).unwrap_err();
-        let why = "attempt 1.0.1 ran on a, which is unreachable";
-        assert_eq!((refused.kind, refused.message.as_str()), (ErrorKind::NotFound, why));
+        let refused = node.local.logs(request.clone()).await.map(drop).unwrap_err();
+        let expected = "attempt 1.0.1 ran on a, which is unreachable";
+        assert_eq!((refused.kind, refused.message.as_str()), (ErrorKind::NotFound, expected));
     }
 }
 
 #[tokio::test]
-async fn the_output_of_what_could_not_be_started_says_why() {
-    let one = One::start().await;
-    one.submit("one").await;
-    let why = String::from("command `trian` was not found");
-    let ending = Ending::new(EndReason::StartFailed, one.local.clock.now());
-    one.end_task(JobId(1), Ending { message: Some(why), ..ending }).await;
+async fn logs_show_the_start_error() {
+    let node = TestNode::start().await;
+    node.submit("one").await;
+    let expected = String::from("command `trian` was not found");
+    let ending = Ending::new(EndReason::StartFailed, node.local.clock.now());
+    node.end_task(JobId(1), Ending { message: Some(expected), ..ending }).await;
     let request = LogRequest {
         task: TaskId { job: JobId(1), index: 0 },
         attempt: None,
@@ -267,32 +267,32 @@ async fn the_output_of_what_could_not_be_started_says_why() {
         from: 0,
         times: false,
     };
-    let printed: Vec<_> = one.local.logs(request).await.unwrap().collect().await;
+    let printed: Vec<_> = node.local.logs(request).await.unwrap().collect().await;
     let text = printed.into_iter().flat_map(|chunk| chunk.unwrap().bytes).collect();
-    let why = "drigs: task 1.0 could not be started: command `trian` was not found\n";
-    assert_eq!(String::from_utf8(text).unwrap(), why);
+    let expected = "drigs: task 1.0 could not be started: command `trian` was not found\n";
+    assert_eq!(String::from_utf8(text).unwrap(), expected);
 }
 
 #[tokio::test]
 async fn a_failed_job_is_explained_by_its_last_lines() {
-    let one = One::start().await;
-    one.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
+    let node = TestNode::start().await;
+    node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
     for name in ["talks", "is silent", "is forgotten"] {
-        one.submit(name).await;
+        node.submit(name).await;
     }
     let tail = Tail { text: String::from("begun\nno data\n"), of: Bytes(14), rank: None };
-    let ending = Ending::new(EndReason::Exit, one.local.clock.now());
+    let ending = Ending::new(EndReason::Exit, node.local.clock.now());
     let ending = Ending { exit_code: Some(3), ..ending };
-    let talked = Ending { tail: Some(Box::new(tail)), ..ending.clone() };
-    one.end_task(JobId(1), talked.clone()).await;
-    one.end_task(JobId(2), ending).await;
-    one.end_task(JobId(3), talked).await;
-    one.run(Command::RetireJobs { jobs: [JobId(3)].into() }).await;
-    let mut told = String::new();
+    let with_tail = Ending { tail: Some(Box::new(tail)), ..ending.clone() };
+    node.end_task(JobId(1), with_tail.clone()).await;
+    node.end_task(JobId(2), ending).await;
+    node.end_task(JobId(3), with_tail).await;
+    node.run(Command::RetireJobs { jobs: [JobId(3)].into() }).await;
+    let mut seen = String::new();
     for job in 1..=3 {
         let target = TargetRef::Job(JobId(job));
-        let explained = one.local.explain(target, Consistency::Linearizable).await.unwrap();
-        told += &format!("{job}\n{}\n", explained.lines.join("\n"));
+        let explained = node.local.explain(target, Consistency::Linearizable).await.unwrap();
+        seen += &format!("{job}\n{}\n", explained.lines.join("\n"));
     }
     expect![[r#"
         1
@@ -309,35 +309,35 @@ async fn a_failed_job_is_explained_by_its_last_lines() {
           begun
           no data
     "#]]
-    .assert_eq(&told);
+    .assert_eq(&seen);
 }
 
 #[tokio::test]
 async fn a_cancelled_job_is_explained_by_who_cancelled_it() {
-    let one = One::start().await;
-    one.submit("unwanted").await;
-    one.submit("wanted no more").await;
-    one.cancel(1).await;
+    let node = TestNode::start().await;
+    node.submit("unwanted").await;
+    node.submit("wanted no more").await;
+    node.cancel(1).await;
     let task = Target::Task(TaskId { job: JobId(2), index: 0 });
-    one.run(Command::CancelTasks { target: task, by: UserName::from("eve") }).await;
-    let mut told = String::new();
+    node.run(Command::CancelTasks { target: task, by: UserName::from("eve") }).await;
+    let mut seen = String::new();
     for target in ["1", "1.0", "2", "2.0"] {
-        let asked = one.local.explain(target.parse().unwrap(), Consistency::Linearizable);
-        let line = asked.await.unwrap().lines.swap_remove(0);
-        told += &format!(
+        let reply = node.local.explain(target.parse().unwrap(), Consistency::Linearizable);
+        let line = reply.await.unwrap().lines.swap_remove(0);
+        seen += &format!(
             "{target}: {}\n",
             line.rsplit_once(" by ").unwrap().1.split_once(' ').unwrap().0
         );
     }
-    assert_eq!(told, "1: ada\n1.0: ada\n2: eve\n2.0: eve\n");
+    assert_eq!(seen, "1: ada\n1.0: ada\n2: eve\n2.0: eve\n");
 }
 
 /// A job can be submitted between a reader's lookups in memory and in the store. The response must not carry the older position.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn a_job_is_never_seen_in_a_state_before_it() {
-    let one = One::start().await;
+async fn a_job_is_never_read_at_a_position_before_its_submission() {
+    let node = TestNode::start().await;
     for number in 1..=150 {
-        let local = one.local.clone();
+        let local = node.local.clone();
         let reader = tokio::spawn(async move {
             loop {
                 match local.job(JobId(number), Consistency::Stale).await {
@@ -350,7 +350,7 @@ async fn a_job_is_never_seen_in_a_state_before_it() {
         let spec = JobSpec { command: vec![String::from("true")], ..JobSpec::default() };
         let submission = SubmitJob { spec, user: UserName::from("ada"), key };
         let command = Command::SubmitJob(Box::new(submission));
-        let written = one.local.raft.propose(vec![command]).await.unwrap();
+        let written = node.local.raft.propose(vec![command]).await.unwrap();
         let seen = reader.await.unwrap();
         assert!(seen.at.unwrap().index >= written.index, "job {number} at {:?}", seen.at);
         assert_eq!(seen.job.tasks.queued, 1, "job {number}");
@@ -358,28 +358,28 @@ async fn a_job_is_never_seen_in_a_state_before_it() {
 }
 
 #[tokio::test]
-async fn pages_hold_what_is_in_memory_and_what_has_left_it() {
-    let one = One::start().await;
+async fn pages_merge_in_memory_and_retired_jobs() {
+    let node = TestNode::start().await;
     for job in 1..=9 {
-        one.submit(&format!("job-{job}")).await;
+        node.submit(&format!("job-{job}")).await;
     }
     for job in [5, 6, 2, 8, 9, 1] {
-        one.cancel(job).await;
+        node.cancel(job).await;
     }
-    one.run(Command::RetireJobs { jobs: [5, 6, 2, 8].map(JobId).into() }).await;
+    node.run(Command::RetireJobs { jobs: [5, 6, 2, 8].map(JobId).into() }).await;
     let all: Vec<u64> = (1..=9).rev().collect();
     for limit in 1..=10 {
-        assert_eq!(one.listed(limit).await, all, "{limit} a page");
+        assert_eq!(node.listed(limit).await, all, "{limit} a page");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_loop_stands_still_ends() {
+async fn a_stuck_leader_loop_is_fatal() {
     let fatals: Arc<Mutex<Vec<Fatal>>> = Arc::default();
-    let told = fatals.clone();
-    let one = One::start_with(move |fatal| told.lock().unwrap().push(fatal)).await;
-    let (raft, stopping) = (one.local.raft.clone(), CancellationToken::new());
-    let (lease, clock) = (Lease { length: Millis::from_secs(20) }, one.local.clock.clone());
+    let seen = fatals.clone();
+    let node = TestNode::start_with(move |fatal| seen.lock().unwrap().push(fatal)).await;
+    let (raft, stopping) = (node.local.raft.clone(), CancellationToken::new());
+    let (lease, clock) = (Lease { length: Millis::from_secs(20) }, node.local.clock.clone());
     let (sender, mut terms) = watch::channel(None);
     let leading = leader::run(
         raft.clone(),
@@ -395,11 +395,11 @@ async fn a_leader_whose_loop_stands_still_ends() {
     assert!(led.expect("the controller becomes leader").is_ok());
 
     let _watched = watchdog::start(raft.clone(), terms, Duration::from_millis(10)).unwrap();
-    let (until_told, held) = (fatals.clone(), raft.clone());
+    let (reported, held) = (fatals.clone(), raft.clone());
     // Holding the read lock with a writer queued blocks the leader loop, which reads the state in every round.
     let holding = std::thread::spawn(move || {
         held.read(|_| {
-            while until_told.lock().unwrap().is_empty() {
+            while reported.lock().unwrap().is_empty() {
                 std::thread::sleep(Duration::from_millis(5));
             }
         });
@@ -421,10 +421,10 @@ async fn a_leader_whose_loop_stands_still_ends() {
 
 /// Reading the leases under the state lock must not deadlock with the leader loop or with applying the log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn looking_at_leases_holds_up_nobody() {
-    let one = One::start().await;
-    let (raft, stopping) = (one.local.raft.clone(), CancellationToken::new());
-    let (lease, clock) = (Lease { length: Millis::from_secs(20) }, one.local.clock.clone());
+async fn reading_leases_does_not_deadlock() {
+    let node = TestNode::start().await;
+    let (raft, stopping) = (node.local.raft.clone(), CancellationToken::new());
+    let (lease, clock) = (Lease { length: Millis::from_secs(20) }, node.local.clock.clone());
     let (sender, mut terms) = watch::channel(None);
     let leading = leader::run(
         raft.clone(),
@@ -439,12 +439,12 @@ async fn looking_at_leases_holds_up_nobody() {
     let led = tokio::time::timeout(DEADLINE, terms.wait_for(Option::is_some)).await;
     let term = led.expect("the controller becomes leader").unwrap().clone().unwrap();
 
-    let over = Arc::new(AtomicBool::new(false));
-    let lookers: Vec<_> = (0..3)
+    let stop = Arc::new(AtomicBool::new(false));
+    let readers: Vec<_> = (0..3)
         .map(|_| {
-            let (raft, term, over) = (raft.clone(), term.clone(), over.clone());
+            let (raft, term, stop) = (raft.clone(), term.clone(), stop.clone());
             std::thread::spawn(move || {
-                while !over.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     raft.read(|_| assert_eq!(term.leases().lease(), lease));
                 }
             })
@@ -460,61 +460,61 @@ async fn looking_at_leases_holds_up_nobody() {
         assert!(Instant::now() < deadline, "the leader loop is stuck");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    over.store(true, Ordering::Relaxed);
-    lookers.into_iter().for_each(|looker| looker.join().unwrap());
+    stop.store(true, Ordering::Relaxed);
+    readers.into_iter().for_each(|reader| reader.join().unwrap());
     stopping.cancel();
     leading.await.unwrap();
 }
 
 #[tokio::test]
-async fn a_job_that_ran_again_has_run_since_its_last_start() {
-    let one = One::start().await;
-    one.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
-    one.submit("one").await;
+async fn a_requeued_job_shows_its_latest_start_time() {
+    let node = TestNode::start().await;
+    node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
+    node.submit("one").await;
     let failed = Ending { exit_code: Some(3), ..Ending::new(EndReason::Exit, Timestamp(0)) };
-    one.end_task(JobId(1), failed.clone()).await;
-    let ended_at = one.local.job(JobId(1), Consistency::Stale).await.unwrap().job.completed_at;
-    while Some(one.local.clock.now()) <= ended_at {
+    node.end_task(JobId(1), failed.clone()).await;
+    let ended_at = node.local.job(JobId(1), Consistency::Stale).await.unwrap().job.completed_at;
+    while Some(node.local.clock.now()) <= ended_at {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    one.run(Command::RequeueTasks { target: Target::Job(JobId(1)) }).await;
-    one.end_task(JobId(1), failed).await;
+    node.run(Command::RequeueTasks { target: Target::Job(JobId(1)) }).await;
+    node.end_task(JobId(1), failed).await;
     for has_left_memory in [false, true] {
         if has_left_memory {
-            one.run(Command::RetireJobs { jobs: [JobId(1)].into() }).await;
+            node.run(Command::RetireJobs { jobs: [JobId(1)].into() }).await;
         }
         let filter = JobFilter { finished: true, limit: 1, ..JobFilter::default() };
-        let listed = one.local.jobs(filter, Consistency::Stale).await.unwrap().jobs.remove(0);
+        let listed = node.local.jobs(filter, Consistency::Stale).await.unwrap().jobs.remove(0);
         assert!(listed.started_at > ended_at, "{listed:?}");
-        let shown = one.local.job(JobId(1), Consistency::Stale).await.unwrap().job;
+        let shown = node.local.job(JobId(1), Consistency::Stale).await.unwrap().job;
         assert_eq!(shown, listed);
     }
 }
 
 #[tokio::test]
-async fn a_worker_that_left_just_now_is_forgotten_later() {
-    let mut one = One::start().await;
-    one.register_worker().await;
+async fn a_worker_cannot_be_forgotten_during_its_lease() {
+    let mut node = TestNode::start().await;
+    node.register_worker().await;
     let stopping = CancellationToken::new();
     let (sender, terms) = watch::channel(None);
     let leading = leader::run(
-        one.local.raft.clone(),
+        node.local.raft.clone(),
         Lease { length: Millis::from_secs(3600) },
-        one.local.clock.clone(),
+        node.local.clock.clone(),
         Arc::default(),
         Arc::default(),
         sender,
         stopping.clone(),
     );
     let leading = tokio::spawn(leading);
-    one.local.terms = terms;
-    let led = tokio::time::timeout(DEADLINE, one.local.terms.wait_for(Option::is_some)).await;
+    node.local.terms = terms;
+    let led = tokio::time::timeout(DEADLINE, node.local.terms.wait_for(Option::is_some)).await;
     assert!(led.expect("the controller becomes leader").is_ok());
-    let refused = one.local.act_on_worker(String::from("a"), WorkerAction::Forget).await;
+    let refused = node.local.act_on_worker(String::from("a"), WorkerAction::Forget).await;
     let refused = refused.unwrap_err();
     assert_eq!(refused.kind, ErrorKind::Conflict);
-    let why = "worker a is disconnected but its lease has not expired: it can be forgotten in ";
-    assert!(refused.message.starts_with(why), "{refused}");
+    let expected = "worker a is disconnected but its lease has not expired: it can be forgotten in ";
+    assert!(refused.message.starts_with(expected), "{refused}");
     stopping.cancel();
     leading.await.unwrap();
 }
@@ -524,15 +524,15 @@ fn put_queue() -> Command {
 }
 
 #[tokio::test]
-async fn whoever_followed_another_history_is_told_of_the_gap() {
-    let one = One::start().await;
-    one.submit("a").await;
+async fn a_cursor_from_another_history_gets_a_gap_event() {
+    let node = TestNode::start().await;
+    node.submit("a").await;
     let after = EventCursor { log: (1_000_000, 0), ..EventCursor::default() };
     let filter = EventFilter { after: Some(after), limit: 10, ..EventFilter::default() };
-    let page = one.local.events(filter.clone(), Consistency::Linearizable).await.unwrap();
-    let told = page.events.iter().map(|event| &*event.event).collect::<Vec<_>>();
-    assert_eq!(told, ["GAP", "LEADER", "SUBMITTED"]);
+    let page = node.local.events(filter.clone(), Consistency::Linearizable).await.unwrap();
+    let seen = page.events.iter().map(|event| &*event.event).collect::<Vec<_>>();
+    assert_eq!(seen, ["GAP", "LEADER", "SUBMITTED"]);
     let filter = EventFilter { after: Some(page.next), ..filter };
-    let page = one.local.events(filter, Consistency::Linearizable).await.unwrap();
+    let page = node.local.events(filter, Consistency::Linearizable).await.unwrap();
     assert_eq!(page.events, [], "the gap must be reported only once");
 }

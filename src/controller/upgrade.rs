@@ -10,21 +10,21 @@ use crate::controller::leader::Term;
 use crate::raft::Raft;
 use crate::state::Command;
 
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before the first feature level check of a new leader.
-const FIRST_LOOK: Duration = Duration::from_millis(200);
+const FIRST_CHECK_DELAY: Duration = Duration::from_millis(200);
 
 pub async fn run(
     raft: Raft,
     mut terms: watch::Receiver<Option<Arc<Term>>>,
     stopping: CancellationToken,
 ) {
-    let mut pause = FIRST_LOOK;
+    let mut pause = FIRST_CHECK_DELAY;
     loop {
         tokio::select! {
-            () = tokio::time::sleep(pause) => pause = LOOK_EVERY.min(2 * pause),
+            () = tokio::time::sleep(pause) => pause = CHECK_INTERVAL.min(2 * pause),
             Ok(()) = terms.changed() => {
-                pause = FIRST_LOOK;
+                pause = FIRST_CHECK_DELAY;
                 continue;
             }
             () = stopping.cancelled() => return,

@@ -18,7 +18,7 @@ use crate::scheduler::{MeasuredVram, Reasons, View};
 use crate::state::{State, TaskCounts};
 
 /// Maximum number of worker names listed for one job.
-const MOST_WORKERS_SHOWN: usize = 8;
+const MAX_WORKERS_SHOWN: usize = 8;
 
 /// Returns the scheduler's view of worker liveness: from the leases on the leader, and from the replicated state on followers.
 pub fn scheduler_view(state: &State, term: Option<&Term>, now: Timestamp) -> View {
@@ -43,25 +43,25 @@ pub fn scheduler_view(state: &State, term: Option<&Term>, now: Timestamp) -> Vie
 /// Summarizes a job that is in memory.
 pub fn job(state: &State, reasons: &Reasons, id: JobId, job: &Job) -> JobView {
     let counts = state.counts(id, job, reasons.now());
-    let mut shown = job_row(id, job, counts);
-    if matches!(shown.status, TaskState::Pending | TaskState::Queued | TaskState::Recovering) {
-        shown.reason = reasons.of(id);
+    let mut view = job_row(id, job, counts);
+    if matches!(view.status, TaskState::Pending | TaskState::Queued | TaskState::Recovering) {
+        view.reason = reasons.of(id);
     }
     if job.spec.tasks() == 1 {
         let attempt = state.tasks_of(id).find_map(|(_, task)| task.attempt());
-        shown.started_at = attempt.and_then(|it| it.started_at).or(shown.started_at);
+        view.started_at = attempt.and_then(|it| it.started_at).or(view.started_at);
     }
     let mut workers = BTreeSet::new();
     for (_, task) in state.tasks_of(id) {
         let parts = task.attempt().into_iter().flat_map(|attempt| &attempt.parts);
         workers.extend(parts.filter(|part| part.is_live()).map(|part| part.slice.worker));
-        if workers.len() > MOST_WORKERS_SHOWN {
+        if workers.len() > MAX_WORKERS_SHOWN {
             break;
         }
     }
-    shown.workers =
-        workers.into_iter().take(MOST_WORKERS_SHOWN).map(|id| worker_name(state, id)).collect();
-    shown
+    view.workers =
+        workers.into_iter().take(MAX_WORKERS_SHOWN).map(|id| worker_name(state, id)).collect();
+    view
 }
 
 /// Summarizes a finished job from the store.
@@ -187,9 +187,9 @@ pub fn worker(
     let running = state.attempts_on(id).count() as u64;
     let lease = leases.map_or(Millis(0), |leases| leases.lease().length);
     let (mut status, mut reason) = worker_status(row, running, now, lease);
-    let unwell = leases.and_then(|leases| leases.unwell().get(&id));
-    if let ("READY", Some(why)) = (status, unwell) {
-        (status, reason) = ("UNWELL", Some(why.clone()));
+    let unwell = leases.and_then(|leases| leases.unhealthy().get(&id));
+    if let ("READY", Some(cause)) = (status, unwell) {
+        (status, reason) = ("UNWELL", Some(cause.clone()));
     }
     let live = sessions.live(id);
     if let Some(live) = live.as_ref().filter(|live| live.clock_ahead.unsigned_abs() > 60_000) {
@@ -198,7 +198,7 @@ pub fn worker(
         let note = format!("clock is {off} {side}");
         reason = Some(reason.map_or(note.clone(), |reason| format!("{reason}; {note}")));
     }
-    let silence = leases.map(|leases| now.since(leases.silent_since(id)));
+    let silence = leases.map(|leases| now.since(leases.last_contact(id)));
     if let (None, Link::Connected, Some(absence)) = (&live, &row.link, silence) {
         let note = format!("no connection for {absence}");
         reason = Some(reason.map_or(note.clone(), |reason| format!("{reason}; {note}")));
@@ -225,9 +225,9 @@ pub fn worker(
         ephemeral: row.ephemeral,
         registered_at: row.registered_at,
         heard_ms_ago: live
-            .map(|live| u64::try_from(live.heard.elapsed().as_millis()).unwrap_or(u64::MAX))
+            .map(|live| u64::try_from(live.last_report.elapsed().as_millis()).unwrap_or(u64::MAX))
             .or(silence.map(|silence| silence.0)),
-        confinement: leases.and_then(|leases| leases.confinement(id)).cloned(),
+        confinement: leases.and_then(|leases| leases.isolation(id)).cloned(),
     }
 }
 
@@ -255,9 +255,9 @@ fn worker_status(
 pub fn gpus(state: &State, leases: Option<&Leases>) -> Vec<GpuView> {
     let rows = state.workers.iter();
     rows.flat_map(|(id, worker)| {
-        let told = leases.filter(|_| worker.is_connected()).map(|leases| leases.usage(*id));
+        let reported = leases.filter(|_| worker.is_connected()).map(|leases| leases.usage(*id));
         worker.gpus.iter().map(move |card| {
-            let usage = told.unwrap_or_default().iter().find(|usage| usage.gpu == card.uuid);
+            let usage = reported.unwrap_or_default().iter().find(|usage| usage.gpu == card.uuid);
             let vram = leases.and_then(|leases| leases.vram().get(&card.uuid));
             gpu(state, *id, worker, card, usage, vram.copied().unwrap_or_default())
         })
@@ -283,10 +283,10 @@ fn gpu(
     };
     let (guard, gap) = match usage.and_then(|usage| usage.guard.as_ref()) {
         Some(VramGuard::Enforced) => (Some("ENFORCED"), None),
-        Some(VramGuard::Unenforced { why }) => (Some("UNENFORCED"), Some(why)),
+        Some(VramGuard::Unenforced { why: cause }) => (Some("UNENFORCED"), Some(cause)),
         None => (None, None),
     };
-    let gap = gap.map(|why| format!("VRAM shares are not enforced: {why}"));
+    let gap = gap.map(|cause| format!("VRAM shares are not enforced: {cause}"));
     let reasons: Vec<String> = reason.into_iter().chain(gap).collect();
     let free = state.free(id).and_then(|free| free.gpus.get(&gpu.uuid).copied());
     // Count free VRAM the way the planner does.
@@ -347,28 +347,28 @@ pub fn queues(state: &State) -> Vec<QueueView> {
 
 /// Summarizes capacity and load. The caller fills in the fields about controllers.
 pub fn status(state: &State, now: Timestamp) -> StatusView {
-    let mut shown = StatusView {
+    let mut view = StatusView {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         jobs_submitted: state.counters.jobs_taken(),
         ..StatusView::default()
     };
     for (id, worker) in state.workers.iter() {
-        shown.workers += 1;
-        shown.workers_ready += u32::from(worker.is_ready());
+        view.workers += 1;
+        view.workers_ready += u32::from(worker.is_ready());
         if !worker.is_connected() {
             continue;
         }
         let (cpus, memory) = state.held(*id);
-        shown.cpus += worker.cpus;
-        shown.cpus_used += cpus;
-        shown.memory += worker.memory;
-        shown.memory_used += memory;
-        shown.gpus += worker.gpus.len() as u32;
+        view.cpus += worker.cpus;
+        view.cpus_used += cpus;
+        view.memory += worker.memory;
+        view.memory_used += memory;
+        view.gpus += worker.gpus.len() as u32;
         let held = |gpu: &&Gpu| !state.holders_of(*id, &gpu.uuid).is_empty();
-        shown.gpus_used += worker.gpus.iter().filter(held).count() as u32;
+        view.gpus_used += worker.gpus.iter().filter(held).count() as u32;
     }
-    shown.tasks = all_counts(state, now);
-    shown
+    view.tasks = all_counts(state, now);
+    view
 }
 
 /// Counts tasks by state. The counts of finished tasks are totals since the cluster was created.

@@ -8,10 +8,10 @@ use crate::controller::leader::Term;
 use crate::hands::Repeated;
 use crate::raft::Raft;
 
-pub const LOOK_EVERY: Duration = Duration::from_secs(1);
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive checks without progress after which the loop counts as stuck. Counting checks rather than elapsed time avoids a
 /// false alarm after the process was suspended.
-const LOOKS: u32 = 60;
+const MAX_STALLED_CHECKS: u32 = 60;
 
 /// Checks the reconcile loop periodically until the returned handle is dropped. Fails if no thread can be spawned.
 pub fn start(
@@ -19,16 +19,16 @@ pub fn start(
     terms: watch::Receiver<Option<Arc<Term>>>,
     every: Duration,
 ) -> io::Result<Repeated> {
-    let mut rounds = Rounds::default();
-    let hands = raft.hands().clone();
-    hands.repeat("leader watchdog", every, move || {
+    let mut detector = StallDetector::default();
+    let executor = raft.hands().clone();
+    executor.repeat("leader watchdog", every, move || {
         let term = terms.borrow().clone();
         // Without a quorum, the loop is expected to block.
         let leads = term.filter(|term| !term.ended.is_cancelled() && !raft.lacks_quorum());
-        if rounds.stand(leads.map(|term| (term.number, term.rounds()))) {
+        if detector.is_stuck(leads.map(|term| (term.number, term.rounds()))) {
             raft.give_up(format!(
                 "the leader's scheduling loop made no progress for {:?} although it has a quorum",
-                every * LOOKS
+                every * MAX_STALLED_CHECKS
             ));
         }
     })
@@ -36,17 +36,17 @@ pub fn start(
 
 /// Counts consecutive watchdog checks in which the reconcile loop made no progress.
 #[derive(Debug, Default)]
-struct Rounds {
+struct StallDetector {
     last: Option<(u64, u64)>,
-    looks: u32,
+    checks: u32,
 }
 
-impl Rounds {
+impl StallDetector {
     /// Records the loop's term and round (`None` on a follower), and returns whether the loop is stuck.
-    fn stand(&mut self, now: Option<(u64, u64)>) -> bool {
-        self.looks = if now.is_some() && now == self.last { self.looks + 1 } else { 0 };
+    fn is_stuck(&mut self, now: Option<(u64, u64)>) -> bool {
+        self.checks = if now.is_some() && now == self.last { self.checks + 1 } else { 0 };
         self.last = now;
-        self.looks >= LOOKS
+        self.checks >= MAX_STALLED_CHECKS
     }
 }
 
@@ -55,13 +55,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loop_stands_only_while_it_leads_and_does_not_come_round() {
-        let mut rounds = Rounds::default();
-        let mut look = |now, times: u32| (0..times).any(|_| rounds.stand(now));
-        assert!(!look(Some((1, 7)), LOOKS));
-        assert!(!look(Some((1, 8)), LOOKS), "the loop made progress");
-        assert!(!look(None, 3 * LOOKS), "the controller is not the leader");
-        assert!(!look(Some((2, 8)), LOOKS), "a new term resets the count");
-        assert!(look(Some((2, 8)), 1));
+    fn loop_is_stuck_only_when_leading_without_progress() {
+        let mut detector = StallDetector::default();
+        let mut check = |now, times: u32| (0..times).any(|_| detector.is_stuck(now));
+        assert!(!check(Some((1, 7)), MAX_STALLED_CHECKS));
+        assert!(!check(Some((1, 8)), MAX_STALLED_CHECKS), "the loop made progress");
+        assert!(!check(None, 3 * MAX_STALLED_CHECKS), "the controller is not the leader");
+        assert!(!check(Some((2, 8)), MAX_STALLED_CHECKS), "a new term resets the count");
+        assert!(check(Some((2, 8)), 1));
     }
 }

@@ -562,7 +562,7 @@ impl World {
                     let job = it.state.jobs.get(&attempt.task.job).expect("the job exists");
                     let asked = job.spec.lost_after.unwrap_or(row.default_lost_after());
                     if let LostAfter::After(length) = self.lease.effective(asked)
-                        && lead.leases.silent_since(worker) + length < now
+                        && lead.leases.last_contact(worker) + length < now
                     {
                         commands.push(Command::GiveUpAttempt { attempt, worker });
                     }

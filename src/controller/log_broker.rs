@@ -23,7 +23,7 @@ pub struct LogBroker {
 
 /// A log stream that was requested from a worker. Dropping this value cancels the request.
 #[derive(Debug)]
-pub struct Awaited<'a> {
+pub struct PendingStream<'a> {
     pub stream: u64,
     broker: &'a LogBroker,
 }
@@ -36,18 +36,18 @@ struct Reader {
 }
 
 /// Number of chunks buffered for a slow reader before the worker is blocked.
-const CHUNKS: usize = 16;
+const BUFFERED_CHUNKS: usize = 16;
 
 impl LogBroker {
     /// Allocates a stream id for `worker`, and returns it with the receiver of the stream's chunks.
-    pub fn expect(
+    pub fn register(
         &self,
         worker: WorkerId,
-    ) -> (Awaited<'_>, mpsc::Receiver<Result<LogChunk, ApiError>>) {
-        let (chunks, receiver) = mpsc::channel(CHUNKS);
+    ) -> (PendingStream<'_>, mpsc::Receiver<Result<LogChunk, ApiError>>) {
+        let (chunks, receiver) = mpsc::channel(BUFFERED_CHUNKS);
         let stream = self.next.fetch_add(1, Ordering::Relaxed) + 1;
         self.lock().insert(stream, Reader { worker, chunks });
-        (Awaited { stream, broker: self }, receiver)
+        (PendingStream { stream, broker: self }, receiver)
     }
 
     /// Forwards `chunks` to the reader until either side closes.
@@ -58,12 +58,12 @@ impl LogBroker {
         &self,
         stream: u64,
         mut chunks: BoxStream<'static, Result<LogChunk, ApiError>>,
-        speaks_for: impl Fn(WorkerId) -> bool,
+        can_act_for: impl Fn(WorkerId) -> bool,
     ) -> Result<(), ApiError> {
         let gone =
             || ApiError::new(ErrorKind::NotFound, "the reader of this log stream has disconnected");
-        let asked = self.lock().get(&stream).map(|reader| reader.worker);
-        asked.filter(|worker| speaks_for(*worker)).ok_or_else(gone)?;
+        let expected = self.lock().get(&stream).map(|reader| reader.worker);
+        expected.filter(|worker| can_act_for(*worker)).ok_or_else(gone)?;
         let reader = self.lock().remove(&stream).ok_or_else(gone)?.chunks;
         loop {
             tokio::select! {
@@ -81,7 +81,7 @@ impl LogBroker {
     }
 }
 
-impl Drop for Awaited<'_> {
+impl Drop for PendingStream<'_> {
     fn drop(&mut self) {
         // A stream that the worker has opened was already removed.
         self.broker.lock().remove(&self.stream);
@@ -93,20 +93,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_whoever_was_asked_may_answer() {
+    async fn only_the_requested_worker_may_upload() {
         let broker = LogBroker::default();
-        let (asked, other) = (WorkerId(1), WorkerId(2));
-        let (awaited, mut chunks) = broker.expect(asked);
-        let stream = awaited.stream;
-        let fault = || ApiError::new(ErrorKind::Internal, "forged");
-        let answer = || futures::stream::iter([Err(fault())]).boxed();
-        assert!(broker.relay(stream, answer(), |worker| worker == other).await.is_err());
-        assert!(broker.relay(stream, answer(), |worker| worker == asked).await.is_ok());
-        assert_eq!((chunks.recv().await, chunks.recv().await), (Some(Err(fault())), None));
+        let (expected, other) = (WorkerId(1), WorkerId(2));
+        let (pending, mut chunks) = broker.register(expected);
+        let stream = pending.stream;
+        let error = || ApiError::new(ErrorKind::Internal, "forged");
+        let upload = || futures::stream::iter([Err(error())]).boxed();
+        assert!(broker.relay(stream, upload(), |worker| worker == other).await.is_err());
+        assert!(broker.relay(stream, upload(), |worker| worker == expected).await.is_ok());
+        assert_eq!((chunks.recv().await, chunks.recv().await), (Some(Err(error())), None));
 
-        let (awaited, _chunks) = broker.expect(asked);
-        let stream = awaited.stream;
-        drop(awaited);
-        assert!(broker.relay(stream, answer(), |worker| worker == asked).await.is_err());
+        let (pending, _chunks) = broker.register(expected);
+        let stream = pending.stream;
+        drop(pending);
+        assert!(broker.relay(stream, upload(), |worker| worker == expected).await.is_err());
     }
 }

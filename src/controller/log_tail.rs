@@ -5,18 +5,18 @@ use crate::model::{AttemptId, Bytes, EndReason, Ending, Tail};
 use crate::rpc::api::{LogChunk, LogRequest, TargetRef};
 
 /// Number of output lines that `drigs explain` shows for a failure.
-const LAST_WORDS: usize = 5;
+const EXCERPT_LINES: usize = 5;
 
 /// Returns `tail` as a log chunk. If output is missing, the chunk starts with `reason`, which says why the worker cannot send it.
-pub fn of(tail: &Tail, attempt: AttemptId, request: &LogRequest, why: &str) -> LogChunk {
+pub fn to_chunk(tail: &Tail, attempt: AttemptId, request: &LogRequest, reason: &str) -> LogChunk {
     let from = usize::try_from(request.from).unwrap_or(usize::MAX);
     let is_other = request.rank.is_some() && tail.rank.is_some() && tail.rank != request.rank;
     let text = match tail.rank.filter(|_| is_other) {
-        Some(rank) => format!("drigs: {why}; only the last lines of rank {rank} are available\n"),
+        Some(rank) => format!("drigs: {reason}; only the last lines of rank {rank} are available\n"),
         None if tail.is_whole() => last_lines(tail.text.get(from..).unwrap_or_default(), request),
         None if request.from >= tail.of.0 => String::new(),
         None => format!(
-            "drigs: {why}; showing the last stored lines\n{}",
+            "drigs: {reason}; showing the last stored lines\n{}",
             last_lines(&tail.text, request)
         ),
     };
@@ -30,9 +30,9 @@ pub fn of(tail: &Tail, attempt: AttemptId, request: &LogRequest, why: &str) -> L
 }
 
 /// Returns the last lines of a failed task's output, formatted for `drigs explain`.
-pub fn last_words(tail: &Tail, name: TargetRef) -> Vec<String> {
+pub fn excerpt(tail: &Tail, name: TargetRef) -> Vec<String> {
     let lines: Vec<&str> = tail.text.lines().filter(|line| !line.trim().is_empty()).collect();
-    let last = lines[lines.len().saturating_sub(LAST_WORDS)..].iter();
+    let last = lines[lines.len().saturating_sub(EXCERPT_LINES)..].iter();
     // Drop text that a progress bar overwrote.
     let last = last.map(|line| line.trim_end().rsplit('\r').next().unwrap_or_default());
     let intro = format!("last lines of output (`drigs logs {name}` shows all):");
@@ -41,8 +41,8 @@ pub fn last_words(tail: &Tail, name: TargetRef) -> Vec<String> {
 
 /// Returns the start error as output, for an attempt that could not be started.
 pub fn start_error(attempt: AttemptId, ending: &Ending) -> Option<Tail> {
-    let why = ending.message.as_ref().filter(|_| ending.reason == EndReason::StartFailed)?;
-    let text = format!("drigs: task {} could not be started: {why}\n", attempt.task);
+    let reason = ending.message.as_ref().filter(|_| ending.reason == EndReason::StartFailed)?;
+    let text = format!("drigs: task {} could not be started: {reason}\n", attempt.task);
     Some(Tail { of: Bytes(text.len() as u64), text, rank: None })
 }
 
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_failed_says_why_in_its_last_lines() {
+    fn the_excerpt_has_the_last_visible_lines() {
         let text = String::from("begun\nstep 1\nstep 2\n 10%\r 99%\nTraceback:\n\n  line 7\nNo!\n");
         let tail = Tail { text, of: Bytes(5000), rank: None };
         expect![[r#"
@@ -70,11 +70,11 @@ mod tests {
               Traceback:
                 line 7
               No!"#]]
-        .assert_eq(&last_words(&tail, "12.3".parse().unwrap()).join("\n"));
+        .assert_eq(&excerpt(&tail, "12.3".parse().unwrap()).join("\n"));
     }
 
     #[test]
-    fn the_end_is_shown_and_why_there_is_no_more() {
+    fn a_partial_tail_says_why_output_is_missing() {
         let whole = Tail { text: String::from("one\ntwo\n"), of: Bytes(8), rank: None };
         let cut = Tail { of: Bytes(5000), ..whole.clone() };
         let ranks = Tail { rank: Some(3), ..cut.clone() };
@@ -90,7 +90,7 @@ mod tests {
                 from,
                 times: false,
             };
-            let chunk = of(tail, AttemptId { task, number: 1 }, &request, "w7 is gone");
+            let chunk = to_chunk(tail, AttemptId { task, number: 1 }, &request, "w7 is gone");
             String::from_utf8(chunk.bytes).unwrap()
         };
         let shown = [

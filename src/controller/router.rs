@@ -11,7 +11,7 @@ use futures::future::join_all;
 use rand::RngExt;
 use tokio::{sync::watch, time::Instant};
 
-use crate::controller::{events, local::Local, spans, usage};
+use crate::controller::{events, local::LocalApi, spans, usage};
 use crate::model::{Explanation, JobId, Queue, RuleChange, Rules, TokenChange};
 use crate::raft::{Leadership, NodeId};
 use crate::rpc::{
@@ -29,10 +29,10 @@ use crate::telemetry::traces::traces;
 
 /// What clients of this controller talk to.
 #[derive(Clone, Debug)]
-pub struct Front {
-    local: Local,
+pub struct Router {
+    local: LocalApi,
     token: Option<String>,
-    ways: Ways,
+    connector: Ways,
     /// The leader last forwarded to, and the way there.
     leader: Arc<Mutex<Option<(String, Client)>>>,
     /// The ways to those that are asked for what only they know.
@@ -40,7 +40,7 @@ pub struct Front {
 }
 
 /// How long a request may look for a leader. Less than a client waits for one controller, so that it hears why.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 /// The same once the last leader was not heard for a while: a client in a hurry shall hear why, too.
 const LITTLE_HOPE: Duration = Duration::from_millis(500);
 /// How long one forwarded try may take before the leader is looked for again.
@@ -48,9 +48,9 @@ const TRY: Duration = Duration::from_secs(5);
 /// How long another controller may take to say what only it knows.
 const ASK_OTHERS: Duration = Duration::from_secs(1);
 
-impl Front {
-    pub fn new(local: Local, token: Option<String>, ways: Ways) -> Self {
-        Front { local, token, ways, leader: Arc::default(), others: Arc::default() }
+impl Router {
+    pub fn new(local: LocalApi, token: Option<String>, connector: Ways) -> Self {
+        Router { local, token, connector, leader: Arc::default(), others: Arc::default() }
     }
 
     /// Lets the leader answer. Everything asked through here may be asked twice: reads change nothing, submissions and
@@ -74,7 +74,7 @@ impl Front {
         Box::pin(async move {
             let led = leadership.wait_for(|now| now.leader_address.is_some());
             // Without one, `asking` says why.
-            let _ = tokio::time::timeout(PATIENCE, led).await;
+            let _ = tokio::time::timeout(TIMEOUT, led).await;
             asking.await
         })
     }
@@ -97,7 +97,7 @@ impl Front {
         let this = self.clone();
         Box::pin(async move {
             let began = Instant::now();
-            let deadline = began + PATIENCE;
+            let deadline = began + TIMEOUT;
             let mut leadership = this.local.raft.leadership();
             loop {
                 let now = leadership.borrow_and_update().clone();
@@ -182,7 +182,7 @@ impl Front {
 
     fn client_of(&self, address: &str, deadline: Duration) -> Result<Client, ApiError> {
         let (controllers, token) = (vec![address.to_owned()], self.token.clone());
-        Client::passing_on(self.ways.clone(), ClientConfig { controllers, token, deadline })
+        Client::passing_on(self.connector.clone(), ClientConfig { controllers, token, deadline })
     }
 
     fn leaderless(&self) -> ApiError {
@@ -218,7 +218,7 @@ async fn deposed(leadership: &mut watch::Receiver<Leadership>, address: &str) {
     }
 }
 
-impl Api for Front {
+impl Api for Router {
     fn members(&self) -> Vec<String> {
         self.local.members()
     }
@@ -280,10 +280,10 @@ impl Api for Front {
         }
     }
 
-    fn wait(&self, jobs: Vec<JobId>, patience: Duration) -> Answer<WaitAnswer> {
+    fn wait(&self, jobs: Vec<JobId>, timeout: Duration) -> Answer<WaitAnswer> {
         // The forwarded call must come back before this side takes the leader for dead.
-        let patience = patience.min(TRY / 2);
-        self.ask_patiently(TRY, move |api| api.wait(jobs.clone(), patience))
+        let timeout = timeout.min(TRY / 2);
+        self.ask_patiently(TRY, move |api| api.wait(jobs.clone(), timeout))
     }
 
     fn logs(&self, request: LogRequest) -> Answer<LogStream> {
@@ -371,8 +371,8 @@ impl Api for Front {
         let this = self.clone();
         Box::pin(async move {
             // The forwarded call must come back before this side takes the leader for dead.
-            let patience = filter.patience.min(TRY / 2);
-            let asked = EventFilter { patience, ..filter.clone() };
+            let timeout = filter.patience.min(TRY / 2);
+            let asked = EventFilter { patience: timeout, ..filter.clone() };
             let asking = this.ask_patiently(TRY, move |api| api.events(asked.clone(), consistency));
             let mut page = match asking.await {
                 Err(error) if error.kind == ErrorKind::Unavailable => {

@@ -6,13 +6,13 @@ use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
 use crate::controller::{
-    admission::{Admission, Inner, Outer},
+    admission::{Admission, PeerAdmission, ClientAdmission},
     authentication::Authentication,
-    front::Front,
+    router::Router,
     hub::{Hub, Sessions},
     leader::{self, SharedPlanner},
     lease::Lease,
-    local::Local,
+    local::LocalApi,
     metrics::Metrics,
     upgrade,
 };
@@ -20,66 +20,66 @@ use crate::raft::{Clock, Raft};
 use crate::rpc::{audit::AuditBook, server::Services, ways::Ways};
 
 #[derive(Debug)]
-pub struct Seat {
+pub struct ControllerServices {
     /// The gRPC services for clients, workers and other controllers.
     pub services: Services,
     /// The task that runs the leader loop whenever this controller leads.
     pub leading: JoinHandle<()>,
     pub upgrading: JoinHandle<()>,
-    pub(super) local: Local,
-    pub(super) people: Arc<Outer>,
+    pub(super) local: LocalApi,
+    pub(super) clients: Arc<ClientAdmission>,
     pub(super) metrics: Arc<Metrics>,
 }
 
-impl Seat {
+impl ControllerServices {
     /// Starts the services, which run until `stopping`. `calls` limits the requests per second for each token; 0 disables the
     /// limit.
-    pub fn take(
+    pub fn start(
         raft: Raft,
         clock: Clock,
         lease: Lease,
         token: Option<String>,
         calls: u32,
-        ways: Ways,
+        connector: Ways,
         stopping: &CancellationToken,
-    ) -> Seat {
+    ) -> ControllerServices {
         let authentication = token.map_or(Authentication::Disabled, Authentication::Secret);
-        Seat::start(raft, clock, lease, authentication, calls, ways, stopping)
+        ControllerServices::start_with(raft, clock, lease, authentication, calls, connector, stopping)
     }
 
     /// Like [`Self::start`], with any authentication mode.
-    pub(super) fn start(
+    pub(super) fn start_with(
         raft: Raft,
         clock: Clock,
         lease: Lease,
         authentication: Authentication,
         calls: u32,
-        ways: Ways,
+        connector: Ways,
         stopping: &CancellationToken,
-    ) -> Seat {
+    ) -> ControllerServices {
         let metrics = Arc::new(Metrics::default());
         let (terms_sender, terms) = watch::channel(None);
         let planner = SharedPlanner::default();
         let sessions = Sessions::new(raft.clone(), terms.clone());
-        let book = AuditBook::new({
+        let audit = AuditBook::new({
             let clock = clock.clone();
             move || clock.now()
         });
-        let local = Local {
+        let local = LocalApi {
             raft: raft.clone(),
             terms: terms.clone(),
             sessions: sessions.clone(),
             clock: clock.clone(),
             planner: planner.clone(),
-            book: book.clone(),
+            audit: audit.clone(),
         };
-        let front = Arc::new(Front::new(local.clone(), authentication.secret(), ways));
+        let router = Arc::new(Router::new(local.clone(), authentication.secret(), connector));
         let admission = Admission::new(raft.clone(), clock.clone(), authentication.clone(), calls);
-        let people = Arc::new(Outer { admission: admission.clone(), front: front.clone(), book });
-        let inner = Inner { admission: admission.clone(), local: Arc::new(local.clone()) };
+        let clients = Arc::new(ClientAdmission { admission: admission.clone(), router: router.clone(), audit });
+        let peers = PeerAdmission { admission: admission.clone(), local: Arc::new(local.clone()) };
         let services = Services::new(authentication.uses_uids())
-            .api(people.clone(), Arc::new(inner))
-            .hub(Arc::new(Hub { sessions, front }), Arc::new(admission))
+            .api(clients.clone(), Arc::new(peers))
+            .hub(Arc::new(Hub { sessions, router }), Arc::new(admission))
             .merge(raft.peer_service());
         let leading = tokio::spawn(leader::run(
             raft.clone(),
@@ -91,6 +91,6 @@ impl Seat {
             stopping.clone(),
         ));
         let upgrading = tokio::spawn(upgrade::run(raft, terms, stopping.clone()));
-        Seat { services, leading, upgrading, local, people, metrics }
+        ControllerServices { services, leading, upgrading, local, clients, metrics }
     }
 }
