@@ -51,16 +51,16 @@ impl Report {
 
     /// Compares the report with NVML `readings` taken before and after it, so that a busy GPU causes no mismatch.
     pub fn compare(&self, readings: &[Card]) -> Vec<Check> {
-        let ours: BTreeSet<_> = readings.iter().map(|card| &card.uuid).collect();
-        let theirs: BTreeSet<_> = self.gpus.iter().map(|row| &row.uuid).collect();
+        let nvml: BTreeSet<_> = readings.iter().map(|card| &card.uuid).collect();
+        let smi: BTreeSet<_> = self.gpus.iter().map(|row| &row.uuid).collect();
         let mut checks = Vec::new();
-        for uuid in ours.symmetric_difference(&theirs) {
-            let source = if ours.contains(uuid) { "DRIGS" } else { NAME };
+        for uuid in nvml.symmetric_difference(&smi) {
+            let source = if nvml.contains(uuid) { "DRIGS" } else { NAME };
             checks.push(Check::error(NAME, format!("only {source} can read {uuid}"), REPORT_A_BUG));
         }
         let retry =
             format!("repeat the check on an idle GPU; if the difference stays, {REPORT_A_BUG}");
-        for row in self.gpus.iter().filter(|row| ours.contains(&row.uuid)) {
+        for row in self.gpus.iter().filter(|row| nvml.contains(&row.uuid)) {
             let cards: Vec<&Card> = readings.iter().filter(|card| card.uuid == row.uuid).collect();
             // Empty in MIG mode, where DRIGS reads the instances and `nvidia-smi` the whole card.
             let parts = cards.iter().flat_map(|card| &card.parts);
@@ -114,27 +114,27 @@ impl ProcessRow {
         let used = parts.iter().map(|part| {
             part.holders.as_ref()?.iter().find(|holder| holder.pid == self.pid)?.memory.map(mib)
         });
-        let what = format!("memory of pid {} (MiB)", self.pid);
-        difference(&what, used, &self.used_mib, MEMORY_TOLERANCE_MIB)
+        let metric = format!("memory of pid {} (MiB)", self.pid);
+        difference(&metric, used, &self.used_mib, MEMORY_TOLERANCE_MIB)
     }
 }
 
 /// Describes the mismatch if `theirs` is a number that lies more than `tolerance` outside the range of `ours`.
 fn difference(
-    what: &str,
-    ours: impl ExactSizeIterator<Item = Option<f64>>,
-    theirs: &str,
+    metric: &str,
+    nvml: impl ExactSizeIterator<Item = Option<f64>>,
+    smi: &str,
     tolerance: f64,
 ) -> Option<String> {
-    let value: f64 = theirs.parse().ok().filter(|_| ours.len() > 0)?;
-    let ours: Vec<f64> = ours.flatten().collect();
-    let agrees = ours.iter().any(|low| low - tolerance <= value)
-        && ours.iter().any(|high| value <= high + tolerance);
-    (!agrees).then(|| mismatch(what, &ours.last().map_or("unknown".into(), f64::to_string), theirs))
+    let value: f64 = smi.parse().ok().filter(|_| nvml.len() > 0)?;
+    let nvml: Vec<f64> = nvml.flatten().collect();
+    let agrees = nvml.iter().any(|low| low - tolerance <= value)
+        && nvml.iter().any(|high| value <= high + tolerance);
+    (!agrees).then(|| mismatch(metric, &nvml.last().map_or("unknown".into(), f64::to_string), smi))
 }
 
-fn mismatch(what: &str, ours: &str, theirs: &str) -> String {
-    format!("{what} is {ours} in DRIGS, but {theirs} in {NAME}")
+fn mismatch(metric: &str, nvml: &str, smi: &str) -> String {
+    format!("{metric} is {nvml} in DRIGS, but {smi} in {NAME}")
 }
 
 fn mib(bytes: u64) -> f64 {
@@ -156,8 +156,8 @@ mod tests {
 
     #[test]
     fn a_value_between_two_readings_is_no_mismatch() {
-        let differs = |ours: &[Option<f64>], theirs| {
-            difference("", ours.iter().copied(), theirs, 5.0).is_some()
+        let differs = |nvml: &[Option<f64>], smi| {
+            difference("", nvml.iter().copied(), smi, 5.0).is_some()
         };
         let falling = [Some(900.0), Some(100.0)];
         assert_eq!(

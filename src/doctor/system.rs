@@ -26,7 +26,7 @@ pub fn checks(worker: Option<&WorkerView>, has_gpus: bool) -> Vec<Check> {
 
 fn cgroups(worker: Option<&WorkerView>, service: Option<&Service>, has_gpus: bool) -> Vec<Check> {
     if let Some(reported) = worker.and_then(|worker| worker.confinement.as_ref()) {
-        return vec![confinement("the running worker", reported)];
+        return vec![isolation("the running worker", reported)];
     }
     if service.is_some() {
         return vec![Check::skipped(
@@ -35,7 +35,7 @@ fn cgroups(worker: Option<&WorkerView>, service: Option<&Service>, has_gpus: boo
         )];
     }
     let support = cgroup::probe();
-    let mut checks = vec![confinement("a worker started from this shell", &support.confinement)];
+    let mut checks = vec![isolation("a worker started from this shell", &support.confinement)];
     checks.extend(has_gpus.then(|| match support.device_filter {
         Ok(()) => Check::ok("devices", "the kernel can deny jobs access to other jobs' GPUs"),
         Err(error) => {
@@ -47,8 +47,8 @@ fn cgroups(worker: Option<&WorkerView>, service: Option<&Service>, has_gpus: boo
     checks
 }
 
-fn confinement(subject: &str, confinement: &Confinement) -> Check {
-    let missing = match (confinement.memory, confinement.cpus) {
+fn isolation(subject: &str, isolation: &Confinement) -> Check {
+    let missing = match (isolation.memory, isolation.cpus) {
         (true, true) => {
             return Check::ok(
                 "cgroups",
