@@ -26,7 +26,7 @@ use nvml_wrapper_sys::bindings::{
 
 use self::state::{Gpu, Process, Slice, State};
 
-type Answer = Result<(), nvmlReturn_t>;
+type NvmlResult = Result<(), nvmlReturn_t>;
 
 const INVALID: nvmlReturn_t = nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT;
 const UNSUPPORTED: nvmlReturn_t = nvmlReturn_enum_NVML_ERROR_NOT_SUPPORTED;
@@ -38,7 +38,7 @@ const LOST: nvmlReturn_t = nvmlReturn_enum_NVML_ERROR_GPU_IS_LOST;
 const WRONG_VERSION: nvmlReturn_t = nvmlReturn_enum_NVML_ERROR_ARGUMENT_VERSION_MISMATCH;
 
 /// Functions that were added in driver R510.
-const NEW: &[&str] = &[
+const SINCE_R510: &[&str] = &[
     "nvmlDeviceGetMemoryInfo_v2",
     "nvmlDeviceGetComputeRunningProcesses_v3",
     "nvmlDeviceGetGraphicsRunningProcesses_v3",
@@ -46,58 +46,58 @@ const NEW: &[&str] = &[
 ];
 /// `nvmlEventTypeXidCriticalError`
 const XID: c_ulonglong = 8;
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The GPU or MIG slice that a device handle refers to.
 struct Device<'a> {
     state: &'a State,
     index: usize,
-    place: usize,
+    slot: usize,
     gpu: &'a Gpu,
     slice: Option<&'a Slice>,
 }
 
 /// Base value of device handles, which are opaque numbers and must not be dereferenced.
 const FIRST_HANDLE: usize = 0x7000_0000;
-const PLACES: usize = 0x100;
+const SLOTS: usize = 0x100;
 
-fn handle(index: usize, place: usize) -> nvmlDevice_t {
-    (FIRST_HANDLE + index * PLACES + place) as nvmlDevice_t
+fn handle(index: usize, slot: usize) -> nvmlDevice_t {
+    (FIRST_HANDLE + index * SLOTS + slot) as nvmlDevice_t
 }
 
 impl<'a> Device<'a> {
-    fn of(state: &'a State, handle: nvmlDevice_t) -> Result<Self, nvmlReturn_t> {
+    fn from_handle(state: &'a State, handle: nvmlDevice_t) -> Result<Self, nvmlReturn_t> {
         let number = (handle as usize).checked_sub(FIRST_HANDLE).ok_or(INVALID)?;
-        let (index, place) = (number / PLACES, number % PLACES);
+        let (index, slot) = (number / SLOTS, number % SLOTS);
         let gpu = state.gpus.get(index).ok_or(INVALID)?;
         let slices = gpu.mig.as_deref().unwrap_or_default();
-        let slice = place.checked_sub(1).and_then(|place| slices.get(place)?.as_ref());
-        Ok(Device { state, index, place, gpu, slice })
+        let slice = slot.checked_sub(1).and_then(|slot| slices.get(slot)?.as_ref());
+        Ok(Device { state, index, slot, gpu, slice })
     }
 
     /// Returns an attribute that only a whole GPU has, or `NOT_SUPPORTED` for a MIG slice.
     fn whole<T>(&self, value: Option<T>) -> Result<T, nvmlReturn_t> {
-        value.filter(|_| self.place == 0).ok_or(UNSUPPORTED)
+        value.filter(|_| self.slot == 0).ok_or(UNSUPPORTED)
     }
 }
 
-fn call(function: &str, work: impl FnOnce(&State) -> Answer) -> nvmlReturn_t {
+fn call(function: &str, work: impl FnOnce(&State) -> NvmlResult) -> nvmlReturn_t {
     let state = State::read();
-    let answer = match state.old_driver && NEW.contains(&function) {
+    let result = match state.old_driver && SINCE_R510.contains(&function) {
         true => Err(MISSING),
-        false => state.fail(function, None).and_then(|()| work(&state)),
+        false => state.inject_fault(function, None).and_then(|()| work(&state)),
     };
-    answer.err().unwrap_or(nvmlReturn_enum_NVML_SUCCESS)
+    result.err().unwrap_or(nvmlReturn_enum_NVML_SUCCESS)
 }
 
-fn ask(
+fn call_device(
     function: &str,
     handle: nvmlDevice_t,
-    work: impl FnOnce(&Device<'_>) -> Answer,
+    work: impl FnOnce(&Device<'_>) -> NvmlResult,
 ) -> nvmlReturn_t {
     call(function, |state| {
-        let device = Device::of(state, handle)?;
-        state.fail(function, Some(device.index))?;
+        let device = Device::from_handle(state, handle)?;
+        state.inject_fault(function, Some(device.index))?;
         if device.gpu.lost { Err(LOST) } else { work(&device) }
     })
 }
@@ -117,7 +117,7 @@ macro_rules! device {
     ($($name:ident($($argument:ident: $type:ty),*) => $work:expr;)*) => {$(
         #[unsafe(no_mangle)]
         pub extern "C" fn $name(device: nvmlDevice_t, $($argument: $type),*) -> nvmlReturn_t {
-            ask(stringify!($name), device, $work)
+            call_device(stringify!($name), device, $work)
         }
     )*};
 }
@@ -126,13 +126,13 @@ library! {
     nvmlInit_v2() => |_| Ok(());
     nvmlInitWithFlags(_flags: c_uint) => |_| Ok(());
     nvmlShutdown() => |_| Ok(());
-    nvmlSystemGetDriverVersion(text: *mut c_char, room: c_uint) => |it| put_text(text, room, &it.driver);
-    nvmlSystemGetNVMLVersion(text: *mut c_char, room: c_uint) => |it| put_text(text, room, &it.driver);
+    nvmlSystemGetDriverVersion(text: *mut c_char, size: c_uint) => |it| put_text(text, size, &it.driver);
+    nvmlSystemGetNVMLVersion(text: *mut c_char, size: c_uint) => |it| put_text(text, size, &it.driver);
     nvmlSystemGetCudaDriverVersion_v2(out: *mut c_int) => |_| put(out, 12_040);
     nvmlDeviceGetCount_v2(out: *mut c_uint) => |it| put(out, it.gpus.len() as c_uint);
     nvmlDeviceGetHandleByIndex_v2(index: c_uint, out: *mut nvmlDevice_t) => |it| {
-        it.fail("nvmlDeviceGetHandleByIndex_v2", Some(index as usize))?;
-        find(it, out, |place, _| place == index as usize)
+        it.inject_fault("nvmlDeviceGetHandleByIndex_v2", Some(index as usize))?;
+        find(it, out, |slot, _| slot == index as usize)
     };
     nvmlDeviceGetHandleByPciBusId_v2(bus: *const c_char, out: *mut nvmlDevice_t) => |it| {
         let bus = text(bus).to_lowercase();
@@ -160,13 +160,13 @@ device! {
     nvmlDeviceGetMinorNumber(out: *mut c_uint) => |it| put(out, it.whole(it.gpu.minor.or(Some(it.index as c_uint)))?);
     nvmlDeviceGetNumaNodeId(out: *mut c_uint) => |it| put(out, it.whole(it.gpu.numa_node)?);
     nvmlDeviceGetFieldValues(count: c_int, fields: *mut nvmlFieldValue_t) => |it| {
-        (0..count as isize).try_for_each(|place| fill_field(it, fields.wrapping_offset(place)))
+        (0..count as isize).try_for_each(|slot| fill_field(it, fields.wrapping_offset(slot)))
     };
-    nvmlDeviceGetUUID(text: *mut c_char, room: c_uint) => |it| {
-        put_text(text, room, it.slice.map_or(&it.gpu.uuid, |slice| &slice.uuid))
+    nvmlDeviceGetUUID(text: *mut c_char, size: c_uint) => |it| {
+        put_text(text, size, it.slice.map_or(&it.gpu.uuid, |slice| &slice.uuid))
     };
-    nvmlDeviceGetName(text: *mut c_char, room: c_uint) => |it| {
-        put_text(text, room, it.slice.map_or(&it.gpu.name, |slice| &slice.name))
+    nvmlDeviceGetName(text: *mut c_char, size: c_uint) => |it| {
+        put_text(text, size, it.slice.map_or(&it.gpu.name, |slice| &slice.name))
     };
     nvmlDeviceGetPciInfo_v3(out: *mut nvmlPciInfo_t) => |it| put(out, pci(&it.gpu.bus)?);
     nvmlDeviceGetCudaComputeCapability(major: *mut c_int, minor: *mut c_int) => |it| {
@@ -208,10 +208,10 @@ device! {
     nvmlDeviceGetMaxMigDeviceCount(out: *mut c_uint) => |it| {
         put(out, it.gpu.mig.as_ref().map_or(0, Vec::len) as c_uint)
     };
-    nvmlDeviceGetMigDeviceHandleByIndex(place: c_uint, out: *mut nvmlDevice_t) => |it| {
+    nvmlDeviceGetMigDeviceHandleByIndex(slot: c_uint, out: *mut nvmlDevice_t) => |it| {
         let slices = it.gpu.mig.as_ref().ok_or(UNSUPPORTED)?;
-        slices.get(place as usize).ok_or(INVALID)?.as_ref().ok_or(NOT_FOUND)?;
-        put(out, handle(it.index, place as usize + 1))
+        slices.get(slot as usize).ok_or(INVALID)?.as_ref().ok_or(NOT_FOUND)?;
+        put(out, handle(it.index, slot as usize + 1))
     };
     nvmlDeviceGetDeviceHandleFromMigDeviceHandle(out: *mut nvmlDevice_t) => |it| put(out, handle(it.index, 0));
     nvmlDeviceIsMigDeviceHandle(out: *mut c_uint) => |it| put(out, it.slice.is_some().into());
@@ -230,7 +230,7 @@ device! {
         [corrected, uncorrected, pending, failed].into_iter().zip(rows).try_for_each(|(out, it)| put(out, it))
     };
     nvmlDeviceGetTopologyCommonAncestor(other: nvmlDevice_t, out: *mut c_uint) => |it| {
-        let other = Device::of(it.state, other)?;
+        let other = Device::from_handle(it.state, other)?;
         put(out, *it.gpu.levels.get(other.index).ok_or(UNSUPPORTED)?)
     };
     nvmlDeviceGetNvLinkState(link: c_uint, out: *mut c_uint) => |it| put(out, nvlink(it, link)?.is_some().into());
@@ -251,14 +251,14 @@ pub extern "C" fn nvmlErrorString(_code: nvmlReturn_t) -> *const c_char {
     c"simulated error".as_ptr()
 }
 
-fn find(state: &State, out: *mut nvmlDevice_t, is_it: impl Fn(usize, &Gpu) -> bool) -> Answer {
+fn find(state: &State, out: *mut nvmlDevice_t, matches: impl Fn(usize, &Gpu) -> bool) -> NvmlResult {
     let mut all = state.gpus.iter().enumerate();
-    let (index, gpu) = all.find(|(index, gpu)| is_it(*index, gpu)).ok_or(NOT_FOUND)?;
+    let (index, gpu) = all.find(|(index, gpu)| matches(*index, gpu)).ok_or(NOT_FOUND)?;
     if gpu.lost { Err(LOST) } else { put(out, handle(index, 0)) }
 }
 
 /// Answers one entry of `nvmlDeviceGetFieldValues`. An unsupported field fails by itself, not the whole call.
-fn fill_field(device: &Device<'_>, out: *mut nvmlFieldValue_t) -> Answer {
+fn fill_field(device: &Device<'_>, out: *mut nvmlFieldValue_t) -> NvmlResult {
     let mut field = get(out)?;
     let value =
         device.gpu.recovery_action.filter(|_| field.fieldId == NVML_FI_DEV_GET_GPU_RECOVERY_ACTION);
@@ -285,23 +285,23 @@ fn list(
     is_listed: fn(&Process) -> bool,
     count: *mut c_uint,
     out: *mut c_void,
-) -> Answer {
+) -> NvmlResult {
     let all = device.state.processes(device.index);
     let all: Vec<Process> =
         all.into_iter().filter(|it| is_listed(it) && device.slice.is_none()).collect();
-    let room = get(count)? as usize;
+    let capacity = get(count)? as usize;
     put(count, all.len() as c_uint)?;
-    if room < all.len() {
+    if capacity < all.len() {
         return Err(TOO_SHORT);
     }
     let size = device.state.process_entry;
-    for (place, process) in all.iter().enumerate() {
+    for (slot, process) in all.iter().enumerate() {
         let mut entry = [0; 32];
         entry[..4].copy_from_slice(&process.pid.to_ne_bytes());
         entry[8..16].copy_from_slice(&process.memory.unwrap_or(u64::MAX).to_ne_bytes());
         // Mark the GPU instance and compute instance ids as unset.
         entry[16..24].fill(0xff);
-        let target = out.cast::<u8>().wrapping_add(place * size);
+        let target = out.cast::<u8>().wrapping_add(slot * size);
         // SAFETY: the caller's buffer holds `count` entries. Tests check that the caller allows for every entry size.
         unsafe { target.copy_from_nonoverlapping(entry.as_ptr(), size.min(entry.len())) };
     }
@@ -343,17 +343,17 @@ fn sets() -> std::sync::MutexGuard<'static, Vec<Option<EventSet>>> {
 }
 
 /// Delivers the next undelivered XID error, or blocks until the timeout if there is none.
-fn wait(set: nvmlEventSet_t, out: *mut nvmlEventData_t, patience: Duration) -> Answer {
-    let end = Instant::now() + patience;
+fn wait(set: nvmlEventSet_t, out: *mut nvmlEventData_t, timeout: Duration) -> NvmlResult {
+    let end = Instant::now() + timeout;
     loop {
         let state = State::read();
         let mut sets = sets();
-        let told =
+        let delivered =
             sets.get_mut((set as usize).wrapping_sub(1)).and_then(Option::as_mut).ok_or(INVALID)?;
         for (index, gpu) in state.gpus.iter().enumerate() {
-            let Some(told) = told.get_mut(&gpu.uuid) else { continue };
-            let Some(xid) = gpu.xids.get(*told) else { continue };
-            *told += 1;
+            let Some(delivered) = delivered.get_mut(&gpu.uuid) else { continue };
+            let Some(xid) = gpu.xids.get(*delivered) else { continue };
+            *delivered += 1;
             let event = nvmlEventData_t {
                 device: handle(index, 0),
                 eventType: XID,
@@ -367,11 +367,11 @@ fn wait(set: nvmlEventSet_t, out: *mut nvmlEventData_t, patience: Duration) -> A
         if Instant::now() >= end {
             return Err(TIMEOUT);
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn put<T>(out: *mut T, value: T) -> Answer {
+fn put<T>(out: *mut T, value: T) -> NvmlResult {
     if out.is_null() {
         return Err(INVALID);
     }
@@ -385,12 +385,12 @@ fn get<T: Copy>(from: *const T) -> Result<T, nvmlReturn_t> {
     unsafe { from.as_ref() }.copied().ok_or(INVALID)
 }
 
-fn put_text(out: *mut c_char, room: c_uint, text: &str) -> Answer {
-    if text.len() >= room as usize {
+fn put_text(out: *mut c_char, size: c_uint, text: &str) -> NvmlResult {
+    if text.len() >= size as usize {
         return Err(TOO_SHORT);
     }
     let bytes = text.bytes().chain([0]).enumerate();
-    bytes.into_iter().try_for_each(|(place, byte)| put(out.wrapping_add(place), byte as c_char))
+    bytes.into_iter().try_for_each(|(slot, byte)| put(out.wrapping_add(slot), byte as c_char))
 }
 
 fn text(from: *const c_char) -> String {

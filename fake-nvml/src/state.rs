@@ -154,7 +154,7 @@ impl Default for Gpu {
 impl State {
     /// Reads `state.json`. Aborts if the file is invalid, so that a typo cannot silently change what a test checks.
     pub fn read() -> State {
-        let path = home().join("state.json");
+        let path = library_dir().join("state.json");
         let text = fs::read_to_string(&path).map_err(|error| error.to_string());
         let state = text.and_then(|text| {
             serde_json::from_str::<State>(&text).map_err(|error| error.to_string())
@@ -172,14 +172,14 @@ impl State {
     }
 
     /// Applies the fault configured for `function`: a library-wide fault if `gpu` is `None`, otherwise a fault of that GPU.
-    pub fn fail(&self, function: &str, gpu: Option<usize>) -> Result<(), nvmlReturn_t> {
+    pub fn inject_fault(&self, function: &str, gpu: Option<usize>) -> Result<(), nvmlReturn_t> {
         let Some(fault) = self.faults.get(function) else { return Ok(()) };
-        let is_meant = match (&fault.gpus, gpu) {
+        let applies = match (&fault.gpus, gpu) {
             (None, None) => true,
             (Some(gpus), Some(gpu)) => gpus.contains(&gpu),
             (None, Some(_)) | (Some(_), None) => false,
         };
-        if !is_meant {
+        if !applies {
             return Ok(());
         }
         thread::sleep(Duration::from_millis(fault.hang_ms));
@@ -188,17 +188,17 @@ impl State {
 
     /// Returns the processes on a GPU: those in `state.json`, and live processes that wrote `GPU BYTES` to `procs/PID`.
     pub fn processes(&self, gpu: usize) -> Vec<Process> {
-        let files = fs::read_dir(home().join("procs")).into_iter().flatten().flatten();
+        let files = fs::read_dir(library_dir().join("procs")).into_iter().flatten().flatten();
         let registered = files.filter_map(|file| {
             let pid = file.file_name().to_str()?.parse().ok()?;
             let text = fs::read_to_string(file.path()).ok()?;
-            let (place, memory) = text.trim().split_once(' ')?;
-            let is_here = place == self.gpus[gpu].uuid || place.parse() == Ok(gpu);
+            let (target, memory) = text.trim().split_once(' ')?;
+            let is_here = target == self.gpus[gpu].uuid || target.parse() == Ok(gpu);
             let memory = Some(memory.parse().ok()?);
             is_here.then_some(Process { pid, memory, ghost: false, graphics: false, mps: false })
         });
         let all = self.gpus[gpu].processes.iter().cloned().chain(registered);
-        all.filter(|process| process.ghost || lives(process.pid)).collect()
+        all.filter(|process| process.ghost || is_alive(process.pid)).collect()
     }
 
     pub fn used(&self, gpu: usize) -> u64 {
@@ -209,18 +209,18 @@ impl State {
 }
 
 /// Whether the process is alive. A zombie is not, because it has already released its VRAM.
-fn lives(pid: u32) -> bool {
+fn is_alive(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
     state.is_some_and(|state| !matches!(state, 'Z' | 'X'))
 }
 
 /// Returns the library's directory. Each copy of the library simulates a separate machine.
-fn home() -> &'static Path {
+fn library_dir() -> &'static Path {
     static HOME: OnceLock<PathBuf> = OnceLock::new();
     HOME.get_or_init(|| {
-        let place =
+        let library =
             crate::own_path().map(|path: &CStr| Path::new(OsStr::from_bytes(path.to_bytes())));
-        place.and_then(Path::parent).unwrap_or(Path::new(".")).to_owned()
+        library.and_then(Path::parent).unwrap_or(Path::new(".")).to_owned()
     })
 }
