@@ -21,7 +21,7 @@ use common::{
     table,
 };
 use drigs::{
-    hands::Hands,
+    blocking::BlockingExecutor,
     state::FEATURE_LEVEL,
     store::{
         Applied, DataDir, Position, Snapshot, StateDb,
@@ -77,7 +77,7 @@ fn measure(filled: &Path, scratch: &Path, queued: u64, filled_now: bool) -> anyh
     let before = memory()?;
     let dir = Arc::new(DataDir::open(filled, 1)?);
     let began = Stopwatch::now();
-    let (db, loaded, deferred_check) = StateDb::open_and_check_later(&dir, &Hands::Threads, 0)?;
+    let (db, loaded, deferred_check) = StateDb::open_and_check_later(&dir, &BlockingExecutor::Threads, 0)?;
     println!("loaded after a crash in {}", began.took());
     let grown = memory()?.rss - before.rss;
     let known = loaded.state.jobs.len();
@@ -110,7 +110,7 @@ fn measure(filled: &Path, scratch: &Path, queued: u64, filled_now: bool) -> anyh
     println!("split into chunks and reassembled in {}; {mib:.0} MiB to transfer", began.took());
 
     let dir = DataDir::open(&scratch.join("other"), 2)?;
-    let (mut other, _) = StateDb::open(&dir, &Hands::Threads)?;
+    let (mut other, _) = StateDb::open(&dir, &BlockingExecutor::Threads)?;
     let began = Stopwatch::now();
     let target = scratch.join("other/incoming-0.db");
     Snapshot::received(received)?.write_to(&target)?;
@@ -127,7 +127,7 @@ fn measure(filled: &Path, scratch: &Path, queued: u64, filled_now: bool) -> anyh
 fn fill(path: &Path, jobs: Jobs) -> anyhow::Result<()> {
     let began = Stopwatch::now();
     let dir = DataDir::open(path, 1)?;
-    let (mut db, loaded) = StateDb::open(&dir, &Hands::Threads)?;
+    let (mut db, loaded) = StateDb::open(&dir, &BlockingExecutor::Threads)?;
     let mut state = loaded.state;
     let applied = Applied { position: Some(Position { term: 1, index: 1 }), ..Applied::default() };
     fill::fill(&mut db, &mut state, &applied, jobs)?;

@@ -24,7 +24,7 @@ use common::{
     table, wait_until,
 };
 use drigs::{
-    hands::Hands,
+    blocking::BlockingExecutor,
     model::{JobId, JobSpec},
     rpc::{
         api::{Api as _, Consistency},
@@ -175,7 +175,7 @@ async fn fill_all(lab: &Lab, jobs: Jobs) -> anyhow::Result<()> {
         let is_free = async || DataDir::open(&path, id).is_ok();
         wait_until("the directory is free", START_DEADLINE, is_free).await?;
         let dir = DataDir::open(&path, id)?;
-        let (db, loaded) = StateDb::open(&dir, &Hands::Threads)?;
+        let (db, loaded) = StateDb::open(&dir, &BlockingExecutor::Threads)?;
         stores.push((dir, db, loaded));
     }
     let (dir, mut db, mut loaded) = stores.swap_remove(0);
@@ -200,7 +200,7 @@ async fn fill_all(lab: &Lab, jobs: Jobs) -> anyhow::Result<()> {
 /// Purges the log, which lacks the added jobs, so that new members must start from a snapshot.
 fn purge(dir: &DataDir, applied: &Applied) -> anyhow::Result<()> {
     let upto = applied.position.context("nothing was applied yet")?;
-    let (log, _) = LogDb::open(&dir.log(), 1 << 20, &Hands::Threads, Arc::new(|_: &_| ()))?;
+    let (log, _) = LogDb::open(&dir.log(), 1 << 20, &BlockingExecutor::Threads, Arc::new(|_: &_| ()))?;
     let (done, purged) = mpsc::channel();
     log.purge(upto, Box::new(move |result| drop(done.send(result))));
     purged.recv().context("the log was not purged")??;

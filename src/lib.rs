@@ -18,7 +18,7 @@ pub mod state;
 pub mod cli;
 pub mod controller;
 mod doctor;
-pub mod hands;
+pub mod blocking;
 pub mod raft;
 pub mod rest;
 pub mod role;

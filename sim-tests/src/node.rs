@@ -12,7 +12,7 @@ use std::{
 
 use drigs::{
     controller::{ControllerServices, lease::Lease},
-    hands::Hands,
+    blocking::BlockingExecutor,
     model::{Millis, Timestamp},
     raft::{Clock, Config, NodeId, Raft},
     rpc::ways::Ways,
@@ -191,7 +191,7 @@ async fn live(
                 told(format!("fatal {}: {}", fatal.exit_code, fatal.message));
             }
         }),
-        hands: Hands::Turns(turns(birth.dice, slowness)),
+        hands: BlockingExecutor::Turns(turns(birth.dice, slowness)),
         ways: ways.clone(),
         ..Config::new(id, birth.data_dir, settings.peers, Some(String::from(TOKEN)))
     };

@@ -9,7 +9,7 @@ use std::{
 
 use tracing::warn;
 
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::model::{Account, GpuUsage, Millis, Timestamp, Usage, WorkerId};
 use crate::raft::Raft;
 use crate::state::State;
@@ -17,7 +17,7 @@ use crate::store::{self, UsageQuery, UsageSums};
 
 #[derive(Clone)]
 pub struct Meter {
-    executor: Hands,
+    executor: BlockingExecutor,
     file: PathBuf,
     buffer: Arc<Mutex<Buffer>>,
 }

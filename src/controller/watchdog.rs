@@ -5,7 +5,7 @@ use std::{io, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
 use crate::controller::leader::Term;
-use crate::hands::Repeated;
+use crate::blocking::PeriodicTask;
 use crate::raft::Raft;
 
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -18,7 +18,7 @@ pub fn start(
     raft: Raft,
     terms: watch::Receiver<Option<Arc<Term>>>,
     every: Duration,
-) -> io::Result<Repeated> {
+) -> io::Result<PeriodicTask> {
     let mut detector = StallDetector::default();
     let executor = raft.hands().clone();
     executor.repeat("leader watchdog", every, move || {

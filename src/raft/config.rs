@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::raft::{Clock, Fatal, NodeId, OpenError};
 use crate::rpc::ways::Ways;
 use crate::state::FEATURE_LEVEL;
@@ -57,7 +57,7 @@ pub struct Config {
     /// Called on a fatal error. The default exits the process.
     pub on_fatal: Arc<dyn Fn(Fatal) + Send + Sync>,
     /// Executor for blocking disk I/O.
-    pub hands: Hands,
+    pub hands: BlockingExecutor,
     /// Connector used to reach other controllers.
     pub ways: Ways,
 }
@@ -96,7 +96,7 @@ impl Config {
             feature_level: FEATURE_LEVEL,
             clock: Clock::start(),
             on_fatal: Arc::new(Fatal::end_process),
-            hands: Hands::default(),
+            hands: BlockingExecutor::default(),
             ways: Ways::default(),
         }
     }

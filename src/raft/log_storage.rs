@@ -15,7 +15,7 @@ use openraft::{
 };
 use tokio::sync::oneshot;
 
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::raft::{
     types::{Entry, LogId, Types, Vote},
     wire,
@@ -26,7 +26,7 @@ use crate::store::{Done, Error, LogDb, LogSize, Record};
 pub struct LogStorage {
     db: LogDb,
     recent: Arc<Mutex<Recent>>,
-    hands: Hands,
+    hands: BlockingExecutor,
 }
 
 /// Cache of the newest log entries and the log's metadata.
@@ -56,7 +56,7 @@ impl LogStorage {
     pub fn open(
         path: &Path,
         most_bytes: usize,
-        hands: &Hands,
+        hands: &BlockingExecutor,
         failed: Arc<dyn Fn(&Error) + Send + Sync>,
     ) -> Result<LogStorage, Error> {
         let (db, contents) = LogDb::open(path, most_bytes, hands, failed)?;

@@ -56,7 +56,7 @@ pub use self::leadership::{Fence, Leadership};
 pub use self::proposer::Written;
 pub use self::status::{Member, Role, Status};
 use self::{dismissal::Verdict, replica::Replica, types::Metrics};
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::model::lineage::{Kinship, kinship};
 use crate::rpc::{
     api::{ClusterView, MemberView, Position},
@@ -113,7 +113,7 @@ impl Raft {
         self.inner.dir.path()
     }
 
-    pub fn hands(&self) -> &Hands {
+    pub fn hands(&self) -> &BlockingExecutor {
         &self.inner.hands
     }
 

@@ -14,7 +14,7 @@ use std::{
 use openraft::{BasicNode, EntryPayload};
 use uuid::Uuid;
 
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::model::{Timestamp, lineage};
 use crate::raft::{
     NodeId,
@@ -42,7 +42,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub fn backup(data_dir: &Path, target: &Path) -> anyhow::Result<BackupView> {
     let dir = open(data_dir)?;
     let log = Log::open(&dir)?;
-    let (db, loaded) = StateDb::open(&dir, &Hands::Threads)?;
+    let (db, loaded) = StateDb::open(&dir, &BlockingExecutor::Threads)?;
     let node_id = node_id(data_dir)?;
     let header = backup::save(db.snapshots().take()?, target, origin(node_id))?;
     let applied = loaded.applied.position.map_or(0, |applied| applied.index);
@@ -72,7 +72,7 @@ pub fn read_log(
     let dir = open(data_dir)?;
     let in_order = dir.was_closed();
     let log = Log::open(&dir)?;
-    let (db, loaded) = StateDb::open(&dir, &Hands::Threads)?;
+    let (db, loaded) = StateDb::open(&dir, &BlockingExecutor::Threads)?;
     let end = loaded.applied.position.map_or(0, |applied| applied.index + 1);
     let mut next = log.contents.head.purged.map_or(0, |purged| purged.index + 1);
     while next < end {
@@ -166,7 +166,7 @@ fn fill(
     let header = backup::unpack(file, &database)?;
     let cluster_id = Uuid::new_v4().to_string();
     backup::rename_cluster(&database, &cluster_id)?;
-    let (db, _) = StateDb::open(dir, &Hands::Threads)?;
+    let (db, _) = StateDb::open(dir, &BlockingExecutor::Threads)?;
     db.close()?;
     let log = Log::open(dir)?;
     let contents = &header.contents;
@@ -236,7 +236,7 @@ struct Log {
 impl Log {
     fn open(dir: &DataDir) -> anyhow::Result<Log> {
         let (db, contents) =
-            LogDb::open(&dir.log(), TAIL, &Hands::Threads, Arc::new(|_: &Error| ()))?;
+            LogDb::open(&dir.log(), TAIL, &BlockingExecutor::Threads, Arc::new(|_: &Error| ()))?;
         let entries: Result<Vec<Entry>, _> = contents.tail.iter().map(wire::from_record).collect();
         let entries = entries.map_err(|fault| anyhow::anyhow!("the log is damaged: {fault}"))?;
         Ok(Log { db, contents, entries })
@@ -257,7 +257,7 @@ impl Log {
         let Some(cluster_id) = dir.cluster_id() else {
             anyhow::bail!("{path} is empty: there is nothing to recover from");
         };
-        let (db, loaded) = StateDb::open(dir, &Hands::Threads)?;
+        let (db, loaded) = StateDb::open(dir, &BlockingExecutor::Threads)?;
         db.close()?;
         let begun = dir.recovering();
         let is_old = |entry: &&Entry| {

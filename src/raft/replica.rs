@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::raft::{
     Config, History, Leadership, Member, NodeId, OpenError, Status,
     dismissal::{Dismissal, Verdict},
@@ -60,7 +60,7 @@ pub struct Replica {
     /// Cancelled at shutdown to close the replication streams from the leader.
     pub leaving: CancellationToken,
     closed: AtomicBool,
-    pub(super) hands: Hands,
+    pub(super) hands: BlockingExecutor,
     pub(super) feature_level: u32,
     /// Lock that serializes backups, because each needs temporary disk space.
     pub(super) backing_up: Arc<tokio::sync::Mutex<()>>,
@@ -225,8 +225,8 @@ impl Drop for Replica {
 }
 
 impl OwnRuntime {
-    fn start(hands: &Hands) -> Result<Self, OpenError> {
-        if let Hands::Turns(_) = hands {
+    fn start(hands: &BlockingExecutor) -> Result<Self, OpenError> {
+        if let BlockingExecutor::Turns(_) = hands {
             return Ok(OwnRuntime::Shared(Handle::current()));
         }
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -445,7 +445,7 @@ pub(super) fn others(own: NodeId, members: &Membership) -> BTreeMap<NodeId, Stri
     others.map(|(id, node)| (*id, node.addr.clone())).collect()
 }
 
-async fn make_up_for(check: store::Check, after: Duration, hands: Hands, alarm: Alarm) {
+async fn make_up_for(check: store::Check, after: Duration, hands: BlockingExecutor, alarm: Alarm) {
     tokio::time::sleep(after).await;
     // The outer error occurs only when the process is exiting.
     if let Ok(Err(error)) = hands.blocking(move || check.run()).await {

@@ -20,7 +20,7 @@ use openraft::{
 };
 use tokio::sync::oneshot;
 
-use crate::hands::{Clerk, Desk, Hands};
+use crate::blocking::{Actor, Mailbox, BlockingExecutor};
 use crate::raft::{
     Fatal, NodeId,
     chronicle::{self, Chronicle},
@@ -37,11 +37,11 @@ use crate::store::{self, Applied, DataDir, Loaded, Progress, Rows, Snapshots, St
 /// openraft's state machine, which forwards entries to the `Applier` actor.
 #[derive(Clone, Debug)]
 pub struct StateMachine {
-    jobs: Desk<Job>,
+    jobs: Mailbox<Job>,
     shared: Arc<Shared>,
     snapshots: Snapshots,
     dir: Arc<DataDir>,
-    hands: Hands,
+    hands: BlockingExecutor,
 }
 
 /// The applied state, shared between the applier and its readers.
@@ -87,7 +87,7 @@ impl StateMachine {
     /// `max_checked` bytes may be deferred. A state above feature level `max_level` is rejected, now or later.
     pub fn open(
         dir: Arc<DataDir>,
-        hands: &Hands,
+        hands: &BlockingExecutor,
         most_checked: u64,
         known: u32,
         fatal: Arc<dyn Fn(Fatal) + Send + Sync>,
@@ -117,7 +117,7 @@ impl StateMachine {
             known,
             fatal,
         };
-        let jobs = hands.employ("apply", BACKLOG, applier).map_err(|fault| store::Error::Io {
+        let jobs = hands.spawn_actor("apply", BACKLOG, applier).map_err(|fault| store::Error::Io {
             doing: "start a thread for",
             path: dir.state(),
             fault,
@@ -159,7 +159,7 @@ impl StateMachine {
     ) -> io::Result<T> {
         let gone = || io::Error::other("the state machine thread has stopped");
         let (sender, answer) = oneshot::channel();
-        self.jobs.hand_in(job(sender)).map_err(|_| gone())?;
+        self.jobs.send(job(sender)).map_err(|_| gone())?;
         answer.await.map_err(|_| gone())?
     }
 }
@@ -267,7 +267,7 @@ struct Applier {
     fatal: Arc<dyn Fn(Fatal) + Send + Sync>,
 }
 
-impl Clerk<Job> for Applier {
+impl Actor<Job> for Applier {
     fn serve(&mut self, job: Job, _: &mut dyn Iterator<Item = Job>) -> ControlFlow<()> {
         let Some(mut db) = self.db.take() else { return ControlFlow::Break(()) };
         let goes_on = match job {

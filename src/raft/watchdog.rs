@@ -13,7 +13,7 @@ use std::{
 use openraft::errors::Fatal as CoreFatal;
 use tokio::runtime::Handle;
 
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::raft::{
     Fatal,
     log_storage::LogStorage,
@@ -67,15 +67,15 @@ pub struct Watched {
 }
 
 /// Starts periodic liveness checks of the Raft core. Fails if no thread can be spawned.
-pub fn start(hands: &Hands, watched: Watched, alarm: Alarm) -> std::io::Result<()> {
+pub fn start(hands: &BlockingExecutor, watched: Watched, alarm: Alarm) -> std::io::Result<()> {
     match hands {
-        Hands::Threads => {
+        BlockingExecutor::Threads => {
             let runtime = Handle::current();
             thread::Builder::new()
                 .name(String::from("watchdog"))
                 .spawn(move || watch(&watched, &runtime, &alarm))?;
         }
-        Hands::Turns(_) => {
+        BlockingExecutor::Turns(_) => {
             tokio::spawn(watch_in_turns(watched, alarm));
         }
     }

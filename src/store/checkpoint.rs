@@ -9,7 +9,7 @@ use std::{
 
 use rusqlite::{Connection, ErrorCode, config::DbConfig};
 
-use crate::hands::{Hands, Repeated};
+use crate::blocking::{BlockingExecutor, PeriodicTask};
 use crate::store::{
     Error,
     sqlite::{BUSY, Kind},
@@ -22,7 +22,7 @@ pub(super) struct Checkpointer {
     path: PathBuf,
     failure: Arc<Mutex<Option<Error>>>,
     wal_limit: WalLimit,
-    repeated: Option<Repeated>,
+    repeated: Option<PeriodicTask>,
 }
 
 /// Interval between WAL checkpoints. A checkpoint of an empty WAL is cheap.
@@ -37,7 +37,7 @@ impl Checkpointer {
         path: &Path,
         kind: &Kind,
         pragmas: &str,
-        hands: &Hands,
+        hands: &BlockingExecutor,
     ) -> Result<Self, Error> {
         let connection = super::sqlite::open(path, kind, pragmas)?;
         for each in [writer, &connection] {

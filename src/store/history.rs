@@ -11,7 +11,7 @@ use std::{
 use rusqlite::{Connection, OptionalExtension as _, ToSql, params};
 use tokio::sync::{Semaphore, watch};
 
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::model::{Job, JobId, Task, TaskId, TaskState};
 use crate::store::{
     Error, StateDb, UsageQuery, UsageSums, body::Body, sqlite, state_db::StateFiles, usage,
@@ -22,7 +22,7 @@ use crate::store::{
 pub struct History {
     pool: Arc<Pool>,
     progress: Progress,
-    hands: Hands,
+    hands: BlockingExecutor,
 }
 
 /// The log indexes applied to memory and to the database. An archived row leaves memory before it is stored, so readers check

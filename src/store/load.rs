@@ -5,13 +5,13 @@ use std::{borrow::Borrow, collections::BTreeMap, path::Path, sync::Arc};
 use rusqlite::{Connection, OptionalExtension as _, types::FromSql};
 use serde::de::DeserializeOwned;
 
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::model::{IdempotencyKey, Job, JobId, QueueName, TaskId, TokenName, WorkerId};
 use crate::state::{Counters, FEATURE_LEVEL, State, Table};
 use crate::store::{Applied, Error, Loaded, Position, body::Body, sqlite};
 
 /// Loads all rows that are not archived.
-pub(super) fn load(connection: &Connection, path: &Path, hands: &Hands) -> Result<Loaded, Error> {
+pub(super) fn load(connection: &Connection, path: &Path, hands: &BlockingExecutor) -> Result<Loaded, Error> {
     let applied = applied(connection, path)?;
     if applied.position.is_none() {
         return Ok(Loaded { state: State::default(), applied });

@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
 
-use crate::hands::{Clerk, Desk, Hands};
+use crate::blocking::{Actor, Mailbox, BlockingExecutor};
 use crate::store::{
     Error, LogSize,
     checkpoint::Checkpointer,
@@ -77,7 +77,7 @@ pub struct LogDb {
 struct Shared {
     path: PathBuf,
     inode: Option<u64>,
-    writer: Desk<Request>,
+    writer: Mailbox<Request>,
     /// Connection for reading uncached entries concurrently with the writer.
     reader: Mutex<Connection>,
 }
@@ -112,7 +112,7 @@ impl LogDb {
     pub fn open(
         path: &Path,
         tail_bytes: usize,
-        hands: &Hands,
+        hands: &BlockingExecutor,
         failed: Arc<dyn Fn(&Error) + Send + Sync>,
     ) -> Result<(LogDb, LogContents), Error> {
         let connection = sqlite::open(path, &LOG, PRAGMAS)?;
@@ -129,7 +129,7 @@ impl LogDb {
             checkpointer,
         };
         let writer =
-            hands.employ("log", BACKLOG, writer).map_err(Error::io("start a thread for", path))?;
+            hands.spawn_actor("log", BACKLOG, writer).map_err(Error::io("start a thread for", path))?;
         let shared = Shared { path: path.to_owned(), inode: inode(path), writer, reader };
         Ok((LogDb { shared: Arc::new(shared) }, contents))
     }
@@ -196,7 +196,7 @@ impl LogDb {
     }
 
     fn request(&self, write: Write, done: Done) {
-        if let Err(refused) = self.shared.writer.hand_in(Request { write, done }) {
+        if let Err(refused) = self.shared.writer.send(Request { write, done }) {
             let closed = Error::Closed { path: self.shared.path.clone() };
             (refused.done)(Err(closed.into()));
         }
@@ -225,7 +225,7 @@ struct Writer {
     checkpointer: Checkpointer,
 }
 
-impl Clerk<Request> for Writer {
+impl Actor<Request> for Writer {
     fn serve(
         &mut self,
         first: Request,

@@ -13,7 +13,7 @@ use std::{
 
 use rusqlite::{Connection, params};
 
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::state::{Counters, State};
 use crate::store::{
     DataDir, Error, Position, Rows,
@@ -51,7 +51,7 @@ pub struct StateDb {
     connection: Connection,
     files: StateFiles,
     checkpointer: Checkpointer,
-    hands: Hands,
+    hands: BlockingExecutor,
 }
 
 /// Path of the current state database file, shared between the writer and readers.
@@ -81,7 +81,7 @@ pub struct Check {
 
 impl StateDb {
     /// Opens the state database, creating it if needed, and loads the state. Fails if it is unreadable or damaged.
-    pub fn open(dir: &DataDir, hands: &Hands) -> Result<(StateDb, Loaded), Error> {
+    pub fn open(dir: &DataDir, hands: &BlockingExecutor) -> Result<(StateDb, Loaded), Error> {
         let files = StateFiles::open(dir.state())?;
         let path = files.current();
         let small = fs::metadata(&path).is_ok_and(|file| file.len() < QUICK_CHECK_BELOW);
@@ -93,7 +93,7 @@ impl StateDb {
     /// [`Check`], which must pass before a shutdown counts as clean.
     pub fn open_and_check_later(
         dir: &Arc<DataDir>,
-        hands: &Hands,
+        hands: &BlockingExecutor,
         most: u64,
     ) -> Result<(StateDb, Loaded, Option<Check>), Error> {
         let files = StateFiles::open(dir.state())?;
@@ -110,7 +110,7 @@ impl StateDb {
     fn open_synced(
         files: StateFiles,
         check: bool,
-        hands: &Hands,
+        hands: &BlockingExecutor,
     ) -> Result<(StateDb, Loaded), Error> {
         let path = files.current();
         let (db, loaded) = StateDb::open_file(files, &path, check, hands)?;
@@ -123,7 +123,7 @@ impl StateDb {
         files: StateFiles,
         path: &Path,
         check: bool,
-        hands: &Hands,
+        hands: &BlockingExecutor,
     ) -> Result<(StateDb, Loaded), Error> {
         let connection = sqlite::open(path, &STATE, PRAGMAS)?;
         if check {
@@ -169,7 +169,7 @@ impl StateDb {
         Ok(loaded)
     }
 
-    pub(super) fn hands(&self) -> &Hands {
+    pub(super) fn hands(&self) -> &BlockingExecutor {
         &self.hands
     }
 

@@ -30,7 +30,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, transport::Endpoint};
 
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::model::Timestamp;
 use crate::raft::{
     Clock, NodeId,
@@ -61,7 +61,7 @@ pub struct Network {
     pub acknowledged: Acknowledged,
     pub failures: Failures,
     pub dismissal: Dismissal,
-    pub hands: Hands,
+    pub hands: BlockingExecutor,
     pub ways: Ways,
     /// The cluster clock, which is fed the wall clock readings in peers' replies.
     pub clock: Clock,
@@ -430,7 +430,7 @@ impl PeerError {
 
 /// Sends the snapshot in chunks. Copies it to `file` first, so that a slow network does not keep a database transaction open.
 async fn cut(
-    hands: &Hands,
+    hands: &BlockingExecutor,
     snapshot: store::Snapshot,
     file: &std::path::Path,
     sender: &mpsc::Sender<SnapshotPiece>,
@@ -499,7 +499,7 @@ mod tests {
             acknowledged: Acknowledged::default(),
             failures: Failures::default(),
             dismissal: Dismissal { id: 1, dir, alarm: Alarm::new(Arc::new(|_| {})) },
-            hands: Hands::Threads,
+            hands: BlockingExecutor::Threads,
             ways: Ways::Tcp,
             clock: Clock::start(),
         };

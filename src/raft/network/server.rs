@@ -6,7 +6,7 @@ use futures::{Stream, StreamExt as _};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::model::lineage::Kinship;
 use crate::raft::{
     Clock, NodeId,
@@ -40,7 +40,7 @@ pub struct PeerService {
     pub dismissal: Dismissal,
     pub failure_detector: FailureDetector,
     pub claims: Claims,
-    pub hands: Hands,
+    pub hands: BlockingExecutor,
     pub feature_level: u32,
     pub clock: Clock,
     pub leaving: CancellationToken,

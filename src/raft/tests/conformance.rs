@@ -5,7 +5,7 @@ use std::sync::Arc;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::raft::{log_storage::LogStorage, state_machine::StateMachine, types::Types};
 use crate::state::FEATURE_LEVEL;
 use crate::store::DataDir;
@@ -21,13 +21,13 @@ impl StoreBuilder<Types, LogStorage, StateMachine, TempDir> for Builder {
         let log = LogStorage::open(
             &dir.log(),
             32 << 20,
-            &Hands::Threads,
+            &BlockingExecutor::Threads,
             Arc::new(|error| panic!("{error}")),
         )
         .unwrap();
         let (state_machine, ..) = StateMachine::open(
             dir,
-            &Hands::Threads,
+            &BlockingExecutor::Threads,
             u64::MAX,
             FEATURE_LEVEL,
             Arc::new(|fatal| panic!("{}", fatal.message)),

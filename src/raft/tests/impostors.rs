@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::raft::{
     Config, Fatal, NodeId, OpenError, Raft, offline,
     tests::harness::{Cluster, eventually, wipe},
@@ -118,7 +118,7 @@ async fn who_holds_another_state_than_most_is_dismissed() {
     let differs = cluster.follower().await;
     cluster.stop(differs).await;
     let dir = DataDir::open(&cluster.path(differs), differs).unwrap();
-    let (mut db, loaded) = StateDb::open(&dir, &Hands::Threads).unwrap();
+    let (mut db, loaded) = StateDb::open(&dir, &BlockingExecutor::Threads).unwrap();
     let applied = Applied { hash: [7; 32], ..loaded.applied };
     db.write(&Rows::default(), &loaded.state.counters, &applied).unwrap();
     db.close().unwrap();

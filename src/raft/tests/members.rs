@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use openraft::{BasicNode, EntryPayload};
 use tokio::net::TcpSocket;
 
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::model::Happening;
 use crate::raft::{
     MemberError, OpenError,
@@ -192,7 +192,7 @@ async fn a_change_that_a_leader_left_unfinished_is_finished_by_the_next() {
     for id in 1..=3 {
         let path = cluster.path(id).join("log.db");
         let (log, contents) =
-            LogDb::open(&path, 1 << 20, &Hands::Threads, Arc::new(|_: &_| ())).unwrap();
+            LogDb::open(&path, 1 << 20, &BlockingExecutor::Threads, Arc::new(|_: &_| ())).unwrap();
         let last = contents.last.unwrap();
         assert_eq!(Some(last.index), before.last_log, "an unexpected entry was appended");
         let payload = EntryPayload::Membership(joint.clone());

@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
 
 use openraft::EntryPayload;
 
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::raft::{
     Fatal, Raft, offline,
     tests::harness::{Cluster, eventually, submission},
@@ -288,7 +288,7 @@ async fn what_a_newer_version_wrote_stops_the_replica_and_is_never_skipped() {
     });
     let log = cluster.path(1).join("log.db");
     let (log, _) =
-        LogDb::open(&log, 1 << 20, &Hands::Threads, std::sync::Arc::new(|_: &_| ())).unwrap();
+        LogDb::open(&log, 1 << 20, &BlockingExecutor::Threads, std::sync::Arc::new(|_: &_| ())).unwrap();
     log.append(records.collect(), Box::new(|written| written.unwrap()));
     log.close();
 

@@ -5,11 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::store::{Done, Error, LogContents, LogDb, Position, Record, Vote};
 
 fn open(path: &Path) -> Result<(LogDb, LogContents), Error> {
-    LogDb::open(path, 1 << 20, &Hands::Threads, Arc::new(|_| ()))
+    LogDb::open(path, 1 << 20, &BlockingExecutor::Threads, Arc::new(|_| ()))
 }
 
 /// Submits one log write and waits for its result.
@@ -111,7 +111,7 @@ fn after_a_failure_nothing_is_written_any_more() {
     let (sender, failures) = mpsc::channel();
     let sender = Mutex::new(sender);
     let failed = move |error: &Error| sender.lock().unwrap().send(error.to_string()).unwrap();
-    let (log, _) = LogDb::open(&path, 1 << 20, &Hands::Threads, Arc::new(failed)).unwrap();
+    let (log, _) = LogDb::open(&path, 1 << 20, &BlockingExecutor::Threads, Arc::new(failed)).unwrap();
     durably(|done| log.append(records(0..5, 1), done)).unwrap();
     // Make inserts fail, as they do on a full disk.
     rusqlite::Connection::open(&path)
@@ -135,7 +135,7 @@ fn a_checkpoint_that_failed_ends_the_writing() {
     let (sender, failures) = mpsc::channel();
     let sender = Mutex::new(sender);
     let failed = move |error: &Error| sender.lock().unwrap().send(error.to_string()).unwrap();
-    let (log, _) = LogDb::open(&path, 1 << 20, &Hands::Threads, Arc::new(failed)).unwrap();
+    let (log, _) = LogDb::open(&path, 1 << 20, &BlockingExecutor::Threads, Arc::new(failed)).unwrap();
     let deadline = Instant::now() + Duration::from_secs(30);
     let mut next = 0;
     let why = loop {

@@ -10,7 +10,7 @@ use std::{
 use proptest::prelude::*;
 
 use super::commands;
-use crate::hands::Hands;
+use crate::blocking::BlockingExecutor;
 use crate::model::{JobId, TaskState};
 use crate::state::{Batch, State};
 use crate::store::{
@@ -28,7 +28,7 @@ struct Replica {
 impl Replica {
     fn open(path: &Path) -> Self {
         let dir = DataDir::open(path, 1).unwrap();
-        let (db, loaded) = StateDb::open(&dir, &Hands::Threads).unwrap();
+        let (db, loaded) = StateDb::open(&dir, &BlockingExecutor::Threads).unwrap();
         Replica { dir, db, state: loaded.state, applied: loaded.applied }
     }
 
@@ -54,7 +54,7 @@ fn only_their_owner_reads_the_files() {
     std::fs::set_permissions(temporary.path(), Permissions::from_mode(0o755)).unwrap();
     let open = || {
         let replica = Replica::open(temporary.path());
-        LogDb::open(&replica.dir.log(), 1 << 20, &Hands::Threads, Arc::new(|_| ()))
+        LogDb::open(&replica.dir.log(), 1 << 20, &BlockingExecutor::Threads, Arc::new(|_| ()))
             .unwrap()
             .0
             .close();
@@ -139,7 +139,7 @@ fn what_earlier_generations_left_is_removed() {
     for name in leftovers {
         std::fs::write(temporary.path().join(name), "left").unwrap();
     }
-    let (db, _) = StateDb::open(&dir, &Hands::Threads).unwrap();
+    let (db, _) = StateDb::open(&dir, &BlockingExecutor::Threads).unwrap();
     for name in leftovers {
         assert!(!temporary.path().join(name).exists(), "{name}");
     }
@@ -152,7 +152,7 @@ fn what_is_closed_is_one_file() {
     for _ in 0..20 {
         let temporary = tempfile::tempdir().unwrap();
         let dir = DataDir::open(temporary.path(), 1).unwrap();
-        let (mut db, loaded) = StateDb::open(&dir, &Hands::Threads).unwrap();
+        let (mut db, loaded) = StateDb::open(&dir, &BlockingExecutor::Threads).unwrap();
         let applied = Applied { cluster_id: Some("a".repeat(1 << 20)), ..loaded.applied };
         db.write(&Rows::default(), &loaded.state.counters, &applied).unwrap();
         db.close().unwrap();
@@ -169,7 +169,7 @@ fn what_was_never_checked_was_not_closed_in_order() {
     drop(replica);
     let open = || {
         let dir = Arc::new(DataDir::open(temporary.path(), 1).unwrap());
-        let (db, _, owed) = StateDb::open_and_check_later(&dir, &Hands::Threads, 0).unwrap();
+        let (db, _, owed) = StateDb::open_and_check_later(&dir, &BlockingExecutor::Threads, 0).unwrap();
         (dir, db, owed)
     };
     for _ in 0..2 {

@@ -21,7 +21,7 @@ use tokio::{sync::Notify, task::AbortHandle};
 
 /// Runs blocking work on threads or, in simulation, on the current runtime.
 #[derive(Clone, Default)]
-pub enum Hands {
+pub enum BlockingExecutor {
     #[default]
     Threads,
     /// Simulated execution on the current runtime. The function returns the duration of the next piece of work.
@@ -29,52 +29,52 @@ pub enum Hands {
 }
 
 /// Owns some state and handles the requests of a [`Mailbox`] in order.
-pub trait Clerk<R>: Send + 'static {
+pub trait Actor<R>: Send + 'static {
     /// Handles `first`, and may batch it with queued requests taken from `rest`. Returning `Break` stops the actor.
     fn serve(&mut self, first: R, rest: &mut dyn Iterator<Item = R>) -> ControlFlow<()>;
 }
 
 /// Request queue of an [`Actor`]. Clones share the queue, and the actor stops when the last clone is dropped.
-pub struct Desk<R> {
+pub struct Mailbox<R> {
     inner: Arc<Inner<R>>,
 }
 
 enum Inner<R> {
     Thread { requests: Sender<R>, thread: Mutex<Option<JoinHandle<()>>> },
-    Turns { turns: Arc<Turns<R>>, task: AbortHandle },
+    Simulated { simulated: Arc<SimulatedActor<R>>, task: AbortHandle },
 }
 
 /// An actor that runs as a task in simulation, without a thread.
-struct Turns<R> {
-    waiting: Mutex<VecDeque<R>>,
-    clerk: Mutex<Box<dyn Clerk<R>>>,
+struct SimulatedActor<R> {
+    queue: Mutex<VecDeque<R>>,
+    actor: Mutex<Box<dyn Actor<R>>>,
     /// Set once the actor has returned `Break`.
-    gone: AtomicBool,
-    came: Notify,
+    stopped: AtomicBool,
+    wakeup: Notify,
 }
 
 /// Handle of a periodic background task. Dropping the handle stops the task.
 #[derive(Debug)]
-pub struct Repeated {
-    inner: Repeating,
+pub struct PeriodicTask {
+    inner: Runner,
 }
 
 #[derive(Debug)]
-enum Repeating {
+enum Runner {
     Thread { stop: Option<Sender<()>>, thread: Option<JoinHandle<()>> },
     Task(AbortHandle),
 }
 
-impl Hands {
+impl BlockingExecutor {
     /// Runs `work` without blocking the async runtime. Fails if `work` panics or the runtime shuts down first.
     pub async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
         match self {
-            Hands::Threads => tokio::task::spawn_blocking(work).await.map_err(io::Error::other),
-            Hands::Turns(pause) => {
-                tokio::time::sleep(pause()).await;
+            BlockingExecutor::Threads => tokio::task::spawn_blocking(work).await.map_err(io::Error::other),
+            BlockingExecutor::Turns(delay) => {
+                tokio::time::sleep(delay()).await;
                 Ok(work())
             }
         }
@@ -87,28 +87,28 @@ impl Hands {
         other: impl FnOnce() -> B + Send,
     ) -> (A, B) {
         match self {
-            Hands::Threads => thread::scope(|scope| {
+            BlockingExecutor::Threads => thread::scope(|scope| {
                 let other = scope.spawn(other);
                 let one = one();
                 (one, other.join().unwrap_or_else(|panic| resume_unwind(panic)))
             }),
-            Hands::Turns(_) => (one(), other()),
+            BlockingExecutor::Turns(_) => (one(), other()),
         }
     }
 
     /// Starts `actor` and returns its mailbox. Senders block once `backlog` requests are queued. Fails if no thread can be
     /// spawned.
-    pub fn employ<R: Send + 'static>(
+    pub fn spawn_actor<R: Send + 'static>(
         &self,
         name: &str,
         backlog: usize,
-        clerk: impl Clerk<R>,
-    ) -> io::Result<Desk<R>> {
+        actor: impl Actor<R>,
+    ) -> io::Result<Mailbox<R>> {
         let inner = match self {
-            Hands::Threads => on_a_thread(name, backlog, clerk)?,
-            Hands::Turns(pause) => in_turns(pause.clone(), clerk),
+            BlockingExecutor::Threads => spawn_thread(name, backlog, actor)?,
+            BlockingExecutor::Turns(delay) => spawn_simulated(delay.clone(), actor),
         };
-        Ok(Desk { inner: Arc::new(inner) })
+        Ok(Mailbox { inner: Arc::new(inner) })
     }
 
     /// Runs `work` periodically until the returned handle is dropped. Fails if no thread can be spawned.
@@ -117,42 +117,42 @@ impl Hands {
         name: &str,
         every: Duration,
         mut work: impl FnMut() + Send + 'static,
-    ) -> io::Result<Repeated> {
+    ) -> io::Result<PeriodicTask> {
         let inner = match self {
-            Hands::Threads => {
+            BlockingExecutor::Threads => {
                 let (stop, stopped) = bounded::<()>(0);
                 let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
                     while stopped.recv_timeout(every) == Err(RecvTimeoutError::Timeout) {
                         work();
                     }
                 })?;
-                Repeating::Thread { stop: Some(stop), thread: Some(thread) }
+                Runner::Thread { stop: Some(stop), thread: Some(thread) }
             }
-            Hands::Turns(pause) => {
-                let pause = pause.clone();
+            BlockingExecutor::Turns(delay) => {
+                let delay = delay.clone();
                 let task = tokio::spawn(async move {
                     loop {
-                        tokio::time::sleep(every + pause()).await;
+                        tokio::time::sleep(every + delay()).await;
                         work();
                     }
                 });
-                Repeating::Task(task.abort_handle())
+                Runner::Task(task.abort_handle())
             }
         };
-        Ok(Repeated { inner })
+        Ok(PeriodicTask { inner })
     }
 }
 
-fn on_a_thread<R: Send + 'static>(
+fn spawn_thread<R: Send + 'static>(
     name: &str,
     backlog: usize,
-    mut clerk: impl Clerk<R>,
+    mut actor: impl Actor<R>,
 ) -> io::Result<Inner<R>> {
     let (requests, inbox) = bounded(backlog);
     let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
         while let Ok(first) = inbox.recv() {
             let mut rest = std::iter::from_fn(|| inbox.try_recv().ok());
-            if clerk.serve(first, &mut rest).is_break() {
+            if actor.serve(first, &mut rest).is_break() {
                 return;
             }
         }
@@ -160,67 +160,67 @@ fn on_a_thread<R: Send + 'static>(
     Ok(Inner::Thread { requests, thread: Mutex::new(Some(thread)) })
 }
 
-fn in_turns<R: Send + 'static>(
-    pause: Arc<dyn Fn() -> Duration + Send + Sync>,
-    clerk: impl Clerk<R>,
+fn spawn_simulated<R: Send + 'static>(
+    delay: Arc<dyn Fn() -> Duration + Send + Sync>,
+    actor: impl Actor<R>,
 ) -> Inner<R> {
-    let turns = Arc::new(Turns {
-        waiting: Mutex::default(),
-        clerk: Mutex::new(Box::new(clerk)),
-        gone: AtomicBool::new(false),
-        came: Notify::new(),
+    let simulated = Arc::new(SimulatedActor {
+        queue: Mutex::default(),
+        actor: Mutex::new(Box::new(actor)),
+        stopped: AtomicBool::new(false),
+        wakeup: Notify::new(),
     });
-    let task = tokio::spawn(take_turns(Arc::downgrade(&turns), pause));
-    Inner::Turns { turns, task: task.abort_handle() }
+    let task = tokio::spawn(run_simulated(Arc::downgrade(&simulated), delay));
+    Inner::Simulated { simulated, task: task.abort_handle() }
 }
 
-async fn take_turns<R: 'static>(
-    turns: Weak<Turns<R>>,
-    pause: Arc<dyn Fn() -> Duration + Send + Sync>,
+async fn run_simulated<R: 'static>(
+    simulated: Weak<SimulatedActor<R>>,
+    delay: Arc<dyn Fn() -> Duration + Send + Sync>,
 ) {
-    while let Some(turns) = turns.upgrade() {
-        turns.came.notified().await;
-        while turns.is_wanted() {
-            tokio::time::sleep(pause()).await;
-            turns.serve();
+    while let Some(simulated) = simulated.upgrade() {
+        simulated.wakeup.notified().await;
+        while simulated.has_requests() {
+            tokio::time::sleep(delay()).await;
+            simulated.serve();
         }
     }
 }
 
-impl<R: 'static> Turns<R> {
-    fn waiting(&self) -> MutexGuard<'_, VecDeque<R>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+impl<R: 'static> SimulatedActor<R> {
+    fn queue(&self) -> MutexGuard<'_, VecDeque<R>> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn is_wanted(&self) -> bool {
-        !self.waiting().is_empty()
+    fn has_requests(&self) -> bool {
+        !self.queue().is_empty()
     }
 
     /// Handles one batch of requests. If the actor stops, queued requests are dropped, as in a channel without a receiver.
     fn serve(&self) {
-        let mut clerk = self.clerk.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(first) = self.waiting().pop_front() else { return };
-        let mut rest = std::iter::from_fn(|| self.waiting().pop_front());
-        if clerk.serve(first, &mut rest).is_break() {
-            self.gone.store(true, Ordering::SeqCst);
-            self.waiting().clear();
+        let mut actor = self.actor.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(first) = self.queue().pop_front() else { return };
+        let mut rest = std::iter::from_fn(|| self.queue().pop_front());
+        if actor.serve(first, &mut rest).is_break() {
+            self.stopped.store(true, Ordering::SeqCst);
+            self.queue().clear();
         }
     }
 }
 
-impl<R: 'static> Desk<R> {
+impl<R: 'static> Mailbox<R> {
     /// Queues `request` for the actor. Returns the request as the error if the actor has stopped.
-    pub fn hand_in(&self, request: R) -> Result<(), R> {
+    pub fn send(&self, request: R) -> Result<(), R> {
         match &*self.inner {
             Inner::Thread { requests, .. } => {
                 requests.send(request).map_err(crossbeam_channel::SendError::into_inner)
             }
-            Inner::Turns { turns, .. } => {
-                if turns.gone.load(Ordering::SeqCst) {
+            Inner::Simulated { simulated, .. } => {
+                if simulated.stopped.load(Ordering::SeqCst) {
                     return Err(request);
                 }
-                turns.waiting().push_back(request);
-                turns.came.notify_one();
+                simulated.queue().push_back(request);
+                simulated.wakeup.notify_one();
                 Ok(())
             }
         }
@@ -235,18 +235,18 @@ impl<R: 'static> Desk<R> {
                     let _ = thread.join();
                 }
             }
-            Inner::Turns { turns, .. } => {
-                while turns.is_wanted() {
-                    turns.serve();
+            Inner::Simulated { simulated, .. } => {
+                while simulated.has_requests() {
+                    simulated.serve();
                 }
             }
         }
     }
 }
 
-impl<R> Clone for Desk<R> {
+impl<R> Clone for Mailbox<R> {
     fn clone(&self) -> Self {
-        Desk { inner: self.inner.clone() }
+        Mailbox { inner: self.inner.clone() }
     }
 }
 
@@ -255,35 +255,35 @@ impl<R> Drop for Inner<R> {
         match self {
             // The thread exits when it finds the channel closed.
             Inner::Thread { .. } => {}
-            Inner::Turns { task, .. } => task.abort(),
+            Inner::Simulated { task, .. } => task.abort(),
         }
     }
 }
 
-impl Drop for Repeated {
+impl Drop for PeriodicTask {
     fn drop(&mut self) {
         match &mut self.inner {
-            Repeating::Thread { stop, thread } => {
+            Runner::Thread { stop, thread } => {
                 drop(stop.take());
                 if let Some(thread) = thread.take() {
                     let _ = thread.join();
                 }
             }
-            Repeating::Task(task) => task.abort(),
+            Runner::Task(task) => task.abort(),
         }
     }
 }
 
-impl fmt::Debug for Hands {
+impl fmt::Debug for BlockingExecutor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Hands::Threads => "Threads",
-            Hands::Turns(_) => "Turns",
+            BlockingExecutor::Threads => "Threads",
+            BlockingExecutor::Turns(_) => "Turns",
         })
     }
 }
 
-impl<R> fmt::Debug for Desk<R> {
+impl<R> fmt::Debug for Mailbox<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Mailbox").finish_non_exhaustive()
     }
@@ -296,7 +296,7 @@ mod tests {
     /// Test actor that sums numbers, and reports the sum when it receives zero.
     struct Adder(u32, Sender<u32>);
 
-    impl Clerk<u32> for Adder {
+    impl Actor<u32> for Adder {
         fn serve(&mut self, first: u32, rest: &mut dyn Iterator<Item = u32>) -> ControlFlow<()> {
             for number in std::iter::once(first).chain(rest) {
                 if number == 0 {
@@ -309,30 +309,30 @@ mod tests {
         }
     }
 
-    fn turns() -> Hands {
-        Hands::Turns(Arc::new(|| Duration::from_millis(3)))
+    fn simulated() -> BlockingExecutor {
+        BlockingExecutor::Turns(Arc::new(|| Duration::from_millis(3)))
     }
 
     #[tokio::test]
-    async fn a_clerk_does_the_same_on_a_thread_and_in_turns() {
-        for hands in [Hands::Threads, turns()] {
+    async fn actor_behaves_the_same_on_a_thread_and_in_simulation() {
+        for executor in [BlockingExecutor::Threads, simulated()] {
             let (sum, sums) = bounded(1);
-            let desk = hands.employ("adder", 4, Adder(0, sum)).unwrap();
+            let mailbox = executor.spawn_actor("adder", 4, Adder(0, sum)).unwrap();
             for number in [1, 2, 3, 0] {
-                desk.hand_in(number).unwrap();
+                mailbox.send(number).unwrap();
             }
-            desk.wait();
-            assert_eq!(sums.try_recv(), Ok(6), "{hands:?}");
-            assert_eq!(desk.hand_in(5), Err(5), "{hands:?}: the actor should have stopped");
+            mailbox.wait();
+            assert_eq!(sums.try_recv(), Ok(6), "{executor:?}");
+            assert_eq!(mailbox.send(5), Err(5), "{executor:?}: the actor should have stopped");
         }
     }
 
     #[tokio::test]
-    async fn what_takes_turns_takes_time() {
+    async fn simulated_work_is_delayed() {
         let (sum, sums) = bounded(1);
-        let desk = turns().employ("adder", 4, Adder(0, sum)).unwrap();
-        desk.hand_in(7).unwrap();
-        desk.hand_in(0).unwrap();
+        let mailbox = simulated().spawn_actor("adder", 4, Adder(0, sum)).unwrap();
+        mailbox.send(7).unwrap();
+        mailbox.send(0).unwrap();
         let began = tokio::time::Instant::now();
         while sums.is_empty() {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -342,10 +342,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_repeated_ends_with_its_handle() {
+    async fn periodic_task_stops_when_dropped() {
         let (tick, ticks) = bounded(100);
         let again = move || tick.send(()).unwrap();
-        let repeated = turns().repeat("ticker", Duration::from_millis(5), again).unwrap();
+        let repeated = simulated().repeat("ticker", Duration::from_millis(5), again).unwrap();
         while ticks.len() < 2 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
