@@ -7,7 +7,7 @@ use crate::cli::{
     failure::{Failure, code},
     screen::{Cell, Table},
 };
-use crate::model::{Booking, Millis, Policy, RuleChange, Rules, UserName, WorkerId, counted};
+use crate::model::{Reservation, Millis, Policy, RuleChange, Rules, UserName, WorkerId, counted};
 use crate::rpc::api::Api;
 use crate::spec;
 
@@ -184,7 +184,7 @@ pub async fn reserve(
         workers.insert(worker_id(worker, session).await?);
     }
     let users = args.users.iter().map(|user| UserName::from(user.as_str())).collect();
-    let booking = Booking { workers, users, from, until };
+    let booking = Reservation { workers, users, from, until };
     session.api.change_rules(RuleChange::Book { name: name.clone(), booking }).await?;
     let screen = &mut session.screen;
     let (from, until) = (screen.time(from), screen.time(until));

@@ -10,7 +10,7 @@ use crate::cli::{
     screen::{Cell, Screen, Table},
     watch::Watch,
 };
-use crate::model::{Confinement, Millis};
+use crate::model::{Isolation, Millis};
 use crate::rpc::api::{Api, WorkerAction, WorkerView};
 
 #[derive(Args, Clone, Debug)]
@@ -109,7 +109,7 @@ fn table(workers: &[WorkerView], screen: &Screen<'_>) -> Table {
 }
 
 /// Lists the resource limits that the worker enforces on jobs.
-pub fn limits(isolation: &Confinement) -> &'static str {
+pub fn limits(isolation: &Isolation) -> &'static str {
     match (isolation.memory, isolation.cpus) {
         (true, true) => "memory,cpus",
         (true, false) => "memory",

@@ -157,7 +157,7 @@ impl Admission {
         if token.hash != TokenHash::of(credential) {
             return None;
         }
-        if token.is_over(self.clock.now()) {
+        if token.is_expired(self.clock.now()) {
             let message = format!("the token `{name}` has expired: ask an admin for another");
             return Some(Err(ApiError::new(ErrorKind::Denied, message)));
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::controller::local::LocalApi;
-use crate::model::{Happening, Timestamp, What};
+use crate::model::{ClusterEvent, Timestamp, EventKind};
 use crate::raft::NodeId;
 use crate::rpc::{
     api::{Consistency, EventCursor, EventFilter, EventPage, EventView, TargetRef},
@@ -54,8 +54,8 @@ impl LocalApi {
             TargetRef::Job(_) => String::new(),
             TargetRef::Task(task) => format!("task {task} "),
         };
-        let is_cancel = |it: &Happening| match &it.what {
-            What::Other(note) if note.event == "CANCEL" && note.job == Some(job) => {
+        let is_cancel = |it: &ClusterEvent| match &it.what {
+            EventKind::Other(note) if note.event == "CANCEL" && note.job == Some(job) => {
                 note.text.starts_with(&job_prefix) || note.text.starts_with(&task_prefix)
             }
             _ => false,
@@ -103,8 +103,8 @@ impl LocalApi {
 }
 
 impl EventFilter {
-    fn matches_event(&self, event: &Happening) -> bool {
-        let Happening { at, user, what } = event;
+    fn matches_event(&self, event: &ClusterEvent) -> bool {
+        let ClusterEvent { at, user, what } = event;
         let is = |wanted: &String, name: Option<&str>| name == Some(wanted.as_str());
         self.since.is_none_or(|since| *at >= since)
             && self.job.is_none_or(|job| what.job() == Some(job))
@@ -141,8 +141,8 @@ fn gap(known_since: Timestamp) -> EventView {
     }
 }
 
-fn view(event: Happening) -> EventView {
-    let Happening { at, user, what } = event;
+fn view(event: ClusterEvent) -> EventView {
+    let ClusterEvent { at, user, what } = event;
     EventView {
         happened_at: at,
         event: what.event().to_owned(),

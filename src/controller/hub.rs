@@ -17,8 +17,8 @@ use uuid::Uuid;
 
 use crate::controller::{leader::Term, log_broker::LogBroker, meter::Meter, reconcile};
 use crate::model::{
-    GpuUsage, OrderStamp, Orders, Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
-    lineage::{Kinship, kinship},
+    GpuUsage, AssignmentStamp, Assignments, Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
+    lineage::{Relation, relation},
 };
 use crate::raft::Raft;
 use crate::rpc::{
@@ -228,18 +228,18 @@ impl Sessions {
     /// Checks that a worker that belongs to `worker_cluster` may join this cluster.
     fn check_cluster(&self, own: &str, worker_cluster: &str) -> Result<(), ControllerMessage> {
         let refuse = |reason: String| ControllerMessage::Refused { reason, retry: false };
-        match kinship(own, worker_cluster) {
-            Kinship::Same | Kinship::Older => Ok(()),
-            Kinship::Newer => {
+        match relation(own, worker_cluster) {
+            Relation::Same | Relation::Older => Ok(()),
+            Relation::Newer => {
                 // The worker belongs to a newer generation, so the cluster was recovered without this controller.
                 self.raft.left_behind(worker_cluster);
                 Err(ControllerMessage::Redirect { leader: None })
             }
-            Kinship::Rival => Err(refuse(format!(
+            Relation::Rival => Err(refuse(format!(
                 "cluster {own} was recovered twice, and the worker belongs to the other recovered cluster, {worker_cluster}"
             ))),
-            Kinship::Stranger if self.raft.adopts(worker_cluster) => Ok(()),
-            Kinship::Stranger => Err(refuse(format!(
+            Relation::Stranger if self.raft.adopts(worker_cluster) => Ok(()),
+            Relation::Stranger => Err(refuse(format!(
                 "this is cluster {own}; the worker's data directory belongs to cluster {worker_cluster}. \
                  If that cluster is permanently lost, either restore its backup with --adopt-workers, or stop its jobs with `drigs-worker stop-all` and start the worker with an empty directory"
             ))),
@@ -455,8 +455,8 @@ impl Session {
         let Some((orders, version)) = read else { return false };
         let Some(orders) = orders else { return true };
         sent.version = Some(version);
-        let stamp = OrderStamp { term: self.term.number, index };
-        let orders = Orders { stamp, orders, lease: lease.worker_part() };
+        let stamp = AssignmentStamp { term: self.term.number, index };
+        let orders = Assignments { stamp, orders, lease: lease.worker_part() };
         let message = ControllerMessage::Orders { answers: sent.report_number, orders };
         self.outbound.send(message).await.is_ok()
     }

@@ -7,7 +7,7 @@ use std::{
 
 use uuid::Uuid;
 
-use crate::model::{Bytes, Confinement, GpuUsage, GpuUuid, LostAfter, Millis, Timestamp, WorkerId};
+use crate::model::{Bytes, Isolation, GpuUsage, GpuUuid, LostAfter, Millis, Timestamp, WorkerId};
 use crate::scheduler::MeasuredVram;
 
 /// The lease length and the timeouts derived from it. The invariant `quorum_part + worker_part < length` ensures that an old
@@ -33,7 +33,7 @@ pub struct Leases {
     /// Latest GPU usage reported by each worker.
     usage: BTreeMap<WorkerId, Arc<[GpuUsage]>>,
     gpu_trouble: BTreeMap<WorkerId, String>,
-    isolation: BTreeMap<WorkerId, Confinement>,
+    isolation: BTreeMap<WorkerId, Isolation>,
     /// Measured VRAM for the planner, rounded so that small changes do not trigger replanning.
     vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
 }
@@ -140,13 +140,13 @@ impl Leases {
     }
 
     /// Records which resource limits `worker` enforces on its jobs.
-    pub fn record_isolation(&mut self, worker: WorkerId, isolation: Option<&Confinement>) {
+    pub fn record_isolation(&mut self, worker: WorkerId, isolation: Option<&Isolation>) {
         if self.isolation.get(&worker) != isolation {
             self.isolation.extend(isolation.map(|it| (worker, it.clone())));
         }
     }
 
-    pub fn isolation(&self, worker: WorkerId) -> Option<&Confinement> {
+    pub fn isolation(&self, worker: WorkerId) -> Option<&Isolation> {
         self.isolation.get(&worker)
     }
 

@@ -18,7 +18,7 @@ use crate::controller::{
     spans, views,
 };
 use crate::model::{
-    Booking, Explanation, Job, JobId, Millis, Queue, QueueName, RuleChange, Rules, SpecError,
+    Reservation, Explanation, Job, JobId, Millis, Queue, QueueName, RuleChange, Rules, SpecError,
     TaskId, TaskState, TokenChange, UserName, Worker, WorkerId, check_queue, check_token,
     check_user, submit_context,
 };
@@ -518,7 +518,7 @@ impl LocalApi {
         }
         Ok(JobDetail {
             job: summary,
-            spec: job.spec.described(),
+            spec: job.spec.without_file_contents(),
             waits_for: job.waits_for.keys().copied().collect(),
             held_by: job.hold.as_ref().map(|hold| hold.by.clone()),
             task_list,
@@ -698,8 +698,8 @@ fn command_for(target: TargetRef, action: JobAction, by: UserName) -> Result<Com
 }
 
 /// Where two groups have reserved a worker for themselves, neither may use it.
-fn check_overlap(state: &State, name: &str, booking: &Booking) -> Result<(), ApiError> {
-    let Some((other, present, user)) = state.rules().in_the_way(name, booking) else {
+fn check_overlap(state: &State, name: &str, booking: &Reservation) -> Result<(), ApiError> {
+    let Some((other, present, user)) = state.rules().find_conflict(name, booking) else {
         return Ok(());
     };
     let both = present.workers.intersection(&booking.workers);

@@ -9,7 +9,7 @@ use crate::controller::{
     log_tail,
 };
 use crate::model::{
-    Attempt, AttemptId, EndReason, Happening, Part, PartStatus, Task, TaskId, TaskStatus, What,
+    Attempt, AttemptId, EndReason, ClusterEvent, Part, PartStatus, Task, TaskId, TaskStatus, EventKind,
     WorkerId, WorkerName,
 };
 use crate::rpc::{
@@ -178,7 +178,7 @@ impl LocalApi {
 
     /// Returns the error for a failed search. `without` lists the workers that replied that they do not have the output.
     fn search_error(&self, attempt: AttemptId, without: &BTreeSet<WorkerId>) -> ApiError {
-        let is_start = |it: &Happening| matches!(&it.what, What::Started { attempt: id, .. } if *id == attempt);
+        let is_start = |it: &ClusterEvent| matches!(&it.what, EventKind::Started { attempt: id, .. } if *id == attempt);
         let found = self.raft.chronicle().read(None, 1, is_start);
         let ran_on = found.happenings.first().map_or(&[][..], |(_, it)| it.what.workers());
         let is_unreachable = |name: &&WorkerName| !without.iter().any(|id| self.name_of(*id) == **name);

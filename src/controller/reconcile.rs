@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::controller::lease::{Lease, Leases};
 use crate::model::{
-    Attempt, AttemptId, AttemptReport, Backend, LostAfter, Master, Order, PartStatus, Phase,
+    Attempt, AttemptId, AttemptReport, Backend, LostAfter, Master, Assignment, PartStatus, Phase,
     Timestamp, Worker, WorkerId, submit_context,
 };
 use crate::scheduler::{Planner, View};
@@ -117,7 +117,7 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
 ///
 /// Returns `None` while the worker is marked unreachable. A `GiveUpAttempt` may be in flight, and assignments would let that
 /// attempt keep running. The worker's reconnection either commits after that command or invalidates it.
-pub fn orders(state: &State, worker: WorkerId, lease: Lease) -> Option<Vec<Order>> {
+pub fn orders(state: &State, worker: WorkerId, lease: Lease) -> Option<Vec<Assignment>> {
     state.workers.get(&worker).filter(|row| row.is_connected())?;
     let waiting: BTreeSet<AttemptId> = state.prefetched(worker).collect();
     let immediate = state.attempts_on(worker).filter(|attempt| !waiting.contains(attempt));
@@ -125,14 +125,14 @@ pub fn orders(state: &State, worker: WorkerId, lease: Lease) -> Option<Vec<Order
     Some(all.filter_map(|attempt| order(state, worker, attempt, lease)).collect())
 }
 
-fn order(state: &State, id: WorkerId, attempt_id: AttemptId, lease: Lease) -> Option<Order> {
+fn order(state: &State, id: WorkerId, attempt_id: AttemptId, lease: Lease) -> Option<Assignment> {
     let worker = state.workers.get(&id)?;
     let attempt = state.live_attempt(attempt_id)?;
     let job = state.jobs.get(&attempt_id.task.job)?;
     let spec = job.spec.clone();
     let node = attempt.parts.iter().position(|part| part.slice.worker == id)?;
     let lost_after = lease.effective(lost_after(spec.lost_after, worker));
-    Some(Order {
+    Some(Assignment {
         attempt: attempt_id,
         slice: attempt.parts[node].slice.clone(),
         spec,

@@ -4,7 +4,7 @@ use std::{env, fs, path::Path};
 
 use super::{Check, service::Service, tool_output};
 use crate::{
-    model::{Bytes, Confinement},
+    model::{Bytes, Isolation},
     rpc::api::WorkerView,
     worker::{cgroup, driver::docker::Docker, logind},
 };
@@ -47,7 +47,7 @@ fn cgroups(worker: Option<&WorkerView>, service: Option<&Service>, has_gpus: boo
     checks
 }
 
-fn isolation(subject: &str, isolation: &Confinement) -> Check {
+fn isolation(subject: &str, isolation: &Isolation) -> Check {
     let missing = match (isolation.memory, isolation.cpus) {
         (true, true) => {
             return Check::ok(

@@ -198,7 +198,7 @@ impl Part {
 
 impl Tail {
     /// Maximum size of a log tail, in bytes. `apply` checks this limit, so all versions must agree on it.
-    pub const MOST: usize = 2048;
+    pub const MAX_LEN: usize = 2048;
 
     /// Whether the tail contains the complete output.
     pub fn is_whole(&self) -> bool {
@@ -221,7 +221,7 @@ impl Ending {
     }
 
     /// Appends `text` to the outcome's message.
-    pub fn remark(&mut self, text: &str) {
+    pub fn append_message(&mut self, text: &str) {
         self.message = Some(match self.message.take() {
             Some(message) => format!("{message}; {text}"),
             None => text.to_owned(),

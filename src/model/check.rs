@@ -56,7 +56,7 @@ impl JobSpec {
         self.check_container()?;
         self.check_distribution()?;
         self.check_times()?;
-        self.check_ends()?;
+        self.check_retry_and_stop()?;
         self.check_array()?;
         self.check_dependencies()?;
         self.labels.iter().try_for_each(|(key, value)| check_label(key, value))
@@ -69,7 +69,7 @@ impl JobSpec {
             self.container.iter().flat_map(|it| it.volumes.keys().chain(it.volumes.values()));
         let size: usize = texts.chain(labels).chain(volumes).map(String::len).sum();
         match size > Self::MAX_SIZE {
-            true => wrong("spec", format!("size {} exceeds the limit of 1M", Bytes(size as u64))),
+            true => invalid("spec", format!("size {} exceeds the limit of 1M", Bytes(size as u64))),
             false => Ok(()),
         }
     }
@@ -77,7 +77,7 @@ impl JobSpec {
     fn check_request(&self) -> Check {
         let request = &self.request;
         if request.cpus == MilliCpus(0) {
-            return wrong("cpus", "must be greater than 0; fractions such as 0.5 are allowed");
+            return invalid("cpus", "must be greater than 0; fractions such as 0.5 are allowed");
         }
         at_most("cpus", request.cpus, Self::MAX_CPUS)?;
         at_most("memory", request.memory, Self::MAX_MEMORY)?;
@@ -86,10 +86,10 @@ impl JobSpec {
 
     fn check_layout(&self) -> Check {
         match self.layout {
-            Layout::Nodes(0) => wrong("nodes", "must be at least 1"),
+            Layout::Nodes(0) => invalid("nodes", "must be at least 1"),
             Layout::Nodes(nodes) => at_most("nodes", nodes, Self::MAX_NODES),
             Layout::Anywhere if self.request.gpus.count == 0 => {
-                wrong("nodes", "`any` is only valid for jobs that request GPUs")
+                invalid("nodes", "`any` is only valid for jobs that request GPUs")
             }
             Layout::Single | Layout::Anywhere => Ok(()),
         }
@@ -97,21 +97,21 @@ impl JobSpec {
 
     fn check_command(&self) -> Check {
         let Some(program) = self.command.first() else {
-            return wrong("command", "the command is empty");
+            return invalid("command", "the command is empty");
         };
         if program.trim().is_empty() {
-            return wrong("command", "the program's name is empty");
+            return invalid("command", "the program's name is empty");
         }
-        if let Some(what) = control(program) {
-            return wrong("command", format!("the program's name contains a {what}"));
+        if let Some(what) = find_control(program) {
+            return invalid("command", format!("the program's name contains a {what}"));
         }
-        for (place, word) in self.command.iter().enumerate() {
+        for (index, word) in self.command.iter().enumerate() {
             if word.contains('\0') {
-                return wrong("command", format!("argument {place} contains a NUL byte"));
+                return invalid("command", format!("argument {index} contains a NUL byte"));
             }
             if word.len() > Self::MAX_WORD {
                 let size = Bytes(word.len() as u64);
-                return wrong("command", format!("argument {place} is {size}; the limit is 128K"));
+                return invalid("command", format!("argument {index} is {size}; the limit is 128K"));
             }
         }
         Ok(())
@@ -120,19 +120,19 @@ impl JobSpec {
     fn check_env(&self) -> Check {
         for (name, value) in &self.env {
             if name.is_empty() {
-                return wrong("env", "an environment variable has no name");
+                return invalid("env", "an environment variable has no name");
             }
-            if let Some(odd) =
+            if let Some(bad) =
                 name.chars().find(|c| *c == '=' || c.is_whitespace() || c.is_control())
             {
-                return wrong("env", format!("variable name {name:?} cannot contain {odd:?}"));
+                return invalid("env", format!("variable name {name:?} cannot contain {bad:?}"));
             }
-            if let Some(what) = control(value) {
-                return wrong("env", format!("the value of `{name}` contains a {what}"));
+            if let Some(what) = find_control(value) {
+                return invalid("env", format!("the value of `{name}` contains a {what}"));
             }
             if name.len() + 1 + value.len() > Self::MAX_WORD {
                 let size = Bytes(value.len() as u64);
-                return wrong("env", format!("variable `{name}` is {size}; the limit is 128K"));
+                return invalid("env", format!("variable `{name}` is {size}; the limit is 128K"));
             }
         }
         Ok(())
@@ -141,31 +141,31 @@ impl JobSpec {
     fn check_container(&self) -> Check {
         match (self.container.as_deref(), self.backend) {
             (None, Backend::Docker) => {
-                wrong("container", "the docker backend requires a container image")
+                invalid("container", "the docker backend requires a container image")
             }
             (None, Backend::Native | Backend::Distributed) => Ok(()),
             (Some(_), Backend::Distributed) if self.launcher() == Launcher::Drigs => {
-                wrong("launcher", "must be `torchrun` for a distributed job in a container")
+                invalid("launcher", "must be `torchrun` for a distributed job in a container")
             }
             (Some(Container { image, volumes, shm_size, ulimits, .. }), _) => {
                 check_name("container", "the image's name", image)?;
                 if image.contains(' ') {
-                    return wrong("container", format!("image name {image:?} contains a space"));
+                    return invalid("container", format!("image name {image:?} contains a space"));
                 }
                 if image.starts_with('-') {
-                    return wrong("container", format!("image name {image:?} starts with `-`"));
+                    return invalid("container", format!("image name {image:?} starts with `-`"));
                 }
                 for path in volumes.iter().flat_map(|(host, inside)| [host, inside]) {
                     check_path("volumes", path)?;
                 }
                 if *shm_size == Some(Bytes(0)) {
-                    return wrong("shm_size", "must be greater than 0");
+                    return invalid("shm_size", "must be greater than 0");
                 }
-                let is_wrong = |(name, limit): &(&String, &i64)| {
+                let is_invalid = |(name, limit): &(&String, &i64)| {
                     **limit < -1 || !name.chars().all(|c| c.is_ascii_lowercase()) || name.is_empty()
                 };
-                match ulimits.iter().find(is_wrong) {
-                    Some((name, limit)) => wrong(
+                match ulimits.iter().find(is_invalid) {
+                    Some((name, limit)) => invalid(
                         "ulimits",
                         format!(
                             "invalid ulimit `{name}={limit}`; examples: memlock=-1, nofile=65536"
@@ -179,18 +179,18 @@ impl JobSpec {
 
     fn check_files(&self) -> Check {
         let Some(files) = &self.files else { return Ok(()) };
-        if files.size > Files::MOST {
-            let (size, most) = (files.size, Files::MOST);
-            return wrong(
+        if files.size > Files::MAX_SIZE {
+            let (size, max) = (files.size, Files::MAX_SIZE);
+            return invalid(
                 "files",
                 format!(
-                    "the upload is {size} compressed; the limit is {most}. Leave out data files"
+                    "the upload is {size} compressed; the limit is {max}. Leave out data files"
                 ),
             );
         }
         match (&files.packed, &self.working_dir) {
-            (None, _) => wrong("files", "the request does not include the file archive"),
-            (Some(_), Some(_)) => wrong(
+            (None, _) => invalid("files", "the request does not include the file archive"),
+            (Some(_), Some(_)) => invalid(
                 "files",
                 "cannot be combined with `working_dir`; the job runs in a copy of the uploaded files",
             ),
@@ -202,26 +202,26 @@ impl JobSpec {
         let Some(distribution) = &self.distribution else { return Ok(()) };
         let (size, gpus) = (distribution.world_size, self.request.gpus.count);
         if distribution.stall_after == Some(Millis(0)) {
-            return wrong("stall_after", "must be longer than 0");
+            return invalid("stall_after", "must be longer than 0");
         }
         match self.backend {
-            Backend::Distributed if self.layout == Layout::Anywhere && size != gpus => wrong(
+            Backend::Distributed if self.layout == Layout::Anywhere && size != gpus => invalid(
                 "world_size",
                 format!("must be {gpus}, not {size}: with `nodes: any` there is one rank per GPU"),
             ),
-            Backend::Distributed if size < self.nodes() => wrong(
+            Backend::Distributed if size < self.nodes() => invalid(
                 "world_size",
                 format!("must be at least {} (one rank per node), not {size}", self.nodes()),
             ),
-            Backend::Distributed if size / self.nodes().max(1) > Self::MAX_RANKS => wrong(
+            Backend::Distributed if size / self.nodes().max(1) > Self::MAX_RANKS => invalid(
                 "world_size",
                 format!("{size} exceeds the limit of {} ranks per node", Self::MAX_RANKS),
             ),
             Backend::Native | Backend::Docker if distribution.launcher != Launcher::Drigs => {
-                wrong("launcher", "requires the `distributed` backend")
+                invalid("launcher", "requires the `distributed` backend")
             }
             Backend::Native | Backend::Docker if distribution.stall_after.is_some() => {
-                wrong("stall_after", "requires the `distributed` backend")
+                invalid("stall_after", "requires the `distributed` backend")
             }
             Backend::Native | Backend::Docker | Backend::Distributed => Ok(()),
         }
@@ -229,13 +229,13 @@ impl JobSpec {
 
     fn check_times(&self) -> Check {
         if self.time_limit == Some(Millis(0)) {
-            return wrong("time_limit", "must be longer than 0");
+            return invalid("time_limit", "must be longer than 0");
         }
         at_most("grace", self.stop.grace, Self::MAX_GRACE)?;
         self.check_checkpoint()?;
         match self.lost_after {
             Some(LostAfter::After(length)) if length < Millis::from_secs(1) => {
-                wrong("lost_after", "must be at least 1s")
+                invalid("lost_after", "must be at least 1s")
             }
             Some(LostAfter::After(_) | LostAfter::Keep) | None => Ok(()),
         }
@@ -244,32 +244,32 @@ impl JobSpec {
     fn check_checkpoint(&self) -> Check {
         let Some(checkpoint) = &self.checkpoint else { return Ok(()) };
         if checkpoint.interval == Millis(0) {
-            return wrong("checkpoint", "the interval must be longer than 0");
+            return invalid("checkpoint", "the interval must be longer than 0");
         }
         if let Some(dir) = &checkpoint.dir {
             check_path("checkpoint_dir", dir)?;
         }
         let Some(Notice { signal, before }) = checkpoint.notice else { return Ok(()) };
-        let fault = |message: String| wrong("checkpoint_signal", message);
+        let error = |message: String| invalid("checkpoint_signal", message);
         match self.time_limit {
-            _ if !(1..=64).contains(&signal) => fault(format!("signal {signal} is not in 1-64")),
-            _ if before == Millis(0) => fault(String::from("the lead time must be longer than 0")),
+            _ if !(1..=64).contains(&signal) => error(format!("signal {signal} is not in 1-64")),
+            _ if before == Millis(0) => error(String::from("the lead time must be longer than 0")),
             _ if before > Self::MAX_GRACE => {
-                fault(format!("lead time {before} exceeds the limit of {}", Self::MAX_GRACE))
+                error(format!("lead time {before} exceeds the limit of {}", Self::MAX_GRACE))
             }
             Some(limit) if before >= limit => {
-                fault(format!("lead time {before} must be shorter than the time limit of {limit}"))
+                error(format!("lead time {before} must be shorter than the time limit of {limit}"))
             }
             Some(_) | None => Ok(()),
         }
     }
 
-    fn check_ends(&self) -> Check {
+    fn check_retry_and_stop(&self) -> Check {
         at_most("retry", self.retry.max, Self::MAX_RETRIES)?;
         for cause in &self.retry.on {
             match cause {
                 RetryCause::ExitCode(code) if !(1..=255).contains(code) => {
-                    return wrong("retry", format!("exit code {code} is not in 1-255"));
+                    return invalid("retry", format!("exit code {code} is not in 1-255"));
                 }
                 RetryCause::ExitCode(_)
                 | RetryCause::Failure
@@ -284,19 +284,19 @@ impl JobSpec {
         }
         match self.retry.vram_percent {
             Some(_) if self.request.gpus.count == 0 => {
-                return wrong("retry_gpu_memory", "is only valid for jobs that request GPUs");
+                return invalid("retry_gpu_memory", "is only valid for jobs that request GPUs");
             }
             Some(_) if self.retry.max == 0 => {
-                return wrong("retry_gpu_memory", "requires a retry count (`retry`)");
+                return invalid("retry_gpu_memory", "requires a retry count (`retry`)");
             }
             Some(percent) if !(101..=10_000).contains(&percent) => {
-                return wrong("retry_gpu_memory", format!("must be 101-10000%, not {percent}%"));
+                return invalid("retry_gpu_memory", format!("must be 101-10000%, not {percent}%"));
             }
             Some(_) | None => {}
         }
         match self.stop.signal {
             1..=64 => Ok(()),
-            signal => wrong("signal", format!("signal {signal} is not in 1-64")),
+            signal => invalid("signal", format!("signal {signal} is not in 1-64")),
         }
     }
 
@@ -304,17 +304,17 @@ impl JobSpec {
         let Some(array) = &self.array else { return Ok(()) };
         let tasks = array.indices.len();
         if tasks == 0 {
-            return wrong("array", "the array has no tasks");
+            return invalid("array", "the array has no tasks");
         }
         if tasks > Self::MAX_TASKS {
-            return wrong(
+            return invalid(
                 "array",
                 format!("{tasks} tasks exceed the limit of {}", Self::MAX_TASKS),
             );
         }
         let ranges = array.indices.ranges().count();
         if ranges > Self::MAX_RANGES {
-            return wrong(
+            return invalid(
                 "array",
                 format!(
                     "the indices form {ranges} separate ranges; the limit is {} (0-9 is one range, 0-9:2 is five)",
@@ -323,7 +323,7 @@ impl JobSpec {
             );
         }
         match array.max_running {
-            Some(0) => wrong("array", "the concurrency limit after `%` must be at least 1"),
+            Some(0) => invalid("array", "the concurrency limit after `%` must be at least 1"),
             Some(_) | None => Ok(()),
         }
     }
@@ -331,7 +331,7 @@ impl JobSpec {
     fn check_dependencies(&self) -> Check {
         if self.dependencies.len() > Self::MAX_DEPENDENCIES {
             let count = self.dependencies.len();
-            return wrong(
+            return invalid(
                 "depends_on",
                 format!("{count} dependencies exceed the limit of {}", Self::MAX_DEPENDENCIES),
             );
@@ -339,10 +339,10 @@ impl JobSpec {
         let mut seen = BTreeSet::new();
         for dependency in &self.dependencies {
             if dependency.job == JobId(0) {
-                return wrong("depends_on", "there is no job 0");
+                return invalid("depends_on", "there is no job 0");
             }
             if !seen.insert(dependency.job) {
-                return wrong("depends_on", format!("job {} is listed twice", dependency.job));
+                return invalid("depends_on", format!("job {} is listed twice", dependency.job));
             }
         }
         Ok(())
@@ -353,17 +353,17 @@ fn check_gpus(gpus: &GpuRequest) -> Check {
     at_most("gpus", gpus.count, JobSpec::MAX_GPUS)?;
     if let Some(memory) = gpus.memory {
         if gpus.count == 0 {
-            return wrong("gpu_memory", "GPU memory is requested, but `gpus` is 0");
+            return invalid("gpu_memory", "GPU memory is requested, but `gpus` is 0");
         }
         if memory == Bytes(0) || memory > JobSpec::MAX_MEMORY {
-            return wrong(
+            return invalid(
                 "gpu_memory",
                 format!("must be greater than 0 and at most {}, not {memory}", JobSpec::MAX_MEMORY),
             );
         }
     }
     if gpus.sharing && gpus.memory.is_none() {
-        return wrong("gpu_sharing", "requires `gpu_memory` (--gpu-mem), the size of the share");
+        return invalid("gpu_sharing", "requires `gpu_memory` (--gpu-mem), the size of the share");
     }
     match &gpus.model {
         Some(model) => check_name("gpu", "the GPU's model", model),
@@ -372,7 +372,7 @@ fn check_gpus(gpus: &GpuRequest) -> Check {
 }
 
 /// Unicode bidirectional control characters, which could disguise a row in a table.
-const TURNS_TEXT: [char; 9] = [
+const BIDI_CONTROLS: [char; 9] = [
     '\u{202a}', '\u{202b}', '\u{202c}', '\u{202d}', '\u{202e}', '\u{2066}', '\u{2067}', '\u{2068}',
     '\u{2069}',
 ];
@@ -387,17 +387,17 @@ pub fn check_user(name: &str) -> Check {
 
 fn check_name(field: &'static str, what: &str, name: &str) -> Check {
     if name.trim().is_empty() {
-        return wrong(field, format!("{what} is empty"));
+        return invalid(field, format!("{what} is empty"));
     }
-    if let Some(control) = control(name) {
-        return wrong(field, format!("{what} contains a {control}"));
+    if let Some(control) = find_control(name) {
+        return invalid(field, format!("{what} contains a {control}"));
     }
-    if name.contains(TURNS_TEXT) {
-        return wrong(field, format!("{what} contains a bidirectional control character"));
+    if name.contains(BIDI_CONTROLS) {
+        return invalid(field, format!("{what} contains a bidirectional control character"));
     }
     if name.len() > JobSpec::MAX_NAME {
-        let most = JobSpec::MAX_NAME;
-        return wrong(field, format!("{what} is {} bytes long; the limit is {most}", name.len()));
+        let max = JobSpec::MAX_NAME;
+        return invalid(field, format!("{what} is {} bytes long; the limit is {max}", name.len()));
     }
     Ok(())
 }
@@ -408,11 +408,11 @@ fn check_name(field: &'static str, what: &str, name: &str) -> Check {
 /// The name is empty, too long, or contains an invalid character.
 pub fn check_queue(name: &str) -> Check {
     check_name("queue", "the queue's name", name)?;
-    let odd = name.chars().find(|c| !c.is_alphanumeric() && !"-_.".contains(*c));
-    match odd {
-        Some(odd) => wrong(
+    let bad = name.chars().find(|c| !c.is_alphanumeric() && !"-_.".contains(*c));
+    match bad {
+        Some(bad) => invalid(
             "queue",
-            format!("the name `{name}` contains {odd:?}; use letters, digits, `-`, `_` and `.`"),
+            format!("the name `{name}` contains {bad:?}; use letters, digits, `-`, `_` and `.`"),
         ),
         None => Ok(()),
     }
@@ -425,16 +425,16 @@ pub fn check_queue(name: &str) -> Check {
 pub fn check_token(name: &TokenName, grant: &Grant) -> Check {
     let name = name.as_str();
     check_name("name", "the token's name", name)?;
-    if let Some(odd) = name.chars().find(|c| !c.is_ascii_alphanumeric() && !"-_.".contains(*c)) {
-        let fine = "use letters, digits, `-`, `_` and `.`";
-        return wrong("name", format!("the name `{name}` contains {odd:?}; {fine}"));
+    if let Some(bad) = name.chars().find(|c| !c.is_ascii_alphanumeric() && !"-_.".contains(*c)) {
+        let hint = "use letters, digits, `-`, `_` and `.`";
+        return invalid("name", format!("the name `{name}` contains {bad:?}; {hint}"));
     }
     match grant {
         Grant::Person { user, .. } => check_user(user.as_str()),
-        Grant::Join { uses: Some(0) } => wrong("uses", "must be at least 1"),
+        Grant::Join { uses: Some(0) } => invalid("uses", "must be at least 1"),
         Grant::Join { .. } => Ok(()),
         Grant::Worker { .. } => {
-            wrong("role", "worker tokens are issued on joining; use a join token")
+            invalid("role", "worker tokens are issued on joining; use a join token")
         }
     }
 }
@@ -444,9 +444,9 @@ impl Queue {
     /// Reports the first invalid setting of the queue.
     pub fn check(&self) -> Check {
         at_most("priority", self.priority, JobSpec::MAX_PRIORITY)?;
-        at_most("max_gpus", self.max_gpus.unwrap_or_default().into(), MOST_GPUS)?;
-        at_most("guaranteed_gpus", self.guaranteed_gpus.into(), MOST_GPUS)?;
-        at_most("users", self.users.len() as u64, MOST_USERS)?;
+        at_most("max_gpus", self.max_gpus.unwrap_or_default().into(), MAX_GPUS)?;
+        at_most("guaranteed_gpus", self.guaranteed_gpus.into(), MAX_GPUS)?;
+        at_most("users", self.users.len() as u64, MAX_USERS)?;
         self.users.iter().try_for_each(|user| check_user(user.as_str()))?;
         check_weight(self.weight)
     }
@@ -471,38 +471,38 @@ impl RuleChange {
 }
 
 /// Upper bound for a queue's GPU limit and guarantee.
-const MOST_GPUS: u64 = 1_000_000;
+const MAX_GPUS: u64 = 1_000_000;
 /// Maximum length of a queue's list of allowed users.
-const MOST_USERS: u64 = 1000;
+const MAX_USERS: u64 = 1000;
 
 /// Validates the fair-share weight of a queue or user.
 fn check_weight(weight: u32) -> Check {
     match weight {
-        0 => wrong("weight", "must be at least 1"),
+        0 => invalid("weight", "must be at least 1"),
         weight => at_most("weight", weight, 1_000_000),
     }
 }
 
 fn check_path(field: &'static str, path: &str) -> Check {
-    if let Some(control) = control(path) {
-        return wrong(field, format!("the path {path:?} contains a {control}"));
+    if let Some(control) = find_control(path) {
+        return invalid(field, format!("the path {path:?} contains a {control}"));
     }
     match path.starts_with('/') {
         true => Ok(()),
-        false => wrong(field, format!("`{path}` is not an absolute path")),
+        false => invalid(field, format!("`{path}` is not an absolute path")),
     }
 }
 
 fn check_label(key: &str, value: &str) -> Check {
     check_name("labels", "a label's name", key)?;
-    match control(value) {
-        Some(control) => wrong("labels", format!("the value of `{key}` contains a {control}")),
+    match find_control(value) {
+        Some(control) => invalid("labels", format!("the value of `{key}` contains a {control}")),
         None => Ok(()),
     }
 }
 
 /// Describes the first control character in `text` other than a tab.
-fn control(text: &str) -> Option<&'static str> {
+fn find_control(text: &str) -> Option<&'static str> {
     text.chars().find(|c| c.is_control() && *c != '\t').map(|c| match c {
         '\0' => "NUL byte",
         '\n' | '\r' => "line break",
@@ -510,14 +510,14 @@ fn control(text: &str) -> Option<&'static str> {
     })
 }
 
-fn at_most<T: PartialOrd + std::fmt::Display>(field: &'static str, value: T, most: T) -> Check {
-    match value > most {
-        true => wrong(field, format!("{value} exceeds the limit of {most}")),
+fn at_most<T: PartialOrd + std::fmt::Display>(field: &'static str, value: T, max: T) -> Check {
+    match value > max {
+        true => invalid(field, format!("{value} exceeds the limit of {max}")),
         false => Ok(()),
     }
 }
 
-fn wrong(field: &'static str, message: impl Into<String>) -> Check {
+fn invalid(field: &'static str, message: impl Into<String>) -> Check {
     Err(SpecError { field, message: message.into() })
 }
 
@@ -533,12 +533,12 @@ mod tests {
     fn check(change: impl FnOnce(&mut JobSpec), expected: Expect) {
         let mut spec = JobSpec::default();
         change(&mut spec);
-        let text = spec.check().map_or_else(|fault| fault.to_string(), |()| String::from("fine"));
+        let text = spec.check().map_or_else(|error| error.to_string(), |()| String::from("fine"));
         expected.assert_eq(&text);
     }
 
     #[test]
-    fn names_and_words() {
+    fn names_and_arguments() {
         check(|_| (), expect!["fine"]);
         check(|spec| spec.name.clear(), expect!["name: the job's name is empty"]);
         check(

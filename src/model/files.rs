@@ -19,7 +19,7 @@ pub struct Files {
 
 impl Files {
     /// Maximum compressed size of an upload. A large Raft log entry delays the entries after it.
-    pub const MOST: Bytes = Bytes::from_mib(4);
+    pub const MAX_SIZE: Bytes = Bytes::from_mib(4);
 
     pub fn new(packed: bytes::Bytes) -> Files {
         let hash = blake3::hash(&packed).to_hex().to_string();

@@ -97,14 +97,14 @@ impl FromStr for ComputeCapability {
     type Err = ParseUnitError;
 
     fn from_str(text: &str) -> Result<Self, ParseUnitError> {
-        let fault = || ParseUnitError {
+        let error = || ParseUnitError {
             text: text.to_owned(),
             expected: "a compute capability (such as 8.0)",
         };
         let (major, minor) = text.split_once('.').unwrap_or((text, "0"));
         Ok(ComputeCapability {
-            major: major.parse().map_err(|_| fault())?,
-            minor: minor.parse().map_err(|_| fault())?,
+            major: major.parse().map_err(|_| error())?,
+            minor: minor.parse().map_err(|_| error())?,
         })
     }
 }

@@ -6,7 +6,7 @@ pub struct GpuSet(pub u64);
 
 impl GpuSet {
     /// Capacity of the set. Indices at or above the capacity are ignored.
-    pub const MOST: usize = 64;
+    pub const CAPACITY: usize = 64;
 
     pub fn len(self) -> usize {
         self.0.count_ones() as usize
@@ -16,8 +16,8 @@ impl GpuSet {
         self.0 == 0
     }
 
-    pub fn contains(self, place: usize) -> bool {
-        place < Self::MOST && self.0 >> place & 1 == 1
+    pub fn contains(self, index: usize) -> bool {
+        index < Self::CAPACITY && self.0 >> index & 1 == 1
     }
 
     /// Returns the GPU indices in ascending order.
@@ -32,9 +32,9 @@ impl GpuSet {
 }
 
 impl FromIterator<usize> for GpuSet {
-    fn from_iter<I: IntoIterator<Item = usize>>(places: I) -> Self {
-        let bits = places.into_iter().filter(|place| *place < Self::MOST);
-        GpuSet(bits.fold(0, |set, place| set | 1 << place))
+    fn from_iter<I: IntoIterator<Item = usize>>(indices: I) -> Self {
+        let bits = indices.into_iter().filter(|index| *index < Self::CAPACITY);
+        GpuSet(bits.fold(0, |set, index| set | 1 << index))
     }
 }
 

@@ -52,7 +52,7 @@ macro_rules! text {
 
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                from.deserialize_str(Text).map($name)
+                from.deserialize_str(StrVisitor).map($name)
             }
         }
 
@@ -81,9 +81,9 @@ macro_rules! text {
 }
 
 /// Deserializes a string without an intermediate copy. A controller reads millions of names at startup.
-struct Text;
+struct StrVisitor;
 
-impl Visitor<'_> for Text {
+impl Visitor<'_> for StrVisitor {
     type Value = Arc<str>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -165,11 +165,11 @@ impl FromStr for TaskId {
 
     /// Parses a task id written as `12.3`, or as `12_3` like in Slurm.
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
-        let fault = || ParseIdError { text: text.to_owned(), expected: "a task id (such as 12.3)" };
-        let (job, index) = text.split_once(['.', '_']).ok_or_else(fault)?;
+        let error = || ParseIdError { text: text.to_owned(), expected: "a task id (such as 12.3)" };
+        let (job, index) = text.split_once(['.', '_']).ok_or_else(error)?;
         Ok(TaskId {
-            job: job.parse().map_err(|_| fault())?,
-            index: index.parse().map_err(|_| fault())?,
+            job: job.parse().map_err(|_| error())?,
+            index: index.parse().map_err(|_| error())?,
         })
     }
 }
@@ -178,12 +178,12 @@ impl FromStr for AttemptId {
     type Err = ParseIdError;
 
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
-        let fault =
+        let error =
             || ParseIdError { text: text.to_owned(), expected: "an attempt id (such as 12.3.1)" };
-        let (task, number) = text.rsplit_once('.').ok_or_else(fault)?;
+        let (task, number) = text.rsplit_once('.').ok_or_else(error)?;
         Ok(AttemptId {
-            task: task.parse().map_err(|_| fault())?,
-            number: number.parse().map_err(|_| fault())?,
+            task: task.parse().map_err(|_| error())?,
+            number: number.parse().map_err(|_| error())?,
         })
     }
 }

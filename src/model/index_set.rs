@@ -109,15 +109,15 @@ impl IndexSet {
 
     pub fn intersection(&self, other: &IndexSet) -> IndexSet {
         let mut common = IndexSet::new();
-        let (mut ours, mut theirs) = (self.ranges().peekable(), other.ranges().peekable());
+        let (mut ours, mut others) = (self.ranges().peekable(), other.ranges().peekable());
         while let (Some((first, last)), Some((other_first, other_last))) =
-            (ours.peek().copied(), theirs.peek().copied())
+            (ours.peek().copied(), others.peek().copied())
         {
             common.insert_range(first.max(other_first), last.min(other_last));
             // The range that ends first cannot overlap any later range.
             match last < other_last {
                 true => ours.next(),
-                false => theirs.next(),
+                false => others.next(),
             };
         }
         common
@@ -141,9 +141,9 @@ impl IndexSet {
     /// Returns the indices that are at least `index`, in ascending order.
     pub fn iter_from(&self, index: u32) -> impl Iterator<Item = u32> + '_ {
         let before = index.checked_sub(1).and_then(|before| self.ranges.up_to(before));
-        let around = before.filter(|(_, last)| *last >= index);
-        let behind = self.ranges.from(index);
-        around.into_iter().chain(behind).flat_map(move |(first, last)| index.max(first)..=last)
+        let containing = before.filter(|(_, last)| *last >= index);
+        let after = self.ranges.from(index);
+        containing.into_iter().chain(after).flat_map(move |(first, last)| index.max(first)..=last)
     }
 }
 
@@ -159,8 +159,8 @@ impl FromIterator<u32> for IndexSet {
 
 impl fmt::Display for IndexSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (place, (first, last)) in self.ranges().enumerate() {
-            let comma = if place == 0 { "" } else { "," };
+        for (index, (first, last)) in self.ranges().enumerate() {
+            let comma = if index == 0 { "" } else { "," };
             match last - first {
                 0 => write!(f, "{comma}{first}")?,
                 _ => write!(f, "{comma}{first}-{last}")?,
@@ -188,7 +188,7 @@ impl FromStr for IndexSet {
 }
 
 /// Maximum number of indices in a range with a step. Each is stored separately, so the limit is checked before allocating.
-const MOST_STEPPED: u32 = 1_000_000;
+const MAX_STEPPED: u32 = 1_000_000;
 
 fn insert_part(set: &mut IndexSet, part: &str) -> Option<()> {
     let (range, step) = match part.split_once(':') {
@@ -206,7 +206,7 @@ fn insert_part(set: &mut IndexSet, part: &str) -> Option<()> {
         set.insert_range(first, last);
         return Some(());
     }
-    if (last - first) / step >= MOST_STEPPED {
+    if (last - first) / step >= MAX_STEPPED {
         return None;
     }
     (first..=last).step_by(step as usize).for_each(|index| set.insert(index));

@@ -8,11 +8,11 @@ use crate::model::UserName;
 /// A client-chosen key that makes a request safe to retry: a repeated submission returns the existing job.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
-pub struct IdempotencyKey(Form);
+pub struct IdempotencyKey(Repr);
 
 /// The in-memory form of an idempotency key. Most of the millions of keys are UUIDs, which take half the memory in binary.
 #[derive(Clone, PartialEq, Eq)]
-enum Form {
+enum Repr {
     /// A key that is a UUID in canonical form (lower case, with hyphens).
     Uuid([u8; 16]),
     Text(Arc<str>),
@@ -26,27 +26,27 @@ impl IdempotencyKey {
     pub fn new(text: impl AsRef<str>) -> Self {
         let text = text.as_ref();
         let uuid = (text.len() == Hyphenated::LENGTH).then(|| Uuid::try_parse(text).ok()).flatten();
-        let is_usual = |uuid: &Uuid| uuid.hyphenated().encode_lower(&mut { BUFFER }) == text;
-        IdempotencyKey(match uuid.filter(is_usual) {
-            Some(uuid) => Form::Uuid(uuid.into_bytes()),
-            None => Form::Text(text.into()),
+        let is_canonical = |uuid: &Uuid| uuid.hyphenated().encode_lower(&mut { BUFFER }) == text;
+        IdempotencyKey(match uuid.filter(is_canonical) {
+            Some(uuid) => Repr::Uuid(uuid.into_bytes()),
+            None => Repr::Text(text.into()),
         })
     }
 
     /// Scopes the key to `user`, so that two users can both use `nightly`. UUIDs do not collide and stay unchanged.
     #[must_use]
-    pub fn of(&self, user: &UserName) -> Self {
+    pub fn scoped_to(&self, user: &UserName) -> Self {
         match &self.0 {
-            Form::Uuid(_) => self.clone(),
+            Repr::Uuid(_) => self.clone(),
             // The separator is unambiguous: user names and keys contain no line breaks.
-            Form::Text(text) => IdempotencyKey(Form::Text(format!("{user}\n{text}").into())),
+            Repr::Text(text) => IdempotencyKey(Repr::Text(format!("{user}\n{text}").into())),
         }
     }
 
     fn text<'a>(&'a self, buffer: &'a mut Buffer) -> &'a str {
         match &self.0 {
-            Form::Uuid(uuid) => Uuid::from_bytes_ref(uuid).hyphenated().encode_lower(buffer),
-            Form::Text(text) => text,
+            Repr::Uuid(uuid) => Uuid::from_bytes_ref(uuid).hyphenated().encode_lower(buffer),
+            Repr::Text(text) => text,
         }
     }
 }
@@ -55,7 +55,7 @@ impl IdempotencyKey {
 impl Ord for IdempotencyKey {
     fn cmp(&self, other: &Self) -> Ordering {
         match (&self.0, &other.0) {
-            (Form::Uuid(one), Form::Uuid(two)) => one.cmp(two),
+            (Repr::Uuid(one), Repr::Uuid(two)) => one.cmp(two),
             _ => self.text(&mut { BUFFER }).cmp(other.text(&mut { BUFFER })),
         }
     }
@@ -106,8 +106,8 @@ mod tests {
     const UUID: &str = "00000592-bbe7-fc84-d58d-47dc0b5667c1";
 
     #[test]
-    fn only_the_usual_text_of_a_uuid_is_kept_as_one() {
-        let is_uuid = |text: &str| matches!(IdempotencyKey::from(text).0, Form::Uuid(_));
+    fn only_canonical_uuids_are_stored_in_binary() {
+        let is_uuid = |text: &str| matches!(IdempotencyKey::from(text).0, Repr::Uuid(_));
         assert!(is_uuid(UUID));
         for other in
             [&UUID.to_uppercase(), &UUID.replace('-', ""), &UUID.replacen('5', "g", 1), "", "k"]
@@ -119,7 +119,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn keys_are_what_their_texts_are(
+        fn keys_compare_like_their_strings(
             keys in prop::array::uniform2("[0-9a-f]{1,3}|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|00000000-0000-0000-0000-00000000000[0-9A-G]")
         ) {
             let [one, two] = keys.each_ref().map(IdempotencyKey::new);

@@ -7,13 +7,13 @@ mod explanation;
 mod files;
 mod gpu;
 mod gpu_set;
-mod happening;
+mod cluster_event;
 mod id;
 mod index_set;
 mod job;
 mod key;
 pub mod lineage;
-mod order;
+mod assignment;
 mod policy;
 mod rules;
 mod spec;
@@ -24,7 +24,7 @@ mod token;
 pub mod topology;
 mod unit;
 mod usage;
-mod user;
+mod queue;
 mod worker;
 
 pub use self::allocation::{GpuGrant, Placement, Slice};
@@ -36,7 +36,7 @@ pub use self::explanation::{Explanation, WaitReason};
 pub use self::files::Files;
 pub use self::gpu::{ComputeCapability, Gpu, GpuHealth, GpuUsage, VramGuard};
 pub use self::gpu_set::GpuSet;
-pub use self::happening::{Happening, Note, What};
+pub use self::cluster_event::{ClusterEvent, Note, EventKind};
 pub use self::id::{
     AttemptId, Epoch, GpuUuid, JobId, ParseIdError, QueueName, TaskId, TokenName, UserName,
     WorkerId, WorkerName,
@@ -44,9 +44,9 @@ pub use self::id::{
 pub use self::index_set::{IndexSet, ParseIndexSetError};
 pub use self::job::{FirstFailure, GpuFaults, Hold, Job};
 pub use self::key::IdempotencyKey;
-pub use self::order::{AttemptReport, Master, Order, OrderStamp, Orders, Phase};
+pub use self::assignment::{AttemptReport, Master, Assignment, AssignmentStamp, Assignments, Phase};
 pub use self::policy::{ParsePolicyError, PlacementRule, Policy, QueueOrder};
-pub use self::rules::{Booking, RuleChange, Rules, UserRule};
+pub use self::rules::{Reservation, RuleChange, Rules, UserRule};
 pub use self::spec::{
     Array, Backend, Checkpoint, Container, Dependency, DependencyKind, Distribution, GpuRequest,
     JobSpec, Launcher, Layout, LostAfter, Notice, Pull, Request, Retry, RetryCause, Stop,
@@ -55,8 +55,8 @@ pub use self::state_set::StateSet;
 pub use self::token::{Grant, Role, Token, TokenChange, TokenHash};
 pub use self::unit::{Bytes, MilliCpus, Millis, ParseUnitError, Timestamp, counted};
 pub use self::usage::{Account, Usage, UsageBy, quarter_from, quarter_of, quarters};
-pub use self::user::Queue;
-pub use self::worker::{Confinement, Link, Mode, Worker};
+pub use self::queue::Queue;
+pub use self::worker::{Isolation, Link, Mode, Worker};
 
 #[cfg(test)]
 mod tests;

@@ -128,20 +128,20 @@ impl Policy {
     /// # Errors
     /// A name is unknown, or `text` contains two orders or two placement rules.
     pub fn with(self, text: &str) -> Result<Policy, ParsePolicyError> {
-        let refuse = |expected| ParsePolicyError { text: text.to_owned(), expected };
+        let error = |expected| ParsePolicyError { text: text.to_owned(), expected };
         let (mut order, mut placement) = (None, None);
         let words = || text.split([',', '+', ' ']).filter(|word| !word.is_empty());
         if words().next().is_none() {
-            return Err(refuse(all_names()));
+            return Err(error(all_names()));
         }
-        for word in words().filter_map(inside_gang) {
+        for word in words().filter_map(unwrap_gang) {
             let earlier = match (word.parse::<QueueOrder>(), word.parse::<PlacementRule>()) {
                 (Ok(named), _) => order.replace(named).map(|_| "orders"),
                 (_, Ok(named)) => placement.replace(named).map(|_| "placements"),
-                _ => return Err(refuse(all_names())),
+                _ => return Err(error(all_names())),
             };
             if let Some(kind) = earlier {
-                return Err(refuse(format!("a valid policy: it contains two {kind}")));
+                return Err(error(format!("a valid policy: it contains two {kind}")));
             }
         }
         Ok(Policy {
@@ -153,19 +153,19 @@ impl Policy {
 }
 
 /// Unwraps the policy name `gang(x)` to `x`. Returns `None` for a bare `gang`.
-fn inside_gang(word: &str) -> Option<&str> {
-    let plain = plain(word);
-    if plain == "gang" {
+fn unwrap_gang(word: &str) -> Option<&str> {
+    let name = normalize(word);
+    if name == "gang" {
         return None;
     }
-    match plain.starts_with("gang(") && plain.ends_with(')') {
+    match name.starts_with("gang(") && name.ends_with(')') {
         true => Some(word[5..].trim_end_matches(')')),
         false => Some(word),
     }
 }
 
 /// Normalizes a policy name, so that `BIN_PACK`, `BinPackScheduler` and `bin-pack` are equal.
-fn plain(word: &str) -> String {
+fn normalize(word: &str) -> String {
     let word = word.trim_end_matches("Scheduler").trim_end_matches("Policy");
     word.chars().filter(|it| !matches!(it, '-' | '_')).collect::<String>().to_ascii_lowercase()
 }
@@ -180,7 +180,7 @@ impl FromStr for QueueOrder {
     type Err = ParsePolicyError;
 
     fn from_str(text: &str) -> Result<Self, ParsePolicyError> {
-        let found = QueueOrder::ALL.into_iter().find(|it| plain(it.as_str()) == plain(text));
+        let found = QueueOrder::ALL.into_iter().find(|it| normalize(it.as_str()) == normalize(text));
         let names = QueueOrder::ALL.map(QueueOrder::as_str).join(", ");
         let expected = format!("an order ({names})");
         found.ok_or_else(|| ParsePolicyError { text: text.to_owned(), expected })
@@ -191,9 +191,9 @@ impl FromStr for PlacementRule {
     type Err = ParsePolicyError;
 
     fn from_str(text: &str) -> Result<Self, ParsePolicyError> {
-        let found = PlacementRule::ALL.into_iter().find(|it| plain(it.as_str()) == plain(text));
+        let found = PlacementRule::ALL.into_iter().find(|it| normalize(it.as_str()) == normalize(text));
         // DRIGS 0.1 calls `spread` worst-fit.
-        let found = found.or((plain(text) == "worstfit").then_some(PlacementRule::Spread));
+        let found = found.or((normalize(text) == "worstfit").then_some(PlacementRule::Spread));
         let names = PlacementRule::ALL.map(PlacementRule::as_str).join(", ");
         let expected = format!("a placement ({names})");
         found.ok_or_else(|| ParsePolicyError { text: text.to_owned(), expected })
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn all_of_a_policy_is_said() {
+    fn display_includes_every_setting() {
         let policy = Policy { ageing: Some(Millis::from_secs(600)), ..Policy::default() };
         expect!["priority best-fit, ageing 10m, preemptions 3"].assert_eq(&policy.to_string());
         expect!["priority best-fit, ageing none, preemptions 3"]
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_go_by_many_names() {
+    fn parses_policy_names_and_aliases() {
         check("drf", &expect!["drf best-fit"]);
         check("fifo, topology-aware", &expect!["fifo topology-aware"]);
         check("gang(bin-pack)", &expect!["priority bin-pack"]);

@@ -14,7 +14,7 @@ pub struct Rules {
     #[serde(default)]
     pub users: BTreeMap<UserName, UserRule>,
     #[serde(default)]
-    pub bookings: BTreeMap<String, Booking>,
+    pub bookings: BTreeMap<String, Reservation>,
 }
 
 /// One user's GPU quota and fair-share weight.
@@ -28,7 +28,7 @@ pub struct UserRule {
 
 /// An advance reservation: only the listed users can use the workers during the period.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Booking {
+pub struct Reservation {
     pub workers: BTreeSet<WorkerId>,
     pub users: BTreeSet<UserName>,
     pub from: Timestamp,
@@ -45,7 +45,7 @@ pub enum RuleChange {
     },
     Book {
         name: String,
-        booking: Booking,
+        booking: Reservation,
     },
     /// Deletes a reservation.
     Unbook {
@@ -65,33 +65,33 @@ impl Rules {
     }
 
     /// Finds an overlapping reservation that excludes one of this reservation's users. Also returns that user.
-    pub fn in_the_way(&self, name: &str, booking: &Booking) -> Option<(&str, &Booking, UserName)> {
-        let overlaps = |other: &Booking| {
+    pub fn find_conflict(&self, name: &str, booking: &Reservation) -> Option<(&str, &Reservation, UserName)> {
+        let overlaps = |other: &Reservation| {
             other.from < booking.until
                 && booking.from < other.until
                 && !other.workers.is_disjoint(&booking.workers)
         };
         let others = self.bookings.iter().filter(|(other, it)| *other != name && overlaps(it));
-        let mut in_the_way = others.filter_map(|(name, other)| {
-            let kept_out = booking.users.difference(&other.users).next()?;
-            Some((name.as_str(), other, kept_out.clone()))
+        let mut conflicts = others.filter_map(|(name, other)| {
+            let excluded = booking.users.difference(&other.users).next()?;
+            Some((name.as_str(), other, excluded.clone()))
         });
-        in_the_way.next()
+        conflicts.next()
     }
 
     /// Returns the name and start of the earliest unexpired reservation that excludes `user` from `worker`.
-    pub fn booked_from(
+    pub fn reserved_from(
         &self,
         worker: WorkerId,
         user: &UserName,
         now: Timestamp,
     ) -> Option<(&str, Timestamp)> {
-        let concerns = |booking: &Booking| {
+        let excludes = |booking: &Reservation| {
             booking.until > now
                 && booking.workers.contains(&worker)
                 && !booking.users.contains(user)
         };
-        let booked = self.bookings.iter().filter(|(_, booking)| concerns(booking));
-        booked.map(|(name, booking)| (name.as_str(), booking.from)).min_by_key(|(_, from)| *from)
+        let reserved = self.bookings.iter().filter(|(_, booking)| excludes(booking));
+        reserved.map(|(name, booking)| (name.as_str(), booking.from)).min_by_key(|(_, from)| *from)
     }
 }

@@ -249,20 +249,20 @@ impl JobSpec {
     }
 
     /// Returns the longest time that stopping a task takes: the checkpoint lead time plus the grace period.
-    pub fn time_to_leave(&self) -> Millis {
+    pub fn max_stop_time(&self) -> Millis {
         let notice = self.checkpoint.as_ref().and_then(|it| it.notice);
         notice.map_or(Millis(0), |notice| notice.before) + self.stop.grace
     }
 
     /// Returns a copy of the spec without the contents of its uploaded files.
-    pub fn described(&self) -> JobSpec {
+    pub fn without_file_contents(&self) -> JobSpec {
         let mut spec = self.clone();
         spec.files.iter_mut().for_each(|files| files.packed = None);
         spec
     }
 
     /// Whether the job runs in containers. The native backend ignores the image.
-    pub fn is_contained(&self) -> bool {
+    pub fn uses_container(&self) -> bool {
         match self.backend {
             Backend::Native => false,
             Backend::Docker | Backend::Distributed => self.container.is_some(),
@@ -355,7 +355,7 @@ impl GpuRequest {
             && self.model.as_ref().is_none_or(|model| contains_ignoring_case(&gpu.model, model))
             && self
                 .min_compute_capability
-                .is_none_or(|least| gpu.compute_capability.is_some_and(|has| has >= least))
+                .is_none_or(|min| gpu.compute_capability.is_some_and(|has| has >= min))
     }
 }
 

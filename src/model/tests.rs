@@ -8,13 +8,13 @@ use crate::model::{AttemptId, Bytes, IndexSet, JobId, Millis, TaskId, WorkerId};
 fn check_time(texts: &str, expected: Expect) {
     let line = |text: &str| match Millis::parse(text, Millis::from_secs(60)) {
         Ok(millis) => format!("{text} = {} ms, shown {millis}\n", millis.0),
-        Err(fault) => format!("{fault}\n"),
+        Err(error) => format!("{error}\n"),
     };
     expected.assert_eq(&texts.split(' ').map(line).collect::<String>());
 }
 
 #[test]
-fn lengths_of_time() {
+fn parses_durations() {
     check_time(
         "90s 30 1.5h 2h30m 500ms 1:30:00 30:00 1-12 2-04:00 0 -5 4x 1e9d 99999999999d",
         expect![[r#"
@@ -40,7 +40,7 @@ fn lengths_of_time() {
 fn amounts_of_memory_are_1024_based() {
     let line = |text: &str| match Bytes::parse(text, Bytes::from_mib(1)) {
         Ok(bytes) => format!("{text} = {}, shown {bytes}\n", bytes.0),
-        Err(fault) => format!("{fault}\n"),
+        Err(error) => format!("{error}\n"),
     };
     let all: String = ["16GB", "16G", "1.5T", "512", "10B", "7 GiB", "-1G", "3 apples", "9999999T"]
         .map(line)
@@ -60,7 +60,7 @@ fn amounts_of_memory_are_1024_based() {
 }
 
 #[test]
-fn ids_read_back_as_they_are_shown() {
+fn ids_round_trip() {
     let task = TaskId { job: JobId(12), index: 3 };
     assert_eq!(task.to_string().parse(), Ok(task));
     assert_eq!("12_3".parse(), Ok(task));
@@ -68,12 +68,12 @@ fn ids_read_back_as_they_are_shown() {
     assert_eq!(attempt.to_string(), "12.3.2");
     assert_eq!("12.3.2".parse(), Ok(attempt));
     assert_eq!("w7".parse(), Ok(WorkerId(7)));
-    let fault = "twelve".parse::<JobId>().unwrap_err().to_string();
-    assert_eq!(fault, "`twelve` is not a job id (a number such as 12)");
+    let error = "twelve".parse::<JobId>().unwrap_err().to_string();
+    assert_eq!(error, "`twelve` is not a job id (a number such as 12)");
 }
 
 #[test]
-fn index_sets_read_back_as_they_are_shown() {
+fn index_sets_round_trip() {
     let shown = |text: &str| text.parse::<IndexSet>().map(|set| set.to_string());
     assert_eq!(shown("0-99,200,100-150").unwrap(), "0-150,200");
     assert_eq!(shown("0-10:5").unwrap(), "0,5,10");

@@ -72,7 +72,7 @@ pub struct TokenHash(blake3::Hash);
 const PREFIX: &str = "drigs_";
 
 impl Token {
-    pub fn is_over(&self, now: Timestamp) -> bool {
+    pub fn is_expired(&self, now: Timestamp) -> bool {
         self.expires_at.is_some_and(|end| end <= now)
     }
 }
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_says_its_name() {
+    fn a_token_contains_its_name() {
         let name = TokenName::from("ann_at-home");
         let token = name.token([7; 32]);
         assert_eq!(token, format!("drigs_ann_at-home_{}", "07".repeat(32)));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_keep_the_hash_alone_and_logs_not_even_that() {
+    fn hashes_are_serialized_but_hidden_from_debug_output() {
         let hash = TokenHash::of("drigs_ann_07");
         let text = serde_json::to_string(&hash).unwrap();
         assert_eq!(text, format!("\"{}\"", blake3::hash(b"drigs_ann_07").to_hex()));

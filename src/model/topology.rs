@@ -55,7 +55,7 @@ impl Topology {
             .map(|(line, text)| (line, text.split_whitespace().collect::<Vec<_>>()))
             .filter(|(_, words)| words.first().is_some_and(|word| is_gpu(word)));
         let Some((header, columns)) = lines.next() else {
-            return wrong(
+            return invalid(
                 1,
                 "no GPU matrix found; provide the full output of `nvidia-smi topo -m`",
             );
@@ -65,7 +65,7 @@ impl Topology {
             matrix.add_row(line, &words)?;
         }
         match matrix.next_gpu() {
-            Some(gpu) => wrong(header, format!("{gpu} has a column but no row")),
+            Some(gpu) => invalid(header, format!("{gpu} has a column but no row")),
             None => Ok(matrix.into_topology()),
         }
     }
@@ -109,7 +109,7 @@ impl FromStr for Topology {
                 .collect::<Result<_, _>>()?;
             if row.len() != line {
                 let found = row.len();
-                return wrong(line, format!("expected {line} links for GPU{line}, found {found}"));
+                return invalid(line, format!("expected {line} links for GPU{line}, found {found}"));
             }
             rows.push(row);
         }
@@ -155,7 +155,7 @@ struct Matrix<'a> {
 impl<'a> Matrix<'a> {
     fn new(line: usize, columns: &'a [&'a str]) -> Result<Self, ParseTopologyError> {
         if columns.get(1) == Some(&"X") {
-            return wrong(line, "the header line `GPU0 GPU1 …` is missing");
+            return invalid(line, "the header line `GPU0 GPU1 …` is missing");
         }
         let gpus = columns.iter().take_while(|word| is_gpu(word)).count();
         check_size(line, gpus)?;
@@ -171,7 +171,7 @@ impl<'a> Matrix<'a> {
         self.check_name(line, name)?;
         let Some(links) = words.get(1..=size) else {
             let found = words.len() - 1;
-            return wrong(line, format!("expected {size} links for {name}, found {found}"));
+            return invalid(line, format!("expected {size} links for {name}, found {found}"));
         };
         let row = links.iter().map(|word| match *word {
             "X" => Ok(None),
@@ -187,10 +187,10 @@ impl<'a> Matrix<'a> {
         match self.next_gpu() {
             Some(next) if next == name => Ok(()),
             _ if self.gpus[..self.rows.len()].contains(&name) => {
-                wrong(line, format!("duplicate row for {name}"))
+                invalid(line, format!("duplicate row for {name}"))
             }
-            Some(next) => wrong(line, format!("expected the row of {next}, found {name}")),
-            None => wrong(line, format!("{name} has a row but no column")),
+            Some(next) => invalid(line, format!("expected the row of {next}, found {name}")),
+            None => invalid(line, format!("{name} has a row but no column")),
         }
     }
 
@@ -200,7 +200,7 @@ impl<'a> Matrix<'a> {
         for (other, link) in row.iter().enumerate() {
             let (from, to, found) = (self.gpus[this], self.gpus[other], show(link));
             if link.is_none() != (this == other) {
-                return wrong(
+                return invalid(
                     line,
                     format!("{from} to {to} is {found}; X must mark exactly the diagonal"),
                 );
@@ -208,7 +208,7 @@ impl<'a> Matrix<'a> {
             let back = self.rows.get(other).map_or(link, |row| &row[this]);
             if back != link {
                 let back = show(back);
-                return wrong(
+                return invalid(
                     line,
                     format!("{from} to {to} is {found}, but the reverse is {back}"),
                 );
@@ -248,7 +248,7 @@ fn read_link(line: usize, word: &str) -> Result<Link, ParseTopologyError> {
         "PIX" => Ok(Link::Pix),
         _ => match word.strip_prefix("NV").and_then(|count| count.parse().ok()) {
             Some(count) => Ok(Link::Nv(count)),
-            None => wrong(
+            None => invalid(
                 line,
                 format!(
                     "unknown link type `{word}`; expected NV1, NV2, …, PIX, PXB, PHB, NODE or SYS"
@@ -260,12 +260,12 @@ fn read_link(line: usize, word: &str) -> Result<Link, ParseTopologyError> {
 
 fn check_size(line: usize, gpus: usize) -> Result<(), ParseTopologyError> {
     match gpus > Topology::MAX_GPUS {
-        true => wrong(line, format!("{gpus} GPUs exceed the limit of {}", Topology::MAX_GPUS)),
+        true => invalid(line, format!("{gpus} GPUs exceed the limit of {}", Topology::MAX_GPUS)),
         false => Ok(()),
     }
 }
 
-fn wrong<T>(line: usize, problem: impl Into<String>) -> Result<T, ParseTopologyError> {
+fn invalid<T>(line: usize, problem: impl Into<String>) -> Result<T, ParseTopologyError> {
     Err(ParseTopologyError { line, problem: problem.into() })
 }
 
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_matrix_is_read_whatever_stands_around_it() {
+    fn ignores_text_around_the_matrix() {
         let printed = "$ nvidia-smi topo -m\r\n\
             \t\x1b[4mGPU0\tGPU1\tGPU2\tNIC0\tCPU Affinity\tNUMA Affinity\tGPU NUMA ID\x1b[0m\r\n\
             GPU0\t X \tNV4\tSYS\tPIX\t0-7\t0\t\tN/A\r\n\
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_matrix_is_answered_with_what_would_be_one() {
+    fn reports_invalid_matrices() {
         check(
             "",
             expect!["line 1: no GPU in this text; all that `nvidia-smi topo -m` prints is needed"],
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_stored_as_a_short_text() {
+    fn serializes_as_a_triangular_matrix() {
         let topology: Topology = "NV2\nSYS PIX".parse().unwrap();
         assert_eq!((topology.link(0, 2), topology.link(2, 0)), (Some(Link::Sys), Some(Link::Sys)));
         assert_eq!((topology.link(1, 1), topology.link(0, 3)), (None, None));
@@ -366,8 +366,8 @@ mod tests {
         expect![[r#""NV2\nSYS PIX""#]].assert_eq(&json);
         assert_eq!(serde_json::from_str::<Topology>(&json).unwrap(), topology);
 
-        let wrong = serde_json::from_str::<Topology>(r#""NV2\nSYS""#).unwrap_err();
-        expect!["line 2: 1 instead of 2 links for GPU2"].assert_eq(&wrong.to_string());
+        let error = serde_json::from_str::<Topology>(r#""NV2\nSYS""#).unwrap_err();
+        expect!["line 2: 1 instead of 2 links for GPU2"].assert_eq(&error.to_string());
         let many: Vec<String> = (1..65).map(|gpu| ["PHB"].repeat(gpu).join(" ")).collect();
         assert_eq!(many[..63].join("\n").parse::<Topology>().unwrap().gpus(), 64);
         expect!["line 65: 65 GPUs; at most 64 can be handled"]

@@ -53,8 +53,8 @@ impl Timestamp {
 impl Add<Millis> for Timestamp {
     type Output = Timestamp;
 
-    fn add(self, length: Millis) -> Timestamp {
-        Timestamp(self.0.saturating_add(length.0))
+    fn add(self, duration: Millis) -> Timestamp {
+        Timestamp(self.0.saturating_add(duration.0))
     }
 }
 
@@ -76,16 +76,16 @@ impl Millis {
     ///
     /// # Errors
     /// The format is invalid, or the duration exceeds ten years.
-    pub fn parse(text: &str, bare: Millis) -> Result<Millis, ParseUnitError> {
-        let fault = || ParseUnitError {
+    pub fn parse(text: &str, default_unit: Millis) -> Result<Millis, ParseUnitError> {
+        let error = || ParseUnitError {
             text: text.to_owned(),
             expected: "a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)",
         };
         let parsed =
-            if text.contains([':', '-']) { parse_clock(text) } else { parse_suffixed(text, bare) };
-        let millis = parsed.ok_or_else(fault)?;
+            if text.contains([':', '-']) { parse_clock(text) } else { parse_suffixed(text, default_unit) };
+        let millis = parsed.ok_or_else(error)?;
         if millis > 10.0 * 366.0 * 86_400_000.0 {
-            return Err(fault());
+            return Err(error());
         }
         Ok(Millis(millis.round() as u64))
     }
@@ -111,7 +111,7 @@ fn parse_clock(text: &str) -> Option<f64> {
     Some(((hours * 60.0 + f64::from(minutes)) * 60.0 + f64::from(seconds)) * 1000.0)
 }
 
-fn parse_suffixed(text: &str, bare: Millis) -> Option<f64> {
+fn parse_suffixed(text: &str, default_unit: Millis) -> Option<f64> {
     if text.is_empty() {
         return None;
     }
@@ -123,7 +123,7 @@ fn parse_suffixed(text: &str, bare: Millis) -> Option<f64> {
         rest = rest[digits..].trim_start();
         let letters = rest.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(rest.len());
         let factor = match &rest[..letters] {
-            "" if total == 0.0 && rest.is_empty() => bare.0 as f64,
+            "" if total == 0.0 && rest.is_empty() => default_unit.0 as f64,
             "ms" => 1.0,
             "s" | "sec" | "second" | "seconds" => 1000.0,
             "m" | "min" | "minute" | "minutes" => 60_000.0,
@@ -178,27 +178,27 @@ impl Bytes {
     ///
     /// # Errors
     /// The format is invalid, or the size exceeds 1 EiB.
-    pub fn parse(text: &str, bare: Bytes) -> Result<Bytes, ParseUnitError> {
-        let fault = || ParseUnitError {
+    pub fn parse(text: &str, default_unit: Bytes) -> Result<Bytes, ParseUnitError> {
+        let error = || ParseUnitError {
             text: text.to_owned(),
             expected: "an amount of memory (such as 512M, 16GB or 1.5T)",
         };
         let digits =
             text.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c.is_whitespace()).len();
         let number: f64 =
-            text[..digits].parse().ok().filter(|number| *number >= 0.0).ok_or_else(fault)?;
+            text[..digits].parse().ok().filter(|number| *number >= 0.0).ok_or_else(error)?;
         let factor = match text[digits..].trim_start().to_ascii_uppercase().as_str() {
-            "" => bare.0 as f64,
+            "" => default_unit.0 as f64,
             "B" => 1.0,
             "K" | "KB" | "KI" | "KIB" => 1024.0,
             "M" | "MB" | "MI" | "MIB" => 1024.0 * 1024.0,
             "G" | "GB" | "GI" | "GIB" => (1u64 << 30) as f64,
             "T" | "TB" | "TI" | "TIB" => (1u64 << 40) as f64,
-            _ => return Err(fault()),
+            _ => return Err(error()),
         };
         let bytes = number * factor;
         if bytes > (1u64 << 60) as f64 {
-            return Err(fault());
+            return Err(error());
         }
         Ok(Bytes(bytes.round() as u64))
     }

@@ -54,7 +54,7 @@ pub enum UsageBy {
 
 const QUARTER: u64 = 15 * 60_000;
 /// Only the last year of a longer interval is counted, because a clock may have been wrong.
-const MOST_QUARTERS: u64 = 4 * 24 * 366;
+const MAX_QUARTERS: u64 = 4 * 24 * 366;
 
 /// Returns the start of the 15-minute bucket that contains `at`.
 pub fn quarter_of(at: Timestamp) -> Timestamp {
@@ -68,7 +68,7 @@ pub fn quarter_from(at: Timestamp) -> Timestamp {
 
 /// Splits an interval into 15-minute buckets. Yields each bucket's start and its overlap with the interval.
 pub fn quarters(from: Timestamp, to: Timestamp) -> impl Iterator<Item = (Timestamp, Millis)> {
-    let mut at = from.0.max(to.0.saturating_sub(MOST_QUARTERS * QUARTER));
+    let mut at = from.0.max(to.0.saturating_sub(MAX_QUARTERS * QUARTER));
     std::iter::from_fn(move || {
         let quarter = quarter_of(Timestamp(at));
         let end = to.0.min(quarter.0.saturating_add(QUARTER));
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_is_counted_where_it_lies() {
+    fn intervals_are_split_into_buckets() {
         let split = |from, to| -> Vec<(u64, u64)> {
             let minutes = |at: u64| Timestamp(at * 60_000);
             let parts = quarters(minutes(from), minutes(to));
@@ -120,7 +120,7 @@ mod tests {
         assert_eq!(split(30, 30), []);
         assert_eq!(split(40, 30), []);
         let for_ever: Vec<_> = quarters(Timestamp(0), Timestamp(u64::MAX / 2)).collect();
-        assert!(for_ever.len() as u64 <= MOST_QUARTERS + 1);
+        assert!(for_ever.len() as u64 <= MAX_QUARTERS + 1);
         assert_eq!(quarter_from(Timestamp(1)), Timestamp(QUARTER));
         assert_eq!(quarter_from(Timestamp(QUARTER)), Timestamp(QUARTER));
     }

@@ -48,7 +48,7 @@ fn no_lease(lease: &Millis) -> bool {
 
 /// The resource isolation that a worker reports for its jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Confinement {
+pub struct Isolation {
     /// Whether memory limits are enforced.
     pub memory: bool,
     /// Whether each job is guaranteed its requested CPU share.

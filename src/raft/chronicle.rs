@@ -7,7 +7,7 @@ use std::{
 
 use tokio::sync::watch;
 
-use crate::model::{Happening, Note, Timestamp, What};
+use crate::model::{ClusterEvent, Note, Timestamp, EventKind};
 use crate::raft::{NodeId, types::Membership};
 
 /// Position of an event: the index of its log entry, and its number within that entry.
@@ -23,8 +23,8 @@ pub struct Chronicle {
 #[derive(Debug, Default)]
 struct Book {
     /// Job and task events, buffered separately so that their volume cannot evict the rarer cluster events.
-    jobs: VecDeque<(Place, Happening)>,
-    rest: VecDeque<(Place, Happening)>,
+    jobs: VecDeque<(Place, ClusterEvent)>,
+    rest: VecDeque<(Place, ClusterEvent)>,
     /// Position after which no event is missing. `since` is the corresponding time.
     from: Place,
     since: Timestamp,
@@ -37,7 +37,7 @@ struct Book {
 /// One page of events read from the buffer.
 #[derive(Debug)]
 pub struct Told {
-    pub happenings: Vec<(Place, Happening)>,
+    pub happenings: Vec<(Place, ClusterEvent)>,
     /// Cursor from which to read the next page.
     pub next: Place,
     pub known_since: Timestamp,
@@ -58,12 +58,12 @@ impl Chronicle {
     }
 
     /// Appends the events of log entry `index`, preceded by a leader change if `term` is new.
-    pub fn add(&self, index: u64, term: u64, now: Timestamp, told: Vec<Happening>) {
+    pub fn add(&self, index: u64, term: u64, now: Timestamp, told: Vec<ClusterEvent>) {
         let mut book = self.book();
-        let led = (term > book.term).then_some(Happening {
+        let led = (term > book.term).then_some(ClusterEvent {
             at: now,
             user: None,
-            what: What::Led { term },
+            what: EventKind::Led { term },
         });
         book.term = book.term.max(term);
         book.end = (index, 0);
@@ -100,14 +100,14 @@ impl Chronicle {
         &self,
         after: Option<Place>,
         most: usize,
-        is_wanted: impl Fn(&Happening) -> bool,
+        is_wanted: impl Fn(&ClusterEvent) -> bool,
     ) -> Told {
         let book = self.book();
         let end = book.end.max(after.unwrap_or_default());
-        let from = |ring: &VecDeque<(Place, Happening)>| {
+        let from = |ring: &VecDeque<(Place, ClusterEvent)>| {
             after.map_or(0, |after| ring.partition_point(|(place, _)| *place <= after))
         };
-        let wanted = |ring: &VecDeque<(Place, Happening)>| {
+        let wanted = |ring: &VecDeque<(Place, ClusterEvent)>| {
             let found = ring.range(from(ring)..).filter(|(_, it)| is_wanted(it));
             match after {
                 Some(_) => found.take(most).cloned().collect::<Vec<_>>(),
@@ -129,11 +129,11 @@ impl Chronicle {
             next = happenings.last().map_or(end, |(place, _)| *place);
         }
         for (_, happening) in &mut happenings {
-            if let What::Led { term } = happening.what
+            if let EventKind::Led { term } = happening.what
                 && let Some(leader) = book.leaders.get(&term)
             {
                 let text = format!("controller {leader} became the leader in term {term}");
-                happening.what = What::Other(Note::new("LEADER", text));
+                happening.what = EventKind::Other(Note::new("LEADER", text));
             }
         }
         let has_gap = after.is_some_and(|after| after < book.from);
@@ -150,13 +150,13 @@ impl Chronicle {
 }
 
 impl Book {
-    fn add(&mut self, place: Place, happening: Happening) {
+    fn add(&mut self, place: Place, happening: ClusterEvent) {
         let (ring, most) = match happening.what {
-            What::Submitted { .. }
-            | What::Started { .. }
-            | What::Ended { .. }
-            | What::Finished { .. } => (&mut self.jobs, MOST_OF_JOBS),
-            What::Led { .. } | What::Other(_) => (&mut self.rest, MOST_OF_THE_REST),
+            EventKind::Submitted { .. }
+            | EventKind::Started { .. }
+            | EventKind::Ended { .. }
+            | EventKind::Finished { .. } => (&mut self.jobs, MOST_OF_JOBS),
+            EventKind::Led { .. } | EventKind::Other(_) => (&mut self.rest, MOST_OF_THE_REST),
         };
         if ring.len() == most
             && let Some((place_lost, lost)) = ring.pop_front()
@@ -169,7 +169,7 @@ impl Book {
 }
 
 /// Returns the events that describe a change of the controller membership.
-pub fn changes(before: &Membership, after: &Membership, now: Timestamp) -> Vec<Happening> {
+pub fn changes(before: &Membership, after: &Membership, now: Timestamp) -> Vec<ClusterEvent> {
     // During joint consensus, the first configuration holds the old voters.
     let voters =
         |members: &Membership| members.get_joint_config().first().cloned().unwrap_or_default();
@@ -190,7 +190,7 @@ pub fn changes(before: &Membership, after: &Membership, now: Timestamp) -> Vec<H
         texts.push(format!("voting controllers: {}", voters.join(", ")));
     }
     let happening =
-        |text| Happening { at: now, user: None, what: What::Other(Note::new("MEMBERS", text)) };
+        |text| ClusterEvent { at: now, user: None, what: EventKind::Other(Note::new("MEMBERS", text)) };
     texts.into_iter().map(happening).collect()
 }
 
@@ -199,14 +199,14 @@ mod tests {
     use super::*;
     use crate::model::{JobId, UserName};
 
-    fn job(id: u64) -> Happening {
+    fn job(id: u64) -> ClusterEvent {
         let (job, name, user) = (JobId(id), String::new(), UserName::from("ada"));
-        let what = What::Submitted { job, name, user, tasks: 1 };
-        Happening { at: Timestamp(id), user: None, what }
+        let what = EventKind::Submitted { job, name, user, tasks: 1 };
+        ClusterEvent { at: Timestamp(id), user: None, what }
     }
 
-    fn other(at: u64) -> Happening {
-        Happening { at: Timestamp(at), user: None, what: What::Other(Note::new("QUEUE", "")) }
+    fn other(at: u64) -> ClusterEvent {
+        ClusterEvent { at: Timestamp(at), user: None, what: EventKind::Other(Note::new("QUEUE", "")) }
     }
 
     fn times(told: &Told) -> Vec<u64> {
@@ -231,7 +231,7 @@ mod tests {
             after = page.next;
         }
         assert_eq!(seen, [2, 3, 4, 5]);
-        let queues = |it: &Happening| it.what.event() == "QUEUE";
+        let queues = |it: &ClusterEvent| it.what.event() == "QUEUE";
         let filtered = chronicle.read(Some((0, 0)), 10, queues);
         assert_eq!((times(&filtered), filtered.next), (vec![3, 5], (6, 0)));
     }

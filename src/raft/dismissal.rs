@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tonic::{Status, metadata::MetadataMap};
 
-use crate::model::lineage::{self, Kinship};
+use crate::model::lineage::{self, Relation};
 use crate::raft::{Fatal, NodeId, watchdog::Alarm};
 use crate::store::DataDir;
 
@@ -77,10 +77,10 @@ impl Verdict {
 
     /// Returns the eviction, if any, implied by a peer's cluster ID and by whether the peer considers this controller removed.
     pub fn by(own: &str, judge: &str, removed: bool) -> Option<Verdict> {
-        match lineage::kinship(own, judge) {
-            Kinship::Same => removed.then_some(Verdict::Removed),
-            Kinship::Newer => Some(Verdict::LeftBehind(judge.to_owned())),
-            Kinship::Older | Kinship::Rival | Kinship::Stranger => None,
+        match lineage::relation(own, judge) {
+            Relation::Same => removed.then_some(Verdict::Removed),
+            Relation::Newer => Some(Verdict::LeftBehind(judge.to_owned())),
+            Relation::Older | Relation::Rival | Relation::Stranger => None,
         }
     }
 }

@@ -57,7 +57,7 @@ pub use self::proposer::Written;
 pub use self::status::{Member, Role, Status};
 use self::{dismissal::Verdict, replica::Replica, types::Metrics};
 use crate::blocking::BlockingExecutor;
-use crate::model::lineage::{Kinship, kinship};
+use crate::model::lineage::{Relation, relation};
 use crate::rpc::{
     api::{ClusterView, MemberView, Position},
     proto::peer_server::PeerServer,
@@ -158,7 +158,7 @@ impl Raft {
     /// Whether this cluster was restored from a backup of cluster `other` and accepts its workers.
     pub fn adopts(&self, other: &str) -> bool {
         let adopted = self.read(|state| state.counters.adopted_cluster.clone());
-        adopted.is_some_and(|adopted| kinship(&adopted, other) != Kinship::Stranger)
+        adopted.is_some_and(|adopted| relation(&adopted, other) != Relation::Stranger)
     }
 
     /// Evicts this controller, because the cluster was recovered without it under the ID `newer`.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::model::{
-    AttemptId, Bytes, ComputeCapability, Confinement, Explanation, Grant, IdempotencyKey, JobId,
+    AttemptId, Bytes, ComputeCapability, Isolation, Explanation, Grant, IdempotencyKey, JobId,
     JobSpec, MilliCpus, ParseIdError, Queue, Role, RuleChange, Rules, StateSet, TaskId, TaskState,
     Timestamp, TokenChange, TokenName, Usage, UsageBy, UserName, WaitReason,
 };
@@ -325,7 +325,7 @@ pub struct WorkerView {
     /// Milliseconds since the leader received the worker's last heartbeat; `None` if unknown.
     pub heard_ms_ago: Option<u64>,
     /// The resource limits that the worker enforces on jobs; `None` if it has not reported them.
-    pub confinement: Option<Confinement>,
+    pub confinement: Option<Isolation>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::model::{
-    AttemptReport, Confinement, Epoch, Gpu, GpuUsage, LostAfter, Millis, Orders, WorkerId,
+    AttemptReport, Isolation, Epoch, Gpu, GpuUsage, LostAfter, Millis, Assignments, WorkerId,
 };
 use crate::rpc::api::LogRequest;
 /// A worker's registration, as stored in the Raft log.
@@ -49,7 +49,7 @@ pub struct Report {
     pub usage: Vec<GpuUsage>,
     /// A driver problem that may hide some of the worker's GPUs.
     pub gpu_trouble: Option<String>,
-    pub confinement: Option<Confinement>,
+    pub confinement: Option<Isolation>,
 }
 
 /// A message from a controller to a worker.
@@ -62,7 +62,7 @@ pub enum ControllerMessage {
     /// Rejects the worker with a one-line reason. `retry` is set if a later try may succeed.
     Refused { reason: String, retry: bool },
     /// The worker's complete assignment set. `answers` is the number of the latest report that the leader has processed.
-    Orders { answers: u64, orders: Orders },
+    Orders { answers: u64, orders: Assignments },
     /// Asks the worker to open an upload stream with this id and send the requested output.
     OpenLog { stream: u64, request: LogRequest },
 }

@@ -254,7 +254,7 @@ impl End {
 
     pub fn of(spec: &JobSpec, started: Option<Timestamp>, stop: Option<StopReason>) -> End {
         match (stop, spec.time_limit, started) {
-            (Some(StopReason::Preempted), _, _) => End::In(spec.time_to_leave()),
+            (Some(StopReason::Preempted), _, _) => End::In(spec.max_stop_time()),
             (Some(_), _, _) => End::In(spec.stop.grace),
             (None, None, _) => End::Unknown,
             (None, Some(limit), None) => End::In(limit),
@@ -276,7 +276,7 @@ pub(super) fn holdings(state: &State, id: WorkerId) -> Vec<Holding> {
             user: job.user.clone(),
             piece: Piece::of(&part.slice, worker),
             end: End::of(&job.spec, attempt.started_at, attempt.stop),
-            grace: job.spec.time_to_leave(),
+            grace: job.spec.max_stop_time(),
         })
     };
     state.attempts_on(id).filter_map(holding).collect()

@@ -19,7 +19,7 @@ impl Stay<'_> {
     /// limit may start on a worker that will shut down; otherwise ephemeral workers would never get such jobs.
     pub fn may_begin(&self, worker: WorkerId, at: Timestamp) -> bool {
         let until = self.limit.map(|limit| at + limit);
-        let booked = self.state.rules().booked_from(worker, self.user, self.now);
+        let booked = self.state.rules().reserved_from(worker, self.user, self.now);
         let leaves_at = self.state.workers.get(&worker).and_then(|row| row.leaves_at);
         booked.is_none_or(|(_, from)| until.is_some_and(|until| until <= from))
             && leaves_at.is_none_or(|leaves_at| until.unwrap_or(at) < leaves_at)

@@ -28,7 +28,7 @@ pub use self::query::TaskCounts;
 pub use self::table::{Change, Table};
 use self::usage::Spent;
 use crate::model::{
-    Account, Happening, IdempotencyKey, IndexSet, Job, JobId, Queue, QueueName, Rules, Task,
+    Account, ClusterEvent, IdempotencyKey, IndexSet, Job, JobId, Queue, QueueName, Rules, Task,
     TaskId, Timestamp, Token, TokenName, Usage, Worker, WorkerId,
 };
 
@@ -50,7 +50,7 @@ pub struct State {
     orders_versions: BTreeMap<WorkerId, u64>,
     feed: Feed,
     spent: Spent,
-    told: Vec<Happening>,
+    told: Vec<ClusterEvent>,
 }
 
 /// Cluster-wide counters, settings and the state's clock.
@@ -119,7 +119,7 @@ pub struct Changes {
     /// New usage, to be added to the stored totals.
     pub usage: BTreeMap<Account, Usage>,
     /// New cluster events for `drigs events`.
-    pub told: Vec<Happening>,
+    pub told: Vec<ClusterEvent>,
 }
 
 /// The highest feature level that this build supports. Each level adds:

@@ -2,8 +2,8 @@
 //! decision depends on them.
 
 use crate::model::{
-    Attempt, AttemptId, Ending, Gpu, GpuHealth, Grant, Happening, JobId, Note, RuleChange,
-    TokenChange, What, Worker, WorkerId, WorkerName, counted,
+    Attempt, AttemptId, Ending, Gpu, GpuHealth, Grant, ClusterEvent, JobId, Note, RuleChange,
+    TokenChange, EventKind, Worker, WorkerId, WorkerName, counted,
 };
 use crate::state::{Command, Event, Outcome, State, Target};
 
@@ -20,7 +20,7 @@ impl State {
         let begin = self.told.len();
         if let Some(note) = self.asked(&command) {
             let job = note.job;
-            self.tell(job, What::Other(note));
+            self.tell(job, EventKind::Other(note));
         }
         let outcome = self.apply(command);
         match &outcome {
@@ -30,14 +30,14 @@ impl State {
         outcome
     }
 
-    pub(super) fn tell(&mut self, job: Option<JobId>, what: What) {
+    pub(super) fn tell(&mut self, job: Option<JobId>, what: EventKind) {
         let user = job.and_then(|job| Some(self.jobs.get(&job)?.user.clone()));
-        self.told.push(Happening { at: self.counters.now, user, what });
+        self.told.push(ClusterEvent { at: self.counters.now, user, what });
     }
 
     pub(super) fn tell_start(&mut self, attempt: AttemptId, parts: &Attempt) {
         let workers = self.names_of(parts);
-        self.tell(Some(attempt.task.job), What::Started { attempt, workers });
+        self.tell(Some(attempt.task.job), EventKind::Started { attempt, workers });
     }
 
     pub(super) fn tell_end(
@@ -55,7 +55,7 @@ impl State {
             message: ending.message.clone(),
             ..Ending::new(ending.reason, ending.at)
         };
-        self.tell(Some(attempt.task.job), What::Ended { attempt, workers, ending, again });
+        self.tell(Some(attempt.task.job), EventKind::Ended { attempt, workers, ending, again });
     }
 
     fn names_of(&self, attempt: &Attempt) -> Vec<WorkerName> {
@@ -144,10 +144,10 @@ impl State {
                 let Some(job) = self.jobs.get(id) else { return };
                 let (name, user) = (job.spec.name.clone(), job.user.clone());
                 let tasks = job.spec.tasks();
-                self.tell(Some(*id), What::Submitted { job: *id, name, user, tasks });
+                self.tell(Some(*id), EventKind::Submitted { job: *id, name, user, tasks });
             }
             Event::JobFinished(job, state) => {
-                self.tell(Some(*job), What::Finished { job: *job, state: *state });
+                self.tell(Some(*job), EventKind::Finished { job: *job, state: *state });
             }
             Event::WorkerRegistered(id) => {
                 self.tell_arrival(*id, before.worker.as_ref());
@@ -205,7 +205,7 @@ impl State {
     fn tell_of_worker(&mut self, id: WorkerId, event: &'static str, more: &str) {
         let name = self.name_of(id);
         let text = format!("{name}{more}");
-        self.tell(None, What::Other(Note { worker: Some(name), ..Note::new(event, text) }));
+        self.tell(None, EventKind::Other(Note { worker: Some(name), ..Note::new(event, text) }));
     }
 
     /// Emits an event for each GPU that entered or left quarantine.
@@ -225,7 +225,7 @@ impl State {
             };
             notes.push(Note { worker: Some(worker.name.clone()), ..Note::new(event, text) });
         }
-        notes.into_iter().for_each(|note| self.tell(None, What::Other(note)));
+        notes.into_iter().for_each(|note| self.tell(None, EventKind::Other(note)));
     }
 }
 

@@ -36,9 +36,9 @@ use self::{
     tails::Allowance,
 };
 use crate::model::{
-    AttemptId, AttemptReport, Backend, EndReason, Ending, LostAfter, Millis, Order, OrderStamp,
-    Orders, Phase, StopReason,
-    lineage::{Kinship, kinship},
+    AttemptId, AttemptReport, Backend, EndReason, Ending, LostAfter, Millis, Assignment, AssignmentStamp,
+    Assignments, Phase, StopReason,
+    lineage::{Relation, relation},
 };
 use crate::rpc::{
     hub_client::Session,
@@ -75,7 +75,7 @@ pub struct Agent {
     supervisor: Supervisor,
     contact: Contact,
     attempts: BTreeMap<AttemptId, Entry>,
-    orders: Vec<Order>,
+    orders: Vec<Assignment>,
     /// Whether they came in this session.
     ordered: bool,
     /// How long a stop for lost contact may take: the controllers wait only so much longer.
@@ -418,14 +418,14 @@ impl Agent {
     fn join(&mut self, welcome: &Welcome) -> anyhow::Result<()> {
         let theirs = &welcome.cluster_id;
         let mut identity = Identity { cluster_id: Some(theirs.clone()), ..self.identity.clone() };
-        match self.identity.cluster_id.as_deref().map(|own| kinship(own, theirs)) {
-            Some(Kinship::Same) => return Ok(()),
-            None | Some(Kinship::Newer) => {}
-            Some(Kinship::Older | Kinship::Rival) => anyhow::bail!(
+        match self.identity.cluster_id.as_deref().map(|own| relation(own, theirs)) {
+            Some(Relation::Same) => return Ok(()),
+            None | Some(Relation::Newer) => {}
+            Some(Relation::Older | Relation::Rival) => anyhow::bail!(
                 "cluster {theirs} is an older or conflicting generation of this worker's cluster"
             ),
             // The cluster of before is gone, by an operator's word; this one's terms are its own.
-            Some(Kinship::Stranger) => identity.stamp = OrderStamp::default(),
+            Some(Relation::Stranger) => identity.stamp = AssignmentStamp::default(),
         }
         identity.save(self.supervisor.dir().root())?;
         if self.identity.cluster_id.is_some() {
@@ -451,7 +451,7 @@ impl Agent {
     async fn take_orders(
         &mut self,
         answers: u64,
-        orders: Orders,
+        orders: Assignments,
         unanswered: &mut VecDeque<(u64, BootTime)>,
     ) -> anyhow::Result<()> {
         if orders.stamp < self.identity.stamp {
@@ -479,9 +479,9 @@ impl Agent {
     }
 
     /// Remembers whom it obeyed; on disk only when the leader changes.
-    fn note_stamp(&mut self, stamp: OrderStamp) -> anyhow::Result<()> {
+    fn note_stamp(&mut self, stamp: AssignmentStamp) -> anyhow::Result<()> {
         if stamp.term != self.identity.stamp.term {
-            let kept = OrderStamp { term: stamp.term, index: 0 };
+            let kept = AssignmentStamp { term: stamp.term, index: 0 };
             let identity = Identity { stamp: kept, ..self.identity.clone() };
             identity.save(self.supervisor.dir().root())?;
         }
@@ -521,7 +521,7 @@ impl Agent {
     /// How long a report may wait for others to share its way: nothing here depends on the answer as long as tasks wait
     /// for their turn, and a log entry costs the same for one end as for twenty.
     fn patience(&self) -> Duration {
-        let waits = |order: &Order| order.prefetched && !self.attempts.contains_key(&order.attempt);
+        let waits = |order: &Assignment| order.prefetched && !self.attempts.contains_key(&order.attempt);
         if self.orders.iter().any(waits) { COALESCED } else { Duration::ZERO }
     }
 
@@ -558,7 +558,7 @@ impl Agent {
             return None;
         }
         let work = Work { gpu_indices: self.assign_gpus(order, &work.gpus), ..work };
-        let container = order.spec.container.as_ref().filter(|_| order.spec.is_contained());
+        let container = order.spec.container.as_ref().filter(|_| order.spec.uses_container());
         let launch = match (container, self.docker.current()) {
             (None, _) => driver::native::launch(&work),
             (Some(container), Some(docker)) => docker.launch(&work, container),
@@ -578,14 +578,14 @@ impl Agent {
 
     /// Whether it would have to end as soon as it began: the orders were long under way, or its turn came when no leader
     /// had been heard for as long as it may run on. It may run elsewhere by now.
-    fn is_late(&self, order: &Order) -> bool {
+    fn is_late(&self, order: &Assignment) -> bool {
         match order.lost_after {
             LostAfter::After(length) => BootTime::now().since(self.contact.last()) >= length,
             LostAfter::Keep => false,
         }
     }
 
-    fn work(&self, order: &Order) -> Work {
+    fn work(&self, order: &Assignment) -> Work {
         let spec = &order.spec;
         let dir = self.supervisor.dir().attempt(order.attempt);
         Work {

@@ -11,7 +11,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::model::{Epoch, OrderStamp};
+use crate::model::{Epoch, AssignmentStamp};
 
 /// The contents of `worker.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,7 +23,7 @@ pub struct Identity {
     /// The worker's cluster, set when a controller first accepts the worker.
     pub cluster_id: Option<String>,
     /// The stamp of the last accepted assignments. Leaders of earlier terms are ignored, even after a restart.
-    pub stamp: OrderStamp,
+    pub stamp: AssignmentStamp,
     /// The last known controller addresses, in case those in `--join` have all been replaced by the next start.
     #[serde(default)]
     pub controllers: Vec<String>,
@@ -95,7 +95,7 @@ impl Identity {
             boot_id: boot_id.to_owned(),
             epoch: Epoch(1),
             cluster_id: None,
-            stamp: OrderStamp::default(),
+            stamp: AssignmentStamp::default(),
             controllers: Vec::new(),
             home: None,
         });

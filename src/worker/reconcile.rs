@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::{AttemptId, Bytes, MilliCpus, Order, StopReason};
+use crate::model::{AttemptId, Bytes, MilliCpus, Assignment, StopReason};
 
 /// The state of an attempt on this worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct Capacity {
 
 /// Returns the actions that bring the local attempts in line with the assignments.
 pub fn reconcile(
-    orders: &[Order],
+    orders: &[Assignment],
     local: &BTreeMap<AttemptId, Local>,
     capacity: Capacity,
 ) -> Vec<Action> {
@@ -62,7 +62,7 @@ pub fn reconcile(
     actions
 }
 
-fn action_for(order: &Order, local: Option<&Local>, room: &mut Room) -> Option<Action> {
+fn action_for(order: &Assignment, local: Option<&Local>, room: &mut Room) -> Option<Action> {
     match (local, order.stop) {
         (None, _) if order.begun => Some(Action::Account(order.attempt)),
         (None, Some(reason)) => Some(Action::Decline(order.attempt, reason)),
@@ -104,7 +104,7 @@ impl Room {
 
     /// Reserves capacity for an assignment, and returns whether it can start now. The controllers have already checked capacity
     /// for assignments that are not prefetched, so those wait only for unassigned attempts to exit.
-    fn take(&mut self, order: &Order) -> bool {
+    fn take(&mut self, order: &Assignment) -> bool {
         let slice = &order.slice;
         let fits = slice.cpus <= self.cpus && slice.memory <= self.memory;
         let starts = match (order.prefetched, self.leftovers) {

@@ -9,12 +9,12 @@ const CUT: &str = "…";
 /// Returns the tail of an output of `length` bytes that ends with `printed`, or `None` if the output is empty.
 pub fn of(printed: &[u8], length: Bytes, rank: Option<u32>) -> Option<Tail> {
     let tail = |text: String| (!text.is_empty()).then_some(Tail { text, of: length, rank });
-    let is_whole = printed.len() as u64 == length.0 && printed.len() <= Tail::MOST;
+    let is_whole = printed.len() as u64 == length.0 && printed.len() <= Tail::MAX_LEN;
     if let (true, Ok(text)) = (is_whole, str::from_utf8(printed)) {
         return tail(text.to_owned());
     }
     let text = String::from_utf8_lossy(printed);
-    let mut room = Tail::MOST;
+    let mut room = Tail::MAX_LEN;
     let mut lines = Vec::new();
     for line in text.lines().rev().map(shown) {
         let length = line.len() + 1;
@@ -63,7 +63,7 @@ mod tests {
         assert_eq!(text(&printed, 1 << 20).unwrap(), "begun\nepoch 1: 299\nloss 0.5\n");
         let lines: String = (0..1000).map(|number| format!("line {number}\n")).collect();
         let kept = text(&lines, lines.len() as u64).unwrap();
-        assert!(kept.len() <= Tail::MOST && kept.len() > Tail::MOST - 10, "{}", kept.len());
+        assert!(kept.len() <= Tail::MAX_LEN && kept.len() > Tail::MAX_LEN - 10, "{}", kept.len());
         assert!(lines.ends_with(&kept) && kept.starts_with("line "), "{kept}");
     }
 
@@ -71,7 +71,7 @@ mod tests {
     fn of_a_line_that_has_no_room_the_end_is_kept() {
         let kept = text(&"äö".repeat(3000), 12_000).unwrap();
         assert!(kept.starts_with('…') && kept.ends_with("äö\n"), "{kept}");
-        assert!(kept.len() <= Tail::MOST && kept.len() > Tail::MOST - 5, "{}", kept.len());
+        assert!(kept.len() <= Tail::MAX_LEN && kept.len() > Tail::MAX_LEN - 5, "{}", kept.len());
         let odd = of(&[0xff, b'a', b'\n'], Bytes(3), None).unwrap();
         assert_eq!(odd.text, "\u{fffd}a\n");
     }

@@ -15,7 +15,7 @@ use crate::cli::{
     failure::{Failure, code},
     screen::Screen,
 };
-use crate::model::lineage::{Kinship, kinship};
+use crate::model::lineage::{Relation, relation};
 use crate::rpc::{
     api::{Api, ClusterView, ErrorKind},
     offline::{LostMember, RecoveredView, SurvivorView},
@@ -139,19 +139,19 @@ fn check_log_is_newest<'a>(
 fn abort_reason(survivor: &SurvivorView, cluster: &ClusterView) -> Option<String> {
     let SurvivorView { controller, cluster_id, .. } = survivor;
     let peer_cluster = &cluster.cluster_id;
-    match kinship(cluster_id, peer_cluster) {
-        Kinship::Same if has_quorum(cluster) => Some(String::from(
+    match relation(cluster_id, peer_cluster) {
+        Relation::Same if has_quorum(cluster) => Some(String::from(
             "and has a leader and a quorum. Start this controller normally, and it will rejoin",
         )),
-        Kinship::Newer => Some(format!(
+        Relation::Newer => Some(format!(
             "in cluster {peer_cluster}, which was already recovered without controller {controller}, so this controller cannot rejoin. \
              To reuse this machine, start a controller with an empty data directory and an unused ID, then run `drigs cluster add`"
         )),
-        Kinship::Rival if has_quorum(cluster) => Some(format!(
+        Relation::Rival if has_quorum(cluster) => Some(format!(
             "in cluster {peer_cluster}, which was recovered from another controller and has a quorum. Keep only one of the two clusters: \
              restart the other's controllers with empty data directories and unused IDs, then run `drigs cluster add` for each"
         )),
-        Kinship::Same | Kinship::Rival | Kinship::Older | Kinship::Stranger => None,
+        Relation::Same | Relation::Rival | Relation::Older | Relation::Stranger => None,
     }
 }
 
@@ -172,9 +172,9 @@ pub async fn find_quorum(
 
 /// Returns whether `cluster` is the same cluster or the result of another recovery of it.
 fn is_related(cluster_id: &str, cluster: &ClusterView) -> bool {
-    match kinship(cluster_id, &cluster.cluster_id) {
-        Kinship::Same | Kinship::Newer | Kinship::Rival => true,
-        Kinship::Older | Kinship::Stranger => false,
+    match relation(cluster_id, &cluster.cluster_id) {
+        Relation::Same | Relation::Newer | Relation::Rival => true,
+        Relation::Older | Relation::Stranger => false,
     }
 }
 

@@ -29,7 +29,7 @@ pub struct DryRun<'a> {
 
 impl<'a> DryRun<'a> {
     pub fn new(spec: &'a JobSpec, submitted: &'a Submitted) -> Self {
-        let on_host = |name| spec.env.get(name).filter(|_| !spec.is_contained());
+        let on_host = |name| spec.env.get(name).filter(|_| !spec.uses_container());
         let submit_dir = on_host(SUBMIT_DIR).filter(|_| spec.files.is_none());
         DryRun {
             submitted,

@@ -9,7 +9,7 @@ use std::{
 use futures::{FutureExt as _, StreamExt as _, future, stream};
 
 use crate::model::{
-    AttemptId, Bytes, ComputeCapability, Confinement, EndReason, Explanation, Grant, JobId,
+    AttemptId, Bytes, ComputeCapability, Isolation, EndReason, Explanation, Grant, JobId,
     JobSpec, MilliCpus, Millis, Queue, Role, RuleChange, Rules, TaskState, Timestamp, TokenChange,
     TokenName, Usage, UserName, WaitReason,
 };
@@ -340,7 +340,7 @@ impl Api for Fake {
             ephemeral: false,
             registered_at: before(100_000),
             heard_ms_ago: Some(1200),
-            confinement: Some(Confinement {
+            confinement: Some(Isolation {
                 memory: id == "w1",
                 cpus: true,
                 how: String::from("control groups"),

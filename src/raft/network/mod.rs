@@ -13,7 +13,7 @@ pub use self::claims::Claims;
 pub use self::client::{AddressBook, Network, PeerError};
 pub use self::failures::Failures;
 pub use self::server::PeerService;
-use crate::model::lineage::{self, Kinship};
+use crate::model::lineage::{self, Relation};
 use crate::raft::NodeId;
 
 /// This controller's credentials. Each peer request carries them with the target's ID, so that misdirected requests are rejected.
@@ -74,12 +74,12 @@ impl Identity {
 }
 
 /// Returns how the caller's cluster is related to cluster `own`, and the caller's cluster ID.
-fn kinship<'a>(metadata: &'a MetadataMap, own: Option<&str>) -> Result<(Kinship, &'a str), Status> {
+fn kinship<'a>(metadata: &'a MetadataMap, own: Option<&str>) -> Result<(Relation, &'a str), Status> {
     let own = own.ok_or_else(|| {
         Status::failed_precondition("this controller has not joined a cluster yet")
     })?;
     let theirs = text(metadata, CLUSTER);
-    Ok((lineage::kinship(own, theirs), theirs))
+    Ok((lineage::relation(own, theirs), theirs))
 }
 
 fn sender(metadata: &MetadataMap) -> NodeId {

@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::blocking::BlockingExecutor;
-use crate::model::lineage::Kinship;
+use crate::model::lineage::Relation;
 use crate::raft::{
     Clock, NodeId,
     dismissal::{Dismissal, Verdict, refuse_left_behind, refuse_removed},
@@ -62,23 +62,23 @@ impl PeerService {
         let (kinship, theirs) = kinship(metadata, own.as_deref())?;
         let (sender, own) = (sender(metadata), own.unwrap_or_default());
         match kinship {
-            Kinship::Same if self.state_machine.shared().was_removed(sender) => {
+            Relation::Same if self.state_machine.shared().was_removed(sender) => {
                 return Err(refuse_removed(sender, &own));
             }
-            Kinship::Same => {}
-            Kinship::Older => return Err(refuse_left_behind(sender, &own)),
-            Kinship::Newer => {
+            Relation::Same => {}
+            Relation::Older => return Err(refuse_left_behind(sender, &own)),
+            Relation::Newer => {
                 self.dismissal.carry_out(&Verdict::LeftBehind(theirs.to_owned()));
                 return Err(Status::unavailable(
                     "this controller predates a cluster recovery and is exiting",
                 ));
             }
-            Kinship::Rival => {
+            Relation::Rival => {
                 return Err(Status::failed_precondition(format!(
                     "cluster {own} was recovered twice, also as {theirs}: keep one cluster, and restart the controllers of the other with empty directories"
                 )));
             }
-            Kinship::Stranger => {
+            Relation::Stranger => {
                 return Err(Status::failed_precondition(format!(
                     "this controller belongs to cluster {own}, the caller to cluster {theirs}"
                 )));
@@ -186,10 +186,10 @@ impl Peer for PeerService {
         self.identity.check(request.metadata())?;
         let own = self.dir.cluster_id();
         match kinship(request.metadata(), own.as_deref()) {
-            Ok((Kinship::Newer, theirs)) => {
+            Ok((Relation::Newer, theirs)) => {
                 self.dismissal.carry_out(&Verdict::LeftBehind(theirs.to_owned()));
             }
-            Ok((Kinship::Same, _)) if request.get_ref().receiver_was_removed => {
+            Ok((Relation::Same, _)) if request.get_ref().receiver_was_removed => {
                 self.dismissal.carry_out(&Verdict::Removed);
             }
             _ => {}

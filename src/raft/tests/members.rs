@@ -6,7 +6,7 @@ use openraft::{BasicNode, EntryPayload};
 use tokio::net::TcpSocket;
 
 use crate::blocking::BlockingExecutor;
-use crate::model::Happening;
+use crate::model::ClusterEvent;
 use crate::raft::{
     MemberError, OpenError,
     members::Unfound,
@@ -26,7 +26,7 @@ async fn a_controller_is_added_and_another_removed() {
     let leader = cluster.leader().await;
     let before = cluster.raft(leader).inner.network.clock.now();
     cluster.add(4, &address).await;
-    let is_change = |it: &Happening| it.what.event() == "MEMBERS" && it.at >= before;
+    let is_change = |it: &ClusterEvent| it.what.event() == "MEMBERS" && it.at >= before;
     let told = cluster.raft(leader).chronicle().read(None, 9, is_change).happenings;
     let told: Vec<String> = told.iter().map(|(_, it)| it.what.to_string()).collect();
     assert!(told[0].contains("controller 4 at") && told.len() == 2, "{told:?}");

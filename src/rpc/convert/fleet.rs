@@ -1,6 +1,6 @@
 //! Workers, GPUs and queues, as people see them and act on them.
 
-use crate::model::{Bytes, Confinement, MilliCpus, Queue, Timestamp};
+use crate::model::{Bytes, Isolation, MilliCpus, Queue, Timestamp};
 use crate::rpc::{
     api::{Consistency, GpuView, QueueView, WorkerAction, WorkerView},
     convert::{Malformed, all},
@@ -90,15 +90,15 @@ impl TryFrom<proto::WorkerView> for WorkerView {
     }
 }
 
-impl From<Confinement> for proto::Confinement {
-    fn from(Confinement { memory, cpus, how }: Confinement) -> Self {
+impl From<Isolation> for proto::Confinement {
+    fn from(Isolation { memory, cpus, how }: Isolation) -> Self {
         proto::Confinement { memory, cpus, how }
     }
 }
 
-impl From<proto::Confinement> for Confinement {
+impl From<proto::Confinement> for Isolation {
     fn from(proto::Confinement { memory, cpus, how }: proto::Confinement) -> Self {
-        Confinement { memory, cpus, how }
+        Isolation { memory, cpus, how }
     }
 }
 

@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::{decode_batch, encode_commands, join_commands};
 use crate::model::{
-    Array, AttemptId, Backend, Booking, Bytes, Checkpoint, ComputeCapability, Container,
+    Array, AttemptId, Backend, Reservation, Bytes, Checkpoint, ComputeCapability, Container,
     Dependency, DependencyKind, Distribution, EndReason, Ending, Epoch, Files, Gpu, GpuGrant,
     GpuHealth, GpuRequest, GpuUuid, Grant, IdempotencyKey, JobId, JobSpec, Launcher, Layout,
     LostAfter, MilliCpus, Millis, Notice, Placement, Policy, Pull, Queue, QueueName, Request,
@@ -264,7 +264,7 @@ fn rule() -> UserRule {
 }
 
 fn booking() -> RuleChange {
-    let booking = Booking {
+    let booking = Reservation {
         workers: [WorkerId(7)].into(),
         users: [UserName::from("ada")].into(),
         from: Timestamp(1_700_000_000_000),

@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::model::{AttemptId, JobId, JobSpec, Master, Order, OrderStamp, Orders, UserName};
+use crate::model::{AttemptId, JobId, JobSpec, Master, Assignment, AssignmentStamp, Assignments, UserName};
 use crate::rpc::{
     convert::{Malformed, optional, required, session},
     proto::{self, controller_message::Kind},
@@ -36,7 +36,7 @@ pub(crate) struct Decoder {
 /// An assignment that both ends have, and the number of its spec.
 #[derive(Debug)]
 struct Known {
-    order: Order,
+    order: Assignment,
     spec: u64,
 }
 
@@ -57,7 +57,7 @@ impl Encoder {
         vec![proto::ControllerMessage { kind: Some(kind) }]
     }
 
-    fn orders(&mut self, answers: u64, orders: Orders) -> Vec<proto::ControllerMessage> {
+    fn orders(&mut self, answers: u64, orders: Assignments) -> Vec<proto::ControllerMessage> {
         let mut messages = Vec::new();
         let mut before = std::mem::take(&mut self.sent);
         let mut wire = Vec::with_capacity(orders.orders.len());
@@ -90,7 +90,7 @@ impl Encoder {
     }
 
     /// Returns the number of the assignment's spec. Appends the spec to `messages` if the worker does not have it.
-    fn number(&mut self, order: &Order, ahead: &mut Vec<Kind>) -> u64 {
+    fn number(&mut self, order: &Assignment, ahead: &mut Vec<Kind>) -> u64 {
         let job = order.attempt.task.job;
         if let Some((number, spec)) = self.specs.get(&job)
             && same_spec(spec, &order.spec)
@@ -116,7 +116,7 @@ impl Encoder {
     }
 }
 
-fn same_body(one: &Order, other: &Order) -> bool {
+fn same_body(one: &Assignment, other: &Assignment) -> bool {
     one.slice == other.slice
         && same_spec(&one.spec, &other.spec)
         && one.lost_after == other.lost_after
@@ -128,7 +128,7 @@ fn same_spec(one: &Arc<JobSpec>, other: &Arc<JobSpec>) -> bool {
     Arc::ptr_eq(one, other) || one == other
 }
 
-fn body(order: &Order, spec: u64) -> proto::OrderBody {
+fn body(order: &Assignment, spec: u64) -> proto::OrderBody {
     proto::OrderBody {
         slice: Some((&order.slice).into()),
         spec,
@@ -194,8 +194,8 @@ impl Decoder {
         }
         let used: BTreeSet<u64> = self.received.values().map(|known| known.spec).collect();
         self.specs.retain(|number, _| used.contains(number));
-        let stamp = OrderStamp { term: wire.term, index: wire.index };
-        let orders = Orders { stamp, orders, lease: session::lease(wire.lease_ms)? };
+        let stamp = AssignmentStamp { term: wire.term, index: wire.index };
+        let orders = Assignments { stamp, orders, lease: session::lease(wire.lease_ms)? };
         Ok(ControllerMessage::Orders { answers: wire.answers, orders })
     }
 
@@ -217,7 +217,7 @@ impl Decoder {
 
     fn with_body(&self, attempt: AttemptId, body: proto::OrderBody) -> Result<Known, Malformed> {
         let (spec, user) = self.specs.get(&body.spec).ok_or(Malformed::Missing("shared_spec"))?;
-        let order = Order {
+        let order = Assignment {
             attempt,
             slice: required(body.slice, "order.slice")?,
             spec: spec.clone(),

@@ -1,7 +1,7 @@
 //! What operators lay down for the whole cluster.
 
 use crate::model::{
-    Booking, Millis, Policy, RuleChange, Rules, Timestamp, UserName, UserRule, WorkerId,
+    Reservation, Millis, Policy, RuleChange, Rules, Timestamp, UserName, UserRule, WorkerId,
 };
 use crate::rpc::{
     convert::{Malformed, required, same_variants},
@@ -119,7 +119,7 @@ fn read_user(user: User) -> Result<(UserName, UserRule), Malformed> {
     Ok((UserName::new(user.name), rule))
 }
 
-fn book(name: &str, booking: &Booking) -> Book {
+fn book(name: &str, booking: &Reservation) -> Book {
     Book {
         name: name.to_owned(),
         workers: booking.workers.iter().map(|id| id.0).collect(),
@@ -129,11 +129,11 @@ fn book(name: &str, booking: &Booking) -> Book {
     }
 }
 
-fn read_book(book: Book) -> Result<(String, Booking), Malformed> {
+fn read_book(book: Book) -> Result<(String, Reservation), Malformed> {
     if book.name.is_empty() {
         return Err(Malformed::Missing("book.name"));
     }
-    let booking = Booking {
+    let booking = Reservation {
         workers: book.workers.into_iter().map(WorkerId).collect(),
         users: book.users.into_iter().map(UserName::new).collect(),
         from: Timestamp(book.from_ms),

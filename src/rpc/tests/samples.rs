@@ -9,11 +9,11 @@ use std::{
 use uuid::Uuid;
 
 use crate::model::{
-    Array, AttemptId, Backend, Booking, Bytes, Checkpoint, ComputeCapability, Confinement,
+    Array, AttemptId, Backend, Reservation, Bytes, Checkpoint, ComputeCapability, Isolation,
     Container, Dependency, DependencyKind, Distribution, EndReason, Ending, Epoch, Explanation,
     Files, Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUsage, GpuUuid, Grant, IdempotencyKey, JobId,
-    JobSpec, Launcher, Layout, LostAfter, Master, MilliCpus, Millis, Notice, Order, OrderStamp,
-    Orders, Policy, Pull, Queue, QueueName, Request, Retry, RetryCause, Role, Rules, Slice, Stop,
+    JobSpec, Launcher, Layout, LostAfter, Master, MilliCpus, Millis, Notice, Assignment, AssignmentStamp,
+    Assignments, Policy, Pull, Queue, QueueName, Request, Retry, RetryCause, Role, Rules, Slice, Stop,
     Tail, TaskId, TaskState, Timestamp, TokenChange, TokenHash, TokenName, Usage, UsageBy,
     UserName, UserRule, VramGuard, WaitReason, WorkerId, WorkerName,
 };
@@ -310,8 +310,8 @@ pub fn worker() -> WorkerView {
     }
 }
 
-pub fn confinement() -> Confinement {
-    Confinement { memory: true, cpus: false, how: "control groups".into() }
+pub fn confinement() -> Isolation {
+    Isolation { memory: true, cpus: false, how: "control groups".into() }
 }
 
 pub fn gpu_view() -> GpuView {
@@ -494,7 +494,7 @@ pub fn gpu() -> Gpu {
 pub fn rules() -> Rules {
     let policy =
         Policy { ageing: Some(Millis(5)), ..Policy::default().with("las, spread").unwrap() };
-    let booking = Booking {
+    let booking = Reservation {
         workers: BTreeSet::from([WorkerId(3)]),
         users: BTreeSet::from([UserName::from("ann")]),
         from: Timestamp(5),
@@ -538,14 +538,14 @@ pub fn ending() -> Ending {
 }
 
 /// Returns the assignments of a worker that runs all tasks of one array.
-pub fn orders_of_array(spec: JobSpec, tasks: u32) -> Orders {
+pub fn orders_of_array(spec: JobSpec, tasks: u32) -> Assignments {
     let spec = Arc::new(spec);
     let orders = (0..tasks).map(|index| order(index, spec.clone())).collect();
-    Orders { stamp: OrderStamp { term: 1, index: 2 }, orders, lease: Millis(10_000) }
+    Assignments { stamp: AssignmentStamp { term: 1, index: 2 }, orders, lease: Millis(10_000) }
 }
 
-pub fn order(index: u32, spec: Arc<JobSpec>) -> Order {
-    Order {
+pub fn order(index: u32, spec: Arc<JobSpec>) -> Assignment {
+    Assignment {
         attempt: AttemptId { task: TaskId { job: JobId(12), index }, number: 1 },
         slice: Slice {
             worker: WorkerId(3),

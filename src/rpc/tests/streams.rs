@@ -19,7 +19,7 @@ use super::{
     samples,
 };
 use crate::model::{
-    AttemptReport, Epoch, LostAfter, Millis, OrderStamp, Orders, Phase, TokenHash, TokenName,
+    AttemptReport, Epoch, LostAfter, Millis, AssignmentStamp, Assignments, Phase, TokenHash, TokenName,
     WorkerId,
 };
 use crate::rpc::{
@@ -206,8 +206,8 @@ async fn a_session_carries_both_ways() {
         ControllerMessage::OpenLog { stream: 9, request: samples::log_request() },
         ControllerMessage::Orders {
             answers: 2,
-            orders: Orders {
-                stamp: OrderStamp { term: 5, index: 8 },
+            orders: Assignments {
+                stamp: AssignmentStamp { term: 5, index: 8 },
                 orders: Vec::new(),
                 lease: Millis(10_000),
             },

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     model::{
-        Booking, Job, JobId, Layout, TaskId, TaskStatus, Timestamp, WaitReason, WorkerId, counted,
+        Reservation, Job, JobId, Layout, TaskId, TaskStatus, Timestamp, WaitReason, WorkerId, counted,
     },
     scheduler::{
         Reasons,
@@ -239,7 +239,7 @@ impl Waiting<'_> {
     }
 
     /// Returns the current and future advance reservations that exclude the job's user.
-    fn bookings(&self) -> impl Iterator<Item = (&String, &Booking)> {
+    fn bookings(&self) -> impl Iterator<Item = (&String, &Reservation)> {
         let (bookings, now) = (&self.reasons.state.rules().bookings, self.reasons.view.now);
         let user = &self.job.user;
         bookings.iter().filter(move |(_, it)| it.until > now && !it.users.contains(user))
@@ -248,7 +248,7 @@ impl Waiting<'_> {
     /// Describes workers that are reserved for other users, or that shut down before the job's time limit.
     fn closed(&self) -> Vec<String> {
         let (state, now) = (self.reasons.state, self.reasons.view.now);
-        let booked = |(name, booking): (&String, &Booking)| {
+        let booked = |(name, booking): (&String, &Reservation)| {
             let workers: Vec<String> =
                 booking.workers.iter().map(|id| worker_name(state, *id)).collect();
             let begin = match booking.from > now {

@@ -258,7 +258,7 @@ impl State {
         };
         let level = self.counters.feature_level;
         let blameless = ending.blameless && level >= CAUSES;
-        let tail = ending.tail.filter(|it| level >= TAILS && it.text.len() <= Tail::MOST);
+        let tail = ending.tail.filter(|it| level >= TAILS && it.text.len() <= Tail::MAX_LEN);
         let ran_for = ending.ran_for.filter(|_| level >= WORKER_TIMES);
         let run =
             ran_for.map(|length| run_interval(length, ending.at, attempt.placed_at, self.now()));
@@ -329,7 +329,7 @@ impl State {
         }
         let is_fatal = self.count_gpu_fault(id.task.job, &attempt);
         if is_fatal {
-            ending.remark("two GPUs failed under this job, so the job is not retried; if the hardware was at fault, use `drigs requeue`");
+            ending.append_message("two GPUs failed under this job, so the job is not retried; if the hardware was at fault, use `drigs requeue`");
         }
         let mut task = self.tasks.get(&id.task).expect("put by the caller").clone();
         let job = self.jobs.get(&id.task.job).expect("a task's job is in memory");
@@ -343,7 +343,7 @@ impl State {
             Some(not_before) => {
                 if let Demand::More(memory) = demand {
                     self.raise_vram(id.task.job, memory);
-                    ending.remark(&format!("its next try asks for {memory} of VRAM"));
+                    ending.append_message(&format!("its next try asks for {memory} of VRAM"));
                 }
                 task.status = TaskStatus::Queued { not_before, last: Some(ending) };
                 self.put_task(id.task, task);
@@ -351,7 +351,7 @@ impl State {
             }
             None => {
                 if demand == Demand::TooMuch {
-                    ending.remark("no GPU has more VRAM than it had");
+                    ending.append_message("no GPU has more VRAM than it had");
                 }
                 self.put_task(id.task, task);
                 self.end_task(id.task, Some(attempt), ending, events);

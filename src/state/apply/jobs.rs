@@ -27,7 +27,7 @@ impl State {
         let SubmitJob { spec, user, key } = submission;
         let whole = Digest::of(&(&spec, &user));
         let (own_key, digest) = match self.counters.feature_level >= KEYS_OF_USERS {
-            true => (key.of(&user), digest_without_begin(&spec, &user).unwrap_or(whole)),
+            true => (key.scoped_to(&user), digest_without_begin(&spec, &user).unwrap_or(whole)),
             false => (key.clone(), whole),
         };
         // Keys stored before feature level 7 are not scoped to a user.
@@ -393,7 +393,7 @@ impl State {
         job.waits_for.clear();
         job.hold = None;
         if job.spec.files.is_some() {
-            job.spec = Arc::new(job.spec.described());
+            job.spec = Arc::new(job.spec.without_file_contents());
         }
         self.put_job(id, job);
         let counts = self.counts(id, self.jobs.get(&id).expect("put above"), self.now());

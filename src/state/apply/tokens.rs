@@ -33,7 +33,7 @@ impl State {
     fn add_token(&mut self, name: TokenName, token: Token) -> Outcome {
         match self.tokens.get(&name) {
             Some(known) if known.hash == token.hash => return Ok(Vec::new()),
-            Some(known) if !known.is_over(token.created_at) => {
+            Some(known) if !known.is_expired(token.created_at) => {
                 return Err(Rejection::TokenNameTaken(name));
             }
             Some(_) | None => {}
@@ -54,7 +54,7 @@ impl State {
         if self.tokens.get(&name).is_some_and(|known| known.hash == hash) {
             return Ok(Vec::new());
         }
-        let invitation = self.tokens.get(&by).filter(|token| !token.is_over(now)).cloned();
+        let invitation = self.tokens.get(&by).filter(|token| !token.is_expired(now)).cloned();
         let uses = match invitation.as_ref().map(|token| &token.grant) {
             Some(Grant::Join { uses }) if *uses != Some(0) => *uses,
             Some(_) | None => return Err(Rejection::TokenSpent(by)),

@@ -25,7 +25,7 @@ use self::recorder::Recorder;
 use self::show::show_state;
 pub(crate) use self::show::{clock, show_slice};
 use crate::{
-    model::{Account, Happening, MilliCpus, Timestamp, Usage, WorkerId},
+    model::{Account, ClusterEvent, MilliCpus, Timestamp, Usage, WorkerId},
     state::{Change, Changes, Command, Outcome, State, Table},
 };
 
@@ -153,7 +153,7 @@ struct Stored {
     rows: Option<State>,
     history: usize,
     usage: BTreeMap<Account, Usage>,
-    told: Vec<Happening>,
+    told: Vec<ClusterEvent>,
 }
 
 impl Stored {

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::World;
 use crate::{
     model::{
-        Array, AttemptId, Backend, Booking, Bytes, Dependency, DependencyKind, Distribution,
+        Array, AttemptId, Backend, Reservation, Bytes, Dependency, DependencyKind, Distribution,
         EndReason, Ending, Epoch, Gpu, GpuGrant, GpuHealth, GpuUuid, Grant, IdempotencyKey, JobId,
         JobSpec, Launcher, Layout, LostAfter, MilliCpus, Millis, Placement, Policy, Queue,
         QueueName, RetryCause, Role, RuleChange, Slice, TaskId, Timestamp, TokenChange, TokenHash,
@@ -436,7 +436,7 @@ fn booking(words: &mut Words, state: &State) -> RuleChange {
     let id = |name: &str| state.worker_named(name).expect("a worker").0;
     let workers = words.next().split(',').map(id).collect();
     let mut booking =
-        Booking { workers, users: BTreeSet::new(), from: Timestamp(0), until: Timestamp(u64::MAX) };
+        Reservation { workers, users: BTreeSet::new(), from: Timestamp(0), until: Timestamp(u64::MAX) };
     while words.rest.peek().is_some() {
         match words.next() {
             "for" => booking.users = words.next().split(',').map(UserName::from).collect(),

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt::Write as _};
 
 use crate::{
     model::{
-        Account, Attempt, Ending, GpuHealth, Happening, Job, JobId, Link, Mode, Part, PartStatus,
+        Account, Attempt, Ending, GpuHealth, ClusterEvent, Job, JobId, Link, Mode, Part, PartStatus,
         Slice, Task, TaskId, TaskStatus, Timestamp, Usage, Worker, WorkerId,
     },
     state::{Event, State},
@@ -77,7 +77,7 @@ pub(super) fn usage(usage: &BTreeMap<Account, Usage>) -> String {
     text
 }
 
-pub(super) fn told(it: &Happening) -> String {
+pub(super) fn told(it: &ClusterEvent) -> String {
     let user = it.user.as_ref().map(|user| format!(" of {user}")).unwrap_or_default();
     format!("{} {}{user}: {}\n", clock(it.at), it.what.event(), it.what)
 }

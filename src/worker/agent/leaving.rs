@@ -9,7 +9,7 @@ use tokio::{
 use tracing::warn;
 
 use super::Agent;
-use crate::model::{AttemptId, Millis, Order, StopReason};
+use crate::model::{AttemptId, Millis, Assignment, StopReason};
 use crate::worker::{
     clock::{BootTime, wall_clock},
     config::Config,
@@ -96,7 +96,7 @@ impl Agent {
     }
 
     /// What is to stop for another reason than before is told so: one that makes room and is cancelled then needs no checkpoint.
-    pub(super) fn renew_stops(&mut self, orders: &[Order]) {
+    pub(super) fn renew_stops(&mut self, orders: &[Assignment]) {
         for order in orders.iter().filter(|order| order.stop.is_some()) {
             let before = self.orders.iter().find(|before| before.attempt == order.attempt);
             let is_new = before.is_some_and(|before| before.stop != order.stop);

@@ -4,7 +4,7 @@ use tracing::warn;
 
 use super::{Agent, Entry};
 use crate::{
-    model::{AttemptId, EndReason, Ending, Millis, Order},
+    model::{AttemptId, EndReason, Ending, Millis, Assignment},
     worker::{
         attempt_dir::{Exit, Intent},
         clock::BootTime,
@@ -24,7 +24,7 @@ const HURRIED_FOR: Millis = Millis::from_secs(20);
 
 impl Agent {
     /// What lives here, with the GPUs that it was given.
-    fn tenant(&self, order: &Order) -> Option<Tenant> {
+    fn tenant(&self, order: &Assignment) -> Option<Tenant> {
         let entry = self.attempts.get(&order.attempt).filter(|entry| entry.ending.is_none())?;
         Some(Tenant {
             attempt: order.attempt,
@@ -50,10 +50,10 @@ impl Agent {
     }
 
     /// Restricts an attempt to its `gpus` where possible, and returns their indices inside the job (`None` for UUIDs).
-    pub(super) fn assign_gpus(&self, order: &Order, gpus: &[String]) -> Option<Vec<u32>> {
+    pub(super) fn assign_gpus(&self, order: &Assignment, gpus: &[String]) -> Option<Vec<u32>> {
         let seen = self.gpus.now();
         let minors = seen.minors_of(gpus).filter(|_| self.config.vram_guard == Mode::Enforce);
-        let is_restricted = order.spec.is_contained()
+        let is_restricted = order.spec.uses_container()
             || minors.is_some_and(|minors| self.groups.restrict_gpus(order.attempt, &minors));
         let visible = if is_restricted { Visibility::OwnGpus } else { Visibility::AllGpus };
         self.config.gpu_ids.indices(gpus, &seen, visible)

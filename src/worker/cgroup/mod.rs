@@ -36,7 +36,7 @@ pub use self::{
     place::Place,
 };
 use crate::{
-    model::{AttemptId, Bytes, Confinement, MilliCpus},
+    model::{AttemptId, Bytes, Isolation, MilliCpus},
     worker::{
         attempt_dir::{DataDir, Held, Launch},
         machine,
@@ -57,7 +57,7 @@ pub struct Groups {
 /// The cgroup features available to a worker that is started like the current process.
 #[derive(Clone, Debug)]
 pub struct Support {
-    pub confinement: Confinement,
+    pub confinement: Isolation,
     /// Whether jobs can be denied the GPUs of other jobs, or why not.
     pub device_filter: Result<(), String>,
     /// The hierarchies that cannot be used, each with the reason.
@@ -86,7 +86,7 @@ impl Groups {
     pub fn find(data: &Path, limits: bool) -> Groups {
         let places = places().into_iter().map(|place| if limits { place } else { place.bare() });
         let groups = Groups::among(places, data);
-        let Confinement { memory, cpus, how } = groups.confinement();
+        let Isolation { memory, cpus, how } = groups.confinement();
         let device_filter = groups.support().device_filter.err();
         let device_filter = device_filter.as_deref().unwrap_or("available");
         info!(
@@ -165,7 +165,7 @@ impl Groups {
     }
 
     /// Returns the isolation that these cgroups provide, for display to users.
-    pub fn confinement(&self) -> Confinement {
+    pub fn confinement(&self) -> Isolation {
         let finder = self.places.iter().find(|place| place.finds());
         let how = match finder.map(|place| place.kind) {
             Some(Kind::Unified) => String::from("control groups"),
@@ -176,7 +176,7 @@ impl Groups {
             }
         };
         let has = |what: fn(&Place) -> bool| self.places.iter().any(what);
-        Confinement { memory: has(|it| it.memory), cpus: has(|it| it.cpus), how }
+        Isolation { memory: has(|it| it.memory), cpus: has(|it| it.cpus), how }
     }
 
     /// Adds cgroups with the attempt's resource limits to `launch`. Containers get their cgroups from Docker instead.

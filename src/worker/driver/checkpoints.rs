@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path};
 use serde::{Deserialize, Serialize};
 
 use super::named;
-use crate::model::{Millis, Notice, Order};
+use crate::model::{Millis, Notice, Assignment};
 
 /// A job's checkpoint settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ const LATEST: &str = "latest";
 const LONGEST_NAME: u64 = 4096;
 
 impl Checkpoints {
-    pub fn of(order: &Order) -> Option<Checkpoints> {
+    pub fn of(order: &Assignment) -> Option<Checkpoints> {
         let asked = order.spec.checkpoint.as_ref()?;
         let own = |dir: &String| match order.spec.array {
             Some(_) => format!("{dir}/{}", order.attempt.task.index),

@@ -10,7 +10,7 @@ use std::{
 
 use super::named;
 use crate::{
-    model::{AttemptId, Backend, EndReason, Ending, Launcher, Master, Order},
+    model::{AttemptId, Backend, EndReason, Ending, Launcher, Master, Assignment},
     worker::{
         attempt_dir::{Portion, Rank},
         clock::wall_clock,
@@ -54,7 +54,7 @@ const TORCHRUN: [&str; 3] = ["--max_restarts", "0", "--no_python"];
 
 impl Gang {
     /// Returns this worker's part of the assigned gang, or `None` for a single-process job.
-    pub fn of(order: &Order, own_address: Option<IpAddr>) -> Option<Gang> {
+    pub fn of(order: &Assignment, own_address: Option<IpAddr>) -> Option<Gang> {
         let spec = &order.spec;
         let start = match (spec.backend, spec.launcher()) {
             (Backend::Distributed, Launcher::Drigs) => Start::Ranks,
@@ -187,7 +187,7 @@ pub fn split_launcher(argv: &[String]) -> (&[String], &[String]) {
 }
 
 /// Returns the failure to report if the attempt's ranks cannot start on this worker.
-pub fn obstacle(order: &Order, gang: Option<&Gang>) -> Option<Ending> {
+pub fn obstacle(order: &Assignment, gang: Option<&Gang>) -> Option<Ending> {
     let end = |reason, message: String| {
         Some(Ending { message: Some(message), ..Ending::new(reason, wall_clock()) })
     };

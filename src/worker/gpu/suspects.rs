@@ -92,7 +92,7 @@ impl Suspect {
             ending.message = Some(fault.to_string());
         } else if lacked_vram && is_robbed {
             ending.blameless = true;
-            ending.remark(ROBBED);
+            ending.append_message(ROBBED);
         }
         (tenant.attempt, ending)
     }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use drigs::model::{
-    AttemptId, AttemptReport, EndReason, Ending, GpuHealth, Millis, Order, Orders, Phase,
+    AttemptId, AttemptReport, EndReason, Ending, GpuHealth, Millis, Assignment, Assignments, Phase,
     StopReason, Timestamp,
 };
 use drigs::worker::reconcile::{Action, Capacity, Local, StopCause, reconcile};
@@ -27,7 +27,7 @@ pub struct Agent {
     /// When each report was sent, by the machine's clock.
     sent: BTreeMap<(usize, u64), u64>,
     /// The latest accepted assignments. `None` until the first arrive, which differs from an empty set.
-    orders: Option<Vec<Order>>,
+    orders: Option<Vec<Assignment>>,
 }
 
 impl World {
@@ -213,7 +213,7 @@ impl World {
     }
 
     /// Applies assignments, also from an earlier session. The stamp orders them, and the report that they answer gives their age.
-    fn obey(&mut self, number: usize, session: usize, answers: u64, orders: Orders) {
+    fn obey(&mut self, number: usize, session: usize, answers: u64, orders: Assignments) {
         let now = self.now;
         let trusts_all = self.has(Plant::WorkerIgnoresStamps);
         let from_receipt = self.has(Plant::ContactCountedFromReceipt);
@@ -281,7 +281,7 @@ impl World {
         changed
     }
 
-    fn take(&mut self, number: usize, orders: &[Order], action: Action) -> bool {
+    fn take(&mut self, number: usize, orders: &[Assignment], action: Action) -> bool {
         let order_of = |attempt| orders.iter().find(|order| order.attempt == attempt);
         match action {
             Action::Start(attempt) => {
@@ -314,7 +314,7 @@ impl World {
     }
 
     /// Starts an attempt, unless its assignment arrived so late that `lost_after` has passed. Returns whether it started.
-    fn start(&mut self, number: usize, order: &Order) -> bool {
+    fn start(&mut self, number: usize, order: &Assignment) -> bool {
         let it = &self.machines[number];
         let late = it.runs_until(order.lost_after).is_some_and(|end| end <= it.time(self.now));
         if (late && !self.has(Plant::LateStartCountsFromItsStart)) || order.slice.epoch != it.epoch
@@ -345,7 +345,7 @@ impl World {
     }
 
     /// Draws an attempt's outcome and run time from the parameters in the job's environment.
-    fn plan_of(&mut self, order: &Order) -> (Ending, Time) {
+    fn plan_of(&mut self, order: &Assignment) -> (Ending, Time) {
         let say = |key: &str| order.spec.env.get(key).and_then(|value| value.parse::<u64>().ok());
         let usual = say("USUAL_MS").unwrap_or(1000);
         let length = self.dice.between(1, usual);

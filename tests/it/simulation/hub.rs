@@ -1,7 +1,7 @@
 //! The controller side of worker sessions.
 
 use drigs::controller::reconcile;
-use drigs::model::{AttemptReport, OrderStamp, Orders, Phase};
+use drigs::model::{AttemptReport, AssignmentStamp, Assignments, Phase};
 use drigs::state::{Command, Event, Outcome};
 
 use super::cluster::{Origin, Session};
@@ -162,8 +162,8 @@ impl World {
         if silent_on_stops {
             orders.iter_mut().for_each(|order| order.stop = None);
         }
-        let stamp = OrderStamp { term: lead.term, index: it.applied as u64 };
-        let orders = Orders { stamp, orders, lease: lease.worker_part() };
+        let stamp = AssignmentStamp { term: lead.term, index: it.applied as u64 };
+        let orders = Assignments { stamp, orders, lease: lease.worker_part() };
         let answers = entry.answers;
         if lead.acknowledged_until.is_some() {
             self.met("deposed orders");

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drigs::model::{
     AttemptId, AttemptReport, Backend, Bytes, EndReason, Ending, Epoch, Gpu, GpuHealth, LostAfter,
-    MilliCpus, Millis, OrderStamp, Phase, Slice, Timestamp,
+    MilliCpus, Millis, AssignmentStamp, Phase, Slice, Timestamp,
 };
 use drigs::state::RegisterWorker;
 use uuid::Uuid;
@@ -41,7 +41,7 @@ pub struct Machine {
 
 #[derive(Default)]
 pub struct Disk {
-    pub stamp: OrderStamp,
+    pub stamp: AssignmentStamp,
     pub results: BTreeMap<AttemptId, AttemptReport>,
     /// Send time of the latest answered report since boot, by this machine's clock.
     pub contact: Option<u64>,

@@ -1,6 +1,6 @@
 //! Messages between workers and controllers: those of `rpc::session` without the informational fields.
 
-use drigs::model::{AttemptReport, Gpu, Orders};
+use drigs::model::{AttemptReport, Gpu, Assignments};
 use drigs::state::RegisterWorker;
 
 #[derive(Clone, Debug)]
@@ -19,6 +19,6 @@ pub enum Down {
     Refused,
     Orders {
         answers: u64,
-        orders: Orders,
+        orders: Assignments,
     },
 }

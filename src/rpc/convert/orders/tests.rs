@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use prost::Message;
 
 use super::{Decoder, Encoder};
-use crate::model::{JobId, JobSpec, MilliCpus, Order, OrderStamp, Orders, StopReason};
+use crate::model::{JobId, JobSpec, MilliCpus, Assignment, AssignmentStamp, Assignments, StopReason};
 use crate::rpc::{
     convert::Malformed,
     proto,
@@ -33,7 +33,7 @@ impl Stream {
         (arrived.remove(0), count, bytes)
     }
 
-    fn orders(&mut self, orders: &Orders) -> (usize, usize) {
+    fn orders(&mut self, orders: &Assignments) -> (usize, usize) {
         let message = ControllerMessage::Orders { answers: 4, orders: orders.clone() };
         let (arrived, count, bytes) = self.send(message.clone());
         assert_eq!(arrived, message);
@@ -68,7 +68,7 @@ fn bodies_and_specs_travel_once() {
 fn what_left_the_set_comes_whole_again() {
     let mut stream = Stream::default();
     let orders = orders_of_array(JobSpec::default(), 1);
-    let none = Orders { orders: Vec::new(), ..orders.clone() };
+    let none = Assignments { orders: Vec::new(), ..orders.clone() };
     let (_, first) = stream.orders(&orders);
     stream.orders(&none);
     assert!(stream.decoder.specs.is_empty() && stream.decoder.received.is_empty());
@@ -109,7 +109,7 @@ fn orders_without_what_they_build_on_are_refused() {
     assert_eq!(fault(&whole[1]), Malformed::Missing("shared_spec").to_string());
 }
 
-fn any_order() -> impl Strategy<Value = Order> {
+fn any_order() -> impl Strategy<Value = Assignment> {
     (0u64..3, 0u32..4, 0u32..3, 0u64..2, any::<bool>(), any::<bool>()).prop_map(
         |(job, index, priority, cpus, stop, prefetched)| {
             let spec = Arc::new(JobSpec { priority, ..JobSpec::default() });
@@ -124,12 +124,12 @@ fn any_order() -> impl Strategy<Value = Order> {
 }
 
 /// Generates an assignment set in which each attempt appears once.
-fn any_set() -> impl Strategy<Value = Orders> {
+fn any_set() -> impl Strategy<Value = Assignments> {
     proptest::collection::vec(any_order(), 0..8).prop_map(|mut orders| {
         let mut seen = std::collections::BTreeSet::new();
         orders.retain(|order| seen.insert(order.attempt));
-        let stamp = OrderStamp { term: 1, index: 2 };
-        Orders { stamp, orders, lease: crate::model::Millis(5) }
+        let stamp = AssignmentStamp { term: 1, index: 2 };
+        Assignments { stamp, orders, lease: crate::model::Millis(5) }
     })
 }
 

@@ -11,9 +11,9 @@ use crate::model::{
 
 /// A worker's desired state: all its attempts, with prefetched attempts in start order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Orders {
-    pub stamp: OrderStamp,
-    pub orders: Vec<Order>,
+pub struct Assignments {
+    pub stamp: AssignmentStamp,
+    pub orders: Vec<Assignment>,
     /// The minimum time without contact before the leader considers the worker unreachable.
     pub lease: Millis,
 }
@@ -22,14 +22,14 @@ pub struct Orders {
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub struct OrderStamp {
+pub struct AssignmentStamp {
     pub term: u64,
     /// Index of the last log entry that was applied when the assignments were computed.
     pub index: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Order {
+pub struct Assignment {
     pub attempt: AttemptId,
     pub slice: Slice,
     pub spec: Arc<JobSpec>,

@@ -5,16 +5,16 @@ use std::fmt;
 use crate::model::{AttemptId, Ending, JobId, TaskState, Timestamp, UserName, WorkerName};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Happening {
+pub struct ClusterEvent {
     pub at: Timestamp,
     /// The owner of the job that the event is about.
     pub user: Option<UserName>,
-    pub what: What,
+    pub what: EventKind,
 }
 
 /// The content of a cluster event. Frequent events have their own variants, so they are only formatted on demand.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum EventKind {
     Submitted {
         job: JobId,
         name: String,
@@ -60,63 +60,63 @@ impl Note {
     }
 }
 
-impl What {
+impl EventKind {
     /// Returns the event's type, such as `SUBMITTED`.
     pub fn event(&self) -> &'static str {
         match self {
-            What::Submitted { .. } => "SUBMITTED",
-            What::Started { .. } => "STARTED",
-            What::Ended { .. } => "ENDED",
-            What::Finished { state, .. } => state.as_str(),
-            What::Led { .. } => "LEADER",
-            What::Other(note) => note.event,
+            EventKind::Submitted { .. } => "SUBMITTED",
+            EventKind::Started { .. } => "STARTED",
+            EventKind::Ended { .. } => "ENDED",
+            EventKind::Finished { state, .. } => state.as_str(),
+            EventKind::Led { .. } => "LEADER",
+            EventKind::Other(note) => note.event,
         }
     }
 
     pub fn job(&self) -> Option<JobId> {
         match self {
-            What::Submitted { job, .. } | What::Finished { job, .. } => Some(*job),
-            What::Started { attempt, .. } | What::Ended { attempt, .. } => Some(attempt.task.job),
-            What::Led { .. } => None,
-            What::Other(note) => note.job,
+            EventKind::Submitted { job, .. } | EventKind::Finished { job, .. } => Some(*job),
+            EventKind::Started { attempt, .. } | EventKind::Ended { attempt, .. } => Some(attempt.task.job),
+            EventKind::Led { .. } => None,
+            EventKind::Other(note) => note.job,
         }
     }
 
     pub fn workers(&self) -> &[WorkerName] {
         match self {
-            What::Submitted { .. } | What::Finished { .. } | What::Led { .. } => &[],
-            What::Started { workers, .. } | What::Ended { workers, .. } => workers,
-            What::Other(note) => note.worker.as_slice(),
+            EventKind::Submitted { .. } | EventKind::Finished { .. } | EventKind::Led { .. } => &[],
+            EventKind::Started { workers, .. } | EventKind::Ended { workers, .. } => workers,
+            EventKind::Other(note) => note.worker.as_slice(),
         }
     }
 
     pub fn by(&self) -> Option<&UserName> {
         match self {
-            What::Other(note) => note.by.as_ref(),
-            What::Submitted { .. }
-            | What::Started { .. }
-            | What::Ended { .. }
-            | What::Finished { .. }
-            | What::Led { .. } => None,
+            EventKind::Other(note) => note.by.as_ref(),
+            EventKind::Submitted { .. }
+            | EventKind::Started { .. }
+            | EventKind::Ended { .. }
+            | EventKind::Finished { .. }
+            | EventKind::Led { .. } => None,
         }
     }
 }
 
-impl fmt::Display for What {
+impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            What::Submitted { job, name, user, tasks } => {
+            EventKind::Submitted { job, name, user, tasks } => {
                 write!(f, "job {job} ({name}) of {user}")?;
                 if *tasks > 1 { write!(f, ", {tasks} tasks") } else { Ok(()) }
             }
-            What::Started { attempt, workers } => write!(f, "{attempt} on {}", Names(workers)),
-            What::Ended { attempt, workers, ending, again } => {
+            EventKind::Started { attempt, workers } => write!(f, "{attempt} on {}", Names(workers)),
+            EventKind::Ended { attempt, workers, ending, again } => {
                 write!(f, "{attempt} on {}: {ending}", Names(workers))?;
                 f.write_str(if *again { "; will be retried" } else { "" })
             }
-            What::Finished { job, state: _ } => write!(f, "job {job}"),
-            What::Led { term } => write!(f, "new leader elected in term {term}"),
-            What::Other(note) => f.write_str(&note.text),
+            EventKind::Finished { job, state: _ } => write!(f, "job {job}"),
+            EventKind::Led { term } => write!(f, "new leader elected in term {term}"),
+            EventKind::Other(note) => f.write_str(&note.text),
         }
     }
 }
@@ -124,14 +124,14 @@ impl fmt::Display for What {
 /// Formats a list of workers, abbreviated for large gangs.
 struct Names<'a>(&'a [WorkerName]);
 
-const MOST_NAMES: usize = 4;
+const MAX_NAMES: usize = 4;
 
 impl fmt::Display for Names<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (place, name) in self.0.iter().take(MOST_NAMES).enumerate() {
-            write!(f, "{}{name}", if place == 0 { "" } else { ", " })?;
+        for (index, name) in self.0.iter().take(MAX_NAMES).enumerate() {
+            write!(f, "{}{name}", if index == 0 { "" } else { ", " })?;
         }
-        match self.0.len().saturating_sub(MOST_NAMES) {
+        match self.0.len().saturating_sub(MAX_NAMES) {
             0 => Ok(()),
             more => write!(f, " and {more} more"),
         }
