@@ -23,7 +23,7 @@ impl LocalApi {
         consistency: Consistency,
     ) -> EventPage {
         let deadline = Instant::now() + filter.patience.min(MAX_TIMEOUT);
-        let mut events = self.raft.chronicle().watch();
+        let mut events = self.raft.events().watch();
         let mut audited = self.audit.watch();
         loop {
             events.mark_unchanged();
@@ -60,7 +60,7 @@ impl LocalApi {
             }
             _ => false,
         };
-        let (_, last) = self.raft.chronicle().read(None, 1, is_cancel).happenings.pop()?;
+        let (_, last) = self.raft.events().read(None, 1, is_cancel).happenings.pop()?;
         let ago = self.clock.now().since(last.at);
         Some(format!("cancelled by {} {ago} ago", last.what.by()?))
     }
@@ -75,7 +75,7 @@ impl LocalApi {
         let position = after.as_ref().map(|after| if is_foreign { (0, 0) } else { after.log });
         let logged = match filter.own {
             true => None,
-            false => Some(self.raft.chronicle().read(position, limit, |it| filter.matches_event(it))),
+            false => Some(self.raft.events().read(position, limit, |it| filter.matches_event(it))),
         };
         // If the cursor has no entry for this controller, skip its old records instead of delivering them late.
         let audit_cursor = |after: &EventCursor| after.own.get(&id).copied();

@@ -40,7 +40,7 @@ const MAX_ACCOUNTS: usize = 100_000;
 
 impl Meter {
     pub fn new(raft: &Raft) -> Meter {
-        let (executor, file) = (raft.hands().clone(), raft.dir().join(FILE));
+        let (executor, file) = (raft.executor().clone(), raft.dir().join(FILE));
         Meter { executor, file, buffer: Arc::default() }
     }
 

@@ -179,7 +179,7 @@ impl LocalApi {
     /// Returns the error for a failed search. `without` lists the workers that replied that they do not have the output.
     fn search_error(&self, attempt: AttemptId, without: &BTreeSet<WorkerId>) -> ApiError {
         let is_start = |it: &ClusterEvent| matches!(&it.what, EventKind::Started { attempt: id, .. } if *id == attempt);
-        let found = self.raft.chronicle().read(None, 1, is_start);
+        let found = self.raft.events().read(None, 1, is_start);
         let ran_on = found.happenings.first().map_or(&[][..], |(_, it)| it.what.workers());
         let is_unreachable = |name: &&WorkerName| !without.iter().any(|id| self.name_of(*id) == **name);
         let unreachable: Vec<&str> = ran_on.iter().filter(is_unreachable).map(WorkerName::as_str).collect();

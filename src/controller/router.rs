@@ -186,7 +186,7 @@ impl Router {
     }
 
     fn leaderless(&self) -> ApiError {
-        let why = match self.local.raft.unfounded() {
+        let why = match self.local.raft.bootstrap_blocker() {
             Some(why) => format!("this controller has not joined a cluster yet: {why}"),
             None => {
                 String::from("no leader: a majority of the controllers cannot reach each other")

@@ -20,7 +20,7 @@ pub fn start(
     every: Duration,
 ) -> io::Result<PeriodicTask> {
     let mut detector = StallDetector::default();
-    let executor = raft.hands().clone();
+    let executor = raft.executor().clone();
     executor.repeat("leader watchdog", every, move || {
         let term = terms.borrow().clone();
         // Without a quorum, the loop is expected to block.

@@ -16,32 +16,32 @@ use crate::raft::{offline::origin, replica::Replica};
 use crate::store::backup;
 
 /// Number of backup chunks buffered for a slow client.
-const AHEAD: usize = 4;
-const CHUNK: usize = 256 << 10;
+const BUFFERED_CHUNKS: usize = 4;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// A writer that sends its bytes to a channel in chunks.
-struct Sending {
+struct ChannelWriter {
     chunks: mpsc::Sender<io::Result<Bytes>>,
-    waiting: Vec<u8>,
+    buffer: Vec<u8>,
     /// Time allowed for the client to read one chunk.
-    patience: Duration,
+    timeout: Duration,
     runtime: Handle,
 }
 
 impl Replica {
     /// Starts streaming a backup. Returns `None` if another backup is in progress.
     pub fn backup(self: &Arc<Self>) -> Option<mpsc::Receiver<io::Result<Bytes>>> {
-        let turn = self.backing_up.clone().try_lock_owned().ok()?;
-        let (chunks, receiver) = mpsc::channel(AHEAD);
-        let mut out = Sending {
+        let guard = self.backup_lock.clone().try_lock_owned().ok()?;
+        let (chunks, receiver) = mpsc::channel(BUFFERED_CHUNKS);
+        let mut out = ChannelWriter {
             chunks: chunks.clone(),
-            waiting: Vec::with_capacity(CHUNK),
-            patience: self.reader_patience,
+            buffer: Vec::with_capacity(CHUNK_BYTES),
+            timeout: self.reader_timeout,
             runtime: Handle::current(),
         };
         let replica = self.clone();
         let writing = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+            let _guard = guard;
             replica.write_backup(&mut out)
         });
         // The task exits when the backup completes, its error is delivered or the client disconnects.
@@ -53,10 +53,10 @@ impl Replica {
         Some(receiver)
     }
 
-    fn write_backup(&self, out: &mut Sending) -> anyhow::Result<()> {
+    fn write_backup(&self, out: &mut ChannelWriter) -> anyhow::Result<()> {
         let snapshot = self.state_machine.snapshot()?;
         snapshot.check_room(self.dir.path(), 1)?;
-        backup::write(snapshot, &self.state_machine.incoming(), origin(self.id), out)?;
+        backup::write(snapshot, &self.state_machine.temp_path(), origin(self.id), out)?;
         Ok(())
     }
 
@@ -65,9 +65,9 @@ impl Replica {
         dir: PathBuf,
         keep: usize,
     ) -> anyhow::Result<Option<PathBuf>> {
-        let _turn = self.backing_up.lock().await;
+        let _guard = self.backup_lock.lock().await;
         let replica = self.clone();
-        self.hands.blocking(move || replica.keep_backup_now(&dir, keep)).await?
+        self.executor.blocking(move || replica.keep_backup_now(&dir, keep)).await?
     }
 
     fn keep_backup_now(&self, dir: &Path, keep: usize) -> anyhow::Result<Option<PathBuf>> {
@@ -88,21 +88,21 @@ impl Replica {
     }
 }
 
-impl Write for Sending {
+impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.waiting.extend_from_slice(bytes);
-        if self.waiting.len() >= CHUNK {
+        self.buffer.extend_from_slice(bytes);
+        if self.buffer.len() >= CHUNK_BYTES {
             self.flush()?;
         }
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if self.waiting.is_empty() {
+        if self.buffer.is_empty() {
             return Ok(());
         }
-        let chunk = std::mem::replace(&mut self.waiting, Vec::with_capacity(CHUNK)).into();
-        let sending = timeout(self.patience, self.chunks.send(Ok(chunk)));
+        let chunk = std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_BYTES)).into();
+        let sending = timeout(self.timeout, self.chunks.send(Ok(chunk)));
         let sent = self.runtime.block_on(sending).map_err(|_| {
             io::Error::new(io::ErrorKind::TimedOut, "the client stopped reading the backup")
         })?;

@@ -26,7 +26,7 @@ pub struct Clock {
     steady: Steady,
     /// Cluster time minus the boot-time clock, in milliseconds. Never decreases.
     ahead: Arc<AtomicU64>,
-    voices: Arc<Mutex<Voices>>,
+    readings: Arc<Mutex<Readings>>,
 }
 
 /// A monotonic clock that starts from one reading of cluster time and ignores later corrections.
@@ -39,17 +39,17 @@ pub struct Steady {
 type Read<T> = Arc<dyn Fn() -> T + Send + Sync>;
 
 #[derive(Default)]
-struct Voices {
+struct Readings {
     own: NodeId,
     voters: BTreeSet<NodeId>,
     /// Each controller's wall clock minus the local boot-time clock, in milliseconds.
-    heard: BTreeMap<NodeId, u64>,
+    offsets: BTreeMap<NodeId, u64>,
     /// Controllers whose clock skew has been logged.
-    strays: BTreeSet<NodeId>,
+    skewed: BTreeSet<NodeId>,
 }
 
 /// Clock skew, in milliseconds, above which a warning is logged.
-const STRAY: u64 = 60_000;
+const MAX_SKEW_MS: u64 = 60_000;
 
 impl Clock {
     pub fn start() -> Self {
@@ -60,7 +60,7 @@ impl Clock {
     /// Creates a cluster clock from the given wall clock and boot-time clock.
     pub fn of(wall: Read<Timestamp>, boot: Read<Millis>) -> Self {
         let steady = Steady { boot, ahead: 0 };
-        Clock { wall, steady, ahead: Arc::default(), voices: Arc::default() }
+        Clock { wall, steady, ahead: Arc::default(), readings: Arc::default() }
     }
 
     pub fn now(&self) -> Timestamp {
@@ -74,7 +74,7 @@ impl Clock {
 
     /// Advances the clock to at least `seen`, a timestamp from the replicated state.
     pub fn catch_up(&self, seen: Timestamp) {
-        self.set_forward(self.steady.until(seen));
+        self.set_forward(self.steady.offset_to(seen));
     }
 
     /// Returns the local wall clock time, which is reported to peers.
@@ -83,34 +83,34 @@ impl Clock {
     }
 
     /// Sets the controllers whose clocks determine cluster time.
-    pub(super) fn ask(&self, own: NodeId, voters: BTreeSet<NodeId>) {
-        let mut voices = self.voices();
-        (voices.own, voices.voters) = (own, voters);
-        self.agree(voices);
+    pub(super) fn set_voters(&self, own: NodeId, voters: BTreeSet<NodeId>) {
+        let mut readings = self.readings();
+        (readings.own, readings.voters) = (own, voters);
+        self.update(readings);
     }
 
     /// Records the wall clock of controller `id`. Older versions send `None`, which counts as agreeing with the local clock.
-    pub(super) fn hear(&self, id: NodeId, told: Option<Timestamp>) {
-        let told = told.unwrap_or_else(|| self.wall());
-        let mut voices = self.voices();
-        voices.heard.insert(id, self.steady.until(told));
-        self.agree(voices);
+    pub(super) fn record_peer(&self, id: NodeId, reading: Option<Timestamp>) {
+        let reading = reading.unwrap_or_else(|| self.wall());
+        let mut readings = self.readings();
+        readings.offsets.insert(id, self.steady.offset_to(reading));
+        self.update(readings);
     }
 
-    fn agree(&self, mut voices: std::sync::MutexGuard<'_, Voices>) {
-        let own = voices.own;
-        voices.heard.insert(own, self.steady.until(self.wall()));
-        let Some(agreed) = agreed(&voices.voters, &voices.heard) else { return };
-        self.set_forward(agreed);
-        voices.point_out_strays(self.ahead.load(Ordering::Acquire));
+    fn update(&self, mut readings: std::sync::MutexGuard<'_, Readings>) {
+        let own = readings.own;
+        readings.offsets.insert(own, self.steady.offset_to(self.wall()));
+        let Some(quorum_time) = quorum_time(&readings.voters, &readings.offsets) else { return };
+        self.set_forward(quorum_time);
+        readings.log_skew(self.ahead.load(Ordering::Acquire));
     }
 
     fn set_forward(&self, ahead: u64) {
         self.ahead.fetch_max(ahead, Ordering::AcqRel);
     }
 
-    fn voices(&self) -> std::sync::MutexGuard<'_, Voices> {
-        self.voices.lock().unwrap_or_else(PoisonError::into_inner)
+    fn readings(&self) -> std::sync::MutexGuard<'_, Readings> {
+        self.readings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -120,38 +120,38 @@ impl Steady {
     }
 
     /// Returns `time` minus the boot-time clock, in milliseconds.
-    fn until(&self, time: Timestamp) -> u64 {
+    fn offset_to(&self, time: Timestamp) -> u64 {
         time.0.saturating_sub((self.boot)().0)
     }
 }
 
-impl Voices {
+impl Readings {
     /// Logs once when a controller's clock becomes skewed, and once when it recovers.
-    fn point_out_strays(&mut self, ahead: u64) {
-        let is_stray =
-            |id: &NodeId| self.heard.get(id).is_some_and(|it| it.abs_diff(ahead) > STRAY);
-        let strays: BTreeSet<NodeId> = self.voters.iter().copied().filter(is_stray).collect();
-        for controller in strays.difference(&self.strays) {
-            let theirs = self.heard[controller];
-            let by = Millis(theirs.abs_diff(ahead));
-            let way = if theirs > ahead { "ahead of" } else { "behind" };
+    fn log_skew(&mut self, ahead: u64) {
+        let is_skewed =
+            |id: &NodeId| self.offsets.get(id).is_some_and(|it| it.abs_diff(ahead) > MAX_SKEW_MS);
+        let skewed: BTreeSet<NodeId> = self.voters.iter().copied().filter(is_skewed).collect();
+        for controller in skewed.difference(&self.skewed) {
+            let offset = self.offsets[controller];
+            let by = Millis(offset.abs_diff(ahead));
+            let direction = if offset > ahead { "ahead of" } else { "behind" };
             warn!(
                 controller,
-                "a controller's clock is {by} {way} cluster time and is ignored; synchronize it"
+                "a controller's clock is {by} {direction} cluster time and is ignored; synchronize it"
             );
         }
-        for controller in self.strays.difference(&strays) {
+        for controller in self.skewed.difference(&skewed) {
             info!(controller, "a controller's clock is in sync again");
         }
-        self.strays = strays;
+        self.skewed = skewed;
     }
 }
 
 /// Returns the latest time that a majority of `voters` have reached. A minority of wrong clocks cannot advance it.
-fn agreed(voters: &BTreeSet<NodeId>, heard: &BTreeMap<NodeId, u64>) -> Option<u64> {
-    let mut said: Vec<u64> = voters.iter().filter_map(|id| heard.get(id).copied()).collect();
-    said.sort_unstable_by_key(|time| std::cmp::Reverse(*time));
-    said.get(voters.len() / 2).copied()
+fn quorum_time(voters: &BTreeSet<NodeId>, offsets: &BTreeMap<NodeId, u64>) -> Option<u64> {
+    let mut times: Vec<u64> = voters.iter().filter_map(|id| offsets.get(id).copied()).collect();
+    times.sort_unstable_by_key(|time| std::cmp::Reverse(*time));
+    times.get(voters.len() / 2).copied()
 }
 
 impl fmt::Debug for Clock {
@@ -180,17 +180,17 @@ mod tests {
     /// Runs `script` on controller 1 and asserts cluster time after each step, in hours. The script starts with the local clock.
     /// `2 100` is a peer's reading (`-` for none), `seen 40` a timestamp in the state, and `pass 2` elapsed time.
     #[track_caller]
-    fn check(voters: u64, story: &str, expected: &str) {
+    fn check(voters: u64, script: &str, expected: &str) {
         const HOUR: u64 = 3_600_000;
         let passed = Arc::new(AtomicU64::new(0));
-        let (mut words, mut shown) = (story.split_whitespace(), Vec::new());
+        let (mut words, mut shown) = (script.split_whitespace(), Vec::new());
         let own: u64 = words.next().unwrap().parse().unwrap();
         let (by_wall, by_boot) = (passed.clone(), passed.clone());
         let clock = Clock::of(
             Arc::new(move || Timestamp(own * HOUR + by_wall.load(Ordering::Relaxed))),
             Arc::new(move || Millis(by_boot.load(Ordering::Relaxed))),
         );
-        clock.ask(1, (1..=voters).collect());
+        clock.set_voters(1, (1..=voters).collect());
         let mut show = || shown.push((clock.now().0 / HOUR).to_string());
         show();
         while let Some(word) = words.next() {
@@ -199,15 +199,15 @@ mod tests {
             match word {
                 "seen" => clock.catch_up(Timestamp(time.unwrap())),
                 "pass" => drop(passed.fetch_add(time.unwrap(), Ordering::Relaxed)),
-                peer => clock.hear(peer.parse().unwrap(), time.map(Timestamp)),
+                peer => clock.record_peer(peer.parse().unwrap(), time.map(Timestamp)),
             }
             show();
         }
-        assert_eq!(shown.join(" "), expected, "{story}");
+        assert_eq!(shown.join(" "), expected, "{script}");
     }
 
     #[test]
-    fn one_wrong_clock_sets_no_time() {
+    fn minority_cannot_advance_time() {
         // The local clock or a peer's clock is a day ahead.
         check(3, "124 2 100 3 100", "0 100 100");
         check(3, "100 2 124 3 100", "0 100 100");
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_long_rest_the_time_is_right_again() {
+    fn time_catches_up_after_long_downtime() {
         check(3, "168 seen 1 2 168", "0 1 168");
         // Controller 2 is a week behind, and controller 3 is correct.
         check(3, "168 seen 1 2 0 pass 1 3 169", "0 1 1 2 169");
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_before_does_not_object() {
+    fn peer_without_a_reading_counts_as_agreeing() {
         check(3, "100 2 -", "0 100");
     }
 }

@@ -95,7 +95,7 @@ impl Config {
             reader_patience: Duration::from_secs(30),
             feature_level: FEATURE_LEVEL,
             clock: Clock::start(),
-            on_fatal: Arc::new(Fatal::end_process),
+            on_fatal: Arc::new(Fatal::exit),
             hands: BlockingExecutor::default(),
             ways: Ways::default(),
         }
@@ -103,30 +103,30 @@ impl Config {
 
     /// Validates the settings. An error names the invalid setting and its allowed values.
     pub(super) fn check(&self) -> Result<(), OpenError> {
-        let wrong = |problem: String| Err(OpenError::Config(problem));
+        let invalid = |problem: String| Err(OpenError::Config(problem));
         if !self.peers.contains_key(&self.node_id) {
-            return wrong(format!("controller {} is missing from the peer list", self.node_id));
+            return invalid(format!("controller {} is missing from the peer list", self.node_id));
         }
         if !(1..=FEATURE_LEVEL).contains(&self.feature_level) {
-            return wrong(format!(
+            return invalid(format!(
                 "feature level {} is out of range: 1 to {FEATURE_LEVEL}",
                 self.feature_level
             ));
         }
         if self.heartbeat < Duration::from_millis(10) {
-            return wrong(format!(
+            return invalid(format!(
                 "the heartbeat interval ({:?}) must be at least 10ms",
                 self.heartbeat
             ));
         }
         if self.election_min < 2 * self.heartbeat {
-            return wrong(format!(
+            return invalid(format!(
                 "the election timeout ({:?}) must be at least twice as long as the heartbeat interval ({:?})",
                 self.election_min, self.heartbeat
             ));
         }
         if self.election_max <= self.election_min {
-            return wrong(format!(
+            return invalid(format!(
                 "the longest election timeout ({:?}) must exceed the shortest ({:?})",
                 self.election_max, self.election_min
             ));

@@ -72,7 +72,7 @@ impl Fatal {
     pub const IDENTITY: i32 = 78;
 
     /// Maps a storage error to an exit code that tells the service manager whether a restart can help.
-    pub(super) fn of(error: &store::Error) -> Fatal {
+    pub(super) fn from_store(error: &store::Error) -> Fatal {
         use store::Error::{
             Copied, Dismissed, Newer, NewerEntry, NewerState, OtherCluster, OtherNode, Recovering,
             Workers,
@@ -93,7 +93,7 @@ impl Fatal {
         Fatal { exit_code, message: error.to_string() }
     }
 
-    pub(super) fn end_process(self) {
+    pub(super) fn exit(self) {
         eprintln!("drigs-controller: {}", self.message);
         std::process::exit(self.exit_code)
     }

@@ -33,14 +33,14 @@ use crate::rpc::ways::Ways;
 pub struct FailureDetector {
     id: NodeId,
     core: Core,
-    ways: Ways,
+    connector: Ways,
     /// Set while a check of the leader is in progress.
-    looking: Arc<AtomicBool>,
+    checking: Arc<AtomicBool>,
 }
 
 /// Delays between connection attempts. An exiting process may close its connections before its listening socket.
 const PAUSES_MS: [u64; 8] = [0, 1, 2, 4, 8, 16, 32, 64];
-const CONNECT_PATIENCE: Duration = Duration::from_millis(100);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 /// Delay between the campaigns of successive followers, to avoid split votes.
 const STAGGER: Duration = Duration::from_millis(25);
 /// Number of pre-votes to try before falling back to the election timeout.
@@ -50,57 +50,57 @@ const ROUNDS_AT_START: u32 = 100;
 const PAUSES_AT_START_MS: std::ops::Range<u64> = 50..150;
 
 impl FailureDetector {
-    pub fn new(id: NodeId, core: Core, ways: Ways) -> Self {
-        FailureDetector { id, core, ways, looking: Arc::default() }
+    pub fn new(id: NodeId, core: Core, connector: Ways) -> Self {
+        FailureDetector { id, core, connector, checking: Arc::default() }
     }
 
     /// Reports a broken stream from `peer`. If `peer` is the leader, checks in the background whether it is dead.
     pub fn suspect(&self, peer: NodeId) {
         let leads = self.core.metrics().borrow_watched().current_leader == Some(peer);
-        if !leads || self.looking.swap(true, Ordering::SeqCst) {
+        if !leads || self.checking.swap(true, Ordering::SeqCst) {
             return;
         }
         let this = self.clone();
         tokio::spawn(async move {
             // An error means that the Raft core has stopped, so no election is needed.
-            let _ = this.look_after(peer).await;
-            this.looking.store(false, Ordering::SeqCst);
+            let _ = this.check_leader(peer).await;
+            this.checking.store(false, Ordering::SeqCst);
         });
     }
 
-    async fn look_after(&self, leader: NodeId) -> Result<(), CoreFatal<Types>> {
+    async fn check_leader(&self, leader: NodeId) -> Result<(), CoreFatal<Types>> {
         let address = {
             let metrics = self.metrics();
             let node = metrics.membership_config.membership().get_node(&leader).cloned();
             node.map(|node| node.addr).unwrap_or_default()
         };
-        if !is_gone(&self.ways, &address).await {
+        if !is_refused(&self.connector, &address).await {
             return Ok(());
         }
         info!(leader, "the leader refuses connections; starting an election");
-        self.stand_after(leader).await
+        self.campaign_after(leader).await
     }
 
     /// Drops the lease of `leader` and campaigns for a few rounds, until the leader or the vote changes.
-    pub async fn stand_after(&self, leader: NodeId) -> Result<(), CoreFatal<Types>> {
+    pub async fn campaign_after(&self, leader: NodeId) -> Result<(), CoreFatal<Types>> {
         let known = self.metrics();
         let leads = |now: &Metrics| now.current_leader == Some(leader) && now.vote == known.vote;
         if !leads(&known) {
             return Ok(());
         }
         // In openraft, a transfer request for another node is the way to drop a leader's lease early.
-        let let_go = TransferLeaderRequest::new(known.vote, leader, None);
+        let release = TransferLeaderRequest::new(known.vote, leader, None);
         // The core rejects only transfers whose target is this controller.
-        let _ = self.core.handle_transfer_leader(let_go).await?;
+        let _ = self.core.handle_transfer_leader(release).await?;
 
         let others: Vec<NodeId> = voters(&known).into_iter().filter(|id| *id != leader).collect();
-        let turn = others.iter().take_while(|id| **id != self.id).count();
-        let before = STAGGER * turn as u32;
+        let rank = others.iter().take_while(|id| **id != self.id).count();
+        let before = STAGGER * rank as u32;
         let after = STAGGER * others.len() as u32 - before;
         for _ in 0..ROUNDS {
             // Give the other followers time to detect the failure too.
-            let moment = Duration::from_millis(rand::rng().random_range(3..8));
-            sleep(before + moment).await;
+            let jitter = Duration::from_millis(rand::rng().random_range(3..8));
+            sleep(before + jitter).await;
             if !leads(&self.metrics()) {
                 return Ok(());
             }
@@ -111,13 +111,13 @@ impl FailureDetector {
     }
 
     /// Campaigns at startup until a leader or candidate appears, to avoid waiting for the election timeout.
-    pub async fn stand_at_start(&self) -> Result<(), CoreFatal<Types>> {
-        let before = self.heard().await?;
+    pub async fn campaign_at_start(&self) -> Result<(), CoreFatal<Types>> {
+        let before = self.last_contact().await?;
         for _ in 0..ROUNDS_AT_START {
             self.core.trigger().elect(true).await?;
             let pause = rand::rng().random_range(PAUSES_AT_START_MS);
             sleep(Duration::from_millis(pause)).await;
-            if self.heard().await? != before {
+            if self.last_contact().await? != before {
                 break;
             }
         }
@@ -125,7 +125,7 @@ impl FailureDetector {
     }
 
     /// Returns when this controller last heard from a leader or voted.
-    async fn heard(&self) -> Result<Option<Instant>, CoreFatal<Types>> {
+    async fn last_contact(&self) -> Result<Option<Instant>, CoreFatal<Types>> {
         self.core.with_raft_state(|state| state.vote_last_modified()).await
     }
 
@@ -135,10 +135,10 @@ impl FailureDetector {
 }
 
 /// Whether `address` refuses a connection within a few tries. A timeout does not count as a refusal.
-async fn is_gone(ways: &Ways, address: &str) -> bool {
+async fn is_refused(connector: &Ways, address: &str) -> bool {
     for pause in PAUSES_MS {
         sleep(Duration::from_millis(pause)).await;
-        if ways.is_refused(address, CONNECT_PATIENCE).await {
+        if connector.is_refused(address, CONNECT_TIMEOUT).await {
             return true;
         }
     }
@@ -147,15 +147,15 @@ async fn is_gone(ways: &Ways, address: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{Ways, is_gone};
+    use super::{Ways, is_refused};
 
     #[tokio::test]
-    async fn only_a_refused_connection_proves_anything() {
+    async fn only_refused_connections_count_as_dead() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        assert!(!is_gone(&Ways::Tcp, &address).await, "the port is still open");
+        assert!(!is_refused(&Ways::Tcp, &address).await, "the port is still open");
         drop(listener);
-        assert!(is_gone(&Ways::Tcp, &address).await);
-        assert!(!is_gone(&Ways::Tcp, "no such host:7070").await);
+        assert!(is_refused(&Ways::Tcp, &address).await);
+        assert!(!is_refused(&Ways::Tcp, "no such host:7070").await);
     }
 }

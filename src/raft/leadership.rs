@@ -47,12 +47,12 @@ pub async fn follow(
             let members = latest.membership_config.membership();
             book.update(members.nodes().map(|(id, node)| (*id, node.addr.clone())));
             if members.voter_ids().next().is_some() {
-                clock.ask(id, members.voter_ids().collect());
+                clock.set_voters(id, members.voter_ids().collect());
             }
         }
         let now = leadership(&latest, id);
         if let Some(leader) = now.leader {
-            shared.chronicle.note_leader(now.term, leader);
+            shared.events.note_leader(now.term, leader);
         }
         publish.send_if_modified(|known| {
             let changed = *known != now;

@@ -25,20 +25,20 @@ use crate::store::{Done, Error, LogDb, LogSize, Record};
 #[derive(Clone, Debug)]
 pub struct LogStorage {
     db: LogDb,
-    recent: Arc<Mutex<Recent>>,
-    hands: BlockingExecutor,
+    cache: Arc<Mutex<LogCache>>,
+    executor: BlockingExecutor,
 }
 
 /// Cache of the newest log entries and the log's metadata.
 #[derive(Debug, Default)]
-struct Recent {
+struct LogCache {
     /// Consecutive entries up to the end of the log.
     entries: VecDeque<Entry>,
     bytes: usize,
     /// Index of the last durable entry. Only durable entries may be evicted from the cache.
     durable: Option<u64>,
     /// Cache size in bytes above which entries are evicted.
-    most_bytes: usize,
+    max_bytes: usize,
     /// Number of log truncations. Used to ignore the completion of an append that a truncation may have undone.
     truncations: u64,
     last: Option<LogId>,
@@ -55,35 +55,35 @@ const READ_BYTES: usize = 4 << 20;
 impl LogStorage {
     pub fn open(
         path: &Path,
-        most_bytes: usize,
-        hands: &BlockingExecutor,
+        max_bytes: usize,
+        executor: &BlockingExecutor,
         failed: Arc<dyn Fn(&Error) + Send + Sync>,
     ) -> Result<LogStorage, Error> {
-        let (db, contents) = LogDb::open(path, most_bytes, hands, failed)?;
-        let mut recent = Recent {
+        let (db, contents) = LogDb::open(path, max_bytes, executor, failed)?;
+        let mut cache = LogCache {
             durable: contents.last.map(|last| last.index),
-            most_bytes,
+            max_bytes,
             last: contents.last.map(wire::from_position),
             purged: contents.head.purged.map(wire::from_position),
             committed: contents.head.committed.map(wire::from_position),
             vote: contents.head.vote.map(wire::from_stored_vote),
             size: contents.size,
-            ..Recent::default()
+            ..LogCache::default()
         };
         for record in &contents.tail {
-            recent.push(decode(record)?);
+            cache.push(decode(record)?);
         }
-        Ok(LogStorage { db, recent: Arc::new(Mutex::new(recent)), hands: hands.clone() })
+        Ok(LogStorage { db, cache: Arc::new(Mutex::new(cache)), executor: executor.clone() })
     }
 
     /// Whether the log has never held an entry or a vote.
     pub fn is_empty(&self) -> bool {
-        let recent = self.recent();
-        recent.last.is_none() && recent.vote.is_none()
+        let cache = self.cache();
+        cache.last.is_none() && cache.vote.is_none()
     }
 
     pub fn last(&self) -> Option<LogId> {
-        self.recent().last
+        self.cache().last
     }
 
     /// Whether the open log file is still at the path where the next start expects it.
@@ -92,8 +92,8 @@ impl LogStorage {
     }
 
     /// Calls `read` with the log's size tracker.
-    pub fn size<T>(&self, look: impl FnOnce(&LogSize) -> T) -> T {
-        look(&self.recent().size)
+    pub fn size<T>(&self, read: impl FnOnce(&LogSize) -> T) -> T {
+        read(&self.cache().size)
     }
 
     /// Flushes queued writes and closes the log file.
@@ -101,8 +101,8 @@ impl LogStorage {
         self.db.close();
     }
 
-    fn recent(&self) -> MutexGuard<'_, Recent> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cache(&self) -> MutexGuard<'_, LogCache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn durably(&self, request: impl FnOnce(&LogDb, Done)) -> io::Result<()> {
@@ -133,11 +133,11 @@ impl LogStorage {
             }
             Ok(entries)
         };
-        Ok(self.hands.blocking(read).await??)
+        Ok(self.executor.blocking(read).await??)
     }
 }
 
-impl Recent {
+impl LogCache {
     fn push(&mut self, entry: Entry) {
         self.bytes += size(&entry);
         self.last = Some(entry.log_id);
@@ -154,12 +154,12 @@ impl Recent {
         self.entries.iter().skip(skip).take_while(move |entry| entry.log_id.index < to)
     }
 
-    fn made_durable(&mut self, index: u64, truncations: u64) {
+    fn mark_durable(&mut self, index: u64, truncations: u64) {
         if truncations != self.truncations {
             return;
         }
         self.durable = self.durable.max(Some(index));
-        while self.bytes > self.most_bytes && Some(self.first_index()) <= self.durable {
+        while self.bytes > self.max_bytes && Some(self.first_index()) <= self.durable {
             let Some(oldest) = self.entries.pop_front() else { return };
             self.bytes -= size(&oldest);
         }
@@ -176,8 +176,8 @@ impl Recent {
     }
 
     fn purge(&mut self, upto: LogId) {
-        let gone = self.entries.partition_point(|entry| entry.log_id.index <= upto.index);
-        self.bytes -= self.entries.drain(..gone).map(|entry| size(&entry)).sum::<usize>();
+        let purged = self.entries.partition_point(|entry| entry.log_id.index <= upto.index);
+        self.bytes -= self.entries.drain(..purged).map(|entry| size(&entry)).sum::<usize>();
         self.size.purge(upto.index);
         self.purged = Some(upto);
         self.last = self.last.max(Some(upto));
@@ -194,9 +194,9 @@ impl RaftLogReader<Types> for LogStorage {
             return Ok(Vec::new());
         }
         let (newer, first): (Vec<Entry>, u64) = {
-            let recent = self.recent();
-            let from = recent.purged.map_or(from, |purged| from.max(purged.index + 1));
-            (recent.range(from, to).cloned().collect(), recent.first_index())
+            let cache = self.cache();
+            let from = cache.purged.map_or(from, |purged| from.max(purged.index + 1));
+            (cache.range(from, to).cloned().collect(), cache.first_index())
         };
         if from >= first {
             return Ok(newer);
@@ -207,7 +207,7 @@ impl RaftLogReader<Types> for LogStorage {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.recent().vote)
+        Ok(self.cache().vote)
     }
 
     /// Returns at most a few megabytes of entries, to bound the messages to a lagging follower.
@@ -216,22 +216,22 @@ impl RaftLogReader<Types> for LogStorage {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        let first = self.recent().first_index();
+        let first = self.cache().first_index();
         if start >= first {
             let mut bytes = 0;
-            let recent = self.recent();
+            let cache = self.cache();
             let within = |entry: &&Entry| {
                 let fits = bytes < READ_BYTES;
                 bytes += size(entry);
                 fits
             };
-            return Ok(recent.range(start, end).take_while(within).cloned().collect());
+            return Ok(cache.range(start, end).take_while(within).cloned().collect());
         }
         let db = self.db.clone();
         let read = move || -> Result<Vec<Entry>, Error> {
             db.read(start, end.min(first), READ_BYTES)?.iter().map(decode).collect()
         };
-        Ok(self.hands.blocking(read).await??)
+        Ok(self.executor.blocking(read).await??)
     }
 }
 
@@ -239,8 +239,8 @@ impl RaftLogStorage<Types> for LogStorage {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
-        let recent = self.recent();
-        Ok(LogState { last_purged_log_id: recent.purged, last_log_id: recent.last })
+        let cache = self.cache();
+        Ok(LogState { last_purged_log_id: cache.purged, last_log_id: cache.last })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -250,18 +250,18 @@ impl RaftLogStorage<Types> for LogStorage {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let stored = wire::stored_vote(vote);
         self.durably(|db, done| db.save_vote(stored, done)).await?;
-        self.recent().vote = Some(*vote);
+        self.cache().vote = Some(*vote);
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        self.recent().committed = committed;
+        self.cache().committed = committed;
         self.db.hint_committed(committed.map(wire::position));
         Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.recent().committed)
+        Ok(self.cache().committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> Result<(), io::Error>
@@ -271,23 +271,23 @@ impl RaftLogStorage<Types> for LogStorage {
     {
         let mut records = Vec::new();
         let truncations = {
-            let mut recent = self.recent();
+            let mut cache = self.cache();
             for entry in entries {
                 let record = wire::record(&entry);
-                recent.size.push(record.index, record.body.len());
+                cache.size.push(record.index, record.body.len());
                 records.push(record);
-                recent.push(entry);
+                cache.push(entry);
             }
-            recent.truncations
+            cache.truncations
         };
         let last = records.last().map(|record| record.index);
-        let recent = self.recent.clone();
+        let cache = self.cache.clone();
         self.db.append(
             records,
             Box::new(move |result| {
                 if let (Ok(()), Some(last)) = (&result, last) {
-                    let mut recent = recent.lock().unwrap_or_else(PoisonError::into_inner);
-                    recent.made_durable(last, truncations);
+                    let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
+                    cache.mark_durable(last, truncations);
                 }
                 callback.io_completed(result);
             }),
@@ -296,20 +296,20 @@ impl RaftLogStorage<Types> for LogStorage {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        self.recent().truncate_after(last);
+        self.cache().truncate_after(last);
         self.durably(|db, done| db.truncate_after(last.map(|last| last.index), done)).await
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        self.recent().purge(upto);
+        self.cache().purge(upto);
         self.durably(|db, done| db.purge(wire::position(upto), done)).await
     }
 }
 
 fn decode(record: &Record) -> Result<Entry, Error> {
-    wire::from_record(record).map_err(|fault| Error::Corrupt {
+    wire::from_record(record).map_err(|error| Error::Corrupt {
         path: "log.db".into(),
-        record: format!("entry {}: {fault}", record.index),
+        record: format!("entry {}: {error}", record.index),
     })
 }
 

@@ -2,7 +2,7 @@
 
 mod successor;
 mod unfinished;
-mod unfound;
+mod address_check;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,33 +19,33 @@ use tokio::{
     time::{Instant, sleep, timeout, timeout_at},
 };
 
-pub(super) use self::{unfinished::finish_changes, unfound::Unfound};
+pub(super) use self::{unfinished::finish_changes, address_check::AddressCheck};
 use crate::raft::{
     MemberError, NodeId, NotLeader, Raft,
-    proposer::{MOMENT, is_momentary},
+    proposer::{RETRY_DELAY, is_transient},
     status::{matched, voters},
     types::{Metrics, Types},
 };
 
 /// Time allowed for the target of a leadership transfer to become the leader.
-const HAND_OVER: Duration = Duration::from_secs(3);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum replication lag, in log entries, at which a learner may become a voter.
-const CLOSE_ENOUGH: u64 = 256;
-const PEER_PATIENCE: Duration = Duration::from_secs(2);
+const MAX_PROMOTION_LAG: u64 = 256;
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that a membership change waits for the previous one. Shorter than the client's timeout.
-const TURN: Duration = Duration::from_secs(4);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(4);
 /// A controller counts as unreachable after this many maximum election timeouts without contact.
-pub(super) const LATELY: u32 = 3;
+pub(super) const UNREACHABLE_AFTER: u32 = 3;
 
 impl Raft {
     pub(super) async fn hand_over(&self, to: Option<NodeId>) -> Result<(), MemberError> {
-        let metrics = self.leading()?;
+        let metrics = self.leader_metrics()?;
         let to = match to {
             Some(to) if to == self.inner.id => return Ok(()),
             Some(to) if !voters(&metrics).contains(&to) => {
                 return Err(MemberError::Refused(format!("controller {to} is not a voter")));
             }
-            Some(to) if !self.answers(&metrics, to).await => {
+            Some(to) if !self.responds(&metrics, to).await => {
                 return Err(MemberError::Refused(format!(
                     "cannot transfer leadership: controller {to} does not answer"
                 )));
@@ -57,8 +57,8 @@ impl Raft {
         self.inner.core.trigger().transfer_leader(to).await.map_err(|_| MemberError::Shutdown)?;
         let taken = leadership.wait_for(|now| !now.is_me && now.leader.is_some());
         let taken = tokio::select! {
-            taken = timeout(HAND_OVER, taken) => taken,
-            () = self.until_gone(&metrics, to) => {
+            taken = timeout(TRANSFER_TIMEOUT, taken) => taken,
+            () = self.until_unreachable(&metrics, to) => {
                 return Err(MemberError::TimedOut(format!("controller {to} became unreachable during the leadership transfer")));
             }
         };
@@ -78,13 +78,13 @@ impl Raft {
 
     /// Adds a controller as a learner, which replicates the log but does not vote.
     pub(super) async fn let_in(&self, id: NodeId, address: String) -> Result<(), MemberError> {
-        let (_only, metrics) = self.begin_change().await?;
+        let (_guard, metrics) = self.begin_change().await?;
         let membership = metrics.membership_config.membership();
         let known = membership.get_node(&id).cloned();
         if let Some(known) = known.as_ref().filter(|known| known.addr != address) {
-            let there = &known.addr;
+            let current = &known.addr;
             return refuse(format!(
-                "controller {id} is already a member at {there}; to change its address, run `drigs cluster move {id} {address}`"
+                "controller {id} is already a member at {current}; to change its address, run `drigs cluster move {id} {address}`"
             ));
         }
         if voters(&metrics).contains(&id) {
@@ -93,7 +93,7 @@ impl Raft {
         if known.is_none() && self.inner.shared.was_removed(id) {
             return refuse(format!(
                 "controller {id} was removed, and IDs cannot be reused: start the new controller with an empty data directory and an ID above {}",
-                self.highest_number()
+                self.highest_id()
             ));
         }
         if let Some((other, node)) =
@@ -108,8 +108,8 @@ impl Raft {
             ));
         }
         let reached = self.invite(id, &address, known.is_some()).await;
-        reached.map_err(|why| {
-            MemberError::Refused(format!("cannot add controller {id} at {address}: {why}"))
+        reached.map_err(|reason| {
+            MemberError::Refused(format!("cannot add controller {id} at {address}: {reason}"))
         })?;
         if known.is_none() {
             let nodes = BTreeMap::from([(id, BasicNode { addr: address })]);
@@ -120,21 +120,21 @@ impl Raft {
 
     /// Promotes a learner that has caught up to a voter.
     pub(super) async fn give_vote(&self, id: NodeId) -> Result<(), MemberError> {
-        let (_only, metrics) = self.begin_change().await?;
+        let (_guard, metrics) = self.begin_change().await?;
         let mut voters = voters(&metrics);
         if voters.contains(&id) {
             return Ok(());
         }
-        self.must_have_caught_up(&metrics, id)?;
+        self.check_caught_up(&metrics, id)?;
         voters.insert(id);
-        self.needs_majority(&metrics, &voters, &format!("with controller {id}")).await?;
+        self.check_quorum(&metrics, &voters, &format!("with controller {id}")).await?;
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
     }
 
     /// Replaces voter `old` with learner `new` in one change. The number of voters never grows, so a failure of `new` cannot cost
     /// the quorum.
     pub(super) async fn put_in_place(&self, old: NodeId, new: NodeId) -> Result<(), MemberError> {
-        let (_only, metrics) = self.begin_change().await?;
+        let (_guard, metrics) = self.begin_change().await?;
         let mut rest = voters(&metrics);
         let newcomer_votes = rest.contains(&new);
         if !rest.remove(&old) {
@@ -144,36 +144,36 @@ impl Raft {
             };
         }
         if !newcomer_votes {
-            self.must_have_caught_up(&metrics, new)?;
+            self.check_caught_up(&metrics, new)?;
         }
         rest.insert(new);
         let when = format!("with controller {new} replacing {old}");
-        self.needs_majority(&metrics, &rest, &when).await?;
+        self.check_quorum(&metrics, &rest, &when).await?;
         if old == self.inner.id {
-            return self.leave_it_to_another().await;
+            return self.defer_to_next_leader().await;
         }
         self.change(ChangeMembers::ReplaceAllVoters(rest)).await
     }
 
-    fn must_have_caught_up(&self, metrics: &Metrics, id: NodeId) -> Result<(), MemberError> {
+    fn check_caught_up(&self, metrics: &Metrics, id: NodeId) -> Result<(), MemberError> {
         if metrics.membership_config.membership().get_node(&id).is_none() {
             return refuse(format!("there is no controller {id}; add it with `drigs cluster add`"));
         }
-        let has = matched(metrics, id).filter(|_| self.is_reachable(metrics, id));
-        let Some(has) = has else {
+        let replicated = matched(metrics, id).filter(|_| self.is_reachable(metrics, id));
+        let Some(replicated) = replicated else {
             return refuse(format!("controller {id} is unreachable and cannot become a voter"));
         };
-        let lacks = metrics.last_log_index.unwrap_or(0).saturating_sub(has);
-        if lacks > CLOSE_ENOUGH {
+        let lag = metrics.last_log_index.unwrap_or(0).saturating_sub(replicated);
+        if lag > MAX_PROMOTION_LAG {
             return refuse(format!(
-                "controller {id} is {lacks} log entries behind; it must catch up before it can vote"
+                "controller {id} is {lag} log entries behind; it must catch up before it can vote"
             ));
         }
         Ok(())
     }
 
     pub(super) async fn take_out(&self, id: NodeId) -> Result<(), MemberError> {
-        let (_only, metrics) = self.begin_change().await?;
+        let (_guard, metrics) = self.begin_change().await?;
         if metrics.membership_config.membership().get_node(&id).is_none() {
             // A repeated removal succeeds, because the first reply may have been lost.
             return match self.inner.shared.was_removed(id) {
@@ -190,15 +190,15 @@ impl Raft {
                 "controller {id} is the only voter: add another controller before removing it"
             ));
         }
-        self.needs_majority(&metrics, &rest, &format!("without controller {id}")).await?;
+        self.check_quorum(&metrics, &rest, &format!("without controller {id}")).await?;
         if id == self.inner.id {
-            return self.leave_it_to_another().await;
+            return self.defer_to_next_leader().await;
         }
         self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await
     }
 
     /// Transfers leadership and returns `NotLeader`, so that the next leader removes this controller.
-    async fn leave_it_to_another(&self) -> Result<(), MemberError> {
+    async fn defer_to_next_leader(&self) -> Result<(), MemberError> {
         self.hand_over(None).await?;
         let leader = self.leadership().borrow().leader;
         Err(NotLeader { leader }.into())
@@ -206,7 +206,7 @@ impl Raft {
 
     /// Changes the address of a controller that has moved with its data.
     pub(super) async fn move_to(&self, id: NodeId, address: String) -> Result<(), MemberError> {
-        let (_only, metrics) = self.begin_change().await?;
+        let (_guard, metrics) = self.begin_change().await?;
         let membership = metrics.membership_config.membership();
         let Some(known) = membership.get_node(&id) else {
             return refuse(format!("there is no controller {id}"));
@@ -214,9 +214,9 @@ impl Raft {
         if known.addr == address {
             return Ok(());
         }
-        let moved = self.recognize(id, &address).await;
-        moved.map_err(|why| {
-            MemberError::Refused(format!("controller {id} is not at {address}: {why}"))
+        let moved = self.verify_address(id, &address).await;
+        moved.map_err(|reason| {
+            MemberError::Refused(format!("controller {id} is not at {address}: {reason}"))
         })?;
         let nodes = BTreeMap::from([(id, BasicNode { addr: address })]);
         self.change(ChangeMembers::SetNodes(nodes)).await
@@ -225,27 +225,27 @@ impl Raft {
     /// Takes the membership lock and completes any change that an earlier leader left unfinished. Waits for the lock, because a
     /// client may send the same request through two controllers.
     async fn begin_change(&self) -> Result<(MutexGuard<'_, ()>, Metrics), MemberError> {
-        let only = timeout(TURN, self.inner.changing.lock()).await;
-        let only = only.map_err(|_| MemberError::Busy)?;
-        let metrics = self.leading()?;
-        if !unfinished::is_unfinished(&metrics) {
-            return Ok((only, metrics));
+        let guard = timeout(LOCK_TIMEOUT, self.inner.membership_lock.lock()).await;
+        let guard = guard.map_err(|_| MemberError::Busy)?;
+        let metrics = self.leader_metrics()?;
+        if !unfinished::is_joint(&metrics) {
+            return Ok((guard, metrics));
         }
         self.finish_change().await?;
-        Ok((only, self.leading()?))
+        Ok((guard, self.leader_metrics()?))
     }
 
     /// Fails unless a majority of `voters` reply to a probe. Heartbeats are not enough: they miss a recent crash, and a new
     /// leader has none yet.
-    async fn needs_majority(
+    async fn check_quorum(
         &self,
         metrics: &Metrics,
         voters: &BTreeSet<NodeId>,
         when: &str,
     ) -> Result<(), MemberError> {
-        let asking =
-            voters.iter().map(async |id| *id == self.inner.id || self.answers(metrics, *id).await);
-        let answers = futures::future::join_all(asking).await;
+        let probes =
+            voters.iter().map(async |id| *id == self.inner.id || self.responds(metrics, *id).await);
+        let answers = futures::future::join_all(probes).await;
         let reachable = answers.into_iter().filter(|answers| *answers).count();
         match reachable > voters.len() / 2 {
             true => Ok(()),
@@ -256,18 +256,18 @@ impl Raft {
         }
     }
 
-    fn highest_number(&self) -> NodeId {
+    fn highest_id(&self) -> NodeId {
         self.inner.shared.stored().members_ever.last().copied().unwrap_or(0)
     }
 
     /// Whether controller `id` has recently replied to this leader.
     pub(super) fn is_reachable(&self, metrics: &Metrics, id: NodeId) -> bool {
-        let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(&id).copied().flatten());
-        let lately = LATELY * self.inner.election_max;
-        id == self.inner.id || heard.is_some_and(|at| at.into_inner().elapsed() < lately)
+        let acks = metrics.heartbeat.as_ref().and_then(|acks| acks.get(&id).copied().flatten());
+        let max_silence = UNREACHABLE_AFTER * self.inner.election_max;
+        id == self.inner.id || acks.is_some_and(|at| at.into_inner().elapsed() < max_silence)
     }
 
-    pub(super) fn leading(&self) -> Result<Metrics, MemberError> {
+    pub(super) fn leader_metrics(&self) -> Result<Metrics, MemberError> {
         let leadership = self.leadership().borrow().clone();
         match leadership.is_me {
             true => Ok(self.metrics()),
@@ -281,23 +281,23 @@ impl Raft {
         others.max_by_key(|id| (self.is_reachable(metrics, *id), matched(id)))
     }
 
-    async fn invite(&self, id: NodeId, address: &str, was_let_in: bool) -> anyhow::Result<()> {
+    async fn invite(&self, id: NodeId, address: &str, is_member: bool) -> anyhow::Result<()> {
         let cluster_id = self.cluster_id();
         let mut peer = self.inner.network.peer(id, address)?;
-        let found = peer.probe_patiently(PEER_PATIENCE).await?;
-        let ours = found.cluster_id == cluster_id;
+        let found = peer.probe_with_retry(PEER_TIMEOUT).await?;
+        let same_cluster = found.cluster_id == cluster_id;
         anyhow::ensure!(
-            found.cluster_id.is_empty() || ours,
+            found.cluster_id.is_empty() || same_cluster,
             "the controller belongs to cluster {}. Start it with an empty data directory, and list this cluster's controllers and itself in --peers",
             found.cluster_id
         );
         // A controller stores the cluster ID before it becomes a member, so a member without the ID has lost data.
         anyhow::ensure!(
-            ours || !was_let_in,
+            same_cluster || !is_member,
             "the controller has lost its data since it was added. Run `drigs cluster remove {id}`, start it with an empty data directory and a new ID, then run `drigs cluster add`"
         );
         anyhow::ensure!(
-            found.empty || was_let_in,
+            found.empty || is_member,
             "the controller already has data: start it with an empty data directory"
         );
         let level = self.read(|state| state.counters.feature_level);
@@ -308,14 +308,14 @@ impl Raft {
             found.version,
             found.feature_level
         );
-        peer.join(&cluster_id, PEER_PATIENCE).await?;
+        peer.join(&cluster_id, PEER_TIMEOUT).await?;
         Ok(())
     }
 
     /// Verifies that controller `id`, with its data, is listening at `address`.
-    async fn recognize(&self, id: NodeId, address: &str) -> anyhow::Result<()> {
+    async fn verify_address(&self, id: NodeId, address: &str) -> anyhow::Result<()> {
         let mut peer = self.inner.network.peer(id, address)?;
-        let found = peer.probe_patiently(PEER_PATIENCE).await?;
+        let found = peer.probe_with_retry(PEER_TIMEOUT).await?;
         anyhow::ensure!(
             found.cluster_id == self.cluster_id(),
             "the controller at that address does not belong to this cluster"
@@ -325,7 +325,7 @@ impl Raft {
     }
 
     async fn change(&self, change: ChangeMembers<NodeId, BasicNode>) -> Result<(), MemberError> {
-        let deadline = Instant::now() + self.inner.patience;
+        let deadline = Instant::now() + self.inner.timeout;
         // Membership entries take the timestamp of the previous entry, so commit an empty batch first. If that fails, the change
         // proceeds anyway.
         let _ = timeout_at(deadline, self.inner.proposer.propose(None, &[])).await;
@@ -339,9 +339,9 @@ impl Raft {
             match changed {
                 Ok(_) => return Ok(()),
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))
-                    if is_momentary(&forward) && Instant::now() < deadline =>
+                    if is_transient(&forward) && Instant::now() < deadline =>
                 {
-                    sleep(MOMENT).await;
+                    sleep(RETRY_DELAY).await;
                 }
                 Err(error) => return Err(refusal(error)),
             }
@@ -349,8 +349,8 @@ impl Raft {
     }
 }
 
-fn refuse<T>(why: String) -> Result<T, MemberError> {
-    Err(MemberError::Refused(why))
+fn refuse<T>(reason: String) -> Result<T, MemberError> {
+    Err(MemberError::Refused(reason))
 }
 
 fn refusal(error: RaftError<Types, ClientWriteError<Types>>) -> MemberError {

@@ -1,26 +1,26 @@
 //! Raft replication. Commands proposed on the leader are applied in the same order on every controller, and survive the loss of
 //! any minority. openraft's types do not leave this module.
 
-mod absences;
+mod peer_monitor;
 mod backups;
-mod chronicle;
+mod event_buffer;
 mod clock;
 mod config;
-mod dismissal;
+mod eviction;
 mod error;
 mod failure_detector;
-mod farewells;
-mod formation;
+mod removal_notifier;
+mod bootstrap;
 mod history;
 mod leadership;
 mod log_storage;
-mod long_log;
+mod compaction;
 mod members;
 mod network;
 pub mod offline;
 mod proposer;
 mod replica;
-mod roll_call;
+mod identity_check;
 mod state_machine;
 mod status;
 mod types;
@@ -47,7 +47,7 @@ use tokio::{
     time::Instant,
 };
 
-pub use self::chronicle::Chronicle;
+pub use self::event_buffer::EventBuffer;
 pub use self::clock::{Clock, Steady};
 pub use self::config::Config;
 pub use self::error::{Fatal, MemberError, NotLeader, OpenError, ProposeError};
@@ -55,7 +55,7 @@ pub use self::history::History;
 pub use self::leadership::{Fence, Leadership};
 pub use self::proposer::Written;
 pub use self::status::{Member, Role, Status};
-use self::{dismissal::Verdict, replica::Replica, types::Metrics};
+use self::{eviction::Eviction, replica::Replica, types::Metrics};
 use crate::blocking::BlockingExecutor;
 use crate::model::lineage::{Relation, relation};
 use crate::rpc::{
@@ -74,7 +74,7 @@ pub struct Raft {
 }
 
 /// Timeout for fetching the status of another controller.
-const ASK_OTHERS: Duration = Duration::from_millis(500);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before a leader retries confirming its leadership for a linearizable read.
 const LINEARIZE_RETRY: Duration = Duration::from_millis(10);
 /// Maximum size of a gRPC message between controllers, in bytes. Larger than any batch.
@@ -86,26 +86,26 @@ impl Raft {
     /// # Errors
     /// Fails if the settings are invalid, or the directory is damaged, locked or owned by another controller.
     pub async fn open(config: Config) -> Result<Raft, OpenError> {
-        let limits = long_log::Limits::of(&config);
+        let limits = compaction::Limits::from_config(&config);
         let inner = Replica::open(config).await?;
         inner.spawn(members::finish_changes(Arc::downgrade(&inner)));
-        inner.spawn(absences::tell(Arc::downgrade(&inner)));
-        inner.spawn(farewells::tell(Arc::downgrade(&inner)));
+        inner.spawn(peer_monitor::run(Arc::downgrade(&inner)));
+        inner.spawn(removal_notifier::run(Arc::downgrade(&inner)));
         if let Some(limits) = limits {
-            inner.spawn(long_log::let_go_by_size(Arc::downgrade(&inner), limits));
-            inner.spawn(long_log::hand_over_when_long(Arc::downgrade(&inner), limits));
+            inner.spawn(compaction::compact_by_size(Arc::downgrade(&inner), limits));
+            inner.spawn(compaction::transfer_when_too_long(Arc::downgrade(&inner), limits));
         }
         Ok(Raft { inner })
     }
 
     /// Exits the process with [`Fatal::CORE`], so that another controller can take over.
-    pub fn give_up(&self, why: String) {
-        self.inner.alarm.raise(Fatal { exit_code: Fatal::CORE, message: why });
+    pub fn give_up(&self, reason: String) {
+        self.inner.alarm.raise(Fatal { exit_code: Fatal::CORE, message: reason });
     }
 
     /// Returns why this controller is still waiting to bootstrap or join a cluster, if it is.
-    pub fn unfounded(&self) -> Option<String> {
-        self.inner.unfounded.borrow().clone()
+    pub fn bootstrap_blocker(&self) -> Option<String> {
+        self.inner.bootstrap_blocker.borrow().clone()
     }
 
     /// Returns the controller's data directory.
@@ -113,8 +113,8 @@ impl Raft {
         self.inner.dir.path()
     }
 
-    pub fn hands(&self) -> &BlockingExecutor {
-        &self.inner.hands
+    pub fn executor(&self) -> &BlockingExecutor {
+        &self.inner.executor
     }
 
     /// Returns the gRPC service for other controllers, to be mounted on this controller's server.
@@ -126,15 +126,15 @@ impl Raft {
     }
 
     /// Calls `read` with the current state. Keep it short, because it blocks the applying of log entries.
-    pub fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.inner.shared.state())
+    pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        read(&self.inner.shared.state())
     }
 
     /// Like [`Raft::read`], and also returns the log position of the state that was read.
-    pub fn read_at<T>(&self, look: impl FnOnce(&State) -> T) -> (T, Position) {
-        let (seen, at) = self.inner.shared.look(look);
+    pub fn read_at<T>(&self, read: impl FnOnce(&State) -> T) -> (T, Position) {
+        let (value, at) = self.inner.shared.read(read);
         let (index, term) = at.map_or((0, 0), |at| (at.index, at.leader_id.term));
-        (seen, Position { index, term, node: self.inner.id })
+        (value, Position { index, term, node: self.inner.id })
     }
 
     /// Watches the index of the last applied and stored log entry. [`Raft::read`] reflects at least this entry.
@@ -163,7 +163,7 @@ impl Raft {
 
     /// Evicts this controller, because the cluster was recovered without it under the ID `newer`.
     pub fn left_behind(&self, newer: &str) {
-        self.inner.dismiss(&Verdict::LeftBehind(newer.to_owned()));
+        self.inner.evict(&Eviction::Superseded(newer.to_owned()));
     }
 
     /// Watches the addresses of all members, including this controller.
@@ -179,7 +179,7 @@ impl Raft {
 
     /// Waits until all in-flight proposals have a result. After a leadership transfer, the new leader must commit them first.
     pub async fn settle(&self) {
-        self.inner.proposer.settle().await;
+        self.inner.proposer.drain().await;
     }
 
     /// Closes the replication streams from the leader, which would otherwise block a graceful server shutdown.
@@ -200,7 +200,7 @@ impl Raft {
     /// Waits until [`Raft::read`] reflects every write acknowledged before this call. Fails unless this controller can confirm in
     /// time that it is the leader.
     pub async fn linearize(&self) -> Result<(), NotLeader> {
-        let deadline = Instant::now() + self.inner.patience;
+        let deadline = Instant::now() + self.inner.timeout;
         loop {
             let barrier = self.inner.core.ensure_linearizable(ReadPolicy::ReadIndex);
             let leader = match tokio::time::timeout_at(deadline, barrier).await {
@@ -232,7 +232,7 @@ impl Raft {
 
     /// Whether this leader has been without a quorum for so long that another leader may exist.
     pub fn lacks_quorum(&self) -> bool {
-        self.quorum_age().is_some_and(|age| age > members::LATELY * self.inner.election_max)
+        self.quorum_age().is_some_and(|age| age > members::UNREACHABLE_AFTER * self.inner.election_max)
     }
 
     /// Returns the leader's ID, unless this follower has lost contact with the leader or this leader has lost its quorum.
@@ -241,15 +241,15 @@ impl Raft {
         if now.is_me {
             return now.leader.filter(|_| !self.lacks_quorum());
         }
-        let heard = self.inner.core.with_raft_state(|state| state.vote_last_modified()).await;
-        let silence = heard.ok().flatten().map(|at| at.elapsed());
-        let lately = members::LATELY * self.inner.election_max;
-        now.leader.filter(|_| silence.is_some_and(|silence| silence < lately))
+        let last_contact = self.inner.core.with_raft_state(|state| state.vote_last_modified()).await;
+        let silence = last_contact.ok().flatten().map(|at| at.elapsed());
+        let max_silence = members::UNREACHABLE_AFTER * self.inner.election_max;
+        now.leader.filter(|_| silence.is_some_and(|silence| silence < max_silence))
     }
 
     /// Returns the buffer of recent cluster events.
-    pub fn chronicle(&self) -> &Chronicle {
-        &self.inner.shared.chronicle
+    pub fn events(&self) -> &EventBuffer {
+        &self.inner.shared.events
     }
 
     pub fn history(&self) -> History {
@@ -274,21 +274,21 @@ impl Raft {
             status.leader = self.living_leader().await;
         }
         if status.members.is_empty() {
-            status.members = self.inner.founders();
+            status.members = self.inner.initial_members();
         }
-        let mut view = ClusterView { waits_for: self.unfounded(), ..ClusterView::from(status) };
+        let mut view = ClusterView { waits_for: self.bootstrap_blocker(), ..ClusterView::from(status) };
         let (own, others): (Vec<_>, Vec<_>) =
             view.members.iter_mut().partition(|member| member.id == self.inner.id);
         own.into_iter().for_each(|member| member.reachable = Some(true));
-        let asking = others.into_iter().map(|member| self.ask_of_itself(member));
-        futures::future::join_all(asking).await;
+        let probes = others.into_iter().map(|member| self.probe_member(member));
+        futures::future::join_all(probes).await;
         view
     }
 
-    async fn ask_of_itself(&self, member: &mut MemberView) {
+    async fn probe_member(&self, member: &mut MemberView) {
         member.reachable = Some(false);
         let Ok(mut peer) = self.inner.network.peer(member.id, &member.address) else { return };
-        let Ok(found) = peer.probe(ASK_OTHERS).await else { return };
+        let Ok(found) = peer.probe(STATUS_TIMEOUT).await else { return };
         // A controller of another cluster, such as a restored one, may now use the member's address.
         let own = self.cluster_id();
         if !own.is_empty() && !found.cluster_id.is_empty() && found.cluster_id != own {

@@ -32,11 +32,11 @@ use crate::store::{
 };
 
 /// Bytes at the end of the log that are searched for the latest timestamp and membership.
-const TAIL: usize = 64 << 20;
+const TAIL_BYTES: usize = 64 << 20;
 /// Approximate maximum size of one log read, in bytes.
 const READ_BYTES: usize = 4 << 20;
 /// Timeout of one durable log write.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Backs up the applied state of a stopped controller. Fails if `data_dir` is in use or is not a controller's directory.
 pub fn backup(data_dir: &Path, target: &Path) -> anyhow::Result<BackupView> {
@@ -70,7 +70,7 @@ pub fn read_log(
     mut each: impl FnMut(LogEntry) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let dir = open(data_dir)?;
-    let in_order = dir.was_closed();
+    let clean = dir.was_closed();
     let log = Log::open(&dir)?;
     let (db, loaded) = StateDb::open(&dir, &BlockingExecutor::Threads)?;
     let end = loaded.applied.position.map_or(0, |applied| applied.index + 1);
@@ -80,17 +80,17 @@ pub fn read_log(
         let Some(last) = records.last() else { break };
         next = last.index + 1;
         for record in &records {
-            each(logged(record)?)?;
+            each(decode_entry(record)?)?;
         }
     }
     db.close()?;
     log.close();
-    dir.close(in_order)?;
+    dir.close(clean)?;
     Ok(())
 }
 
-fn logged(record: &Record) -> anyhow::Result<LogEntry> {
-    let damaged = |fault| anyhow::anyhow!("entry {} is damaged: {fault}", record.index);
+fn decode_entry(record: &Record) -> anyhow::Result<LogEntry> {
+    let damaged = |error| anyhow::anyhow!("entry {} is damaged: {error}", record.index);
     let entry = wire::from_record(record).map_err(damaged)?;
     let batch = match &entry.payload {
         EntryPayload::Normal(Encoded(bytes)) => {
@@ -123,8 +123,8 @@ pub fn keep_backup(draft: &Path, target: &Path) -> anyhow::Result<BackupView> {
 /// restore succeeds.
 pub fn restore(request: &RestoreRequest) -> anyhow::Result<RestoredView> {
     let RestoreRequest { file, data_dir, id, address, adopt_workers } = request;
-    let was_there = match fs::metadata(data_dir) {
-        Ok(there) if !there.is_dir() => {
+    let existed = match fs::metadata(data_dir) {
+        Ok(metadata) if !metadata.is_dir() => {
             anyhow::bail!(
                 "{} exists and is not a directory: choose another path",
                 data_dir.display()
@@ -133,17 +133,17 @@ pub fn restore(request: &RestoreRequest) -> anyhow::Result<RestoredView> {
         found => found.is_ok(),
     };
     let dir = DataDir::begin_restoration(data_dir, *id)?;
-    let (cluster_id, header) = match fill(&dir, file, *id, address, *adopt_workers) {
+    let (cluster_id, header) = match restore_into(&dir, file, *id, address, *adopt_workers) {
         Ok(made) => made,
         Err(error) => {
             // Cleanup is best effort, because the next restore also removes leftovers.
-            if dir.give_up_restoration().is_ok() && !was_there {
+            if dir.give_up_restoration().is_ok() && !existed {
                 let _ = fs::remove_dir(data_dir);
             }
             return Err(error);
         }
     };
-    if !was_there {
+    if !existed {
         fs::File::open(data_dir.join("..")).and_then(|parent| parent.sync_all())?;
     }
     Ok(RestoredView {
@@ -155,7 +155,7 @@ pub fn restore(request: &RestoreRequest) -> anyhow::Result<RestoredView> {
     })
 }
 
-fn fill(
+fn restore_into(
     dir: &DataDir,
     file: &Path,
     id: NodeId,
@@ -173,7 +173,7 @@ fn fill(
     let end = Position { term: contents.applied_term, index: contents.applied_index };
     log.wait(|db, done| db.purge(end, done))?;
     let adopted = adopt_workers.then(|| contents.cluster_id.clone());
-    log.begin_anew(id, address, end, lineage::first_term_after(end.term), adopted)?;
+    log.begin_generation(id, address, end, lineage::first_term_after(end.term), adopted)?;
     log.close();
     dir.end_restoration(&cluster_id)?;
     dir.close(true)?;
@@ -217,7 +217,7 @@ pub fn recover(data_dir: &Path, cluster_id: &str) -> anyhow::Result<RecoveredVie
         }
     };
     if !log.entries.iter().any(|entry| entry.log_id.leader_id.term >= recovery.term) {
-        log.begin_anew(id, &survivor.address, end, recovery.term, None)?;
+        log.begin_generation(id, &survivor.address, end, recovery.term, None)?;
     }
     log.close();
     dir.end_recovery()?;
@@ -236,9 +236,9 @@ struct Log {
 impl Log {
     fn open(dir: &DataDir) -> anyhow::Result<Log> {
         let (db, contents) =
-            LogDb::open(&dir.log(), TAIL, &BlockingExecutor::Threads, Arc::new(|_: &Error| ()))?;
+            LogDb::open(&dir.log(), TAIL_BYTES, &BlockingExecutor::Threads, Arc::new(|_: &Error| ()))?;
         let entries: Result<Vec<Entry>, _> = contents.tail.iter().map(wire::from_record).collect();
-        let entries = entries.map_err(|fault| anyhow::anyhow!("the log is damaged: {fault}"))?;
+        let entries = entries.map_err(|error| anyhow::anyhow!("the log is damaged: {error}"))?;
         Ok(Log { db, contents, entries })
     }
 
@@ -249,7 +249,7 @@ impl Log {
     fn wait(&self, write: impl FnOnce(&LogDb, crate::store::Done)) -> anyhow::Result<()> {
         let (sender, done) = mpsc::channel();
         write(&self.db, Box::new(move |result| drop(sender.send(result))));
-        Ok(done.recv_timeout(PATIENCE)??)
+        Ok(done.recv_timeout(WRITE_TIMEOUT)??)
     }
 
     fn survey(&self, dir: &DataDir, id: NodeId) -> anyhow::Result<SurvivorView> {
@@ -270,7 +270,7 @@ impl Log {
             anyhow::bail!("{path} is empty: there is nothing to recover from");
         };
         let stored = wire::decode_stored_membership(&loaded.applied.membership)
-            .map_err(|fault| anyhow::anyhow!("the membership in {path} is damaged: {fault}"))?;
+            .map_err(|error| anyhow::anyhow!("the membership in {path} is damaged: {error}"))?;
         let newest = old.iter().rev().find_map(|entry| match &entry.payload {
             EntryPayload::Membership(membership) => Some(membership.clone()),
             EntryPayload::Blank | EntryPayload::Normal(_) => None,
@@ -298,7 +298,7 @@ impl Log {
     }
 
     /// Appends the entries that start a new generation after `end`. `term` must exceed the term of every earlier leader.
-    fn begin_anew(
+    fn begin_generation(
         &self,
         id: NodeId,
         address: &str,
@@ -308,7 +308,7 @@ impl Log {
     ) -> anyhow::Result<()> {
         let node = BasicNode { addr: address.to_owned() };
         let members = Membership::new(vec![[id].into()], BTreeMap::from([(id, node)]))
-            .map_err(|fault| anyhow::anyhow!("{fault}"))?;
+            .map_err(|error| anyhow::anyhow!("{error}"))?;
         let begin = convert::encode_commands(&[Command::BeginGeneration { adopted }]);
         let batch = convert::join_commands(Timestamp(now()), [&begin[..]]);
         let entries = [

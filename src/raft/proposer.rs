@@ -25,7 +25,7 @@ use crate::state::{Command, Outcome};
 pub struct Proposer {
     queue: mpsc::Sender<Proposal>,
     in_flight: Arc<Semaphore>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 #[derive(Debug)]
@@ -33,10 +33,10 @@ struct Proposal {
     fence: Option<Fence>,
     encoded: Vec<u8>,
     commands: usize,
-    answer: oneshot::Sender<Answer>,
+    answer: oneshot::Sender<ProposeResult>,
 }
 
-type Answer = Result<Written, ProposeError>;
+type ProposeResult = Result<Written, ProposeError>;
 
 /// The result of a committed proposal and the position of its log entry.
 #[derive(Debug, PartialEq)]
@@ -51,27 +51,27 @@ pub struct Written {
 const BACKLOG: usize = 8192;
 /// Maximum number of batches in flight. With two, one is written to disk while the other replicates.
 const IN_FLIGHT: usize = 2;
-const MOST_COMMANDS: usize = 8192;
-const MOST_BYTES: usize = 1 << 20;
+const MAX_BATCH_COMMANDS: usize = 8192;
+const MAX_BATCH_BYTES: usize = 1 << 20;
 /// Delay before retrying a write that the Raft core rejected temporarily.
-pub(super) const MOMENT: Duration = Duration::from_millis(10);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 impl Proposer {
     /// Starts the batching task on the current tokio runtime.
-    pub fn start(core: Core, clock: Clock, patience: Duration) -> Self {
+    pub fn start(core: Core, clock: Clock, timeout: Duration) -> Self {
         let (queue, inbox) = mpsc::channel(BACKLOG);
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT));
-        tokio::spawn(collect(inbox, Log { core, patience }, clock, in_flight.clone()));
-        Proposer { queue, in_flight, patience }
+        tokio::spawn(collect(inbox, Log { core, timeout }, clock, in_flight.clone()));
+        Proposer { queue, in_flight, timeout }
     }
 
     /// Waits until all in-flight batches have a result.
-    pub async fn settle(&self) {
+    pub async fn drain(&self) {
         let all = u32::try_from(IN_FLIGHT).expect("IN_FLIGHT fits in u32");
         let _ = self.in_flight.acquire_many(all).await.expect("the semaphore stays open");
     }
 
-    pub async fn propose(&self, fence: Option<Fence>, commands: &[Command]) -> Answer {
+    pub async fn propose(&self, fence: Option<Fence>, commands: &[Command]) -> ProposeResult {
         let (answer, answered) = oneshot::channel();
         let encoded = convert::encode_commands(commands);
         let proposal = Proposal { fence, encoded, commands: commands.len(), answer };
@@ -79,7 +79,7 @@ impl Proposer {
             mpsc::error::TrySendError::Full(_) => ProposeError::Overloaded,
             mpsc::error::TrySendError::Closed(_) => ProposeError::Shutdown,
         })?;
-        match tokio::time::timeout(self.patience, answered).await {
+        match tokio::time::timeout(self.timeout, answered).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) | Err(_) => Err(ProposeError::Unknown),
         }
@@ -87,24 +87,24 @@ impl Proposer {
 }
 
 /// Proposals with the same fencing token that become one log entry.
-struct Collected {
+struct ProposalBatch {
     fence: Option<Fence>,
     proposals: Vec<Proposal>,
     commands: usize,
     bytes: usize,
 }
 
-impl Collected {
-    fn of(first: Proposal) -> Self {
+impl ProposalBatch {
+    fn new(first: Proposal) -> Self {
         let fence = first.fence.clone();
         let (commands, bytes) = (first.commands, first.encoded.len());
-        Collected { fence, proposals: vec![first], commands, bytes }
+        ProposalBatch { fence, proposals: vec![first], commands, bytes }
     }
 
-    fn has_room_for(&self, next: &Proposal) -> bool {
+    fn can_add(&self, next: &Proposal) -> bool {
         next.fence == self.fence
-            && self.commands + next.commands <= MOST_COMMANDS
-            && self.bytes + next.encoded.len() <= MOST_BYTES
+            && self.commands + next.commands <= MAX_BATCH_COMMANDS
+            && self.bytes + next.encoded.len() <= MAX_BATCH_BYTES
     }
 
     fn push(&mut self, next: Proposal) {
@@ -125,7 +125,7 @@ impl Collected {
     }
 
     /// Sends each caller the outcomes of its own commands.
-    fn settle(self, entry: LogId, outcomes: Vec<Outcome>) {
+    fn reply(self, entry: LogId, outcomes: Vec<Outcome>) {
         let mut outcomes = outcomes.into_iter();
         for proposal in self.proposals {
             let own = outcomes.by_ref().take(proposal.commands).collect();
@@ -151,22 +151,22 @@ async fn collect(
             },
         };
         let permit = in_flight.clone().acquire_owned().await.expect("the semaphore stays open");
-        let mut collected = Collected::of(first);
+        let mut proposals = ProposalBatch::new(first);
         while let Ok(next) = inbox.try_recv() {
             // Drop proposals whose caller has timed out, rather than commit them unobserved.
             if next.answer.is_closed() {
                 continue;
             }
-            if !collected.has_room_for(&next) {
+            if !proposals.can_add(&next) {
                 held = Some(next);
                 break;
             }
-            collected.push(next);
+            proposals.push(next);
         }
-        let batch = collected.encode(clock.now());
+        let batch = proposals.encode(clock.now());
         // Submit before spawning, so that batches stay in order.
-        let answer = log.hand_in(batch.clone(), collected.fence.as_ref()).await;
-        tokio::spawn(settle(log.clone(), batch, collected, answer, permit));
+        let answer = log.submit(batch.clone(), proposals.fence.as_ref()).await;
+        tokio::spawn(await_commit(log.clone(), batch, proposals, answer, permit));
     }
 }
 
@@ -174,13 +174,13 @@ async fn collect(
 #[derive(Clone)]
 struct Log {
     core: Core,
-    patience: Duration,
+    timeout: Duration,
 }
 
-type HandedIn = Result<oneshot::Receiver<ClientWriteResult<Types>>, ProposeError>;
+type Submitted = Result<oneshot::Receiver<ClientWriteResult<Types>>, ProposeError>;
 
 impl Log {
-    async fn hand_in(&self, batch: Encoded, fence: Option<&Fence>) -> HandedIn {
+    async fn submit(&self, batch: Encoded, fence: Option<&Fence>) -> Submitted {
         let (responder, done) = ProgressResponder::<Types, _>::complete_only();
         let mut request = self.core.write(batch).responder(responder);
         if let Some(fence) = fence {
@@ -192,38 +192,38 @@ impl Log {
 }
 
 /// Waits until the batch is applied and replies to its callers. Resubmits the batch after a temporary rejection.
-async fn settle(
+async fn await_commit(
     log: Log,
     batch: Encoded,
-    collected: Collected,
-    mut answer: HandedIn,
+    proposals: ProposalBatch,
+    mut answer: Submitted,
     permit: OwnedSemaphorePermit,
 ) {
-    let deadline = Instant::now() + log.patience;
+    let deadline = Instant::now() + log.timeout;
     loop {
         let done = match answer {
             Ok(done) => done,
-            Err(error) => return collected.fail(&error),
+            Err(error) => return proposals.fail(&error),
         };
         match done.await {
             Ok(Ok(written)) => {
                 drop(permit);
-                return collected.settle(written.log_id, written.data.0);
+                return proposals.reply(written.log_id, written.data.0);
             }
             Ok(Err(ClientWriteError::ForwardToLeader(forward)))
-                if is_momentary(&forward) && Instant::now() < deadline =>
+                if is_transient(&forward) && Instant::now() < deadline =>
             {
-                tokio::time::sleep(MOMENT).await;
-                answer = log.hand_in(batch.clone(), collected.fence.as_ref()).await;
+                tokio::time::sleep(RETRY_DELAY).await;
+                answer = log.submit(batch.clone(), proposals.fence.as_ref()).await;
             }
-            Ok(Err(error)) => return collected.fail(&refusal(error)),
-            Err(_) => return collected.fail(&ProposeError::Unknown),
+            Ok(Err(error)) => return proposals.fail(&refusal(error)),
+            Err(_) => return proposals.fail(&ProposeError::Unknown),
         }
     }
 }
 
 /// Whether a write was rejected only because the leader's lease expired or a leadership transfer is in progress.
-pub(super) fn is_momentary(forward: &ForwardToLeader<Types>) -> bool {
+pub(super) fn is_transient(forward: &ForwardToLeader<Types>) -> bool {
     match forward.reason {
         ForwardReason::LeaseExpired | ForwardReason::LeadershipTransfer => true,
         ForwardReason::NotLeader => false,

@@ -20,17 +20,17 @@ use tokio_util::sync::CancellationToken;
 use crate::blocking::BlockingExecutor;
 use crate::raft::{
     Config, History, Leadership, Member, NodeId, OpenError, Status,
-    dismissal::{Dismissal, Verdict},
+    eviction::{Evictor, Eviction},
     error::Fatal,
     failure_detector::FailureDetector,
-    formation::Formation,
+    bootstrap::Bootstrap,
     leadership,
     log_storage::LogStorage,
     network::{Acknowledged, AddressBook, Claims, Failures, Identity, Network, PeerService},
     proposer::Proposer,
-    roll_call::{self, RollCall},
+    identity_check::{self, IdentityCheck},
     state_machine::{Shared, StateMachine},
-    status::{matched, shown_hash, voters},
+    status::{matched, hex_hash, voters},
     types::{Core, Membership, Metrics},
     watchdog::{self, Alarm, Watched},
 };
@@ -45,14 +45,14 @@ pub struct Replica {
     pub history: History,
     pub leadership: watch::Receiver<Leadership>,
     /// The reason why this controller is still waiting to bootstrap or join a cluster, if any.
-    pub unfounded: watch::Receiver<Option<String>>,
+    pub bootstrap_blocker: watch::Receiver<Option<String>>,
     pub proposer: Proposer,
-    pub patience: Duration,
+    pub timeout: Duration,
     pub election_max: Duration,
     /// Lock that serializes membership changes.
-    pub changing: tokio::sync::Mutex<()>,
-    pub roll_call: RollCall,
-    dismissal: Dismissal,
+    pub membership_lock: tokio::sync::Mutex<()>,
+    pub identity_check: IdentityCheck,
+    evictor: Evictor,
     identity: Identity,
     pub(super) log: LogStorage,
     pub(super) state_machine: StateMachine,
@@ -60,16 +60,16 @@ pub struct Replica {
     /// Cancelled at shutdown to close the replication streams from the leader.
     pub leaving: CancellationToken,
     closed: AtomicBool,
-    pub(super) hands: BlockingExecutor,
+    pub(super) executor: BlockingExecutor,
     pub(super) feature_level: u32,
     /// Lock that serializes backups, because each needs temporary disk space.
-    pub(super) backing_up: Arc<tokio::sync::Mutex<()>>,
-    pub(super) reader_patience: Duration,
-    runtime: OwnRuntime,
+    pub(super) backup_lock: Arc<tokio::sync::Mutex<()>>,
+    pub(super) reader_timeout: Duration,
+    runtime: RaftRuntime,
 }
 
 /// Dedicated runtime of the Raft core, so that load elsewhere in the process cannot delay heartbeats.
-enum OwnRuntime {
+enum RaftRuntime {
     Threads(Mutex<Option<Runtime>>),
     /// In simulation, the core shares the caller's runtime.
     Shared(Handle),
@@ -81,22 +81,22 @@ struct Opened {
     log: LogStorage,
     state_machine: StateMachine,
     history: History,
-    owed_check: Option<store::Check>,
+    deferred_check: Option<store::Check>,
 }
 
 const THREADS: usize = 2;
 /// Time allowed for closing the replica. State that is not flushed by then is rebuilt from the log at the next start.
-const SHUTDOWN: Duration = Duration::from_secs(3);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Replica {
     pub async fn open(config: Config) -> Result<Arc<Replica>, OpenError> {
         config.check()?;
         let alarm = Alarm::new(config.on_fatal.clone());
-        let (paths, ringing) = (config.clone(), alarm.clone());
-        let opened = config.hands.blocking(move || open_files(&paths, &ringing)).await;
-        let opened = opened.map_err(|fault| OpenError::Start(fault.to_string()))?;
+        let (paths, alarm_handle) = (config.clone(), alarm.clone());
+        let opened = config.hands.blocking(move || open_files(&paths, &alarm_handle)).await;
+        let opened = opened.map_err(|error| OpenError::Start(error.to_string()))?;
         if let Err(OpenError::Store(error)) = &opened {
-            let mut fatal = Fatal::of(error);
+            let mut fatal = Fatal::from_store(error);
             // A restart cannot fix corruption that is found at startup.
             if matches!(error, store::Error::Corrupt { .. }) {
                 fatal.exit_code = Fatal::IDENTITY;
@@ -106,10 +106,10 @@ impl Replica {
             }
         }
         let opened = opened?;
-        let runtime = OwnRuntime::start(&config.hands)?;
+        let runtime = RaftRuntime::start(&config.hands)?;
         let handle = runtime.handle();
         let started = handle.spawn(start(config, opened, alarm, runtime)).await;
-        started.map_err(|fault| OpenError::Start(fault.to_string()))?
+        started.map_err(|error| OpenError::Start(error.to_string()))?
     }
 
     pub fn peer_service(&self) -> PeerService {
@@ -120,14 +120,14 @@ impl Replica {
             log: self.log.clone(),
             state_machine: self.state_machine.clone(),
             core: self.core.clone(),
-            dismissal: self.dismissal.clone(),
+            evictor: self.evictor.clone(),
             failure_detector: FailureDetector::new(
                 self.id,
                 self.core.clone(),
-                self.network.ways.clone(),
+                self.network.connector.clone(),
             ),
             claims: Claims::default(),
-            hands: self.hands.clone(),
+            executor: self.executor.clone(),
             feature_level: self.feature_level,
             clock: self.network.clock.clone(),
             leaving: self.leaving.clone(),
@@ -139,8 +139,8 @@ impl Replica {
         self.runtime.handle().spawn(task);
     }
 
-    pub fn dismiss(&self, verdict: &Verdict) {
-        self.dismissal.carry_out(verdict);
+    pub fn evict(&self, eviction: &Eviction) {
+        self.evictor.evict(eviction);
     }
 
     pub async fn shutdown(&self) -> anyhow::Result<()> {
@@ -148,7 +148,7 @@ impl Replica {
             return Ok(());
         }
         let was_fatal = self.alarm.silence();
-        let closed = tokio::time::timeout(SHUTDOWN, self.close()).await;
+        let closed = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.close()).await;
         let closed = closed.context("timed out stopping the Raft replica").flatten();
         // Release the directory lock even after an error, because the next process may be waiting for it.
         self.dir.close(closed.is_ok() && !was_fatal)?;
@@ -160,7 +160,7 @@ impl Replica {
     async fn close(&self) -> anyhow::Result<()> {
         self.core.shutdown().await.context("cannot stop the Raft core cleanly")?;
         let log = self.log.clone();
-        self.hands.blocking(move || log.close()).await?;
+        self.executor.blocking(move || log.close()).await?;
         self.state_machine.close().await.context("cannot close the state database cleanly")
     }
 
@@ -199,14 +199,14 @@ impl Replica {
             applied: stored.applied.map(|applied| applied.index),
             snapshot: metrics.snapshot.map(|snapshot| snapshot.index),
             purged: metrics.purged.map(|purged| purged.index),
-            state_hash: shown_hash(&stored.hash),
+            state_hash: hex_hash(&stored.hash),
             members: members.collect(),
         }
     }
 
     /// Returns the configured peers as the members of a cluster that is not bootstrapped yet.
-    pub fn founders(&self) -> Vec<Member> {
-        let founder = |(id, address): (&NodeId, &String)| Member {
+    pub fn initial_members(&self) -> Vec<Member> {
+        let member = |(id, address): (&NodeId, &String)| Member {
             id: *id,
             address: address.clone(),
             voter: true,
@@ -214,7 +214,7 @@ impl Replica {
             matched: None,
             lag: None,
         };
-        self.roll_call.peers.iter().map(founder).collect()
+        self.identity_check.peers.iter().map(member).collect()
     }
 }
 
@@ -224,10 +224,10 @@ impl Drop for Replica {
     }
 }
 
-impl OwnRuntime {
-    fn start(hands: &BlockingExecutor) -> Result<Self, OpenError> {
-        if let BlockingExecutor::Turns(_) = hands {
-            return Ok(OwnRuntime::Shared(Handle::current()));
+impl RaftRuntime {
+    fn start(executor: &BlockingExecutor) -> Result<Self, OpenError> {
+        if let BlockingExecutor::Turns(_) = executor {
+            return Ok(RaftRuntime::Shared(Handle::current()));
         }
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(THREADS)
@@ -235,29 +235,29 @@ impl OwnRuntime {
             .enable_all()
             .build()
             .map_err(|error| OpenError::Start(error.to_string()))?;
-        Ok(OwnRuntime::Threads(Mutex::new(Some(runtime))))
+        Ok(RaftRuntime::Threads(Mutex::new(Some(runtime))))
     }
 
     fn handle(&self) -> Handle {
         match self {
-            OwnRuntime::Threads(runtime) => {
+            RaftRuntime::Threads(runtime) => {
                 let runtime = runtime.lock().unwrap_or_else(PoisonError::into_inner);
                 runtime.as_ref().expect("the runtime outlives the replica").handle().clone()
             }
-            OwnRuntime::Shared(runtime) => runtime.clone(),
+            RaftRuntime::Shared(runtime) => runtime.clone(),
         }
     }
 
     /// Stops the runtime without blocking, so it is safe to call from an async task.
     fn stop(&self) {
-        let OwnRuntime::Threads(runtime) = self else { return };
+        let RaftRuntime::Threads(runtime) = self else { return };
         if let Some(runtime) = runtime.lock().unwrap_or_else(PoisonError::into_inner).take() {
             runtime.shutdown_background();
         }
     }
 }
 
-impl Drop for OwnRuntime {
+impl Drop for RaftRuntime {
     fn drop(&mut self) {
         self.stop();
     }
@@ -265,29 +265,29 @@ impl Drop for OwnRuntime {
 
 fn open_files(config: &Config, alarm: &Alarm) -> Result<Opened, OpenError> {
     let dir = Arc::new(DataDir::open(&config.data_dir, config.node_id)?);
-    let ringing = alarm.clone();
+    let alarm_handle = alarm.clone();
     let failed = move |error: &crate::store::Error| {
-        ringing.raise(Fatal { exit_code: Fatal::STORAGE, message: error.to_string() });
+        alarm_handle.raise(Fatal { exit_code: Fatal::STORAGE, message: error.to_string() });
     };
     let log = LogStorage::open(&dir.log(), config.recent_bytes, &config.hands, Arc::new(failed))?;
-    let ringing = alarm.clone();
-    let fatal = Arc::new(move |fatal| ringing.raise(fatal));
+    let alarm_handle = alarm.clone();
+    let fatal = Arc::new(move |fatal| alarm_handle.raise(fatal));
     let level = config.feature_level;
-    let (state_machine, store, owed_check) =
+    let (state_machine, store, deferred_check) =
         StateMachine::open(dir.clone(), &config.hands, config.most_checked, level, fatal)?;
-    Ok(Opened { dir, log, state_machine, history: History { store }, owed_check })
+    Ok(Opened { dir, log, state_machine, history: History { store }, deferred_check })
 }
 
 async fn start(
     config: Config,
     opened: Opened,
     alarm: Alarm,
-    runtime: OwnRuntime,
+    runtime: RaftRuntime,
 ) -> Result<Arc<Replica>, OpenError> {
-    let Opened { dir, log, state_machine, history, owed_check } = opened;
+    let Opened { dir, log, state_machine, history, deferred_check } = opened;
     let identity =
         Identity { id: config.node_id, incarnation: rand::random(), token: config.token.clone() };
-    let dismissal = Dismissal { id: config.node_id, dir: dir.clone(), alarm: alarm.clone() };
+    let evictor = Evictor { id: config.node_id, dir: dir.clone(), alarm: alarm.clone() };
     let book = AddressBook::default();
     let network = Network {
         identity: identity.clone(),
@@ -296,26 +296,26 @@ async fn start(
         book: book.clone(),
         acknowledged: Acknowledged::default(),
         failures: Failures::default(),
-        dismissal: dismissal.clone(),
-        hands: config.hands.clone(),
-        ways: config.ways.clone(),
+        evictor: evictor.clone(),
+        executor: config.hands.clone(),
+        connector: config.ways.clone(),
         clock: config.clock.clone(),
     };
     config.clock.catch_up(state_machine.shared().state().counters.now);
-    config.clock.ask(config.node_id, voters_at_start(&config.peers, state_machine.shared()));
+    config.clock.set_voters(config.node_id, voters_at_start(&config.peers, state_machine.shared()));
     let was_empty = log.is_empty();
-    let roll_call = RollCall {
+    let identity_check = IdentityCheck {
         network: network.clone(),
         shared: state_machine.shared().clone(),
         peers: config.peers.clone(),
     };
     if !was_empty {
         // Check before starting Raft. Otherwise two controllers excluded by a recovery could elect a leader.
-        let applied = roll_call.shared.stored().applied.map_or(0, |applied| applied.index);
-        if let Some(verdict) = roll_call.hold(applied).await.verdict {
-            dismissal.carry_out(&verdict);
+        let applied = identity_check.shared.stored().applied.map_or(0, |applied| applied.index);
+        if let Some(eviction) = identity_check.run(applied).await.eviction {
+            evictor.evict(&eviction);
             dir.close(false)?;
-            return Err(OpenError::Start(dismissal.describe(&verdict)));
+            return Err(OpenError::Start(evictor.describe(&eviction)));
         }
     }
     let started = Core::new(
@@ -343,9 +343,9 @@ async fn start(
         config.clock.clone(),
         state_machine.shared().clone(),
     ));
-    let (waits_for, unfounded) = watch::channel(None);
+    let (waits_for, bootstrap_blocker) = watch::channel(None);
     if was_empty {
-        let formation = Formation {
+        let bootstrap = Bootstrap {
             id: config.node_id,
             peers: config.peers.clone(),
             dir: dir.clone(),
@@ -357,24 +357,24 @@ async fn start(
             },
             waits_for,
         };
-        tokio::spawn(formation.run());
+        tokio::spawn(bootstrap.run());
     } else {
-        let detector = FailureDetector::new(config.node_id, core.clone(), network.ways.clone());
+        let detector = FailureDetector::new(config.node_id, core.clone(), network.connector.clone());
         // The task fails only if the Raft core has stopped, so its result is ignored.
-        tokio::spawn(async move { detector.stand_at_start().await });
+        tokio::spawn(async move { detector.campaign_at_start().await });
     }
     let watched = Watched {
         core: core.clone(),
         log: log.clone(),
         shared: state_machine.shared().clone(),
-        answers_within: config.stuck_after,
-        applies_within: config.applies_within,
+        core_timeout: config.stuck_after,
+        apply_timeout: config.applies_within,
     };
     watchdog::start(&config.hands, watched, alarm.clone())
         .map_err(|error| OpenError::Start(error.to_string()))?;
-    if let Some(check) = owed_check {
-        let hands = config.hands.clone();
-        tokio::spawn(make_up_for(check, config.check_after, hands, alarm.clone()));
+    if let Some(check) = deferred_check {
+        let executor = config.hands.clone();
+        tokio::spawn(run_deferred_check(check, config.check_after, executor, alarm.clone()));
     }
     let replica = Arc::new(Replica {
         id: config.node_id,
@@ -385,25 +385,25 @@ async fn start(
         shared: state_machine.shared().clone(),
         history,
         leadership,
-        unfounded,
-        patience: config.patience,
+        bootstrap_blocker,
+        timeout: config.patience,
         election_max: config.election_max,
-        changing: tokio::sync::Mutex::new(()),
-        roll_call,
-        dismissal,
+        membership_lock: tokio::sync::Mutex::new(()),
+        identity_check,
+        evictor,
         identity,
         log,
         state_machine,
         alarm,
         leaving: CancellationToken::new(),
         closed: AtomicBool::new(false),
-        hands: config.hands,
+        executor: config.hands,
         feature_level: config.feature_level,
-        backing_up: Arc::default(),
-        reader_patience: config.reader_patience,
+        backup_lock: Arc::default(),
+        reader_timeout: config.reader_patience,
         runtime,
     });
-    tokio::spawn(roll_call::repeat(Arc::downgrade(&replica)));
+    tokio::spawn(identity_check::repeat(Arc::downgrade(&replica)));
     Ok(replica)
 }
 
@@ -445,10 +445,10 @@ pub(super) fn others(own: NodeId, members: &Membership) -> BTreeMap<NodeId, Stri
     others.map(|(id, node)| (*id, node.addr.clone())).collect()
 }
 
-async fn make_up_for(check: store::Check, after: Duration, hands: BlockingExecutor, alarm: Alarm) {
+async fn run_deferred_check(check: store::Check, after: Duration, executor: BlockingExecutor, alarm: Alarm) {
     tokio::time::sleep(after).await;
     // The outer error occurs only when the process is exiting.
-    if let Ok(Err(error)) = hands.blocking(move || check.run()).await {
+    if let Ok(Err(error)) = executor.blocking(move || check.run()).await {
         alarm.raise(Fatal { exit_code: Fatal::STORAGE, message: error.to_string() });
     }
 }

@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use crate::blocking::{Actor, Mailbox, BlockingExecutor};
 use crate::raft::{
     Fatal, NodeId,
-    chronicle::{self, Chronicle},
+    event_buffer::{self, EventBuffer},
     types::{
         Encoded, Entry, LogId, Membership, Outcomes, Snapshot, SnapshotMeta, StoredMembership,
         Types,
@@ -37,11 +37,11 @@ use crate::store::{self, Applied, DataDir, Loaded, Progress, Rows, Snapshots, St
 /// openraft's state machine, which forwards entries to the `Applier` actor.
 #[derive(Clone, Debug)]
 pub struct StateMachine {
-    jobs: Mailbox<Job>,
+    mailbox: Mailbox<Request>,
     shared: Arc<Shared>,
     snapshots: Snapshots,
     dir: Arc<DataDir>,
-    hands: BlockingExecutor,
+    executor: BlockingExecutor,
 }
 
 /// The applied state, shared between the applier and its readers.
@@ -55,9 +55,9 @@ pub struct Shared {
     /// State hash after each recent log entry, for comparison with peers. Cleared when the feature level changes.
     hashes: Mutex<VecDeque<(u64, [u8; 32])>>,
     pub progress: Progress,
-    pub chronicle: Chronicle,
+    pub events: EventBuffer,
     /// Counter that gives temporary snapshot files unique names.
-    incoming: AtomicU64,
+    next_temp_file: AtomicU64,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -69,7 +69,7 @@ pub struct Stored {
     pub hash: [u8; 32],
 }
 
-enum Job {
+enum Request {
     Apply(Vec<Entry>, oneshot::Sender<io::Result<Vec<Outcomes>>>),
     Install(PathBuf, oneshot::Sender<io::Result<()>>),
     Close(oneshot::Sender<io::Result<()>>),
@@ -78,34 +78,34 @@ enum Job {
 /// Capacity of the applier's request queue. openraft sends one request at a time.
 const BACKLOG: usize = 16;
 /// Number of recent state hashes to keep. Covers the entries that a busy cluster applies between two comparisons.
-const HASHES: usize = 8192;
+const MAX_HASHES: usize = 8192;
 /// Maximum number of log entries per database transaction.
-const MOST_AT_ONCE: usize = 256;
+const MAX_BATCH_ENTRIES: usize = 256;
 
 impl StateMachine {
     /// Loads the state and starts the applier, which calls `fatal` if it fails. The integrity check of a database above
     /// `max_checked` bytes may be deferred. A state above feature level `max_level` is rejected, now or later.
     pub fn open(
         dir: Arc<DataDir>,
-        hands: &BlockingExecutor,
-        most_checked: u64,
-        known: u32,
+        executor: &BlockingExecutor,
+        max_checked: u64,
+        max_level: u32,
         fatal: Arc<dyn Fn(Fatal) + Send + Sync>,
     ) -> Result<(StateMachine, store::History, Option<store::Check>), store::Error> {
-        let (db, loaded, owed) = StateDb::open_and_check_later(&dir, hands, most_checked)?;
-        understands(known, &loaded.state, &dir)?;
-        let stored = Stored::of(&loaded.applied)?;
+        let (db, loaded, deferred) = StateDb::open_and_check_later(&dir, executor, max_checked)?;
+        check_level(max_level, &loaded.state, &dir)?;
+        let stored = Stored::decode(&loaded.applied)?;
         let index = stored.applied.map_or(0, |applied| applied.index);
         let term = stored.applied.map_or(0, |applied| applied.leader_id.term);
-        let chronicle = Chronicle::new(index, term, loaded.state.counters.now);
+        let events = EventBuffer::new(index, term, loaded.state.counters.now);
         let shared = Arc::new(Shared {
-            chronicle,
+            events,
             hashes: Mutex::new(VecDeque::from([(index, stored.hash)])),
             state: RwLock::new(loaded.state),
             in_memory: Mutex::new(stored.applied),
             stored: Mutex::new(stored),
             progress: Progress::new(index),
-            incoming: AtomicU64::new(0),
+            next_temp_file: AtomicU64::new(0),
         });
         let snapshots = db.snapshots();
         let history = store::History::new(&db, shared.progress.clone());
@@ -114,16 +114,16 @@ impl StateMachine {
             applied: loaded.applied,
             shared: shared.clone(),
             dir: dir.clone(),
-            known,
+            max_level,
             fatal,
         };
-        let jobs = hands.spawn_actor("apply", BACKLOG, applier).map_err(|fault| store::Error::Io {
+        let mailbox = executor.spawn_actor("apply", BACKLOG, applier).map_err(|error| store::Error::Io {
             doing: "start a thread for",
             path: dir.state(),
-            fault,
+            fault: error,
         })?;
-        let state_machine = StateMachine { jobs, shared, snapshots, dir, hands: hands.clone() };
-        Ok((state_machine, history, owed))
+        let state_machine = StateMachine { mailbox, shared, snapshots, dir, executor: executor.clone() };
+        Ok((state_machine, history, deferred))
     }
 
     pub fn shared(&self) -> &Arc<Shared> {
@@ -137,12 +137,12 @@ impl StateMachine {
 
     /// Flushes and closes the state database.
     pub async fn close(&self) -> io::Result<()> {
-        self.call(Job::Close).await
+        self.call(Request::Close).await
     }
 
     /// Returns a unique path for a temporary snapshot file.
-    pub fn incoming(&self) -> PathBuf {
-        let number = self.shared.incoming.fetch_add(1, Ordering::Relaxed);
+    pub fn temp_path(&self) -> PathBuf {
+        let number = self.shared.next_temp_file.fetch_add(1, Ordering::Relaxed);
         self.dir.path().join(format!("incoming-{number}.db"))
     }
 
@@ -150,17 +150,17 @@ impl StateMachine {
         &self,
         work: impl FnOnce() -> Result<T, store::Error> + Send + 'static,
     ) -> io::Result<T> {
-        Ok(self.hands.blocking(work).await??)
+        Ok(self.executor.blocking(work).await??)
     }
 
     async fn call<T>(
         &self,
-        job: impl FnOnce(oneshot::Sender<io::Result<T>>) -> Job,
+        request: impl FnOnce(oneshot::Sender<io::Result<T>>) -> Request,
     ) -> io::Result<T> {
-        let gone = || io::Error::other("the state machine thread has stopped");
+        let stopped = || io::Error::other("the state machine thread has stopped");
         let (sender, answer) = oneshot::channel();
-        self.jobs.send(job(sender)).map_err(|_| gone())?;
-        answer.await.map_err(|_| gone())?
+        self.mailbox.send(request(sender)).map_err(|_| stopped())?;
+        answer.await.map_err(|_| stopped())?
     }
 }
 
@@ -204,38 +204,38 @@ impl Shared {
         self.hashes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note_hash(&self, index: u64, hash: [u8; 32]) {
+    fn record_hash(&self, index: u64, hash: [u8; 32]) {
         let mut hashes = self.hashes();
-        if hashes.len() == HASHES {
+        if hashes.len() == MAX_HASHES {
             hashes.pop_front();
         }
         hashes.push_back((index, hash));
     }
 
     /// Calls `read` with the state, and also returns the last log entry applied to it.
-    pub fn look<T>(&self, look: impl FnOnce(&State) -> T) -> (T, Option<LogId>) {
+    pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> (T, Option<LogId>) {
         let state = self.state();
         let at = *self.in_memory.lock().unwrap_or_else(PoisonError::into_inner);
-        (look(&state), at)
+        (read(&state), at)
     }
 
     fn replace(&self, state: State, at: Option<LogId>) {
         let mut present = self.state.write().unwrap_or_else(PoisonError::into_inner);
         *present = state;
-        self.reached(at);
+        self.set_applied(at);
     }
 
-    fn reached(&self, at: Option<LogId>) {
+    fn set_applied(&self, at: Option<LogId>) {
         *self.in_memory.lock().unwrap_or_else(PoisonError::into_inner) = at;
     }
 }
 
 impl Stored {
-    fn of(applied: &Applied) -> Result<Self, store::Error> {
-        let membership = wire::decode_stored_membership(&applied.membership).map_err(|fault| {
+    fn decode(applied: &Applied) -> Result<Self, store::Error> {
+        let membership = wire::decode_stored_membership(&applied.membership).map_err(|error| {
             store::Error::Corrupt {
                 path: "state.db".into(),
-                record: format!("invalid membership: {fault}"),
+                record: format!("invalid membership: {error}"),
             }
         })?;
         let mut members_ever = applied.members_ever.clone();
@@ -263,39 +263,39 @@ struct Applier {
     shared: Arc<Shared>,
     dir: Arc<DataDir>,
     /// Highest feature level that this replica supports.
-    known: u32,
+    max_level: u32,
     fatal: Arc<dyn Fn(Fatal) + Send + Sync>,
 }
 
-impl Actor<Job> for Applier {
-    fn serve(&mut self, job: Job, _: &mut dyn Iterator<Item = Job>) -> ControlFlow<()> {
+impl Actor<Request> for Applier {
+    fn serve(&mut self, request: Request, _: &mut dyn Iterator<Item = Request>) -> ControlFlow<()> {
         let Some(mut db) = self.db.take() else { return ControlFlow::Break(()) };
-        let goes_on = match job {
-            Job::Apply(entries, answer) => {
+        let succeeded = match request {
+            Request::Apply(entries, answer) => {
                 let applied = self.apply(&mut db, &entries);
                 self.reply(answer, applied)
             }
-            Job::Install(file, answer) => {
+            Request::Install(file, answer) => {
                 let installed = self.install(&mut db, &file);
                 self.reply(answer, installed)
             }
-            Job::Close(answer) => {
+            Request::Close(answer) => {
                 self.reply(answer, db.close());
                 return ControlFlow::Break(());
             }
         };
         self.db = Some(db);
-        match goes_on {
+        match succeeded {
             true => ControlFlow::Continue(()),
             false => ControlFlow::Break(()),
         }
     }
 }
 
-fn understands(known: u32, state: &State, dir: &DataDir) -> Result<(), store::Error> {
+fn check_level(max_level: u32, state: &State, dir: &DataDir) -> Result<(), store::Error> {
     match state.counters.feature_level {
-        found if found > known => {
-            Err(store::Error::NewerState { path: dir.path().to_owned(), found, known })
+        found if found > max_level => {
+            Err(store::Error::NewerState { path: dir.path().to_owned(), found, known: max_level })
         }
         _ => Ok(()),
     }
@@ -324,22 +324,22 @@ impl Applier {
 
     fn apply_entry(&mut self, entry: &Entry) -> Result<(Outcomes, Rows), store::Error> {
         let index = entry.log_id.index;
-        let mut moved = Vec::new();
+        let mut events = Vec::new();
         let (batch, encoded) = match &entry.payload {
             EntryPayload::Normal(Encoded(bytes)) => {
                 // The checksum was valid, so an entry that cannot be decoded comes from a newer version.
                 let newer =
-                    |why: Malformed| store::Error::NewerEntry { index, why: why.to_string() };
+                    |reason: Malformed| store::Error::NewerEntry { index, why: reason.to_string() };
                 let batch = convert::decode_batch(bytes).map_err(newer)?;
                 (Some(batch), &bytes[..])
             }
             EntryPayload::Membership(membership) => {
                 // Include the previous members, because older versions did not record their addresses.
-                let before = Stored::of(&self.applied)?;
+                let before = Stored::decode(&self.applied)?;
                 self.applied.addresses_ever = before.addresses_ever;
                 self.applied.addresses_ever.extend(addresses(membership));
                 let now = self.shared.state().counters.now;
-                moved = chronicle::changes(before.membership.membership(), membership, now);
+                events = event_buffer::membership_events(before.membership.membership(), membership, now);
                 let stored = StoredMembership::new(Some(entry.log_id), membership.clone());
                 self.applied.membership = wire::encode_stored_membership(&stored);
                 self.applied.members_ever.extend(membership.nodes().map(|(id, _)| *id));
@@ -351,52 +351,52 @@ impl Applier {
         let mut state = self.shared.state.write().unwrap_or_else(PoisonError::into_inner);
         let level = state.counters.feature_level;
         let outcomes = batch.map_or_else(Vec::new, |batch| state.apply_batch(batch));
-        if state.counters.feature_level > self.known {
-            let (found, known) = (state.counters.feature_level, self.known);
-            let why = format!(
-                "the entry sets feature level {found}, but this controller supports up to {known}"
+        if state.counters.feature_level > self.max_level {
+            let (found, max_level) = (state.counters.feature_level, self.max_level);
+            let reason = format!(
+                "the entry sets feature level {found}, but this controller supports up to {max_level}"
             );
-            return Err(store::Error::NewerEntry { index, why });
+            return Err(store::Error::NewerEntry { index, why: reason });
         }
         let mut changes = state.take_changes();
-        moved.append(&mut changes.told);
+        events.append(&mut changes.told);
         let rows = Rows::of(&state, changes);
         let now = state.counters.now;
         let restart = state.counters.feature_level != level;
-        self.shared.reached(Some(entry.log_id));
+        self.shared.set_applied(Some(entry.log_id));
         drop(state);
         // Only command entries have timestamps, so a leader change is reported with the leader's first command entry.
         let is_timed = matches!(entry.payload, EntryPayload::Normal(_));
         let term = if is_timed { entry.log_id.leader_id.term } else { 0 };
-        self.shared.chronicle.add(index, term, now, moved);
+        self.shared.events.add(index, term, now, events);
         // Versions may encode a row differently, so the hash restarts when all members reach a new feature level.
         let before = if restart { [0; 32] } else { self.applied.hash };
         if restart {
             self.shared.hashes().clear();
         }
         self.applied.hash = next_hash(before, index, encoded, &rows);
-        self.shared.note_hash(index, self.applied.hash);
+        self.shared.record_hash(index, self.applied.hash);
         self.applied.position = Some(wire::position(entry.log_id));
         Ok((Outcomes(outcomes), rows))
     }
 
     fn install(&mut self, db: &mut StateDb, file: &std::path::Path) -> Result<(), store::Error> {
         let Loaded { state, applied } = db.install(file, self.dir.cluster_id().as_deref())?;
-        understands(self.known, &state, &self.dir)?;
+        check_level(self.max_level, &state, &self.dir)?;
         let index = applied.position.map_or(0, |position| position.index);
         self.applied = applied;
         self.shared.progress.in_memory(index);
         let at = self.applied.position.map(wire::from_position);
         let term = at.map_or(0, |at| at.leader_id.term);
-        self.shared.chronicle.skip(index, term, state.counters.now);
+        self.shared.events.skip(index, term, state.counters.now);
         self.shared.replace(state, at);
-        self.shared.note_hash(index, self.applied.hash);
+        self.shared.record_hash(index, self.applied.hash);
         self.publish()
     }
 
     /// Publishes the position and membership that the database has committed.
     fn publish(&self) -> Result<(), store::Error> {
-        let stored = Stored::of(&self.applied)?;
+        let stored = Stored::decode(&self.applied)?;
         let index = stored.applied.map_or(0, |applied| applied.index);
         *self.shared.stored() = stored;
         self.shared.progress.stored(index);
@@ -411,12 +411,12 @@ impl Applier {
         result: Result<T, store::Error>,
     ) -> bool {
         if let Err(error) = &result {
-            (self.fatal)(Fatal::of(error));
+            (self.fatal)(Fatal::from_store(error));
         }
-        let goes_on = result.is_ok();
+        let succeeded = result.is_ok();
         // The receiver is dropped only if the Raft core has stopped.
         let _ = answer.send(result.map_err(io::Error::from));
-        goes_on
+        succeeded
     }
 }
 
@@ -444,7 +444,7 @@ impl RaftStateMachine<Types> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut chunks = entries.ready_chunks(MOST_AT_ONCE);
+        let mut chunks = entries.ready_chunks(MAX_BATCH_ENTRIES);
         while let Some(chunk) = chunks.next().await {
             let mut entries = Vec::with_capacity(chunk.len());
             let mut waiting = Vec::with_capacity(chunk.len());
@@ -453,7 +453,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 entries.push(entry);
                 waiting.push(responder);
             }
-            let outcomes = self.call(|answer| Job::Apply(entries, answer)).await?;
+            let outcomes = self.call(|answer| Request::Apply(entries, answer)).await?;
             for (responder, outcomes) in waiting.into_iter().zip(outcomes) {
                 if let Some(responder) = responder {
                     responder.send(outcomes);
@@ -478,10 +478,10 @@ impl RaftStateMachine<Types> for StateMachine {
                 format!("the snapshot is at {found:?}, but its header says {:?}", meta.last_log_id);
             return Err(io::Error::other(message));
         }
-        let file = self.incoming();
+        let file = self.temp_path();
         let target = file.clone();
         self.blocking(move || snapshot.write_to(&target)).await?;
-        self.call(|answer| Job::Install(file, answer)).await
+        self.call(|answer| Request::Install(file, answer)).await
     }
 
     /// Returns a live snapshot of the state database. No data is copied until the snapshot is sent.
@@ -490,7 +490,7 @@ impl RaftStateMachine<Types> for StateMachine {
             return Ok(None);
         }
         let snapshots = self.snapshots.clone();
-        described(self.blocking(move || snapshots.take()).await?).map(Some)
+        with_meta(self.blocking(move || snapshots.take()).await?).map(Some)
     }
 }
 
@@ -500,12 +500,12 @@ impl RaftSnapshotBuilder<Types> for StateMachine {
     /// Syncs the state database, which allows the log before it to be purged.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let snapshots = self.snapshots.clone();
-        described(self.blocking(move || snapshots.take_durable()).await?)
+        with_meta(self.blocking(move || snapshots.take_durable()).await?)
     }
 }
 
-fn described(snapshot: store::Snapshot) -> io::Result<Snapshot> {
-    let stored = Stored::of(snapshot.applied())?;
+fn with_meta(snapshot: store::Snapshot) -> io::Result<Snapshot> {
+    let stored = Stored::decode(snapshot.applied())?;
     let meta = SnapshotMeta { last_log_id: stored.applied, last_membership: stored.membership };
     Ok(Snapshot { meta, snapshot })
 }

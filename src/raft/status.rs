@@ -115,7 +115,7 @@ impl From<ServerState> for Role {
 }
 
 /// Formats a state hash as hexadecimal.
-pub(super) fn shown_hash(hash: &[u8; 32]) -> String {
+pub(super) fn hex_hash(hash: &[u8; 32]) -> String {
     blake3::Hash::from_bytes(*hash).to_hex().to_string()
 }
 

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use crate::raft::{Fence, Raft, replica::others};
 use crate::state::{Command, State};
 
-const PATIENCE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of times that the leader of a new cluster probes the members before it serves at a lower feature level.
 const INITIAL_PROBES: u32 = 3;
 
@@ -31,29 +31,29 @@ impl Raft {
     /// Returns the feature level that the cluster can be raised to. `None` if no higher level is common or a member is
     /// unreachable.
     pub async fn next_feature_level(&self) -> Option<u32> {
-        let present = self.read(|state| state.counters.feature_level);
+        let current = self.read(|state| state.counters.feature_level);
         let own = self.inner.feature_level;
-        if present >= own {
+        if current >= own {
             return None;
         }
         let metrics = self.metrics();
         let members = others(self.inner.id, metrics.membership_config.membership());
-        let asked = members.into_iter().map(|(id, address)| async move {
+        let probes = members.into_iter().map(|(id, address)| async move {
             let mut peer = self.inner.network.peer(id, &address).ok()?;
-            Some(peer.probe(PATIENCE).await.ok()?.feature_level)
+            Some(peer.probe(PROBE_TIMEOUT).await.ok()?.feature_level)
         });
-        common_level(present, own, join_all(asked).await)
+        common_level(current, own, join_all(probes).await)
     }
 }
 
 /// Returns the highest level that all members support, if above `current`. An unreachable member (`None`) may run any version.
 fn common_level(
-    present: u32,
+    current: u32,
     own: u32,
     others: impl IntoIterator<Item = Option<u32>>,
 ) -> Option<u32> {
     let lowest = others.into_iter().try_fold(own, |lowest, level| Some(lowest.min(level?)))?;
-    (lowest > present).then_some(lowest)
+    (lowest > current).then_some(lowest)
 }
 
 #[cfg(test)]
@@ -61,12 +61,12 @@ mod tests {
     use super::common_level;
 
     #[track_caller]
-    fn check(present: u32, others: &[Option<u32>], expected: Option<u32>) {
-        assert_eq!(common_level(present, 3, others.iter().copied()), expected);
+    fn check(current: u32, others: &[Option<u32>], expected: Option<u32>) {
+        assert_eq!(common_level(current, 3, others.iter().copied()), expected);
     }
 
     #[test]
-    fn nothing_is_said_that_one_may_not_understand() {
+    fn level_rises_only_when_all_members_support_it() {
         check(1, &[Some(3), Some(3)], Some(3));
         check(1, &[Some(2), Some(4)], Some(2));
         check(1, &[Some(3), Some(1)], None);

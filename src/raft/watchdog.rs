@@ -29,19 +29,19 @@ pub struct Alarm {
 
 struct State {
     silent: AtomicBool,
-    tell: Arc<dyn Fn(Fatal) + Send + Sync>,
+    on_fatal: Arc<dyn Fn(Fatal) + Send + Sync>,
 }
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
 impl Alarm {
-    pub fn new(tell: Arc<dyn Fn(Fatal) + Send + Sync>) -> Self {
-        Alarm { state: Arc::new(State { silent: AtomicBool::new(false), tell }) }
+    pub fn new(on_fatal: Arc<dyn Fn(Fatal) + Send + Sync>) -> Self {
+        Alarm { state: Arc::new(State { silent: AtomicBool::new(false), on_fatal }) }
     }
 
     pub fn raise(&self, fatal: Fatal) {
         if !self.silence() {
-            (self.state.tell)(fatal);
+            (self.state.on_fatal)(fatal);
         }
     }
 
@@ -61,14 +61,14 @@ pub struct Watched {
     pub log: LogStorage,
     pub shared: Arc<Shared>,
     /// Time allowed for the Raft core to answer a liveness check.
-    pub answers_within: Duration,
+    pub core_timeout: Duration,
     /// Time for which applying committed entries may stall.
-    pub applies_within: Duration,
+    pub apply_timeout: Duration,
 }
 
 /// Starts periodic liveness checks of the Raft core. Fails if no thread can be spawned.
-pub fn start(hands: &BlockingExecutor, watched: Watched, alarm: Alarm) -> std::io::Result<()> {
-    match hands {
+pub fn start(executor: &BlockingExecutor, watched: Watched, alarm: Alarm) -> std::io::Result<()> {
+    match executor {
         BlockingExecutor::Threads => {
             let runtime = Handle::current();
             thread::Builder::new()
@@ -76,28 +76,28 @@ pub fn start(hands: &BlockingExecutor, watched: Watched, alarm: Alarm) -> std::i
                 .spawn(move || watch(&watched, &runtime, &alarm))?;
         }
         BlockingExecutor::Turns(_) => {
-            tokio::spawn(watch_in_turns(watched, alarm));
+            tokio::spawn(watch_simulated(watched, alarm));
         }
     }
     Ok(())
 }
 
 /// The Raft core's reply to a liveness check: its commit index.
-type Sign = Result<u64, CoreFatal<Types>>;
+type Liveness = Result<u64, CoreFatal<Types>>;
 
 /// Runs the watchdog on a dedicated thread, which a busy runtime cannot block.
 fn watch(watched: &Watched, runtime: &Handle, alarm: &Alarm) {
-    let mut applying = Applying::default();
+    let mut detector = StallDetector::default();
     while !alarm.is_silent() {
-        let (sender, answer) = mpsc::channel::<Sign>();
+        let (sender, answer) = mpsc::channel::<Liveness>();
         let core = watched.core.clone();
         runtime.spawn(async move {
             // The thread has stopped listening when it has already raised the alarm.
-            let _ = sender.send(ask(&core).await);
+            let _ = sender.send(ping(&core).await);
         });
-        let fatal = match patiently(&answer, watched.answers_within) {
-            Ok(sign) => judge(sign, watched, &mut applying),
-            Err(mpsc::RecvTimeoutError::Timeout) => Some(stuck(watched.answers_within)),
+        let fatal = match recv_in_slices(&answer, watched.core_timeout) {
+            Ok(liveness) => evaluate(liveness, watched, &mut detector),
+            Err(mpsc::RecvTimeoutError::Timeout) => Some(stuck(watched.core_timeout)),
             Err(mpsc::RecvTimeoutError::Disconnected) => {
                 Some(dead(String::from("the Raft runtime has stopped")))
             }
@@ -110,27 +110,27 @@ fn watch(watched: &Watched, runtime: &Handle, alarm: &Alarm) {
 }
 
 /// Waits for a message in ten slices of `timeout`, so that suspending the process uses up only one slice.
-fn patiently<T>(
+fn recv_in_slices<T>(
     answer: &mpsc::Receiver<T>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<T, mpsc::RecvTimeoutError> {
-    const PIECES: u32 = 10;
-    for _ in 1..PIECES {
-        match answer.recv_timeout(patience / PIECES) {
+    const SLICES: u32 = 10;
+    for _ in 1..SLICES {
+        match answer.recv_timeout(timeout / SLICES) {
             Err(mpsc::RecvTimeoutError::Timeout) => {}
-            told => return told,
+            result => return result,
         }
     }
-    answer.recv_timeout(patience / PIECES)
+    answer.recv_timeout(timeout / SLICES)
 }
 
-async fn watch_in_turns(watched: Watched, alarm: Alarm) {
-    let mut applying = Applying::default();
+async fn watch_simulated(watched: Watched, alarm: Alarm) {
+    let mut detector = StallDetector::default();
     while !alarm.is_silent() {
-        let sign = tokio::time::timeout(watched.answers_within, ask(&watched.core)).await;
-        let fatal = match sign {
-            Ok(sign) => judge(sign, &watched, &mut applying),
-            Err(_) => Some(stuck(watched.answers_within)),
+        let liveness = tokio::time::timeout(watched.core_timeout, ping(&watched.core)).await;
+        let fatal = match liveness {
+            Ok(liveness) => evaluate(liveness, &watched, &mut detector),
+            Err(_) => Some(stuck(watched.core_timeout)),
         };
         match fatal {
             Some(fatal) => return alarm.raise(fatal),
@@ -139,12 +139,12 @@ async fn watch_in_turns(watched: Watched, alarm: Alarm) {
     }
 }
 
-async fn ask(core: &Core) -> Sign {
+async fn ping(core: &Core) -> Liveness {
     core.with_raft_state(|state| state.local_committed().map_or(0, |at| at.index)).await
 }
 
-fn judge(sign: Sign, watched: &Watched, applying: &mut Applying) -> Option<Fatal> {
-    let committed = match sign {
+fn evaluate(liveness: Liveness, watched: &Watched, detector: &mut StallDetector) -> Option<Fatal> {
+    let committed = match liveness {
         Ok(committed) => committed,
         Err(error) => return Some(ended(error)),
     };
@@ -156,11 +156,11 @@ fn judge(sign: Sign, watched: &Watched, applying: &mut Applying) -> Option<Fatal
         return Some(Fatal { exit_code: Fatal::STORAGE, message });
     }
     let applied = watched.shared.stored().applied.map_or(0, |at| at.index);
-    let standing = applying.stands_for(committed, applied) * watched.interval();
-    (standing > watched.applies_within).then(|| {
+    let stalled_for = detector.stalled_checks(committed, applied) * watched.interval();
+    (stalled_for > watched.apply_timeout).then(|| {
         dead(format!(
             "the state machine is stuck: nothing was applied after entry {applied} for {:?}, although entry {committed} is committed",
-            watched.applies_within
+            watched.apply_timeout
         ))
     })
 }
@@ -168,24 +168,24 @@ fn judge(sign: Sign, watched: &Watched, applying: &mut Applying) -> Option<Fatal
 impl Watched {
     /// Returns the interval between liveness checks.
     fn interval(&self) -> Duration {
-        INTERVAL.min(self.applies_within / 10)
+        INTERVAL.min(self.apply_timeout / 10)
     }
 }
 
 /// Counts consecutive checks in which committed entries waited and none was applied. Counting checks rather than elapsed time
 /// avoids a false alarm after the process was suspended.
 #[derive(Default)]
-struct Applying {
+struct StallDetector {
     last: u64,
-    looks: u32,
+    checks: u32,
 }
 
-impl Applying {
-    fn stands_for(&mut self, committed: u64, applied: u64) -> u32 {
-        let stands = applied < committed && applied == self.last;
-        self.looks = if stands { self.looks + 1 } else { 0 };
+impl StallDetector {
+    fn stalled_checks(&mut self, committed: u64, applied: u64) -> u32 {
+        let stalled = applied < committed && applied == self.last;
+        self.checks = if stalled { self.checks + 1 } else { 0 };
         self.last = applied;
-        self.looks
+        self.checks
     }
 }
 
@@ -200,8 +200,8 @@ fn ended(error: CoreFatal<Types>) -> Fatal {
     }
 }
 
-fn stuck(patience: Duration) -> Fatal {
-    dead(format!("the Raft core has not responded for {patience:?}"))
+fn stuck(timeout: Duration) -> Fatal {
+    dead(format!("the Raft core has not responded for {timeout:?}"))
 }
 
 fn dead(message: String) -> Fatal {
@@ -213,12 +213,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_waits_and_does_not_move_stands() {
-        let mut applying = Applying::default();
-        for (committed, applied, looks) in
+    fn stall_requires_pending_entries_and_no_progress() {
+        let mut detector = StallDetector::default();
+        for (committed, applied, checks) in
             [(0, 0, 0), (5, 0, 1), (9, 0, 2), (9, 3, 0), (9, 3, 1), (9, 9, 0), (9, 9, 0), (9, 2, 0)]
         {
-            assert_eq!(applying.stands_for(committed, applied), looks, "{applied} of {committed}");
+            assert_eq!(detector.stalled_checks(committed, applied), checks, "{applied} of {committed}");
         }
     }
 }

@@ -11,23 +11,23 @@ use tracing::{info, warn};
 
 use crate::raft::{MemberError, Raft, replica::Replica, types::Metrics};
 
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn is_unfinished(metrics: &Metrics) -> bool {
+pub(super) fn is_joint(metrics: &Metrics) -> bool {
     metrics.membership_config.membership().get_joint_config().len() > 1
 }
 
 /// Periodically completes any unfinished membership change while this controller is the leader.
 pub(in crate::raft) async fn finish_changes(replica: Weak<Replica>) {
     loop {
-        sleep(LOOK).await;
+        sleep(CHECK_INTERVAL).await;
         let Some(inner) = replica.upgrade() else { return };
         let raft = Raft { inner };
-        if !raft.leading().is_ok_and(|metrics| is_unfinished(&metrics)) {
+        if !raft.leader_metrics().is_ok_and(|metrics| is_joint(&metrics)) {
             continue;
         }
         // A membership change in progress completes the unfinished one itself.
-        let Ok(_only) = raft.inner.changing.try_lock() else { continue };
+        let Ok(_guard) = raft.inner.membership_lock.try_lock() else { continue };
         match raft.finish_change().await {
             Ok(()) => info!("completed a membership change that an earlier leader started"),
             Err(error) => warn!(%error, "cannot complete an interrupted membership change"),

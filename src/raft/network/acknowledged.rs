@@ -20,12 +20,12 @@ struct Upto {
 }
 
 impl Acknowledged {
-    pub fn by(&self, member: NodeId, term: u64) -> u64 {
+    pub fn index(&self, member: NodeId, term: u64) -> u64 {
         let known = self.lock().get(&member).copied();
         known.filter(|upto| upto.term == term).map_or(0, |upto| upto.index)
     }
 
-    pub fn note(&self, member: NodeId, term: u64, index: u64) {
+    pub fn record(&self, member: NodeId, term: u64, index: u64) {
         let mut known = self.lock();
         let upto = known.entry(member).or_insert(Upto { term, index });
         if (upto.term, upto.index) < (term, index) {
@@ -45,13 +45,13 @@ mod tests {
     #[test]
     fn only_the_present_term_counts() {
         let acknowledged = Acknowledged::default();
-        assert_eq!(acknowledged.by(2, 5), 0);
-        acknowledged.note(2, 5, 40);
-        acknowledged.note(2, 5, 30);
-        assert_eq!((acknowledged.by(2, 5), acknowledged.by(3, 5)), (40, 0));
-        acknowledged.note(2, 7, 35);
+        assert_eq!(acknowledged.index(2, 5), 0);
+        acknowledged.record(2, 5, 40);
+        acknowledged.record(2, 5, 30);
+        assert_eq!((acknowledged.index(2, 5), acknowledged.index(3, 5)), (40, 0));
+        acknowledged.record(2, 7, 35);
         // A late acknowledgement from a stream of the earlier term is ignored.
-        acknowledged.note(2, 5, 90);
-        assert_eq!((acknowledged.by(2, 7), acknowledged.by(2, 5)), (35, 0));
+        acknowledged.record(2, 5, 90);
+        assert_eq!((acknowledged.index(2, 7), acknowledged.index(2, 5)), (35, 0));
     }
 }

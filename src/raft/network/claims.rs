@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_process_has_it() {
+    fn first_process_claims_the_vote() {
         let claims = Claims::default();
         let cases = [
             (2, 5, 111, true),
@@ -43,8 +43,8 @@ mod tests {
             (2, 4, 111, true),
         ];
         for (candidate, term, incarnation, admitted) in cases {
-            let said = claims.admit(candidate, term, incarnation);
-            assert_eq!(said, admitted, "process {incarnation} of {candidate} in term {term}");
+            let result = claims.admit(candidate, term, incarnation);
+            assert_eq!(result, admitted, "process {incarnation} of {candidate} in term {term}");
         }
     }
 }

@@ -34,7 +34,7 @@ use crate::blocking::BlockingExecutor;
 use crate::model::Timestamp;
 use crate::raft::{
     Clock, NodeId,
-    dismissal::Dismissal,
+    eviction::Evictor,
     network::{Acknowledged, Failures, Identity},
     types::{Snapshot, Types, Vote},
     wire,
@@ -60,9 +60,9 @@ pub struct Network {
     pub book: AddressBook,
     pub acknowledged: Acknowledged,
     pub failures: Failures,
-    pub dismissal: Dismissal,
-    pub hands: BlockingExecutor,
-    pub ways: Ways,
+    pub evictor: Evictor,
+    pub executor: BlockingExecutor,
+    pub connector: Ways,
     /// The cluster clock, which is fed the wall clock readings in peers' replies.
     pub clock: Clock,
 }
@@ -78,7 +78,7 @@ pub struct Peer {
     client: PeerClient<Way>,
     network: Network,
     /// The address in use, if this connection should follow changes in the address book.
-    follows: Option<String>,
+    tracked_address: Option<String>,
     /// Number of consecutive failed requests, used for backoff.
     failures: u32,
 }
@@ -97,10 +97,10 @@ pub enum PeerError {
 /// Maximum size of a gRPC message between controllers, in bytes. A single batch can exceed the usual replication size.
 const MAX_MESSAGE: usize = 256 << 20;
 /// Initial backoff between attempts to reach a peer.
-const FIRST_REST: Duration = Duration::from_millis(10);
-const LONGEST_REST: Duration = Duration::from_millis(250);
+const MIN_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
 /// Number of snapshot chunks buffered for sending.
-const PIECES_AHEAD: usize = 4;
+const BUFFERED_CHUNKS: usize = 4;
 
 impl Network {
     /// Returns a lazy connection to controller `id` at `address`. Fails only if the address is malformed.
@@ -112,7 +112,7 @@ impl Network {
             id,
             client: self.connect(endpoint),
             network: self.clone(),
-            follows: None,
+            tracked_address: None,
             failures: 0,
         })
     }
@@ -124,7 +124,7 @@ impl Network {
             .http2_keep_alive_interval(Duration::from_secs(1))
             .keep_alive_timeout(Duration::from_secs(2))
             .keep_alive_while_idle(true);
-        PeerClient::new(self.ways.open(&endpoint))
+        PeerClient::new(self.connector.open(&endpoint))
             .max_decoding_message_size(MAX_MESSAGE)
             .max_encoding_message_size(MAX_MESSAGE)
     }
@@ -163,7 +163,7 @@ impl RaftNetworkFactory<Types> for Network {
             id: target,
             client,
             network: self.clone(),
-            follows: Some(node.addr.clone()),
+            tracked_address: Some(node.addr.clone()),
             failures: 0,
         }
     }
@@ -177,32 +177,32 @@ fn endpoint(address: &str) -> Endpoint {
 
 impl Peer {
     /// Fetches the peer's identity and status. Fails on timeout, or if a different controller answers.
-    pub async fn probe(&mut self, patience: Duration) -> Result<ProbeResponse, PeerError> {
-        self.ask(ProbeRequest::default(), patience).await
+    pub async fn probe(&mut self, timeout: Duration) -> Result<ProbeResponse, PeerError> {
+        self.probe_with(ProbeRequest::default(), timeout).await
     }
 
     /// Like [`Peer::probe`], with the options in `probe`.
-    pub async fn ask(
+    pub async fn probe_with(
         &mut self,
-        question: ProbeRequest,
-        patience: Duration,
+        probe: ProbeRequest,
+        timeout: Duration,
     ) -> Result<ProbeResponse, PeerError> {
-        let request = within(patience, self.request(question));
-        let found = self.client.probe(request).await.map_err(PeerError::of)?.into_inner();
-        self.hear_clock(found.clock_ms);
+        let request = with_timeout(timeout, self.request(probe));
+        let found = self.client.probe(request).await.map_err(PeerError::from_status)?.into_inner();
+        self.record_clock(found.clock_ms);
         Ok(found)
     }
 
     /// Probes a peer that may still be starting, and retries until `timeout` while it is unreachable.
-    pub async fn probe_patiently(
+    pub async fn probe_with_retry(
         &mut self,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<ProbeResponse, PeerError> {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         loop {
             match self.probe(deadline - Instant::now()).await {
-                Err(PeerError::Unreachable(_)) if Instant::now() + LONGEST_REST < deadline => {
-                    self.rest().await;
+                Err(PeerError::Unreachable(_)) if Instant::now() + MAX_BACKOFF < deadline => {
+                    self.back_off().await;
                 }
                 found => return found,
             }
@@ -210,39 +210,39 @@ impl Peer {
     }
 
     /// Binds an empty peer to the cluster. Fails if the peer is unreachable, has data or belongs to another cluster.
-    pub async fn join(&mut self, cluster_id: &str, patience: Duration) -> Result<(), PeerError> {
+    pub async fn join(&mut self, cluster_id: &str, timeout: Duration) -> Result<(), PeerError> {
         let join = JoinRequest { cluster_id: cluster_id.to_owned() };
-        let request = within(patience, self.request(join));
-        self.client.join(request).await.map_err(PeerError::of)?;
+        let request = with_timeout(timeout, self.request(join));
+        self.client.join(request).await.map_err(PeerError::from_status)?;
         Ok(())
     }
 
     /// Reconnects if the member's address has changed.
-    fn follow(&mut self) {
-        let Some(known) = &self.follows else { return };
+    fn refresh_address(&mut self) {
+        let Some(known) = &self.tracked_address else { return };
         if let Some(address) = self.network.book.moved(self.id, known) {
             self.client = self.network.connect(endpoint(&address));
-            self.follows = Some(address);
+            self.tracked_address = Some(address);
         }
     }
 
-    fn hear_clock(&self, told: u64) {
-        self.network.clock.hear(self.id, (told > 0).then_some(Timestamp(told)));
+    fn record_clock(&self, clock_ms: u64) {
+        self.network.clock.record_peer(self.id, (clock_ms > 0).then_some(Timestamp(clock_ms)));
     }
 
     fn failed(&self, status: Status) -> RPCError<Types> {
-        self.network.dismissal.heed(&status);
+        self.network.evictor.check_rejection(&status);
         failed(status)
     }
 
     fn request<T>(&self, message: T) -> Request<T> {
         let cluster_id = self.network.dir.cluster_id().unwrap_or_default();
-        self.network.identity.address(message, self.id, &cluster_id)
+        self.network.identity.request(message, self.id, &cluster_id)
     }
 
     /// Sleeps after a failed request, with exponential backoff and jitter.
-    async fn rest(&mut self) {
-        let longest = LONGEST_REST.min(FIRST_REST * 2_u32.saturating_pow(self.failures));
+    async fn back_off(&mut self) {
+        let longest = MAX_BACKOFF.min(MIN_BACKOFF * 2_u32.saturating_pow(self.failures));
         self.failures = self.failures.saturating_add(1);
         let length = longest.mul_f64(rand::rng().random_range(0.5..1.0));
         tokio::time::sleep(length).await;
@@ -251,7 +251,7 @@ impl Peer {
     async fn open_append<S>(
         &mut self,
         input: S,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<
         impl Stream<Item = Result<StreamAppendResult<Types>, RPCError<Types>>> + Send + use<S>,
         RPCError<Types>,
@@ -259,29 +259,29 @@ impl Peer {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + 'static,
     {
-        self.follow();
+        self.refresh_address();
         let (member, known) = (self.id, self.network.acknowledged.clone());
         let term = Arc::new(AtomicU64::new(0));
         let request = self.request(input.map({
             let (known, term) = (known.clone(), term.clone());
             move |request| {
                 term.store(request.vote.leader_id.term, Ordering::Relaxed);
-                let acknowledged = known.by(member, request.vote.leader_id.term);
+                let acknowledged = known.index(member, request.vote.leader_id.term);
                 AppendRequest { acknowledged, ..wire::encode_append(&request) }
             }
         }));
-        let opened = tokio::time::timeout(patience, self.client.append(request)).await;
+        let opened = tokio::time::timeout(timeout, self.client.append(request)).await;
         let opened = opened.unwrap_or_else(|_| Err(Status::unavailable("request timed out")));
         let failures = &self.network.failures;
         match &opened {
-            Ok(_) => failures.forget(member),
-            Err(status) => failures.note(member, root_cause(status)),
+            Ok(_) => failures.clear(member),
+            Err(status) => failures.record(member, root_cause(status)),
         }
         let answers = opened.map_err(|status| self.failed(status))?;
         Ok(answers.into_inner().map(move |answer| {
             let answer = wire::decode_append_result(answer.map_err(failed)?).map_err(malformed)?;
             if let Ok(Some(upto)) = &answer {
-                known.note(member, term.load(Ordering::Relaxed), upto.index);
+                known.record(member, term.load(Ordering::Relaxed), upto.index);
             }
             Ok(answer)
         }))
@@ -292,20 +292,20 @@ impl Peer {
         vote: &Vote,
         snapshot: Snapshot,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        self.follow();
+        self.refresh_address();
         let header = Piece::Header(wire::encode_header(vote, &snapshot.meta));
-        let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
+        let (sender, chunks) = mpsc::channel(BUFFERED_CHUNKS);
         let file = outgoing(&self.network.dir, self.id);
-        let hands = self.network.hands.clone();
-        let cut = tokio::spawn(async move {
-            let cut = cut(&hands, snapshot.snapshot, &file, &sender).await;
+        let executor = self.network.executor.clone();
+        let sending = tokio::spawn(async move {
+            let result = send_chunks(&executor, snapshot.snapshot, &file, &sender).await;
             let _ = std::fs::remove_file(&file);
-            cut
+            result
         });
         let header = stream::iter([SnapshotPiece { piece: Some(header) }]);
-        let request = self.request(header.chain(ReceiverStream::new(pieces)));
+        let request = self.request(header.chain(ReceiverStream::new(chunks)));
         let answer = self.client.install_snapshot(request).await;
-        if let Ok(Err(error)) = cut.await {
+        if let Ok(Err(error)) = sending.await {
             return Err(StreamingError::Network(NetworkError::from_string(error.to_string())));
         }
         let answer =
@@ -324,10 +324,10 @@ impl RaftNetworkV2<Types> for Peer {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        let patience = option.soft_ttl();
-        let answers = self.open_append(stream::iter([request]), patience).await?;
+        let timeout = option.soft_ttl();
+        let answers = self.open_append(stream::iter([request]), timeout).await?;
         let mut answers = std::pin::pin!(answers);
-        let answer = tokio::time::timeout(patience, answers.next()).await;
+        let answer = tokio::time::timeout(timeout, answers.next()).await;
         match answer.map_err(|_| unreachable("request timed out"))? {
             Some(answer) => answer.map(AppendEntriesResponse::from),
             None => Err(unreachable("the peer closed the stream")),
@@ -347,8 +347,8 @@ impl RaftNetworkV2<Types> for Peer {
     {
         Box::pin(async move {
             // Allow enough time to reconnect, even if the heartbeat interval is short.
-            let patience = option.soft_ttl().max(self.network.connect_timeout);
-            match self.open_append(input, patience).await {
+            let timeout = option.soft_ttl().max(self.network.connect_timeout);
+            match self.open_append(input, timeout).await {
                 Ok(answers) => {
                     self.failures = 0;
                     let answers: BoxStream<'s, _> = Box::pin(answers);
@@ -357,7 +357,7 @@ impl RaftNetworkV2<Types> for Peer {
                 // openraft's backoff is part of the entry stream, which is not polled without a connection. Without this delay,
                 // it would retry thousands of times per second.
                 Err(error) => {
-                    self.rest().await;
+                    self.back_off().await;
                     Err(error)
                 }
             }
@@ -369,10 +369,10 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let request = within(option.soft_ttl(), self.request(wire::encode_vote_request(&request)));
+        let request = with_timeout(option.soft_ttl(), self.request(wire::encode_vote_request(&request)));
         let answer = self.client.request_vote(request).await;
         let answer = answer.map_err(|status| self.failed(status))?.into_inner();
-        self.hear_clock(answer.clock_ms);
+        self.record_clock(answer.clock_ms);
         wire::decode_vote_response(answer).map_err(malformed)
     }
 
@@ -381,10 +381,10 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let request = within(option.soft_ttl(), self.request(wire::encode_vote_request(&request)));
+        let request = with_timeout(option.soft_ttl(), self.request(wire::encode_vote_request(&request)));
         let answer = self.client.request_pre_vote(request).await;
         let answer = answer.map_err(|status| self.failed(status))?.into_inner();
-        self.hear_clock(answer.clock_ms);
+        self.record_clock(answer.clock_ms);
         wire::decode_vote_response(answer).map_err(malformed)
     }
 
@@ -406,8 +406,8 @@ impl RaftNetworkV2<Types> for Peer {
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        self.follow();
-        let request = within(option.soft_ttl(), self.request(wire::encode_hand_over(&request)));
+        self.refresh_address();
+        let request = with_timeout(option.soft_ttl(), self.request(wire::encode_hand_over(&request)));
         let answer = self.client.hand_over(request).await;
         let answer = answer.map_err(|status| self.failed(status))?.into_inner();
         match answer.refusal {
@@ -418,7 +418,7 @@ impl RaftNetworkV2<Types> for Peer {
 }
 
 impl PeerError {
-    fn of(status: Status) -> Self {
+    fn from_status(status: Status) -> Self {
         match status.code() {
             Code::FailedPrecondition | Code::Unauthenticated | Code::PermissionDenied => {
                 PeerError::Refused(status)
@@ -429,8 +429,8 @@ impl PeerError {
 }
 
 /// Sends the snapshot in chunks. Copies it to `file` first, so that a slow network does not keep a database transaction open.
-async fn cut(
-    hands: &BlockingExecutor,
+async fn send_chunks(
+    executor: &BlockingExecutor,
     snapshot: store::Snapshot,
     file: &std::path::Path,
     sender: &mpsc::Sender<SnapshotPiece>,
@@ -441,14 +441,14 @@ async fn cut(
         snapshot.write_to(&copy)?;
         Ok(Cutter::open(&copy)?)
     };
-    let mut cutter = hands.blocking(copied).await??;
+    let mut reader = executor.blocking(copied).await??;
     loop {
-        let (data, rest) = hands.blocking(move || (cutter.cut(), cutter)).await?;
-        cutter = rest;
+        let (data, rest) = executor.blocking(move || (reader.cut(), reader)).await?;
+        reader = rest;
         let Some(data) = data? else { break };
         sender.send(SnapshotPiece { piece: Some(Piece::Data(data)) }).await?;
     }
-    let (length, hash) = cutter.end();
+    let (length, hash) = reader.end();
     let end = End { length, hash: hash.to_vec().into() };
     sender.send(SnapshotPiece { piece: Some(Piece::End(end)) }).await?;
     Ok(())
@@ -458,8 +458,8 @@ fn outgoing(dir: &DataDir, to: NodeId) -> PathBuf {
     dir.path().join(format!("incoming-for-{to}-{}.db", uuid::Uuid::new_v4()))
 }
 
-fn within<T>(patience: Duration, mut request: Request<T>) -> Request<T> {
-    request.set_timeout(patience);
+fn with_timeout<T>(timeout: Duration, mut request: Request<T>) -> Request<T> {
+    request.set_timeout(timeout);
     request
 }
 
@@ -472,12 +472,12 @@ fn failed(status: Status) -> RPCError<Types> {
     }
 }
 
-fn malformed(fault: Malformed) -> RPCError<Types> {
-    RPCError::Network(NetworkError::from_string(fault.to_string()))
+fn malformed(error: Malformed) -> RPCError<Types> {
+    RPCError::Network(NetworkError::from_string(error.to_string()))
 }
 
-fn unreachable(why: &str) -> RPCError<Types> {
-    RPCError::Unreachable(Unreachable::new(&AnyError::error(why)))
+fn unreachable(reason: &str) -> RPCError<Types> {
+    RPCError::Unreachable(Unreachable::new(&AnyError::error(reason)))
 }
 
 #[cfg(test)]
@@ -488,7 +488,7 @@ mod tests {
     use crate::raft::watchdog::Alarm;
 
     #[tokio::test]
-    async fn a_peer_that_is_gone_is_not_tried_all_the_time() {
+    async fn unreachable_peer_is_retried_with_backoff() {
         let root = TempDir::new().unwrap();
         let dir = Arc::new(DataDir::open(root.path(), 1).unwrap());
         let network = Network {
@@ -498,18 +498,18 @@ mod tests {
             book: AddressBook::default(),
             acknowledged: Acknowledged::default(),
             failures: Failures::default(),
-            dismissal: Dismissal { id: 1, dir, alarm: Alarm::new(Arc::new(|_| {})) },
-            hands: BlockingExecutor::Threads,
-            ways: Ways::Tcp,
+            evictor: Evictor { id: 1, dir, alarm: Alarm::new(Arc::new(|_| {})) },
+            executor: BlockingExecutor::Threads,
+            connector: Ways::Tcp,
             clock: Clock::start(),
         };
         // Port 1 is closed.
         let mut peer = network.peer(2, "127.0.0.1:1").unwrap();
-        let began = Instant::now();
+        let started = Instant::now();
         for _ in 0..6 {
             let option = RPCOption::new(Duration::from_millis(60));
             assert!(peer.stream_append(stream::empty(), option).await.is_err());
         }
-        assert!(began.elapsed() >= Duration::from_millis(250), "{:?}", began.elapsed());
+        assert!(started.elapsed() >= Duration::from_millis(250), "{:?}", started.elapsed());
     }
 }

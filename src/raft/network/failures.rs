@@ -11,15 +11,15 @@ use crate::raft::NodeId;
 pub struct Failures(Arc<Mutex<BTreeMap<NodeId, String>>>);
 
 impl Failures {
-    pub fn of(&self, member: NodeId) -> Option<String> {
+    pub fn get(&self, member: NodeId) -> Option<String> {
         self.lock().get(&member).cloned()
     }
 
-    pub fn note(&self, member: NodeId, why: String) {
-        self.lock().insert(member, why);
+    pub fn record(&self, member: NodeId, reason: String) {
+        self.lock().insert(member, reason);
     }
 
-    pub fn forget(&self, member: NodeId) {
+    pub fn clear(&self, member: NodeId) {
         self.lock().remove(&member);
     }
 

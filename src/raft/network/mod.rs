@@ -33,7 +33,7 @@ const TOKEN: &str = "authorization";
 
 impl Identity {
     /// Wraps `message` in a request with the sender, target, cluster and token headers.
-    fn address<T>(&self, message: T, to: NodeId, cluster_id: &str) -> Request<T> {
+    fn request<T>(&self, message: T, to: NodeId, cluster_id: &str) -> Request<T> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
         metadata.insert(FROM, self.id.into());
@@ -52,20 +52,20 @@ impl Identity {
 
     /// Checks that a request carries the cluster secret and is addressed to this controller.
     fn check(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        let sender = text(metadata, FROM);
+        let sender = header(metadata, FROM);
         if let Some(token) = &self.token {
             let expected = blake3::hash(format!("Bearer {token}").as_bytes());
             // Hashes are compared in constant time.
-            if blake3::hash(text(metadata, TOKEN).as_bytes()) != expected {
+            if blake3::hash(header(metadata, TOKEN).as_bytes()) != expected {
                 return Err(Status::unauthenticated(format!(
                     "controller {sender} does not present this cluster's token: give all controllers the same token"
                 )));
             }
         }
-        let meant = text(metadata, TO);
-        if meant != self.id.to_string() {
+        let target = header(metadata, TO);
+        if target != self.id.to_string() {
             return Err(Status::failed_precondition(format!(
-                "this is controller {}, but controller {sender} expects controller {meant} at this address: check the addresses in --peers",
+                "this is controller {}, but controller {sender} expects controller {target} at this address: check the addresses in --peers",
                 self.id
             )));
         }
@@ -78,19 +78,19 @@ fn kinship<'a>(metadata: &'a MetadataMap, own: Option<&str>) -> Result<(Relation
     let own = own.ok_or_else(|| {
         Status::failed_precondition("this controller has not joined a cluster yet")
     })?;
-    let theirs = text(metadata, CLUSTER);
-    Ok((lineage::relation(own, theirs), theirs))
+    let peer_cluster = header(metadata, CLUSTER);
+    Ok((lineage::relation(own, peer_cluster), peer_cluster))
 }
 
 fn sender(metadata: &MetadataMap) -> NodeId {
-    text(metadata, FROM).parse().unwrap_or_default()
+    header(metadata, FROM).parse().unwrap_or_default()
 }
 
 /// Returns the caller's incarnation, or 0 if it runs an older version that sends none.
 fn incarnation(metadata: &MetadataMap) -> u64 {
-    text(metadata, INCARNATION).parse().unwrap_or_default()
+    header(metadata, INCARNATION).parse().unwrap_or_default()
 }
 
-fn text<'a>(metadata: &'a MetadataMap, key: &str) -> &'a str {
+fn header<'a>(metadata: &'a MetadataMap, key: &str) -> &'a str {
     metadata.get(key).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }

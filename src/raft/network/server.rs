@@ -10,12 +10,12 @@ use crate::blocking::BlockingExecutor;
 use crate::model::lineage::Relation;
 use crate::raft::{
     Clock, NodeId,
-    dismissal::{Dismissal, Verdict, refuse_left_behind, refuse_removed},
+    eviction::{Evictor, Eviction, refuse_superseded, refuse_removed},
     failure_detector::FailureDetector,
     log_storage::LogStorage,
     network::{Claims, Identity, Network, incarnation, kinship, sender},
     state_machine::StateMachine,
-    status::shown_hash,
+    status::hex_hash,
     types::{Core, Snapshot},
     wire,
 };
@@ -37,21 +37,21 @@ pub struct PeerService {
     pub log: LogStorage,
     pub state_machine: StateMachine,
     pub core: Core,
-    pub dismissal: Dismissal,
+    pub evictor: Evictor,
     pub failure_detector: FailureDetector,
     pub claims: Claims,
-    pub hands: BlockingExecutor,
+    pub executor: BlockingExecutor,
     pub feature_level: u32,
     pub clock: Clock,
     pub leaving: CancellationToken,
 }
 
 /// Timeout for probing a member at its registered address.
-const LOOK_PATIENCE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum wait for the next chunk of a snapshot.
-const PIECE_PATIENCE: Duration = Duration::from_secs(60);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl PeerService {
     /// Returns the request's message if the sender is authenticated, belongs to this cluster and was not removed.
@@ -59,28 +59,28 @@ impl PeerService {
         let metadata = request.metadata();
         self.identity.check(metadata)?;
         let own = self.dir.cluster_id();
-        let (kinship, theirs) = kinship(metadata, own.as_deref())?;
+        let (kinship, peer_cluster) = kinship(metadata, own.as_deref())?;
         let (sender, own) = (sender(metadata), own.unwrap_or_default());
         match kinship {
             Relation::Same if self.state_machine.shared().was_removed(sender) => {
                 return Err(refuse_removed(sender, &own));
             }
             Relation::Same => {}
-            Relation::Older => return Err(refuse_left_behind(sender, &own)),
+            Relation::Older => return Err(refuse_superseded(sender, &own)),
             Relation::Newer => {
-                self.dismissal.carry_out(&Verdict::LeftBehind(theirs.to_owned()));
+                self.evictor.evict(&Eviction::Superseded(peer_cluster.to_owned()));
                 return Err(Status::unavailable(
                     "this controller predates a cluster recovery and is exiting",
                 ));
             }
             Relation::Rival => {
                 return Err(Status::failed_precondition(format!(
-                    "cluster {own} was recovered twice, also as {theirs}: keep one cluster, and restart the controllers of the other with empty directories"
+                    "cluster {own} was recovered twice, also as {peer_cluster}: keep one cluster, and restart the controllers of the other with empty directories"
                 )));
             }
             Relation::Stranger => {
                 return Err(Status::failed_precondition(format!(
-                    "this controller belongs to cluster {own}, the caller to cluster {theirs}"
+                    "this controller belongs to cluster {own}, the caller to cluster {peer_cluster}"
                 )));
             }
         }
@@ -91,7 +91,7 @@ impl PeerService {
         &self,
         work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
     ) -> Result<T, Status> {
-        let done = self.hands.blocking(work).await;
+        let done = self.executor.blocking(work).await;
         Ok(done.map_err(|_| Status::unavailable("this controller is shutting down"))??)
     }
 
@@ -100,20 +100,20 @@ impl PeerService {
     }
 
     /// Whether the log still reaches the index that this controller acknowledged to the leader. If not, evicts this controller.
-    fn remembers(&self, acknowledged: u64) -> bool {
+    fn has_acknowledged(&self, acknowledged: u64) -> bool {
         let applied = self.state_machine.shared().stored().applied;
         let last = self.log.last().max(applied).map_or(0, |last| last.index);
         if last < acknowledged {
-            self.dismissal.carry_out(&Verdict::Forgot { acknowledged, last });
+            self.evictor.evict(&Eviction::LostEntries { acknowledged, last });
         }
         last >= acknowledged
     }
 
     /// Whether `member` fails to answer at its registered address.
-    async fn misses(&self, member: NodeId) -> bool {
+    async fn cannot_reach(&self, member: NodeId) -> bool {
         let Some(address) = self.network.book.address(member) else { return false };
         match self.network.peer(member, &address) {
-            Ok(mut peer) => peer.probe(LOOK_PATIENCE).await.is_err(),
+            Ok(mut peer) => peer.probe(PROBE_TIMEOUT).await.is_err(),
             Err(_) => true,
         }
     }
@@ -124,12 +124,12 @@ impl PeerService {
 
     async fn receive(
         &self,
-        pieces: &mut Streaming<SnapshotPiece>,
+        chunks: &mut Streaming<SnapshotPiece>,
         file: &Path,
     ) -> Result<(), Status> {
-        let mut joiner = Joiner::create(file)?;
+        let mut writer = Joiner::create(file)?;
         loop {
-            let message = tokio::time::timeout(PIECE_PATIENCE, pieces.message()).await;
+            let message = tokio::time::timeout(CHUNK_TIMEOUT, chunks.message()).await;
             let message =
                 message.map_err(|_| Status::deadline_exceeded("snapshot transfer stalled"))??;
             let piece = message.and_then(|message| message.piece);
@@ -138,15 +138,15 @@ impl PeerService {
                     return Err(Status::invalid_argument("duplicate snapshot header"));
                 }
                 Piece::Data(data) => {
-                    joiner = self
+                    writer = self
                         .blocking(move || {
-                            joiner.add(&data)?;
-                            Ok(joiner)
+                            writer.add(&data)?;
+                            Ok(writer)
                         })
                         .await?;
                 }
                 Piece::End(end) => {
-                    return self.blocking(move || joiner.finish(end.length, &end.hash)).await;
+                    return self.blocking(move || writer.finish(end.length, &end.hash)).await;
                 }
             }
         }
@@ -154,15 +154,15 @@ impl PeerService {
 
     async fn install(
         &self,
-        pieces: &mut Streaming<SnapshotPiece>,
+        chunks: &mut Streaming<SnapshotPiece>,
         file: &Path,
     ) -> Result<proto::SnapshotResponse, Status> {
-        let Some(Piece::Header(header)) = pieces.message().await?.and_then(|first| first.piece)
+        let Some(Piece::Header(header)) = chunks.message().await?.and_then(|first| first.piece)
         else {
             return Err(Status::invalid_argument("the snapshot header is missing"));
         };
         let (vote, meta) = wire::decode_header(header).map_err(invalid)?;
-        self.receive(pieces, file).await?;
+        self.receive(chunks, file).await?;
         let path = file.to_owned();
         let snapshot = self.blocking(move || Ok(store::Snapshot::received(path)?)).await?;
         if snapshot.applied().cluster_id != self.dir.cluster_id() {
@@ -186,16 +186,16 @@ impl Peer for PeerService {
         self.identity.check(request.metadata())?;
         let own = self.dir.cluster_id();
         match kinship(request.metadata(), own.as_deref()) {
-            Ok((Relation::Newer, theirs)) => {
-                self.dismissal.carry_out(&Verdict::LeftBehind(theirs.to_owned()));
+            Ok((Relation::Newer, peer_cluster)) => {
+                self.evictor.evict(&Eviction::Superseded(peer_cluster.to_owned()));
             }
             Ok((Relation::Same, _)) if request.get_ref().receiver_was_removed => {
-                self.dismissal.carry_out(&Verdict::Removed);
+                self.evictor.evict(&Eviction::Removed);
             }
             _ => {}
         }
         let sender_not_found =
-            request.get_ref().look_for_sender && self.misses(sender(request.metadata())).await;
+            request.get_ref().look_for_sender && self.cannot_reach(sender(request.metadata())).await;
         let shared = self.state_machine.shared();
         let stored = shared.stored().clone();
         let compared = shared.hash_after(request.get_ref().compared);
@@ -207,11 +207,11 @@ impl Peer for PeerService {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             feature_level: self.feature_level,
             applied: stored.applied.map_or(0, |applied| applied.index),
-            state_hash: shown_hash(&stored.hash),
+            state_hash: hex_hash(&stored.hash),
             sender_removed: shared.was_removed(sender(request.metadata())),
             sender_is_member: shared.is_member(sender(request.metadata())),
             incarnation: self.identity.incarnation,
-            compared_hash: compared.as_ref().map(shown_hash).unwrap_or_default(),
+            compared_hash: compared.as_ref().map(hex_hash).unwrap_or_default(),
             clock_ms: self.clock.wall().0,
             sender_not_found,
         }))
@@ -224,7 +224,7 @@ impl Peer for PeerService {
             return Err(Status::failed_precondition("this controller already has data"));
         }
         let dir = self.dir.clone();
-        let joined = self.hands.blocking(move || dir.join(&cluster_id)).await;
+        let joined = self.executor.blocking(move || dir.join(&cluster_id)).await;
         joined
             .map_err(|_| Status::unavailable("this controller is shutting down"))?
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
@@ -256,7 +256,7 @@ impl Peer for PeerService {
         Ok(Response::new(wire::encode_vote_response(&answer, self.clock.wall())))
     }
 
-    type AppendStream = Answers<AppendResponse>;
+    type AppendStream = ResponseStream<AppendResponse>;
 
     async fn append(
         &self,
@@ -273,7 +273,7 @@ impl Peer for PeerService {
                 }
             })
             .map(move |request| {
-                let request = request.ok().filter(|request| this.remembers(request.acknowledged));
+                let request = request.ok().filter(|request| this.has_acknowledged(request.acknowledged));
                 wire::decode_append(request?).ok()
             })
             .take_while(|request| std::future::ready(request.is_some()))
@@ -290,9 +290,9 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<SnapshotPiece>>,
     ) -> Result<Response<proto::SnapshotResponse>, Status> {
-        let mut pieces = self.admit(request)?;
-        let file = self.state_machine.incoming();
-        let installed = self.install(&mut pieces, &file).await;
+        let mut chunks = self.admit(request)?;
+        let file = self.state_machine.temp_path();
+        let installed = self.install(&mut chunks, &file).await;
         // Clean up after a failed transfer. An installed snapshot has already been moved.
         let _ = std::fs::remove_file(&file);
         installed.map(Response::new)
@@ -309,8 +309,8 @@ impl Peer for PeerService {
     }
 }
 
-fn invalid(fault: Malformed) -> Status {
-    Status::invalid_argument(fault.to_string())
+fn invalid(error: Malformed) -> Status {
+    Status::invalid_argument(error.to_string())
 }
 
 fn stopped(error: impl std::fmt::Display) -> Status {

@@ -25,11 +25,11 @@ async fn one_controller_is_a_cluster() {
 }
 
 #[tokio::test]
-async fn what_is_acknowledged_is_on_all() {
+async fn acknowledged_writes_reach_all_replicas() {
     let cluster = Cluster::started(3).await;
     let ids = cluster.submit(20).await;
     assert_eq!(ids.len(), 20);
-    cluster.agree().await;
+    cluster.converge().await;
     let leader = cluster.leader().await;
     let status = cluster.raft(leader).status();
     assert_eq!(status.members.len(), 3);
@@ -50,9 +50,9 @@ async fn a_leader_whose_clock_is_a_day_ahead_expires_no_key() {
     const AHEAD: NodeId = 2;
     let cluster = Cluster::tuned(3, |config| {
         if config.node_id == AHEAD {
-            let (real, began) = (Clock::start(), Instant::now());
+            let (real, started) = (Clock::start(), Instant::now());
             let wall = move || real.wall() + Millis::from_hours(25);
-            let boot = move || Millis(began.elapsed().as_millis() as u64);
+            let boot = move || Millis(started.elapsed().as_millis() as u64);
             config.clock = Clock::of(Arc::new(wall), Arc::new(boot));
         }
     })
@@ -93,7 +93,7 @@ async fn many_proposers_share_entries_and_get_their_own_outcomes() {
     assert_eq!(ids.len(), 500, "two proposers were given the same job");
     let entries = raft.status().last_log.unwrap() - before;
     assert!(entries < 250, "{entries} entries for 500 proposals");
-    cluster.agree().await;
+    cluster.converge().await;
 }
 
 #[tokio::test]
@@ -107,14 +107,14 @@ async fn a_lost_leader_is_replaced_and_nothing_acknowledged_is_lost() {
     cluster.submit(10).await;
     cluster.raft(new).read(|state| assert_eq!(state.jobs.len(), 20));
     cluster.start(old).await;
-    cluster.agree().await;
+    cluster.converge().await;
 }
 
 #[tokio::test]
-async fn all_stopped_and_started_again() {
+async fn state_survives_a_full_restart() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(30).await;
-    cluster.agree().await;
+    cluster.converge().await;
     let before = cluster.raft(1).read(Clone::clone);
     for id in 1..=3 {
         cluster.stop(id).await;
@@ -124,11 +124,11 @@ async fn all_stopped_and_started_again() {
         cluster.raft(id).read(|state| assert!(*state == before, "the state of {id} changed"));
     }
     cluster.submit(1).await;
-    cluster.agree().await;
+    cluster.converge().await;
 }
 
 #[tokio::test]
-async fn leadership_is_handed_over_at_once() {
+async fn leadership_is_transferred() {
     let cluster = Cluster::started(3).await;
     cluster.submit(5).await;
     for _ in 0..3 {
@@ -144,11 +144,11 @@ async fn leadership_is_handed_over_at_once() {
     assert_eq!(cluster.leader().await, other);
     assert!(cluster.raft(other).transfer_leadership(Some(9)).await.is_err());
     assert!(cluster.raft(leader).transfer_leadership(None).await.is_err(), "no longer the leader");
-    cluster.agree().await;
+    cluster.converge().await;
 }
 
 #[tokio::test]
-async fn a_deposed_leaders_fence_is_worth_nothing() {
+async fn stale_fence_is_rejected() {
     let cluster = Cluster::started(3).await;
     let old = cluster.leader().await;
     let fence = cluster.raft(old).leadership().borrow().fence.clone().unwrap();
@@ -169,7 +169,7 @@ async fn a_deposed_leaders_fence_is_worth_nothing() {
 }
 
 #[tokio::test]
-async fn one_that_is_done_waits_for_the_answers_it_owes() {
+async fn settle_waits_for_in_flight_proposals() {
     let mut cluster = Cluster::tuned(3, |config| config.patience = DEADLINE).await;
     let leader = cluster.leader().await;
     let raft = cluster.raft(leader).clone();
@@ -194,7 +194,7 @@ async fn one_that_is_done_waits_for_the_answers_it_owes() {
 }
 
 #[tokio::test]
-async fn without_a_quorum_nothing_is_promised() {
+async fn reads_and_writes_fail_without_a_quorum() {
     let mut cluster = Cluster::new(3);
     cluster.tune = |config| config.patience = Duration::from_millis(500);
     for id in 1..=3 {
@@ -214,10 +214,10 @@ async fn without_a_quorum_nothing_is_promised() {
 }
 
 #[tokio::test]
-async fn after_an_outage_of_all_nobody_waits_for_an_election_timeout() {
+async fn full_restart_skips_the_election_timeout() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
-    cluster.agree().await;
+    cluster.converge().await;
     for id in 1..=3 {
         cluster.stop(id).await;
     }
@@ -230,21 +230,21 @@ async fn after_an_outage_of_all_nobody_waits_for_an_election_timeout() {
     }
     cluster.leader().await;
     cluster.submit(3).await;
-    cluster.agree().await;
+    cluster.converge().await;
 }
 
 #[tokio::test]
-async fn a_leader_that_another_voter_hears_goes_on() {
+async fn false_suspicion_does_not_depose_the_leader() {
     let cluster = Cluster::started(3).await;
     cluster.submit(3).await;
-    cluster.agree().await;
+    cluster.converge().await;
     let before = cluster.raft(cluster.leader().await).status();
     let mistaken = cluster.follower().await;
     let core = cluster.raft(mistaken).inner.core.clone();
     let leader = before.leader.unwrap();
-    FailureDetector::new(mistaken, core, Ways::Tcp).stand_after(leader).await.unwrap();
+    FailureDetector::new(mistaken, core, Ways::Tcp).campaign_after(leader).await.unwrap();
     cluster.submit(3).await;
     let after = cluster.raft(leader).status();
     assert_eq!((after.leader, after.term), (before.leader, before.term));
-    cluster.agree().await;
+    cluster.converge().await;
 }

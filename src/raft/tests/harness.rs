@@ -172,19 +172,19 @@ impl Cluster {
             let added = raft.add_learner(id, address.to_owned()).await;
             match added.and(raft.promote(id).await) {
                 Ok(()) => return,
-                Err(why) => assert!(Instant::now() < deadline, "controller {id}: {why}"),
+                Err(reason) => assert!(Instant::now() < deadline, "controller {id}: {reason}"),
             }
             sleep(Duration::from_millis(20)).await;
         }
     }
 
     /// Waits until controller `id` is evicted with a message that contains `reason`.
-    pub async fn dismissed(&self, id: NodeId, why: &str) {
+    pub async fn await_eviction(&self, id: NodeId, reason: &str) {
         let fatals = self.nodes[&id].fatals.clone();
         eventually("the controller is evicted", || !fatals.lock().unwrap().is_empty()).await;
         let fatal = fatals.lock().unwrap()[0].clone();
         assert_eq!(fatal.exit_code, Fatal::IDENTITY);
-        assert!(fatal.message.contains(why), "{}", fatal.message);
+        assert!(fatal.message.contains(reason), "{}", fatal.message);
     }
 
     pub async fn follower(&self) -> NodeId {
@@ -225,19 +225,19 @@ impl Cluster {
     }
 
     /// Waits until all replicas have caught up, and asserts that their states are equal.
-    pub async fn agree(&self) {
+    pub async fn converge(&self) {
         let leader = self.leader().await;
         let applied = self.raft(leader).status().applied;
         let deadline = Instant::now() + DEADLINE;
         while self.nodes.values().any(|node| node.raft.status().applied < applied) {
-            let told = |node: &Node| {
+            let summary = |node: &Node| {
                 let status = node.raft.status();
                 (status.id, status.role, status.last_log, status.applied, node.fatals.clone())
             };
             assert!(
                 Instant::now() < deadline,
                 "not all replicas have applied {applied:?}: {:?}",
-                self.nodes.values().map(told).collect::<Vec<_>>()
+                self.nodes.values().map(summary).collect::<Vec<_>>()
             );
             sleep(Duration::from_millis(5)).await;
         }

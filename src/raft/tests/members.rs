@@ -9,7 +9,7 @@ use crate::blocking::BlockingExecutor;
 use crate::model::ClusterEvent;
 use crate::raft::{
     MemberError, OpenError,
-    members::Unfound,
+    members::AddressCheck,
     tests::harness::{Cluster, DEADLINE, eventually, wipe},
     types::{Entry, Membership},
     wire,
@@ -27,59 +27,59 @@ async fn a_controller_is_added_and_another_removed() {
     let before = cluster.raft(leader).inner.network.clock.now();
     cluster.add(4, &address).await;
     let is_change = |it: &ClusterEvent| it.what.event() == "MEMBERS" && it.at >= before;
-    let told = cluster.raft(leader).chronicle().read(None, 9, is_change).happenings;
-    let told: Vec<String> = told.iter().map(|(_, it)| it.what.to_string()).collect();
-    assert!(told[0].contains("controller 4 at") && told.len() == 2, "{told:?}");
-    cluster.agree().await;
+    let events = cluster.raft(leader).events().read(None, 9, is_change).happenings;
+    let events: Vec<String> = events.iter().map(|(_, it)| it.what.to_string()).collect();
+    assert!(events[0].contains("controller 4 at") && events.len() == 2, "{events:?}");
+    cluster.converge().await;
     assert_eq!(cluster.raft(4).cluster_id(), cluster.raft(leader).cluster_id());
     let leader = cluster.leader().await;
     cluster.raft(leader).add_learner(4, address).await.expect("the change is idempotent");
 
-    let gone = cluster.follower().await;
-    cluster.raft(leader).remove_member(gone).await.unwrap();
-    cluster.raft(leader).remove_member(gone).await.expect("the change is idempotent");
-    cluster.dismissed(gone, "was removed").await;
-    cluster.stop(gone).await;
+    let removed = cluster.follower().await;
+    cluster.raft(leader).remove_member(removed).await.unwrap();
+    cluster.raft(leader).remove_member(removed).await.expect("the change is idempotent");
+    cluster.await_eviction(removed, "was removed").await;
+    cluster.stop(removed).await;
     cluster.submit(10).await;
     let leader = cluster.leader().await;
     let members = cluster.raft(leader).status().members;
-    assert!(members.iter().all(|member| member.id != gone && member.voter));
+    assert!(members.iter().all(|member| member.id != removed && member.voter));
     assert_eq!(members.len(), 3);
-    cluster.agree().await;
+    cluster.converge().await;
 }
 
 #[tokio::test]
-async fn who_was_removed_stays_away_and_its_number_too() {
+async fn removed_controller_and_its_id_cannot_return() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(5).await;
-    let gone = cluster.follower().await;
+    let removed = cluster.follower().await;
     // Stop the controller first, so that it misses its removal.
-    cluster.stop(gone).await;
+    cluster.stop(removed).await;
     let leader = cluster.leader().await;
     eventually("the stopped controller is unreachable", || {
         let members = cluster.raft(leader).status().members;
-        members.iter().any(|member| member.id == gone && member.reachable == Some(false))
+        members.iter().any(|member| member.id == removed && member.reachable == Some(false))
     })
     .await;
-    cluster.raft(leader).remove_member(gone).await.unwrap();
+    cluster.raft(leader).remove_member(removed).await.unwrap();
     let term = cluster.raft(leader).status().term;
     for _ in 0..2 {
-        let refused = cluster.try_start(gone).await.unwrap_err().to_string();
-        assert!(refused.contains(&format!("controller {gone} was removed")), "{refused}");
+        let refused = cluster.try_start(removed).await.unwrap_err().to_string();
+        assert!(refused.contains(&format!("controller {removed} was removed")), "{refused}");
     }
     let now = cluster.raft(leader).status();
     assert_eq!((now.leader, now.term), (Some(leader), term), "the leader or term changed");
 
-    wipe(&cluster.path(gone));
-    cluster.start(gone).await;
-    cluster.dismissed(gone, "IDs cannot be reused").await;
-    let address = cluster.peers[&gone].clone();
-    let refused = cluster.raft(leader).add_learner(gone, address).await.unwrap_err().to_string();
+    wipe(&cluster.path(removed));
+    cluster.start(removed).await;
+    cluster.await_eviction(removed, "IDs cannot be reused").await;
+    let address = cluster.peers[&removed].clone();
+    let refused = cluster.raft(leader).add_learner(removed, address).await.unwrap_err().to_string();
     assert!(refused.contains("IDs cannot be reused"), "{refused}");
 }
 
 #[tokio::test]
-async fn one_change_at_a_time_and_none_that_costs_the_quorum() {
+async fn concurrent_additions_and_removing_the_last_voter_are_rejected() {
     let mut cluster = Cluster::started(1).await;
     let refused = cluster.raft(1).remove_member(1).await.unwrap_err().to_string();
     assert!(refused.contains("the only voter"), "{refused}");
@@ -94,7 +94,7 @@ async fn one_change_at_a_time_and_none_that_costs_the_quorum() {
     assert!(refused.contains("cluster move"), "{refused}");
     cluster.add(2, &second).await;
     cluster.add(3, &third).await;
-    cluster.agree().await;
+    cluster.converge().await;
 }
 
 #[tokio::test]
@@ -116,18 +116,18 @@ async fn a_member_moves_to_another_address() {
     assert!(nobody.unwrap_err().to_string().contains("is not at"), "the leader is checked too");
     cluster.raft(leader).move_member(moves, new.clone()).await.unwrap();
     cluster.submit(5).await;
-    cluster.agree().await;
+    cluster.converge().await;
     let mut members = cluster.raft(moves).members();
-    let told = members.wait_for(|members| members[&moves] == new);
-    tokio::time::timeout(DEADLINE, told).await.expect("the new address replicates").unwrap();
+    let updated = members.wait_for(|members| members[&moves] == new);
+    tokio::time::timeout(DEADLINE, updated).await.expect("the new address replicates").unwrap();
 }
 
 /// A controller restarted at a new address can win an election, but calls forwarded to it go to its old address.
 #[tokio::test]
-async fn a_leader_that_the_others_do_not_find_lets_another_lead() {
+async fn unreachable_leader_steps_down() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
-    cluster.agree().await;
+    cluster.converge().await;
     cluster.stop(2).await;
     cluster.stop(3).await;
     let new = cluster.reserve(2);
@@ -145,18 +145,18 @@ async fn a_leader_that_the_others_do_not_find_lets_another_lead() {
     assert_ne!(leader, 2);
     cluster.raft(leader).move_member(2, new).await.unwrap();
     cluster.submit(3).await;
-    cluster.agree().await;
+    cluster.converge().await;
 }
 
 /// Simulates NAT without hairpinning, where only the leader cannot reach its own address.
 #[tokio::test]
-async fn a_leader_that_only_it_does_not_find_goes_on() {
+async fn leader_behind_nat_keeps_leading() {
     let cluster = Cluster::started(3).await;
     let leader = cluster.leader().await;
     let term = cluster.raft(leader).status().term;
-    let mut unfound = Unfound::default();
+    let mut check = AddressCheck::default();
     for _ in 0..5 {
-        unfound.look(cluster.raft(leader), false).await;
+        check.run(cluster.raft(leader), false).await;
     }
     let now = cluster.raft(leader).status();
     assert_eq!((now.leader, now.term), (Some(leader), term), "the leader stepped down");
@@ -164,16 +164,16 @@ async fn a_leader_that_only_it_does_not_find_goes_on() {
 
 /// The leader keeps a member's last replication error for its log.
 #[tokio::test]
-async fn why_a_member_is_out_of_reach_is_known() {
+async fn replication_errors_are_recorded() {
     let mut cluster = Cluster::started(3).await;
-    let away = cluster.follower().await;
-    cluster.stop(away).await;
+    let stopped = cluster.follower().await;
+    cluster.stop(stopped).await;
     let leader = cluster.leader().await;
     let failures = cluster.raft(leader).inner.network.failures.clone();
     cluster.tune = |config| config.token = Some(String::from("another"));
-    cluster.start(away).await;
-    let says = |what: &str| failures.of(away).is_some_and(|why| why.contains(what));
-    eventually("the token is rejected", || says("does not present this cluster's token")).await;
+    cluster.start(stopped).await;
+    let error_contains = |what: &str| failures.get(stopped).is_some_and(|reason| reason.contains(what));
+    eventually("the token is rejected", || error_contains("does not present this cluster's token")).await;
 }
 
 /// Simulates a leader that failed after the first of the two entries of a membership change.
@@ -181,7 +181,7 @@ async fn why_a_member_is_out_of_reach_is_known() {
 async fn a_change_that_a_leader_left_unfinished_is_finished_by_the_next() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
-    cluster.agree().await;
+    cluster.converge().await;
     let before = cluster.raft(1).status();
     let members = cluster.peers.iter().map(|(id, at)| (*id, BasicNode { addr: at.clone() }));
     let joint = vec![[1, 2, 3].into(), [1, 2].into()];
@@ -203,16 +203,16 @@ async fn a_change_that_a_leader_left_unfinished_is_finished_by_the_next() {
     for id in 1..=3 {
         cluster.start(id).await;
     }
-    cluster.dismissed(3, "was removed").await;
+    cluster.await_eviction(3, "was removed").await;
     cluster.stop(3).await;
     cluster.submit(3).await;
-    cluster.agree().await;
+    cluster.converge().await;
     let members = cluster.raft(1).status().members;
     assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 2]);
 }
 
 #[tokio::test]
-async fn a_newcomer_that_does_not_listen_yet_is_waited_for() {
+async fn probe_waits_for_a_starting_controller() {
     let mut cluster = Cluster::started(1).await;
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -220,17 +220,17 @@ async fn a_newcomer_that_does_not_listen_yet_is_waited_for() {
     cluster.peers.insert(2, address.clone());
     let mut peer = cluster.raft(1).inner.network.peer(2, &address).unwrap();
     assert!(peer.probe(DEADLINE).await.is_err(), "the connection should be refused");
-    let mut asking = tokio::spawn(async move { peer.probe_patiently(DEADLINE).await });
-    let answer = tokio::time::timeout(Duration::from_millis(200), &mut asking).await;
+    let mut probes = tokio::spawn(async move { peer.probe_with_retry(DEADLINE).await });
+    let answer = tokio::time::timeout(Duration::from_millis(200), &mut probes).await;
     assert!(answer.is_err(), "{answer:?}");
     cluster.listen(2, socket);
     cluster.start(2).await;
-    asking.await.unwrap().unwrap();
+    probes.await.unwrap().unwrap();
     cluster.add(2, &address).await;
 }
 
 #[tokio::test]
-async fn the_same_change_may_be_asked_for_twice_at_one_time() {
+async fn concurrent_identical_changes_succeed() {
     let mut cluster = Cluster::started(1).await;
     let address = cluster.reserve(2);
     cluster.peers.insert(2, address.clone());
@@ -243,7 +243,7 @@ async fn the_same_change_may_be_asked_for_twice_at_one_time() {
 }
 
 #[tokio::test]
-async fn a_leader_that_is_to_go_hands_over_first() {
+async fn leader_steps_down_before_its_removal() {
     let cluster = Cluster::started(3).await;
     let old = cluster.leader().await;
     let answer = cluster.raft(old).remove_member(old).await;
@@ -255,7 +255,7 @@ async fn a_leader_that_is_to_go_hands_over_first() {
 }
 
 #[tokio::test]
-async fn no_quorum_is_given_away() {
+async fn removal_that_loses_the_quorum_is_rejected() {
     let mut cluster = Cluster::started(3).await;
     let down = cluster.follower().await;
     cluster.stop(down).await;
@@ -272,7 +272,7 @@ async fn no_quorum_is_given_away() {
 }
 
 #[tokio::test]
-async fn a_newcomer_that_dies_costs_no_more_than_the_one_it_replaced() {
+async fn quorum_survives_a_failed_replacement() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
     let dead = cluster.follower().await;
@@ -284,7 +284,7 @@ async fn a_newcomer_that_dies_costs_no_more_than_the_one_it_replaced() {
     let early = cluster.raft(leader).replace_member(dead, 4).await.unwrap_err().to_string();
     assert!(early.contains("there is no controller 4"), "{early}");
     cluster.raft(leader).add_learner(4, address).await.unwrap();
-    cluster.agree().await;
+    cluster.converge().await;
     let leader = cluster.leader().await;
     cluster.raft(leader).replace_member(dead, 4).await.unwrap();
     cluster.raft(leader).replace_member(dead, 4).await.expect("the change is idempotent");
@@ -295,7 +295,7 @@ async fn a_newcomer_that_dies_costs_no_more_than_the_one_it_replaced() {
 }
 
 #[tokio::test]
-async fn a_newcomer_that_is_not_there_or_not_empty_is_refused() {
+async fn unreachable_or_foreign_controller_cannot_be_added() {
     let mut cluster = Cluster::started(1).await;
     let nobody = cluster.reserve(7);
     let answer = cluster.raft(1).add_learner(7, nobody).await.unwrap_err().to_string();
@@ -310,7 +310,7 @@ async fn a_newcomer_that_is_not_there_or_not_empty_is_refused() {
 }
 
 #[tokio::test]
-async fn nobody_founds_a_cluster_before_all_are_there() {
+async fn bootstrap_waits_for_all_peers() {
     let mut cluster = Cluster::new(3);
     cluster.start(1).await;
     cluster.start(2).await;
@@ -319,11 +319,11 @@ async fn nobody_founds_a_cluster_before_all_are_there() {
     assert_eq!(cluster.raft(2).cluster_id(), "");
     cluster.start(3).await;
     cluster.submit(1).await;
-    cluster.agree().await;
+    cluster.converge().await;
 }
 
 #[tokio::test]
-async fn a_wiped_member_does_not_come_back_as_itself() {
+async fn wiped_member_cannot_rejoin() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(5).await;
     // Include controller 1, which bootstrapped the cluster.
@@ -331,7 +331,7 @@ async fn a_wiped_member_does_not_come_back_as_itself() {
         cluster.stop(id).await;
         wipe(&cluster.path(id));
         cluster.start(id).await;
-        cluster.dismissed(id, &format!("drigs cluster remove {id}")).await;
+        cluster.await_eviction(id, &format!("drigs cluster remove {id}")).await;
         assert_eq!(
             cluster.raft(id).status().last_log,
             None,
@@ -346,7 +346,7 @@ async fn a_wiped_member_does_not_come_back_as_itself() {
 }
 
 #[tokio::test]
-async fn one_directory_one_process_one_controller() {
+async fn data_directory_is_exclusive() {
     let mut cluster = Cluster::started(1).await;
     let second = cluster.try_start(1).await.unwrap_err();
     let pid = std::process::id().to_string();
@@ -368,7 +368,7 @@ async fn one_directory_one_process_one_controller() {
 }
 
 #[tokio::test]
-async fn settings_that_do_not_fit_are_refused() {
+async fn invalid_settings_are_rejected() {
     let mut cluster = Cluster::new(1);
     cluster.tune = |config| config.election_min = config.heartbeat;
     let wrong = cluster.try_start(1).await.unwrap_err().to_string();

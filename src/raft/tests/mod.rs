@@ -1,7 +1,7 @@
 mod cluster;
 mod conformance;
 mod harness;
-mod impostors;
+mod identity;
 mod members;
 mod offline;
 mod recorded_logs;

@@ -34,10 +34,10 @@ fn request(file: &Path, into: &Cluster) -> RestoreRequest {
 }
 
 #[tokio::test]
-async fn a_restored_cluster_is_another_one_with_the_same_jobs() {
+async fn restore_creates_a_new_cluster_with_the_same_jobs() {
     let cluster = Cluster::started(3).await;
     let jobs = cluster.submit(20).await;
-    cluster.agree().await;
+    cluster.converge().await;
     let follower = cluster.follower().await;
     let file = cluster.dir.path().join("backup");
     save(cluster.raft(follower), &file).await;
@@ -62,16 +62,16 @@ async fn a_restored_cluster_is_another_one_with_the_same_jobs() {
     other.peers.insert(2, address.clone());
     other.start(2).await;
     other.add(2, &address).await;
-    other.agree().await;
+    other.converge().await;
     other.stop(1).await;
     other.start(1).await;
     other.submit(3).await;
-    other.agree().await;
+    other.converge().await;
 }
 
 /// The data directory may be a mount point, or created by systemd under a parent that the controller cannot write.
 #[tokio::test]
-async fn a_backup_is_restored_into_a_directory_that_is_there() {
+async fn restore_uses_an_existing_directory() {
     let cluster = Cluster::started(1).await;
     cluster.submit(3).await;
     let file = cluster.dir.path().join("backup");
@@ -103,7 +103,7 @@ async fn a_backup_is_restored_into_a_directory_that_is_there() {
 }
 
 #[tokio::test]
-async fn a_reader_that_stands_still_is_given_up() {
+async fn stalled_backup_download_times_out() {
     let cluster =
         Cluster::tuned(1, |config| config.reader_patience = Duration::from_millis(50)).await;
     // Make the backup larger than the send buffer, even after compression.
@@ -121,8 +121,8 @@ async fn a_reader_that_stands_still_is_given_up() {
     while let Some(chunk) = stalled.recv().await {
         end = Some(chunk);
     }
-    let why = end.unwrap().unwrap_err().to_string();
-    assert!(why.contains("stopped reading"), "{why}");
+    let reason = end.unwrap().unwrap_err().to_string();
+    assert!(reason.contains("stopped reading"), "{reason}");
     let copies = || {
         let names = fs::read_dir(cluster.path(1)).unwrap().flatten().map(|it| it.file_name());
         names.filter(|name| name.to_string_lossy().starts_with("incoming-")).count()
@@ -131,41 +131,41 @@ async fn a_reader_that_stands_still_is_given_up() {
 }
 
 #[tokio::test]
-async fn no_damaged_backup_passes() {
+async fn damaged_backups_are_rejected() {
     let cluster = Cluster::started(1).await;
     cluster.submit(3).await;
     let file = cluster.dir.path().join("backup");
     save(cluster.raft(1), &file).await;
-    let sound = fs::read(&file).unwrap();
+    let valid = fs::read(&file).unwrap();
     offline::inspect(&file).unwrap();
-    for place in (0..sound.len()).step_by(97).chain(sound.len() - 64..sound.len()) {
-        let mut bytes = sound.clone();
-        bytes[place] ^= 0x10;
+    for offset in (0..valid.len()).step_by(97).chain(valid.len() - 64..valid.len()) {
+        let mut bytes = valid.clone();
+        bytes[offset] ^= 0x10;
         fs::write(&file, bytes).unwrap();
-        let why = offline::inspect(&file).unwrap_err().to_string();
-        assert!(why.contains("is not a valid backup"), "byte {place}: {why}");
+        let reason = offline::inspect(&file).unwrap_err().to_string();
+        assert!(reason.contains("is not a valid backup"), "byte {offset}: {reason}");
     }
-    for length in [0, 5, 40, sound.len() / 2, sound.len() - 1] {
-        fs::write(&file, &sound[..length]).unwrap();
-        let why = offline::inspect(&file).unwrap_err().to_string();
-        assert!(why.contains("is not a valid backup"), "cut to {length}: {why}");
+    for length in [0, 5, 40, valid.len() / 2, valid.len() - 1] {
+        fs::write(&file, &valid[..length]).unwrap();
+        let reason = offline::inspect(&file).unwrap_err().to_string();
+        assert!(reason.contains("is not a valid backup"), "cut to {length}: {reason}");
     }
-    fs::write(&file, [&sound[..], b"x"].concat()).unwrap();
+    fs::write(&file, [&valid[..], b"x"].concat()).unwrap();
     assert!(offline::inspect(&file).is_err());
     let mut other = Cluster::new(1);
     assert!(offline::restore(&request(&file, &other)).is_err());
     assert!(!other.path(1).exists(), "the failed restore left files behind");
-    fs::write(&file, &sound).unwrap();
+    fs::write(&file, &valid).unwrap();
     offline::restore(&request(&file, &other)).unwrap();
     other.start(1).await;
     other.leader().await;
 }
 
 #[tokio::test]
-async fn one_that_is_left_goes_on_and_the_others_are_told() {
+async fn recovery_evicts_the_other_controllers() {
     let mut cluster = Cluster::started(3).await;
     let jobs = cluster.submit(10).await;
-    cluster.agree().await;
+    cluster.converge().await;
     let old = cluster.raft(1).cluster_id();
     cluster.stop(1).await;
     // The other two controllers keep running, unknown to the operator.
@@ -182,7 +182,7 @@ async fn one_that_is_left_goes_on_and_the_others_are_told() {
 
     cluster.start(1).await;
     for zombie in [2, 3] {
-        cluster.dismissed(zombie, "was recovered without controller").await;
+        cluster.await_eviction(zombie, "was recovered without controller").await;
         cluster.stop(zombie).await;
         let again = cluster.try_start(zombie).await.unwrap_err().to_string();
         assert!(again.contains("was recovered without controller"), "{again}");
@@ -201,11 +201,11 @@ async fn one_that_is_left_goes_on_and_the_others_are_told() {
         cluster.add(id, &address).await;
     }
     cluster.submit(5).await;
-    cluster.agree().await;
+    cluster.converge().await;
 }
 
 #[tokio::test]
-async fn one_that_was_left_behind_does_not_even_start() {
+async fn superseded_controller_does_not_start() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
     let old = cluster.raft(1).cluster_id();
@@ -224,7 +224,7 @@ async fn one_that_was_left_behind_does_not_even_start() {
 }
 
 #[tokio::test]
-async fn a_recovery_that_broke_off_is_gone_on_with() {
+async fn interrupted_recovery_resumes() {
     let mut cluster = Cluster::started(1).await;
     let jobs = cluster.submit(3).await;
     let old = cluster.raft(1).cluster_id();
@@ -272,7 +272,7 @@ async fn backups_are_kept_by_count() {
 }
 
 #[tokio::test]
-async fn what_a_newer_version_wrote_stops_the_replica_and_is_never_skipped() {
+async fn unknown_command_stops_the_replica() {
     let mut cluster = Cluster::started(1).await;
     cluster.submit(3).await;
     cluster.stop(1).await;

@@ -20,7 +20,7 @@ async fn purge_beyond(cluster: &Cluster, index: u64) {
 }
 
 #[tokio::test]
-async fn a_log_that_is_kept_is_read_from_its_first_entry() {
+async fn keep_log_preserves_every_entry() {
     let mut cluster = Cluster::new(1);
     cluster.tune = |config| {
         config.checkpoint_every = 20;
@@ -53,7 +53,7 @@ async fn a_log_that_is_kept_is_read_from_its_first_entry() {
 async fn the_log_is_purged_and_replicas_start_again() {
     let mut cluster = Cluster::tuned(3, short_log).await;
     purge_beyond(&cluster, 10).await;
-    cluster.agree().await;
+    cluster.converge().await;
     let before = cluster.raft(1).read(Clone::clone);
     for id in 1..=3 {
         cluster.stop(id).await;
@@ -65,12 +65,12 @@ async fn the_log_is_purged_and_replicas_start_again() {
             .await;
     }
     cluster.submit(5).await;
-    cluster.agree().await;
+    cluster.converge().await;
 }
 
 /// Large jobs can fill a disk long before the entry count triggers compaction.
 #[tokio::test]
-async fn the_log_is_let_go_of_by_bytes_too() {
+async fn log_is_compacted_by_size() {
     const LIMIT: u64 = 1 << 20;
     let mut cluster = Cluster::new(1);
     cluster.tune = |config| (config.checkpoint_bytes, config.keep_bytes) = (LIMIT, LIMIT);
@@ -79,12 +79,12 @@ async fn the_log_is_let_go_of_by_bytes_too() {
     let mut command = submission();
     let Command::SubmitJob(job) = &mut command else { panic!("{command:?}") };
     job.spec.env.insert(String::from("LARGE"), "x".repeat(100 << 10));
-    let mut most = 0;
+    let mut peak = 0;
     for _ in 0..100 {
         cluster.propose(command.clone()).await;
-        most = cluster.raft(1).status().log_bytes.max(most);
+        peak = cluster.raft(1).status().log_bytes.max(peak);
     }
-    assert!(most > 3 * LIMIT, "the log never exceeded the limit: {most}");
+    assert!(peak > 3 * LIMIT, "the log never exceeded the limit: {peak}");
     let small = |now: &Status| now.log_bytes < 3 * LIMIT && now.purged.is_some();
     eventually("the log is compacted", || small(&cluster.raft(1).status())).await;
     let kept = cluster.raft(1).status();
@@ -96,45 +96,45 @@ async fn the_log_is_let_go_of_by_bytes_too() {
 }
 
 #[tokio::test]
-async fn a_follower_that_was_away_too_long_is_sent_a_snapshot() {
+async fn lagging_follower_receives_a_snapshot() {
     let mut cluster = Cluster::tuned(3, short_log).await;
-    let away = cluster.follower().await;
+    let lagging = cluster.follower().await;
     cluster.submit(5).await;
-    let had = cluster.raft(away).status().last_log.unwrap();
-    cluster.stop(away).await;
-    purge_beyond(&cluster, had + 10).await;
-    cluster.start(away).await;
-    cluster.agree().await;
+    let last_index = cluster.raft(lagging).status().last_log.unwrap();
+    cluster.stop(lagging).await;
+    purge_beyond(&cluster, last_index + 10).await;
+    cluster.start(lagging).await;
+    cluster.converge().await;
     eventually("the follower installs a snapshot", || {
-        cluster.raft(away).status().purged > Some(had)
+        cluster.raft(lagging).status().purged > Some(last_index)
     })
     .await;
     assert_eq!(
-        fs::read_link(cluster.path(away).join("state.db")).unwrap().as_os_str(),
+        fs::read_link(cluster.path(lagging).join("state.db")).unwrap().as_os_str(),
         "state-2.db"
     );
-    assert!(!cluster.path(away).join("state-1.db").exists(), "the old file was left behind");
+    assert!(!cluster.path(lagging).join("state-1.db").exists(), "the old file was left behind");
 
     // The follower keeps working and restarts from the installed snapshot.
     cluster.submit(5).await;
-    cluster.stop(away).await;
-    cluster.start(away).await;
-    cluster.agree().await;
+    cluster.stop(lagging).await;
+    cluster.start(lagging).await;
+    cluster.converge().await;
 }
 
 #[tokio::test]
-async fn a_newcomer_is_sent_what_the_log_no_longer_holds() {
+async fn new_member_receives_a_snapshot() {
     let mut cluster = Cluster::tuned(3, short_log).await;
     purge_beyond(&cluster, 10).await;
     let address = cluster.reserve(4);
     cluster.peers.insert(4, address.clone());
     cluster.start(4).await;
     cluster.add(4, &address).await;
-    cluster.agree().await;
+    cluster.converge().await;
 }
 
 #[tokio::test]
-async fn damage_is_named_when_it_is_found() {
+async fn corruption_error_names_the_file() {
     for (file, what) in [("log.db", "log.db is damaged"), ("state-1.db", "state-1.db is damaged")] {
         let mut cluster = Cluster::started(1).await;
         cluster.submit(200).await;
@@ -169,7 +169,7 @@ fn damage_jobs(cluster: &Cluster, id: u64) {
 }
 
 #[tokio::test]
-async fn a_large_state_takes_part_before_its_history_was_checked() {
+async fn integrity_check_of_a_large_state_is_deferred() {
     let mut cluster = Cluster::started(1).await;
     let ids = cluster.submit(200).await;
     let by = UserName::from("someone");
@@ -200,7 +200,7 @@ async fn a_large_state_takes_part_before_its_history_was_checked() {
 }
 
 #[tokio::test]
-async fn a_large_state_takes_no_part_when_a_living_job_is_damaged() {
+async fn damaged_active_job_prevents_startup() {
     let mut cluster = Cluster::started(1).await;
     cluster.submit(200).await;
     cluster.stop(1).await;
@@ -211,18 +211,18 @@ async fn a_large_state_takes_no_part_when_a_living_job_is_damaged() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_gone_or_nothing_of_the_kind_is_named() {
+async fn missing_or_invalid_database_is_reported() {
     for file in ["log.db", "state-1.db"] {
         let mut cluster = Cluster::started(1).await;
         cluster.stop(1).await;
-        for (content, says) in [
+        for (content, expected) in [
             ("nothing of the kind, but long enough to be read", "is damaged"),
             // A filesystem that loses unsynced data can leave an empty file.
             ("", "the file is empty"),
         ] {
             fs::write(cluster.path(1).join(file), content).unwrap();
             let error = cluster.try_start(1).await.unwrap_err().to_string();
-            assert!(error.contains(says), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
         fs::remove_file(cluster.path(1).join(file)).unwrap();
         let error = cluster.try_start(1).await.unwrap_err().to_string();
@@ -231,22 +231,22 @@ async fn a_file_that_is_gone_or_nothing_of_the_kind_is_named() {
 }
 
 #[tokio::test]
-async fn a_replica_that_applies_nothing_ends() {
+async fn stalled_state_machine_is_fatal() {
     let mut cluster = Cluster::new(1);
     cluster.tune = |config| config.applies_within = Duration::from_millis(500);
     cluster.start(1).await;
     cluster.leader().await;
     cluster.submit(1).await;
     let (raft, fatals) = (cluster.raft(1).clone(), cluster.nodes[&1].fatals.clone());
-    let told = fatals.clone();
+    let reported = fatals.clone();
     let (hold, held) = oneshot::channel();
     // Holding the state's read lock blocks the applier.
-    let looking = std::thread::spawn({
+    let reader = std::thread::spawn({
         let raft = raft.clone();
         move || {
             raft.read(|_| {
                 hold.send(()).unwrap();
-                while told.lock().unwrap().is_empty() {
+                while reported.lock().unwrap().is_empty() {
                     std::thread::sleep(Duration::from_millis(5));
                 }
             });
@@ -258,12 +258,12 @@ async fn a_replica_that_applies_nothing_ends() {
     let fatal = fatals.lock().unwrap()[0].clone();
     assert_eq!(fatal.exit_code, Fatal::CORE);
     assert!(fatal.message.contains("nothing was applied after entry"), "{}", fatal.message);
-    looking.join().unwrap();
+    reader.join().unwrap();
     proposing.await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn a_disk_that_fails_ends_the_replica() {
+async fn disk_failure_is_fatal() {
     let cluster = Cluster::started(1).await;
     cluster.submit(1).await;
     // Simulate a disk failure by making every log append fail.

@@ -49,63 +49,63 @@ fn level(cluster: &Cluster, id: u64) -> u32 {
 }
 
 #[tokio::test]
-async fn versions_live_side_by_side_until_the_last_one_is_replaced() {
+async fn level_rises_after_the_last_upgrade() {
     let mut cluster = mixed().await;
     cluster.submit(30).await;
-    cluster.agree().await;
+    cluster.converge().await;
     assert_eq!(next_level(&cluster).await, None, "one member supports only level 1");
     upgrade(&mut cluster);
     cluster.stop(OLDEST).await;
     assert_eq!(next_level(&cluster).await, None, "an unreachable member may run any version");
     cluster.start(OLDEST).await;
-    cluster.agree().await;
+    cluster.converge().await;
     assert_eq!(next_level(&cluster).await, Some(FEATURE_LEVEL));
     raise(&cluster).await;
     cluster.submit(30).await;
-    cluster.agree().await;
+    cluster.converge().await;
     assert!((1..=3).all(|id| level(&cluster, id) == FEATURE_LEVEL));
     for id in 1..=3 {
         cluster.stop(id).await;
         cluster.start(id).await;
         cluster.submit(5).await;
-        cluster.agree().await;
+        cluster.converge().await;
     }
 }
 
 #[tokio::test]
-async fn what_a_replica_does_not_understand_stops_it_and_is_not_skipped() {
+async fn unsupported_level_stops_the_replica() {
     let mut cluster = mixed().await;
     cluster.submit(5).await;
-    cluster.agree().await;
+    cluster.converge().await;
     raise(&cluster).await;
-    cluster.dismissed(OLDEST, "upgrade this controller").await;
+    cluster.await_eviction(OLDEST, "upgrade this controller").await;
     cluster.stop(OLDEST).await;
     cluster.submit(5).await;
 
     // After its upgrade, the replica applies the entry at which it stopped.
     upgrade(&mut cluster);
     cluster.start(OLDEST).await;
-    cluster.agree().await;
+    cluster.converge().await;
 }
 
 #[tokio::test]
-async fn a_snapshot_or_a_state_of_a_later_level_stops_a_replica_of_before() {
+async fn newer_snapshot_or_state_stops_an_old_replica() {
     let mut cluster = mixed().await;
     cluster.submit(5).await;
-    cluster.agree().await;
-    let had = cluster.raft(OLDEST).status().last_log.unwrap();
+    cluster.converge().await;
+    let last_index = cluster.raft(OLDEST).status().last_log.unwrap();
     cluster.stop(OLDEST).await;
     raise(&cluster).await;
-    while cluster.nodes.values().any(|it| it.raft.status().purged.is_none_or(|at| at <= had + 5)) {
+    while cluster.nodes.values().any(|it| it.raft.status().purged.is_none_or(|at| at <= last_index + 5)) {
         cluster.submit(50).await;
     }
     cluster.start(OLDEST).await;
-    cluster.dismissed(OLDEST, &format!("feature level {FEATURE_LEVEL}")).await;
+    cluster.await_eviction(OLDEST, &format!("feature level {FEATURE_LEVEL}")).await;
     cluster.stop(OLDEST).await;
     upgrade(&mut cluster);
     cluster.start(OLDEST).await;
     cluster.submit(5).await;
-    cluster.agree().await;
+    cluster.converge().await;
     cluster.stop(OLDEST).await;
 
     // The replica's stored state is now at the newer level.
@@ -116,12 +116,12 @@ async fn a_snapshot_or_a_state_of_a_later_level_stops_a_replica_of_before() {
     };
     assert!(error.to_string().contains("--max-feature-level"), "{error}");
     // A restart cannot fix this, so the exit code must tell the service manager not to retry.
-    let told = fatals.lock().unwrap().clone();
-    assert_eq!(told, [Fatal { exit_code: Fatal::IDENTITY, message: error.to_string() }]);
+    let reported = fatals.lock().unwrap().clone();
+    assert_eq!(reported, [Fatal { exit_code: Fatal::IDENTITY, message: error.to_string() }]);
 }
 
 #[tokio::test]
-async fn a_newcomer_of_before_is_refused_once_the_level_has_risen() {
+async fn old_controller_cannot_join_an_upgraded_cluster() {
     let mut cluster = Cluster::started(1).await;
     raise(&cluster).await;
     cluster.tune = |config| config.feature_level = 1;

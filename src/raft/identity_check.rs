@@ -14,14 +14,14 @@ use rand::RngExt as _;
 use tracing::error;
 
 use crate::raft::{
-    NodeId, Raft, dismissal::Verdict, members::Unfound, network::Network, replica::Replica,
-    state_machine::Shared, status::shown_hash,
+    NodeId, Raft, eviction::Eviction, members::AddressCheck, network::Network, replica::Replica,
+    state_machine::Shared, status::hex_hash,
 };
 use crate::rpc::proto::{ProbeRequest, ProbeResponse};
 use crate::state::FEATURE_LEVEL;
 
 #[derive(Clone)]
-pub struct RollCall {
+pub struct IdentityCheck {
     pub network: Network,
     pub shared: Arc<Shared>,
     /// Configured peer addresses, which are probed in addition to the stored membership.
@@ -29,72 +29,72 @@ pub struct RollCall {
 }
 
 /// The result of one identity check.
-pub struct Held {
+pub struct CheckResult {
     /// The reason why this controller must stop participating, if any.
-    pub verdict: Option<Verdict>,
+    pub eviction: Option<Eviction>,
     /// Whether this controller answered at its own registered address.
-    pub found_itself: bool,
+    pub reaches_self: bool,
 }
 
 /// Timeout of each probe of an identity check.
-const PATIENCE: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Range of the random interval between identity checks, in milliseconds.
-const EVERY: std::ops::Range<u64> = 4000..7000;
+const INTERVAL_MS: std::ops::Range<u64> = 4000..7000;
 
-impl RollCall {
+impl IdentityCheck {
     /// Probes all peers once, comparing state hashes as of log index `compared`.
-    pub async fn hold(&self, compared: u64) -> Held {
+    pub async fn run(&self, compared: u64) -> CheckResult {
         let Some(own) = self.network.dir.cluster_id() else {
-            return Held { verdict: None, found_itself: true };
+            return CheckResult { eviction: None, reaches_self: true };
         };
-        let answers = self.ask_all(compared).await;
-        let found_itself = answers.contains_key(&self.network.identity.id);
-        Held { verdict: self.judge(compared, &own, &answers), found_itself }
+        let answers = self.probe_all(compared).await;
+        let reaches_self = answers.contains_key(&self.network.identity.id);
+        CheckResult { eviction: self.evaluate(compared, &own, &answers), reaches_self }
     }
 
-    fn judge(
+    fn evaluate(
         &self,
         compared: u64,
         own: &str,
         answers: &BTreeMap<NodeId, ProbeResponse>,
-    ) -> Option<Verdict> {
-        let verdict =
+    ) -> Option<Eviction> {
+        let eviction =
             answers.iter().find_map(|(id, found)| match *id == self.network.identity.id {
-                true => self.is_twin(own, found).then_some(Verdict::Twin),
-                false => Verdict::by(own, &found.cluster_id, found.sender_removed),
+                true => self.is_duplicate(own, found).then_some(Eviction::Duplicate),
+                false => Eviction::from_peer(own, &found.cluster_id, found.sender_removed),
             });
-        verdict.or_else(|| self.compare(compared, own, answers))
+        eviction.or_else(|| self.compare_hashes(compared, own, answers))
     }
 
-    async fn ask_all(&self, compared: u64) -> BTreeMap<NodeId, ProbeResponse> {
+    async fn probe_all(&self, compared: u64) -> BTreeMap<NodeId, ProbeResponse> {
         let mut known = self.peers.clone();
         let members = self.shared.stored().membership.membership().clone();
         known.extend(members.nodes().map(|(id, node)| (*id, node.addr.clone())));
-        let asking = known.iter().map(async |(id, address)| {
+        let probes = known.iter().map(async |(id, address)| {
             let mut peer = self.network.peer(*id, address).ok()?;
-            let question = ProbeRequest { compared, ..ProbeRequest::default() };
-            Some((*id, peer.ask(question, PATIENCE).await.ok()?))
+            let probe = ProbeRequest { compared, ..ProbeRequest::default() };
+            Some((*id, peer.probe_with(probe, PROBE_TIMEOUT).await.ok()?))
         });
-        join_all(asking).await.into_iter().flatten().collect()
+        join_all(probes).await.into_iter().flatten().collect()
     }
 
-    fn is_twin(&self, own: &str, found: &ProbeResponse) -> bool {
+    fn is_duplicate(&self, own: &str, found: &ProbeResponse) -> bool {
         found.cluster_id == own && found.incarnation != self.network.identity.incarnation
     }
 
     /// Compares state hashes with the peers. All replicas apply the same log, so a difference means a bug or corruption. Only a
     /// majority can tell which replica is wrong.
-    fn compare(
+    fn compare_hashes(
         &self,
         entry: u64,
         cluster_id: &str,
         answers: &BTreeMap<NodeId, ProbeResponse>,
-    ) -> Option<Verdict> {
+    ) -> Option<Eviction> {
         // During an upgrade, different versions may encode the same row differently.
         if self.shared.state().counters.feature_level != FEATURE_LEVEL {
             return None;
         }
-        let own = shown_hash(&self.shared.hash_after(entry)?);
+        let own = hex_hash(&self.shared.hash_after(entry)?);
         let voters: BTreeSet<NodeId> =
             self.shared.stored().membership.membership().voter_ids().collect();
         // Ignore other clusters, such as one restored at a member's address.
@@ -105,7 +105,7 @@ impl RollCall {
         if hashes.iter().any(|hash| *hash != own) {
             error!(entry, "this controller's state hash differs from a peer's");
         }
-        is_outvoted(&own, &hashes, voters.len()).then_some(Verdict::Diverged { entry })
+        is_outvoted(&own, &hashes, voters.len()).then_some(Eviction::Diverged { entry })
     }
 }
 
@@ -118,16 +118,16 @@ fn is_outvoted(own: &str, others: &[&str], voters: usize) -> bool {
 /// Repeats the identity check, because a removed controller gets no Raft messages that would inform it.
 pub async fn repeat(replica: Weak<Replica>) {
     let mut compared = 0;
-    let mut unfound = Unfound::default();
+    let mut address_check = AddressCheck::default();
     loop {
-        let pause = rand::rng().random_range(EVERY);
+        let pause = rand::rng().random_range(INTERVAL_MS);
         tokio::time::sleep(Duration::from_millis(pause)).await;
         let Some(replica) = replica.upgrade() else { return };
-        let held = replica.roll_call.hold(compared).await;
-        if let Some(verdict) = held.verdict {
-            return replica.dismiss(&verdict);
+        let result = replica.identity_check.run(compared).await;
+        if let Some(eviction) = result.eviction {
+            return replica.evict(&eviction);
         }
-        unfound.look(&Raft { inner: replica.clone() }, held.found_itself).await;
+        address_check.run(&Raft { inner: replica.clone() }, result.reaches_self).await;
         // The peers will have applied this entry by the next check.
         compared = replica.shared.stored().applied.map_or(0, |applied| applied.index);
     }
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_most_of_the_voters_may_say_that_a_state_is_wrong() {
+    fn divergence_requires_an_agreeing_majority() {
         assert!(is_outvoted("a", &["b", "b"], 3));
         assert!(!is_outvoted("a", &["b"], 3));
         assert!(!is_outvoted("a", &["a", "b"], 3));

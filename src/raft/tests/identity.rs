@@ -17,7 +17,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// Clears `home` in `node.json`, as an operator does after moving a data directory.
-fn settle(dir: &Path) {
+fn clear_home(dir: &Path) {
     let file = dir.join("node.json");
     let mut identity: serde_json::Value =
         serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
@@ -26,68 +26,68 @@ fn settle(dir: &Path) {
 }
 
 /// Starts controller `id` and asserts that it is evicted, at startup or soon after.
-async fn refused(cluster: &mut Cluster, id: NodeId, why: &str) {
+async fn assert_evicted(cluster: &mut Cluster, id: NodeId, reason: &str) {
     match cluster.try_start(id).await {
-        Ok(()) => cluster.dismissed(id, why).await,
-        Err(refused) => assert!(refused.to_string().contains(why), "{refused}"),
+        Ok(()) => cluster.await_eviction(id, reason).await,
+        Err(refused) => assert!(refused.to_string().contains(reason), "{refused}"),
     }
 }
 
 /// Configures long election timeouts, so that machine load does not cause a leader change.
-fn patient(config: &mut Config) {
+fn slow_elections(config: &mut Config) {
     config.election_min = Duration::from_secs(5);
     config.election_max = Duration::from_secs(6);
 }
 
 #[tokio::test]
-async fn a_copy_does_not_take_part_beside_the_original() {
+async fn copied_controller_is_rejected() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
     let original = cluster.follower().await;
     cluster.stop(original).await;
-    let place = cluster.dir.path().join("copy");
-    copy(&cluster.path(original), &place);
+    let path = cluster.dir.path().join("copy");
+    copy(&cluster.path(original), &path);
     cluster.start(original).await;
 
     let fatals = std::sync::Arc::default();
     let mut config = cluster.config(original, &fatals);
-    config.data_dir = place.clone();
+    config.data_dir = path.clone();
     config.peers.insert(original, String::from("127.0.0.1:1"));
     let refused = Raft::open(config.clone()).await.unwrap_err();
     assert!(matches!(refused, OpenError::Store(store::Error::Copied { .. })), "{refused}");
     assert_eq!(fatals.lock().unwrap().remove(0).exit_code, Fatal::IDENTITY);
 
     // The copy is also rejected when its inode does not reveal it, as with a disk image.
-    settle(&place);
+    clear_home(&path);
     let refused = Raft::open(config).await.unwrap_err().to_string();
-    let why = format!("another process is running as controller {original}");
-    assert!(refused.contains(&why), "{refused}");
+    let reason = format!("another process is running as controller {original}");
+    assert!(refused.contains(&reason), "{refused}");
     cluster.submit(3).await;
-    cluster.agree().await;
+    cluster.converge().await;
     assert!(cluster.nodes[&original].fatals.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
-async fn who_has_less_than_it_acknowledged_is_dismissed() {
-    let mut cluster = Cluster::tuned(3, patient).await;
+async fn controller_that_lost_entries_is_evicted() {
+    let mut cluster = Cluster::tuned(3, slow_elections).await;
     cluster.submit(3).await;
-    let forgets = cluster.follower().await;
-    cluster.stop(forgets).await;
-    let (place, older) = (cluster.path(forgets), cluster.dir.path().join("older"));
-    copy(&place, &older);
-    cluster.start(forgets).await;
+    let rolled_back = cluster.follower().await;
+    cluster.stop(rolled_back).await;
+    let (path, older) = (cluster.path(rolled_back), cluster.dir.path().join("older"));
+    copy(&path, &older);
+    cluster.start(rolled_back).await;
     cluster.submit(5).await;
-    cluster.agree().await;
-    cluster.stop(forgets).await;
-    wipe(&place);
-    copy(&older, &place);
-    settle(&place);
-    refused(&mut cluster, forgets, "had acknowledged entry").await;
+    cluster.converge().await;
+    cluster.stop(rolled_back).await;
+    wipe(&path);
+    copy(&older, &path);
+    clear_home(&path);
+    assert_evicted(&mut cluster, rolled_back, "had acknowledged entry").await;
     cluster.submit(3).await;
 }
 
 #[tokio::test]
-async fn a_learner_that_lost_its_disk_is_not_let_in_again() {
+async fn wiped_learner_cannot_rejoin() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(5).await;
     let address = cluster.reserve(4);
@@ -95,11 +95,11 @@ async fn a_learner_that_lost_its_disk_is_not_let_in_again() {
     cluster.start(4).await;
     let leader = cluster.leader().await;
     cluster.raft(leader).add_learner(4, address.clone()).await.unwrap();
-    cluster.agree().await;
+    cluster.converge().await;
     cluster.stop(4).await;
     wipe(&cluster.path(4));
     cluster.start(4).await;
-    cluster.dismissed(4, "drigs cluster remove 4").await;
+    cluster.await_eviction(4, "drigs cluster remove 4").await;
     let leader = cluster.leader().await;
     let again = cluster.raft(leader).add_learner(4, address).await.unwrap_err().to_string();
     assert!(again.contains("has lost its data since"), "{again}");
@@ -108,27 +108,27 @@ async fn a_learner_that_lost_its_disk_is_not_let_in_again() {
 }
 
 #[tokio::test]
-async fn who_holds_another_state_than_most_is_dismissed() {
+async fn diverged_controller_is_evicted() {
     let mut cluster = Cluster::started(3).await;
     let raised = state::Command::RaiseFeatureLevel { level: FEATURE_LEVEL };
     let leader = cluster.leader().await;
     cluster.raft(leader).propose(vec![raised]).await.unwrap();
     cluster.submit(3).await;
-    cluster.agree().await;
-    let differs = cluster.follower().await;
-    cluster.stop(differs).await;
-    let dir = DataDir::open(&cluster.path(differs), differs).unwrap();
+    cluster.converge().await;
+    let diverged = cluster.follower().await;
+    cluster.stop(diverged).await;
+    let dir = DataDir::open(&cluster.path(diverged), diverged).unwrap();
     let (mut db, loaded) = StateDb::open(&dir, &BlockingExecutor::Threads).unwrap();
     let applied = Applied { hash: [7; 32], ..loaded.applied };
     db.write(&Rows::default(), &loaded.state.counters, &applied).unwrap();
     db.close().unwrap();
     dir.close(true).unwrap();
-    refused(&mut cluster, differs, "differs from the majority").await;
+    assert_evicted(&mut cluster, diverged, "differs from the majority").await;
     cluster.submit(3).await;
 }
 
 #[tokio::test]
-async fn a_controller_whose_directory_is_gone_ends() {
+async fn deleted_data_directory_is_fatal() {
     let cluster = Cluster::started(1).await;
     cluster.submit(1).await;
     wipe(&cluster.path(1));
@@ -139,10 +139,10 @@ async fn a_controller_whose_directory_is_gone_ends() {
 }
 
 #[tokio::test]
-async fn the_lost_ones_hear_of_a_recovery_whose_survivor_is_gone() {
+async fn old_members_learn_of_a_recovery_without_its_survivor() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
-    cluster.agree().await;
+    cluster.converge().await;
     let old = cluster.raft(1).cluster_id();
     for id in 1..=3 {
         cluster.stop(id).await;
@@ -166,6 +166,6 @@ async fn the_lost_ones_hear_of_a_recovery_whose_survivor_is_gone() {
     // Controllers 2 and 3 know only each other and the stopped survivor.
     cluster.peers.retain(|id, _| *id <= 3);
     for lost in [2, 3] {
-        refused(&mut cluster, lost, "was recovered without controller").await;
+        assert_evicted(&mut cluster, lost, "was recovered without controller").await;
     }
 }

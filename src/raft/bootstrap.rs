@@ -21,7 +21,7 @@ use crate::raft::{
 use crate::rpc::proto::ProbeResponse;
 use crate::store::DataDir;
 
-pub struct Formation {
+pub struct Bootstrap {
     pub id: NodeId,
     pub peers: BTreeMap<NodeId, String>,
     pub dir: Arc<DataDir>,
@@ -33,101 +33,101 @@ pub struct Formation {
 }
 
 /// The next step for an empty controller, decided from its peers' replies.
-enum Finding {
+enum Step {
     /// Wait for the given reason, such as an unreachable peer or a lower ID that must bootstrap.
     Wait(String),
-    Found,
+    Initialize,
     /// This controller has joined a cluster, and the leader will replicate to it.
-    LetIn,
-    Lost(String),
+    Joined,
+    Rejected(String),
 }
 
-const PATIENCE: Duration = Duration::from_secs(1);
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Period of fast polling after startup. Controllers that start together find each other within this time.
-const HASTE: Duration = Duration::from_secs(20);
+const FAST_POLL_PERIOD: Duration = Duration::from_secs(20);
 
-impl Formation {
+impl Bootstrap {
     /// Polls the peers until this controller belongs to a cluster.
     pub async fn run(self) {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
-            match self.look().await {
-                Finding::LetIn => break,
-                Finding::Lost(message) => {
+            match self.next_step().await {
+                Step::Joined => break,
+                Step::Rejected(message) => {
                     return (self.fatal)(Fatal { exit_code: Fatal::IDENTITY, message });
                 }
-                Finding::Found => match self.found().await {
+                Step::Initialize => match self.initialize().await {
                     Ok(cluster_id) => {
                         info!(%cluster_id, "bootstrapped a new cluster");
                         break;
                     }
                     Err(error) => warn!(%error, "cannot bootstrap the cluster; retrying"),
                 },
-                Finding::Wait(why) => self.wait_for(why),
+                Step::Wait(reason) => self.wait_for(reason),
             }
-            let pause = if began.elapsed() < HASTE { 100..300 } else { 1000..2000 };
+            let pause = if started.elapsed() < FAST_POLL_PERIOD { 100..300 } else { 1000..2000 };
             let pause = rand::rng().random_range(pause);
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }
         self.waits_for.send_replace(None);
     }
 
-    fn wait_for(&self, why: String) {
+    fn wait_for(&self, reason: String) {
         self.waits_for.send_if_modified(|known| {
-            let is_news = known.as_ref() != Some(&why);
-            if is_news {
-                info!("waiting to join a cluster: {why}");
-                *known = Some(why);
+            let changed = known.as_ref() != Some(&reason);
+            if changed {
+                info!("waiting to join a cluster: {reason}");
+                *known = Some(reason);
             }
-            is_news
+            changed
         });
     }
 
-    async fn look(&self) -> Finding {
+    async fn next_step(&self) -> Step {
         let answers = self.probe_all().await;
-        let living = answers.values().flatten().find(|answer| !answer.empty);
-        if let Some(living) = living {
-            return self.beside_a_living_cluster(living);
+        let existing = answers.values().flatten().find(|answer| !answer.empty);
+        if let Some(existing) = existing {
+            return self.step_for_existing_cluster(existing);
         }
         let lowest = self.peers.keys().next().copied().unwrap_or(self.id);
         if self.id != lowest {
             return match self.dir.cluster_id() {
-                Some(_) => Finding::LetIn,
-                None => Finding::Wait(format!(
+                Some(_) => Step::Joined,
+                None => Step::Wait(format!(
                     "controller {lowest} has not bootstrapped the cluster yet"
                 )),
             };
         }
-        let silent = answers.iter().filter_map(|(id, answer)| {
+        let errors = answers.iter().filter_map(|(id, answer)| {
             let (address, error) = (&self.peers[id], answer.as_ref().err()?);
             Some(format!("cannot contact controller {id} at {address}: {error}"))
         });
-        match silent.collect::<Vec<_>>() {
-            silent if silent.is_empty() => Finding::Found,
-            silent => Finding::Wait(silent.join("; ")),
+        match errors.collect::<Vec<_>>() {
+            errors if errors.is_empty() => Step::Initialize,
+            errors => Step::Wait(errors.join("; ")),
         }
     }
 
-    fn beside_a_living_cluster(&self, living: &ProbeResponse) -> Finding {
-        let ProbeResponse { cluster_id, voters, .. } = living;
+    fn step_for_existing_cluster(&self, existing: &ProbeResponse) -> Step {
+        let ProbeResponse { cluster_id, voters, .. } = existing;
         let id = self.id;
         if self.dir.cluster_id().is_some() {
-            return Finding::LetIn;
+            return Step::Joined;
         }
-        if voters.contains(&id) || living.sender_is_member {
-            return Finding::Lost(format!(
+        if voters.contains(&id) || existing.sender_is_member {
+            return Step::Rejected(format!(
                 "controller {id} is a member of cluster {cluster_id}, but the data directory {} is empty. If its data is elsewhere (another --data-dir, an unmounted disk), start it with that data. \
                  If the data is lost, ID {id} must not be used again: run `drigs cluster remove {id}`, start the controller with a new ID, then run `drigs cluster add`",
                 self.dir.path().display()
             ));
         }
-        if living.sender_removed {
-            return Finding::Lost(format!(
+        if existing.sender_removed {
+            return Step::Rejected(format!(
                 "controller {id} was removed from cluster {cluster_id}, and IDs cannot be reused: start this controller with a new ID, then run `drigs cluster add`"
             ));
         }
         let address = self.peers.get(&id).map_or("", String::as_str);
-        Finding::Wait(format!(
+        Step::Wait(format!(
             "cluster {cluster_id} already exists; run `drigs cluster add {id} {address}` to add this controller"
         ))
     }
@@ -136,7 +136,7 @@ impl Formation {
         let others = self.peers.iter().filter(|(id, _)| **id != self.id);
         let probes = others.map(|(id, address)| async move {
             let answer = match self.network.peer(*id, address) {
-                Ok(mut peer) => peer.probe(PATIENCE).await,
+                Ok(mut peer) => peer.probe(PEER_TIMEOUT).await,
                 Err(error) => Err(error),
             };
             (*id, answer)
@@ -146,11 +146,11 @@ impl Formation {
 
     /// Stores the cluster ID locally, then on the peers, then writes the first log entry. In this order, a bootstrap that crashes
     /// resumes with the same ID.
-    async fn found(&self) -> anyhow::Result<String> {
+    async fn initialize(&self) -> anyhow::Result<String> {
         let cluster_id = self.dir.cluster_id().unwrap_or_else(|| Uuid::new_v4().to_string());
         self.dir.join(&cluster_id)?;
         for (id, address) in self.peers.iter().filter(|(id, _)| **id != self.id) {
-            self.network.peer(*id, address)?.join(&cluster_id, PATIENCE).await?;
+            self.network.peer(*id, address)?.join(&cluster_id, PEER_TIMEOUT).await?;
         }
         let members: BTreeMap<NodeId, BasicNode> =
             self.peers.iter().map(|(id, addr)| (*id, BasicNode { addr: addr.clone() })).collect();

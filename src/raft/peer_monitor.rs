@@ -7,16 +7,16 @@ use tracing::{info, warn};
 
 use crate::raft::{NodeId, Raft, replica::Replica};
 
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) async fn tell(replica: Weak<Replica>) {
+pub(super) async fn run(replica: Weak<Replica>) {
     // `None` on a follower and during a leader's first interval, before peers have had time to reply.
     let mut known: Option<BTreeSet<NodeId>> = None;
     loop {
-        sleep(LOOK).await;
+        sleep(CHECK_INTERVAL).await;
         let Some(inner) = replica.upgrade() else { return };
         let raft = Raft { inner };
-        let Ok(metrics) = raft.leading() else {
+        let Ok(metrics) = raft.leader_metrics() else {
             known = None;
             continue;
         };
@@ -27,15 +27,15 @@ pub(super) async fn tell(replica: Weak<Replica>) {
         let members: BTreeSet<NodeId> =
             metrics.membership_config.membership().nodes().map(|(id, _)| *id).collect();
         let reached = |id: &NodeId| raft.is_reachable(&metrics, *id);
-        let away: BTreeSet<NodeId> = members.iter().copied().filter(|id| !reached(id)).collect();
-        for controller in away.difference(before) {
-            let why = raft.inner.network.failures.of(*controller);
-            let why = why.unwrap_or_else(|| String::from("no response"));
-            warn!(controller, why, "a controller is unreachable");
+        let unreachable: BTreeSet<NodeId> = members.iter().copied().filter(|id| !reached(id)).collect();
+        for controller in unreachable.difference(before) {
+            let reason = raft.inner.network.failures.get(*controller);
+            let reason = reason.unwrap_or_else(|| String::from("no response"));
+            warn!(controller, reason, "a controller is unreachable");
         }
-        for controller in before.difference(&away).filter(|id| members.contains(id)) {
+        for controller in before.difference(&unreachable).filter(|id| members.contains(id)) {
             info!(controller, "a controller is reachable again");
         }
-        *before = away;
+        *before = unreachable;
     }
 }

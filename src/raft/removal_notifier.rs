@@ -12,34 +12,34 @@ use tracing::info;
 use crate::raft::{NodeId, Raft, replica::Replica};
 use crate::rpc::proto::ProbeRequest;
 
-const LOOK: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) async fn tell(replica: Weak<Replica>) {
-    let mut told = BTreeSet::new();
+pub(super) async fn run(replica: Weak<Replica>) {
+    let mut notified = BTreeSet::new();
     loop {
-        sleep(LOOK).await;
+        sleep(CHECK_INTERVAL).await;
         let Some(inner) = replica.upgrade() else { return };
         let raft = Raft { inner };
-        if raft.leading().is_ok() {
-            raft.tell_former_members(&mut told).await;
+        if raft.leader_metrics().is_ok() {
+            raft.notify_removed(&mut notified).await;
         }
     }
 }
 
 impl Raft {
-    async fn tell_former_members(&self, told: &mut BTreeSet<NodeId>) {
+    async fn notify_removed(&self, notified: &mut BTreeSet<NodeId>) {
         let former = self.inner.shared.former_members();
-        let telling =
-            former.iter().filter(|(id, _)| !told.contains(id)).map(async |(id, address)| {
+        let probes =
+            former.iter().filter(|(id, _)| !notified.contains(id)).map(async |(id, address)| {
                 let mut peer = self.inner.network.peer(*id, address).ok()?;
-                let word = ProbeRequest { receiver_was_removed: true, ..ProbeRequest::default() };
-                peer.ask(word, PATIENCE).await.ok()?;
+                let notice = ProbeRequest { receiver_was_removed: true, ..ProbeRequest::default() };
+                peer.probe_with(notice, PROBE_TIMEOUT).await.ok()?;
                 Some(*id)
             });
-        for controller in join_all(telling).await.into_iter().flatten() {
+        for controller in join_all(probes).await.into_iter().flatten() {
             info!(controller, "notified a former controller of its removal");
-            told.insert(controller);
+            notified.insert(controller);
         }
     }
 }

@@ -11,86 +11,86 @@ use crate::model::{ClusterEvent, Note, Timestamp, EventKind};
 use crate::raft::{NodeId, types::Membership};
 
 /// Position of an event: the index of its log entry, and its number within that entry.
-pub type Place = (u64, u32);
+pub type EventCursor = (u64, u32);
 
 #[derive(Debug)]
-pub struct Chronicle {
-    book: Mutex<Book>,
+pub struct EventBuffer {
+    rings: Mutex<Rings>,
     /// Index of the latest log entry that produced events.
     latest: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
-struct Book {
+struct Rings {
     /// Job and task events, buffered separately so that their volume cannot evict the rarer cluster events.
-    jobs: VecDeque<(Place, ClusterEvent)>,
-    rest: VecDeque<(Place, ClusterEvent)>,
+    jobs: VecDeque<(EventCursor, ClusterEvent)>,
+    rest: VecDeque<(EventCursor, ClusterEvent)>,
     /// Position after which no event is missing. `since` is the corresponding time.
-    from: Place,
+    from: EventCursor,
     since: Timestamp,
     /// Position of the latest applied log entry or event.
-    end: Place,
+    end: EventCursor,
     term: u64,
     leaders: BTreeMap<u64, NodeId>,
 }
 
 /// One page of events read from the buffer.
 #[derive(Debug)]
-pub struct Told {
-    pub happenings: Vec<(Place, ClusterEvent)>,
+pub struct EventBatch {
+    pub happenings: Vec<(EventCursor, ClusterEvent)>,
     /// Cursor from which to read the next page.
-    pub next: Place,
+    pub next: EventCursor,
     pub known_since: Timestamp,
     /// Whether events after the requested cursor may be missing from the buffer.
     pub has_gap: bool,
 }
 
-const MOST_OF_JOBS: usize = 32_768;
-const MOST_OF_THE_REST: usize = 8_192;
-const MOST_LEADERS: usize = 1_024;
+const MAX_JOB_EVENTS: usize = 32_768;
+const MAX_OTHER_EVENTS: usize = 8_192;
+const MAX_LEADERS: usize = 1_024;
 
-impl Chronicle {
+impl EventBuffer {
     /// Creates an empty event buffer that starts after log entry `index`.
-    pub fn new(index: u64, term: u64, now: Timestamp) -> Chronicle {
+    pub fn new(index: u64, term: u64, now: Timestamp) -> EventBuffer {
         let from = (index, 0);
-        let book = Book { from, since: now, end: from, term, ..Book::default() };
-        Chronicle { book: Mutex::new(book), latest: watch::Sender::new(0) }
+        let rings = Rings { from, since: now, end: from, term, ..Rings::default() };
+        EventBuffer { rings: Mutex::new(rings), latest: watch::Sender::new(0) }
     }
 
     /// Appends the events of log entry `index`, preceded by a leader change if `term` is new.
-    pub fn add(&self, index: u64, term: u64, now: Timestamp, told: Vec<ClusterEvent>) {
-        let mut book = self.book();
-        let led = (term > book.term).then_some(ClusterEvent {
+    pub fn add(&self, index: u64, term: u64, now: Timestamp, events: Vec<ClusterEvent>) {
+        let mut rings = self.rings();
+        let new_leader = (term > rings.term).then_some(ClusterEvent {
             at: now,
             user: None,
             what: EventKind::Led { term },
         });
-        book.term = book.term.max(term);
-        book.end = (index, 0);
+        rings.term = rings.term.max(term);
+        rings.end = (index, 0);
         // Skip the entries that bootstrap a cluster, since cluster time is not set yet.
-        if (led.is_none() && told.is_empty()) || now == Timestamp(0) {
+        if (new_leader.is_none() && events.is_empty()) || now == Timestamp(0) {
             return;
         }
-        for (number, happening) in (0..).zip(led.into_iter().chain(told)) {
-            book.end = (index, number);
-            book.add((index, number), happening);
+        for (number, event) in (0..).zip(new_leader.into_iter().chain(events)) {
+            rings.end = (index, number);
+            rings.add((index, number), event);
         }
-        drop(book);
+        drop(rings);
         self.latest.send_replace(index);
     }
 
     /// Clears the buffer after a snapshot is installed, because the events that the snapshot covers are unknown.
     pub fn skip(&self, index: u64, term: u64, now: Timestamp) {
-        let mut book = self.book();
-        let leaders = std::mem::take(&mut book.leaders);
+        let mut rings = self.rings();
+        let leaders = std::mem::take(&mut rings.leaders);
         let from = (index, 0);
-        *book = Book { from, since: now, end: from, term, leaders, ..Book::default() };
+        *rings = Rings { from, since: now, end: from, term, leaders, ..Rings::default() };
     }
 
     pub fn note_leader(&self, term: u64, leader: NodeId) {
-        let leaders = &mut self.book().leaders;
+        let leaders = &mut self.rings().leaders;
         leaders.insert(term, leader);
-        if leaders.len() > MOST_LEADERS {
+        if leaders.len() > MAX_LEADERS {
             leaders.pop_first();
         }
     }
@@ -98,78 +98,78 @@ impl Chronicle {
     /// Returns the first `limit` matching events after the cursor `after`, or the latest `limit` without a cursor.
     pub fn read(
         &self,
-        after: Option<Place>,
-        most: usize,
+        after: Option<EventCursor>,
+        limit: usize,
         is_wanted: impl Fn(&ClusterEvent) -> bool,
-    ) -> Told {
-        let book = self.book();
-        let end = book.end.max(after.unwrap_or_default());
-        let from = |ring: &VecDeque<(Place, ClusterEvent)>| {
-            after.map_or(0, |after| ring.partition_point(|(place, _)| *place <= after))
+    ) -> EventBatch {
+        let rings = self.rings();
+        let end = rings.end.max(after.unwrap_or_default());
+        let from = |ring: &VecDeque<(EventCursor, ClusterEvent)>| {
+            after.map_or(0, |after| ring.partition_point(|(cursor, _)| *cursor <= after))
         };
-        let wanted = |ring: &VecDeque<(Place, ClusterEvent)>| {
+        let wanted = |ring: &VecDeque<(EventCursor, ClusterEvent)>| {
             let found = ring.range(from(ring)..).filter(|(_, it)| is_wanted(it));
             match after {
-                Some(_) => found.take(most).cloned().collect::<Vec<_>>(),
-                None => found.rev().take(most).cloned().collect(),
+                Some(_) => found.take(limit).cloned().collect::<Vec<_>>(),
+                None => found.rev().take(limit).cloned().collect(),
             }
         };
-        let mut happenings = [wanted(&book.jobs), wanted(&book.rest)].concat();
-        happenings.sort_by_key(|(place, _)| *place);
+        let mut happenings = [wanted(&rings.jobs), wanted(&rings.rest)].concat();
+        happenings.sort_by_key(|(cursor, _)| *cursor);
         let mut next = end;
-        if happenings.len() > most {
+        if happenings.len() > limit {
             match after {
                 Some(_) => {
-                    happenings.truncate(most);
-                    next = happenings.last().map_or(end, |(place, _)| *place);
+                    happenings.truncate(limit);
+                    next = happenings.last().map_or(end, |(cursor, _)| *cursor);
                 }
-                None => _ = happenings.drain(..happenings.len() - most),
+                None => _ = happenings.drain(..happenings.len() - limit),
             }
-        } else if after.is_some() && happenings.len() == most {
-            next = happenings.last().map_or(end, |(place, _)| *place);
+        } else if after.is_some() && happenings.len() == limit {
+            next = happenings.last().map_or(end, |(cursor, _)| *cursor);
         }
-        for (_, happening) in &mut happenings {
-            if let EventKind::Led { term } = happening.what
-                && let Some(leader) = book.leaders.get(&term)
+        for (_, event) in &mut happenings {
+            if let EventKind::Led { term } = event.what
+                && let Some(leader) = rings.leaders.get(&term)
             {
                 let text = format!("controller {leader} became the leader in term {term}");
-                happening.what = EventKind::Other(Note::new("LEADER", text));
+                event.what = EventKind::Other(Note::new("LEADER", text));
             }
         }
-        let has_gap = after.is_some_and(|after| after < book.from);
-        Told { happenings, next, known_since: book.since, has_gap }
+        let has_gap = after.is_some_and(|after| after < rings.from);
+        EventBatch { happenings, next, known_since: rings.since, has_gap }
     }
 
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.latest.subscribe()
     }
 
-    fn book(&self) -> MutexGuard<'_, Book> {
-        self.book.lock().unwrap_or_else(PoisonError::into_inner)
+    fn rings(&self) -> MutexGuard<'_, Rings> {
+        self.rings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Book {
-    fn add(&mut self, place: Place, happening: ClusterEvent) {
-        let (ring, most) = match happening.what {
+impl Rings {
+    fn add(&mut self, cursor: EventCursor, event: ClusterEvent) {
+        let (ring, limit) = match event.what {
             EventKind::Submitted { .. }
             | EventKind::Started { .. }
             | EventKind::Ended { .. }
-            | EventKind::Finished { .. } => (&mut self.jobs, MOST_OF_JOBS),
-            EventKind::Led { .. } | EventKind::Other(_) => (&mut self.rest, MOST_OF_THE_REST),
+            | EventKind::Finished { .. } => (&mut self.jobs, MAX_JOB_EVENTS),
+            EventKind::Led { .. } | EventKind::Other(_) => (&mut self.rest, MAX_OTHER_EVENTS),
         };
-        if ring.len() == most
-            && let Some((place_lost, lost)) = ring.pop_front()
+        if ring.len() == limit
+            && let Some((lost_cursor, lost)) = ring.pop_front()
         {
             self.since = self.since.max(lost.at);
-            self.from = self.from.max(place_lost);
+            self.from = self.from.max(lost_cursor);
         }
-        ring.push_back((place, happening));
+        ring.push_back((cursor, event));
     }
 }
 
 /// Returns the events that describe a change of the controller membership.
-pub fn changes(before: &Membership, after: &Membership, now: Timestamp) -> Vec<ClusterEvent> {
+pub fn membership_events(before: &Membership, after: &Membership, now: Timestamp) -> Vec<ClusterEvent> {
     // During joint consensus, the first configuration holds the old voters.
     let voters =
         |members: &Membership| members.get_joint_config().first().cloned().unwrap_or_default();
@@ -183,15 +183,15 @@ pub fn changes(before: &Membership, after: &Membership, now: Timestamp) -> Vec<C
             Some(_) => {}
         }
     }
-    let gone = before.nodes().filter(|(id, _)| after.get_node(id).is_none());
-    texts.extend(gone.map(|(id, _)| format!("controller {id} was removed")));
+    let removed = before.nodes().filter(|(id, _)| after.get_node(id).is_none());
+    texts.extend(removed.map(|(id, _)| format!("controller {id} was removed")));
     if after.get_joint_config().len() == 1 && voters(before) != voters(after) {
         let voters: Vec<String> = voters(after).iter().map(u64::to_string).collect();
         texts.push(format!("voting controllers: {}", voters.join(", ")));
     }
-    let happening =
+    let event =
         |text| ClusterEvent { at: now, user: None, what: EventKind::Other(Note::new("MEMBERS", text)) };
-    texts.into_iter().map(happening).collect()
+    texts.into_iter().map(event).collect()
 }
 
 #[cfg(test)]
@@ -209,21 +209,21 @@ mod tests {
         ClusterEvent { at: Timestamp(at), user: None, what: EventKind::Other(Note::new("QUEUE", "")) }
     }
 
-    fn times(told: &Told) -> Vec<u64> {
-        told.happenings.iter().map(|(_, it)| it.at.0).collect()
+    fn times(page: &EventBatch) -> Vec<u64> {
+        page.happenings.iter().map(|(_, it)| it.at.0).collect()
     }
 
     #[test]
-    fn what_is_read_page_by_page_is_told_once_and_in_order() {
-        let chronicle = Chronicle::new(0, 1, Timestamp(1));
-        chronicle.add(5, 1, Timestamp(1), vec![job(2), other(3), job(4)]);
-        chronicle.add(6, 1, Timestamp(5), vec![other(5)]);
-        let latest = chronicle.read(None, 2, |_| true);
+    fn pagination_returns_each_event_once_in_order() {
+        let buffer = EventBuffer::new(0, 1, Timestamp(1));
+        buffer.add(5, 1, Timestamp(1), vec![job(2), other(3), job(4)]);
+        buffer.add(6, 1, Timestamp(5), vec![other(5)]);
+        let latest = buffer.read(None, 2, |_| true);
         assert_eq!((times(&latest), latest.next), (vec![4, 5], (6, 0)));
         let (mut after, mut seen) = ((0, 0), Vec::new());
         // No event has log index 0, so the cursor (0, 0) precedes all events.
         loop {
-            let page = chronicle.read(Some(after), 2, |_| true);
+            let page = buffer.read(Some(after), 2, |_| true);
             if page.happenings.is_empty() {
                 break;
             }
@@ -232,48 +232,48 @@ mod tests {
         }
         assert_eq!(seen, [2, 3, 4, 5]);
         let queues = |it: &ClusterEvent| it.what.event() == "QUEUE";
-        let filtered = chronicle.read(Some((0, 0)), 10, queues);
+        let filtered = buffer.read(Some((0, 0)), 10, queues);
         assert_eq!((times(&filtered), filtered.next), (vec![3, 5], (6, 0)));
     }
 
     #[test]
-    fn many_jobs_do_not_crowd_out_the_rest() {
-        let chronicle = Chronicle::new(0, 1, Timestamp(1));
-        chronicle.add(1, 1, Timestamp(1), vec![other(1)]);
-        let jobs = (0..MOST_OF_JOBS as u64 + 5).map(|id| job(id + 10));
-        chronicle.add(2, 1, Timestamp(1), jobs.collect());
-        let told = chronicle.read(None, usize::MAX, |_| true);
-        assert_eq!(told.happenings.len(), MOST_OF_JOBS + 1);
-        assert_eq!(told.happenings[0].1.at, Timestamp(1));
-        assert_eq!(told.known_since, Timestamp(14), "the fifth job is the last one evicted");
+    fn job_events_do_not_evict_other_events() {
+        let buffer = EventBuffer::new(0, 1, Timestamp(1));
+        buffer.add(1, 1, Timestamp(1), vec![other(1)]);
+        let jobs = (0..MAX_JOB_EVENTS as u64 + 5).map(|id| job(id + 10));
+        buffer.add(2, 1, Timestamp(1), jobs.collect());
+        let page = buffer.read(None, usize::MAX, |_| true);
+        assert_eq!(page.happenings.len(), MAX_JOB_EVENTS + 1);
+        assert_eq!(page.happenings[0].1.at, Timestamp(1));
+        assert_eq!(page.known_since, Timestamp(14), "the fifth job is the last one evicted");
     }
 
     #[test]
     fn a_new_leader_is_named_once_it_is_known() {
-        let chronicle = Chronicle::new(0, 1, Timestamp(1));
-        chronicle.add(7, 2, Timestamp(9), Vec::new());
-        let text = || chronicle.read(None, 9, |_| true).happenings[0].1.what.to_string();
+        let buffer = EventBuffer::new(0, 1, Timestamp(1));
+        buffer.add(7, 2, Timestamp(9), Vec::new());
+        let text = || buffer.read(None, 9, |_| true).happenings[0].1.what.to_string();
         assert_eq!(text(), "new leader elected in term 2");
-        chronicle.note_leader(2, 3);
+        buffer.note_leader(2, 3);
         assert_eq!(text(), "controller 3 became the leader in term 2");
     }
 
     #[test]
-    fn whoever_missed_something_hears_of_it() {
-        let chronicle = Chronicle::new(7, 1, Timestamp(1));
+    fn missed_events_are_reported_as_a_gap() {
+        let buffer = EventBuffer::new(7, 1, Timestamp(1));
         let gap = |after| {
-            let told = chronicle.read(after, 10, |_| true);
-            (told.has_gap, told.next)
+            let page = buffer.read(after, 10, |_| true);
+            (page.has_gap, page.next)
         };
         assert_eq!(gap(None), (false, (7, 0)), "a read without a cursor has no gap");
         assert_eq!(gap(Some((6, 3))), (true, (7, 0)));
         assert_eq!(gap(Some((7, 0))), (false, (7, 0)));
-        chronicle.add(8, 1, Timestamp(2), Vec::new());
+        buffer.add(8, 1, Timestamp(2), Vec::new());
         assert_eq!(gap(Some((7, 0))), (false, (8, 0)), "the entry produced no events");
-        chronicle.skip(20, 1, Timestamp(3));
+        buffer.skip(20, 1, Timestamp(3));
         assert_eq!(gap(Some((8, 0))), (true, (20, 0)));
-        let jobs = (0..=MOST_OF_JOBS as u64).map(job);
-        chronicle.add(21, 1, Timestamp(4), jobs.collect());
+        let jobs = (0..=MAX_JOB_EVENTS as u64).map(job);
+        buffer.add(21, 1, Timestamp(4), jobs.collect());
         assert!(gap(Some((20, 0))).0, "the first job was evicted");
         assert!(!gap(Some((21, 0))).0);
     }
