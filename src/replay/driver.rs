@@ -57,13 +57,13 @@ pub struct Sample {
 /// Maximum placements per scheduling round, as on a real leader.
 const BUDGET: usize = 1000;
 /// Maximum number of finished jobs kept in the state, where they slow down every lookup.
-const MOST_FINISHED: usize = 1000;
+const MAX_FINISHED: usize = 1000;
 
 /// Replays a sorted trace under `policy`. A preempted task keeps its progress, but loses `restart_cost` at each restart.
 pub fn replay(trace: &Trace, policy: Policy, restart_cost: Millis) -> Replay {
     let mut driver = Driver::new(trace, policy, restart_cost);
     while driver.step() {}
-    driver.end()
+    driver.into_result()
 }
 
 pub(super) struct Driver<'a> {
@@ -72,12 +72,12 @@ pub(super) struct Driver<'a> {
     pub(super) state: State,
     planner: Planner,
     view: View,
-    happenings: BinaryHeap<Reverse<(Timestamp, Happening)>>,
+    events: BinaryHeap<Reverse<(Timestamp, SimEvent)>>,
     /// Each job's index in the trace.
     jobs: BTreeMap<JobId, usize>,
     running: BTreeMap<AttemptId, Running>,
     /// Progress of the tasks that were preempted.
-    stopped: BTreeMap<TaskId, Stopped>,
+    preempted: BTreeMap<TaskId, Preempted>,
     waiting: u64,
     held: u64,
     result: Replay,
@@ -85,11 +85,11 @@ pub(super) struct Driver<'a> {
 
 /// A scheduled simulation event. Simultaneous events run in variant order, so arrivals can use capacity freed at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Happening {
+enum SimEvent {
     End(AttemptId),
     Arrival(usize),
     /// A scheduler timer, such as the end of a backoff.
-    Look,
+    Timer,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -101,7 +101,7 @@ struct Running {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Stopped {
+struct Preempted {
     first_started_at: Timestamp,
     done: Millis,
 }
@@ -117,10 +117,10 @@ impl<'a> Driver<'a> {
             view: view(&state, start),
             state,
             planner: Planner::default(),
-            happenings: BinaryHeap::new(),
+            events: BinaryHeap::new(),
             jobs: BTreeMap::new(),
             running: BTreeMap::new(),
-            stopped: BTreeMap::new(),
+            preempted: BTreeMap::new(),
             waiting: 0,
             held: 0,
             result: Replay { capacity: trace.capacity(), ..Replay::default() },
@@ -128,44 +128,44 @@ impl<'a> Driver<'a> {
         for name in queues.into_iter().filter(|name| **name != QueueName::default()) {
             driver.apply(Command::PutQueue { name: name.clone(), queue: Queue::default() });
         }
-        driver.expect_arrival(0);
+        driver.queue_arrival(0);
         driver
     }
 
     /// Advances to the next event time and processes its events. Returns false if no event is left.
     pub(super) fn step(&mut self) -> bool {
-        let Some(Reverse((now, _))) = self.happenings.peek().copied() else { return false };
+        let Some(Reverse((now, _))) = self.events.peek().copied() else { return false };
         self.view.now = now;
         self.state.advance(now);
-        while let Some(Reverse((at, happening))) = self.happenings.peek().copied()
+        while let Some(Reverse((at, event))) = self.events.peek().copied()
             && at == now
         {
-            self.happenings.pop();
-            match happening {
-                Happening::Arrival(index) => self.submit(index),
-                Happening::End(attempt) if self.running.contains_key(&attempt) => {
+            self.events.pop();
+            match event {
+                SimEvent::Arrival(index) => self.submit(index),
+                SimEvent::End(attempt) if self.running.contains_key(&attempt) => {
                     self.finish(attempt);
                 }
                 // The end of an attempt that was already preempted is ignored.
-                Happening::End(_) | Happening::Look => {}
+                SimEvent::End(_) | SimEvent::Timer => {}
             }
         }
-        self.decide();
-        self.note();
-        self.forget();
+        self.schedule();
+        self.record_sample();
+        self.prune();
         true
     }
 
-    pub(super) fn end(self) -> Replay {
+    pub(super) fn into_result(self) -> Replay {
         Replay { left: self.waiting, ..self.result }
     }
 
     /// Plans and applies scheduling rounds, as the leader does, until a plan is empty.
-    pub(super) fn decide(&mut self) {
+    pub(super) fn schedule(&mut self) {
         loop {
             let plan = self.planner.plan(&self.state, &self.view, BUDGET);
             let next = plan.next_change.filter(|at| *at > self.view.now);
-            self.happenings.extend(next.map(|at| Reverse((at, Happening::Look))));
+            self.events.extend(next.map(|at| Reverse((at, SimEvent::Timer))));
             let is_done = plan.placements.is_empty()
                 && plan.recalls.is_empty()
                 && plan.preemptions.is_empty();
@@ -191,13 +191,13 @@ impl<'a> Driver<'a> {
         self.waiting += spec.tasks();
         self.jobs.insert(JobId(self.state.counters.jobs_submitted + 1), index);
         self.apply(Command::SubmitJob(Box::new(SubmitJob { spec, user, key })));
-        self.expect_arrival(index + 1);
+        self.queue_arrival(index + 1);
     }
 
-    fn expect_arrival(&mut self, index: usize) {
+    fn queue_arrival(&mut self, index: usize) {
         let next = self.trace.jobs.get(index);
-        let next = next.map(|job| Reverse((job.submitted_at, Happening::Arrival(index))));
-        self.happenings.extend(next);
+        let next = next.map(|job| Reverse((job.submitted_at, SimEvent::Arrival(index))));
+        self.events.extend(next);
     }
 
     /// Applies a command and starts the attempts that it places. Panics if the state rejects the command.
@@ -223,26 +223,26 @@ impl<'a> Driver<'a> {
             self.apply(Command::StartPart { attempt: id, worker, epoch });
         }
         let now = self.view.now;
-        let stopped = self.stopped.get(&id.task);
-        let restart = stopped.map_or(Millis(0), |_| self.restart_cost);
-        let done = stopped.map_or(Millis(0), |it| it.done);
+        let preempted = self.preempted.get(&id.task);
+        let restart = preempted.map_or(Millis(0), |_| self.restart_cost);
+        let done = preempted.map_or(Millis(0), |it| it.done);
         let used = |slice: &Slice| match self.trace.gpus() {
             0 => slice.cpus.0,
-            _ => gpus_of(&self.state, slice),
+            _ => milli_gpus(&self.state, slice),
         };
         let used = slices.iter().map(used).sum();
         let left = self.job(id.task.job).run_time(id.task.index) - done;
         self.running.insert(id, Running { since: now, restart, used });
-        self.happenings.push(Reverse((now + restart + left, Happening::End(id))));
+        self.events.push(Reverse((now + restart + left, SimEvent::End(id))));
         self.waiting -= 1;
         self.held += used;
     }
 
     fn finish(&mut self, id: AttemptId) {
         let (now, task) = (self.view.now, id.task);
-        let running = self.leave(id, EndReason::Success);
+        let running = self.end_attempt(id, EndReason::Success);
         let job = self.jobs[&task.job];
-        let first = self.stopped.remove(&task).map_or(running.since, |it| it.first_started_at);
+        let first = self.preempted.remove(&task).map_or(running.since, |it| it.first_started_at);
         self.result.runs.push(Run {
             job,
             submitted_at: self.trace.jobs[job].submitted_at,
@@ -259,16 +259,16 @@ impl<'a> Driver<'a> {
         if !self.running.contains_key(&attempt) {
             return self.end_parts(attempt, EndReason::Preempted);
         }
-        let running = self.leave(attempt, EndReason::Preempted);
+        let running = self.end_attempt(attempt, EndReason::Preempted);
         let first_started_at = running.since;
-        let stopped = self.stopped.entry(attempt.task);
-        let stopped = stopped.or_insert(Stopped { first_started_at, done: Millis(0) });
-        stopped.done += self.view.now.since(running.since) - running.restart;
+        let preempted = self.preempted.entry(attempt.task);
+        let preempted = preempted.or_insert(Preempted { first_started_at, done: Millis(0) });
+        preempted.done += self.view.now.since(running.since) - running.restart;
         self.waiting += 1;
         self.result.preemptions += 1;
     }
 
-    fn leave(&mut self, id: AttemptId, reason: EndReason) -> Running {
+    fn end_attempt(&mut self, id: AttemptId, reason: EndReason) -> Running {
         let running = self.running.remove(&id).expect("the attempt is running");
         self.held -= running.used;
         self.end_parts(id, reason);
@@ -276,10 +276,10 @@ impl<'a> Driver<'a> {
     }
 
     fn end_parts(&mut self, id: AttemptId, reason: EndReason) {
-        let ending = Ending::new(reason, self.view.now);
+        let outcome = Ending::new(reason, self.view.now);
         for Slice { worker, epoch, .. } in self.slices(id) {
-            let ending = ending.clone();
-            self.apply(Command::EndPart { attempt: id, worker, epoch, ending });
+            let outcome = outcome.clone();
+            self.apply(Command::EndPart { attempt: id, worker, epoch, ending: outcome });
         }
     }
 
@@ -292,7 +292,7 @@ impl<'a> Driver<'a> {
         &self.trace.jobs[self.jobs[&id]]
     }
 
-    fn note(&mut self) {
+    fn record_sample(&mut self) {
         let sample = Sample { at: self.view.now, used: self.held, waiting: self.waiting };
         let last = self.result.samples.last();
         if last.is_none_or(|last| (last.used, last.waiting) != (sample.used, sample.waiting)) {
@@ -301,9 +301,9 @@ impl<'a> Driver<'a> {
     }
 
     /// Discards pending state changes and old finished jobs, which a replay neither stores nor queries.
-    fn forget(&mut self) {
+    fn prune(&mut self) {
         self.state.take_changes();
-        if self.state.finished_count() > MOST_FINISHED {
+        if self.state.finished_count() > MAX_FINISHED {
             let jobs: BTreeSet<JobId> = self.state.finished().map(|(_, job)| job).collect();
             self.jobs.retain(|job, _| !jobs.contains(job));
             self.apply(Command::RetireJobs { jobs });
@@ -327,8 +327,8 @@ pub(super) fn cluster(machines: &[Machine], policy: Policy, now: Timestamp) -> S
 
 /// Returns a scheduler view in which all workers are connected and healthy.
 pub(super) fn view(state: &State, now: Timestamp) -> View {
-    let in_touch = state.workers.keys().copied().collect();
-    View { now, in_touch, leading_since: now, ..View::default() }
+    let connected = state.workers.keys().copied().collect();
+    View { now, in_touch: connected, leading_since: now, ..View::default() }
 }
 
 fn registration((number, machine): (u128, &Machine)) -> RegisterWorker {
@@ -359,7 +359,7 @@ fn registration((number, machine): (u128, &Machine)) -> RegisterWorker {
 }
 
 /// Returns the GPUs in a slice, in thousandths. A shared GPU counts by its fraction of the VRAM.
-pub(super) fn gpus_of(state: &State, slice: &Slice) -> u64 {
+pub(super) fn milli_gpus(state: &State, slice: &Slice) -> u64 {
     let worker = state.workers.get(&slice.worker);
     let part = |grant: &GpuGrant| match grant.share {
         None => 1000,

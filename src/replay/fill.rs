@@ -6,7 +6,7 @@ use serde::Serialize;
 use crate::{
     model::{Bytes, IdempotencyKey, JobId, Policy, Timestamp, UserName},
     replay::{
-        driver::{cluster, gpus_of, view},
+        driver::{cluster, milli_gpus, view},
         trace::{Job, Trace},
     },
     scheduler::Planner,
@@ -34,11 +34,11 @@ impl Filled {
 /// A SplitMix64 random number generator (Steele, Lea, Flood 2014). Implemented here so that a seed gives the same results in
 /// every DRIGS version.
 #[derive(Clone, Debug)]
-pub struct Dice(u64);
+pub struct Rng(u64);
 
-impl Dice {
-    pub fn new(seed: u64) -> Dice {
-        Dice(seed)
+impl Rng {
+    pub fn new(seed: u64) -> Rng {
+        Rng(seed)
     }
 
     /// Returns a random number in `0..end`. `end` must be positive.
@@ -73,7 +73,7 @@ fn fill_once(trace: &Trace, mut state: State, percent: u64, seed: u64) -> Filled
         match plan.placements.into_iter().next() {
             Some(placement) => {
                 let slices = placement.slices.iter();
-                filled.gpus_used += slices.map(|slice| gpus_of(&state, slice)).sum::<u64>();
+                filled.gpus_used += slices.map(|slice| milli_gpus(&state, slice)).sum::<u64>();
                 apply(&mut state, Command::PlaceTask(placement));
             }
             None => {
@@ -98,27 +98,27 @@ fn submit(state: &mut State, number: usize, job: &Job) -> JobId {
 
 /// Returns the jobs in random order, then random repeats, until the next job would exceed `percent` of the GPUs.
 fn arrivals(trace: &Trace, percent: u64, seed: u64) -> Vec<&Job> {
-    let mut dice = Dice::new(seed);
+    let mut rng = Rng::new(seed);
     let mut once: Vec<&Job> = trace.jobs.iter().collect();
     for end in (2..=once.len()).rev() {
-        once.swap(end - 1, dice.below(end));
+        once.swap(end - 1, rng.below(end));
     }
     let gpus = trace.machines.iter().flat_map(|machine| &machine.gpus);
     let largest = gpus.map(|gpu| gpu.memory).max().unwrap_or_default();
     // If no job requests a GPU, the limit is never reached, so submit each job only once.
-    let asks = trace.jobs.iter().any(|job| asked(job, largest) > 0);
-    let again = std::iter::from_fn(|| asks.then(|| &trace.jobs[dice.below(trace.jobs.len())]));
-    let most = trace.gpus() * 10 * percent;
+    let uses_gpus = trace.jobs.iter().any(|job| requested(job, largest) > 0);
+    let repeats = std::iter::from_fn(|| uses_gpus.then(|| &trace.jobs[rng.below(trace.jobs.len())]));
+    let max = trace.gpus() * 10 * percent;
     let mut sum = 0;
     let fits = |job: &&Job| {
-        sum += asked(job, largest);
-        sum <= most
+        sum += requested(job, largest);
+        sum <= max
     };
-    once.into_iter().chain(again).take_while(fits).collect()
+    once.into_iter().chain(repeats).take_while(fits).collect()
 }
 
 /// Returns the job's request in thousandths of a GPU. Its GPU is not yet known, so a share is relative to the `largest` VRAM.
-fn asked(job: &Job, largest: Bytes) -> u64 {
+fn requested(job: &Job, largest: Bytes) -> u64 {
     let gpus = &job.spec.request.gpus;
     let each = match gpus.memory.filter(|_| gpus.sharing) {
         Some(share) => (share.0.saturating_mul(1000) / largest.0.max(1)).min(1000),

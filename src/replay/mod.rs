@@ -11,7 +11,7 @@ mod report;
 mod trace;
 
 pub use self::driver::{Replay, Run, Sample, replay};
-pub use self::fill::{Dice, Filled, fill};
+pub use self::fill::{Rng, Filled, fill};
 pub use self::plot::plot;
 pub use self::read::{Format, ReadError, read};
 pub use self::report::{Point, Report, Spread, WaitBySize, report};

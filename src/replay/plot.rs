@@ -28,8 +28,8 @@ const COLOURS: [(&str, &str); 7] = [
 /// Returns an SVG with labelled curves for each replay. `unit` names the measured resource, such as `GPUs`.
 pub fn plot(title: &str, unit: &str, replays: &[(String, &Report)]) -> String {
     let end = replays.iter().map(|(_, report)| report.makespan_ms.0).max().unwrap_or(0).max(1);
-    let most = replays.iter().flat_map(|(_, report)| &report.timeline).map(|it| it.waiting);
-    let most = round_up(most.fold(1.0, f64::max));
+    let max = replays.iter().flat_map(|(_, report)| &report.timeline).map(|it| it.waiting);
+    let max = round_up(max.fold(1.0, f64::max));
     let mut svg = String::new();
     let _ = write!(
         svg,
@@ -42,10 +42,10 @@ pub fn plot(title: &str, unit: &str, replays: &[(String, &Report)]) -> String {
     text(&mut svg, LEFT, 22.0, "start", "name", title);
     legend(&mut svg, replays);
     panel(&mut svg, TOPS[0], &format!("{unit} in use, %"), 100.0, end);
-    panel(&mut svg, TOPS[1], "Tasks waiting", most, end);
+    panel(&mut svg, TOPS[1], "Tasks waiting", max, end);
     for (number, (name, report)) in replays.iter().enumerate() {
-        let mut curve = |top, most, value: fn(&Point) -> f64| {
-            let points = path(report, top, most, end, value);
+        let mut curve = |top, max, value: fn(&Point) -> f64| {
+            let points = path(report, top, max, end, value);
             let class = number % COLOURS.len();
             let _ = writeln!(
                 svg,
@@ -54,7 +54,7 @@ pub fn plot(title: &str, unit: &str, replays: &[(String, &Report)]) -> String {
             );
         };
         curve(TOPS[0], 100.0, |point| point.used);
-        curve(TOPS[1], most, |point| point.waiting);
+        curve(TOPS[1], max, |point| point.waiting);
     }
     svg + "</svg>\n"
 }
@@ -89,13 +89,13 @@ fn legend(svg: &mut String, replays: &[(String, &Report)]) {
 }
 
 /// Draws a panel's title, grid and axis labels.
-fn panel(svg: &mut String, top: f64, name: &str, most: f64, end: u64) {
+fn panel(svg: &mut String, top: f64, name: &str, max: f64, end: u64) {
     text(svg, LEFT, top - 6.0, "start", "name", name);
     for quarter in 0..=4 {
         let part = f64::from(quarter) / 4.0;
         let y = top + HEIGHT * (1.0 - part);
         let _ = writeln!(svg, "<path class=\"grid\" d=\"M{LEFT} {y:.1}H{}\"/>", WIDTH - RIGHT);
-        text(svg, LEFT - 8.0, y + 4.0, "end", "scale", &short(most * part));
+        text(svg, LEFT - 8.0, y + 4.0, "end", "scale", &short(max * part));
         let x = LEFT + (WIDTH - LEFT - RIGHT) * part;
         let at = Millis((end as f64 * part) as u64).to_string();
         text(
@@ -109,12 +109,12 @@ fn panel(svg: &mut String, top: f64, name: &str, most: f64, end: u64) {
     }
 }
 
-fn path(report: &Report, top: f64, most: f64, end: u64, value: fn(&Point) -> f64) -> String {
+fn path(report: &Report, top: f64, max: f64, end: u64, value: fn(&Point) -> f64) -> String {
     let last = report.makespan_ms.0;
     let mut path = String::new();
     for point in report.timeline.iter().filter(|point| point.after_ms.0 <= last) {
         let x = LEFT + (WIDTH - LEFT - RIGHT) * point.after_ms.0 as f64 / end as f64;
-        let y = top + HEIGHT * (1.0 - value(point) / most);
+        let y = top + HEIGHT * (1.0 - value(point) / max);
         let _ = write!(path, "{}{x:.1} {y:.1}", if path.is_empty() { 'M' } else { 'L' });
     }
     path

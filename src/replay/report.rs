@@ -67,7 +67,7 @@ pub struct Point {
 
 const SIZES: [u64; 3] = [1, 8, u64::MAX];
 /// Minimum run time in milliseconds for computing slowdown, so that very short tasks do not dominate the mean.
-const SHORTEST: u64 = 10_000;
+const MIN_RUN_TIME_MS: u64 = 10_000;
 /// Number of intervals in a report's timeline.
 const POINTS: u64 = 200;
 
@@ -77,7 +77,7 @@ pub fn report(trace: &Trace, replay: &Replay) -> Report {
     let wait = |run: &Run| run.started_at.since(run.submitted_at);
     let begin = replay.samples.first().map(|sample| sample.at).unwrap_or_default();
     let end = runs.last().map_or(begin, |run| run.ended_at);
-    let (used, used_while_waiting) = in_use(replay, end);
+    let (used, used_while_waiting) = utilization(replay, end);
     Report {
         tasks: runs.len() as u64,
         left: replay.left,
@@ -111,11 +111,11 @@ fn by_size(trace: &Trace, runs: &[Run], wait: impl Fn(&Run) -> Millis) -> Vec<Wa
     let mut sizes: BTreeMap<u64, Vec<Millis>> = BTreeMap::new();
     for run in runs {
         let size = trace.size(&trace.jobs[run.job]);
-        let most = SIZES.into_iter().find(|most| size <= *most).unwrap_or(u64::MAX);
-        sizes.entry(most).or_default().push(wait(run));
+        let max = SIZES.into_iter().find(|max| size <= *max).unwrap_or(u64::MAX);
+        sizes.entry(max).or_default().push(wait(run));
     }
-    let row = |(most, waits): (u64, Vec<Millis>)| WaitBySize {
-        at_most: Some(most).filter(|most| *most < u64::MAX),
+    let row = |(max, waits): (u64, Vec<Millis>)| WaitBySize {
+        at_most: Some(max).filter(|max| *max < u64::MAX),
         tasks: waits.len() as u64,
         mean_ms: spread(waits.into_iter()).mean,
     };
@@ -126,7 +126,7 @@ fn fairness(trace: &Trace, runs: &[Run]) -> f64 {
     let mut users: BTreeMap<&UserName, (f64, f64)> = BTreeMap::new();
     for run in runs {
         let jct = run.ended_at.since(run.submitted_at).0 as f64;
-        let slowdown = (jct / run.run_time.0.max(SHORTEST) as f64).max(1.0);
+        let slowdown = (jct / run.run_time.0.max(MIN_RUN_TIME_MS) as f64).max(1.0);
         let (sum, count) = users.entry(&trace.jobs[run.job].user).or_default();
         (*sum, *count) = (*sum + slowdown, *count + 1.0);
     }
@@ -136,20 +136,20 @@ fn fairness(trace: &Trace, runs: &[Run]) -> f64 {
 }
 
 /// Returns each sample's interval as (start, end, used capacity, waiting tasks).
-fn stretches(
+fn intervals(
     replay: &Replay,
     end: Timestamp,
 ) -> impl Iterator<Item = (Timestamp, Timestamp, u64, u64)> + '_ {
     let ends = replay.samples.iter().skip(1).map(|next| next.at).chain([end]);
-    let stretch = |(sample, end): (&super::Sample, Timestamp)| {
+    let interval = |(sample, end): (&super::Sample, Timestamp)| {
         (sample.at, end.max(sample.at), sample.used, sample.waiting)
     };
-    replay.samples.iter().zip(ends).map(stretch)
+    replay.samples.iter().zip(ends).map(interval)
 }
 
-fn in_use(replay: &Replay, end: Timestamp) -> (f64, f64) {
+fn utilization(replay: &Replay, end: Timestamp) -> (f64, f64) {
     let (mut all, mut waited) = ((0.0, 0.0), (0.0, 0.0));
-    for (from, to, used, waiting) in stretches(replay, end) {
+    for (from, to, used, waiting) in intervals(replay, end) {
         let length = to.since(from).0 as f64;
         let add = |sum: &mut (f64, f64)| *sum = (sum.0 + length * used as f64, sum.1 + length);
         add(&mut all);
@@ -168,20 +168,20 @@ fn in_use(replay: &Replay, end: Timestamp) -> (f64, f64) {
 fn timeline(replay: &Replay, begin: Timestamp, end: Timestamp) -> Vec<Point> {
     let step = end.since(begin).0.div_ceil(POINTS).max(1);
     let mut sums = vec![(0.0, 0.0); POINTS as usize];
-    for (from, to, used, waiting) in stretches(replay, end) {
+    for (from, to, used, waiting) in intervals(replay, end) {
         // Tasks that never ran may have been submitted after the last completion.
         let (mut from, to) = (from.since(begin).0, to.min(end).since(begin).0);
         while from < to {
-            let place = from / step;
-            let until = to.min((place + 1) * step);
+            let index = from / step;
+            let until = to.min((index + 1) * step);
             let part = (until - from) as f64 / step as f64;
-            let sum = &mut sums[place as usize];
+            let sum = &mut sums[index as usize];
             sum.0 += part * used as f64 * 100.0 / replay.capacity.max(1) as f64;
             sum.1 += part * waiting as f64;
             from = until;
         }
     }
     let points = (0..).zip(sums);
-    let point = |(place, (used, waiting))| Point { after_ms: Millis(place * step), used, waiting };
+    let point = |(index, (used, waiting))| Point { after_ms: Millis(index * step), used, waiting };
     points.map(point).collect()
 }

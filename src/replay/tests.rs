@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use expect_test::{Expect, expect};
 
-use super::{Dice, Filled, Trace, driver::Driver, fill, plot, read, replay, report};
+use super::{Rng, Filled, Trace, driver::Driver, fill, plot, read, replay, report};
 use crate::{
     model::{AttemptId, Millis, Policy, Timestamp},
     state::Command,
@@ -12,7 +12,7 @@ use crate::{
 
 /// Parses a trace in any format, and compares its DRIGS-format lines or the parse error with `expected`.
 #[track_caller]
-fn reads(text: &str, expected: Expect) {
+fn check_read(text: &str, expected: Expect) {
     let shown = match read(text) {
         Err(error) => format!("{error}\n"),
         Ok(mut trace) => {
@@ -51,7 +51,7 @@ fn trace(cluster: &str, jobs: &str) -> Trace {
 }
 
 #[track_caller]
-fn runs(cluster: &str, jobs: &str, policy: &str, expected: Expect) {
+fn check_replay(cluster: &str, jobs: &str, policy: &str, expected: Expect) {
     let trace = trace(cluster, jobs);
     let replayed = replay(&trace, Policy::default().with(policy).unwrap(), Millis(0));
     expected.assert_eq(&shown(&trace, &replayed));
@@ -72,8 +72,8 @@ fn shown(trace: &Trace, replay: &super::Replay) -> String {
 }
 
 #[test]
-fn jobs_run_when_there_is_room() {
-    runs(
+fn jobs_start_when_capacity_is_free() {
+    check_replay(
         "1x4xV100",
         "0 100 4
          10 50 4
@@ -88,7 +88,7 @@ fn jobs_run_when_there_is_room() {
         "#]],
     );
     // A job larger than one machine uses several, and a job larger than the cluster never runs.
-    runs(
+    check_replay(
         "2x4xV100",
         "0 100 8\n 0 10 12\n 5 10 4",
         "fifo",
@@ -101,7 +101,7 @@ fn jobs_run_when_there_is_room() {
 }
 
 #[test]
-fn who_was_stopped_goes_on_later() {
+fn a_preempted_task_resumes_after_the_restart_cost() {
     let mut trace = trace("2x4xV100", "0 100 8\n 30 20 1");
     trace.jobs[0].spec.preemptible = true;
     let mut driver = Driver::new(&trace, Policy::default(), Millis::from_secs(10));
@@ -111,9 +111,9 @@ fn who_was_stopped_goes_on_later() {
     let (task, _, attempt) = running.expect("the first job runs");
     let attempt = AttemptId { task, number: attempt.number };
     driver.stop(Command::PreemptAttempt { attempt }, attempt);
-    driver.decide();
+    driver.schedule();
     while driver.step() {}
-    let replayed = driver.end();
+    let replayed = driver.into_result();
     assert_eq!(replayed.preemptions, 1);
     // The first job ran for 30 s, spends 10 s restarting, and then runs for the remaining 70 s.
     expect![[r#"
@@ -124,7 +124,7 @@ fn who_was_stopped_goes_on_later() {
 }
 
 #[test]
-fn a_replay_comes_to_a_few_numbers() {
+fn report_summarizes_a_replay() {
     let trace = trace(
         "1x2xV100",
         "0 100 2 ada
@@ -197,13 +197,13 @@ fn a_plot_needs_no_scripts() {
 }
 
 #[test]
-fn our_own_lines() {
+fn json_lines() {
     let text = r#"
 {"machine":"gpu-1","cpus":64,"memory":"256G","gpus":[{"model":"A100","memory":"80G","count":2},{"model":"T4","memory":"16G"}],"labels":{"rack":"r1"}}
 {"submitted_at":"2026-01-31T12:00:00Z","run_time":"90m","user":"ada","gpus":16,"nodes":2,"cpus":0.5,"memory":1000}
 {"submitted_at":"2026-01-30T12:00:00Z","run_time":["1m","30s"],"array":"0-9%2","gpu_sharing":true,"gpus":1,"gpu_memory":"8G","time_limit":"4h"}
 "#;
-    reads(
+    check_read(
         text,
         expect![[r#"
         {"machine":"gpu-1","cpus":64,"memory":"256G","gpus":[{"model":"A100","memory":"80G","count":2},{"model":"T4","memory":"16G"}],"labels":{"rack":"r1"}}
@@ -214,43 +214,43 @@ fn our_own_lines() {
     let once = read(text).unwrap();
     assert_eq!(read(&lines(&once)).unwrap(), once, "a written trace must parse back unchanged");
 
-    reads(
+    check_read(
         "{\"submitted_at\":\"2026-01-31T12:00:00Z\",\"run_time\":\"1h\"}\n{\"machines\":\"a\"}",
         expect![[r#"
             line 2: unknown field `machines`, expected one of `submitted_at`, `run_time`, `name`, `user`, `queue`, `priority`, `cpus`, `memory`, `gpus`, `gpu_memory`, `gpu_model`, `gpu_sharing`, `min_compute_capability`, `topology_aware`, `nodes`, `time_limit`, `array`, `preemptible`, `labels`
         "#]],
     );
-    reads(
+    check_read(
         r#"{"submitted_at":"yesterday","run_time":"1h"}"#,
         expect![[r#"
         line 1: `yesterday` is not a time (such as "2026-01-31T12:00:00Z")
     "#]],
     );
-    reads(
+    check_read(
         r#"{"submitted_at":"2026-01-31T12:00:00Z","run_time":90}"#,
         expect![[r#"
         line 1: invalid type: integer `90`, expected a length of time (such as "90m"), or a list of them
     "#]],
     );
-    reads(
+    check_read(
         r#"{"submitted_at":"2026-01-31T12:00:00Z","run_time":"90"}"#,
         expect![[r#"
         line 1: `90` is not a length of time: say its unit (such as "90s")
     "#]],
     );
-    reads(
+    check_read(
         r#"{"submitted_at":"2026-01-31T12:00:00Z"}"#,
         expect![[r#"
         line 1: `run_time` is missing: how long it ran (such as "90m")
     "#]],
     );
-    reads(
+    check_read(
         r#"{"submitted_at":"2026-01-31T12:00:00Z","run_time":"1h","gpus":3,"nodes":2}"#,
         expect![[r#"
         line 1: 3 GPUs do not divide over 2 nodes; `gpus` counts all
     "#]],
     );
-    reads(
+    check_read(
         r#"{"machine":"a","cpus":"many","memory":0}"#,
         expect![[r#"
         line 1: `many` is not a number of CPUs (such as 4 or 0.5)
@@ -260,7 +260,7 @@ fn our_own_lines() {
 
 #[test]
 fn openb() {
-    reads(
+    check_read(
         "sn,cpu_milli,memory_mib,gpu,model\nnode-0,64000,262144,2,P100\nnode-1,96000,1024,0,",
         expect![[r#"
             {"machine":"node-0","cpus":64,"memory":"256G","gpus":[{"model":"P100","memory":"1000B","count":2}]}
@@ -269,38 +269,38 @@ fn openb() {
     );
     let pods = "name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec,qos,pod_phase,creation_time,deletion_time,scheduled_time\n";
     let rows = "a,12000,16384,1,460,V100M16|V100M32,LS,Running,10,30,15\nb,500,0,2,1000,,BE,Running,20,20,\n";
-    reads(
+    check_read(
         &format!("{pods}{rows}"),
         expect![[r#"
         {"submitted_at":"1970-01-01T00:00:10Z","run_time":"15s","name":"a","user":"LS","cpus":12,"memory":"16G","gpus":1,"gpu_memory":"460B","gpu_sharing":true,"labels":{"gpu_spec:V100M16|V100M32":""}}
         {"submitted_at":"1970-01-01T00:00:20Z","run_time":"0s","name":"b","user":"BE","cpus":0.5,"gpus":2}
     "#]],
     );
-    reads(
+    check_read(
         &format!("{pods}{rows}c,1,1,1,1460,,LS,Running,0,1,0"),
         expect![[r#"
         line 4: gpu_milli `1460` is not from 1 to 1000; several GPUs are said by num_gpu
     "#]],
     );
-    reads(
+    check_read(
         &format!("{pods}c,1,1,one,1000,,LS,Running,0,1,0"),
         expect![[r#"
         line 2: num_gpu `one` is not a number of GPUs
     "#]],
     );
-    reads(
+    check_read(
         &format!("{pods}c,1,1"),
         expect![[r#"
         line 2: 3 fields, but the header has 11 columns
     "#]],
     );
-    reads(
+    check_read(
         &format!("{pods}c,1,1,1,1000,,LS,Running,5,4,"),
         expect![[r#"
         line 2: deletion_time 4 lies before 5, its start
     "#]],
     );
-    reads(
+    check_read(
         "name,num_gpu,gpu_milli\na,1,1000",
         expect![[r#"
         line 1: there is no column `cpu_milli` (a number of thousandths of a CPU)
@@ -325,14 +325,14 @@ fn allowed_models_are_kept() {
 #[test]
 fn muri() {
     let names = "job_id,num_gpu,submit_time,iterations,model_name,duration\n";
-    reads(
+    check_read(
         &format!("{names}0,8,201694000,5,vgg16,4472936000\n1,1,0,5,dqn,1500"),
         expect![[r#"
         {"submitted_at":"1970-01-01T00:00:00Z","run_time":"1500ms","name":"dqn","user":"philly","cpus":0,"gpus":1,"time_limit":"1500ms"}
         {"submitted_at":"1970-01-03T08:01:34Z","run_time":"4472936s","name":"vgg16","user":"philly","cpus":0,"gpus":8,"time_limit":"4472936s"}
     "#]],
     );
-    reads(
+    check_read(
         &format!("{names}0,8,soon,5,vgg16,4472936000"),
         expect![[r#"
         line 2: submit_time `soon` is not a number of milliseconds
@@ -345,20 +345,20 @@ fn standard_workload_format() {
     let header = "; UnixStartTime: 1000000000\n; MaxProcs: 128\n";
     let job = "1 60 5 3600 16 -1 -1 16 7200 -1 1 3 1 -1 2 -1 -1 -1\n";
     let cancelled = "2 60 -1 -1 -1 -1 -1 16 7200 -1 5 3 1 -1 2 -1 -1 -1\n";
-    reads(
+    check_read(
         &format!("{header}{job}{cancelled}"),
         expect![[r#"
         {"machine":"all","cpus":128,"memory":"1048576T"}
         {"submitted_at":"2001-09-09T01:47:40Z","run_time":"3600s","name":"1","user":"u3","queue":"q2","cpus":16,"time_limit":"7200s"}
     "#]],
     );
-    reads(
+    check_read(
         &format!("{header}{job}3 60 5"),
         expect![[r#"
         line 4: 3 fields; a job has 18, with -1 for what is not known
     "#]],
     );
-    reads(
+    check_read(
         &job.replace("3600", "1h"),
         expect![[r#"
         line 1: field 4 (run time) `1h` is not a number
@@ -367,14 +367,14 @@ fn standard_workload_format() {
 }
 
 #[test]
-fn strange_files_are_refused() {
-    reads(
+fn unknown_formats_are_rejected() {
+    check_read(
         "",
         expect![[r#"
         line 1: the file is empty
     "#]],
     );
-    reads(
+    check_read(
         "a,b\n1,2",
         expect![[r#"
         line 1: unknown CSV columns: a, b. Expected num_gpu, submit_time and duration (Muri), num_gpu and gpu_milli (openb pods), or sn and gpu (openb nodes)
@@ -388,10 +388,10 @@ fn strange_files_are_refused() {
 }
 
 #[test]
-fn dice_fall_alike_for_ever() {
-    let mut dice = Dice::new(1);
-    let thrown: Vec<usize> = (0..10).map(|_| dice.below(100)).collect();
-    expect!["[56, 74, 97, 44, 44, 76, 87, 52, 28, 79]"].assert_eq(&format!("{thrown:?}"));
+fn rng_sequence_is_stable() {
+    let mut rng = Rng::new(1);
+    let values: Vec<usize> = (0..10).map(|_| rng.below(100)).collect();
+    expect!["[56, 74, 97, 44, 44, 76, 87, 52, 28, 79]"].assert_eq(&format!("{values:?}"));
 }
 
 /// Reads a public trace from the data directory next to the repository, if present.
@@ -405,7 +405,7 @@ fn shared(name: &str) -> Option<String> {
 }
 
 #[test]
-fn muris_trace_ends_as_others_found() {
+fn muri_trace_matches_an_independent_replay() {
     let Some(text) = shared("muri/trace3.csv") else { return };
     let mut trace = read(&text).unwrap();
     trace.machines = Trace::cluster("8x8xV100").unwrap();
@@ -418,7 +418,7 @@ fn muris_trace_ends_as_others_found() {
 }
 
 #[test]
-fn openbs_machines_fill_as_others_found() {
+fn openb_allocation_matches_published_results() {
     let Some(pods) = shared("openb/openb_pod_list_default.csv") else { return };
     let Some(nodes) = shared("openb/openb_node_list_gpu_node.csv") else { return };
     let mut trace = read(&pods).unwrap();

@@ -60,14 +60,14 @@ impl Trace {
     /// # Errors
     /// The text is malformed, or a count is out of range.
     pub fn cluster(text: &str) -> Result<Vec<Machine>, ParseClusterError> {
-        let fault = || ParseClusterError(text.to_owned());
+        let error = || ParseClusterError(text.to_owned());
         let mut parts = text.splitn(3, 'x');
-        let mut next = || parts.next().filter(|part| !part.is_empty()).ok_or_else(fault);
-        let count = u32::from_str(next()?).map_err(|_| fault())?;
-        let gpus = u32::from_str(next()?).map_err(|_| fault())?;
+        let mut next = || parts.next().filter(|part| !part.is_empty()).ok_or_else(error);
+        let count = u32::from_str(next()?).map_err(|_| error())?;
+        let gpus = u32::from_str(next()?).map_err(|_| error())?;
         let name = next()?;
         if count == 0 || count > 100_000 || gpus > 128 {
-            return Err(fault());
+            return Err(error());
         }
         let memory = Bytes::from_gib(80);
         let gpu = Model { name: name.to_owned(), memory, compute_capability: None };

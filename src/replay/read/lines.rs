@@ -16,7 +16,7 @@ use crate::{
         Request, Timestamp, UserName, text::whole_number,
     },
     replay::{
-        read::{MOST_GPUS, Names, ReadError},
+        read::{MAX_GPUS, MachineNames, ReadError},
         trace::{Job, Machine, Model, Trace},
     },
 };
@@ -26,7 +26,7 @@ use crate::{
 struct MachineLine {
     machine: String,
     cpus: Cores,
-    memory: Amount,
+    memory: Size,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     gpus: Vec<GpuLine>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -37,7 +37,7 @@ struct MachineLine {
 #[serde(deny_unknown_fields)]
 struct GpuLine {
     model: String,
-    memory: Amount,
+    memory: Size,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     compute_capability: Option<ComputeCapability>,
     /// Number of GPUs of this model.
@@ -48,9 +48,9 @@ struct GpuLine {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct JobLine {
-    submitted_at: Option<Moment>,
+    submitted_at: Option<Time>,
     /// Run times, assigned to the job's tasks cyclically.
-    run_time: OneOrMore<Length>,
+    run_time: OneOrMore<Duration>,
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -62,12 +62,12 @@ struct JobLine {
     /// CPUs per node. `memory` is also per node.
     cpus: Option<Cores>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    memory: Option<Amount>,
+    memory: Option<Size>,
     /// Total GPUs across all nodes.
     #[serde(skip_serializing_if = "is_zero", deserialize_with = "count")]
     gpus: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
-    gpu_memory: Option<Amount>,
+    gpu_memory: Option<Size>,
     #[serde(skip_serializing_if = "Option::is_none")]
     gpu_model: Option<String>,
     #[serde(skip_serializing_if = "is_zero")]
@@ -79,7 +79,7 @@ struct JobLine {
     #[serde(skip_serializing_if = "Option::is_none")]
     nodes: Option<Nodes>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    time_limit: Option<Length>,
+    time_limit: Option<Duration>,
     #[serde(skip_serializing_if = "Option::is_none")]
     array: Option<Tasks>,
     #[serde(skip_serializing_if = "is_zero")]
@@ -95,12 +95,12 @@ pub(super) fn is_blank_or_comment(line: &str) -> bool {
 
 pub(super) fn read(text: &str) -> Result<Trace, ReadError> {
     let mut trace = Trace::default();
-    let mut names = Names::default();
+    let mut names = MachineNames::default();
     for (number, line) in (1..).zip(text.lines()) {
         if is_blank_or_comment(line) {
             continue;
         }
-        let fault = |error: serde_json::Error| {
+        let to_error = |error: serde_json::Error| {
             let text = error.to_string();
             // Each line is parsed separately, so the parser's line number is always 1.
             let message = text.rsplit_once(" at line 1 ").map_or(text.as_str(), |(start, _)| start);
@@ -117,19 +117,19 @@ pub(super) fn read(text: &str) -> Result<Trace, ReadError> {
         };
         // Both line types reject unknown fields, so determine the type before parsing.
         let fields: BTreeMap<String, serde::de::IgnoredAny> =
-            serde_json::from_str(line).map_err(fault)?;
+            serde_json::from_str(line).map_err(to_error)?;
         if fields.contains_key("machine") {
-            let machine: MachineLine = serde_json::from_str(line).map_err(fault)?;
-            names.enter(&machine.machine).map_err(|message| ReadError::new(number, message))?;
+            let machine: MachineLine = serde_json::from_str(line).map_err(to_error)?;
+            names.insert(&machine.machine).map_err(|message| ReadError::new(number, message))?;
             let gpus: u64 = machine.gpus.iter().map(|gpu| u64::from(gpu.count)).sum();
-            if gpus > MOST_GPUS {
-                let message = format!("the machine has {gpus} GPUs; the limit is {MOST_GPUS}");
+            if gpus > MAX_GPUS {
+                let message = format!("the machine has {gpus} GPUs; the limit is {MAX_GPUS}");
                 return Err(ReadError::new(number, message));
             }
             trace.machines.push(machine.into());
         } else {
-            let job: JobLine = serde_json::from_str(line).map_err(fault)?;
-            trace.jobs.push(job.complete().map_err(|message| ReadError::new(number, message))?);
+            let job: JobLine = serde_json::from_str(line).map_err(to_error)?;
+            trace.jobs.push(job.into_job().map_err(|message| ReadError::new(number, message))?);
         }
     }
     trace.sort();
@@ -143,7 +143,7 @@ impl Machine {
         for gpu in &self.gpus {
             let line = GpuLine {
                 model: gpu.name.clone(),
-                memory: Amount(gpu.memory),
+                memory: Size(gpu.memory),
                 compute_capability: gpu.compute_capability,
                 count: 1,
             };
@@ -152,10 +152,10 @@ impl Machine {
                 None => gpus.push(line),
             }
         }
-        written(&MachineLine {
+        to_json(&MachineLine {
             machine: self.name.clone(),
             cpus: Cores(self.cpus),
-            memory: Amount(self.memory),
+            memory: Size(self.memory),
             gpus,
             labels: self.labels.clone(),
         })
@@ -166,23 +166,23 @@ impl Job {
     /// Formats the job as a trace line, without a newline. The job's command is omitted for privacy.
     pub fn line(&self) -> String {
         let JobSpec { request, layout, .. } = &self.spec;
-        written(&JobLine {
-            submitted_at: Some(Moment(self.submitted_at)),
-            run_time: OneOrMore(self.run_times.iter().copied().map(Length).collect()),
+        to_json(&JobLine {
+            submitted_at: Some(Time(self.submitted_at)),
+            run_time: OneOrMore(self.run_times.iter().copied().map(Duration).collect()),
             name: Some(self.spec.name.clone()),
             user: Some(self.user.clone()),
             queue: Some(self.spec.queue.clone()).filter(|queue| *queue != QueueName::default()),
             priority: self.spec.priority,
             cpus: Some(Cores(request.cpus)),
-            memory: Some(Amount(request.memory)).filter(|it| it.0 > Bytes(0)),
+            memory: Some(Size(request.memory)).filter(|it| it.0 > Bytes(0)),
             gpus: self.gpus() as u32,
-            gpu_memory: request.gpus.memory.map(Amount),
+            gpu_memory: request.gpus.memory.map(Size),
             gpu_model: request.gpus.model.clone(),
             gpu_sharing: request.gpus.sharing,
             min_compute_capability: request.gpus.min_compute_capability,
             topology_aware: request.gpus.topology_aware,
             nodes: Some(Nodes(*layout)).filter(|_| *layout != Layout::Single),
-            time_limit: self.spec.time_limit.map(Length),
+            time_limit: self.spec.time_limit.map(Duration),
             array: self.spec.array.as_deref().cloned().map(Tasks),
             preemptible: self.spec.preemptible,
             labels: self.spec.labels.clone(),
@@ -190,12 +190,12 @@ impl Job {
     }
 }
 
-fn written(line: &impl Serialize) -> String {
+fn to_json(line: &impl Serialize) -> String {
     serde_json::to_string(line).expect("a trace line serializes to JSON")
 }
 
 impl JobLine {
-    fn complete(self) -> Result<Job, String> {
+    fn into_job(self) -> Result<Job, String> {
         let at = self
             .submitted_at
             .ok_or("`submitted_at` is missing; expected the submission time in RFC 3339 format")?;
@@ -281,16 +281,16 @@ fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
 
 /// A memory size, written as `"80G"` or as a number of bytes.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Amount(Bytes);
+struct Size(Bytes);
 /// A number of cores.
 #[derive(Clone, Copy, Debug)]
 struct Cores(MilliCpus);
 /// A duration such as `"90m"`. The unit is required, because a bare number could mean minutes or seconds.
 #[derive(Clone, Copy, Debug)]
-struct Length(Millis);
+struct Duration(Millis);
 /// A timestamp in RFC 3339 format.
 #[derive(Clone, Copy, Debug)]
-struct Moment(Timestamp);
+struct Time(Timestamp);
 /// A node count, or `"any"`.
 #[derive(Clone, Copy, Debug)]
 struct Nodes(Layout);
@@ -305,7 +305,7 @@ struct OneOrMore<T>(Vec<T>);
     untagged,
     expecting = "a value is null, a boolean, a list or an object; expected a number or a string"
 )]
-enum Word {
+enum Scalar {
     Number(f64),
     Text(String),
 }
@@ -314,9 +314,9 @@ fn parse<'de, D: Deserializer<'de>, T, E: Display>(
     from: D,
     parse: impl FnOnce(&str) -> Result<T, E>,
 ) -> Result<T, D::Error> {
-    let text = match Word::deserialize(from)? {
-        Word::Number(number) => number.to_string(),
-        Word::Text(text) => text,
+    let text = match Scalar::deserialize(from)? {
+        Scalar::Number(number) => number.to_string(),
+        Scalar::Text(text) => text,
     };
     parse(text.trim()).map_err(D::Error::custom)
 }
@@ -327,13 +327,13 @@ fn count<'de, D: Deserializer<'de>>(from: D) -> Result<u32, D::Error> {
     })
 }
 
-impl<'de> Deserialize<'de> for Amount {
+impl<'de> Deserialize<'de> for Size {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        parse(from, |text| Bytes::parse(text, Bytes(1)).map(Amount))
+        parse(from, |text| Bytes::parse(text, Bytes(1)).map(Size))
     }
 }
 
-impl Serialize for Amount {
+impl Serialize for Size {
     /// Writes the size with a unit if that is exact, and otherwise in bytes.
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let text = self.0.to_string();
@@ -364,16 +364,16 @@ impl Serialize for Cores {
     }
 }
 
-impl<'de> Deserialize<'de> for Length {
+impl<'de> Deserialize<'de> for Duration {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         parse(from, |text| match text.parse::<f64>() {
             Ok(_) => Err(format!("the duration `{text}` needs a unit, such as \"{text}s\"")),
-            Err(_) => Millis::parse(text, Millis(0)).map(Length).map_err(|error| error.to_string()),
+            Err(_) => Millis::parse(text, Millis(0)).map(Duration).map_err(|error| error.to_string()),
         })
     }
 }
 
-impl Serialize for Length {
+impl Serialize for Duration {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         match self.0.0 % 1000 {
             0 => to.collect_str(&format_args!("{}s", self.0.0 / 1000)),
@@ -382,18 +382,18 @@ impl Serialize for Length {
     }
 }
 
-impl<'de> Deserialize<'de> for Moment {
+impl<'de> Deserialize<'de> for Time {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         parse(from, |text| {
             let known = jiff::Timestamp::from_str(text).ok();
             let millis = known.and_then(|at| u64::try_from(at.as_millisecond()).ok());
-            let fault = || format!("`{text}` is not a time (such as \"2026-01-31T12:00:00Z\")");
-            millis.map(|millis| Moment(Timestamp(millis))).ok_or_else(fault)
+            let to_error = || format!("`{text}` is not a time (such as \"2026-01-31T12:00:00Z\")");
+            millis.map(|millis| Time(Timestamp(millis))).ok_or_else(to_error)
         })
     }
 }
 
-impl Serialize for Moment {
+impl Serialize for Time {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let at =
             i64::try_from(self.0.0).ok().and_then(|it| jiff::Timestamp::from_millisecond(it).ok());
@@ -426,9 +426,9 @@ impl Serialize for Nodes {
 impl<'de> Deserialize<'de> for Tasks {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         parse(from, |text| {
-            let (indices, most) = text.split_once('%').map_or((text, None), |(a, b)| (a, Some(b)));
-            let most = most.map(str::parse).transpose();
-            let array = match (indices.parse::<crate::model::IndexSet>(), most) {
+            let (indices, max) = text.split_once('%').map_or((text, None), |(a, b)| (a, Some(b)));
+            let max = max.map(str::parse).transpose();
+            let array = match (indices.parse::<crate::model::IndexSet>(), max) {
                 (Ok(indices), Ok(max_running)) if !indices.is_empty() => {
                     Array { indices, max_running }
                 }
@@ -442,7 +442,7 @@ impl<'de> Deserialize<'de> for Tasks {
 impl Serialize for Tasks {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         match self.0.max_running {
-            Some(most) => to.collect_str(&format_args!("{}%{most}", self.0.indices)),
+            Some(max) => to.collect_str(&format_args!("{}%{max}", self.0.indices)),
             None => to.collect_str(&self.0.indices),
         }
     }
@@ -454,12 +454,12 @@ impl<T> Default for OneOrMore<T> {
     }
 }
 
-impl<'de> Deserialize<'de> for OneOrMore<Length> {
+impl<'de> Deserialize<'de> for OneOrMore<Duration> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         // An untagged enum would hide the specific parse error.
         struct Items;
         impl<'de> serde::de::Visitor<'de> for Items {
-            type Value = OneOrMore<Length>;
+            type Value = OneOrMore<Duration>;
 
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.write_str("a duration (such as \"90m\") or a list of durations")
@@ -467,7 +467,7 @@ impl<'de> Deserialize<'de> for OneOrMore<Length> {
 
             fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Self::Value, E> {
                 let text = serde::de::value::StrDeserializer::new(text);
-                Length::deserialize(text).map(|it| OneOrMore(vec![it]))
+                Duration::deserialize(text).map(|it| OneOrMore(vec![it]))
             }
 
             fn visit_seq<A: serde::de::SeqAccess<'de>>(

@@ -36,14 +36,14 @@ pub struct ReadError {
 }
 
 /// Maximum number of GPUs per machine in a trace.
-const MOST_GPUS: u64 = 128;
+const MAX_GPUS: u64 = 128;
 
 /// The machine names seen so far in a trace, for detecting duplicates.
 #[derive(Default)]
-struct Names(BTreeSet<String>);
+struct MachineNames(BTreeSet<String>);
 
-impl Names {
-    fn enter(&mut self, name: &str) -> Result<(), String> {
+impl MachineNames {
+    fn insert(&mut self, name: &str) -> Result<(), String> {
         match self.0.insert(name.to_owned()) {
             true => Ok(()),
             false if name.is_empty() => Err(String::from("several machines have no name")),

@@ -10,7 +10,7 @@ use crate::{
     model::{Bytes, GpuRequest, JobSpec, MilliCpus, Millis, Request, Timestamp, UserName},
     replay::{
         read::{
-            MOST_GPUS, Names, ReadError,
+            MAX_GPUS, MachineNames, ReadError,
             table::{Row, Table},
         },
         trace::{Job, Machine, Model, Trace},
@@ -19,14 +19,14 @@ use crate::{
 
 /// VRAM units of a whole GPU.
 const WHOLE: u64 = 1000;
-const LIST: &str = "gpu_spec:";
+const LABEL_PREFIX: &str = "gpu_spec:";
 
 pub(super) fn nodes(table: &Table<'_>) -> Result<Trace, ReadError> {
     let mut trace = Trace::default();
-    let mut names = Names::default();
+    let mut names = MachineNames::default();
     table.rows(|row| {
         let node = node(row)?;
-        names.enter(&node.name).map_err(|message| row.fault(message))?;
+        names.insert(&node.name).map_err(|message| row.error(message))?;
         trace.machines.push(node);
         Ok(())
     })?;
@@ -45,8 +45,8 @@ pub(super) fn pods(table: &Table<'_>) -> Result<Trace, ReadError> {
 fn node(row: &Row<'_>) -> Result<Machine, ReadError> {
     let (cpus, memory) = cpus_and_memory(row)?;
     let gpus: u64 = row.number("gpu", "a number of GPUs")?;
-    if gpus > MOST_GPUS {
-        return Err(row.fault(format!("the machine has {gpus} GPUs; the limit is {MOST_GPUS}")));
+    if gpus > MAX_GPUS {
+        return Err(row.error(format!("the machine has {gpus} GPUs; the limit is {MAX_GPUS}")));
     }
     let model = row.text("model").to_owned();
     let gpu = Model { name: model, memory: Bytes(WHOLE), compute_capability: None };
@@ -62,7 +62,7 @@ fn pod(row: &Row<'_>) -> Result<Job, ReadError> {
         _ => row.number("gpu_milli", "a number of thousandths of a GPU (1 to 1000)")?,
     };
     if share == 0 || share > WHOLE {
-        return Err(row.fault(format!(
+        return Err(row.error(format!(
             "gpu_milli `{share}` must be from 1 to 1000; use num_gpu for several GPUs"
         )));
     }
@@ -70,7 +70,7 @@ fn pod(row: &Row<'_>) -> Result<Job, ReadError> {
     let memory_of_gpu = sharing.then_some(Bytes(share));
     let gpus = GpuRequest { count, memory: memory_of_gpu, sharing, ..GpuRequest::default() };
     let models = row.text("gpu_spec");
-    let label = (!models.is_empty()).then(|| (format!("{LIST}{models}"), String::new()));
+    let label = (!models.is_empty()).then(|| (format!("{LABEL_PREFIX}{models}"), String::new()));
     let (submitted_at, run_time) = times(row)?;
     Ok(Job {
         submitted_at,
@@ -107,7 +107,7 @@ fn times(row: &Row<'_>) -> Result<(Timestamp, Option<Millis>), ReadError> {
     };
     if deleted < started {
         return Err(
-            row.fault(format!("deletion_time {deleted} is before the start time {started}"))
+            row.error(format!("deletion_time {deleted} is before the start time {started}"))
         );
     }
     Ok((Timestamp(created * 1000), Some(Millis::from_secs(deleted - started))))
@@ -117,11 +117,11 @@ impl Trace {
     /// Labels each machine with the trace's `gpu_spec` lists that contain its GPU model.
     pub(in crate::replay) fn label_models(&mut self) {
         let labels = self.jobs.iter().flat_map(|job| job.spec.labels.keys());
-        let lists: BTreeSet<&str> = labels.filter_map(|label| label.strip_prefix(LIST)).collect();
+        let lists: BTreeSet<&str> = labels.filter_map(|label| label.strip_prefix(LABEL_PREFIX)).collect();
         for machine in &mut self.machines {
             let Some(model) = machine.gpus.first().map(|gpu| gpu.name.as_str()) else { continue };
-            let naming = lists.iter().filter(|list| list.split('|').any(|name| name == model));
-            machine.labels.extend(naming.map(|list| (format!("{LIST}{list}"), String::new())));
+            let matching = lists.iter().filter(|list| list.split('|').any(|name| name == model));
+            machine.labels.extend(matching.map(|list| (format!("{LABEL_PREFIX}{list}"), String::new())));
         }
     }
 }

@@ -24,8 +24,8 @@ pub(super) fn read(text: &str) -> Result<Trace, ReadError> {
     let (mut trace, mut processors, mut start) = (Trace::default(), None, 0);
     for (number, line) in (1..).zip(text.lines().map(str::trim)) {
         if let Some(comment) = line.strip_prefix(';') {
-            processors = said(comment, "MaxProcs").or(processors);
-            start = said(comment, "UnixStartTime").unwrap_or(start);
+            processors = header_value(comment, "MaxProcs").or(processors);
+            start = header_value(comment, "UnixStartTime").unwrap_or(start);
         } else if !line.is_empty() {
             trace.jobs.extend(job(number, line, start)?);
         }
@@ -45,7 +45,7 @@ pub(super) fn read(text: &str) -> Result<Trace, ReadError> {
 }
 
 /// Returns the value of the header field `name` from a comment such as `MaxProcs: 128`.
-fn said(comment: &str, name: &str) -> Option<u64> {
+fn header_value(comment: &str, name: &str) -> Option<u64> {
     let (key, value) = comment.split_once(':')?;
     value.split_whitespace().next()?.parse().ok().filter(|_| key.trim() == name)
 }
@@ -59,16 +59,16 @@ fn job(line: u64, text: &str, start: u64) -> Result<Option<Job>, ReadError> {
         return Err(ReadError::new(line, message));
     }
     // Some archives write whole numbers with a fraction.
-    let field = |place: usize, name: &str| {
-        let fault = || {
-            let word = words[place - 1];
-            ReadError::new(line, format!("field {place} ({name}) `{word}` is not a number"))
+    let field = |index: usize, name: &str| {
+        let error = || {
+            let word = words[index - 1];
+            ReadError::new(line, format!("field {index} ({name}) `{word}` is not a number"))
         };
-        let number: f64 = words[place - 1]
+        let number: f64 = words[index - 1]
             .parse()
             .ok()
             .filter(|it: &f64| it.abs() < MAX_VALUE)
-            .ok_or_else(fault)?;
+            .ok_or_else(error)?;
         Ok((number >= 0.0).then_some(number))
     };
     let submitted = field(2, "submit time")?.unwrap_or(0.0);

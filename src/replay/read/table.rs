@@ -85,14 +85,14 @@ impl<'a> Table<'a> {
                 .iter()
                 .any(|word| row.record[0].trim_end_matches(':').eq_ignore_ascii_case(word))
             {
-                return Err(row.fault("this is a row of totals; remove it"));
+                return Err(row.error("this is a row of totals; remove it"));
             }
             let fields = row.record.len();
             if fields < columns
                 || row.record.iter().skip(self.names.len()).any(|field| !field.is_empty())
             {
                 return Err(
-                    row.fault(format!("{fields} fields, but the header has {columns} columns"))
+                    row.error(format!("{fields} fields, but the header has {columns} columns"))
                 );
             }
             each(&row)?;
@@ -113,34 +113,34 @@ impl<'a> Table<'a> {
 impl Row<'_> {
     /// Returns the value in column `name`, or an empty string if the column is missing.
     pub fn text(&self, name: &str) -> &str {
-        let place = self.table.names.iter().position(|known| known == name);
-        unquoted(place.and_then(|place| self.record.get(place)).unwrap_or_default())
+        let index = self.table.names.iter().position(|known| known == name);
+        unquoted(index.and_then(|index| self.record.get(index)).unwrap_or_default())
     }
 
     /// Parses column `name` as a whole number. `expected` describes the value in error messages.
-    pub fn number<T: TryFrom<u64>>(&self, name: &str, what: &str) -> Result<T, ReadError> {
+    pub fn number<T: TryFrom<u64>>(&self, name: &str, expected: &str) -> Result<T, ReadError> {
         let header_error = |message| Err(ReadError::new(self.table.header_line, message));
         match self.table.names.iter().filter(|known| *known == name).count() {
-            0 => return header_error(format!("there is no column `{name}` ({what})")),
+            0 => return header_error(format!("there is no column `{name}` ({expected})")),
             1 => {}
             _ => return header_error(format!("several columns are named `{name}`; keep one")),
         }
         let text = self.text(name);
         whole_number(&text.replace(',', ".")).ok_or_else(|| {
-            self.fault(match text {
-                "" => format!("{name} is empty; expected {what}"),
+            self.error(match text {
+                "" => format!("{name} is empty; expected {expected}"),
                 _ if has_thousands_separators(text) => format!(
                     "{name} `{text}` is ambiguous; write whole numbers without thousands separators"
                 ),
                 _ if !text.is_ascii() => {
-                    format!("{name} `{text}` is not {what}; use the digits 0 to 9")
+                    format!("{name} `{text}` is not {expected}; use the digits 0 to 9")
                 }
-                _ => format!("{name} `{text}` is not {what}"),
+                _ => format!("{name} `{text}` is not {expected}"),
             })
         })
     }
 
-    pub fn fault(&self, message: impl Into<String>) -> ReadError {
+    pub fn error(&self, message: impl Into<String>) -> ReadError {
         ReadError::new(self.line, message)
     }
 }
