@@ -17,9 +17,9 @@ use utoipa::{
 
 use super::{
     Problem,
-    caller::{Caller, Whole, said},
-    polled::polled,
-    shapes::{Job, Worker},
+    extract::{Caller, Whole, said},
+    etag::with_etag,
+    responses::{Job, Worker},
 };
 use crate::model::{self, Timestamp, UserName};
 use crate::rpc::{
@@ -28,7 +28,7 @@ use crate::rpc::{
 };
 
 /// Maximum number of jobs in `active_jobs` of `/v1/cluster`, a field from DRIGS 0.1.
-const MOST_ACTIVE: u32 = 1000;
+const MAX_ACTIVE: u32 = 1000;
 
 /// The settings of a queue.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -73,11 +73,11 @@ pub(super) struct QueueChange {
 }
 
 impl QueueChange {
-    fn over(self, old: model::Queue) -> model::Queue {
+    fn apply_to(self, old: model::Queue) -> model::Queue {
         model::Queue {
             priority: self.priority.map_or(old.priority, |it| it.0),
             weight: self.weight.map_or(old.weight, |it| it.0),
-            max_gpus: self.max_gpus.map_or(old.max_gpus, |most| most.map(|it| it.0)),
+            max_gpus: self.max_gpus.map_or(old.max_gpus, |max| max.map(|it| it.0)),
             guaranteed_gpus: self.guaranteed_gpus.map_or(old.guaranteed_gpus, |it| it.0),
             open: self.open.unwrap_or(old.open),
             users: self.users.unwrap_or(old.users),
@@ -102,7 +102,7 @@ fn names() -> Array {
 #[utoipa::path(get, path = "/v1/queues", tag = "cluster", responses((status = 200, body = [Object]), Problem))]
 pub(super) async fn queues(Caller(api): Caller, headers: HeaderMap) -> Result<Response, Problem> {
     let queues = api.queues(Consistency::Linearizable).await?;
-    Ok(polled(&headers, &json::shown(&queues)))
+    Ok(with_etag(&headers, &json::shown(&queues)))
 }
 
 /// Create or update a queue.
@@ -115,9 +115,9 @@ pub(super) async fn put_queue(
     body: Result<Json<QueueChange>, JsonRejection>,
 ) -> Result<Json<Queue>, Problem> {
     let Json(change) = body?;
-    let known = api.queues(Consistency::Linearizable).await?;
-    let known = known.into_iter().find(|view| view.name == name);
-    let queue = change.over(known.map(|view| view.queue).unwrap_or_default());
+    let existing = api.queues(Consistency::Linearizable).await?;
+    let existing = existing.into_iter().find(|view| view.name == name);
+    let queue = change.apply_to(existing.map(|view| view.queue).unwrap_or_default());
     api.put_queue(name, queue.clone()).await?;
     Ok(Json(Queue::from(queue)))
 }
@@ -133,7 +133,7 @@ pub(super) async fn policy(Caller(api): Caller) -> Result<Json<Value>, Problem> 
 #[utoipa::path(get, path = "/v1/status", tag = "cluster", responses((status = 200, body = Object), Problem))]
 pub(super) async fn status(Caller(api): Caller, headers: HeaderMap) -> Result<Response, Problem> {
     let status = api.status(Consistency::Linearizable).await?;
-    Ok(polled(&headers, &json::shown(&status)))
+    Ok(with_etag(&headers, &json::shown(&status)))
 }
 
 /// Get the controllers, plus workers and active jobs in the format of DRIGS 0.1.
@@ -146,7 +146,7 @@ pub(super) async fn show(Caller(api): Caller) -> Result<Json<Value>, Problem> {
     let gpus = api.gpus(Consistency::Stale).await?;
     let workers: BTreeMap<String, Worker> =
         views.into_iter().map(|it| (it.name.clone(), Worker::new(it, &gpus, millis))).collect();
-    let filter = JobFilter { limit: MOST_ACTIVE, ..JobFilter::default() };
+    let filter = JobFilter { limit: MAX_ACTIVE, ..JobFilter::default() };
     let page = api.jobs(filter, Consistency::Stale).await?;
     let jobs: BTreeMap<String, Job> =
         page.jobs.into_iter().map(|it| (it.job_id.to_string(), Job::from(it))).collect();

@@ -27,12 +27,12 @@ pub fn router() -> Router {
     FILES.iter().fold(Router::new(), |router, &File { name, text }| {
         let path = if name == "index.html" { "" } else { name };
         // `no-cache` keeps browsers from mixing old and new files after an upgrade.
-        let headers = [(CONTENT_TYPE, kind_of(name)), (CACHE_CONTROL, "no-cache")];
+        let headers = [(CONTENT_TYPE, content_type(name)), (CACHE_CONTROL, "no-cache")];
         router.route(&format!("/{path}"), get(async move || (headers, text)))
     })
 }
 
-fn kind_of(name: &str) -> &'static str {
+fn content_type(name: &str) -> &'static str {
     match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
@@ -51,8 +51,8 @@ mod tests {
     fn every_file_is_served() {
         let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/src/rest/dashboard");
         let entries = fs::read_dir(dir).unwrap();
-        let there = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        let on_disk = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
         let served = FILES.iter().map(|file| file.name.to_owned());
-        assert_eq!(served.collect::<BTreeSet<_>>(), there.collect::<BTreeSet<_>>());
+        assert_eq!(served.collect::<BTreeSet<_>>(), on_disk.collect::<BTreeSet<_>>());
     }
 }

@@ -18,9 +18,9 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     Problem, Site,
-    caller::{Asked, Caller},
+    extract::{Params, Caller},
     logs::{broken, wants_events},
-    usage::moment,
+    usage::parse_time,
 };
 use crate::model::{JobId, Role};
 use crate::rpc::{
@@ -70,12 +70,12 @@ pub(super) struct Happening {
     text: String,
 }
 
-const MOST: u32 = 10_000;
+const MAX_LIMIT: u32 = 10_000;
 /// Timeout of one long poll for new events.
-const PATIENCE: Duration = Duration::from_secs(2);
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between polls, so that bursts of events arrive in batches.
-const PACE: Duration = Duration::from_millis(100);
-const WITHOUT_ANSWER: Duration = Duration::from_secs(1);
+const POLL_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// List or stream job, worker, GPU, controller and audit events, oldest first.
 #[utoipa::path(get, path = "/v1/events", tag = "cluster", params(EventsQuery),
@@ -85,19 +85,19 @@ const WITHOUT_ANSWER: Duration = Duration::from_secs(1);
 pub(super) async fn events(
     State(site): State<Site>,
     Caller(api): Caller,
-    Asked(query): Asked<EventsQuery>,
+    Params(query): Params<EventsQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let limit = query.limit.unwrap_or(100);
-    if !(1..=MOST).contains(&limit) {
-        let detail = format!("`limit={limit}` is out of range: 1 to {MOST}");
+    if !(1..=MAX_LIMIT).contains(&limit) {
+        let detail = format!("`limit={limit}` is out of range: 1 to {MAX_LIMIT}");
         return Err(Problem::new(ErrorKind::Invalid, detail));
     }
     // A reconnecting browser sends its position in `Last-Event-ID`.
     let last = headers.get("last-event-id").and_then(|id| id.to_str().ok());
     let after = last.or(query.cursor.as_deref()).map(cursor).transpose()?;
     let filter = EventFilter {
-        since: query.since.as_deref().map(|text| moment("since", text)).transpose()?,
+        since: query.since.as_deref().map(|text| parse_time("since", text)).transpose()?,
         job: query.job.map(|job| JobId(job.into())),
         worker: query.worker,
         user: query.user,
@@ -107,13 +107,13 @@ pub(super) async fn events(
         ..EventFilter::default()
     };
     if wants_events(&headers) {
-        let seat = site.take_a_seat()?;
+        let permit = site.stream_permit()?;
         let first = api.events(filter.clone(), Consistency::Linearizable).await?;
-        let told = follow(api, filter, first).map(move |event| {
-            let _taken = &seat;
+        let sse = follow(api, filter, first).map(move |event| {
+            let _held = &permit;
             event
         });
-        return Ok(Sse::new(told).keep_alive(KeepAlive::default()).into_response());
+        return Ok(Sse::new(sse).keep_alive(KeepAlive::default()).into_response());
     }
     let page = api.events(filter, Consistency::Linearizable).await?;
     let mut response = Json(json::shown(&page.events)).into_response();
@@ -138,17 +138,17 @@ fn follow(
     filter: EventFilter,
     first: EventPage,
 ) -> impl Stream<Item = Result<Event, Infallible>> {
-    let begin = (api, EventFilter { patience: PATIENCE, ..filter }, Some(first));
+    let begin = (api, EventFilter { patience: POLL_TIMEOUT, ..filter }, Some(first));
     let pages = stream::unfold(Some(begin), |state| async {
         let (api, mut filter, first) = state?;
         let page = match first {
             Some(page) => Ok(page),
-            None => more(&api, &filter).await,
+            None => next_page(&api, &filter).await,
         };
         match page {
             Ok(page) => {
                 filter.after = Some(page.next.clone());
-                Some((told(page), Some((api, filter, None))))
+                Some((to_sse(page), Some((api, filter, None))))
             }
             Err(denied) => Some((vec![broken(&denied)], None)),
         }
@@ -157,24 +157,24 @@ fn follow(
 }
 
 /// Polls for the next page of events. Fails only if the caller has lost access.
-async fn more(api: &Arc<dyn Api>, filter: &EventFilter) -> Result<EventPage, ApiError> {
-    sleep(PACE).await;
+async fn next_page(api: &Arc<dyn Api>, filter: &EventFilter) -> Result<EventPage, ApiError> {
+    sleep(POLL_PAUSE).await;
     loop {
         api.allows(Role::Viewer, "read events")?;
         match api.events(filter.clone(), Consistency::Linearizable).await {
             Ok(page) => return Ok(page),
-            Err(_) => sleep(WITHOUT_ANSWER).await,
+            Err(_) => sleep(RETRY_INTERVAL).await,
         }
     }
 }
 
-fn told(page: EventPage) -> Vec<Event> {
+fn to_sse(page: EventPage) -> Vec<Event> {
     let last = page.events.len();
     let next = page.next.to_string();
-    let event = |(place, event): (usize, EventView)| {
-        let told = Event::default().event("event").data(json::shown(&event).to_string());
+    let event = |(number, event): (usize, EventView)| {
+        let sse = Event::default().event("event").data(json::shown(&event).to_string());
         // The cursor covers the whole page, so only the last event carries it.
-        if place == last { told.id(&next) } else { told }
+        if number == last { sse.id(&next) } else { sse }
     };
     (1..).zip(page.events).map(event).collect()
 }

@@ -11,9 +11,9 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     Problem, Site,
-    caller::{Asked, Caller},
-    polled::polled,
-    shapes::{Device, Worker},
+    extract::{Params, Caller},
+    etag::with_etag,
+    responses::{Device, Worker},
 };
 use crate::model::Timestamp;
 use crate::rpc::api::{Consistency, WorkerAction};
@@ -30,8 +30,8 @@ pub(super) async fn workers(
     let views = api.workers(Consistency::Linearizable).await?;
     let gpus = api.gpus(Consistency::Linearizable).await?;
     let worker = |view| Worker::new(view, &gpus, Timestamp(now));
-    let workers = views.into_iter().map(worker).chain(site.guests.shown());
-    Ok(polled(&headers, &workers.collect::<Vec<_>>()))
+    let workers = views.into_iter().map(worker).chain(site.legacy_agents.workers());
+    Ok(with_etag(&headers, &workers.collect::<Vec<_>>()))
 }
 
 /// List GPUs with their allocations and health.
@@ -39,7 +39,7 @@ pub(super) async fn workers(
     responses((status = 200, body = [Device]), Problem))]
 pub(super) async fn gpus(Caller(api): Caller, headers: HeaderMap) -> Result<Response, Problem> {
     let gpus = api.gpus(Consistency::Linearizable).await?;
-    Ok(polled(&headers, &gpus.into_iter().map(Device::from).collect::<Vec<_>>()))
+    Ok(with_etag(&headers, &gpus.into_iter().map(Device::from).collect::<Vec<_>>()))
 }
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -62,7 +62,7 @@ pub(super) struct Told {
 pub(super) async fn drain(
     caller: Caller,
     Path(worker): Path<String>,
-    Asked(query): Asked<DrainQuery>,
+    Params(query): Params<DrainQuery>,
 ) -> Result<Json<Told>, Problem> {
     let reason = query.reason.unwrap_or_else(|| String::from("drained over HTTP"));
     act(caller, worker, WorkerAction::Drain { reason }, "is draining").await

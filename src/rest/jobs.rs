@@ -14,9 +14,9 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     Problem, Site,
-    caller::{Asked, Caller, Target, whole},
-    polled::polled,
-    shapes::{Details, Job, Task},
+    extract::{Params, Caller, Target, whole},
+    etag::with_etag,
+    responses::{Details, Job, Task},
 };
 use crate::model::{Explanation, JobId, StateSet, TaskState};
 use crate::rpc::{
@@ -54,11 +54,11 @@ pub(super) struct ListQuery {
 }
 
 /// Maximum number of concurrent job detail lookups per request.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 const PAGE: u32 = 100;
-const MOST: u32 = 10_000;
+const MAX_LIMIT: u32 = 10_000;
 /// Maximum `timeout` of a wait request, in seconds.
-const LONGEST_WAIT: u64 = 60;
+const MAX_WAIT_SECS: u64 = 60;
 
 /// List jobs, newest first, with pagination.
 #[utoipa::path(get, path = "/v1/jobs", tag = "jobs", params(ListQuery), responses(
@@ -70,12 +70,12 @@ const LONGEST_WAIT: u64 = 60;
 ))]
 pub(super) async fn list(
     Caller(api): Caller,
-    Asked(query): Asked<ListQuery>,
+    Params(query): Params<ListQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let limit = query.limit.unwrap_or(PAGE);
-    if !(1..=MOST).contains(&limit) {
-        let detail = format!("`limit={limit}` is out of range: 1 to {MOST}");
+    if !(1..=MAX_LIMIT).contains(&limit) {
+        let detail = format!("`limit={limit}` is out of range: 1 to {MAX_LIMIT}");
         return Err(Problem::new(ErrorKind::Invalid, detail));
     }
     let filter = JobFilter {
@@ -93,7 +93,7 @@ pub(super) async fn list(
         true => with_details(&api, page.jobs).await?,
         false => page.jobs.into_iter().map(Job::from).collect(),
     };
-    let mut response = polled(&headers, &jobs);
+    let mut response = with_etag(&headers, &jobs);
     if let Some(next) = page.next {
         let link = format!("<{}>; rel=\"next\"", query.next_page(next));
         let headers = response.headers_mut();
@@ -105,8 +105,8 @@ pub(super) async fn list(
 
 impl ListQuery {
     fn next_page(&self, next: JobId) -> String {
-        let flag = |name: &'static str, said: bool| (name, said.then(|| String::from("true")));
-        let asked = [
+        let flag = |name: &'static str, is_set: bool| (name, is_set.then(|| String::from("true")));
+        let params = [
             ("status", self.status.clone()),
             ("user", self.user.clone()),
             ("queue", self.queue.clone()),
@@ -116,10 +116,10 @@ impl ListQuery {
             ("spec", self.spec.map(|spec| spec.to_string())),
             ("cursor", Some(next.to_string())),
         ];
-        let said = asked.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        let present = params.into_iter().filter_map(|(name, value)| Some((name, value?)));
         format!(
             "/v1/jobs?{}",
-            serde_urlencoded::to_string(said.collect::<Vec<_>>()).unwrap_or_default()
+            serde_urlencoded::to_string(present.collect::<Vec<_>>()).unwrap_or_default()
         )
     }
 }
@@ -145,13 +145,13 @@ async fn with_details(api: &Arc<dyn Api>, views: Vec<JobView>) -> Result<Vec<Job
     let gpus = gpus.as_slice();
     let detailed = stream::iter(views).map(|view| async move {
         match look_up(api, view.job_id).await {
-            Ok(detail) => Ok(Job::with(view, &detail, gpus)),
+            Ok(detail) => Ok(Job::with_detail(view, &detail, gpus)),
             // The job was purged from the history after it was listed.
             Err(error) if error.kind == ErrorKind::NotFound => Ok(Job::from(view)),
             Err(error) => Err(error),
         }
     });
-    detailed.buffered(AT_ONCE).try_collect().await
+    detailed.buffered(CONCURRENCY).try_collect().await
 }
 
 /// Fetches a job's details. A spec never changes, so a stale local read is tried before asking the leader.
@@ -160,7 +160,7 @@ async fn look_up(api: &Arc<dyn Api>, id: JobId) -> Result<JobDetail, ApiError> {
         Err(error) if error.kind == ErrorKind::NotFound => {
             api.job(id, Consistency::Linearizable).await
         }
-        answer => answer,
+        reply => reply,
     }
 }
 
@@ -184,7 +184,7 @@ pub(super) async fn show(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let job = details(&api, target.job()).await?;
-    Ok(polled(&headers, &job))
+    Ok(with_etag(&headers, &job))
 }
 
 async fn details(api: &Arc<dyn Api>, id: JobId) -> Result<Details, ApiError> {
@@ -223,11 +223,11 @@ pub(super) struct TasksQuery {
 pub(super) async fn tasks(
     Caller(api): Caller,
     Target(target): Target,
-    Asked(query): Asked<TasksQuery>,
+    Params(query): Params<TasksQuery>,
 ) -> Result<Response, Problem> {
     let limit = query.limit.unwrap_or(PAGE);
-    if !(1..=MOST).contains(&limit) {
-        let detail = format!("`limit={limit}` is out of range: 1 to {MOST}");
+    if !(1..=MAX_LIMIT).contains(&limit) {
+        let detail = format!("`limit={limit}` is out of range: 1 to {MAX_LIMIT}");
         return Err(Problem::new(ErrorKind::Invalid, detail));
     }
     let index = match target {
@@ -348,16 +348,16 @@ pub(super) struct WaitQuery {
 pub(super) async fn wait(
     Caller(api): Caller,
     target: Target,
-    Asked(query): Asked<WaitQuery>,
+    Params(query): Params<WaitQuery>,
 ) -> Result<Json<Job>, Problem> {
     let timeout = query.timeout.unwrap_or(30);
-    if !(1..=LONGEST_WAIT).contains(&timeout) {
-        let detail = format!("`timeout={timeout}` is out of range: 1 to {LONGEST_WAIT} seconds");
+    if !(1..=MAX_WAIT_SECS).contains(&timeout) {
+        let detail = format!("`timeout={timeout}` is out of range: 1 to {MAX_WAIT_SECS} seconds");
         return Err(Problem::new(ErrorKind::Invalid, detail));
     }
     let id = target.job();
-    let answer = api.wait(vec![id], Duration::from_secs(timeout)).await?;
-    let job = answer.jobs.into_iter().next();
+    let reply = api.wait(vec![id], Duration::from_secs(timeout)).await?;
+    let job = reply.jobs.into_iter().next();
     let job = job.ok_or_else(|| Problem::new(ErrorKind::NotFound, format!("no job {id}")))?;
     Ok(Json(Job::from(job)))
 }

@@ -22,7 +22,7 @@ use utoipa::IntoParams;
 
 use super::{
     Problem, Site,
-    caller::{Asked, Caller, Target},
+    extract::{Params, Caller, Target},
 };
 use crate::model::{Role, TaskId, TaskState};
 use crate::rpc::{
@@ -59,7 +59,7 @@ pub(super) struct LogsQuery {
 }
 
 /// Interval for checking whether a followed task has started.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Get a task's output. A job ID selects the job's first task.
 #[utoipa::path(get, path = "/v1/jobs/{id}/logs", tag = "jobs",
@@ -70,10 +70,10 @@ pub(super) async fn read(
     State(site): State<Site>,
     Caller(api): Caller,
     Target(target): Target,
-    Asked(query): Asked<LogsQuery>,
+    Params(query): Params<LogsQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let seat = site.take_a_seat()?;
+    let permit = site.stream_permit()?;
     let task = match target {
         TargetRef::Task(task) => task,
         TargetRef::Job(job) => {
@@ -97,7 +97,7 @@ pub(super) async fn read(
         false => None,
     };
     let pieces = open(api, request, parts).await?.inspect(move |_| {
-        let _taken = &seat;
+        let _held = &permit;
     });
     let merger = |redraws| Merger::new(redraws, &TimeZone::UTC, query.timestamps);
     if wants_events(&headers) && (query.progress || parts.is_some()) {
@@ -136,7 +136,7 @@ async fn open(
         let chunks = if is_waiting { api.logs(request.clone()).await? } else { opened? };
         return Ok(match parts {
             Some((part, count)) => output::all_parts(api, &request, part, count),
-            None => output::pieces(String::new(), begun(chunks).await?),
+            None => output::pieces(String::new(), await_first_chunk(chunks).await?),
         });
     }
     let once_started = async move {
@@ -152,7 +152,7 @@ async fn open(
 
 /// Waits for the stream's first chunk, so that an early error becomes an HTTP error status. Later errors can only truncate the
 /// body.
-async fn begun(mut chunks: LogStream) -> Result<LogStream, ApiError> {
+async fn await_first_chunk(mut chunks: LogStream) -> Result<LogStream, ApiError> {
     let first = chunks.next().await.transpose()?;
     Ok(stream::iter(first.map(Ok)).chain(chunks).boxed())
 }
@@ -169,7 +169,7 @@ async fn task_state(
 /// Returns when `task` has started, or has ended without starting.
 async fn wait_for_start(api: &dyn Api, task: TaskId) -> Result<(), ApiError> {
     loop {
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
         api.allows(Role::Viewer, "read output")?;
         if !matches!(
             task_state(api, task).await?,
@@ -218,16 +218,16 @@ fn events<E: fmt::Display>(
     texts: impl Stream<Item = Result<Vec<u8>, E>>,
 ) -> impl Stream<Item = Result<Event, Infallible>> {
     let texts = texts.map(Some).chain(stream::once(async { None }));
-    let mut begun = Vec::new();
+    let mut buffer = Vec::new();
     let mut is_broken = false;
     texts.flat_map(move |text| {
         let mut events = Vec::new();
         match text {
             Some(Ok(text)) => {
-                begun.extend_from_slice(&text);
-                let whole = begun.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-                events.extend(begun[..whole].split_inclusive(|byte| *byte == b'\n').map(line));
-                begun.drain(..whole);
+                buffer.extend_from_slice(&text);
+                let whole = buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+                events.extend(buffer[..whole].split_inclusive(|byte| *byte == b'\n').map(line));
+                buffer.drain(..whole);
             }
             Some(Err(error)) => {
                 is_broken = true;
@@ -235,7 +235,7 @@ fn events<E: fmt::Display>(
             }
             None if is_broken => {}
             None => {
-                events.extend((!begun.is_empty()).then(|| line(&begun)));
+                events.extend((!buffer.is_empty()).then(|| line(&buffer)));
                 events.push(Event::default().event("end").data(""));
             }
         }
@@ -244,8 +244,8 @@ fn events<E: fmt::Display>(
 }
 
 /// Returns the `broken` event, which ends a stream with an error.
-pub(super) fn broken(why: &impl fmt::Display) -> Event {
-    Event::default().event("broken").data(one_line(&why.to_string()))
+pub(super) fn broken(error: &impl fmt::Display) -> Event {
+    Event::default().event("broken").data(one_line(&error.to_string()))
 }
 
 fn line(bytes: &[u8]) -> Event {
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn output_that_breaks_off_has_not_ended() {
+    async fn interrupted_output_ends_with_a_broken_event() {
         check(
             &[Ok("one\ntw"), Ok("o")],
             expect![[r#"

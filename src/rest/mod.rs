@@ -1,19 +1,19 @@
 //! The HTTP API, served by every controller. It includes the routes of DRIGS 0.1. `/openapi.json` is generated from the handlers
 //! and their doc comments.
 
-mod caller;
+mod extract;
 mod cluster;
 mod dashboard;
 mod events;
 mod fleet;
-mod guests;
+mod legacy_agents;
 mod job_file;
 mod jobs;
 mod logs;
 mod parameters;
-mod polled;
+mod etag;
 mod problem;
-mod shapes;
+mod responses;
 mod submission;
 mod usage;
 mod watch;
@@ -65,33 +65,33 @@ pub trait Entrance: Admit {
 #[derive(Clone)]
 pub struct Site {
     pub entrance: Arc<dyn Entrance>,
-    guests: guests::Guests,
+    legacy_agents: legacy_agents::LegacyAgents,
     requests: Arc<Semaphore>,
     watchers: Arc<Semaphore>,
 }
 
 /// Maximum request body size: a job file plus room for its JSON encoding.
-const MOST_BODY: usize = 2 * JobSpec::MAX_SIZE;
+const MAX_BODY_BYTES: usize = 2 * JobSpec::MAX_SIZE;
 /// Maximum number of concurrent requests. Further requests wait briefly, then get status 429.
-const MOST_REQUESTS: usize = 512;
+const MAX_REQUESTS: usize = 512;
 /// Maximum number of long-lived requests: event streams, log streams and job waits.
-const MOST_WATCHERS: usize = 1024;
+const MAX_WATCHERS: usize = 1024;
 /// Maximum time that a request waits for a concurrency permit.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Site {
     pub fn new(entrance: Arc<dyn Entrance>) -> Site {
         Site {
             entrance,
-            guests: guests::Guests::default(),
-            requests: Arc::new(Semaphore::new(MOST_REQUESTS)),
-            watchers: Arc::new(Semaphore::new(MOST_WATCHERS)),
+            legacy_agents: legacy_agents::LegacyAgents::default(),
+            requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
+            watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
         }
     }
 
     /// Returns the concurrency limit for `path`. Job waits are cheap but long, so they must not use up the permits of other
     /// requests.
-    fn room(&self, path: &str) -> &Semaphore {
+    fn semaphore(&self, path: &str) -> &Semaphore {
         if path.ends_with("/wait") { &self.watchers } else { &self.requests }
     }
 }
@@ -112,7 +112,7 @@ impl fmt::Debug for Site {
     security((), ("token" = []), ("key" = [])),
     modifiers(&Credentials),
 )]
-struct Description;
+struct ApiDoc;
 
 /// Adds the authentication schemes to the OpenAPI document.
 struct Credentials;
@@ -125,34 +125,34 @@ impl utoipa::Modify for Credentials {
         let components = api.components.get_or_insert_default();
         components
             .add_security_scheme("token", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
-        let key = ApiKey::Header(ApiKeyValue::new(caller::KEY_HEADER));
+        let key = ApiKey::Header(ApiKeyValue::new(extract::KEY_HEADER));
         components.add_security_scheme("key", SecurityScheme::ApiKey(key));
     }
 }
 
 /// Returns all routes except health and metrics, which the controller adds.
 pub fn router(site: Site) -> Router {
-    let (router, description) = described();
+    let (router, description) = api_routes();
     let description = Arc::new(description);
-    let known = Arc::new(Parameters::of(&description));
+    let known = Arc::new(Parameters::new(&description));
     let known_only = middleware::from_fn(move |request: Request, next: Next| {
         let known = known.clone();
-        async move { parameters::known_only(&known, request, next).await }
+        async move { parameters::reject_unknown(&known, request, next).await }
     });
     router
         .route_layer(known_only)
         .with_state(site.clone())
         .route("/openapi.json", get(move || async move { Json(description.as_ref().clone()) }))
         .merge(dashboard::router())
-        .fallback(nothing_here)
+        .fallback(not_found)
         .method_not_allowed_fallback(wrong_method)
-        .layer(DefaultBodyLimit::max(MOST_BODY))
-        .layer(middleware::from_fn_with_state(site, one_of_many))
+        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
+        .layer(middleware::from_fn_with_state(site, limit_and_secure))
         .layer(CompressionLayer::new())
 }
 
-fn described() -> (Router<Site>, utoipa::openapi::OpenApi) {
-    let router = OpenApiRouter::with_openapi(Description::openapi())
+fn api_routes() -> (Router<Site>, utoipa::openapi::OpenApi) {
+    let router = OpenApiRouter::with_openapi(ApiDoc::openapi())
         .routes(routes!(jobs::list, submission::submit))
         .routes(routes!(jobs::show, jobs::change))
         .routes(routes!(jobs::tasks))
@@ -169,9 +169,9 @@ fn described() -> (Router<Site>, utoipa::openapi::OpenApi) {
         .routes(routes!(fleet::resume))
         .routes(routes!(fleet::forget))
         .routes(routes!(fleet::gpus))
-        .routes(routes!(guests::register))
-        .routes(routes!(guests::heartbeat))
-        .routes(routes!(guests::deregister))
+        .routes(routes!(legacy_agents::register))
+        .routes(routes!(legacy_agents::heartbeat))
+        .routes(routes!(legacy_agents::deregister))
         .routes(routes!(cluster::queues))
         .routes(routes!(cluster::put_queue))
         .routes(routes!(cluster::policy))
@@ -184,10 +184,10 @@ fn described() -> (Router<Site>, utoipa::openapi::OpenApi) {
 }
 
 /// Middleware that limits concurrent requests and adds browser security headers.
-async fn one_of_many(State(site): State<Site>, request: Request, next: Next) -> Response {
-    let turn = tokio::time::timeout(PATIENCE, site.room(request.uri().path()).acquire()).await;
-    let mut response = match turn {
-        Ok(Ok(_turn)) => next.run(request).await,
+async fn limit_and_secure(State(site): State<Site>, request: Request, next: Next) -> Response {
+    let permit = tokio::time::timeout(PERMIT_TIMEOUT, site.semaphore(request.uri().path()).acquire()).await;
+    let mut response = match permit {
+        Ok(Ok(_permit)) => next.run(request).await,
         Ok(Err(_)) | Err(_) => {
             Problem::new(ErrorKind::Overloaded, "too many concurrent requests").into_response()
         }
@@ -203,7 +203,7 @@ async fn one_of_many(State(site): State<Site>, request: Request, next: Next) -> 
     response
 }
 
-async fn nothing_here(request: Request) -> Problem {
+async fn not_found(request: Request) -> Problem {
     let path = request.uri().path();
     Problem::new(ErrorKind::NotFound, format!("unknown path {path}; see /openapi.json"))
 }
@@ -214,13 +214,13 @@ async fn wrong_method(request: Request) -> Response {
 }
 
 /// Returns the payload of a `change` event: the Raft status and the cluster summary.
-fn glance(pulse: Pulse, status: &StatusView) -> serde_json::Value {
-    let mut told = serde_json::json!({
+fn change_payload(pulse: Pulse, status: &StatusView) -> serde_json::Value {
+    let mut payload = serde_json::json!({
         "leader": pulse.leader,
         "term": pulse.term,
         "applied": pulse.applied,
         "answered_by": pulse.answered_by,
     });
-    told["status"] = crate::rpc::json::shown(status);
-    told
+    payload["status"] = crate::rpc::json::shown(status);
+    payload
 }

@@ -21,7 +21,7 @@ use crate::rpc::api::ErrorKind;
 pub struct Parameters(BTreeMap<(String, Method), Vec<String>>);
 
 impl Parameters {
-    pub fn of(description: &OpenApi) -> Parameters {
+    pub fn new(description: &OpenApi) -> Parameters {
         let mut known = BTreeMap::new();
         for (path, item) in &description.paths.paths {
             let operations = [
@@ -45,15 +45,15 @@ impl Parameters {
         let method = if *method == Method::HEAD { &Method::GET } else { method };
         let known = self.0.get(&(route.to_owned(), method.clone()));
         let Some(known) = known.filter(|_| uri.query().is_some()) else { return Ok(()) };
-        let Query(said) = Query::<Vec<(String, String)>>::try_from_uri(uri)?;
-        let Some((strange, _)) = said.iter().find(|(name, _)| !known.contains(name)) else {
+        let Query(given) = Query::<Vec<(String, String)>>::try_from_uri(uri)?;
+        let Some((unknown, _)) = given.iter().find(|(name, _)| !known.contains(name)) else {
             return Ok(());
         };
         let known = match &known[..] {
             [] => String::from("it takes no parameters"),
             known => format!("valid parameters: {}", known.join(", ")),
         };
-        let detail = format!("unknown parameter `{strange}` for {method} {route}; {known}");
+        let detail = format!("unknown parameter `{unknown}` for {method} {route}; {known}");
         Err(Problem::new(ErrorKind::Invalid, detail))
     }
 }
@@ -69,7 +69,7 @@ fn in_query(operation: &Operation) -> Vec<String> {
 }
 
 /// Middleware that rejects requests with unknown query parameters.
-pub async fn known_only(known: &Parameters, request: Request, next: Next) -> Response {
+pub async fn reject_unknown(known: &Parameters, request: Request, next: Next) -> Response {
     let route = request.extensions().get::<MatchedPath>().map_or("", MatchedPath::as_str);
     match known.check(route, request.method(), request.uri()) {
         Ok(()) => next.run(request).await,
@@ -84,10 +84,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_described_is_taken() {
-        let (_, description) = super::super::described();
-        let known = Parameters::of(&description);
-        let mut told = String::new();
+    fn rejects_undocumented_parameters() {
+        let (_, description) = super::super::api_routes();
+        let known = Parameters::new(&description);
+        let mut output = String::new();
         for (method, route, query) in [
             ("GET", "/v1/jobs", ""),
             ("GET", "/v1/jobs", "limit=1&status=RUNNING"),
@@ -101,7 +101,7 @@ mod tests {
             let method = method.parse().expect("valid method");
             let checked = known.check(route, &method, &uri);
             let problem = checked.map_or_else(|it| format!("{it:?}"), |()| String::from("fine"));
-            told += &format!("{method} {route}?{query}: {problem}\n");
+            output += &format!("{method} {route}?{query}: {problem}\n");
         }
         expect![[r#"
             GET /v1/jobs?: fine
@@ -110,6 +110,6 @@ mod tests {
             POST /v1/jobs?strict=true&dry%2Drun=true: Problem { kind: "about:blank", title: "Bad Request", status: 400, detail: "`dry-run` is no parameter of POST /v1/jobs: it has dry_run, strict, user, default_user" }
             POST /v1/jobs/{id}/cancel?force: Problem { kind: "about:blank", title: "Bad Request", status: 400, detail: "`force` is no parameter of POST /v1/jobs/{id}/cancel: it has none" }
             POST /v1/workers/{worker}/heartbeat?status=HEALTHY: fine
-        "#]].assert_eq(&told);
+        "#]].assert_eq(&output);
     }
 }

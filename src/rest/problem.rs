@@ -29,7 +29,7 @@ pub struct Problem {
 }
 
 /// Value of the `Retry-After` header, in seconds.
-const COME_AGAIN: HeaderValue = HeaderValue::from_static("1");
+const RETRY_AFTER_SECS: HeaderValue = HeaderValue::from_static("1");
 
 impl Problem {
     pub fn new(kind: ErrorKind, detail: impl Into<String>) -> Problem {
@@ -132,7 +132,7 @@ impl IntoResponse for Problem {
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM));
         if matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) {
-            headers.insert(header::RETRY_AFTER, COME_AGAIN);
+            headers.insert(header::RETRY_AFTER, RETRY_AFTER_SECS);
         }
         if status == StatusCode::UNAUTHORIZED {
             headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));

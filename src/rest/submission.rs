@@ -12,7 +12,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     Problem, Site,
-    caller::{Asked, Caller},
+    extract::{Params, Caller},
     job_file::JobFile,
 };
 use crate::model::{IdempotencyKey, JobSpec, TaskState, Timestamp, UserName, check_user, text};
@@ -60,7 +60,7 @@ pub(super) struct Accepted {
 
 /// Header with the idempotency key. Repeating a key within a day returns the same job.
 const KEY: &str = "idempotency-key";
-const LONGEST_KEY: usize = 128;
+const MAX_KEY_LEN: usize = 128;
 
 /// Submit a job, as JSON or YAML.
 #[utoipa::path(post, path = "/v1/jobs", tag = "jobs",
@@ -70,18 +70,18 @@ const LONGEST_KEY: usize = 128;
 pub(super) async fn submit(
     State(site): State<Site>,
     Caller(api): Caller,
-    Asked(query): Asked<SubmitQuery>,
+    Params(query): Params<SubmitQuery>,
     headers: HeaderMap,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<(StatusCode, Json<Accepted>), Problem> {
     let spec = read(&body?)?;
     let held = spec.held || spec.begin.is_some() || !spec.dependencies.is_empty();
-    let meant = query.user.as_deref().map(named).transpose()?;
-    let default = query.default_user.as_deref().map(named).transpose()?;
+    let explicit = query.user.as_deref().map(parse_user).transpose()?;
+    let default = query.default_user.as_deref().map(parse_user).transpose()?;
     let request = SubmitRequest {
         spec,
-        user_is_meant: meant.is_some(),
-        user: meant.or(default).unwrap_or_else(|| site.entrance.default_user()),
+        user_is_meant: explicit.is_some(),
+        user: explicit.or(default).unwrap_or_else(|| site.entrance.default_user()),
         key: key(&headers)?,
         strict: query.strict,
         dry_run: query.dry_run,
@@ -105,15 +105,15 @@ pub(super) async fn submit(
 }
 
 fn read(body: &[u8]) -> Result<JobSpec, Problem> {
-    let wrong = |detail: String| Problem::new(ErrorKind::Invalid, detail);
-    let text = text::decode(body).map_err(|error| wrong(format!("the body {error}")))?;
+    let invalid = |detail: String| Problem::new(ErrorKind::Invalid, detail);
+    let text = text::decode(body).map_err(|error| invalid(format!("the body {error}")))?;
     let now = u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default();
-    let around = Surroundings { now: Timestamp(now), time_zone: TimeZone::UTC, directory: None };
-    let draft = spec::read_request("body", &text).map_err(|fault| wrong(fault.to_string()))?;
-    draft.finish(&around).map_err(|fault| wrong(fault.to_string()))
+    let env = Surroundings { now: Timestamp(now), time_zone: TimeZone::UTC, directory: None };
+    let draft = spec::read_request("body", &text).map_err(|fault| invalid(fault.to_string()))?;
+    draft.finish(&env).map_err(|fault| invalid(fault.to_string()))
 }
 
-fn named(user: &str) -> Result<UserName, Problem> {
+fn parse_user(user: &str) -> Result<UserName, Problem> {
     match check_user(user) {
         Ok(()) => Ok(UserName::new(user)),
         Err(fault) => Err(Problem::new(ErrorKind::Invalid, format!("user: {}", fault.message))),
@@ -122,9 +122,9 @@ fn named(user: &str) -> Result<UserName, Problem> {
 
 fn key(headers: &HeaderMap) -> Result<IdempotencyKey, Problem> {
     let Some(key) = headers.get(KEY) else { return Ok(new_key()) };
-    let fits = |key: &&str| (1..=LONGEST_KEY).contains(&key.len());
+    let fits = |key: &&str| (1..=MAX_KEY_LEN).contains(&key.len());
     key.to_str().ok().filter(fits).map(IdempotencyKey::new).ok_or_else(|| {
-        let detail = format!("Idempotency-Key must be 1 to {LONGEST_KEY} ASCII characters");
+        let detail = format!("Idempotency-Key must be 1 to {MAX_KEY_LEN} ASCII characters");
         Problem::new(ErrorKind::Invalid, detail)
     })
 }

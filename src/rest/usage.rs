@@ -8,7 +8,7 @@ use utoipa::IntoParams;
 
 use super::{
     Problem,
-    caller::{Asked, Caller},
+    extract::{Params, Caller},
 };
 use crate::model::{Timestamp, UsageBy};
 use crate::rpc::{
@@ -36,20 +36,20 @@ pub(super) struct UsageQuery {
     limit: Option<u32>,
 }
 
-const SINCE: &str = "30d";
-const MOST: u32 = 10_000;
+const DEFAULT_SINCE: &str = "30d";
+const MAX_LIMIT: u32 = 10_000;
 
 /// Report CPU hours and GPU hours: allocated, used (where measured), wasted and spent waiting.
 #[utoipa::path(get, path = "/v1/usage", tag = "cluster", params(UsageQuery),
     responses((status = 200, body = Object), Problem))]
 pub(super) async fn usage(
     Caller(api): Caller,
-    Asked(query): Asked<UsageQuery>,
+    Params(query): Params<UsageQuery>,
 ) -> Result<Json<Value>, Problem> {
     let invalid = |detail: String| Problem::new(ErrorKind::Invalid, detail);
     let limit = query.limit.unwrap_or(100);
-    if !(1..=MOST).contains(&limit) {
-        return Err(invalid(format!("`limit={limit}` is out of range: 1 to {MOST}")));
+    if !(1..=MAX_LIMIT).contains(&limit) {
+        return Err(invalid(format!("`limit={limit}` is out of range: 1 to {MAX_LIMIT}")));
     }
     let by = match query.by.as_deref().unwrap_or("user") {
         "user" => UsageBy::User,
@@ -57,14 +57,14 @@ pub(super) async fn usage(
         "name" => UsageBy::Name,
         other => return Err(invalid(format!("`by={other}` is not user, queue or name"))),
     };
-    let since = moment("since", query.since.as_deref().unwrap_or(SINCE))?;
-    let until = query.until.as_deref().map(|text| moment("until", text)).transpose()?;
+    let since = parse_time("since", query.since.as_deref().unwrap_or(DEFAULT_SINCE))?;
+    let until = query.until.as_deref().map(|text| parse_time("until", text)).transpose()?;
     let filter = UsageFilter { since, until, by, user: query.user, limit };
     let report = api.usage(filter, Consistency::Linearizable).await?;
     Ok(Json(json::shown(&report)))
 }
 
-pub(super) fn moment(name: &str, text: &str) -> Result<Timestamp, Problem> {
+pub(super) fn parse_time(name: &str, text: &str) -> Result<Timestamp, Problem> {
     let now = u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default();
     spec::moment(text, Timestamp(now), &TimeZone::UTC)
         .map_err(|fault| Problem::new(ErrorKind::Invalid, format!("{name}: {fault}")))

@@ -12,18 +12,18 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Problem, Pulse, Site, caller::Caller, glance, logs::broken};
+use super::{Problem, Pulse, Site, extract::Caller, change_payload, logs::broken};
 use crate::model::Role;
 use crate::rpc::api::{Consistency, ErrorKind};
 
 /// Interval for checking for changes, and the minimum time between notifications.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time between notifications, for values that change without a log entry, such as utilization and reachability.
-const AT_LEAST_EVERY: Duration = Duration::from_secs(10);
+const MAX_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Site {
     /// Acquires a permit for a streaming response, or fails if the limit is reached.
-    pub(super) fn take_a_seat(&self) -> Result<OwnedSemaphorePermit, Problem> {
+    pub(super) fn stream_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
         self.watchers.clone().try_acquire_owned().map_err(|_| {
             Problem::new(ErrorKind::Overloaded, "too many open streams on this controller")
         })
@@ -37,16 +37,16 @@ pub(super) async fn watch(
     State(site): State<Site>,
     Caller(api): Caller,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
-    let seat = site.take_a_seat()?;
-    let begin = (site, api, seat, None::<(Pulse, Instant)>);
+    let permit = site.stream_permit()?;
+    let begin = (site, api, permit, None::<(Pulse, Instant)>);
     let changes = stream::unfold(Some(begin), |state| async {
-        let (site, api, seat, told) = state?;
+        let (site, api, permit, sent) = state?;
         let mut pulse = site.entrance.pulse().await;
         let mut allowed = api.allows(Role::Viewer, "watch");
         while allowed.is_ok()
-            && told.is_some_and(|(last, at)| last == pulse && at.elapsed() < AT_LEAST_EVERY)
+            && sent.is_some_and(|(last, at)| last == pulse && at.elapsed() < MAX_INTERVAL)
         {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
             pulse = site.entrance.pulse().await;
             allowed = api.allows(Role::Viewer, "watch");
         }
@@ -55,13 +55,13 @@ pub(super) async fn watch(
         }
         let mut event = Event::default().event("change");
         if let Ok(status) = api.status(Consistency::Stale).await {
-            event = event.data(glance(pulse, &status).to_string());
+            event = event.data(change_payload(pulse, &status).to_string());
         }
         // Limit the notification rate during continuous changes.
-        if told.is_some_and(|(_, at)| at.elapsed() < LOOK_EVERY) {
-            sleep(LOOK_EVERY).await;
+        if sent.is_some_and(|(_, at)| at.elapsed() < POLL_INTERVAL) {
+            sleep(POLL_INTERVAL).await;
         }
-        Some((Ok(event), Some((site, api, seat, Some((pulse, Instant::now()))))))
+        Some((Ok(event), Some((site, api, permit, Some((pulse, Instant::now()))))))
     });
     Ok(Sse::new(changes).keep_alive(KeepAlive::default()))
 }

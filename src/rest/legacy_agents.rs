@@ -17,21 +17,21 @@ use utoipa::ToSchema;
 
 use super::{
     Problem, Site,
-    caller::{Caller, whole},
-    shapes::{Worker, moment},
+    extract::{Caller, whole},
+    responses::{Worker, timestamp},
 };
 use crate::model::{Role, Timestamp};
 use crate::rpc::api::ErrorKind;
 
 /// The legacy agents that recently contacted this controller.
 #[derive(Clone, Debug, Default)]
-pub struct Guests(Arc<Mutex<BTreeMap<String, Guest>>>);
+pub struct LegacyAgents(Arc<Mutex<BTreeMap<String, LegacyAgent>>>);
 
 #[derive(Clone, Debug)]
-struct Guest {
-    told: Registration,
+struct LegacyAgent {
+    info: Registration,
     registered: Timestamp,
-    heard: Instant,
+    last_seen: Instant,
 }
 
 /// Machine details sent by a DRIGS 0.1 agent. Its devices are ignored, because it gets no jobs.
@@ -60,44 +60,44 @@ pub(super) struct Noted {
 }
 
 /// A legacy agent is dropped after this long without a heartbeat.
-const PATIENCE: Duration = Duration::from_secs(60);
-const MOST: usize = 256;
-const LONGEST_NAME: usize = 100;
-const WHAT: &str = "register legacy agents";
+const HEARTBEAT_TTL: Duration = Duration::from_secs(60);
+const MAX_AGENTS: usize = 256;
+const MAX_NAME_LEN: usize = 100;
+const ACTION: &str = "register legacy agents";
 const REASON: &str =
     "DRIGS 0.1 agents cannot run jobs; start `drigs-worker --join` on this machine";
 
-impl Guests {
-    fn present(&self) -> MutexGuard<'_, BTreeMap<String, Guest>> {
-        let mut guests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        guests.retain(|_, guest| guest.heard.elapsed() < PATIENCE);
-        guests
+impl LegacyAgents {
+    fn live(&self) -> MutexGuard<'_, BTreeMap<String, LegacyAgent>> {
+        let mut agents = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        agents.retain(|_, agent| agent.last_seen.elapsed() < HEARTBEAT_TTL);
+        agents
     }
 
-    fn note(&self, told: Registration) -> Result<Noted, Problem> {
-        let wrong = |detail: String| Err(Problem::new(ErrorKind::Invalid, detail));
-        let id = told.worker_id.clone();
+    fn register(&self, info: Registration) -> Result<Noted, Problem> {
+        let invalid = |detail: String| Err(Problem::new(ErrorKind::Invalid, detail));
+        let id = info.worker_id.clone();
         let is_name = |text: &&String| {
-            text.len() <= LONGEST_NAME && text.bytes().all(|byte| (b' '..=b'~').contains(&byte))
+            text.len() <= MAX_NAME_LEN && text.bytes().all(|byte| (b' '..=b'~').contains(&byte))
         };
-        if id.is_empty() || ![&id, &told.hostname, &told.ip_address].iter().all(is_name) {
-            return wrong(format!(
-                "worker_id, hostname and ip_address must be 1 to {LONGEST_NAME} ASCII characters"
+        if id.is_empty() || ![&id, &info.hostname, &info.ip_address].iter().all(is_name) {
+            return invalid(format!(
+                "worker_id, hostname and ip_address must be 1 to {MAX_NAME_LEN} ASCII characters"
             ));
         }
-        let mut guests = self.present();
-        if guests.len() >= MOST && !guests.contains_key(&id) {
-            let detail = format!("too many legacy agents; the limit is {MOST}");
+        let mut agents = self.live();
+        if agents.len() >= MAX_AGENTS && !agents.contains_key(&id) {
+            let detail = format!("too many legacy agents; the limit is {MAX_AGENTS}");
             return Err(Problem::new(ErrorKind::Overloaded, detail));
         }
-        let registered = guests.get(&id).map_or_else(now, |guest| guest.registered);
-        guests.insert(id.clone(), Guest { told, registered, heard: Instant::now() });
+        let registered = agents.get(&id).map_or_else(now, |agent| agent.registered);
+        agents.insert(id.clone(), LegacyAgent { info, registered, last_seen: Instant::now() });
         Ok(Noted { status: "registered", worker_id: id })
     }
 
-    pub(super) fn shown(&self) -> Vec<Worker> {
-        let guests = self.present();
-        guests.values().map(Guest::shown).collect()
+    pub(super) fn workers(&self) -> Vec<Worker> {
+        let agents = self.live();
+        agents.values().map(LegacyAgent::to_worker).collect()
     }
 }
 
@@ -105,29 +105,29 @@ fn now() -> Timestamp {
     Timestamp(u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default())
 }
 
-impl Guest {
-    fn shown(&self) -> Worker {
-        let silent = u64::try_from(self.heard.elapsed().as_millis()).unwrap_or_default();
+impl LegacyAgent {
+    fn to_worker(&self) -> Worker {
+        let age_ms = u64::try_from(self.last_seen.elapsed().as_millis()).unwrap_or_default();
         Worker {
-            worker_id: self.told.worker_id.clone(),
-            name: self.told.worker_id.clone(),
-            hostname: self.told.hostname.clone(),
-            ip_address: self.told.ip_address.clone(),
+            worker_id: self.info.worker_id.clone(),
+            name: self.info.worker_id.clone(),
+            hostname: self.info.hostname.clone(),
+            ip_address: self.info.ip_address.clone(),
             status: String::from("UNAVAILABLE"),
             state: String::from("REST_ONLY"),
             reason: Some(REASON.to_owned()),
             version: String::from("0.1"),
-            total_cpus: u64::from(self.told.total_cpus).max(1),
+            total_cpus: u64::from(self.info.total_cpus).max(1),
             cpus_used: 0.0,
-            total_memory_bytes: self.told.total_memory_bytes,
+            total_memory_bytes: self.info.total_memory_bytes,
             memory_used: 0,
             gpus: 0,
             gpus_used: 0,
             running: 0,
             labels: BTreeMap::new(),
             ephemeral: true,
-            registered_at: moment(self.registered),
-            last_heartbeat: moment(Timestamp(now().0.saturating_sub(silent))),
+            registered_at: timestamp(self.registered),
+            last_heartbeat: timestamp(Timestamp(now().0.saturating_sub(age_ms))),
             devices: Vec::new(),
         }
     }
@@ -141,9 +141,9 @@ pub(super) async fn register(
     Caller(api): Caller,
     body: Result<Json<Registration>, JsonRejection>,
 ) -> Result<(StatusCode, Json<Noted>), Problem> {
-    api.allows(Role::User, WHAT)?;
-    let Json(told) = body?;
-    Ok((StatusCode::CREATED, Json(site.guests.note(told)?)))
+    api.allows(Role::User, ACTION)?;
+    let Json(info) = body?;
+    Ok((StatusCode::CREATED, Json(site.legacy_agents.register(info)?)))
 }
 
 /// Record a heartbeat of a DRIGS 0.1 agent. An unknown agent is registered with only its ID.
@@ -158,11 +158,11 @@ pub(super) async fn heartbeat(
     Caller(api): Caller,
     Path(worker_id): Path<String>,
 ) -> Result<Json<Noted>, Problem> {
-    api.allows(Role::User, WHAT)?;
-    let known = site.guests.present().get(&worker_id).map(|guest| guest.told.clone());
-    let told = known.unwrap_or_else(|| Registration { worker_id, ..Registration::default() });
-    let noted = site.guests.note(told)?;
-    Ok(Json(Noted { status: "acknowledged", ..noted }))
+    api.allows(Role::User, ACTION)?;
+    let known = site.legacy_agents.live().get(&worker_id).map(|agent| agent.info.clone());
+    let info = known.unwrap_or_else(|| Registration { worker_id, ..Registration::default() });
+    let ack = site.legacy_agents.register(info)?;
+    Ok(Json(Noted { status: "acknowledged", ..ack }))
 }
 
 /// Deregister a DRIGS 0.1 agent.
@@ -174,7 +174,7 @@ pub(super) async fn deregister(
     Caller(api): Caller,
     Path(worker_id): Path<String>,
 ) -> Result<Json<Noted>, Problem> {
-    api.allows(Role::User, WHAT)?;
-    site.guests.present().remove(&worker_id);
+    api.allows(Role::User, ACTION)?;
+    site.legacy_agents.live().remove(&worker_id);
     Ok(Json(Noted { status: "deregistered", worker_id }))
 }

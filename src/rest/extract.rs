@@ -27,7 +27,7 @@ pub struct Target(pub TargetRef);
 
 /// Query parameters. Parse errors become a [`Problem`] response.
 #[derive(Clone, Copy, Debug)]
-pub struct Asked<T>(pub T);
+pub struct Params<T>(pub T);
 
 /// The token header of DRIGS 0.1, accepted as an alternative to `Authorization: Bearer`.
 pub const KEY_HEADER: &str = "X-API-Key";
@@ -56,32 +56,32 @@ fn peer(parts: &Parts) -> Peer {
         Some(ConnectInfo(peer)) => *peer,
         None => Peer::from(parts.extensions.get().map(|ConnectInfo(Origin(address))| *address)),
     };
-    Peer { cross_origin: is_other_sites(&parts.headers, connection.address), ..connection }
+    Peer { cross_origin: is_cross_origin(&parts.headers, connection.address), ..connection }
         .without_proxy_uid(|name| parts.headers.contains_key(name))
 }
 
 fn credential(headers: &HeaderMap) -> Option<&str> {
-    let said = |name: &str| headers.get(name)?.to_str().ok();
-    let bearer = said(header::AUTHORIZATION.as_str()).map(|value| {
+    let get = |name: &str| headers.get(name)?.to_str().ok();
+    let bearer = get(header::AUTHORIZATION.as_str()).map(|value| {
         let scheme = value.split_at_checked(7);
         let is_bearer = scheme.is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer "));
         if is_bearer { value[7..].trim() } else { value.trim() }
     });
-    bearer.or_else(|| said(KEY_HEADER)).filter(|credential| !credential.is_empty())
+    bearer.or_else(|| get(KEY_HEADER)).filter(|credential| !credential.is_empty())
 }
 
 /// Returns whether a browser may be sending the request for another site's page (CSRF). Without this check, any page opened on
 /// this machine could submit jobs to a controller that needs no token. After DNS rebinding a page can set any token header, so
 /// only a valid token counts.
-fn is_other_sites(headers: &HeaderMap, from: Option<IpAddr>) -> bool {
-    let said = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    let host = said(header::HOST.as_str()).unwrap_or_default();
-    let site = said("sec-fetch-site").unwrap_or("none");
-    let origin = said(header::ORIGIN.as_str());
+fn is_cross_origin(headers: &HeaderMap, from: Option<IpAddr>) -> bool {
+    let get = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let host = get(header::HOST.as_str()).unwrap_or_default();
+    let site = get("sec-fetch-site").unwrap_or("none");
+    let origin = get(header::ORIGIN.as_str());
     let origin = origin.map(|origin| origin.split_once("://").map_or("", |(_, host)| host));
     // With DNS rebinding, an attacker's domain resolves to this machine, and `Origin` equals `Host`.
-    let is_borrowed = || from.is_some_and(|address| address.is_loopback()) && is_public(host);
-    !matches!(site, "same-origin" | "none") || origin.is_some_and(|it| it != host) || is_borrowed()
+    let is_rebound = || from.is_some_and(|address| address.is_loopback()) && is_public(host);
+    !matches!(site, "same-origin" | "none") || origin.is_some_and(|it| it != host) || is_rebound()
 }
 
 /// Returns whether `host`, with or without a port, is a domain name that a third party could own.
@@ -103,12 +103,12 @@ impl<S: Send + Sync> FromRequestParts<S> for Target {
     }
 }
 
-impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Asked<T> {
+impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
     type Rejection = Problem;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Asked<T>, Problem> {
-        let Query(asked) = Query::from_request_parts(parts, state).await?;
-        Ok(Asked(asked))
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Params<T>, Problem> {
+        let Query(params) = Query::from_request_parts(parts, state).await?;
+        Ok(Params(params))
     }
 }
 
@@ -144,16 +144,16 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(expected: bool, said: &[(&'static str, &'static str)]) {
-        let headers = said.iter().map(|(name, value)| {
+    fn check(expected: bool, pairs: &[(&'static str, &'static str)]) {
+        let headers = pairs.iter().map(|(name, value)| {
             (HeaderName::from_static(name), value.parse().expect("valid header value"))
         });
         let here = Some(IpAddr::from([127, 0, 0, 1]));
-        assert_eq!(is_other_sites(&headers.collect(), here), expected, "{said:?}");
+        assert_eq!(is_cross_origin(&headers.collect(), here), expected, "{pairs:?}");
     }
 
     #[test]
-    fn pages_of_other_sites_are_known() {
+    fn detects_cross_origin_requests() {
         check(false, &[]);
         for host in
             ["127.0.0.1:8000", "localhost:8000", "[::1]:8000", "[::1]", "box", "a.localhost"]

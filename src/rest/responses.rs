@@ -199,7 +199,7 @@ pub struct Device {
 impl From<JobView> for Job {
     fn from(view: JobView) -> Job {
         let ended: Option<Ended> = view.ended.map(Ended::from);
-        let error_message = ended.as_ref().map(Ended::sentence);
+        let error_message = ended.as_ref().map(Ended::describe);
         Job {
             job_id: view.job_id.to_string(),
             name: view.name,
@@ -208,11 +208,11 @@ impl From<JobView> for Job {
             status: view.status.to_string(),
             reason: view.reason.map(|reason: WaitReason| reason.to_string()),
             priority: view.priority,
-            submitted_at: moment(view.submitted_at),
-            started_at: view.started_at.map(moment),
-            completed_at: view.completed_at.map(moment),
+            submitted_at: timestamp(view.submitted_at),
+            started_at: view.started_at.map(timestamp),
+            completed_at: view.completed_at.map(timestamp),
             tasks: view.tasks.into(),
-            cpus: cores(view.cpus.0),
+            cpus: from_milli(view.cpus.0),
             memory: view.memory.0,
             gpus: view.gpus,
             gpus_per_node: view.gpus_per_node,
@@ -220,7 +220,7 @@ impl From<JobView> for Job {
             is_array: view.is_array,
             workers: view.workers,
             ended,
-            time_limit: view.time_limit_ms.map(cores),
+            time_limit: view.time_limit_ms.map(from_milli),
             spec: None,
             allocation: None,
             error_message,
@@ -230,7 +230,7 @@ impl From<JobView> for Job {
 
 impl Job {
     /// Converts `view` and adds the spec and allocation from `detail`, which may be older than `view`.
-    pub fn with(view: JobView, detail: &JobDetail, gpus: &[GpuView]) -> Job {
+    pub fn with_detail(view: JobView, detail: &JobDetail, gpus: &[GpuView]) -> Job {
         let mut job = Job::from(view);
         job.spec = Some(spec::written(&detail.spec));
         let holding = detail.task_list.iter().find(|task| {
@@ -253,14 +253,14 @@ fn allocation(task: &TaskView, detail: &JobDetail, gpus: &[GpuView]) -> Allocati
         assigned_device_ids: task.gpus.iter().map(name).collect(),
         assigned_cpu_cores: Vec::new(),
         memory_bytes: detail.job.memory.0,
-        allocated_at: task.placed_at.map(moment).unwrap_or_default(),
+        allocated_at: task.placed_at.map(timestamp).unwrap_or_default(),
     }
 }
 
 impl Details {
     pub fn new(detail: JobDetail, gpus: &[GpuView]) -> Details {
         Details {
-            job: Job::with(detail.job.clone(), &detail, gpus),
+            job: Job::with_detail(detail.job.clone(), &detail, gpus),
             waits_for: detail.waits_for.iter().map(ToString::to_string).collect(),
             held_by: detail.held_by.map(|user| user.to_string()),
             task_list: detail.task_list.into_iter().map(Task::from).collect(),
@@ -285,22 +285,22 @@ impl From<TaskCountsView> for Counts {
 }
 
 impl From<EndingView> for Ended {
-    fn from(ending: EndingView) -> Ended {
-        let EndingView { reason, exit_code, signal, message } = ending;
+    fn from(outcome: EndingView) -> Ended {
+        let EndingView { reason, exit_code, signal, message } = outcome;
         Ended { reason, exit_code, signal, message }
     }
 }
 
 impl Ended {
-    fn sentence(&self) -> String {
-        let how = match (self.exit_code, self.signal) {
+    fn describe(&self) -> String {
+        let summary = match (self.exit_code, self.signal) {
             (_, Some(signal)) => format!("{}, signal {signal}", self.reason),
             (Some(code), None) => format!("{}, exit code {code}", self.reason),
             (None, None) => self.reason.clone(),
         };
         match &self.message {
-            Some(message) => format!("{how}: {message}"),
-            None => how,
+            Some(message) => format!("{summary}: {message}"),
+            None => summary,
         }
     }
 }
@@ -315,9 +315,9 @@ impl From<TaskView> for Task {
             failures: task.failures,
             worker_names: task.worker_names,
             gpus: task.gpus,
-            placed_at: task.placed_at.map(moment),
-            started_at: task.started_at.map(moment),
-            ended_at: task.ended_at.map(moment),
+            placed_at: task.placed_at.map(timestamp),
+            started_at: task.started_at.map(timestamp),
+            ended_at: task.ended_at.map(timestamp),
             stopping: task.stopping,
             ended: task.ended.map(Ended::from),
         }
@@ -326,7 +326,7 @@ impl From<TaskView> for Task {
 
 impl Worker {
     pub fn new(view: WorkerView, gpus: &[GpuView], now: Timestamp) -> Worker {
-        let silent = view.heard_ms_ago.unwrap_or_default();
+        let heartbeat_age = view.heard_ms_ago.unwrap_or_default();
         let devices = gpus.iter().filter(|gpu| gpu.worker == view.name).cloned();
         let devices = devices.map(Device::from).collect();
         let ip = view.address.rsplit_once(':').map_or(view.address.as_str(), |(ip, _)| ip);
@@ -341,7 +341,7 @@ impl Worker {
             version: view.version,
             // DRIGS 0.1 expects a whole number of cores, at least 1.
             total_cpus: (view.cpus.0 / 1000).max(1),
-            cpus_used: cores(view.cpus_used.0),
+            cpus_used: from_milli(view.cpus_used.0),
             total_memory_bytes: view.memory.0,
             memory_used: view.memory_used.0,
             gpus: view.gpus,
@@ -349,8 +349,8 @@ impl Worker {
             running: view.running,
             labels: view.labels,
             ephemeral: view.ephemeral,
-            registered_at: moment(view.registered_at),
-            last_heartbeat: moment(Timestamp(now.0.saturating_sub(silent))),
+            registered_at: timestamp(view.registered_at),
+            last_heartbeat: timestamp(Timestamp(now.0.saturating_sub(heartbeat_age))),
             devices,
         }
     }
@@ -392,11 +392,11 @@ impl From<GpuView> for Device {
     }
 }
 
-pub fn moment(at: Timestamp) -> String {
+pub fn timestamp(at: Timestamp) -> String {
     rfc3339(at.0)
 }
 
 /// Converts millicores to cores, or milliseconds to seconds.
-fn cores(thousandths: u64) -> f64 {
+fn from_milli(thousandths: u64) -> f64 {
     thousandths as f64 / 1000.0
 }
