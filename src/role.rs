@@ -101,13 +101,13 @@ impl ServerArgs {
             log_format: self.log_format,
         };
         // If the controller listens on all interfaces, the local worker joins over loopback.
-        let joins = match self.listen.ip().is_unspecified() {
+        let join_address = match self.listen.ip().is_unspecified() {
             true => format!("127.0.0.1:{}", self.listen.port()),
             false => self.listen.to_string(),
         };
         let worker = WorkerArgs {
             action: None,
-            join: Some(joins),
+            join: Some(join_address),
             data_dir: self.data_dir.join("worker"),
             name: None,
             // Workers on other machines cannot reach this worker at a loopback address.
@@ -140,10 +140,10 @@ impl ServerArgs {
 }
 
 /// Exit code for invalid flags.
-const USAGE: u8 = 2;
-const IDENTITY: u8 = 78;
+const EXIT_USAGE: u8 = 2;
+const EXIT_IDENTITY: u8 = 78;
 /// Time that an exiting process waits for its blocking threads.
-const LAST_WORK: Duration = Duration::from_millis(200);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Runs a controller until SIGTERM or SIGINT.
 pub fn controller(args: ControllerArgs) -> ExitCode {
@@ -151,22 +151,22 @@ pub fn controller(args: ControllerArgs) -> ExitCode {
     telemetry::init(args.log_format);
     let config = match args.check() {
         Ok(config) => config,
-        Err(error) => return usage("drigs-controller", &error),
+        Err(error) => return usage_error("drigs-controller", &error),
     };
-    until_told("drigs-controller", |shutdown| controller::run(config, shutdown))
+    run_until_signal("drigs-controller", |shutdown| controller::run(config, shutdown))
 }
 
 /// Runs a worker until SIGTERM or SIGINT. Its jobs keep running after it exits.
 pub fn worker(args: WorkerArgs) -> ExitCode {
     telemetry::init(args.log_format);
     if let Some(action) = args.action.clone() {
-        return until_told("drigs-worker", |_| worker::act(action));
+        return run_until_signal("drigs-worker", |_| worker::act(action));
     }
     let config = match args.check() {
         Ok(config) => config,
-        Err(error) => return usage("drigs-worker", &error),
+        Err(error) => return usage_error("drigs-worker", &error),
     };
-    until_told("drigs-worker", |shutdown| worker::run(config, shutdown))
+    run_until_signal("drigs-worker", |shutdown| worker::run(config, shutdown))
 }
 
 /// Runs a controller and a worker in one process until SIGTERM or SIGINT.
@@ -177,12 +177,12 @@ pub fn server(args: ServerArgs) -> ExitCode {
     let checked = controller.check().and_then(|controller| Ok((controller, worker.check()?)));
     let (mut controller, worker) = match checked {
         Ok(checked) => checked,
-        Err(error) => return usage("drigs server", &error),
+        Err(error) => return usage_error("drigs server", &error),
     };
     if runs_jobs_as_admin(&worker.run_as) {
         controller.local_user_role = controller.local_user_role.map(|_| Role::Viewer);
     }
-    until_told("drigs server", |shutdown| async move {
+    run_until_signal("drigs server", |shutdown| async move {
         let both = tokio::try_join!(
             controller::run(controller, shutdown.clone()),
             worker::run(worker, shutdown)
@@ -200,25 +200,25 @@ fn runs_jobs_as_admin(run_as: &RunAs) -> bool {
     }
 }
 
-fn usage(program: &str, error: &anyhow::Error) -> ExitCode {
+fn usage_error(program: &str, error: &anyhow::Error) -> ExitCode {
     say(format_args!("{program}: {error:#}"));
-    ExitCode::from(USAGE)
+    ExitCode::from(EXIT_USAGE)
 }
 
-fn until_told<F>(program: &str, role: impl FnOnce(CancellationToken) -> F) -> ExitCode
+fn run_until_signal<F>(program: &str, role: impl FnOnce(CancellationToken) -> F) -> ExitCode
 where
     F: Future<Output = anyhow::Result<()>>,
 {
     let outcome = runtime().and_then(|runtime| {
         let outcome = runtime.block_on(async {
             let shutdown = CancellationToken::new();
-            let told = tokio::spawn(cancel_when_told(shutdown.clone()));
+            let signals = tokio::spawn(cancel_on_signal(shutdown.clone()));
             let outcome = role(shutdown).await;
-            told.abort();
+            signals.abort();
             outcome
         });
         // Correctness does not depend on file I/O that is still running, so wait only briefly.
-        runtime.shutdown_timeout(LAST_WORK);
+        runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
         outcome
     });
     match outcome {
@@ -226,7 +226,7 @@ where
         Err(error) => {
             say(format_args!("{program}: {error:#}"));
             match error.is::<worker::identity::Unclear>() {
-                true => ExitCode::from(IDENTITY),
+                true => ExitCode::from(EXIT_IDENTITY),
                 false => ExitCode::FAILURE,
             }
         }
@@ -240,7 +240,7 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
         .context("cannot start the async runtime")
 }
 
-async fn cancel_when_told(shutdown: CancellationToken) -> anyhow::Result<()> {
+async fn cancel_on_signal(shutdown: CancellationToken) -> anyhow::Result<()> {
     let mut term = signal(SignalKind::terminate())?;
     let mut int = signal(SignalKind::interrupt())?;
     tokio::select! {
@@ -278,16 +278,16 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_started_as_of_old() {
+    fn server_accepts_legacy_host_and_port_flags() {
         let command = ServerArgs::augment_args(Command::new("server"));
-        let said = command.get_matches_from(["server", "--host", "127.0.0.2", "--port", "8123"]);
+        let matches = command.get_matches_from(["server", "--host", "127.0.0.2", "--port", "8123"]);
         let (controller, _) =
-            ServerArgs::from_arg_matches(&said).expect("the flags are valid").split();
+            ServerArgs::from_arg_matches(&matches).expect("the flags are valid").split();
         assert_eq!(controller.http.to_string(), "127.0.0.2:8123");
     }
 
     #[test]
-    fn every_flag_of_a_role_has_its_variable_and_its_row() {
+    fn every_flag_has_an_environment_variable_and_is_documented() {
         check::<ControllerArgs>("controller");
         check::<WorkerArgs>("worker");
         check::<ServerArgs>("server");

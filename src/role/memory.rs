@@ -6,13 +6,13 @@
 /// state. A single arena grows in large steps, and per-thread caches limit contention.
 #[cfg(target_env = "gnu")]
 pub fn grow_in_strides() {
-    const STRIDE: i32 = 16 << 20;
+    const GROWTH_STEP: i32 = 16 << 20;
     let parameters = [
         (libc::M_ARENA_MAX, 1),
-        (libc::M_TOP_PAD, STRIDE),
+        (libc::M_TOP_PAD, GROWTH_STEP),
         // Setting any parameter disables glibc's dynamic adjustment of these two thresholds.
-        (libc::M_TRIM_THRESHOLD, 4 * STRIDE),
-        (libc::M_MMAP_THRESHOLD, STRIDE),
+        (libc::M_TRIM_THRESHOLD, 4 * GROWTH_STEP),
+        (libc::M_MMAP_THRESHOLD, GROWTH_STEP),
     ];
     for (parameter, value) in parameters {
         // SAFETY: `mallopt` sets an integer under the allocator's lock and ignores invalid values.
