@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use drigs::rpc::ways::{Simulated, Way};
+use drigs::rpc::connector::{Simulated, GrpcChannel};
 use futures::future::BoxFuture;
 use http_body::Frame;
 use tokio::{
@@ -491,7 +491,7 @@ impl Exchange {
 }
 
 impl Simulated for Outlet {
-    fn open(&self, address: &str) -> Way {
+    fn open(&self, address: &str) -> GrpcChannel {
         call::way(self.clone(), address)
     }
 

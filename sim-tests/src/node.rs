@@ -15,7 +15,7 @@ use drigs::{
     blocking::BlockingExecutor,
     model::{Millis, Timestamp},
     raft::{Clock, Config, NodeId, Raft},
-    rpc::ways::Ways,
+    rpc::connector::Connector,
 };
 use tokio::{
     runtime::{Builder, Runtime},
@@ -164,7 +164,7 @@ async fn live(
     let (network, journal, id) = (birth.network.clone(), birth.journal.clone(), birth.id);
     let mut arrivals = network.listen(id, &birth.address);
     let clock = clock(&birth);
-    let ways = Ways::Simulated(network.outlet(id));
+    let ways = Connector::Simulated(network.outlet(id));
     let end = {
         let (said, journal) = (said.clone(), journal.clone());
         move |why: String| {

@@ -16,7 +16,7 @@ use drigs::{
             TargetRef,
         },
         client::{Client, ClientConfig},
-        ways::Ways,
+        connector::Connector,
     },
 };
 use tokio::time::sleep;
@@ -57,7 +57,7 @@ impl People {
         for last in (1..controllers.len()).rev() {
             controllers.swap(last, dice.below(last as u64 + 1) as usize);
         }
-        let ways = Ways::Simulated(self.network.outlet(FIRST_HOST + number));
+        let ways = Connector::Simulated(self.network.outlet(FIRST_HOST + number));
         let config = ClientConfig {
             controllers,
             token: Some(String::from(crate::node::TOKEN)),

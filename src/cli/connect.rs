@@ -9,12 +9,12 @@ use crate::cli::{failure::Failure, screen::Format};
 use crate::model::text::{decode, normalize};
 use crate::model::{Millis, UserName};
 use crate::rpc::{
-    account::present_user,
+    account::current_user,
     api::Consistency,
     client::{Client, ClientConfig},
     secret::{self, Secret},
     tls::{self, Tls},
-    ways::Ways,
+    connector::Connector,
 };
 use crate::spec::parse_error;
 
@@ -67,7 +67,7 @@ const DEFAULT_CONTROLLER: &str = "127.0.0.1:7070";
 /// The resolved connection and output settings.
 pub struct Connection {
     client: ClientConfig,
-    connector: Ways,
+    connector: Connector,
     pub user: UserName,
     pub format: Format,
     pub no_header: bool,
@@ -123,7 +123,7 @@ impl GlobalArgs {
             (None, None, None) => None,
         };
         let ca = self.tls_ca.or(config.tls_ca).filter(|file| !file.as_os_str().is_empty());
-        let tls = ca.map(Tls::towards).transpose();
+        let tls = ca.map(Tls::for_client).transpose();
         let tls = tls.map_err(|error| Failure::usage(format!("--tls-ca: {error:#}")))?;
         let controllers = controllers.iter().map(|name| tls::address(name, tls.is_some()));
         let controllers = controllers.collect::<anyhow::Result<_>>();
@@ -138,7 +138,7 @@ impl GlobalArgs {
                 token: token.map(|token| token.trim().to_owned()).filter(|token| !token.is_empty()),
                 deadline,
             },
-            user: config.user.map_or_else(present_user, UserName::new),
+            user: config.user.map_or_else(current_user, UserName::new),
             format,
             no_header: self.no_header,
             consistency: if self.stale { Consistency::Stale } else { Consistency::Linearizable },

@@ -103,7 +103,7 @@ fn print_batch(events: &[EventView], screen: &mut Screen<'_>) -> Result<(), Fail
     }
     match screen.format {
         Format::Json => {
-            let lines = events.iter().map(|event| json::shown(event).to_string() + "\n");
+            let lines = events.iter().map(|event| json::to_value(event).to_string() + "\n");
             screen.print(&lines.collect::<String>())
         }
         _ => screen.show(&events, |screen| lines(events, screen)),

@@ -254,7 +254,7 @@ fn run(arguments: Arguments, offline: &dyn Offline, roles: &clap::Command) -> Re
         let api = connection.client()?;
         if shows_retries {
             let controllers = connection.controllers();
-            api.when_it_takes_long(move |left| {
+            api.on_slow_call(move |left| {
                 let _ = writeln!(io::stderr(), "{}", connect::retry_notice(&controllers, left));
             });
         }

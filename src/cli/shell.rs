@@ -69,7 +69,7 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_, impl Api>) -> Result
     let host = local_address(&session.api).await?;
     let listener = TcpListener::bind((host, 0)).await.map_err(to_failure)?;
     let port = listener.local_addr().map_err(to_failure)?.port();
-    let (acceptor, certificate) = tls::passing().map_err(|error| {
+    let (acceptor, certificate) = tls::ephemeral_acceptor().map_err(|error| {
         Failure::new(code::FAILED, format!("cannot create a certificate: {error:#}"))
     })?;
     let secret: [u8; SECRET_LEN] = rand::rng().random();

@@ -9,10 +9,10 @@ use crate::controller::rate_limiter::{Network, RateLimiter, network};
 use crate::model::{Grant, Role, TokenHash, TokenName, UserName};
 use crate::raft::{Clock, Raft};
 use crate::rpc::{
-    access::{Access, Admit, AdmitWorker, Caller, Voice},
-    account::{account, is_root_or_self},
+    access::{Access, Admit, AdmitWorker, Caller, WorkerPrincipal},
+    account::{account_name, is_root_or_self},
     api::{Answer, Api, ApiError, ErrorKind},
-    audit::AuditBook,
+    audit::AuditLog,
     auth,
     peer::Peer,
 };
@@ -32,7 +32,7 @@ pub struct Admission {
 pub struct ClientAdmission {
     pub admission: Admission,
     pub router: Arc<dyn Api>,
-    pub audit: AuditBook,
+    pub audit: AuditLog,
 }
 
 /// Admits requests that another controller has authorized and forwarded.
@@ -108,7 +108,7 @@ impl Admission {
             let message = "too many invalid tokens from your address; retry later";
             return Err(ApiError::new(ErrorKind::Overloaded, message));
         }
-        let identity = self.verify_token(credential.ok_or_else(auth::missing)?).await;
+        let identity = self.verify_token(credential.ok_or_else(auth::missing_token)?).await;
         identity.inspect_err(|_| self.failures.charge(from, Instant::now()))
     }
 
@@ -120,7 +120,7 @@ impl Admission {
             Some(_) => tokio::time::timeout(REPLICATION_TIMEOUT, self.wait_for_token(credential)).await.ok(),
             None => None,
         };
-        found.unwrap_or_else(|| Err(auth::wrong()))
+        found.unwrap_or_else(|| Err(auth::invalid_token()))
     }
 
     async fn wait_for_token(&self, credential: &str) -> Result<Identity, ApiError> {
@@ -180,7 +180,7 @@ fn count_call<K: Ord + Clone + fmt::Display>(
 }
 
 async fn user_name(uid: u32) -> Result<UserName, ApiError> {
-    let lookup = tokio::task::spawn_blocking(move || account(uid));
+    let lookup = tokio::task::spawn_blocking(move || account_name(uid));
     let Ok(Ok(name)) = tokio::time::timeout(ACCOUNT_LOOKUP_TIMEOUT, lookup).await else {
         let message =
             format!("looking up the account of uid {uid} timed out: check `getent passwd {uid}`");
@@ -230,23 +230,23 @@ impl Admit for ClientAdmission {
 }
 
 impl AdmitWorker for Admission {
-    fn admit_worker(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Voice> {
+    fn admit_worker(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<WorkerPrincipal> {
         self.admit_worker_peer(credential, from.into())
     }
 
-    fn admit_worker_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Voice> {
+    fn admit_worker_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<WorkerPrincipal> {
         let (this, credential) = (self.clone(), credential.map(str::to_owned));
         Box::pin(async move {
             match this.identify(credential.as_deref(), peer).await? {
-                Identity::Cluster => Ok(Voice::Any),
+                Identity::Cluster => Ok(WorkerPrincipal::Any),
                 Identity::LocalUser { uid, .. } => {
                     let message = format!(
                         "a worker that runs as uid {uid} needs a join token: ask the controller's owner for one (`drigs token create --role worker`)"
                     );
                     Err(ApiError::new(ErrorKind::Denied, message))
                 }
-                Identity::Token(_, Grant::Worker { uuid }) => Ok(Voice::Worker(uuid)),
-                Identity::Token(name, Grant::Join { .. }) => Ok(Voice::Joining(name)),
+                Identity::Token(_, Grant::Worker { uuid }) => Ok(WorkerPrincipal::Worker(uuid)),
+                Identity::Token(name, Grant::Join { .. }) => Ok(WorkerPrincipal::Joining(name)),
                 Identity::Token(name, Grant::Person { .. }) => {
                     let message = format!(
                         "token `{name}` is a user token; workers need a join token from `drigs token create --role worker`"
@@ -269,8 +269,8 @@ impl Admit for PeerAdmission {
         Box::pin(async move {
             match admission.identify(credential.as_deref(), peer).await? {
                 Identity::Cluster => Ok(local),
-                Identity::Token(..) => Err(auth::wrong()),
-                Identity::LocalUser { .. } => Err(auth::missing()),
+                Identity::Token(..) => Err(auth::invalid_token()),
+                Identity::LocalUser { .. } => Err(auth::missing_token()),
             }
         })
     }

@@ -9,7 +9,7 @@ use crate::model::{ClusterEvent, Timestamp, EventKind};
 use crate::raft::NodeId;
 use crate::rpc::{
     api::{Consistency, EventCursor, EventFilter, EventPage, EventView, TargetRef},
-    audit::Audited,
+    audit::AuditRecord,
 };
 
 /// Maximum duration of one long poll.
@@ -118,7 +118,7 @@ impl EventFilter {
             })
     }
 
-    fn matches_record(&self, record: &Audited) -> bool {
+    fn matches_record(&self, record: &AuditRecord) -> bool {
         self.since.is_none_or(|since| record.at >= since)
             && self.job.is_none_or(|job| record.job().map(TargetRef::job) == Some(job))
             && !(self.no_jobs && record.job().is_some())
@@ -154,7 +154,7 @@ fn view(event: ClusterEvent) -> EventView {
     }
 }
 
-fn audit_view(record: Audited) -> EventView {
+fn audit_view(record: AuditRecord) -> EventView {
     let text = match &record.denied {
         Some(reason) => format!("{record}: {reason}"),
         None => record.to_string(),

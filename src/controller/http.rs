@@ -41,7 +41,7 @@ use crate::rpc::{
     access::Admit,
     api::{Answer, Api, ErrorKind},
     peer::Peer,
-    server::wire::Wire,
+    server::maybe_tls::MaybeTlsStream,
     tls::Tls,
 };
 
@@ -89,7 +89,7 @@ pub struct HttpListener {
 /// An HTTP connection with an idle timer. Only writes reset the timer, so an endless request cannot hold the connection.
 #[derive(Debug)]
 pub struct Connection {
-    stream: Wire,
+    stream: MaybeTlsStream,
     peer: Peer,
     timeout: Duration,
     idle_timer: Pin<Box<Sleep>>,
@@ -109,7 +109,7 @@ impl Listener for HttpListener {
         let (stream, address) = Listener::accept(&mut self.listener).await;
         let peer = Peer::accepted(&stream, self.look_up_uids);
         let (stream, timeout) =
-            (Wire::strict(stream, self.tls.as_ref().and_then(Tls::http)), self.timeout);
+            (MaybeTlsStream::strict(stream, self.tls.as_ref().and_then(Tls::http)), self.timeout);
         (Connection { stream, peer, timeout, idle_timer: Box::pin(sleep(timeout)) }, address)
     }
 

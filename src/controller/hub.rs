@@ -22,7 +22,7 @@ use crate::model::{
 };
 use crate::raft::Raft;
 use crate::rpc::{
-    access::Voice,
+    access::WorkerPrincipal,
     api::{Answer, Api},
     audit::audit,
     server::{self, Inbound, LogUpload, Outbound},
@@ -93,7 +93,7 @@ impl Sessions {
         self: Arc<Self>,
         mut inbound: Inbound,
         peer: String,
-        principal: Voice,
+        principal: WorkerPrincipal,
         outbound: mpsc::Sender<ControllerMessage>,
     ) {
         let Some(term) = self.terms.borrow().clone() else {
@@ -114,7 +114,7 @@ impl Sessions {
             }
         };
         let uuid = hello.registration.uuid;
-        if !principal.speaks_for(uuid) {
+        if !principal.can_act_for(uuid) {
             let reason = format!(
                 "this token does not belong to worker {uuid}; each worker needs its own token"
             );
@@ -272,7 +272,7 @@ pub struct Hub {
 }
 
 impl server::Hub for Hub {
-    fn session(&self, inbound: Inbound, peer: Option<SocketAddr>, principal: Voice) -> Outbound {
+    fn session(&self, inbound: Inbound, peer: Option<SocketAddr>, principal: WorkerPrincipal) -> Outbound {
         let (sender, receiver) = mpsc::channel(OUTBOUND_CAPACITY);
         let peer = peer.map_or_else(|| String::from("unknown"), |peer| peer.to_string());
         // The task exits when the stream closes, the term ends or the receiver is dropped.
@@ -280,12 +280,12 @@ impl server::Hub for Hub {
         tokio_stream::wrappers::ReceiverStream::new(receiver).boxed()
     }
 
-    fn log_upload(&self, stream: u64, chunks: LogUpload, principal: Voice) -> Answer<()> {
+    fn log_upload(&self, stream: u64, chunks: LogUpload, principal: WorkerPrincipal) -> Answer<()> {
         let sessions = self.sessions.clone();
         Box::pin(async move {
             let is_authorized = |worker| {
                 let uuid = sessions.raft.read(|state| state.workers.get(&worker).map(|it| it.uuid));
-                uuid.is_some_and(|uuid| principal.speaks_for(uuid))
+                uuid.is_some_and(|uuid| principal.can_act_for(uuid))
             };
             sessions.logs.relay(stream, chunks, is_authorized).await
         })
@@ -312,7 +312,7 @@ impl server::Hub for Hub {
 struct Session {
     worker: WorkerId,
     welcome: Welcome,
-    principal: Voice,
+    principal: WorkerPrincipal,
     clock: ClockOffset,
     incarnation: Uuid,
     hub: Arc<Sessions>,
@@ -367,7 +367,7 @@ impl Session {
     }
 
     fn was_revoked(&self) -> bool {
-        let Voice::Worker(uuid) = &self.principal else { return false };
+        let WorkerPrincipal::Worker(uuid) = &self.principal else { return false };
         let name = TokenName::of_worker(*uuid);
         self.hub.raft.read(|state| !state.tokens.contains(&name))
     }

@@ -31,7 +31,7 @@ use crate::rpc::{
         SubmitRequest, Submitted, TargetRef, TaskFilter, TaskPage, TokenView, UsageFilter,
         UsageReport, WaitAnswer, WorkerAction, WorkerView,
     },
-    audit::AuditBook,
+    audit::AuditLog,
 };
 use crate::scheduler::{self, Planner};
 use crate::state::{Command, Event, Rejection, State, SubmitJob, Target};
@@ -45,7 +45,7 @@ pub struct LocalApi {
     pub sessions: Arc<Sessions>,
     pub clock: Clock,
     pub planner: SharedPlanner,
-    pub audit: AuditBook,
+    pub audit: AuditLog,
 }
 
 /// Where a job was found.

@@ -52,7 +52,7 @@ use self::{
     rate_limiter::RateLimiter,
 };
 use crate::raft::{self, Clock, Raft};
-use crate::rpc::{account::present_user, peer::Peer, server, ways::Ways};
+use crate::rpc::{account::current_user, peer::Peer, server, connector::Connector};
 use crate::telemetry::traces;
 
 /// How long a leader that shuts down waits for another to take over.
@@ -82,7 +82,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let look_up_uids = authentication.uses_uids();
     let (listener, http) = (port.listen()?, http.listen()?);
     let stopping = CancellationToken::new();
-    let (connector, tls) = (Ways::from(config.tls.clone()), config.tls.clone());
+    let (connector, tls) = (Connector::from(config.tls.clone()), config.tls.clone());
     let (lease, calls) = (config.lease, config.calls_per_second);
     let started = ControllerServices::start_with(raft.clone(), clock, lease, authentication, calls, connector, &stopping);
     let services = started.services;
@@ -98,7 +98,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
         clients: started.clients,
         metrics: started.metrics.clone(),
         limiter: RateLimiter::per_second(ANONYMOUS_CALLS_PER_SECOND),
-        user: present_user(),
+        user: current_user(),
     };
     let app = http::router(app).into_make_service_with_connect_info::<Peer>();
     let web = axum::serve(HttpListener::new(http, tls, look_up_uids), app)
@@ -115,7 +115,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     ));
     info!(id = config.id, listen = %config.listen, http = %config.http, "controller started");
     if let Some(tls) = config.tls {
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(tls.watch_over_own()));
+        tokio::spawn(stopping.clone().run_until_cancelled_owned(tls.monitor_expiry()));
     }
 
     shutdown.cancelled().await;

@@ -23,7 +23,7 @@ use crate::rpc::{
         WorkerView, new_key,
     },
     client::{Client, ClientConfig},
-    ways::Ways,
+    connector::Connector,
 };
 use crate::telemetry::traces::traces;
 
@@ -32,7 +32,7 @@ use crate::telemetry::traces::traces;
 pub struct Router {
     local: LocalApi,
     token: Option<String>,
-    connector: Ways,
+    connector: Connector,
     /// The leader last forwarded to, and the way there.
     leader: Arc<Mutex<Option<(String, Client)>>>,
     /// The ways to those that are asked for what only they know.
@@ -49,7 +49,7 @@ const TRY: Duration = Duration::from_secs(5);
 const ASK_OTHERS: Duration = Duration::from_secs(1);
 
 impl Router {
-    pub fn new(local: LocalApi, token: Option<String>, connector: Ways) -> Self {
+    pub fn new(local: LocalApi, token: Option<String>, connector: Connector) -> Self {
         Router { local, token, connector, leader: Arc::default(), others: Arc::default() }
     }
 
@@ -182,7 +182,7 @@ impl Router {
 
     fn client_of(&self, address: &str, deadline: Duration) -> Result<Client, ApiError> {
         let (controllers, token) = (vec![address.to_owned()], self.token.clone());
-        Client::passing_on(self.connector.clone(), ClientConfig { controllers, token, deadline })
+        Client::forwarding(self.connector.clone(), ClientConfig { controllers, token, deadline })
     }
 
     fn leaderless(&self) -> ApiError {

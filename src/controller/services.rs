@@ -17,7 +17,7 @@ use crate::controller::{
     upgrade,
 };
 use crate::raft::{Clock, Raft};
-use crate::rpc::{audit::AuditBook, server::Services, ways::Ways};
+use crate::rpc::{audit::AuditLog, server::Services, connector::Connector};
 
 #[derive(Debug)]
 pub struct ControllerServices {
@@ -40,7 +40,7 @@ impl ControllerServices {
         lease: Lease,
         token: Option<String>,
         calls: u32,
-        connector: Ways,
+        connector: Connector,
         stopping: &CancellationToken,
     ) -> ControllerServices {
         let authentication = token.map_or(Authentication::Disabled, Authentication::Secret);
@@ -54,14 +54,14 @@ impl ControllerServices {
         lease: Lease,
         authentication: Authentication,
         calls: u32,
-        connector: Ways,
+        connector: Connector,
         stopping: &CancellationToken,
     ) -> ControllerServices {
         let metrics = Arc::new(Metrics::default());
         let (terms_sender, terms) = watch::channel(None);
         let planner = SharedPlanner::default();
         let sessions = Sessions::new(raft.clone(), terms.clone());
-        let audit = AuditBook::new({
+        let audit = AuditLog::new({
             let clock = clock.clone();
             move || clock.now()
         });

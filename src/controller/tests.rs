@@ -24,7 +24,7 @@ use crate::rpc::api::{
     ActRequest, Api as _, Consistency, ErrorKind, EventCursor, EventFilter, JobAction, JobFilter,
     LogRequest, SubmitRequest, TargetRef, WorkerAction,
 };
-use crate::rpc::audit::AuditBook;
+use crate::rpc::audit::AuditLog;
 use crate::state::{Command, FEATURE_LEVEL, RegisterWorker, SubmitJob, Target};
 
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -55,7 +55,7 @@ impl TestNode {
         }
         let (_, terms) = watch::channel(None);
         let sessions = Sessions::new(raft.clone(), terms.clone());
-        let audit = AuditBook::new(|| Timestamp(7));
+        let audit = AuditLog::new(|| Timestamp(7));
         let local = LocalApi { raft, terms, sessions, clock, planner: Default::default(), audit };
         TestNode { local, _dir: dir }
     }

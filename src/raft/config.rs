@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use crate::blocking::BlockingExecutor;
 use crate::raft::{Clock, Fatal, NodeId, OpenError};
-use crate::rpc::ways::Ways;
+use crate::rpc::connector::Connector;
 use crate::state::FEATURE_LEVEL;
 
 #[derive(Clone)]
@@ -59,7 +59,7 @@ pub struct Config {
     /// Executor for blocking disk I/O.
     pub hands: BlockingExecutor,
     /// Connector used to reach other controllers.
-    pub ways: Ways,
+    pub ways: Connector,
 }
 
 impl Config {
@@ -97,7 +97,7 @@ impl Config {
             clock: Clock::start(),
             on_fatal: Arc::new(Fatal::exit),
             hands: BlockingExecutor::default(),
-            ways: Ways::default(),
+            ways: Connector::default(),
         }
     }
 

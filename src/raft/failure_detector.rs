@@ -27,13 +27,13 @@ use crate::raft::{
     status::voters,
     types::{Core, Instant, Metrics, Types},
 };
-use crate::rpc::ways::Ways;
+use crate::rpc::connector::Connector;
 
 #[derive(Clone)]
 pub struct FailureDetector {
     id: NodeId,
     core: Core,
-    connector: Ways,
+    connector: Connector,
     /// Set while a check of the leader is in progress.
     checking: Arc<AtomicBool>,
 }
@@ -50,7 +50,7 @@ const ROUNDS_AT_START: u32 = 100;
 const PAUSES_AT_START_MS: std::ops::Range<u64> = 50..150;
 
 impl FailureDetector {
-    pub fn new(id: NodeId, core: Core, connector: Ways) -> Self {
+    pub fn new(id: NodeId, core: Core, connector: Connector) -> Self {
         FailureDetector { id, core, connector, checking: Arc::default() }
     }
 
@@ -135,7 +135,7 @@ impl FailureDetector {
 }
 
 /// Whether `address` refuses a connection within a few tries. A timeout does not count as a refusal.
-async fn is_refused(connector: &Ways, address: &str) -> bool {
+async fn is_refused(connector: &Connector, address: &str) -> bool {
     for pause in PAUSES_MS {
         sleep(Duration::from_millis(pause)).await;
         if connector.is_refused(address, CONNECT_TIMEOUT).await {
@@ -147,15 +147,15 @@ async fn is_refused(connector: &Ways, address: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{Ways, is_refused};
+    use super::{Connector, is_refused};
 
     #[tokio::test]
     async fn only_refused_connections_count_as_dead() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        assert!(!is_refused(&Ways::Tcp, &address).await, "the port is still open");
+        assert!(!is_refused(&Connector::Tcp, &address).await, "the port is still open");
         drop(listener);
-        assert!(is_refused(&Ways::Tcp, &address).await);
-        assert!(!is_refused(&Ways::Tcp, "no such host:7070").await);
+        assert!(is_refused(&Connector::Tcp, &address).await);
+        assert!(!is_refused(&Connector::Tcp, "no such host:7070").await);
     }
 }

@@ -292,7 +292,7 @@ async fn start(
     let network = Network {
         identity: identity.clone(),
         dir: dir.clone(),
-        connect_timeout: config.ways.connects_within(config.election_min),
+        connect_timeout: config.ways.connect_timeout(config.election_min),
         book: book.clone(),
         acknowledged: Acknowledged::default(),
         failures: Failures::default(),

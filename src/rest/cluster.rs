@@ -102,7 +102,7 @@ fn names() -> Array {
 #[utoipa::path(get, path = "/v1/queues", tag = "cluster", responses((status = 200, body = [Object]), Problem))]
 pub(super) async fn queues(Caller(api): Caller, headers: HeaderMap) -> Result<Response, Problem> {
     let queues = api.queues(Consistency::Linearizable).await?;
-    Ok(with_etag(&headers, &json::shown(&queues)))
+    Ok(with_etag(&headers, &json::to_value(&queues)))
 }
 
 /// Create or update a queue.
@@ -126,20 +126,20 @@ pub(super) async fn put_queue(
 #[utoipa::path(get, path = "/v1/policy", tag = "cluster", responses((status = 200, body = Object), Problem))]
 pub(super) async fn policy(Caller(api): Caller) -> Result<Json<Value>, Problem> {
     let rules = api.rules(Consistency::Linearizable).await?;
-    Ok(Json(json::shown(&rules)))
+    Ok(Json(json::to_value(&rules)))
 }
 
 /// Get a cluster summary.
 #[utoipa::path(get, path = "/v1/status", tag = "cluster", responses((status = 200, body = Object), Problem))]
 pub(super) async fn status(Caller(api): Caller, headers: HeaderMap) -> Result<Response, Problem> {
     let status = api.status(Consistency::Linearizable).await?;
-    Ok(with_etag(&headers, &json::shown(&status)))
+    Ok(with_etag(&headers, &json::to_value(&status)))
 }
 
 /// Get the controllers, plus workers and active jobs in the format of DRIGS 0.1.
 #[utoipa::path(get, path = "/v1/cluster", tag = "cluster", responses((status = 200, body = Object), Problem))]
 pub(super) async fn show(Caller(api): Caller) -> Result<Json<Value>, Problem> {
-    let mut cluster = json::shown(&api.cluster().await?);
+    let mut cluster = json::to_value(&api.cluster().await?);
     let now = jiff::Timestamp::now();
     let millis = Timestamp(u64::try_from(now.as_millisecond()).unwrap_or_default());
     let views = api.workers(Consistency::Stale).await?;

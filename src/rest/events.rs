@@ -116,7 +116,7 @@ pub(super) async fn events(
         return Ok(Sse::new(sse).keep_alive(KeepAlive::default()).into_response());
     }
     let page = api.events(filter, Consistency::Linearizable).await?;
-    let mut response = Json(json::shown(&page.events)).into_response();
+    let mut response = Json(json::to_value(&page.events)).into_response();
     let next = HeaderValue::try_from(page.next.to_string());
     response.headers_mut().extend(next.ok().map(|next| (NEXT, next)));
     Ok(response)
@@ -172,7 +172,7 @@ fn to_sse(page: EventPage) -> Vec<Event> {
     let last = page.events.len();
     let next = page.next.to_string();
     let event = |(number, event): (usize, EventView)| {
-        let sse = Event::default().event("event").data(json::shown(&event).to_string());
+        let sse = Event::default().event("event").data(json::to_value(&event).to_string());
         // The cursor covers the whole page, so only the last event carries it.
         if number == last { sse.id(&next) } else { sse }
     };

@@ -45,7 +45,7 @@ impl FromRequestParts<Site> for Caller {
         let admitting = site.entrance.admit_peer(credential, peer);
         admitting.await.map(Caller).map_err(|error| match error.kind {
             // Failed authentication is 401; 403 is for missing permissions.
-            ErrorKind::Denied => Problem::unauthorized(auth::over_http(&error.message)),
+            ErrorKind::Denied => Problem::unauthorized(auth::reword_for_http(&error.message)),
             _ => Problem::from(error),
         })
     }

@@ -254,7 +254,7 @@ pub(super) async fn explain(
     Target(target): Target,
 ) -> Result<Json<Value>, Problem> {
     let explanation = api.explain(target, Consistency::Linearizable).await?;
-    Ok(Json(json::shown(&explanation)))
+    Ok(Json(json::to_value(&explanation)))
 }
 
 /// A job's diagnostic report in the format of DRIGS 0.1.

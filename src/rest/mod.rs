@@ -221,6 +221,6 @@ fn change_payload(pulse: Pulse, status: &StatusView) -> serde_json::Value {
         "applied": pulse.applied,
         "answered_by": pulse.answered_by,
     });
-    payload["status"] = crate::rpc::json::shown(status);
+    payload["status"] = crate::rpc::json::to_value(status);
     payload
 }

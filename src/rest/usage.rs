@@ -61,7 +61,7 @@ pub(super) async fn usage(
     let until = query.until.as_deref().map(|text| parse_time("until", text)).transpose()?;
     let filter = UsageFilter { since, until, by, user: query.user, limit };
     let report = api.usage(filter, Consistency::Linearizable).await?;
-    Ok(Json(json::shown(&report)))
+    Ok(Json(json::to_value(&report)))
 }
 
 pub(super) fn parse_time(name: &str, text: &str) -> Result<Timestamp, Problem> {

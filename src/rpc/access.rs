@@ -19,7 +19,7 @@ use crate::rpc::api::{
     MemberAction, QueueView, StatusView, SubmitRequest, Submitted, TargetRef, TaskFilter, TaskPage,
     TokenView, UsageFilter, UsageReport, WaitAnswer, WorkerAction, WorkerView,
 };
-use crate::rpc::audit::{self, AuditBook, Audited, audit};
+use crate::rpc::audit::{self, AuditLog, AuditRecord, audit};
 use crate::rpc::peer::Peer;
 
 /// Authenticates the caller of each client request.
@@ -37,17 +37,17 @@ pub trait Admit: Send + Sync + 'static {
 /// Authenticates each worker connection.
 pub trait AdmitWorker: Send + Sync + 'static {
     /// Returns the worker that the holder of `credential` may act for.
-    fn admit_worker(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Voice>;
+    fn admit_worker(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<WorkerPrincipal>;
 
     /// Like [`AdmitWorker::admit_worker`], with everything that the listener knows about the caller. Listeners call this method.
-    fn admit_worker_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Voice> {
+    fn admit_worker_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<WorkerPrincipal> {
         self.admit_worker(credential, peer.address)
     }
 }
 
 /// The worker that an authenticated connection may act for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Voice {
+pub enum WorkerPrincipal {
     /// Any worker: the caller holds the cluster secret.
     Any,
     Worker(Uuid),
@@ -74,7 +74,7 @@ pub enum Caller {
 }
 
 /// Checks that a caller's credential is still valid. A token can be revoked or expire while a stream is open.
-pub type Pass = Arc<dyn Fn() -> Result<(), ApiError> + Send + Sync>;
+pub type CredentialCheck = Arc<dyn Fn() -> Result<(), ApiError> + Send + Sync>;
 
 /// Interval between credential checks on an open stream.
 const SHOWN_EVERY: Duration = Duration::from_secs(2);
@@ -85,17 +85,17 @@ pub struct Access {
     api: Arc<dyn Api>,
     caller: Caller,
     from: Option<IpAddr>,
-    book: AuditBook,
-    pass: Pass,
+    book: AuditLog,
+    pass: CredentialCheck,
 }
 
-impl Voice {
+impl WorkerPrincipal {
     /// Whether the connection may act for `worker`.
-    pub fn speaks_for(&self, worker: Uuid) -> bool {
+    pub fn can_act_for(&self, worker: Uuid) -> bool {
         match self {
-            Voice::Any => true,
-            Voice::Worker(own) => *own == worker,
-            Voice::Joining(_) => false,
+            WorkerPrincipal::Any => true,
+            WorkerPrincipal::Worker(own) => *own == worker,
+            WorkerPrincipal::Joining(_) => false,
         }
     }
 }
@@ -105,8 +105,8 @@ impl Access {
         api: Arc<dyn Api>,
         caller: Caller,
         from: Option<IpAddr>,
-        book: AuditBook,
-        pass: Pass,
+        book: AuditLog,
+        pass: CredentialCheck,
     ) -> Self {
         Access { api, caller, from, book, pass }
     }
@@ -137,7 +137,7 @@ impl Access {
             Caller::Cluster => None,
             Caller::Person { user, .. } | Caller::LocalUser { user, .. } => Some(user.clone()),
         };
-        let asked = Audited {
+        let asked = AuditRecord {
             number: 0,
             at: Timestamp(0),
             who: self.caller.to_string(),
@@ -197,7 +197,7 @@ impl Access {
 /// The same stream. Once `pass` is not good any more, it ends with the reason.
 fn while_valid<T: Send + 'static>(
     items: BoxStream<'static, Result<T, ApiError>>,
-    pass: Pass,
+    pass: CredentialCheck,
 ) -> BoxStream<'static, Result<T, ApiError>> {
     let shown = Box::pin(sleep(SHOWN_EVERY));
     stream::unfold(Some((items, pass, shown)), |listening| async {
@@ -329,8 +329,8 @@ impl Api for Access {
         })
     }
 
-    fn wait(&self, jobs: Vec<JobId>, patience: Duration) -> Answer<WaitAnswer> {
-        self.api.wait(jobs, patience)
+    fn wait(&self, jobs: Vec<JobId>, timeout: Duration) -> Answer<WaitAnswer> {
+        self.api.wait(jobs, timeout)
     }
 
     fn logs(&self, request: LogRequest) -> Answer<LogStream> {

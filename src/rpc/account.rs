@@ -3,10 +3,10 @@
 use crate::model::UserName;
 
 /// Returns the name of the user who runs this process. Controllers use the token's owner instead, if the token has one.
-pub fn present_user() -> UserName {
-    let named = ["USER", "LOGNAME"].into_iter().filter_map(|name| std::env::var(name).ok());
-    let name = named.into_iter().find(|name| !name.is_empty());
-    UserName::new(name.unwrap_or_else(|| account(rustix::process::getuid().as_raw())))
+pub fn current_user() -> UserName {
+    let names = ["USER", "LOGNAME"].into_iter().filter_map(|name| std::env::var(name).ok());
+    let name = names.into_iter().find(|name| !name.is_empty());
+    UserName::new(name.unwrap_or_else(|| account_name(rustix::process::getuid().as_raw())))
 }
 
 /// Whether `uid` is root or this process's own user. Both can read and change the process's data anyway.
@@ -15,9 +15,9 @@ pub(crate) fn is_root_or_self(uid: u32) -> bool {
 }
 
 /// Returns the account name of `uid` from the passwd file or a directory service, or `uid-N` if there is none.
-pub(crate) fn account(uid: u32) -> String {
-    let known = nix::unistd::User::from_uid(uid.into());
-    known.ok().flatten().map_or_else(|| format!("uid-{uid}"), |user| user.name)
+pub(crate) fn account_name(uid: u32) -> String {
+    let user = nix::unistd::User::from_uid(uid.into());
+    user.ok().flatten().map_or_else(|| format!("uid-{uid}"), |user| user.name)
 }
 
 #[cfg(test)]
@@ -26,7 +26,7 @@ mod tests {
 
     #[test]
     fn accounts_have_names() {
-        assert_eq!(account(0), "root");
-        assert_eq!(account(4_000_000_017), "uid-4000000017");
+        assert_eq!(account_name(0), "root");
+        assert_eq!(account_name(4_000_000_017), "uid-4000000017");
     }
 }

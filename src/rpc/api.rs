@@ -574,8 +574,8 @@ impl ClusterView {
 
 impl MemberView {
     /// Whether the member is reachable and lags by fewer than `max_lag` log entries.
-    pub fn has_caught_up(&self, few: u64) -> bool {
-        self.reachable == Some(true) && self.lag.is_some_and(|lag| lag < few)
+    pub fn has_caught_up(&self, max_lag: u64) -> bool {
+        self.reachable == Some(true) && self.lag.is_some_and(|lag| lag < max_lag)
     }
 }
 
@@ -733,7 +733,7 @@ pub trait Api: Send + Sync + 'static {
         self.act_once(ActRequest { target, action, by, key: Some(new_key()) })
     }
     /// Answers when all of the jobs are over, or after `patience` (at most a minute) with how they stand.
-    fn wait(&self, jobs: Vec<JobId>, patience: Duration) -> Answer<WaitAnswer>;
+    fn wait(&self, jobs: Vec<JobId>, timeout: Duration) -> Answer<WaitAnswer>;
     fn logs(&self, request: LogRequest) -> Answer<LogStream>;
     fn workers(&self, consistency: Consistency) -> Answer<Vec<WorkerView>>;
     /// `worker` is a name or an id (`w3`).

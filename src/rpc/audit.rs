@@ -16,19 +16,19 @@ use crate::rpc::api::{ApiError, ErrorKind, JobAction, TargetRef};
 
 /// A bounded buffer of recent audit records. Clones share the buffer.
 #[derive(Clone)]
-pub struct AuditBook {
+pub struct AuditLog {
     clock: Arc<dyn Fn() -> Timestamp + Send + Sync>,
-    pages: Arc<Pages>,
+    buffer: Arc<Buffer>,
 }
 
-struct Pages {
-    latest: Mutex<VecDeque<Audited>>,
+struct Buffer {
+    records: Mutex<VecDeque<AuditRecord>>,
     count: watch::Sender<u64>,
 }
 
 /// One audited request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Audited {
+pub struct AuditRecord {
     /// A sequence number that increases, even across controller restarts.
     pub number: u64,
     pub at: Timestamp,
@@ -43,8 +43,8 @@ pub struct Audited {
 }
 
 /// The log target of audit lines. `DRIGS_LOG=info,audit=off` disables them.
-const AUDIT: &str = "audit";
-const KEPT: usize = 4096;
+const LOG_TARGET: &str = "audit";
+const MAX_RECORDS: usize = 4096;
 
 /// Actions whose author is already recorded in the Raft log.
 pub const SUBMIT: &str = "submit jobs";
@@ -57,55 +57,55 @@ pub fn audit<T>(
     from: Option<IpAddr>,
     what: &str,
     on: &str,
-    answer: &Result<T, ApiError>,
+    result: &Result<T, ApiError>,
 ) {
     let from = from.map(tracing::field::display);
-    match answer {
-        Ok(_) => info!(target: AUDIT, %who, from, what, on, "changed"),
-        Err(error) => info!(target: AUDIT, %who, from, what, on, %error, "not changed"),
+    match result {
+        Ok(_) => info!(target: LOG_TARGET, %who, from, what, on, "changed"),
+        Err(error) => info!(target: LOG_TARGET, %who, from, what, on, %error, "not changed"),
     }
 }
 
-impl AuditBook {
-    pub fn new(clock: impl Fn() -> Timestamp + Send + Sync + 'static) -> AuditBook {
-        let pages = Pages { latest: Mutex::default(), count: watch::Sender::new(0) };
-        AuditBook { clock: Arc::new(clock), pages: Arc::new(pages) }
+impl AuditLog {
+    pub fn new(clock: impl Fn() -> Timestamp + Send + Sync + 'static) -> AuditLog {
+        let buffer = Buffer { records: Mutex::default(), count: watch::Sender::new(0) };
+        AuditLog { clock: Arc::new(clock), buffer: Arc::new(buffer) }
     }
 
     /// Stores `record` with a new number and the current time, unless the Raft log already names the request's author.
-    pub fn keep<T>(&self, asked: Audited, answer: &Result<T, ApiError>) {
-        let denied = match answer {
-            Ok(_) if matches!(asked.what, SUBMIT | CANCEL | HOLD) => return,
+    pub fn keep<T>(&self, record: AuditRecord, result: &Result<T, ApiError>) {
+        let denied = match result {
+            Ok(_) if matches!(record.what, SUBMIT | CANCEL | HOLD) => return,
             Ok(_) => None,
             Err(error) if error.kind == ErrorKind::Denied => Some(error.message.clone()),
             // The request was invalid or badly timed, and changed nothing.
             Err(_) => return,
         };
         let at = (self.clock)();
-        let mut latest = self.pages.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let next = latest.back().map_or(0, |last| last.number + 1);
-        if latest.len() == KEPT {
-            latest.pop_front();
+        let mut records = self.buffer.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let next = records.back().map_or(0, |last| last.number + 1);
+        if records.len() == MAX_RECORDS {
+            records.pop_front();
         }
         // Numbers keep increasing after a restart because fewer than 1,000 records arrive per millisecond.
-        latest.push_back(Audited { number: next.max(at.0 * 1000), at, denied, ..asked });
-        drop(latest);
-        self.pages.count.send_modify(|count| *count += 1);
+        records.push_back(AuditRecord { number: next.max(at.0 * 1000), at, denied, ..record });
+        drop(records);
+        self.buffer.count.send_modify(|count| *count += 1);
     }
 
     /// Returns the first `limit` matching records after number `after`, or the latest ones if `after` is `None`.
     pub fn read(
         &self,
         after: Option<u64>,
-        most: usize,
-        is_wanted: impl Fn(&Audited) -> bool,
-    ) -> Vec<Audited> {
-        let latest = self.pages.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let wanted = latest.iter().filter(|it| is_wanted(it));
+        limit: usize,
+        matches: impl Fn(&AuditRecord) -> bool,
+    ) -> Vec<AuditRecord> {
+        let records = self.buffer.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let matching = records.iter().filter(|it| matches(it));
         match after {
-            Some(after) => wanted.filter(|it| it.number > after).take(most).cloned().collect(),
+            Some(after) => matching.filter(|it| it.number > after).take(limit).cloned().collect(),
             None => {
-                let mut found: Vec<Audited> = wanted.rev().take(most).cloned().collect();
+                let mut found: Vec<AuditRecord> = matching.rev().take(limit).cloned().collect();
                 found.reverse();
                 found
             }
@@ -114,23 +114,23 @@ impl AuditBook {
 
     /// Returns the number of the newest record, or 0.
     pub fn latest(&self) -> u64 {
-        let latest = self.pages.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        latest.back().map_or(0, |last| last.number)
+        let records = self.buffer.records.lock().unwrap_or_else(PoisonError::into_inner);
+        records.back().map_or(0, |last| last.number)
     }
 
     pub fn watch(&self) -> watch::Receiver<u64> {
-        self.pages.count.subscribe()
+        self.buffer.count.subscribe()
     }
 }
 
-impl Audited {
+impl AuditRecord {
     /// Returns the job or task that the request targeted.
     pub fn job(&self) -> Option<TargetRef> {
         self.what.ends_with("jobs").then(|| self.on.parse().ok())?
     }
 }
 
-impl fmt::Display for Audited {
+impl fmt::Display for AuditRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // A caller without a user name holds the cluster secret, or the cluster has no secret.
         let who = if self.user.is_some() { &self.who } else { "an operator" };
@@ -145,7 +145,7 @@ impl fmt::Display for Audited {
     }
 }
 
-impl fmt::Debug for AuditBook {
+impl fmt::Debug for AuditLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("AuditBook(…)")
     }

@@ -1,9 +1,9 @@
 //! The gRPC client. It uses any controller that responds, and fails over to the others until the deadline.
 
-mod asker;
+mod sender;
 mod log_reader;
 mod route;
-mod tries;
+mod retry;
 
 use std::{
     fmt,
@@ -17,10 +17,10 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use self::{
-    asker::Asker,
+    sender::Sender,
     log_reader::LogReader,
     route::{Route, Stub},
-    tries::Tries,
+    retry::Retries,
 };
 use crate::model::{Explanation, JobId, Queue, RuleChange, Rules, TokenChange};
 use crate::rpc::{
@@ -34,7 +34,7 @@ use crate::rpc::{
     convert::{self, Malformed},
     proto,
     transport::{self, MESSAGE_LIMIT},
-    ways::Ways,
+    connector::Connector,
 };
 
 #[derive(Clone)]
@@ -49,7 +49,7 @@ pub struct ClientConfig {
 /// A client of the cluster. Clones share one connection, and hundreds of tasks may use it concurrently.
 #[derive(Clone)]
 pub struct Client {
-    asker: Arc<Asker>,
+    asker: Arc<Sender>,
 }
 
 /// Extra time for a membership change, during which the leader probes other controllers.
@@ -65,15 +65,15 @@ impl Client {
     /// # Errors
     /// `Invalid` if no controller is given, an address is not `host:port`, or the token is not a valid header value.
     pub fn new(config: ClientConfig) -> Result<Client, ApiError> {
-        Client::with(config, Ways::Tcp, false)
+        Client::with(config, Connector::Tcp, false)
     }
 
     /// Like [`Client::new`], with a TLS or simulated connector.
     ///
     /// # Errors
     /// As [`Client::new`].
-    pub fn over(ways: Ways, config: ClientConfig) -> Result<Client, ApiError> {
-        Client::with(config, ways, false)
+    pub fn over(connector: Connector, config: ClientConfig) -> Result<Client, ApiError> {
+        Client::with(config, connector, false)
     }
 
     /// Creates a client with which a controller forwards calls. The receiver never forwards them again. Each call is tried once,
@@ -81,21 +81,21 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::new`].
-    pub fn passing_on(ways: Ways, config: ClientConfig) -> Result<Client, ApiError> {
-        Client::with(config, ways, true)
+    pub fn forwarding(connector: Connector, config: ClientConfig) -> Result<Client, ApiError> {
+        Client::with(config, connector, true)
     }
 
-    fn with(config: ClientConfig, ways: Ways, passing_on: bool) -> Result<Client, ApiError> {
+    fn with(config: ClientConfig, connector: Connector, forwarding: bool) -> Result<Client, ApiError> {
         let ClientConfig { controllers, token, deadline } = config;
         let bearer = token.as_deref().map(transport::bearer).transpose()?;
-        let route = Route::new(controllers, ways)?;
+        let route = Route::new(controllers, connector)?;
         let listener = Mutex::new(None);
-        Ok(Client { asker: Arc::new(Asker { route, bearer, deadline, passing_on, listener }) })
+        Ok(Client { asker: Arc::new(Sender { route, bearer, deadline, forwarding, listener }) })
     }
 
     /// Registers a callback that runs once, with the remaining time, when a call has had no response for two seconds.
-    pub fn when_it_takes_long(&self, tell: impl FnOnce(Duration) + Send + 'static) {
-        *self.asker.listener() = Some(Box::new(tell));
+    pub fn on_slow_call(&self, callback: impl FnOnce(Duration) + Send + 'static) {
+        *self.asker.listener() = Some(Box::new(callback));
     }
 
     /// Asks until there is an answer; the question and the answer are translated on the way.
@@ -156,7 +156,7 @@ impl Api for Client {
             if request.key.is_some() {
                 let question = proto::ActOnJobRequest::from(request.clone());
                 match asker.ask(&question, Duration::ZERO, method).await {
-                    Err(error) if error.kind == ErrorKind::Invalid && !asker.passing_on => {}
+                    Err(error) if error.kind == ErrorKind::Invalid && !asker.forwarding => {}
                     answer => return answer,
                 }
             }
@@ -165,9 +165,9 @@ impl Api for Client {
         })
     }
 
-    fn wait(&self, jobs: Vec<JobId>, patience: Duration) -> Answer<WaitAnswer> {
+    fn wait(&self, jobs: Vec<JobId>, timeout: Duration) -> Answer<WaitAnswer> {
         let asker = self.asker.clone();
-        Box::pin(async move { asker.wait(jobs, patience).await })
+        Box::pin(async move { asker.wait(jobs, timeout).await })
     }
 
     fn logs(&self, request: LogRequest) -> Answer<LogStream> {
@@ -218,10 +218,10 @@ impl Api for Client {
     fn events(&self, filter: EventFilter, consistency: Consistency) -> Answer<EventPage> {
         let asker = self.asker.clone();
         Box::pin(async move {
-            let patience = filter.patience;
+            let timeout = filter.patience;
             let question = proto::EventsRequest::from((filter, consistency));
             let method = |mut to: Stub, it| async move { to.get_events(it).await };
-            asker.ask(&question, patience, method).await
+            asker.ask(&question, timeout, method).await
         })
     }
 
@@ -259,7 +259,7 @@ impl Api for Client {
     fn backup(&self) -> Answer<BackupStream> {
         let asker = self.asker.clone();
         Box::pin(async move {
-            let mut tries = Tries::new(asker.deadline);
+            let mut tries = Retries::new(asker.deadline);
             let method = |mut stub: Stub, it| async move { stub.backup(it).await };
             let question = proto::Nothing {};
             let (line, chunks) = asker.call(&question, Duration::ZERO, &mut tries, method).await?;
@@ -267,7 +267,7 @@ impl Api for Client {
                 let chunk: Result<proto::BackupChunk, Status> = chunk;
                 chunk
                     .map(|chunk| chunk.data)
-                    .map_err(|status| asker.missed(&line, &status).into_error())
+                    .map_err(|status| asker.classify(&line, &status).into_error())
             });
             Ok(transport::until_error(chunks).boxed())
         })

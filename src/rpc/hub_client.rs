@@ -22,7 +22,7 @@ use crate::rpc::{
     proto::{self, log_upload},
     session::{ControllerMessage, WorkerMessage},
     transport::{self, MESSAGE_LIMIT, until_error},
-    ways::{Simulated, Way, Ways},
+    connector::{Simulated, GrpcChannel, Connector},
 };
 
 /// A connection to one controller. Clones share it.
@@ -30,7 +30,7 @@ use crate::rpc::{
 pub struct HubClient {
     address: String,
     bearer: Option<MetadataValue<Ascii>>,
-    stub: proto::hub_client::HubClient<Way>,
+    stub: proto::hub_client::HubClient<GrpcChannel>,
 }
 
 /// An open worker session. Dropping either half ends the session.
@@ -41,7 +41,7 @@ pub struct Session {
     pub inbound: BoxStream<'static, Result<ControllerMessage, ApiError>>,
 }
 
-const OUTBOUND: usize = 16;
+const OUTBOUND_CAPACITY: usize = 16;
 /// Timeout for name resolution, connecting and the handshake together.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for opening a session, which a healthy controller does at once. A frozen controller still accepts connections, and the
@@ -54,7 +54,7 @@ impl HubClient {
     /// # Errors
     /// `Unavailable` if the connection fails, `Invalid` if the address or the token is malformed.
     pub async fn dial(address: &str, token: Option<&str>) -> Result<HubClient, ApiError> {
-        HubClient::dial_by(&Ways::Tcp, address, token).await
+        HubClient::dial_by(&Connector::Tcp, address, token).await
     }
 
     /// Like [`HubClient::dial`], with a TLS or simulated connector.
@@ -62,18 +62,18 @@ impl HubClient {
     /// # Errors
     /// As [`HubClient::dial`].
     pub async fn dial_by(
-        ways: &Ways,
+        connector: &Connector,
         address: &str,
         token: Option<&str>,
     ) -> Result<HubClient, ApiError> {
         let endpoint = transport::endpoint(address)?;
         let bearer = token.map(transport::bearer).transpose()?;
         let connecting = async {
-            let connected = ways.connect(&endpoint).await;
+            let connected = connector.connect(&endpoint).await;
             connected.map_err(|error| Status::from_error(Box::new(error)))
         };
-        let way = within(DIAL_TIMEOUT, address, connecting).await?;
-        Ok(HubClient::on(way, address, bearer))
+        let channel = with_timeout(DIAL_TIMEOUT, address, connecting).await?;
+        Ok(HubClient::with_channel(channel, address, bearer))
     }
 
     /// Connects over a simulated network.
@@ -86,11 +86,11 @@ impl HubClient {
         token: Option<&str>,
     ) -> Result<HubClient, ApiError> {
         let bearer = token.map(transport::bearer).transpose()?;
-        Ok(HubClient::on(network.open(address), address, bearer))
+        Ok(HubClient::with_channel(network.open(address), address, bearer))
     }
 
-    fn on(way: Way, address: &str, bearer: Option<MetadataValue<Ascii>>) -> HubClient {
-        let stub = proto::hub_client::HubClient::new(way).max_decoding_message_size(MESSAGE_LIMIT);
+    fn with_channel(channel: GrpcChannel, address: &str, bearer: Option<MetadataValue<Ascii>>) -> HubClient {
+        let stub = proto::hub_client::HubClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT);
         HubClient { address: address.to_owned(), bearer, stub }
     }
 
@@ -103,17 +103,17 @@ impl HubClient {
     /// # Errors
     /// `Denied` if the token is invalid, `Unavailable` if the connection broke.
     pub async fn session(&self) -> Result<Session, ApiError> {
-        let (outbound, messages) = mpsc::channel::<WorkerMessage>(OUTBOUND);
+        let (outbound, messages) = mpsc::channel::<WorkerMessage>(OUTBOUND_CAPACITY);
         let messages = ReceiverStream::new(messages).map(proto::WorkerMessage::from);
         let mut stub = self.stub.clone();
         let opening = stub.session(self.request(messages));
-        let opened = within(OPEN_TIMEOUT, &self.address, opening).await?;
+        let opened = with_timeout(OPEN_TIMEOUT, &self.address, opening).await?;
         let (address, mut decoder) = (self.address.clone(), Decoder::default());
         let decoded = opened.into_inner().filter_map(move |message| {
-            let message = message.map_err(|status| broken(&address, &status));
+            let message = message.map_err(|status| api_error(&address, &status));
             let decoded = message.and_then(|message| {
-                decoder.decode(message).map_err(|fault| {
-                    let message = format!("malformed message from controller {address}: {fault}");
+                decoder.decode(message).map_err(|error| {
+                    let message = format!("malformed message from controller {address}: {error}");
                     ApiError::new(ErrorKind::Internal, message)
                 })
             });
@@ -126,11 +126,11 @@ impl HubClient {
     ///
     /// # Errors
     /// `Denied` if the join token is invalid, expired or used up. `Unavailable` if the connection broke.
-    pub async fn enrol(&self, invitation: &str, worker: Uuid, own: &str) -> Result<(), ApiError> {
-        let mut call = Request::new(convert::write_enrolment(worker, &TokenHash::of(own)));
-        call.metadata_mut().insert("authorization", transport::bearer(invitation)?);
+    pub async fn enrol(&self, join_token: &str, worker: Uuid, worker_token: &str) -> Result<(), ApiError> {
+        let mut call = Request::new(convert::write_enrolment(worker, &TokenHash::of(worker_token)));
+        call.metadata_mut().insert("authorization", transport::bearer(join_token)?);
         let enrolled = self.stub.clone().enrol(call).await;
-        enrolled.map(drop).map_err(|status| broken(&self.address, &status))
+        enrolled.map(drop).map_err(|status| api_error(&self.address, &status))
     }
 
     /// Uploads the output that `OpenLog` requested, until `chunks` ends or the controller closes the stream. An error in `chunks`
@@ -149,7 +149,7 @@ impl HubClient {
         let (address, mut stub) = (self.address.clone(), self.stub.clone());
         Box::pin(async move {
             let sent = stub.upload_log(upload).await;
-            sent.map(drop).map_err(|status| broken(&address, &status))
+            sent.map(drop).map_err(|status| api_error(&address, &status))
         })
     }
 
@@ -162,13 +162,13 @@ impl HubClient {
     }
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     limit: Duration,
     address: &str,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, ApiError> {
     match tokio::time::timeout(limit, call).await {
-        Ok(answer) => answer.map_err(|status| broken(address, &status)),
+        Ok(result) => result.map_err(|status| api_error(address, &status)),
         Err(_) => Err(ApiError::new(
             ErrorKind::Unavailable,
             format!("controller {address} did not answer within {limit:?}"),
@@ -176,7 +176,7 @@ async fn within<T>(
     }
 }
 
-fn broken(address: &str, status: &Status) -> ApiError {
+fn api_error(address: &str, status: &Status) -> ApiError {
     match convert::from_status(status) {
         Failure::Answered(error) => error,
         Failure::Broken(reason) => {

@@ -11,7 +11,7 @@ const LENGTHS: [&str; 6] = ["time_limit", "grace", "interval", "after", "stall_a
 const CPUS: [&str; 2] = ["cpus", "cpus_used"];
 
 /// `view` as people and programs outside are shown it.
-pub fn shown(view: &impl Serialize) -> Value {
+pub fn to_value(view: &impl Serialize) -> Value {
     let mut value = serde_json::to_value(view).expect("views have text keys and no failing parts");
     convert(&mut value);
     value
@@ -87,7 +87,7 @@ mod tests {
         };
         spec.request.cpus = MilliCpus(1500);
         spec.env.insert("cpus".into(), "7".into());
-        let value = shown(&spec);
+        let value = to_value(&spec);
         let part = |key: &str| value[key].to_string();
         let parts = ["begin", "time_limit", "request", "stop", "env"].map(part).join("\n");
         expect![[r#"

@@ -16,7 +16,7 @@ pub mod tls;
 pub mod client;
 pub mod hub_client;
 pub mod server;
-pub mod ways;
+pub mod connector;
 
 pub(crate) mod auth;
 pub(crate) mod convert;

@@ -11,10 +11,10 @@ use clap::{ArgMatches, Args, Command, Error, FromArgMatches, parser::ValueSource
 /// The token flags of a program. A flag overrides the environment; giving both flags or both variables is an error. `GLOBAL`
 /// flags are also accepted after a subcommand.
 #[derive(Clone, Default)]
-pub struct Secret<const GLOBAL: bool = false>(Said);
+pub struct Secret<const GLOBAL: bool = false>(Source);
 
 #[derive(Clone, Default)]
-enum Said {
+enum Source {
     #[default]
     Nothing,
     Token(String),
@@ -39,10 +39,10 @@ impl<const GLOBAL: bool> Secret<GLOBAL> {
     /// The flags conflict, or the token file is unreadable or empty.
     pub fn read(&self) -> anyhow::Result<Option<String>> {
         match &self.0 {
-            Said::Nothing => Ok(None),
-            Said::Token(token) => Ok(Some(token.clone())),
-            Said::File(file) => read_file(file).map(Some),
-            Said::Invalid(why) => Err(anyhow!("{why}")),
+            Source::Nothing => Ok(None),
+            Source::Token(token) => Ok(Some(token.clone())),
+            Source::File(file) => read_file(file).map(Some),
+            Source::Invalid(reason) => Err(anyhow!("{reason}")),
         }
     }
 }
@@ -72,8 +72,8 @@ impl<const GLOBAL: bool> Args for Secret<GLOBAL> {
 impl<const GLOBAL: bool> FromArgMatches for Secret<GLOBAL> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
         let flags = Flags::from_arg_matches(matches)?;
-        let typed = |name| matches.value_source(name) == Some(ValueSource::CommandLine);
-        Ok(Secret(said(flags, typed("token"), typed("token_file"))))
+        let is_flag = |name| matches.value_source(name) == Some(ValueSource::CommandLine);
+        Ok(Secret(choose_source(flags, is_flag("token"), is_flag("token_file"))))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
@@ -82,25 +82,25 @@ impl<const GLOBAL: bool> FromArgMatches for Secret<GLOBAL> {
     }
 }
 
-fn said(Flags { token, token_file }: Flags, token_typed: bool, file_typed: bool) -> Said {
+fn choose_source(Flags { token, token_file }: Flags, token_is_flag: bool, file_is_flag: bool) -> Source {
     let token = token.map(|token| token.trim().to_owned());
-    if token_typed && token.as_ref().is_some_and(String::is_empty) {
-        return Said::Invalid("--token is empty: omit the flag or pass a token");
+    if token_is_flag && token.as_ref().is_some_and(String::is_empty) {
+        return Source::Invalid("--token is empty: omit the flag or pass a token");
     }
     // Scripts use an empty variable to mean unset.
     let token = token.filter(|token| !token.is_empty());
     let file = token_file.filter(|file| !file.as_os_str().is_empty());
     match (token, file) {
-        (None, None) => Said::Nothing,
-        (Some(token), None) => Said::Token(token),
-        (None, Some(file)) => Said::File(file),
-        (Some(token), Some(file)) => match (token_typed, file_typed) {
-            (true, false) => Said::Token(token),
-            (false, true) => Said::File(file),
+        (None, None) => Source::Nothing,
+        (Some(token), None) => Source::Token(token),
+        (None, Some(file)) => Source::File(file),
+        (Some(token), Some(file)) => match (token_is_flag, file_is_flag) {
+            (true, false) => Source::Token(token),
+            (false, true) => Source::File(file),
             (true, true) => {
-                Said::Invalid("--token and --token-file conflict: pass only one of them")
+                Source::Invalid("--token and --token-file conflict: pass only one of them")
             }
-            (false, false) => Said::Invalid(
+            (false, false) => Source::Invalid(
                 "DRIGS_TOKEN and DRIGS_TOKEN_FILE are both set: unset one of them, or pass --token-file",
             ),
         },
@@ -111,10 +111,10 @@ fn said(Flags { token, token_file }: Flags, token_typed: bool, file_typed: bool)
 impl<const GLOBAL: bool> fmt::Debug for Secret<GLOBAL> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Said::Nothing => f.write_str("Nothing"),
-            Said::Token(_) => f.write_str("Token(…)"),
-            Said::File(file) => f.debug_tuple("File").field(file).finish(),
-            Said::Invalid(why) => f.debug_tuple("Invalid").field(why).finish(),
+            Source::Nothing => f.write_str("Nothing"),
+            Source::Token(_) => f.write_str("Token(…)"),
+            Source::File(file) => f.debug_tuple("File").field(file).finish(),
+            Source::Invalid(reason) => f.debug_tuple("Invalid").field(reason).finish(),
         }
     }
 }
@@ -129,11 +129,11 @@ mod tests {
             token: (token != ("", false)).then(|| token.0.to_owned()),
             token_file: (!file.0.is_empty()).then(|| PathBuf::from(file.0)),
         };
-        assert_eq!(format!("{:?}", Secret::<false>(said(flags, token.1, file.1))), expected);
+        assert_eq!(format!("{:?}", Secret::<false>(choose_source(flags, token.1, file.1))), expected);
     }
 
     #[test]
-    fn a_flag_holds_against_a_variable() {
+    fn a_flag_overrides_a_variable() {
         let (flag, variable) = (true, false);
         check(("", variable), ("", variable), "Nothing");
         check((" ", variable), ("", variable), "Nothing");
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn two_at_once_are_refused() {
+    fn conflicting_sources_are_rejected() {
         let both = "--token and --token-file conflict: pass only one of them";
         check(("s3cret", true), ("f", true), &format!("Invalid({both:?})"));
         let both = "DRIGS_TOKEN and DRIGS_TOKEN_FILE are both set: unset one of them, or pass --token-file";

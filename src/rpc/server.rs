@@ -3,7 +3,7 @@
 mod api;
 pub(crate) mod connection;
 mod hub;
-pub(crate) mod wire;
+pub(crate) mod maybe_tls;
 
 use std::{
     convert::Infallible,
@@ -33,12 +33,12 @@ use uuid::Uuid;
 
 use crate::model::{TokenHash, TokenName};
 use crate::rpc::{
-    access::{Admit, AdmitWorker, Voice},
+    access::{Admit, AdmitWorker, WorkerPrincipal},
     account::is_root_or_self,
     api::{Answer, ApiError, ErrorKind, LogChunk},
     convert,
     proto::{controller_server::ControllerServer, hub_server::HubServer},
-    server::{api::ApiService, connection::Caller, hub::HubService, wire::Trust},
+    server::{api::ApiService, connection::Caller, hub::HubService, maybe_tls::Trust},
     session::{ControllerMessage, WorkerMessage},
     tls::Tls,
     transport::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MESSAGE_LIMIT},
@@ -48,11 +48,11 @@ use crate::rpc::{
 pub trait Hub: Send + Sync + 'static {
     /// Runs one worker session, which ends when either side drops its stream. A broken connection or a malformed message gives a
     /// final error on `inbound`.
-    fn session(&self, inbound: Inbound, peer: Option<SocketAddr>, voice: Voice) -> Outbound;
+    fn session(&self, inbound: Inbound, peer: Option<SocketAddr>, principal: WorkerPrincipal) -> Outbound;
 
     /// Receives the output that `OpenLog` requested. The worker sends chunks only as fast as they are polled, and stops when this
     /// call returns or drops the stream.
-    fn log_upload(&self, stream: u64, chunks: LogUpload, voice: Voice) -> Answer<()>;
+    fn log_upload(&self, stream: u64, chunks: LogUpload, principal: WorkerPrincipal) -> Answer<()>;
 
     /// Registers the hash of `worker`'s own token, in exchange for one use of a join token.
     fn enrol(
@@ -76,11 +76,11 @@ pub struct Services {
 }
 
 /// Maximum concurrent streams per connection. A follower forwards the calls of all its clients over one connection.
-const STREAMS: u32 = 16_384;
+const MAX_STREAMS: u32 = 16_384;
 /// Time allowed for a new connection to send the HTTP/2 preface.
-const BEGINS_WITHIN: Duration = Duration::from_secs(10);
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time allowed for the server's tasks to finish after its connections are aborted.
-const AFTER_CUT: Duration = Duration::from_secs(1);
+const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Services {
     /// Creates an empty set. With `look_up_uids`, the port finds the uid of each loopback caller, and serves the routes of
@@ -91,16 +91,16 @@ impl Services {
 
     /// Adds the client API. `forwarded` handles calls that another controller has already authorized. They are never forwarded
     /// again, so two controllers that each believe the other leads cannot loop.
-    pub fn api(self, outer: Arc<dyn Admit>, inner: Arc<dyn Admit>) -> Services {
-        let service = ControllerServer::new(ApiService::new(outer, inner))
+    pub fn api(self, clients: Arc<dyn Admit>, forwarded: Arc<dyn Admit>) -> Services {
+        let service = ControllerServer::new(ApiService::new(clients, forwarded))
             .max_decoding_message_size(MESSAGE_LIMIT)
             .max_encoding_message_size(MESSAGE_LIMIT);
         self.mount(service)
     }
 
     /// Adds the worker hub.
-    pub fn hub(self, hub: Arc<dyn Hub>, door: Arc<dyn AdmitWorker>) -> Services {
-        let service = HubServer::new(HubService::new(hub, door))
+    pub fn hub(self, hub: Arc<dyn Hub>, admission: Arc<dyn AdmitWorker>) -> Services {
+        let service = HubServer::new(HubService::new(hub, admission))
             .max_decoding_message_size(MESSAGE_LIMIT)
             .max_encoding_message_size(MESSAGE_LIMIT);
         self.mount(service)
@@ -127,12 +127,12 @@ impl Services {
 
     /// Adds controller-to-controller routes. Over TLS, they require a controller certificate.
     pub fn merge(self, routes: Routes) -> Services {
-        let others = routes.into_axum_router().reset_fallback();
-        let mut others = others.route_layer(from_fn(controllers_only));
+        let peer_routes = routes.into_axum_router().reset_fallback();
+        let mut peer_routes = peer_routes.route_layer(from_fn(controllers_only));
         if self.look_up_uids {
-            others = others.route_layer(from_fn(root_or_self_only));
+            peer_routes = peer_routes.route_layer(from_fn(root_or_self_only));
         }
-        Services { routes: self.routes.into_axum_router().merge(others).into(), ..self }
+        Services { routes: self.routes.into_axum_router().merge(peer_routes).into(), ..self }
     }
 }
 
@@ -140,7 +140,7 @@ async fn controllers_only(request: Call, next: Next) -> Response {
     let trust = request.extensions().get().map_or(Trust::Plain, Caller::trust);
     match trust {
         Trust::Plain | Trust::Controller => next.run(request).await,
-        Trust::Encrypted => refuse("this call requires a controller certificate"),
+        Trust::Encrypted => deny("this call requires a controller certificate"),
     }
 }
 
@@ -150,7 +150,7 @@ async fn root_or_self_only(request: Call, next: Next) -> Response {
     if peer.is_some_and(|peer| !peer.cross_origin && peer.uid.is_some_and(is_root_or_self)) {
         return next.run(request).await;
     }
-    refuse(
+    deny(
         "controllers without a secret must run as the same user on one machine: give all controllers the same --token-file",
     )
 }
@@ -159,14 +159,14 @@ async fn encrypted_only(request: Call, next: Next) -> Response {
     let trust = request.extensions().get().map_or(Trust::Plain, Caller::trust);
     match trust {
         Trust::Encrypted | Trust::Controller => next.run(request).await,
-        Trust::Plain => refuse(
+        Trust::Plain => deny(
             "this cluster requires TLS: set --tls-ca or DRIGS_TLS_CA to the cluster's CA certificate",
         ),
     }
 }
 
-fn refuse(why: &str) -> Response {
-    convert::to_status(&ApiError::new(ErrorKind::Denied, why)).into_http()
+fn deny(message: &str) -> Response {
+    convert::to_status(&ApiError::new(ErrorKind::Denied, message)).into_http()
 }
 
 /// Serves on `listener` until `shutdown`, with TLS if `tls` is set. Calls in flight then get `drain` to finish before all
@@ -181,17 +181,17 @@ pub async fn serve(
     shutdown: impl Future<Output = ()> + Send + 'static,
     drain: Duration,
 ) -> io::Result<()> {
-    let cut = CancellationToken::new();
-    let _cut_when_dropped = cut.clone().drop_guard();
+    let abort = CancellationToken::new();
+    let _abort_on_drop = abort.clone().drop_guard();
     let closing = CancellationToken::new();
     let accepted = connection::accept(
         listener,
         tls.clone(),
         services.look_up_uids,
-        BEGINS_WITHIN,
+        PREFACE_TIMEOUT,
         shutdown,
         closing.clone(),
-        cut.clone(),
+        abort.clone(),
     );
     let routes = match tls {
         Some(_) => services.routes.into_axum_router().layer(from_fn(encrypted_only)).into(),
@@ -202,9 +202,9 @@ pub async fn serve(
     let serving = Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-        .max_concurrent_streams(STREAMS)
+        .max_concurrent_streams(MAX_STREAMS)
         // Clients cancel hundreds of calls at once when a leader fails, which must not count as a rapid reset attack.
-        .http2_max_pending_accept_reset_streams(Some(STREAMS as usize))
+        .http2_max_pending_accept_reset_streams(Some(MAX_STREAMS as usize))
         .accept_http1(false)
         .add_routes(routes.prepare())
         .serve_with_incoming_shutdown(accepted, std::future::pending());
@@ -215,9 +215,9 @@ pub async fn serve(
     };
     tokio::select! {
         served = &mut serving => return served.map_err(io::Error::other),
-        () = drained => cut.cancel(),
+        () = drained => abort.cancel(),
     }
-    match tokio::time::timeout(AFTER_CUT, serving).await {
+    match tokio::time::timeout(ABORT_TIMEOUT, serving).await {
         Ok(served) => served.map_err(io::Error::other),
         Err(_) => Ok(()),
     }

@@ -14,8 +14,8 @@ pub struct Stamps {
 }
 
 impl Stamps {
-    pub fn new(zone: &TimeZone, wanted: bool) -> Stamps {
-        Stamps { zone: wanted.then(|| zone.clone()), within_line: false }
+    pub fn new(zone: &TimeZone, enabled: bool) -> Stamps {
+        Stamps { zone: enabled.then(|| zone.clone()), within_line: false }
     }
 
     /// Returns the chunk's text with a timestamp before each line. Chunks from older workers have no times and are unchanged.
@@ -29,7 +29,7 @@ impl Stamps {
             if !self.within_line {
                 let known = chunk.times.partition_point(|printed| printed.from <= offset);
                 let printed = chunk.times.get(known.saturating_sub(1));
-                text.extend(printed.map(|it| shown(it.at, zone)).unwrap_or_default().into_bytes());
+                text.extend(printed.map(|it| format_time(it.at, zone)).unwrap_or_default().into_bytes());
             }
             text.extend_from_slice(line);
             offset += line.len() as u64;
@@ -39,7 +39,7 @@ impl Stamps {
     }
 }
 
-fn shown(at: Timestamp, zone: &TimeZone) -> String {
+fn format_time(at: Timestamp, zone: &TimeZone) -> String {
     let millis = i64::try_from(at.0).unwrap_or(i64::MAX);
     let instant = jiff::Timestamp::from_millisecond(millis).unwrap_or(jiff::Timestamp::MAX);
     instant.to_zoned_datetime(zone.clone()).strftime("%Y-%m-%d %H:%M:%S ").to_string()

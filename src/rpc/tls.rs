@@ -60,12 +60,12 @@ pub struct Tls(Arc<Files>);
 struct Files {
     ca: PathBuf,
     /// A controller's certificate and key.
-    own: Option<(PathBuf, PathBuf)>,
-    read: Mutex<(Vec<Stamp>, Configs)>,
+    identity: Option<(PathBuf, PathBuf)>,
+    loaded: Mutex<(Vec<FileVersion>, Configs)>,
 }
 
 /// A file's modification time and size, used to detect changes.
-type Stamp = Option<(SystemTime, u64)>;
+type FileVersion = Option<(SystemTime, u64)>;
 
 #[derive(Clone)]
 struct Configs {
@@ -78,7 +78,7 @@ struct Configs {
 ///
 /// # Errors
 /// No key could be generated.
-pub fn passing() -> anyhow::Result<(TlsAcceptor, CertificateDer<'static>)> {
+pub fn ephemeral_acceptor() -> anyhow::Result<(TlsAcceptor, CertificateDer<'static>)> {
     let key = rcgen::KeyPair::generate()?;
     let certificate = rcgen::CertificateParams::default().self_signed(&key)?.der().clone();
     let secret = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
@@ -96,7 +96,7 @@ impl TlsArgs {
     /// A certificate or key file is unreadable or invalid.
     pub fn read(self) -> anyhow::Result<Option<Tls>> {
         match (self.tls_ca, self.tls_cert, self.tls_key) {
-            (Some(ca), Some(cert), Some(key)) => Tls::of_controller(ca, cert, key).map(Some),
+            (Some(ca), Some(cert), Some(key)) => Tls::for_controller(ca, cert, key).map(Some),
             _ => Ok(None),
         }
     }
@@ -107,33 +107,33 @@ impl Tls {
     ///
     /// # Errors
     /// The file is unreadable or contains no certificate.
-    pub fn towards(ca: PathBuf) -> anyhow::Result<Tls> {
+    pub fn for_client(ca: PathBuf) -> anyhow::Result<Tls> {
         Tls::open(ca, None)
     }
 
     /// # Errors
     /// A certificate or key file is unreadable or invalid.
-    pub fn of_controller(ca: PathBuf, cert: PathBuf, key: PathBuf) -> anyhow::Result<Tls> {
+    pub fn for_controller(ca: PathBuf, cert: PathBuf, key: PathBuf) -> anyhow::Result<Tls> {
         Tls::open(ca, Some((cert, key)))
     }
 
-    fn open(ca: PathBuf, own: Option<(PathBuf, PathBuf)>) -> anyhow::Result<Tls> {
-        let stamps = stamps(&ca, own.as_ref());
-        let configs = Configs::read(&ca, own.as_ref())?;
-        Ok(Tls(Arc::new(Files { ca, own, read: Mutex::new((stamps, configs)) })))
+    fn open(ca: PathBuf, identity: Option<(PathBuf, PathBuf)>) -> anyhow::Result<Tls> {
+        let versions = file_versions(&ca, identity.as_ref());
+        let configs = Configs::read(&ca, identity.as_ref())?;
+        Ok(Tls(Arc::new(Files { ca, identity, loaded: Mutex::new((versions, configs)) })))
     }
 
     /// Reloads the files if they changed. Keeps the previous configuration while they are invalid, as they may be half written.
     fn configs(&self) -> Configs {
-        let Files { ca, own, read } = &*self.0;
-        let now = stamps(ca, own.as_ref());
-        let mut read = read.lock().unwrap_or_else(PoisonError::into_inner);
-        if read.0 != now {
-            read.0 = now;
-            match Configs::read(ca, own.as_ref()) {
+        let Files { ca, identity, loaded: read } = &*self.0;
+        let now = file_versions(ca, identity.as_ref());
+        let mut loaded = read.lock().unwrap_or_else(PoisonError::into_inner);
+        if loaded.0 != now {
+            loaded.0 = now;
+            match Configs::read(ca, identity.as_ref()) {
                 Ok(configs) => {
                     info!("reloaded the TLS certificates");
-                    read.1 = configs;
+                    loaded.1 = configs;
                 }
                 Err(error) => warn!(
                     error = format!("{error:#}"),
@@ -141,7 +141,7 @@ impl Tls {
                 ),
             }
         }
-        read.1.clone()
+        loaded.1.clone()
     }
 
     /// Returns the server configuration for gRPC, or `None` for a client.
@@ -156,12 +156,12 @@ impl Tls {
 
     /// Logs a daily warning while this controller's certificate is invalid or about to expire. Rejections appear only in the logs
     /// of other machines, where they are easy to miss.
-    pub async fn watch_over_own(self) {
+    pub async fn monitor_expiry(self) {
         loop {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            match self.complaint(now) {
+            match self.certificate_warning(now) {
                 Ok(None) => {}
-                Ok(Some(complaint)) => warn!("{complaint}"),
+                Ok(Some(warning)) => warn!("{warning}"),
                 Err(error) => {
                     warn!(error = format!("{error:#}"), "cannot check the TLS certificate")
                 }
@@ -174,26 +174,26 @@ impl Tls {
     ///
     /// # Errors
     /// A certificate file is unreadable or invalid.
-    pub(super) fn complaint(&self, now: Duration) -> anyhow::Result<Option<String>> {
-        let Files { ca, own, .. } = &*self.0;
-        let Some((file, _)) = own else { return Ok(None) };
+    pub(super) fn certificate_warning(&self, now: Duration) -> anyhow::Result<Option<String>> {
+        let Files { ca, identity, .. } = &*self.0;
+        let Some((file, _)) = identity else { return Ok(None) };
         let roots = Arc::new(authorities(ca)?);
         let verifier =
             WebPkiServerVerifier::builder_with_provider(roots, PROVIDER.clone()).build()?;
         let chain = certificates(file)?;
-        let fault = |at| {
+        let error_at = |at| {
             let at = UnixTime::since_unix_epoch(at);
             verifier.verify_server_cert(&chain[0], &chain[1..], &CONTROLLER_NAME, &[], at).err()
         };
         let file = file.display();
-        let complaint = if let Some(fault) = fault(now) {
-            format!("other controllers will reject {file}: {fault}")
-        } else if fault(now + DAY * RENEWAL_DAYS).is_some() {
+        let warning = if let Some(error) = error_at(now) {
+            format!("other controllers will reject {file}: {error}")
+        } else if error_at(now + DAY * RENEWAL_DAYS).is_some() {
             format!("{file} expires within {RENEWAL_DAYS} days")
         } else {
             return Ok(None);
         };
-        Ok(Some(format!("{complaint}; renew the certificate with `drigs cluster init`")))
+        Ok(Some(format!("{warning}; renew the certificate with `drigs cluster init`")))
     }
 
     /// # Errors
@@ -211,7 +211,7 @@ impl Tls {
 /// As [`Tls::for_client`].
 pub fn from_environment() -> anyhow::Result<Option<Tls>> {
     let ca = std::env::var_os("DRIGS_TLS_CA").filter(|file| !file.is_empty());
-    ca.map(|file| Tls::towards(file.into())).transpose()
+    ca.map(|file| Tls::for_client(file.into())).transpose()
 }
 
 /// Converts `https://host:7070` to `host:7070`. Other addresses are returned unchanged.
@@ -229,28 +229,28 @@ pub fn address(text: &str, encrypted: bool) -> anyhow::Result<String> {
 }
 
 /// Whether a chain that was already verified against the CA belongs to a controller.
-pub(super) fn is_controllers(chain: Option<&[CertificateDer<'_>]>) -> bool {
-    let own = chain.and_then(<[_]>::first).and_then(|own| ParsedCertificate::try_from(own).ok());
-    own.is_some_and(|own| verify_server_name(&own, &CONTROLLER_NAME).is_ok())
+pub(super) fn is_controller_chain(chain: Option<&[CertificateDer<'_>]>) -> bool {
+    let identity = chain.and_then(<[_]>::first).and_then(|identity| ParsedCertificate::try_from(identity).ok());
+    identity.is_some_and(|identity| verify_server_name(&identity, &CONTROLLER_NAME).is_ok())
 }
 
 impl Configs {
-    fn read(ca: &Path, own: Option<&(PathBuf, PathBuf)>) -> anyhow::Result<Configs> {
+    fn read(ca: &Path, identity: Option<&(PathBuf, PathBuf)>) -> anyhow::Result<Configs> {
         let roots = Arc::new(authorities(ca)?);
         let client = ClientConfig::builder_with_provider(PROVIDER.clone())
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots.clone());
-        let Some((cert, key)) = own else {
-            let client = speaking(client.with_no_client_auth(), b"h2");
+        let Some((cert, key)) = identity else {
+            let client = client_with_alpn(client.with_no_client_auth(), b"h2");
             return Ok(Configs { client: Arc::new(client), server: None });
         };
-        let fits =
+        let mismatch =
             || format!("certificate {} does not match key {}", cert.display(), key.display());
         let chain = certificates(cert)?;
         let secret = PrivateKeyDer::from_pem_file(key)
             .map_err(|error| anyhow!("cannot read a key in {}: {error}", key.display()))?;
         let client = client.with_client_auth_cert(chain.clone(), secret.clone_key());
-        let client = speaking(client.with_context(fits)?, b"h2");
+        let client = client_with_alpn(client.with_context(mismatch)?, b"h2");
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, PROVIDER.clone())
             .allow_unauthenticated()
             .build()?;
@@ -262,17 +262,17 @@ impl Configs {
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain.clone(), secret.clone_key())?;
         let http = server()?.with_no_client_auth().with_single_cert(chain, secret)?;
-        let servers = (Arc::new(serving(grpc, b"h2")), Arc::new(serving(http, b"http/1.1")));
+        let servers = (Arc::new(server_with_alpn(grpc, b"h2")), Arc::new(server_with_alpn(http, b"http/1.1")));
         Ok(Configs { client: Arc::new(client), server: Some(servers) })
     }
 }
 
-fn speaking(mut config: ClientConfig, protocol: &[u8]) -> ClientConfig {
+fn client_with_alpn(mut config: ClientConfig, protocol: &[u8]) -> ClientConfig {
     config.alpn_protocols = vec![protocol.to_vec()];
     config
 }
 
-fn serving(mut config: ServerConfig, protocol: &[u8]) -> ServerConfig {
+fn server_with_alpn(mut config: ServerConfig, protocol: &[u8]) -> ServerConfig {
     config.alpn_protocols = vec![protocol.to_vec()];
     config
 }
@@ -296,13 +296,13 @@ fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
     Ok(read)
 }
 
-fn stamps(ca: &Path, own: Option<&(PathBuf, PathBuf)>) -> Vec<Stamp> {
-    let stamp = |path: &Path| {
+fn file_versions(ca: &Path, identity: Option<&(PathBuf, PathBuf)>) -> Vec<FileVersion> {
+    let version = |path: &Path| {
         let file = fs::metadata(path).ok()?;
         Some((file.modified().ok()?, file.len()))
     };
-    let own = own.into_iter().flat_map(|(cert, key)| [&**cert, &**key]);
-    [ca].into_iter().chain(own).map(stamp).collect()
+    let identity = identity.into_iter().flat_map(|(cert, key)| [&**cert, &**key]);
+    [ca].into_iter().chain(identity).map(version).collect()
 }
 
 /// Omits the keys, to keep them out of logs.

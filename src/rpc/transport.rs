@@ -18,9 +18,9 @@ pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Request header on a call that one controller forwards to another. The receiver must not forward the call again.
-pub(super) const PASSED_ON: &str = "drigs-passed-on";
+pub(super) const FORWARDED_HEADER: &str = "drigs-passed-on";
 /// Response header with the comma-separated addresses of all controllers.
-pub(super) const MEMBERS: &str = "drigs-members";
+pub(super) const MEMBERS_HEADER: &str = "drigs-members";
 
 /// Returns the gRPC endpoint for `address`.
 ///

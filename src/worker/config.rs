@@ -14,7 +14,7 @@ use crate::model::{Bytes, MilliCpus, Millis, Timestamp, WorkerName, topology::To
 use crate::rpc::{
     secret::Secret,
     tls::{self, Tls},
-    ways::Ways,
+    connector::Connector,
 };
 use crate::telemetry::LogFormat;
 use crate::worker::{
@@ -141,7 +141,7 @@ pub struct Config {
     pub name: WorkerName,
     pub address: Option<IpAddr>,
     pub token: Option<String>,
-    pub ways: Ways,
+    pub ways: Connector,
     pub cpus: MilliCpus,
     pub memory: Bytes,
     pub gpus: Inventory,
@@ -193,7 +193,7 @@ impl WorkerArgs {
         ensure!((1..=100_000).contains(&cpus), "--cpus {cpus} is out of range: 1 to 100000");
         Ok(Config {
             token,
-            ways: self.tls_ca.map(Tls::towards).transpose()?.into(),
+            ways: self.tls_ca.map(Tls::for_client).transpose()?.into(),
             name: WorkerName::new(name),
             address: self.address,
             cpus: MilliCpus::from_cores(cpus),

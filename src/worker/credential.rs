@@ -15,7 +15,7 @@ use crate::model::TokenName;
 use crate::rpc::{
     api::{self, ApiError},
     hub_client::{HubClient, Session},
-    ways::Ways,
+    connector::Connector,
 };
 
 #[derive(Clone)]
@@ -24,7 +24,7 @@ pub struct Credential {
     /// The configured cluster secret or join token.
     given: Option<String>,
     own: Option<String>,
-    ways: Ways,
+    ways: Connector,
 }
 
 const FILE: &str = "token";
@@ -36,7 +36,7 @@ impl Credential {
         dir: &Path,
         worker: Uuid,
         given: Option<String>,
-        ways: Ways,
+        ways: Connector,
     ) -> anyhow::Result<Credential> {
         let joins = given.as_deref().is_some_and(|given| TokenName::of(given).is_some());
         let path = dir.join(FILE);
@@ -104,7 +104,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let worker = Uuid::from_u128(7);
         let load = |given: Option<&str>| {
-            Credential::load(dir.path(), worker, given.map(str::to_owned), Ways::Tcp).unwrap().own
+            Credential::load(dir.path(), worker, given.map(str::to_owned), Connector::Tcp).unwrap().own
         };
         assert_eq!(load(None), None);
         assert_eq!(load(Some("open sesame")), None, "the cluster secret needs no per-worker token");

@@ -16,7 +16,7 @@ use drigs::rpc::{
     client::{Client, ClientConfig},
     hub_client::{HubClient, Session},
     session::{ControllerMessage, Hello, RegisterWorker, WorkerMessage},
-    ways::Ways,
+    connector::Connector,
 };
 use expect_test::expect;
 use futures::StreamExt as _;
@@ -212,7 +212,7 @@ fn whoever_has_no_good_token_is_told_nothing() {
     nothing(&joins, "the token `rack` is for workers; it lets nobody ask for anything");
 
     // Only controllers may mark a call as forwarded.
-    let passing = Client::passing_on(Ways::Tcp, config(&lab, &good));
+    let passing = Client::forwarding(Connector::Tcp, config(&lab, &good));
     let passing = lab.wait(async { passing }).unwrap();
     let refused = |api: &Client| lab.wait(api.cluster()).unwrap_err();
     assert_eq!(refused(&passing), ApiError::new(ErrorKind::Denied, wrong));

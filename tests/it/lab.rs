@@ -74,7 +74,7 @@ impl Lab {
         let client = {
             let _guard = runtime.enter();
             let ca = own.iter().find(|(name, _)| name == "DRIGS_TLS_CA");
-            let tls = ca.map(|(_, file)| Tls::towards(file.into()).expect("a certificate"));
+            let tls = ca.map(|(_, file)| Tls::for_client(file.into()).expect("a certificate"));
             let config = ClientConfig {
                 controllers: controllers.split(',').map(str::to_owned).collect(),
                 token: Some(token.clone()),

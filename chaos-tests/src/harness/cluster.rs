@@ -16,7 +16,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use drigs::rpc::{
     client::{Client, ClientConfig},
-    ways::Ways,
+    connector::Connector,
 };
 use rustix::process::Signal;
 
@@ -364,7 +364,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the address is invalid.
     pub fn direct(&self, host: Host, deadline: Duration) -> anyhow::Result<Client> {
-        Ok(Client::passing_on(Ways::Tcp, self.client_config(&[host], deadline))?)
+        Ok(Client::forwarding(Connector::Tcp, self.client_config(&[host], deadline))?)
     }
 
     fn client_config(&self, hosts: &[Host], deadline: Duration) -> ClientConfig {

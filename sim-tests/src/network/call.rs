@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use drigs::rpc::ways::{NoAnswer, Way};
+use drigs::rpc::connector::{TransportError, GrpcChannel};
 use futures::future::BoxFuture;
 use http_body::{Body as _, Frame};
 use http_body_util::BodyExt as _;
@@ -86,7 +86,7 @@ impl http_body::Body for Incoming {
     }
 }
 
-pub(super) fn way(outlet: Outlet, address: &str) -> Way {
+pub(super) fn way(outlet: Outlet, address: &str) -> GrpcChannel {
     BoxCloneSyncService::new(Calls { outlet, address: address.to_owned() })
 }
 
@@ -98,10 +98,10 @@ struct Calls {
 
 impl Service<http::Request<Body>> for Calls {
     type Response = http::Response<Body>;
-    type Error = NoAnswer;
-    type Future = BoxFuture<'static, Result<http::Response<Body>, NoAnswer>>;
+    type Error = TransportError;
+    type Future = BoxFuture<'static, Result<http::Response<Body>, TransportError>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), NoAnswer>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), TransportError>> {
         Poll::Ready(Ok(()))
     }
 
@@ -126,7 +126,7 @@ async fn make(
     outlet: Outlet,
     address: &str,
     request: http::Request<Body>,
-) -> Result<http::Response<Body>, NoAnswer> {
+) -> Result<http::Response<Body>, TransportError> {
     let Outlet { network, from } = outlet;
     let mut call = network.begin(from, address)?;
     let (parts, body) = request.into_parts();

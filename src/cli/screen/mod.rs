@@ -53,12 +53,12 @@ impl Screen<'_> {
         let text = match self.format {
             Format::Table | Format::Wide => table(self),
             Format::Json => {
-                let value = json::shown(view);
+                let value = json::to_value(view);
                 serde_json::to_string_pretty(&value).expect("a JSON value always serializes") + "\n"
             }
-            Format::Yaml => serde_saphyr::to_string(&json::shown(view))
+            Format::Yaml => serde_saphyr::to_string(&json::to_value(view))
                 .map_err(|error| Failure::new(1, format!("cannot write YAML: {error}")))?,
-            Format::Csv => csv::text(&json::shown(view), self.header),
+            Format::Csv => csv::text(&json::to_value(view), self.header),
         };
         self.print(&text)
     }

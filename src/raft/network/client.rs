@@ -46,7 +46,7 @@ use crate::rpc::{
         peer_client::PeerClient,
         snapshot_piece::{End, Piece},
     },
-    ways::{Way, Ways},
+    connector::{GrpcChannel, Connector},
 };
 use crate::store::{self, DataDir, piece::Cutter};
 
@@ -62,7 +62,7 @@ pub struct Network {
     pub failures: Failures,
     pub evictor: Evictor,
     pub executor: BlockingExecutor,
-    pub connector: Ways,
+    pub connector: Connector,
     /// The cluster clock, which is fed the wall clock readings in peers' replies.
     pub clock: Clock,
 }
@@ -75,7 +75,7 @@ pub struct AddressBook(watch::Sender<BTreeMap<NodeId, String>>);
 #[derive(Clone)]
 pub struct Peer {
     id: NodeId,
-    client: PeerClient<Way>,
+    client: PeerClient<GrpcChannel>,
     network: Network,
     /// The address in use, if this connection should follow changes in the address book.
     tracked_address: Option<String>,
@@ -117,7 +117,7 @@ impl Network {
         })
     }
 
-    fn connect(&self, endpoint: Endpoint) -> PeerClient<Way> {
+    fn connect(&self, endpoint: Endpoint) -> PeerClient<GrpcChannel> {
         let endpoint = endpoint
             .tcp_nodelay(true)
             .connect_timeout(self.connect_timeout)
@@ -500,7 +500,7 @@ mod tests {
             failures: Failures::default(),
             evictor: Evictor { id: 1, dir, alarm: Alarm::new(Arc::new(|_| {})) },
             executor: BlockingExecutor::Threads,
-            connector: Ways::Tcp,
+            connector: Connector::Tcp,
             clock: Clock::start(),
         };
         // Port 1 is closed.

@@ -11,7 +11,7 @@ use crate::raft::{
     failure_detector::FailureDetector,
     tests::harness::{Cluster, DEADLINE, eventually, submission, submit},
 };
-use crate::rpc::ways::Ways;
+use crate::rpc::connector::Connector;
 
 #[tokio::test]
 async fn one_controller_is_a_cluster() {
@@ -242,7 +242,7 @@ async fn false_suspicion_does_not_depose_the_leader() {
     let mistaken = cluster.follower().await;
     let core = cluster.raft(mistaken).inner.core.clone();
     let leader = before.leader.unwrap();
-    FailureDetector::new(mistaken, core, Ways::Tcp).campaign_after(leader).await.unwrap();
+    FailureDetector::new(mistaken, core, Connector::Tcp).campaign_after(leader).await.unwrap();
     cluster.submit(3).await;
     let after = cluster.raft(leader).status();
     assert_eq!((after.leader, after.term), (before.leader, before.term));

@@ -9,49 +9,49 @@ use tonic::Streaming;
 use crate::rpc::{
     api::{ApiError, LogChunk, LogRequest, LogStream},
     client::{
-        asker::{self, Asker},
-        route::{Line, Stub},
-        tries::{Miss, Tries},
+        sender::{self, Sender},
+        route::{Connection, Stub},
+        retry::{TryError, Retries},
     },
     proto,
 };
 
 pub(super) struct LogReader {
-    asker: Arc<Asker>,
+    sender: Arc<Sender>,
     /// The request for reopening the stream: it selects the output that has not been received yet.
-    rest: LogRequest,
-    line: Line,
+    resume: LogRequest,
+    connection: Connection,
     chunks: Streaming<proto::LogChunk>,
     opened_at: Instant,
     /// Whether a chunk has arrived since the stream was opened.
-    sound: bool,
-    tries: Tries,
+    received: bool,
+    retries: Retries,
     /// The time of the next member list refresh. A stream can outlive all controllers that were known when it was opened.
-    looks_around_at: Instant,
+    refresh_at: Instant,
 }
 
-const LOOK_AROUND_EVERY: Duration = Duration::from_secs(60);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 impl LogReader {
     /// # Errors
     /// The output does not exist, or no controller is reachable.
     pub(super) async fn open(
-        asker: Arc<Asker>,
+        sender: Arc<Sender>,
         request: LogRequest,
     ) -> Result<LogReader, ApiError> {
-        let mut tries = Tries::new(asker.deadline);
-        let (line, chunks) = read(&asker, &request, &mut tries).await?;
+        let mut retries = Retries::new(sender.deadline);
+        let (connection, chunks) = read(&sender, &request, &mut retries).await?;
         let opened_at = Instant::now();
-        let looks_around_at = opened_at + LOOK_AROUND_EVERY;
+        let refresh_at = opened_at + REFRESH_INTERVAL;
         Ok(LogReader {
-            asker,
-            rest: request,
-            line,
+            sender,
+            resume: request,
+            connection,
             chunks,
             opened_at,
-            sound: false,
-            tries,
-            looks_around_at,
+            received: false,
+            retries,
+            refresh_at,
         })
     }
 
@@ -71,72 +71,72 @@ impl LogReader {
         loop {
             let message = tokio::select! {
                 message = self.chunks.message() => message,
-                () = tokio::time::sleep_until(self.looks_around_at) => {
-                    self.asker.look_around().await;
-                    self.looks_around_at = Instant::now() + LOOK_AROUND_EVERY;
+                () = tokio::time::sleep_until(self.refresh_at) => {
+                    self.sender.refresh_members().await;
+                    self.refresh_at = Instant::now() + REFRESH_INTERVAL;
                     continue;
                 }
             };
-            let miss = match message {
+            let failure = match message {
                 Ok(Some(chunk)) => match LogChunk::try_from(chunk) {
-                    Ok(chunk) => match self.take(chunk) {
+                    Ok(chunk) => match self.advance(chunk) {
                         Some(chunk) => return Some(Ok(chunk)),
                         None => continue,
                     },
-                    Err(fault) => return Some(Err(asker::nonsense(&self.line, &fault))),
+                    Err(error) => return Some(Err(sender::malformed_response(&self.connection, &error))),
                 },
                 Ok(None) => return None,
-                Err(status) => self.asker.missed(&self.line, &status),
+                Err(status) => self.sender.classify(&self.connection, &status),
             };
-            if let Err(error) = self.reopen(miss).await {
+            if let Err(error) = self.reopen(failure).await {
                 return Some(Err(error));
             }
         }
     }
 
     /// Advances past `chunk` and strips bytes that were already delivered. Returns `None` if no new bytes remain.
-    fn take(&mut self, mut chunk: LogChunk) -> Option<LogChunk> {
-        self.sound = true;
+    fn advance(&mut self, mut chunk: LogChunk) -> Option<LogChunk> {
+        self.received = true;
         let length = chunk.bytes.len() as u64;
-        let is_resumed = self.rest.attempt == Some(chunk.attempt.number);
-        let known = if is_resumed { self.rest.from.saturating_sub(chunk.offset) } else { 0 };
-        if known > 0 && known >= length {
+        let is_resumed = self.resume.attempt == Some(chunk.attempt.number);
+        let overlap = if is_resumed { self.resume.from.saturating_sub(chunk.offset) } else { 0 };
+        if overlap > 0 && overlap >= length {
             return None;
         }
         // Pin the attempt, so that a reopened stream does not continue with a later attempt's output.
-        self.rest.attempt = Some(chunk.attempt.number);
-        self.rest.from = chunk.offset + length;
-        self.rest.tail = None;
-        let known = usize::try_from(known).expect("the overlap is shorter than the chunk");
-        chunk.bytes.drain(..known);
-        chunk.offset += known as u64;
+        self.resume.attempt = Some(chunk.attempt.number);
+        self.resume.from = chunk.offset + length;
+        self.resume.tail = None;
+        let overlap = usize::try_from(overlap).expect("the overlap is shorter than the chunk");
+        chunk.bytes.drain(..overlap);
+        chunk.offset += overlap as u64;
         Some(chunk)
     }
 
-    async fn reopen(&mut self, miss: Miss) -> Result<(), ApiError> {
+    async fn reopen(&mut self, failure: TryError) -> Result<(), ApiError> {
         // A stream that worked for a while gets a new deadline. One that keeps failing at once does not.
-        if self.sound || self.opened_at.elapsed() > self.asker.deadline {
-            self.tries = Tries::new(self.asker.deadline);
+        if self.received || self.opened_at.elapsed() > self.sender.deadline {
+            self.retries = Retries::new(self.sender.deadline);
         }
-        if self.asker.passing_on {
-            return Err(miss.into_error());
+        if self.sender.forwarding {
+            return Err(failure.into_error());
         }
-        self.tries.after(miss).await?;
-        let (line, chunks) = read(&self.asker, &self.rest, &mut self.tries).await?;
-        self.line = line;
+        self.retries.back_off(failure).await?;
+        let (connection, chunks) = read(&self.sender, &self.resume, &mut self.retries).await?;
+        self.connection = connection;
         self.chunks = chunks;
         self.opened_at = Instant::now();
-        self.sound = false;
+        self.received = false;
         Ok(())
     }
 }
 
 async fn read(
-    asker: &Asker,
+    sender: &Sender,
     request: &LogRequest,
-    tries: &mut Tries,
-) -> Result<(Line, Streaming<proto::LogChunk>), ApiError> {
+    retries: &mut Retries,
+) -> Result<(Connection, Streaming<proto::LogChunk>), ApiError> {
     let question = proto::LogRequest::from(request.clone());
     let method = |mut stub: Stub, it| async move { stub.read_log(it).await };
-    asker.call(&question, Duration::ZERO, tries, method).await
+    sender.call(&question, Duration::ZERO, retries, method).await
 }

@@ -12,29 +12,29 @@ use tokio::time::Instant;
 
 use crate::rpc::{
     api::{ApiError, ErrorKind},
-    client::tries::{Contact, Miss, Tried},
+    client::retry::{Contact, TryError, FailedTry},
     dns::{self, LookupError},
     proto::controller_client::ControllerClient,
     transport::{self, MESSAGE_LIMIT},
-    ways::{Way, Ways},
+    connector::{GrpcChannel, Connector},
 };
 
-pub(super) type Stub = ControllerClient<Way>;
+pub(super) type Stub = ControllerClient<GrpcChannel>;
 
 /// A connection to one address of one controller.
 #[derive(Clone)]
-pub(super) struct Line {
+pub(super) struct Connection {
     number: u64,
     /// The address as shown in errors.
     pub(super) address: String,
     pub(super) stub: Stub,
     /// The time of the last response on this connection.
-    heard: Arc<Mutex<Option<Instant>>>,
+    last_response: Arc<Mutex<Option<Instant>>>,
 }
 
 pub(super) struct Route {
     names: usize,
-    present: Mutex<Option<Line>>,
+    current: Mutex<Option<Connection>>,
     /// The comma-separated controller addresses from the latest response.
     members: Mutex<String>,
     search: tokio::sync::Mutex<Search>,
@@ -48,35 +48,35 @@ struct Search {
     /// Number of names tried since the last response.
     tried: usize,
     /// The time of the last response on the latest connection.
-    heard: Arc<Mutex<Option<Instant>>>,
+    last_response: Arc<Mutex<Option<Instant>>>,
     name: String,
     addresses: VecDeque<SocketAddr>,
-    lines: u64,
-    ways: Ways,
+    opened: u64,
+    connector: Connector,
 }
 
-impl Line {
-    pub(super) fn is(&self, other: &Line) -> bool {
+impl Connection {
+    pub(super) fn is(&self, other: &Connection) -> bool {
         self.number == other.number
     }
 
-    pub(super) fn heard(&self) {
+    pub(super) fn mark_response(&self) {
         *self.last() = Some(Instant::now());
     }
 
-    pub(super) fn was_heard_within(&self, length: Duration) -> bool {
-        self.last().is_some_and(|heard| heard.elapsed() < length)
+    pub(super) fn responded_within(&self, period: Duration) -> bool {
+        self.last().is_some_and(|last_response| last_response.elapsed() < period)
     }
 
     fn last(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_response.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Route {
     /// # Errors
     /// `names` is empty, or a name is not `host:port`.
-    pub(super) fn new(names: Vec<String>, ways: Ways) -> Result<Route, ApiError> {
+    pub(super) fn new(names: Vec<String>, connector: Connector) -> Result<Route, ApiError> {
         if names.is_empty() {
             let message = "no controller address given: set DRIGS_CONTROLLERS (such as 10.0.0.5:7070,10.0.0.6:7070)";
             return Err(ApiError::new(ErrorKind::Invalid, message));
@@ -87,15 +87,15 @@ impl Route {
             names,
             turn: 0,
             tried: 0,
-            heard: Arc::default(),
+            last_response: Arc::default(),
             name: String::new(),
             addresses: VecDeque::new(),
-            lines: 0,
-            ways,
+            opened: 0,
+            connector,
         };
         Ok(Route {
             names: count,
-            present: Mutex::new(None),
+            current: Mutex::new(None),
             members: Mutex::default(),
             search: tokio::sync::Mutex::new(search),
         })
@@ -103,25 +103,25 @@ impl Route {
 
     /// Returns the current connection, or the next one to try. It connects on first use.
     /// `skipped` is called for each name that is passed over because it did not resolve.
-    pub(super) async fn line(&self, skipped: impl FnMut(Tried)) -> Result<Line, Miss> {
-        if let Some(line) = &*self.lock() {
-            return Ok(line.clone());
+    pub(super) async fn connection(&self, skipped: impl FnMut(FailedTry)) -> Result<Connection, TryError> {
+        if let Some(connection) = &*self.lock() {
+            return Ok(connection.clone());
         }
         let mut search = self.search.lock().await;
-        if let Some(line) = &*self.lock() {
-            return Ok(line.clone());
+        if let Some(connection) = &*self.lock() {
+            return Ok(connection.clone());
         }
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let line = search.next(&members, skipped).await?;
-        *self.lock() = Some(line.clone());
-        Ok(line)
+        let connection = search.next(&members, skipped).await?;
+        *self.lock() = Some(connection.clone());
+        Ok(connection)
     }
 
     /// Records the member addresses from a response.
-    pub(super) fn learn(&self, now: &str) {
+    pub(super) fn set_members(&self, latest: &str) {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
-        if *members != now {
-            now.clone_into(&mut members);
+        if *members != latest {
+            latest.clone_into(&mut members);
         }
     }
 
@@ -131,34 +131,34 @@ impl Route {
     }
 
     /// Stops using `connection`, unless another call has already replaced it.
-    pub(super) fn leave(&self, line: &Line) {
-        let mut present = self.lock();
-        if present.as_ref().is_some_and(|known| known.number == line.number) {
-            *present = None;
+    pub(super) fn abandon(&self, connection: &Connection) {
+        let mut current = self.lock();
+        if current.as_ref().is_some_and(|known| known.number == connection.number) {
+            *current = None;
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Line>> {
-        self.present.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Option<Connection>> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Search {
-    async fn next(&mut self, members: &str, skipped: impl FnMut(Tried)) -> Result<Line, Miss> {
+    async fn next(&mut self, members: &str, skipped: impl FnMut(FailedTry)) -> Result<Connection, TryError> {
         if self.addresses.is_empty() {
             self.resolve_next(members, skipped).await?;
         }
-        let unknown = || Miss::Unavailable(unresolved(&self.name, LookupError::Unknown));
+        let unknown = || TryError::Unavailable(unresolved(&self.name, LookupError::Unknown));
         let address = self.addresses.pop_front().ok_or_else(unknown)?;
-        let endpoint = transport::endpoint(&address.to_string()).map_err(Miss::Final)?;
-        self.lines += 1;
-        self.heard = Arc::default();
-        let stub = Stub::new(self.ways.open(&endpoint)).max_decoding_message_size(MESSAGE_LIMIT);
-        Ok(Line {
-            number: self.lines,
+        let endpoint = transport::endpoint(&address.to_string()).map_err(TryError::Final)?;
+        self.opened += 1;
+        self.last_response = Arc::default();
+        let stub = Stub::new(self.connector.open(&endpoint)).max_decoding_message_size(MESSAGE_LIMIT);
+        Ok(Connection {
+            number: self.opened,
             address: label(&self.name, address),
             stub,
-            heard: self.heard.clone(),
+            last_response: self.last_response.clone(),
         })
     }
 
@@ -166,9 +166,9 @@ impl Search {
     async fn resolve_next(
         &mut self,
         members: &str,
-        mut skipped: impl FnMut(Tried),
-    ) -> Result<(), Miss> {
-        if self.heard.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
+        mut skipped: impl FnMut(FailedTry),
+    ) -> Result<(), TryError> {
+        if self.last_response.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
             self.tried = 0;
         }
         let is_new = |member: &&str| !member.is_empty() && self.names.iter().all(|it| it != member);
@@ -187,13 +187,13 @@ impl Search {
                 .map(|addresses| self.addresses = addresses.into())
                 .map_err(|error| unresolved(&self.name, error));
         }
-        outcome.map_err(Miss::Unavailable)
+        outcome.map_err(TryError::Unavailable)
     }
 
     fn next_name(&mut self, others: &[&str]) -> String {
-        let place = self.tried % (self.names.len() + others.len());
+        let position = self.tried % (self.names.len() + others.len());
         self.tried += 1;
-        if let Some(other) = place.checked_sub(self.names.len()) {
+        if let Some(other) = position.checked_sub(self.names.len()) {
             return others[other].to_owned();
         }
         let name = self.names[self.turn].clone();
@@ -202,8 +202,8 @@ impl Search {
     }
 }
 
-fn unresolved(name: &str, error: LookupError) -> Tried {
-    Tried { address: name.to_owned(), reason: error.to_string(), contact: Contact::Unreachable }
+fn unresolved(name: &str, error: LookupError) -> FailedTry {
+    FailedTry { address: name.to_owned(), reason: error.to_string(), contact: Contact::Unreachable }
 }
 
 fn label(name: &str, address: SocketAddr) -> String {
@@ -216,7 +216,7 @@ fn label(name: &str, address: SocketAddr) -> String {
 
 impl fmt::Debug for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let present = self.lock().as_ref().map(|line| line.address.clone());
-        f.debug_struct("Route").field("present", &present).finish_non_exhaustive()
+        let current = self.lock().as_ref().map(|connection| connection.address.clone());
+        f.debug_struct("Route").field("present", &current).finish_non_exhaustive()
     }
 }

@@ -10,7 +10,7 @@ use crate::rpc::{
 };
 
 /// Nobody has to wait longer in one call: it can be asked again.
-const MOST_PATIENCE: Duration = Duration::from_secs(60);
+const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl From<(EventFilter, Consistency)> for proto::EventsRequest {
     fn from((filter, consistency): (EventFilter, Consistency)) -> Self {
@@ -40,7 +40,7 @@ impl TryFrom<proto::EventsRequest> for (EventFilter, Consistency) {
             user: request.user,
             after: request.after.as_deref().map(cursor).transpose()?,
             limit: job_request::limit(request.limit)?,
-            patience: Duration::from_millis(request.patience_ms).min(MOST_PATIENCE),
+            patience: Duration::from_millis(request.patience_ms).min(MAX_TIMEOUT),
             own: request.own,
             no_jobs: request.no_jobs,
         };

@@ -11,14 +11,14 @@ use crate::rpc::{
 };
 
 /// Header that marks an error as returned by a controller. gRPC libraries use the same status codes for broken connections.
-const MARK: &str = "drigs-error";
+const KIND_HEADER: &str = "drigs-error";
 /// Header with the log position of the state that rejected a request.
-const AT: &str = "drigs-at";
+const POSITION_HEADER: &str = "drigs-at";
 /// Header with the retry delay in milliseconds, as read by gRPC's built-in retries (gRFC A6).
-const PUSHBACK: &str = "grpc-retry-pushback-ms";
-const COME_AGAIN: &str = "1000";
+const PUSHBACK_HEADER: &str = "grpc-retry-pushback-ms";
+const RETRY_DELAY_MS: &str = "1000";
 /// A status is sent in headers, whose size is limited.
-const LONGEST_MESSAGE: usize = 2048;
+const MAX_MESSAGE_BYTES: usize = 2048;
 
 /// The cause of a failed gRPC call.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,15 +30,15 @@ pub(crate) enum Failure {
 }
 
 pub(crate) fn to_status(error: &ApiError) -> Status {
-    let mut status = Status::new(code(error.kind), cut(&error.message));
+    let mut status = Status::new(code(error.kind), truncate(&error.message));
     let kind = proto::ErrorKind::from(error.kind).as_str_name();
-    status.metadata_mut().insert(MARK, MetadataValue::from_static(kind));
+    status.metadata_mut().insert(KIND_HEADER, MetadataValue::from_static(kind));
     if error.kind == ErrorKind::Overloaded {
-        status.metadata_mut().insert(PUSHBACK, MetadataValue::from_static(COME_AGAIN));
+        status.metadata_mut().insert(PUSHBACK_HEADER, MetadataValue::from_static(RETRY_DELAY_MS));
     }
     if let Some(Position { index, term, node }) = error.at {
         let at = format!("{index} {term} {node}").parse().expect("digits are valid in a header");
-        status.metadata_mut().insert(AT, at);
+        status.metadata_mut().insert(POSITION_HEADER, at);
     }
     status
 }
@@ -51,7 +51,7 @@ pub(crate) fn from_status(status: &Status) -> Failure {
     }
     match status.code() {
         // tonic reports an oversized message with this code, at either end.
-        Code::OutOfRange => error(ErrorKind::Invalid, &reworded(status.message())),
+        Code::OutOfRange => error(ErrorKind::Invalid, &reword_size_error(status.message())),
         Code::Unimplemented => error(
             ErrorKind::Invalid,
             "the server does not support this call: upgrade the controllers, or check that the address is a DRIGS controller",
@@ -88,22 +88,22 @@ fn code(kind: ErrorKind) -> Code {
 }
 
 fn marked_kind(status: &Status) -> Option<ErrorKind> {
-    let name = status.metadata().get(MARK)?.to_str().ok()?;
+    let name = status.metadata().get(KIND_HEADER)?.to_str().ok()?;
     proto::ErrorKind::from_str_name(name)?.try_into().ok()
 }
 
 fn position(status: &Status) -> Option<Position> {
-    let text = status.metadata().get(AT)?.to_str().ok()?;
+    let text = status.metadata().get(POSITION_HEADER)?.to_str().ok()?;
     let mut numbers = text.split(' ').map(|number| number.parse().ok());
     let mut next = || numbers.next().flatten();
     Some(Position { index: next()?, term: next()?, node: next()? })
 }
 
-fn cut(message: &str) -> String {
-    if message.len() <= LONGEST_MESSAGE {
+fn truncate(message: &str) -> String {
+    if message.len() <= MAX_MESSAGE_BYTES {
         return message.to_owned();
     }
-    let end = (0..=LONGEST_MESSAGE).rev().find(|end| message.is_char_boundary(*end)).unwrap_or(0);
+    let end = (0..=MAX_MESSAGE_BYTES).rev().find(|end| message.is_char_boundary(*end)).unwrap_or(0);
     format!("{}…", &message[..end])
 }
 
@@ -112,7 +112,7 @@ pub(crate) fn too_large(length: impl fmt::Display, limit: impl fmt::Display) -> 
 }
 
 /// Rewrites tonic's `Error, decoded message length too large: found 17 bytes, the limit is: 16 bytes`.
-fn reworded(message: &str) -> String {
+fn reword_size_error(message: &str) -> String {
     let numbers: Vec<&str> =
         message.split(|c: char| !c.is_ascii_digit()).filter(|digits| !digits.is_empty()).collect();
     match numbers[..] {

@@ -243,7 +243,7 @@ impl TryFrom<proto::PutQueueRequest> for (String, Queue) {
             return Err(Malformed::Missing("name"));
         }
         let queue: Queue = request.queue.ok_or(Malformed::Missing("queue"))?.into();
-        if !(1..=MOST_WEIGHT).contains(&queue.weight) {
+        if !(1..=MAX_WEIGHT).contains(&queue.weight) {
             let problem = "not within 1 to 1,000,000";
             return Err(Malformed::Invalid { field: "queue.weight", problem });
         }
@@ -251,4 +251,4 @@ impl TryFrom<proto::PutQueueRequest> for (String, Queue) {
     }
 }
 
-const MOST_WEIGHT: u32 = 1_000_000;
+const MAX_WEIGHT: u32 = 1_000_000;

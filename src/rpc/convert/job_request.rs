@@ -13,9 +13,9 @@ use crate::rpc::{
 };
 
 /// Jobs or tasks in one answer.
-const MOST_ROWS: u32 = 10_000;
+const MAX_ROWS: u32 = 10_000;
 /// Jobs that one call may name.
-const MOST_JOBS: usize = 10_000;
+const MAX_JOBS: usize = 10_000;
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
 impl From<SubmitRequest> for proto::SubmitRequest {
@@ -180,11 +180,11 @@ impl TryFrom<proto::ActOnJobRequest> for ActRequest {
 }
 
 impl From<(Vec<JobId>, Duration)> for proto::WaitRequest {
-    fn from((jobs, patience): (Vec<JobId>, Duration)) -> Self {
-        let patience_ms = patience.min(LONGEST_WAIT).as_millis();
+    fn from((jobs, timeout): (Vec<JobId>, Duration)) -> Self {
+        let timeout_ms = timeout.min(LONGEST_WAIT).as_millis();
         proto::WaitRequest {
             jobs: jobs.iter().map(|id| id.0).collect(),
-            patience_ms: u64::try_from(patience_ms).expect("a minute in milliseconds is small"),
+            patience_ms: u64::try_from(timeout_ms).expect("a minute in milliseconds is small"),
         }
     }
 }
@@ -193,14 +193,14 @@ impl TryFrom<proto::WaitRequest> for (Vec<JobId>, Duration) {
     type Error = Malformed;
 
     fn try_from(request: proto::WaitRequest) -> Result<Self, Malformed> {
-        let patience = Duration::from_millis(request.patience_ms);
+        let timeout = Duration::from_millis(request.patience_ms);
         if request.jobs.is_empty() {
             return Err(Malformed::Missing("jobs"));
         }
-        if patience > LONGEST_WAIT {
+        if timeout > LONGEST_WAIT {
             return Err(Malformed::Invalid { field: "patience_ms", problem: "above a minute" });
         }
-        Ok((jobs(request.jobs, "jobs")?, patience))
+        Ok((jobs(request.jobs, "jobs")?, timeout))
     }
 }
 
@@ -302,7 +302,7 @@ fn job(id: u64, field: &'static str) -> Result<JobId, Malformed> {
 }
 
 fn jobs(ids: Vec<u64>, field: &'static str) -> Result<Vec<JobId>, Malformed> {
-    if ids.len() > MOST_JOBS {
+    if ids.len() > MAX_JOBS {
         return Err(Malformed::Invalid { field, problem: "longer than 10,000 jobs" });
     }
     ids.into_iter().map(|id| job(id, field)).collect()
@@ -310,7 +310,7 @@ fn jobs(ids: Vec<u64>, field: &'static str) -> Result<Vec<JobId>, Malformed> {
 
 pub(super) fn limit(limit: u32) -> Result<u32, Malformed> {
     match limit {
-        1..=MOST_ROWS => Ok(limit),
+        1..=MAX_ROWS => Ok(limit),
         _ => Err(Malformed::Invalid { field: "limit", problem: "not within 1 to 10,000" }),
     }
 }

@@ -296,11 +296,11 @@ impl TryFrom<wire::RegisterWorker> for RegisterWorker {
     type Error = Malformed;
 
     fn try_from(worker: wire::RegisterWorker) -> Result<Self, Malformed> {
-        let fault = Malformed::Invalid { field: "register_worker.uuid", problem: "not 16 bytes" };
+        let error = Malformed::Invalid { field: "register_worker.uuid", problem: "not 16 bytes" };
         let problem = "not how GPUs are connected";
         let no_chart = Malformed::Invalid { field: "register_worker.topology", problem };
         Ok(RegisterWorker {
-            uuid: Uuid::from_slice(&worker.uuid).map_err(|_| fault)?,
+            uuid: Uuid::from_slice(&worker.uuid).map_err(|_| error)?,
             name: WorkerName::new(worker.name),
             epoch: Epoch(worker.epoch),
             address: worker.address,

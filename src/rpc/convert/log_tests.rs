@@ -24,16 +24,16 @@ fn every_command_reads_back_from_its_golden_file() {
         if std::env::var_os("UPDATE_EXPECT").is_some() {
             fs::write(&golden, &bytes).unwrap();
         }
-        let kept =
+        let stored =
             fs::read(&golden).unwrap_or_else(|error| panic!("{}: {error}", golden.display()));
-        let batch = decode_batch(&kept).unwrap_or_else(|error| panic!("{name}: {error}"));
+        let batch = decode_batch(&stored).unwrap_or_else(|error| panic!("{name}: {error}"));
         assert_eq!(batch.commands, [command], "{name} no longer decodes to the same command");
-        assert_eq!(bytes, kept, "{name} no longer encodes to the same bytes");
+        assert_eq!(bytes, stored, "{name} no longer encodes to the same bytes");
     }
 }
 
 #[test]
-fn no_command_is_without_a_sample() {
+fn every_command_has_a_sample() {
     let named: Vec<&str> = samples().iter().map(|(_, command)| name_of(command)).collect();
     let files: Vec<&str> = samples().iter().map(|(name, _)| *name).collect();
     for (name, file) in named.iter().zip(&files) {
@@ -67,13 +67,13 @@ fn parts_of_several_proposers_are_one_batch() {
 }
 
 #[test]
-fn what_a_newer_version_wrote_is_refused_and_named() {
+fn unknown_commands_are_rejected() {
     // A command of the unknown kind 999, and a spec without a layout.
     let unknown = [0x12, 0x03, 0xBA, 0x3E, 0x00];
     assert!(matches!(decode_batch(&unknown), Err(Malformed::UnknownCommand)));
     let bare = [0x12, 0x04, 0x0A, 0x02, 0x0A, 0x00];
-    let fault = decode_batch(&bare).unwrap_err().to_string();
-    assert_eq!(fault, "field `command` is missing");
+    let error = decode_batch(&bare).unwrap_err().to_string();
+    assert_eq!(error, "field `command` is missing");
     assert!(matches!(decode_batch(&[0xFF]), Err(Malformed::Bytes(_))));
 }
 
@@ -95,7 +95,7 @@ fn samples() -> Vec<(&'static str, Command)> {
         ("submit_job_more_vram", submission(JobSpec { retry: more_vram(), ..JobSpec::default() })),
         ("submit_job_with_notice", submission(with_notice())),
         ("submit_job_with_files", submission(with_files())),
-        ("submit_job_in_container", submission(contained())),
+        ("submit_job_in_container", submission(container_spec())),
         ("submit_job_preemptible", submission(JobSpec { preemptible: true, ..JobSpec::default() })),
         ("cancel_tasks", Command::CancelTasks { target: Target::Task(task), by: ada() }),
         (
@@ -138,17 +138,17 @@ fn samples() -> Vec<(&'static str, Command)> {
                 attempt,
                 worker,
                 epoch,
-                ending: Ending { ran_for: Some(Millis(3_000)), ..ending() },
+                ending: Ending { ran_for: Some(Millis(3_000)), ..outcome() },
             },
         ),
-        ("end_part", Command::EndPart { attempt, worker, epoch, ending: ending() }),
+        ("end_part", Command::EndPart { attempt, worker, epoch, ending: outcome() }),
         (
             "end_part_blameless",
             Command::EndPart {
                 attempt,
                 worker,
                 epoch,
-                ending: Ending { blameless: true, ..ending() },
+                ending: Ending { blameless: true, ..outcome() },
             },
         ),
         (
@@ -157,7 +157,7 @@ fn samples() -> Vec<(&'static str, Command)> {
                 attempt,
                 worker,
                 epoch,
-                ending: Ending { tail: Some(Box::new(tail())), ..ending() },
+                ending: Ending { tail: Some(Box::new(tail())), ..outcome() },
             },
         ),
         ("update_gpus", Command::UpdateGpus { worker, epoch, gpus: gpus() }),
@@ -182,10 +182,10 @@ fn samples() -> Vec<(&'static str, Command)> {
         ),
         ("change_rules_policy", Command::ChangeRules(RuleChange::Policy(policy()))),
         ("change_rules_user", Command::ChangeRules(RuleChange::User { name: ada(), rule: rule() })),
-        ("change_rules_book", Command::ChangeRules(booking())),
+        ("change_rules_book", Command::ChangeRules(reservation())),
         ("change_rules_unbook", Command::ChangeRules(RuleChange::Unbook { name: "demo".into() })),
-        ("change_tokens_create", tokens_change(created())),
-        ("change_tokens_create_join", tokens_change(invited())),
+        ("change_tokens_create", tokens_change(user_token())),
+        ("change_tokens_create_join", tokens_change(join_token())),
         ("change_tokens_revoke", tokens_change(TokenChange::Revoke { name: "ada".into() })),
         ("change_tokens_enrol", tokens_change(enrolled())),
         ("begin_generation", Command::BeginGeneration { adopted: None }),
@@ -237,13 +237,13 @@ fn tokens_change(change: TokenChange) -> Command {
     Command::ChangeTokens(change)
 }
 
-fn created() -> TokenChange {
+fn user_token() -> TokenChange {
     let grant = Grant::Person { user: UserName::from("ada"), role: Role::Admin };
     let lifetime = Some(Millis::from_hours(1));
     TokenChange::Create { name: "ada".into(), hash: TokenHash::of("secret"), grant, lifetime }
 }
 
-fn invited() -> TokenChange {
+fn join_token() -> TokenChange {
     let (hash, grant) = (TokenHash::of("secret"), Grant::Join { uses: Some(3) });
     TokenChange::Create { name: "rack".into(), hash, grant, lifetime: None }
 }
@@ -263,14 +263,14 @@ fn rule() -> UserRule {
     UserRule { max_gpus: Some(8), weight: 2 }
 }
 
-fn booking() -> RuleChange {
-    let booking = Reservation {
+fn reservation() -> RuleChange {
+    let reservation = Reservation {
         workers: [WorkerId(7)].into(),
         users: [UserName::from("ada")].into(),
         from: Timestamp(1_700_000_000_000),
         until: Timestamp(1_700_000_360_000),
     };
-    RuleChange::Book { name: "demo".to_owned(), booking }
+    RuleChange::Book { name: "demo".to_owned(), booking: reservation }
 }
 
 fn submission(spec: JobSpec) -> Command {
@@ -288,7 +288,7 @@ fn with_files() -> JobSpec {
     JobSpec { files, ..JobSpec::default() }
 }
 
-fn contained() -> JobSpec {
+fn container_spec() -> JobSpec {
     let container = Container {
         image: "cuda".to_owned(),
         pull: Pull::Never,
@@ -446,7 +446,7 @@ fn placement(task: TaskId) -> Placement {
     Placement { task, slices, prefetch: true }
 }
 
-fn ending() -> Ending {
+fn outcome() -> Ending {
     Ending {
         reason: EndReason::OutOfMemoryGpu,
         exit_code: Some(-1),

@@ -9,7 +9,7 @@ mod fleet;
 mod job_request;
 mod job_view;
 mod log;
-mod orders;
+mod assignments;
 mod rules;
 mod session;
 mod spec;
@@ -19,7 +19,7 @@ mod worker;
 
 pub(crate) use self::failure::{Failure, from_status, root_cause, to_status, too_large};
 pub(crate) use self::log::{decode_batch, encode_commands, join_commands};
-pub(crate) use self::orders::{Decoder, Encoder};
+pub(crate) use self::assignments::{Decoder, Encoder};
 pub(crate) use self::session::{upload_in, upload_out};
 pub(crate) use self::tokens::{read_enrolment, write_enrolment};
 

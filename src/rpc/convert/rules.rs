@@ -18,7 +18,7 @@ same_variants!(
     [FirstFit, BestFit, BinPack, Spread, MemoryAware, TopologyAware, Fragmentation]
 );
 
-const MOST_WEIGHT: u32 = 1_000_000;
+const MAX_WEIGHT: u32 = 1_000_000;
 
 impl From<Policy> for proto::Policy {
     fn from(policy: Policy) -> Self {
@@ -111,7 +111,7 @@ fn read_user(user: User) -> Result<(UserName, UserRule), Malformed> {
     if user.name.is_empty() {
         return Err(Malformed::Missing("user.name"));
     }
-    if !(1..=MOST_WEIGHT).contains(&user.weight) {
+    if !(1..=MAX_WEIGHT).contains(&user.weight) {
         let problem = "not within 1 to 1,000,000";
         return Err(Malformed::Invalid { field: "user.weight", problem });
     }

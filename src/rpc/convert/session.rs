@@ -15,10 +15,10 @@ use crate::rpc::{
 use crate::state::RegisterWorker;
 
 // Far above any machine: what exceeds them is a mistake, and would upset every sum it enters.
-const MOST_CPUS: MilliCpus = MilliCpus::from_cores(1_000_000);
-const MOST_MEMORY: Bytes = Bytes(1 << 60);
-const MOST_GPUS: usize = 4096;
-const MOST_LABELS: usize = 1000;
+const MAX_CPUS: MilliCpus = MilliCpus::from_cores(1_000_000);
+const MAX_MEMORY: Bytes = Bytes(1 << 60);
+const MAX_GPUS: usize = 4096;
+const MAX_LABELS: usize = 1000;
 /// Reasons and messages are shown to people, and some are kept.
 const LONGEST_REASON: usize = 8192;
 
@@ -59,11 +59,11 @@ impl TryFrom<proto::Hello> for Hello {
     type Error = Malformed;
 
     fn try_from(hello: proto::Hello) -> Result<Self, Malformed> {
-        let fault = Malformed::Invalid { field: "hello.incarnation", problem: "not 16 bytes" };
+        let error = Malformed::Invalid { field: "hello.incarnation", problem: "not 16 bytes" };
         let registration = required(hello.registration, "hello.registration")?;
         Ok(Hello {
             registration: plausible(registration)?,
-            incarnation: Uuid::from_slice(&hello.incarnation).map_err(|_| fault)?,
+            incarnation: Uuid::from_slice(&hello.incarnation).map_err(|_| error)?,
             cluster_id: hello.cluster_id,
             owed: all(hello.owed)?,
             clock: hello.clock_ms,
@@ -72,18 +72,18 @@ impl TryFrom<proto::Hello> for Hello {
 }
 
 fn plausible(worker: RegisterWorker) -> Result<RegisterWorker, Malformed> {
-    let fault = |field, problem| Err(Malformed::Invalid { field, problem });
+    let error = |field, problem| Err(Malformed::Invalid { field, problem });
     if worker.name.as_str().is_empty() {
         return Err(Malformed::Missing("registration.name"));
     }
-    if worker.cpus > MOST_CPUS {
-        return fault("registration.milli_cpus", "above a million cores");
+    if worker.cpus > MAX_CPUS {
+        return error("registration.milli_cpus", "above a million cores");
     }
-    if worker.memory > MOST_MEMORY {
-        return fault("registration.memory_bytes", "above an exbibyte");
+    if worker.memory > MAX_MEMORY {
+        return error("registration.memory_bytes", "above an exbibyte");
     }
-    if worker.labels.len() > MOST_LABELS {
-        return fault("registration.labels", "longer than 1000");
+    if worker.labels.len() > MAX_LABELS {
+        return error("registration.labels", "longer than 1000");
     }
     check_name("registration.name", worker.name.as_str())?;
     check_name("registration.address", &worker.address)?;
@@ -102,10 +102,10 @@ fn cut(mut reason: String) -> String {
 }
 
 fn plausible_gpus(gpus: &[Gpu]) -> Result<(), Malformed> {
-    if gpus.len() > MOST_GPUS {
+    if gpus.len() > MAX_GPUS {
         return Err(Malformed::Invalid { field: "gpus", problem: "longer than 4096" });
     }
-    if gpus.iter().any(|gpu| gpu.memory > MOST_MEMORY) {
+    if gpus.iter().any(|gpu| gpu.memory > MAX_MEMORY) {
         let problem = "above an exbibyte";
         return Err(Malformed::Invalid { field: "gpus.memory_bytes", problem });
     }
@@ -148,7 +148,7 @@ impl TryFrom<proto::Report> for Report {
     fn try_from(report: proto::Report) -> Result<Self, Malformed> {
         let gpus: Option<Vec<Gpu>> = report.gpus.map(|set| all(set.gpus)).transpose()?;
         plausible_gpus(gpus.as_deref().unwrap_or_default())?;
-        if report.usage.len() > MOST_GPUS {
+        if report.usage.len() > MAX_GPUS {
             return Err(Malformed::Invalid { field: "usage", problem: "longer than 4096" });
         }
         Ok(Report {

@@ -363,12 +363,12 @@ impl TryFrom<proto::IndexSet> for IndexSet {
     type Error = Malformed;
 
     fn try_from(proto::IndexSet { bounds }: proto::IndexSet) -> Result<Self, Malformed> {
-        let fault = |problem| Malformed::Invalid { field: "indices", problem };
+        let error = |problem| Malformed::Invalid { field: "indices", problem };
         let mut set = IndexSet::new();
         for range in bounds.chunks(2) {
-            let [first, last] = *range else { return Err(fault("half a range")) };
+            let [first, last] = *range else { return Err(error("half a range")) };
             if first > last {
-                return Err(fault("a range that ends before it begins"));
+                return Err(error("a range that ends before it begins"));
             }
             set.insert_range(first, last);
         }

@@ -29,7 +29,7 @@ fn golden(message: &impl Message, expected: &Expect) {
 }
 
 #[test]
-fn bytes_stay_as_they_are() {
+fn wire_bytes_are_stable() {
     let submit = SubmitRequest { spec: crate::model::JobSpec::default(), ..samples::submit() };
     golden(
         &proto::SubmitRequest::from(submit),
@@ -105,50 +105,50 @@ fn bytes_stay_as_they_are() {
     );
 }
 
-fn fault<P, M>(message: P) -> String
+fn rejection<P, M>(message: P) -> String
 where
     M: TryFrom<P, Error = Malformed>,
 {
     match M::try_from(message) {
         Ok(_) => panic!("the malformed message was accepted"),
-        Err(fault) => fault.to_string(),
+        Err(error) => error.to_string(),
     }
 }
 
 #[test]
-fn what_makes_no_sense_names_its_field() {
+fn decode_errors_name_the_field() {
     let submit = || proto::SubmitRequest::from(samples::submit());
     let cases = [
-        fault::<_, SubmitRequest>(proto::SubmitRequest { spec: None, ..submit() }),
-        fault::<_, SubmitRequest>(proto::SubmitRequest { user: String::new(), ..submit() }),
-        fault::<_, SubmitRequest>(proto::SubmitRequest { key: String::new(), ..submit() }),
-        fault::<_, SubmitRequest>(proto::SubmitRequest { key: "k".repeat(257), ..submit() }),
-        fault::<_, (JobFilter, Consistency)>(proto::ListJobsRequest {
+        rejection::<_, SubmitRequest>(proto::SubmitRequest { spec: None, ..submit() }),
+        rejection::<_, SubmitRequest>(proto::SubmitRequest { user: String::new(), ..submit() }),
+        rejection::<_, SubmitRequest>(proto::SubmitRequest { key: String::new(), ..submit() }),
+        rejection::<_, SubmitRequest>(proto::SubmitRequest { key: "k".repeat(257), ..submit() }),
+        rejection::<_, (JobFilter, Consistency)>(proto::ListJobsRequest {
             states: vec![2, 99],
             limit: 5,
             ..Default::default()
         }),
-        fault::<_, (JobFilter, Consistency)>(proto::ListJobsRequest::default()),
-        fault::<_, (JobFilter, Consistency)>(proto::ListJobsRequest {
+        rejection::<_, (JobFilter, Consistency)>(proto::ListJobsRequest::default()),
+        rejection::<_, (JobFilter, Consistency)>(proto::ListJobsRequest {
             ids: vec![1; 10_001],
             limit: 5,
             ..Default::default()
         }),
-        fault::<_, ActRequest>(proto::ActOnJobRequest::default()),
-        fault::<_, ActRequest>(proto::ActOnJobRequest {
+        rejection::<_, ActRequest>(proto::ActOnJobRequest::default()),
+        rejection::<_, ActRequest>(proto::ActOnJobRequest {
             action: Some(proto::act_on_job_request::Action::SetPriority(1_000_001)),
             ..Default::default()
         }),
-        fault::<_, (String, WorkerAction)>(proto::ActOnWorkerRequest::default()),
-        fault::<_, LogRequest>(proto::LogRequest::default()),
-        fault::<_, LogChunk>(proto::LogChunk {
+        rejection::<_, (String, WorkerAction)>(proto::ActOnWorkerRequest::default()),
+        rejection::<_, LogRequest>(proto::LogRequest::default()),
+        rejection::<_, LogChunk>(proto::LogChunk {
             offset: u64::MAX,
             bytes: "x".into(),
             ..Default::default()
         }),
-        fault::<_, JobDetail>(proto::JobDetail::default()),
-        fault::<_, WorkerMessage>(proto::WorkerMessage::default()),
-        fault::<_, Report>(proto::Report {
+        rejection::<_, JobDetail>(proto::JobDetail::default()),
+        rejection::<_, WorkerMessage>(proto::WorkerMessage::default()),
+        rejection::<_, Report>(proto::Report {
             attempts: vec![proto::AttemptReport::default()],
             ..Default::default()
         }),
@@ -175,7 +175,7 @@ fn what_makes_no_sense_names_its_field() {
 proptest! {
     /// Arbitrary bytes are either decoded or rejected, without a panic.
     #[test]
-    fn no_bytes_upset_a_reader(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         if let Ok(message) = proto::SubmitRequest::decode(&bytes[..]) {
             let _ = SubmitRequest::try_from(message);
         }
@@ -207,14 +207,14 @@ proptest! {
             limit,
             before: before.map(JobId),
         };
-        let question = (filter, Consistency::from(stale));
-        let bytes = proto::ListJobsRequest::from(question.clone()).encode_to_vec();
+        let request = (filter, Consistency::from(stale));
+        let bytes = proto::ListJobsRequest::from(request.clone()).encode_to_vec();
         let arrived = proto::ListJobsRequest::decode(&bytes[..]).unwrap();
-        prop_assert_eq!(<(JobFilter, Consistency)>::try_from(arrived).unwrap(), question);
+        prop_assert_eq!(<(JobFilter, Consistency)>::try_from(arrived).unwrap(), request);
     }
 
     #[test]
-    fn errors_are_told_from_broken_connections(message in ".{0,300}") {
+    fn api_errors_differ_from_broken_connections(message in ".{0,300}") {
         for kind in [
             ErrorKind::Invalid,
             ErrorKind::NotFound,

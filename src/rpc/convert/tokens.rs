@@ -152,6 +152,6 @@ fn write_hash(hash: &TokenHash) -> bytes::Bytes {
 }
 
 fn read_hash(bytes: &[u8]) -> Result<TokenHash, Malformed> {
-    let fault = Malformed::Invalid { field: "token.hash", problem: "not 32 bytes" };
-    bytes.try_into().map(TokenHash::from_bytes).map_err(|_| fault)
+    let error = Malformed::Invalid { field: "token.hash", problem: "not 32 bytes" };
+    bytes.try_into().map(TokenHash::from_bytes).map_err(|_| error)
 }

@@ -17,7 +17,7 @@ use crate::rpc::{
     convert::{self, Malformed},
     proto::{self, controller_server::Controller},
     server::connection::Caller,
-    transport::{MEMBERS, PASSED_ON},
+    transport::{MEMBERS_HEADER, FORWARDED_HEADER},
 };
 
 pub(super) struct ApiService {
@@ -28,16 +28,16 @@ pub(super) struct ApiService {
     long_calls: Arc<Semaphore>,
 }
 
-const MOST_CALLS: usize = 4096;
-const MOST_LONG_CALLS: usize = 8192;
+const MAX_CALLS: usize = 4096;
+const MAX_LONG_CALLS: usize = 8192;
 
 impl ApiService {
     pub(super) fn new(outer: Arc<dyn Admit>, inner: Arc<dyn Admit>) -> Self {
         ApiService {
             outer,
             inner,
-            calls: Arc::new(Semaphore::new(MOST_CALLS)),
-            long_calls: Arc::new(Semaphore::new(MOST_LONG_CALLS)),
+            calls: Arc::new(Semaphore::new(MAX_CALLS)),
+            long_calls: Arc::new(Semaphore::new(MAX_LONG_CALLS)),
         }
     }
 
@@ -62,16 +62,16 @@ impl ApiService {
     where
         M: TryFrom<Q, Error = Malformed>,
     {
-        let passed_on = call.metadata().contains_key(PASSED_ON);
+        let passed_on = call.metadata().contains_key(FORWARDED_HEADER);
         let door = if passed_on { &self.inner } else { &self.outer };
         let api = door
             .admit_peer(credential(call.metadata()), Caller::peer_of(&call))
             .await
             .map_err(status)?;
-        let question = M::try_from(call.into_inner()).map_err(|fault| status(fault.into()))?;
+        let question = M::try_from(call.into_inner()).map_err(|error| status(error.into()))?;
         let mut response = Response::new(ask(&*api, question).await.map_err(status)?);
         if let Ok(members) = api.members().join(",").parse() {
-            response.metadata_mut().insert(MEMBERS, members);
+            response.metadata_mut().insert(MEMBERS_HEADER, members);
         }
         Ok(response)
     }
@@ -150,7 +150,7 @@ impl Controller for ApiService {
     ) -> Result<Response<proto::WaitAnswer>, Status> {
         let _permit = enter(&self.long_calls)?;
         let answer =
-            self.ask(call, |api, (jobs, patience): (Vec<JobId>, _)| api.wait(jobs, patience));
+            self.ask(call, |api, (jobs, timeout): (Vec<JobId>, _)| api.wait(jobs, timeout));
         answer.await.map(|answer| answer.map(Into::into))
     }
 

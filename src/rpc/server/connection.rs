@@ -23,15 +23,15 @@ use tracing::warn;
 
 use crate::rpc::{
     peer::Peer,
-    server::wire::{Trust, Wire},
+    server::maybe_tls::{Trust, MaybeTlsStream},
     tls::Tls,
 };
 
 /// Delay after a failed `accept`, which usually means that the process is briefly out of file descriptors.
-const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Length of the HTTP/2 connection preface (RFC 9113, 3.4). After the preface, keepalive pings detect dead peers.
-const PREFACE: usize = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
+const PREFACE_BYTES: usize = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
 
 /// Accepts connections until `shutdown`, then closes the port and cancels `closed`. A connection that does not send the HTTP/2
 /// preface within `timeout` is closed.
@@ -39,14 +39,14 @@ pub(crate) fn accept(
     listener: TcpListener,
     tls: Option<Tls>,
     look_up_uids: bool,
-    patience: Duration,
+    timeout: Duration,
     shutdown: impl Future<Output = ()> + Send + 'static,
     closed: CancellationToken,
-    cut: CancellationToken,
+    abort: CancellationToken,
 ) -> impl Stream<Item = io::Result<Connection>> {
     let open = (listener, Box::pin(shutdown));
     futures::stream::unfold(Some(open), move |open| {
-        let (closed, cut, tls) = (closed.clone(), cut.clone(), tls.clone());
+        let (closed, abort, tls) = (closed.clone(), abort.clone(), tls.clone());
         async move {
             let (listener, mut shutdown) = open?;
             let accepted = tokio::select! {
@@ -60,7 +60,7 @@ pub(crate) fn accept(
             };
             let peer = Peer::accepted(&stream, look_up_uids);
             Some((
-                Ok(Connection::new(stream, peer, tls.as_ref(), patience, cut)),
+                Ok(Connection::new(stream, peer, tls.as_ref(), timeout, abort)),
                 Some((listener, shutdown)),
             ))
         }
@@ -73,19 +73,19 @@ async fn next(listener: &TcpListener) -> TcpStream {
             Ok((stream, _)) => return stream,
             Err(error) => {
                 warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(PAUSE_AFTER_ERROR).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
 pub(crate) struct Connection {
-    wire: Wire,
+    wire: MaybeTlsStream,
     caller: Caller,
-    cut: CancellationToken,
-    until_cut: Pin<Box<WaitForCancellationFutureOwned>>,
+    abort: CancellationToken,
+    aborted: Pin<Box<WaitForCancellationFutureOwned>>,
     /// `None` once the HTTP/2 preface has arrived.
-    begins: Option<Begins>,
+    preface: Option<PendingPreface>,
 }
 
 /// The client end of a connection.
@@ -96,8 +96,8 @@ pub(crate) struct Caller {
     trust: Arc<OnceLock<Trust>>,
 }
 
-struct Begins {
-    at_the_latest: Pin<Box<Sleep>>,
+struct PendingPreface {
+    deadline: Pin<Box<Sleep>>,
     read: usize,
 }
 
@@ -106,22 +106,22 @@ impl Connection {
         stream: TcpStream,
         peer: Peer,
         tls: Option<&Tls>,
-        patience: Duration,
-        cut: CancellationToken,
+        timeout: Duration,
+        abort: CancellationToken,
     ) -> Self {
         if let Err(error) = stream.set_nodelay(true) {
             warn!(%error, "cannot set TCP_NODELAY; responses on this connection may be delayed");
         }
-        let begins = Begins { at_the_latest: Box::pin(sleep(patience)), read: 0 };
-        let until_cut = Box::pin(cut.clone().cancelled_owned());
+        let preface = PendingPreface { deadline: Box::pin(sleep(timeout)), read: 0 };
+        let aborted = Box::pin(abort.clone().cancelled_owned());
         let address = stream.peer_addr().ok();
-        let wire = Wire::new(stream, tls.and_then(Tls::grpc));
+        let wire = MaybeTlsStream::new(stream, tls.and_then(Tls::grpc));
         let caller = Caller { address, peer, trust: wire.trust() };
-        Connection { wire, caller, until_cut, cut, begins: Some(begins) }
+        Connection { wire, caller, aborted, abort, preface: Some(preface) }
     }
 
-    fn if_whole(&self) -> io::Result<()> {
-        if self.cut.is_cancelled() { Err(io::ErrorKind::ConnectionAborted.into()) } else { Ok(()) }
+    fn check_aborted(&self) -> io::Result<()> {
+        if self.abort.is_cancelled() { Err(io::ErrorKind::ConnectionAborted.into()) } else { Ok(()) }
     }
 }
 
@@ -131,16 +131,16 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.until_cut.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(self.if_whole());
+        if self.aborted.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(self.check_aborted());
         }
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.wire).poll_read(cx, buffer);
-        if let Some(begins) = &mut self.begins {
-            begins.read += buffer.filled().len() - before;
-            if begins.read >= PREFACE {
-                self.begins = None;
-            } else if begins.at_the_latest.as_mut().poll(cx).is_ready() {
+        if let Some(preface) = &mut self.preface {
+            preface.read += buffer.filled().len() - before;
+            if preface.read >= PREFACE_BYTES {
+                self.preface = None;
+            } else if preface.deadline.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
         }
@@ -154,7 +154,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.if_whole()?;
+        self.check_aborted()?;
         Pin::new(&mut self.wire).poll_write(cx, bytes)
     }
 
@@ -163,7 +163,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.if_whole()?;
+        self.check_aborted()?;
         Pin::new(&mut self.wire).poll_write_vectored(cx, slices)
     }
 
@@ -172,7 +172,7 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.if_whole()?;
+        self.check_aborted()?;
         Pin::new(&mut self.wire).poll_flush(cx)
     }
 
@@ -219,28 +219,28 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_that_does_not_begin_to_speak_is_ended_and_one_that_has_may_rest() {
-        let patience = Duration::from_millis(200);
+    async fn connections_time_out_only_before_the_preface() {
+        let timeout = Duration::from_millis(200);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (closed, cut) = (CancellationToken::new(), CancellationToken::new());
-        let accepted = accept(listener, None, false, patience, std::future::pending(), closed, cut);
+        let (closed, abort) = (CancellationToken::new(), CancellationToken::new());
+        let accepted = accept(listener, None, false, timeout, std::future::pending(), closed, abort);
         tokio::pin!(accepted);
-        let mut buffer = [0; PREFACE];
+        let mut buffer = [0; PREFACE_BYTES];
 
         let mut silent = TcpStream::connect(address).await.unwrap();
-        let mut taken = accepted.next().await.unwrap().unwrap();
+        let mut server = accepted.next().await.unwrap().unwrap();
         silent.write_all(b"PRI").await.unwrap();
-        let error = taken.read_exact(&mut buffer).await.unwrap_err();
+        let error = server.read_exact(&mut buffer).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
 
-        let mut speaking = TcpStream::connect(address).await.unwrap();
-        let mut taken = accepted.next().await.unwrap().unwrap();
-        speaking.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
-        taken.read_exact(&mut buffer).await.unwrap();
-        let rested = tokio::time::timeout(patience * 2, taken.read_u8()).await;
-        assert!(rested.is_err(), "an idle connection must stay open");
-        speaking.write_all(b"!").await.unwrap();
-        assert_eq!(taken.read_u8().await.unwrap(), b'!');
+        let mut client = TcpStream::connect(address).await.unwrap();
+        let mut server = accepted.next().await.unwrap().unwrap();
+        client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+        server.read_exact(&mut buffer).await.unwrap();
+        let idle = tokio::time::timeout(timeout * 2, server.read_u8()).await;
+        assert!(idle.is_err(), "an idle connection must stay open");
+        client.write_all(b"!").await.unwrap();
+        assert_eq!(server.read_u8().await.unwrap(), b'!');
     }
 }

@@ -9,7 +9,7 @@ use futures::{StreamExt, future::join_all};
 use prost::Message;
 
 use super::{
-    fake::{Door, Fake, TOKEN, client, client_within, run, services, start},
+    fake::{ClientAdmission, Fake, TOKEN, client, client_within, run, services, start},
     samples,
 };
 use crate::model::{JobId, RuleChange, TaskId, UserName};
@@ -23,14 +23,14 @@ use crate::rpc::{
     proto::{self, controller_client::ControllerClient},
     server::Services,
     transport::bearer,
-    ways::Ways,
+    connector::Connector,
 };
 
 const NOW: Consistency = Consistency::Linearizable;
 const STALE: Consistency = Consistency::Stale;
 
 #[tokio::test]
-async fn every_call_and_every_answer_arrive_whole() {
+async fn requests_and_responses_round_trip() {
     let fake = Arc::new(Fake::default());
     fake.logs.lock().unwrap().push(vec![Ok(samples::chunk(5, "hello"))]);
     let server = run(fake.clone()).await;
@@ -101,7 +101,7 @@ async fn every_call_and_every_answer_arrive_whole() {
     let backup: Vec<_> = api.backup().await.unwrap().map(Result::unwrap).collect().await;
     assert_eq!(backup.concat(), b"a backup");
 
-    let asked = fake.asked();
+    let requests = fake.requests();
     let [invited, revoked, enrolled] = samples::token_changes();
     let expected = [
         format!("{:?}", samples::submit()),
@@ -146,11 +146,11 @@ async fn every_call_and_every_answer_arrive_whole() {
         "TransferLeader { to: None }".into(),
         "backup".into(),
     ];
-    assert_eq!(asked, expected);
+    assert_eq!(requests, expected);
 }
 
 #[tokio::test]
-async fn every_refusal_arrives_word_for_word() {
+async fn errors_round_trip() {
     let fake = Arc::new(Fake::default());
     let server = run(fake.clone()).await;
     let api = client(&[&server.address]);
@@ -165,11 +165,11 @@ async fn every_refusal_arrives_word_for_word() {
         *fake.refusal.lock().unwrap() = Some(error.clone());
         assert_eq!(api.cluster().await, Err(error));
     }
-    assert_eq!(fake.asked().len(), 5, "permanent errors must not be retried");
+    assert_eq!(fake.requests().len(), 5, "permanent errors must not be retried");
 }
 
 #[tokio::test]
-async fn a_long_message_is_cut_to_what_a_header_may_hold() {
+async fn long_error_messages_are_truncated() {
     let server = run(Arc::new(Fake::refusing(ErrorKind::Invalid, &"ü".repeat(50_000)))).await;
     let error = client(&[&server.address]).cluster().await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Invalid);
@@ -177,7 +177,7 @@ async fn a_long_message_is_cut_to_what_a_header_may_hold() {
 }
 
 #[tokio::test]
-async fn only_the_right_token_opens() {
+async fn only_a_valid_token_is_accepted() {
     let server = run(Arc::new(Fake::default())).await;
     let with = |token: Option<&str>| {
         let controllers = vec![server.address.clone()];
@@ -194,8 +194,8 @@ async fn only_the_right_token_opens() {
 }
 
 #[test]
-fn what_cannot_be_asked_is_said_at_once() {
-    let fault = |controllers: &[&str], token: &str| {
+fn invalid_client_configs_are_rejected() {
+    let error = |controllers: &[&str], token: &str| {
         let config = ClientConfig {
             controllers: controllers.iter().map(|it| (*it).to_owned()).collect(),
             token: Some(token.into()),
@@ -204,19 +204,19 @@ fn what_cannot_be_asked_is_said_at_once() {
         Client::new(config).unwrap_err().message
     };
     assert_eq!(
-        fault(&[], TOKEN),
+        error(&[], TOKEN),
         "no controller address given: set DRIGS_CONTROLLERS (such as 10.0.0.5:7070,10.0.0.6:7070)"
     );
     for address in ["here", "here:", ":7070", "here:70700", "here:0", "http://here:7070"] {
         assert_eq!(
-            fault(&["10.0.0.1:7070", address], TOKEN),
+            error(&["10.0.0.1:7070", address], TOKEN),
             format!(
                 "invalid controller address `{address}`: expected HOST:PORT, such as 10.0.0.5:7070"
             )
         );
     }
     assert_eq!(
-        fault(&["here:7070"], "a\nb"),
+        error(&["here:7070"], "a\nb"),
         "the token contains a line break or another invalid character"
     );
 }
@@ -229,7 +229,7 @@ fn secrets_are_not_printed() {
 }
 
 #[tokio::test]
-async fn a_request_that_makes_no_sense_names_its_field() {
+async fn invalid_request_errors_name_the_field() {
     let server = run(Arc::new(Fake::default())).await;
     let api = client(&[&server.address]);
     let too_many = JobFilter { limit: 10_001, ..samples::filter() };
@@ -253,7 +253,7 @@ async fn a_request_that_makes_no_sense_names_its_field() {
 }
 
 #[tokio::test]
-async fn a_message_over_the_limit_is_refused_and_the_next_one_taken() {
+async fn an_oversized_message_fails_only_its_own_call() {
     let fake = Arc::new(Fake::default());
     let server = run(fake.clone()).await;
     let api = client(&[&server.address]);
@@ -261,38 +261,38 @@ async fn a_message_over_the_limit_is_refused_and_the_next_one_taken() {
     large.spec.command.push("x".repeat(17 << 20));
     let error = api.submit(large.clone()).await.unwrap_err();
     let length = proto::SubmitRequest::from(large.clone()).encoded_len();
-    let fault = format!("the message is {length} bytes; the limit is 16777216 bytes");
-    assert_eq!(error, ApiError::new(ErrorKind::Invalid, fault));
+    let message = format!("the message is {length} bytes; the limit is 16777216 bytes");
+    assert_eq!(error, ApiError::new(ErrorKind::Invalid, message));
 
     let address = format!("http://{}", server.address);
-    let mut careless = ControllerClient::connect(address).await.unwrap();
+    let mut raw_client = ControllerClient::connect(address).await.unwrap();
     let mut request = tonic::Request::new(proto::SubmitRequest::from(large));
     request.metadata_mut().insert("authorization", bearer(TOKEN).unwrap());
-    let status = careless.submit(request).await.unwrap_err();
+    let status = raw_client.submit(request).await.unwrap_err();
     assert_eq!(from_status(&status), Failure::Answered(error));
 
     assert_eq!(api.submit(samples::submit()).await, Ok(samples::submitted()));
-    assert_eq!(fake.asked().len(), 1);
+    assert_eq!(fake.requests().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_client_serves_five_hundred_at_once() {
-    let fake = Arc::new(Fake { pause: Duration::from_millis(50), ..Fake::default() });
+    let fake = Arc::new(Fake { delay: Duration::from_millis(50), ..Fake::default() });
     let server = run(fake.clone()).await;
     let api = client(&[&server.address]);
     let answers = join_all((0..500).map(|_| api.submit(samples::submit()))).await;
     assert!(answers.iter().all(|answer| *answer == Ok(samples::submitted())));
-    assert_eq!(fake.asked().len(), 500);
+    assert_eq!(fake.requests().len(), 500);
 }
 
 #[tokio::test]
-async fn waiting_goes_on_until_it_is_over() {
+async fn wait_polls_until_done_or_timeout() {
     let fake = Arc::new(Fake::default());
     fake.waits_left.store(3, Ordering::SeqCst);
     let server = run(fake.clone()).await;
     let api = client(&[&server.address]);
     assert_eq!(api.wait(vec![JobId(1)], Duration::from_secs(20)).await, Ok(samples::wait_answer()));
-    assert_eq!(fake.asked().len(), 4);
+    assert_eq!(fake.requests().len(), 4);
 
     fake.waits_left.store(usize::MAX, Ordering::SeqCst);
     let waited = api.wait(vec![JobId(1)], Duration::from_millis(150)).await.unwrap();
@@ -300,9 +300,9 @@ async fn waiting_goes_on_until_it_is_over() {
 }
 
 #[tokio::test]
-async fn a_call_that_was_passed_on_is_not_passed_on_again() {
-    let (front, local) = (Arc::new(Fake::default()), Arc::new(Fake::default()));
-    let (outer, inner) = (Arc::new(Door(front.clone())), Arc::new(Door(local.clone())));
+async fn forwarded_calls_are_not_forwarded_again() {
+    let (router, local) = (Arc::new(Fake::default()), Arc::new(Fake::default()));
+    let (outer, inner) = (Arc::new(ClientAdmission(router.clone())), Arc::new(ClientAdmission(local.clone())));
     let services = Services::default().api(outer, inner);
     let server = start(super::fake::any_port().await, services).await;
     let config = ClientConfig {
@@ -310,14 +310,14 @@ async fn a_call_that_was_passed_on_is_not_passed_on_again() {
         token: Some(TOKEN.into()),
         deadline: Duration::from_secs(60),
     };
-    Client::passing_on(Ways::Tcp, config.clone()).unwrap().cluster().await.unwrap();
-    assert_eq!((front.asked().len(), local.asked().len()), (0, 1));
+    Client::forwarding(Connector::Tcp, config.clone()).unwrap().cluster().await.unwrap();
+    assert_eq!((router.requests().len(), local.requests().len()), (0, 1));
     Client::new(config).unwrap().cluster().await.unwrap();
-    assert_eq!((front.asked().len(), local.asked().len()), (1, 1));
+    assert_eq!((router.requests().len(), local.requests().len()), (1, 1));
 }
 
 #[tokio::test]
-async fn an_overloaded_controller_is_asked_again() {
+async fn overloaded_calls_are_retried() {
     let fake = Arc::new(Fake::refusing(ErrorKind::Overloaded, "too much"));
     let server = start(super::fake::any_port().await, services(fake.clone())).await;
     let api = client_within(&[&server.address], Duration::from_secs(3));
@@ -325,7 +325,7 @@ async fn an_overloaded_controller_is_asked_again() {
         api.submit(samples::submit()).await,
         Err(ApiError::new(ErrorKind::Overloaded, "too much"))
     );
-    assert!(fake.asked().len() > 2);
+    assert!(fake.requests().len() > 2);
     *fake.refusal.lock().unwrap() = None;
     assert_eq!(api.submit(samples::submit()).await, Ok(samples::submitted()));
 }

@@ -20,11 +20,11 @@ use crate::model::{JobId, UserName};
 use crate::rpc::{
     api::{Acted, Api, ApiError, ErrorKind, JobAction, TargetRef},
     client::{Client, ClientConfig},
-    ways::Ways,
+    connector::Connector,
 };
 
 #[tokio::test]
-async fn a_controller_that_refuses_is_passed_over_and_the_good_one_remembered() {
+async fn the_client_stays_with_the_working_controller() {
     let follower = Arc::new(Fake::refusing(ErrorKind::Unavailable, "no leader"));
     let leader = Arc::new(Fake::default());
     let (first, second) = (run(follower.clone()).await, run(leader.clone()).await);
@@ -32,11 +32,11 @@ async fn a_controller_that_refuses_is_passed_over_and_the_good_one_remembered() 
     for _ in 0..3 {
         assert_eq!(api.submit(samples::submit()).await, Ok(samples::submitted()));
     }
-    assert_eq!((follower.asked().len(), leader.asked().len()), (1, 3));
+    assert_eq!((follower.requests().len(), leader.requests().len()), (1, 3));
 }
 
 #[tokio::test]
-async fn when_nobody_is_there_it_says_whom_it_tried() {
+async fn the_error_lists_unreachable_addresses() {
     let (one, two) = (dead_address().await, dead_address().await);
     let api = client_within(&[&one, &two], Duration::from_secs(1));
     let began = Instant::now();
@@ -55,17 +55,17 @@ async fn when_nobody_is_there_it_says_whom_it_tried() {
 }
 
 #[tokio::test]
-async fn whoever_wants_to_hears_once_that_a_call_takes_long() {
+async fn the_slow_call_callback_runs_once() {
     let api = client_within(&[&dead_address().await], Duration::from_millis(3500));
-    let (sender, told) = std::sync::mpsc::channel();
-    api.when_it_takes_long(move |left| sender.send(left).unwrap());
+    let (sender, notices) = std::sync::mpsc::channel();
+    api.on_slow_call(move |left| sender.send(left).unwrap());
     assert_eq!(api.cluster().await.unwrap_err().kind, ErrorKind::Unavailable);
-    let told: Vec<Duration> = told.iter().collect();
-    assert!(matches!(&*told, [left] if *left <= Duration::from_millis(1500)), "{told:?}");
+    let notices: Vec<Duration> = notices.iter().collect();
+    assert!(matches!(&*notices, [left] if *left <= Duration::from_millis(1500)), "{notices:?}");
 }
 
 #[tokio::test]
-async fn when_nobody_leads_it_says_so() {
+async fn the_error_reports_a_missing_leader() {
     let server = run(Arc::new(Fake::refusing(ErrorKind::Unavailable, "no leader"))).await;
     let dead = dead_address().await;
     let api = client_within(&[&server.address, &dead], Duration::from_secs(3));
@@ -82,29 +82,29 @@ async fn when_nobody_leads_it_says_so() {
 }
 
 #[tokio::test]
-async fn the_one_that_lives_is_heard_beside_those_that_are_gone() {
+async fn the_error_includes_a_slow_controllers_reply() {
     let refusal = ApiError::new(ErrorKind::Unavailable, "no leader");
     let living = run(Arc::new(Fake {
         refusal: std::sync::Mutex::new(Some(refusal)),
         // During this delay the client tries the other addresses, which refuse at once.
-        pause: Duration::from_millis(900),
+        delay: Duration::from_millis(900),
         ..Fake::default()
     }))
     .await;
     let (one, two) = (dead_address().await, dead_address().await);
     let api = client_within(&[&living.address, &one, &two], Duration::from_secs(3));
     let error = api.submit(samples::submit()).await.unwrap_err();
-    let its_word = format!("{} (no leader)", living.address);
+    let expected = format!("{} (no leader)", living.address);
     assert!(error.message.starts_with("no controller could answer: tried "), "{error}");
-    assert!(error.message.contains(&its_word), "{error}");
+    assert!(error.message.contains(&expected), "{error}");
 }
 
 #[tokio::test]
-async fn what_a_controller_said_is_not_forgotten_when_the_time_is_up() {
+async fn a_final_timeout_does_not_hide_an_earlier_error() {
     let refusal = ApiError::new(ErrorKind::Unavailable, "no quorum");
     let server = run(Arc::new(Fake {
         refusal: std::sync::Mutex::new(Some(refusal)),
-        pause: Duration::from_millis(800),
+        delay: Duration::from_millis(800),
         ..Fake::default()
     }))
     .await;
@@ -118,7 +118,7 @@ async fn what_a_controller_said_is_not_forgotten_when_the_time_is_up() {
 }
 
 #[tokio::test]
-async fn an_unknown_name_is_named() {
+async fn the_error_names_an_unresolved_host() {
     let api = client_within(&["no-such-host.invalid:7070"], Duration::from_millis(100));
     let error = api.cluster().await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Unavailable);
@@ -137,7 +137,7 @@ async fn a_name_with_several_addresses_is_tried_at_each() {
 }
 
 #[tokio::test]
-async fn a_controller_that_hangs_does_not_eat_the_deadline() {
+async fn a_hung_controller_does_not_use_up_the_deadline() {
     let hanging = run(Arc::new(Fake { hangs: true, ..Fake::default() })).await;
     // Accepts connections and never responds, like a stopped process.
     let silent = any_port().await;
@@ -156,7 +156,7 @@ async fn a_controller_that_hangs_does_not_eat_the_deadline() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_go_on_while_controllers_are_killed_and_restarted() {
-    let fake = Arc::new(Fake { pause: Duration::from_millis(5), ..Fake::default() });
+    let fake = Arc::new(Fake { delay: Duration::from_millis(5), ..Fake::default() });
     let mut servers = [run(fake.clone()).await, run(fake.clone()).await];
     let addresses = servers.each_ref().map(|server| server.address.clone());
     let api = client(&addresses.each_ref().map(String::as_str));
@@ -200,36 +200,36 @@ async fn bind(socket: std::net::SocketAddr) -> TcpListener {
 }
 
 #[tokio::test]
-async fn passing_on_makes_one_try() {
+async fn forwarding_does_not_retry() {
     let dead = dead_address().await;
     let config = ClientConfig {
         controllers: vec![dead.clone()],
         token: None,
         deadline: Duration::from_secs(30),
     };
-    let error = Client::passing_on(Ways::Tcp, config).unwrap().cluster().await.unwrap_err();
+    let error = Client::forwarding(Connector::Tcp, config).unwrap().cluster().await.unwrap_err();
     let message = format!("the leader at {dead}: connection refused");
     assert_eq!(error, ApiError::new(ErrorKind::Unavailable, message));
 }
 
 #[tokio::test]
-async fn shutdown_finishes_what_is_under_way_and_closes_the_port_at_once() {
-    let fake = Arc::new(Fake { pause: Duration::from_millis(100), ..Fake::default() });
+async fn shutdown_drains_calls_and_closes_the_port() {
+    let fake = Arc::new(Fake { delay: Duration::from_millis(100), ..Fake::default() });
     let long = Duration::from_secs(60);
     let server = start_with_drain(any_port().await, services(fake.clone()), long).await;
     let api = client_within(&[&server.address], Duration::from_secs(3));
-    let under_way = tokio::spawn(api.clone().submit(samples::submit()));
-    until(|| !fake.asked().is_empty()).await;
+    let in_flight = tokio::spawn(api.clone().submit(samples::submit()));
+    until(|| !fake.requests().is_empty()).await;
     server.shutdown.cancel();
     let socket = server.socket();
     until_refused(socket).await;
-    assert_eq!(under_way.await.unwrap(), Ok(samples::submitted()));
+    assert_eq!(in_flight.await.unwrap(), Ok(samples::submitted()));
     assert_eq!(api.cluster().await.unwrap_err().kind, ErrorKind::Unavailable);
     server.task.await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn what_is_to_be_done_once_is_asked_for_again_under_the_same_key() {
+async fn job_actions_are_retried_with_the_same_key() {
     let silent = Arc::new(Fake { hangs: true, ..Fake::default() });
     let good = Arc::new(Fake::default());
     let (one, two) = (run(silent.clone()).await, run(good.clone()).await);
@@ -242,15 +242,15 @@ async fn what_is_to_be_done_once_is_asked_for_again_under_the_same_key() {
 }
 
 #[tokio::test]
-async fn who_knows_no_keys_is_asked_once() {
-    let old = Arc::new(Fake { knows_no_keys: true, ..Fake::default() });
+async fn job_actions_are_not_retried_without_key_support() {
+    let old = Arc::new(Fake { rejects_keys: true, ..Fake::default() });
     let other = Arc::new(Fake::default());
     let (one, two) = (run(old.clone()).await, run(other.clone()).await);
     let api = client_within(&[&one.address, &two.address], Duration::from_secs(3));
     let error = requeue(&api).await.unwrap_err();
     assert!(error.message.ends_with("may or may not have been applied"), "{error}");
     assert_eq!(old.keys.lock().unwrap().iter().filter(|key| key.is_none()).count(), 1);
-    assert_eq!(other.asked(), [""; 0], "the action must not be sent to a second controller");
+    assert_eq!(other.requests(), [""; 0], "the action must not be sent to a second controller");
 }
 
 async fn requeue(api: &Client) -> Result<Acted, ApiError> {
@@ -259,8 +259,8 @@ async fn requeue(api: &Client) -> Result<Acted, ApiError> {
 
 #[tokio::test]
 async fn a_client_finds_the_controllers_that_took_over() {
-    let heir = run(Arc::new(Fake::default())).await;
-    let members = vec![dead_address().await, heir.address.clone()];
+    let successor = run(Arc::new(Fake::default())).await;
+    let members = vec![dead_address().await, successor.address.clone()];
     let given = run(Arc::new(Fake { members, ..Fake::default() })).await;
     let api = client(&[&given.address]);
     assert_eq!(api.cluster().await, Ok(samples::cluster()));
@@ -269,12 +269,12 @@ async fn a_client_finds_the_controllers_that_took_over() {
 }
 
 #[tokio::test]
-async fn shutdown_cuts_what_would_never_end() {
+async fn shutdown_aborts_hung_calls() {
     let fake = Arc::new(Fake { hangs: true, ..Fake::default() });
     let server = run(fake.clone()).await;
     let api = client_within(&[&server.address], Duration::from_secs(2));
     let hanging = tokio::spawn(api.cluster());
-    until(|| !fake.asked().is_empty()).await;
+    until(|| !fake.requests().is_empty()).await;
     let began = Instant::now();
     server.shutdown.cancel();
     server.task.await.unwrap().unwrap();

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::samples;
 use crate::model::{Explanation, IdempotencyKey, JobId, Queue, RuleChange, Rules, TokenChange};
 use crate::rpc::{
-    access::{Admit, AdmitWorker, Voice},
+    access::{Admit, AdmitWorker, WorkerPrincipal},
     api::{
         ActRequest, Acted, Answer, Api, ApiError, BackupStream, ClusterView, Consistency,
         ErrorKind, EventFilter, EventPage, GpuView, JobDetail, JobFilter, JobPage, LogChunk,
@@ -36,16 +36,16 @@ pub struct Fake {
     /// Never respond.
     pub hangs: bool,
     /// The delay of each response.
-    pub pause: Duration,
+    pub delay: Duration,
     /// Number of `wait` calls that still report unfinished jobs.
     pub waits_left: AtomicUsize,
     /// The chunks that `logs` streams, one list per call.
     pub logs: Mutex<Vec<Vec<Result<LogChunk, ApiError>>>>,
-    pub asked: Mutex<Vec<String>>,
+    pub requests: Mutex<Vec<String>>,
     /// The idempotency keys of the job actions received.
     pub keys: Mutex<Vec<Option<IdempotencyKey>>>,
     /// Reject job actions with a key, like an older controller, and hang on those without one.
-    pub knows_no_keys: bool,
+    pub rejects_keys: bool,
     pub members: Vec<String>,
 }
 
@@ -54,12 +54,12 @@ impl Fake {
         Fake { refusal: Mutex::new(Some(ApiError::new(kind, message))), ..Fake::default() }
     }
 
-    pub fn asked(&self) -> Vec<String> {
-        self.asked.lock().unwrap().clone()
+    pub fn requests(&self) -> Vec<String> {
+        self.requests.lock().unwrap().clone()
     }
 
-    fn answer<T: Send + 'static>(&self, question: String, answer: T) -> Answer<T> {
-        self.asked.lock().unwrap().push(question);
+    fn answer<T: Send + 'static>(&self, request: String, answer: T) -> Answer<T> {
+        self.requests.lock().unwrap().push(request);
         if self.hangs {
             return std::future::pending().boxed();
         }
@@ -67,9 +67,9 @@ impl Fake {
             Some(error) => Err(error),
             None => Ok(answer),
         };
-        let pause = self.pause;
+        let delay = self.delay;
         async move {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
             answer
         }
         .boxed()
@@ -103,7 +103,7 @@ impl Api for Fake {
 
     fn act_once(&self, ActRequest { target, action, by, key }: ActRequest) -> Answer<Acted> {
         self.keys.lock().unwrap().push(key.clone());
-        match (self.knows_no_keys, key) {
+        match (self.rejects_keys, key) {
             (true, None) => return std::future::pending().boxed(),
             (true, Some(_)) => {
                 let error = ApiError::new(ErrorKind::Invalid, "field `target` is missing");
@@ -114,11 +114,11 @@ impl Api for Fake {
         self.answer(format!("{target:?} {action:?} {by:?}"), samples::acted())
     }
 
-    fn wait(&self, jobs: Vec<JobId>, patience: Duration) -> Answer<WaitAnswer> {
+    fn wait(&self, jobs: Vec<JobId>, timeout: Duration) -> Answer<WaitAnswer> {
         let left = self.waits_left.load(Ordering::SeqCst);
         self.waits_left.store(left.saturating_sub(1), Ordering::SeqCst);
         let answer = WaitAnswer { done: left == 0, ..samples::wait_answer() };
-        self.answer(format!("{jobs:?} within {} s", patience.as_secs_f64().ceil()), answer)
+        self.answer(format!("{jobs:?} within {} s", timeout.as_secs_f64().ceil()), answer)
     }
 
     fn logs(&self, request: LogRequest) -> Answer<LogStream> {
@@ -204,23 +204,23 @@ pub async fn run(api: Arc<Fake>) -> Running {
 }
 
 pub fn services(api: Arc<Fake>) -> Services {
-    let door = Arc::new(Door(api));
-    Services::default().api(door.clone(), door)
+    let admission = Arc::new(ClientAdmission(api));
+    Services::default().api(admission.clone(), admission)
 }
 
 /// Admits workers that present [`TOKEN`].
-pub struct Gate;
+pub struct WorkerAdmission;
 
-impl AdmitWorker for Gate {
-    fn admit_worker(&self, credential: Option<&str>, _: Option<IpAddr>) -> Answer<Voice> {
-        std::future::ready(check_token(credential).map(|()| Voice::Any)).boxed()
+impl AdmitWorker for WorkerAdmission {
+    fn admit_worker(&self, credential: Option<&str>, _: Option<IpAddr>) -> Answer<WorkerPrincipal> {
+        std::future::ready(check_token(credential).map(|()| WorkerPrincipal::Any)).boxed()
     }
 }
 
 /// Admits clients that present [`TOKEN`].
-pub struct Door(pub Arc<Fake>);
+pub struct ClientAdmission(pub Arc<Fake>);
 
-impl Admit for Door {
+impl Admit for ClientAdmission {
     fn admit(&self, credential: Option<&str>, _: Option<IpAddr>) -> Answer<Arc<dyn Api>> {
         let admitted = check_token(credential).map(|()| self.0.clone() as Arc<dyn Api>);
         std::future::ready(admitted).boxed()
@@ -230,8 +230,8 @@ impl Admit for Door {
 fn check_token(credential: Option<&str>) -> Result<(), ApiError> {
     match credential {
         Some(TOKEN) => Ok(()),
-        Some(_) => Err(auth::wrong()),
-        None => Err(auth::missing()),
+        Some(_) => Err(auth::invalid_token()),
+        None => Err(auth::missing_token()),
     }
 }
 

@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use uuid::Uuid;
 
 use super::{
-    fake::{Fake, Gate, TOKEN, any_port, client, client_within, dead_address, run, start},
+    fake::{Fake, WorkerAdmission, TOKEN, any_port, client, client_within, dead_address, run, start},
     samples,
 };
 use crate::model::{
@@ -23,7 +23,7 @@ use crate::model::{
     WorkerId,
 };
 use crate::rpc::{
-    access::Voice,
+    access::WorkerPrincipal,
     api::{Answer, Api, ApiError, ErrorKind, LogChunk},
     hub_client::HubClient,
     server::{Hub, Inbound, LogUpload, Outbound, Services},
@@ -35,7 +35,7 @@ fn broken() -> Result<LogChunk, ApiError> {
 }
 
 #[tokio::test]
-async fn a_broken_log_goes_on_where_it_was_on_another_controller() {
+async fn a_broken_log_resumes_on_another_controller() {
     let (one, two) = (Arc::new(Fake::default()), Arc::new(Fake::default()));
     one.logs.lock().unwrap().push(vec![
         Ok(samples::chunk(100, "first ")),
@@ -68,12 +68,12 @@ async fn a_broken_log_goes_on_where_it_was_on_another_controller() {
         request.from = from;
         format!("{request:?}")
     };
-    assert_eq!(one.asked(), [format!("{:?}", samples::log_request()), resumed(119)]);
-    assert_eq!(two.asked(), [resumed(113)]);
+    assert_eq!(one.requests(), [format!("{:?}", samples::log_request()), resumed(119)]);
+    assert_eq!(two.requests(), [resumed(113)]);
 }
 
 #[tokio::test]
-async fn a_log_that_breaks_for_good_says_why() {
+async fn a_permanent_log_failure_is_reported() {
     let fake = Arc::new(Fake::default());
     let server = run(fake.clone()).await;
     let gone = ApiError::new(ErrorKind::NotFound, "the output is gone");
@@ -88,26 +88,26 @@ async fn a_log_that_breaks_for_good_says_why() {
     let message =
         format!("no controller could answer: tried {} (the leader changed)", server.address);
     assert_eq!(chunks, [Err(ApiError::new(ErrorKind::Unavailable, message))]);
-    assert!(fake.asked().len() < 50, "the client must back off between retries");
+    assert!(fake.requests().len() < 50, "the client must back off between retries");
 }
 
 type OpenSession = (Inbound, Option<SocketAddr>, mpsc::Sender<ControllerMessage>);
 type OpenUpload = (u64, LogUpload, oneshot::Sender<()>);
 
 /// A hub that hands its sessions and uploads to the test.
-struct Switchboard {
+struct FakeHub {
     sessions: mpsc::UnboundedSender<OpenSession>,
     uploads: mpsc::UnboundedSender<OpenUpload>,
 }
 
-impl Hub for Switchboard {
-    fn session(&self, inbound: Inbound, peer: Option<SocketAddr>, _: Voice) -> Outbound {
+impl Hub for FakeHub {
+    fn session(&self, inbound: Inbound, peer: Option<SocketAddr>, _: WorkerPrincipal) -> Outbound {
         let (sender, receiver) = mpsc::channel(8);
         self.sessions.send((inbound, peer, sender)).unwrap();
         ReceiverStream::new(receiver).boxed()
     }
 
-    fn log_upload(&self, stream: u64, chunks: LogUpload, _: Voice) -> Answer<()> {
+    fn log_upload(&self, stream: u64, chunks: LogUpload, _: WorkerPrincipal) -> Answer<()> {
         let (done, wait) = oneshot::channel();
         self.uploads.send((stream, chunks, done)).unwrap();
         async move { wait.await.map_err(|_| ApiError::new(ErrorKind::NotFound, "nobody reads")) }
@@ -120,18 +120,18 @@ impl Hub for Switchboard {
     }
 }
 
-struct Exchange {
+struct HubServer {
     sessions: mpsc::UnboundedReceiver<OpenSession>,
     uploads: mpsc::UnboundedReceiver<OpenUpload>,
     server: super::fake::Running,
 }
 
-async fn exchange() -> Exchange {
+async fn start_hub() -> HubServer {
     let (sessions, sessions_out) = mpsc::unbounded_channel();
     let (uploads, uploads_out) = mpsc::unbounded_channel();
-    let hub = Arc::new(Switchboard { sessions, uploads });
-    let server = start(any_port().await, Services::default().hub(hub, Arc::new(Gate))).await;
-    Exchange { sessions: sessions_out, uploads: uploads_out, server }
+    let hub = Arc::new(FakeHub { sessions, uploads });
+    let server = start(any_port().await, Services::default().hub(hub, Arc::new(WorkerAdmission))).await;
+    HubServer { sessions: sessions_out, uploads: uploads_out, server }
 }
 
 fn hello() -> WorkerMessage {
@@ -149,11 +149,11 @@ fn hello() -> WorkerMessage {
 }
 
 #[tokio::test]
-async fn a_session_carries_both_ways() {
-    let mut exchange = exchange().await;
-    let hub = HubClient::dial(&exchange.server.address, Some(TOKEN)).await.unwrap();
+async fn session_messages_round_trip() {
+    let mut fixture = start_hub().await;
+    let hub = HubClient::dial(&fixture.server.address, Some(TOKEN)).await.unwrap();
     let mut session = hub.session().await.unwrap();
-    let (mut inbound, peer, outbound) = exchange.sessions.recv().await.unwrap();
+    let (mut inbound, peer, outbound) = fixture.sessions.recv().await.unwrap();
     assert!(peer.is_some_and(|peer| peer.ip().is_loopback()));
 
     let reports = [
@@ -225,11 +225,11 @@ async fn a_session_carries_both_ways() {
 }
 
 #[tokio::test]
-async fn a_thousand_tasks_travel_with_one_spec() {
-    let mut exchange = exchange().await;
-    let hub = HubClient::dial(&exchange.server.address, Some(TOKEN)).await.unwrap();
+async fn array_tasks_share_one_spec_on_the_wire() {
+    let mut fixture = start_hub().await;
+    let hub = HubClient::dial(&fixture.server.address, Some(TOKEN)).await.unwrap();
     let mut session = hub.session().await.unwrap();
-    let (_inbound, _, outbound) = exchange.sessions.recv().await.unwrap();
+    let (_inbound, _, outbound) = fixture.sessions.recv().await.unwrap();
     let mut spec = samples::spec();
     spec.env.insert("LARGE".into(), "x".repeat(1 << 20));
     let message =
@@ -242,27 +242,27 @@ async fn a_thousand_tasks_travel_with_one_spec() {
 
 #[tokio::test]
 async fn both_ends_notice_when_the_other_is_gone() {
-    let mut exchange = exchange().await;
-    let hub = HubClient::dial(&exchange.server.address, Some(TOKEN)).await.unwrap();
+    let mut fixture = start_hub().await;
+    let hub = HubClient::dial(&fixture.server.address, Some(TOKEN)).await.unwrap();
     let session = hub.session().await.unwrap();
-    let (mut inbound, _, outbound) = exchange.sessions.recv().await.unwrap();
+    let (mut inbound, _, outbound) = fixture.sessions.recv().await.unwrap();
     drop(session);
     let _ = inbound.next().await;
     assert_eq!(inbound.next().await, None);
     outbound.closed().await;
 
     let mut session = hub.session().await.unwrap();
-    let _held = exchange.sessions.recv().await.unwrap();
-    exchange.server.kill().await;
+    let _held = fixture.sessions.recv().await.unwrap();
+    fixture.server.kill().await;
     let last = session.inbound.next().await.unwrap().unwrap_err();
     assert_eq!(last.kind, ErrorKind::Unavailable);
     assert_eq!(session.inbound.next().await, None);
 }
 
 #[tokio::test]
-async fn a_worker_that_may_not_enter_is_told_why() {
-    let exchange = exchange().await;
-    let hub = HubClient::dial(&exchange.server.address, Some("guess")).await.unwrap();
+async fn worker_connection_errors_give_the_cause() {
+    let fixture = start_hub().await;
+    let hub = HubClient::dial(&fixture.server.address, Some("guess")).await.unwrap();
     assert_eq!(hub.session().await.unwrap_err().kind, ErrorKind::Denied);
 
     let dead = dead_address().await;
@@ -273,30 +273,30 @@ async fn a_worker_that_may_not_enter_is_told_why() {
 }
 
 #[tokio::test]
-async fn a_worker_that_makes_no_sense_ends_its_session() {
-    let mut exchange = exchange().await;
-    let hub = HubClient::dial(&exchange.server.address, Some(TOKEN)).await.unwrap();
+async fn a_malformed_message_ends_the_session() {
+    let mut fixture = start_hub().await;
+    let hub = HubClient::dial(&fixture.server.address, Some(TOKEN)).await.unwrap();
     let session = hub.session().await.unwrap();
-    let (mut inbound, _, _outbound) = exchange.sessions.recv().await.unwrap();
+    let (mut inbound, _, _outbound) = fixture.sessions.recv().await.unwrap();
     let WorkerMessage::Hello(mut absurd) = hello() else { unreachable!() };
     absurd.registration.cpus = crate::model::MilliCpus(u64::MAX);
     session.outbound.send(WorkerMessage::Hello(absurd)).await.unwrap();
-    let fault = "field `registration.milli_cpus` is above a million cores";
-    assert_eq!(inbound.next().await, Some(Err(ApiError::new(ErrorKind::Invalid, fault))));
+    let error = "field `registration.milli_cpus` is above a million cores";
+    assert_eq!(inbound.next().await, Some(Err(ApiError::new(ErrorKind::Invalid, error))));
     assert_eq!(inbound.next().await, None);
 }
 
 #[tokio::test]
-async fn output_is_uploaded_until_either_end_has_enough() {
-    let mut exchange = exchange().await;
-    let hub = HubClient::dial(&exchange.server.address, Some(TOKEN)).await.unwrap();
+async fn uploads_stop_when_either_end_closes() {
+    let mut fixture = start_hub().await;
+    let hub = HubClient::dial(&fixture.server.address, Some(TOKEN)).await.unwrap();
     let gone = ApiError::new(ErrorKind::Internal, "the disk is gone");
     let chunks = vec![Ok(samples::chunk(0, "a")), Err(gone.clone()), Ok(samples::chunk(1, "b"))];
     let uploading = tokio::spawn({
         let hub = hub.clone();
         async move { hub.upload_log(4, stream::iter(chunks)).await }
     });
-    let (number, mut upload, done) = exchange.uploads.recv().await.unwrap();
+    let (number, mut upload, done) = fixture.uploads.recv().await.unwrap();
     assert_eq!(number, 4);
     assert_eq!(upload.next().await, Some(Ok(samples::chunk(0, "a"))));
     assert_eq!(upload.next().await, Some(Err(gone)));
@@ -312,7 +312,7 @@ async fn output_is_uploaded_until_either_end_has_enough() {
         Some((Ok(samples::chunk(0, "more")), held))
     });
     let uploading = tokio::spawn(async move { hub.upload_log(5, endless).await });
-    let (_, mut upload, done) = exchange.uploads.recv().await.unwrap();
+    let (_, mut upload, done) = fixture.uploads.recv().await.unwrap();
     assert!(upload.next().await.unwrap().is_ok());
     drop((upload, done));
     let error = uploading.await.unwrap().unwrap_err();

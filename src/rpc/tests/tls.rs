@@ -16,13 +16,13 @@ use super::{
 use crate::rpc::{
     api::{Api, ApiError, ErrorKind},
     client::{Client, ClientConfig},
-    server::{Services, serve, wire::Wire},
+    server::{Services, serve, maybe_tls::MaybeTlsStream},
     tls::{CONTROLLER, Tls},
-    ways::Ways,
+    connector::Connector,
 };
 
 /// Writes a new CA, a controller certificate (`own`) and a certificate for another name (`other`).
-fn certify(dir: &Path) {
+fn write_certs(dir: &Path) {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let key = KeyPair::generate().unwrap();
@@ -38,9 +38,9 @@ fn certify(dir: &Path) {
     }
 }
 
-fn of(dir: &Path, file: &str) -> Tls {
+fn load(dir: &Path, file: &str) -> Tls {
     let path = |end: &str| dir.join(format!("{file}.{end}"));
-    Tls::of_controller(dir.join("ca.pem"), path("pem"), path("key")).unwrap()
+    Tls::for_controller(dir.join("ca.pem"), path("pem"), path("key")).unwrap()
 }
 
 async fn start(services: Services, tls: Tls) -> (String, JoinHandle<std::io::Result<()>>) {
@@ -50,55 +50,55 @@ async fn start(services: Services, tls: Tls) -> (String, JoinHandle<std::io::Res
     (address, tokio::spawn(serving))
 }
 
-async fn ask(address: &str, ways: impl Into<Ways>) -> Result<(), ApiError> {
+async fn call(address: &str, connector: impl Into<Connector>) -> Result<(), ApiError> {
     let config = ClientConfig {
         controllers: vec![address.to_owned()],
         token: Some(TOKEN.into()),
         deadline: Duration::from_secs(5),
     };
-    let answer = Client::over(ways.into(), config).unwrap().cluster().await;
+    let answer = Client::over(connector.into(), config).unwrap().cluster().await;
     answer.map(|cluster| assert_eq!(cluster, samples::cluster()))
 }
 
 #[tokio::test]
-async fn what_controllers_say_to_each_other_is_for_controllers() {
+async fn peer_routes_require_a_controller_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    certify(dir);
-    let people = || Tls::towards(dir.join("ca.pem")).unwrap();
+    write_certs(dir);
+    let client = || Tls::for_client(dir.join("ca.pem")).unwrap();
     let denied = |message: &str| Err(ApiError::new(ErrorKind::Denied, message));
 
-    let (open, serving) = start(services(Arc::new(Fake::default())), of(dir, "own")).await;
-    assert_eq!(ask(&open, Some(people())).await, Ok(()));
-    assert_eq!(ask(&open, Some(of(dir, "own"))).await, Ok(()));
+    let (open, serving) = start(services(Arc::new(Fake::default())), load(dir, "own")).await;
+    assert_eq!(call(&open, Some(client())).await, Ok(()));
+    assert_eq!(call(&open, Some(load(dir, "own"))).await, Ok(()));
     let plain =
         "this cluster requires TLS: set --tls-ca or DRIGS_TLS_CA to the cluster's CA certificate";
-    assert_eq!(ask(&open, None).await, denied(plain));
+    assert_eq!(call(&open, None).await, denied(plain));
     serving.abort();
 
     let routes = services(Arc::new(Fake::default())).into_routes();
-    let (inner, serving) = start(Services::default().merge(routes), of(dir, "own")).await;
-    let strangers = "this call requires a controller certificate";
-    assert_eq!(ask(&inner, Some(people())).await, denied(strangers));
-    assert_eq!(ask(&inner, Some(of(dir, "other"))).await, denied(strangers));
-    assert_eq!(ask(&inner, Some(of(dir, "own"))).await, Ok(()));
+    let (inner, serving) = start(Services::default().merge(routes), load(dir, "own")).await;
+    let no_cert = "this call requires a controller certificate";
+    assert_eq!(call(&inner, Some(client())).await, denied(no_cert));
+    assert_eq!(call(&inner, Some(load(dir, "other"))).await, denied(no_cert));
+    assert_eq!(call(&inner, Some(load(dir, "own"))).await, Ok(()));
     serving.abort();
 
     // Clients reject a server without a controller certificate.
-    let (false_one, serving) = start(services(Arc::new(Fake::default())), of(dir, "other")).await;
-    let error = ask(&false_one, Some(people())).await.unwrap_err();
+    let (impostor, serving) = start(services(Arc::new(Fake::default())), load(dir, "other")).await;
+    let error = call(&impostor, Some(client())).await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
     serving.abort();
 }
 
 #[tokio::test]
-async fn nothing_goes_in_the_clear_over_an_encrypted_http_port() {
+async fn the_https_port_rejects_plaintext() {
     let dir = tempfile::tempdir().unwrap();
-    certify(dir.path());
+    write_certs(dir.path());
     let listener = any_port().await;
     let mut caller = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (stream, _) = listener.accept().await.unwrap();
-    let mut wire = Wire::strict(stream, of(dir.path(), "own").http());
+    let mut wire = MaybeTlsStream::strict(stream, load(dir.path(), "own").http());
     caller.write_all(b"GET /v1/jobs HTTP/1.1\r\n\r\n").await.unwrap();
     let read = wire.read_u8().await.unwrap_err();
     assert_eq!(read.kind(), std::io::ErrorKind::InvalidData);
@@ -106,33 +106,33 @@ async fn nothing_goes_in_the_clear_over_an_encrypted_http_port() {
 }
 
 #[test]
-fn a_certificate_that_others_refuse_is_complained_about_in_time() {
+fn invalid_and_expiring_certificates_cause_warnings() {
     let dir = tempfile::tempdir().unwrap();
-    certify(dir.path());
+    write_certs(dir.path());
     let end = Duration::from_secs(4_102_444_800);
-    let complaint = |file: &str, days_left: i64| {
+    let check = |file: &str, days_left: i64| {
         let day = Duration::from_secs(86_400);
         let away = day * u32::try_from(days_left.abs()).unwrap();
         let now = if days_left < 0 { end + away } else { end - away };
-        let said = of(dir.path(), file).complaint(now).unwrap();
-        said.map(|said| said.replace(&dir.path().display().to_string(), "DIR"))
+        let warning = load(dir.path(), file).certificate_warning(now).unwrap();
+        warning.map(|warning| warning.replace(&dir.path().display().to_string(), "DIR"))
     };
-    assert_eq!(complaint("own", 31), None);
+    assert_eq!(check("own", 31), None);
     let soon =
         "DIR/own.pem expires within 30 days; renew the certificate with `drigs cluster init`";
-    assert_eq!(complaint("own", 29).as_deref(), Some(soon));
+    assert_eq!(check("own", 29).as_deref(), Some(soon));
     let refused = |file, days_left, why| {
-        let said = complaint(file, days_left).unwrap();
+        let warning = check(file, days_left).unwrap();
         assert!(
-            said.starts_with("other controllers will reject DIR/") && said.contains(why),
-            "{said}"
+            warning.starts_with("other controllers will reject DIR/") && warning.contains(why),
+            "{warning}"
         );
     };
     refused("own", -1, "expired");
     refused("other", 99, "not valid for name");
     // A certificate from another CA.
     let others = tempfile::tempdir().unwrap();
-    certify(others.path());
+    write_certs(others.path());
     fs::copy(others.path().join("ca.pem"), dir.path().join("ca.pem")).unwrap();
     refused("own", 99, "BadSignature");
 }
@@ -142,20 +142,20 @@ async fn renewed_certificates_are_used_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (now, before) = (dir.path().join("now"), dir.path().join("before"));
     fs::create_dir(&now).unwrap();
-    certify(&now);
+    write_certs(&now);
     fs::copy(now.join("ca.pem"), &before).unwrap();
-    let (address, serving) = start(services(Arc::new(Fake::default())), of(&now, "own")).await;
-    let by_old = || Some(Tls::towards(before.clone()).unwrap());
-    assert_eq!(ask(&address, by_old()).await, Ok(()));
+    let (address, serving) = start(services(Arc::new(Fake::default())), load(&now, "own")).await;
+    let by_old = || Some(Tls::for_client(before.clone()).unwrap());
+    assert_eq!(call(&address, by_old()).await, Ok(()));
 
     fs::write(now.join("own.pem"), "half a cert").unwrap();
     assert_eq!(
-        ask(&address, by_old()).await,
+        call(&address, by_old()).await,
         Ok(()),
         "an invalid certificate file must be ignored"
     );
-    certify(&now);
-    assert_eq!(ask(&address, Some(Tls::towards(now.join("ca.pem")).unwrap())).await, Ok(()));
-    assert!(ask(&address, by_old()).await.is_err());
+    write_certs(&now);
+    assert_eq!(call(&address, Some(Tls::for_client(now.join("ca.pem")).unwrap())).await, Ok(()));
+    assert!(call(&address, by_old()).await.is_err());
     serving.abort();
 }

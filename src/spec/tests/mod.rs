@@ -28,13 +28,13 @@ fn shown(spec: Result<JobSpec, Fault>) -> String {
     let spec = match spec {
         Ok(spec) => {
             submits_again(&spec);
-            json::shown(&spec)
+            json::to_value(&spec)
         }
         Err(fault) => return fault.to_string(),
     };
     let mut plain = Draft { command: Some(vec!["true".into()]), ..Draft::default() };
     plain.name = Some("job".into());
-    let plain = json::shown(&plain.finish(&around()).unwrap());
+    let plain = json::to_value(&plain.finish(&around()).unwrap());
     let mut lines = String::new();
     differences("", &plain, &spec, &mut lines);
     lines
@@ -94,7 +94,7 @@ fn what_is_not_said_is_settled() {
     let spec =
         Draft { command: Some(vec!["python".into(), "src/train.py".into()]), ..Draft::default() };
     let text =
-        serde_json::to_string_pretty(&json::shown(&spec.finish(&around()).unwrap())).unwrap();
+        serde_json::to_string_pretty(&json::to_value(&spec.finish(&around()).unwrap())).unwrap();
     expect![[r#"
         {
           "array": null,

@@ -17,20 +17,20 @@ use crate::model::JobId;
 use crate::rpc::{
     api::{ApiError, Consistency, ErrorKind, StatusView, WaitAnswer},
     client::{
-        route::{Line, Route, Stub},
-        tries::{Deadline, Miss, Tries},
+        route::{Connection, Route, Stub},
+        retry::{Deadline, TryError, Retries},
     },
     convert::{self, Failure, Malformed},
     proto,
-    transport::{MEMBERS, PASSED_ON},
+    transport::{MEMBERS_HEADER, FORWARDED_HEADER},
 };
 
 /// What all clones of a client share.
-pub(super) struct Asker {
+pub(super) struct Sender {
     pub(super) route: Route,
     pub(super) bearer: Option<MetadataValue<Ascii>>,
     pub(super) deadline: Duration,
-    pub(super) passing_on: bool,
+    pub(super) forwarding: bool,
     /// Who wants to hear of the first call that takes long.
     pub(super) listener: Mutex<Option<Listener>>,
 }
@@ -52,12 +52,12 @@ const LONG: Duration = Duration::from_secs(2);
 /// A controller may answer a wait early; it is not asked again faster than this.
 const WAIT_PACE: Duration = Duration::from_millis(100);
 
-impl Asker {
+impl Sender {
     /// `patience` is how long a controller may think about it, beside the time that any call takes.
     pub(super) async fn ask<Q, P, A, F>(
         &self,
         question: &Q,
-        patience: Duration,
+        timeout: Duration,
         method: impl Fn(Stub, Request<Q>) -> F,
     ) -> Result<A, ApiError>
     where
@@ -65,9 +65,9 @@ impl Asker {
         A: TryFrom<P, Error = Malformed>,
         F: Future<Output = Result<Response<P>, Status>>,
     {
-        let mut tries = Tries::new(self.deadline + patience);
-        let (line, answer) = self.call(question, patience, &mut tries, method).await?;
-        A::try_from(answer).map_err(|fault| nonsense(&line, &fault))
+        let mut tries = Retries::new(self.deadline + timeout);
+        let (line, answer) = self.call(question, timeout, &mut tries, method).await?;
+        A::try_from(answer).map_err(|error| malformed_response(&line, &error))
     }
 
     /// For what may be done twice if it is asked twice.
@@ -81,34 +81,34 @@ impl Asker {
         A: TryFrom<P, Error = Malformed>,
         F: Future<Output = Result<Response<P>, Status>>,
     {
-        let line = self.route.line(drop).await.map_err(Miss::into_error)?;
-        let end = Tries::new(self.deadline).end();
+        let line = self.route.connection(drop).await.map_err(TryError::into_error)?;
+        let end = Retries::new(self.deadline).end();
         let answer = self.answer_over(&line, question, Duration::ZERO, end, &method).await;
         let answer = answer.map_err(|miss| match miss.into_error() {
-            error if error.kind == ErrorKind::Unavailable && !self.passing_on => {
+            error if error.kind == ErrorKind::Unavailable && !self.forwarding => {
                 let message =
                     format!("{}; the request may or may not have been applied", error.message);
                 ApiError { message, ..error }
             }
             error => error,
         })?;
-        A::try_from(answer).map_err(|fault| nonsense(&line, &fault))
+        A::try_from(answer).map_err(|error| malformed_response(&line, &error))
     }
 
     /// The answer as it came, and over which line.
     pub(super) async fn call<Q, P, F>(
         &self,
         question: &Q,
-        patience: Duration,
-        tries: &mut Tries,
+        timeout: Duration,
+        tries: &mut Retries,
         method: impl Fn(Stub, Request<Q>) -> F,
-    ) -> Result<(Line, P), ApiError>
+    ) -> Result<(Connection, P), ApiError>
     where
         Q: Clone,
         F: Future<Output = Result<Response<P>, Status>>,
     {
         let end = tries.end();
-        let calling = self.call_until_answered(question, patience, tries, method);
+        let calling = self.call_until_answered(question, timeout, tries, method);
         if self.listener().is_none() {
             return calling.await;
         }
@@ -116,7 +116,7 @@ impl Asker {
         tokio::select! {
             biased;
             answer = &mut calling => return answer,
-            () = tokio::time::sleep(patience + LONG) => {}
+            () = tokio::time::sleep(timeout + LONG) => {}
         }
         let left = end.left();
         // Where it is about to end, that is soon said.
@@ -135,23 +135,23 @@ impl Asker {
     async fn call_until_answered<Q, P, F>(
         &self,
         question: &Q,
-        patience: Duration,
-        tries: &mut Tries,
+        timeout: Duration,
+        tries: &mut Retries,
         method: impl Fn(Stub, Request<Q>) -> F,
-    ) -> Result<(Line, P), ApiError>
+    ) -> Result<(Connection, P), ApiError>
     where
         Q: Clone,
         F: Future<Output = Result<Response<P>, Status>>,
     {
         loop {
-            let miss = match self.call_once(question, patience, tries, &method).await {
+            let miss = match self.call_once(question, timeout, tries, &method).await {
                 Ok(answer) => return Ok(answer),
                 Err(miss) => miss,
             };
-            if self.passing_on {
+            if self.forwarding {
                 return Err(miss.into_error());
             }
-            tries.after(miss).await?;
+            tries.back_off(miss).await?;
         }
     }
 
@@ -161,51 +161,51 @@ impl Asker {
     async fn call_once<Q, P, F>(
         &self,
         question: &Q,
-        patience: Duration,
-        tries: &mut Tries,
+        timeout: Duration,
+        tries: &mut Retries,
         method: impl Fn(Stub, Request<Q>) -> F,
-    ) -> Result<(Line, P), Miss>
+    ) -> Result<(Connection, P), TryError>
     where
         Q: Clone,
         F: Future<Output = Result<Response<P>, Status>>,
     {
         let mut asked = FuturesUnordered::new();
-        let mut latest = self.route.line(|skipped| tries.remember(skipped)).await?;
+        let mut latest = self.route.connection(|skipped| tries.record(skipped)).await?;
         let mut refused = false;
         let end = tries.end();
-        asked.push(self.call_over(latest.clone(), question, patience, end, &method));
+        asked.push(self.call_over(latest.clone(), question, timeout, end, &method));
         loop {
             tokio::select! {
                 biased;
                 Some((line, answer)) = asked.next() => match answer {
                     // Whoever is asked beside it may still answer, or say why nobody can.
-                    Err(Miss::Unavailable(tried)) if !asked.is_empty() => {
+                    Err(TryError::Unavailable(tried)) if !asked.is_empty() => {
                         refused |= line.is(&latest);
-                        tries.remember(tried);
+                        tries.record(tried);
                     }
                     Err(miss) => return Err(miss),
                     Ok(answer) => return Ok((line, answer)),
                 },
-                () = self.doubt(&latest, refused, patience), if asked.len() < self.route.names() => {
-                    self.route.leave(&latest);
-                    latest = self.route.line(|skipped| tries.remember(skipped)).await?;
+                () = self.doubt(&latest, refused, timeout), if asked.len() < self.route.names() => {
+                    self.route.abandon(&latest);
+                    latest = self.route.connection(|skipped| tries.record(skipped)).await?;
                     refused = false;
-                    asked.push(self.call_over(latest.clone(), question, patience, end, &method));
+                    asked.push(self.call_over(latest.clone(), question, timeout, end, &method));
                 }
             }
         }
     }
 
     /// Returns when another controller should be asked beside the one on `line`.
-    async fn doubt(&self, line: &Line, refused: bool, patience: Duration) {
+    async fn doubt(&self, line: &Connection, refused: bool, timeout: Duration) {
         if refused {
             return tokio::time::sleep(AFTER_REFUSAL).await;
         }
-        tokio::time::sleep(patience).await;
+        tokio::time::sleep(timeout).await;
         loop {
             tokio::time::sleep(SECOND_OPINION).await;
             // A busy one still answers others.
-            if !line.was_heard_within(SECOND_OPINION) {
+            if !line.responded_within(SECOND_OPINION) {
                 return;
             }
         }
@@ -213,28 +213,28 @@ impl Asker {
 
     async fn call_over<Q, P, F>(
         &self,
-        line: Line,
+        line: Connection,
         question: &Q,
-        patience: Duration,
+        timeout: Duration,
         end: Deadline,
         method: &impl Fn(Stub, Request<Q>) -> F,
-    ) -> (Line, Result<P, Miss>)
+    ) -> (Connection, Result<P, TryError>)
     where
         Q: Clone,
         F: Future<Output = Result<Response<P>, Status>>,
     {
-        let answer = self.answer_over(&line, question, patience, end, method).await;
+        let answer = self.answer_over(&line, question, timeout, end, method).await;
         (line, answer)
     }
 
     async fn answer_over<Q, P, F>(
         &self,
-        line: &Line,
+        line: &Connection,
         question: &Q,
-        patience: Duration,
+        timeout: Duration,
         end: Deadline,
         method: &impl Fn(Stub, Request<Q>) -> F,
-    ) -> Result<P, Miss>
+    ) -> Result<P, TryError>
     where
         Q: Clone,
         F: Future<Output = Result<Response<P>, Status>>,
@@ -243,25 +243,25 @@ impl Asker {
         request.set_timeout(end.left() + SERVER_GRACE);
         let calling = method(line.stub.clone(), request);
         tokio::pin!(calling);
-        let limit = self.try_limit() + patience;
+        let limit = self.try_limit() + timeout;
         loop {
             let limit = limit.min(end.left());
             match tokio::time::timeout(limit, &mut calling).await {
                 Ok(Ok(answer)) => {
-                    line.heard();
+                    line.mark_response();
                     if let (false, Some(members)) =
-                        (self.passing_on, answer.metadata().get(MEMBERS))
+                        (self.forwarding, answer.metadata().get(MEMBERS_HEADER))
                     {
-                        self.route.learn(members.to_str().unwrap_or_default());
+                        self.route.set_members(members.to_str().unwrap_or_default());
                     }
                     return Ok(answer.into_inner());
                 }
-                Ok(Err(status)) => return Err(self.missed(line, &status)),
+                Ok(Err(status)) => return Err(self.classify(line, &status)),
                 // It has much to do, and asking once more elsewhere would only make more of it.
-                Err(_) if line.was_heard_within(limit) && !end.left().is_zero() => {}
+                Err(_) if line.responded_within(limit) && !end.left().is_zero() => {}
                 Err(_) => {
-                    self.route.leave(line);
-                    return Err(Miss::silent(line, format!("no response within {limit:.1?}")));
+                    self.route.abandon(line);
+                    return Err(TryError::timed_out(line, format!("no response within {limit:.1?}")));
                 }
             }
         }
@@ -272,34 +272,34 @@ impl Asker {
         if let Some(bearer) = &self.bearer {
             request.metadata_mut().insert("authorization", bearer.clone());
         }
-        if self.passing_on {
-            request.metadata_mut().insert(PASSED_ON, MetadataValue::from_static("1"));
+        if self.forwarding {
+            request.metadata_mut().insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
         }
         request
     }
 
     /// A controller that hangs must not use up the whole deadline while another would answer.
     fn try_limit(&self) -> Duration {
-        if self.passing_on { self.deadline } else { self.deadline / 3 }
+        if self.forwarding { self.deadline } else { self.deadline / 3 }
     }
 
     /// What a failure over this line means.
-    pub(super) fn missed(&self, line: &Line, status: &Status) -> Miss {
+    pub(super) fn classify(&self, line: &Connection, status: &Status) -> TryError {
         let miss = match convert::from_status(status) {
             Failure::Answered(error) => {
-                line.heard();
-                Miss::answered(line, error)
+                line.mark_response();
+                TryError::answered(line, error)
             }
-            Failure::Broken(reason) => Miss::broken(line, reason),
+            Failure::Broken(reason) => TryError::broken(line, reason),
         };
-        if miss.asks_for_another() {
-            self.route.leave(line);
+        if miss.should_fail_over() {
+            self.route.abandon(line);
         }
         miss
     }
 
     /// For whoever follows something for long: hears from any controller where they all are.
-    pub(super) async fn look_around(&self) {
+    pub(super) async fn refresh_members(&self) {
         let method = |mut stub: Stub, it| async move { stub.get_status(it).await };
         let question = proto::ListRequest::from(Consistency::Stale);
         let asking = self.ask::<_, _, StatusView, _>(&question, Duration::ZERO, method);
@@ -311,16 +311,16 @@ impl Asker {
     pub(super) async fn wait(
         &self,
         jobs: Vec<JobId>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<WaitAnswer, ApiError> {
-        let end = Instant::now() + patience.min(LONGEST_WAIT);
+        let end = Instant::now() + timeout.min(LONGEST_WAIT);
         loop {
             let asked = Instant::now();
             let left = end.saturating_duration_since(asked);
             let question = proto::WaitRequest::from((jobs.clone(), left));
             let method = |mut stub: Stub, it| async move { stub.wait(it).await };
             let answer: WaitAnswer = self.ask(&question, left, method).await?;
-            if answer.done || self.passing_on || Instant::now() >= end {
+            if answer.done || self.forwarding || Instant::now() >= end {
                 return Ok(answer);
             }
             tokio::time::sleep_until(end.min(asked + WAIT_PACE)).await;
@@ -328,7 +328,7 @@ impl Asker {
     }
 }
 
-pub(super) fn nonsense(line: &Line, fault: &Malformed) -> ApiError {
-    let message = format!("malformed response from {}: {fault}", line.address);
+pub(super) fn malformed_response(line: &Connection, error: &Malformed) -> ApiError {
+    let message = format!("malformed response from {}: {error}", line.address);
     ApiError::new(ErrorKind::Internal, message)
 }

@@ -7,18 +7,18 @@ use tokio::time::Instant;
 
 use crate::rpc::{
     api::{ApiError, ErrorKind},
-    client::route::Line,
+    client::route::Connection,
 };
 
 /// The failure of one try.
 #[derive(Debug)]
-pub(super) enum Miss {
+pub(super) enum TryError {
     /// An error from a controller that a retry would not change.
     Final(ApiError),
     /// The controller is overloaded, and may respond after a delay.
     Overloaded(ApiError),
     /// Another controller may answer.
-    Unavailable(Tried),
+    Unavailable(FailedTry),
 }
 
 /// How far a failed try got.
@@ -27,22 +27,22 @@ pub(super) enum Contact {
     /// The controller returned an error.
     Answered,
     /// The controller may have received the request, but did not respond in time.
-    Silent,
+    TimedOut,
     Unreachable,
 }
 
 /// The retry state of one call.
 #[derive(Debug)]
-pub(super) struct Tries {
+pub(super) struct Retries {
     end: Deadline,
-    pause: Duration,
+    backoff: Duration,
     /// The latest failure at each address, in the order of the first tries.
-    tried: Vec<Tried>,
+    tried: Vec<FailedTry>,
 }
 
 /// A failed try at one controller.
 #[derive(Debug)]
-pub(super) struct Tried {
+pub(super) struct FailedTry {
     pub(super) address: String,
     pub(super) reason: String,
     pub(super) contact: Contact,
@@ -52,51 +52,51 @@ pub(super) struct Tried {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deadline(Instant);
 
-const FIRST_PAUSE: Duration = Duration::from_millis(5);
-const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
+const MAX_BACKOFF: Duration = Duration::from_millis(200);
 /// A shorter try would time out even on a healthy controller, and give a misleading error.
-const SHORTEST_TRY: Duration = Duration::from_millis(50);
+const MIN_TRY_TIME: Duration = Duration::from_millis(50);
 
-impl Miss {
-    pub(super) fn answered(line: &Line, error: ApiError) -> Miss {
+impl TryError {
+    pub(super) fn answered(connection: &Connection, error: ApiError) -> TryError {
         match error.kind {
-            ErrorKind::Unavailable => Miss::unavailable(line, error.message, Contact::Answered),
-            ErrorKind::Overloaded => Miss::Overloaded(error),
+            ErrorKind::Unavailable => TryError::unavailable(connection, error.message, Contact::Answered),
+            ErrorKind::Overloaded => TryError::Overloaded(error),
             ErrorKind::Invalid
             | ErrorKind::NotFound
             | ErrorKind::Conflict
             | ErrorKind::Denied
-            | ErrorKind::Internal => Miss::Final(error),
+            | ErrorKind::Internal => TryError::Final(error),
         }
     }
 
-    pub(super) fn broken(line: &Line, reason: String) -> Miss {
-        Miss::unavailable(line, reason, Contact::Unreachable)
+    pub(super) fn broken(connection: &Connection, reason: String) -> TryError {
+        TryError::unavailable(connection, reason, Contact::Unreachable)
     }
 
-    pub(super) fn silent(line: &Line, reason: String) -> Miss {
-        Miss::unavailable(line, reason, Contact::Silent)
+    pub(super) fn timed_out(connection: &Connection, reason: String) -> TryError {
+        TryError::unavailable(connection, reason, Contact::TimedOut)
     }
 
-    fn unavailable(line: &Line, reason: String, contact: Contact) -> Miss {
-        Miss::Unavailable(Tried { address: line.address.clone(), reason, contact })
+    fn unavailable(connection: &Connection, reason: String, contact: Contact) -> TryError {
+        TryError::Unavailable(FailedTry { address: connection.address.clone(), reason, contact })
     }
 
-    pub(super) fn asks_for_another(&self) -> bool {
+    pub(super) fn should_fail_over(&self) -> bool {
         match self {
-            Miss::Unavailable(_) => true,
-            Miss::Final(_) | Miss::Overloaded(_) => false,
+            TryError::Unavailable(_) => true,
+            TryError::Final(_) | TryError::Overloaded(_) => false,
         }
     }
 
     /// Returns the error for a call that is not retried.
     pub(super) fn into_error(self) -> ApiError {
         match self {
-            Miss::Final(error) | Miss::Overloaded(error) => error,
-            Miss::Unavailable(Tried { address, reason, contact }) => {
+            TryError::Final(error) | TryError::Overloaded(error) => error,
+            TryError::Unavailable(FailedTry { address, reason, contact }) => {
                 let message = match contact {
                     Contact::Answered => reason,
-                    Contact::Silent | Contact::Unreachable => {
+                    Contact::TimedOut | Contact::Unreachable => {
                         format!("the leader at {address}: {reason}")
                     }
                 };
@@ -112,9 +112,9 @@ impl Deadline {
     }
 }
 
-impl Tries {
+impl Retries {
     pub(super) fn new(deadline: Duration) -> Self {
-        Tries { end: Deadline(Instant::now() + deadline), pause: FIRST_PAUSE, tried: Vec::new() }
+        Retries { end: Deadline(Instant::now() + deadline), backoff: INITIAL_BACKOFF, tried: Vec::new() }
     }
 
     pub(super) fn end(&self) -> Deadline {
@@ -125,37 +125,37 @@ impl Tries {
     ///
     /// # Errors
     /// The failure is permanent, or there is no time for another try.
-    pub(super) async fn after(&mut self, miss: Miss) -> Result<(), ApiError> {
-        let overloaded = match miss {
-            Miss::Final(error) => return Err(error),
-            Miss::Overloaded(error) => Some(error),
-            Miss::Unavailable(tried) => {
-                self.remember(tried);
+    pub(super) async fn back_off(&mut self, failure: TryError) -> Result<(), ApiError> {
+        let overloaded = match failure {
+            TryError::Final(error) => return Err(error),
+            TryError::Overloaded(error) => Some(error),
+            TryError::Unavailable(tried) => {
+                self.record(tried);
                 None
             }
         };
-        let pause = self.pause.mul_f64(rand::rng().random_range(0.5..1.0));
-        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
-        if pause + SHORTEST_TRY >= self.end.left() {
-            return Err(overloaded.unwrap_or_else(|| self.in_vain()));
+        let backoff = self.backoff.mul_f64(rand::rng().random_range(0.5..1.0));
+        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
+        if backoff + MIN_TRY_TIME >= self.end.left() {
+            return Err(overloaded.unwrap_or_else(|| self.final_error()));
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(backoff).await;
         Ok(())
     }
 
-    pub(super) fn remember(&mut self, now: Tried) {
-        match self.tried.iter_mut().find(|known| known.address == now.address) {
+    pub(super) fn record(&mut self, latest: FailedTry) {
+        match self.tried.iter_mut().find(|known| known.address == latest.address) {
             // The controller's earlier error is more informative than a timeout.
-            Some(last) if now.contact == Contact::Silent && last.contact == Contact::Answered => {}
-            Some(last) => *last = now,
-            None => self.tried.push(now),
+            Some(last) if latest.contact == Contact::TimedOut && last.contact == Contact::Answered => {}
+            Some(last) => *last = latest,
+            None => self.tried.push(latest),
         }
     }
 
-    fn in_vain(&self) -> ApiError {
+    fn final_error(&self) -> ApiError {
         let reason = self.tried.first().map_or("", |it| &it.reason);
-        let says_so = |it: &Tried| it.contact == Contact::Answered && it.reason == reason;
-        if self.tried.len() > 1 && self.tried.iter().all(says_so) {
+        let agrees = |it: &FailedTry| it.contact == Contact::Answered && it.reason == reason;
+        if self.tried.len() > 1 && self.tried.iter().all(agrees) {
             let message = format!("no controller could answer: {reason}");
             return ApiError::new(ErrorKind::Unavailable, message);
         }
@@ -165,7 +165,7 @@ impl Tries {
         let tried = tried.join(", ");
         let message = if any(Contact::Answered) {
             format!("no controller could answer: tried {tried}")
-        } else if any(Contact::Silent) {
+        } else if any(Contact::TimedOut) {
             format!("no controller answered in time: tried {tried}")
         } else {
             format!(

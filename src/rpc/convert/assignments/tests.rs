@@ -45,7 +45,7 @@ impl Stream {
 }
 
 #[test]
-fn bodies_and_specs_travel_once() {
+fn bodies_and_specs_are_sent_once() {
     let mut stream = Stream::default();
     let mut orders = orders_of_array(JobSpec::default(), 1000);
     let (messages, first) = stream.orders(&orders);
@@ -65,7 +65,7 @@ fn bodies_and_specs_travel_once() {
 }
 
 #[test]
-fn what_left_the_set_comes_whole_again() {
+fn a_removed_assignment_is_resent_in_full() {
     let mut stream = Stream::default();
     let orders = orders_of_array(JobSpec::default(), 1);
     let none = Assignments { orders: Vec::new(), ..orders.clone() };
@@ -96,17 +96,17 @@ fn tasks_of_one_job_share_its_spec_in_memory() {
 }
 
 #[test]
-fn orders_without_what_they_build_on_are_refused() {
+fn deltas_without_their_base_are_rejected() {
     let mut encoder = Encoder::default();
     let message =
         ControllerMessage::Orders { answers: 1, orders: orders_of_array(samples::spec(), 1) };
     let whole = encoder.encode(message.clone());
     let short = encoder.encode(message);
-    let fault = |message: &proto::ControllerMessage| {
+    let error = |message: &proto::ControllerMessage| {
         Decoder::default().decode(message.clone()).unwrap_err().to_string()
     };
-    assert_eq!(fault(&short[0]), Malformed::Missing("order.body").to_string());
-    assert_eq!(fault(&whole[1]), Malformed::Missing("shared_spec").to_string());
+    assert_eq!(error(&short[0]), Malformed::Missing("order.body").to_string());
+    assert_eq!(error(&whole[1]), Malformed::Missing("shared_spec").to_string());
 }
 
 fn any_order() -> impl Strategy<Value = Assignment> {

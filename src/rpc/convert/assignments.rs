@@ -18,7 +18,7 @@ use crate::rpc::{
 #[derive(Debug, Default)]
 pub(crate) struct Encoder {
     /// The last assignment set that was sent to the worker.
-    sent: BTreeMap<AttemptId, Known>,
+    sent: BTreeMap<AttemptId, Cached>,
     /// Specs that the last set uses, with their numbers.
     specs: BTreeMap<JobId, (u64, Arc<JobSpec>)>,
     last_number: u64,
@@ -28,14 +28,14 @@ pub(crate) struct Encoder {
 #[derive(Debug, Default)]
 pub(crate) struct Decoder {
     /// The last assignment set that was received.
-    received: BTreeMap<AttemptId, Known>,
+    received: BTreeMap<AttemptId, Cached>,
     /// Specs by number: those that the last set uses, and those received since.
     specs: BTreeMap<u64, (Arc<JobSpec>, Option<UserName>)>,
 }
 
 /// An assignment that both ends have, and the number of its spec.
 #[derive(Debug)]
-struct Known {
+struct Cached {
     order: Assignment,
     spec: u64,
 }
@@ -59,14 +59,14 @@ impl Encoder {
 
     fn orders(&mut self, answers: u64, orders: Assignments) -> Vec<proto::ControllerMessage> {
         let mut messages = Vec::new();
-        let mut before = std::mem::take(&mut self.sent);
+        let mut previous = std::mem::take(&mut self.sent);
         let mut wire = Vec::with_capacity(orders.orders.len());
         for order in orders.orders {
-            let known = before.remove(&order.attempt).filter(|sent| same_body(&sent.order, &order));
-            let (spec, body) = match known {
+            let cached = previous.remove(&order.attempt).filter(|sent| same_body(&sent.order, &order));
+            let (spec, body) = match cached {
                 Some(sent) => (sent.spec, None),
                 None => {
-                    let spec = self.number(&order, &mut messages);
+                    let spec = self.spec_number(&order, &mut messages);
                     (spec, Some(body(&order, spec)))
                 }
             };
@@ -76,7 +76,7 @@ impl Encoder {
                 prefetched: order.prefetched,
                 body,
             });
-            self.sent.insert(order.attempt, Known { order, spec });
+            self.sent.insert(order.attempt, Cached { order, spec });
         }
         self.forget_unused_specs();
         messages.push(Kind::Orders(proto::Orders {
@@ -90,7 +90,7 @@ impl Encoder {
     }
 
     /// Returns the number of the assignment's spec. Appends the spec to `messages` if the worker does not have it.
-    fn number(&mut self, order: &Assignment, ahead: &mut Vec<Kind>) -> u64 {
+    fn spec_number(&mut self, order: &Assignment, messages: &mut Vec<Kind>) -> u64 {
         let job = order.attempt.task.job;
         if let Some((number, spec)) = self.specs.get(&job)
             && same_spec(spec, &order.spec)
@@ -100,7 +100,7 @@ impl Encoder {
         self.last_number += 1;
         let number = self.last_number;
         let user = order.user.as_ref().map(ToString::to_string);
-        ahead.push(Kind::Spec(proto::SharedSpec {
+        messages.push(Kind::Spec(proto::SharedSpec {
             number,
             spec: Some((&*order.spec).into()),
             user,
@@ -151,8 +151,8 @@ impl TryFrom<proto::Master> for Master {
     type Error = Malformed;
 
     fn try_from(proto::Master { address, port }: proto::Master) -> Result<Self, Malformed> {
-        let fault = |_| Malformed::Invalid { field: "order.master.port", problem: "above 65535" };
-        Ok(Master { address, port: u16::try_from(port).map_err(fault)? })
+        let error = |_| Malformed::Invalid { field: "order.master.port", problem: "above 65535" };
+        Ok(Master { address, port: u16::try_from(port).map_err(error)? })
     }
 }
 
@@ -185,14 +185,14 @@ impl Decoder {
     }
 
     fn orders(&mut self, wire: proto::Orders) -> Result<ControllerMessage, Malformed> {
-        let mut before = std::mem::take(&mut self.received);
+        let mut previous = std::mem::take(&mut self.received);
         let mut orders = Vec::with_capacity(wire.orders.len());
         for order in wire.orders {
-            let known = self.order(order, &mut before)?;
-            orders.push(known.order.clone());
-            self.received.insert(known.order.attempt, known);
+            let cached = self.order(order, &mut previous)?;
+            orders.push(cached.order.clone());
+            self.received.insert(cached.order.attempt, cached);
         }
-        let used: BTreeSet<u64> = self.received.values().map(|known| known.spec).collect();
+        let used: BTreeSet<u64> = self.received.values().map(|cached| cached.spec).collect();
         self.specs.retain(|number, _| used.contains(number));
         let stamp = AssignmentStamp { term: wire.term, index: wire.index };
         let orders = Assignments { stamp, orders, lease: session::lease(wire.lease_ms)? };
@@ -202,20 +202,20 @@ impl Decoder {
     fn order(
         &self,
         wire: proto::Order,
-        before: &mut BTreeMap<AttemptId, Known>,
-    ) -> Result<Known, Malformed> {
+        previous: &mut BTreeMap<AttemptId, Cached>,
+    ) -> Result<Cached, Malformed> {
         let attempt = required(wire.attempt, "order.attempt")?;
         let stop = wire.stop.map(proto::StopReason::decode).transpose()?;
-        let mut known = match wire.body {
+        let mut cached = match wire.body {
             Some(body) => self.with_body(attempt, body)?,
-            None => before.remove(&attempt).ok_or(Malformed::Missing("order.body"))?,
+            None => previous.remove(&attempt).ok_or(Malformed::Missing("order.body"))?,
         };
-        known.order.stop = stop;
-        known.order.prefetched = wire.prefetched;
-        Ok(known)
+        cached.order.stop = stop;
+        cached.order.prefetched = wire.prefetched;
+        Ok(cached)
     }
 
-    fn with_body(&self, attempt: AttemptId, body: proto::OrderBody) -> Result<Known, Malformed> {
+    fn with_body(&self, attempt: AttemptId, body: proto::OrderBody) -> Result<Cached, Malformed> {
         let (spec, user) = self.specs.get(&body.spec).ok_or(Malformed::Missing("shared_spec"))?;
         let order = Assignment {
             attempt,
@@ -231,7 +231,7 @@ impl Decoder {
             master: optional(body.master)?,
             user: user.clone(),
         };
-        Ok(Known { order, spec: body.spec })
+        Ok(Cached { order, spec: body.spec })
     }
 }
 

@@ -17,7 +17,7 @@ use tower::{Service, ServiceExt as _, service_fn, util::BoxCloneSyncService};
 use crate::rpc::{dns, tls::Tls};
 
 #[derive(Clone, Default)]
-pub enum Ways {
+pub enum Connector {
     #[default]
     Tcp,
     Encrypted(Tls),
@@ -25,11 +25,11 @@ pub enum Ways {
 }
 
 /// A gRPC channel that connects on its first call.
-pub type Way = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, NoAnswer>;
+pub type GrpcChannel = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, TransportError>;
 
 /// A transport failure of a gRPC call.
 #[derive(Debug, thiserror::Error)]
-pub enum NoAnswer {
+pub enum TransportError {
     #[error("{0}")]
     Tcp(#[from] transport::Error),
     #[error("{0}")]
@@ -38,18 +38,18 @@ pub enum NoAnswer {
 
 /// A simulated network that carries HTTP/2 requests, responses and their frames.
 pub trait Simulated: Send + Sync {
-    fn open(&self, address: &str) -> Way;
+    fn open(&self, address: &str) -> GrpcChannel;
 
     /// Whether a connection to `address` is actively refused.
     fn is_refused(&self, address: &str) -> BoxFuture<'static, bool>;
 }
 
-impl Ways {
-    pub fn open(&self, endpoint: &Endpoint) -> Way {
+impl Connector {
+    pub fn open(&self, endpoint: &Endpoint) -> GrpcChannel {
         match self {
-            Ways::Tcp => way(endpoint.connect_with_connector_lazy(service_fn(connect_plain))),
-            Ways::Encrypted(tls) => way(endpoint.connect_with_connector_lazy(dialling(tls))),
-            Ways::Simulated(network) => {
+            Connector::Tcp => boxed(endpoint.connect_with_connector_lazy(service_fn(connect_plain))),
+            Connector::Encrypted(tls) => boxed(endpoint.connect_with_connector_lazy(tls_dialer(tls))),
+            Connector::Simulated(network) => {
                 let address = endpoint.uri().authority().map_or("", |authority| authority.as_str());
                 network.open(address)
             }
@@ -60,44 +60,44 @@ impl Ways {
     ///
     /// # Errors
     /// The connection fails, or the server has no controller certificate.
-    pub async fn connect(&self, endpoint: &Endpoint) -> Result<Way, transport::Error> {
+    pub async fn connect(&self, endpoint: &Endpoint) -> Result<GrpcChannel, transport::Error> {
         match self {
-            Ways::Tcp => endpoint.connect_with_connector(service_fn(connect_plain)).await.map(way),
-            Ways::Encrypted(tls) => endpoint.connect_with_connector(dialling(tls)).await.map(way),
-            Ways::Simulated(_) => Ok(self.open(endpoint)),
+            Connector::Tcp => endpoint.connect_with_connector(service_fn(connect_plain)).await.map(boxed),
+            Connector::Encrypted(tls) => endpoint.connect_with_connector(tls_dialer(tls)).await.map(boxed),
+            Connector::Simulated(_) => Ok(self.open(endpoint)),
         }
     }
 
     /// Returns the connect timeout, given the timeout for plain TCP. TLS gets longer for its handshake.
-    pub fn connects_within(&self, plain: Duration) -> Duration {
+    pub fn connect_timeout(&self, plain: Duration) -> Duration {
         match self {
-            Ways::Encrypted(_) => 5 * plain,
-            Ways::Tcp | Ways::Simulated(_) => plain,
+            Connector::Encrypted(_) => 5 * plain,
+            Connector::Tcp | Connector::Simulated(_) => plain,
         }
     }
 
     /// Whether connections to `address` are actively refused. A timeout does not count as a refusal.
-    pub async fn is_refused(&self, address: &str, patience: Duration) -> bool {
+    pub async fn is_refused(&self, address: &str, limit: Duration) -> bool {
         match self {
-            Ways::Tcp | Ways::Encrypted(_) => {
-                let connected = timeout(patience, dns::connect(address)).await;
+            Connector::Tcp | Connector::Encrypted(_) => {
+                let connected = timeout(limit, dns::connect(address)).await;
                 matches!(connected, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
             }
-            Ways::Simulated(network) => {
-                timeout(patience, network.is_refused(address)).await.unwrap_or(false)
+            Connector::Simulated(network) => {
+                timeout(limit, network.is_refused(address)).await.unwrap_or(false)
             }
         }
     }
 }
 
-impl From<Option<Tls>> for Ways {
-    fn from(tls: Option<Tls>) -> Ways {
-        tls.map_or(Ways::Tcp, Ways::Encrypted)
+impl From<Option<Tls>> for Connector {
+    fn from(tls: Option<Tls>) -> Connector {
+        tls.map_or(Connector::Tcp, Connector::Encrypted)
     }
 }
 
-fn way(channel: Channel) -> Way {
-    BoxCloneSyncService::new(channel.map_err(NoAnswer::from))
+fn boxed(channel: Channel) -> GrpcChannel {
+    BoxCloneSyncService::new(channel.map_err(TransportError::from))
 }
 
 async fn connect_plain(uri: http::Uri) -> io::Result<TokioIo<TcpStream>> {
@@ -105,7 +105,7 @@ async fn connect_plain(uri: http::Uri) -> io::Result<TokioIo<TcpStream>> {
     dns::connect(address).await.map(TokioIo::new)
 }
 
-fn dialling(
+fn tls_dialer(
     tls: &Tls,
 ) -> impl Service<http::Uri, Response = TokioIo<TlsStream<TcpStream>>, Error = io::Error, Future: Send>
 + Send
@@ -120,12 +120,12 @@ fn dialling(
     })
 }
 
-impl fmt::Debug for Ways {
+impl fmt::Debug for Connector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Ways::Tcp => "Tcp",
-            Ways::Encrypted(_) => "Encrypted",
-            Ways::Simulated(_) => "Simulated",
+            Connector::Tcp => "Tcp",
+            Connector::Encrypted(_) => "Encrypted",
+            Connector::Simulated(_) => "Simulated",
         })
     }
 }

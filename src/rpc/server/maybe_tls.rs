@@ -27,7 +27,7 @@ pub enum Trust {
     Controller,
 }
 
-pub struct Wire {
+pub struct MaybeTlsStream {
     state: State,
     /// Close plaintext connections if TLS is configured.
     strict: bool,
@@ -36,10 +36,10 @@ pub struct Wire {
 
 enum State {
     /// Waiting for the first byte, which shows whether the client uses TLS.
-    Fresh(TcpStream, Arc<ServerConfig>),
-    Greeting(Box<Accept<TcpStream>>),
+    Detecting(TcpStream, Arc<ServerConfig>),
+    Handshaking(Box<Accept<TcpStream>>),
     Open(Box<dyn Duplex>),
-    Over,
+    Closed,
 }
 
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -48,23 +48,23 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 /// The first byte of a TLS connection: the handshake record type (RFC 8446, 5.1).
 const HANDSHAKE: u8 = 22;
 
-impl Wire {
+impl MaybeTlsStream {
     /// Uses TLS if `config` is set. Plaintext clients are still accepted, so that they can get a helpful error.
-    pub fn new(stream: TcpStream, config: Option<Arc<ServerConfig>>) -> Wire {
+    pub fn new(stream: TcpStream, config: Option<Arc<ServerConfig>>) -> MaybeTlsStream {
         let trust = Arc::new(OnceLock::new());
         let state = match config {
-            Some(config) => State::Fresh(stream, config),
+            Some(config) => State::Detecting(stream, config),
             None => {
                 let _ = trust.set(Trust::Plain);
                 State::Open(Box::new(stream))
             }
         };
-        Wire { state, strict: false, trust }
+        MaybeTlsStream { state, strict: false, trust }
     }
 
     /// Like [`Self::new`], but closes plaintext connections if `config` is set.
-    pub fn strict(stream: TcpStream, config: Option<Arc<ServerConfig>>) -> Wire {
-        Wire { strict: true, ..Wire::new(stream, config) }
+    pub fn strict(stream: TcpStream, config: Option<Arc<ServerConfig>>) -> MaybeTlsStream {
+        MaybeTlsStream { strict: true, ..MaybeTlsStream::new(stream, config) }
     }
 
     /// Returns a cell that holds the connection's security level after the first read.
@@ -75,17 +75,17 @@ impl Wire {
     /// Drives the handshake, and returns the stream when it is complete.
     fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
         loop {
-            self.state = match std::mem::replace(&mut self.state, State::Over) {
-                State::Fresh(stream, config) => {
+            self.state = match std::mem::replace(&mut self.state, State::Closed) {
+                State::Detecting(stream, config) => {
                     let mut first = [0];
                     let peeked = stream.poll_peek(cx, &mut ReadBuf::new(&mut first));
                     if peeked.is_pending() {
-                        self.state = State::Fresh(stream, config);
+                        self.state = State::Detecting(stream, config);
                         return Poll::Pending;
                     }
                     ready!(peeked)?;
                     if first == [HANDSHAKE] {
-                        State::Greeting(Box::new(TlsAcceptor::from(config).accept(stream)))
+                        State::Handshaking(Box::new(TlsAcceptor::from(config).accept(stream)))
                     } else if self.strict {
                         return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
                     } else {
@@ -93,18 +93,18 @@ impl Wire {
                         State::Open(Box::new(stream))
                     }
                 }
-                State::Greeting(mut accept) => match Pin::new(&mut accept).poll(cx) {
-                    Poll::Ready(greeted) => {
-                        let stream = greeted?;
-                        let caller = stream.get_ref().1.peer_certificates();
-                        let _ = self.trust.set(match tls::is_controllers(caller) {
+                State::Handshaking(mut accept) => match Pin::new(&mut accept).poll(cx) {
+                    Poll::Ready(result) => {
+                        let stream = result?;
+                        let chain = stream.get_ref().1.peer_certificates();
+                        let _ = self.trust.set(match tls::is_controller_chain(chain) {
                             true => Trust::Controller,
                             false => Trust::Encrypted,
                         });
                         State::Open(Box::new(stream))
                     }
                     Poll::Pending => {
-                        self.state = State::Greeting(accept);
+                        self.state = State::Handshaking(accept);
                         return Poll::Pending;
                     }
                 },
@@ -112,7 +112,7 @@ impl Wire {
                     self.state = State::Open(stream);
                     break;
                 }
-                State::Over => return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into())),
+                State::Closed => return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into())),
             };
         }
         Poll::Ready(Ok(self.open().expect("the loop ends only when the stream is open")))
@@ -121,18 +121,18 @@ impl Wire {
     fn open(&mut self) -> Option<Pin<&mut dyn Duplex>> {
         match &mut self.state {
             State::Open(stream) => Some(Pin::new(&mut **stream)),
-            State::Fresh(..) | State::Greeting(_) | State::Over => None,
+            State::Detecting(..) | State::Handshaking(_) | State::Closed => None,
         }
     }
 }
 
-impl fmt::Debug for Wire {
+impl fmt::Debug for MaybeTlsStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Wire").field("trust", &self.trust).finish_non_exhaustive()
     }
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for MaybeTlsStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -142,7 +142,7 @@ impl AsyncRead for Wire {
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for MaybeTlsStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
