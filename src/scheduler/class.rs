@@ -14,47 +14,47 @@ const WORKER: &str = "worker";
 
 /// A job's resource request and placement constraints. All tasks of one class fit on the same workers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Class {
+pub(super) struct JobClass {
     pub request: Request,
     pub layout: Layout,
     pub backend: Backend,
     /// Whether the job is a distributed job whose ranks run in containers.
-    pub contained: bool,
+    pub containerized: bool,
     pub labels: BTreeMap<String, String>,
 }
 
 /// Hash that identifies a job class. Never stored or sent to another process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ClassMark(u64);
+pub(super) struct ClassId(u64);
 
-impl ClassMark {
-    pub fn of(spec: &JobSpec) -> Self {
+impl ClassId {
+    pub fn new(spec: &JobSpec) -> Self {
         let mut hasher = DefaultHasher::new();
-        (&spec.request, spec.layout, spec.backend, contained(spec), &spec.labels).hash(&mut hasher);
-        ClassMark(hasher.finish())
+        (&spec.request, spec.layout, spec.backend, containerized(spec), &spec.labels).hash(&mut hasher);
+        ClassId(hasher.finish())
     }
 
     /// Returns the next id to probe after a hash collision.
     pub fn next(self) -> Self {
-        ClassMark(self.0.wrapping_add(1))
+        ClassId(self.0.wrapping_add(1))
     }
 }
 
-impl Class {
-    pub fn of(spec: &JobSpec) -> Self {
-        Class {
+impl JobClass {
+    pub fn new(spec: &JobSpec) -> Self {
+        JobClass {
             request: spec.request.clone(),
             layout: spec.layout,
             backend: spec.backend,
-            contained: contained(spec),
+            containerized: containerized(spec),
             labels: spec.labels.clone(),
         }
     }
 
-    pub fn is_of(&self, spec: &JobSpec) -> bool {
+    pub fn matches(&self, spec: &JobSpec) -> bool {
         self.request == spec.request
             && self.layout == spec.layout
-            && (self.backend, self.contained) == (spec.backend, contained(spec))
+            && (self.backend, self.containerized) == (spec.backend, containerized(spec))
             && self.labels == spec.labels
     }
 
@@ -74,7 +74,7 @@ impl Class {
     }
 
     pub fn missing_backend(&self, worker: &Worker) -> Option<Backend> {
-        let containers = self.contained.then_some(Backend::Docker);
+        let containers = self.containerized.then_some(Backend::Docker);
         let needed = [Some(self.backend), containers].into_iter().flatten();
         needed.into_iter().find(|backend| !worker.backends.contains(backend))
     }
@@ -82,9 +82,9 @@ impl Class {
     pub fn missing_label(&self, worker: &Worker) -> Option<(&String, &String)> {
         let mut wanted = self.labels.iter().filter(|(key, _)| *key != TAINT);
         wanted.find(|(key, value)| {
-            let of_itself = || (*key == WORKER).then_some(worker.name.as_str());
-            let carried = worker.labels.get(*key).map(String::as_str).or_else(of_itself);
-            carried != Some(value.as_str())
+            let implicit = || (*key == WORKER).then_some(worker.name.as_str());
+            let actual = worker.labels.get(*key).map(String::as_str).or_else(implicit);
+            actual != Some(value.as_str())
         })
     }
 
@@ -98,15 +98,15 @@ impl Class {
         self.admits(worker)
             && self.request.cpus <= worker.cpus
             && self.request.memory <= worker.memory
-            && self.gpus_of_its_kind(worker).count() >= self.request.gpus.count as usize
+            && self.matching_gpus(worker).count() >= self.request.gpus.count as usize
     }
 
-    pub fn gpus_of_its_kind<'w>(&self, worker: &'w Worker) -> impl Iterator<Item = &'w Gpu> {
+    pub fn matching_gpus<'w>(&self, worker: &'w Worker) -> impl Iterator<Item = &'w Gpu> {
         worker.gpus.iter().filter(|gpu| self.request.gpus.suits(gpu))
     }
 }
 
-fn contained(spec: &JobSpec) -> bool {
+fn containerized(spec: &JobSpec) -> bool {
     spec.backend == Backend::Distributed && spec.container.is_some()
 }
 

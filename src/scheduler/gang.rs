@@ -9,7 +9,7 @@ use crate::{
     model::{Bytes, GpuSet, MilliCpus, Request, Worker},
     scheduler::{
         fleet::{Fleet, Slot},
-        room::{Piece, Room},
+        capacity::{Resources, Capacity},
     },
     state::State,
 };
@@ -28,21 +28,21 @@ pub(super) fn network(worker: &Worker) -> Option<&str> {
 
 /// Selects `nodes` workers in one network from `found`, which is sorted best first. Prefers a single rack, and the rack with the
 /// fewest candidates, so that larger racks stay free.
-pub(super) fn together(
+pub(super) fn select_gang(
     state: &State,
     fleet: &Fleet,
-    found: Vec<(Slot, Piece)>,
+    found: Vec<(Slot, Resources)>,
     nodes: usize,
-) -> Option<Vec<(Slot, Piece)>> {
-    let mut networks: BTreeMap<&str, Vec<(Slot, Piece)>> = BTreeMap::new();
-    for (slot, piece) in found {
-        if let Some(network) = state.workers.get(&fleet.room(slot).id).and_then(network) {
-            networks.entry(network).or_default().push((slot, piece));
+) -> Option<Vec<(Slot, Resources)>> {
+    let mut networks: BTreeMap<&str, Vec<(Slot, Resources)>> = BTreeMap::new();
+    for (slot, resources) in found {
+        if let Some(network) = state.workers.get(&fleet.capacity(slot).id).and_then(network) {
+            networks.entry(network).or_default().push((slot, resources));
         }
     }
     let mut found = networks.into_values().find(|it| it.len() >= nodes)?;
     let rack = |slot: Slot| {
-        let labels = &state.workers.get(&fleet.room(slot).id)?.labels;
+        let labels = &state.workers.get(&fleet.capacity(slot).id)?.labels;
         labels.get(RACK).map(String::as_str)
     };
     let mut racks: BTreeMap<Option<&str>, usize> = BTreeMap::new();
@@ -58,40 +58,40 @@ pub(super) fn together(
 }
 
 /// Whether the worker's network, rack or ephemeral status affects multi-node placement.
-pub(super) fn stands_apart(worker: &Worker) -> bool {
+pub(super) fn is_constrained(worker: &Worker) -> bool {
     worker.ephemeral || worker.labels.contains_key(NETWORK) || worker.labels.contains_key(RACK)
 }
 
 /// Places a `--nodes any` request on as few workers of one network as possible. Each worker supplies CPUs and memory in
 /// proportion to its GPUs.
-pub(super) fn anywhere(
+pub(super) fn spread_gpus(
     state: &State,
     request: &Request,
-    rooms: impl Iterator<Item = (Slot, Room, GpuSet)>,
-) -> Option<Vec<(Slot, Piece)>> {
+    capacities: impl Iterator<Item = (Slot, Capacity, GpuSet)>,
+) -> Option<Vec<(Slot, Resources)>> {
     if request.gpus.count == 0 {
         return None;
     }
-    let mut networks: BTreeMap<&str, Vec<(Slot, Room, GpuSet)>> = BTreeMap::new();
-    for (slot, room, suiting) in rooms {
-        let Some(network) = state.workers.get(&room.id).and_then(network) else { continue };
-        let usable = room.usable(request, suiting);
-        networks.entry(network).or_default().push((slot, room, usable));
+    let mut networks: BTreeMap<&str, Vec<(Slot, Capacity, GpuSet)>> = BTreeMap::new();
+    for (slot, capacity, eligible) in capacities {
+        let Some(network) = state.workers.get(&capacity.id).and_then(network) else { continue };
+        let usable = capacity.usable(request, eligible);
+        networks.entry(network).or_default().push((slot, capacity, usable));
     }
-    networks.into_values().find_map(|mut rooms| {
-        rooms.sort_by_key(|(slot, _, usable)| (std::cmp::Reverse(usable.len()), *slot));
+    networks.into_values().find_map(|mut capacities| {
+        capacities.sort_by_key(|(slot, _, usable)| (std::cmp::Reverse(usable.len()), *slot));
         let mut missing = request.gpus.count as usize;
         let mut found = Vec::new();
-        for (slot, room, usable) in rooms {
-            let most = (1..=usable.len().min(missing)).rev();
-            let Some(gpus) = most.into_iter().find(|gpus| has_room(&room, request, *gpus)) else {
+        for (slot, capacity, usable) in capacities {
+            let counts = (1..=usable.len().min(missing)).rev();
+            let Some(gpus) = counts.into_iter().find(|gpus| fits_scaled(&capacity, request, *gpus)) else {
                 continue;
             };
-            let Request { cpus, memory, .. } = part(request, gpus);
+            let Request { cpus, memory, .. } = scale_request(request, gpus);
             let share = request.gpu_share();
             found.push((
                 slot,
-                Piece { cpus, memory, gpus: usable.iter().take(gpus).collect(), share },
+                Resources { cpus, memory, gpus: usable.iter().take(gpus).collect(), share },
             ));
             missing -= gpus;
             if missing == 0 {
@@ -102,18 +102,18 @@ pub(super) fn anywhere(
     })
 }
 
-fn has_room(room: &Room, request: &Request, gpus: usize) -> bool {
-    let part = part(request, gpus);
-    part.cpus <= room.cpus && part.memory <= room.memory
+fn fits_scaled(capacity: &Capacity, request: &Request, gpus: usize) -> bool {
+    let part = scale_request(request, gpus);
+    part.cpus <= capacity.cpus && part.memory <= capacity.memory
 }
 
 /// Scales a request down to `gpus` of its GPUs, with a proportional share of its CPUs and memory.
-pub(super) fn part(request: &Request, gpus: usize) -> Request {
+pub(super) fn scale_request(request: &Request, gpus: usize) -> Request {
     let count = u128::from(request.gpus.count.max(1));
-    let of = |all: u64| (u128::from(all) * gpus as u128).div_ceil(count) as u64;
+    let scale = |all: u64| (u128::from(all) * gpus as u128).div_ceil(count) as u64;
     let mut part = request.clone();
-    part.cpus = MilliCpus(of(request.cpus.0));
-    part.memory = Bytes(of(request.memory.0));
+    part.cpus = MilliCpus(scale(request.cpus.0));
+    part.memory = Bytes(scale(request.memory.0));
     part.gpus.count = gpus as u32;
     part
 }

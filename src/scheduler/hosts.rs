@@ -9,132 +9,132 @@ use std::{
 use crate::{
     model::{GpuSet, JobSpec, Layout},
     scheduler::{
-        class::{Class, ClassMark},
-        fleet::{Changed, Fleet, Read, Slot},
-        gang::{anywhere, together},
-        room::{Piece, Room, suiting},
-        rule::{Chooser, Score},
+        class::{JobClass, ClassId},
+        fleet::{Change, Fleet, Cursor, Slot},
+        gang::{spread_gpus, select_gang},
+        capacity::{Resources, Capacity, eligible_gpus},
+        placement::{Scorer, Score},
     },
     state::State,
 };
 
 /// Maximum number of cached job classes. Above this, the cache is cleared and rebuilt on demand.
-const MOST_CLASSES: usize = 4096;
+const MAX_CLASSES: usize = 4096;
 
 /// Cache of the candidate workers of every job class seen so far.
 #[derive(Debug, Default)]
-pub(super) struct Classes(BTreeMap<ClassMark, Hosts>);
+pub(super) struct ClassCache(BTreeMap<ClassId, Hosts>);
 
 /// The candidate workers of one job class, ranked by placement score.
 #[derive(Debug)]
 pub(super) struct Hosts {
-    pub class: Arc<Class>,
+    pub class: Arc<JobClass>,
     /// The GPUs that match the class on each worker, or `None` if the worker is not eligible.
-    suiting: Vec<Option<GpuSet>>,
+    eligible: Vec<Option<GpuSet>>,
     /// Workers with enough free capacity, best first. An entry is stale if its version differs from the worker's.
     best: BinaryHeap<Reverse<(Score, Slot, u32)>>,
     /// For each worker, the version in its latest heap entry.
-    entered: Vec<Option<u32>>,
-    read: Option<Read>,
+    ranked: Vec<Option<u32>>,
+    cursor: Option<Cursor>,
     /// Cached result of `is_feasible`, with the fleet's configuration version for which it holds.
     feasible: Option<(u64, bool)>,
 }
 
-impl Classes {
+impl ClassCache {
     /// Returns the id of the job's class, adding the class if it is new.
-    pub fn enter(&mut self, spec: &JobSpec) -> ClassMark {
-        let mut mark = ClassMark::of(spec);
-        while self.0.get(&mark).is_some_and(|hosts| !hosts.class.is_of(spec)) {
-            mark = mark.next();
+    pub fn intern(&mut self, spec: &JobSpec) -> ClassId {
+        let mut class_id = ClassId::new(spec);
+        while self.0.get(&class_id).is_some_and(|hosts| !hosts.class.matches(spec)) {
+            class_id = class_id.next();
         }
-        self.0.entry(mark).or_insert_with(|| Hosts::new(Class::of(spec)));
-        mark
+        self.0.entry(class_id).or_insert_with(|| Hosts::new(JobClass::new(spec)));
+        class_id
     }
 
     /// Applies the fleet's changes to the candidates of a class, and returns them.
-    pub fn look(
+    pub fn refresh(
         &mut self,
-        mark: ClassMark,
-        chooser: &Chooser,
+        class_id: ClassId,
+        scorer: &Scorer,
         state: &State,
         fleet: &Fleet,
     ) -> &mut Hosts {
-        let hosts = self.0.get_mut(&mark).expect("the job class is registered");
-        hosts.look(chooser, state, fleet);
+        let hosts = self.0.get_mut(&class_id).expect("the job class is registered");
+        hosts.refresh(scorer, state, fleet);
         hosts
     }
 
-    pub fn class(&self, mark: ClassMark) -> &Arc<Class> {
-        &self.0[&mark].class
+    pub fn class(&self, class_id: ClassId) -> &Arc<JobClass> {
+        &self.0[&class_id].class
     }
 
     /// Returns the candidate workers of a class as of their last refresh.
-    pub fn hosts(&self, mark: ClassMark) -> &Hosts {
-        &self.0[&mark]
+    pub fn hosts(&self, class_id: ClassId) -> &Hosts {
+        &self.0[&class_id]
     }
 
     /// Makes the next refresh of each class rescore all workers.
-    pub fn score_anew(&mut self) {
-        self.0.values_mut().for_each(|hosts| hosts.read = None);
+    pub fn invalidate_scores(&mut self) {
+        self.0.values_mut().for_each(|hosts| hosts.cursor = None);
     }
 
-    pub fn are_too_many(&self) -> bool {
-        self.0.len() > MOST_CLASSES
+    pub fn is_full(&self) -> bool {
+        self.0.len() > MAX_CLASSES
     }
 }
 
 impl Hosts {
-    fn new(class: Class) -> Self {
+    fn new(class: JobClass) -> Self {
         Hosts {
             class: Arc::new(class),
-            suiting: Vec::new(),
+            eligible: Vec::new(),
             best: BinaryHeap::new(),
-            entered: Vec::new(),
-            read: None,
+            ranked: Vec::new(),
+            cursor: None,
             feasible: None,
         }
     }
 
-    fn look(&mut self, chooser: &Chooser, state: &State, fleet: &Fleet) {
-        let known = self.read.is_some();
-        let changes = fleet.changes(self.read.get_or_insert_default());
-        self.suiting.resize(fleet.len(), None);
-        self.entered.resize(fleet.len(), None);
-        match changes.filter(|_| known) {
+    fn refresh(&mut self, scorer: &Scorer, state: &State, fleet: &Fleet) {
+        let is_loaded = self.cursor.is_some();
+        let changes = fleet.changes(self.cursor.get_or_insert_default());
+        self.eligible.resize(fleet.len(), None);
+        self.ranked.resize(fleet.len(), None);
+        match changes.filter(|_| is_loaded) {
             Some(changes) => {
                 // Update eligibility first: a worker must not be ranked for a change that preceded its becoming unschedulable.
-                let kinds = changes.iter().filter(|(_, what)| *what == Changed::Kind);
-                kinds.for_each(|(slot, _)| self.suit(state, fleet, *slot));
-                changes.iter().for_each(|(slot, _)| self.enter(chooser, fleet, *slot));
+                let reconfigured = changes.iter().filter(|(_, change)| *change == Change::Config);
+                reconfigured.for_each(|(slot, _)| self.update_eligibility(state, fleet, *slot));
+                changes.iter().for_each(|(slot, _)| self.rank(scorer, fleet, *slot));
             }
             None => {
                 self.best.clear();
-                self.entered.fill(None);
-                (0..fleet.len()).for_each(|slot| self.suit(state, fleet, slot));
-                (0..fleet.len()).for_each(|slot| self.enter(chooser, fleet, slot));
+                self.ranked.fill(None);
+                (0..fleet.len()).for_each(|slot| self.update_eligibility(state, fleet, slot));
+                (0..fleet.len()).for_each(|slot| self.rank(scorer, fleet, slot));
             }
         }
         if self.best.len() > 2 * fleet.len() + 64 {
-            self.best.retain(|Reverse((_, slot, stamp))| fleet.site(*slot).stamp == *stamp);
+            self.best.retain(|Reverse((_, slot, version))| fleet.node(*slot).version == *version);
         }
     }
 
-    fn suit(&mut self, state: &State, fleet: &Fleet, slot: Slot) {
-        let site = fleet.site(slot);
-        let worker = state.workers.get(&site.room.id).filter(|_| site.open);
-        self.suiting[slot] = worker.and_then(|worker| suiting(&self.class, worker));
+    fn update_eligibility(&mut self, state: &State, fleet: &Fleet, slot: Slot) {
+        let node = fleet.node(slot);
+        let worker = state.workers.get(&node.capacity.id).filter(|_| node.schedulable);
+        self.eligible[slot] = worker.and_then(|worker| eligible_gpus(&self.class, worker));
     }
 
-    fn enter(&mut self, chooser: &Chooser, fleet: &Fleet, slot: Slot) {
-        let site = fleet.site(slot);
-        let Some(suiting) = self.suiting[slot] else { return };
-        if self.entered[slot] == Some(site.stamp) || !site.room.fits(&self.class.request, suiting) {
+    fn rank(&mut self, scorer: &Scorer, fleet: &Fleet, slot: Slot) {
+        let node = fleet.node(slot);
+        let Some(eligible) = self.eligible[slot] else { return };
+        if self.ranked[slot] == Some(node.version) || !node.capacity.fits(&self.class.request, eligible) {
             return;
         }
-        let usable = site.room.usable(&self.class.request, suiting);
-        let score = chooser.score(site, &self.class.request, usable);
-        self.entered[slot] = Some(site.stamp);
-        self.best.push(Reverse((score, slot, site.stamp)));
+        let usable = node.capacity.usable(&self.class.request, eligible);
+        let score = scorer.score(node, &self.class.request, usable);
+        self.ranked[slot] = Some(node.version);
+        self.best.push(Reverse((score, slot, node.version)));
     }
 
     /// Calls `accept` with each worker that has enough free capacity and its matching GPUs, best first, until `accept` returns
@@ -142,13 +142,13 @@ impl Hosts {
     pub fn offer(&mut self, fleet: &Fleet, mut accept: impl FnMut(Slot, GpuSet) -> bool) -> usize {
         let mut offered = Vec::new();
         while let Some(Reverse(entry)) = self.best.peek().copied() {
-            let (_, slot, stamp) = entry;
-            if fleet.site(slot).stamp != stamp {
+            let (_, slot, version) = entry;
+            if fleet.node(slot).version != version {
                 self.best.pop();
                 continue;
             }
             // Usually the first worker is accepted, which makes its entry stale, so skip popping and reinserting it.
-            let enough = accept(slot, self.suiting[slot].unwrap_or_default());
+            let enough = accept(slot, self.eligible[slot].unwrap_or_default());
             if enough && offered.is_empty() {
                 return 1;
             }
@@ -164,37 +164,37 @@ impl Hosts {
     }
 
     /// Returns the worker's GPUs that match the class, or `None` if the worker is not eligible.
-    pub fn suiting(&self, slot: Slot) -> Option<GpuSet> {
-        self.suiting.get(slot).copied().flatten()
+    pub fn eligible(&self, slot: Slot) -> Option<GpuSet> {
+        self.eligible.get(slot).copied().flatten()
     }
 
     /// Whether one node of this class would fit on the worker if the worker were idle.
     pub fn could_run_on(&self, fleet: &Fleet, slot: Slot) -> bool {
         let request = &self.class.request;
-        self.suiting(slot).is_some_and(|gpus| fleet.room(slot).fits_emptied(request, gpus))
+        self.eligible(slot).is_some_and(|gpus| fleet.capacity(slot).fits_idle(request, gpus))
     }
 
     /// Returns the schedulable workers on which one node of this class would fit if they were idle.
-    pub fn able<'a>(&'a self, fleet: &'a Fleet) -> impl Iterator<Item = Slot> + 'a {
+    pub fn feasible_hosts<'a>(&'a self, fleet: &'a Fleet) -> impl Iterator<Item = Slot> + 'a {
         (0..fleet.len()).filter(|slot| self.could_run_on(fleet, *slot))
     }
 
     /// Whether the schedulable workers could run a task of this class if they were idle.
     pub fn is_feasible(&mut self, state: &State, fleet: &Fleet) -> bool {
-        if let Some((kinds, feasible)) = self.feasible
-            && kinds == fleet.kinds
+        if let Some((version, feasible)) = self.feasible
+            && version == fleet.config_version
         {
             return feasible;
         }
         let request = &self.class.request;
         let nodes = self.class.nodes();
-        let able: Vec<_> =
-            self.able(fleet).map(|slot| (slot, Piece::without_gpus(request))).collect();
+        let feasible_hosts: Vec<_> =
+            self.feasible_hosts(fleet).map(|slot| (slot, Resources::without_gpus(request))).collect();
         let feasible = match nodes {
-            1 => !able.is_empty() || self.spread(state, fleet, Room::emptied).is_some(),
-            _ => together(state, fleet, able, nodes).is_some(),
+            1 => !feasible_hosts.is_empty() || self.spread(state, fleet, Capacity::idle).is_some(),
+            _ => select_gang(state, fleet, feasible_hosts, nodes).is_some(),
         };
-        self.feasible = Some((fleet.kinds, feasible));
+        self.feasible = Some((fleet.config_version, feasible));
         feasible
     }
 
@@ -204,11 +204,11 @@ impl Hosts {
         &self,
         state: &State,
         fleet: &Fleet,
-        then: fn(&Room) -> Room,
-    ) -> Option<Vec<(Slot, Piece)>> {
-        let rooms =
-            fleet.open().filter_map(|(slot, room)| Some((slot, then(room), self.suiting(slot)?)));
-        let may = self.class.layout == Layout::Anywhere;
-        if may { anywhere(state, &self.class.request, rooms) } else { None }
+        project: fn(&Capacity) -> Capacity,
+    ) -> Option<Vec<(Slot, Resources)>> {
+        let capacities =
+            fleet.schedulable().filter_map(|(slot, capacity)| Some((slot, project(capacity), self.eligible(slot)?)));
+        let may_spread = self.class.layout == Layout::Anywhere;
+        if may_spread { spread_gpus(state, &self.class.request, capacities) } else { None }
     }
 }

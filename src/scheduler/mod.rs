@@ -12,20 +12,20 @@ mod fragmentation;
 mod gang;
 mod hosts;
 mod ledger;
-mod line;
+mod subqueue;
 mod order;
-mod outlook;
+mod runtime_estimator;
 mod planner;
 mod preemption;
 mod prefetch;
 mod reason;
-mod reservation;
+mod backfill;
 mod rings;
-mod room;
+mod capacity;
 mod round;
-mod rule;
+mod placement;
 mod scattered;
-mod stay;
+mod time_window;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -70,13 +70,13 @@ pub struct MeasuredVram {
 impl MeasuredVram {
     /// Returns the allocatable VRAM of a GPU with `total` VRAM, of which `allocated` is allocated. Excludes VRAM that foreign
     /// processes use, and VRAM that jobs use beyond their shares.
-    pub fn left(self, all: Bytes, given: Bytes) -> Bytes {
-        all - self.reserved - self.others - given.max(self.ours)
+    pub fn left(self, total: Bytes, allocated: Bytes) -> Bytes {
+        total - self.reserved - self.others - allocated.max(self.ours)
     }
 }
 
 impl View {
-    fn takes_work(&self, id: WorkerId, worker: &Worker) -> bool {
+    fn accepts_tasks(&self, id: WorkerId, worker: &Worker) -> bool {
         worker.is_ready() && !self.unwell.contains_key(&id)
     }
 }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use crate::{
     model::{Job, JobId, JobSpec, Millis, Policy, QueueOrder, TaskId, Timestamp},
-    scheduler::outlook::Outlook,
+    scheduler::runtime_estimator::RuntimeEstimator,
     state::State,
 };
 
@@ -15,23 +15,23 @@ pub(super) struct Rank(i64);
 
 /// Orders jobs across all queues. The smallest key is scheduled first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Turn {
+pub(super) struct SortKey {
     /// False if the job fits within its queue's unused GPU guarantee, which puts it before all other jobs.
-    pub has_its_own: bool,
+    pub over_guarantee: bool,
     pub queue_priority: Reverse<u32>,
     /// Dominant shares of the queue and of the user in that queue. Zero unless the order is `drf`.
     pub shares: (u64, u64),
-    pub place: (Rank, JobId),
+    pub position: (Rank, JobId),
 }
 
 /// Expected job completions per millisecond of running a job.
-pub(super) type Worth = f64;
+pub(super) type Utility = f64;
 
 /// Service credited for waiting, in thousandths of a GPU: a job that needs one GPU-hour overtakes all new jobs after sixteen
 /// hours. The credit is linear in age, so the current time cancels out when two jobs are compared.
-const EARNED_BY_WAITING: u64 = 1000 / 16;
+const AGE_CREDIT_RATE: u64 = 1000 / 16;
 
-pub(super) fn rank(state: &State, outlook: Option<&Outlook>, id: JobId, job: &Job) -> Rank {
+pub(super) fn rank(state: &State, estimator: Option<&RuntimeEstimator>, id: JobId, job: &Job) -> Rank {
     let policy = state.policy();
     let priority = i64::from(job.spec.priority);
     match (policy.order, policy.ageing) {
@@ -46,7 +46,7 @@ pub(super) fn rank(state: &State, outlook: Option<&Outlook>, id: JobId, job: &Jo
             // The tasks of a waiting array share one rank, so their attained service is ignored.
             let task = state.tasks.get(&TaskId { job: id, index: 0 });
             let attained = task.filter(|_| job.spec.array.is_none()).map(|task| task.served);
-            rank_by_service(policy, outlook, job, attained.unwrap_or_default())
+            rank_by_service(policy, estimator, job, attained.unwrap_or_default())
         }
     }
 }
@@ -55,23 +55,23 @@ pub(super) fn rank(state: &State, outlook: Option<&Outlook>, id: JobId, job: &Jo
 /// standard way to reduce mean completion time (Tiresias, NSDI 2019; Muri, SIGCOMM 2022).
 pub(super) fn rank_by_service(
     policy: Policy,
-    outlook: Option<&Outlook>,
+    estimator: Option<&RuntimeEstimator>,
     job: &Job,
     attained: Millis,
 ) -> Rank {
-    let remaining = outlook.map_or(Millis(0), |outlook| match policy.order {
-        QueueOrder::Las => outlook.by_attained(job, attained),
-        _ => outlook.by_estimate(job, attained),
+    let remaining = estimator.map_or(Millis(0), |estimator| match policy.order {
+        QueueOrder::Las => estimator.by_attained(job, attained),
+        _ => estimator.by_estimate(job, attained),
     });
     let service = remaining.0.saturating_mul(size(&job.spec));
-    Rank(service.saturating_add(earned(job.submitted_at)).try_into().unwrap_or(i64::MAX))
+    Rank(service.saturating_add(age_credit(job.submitted_at)).try_into().unwrap_or(i64::MAX))
 }
 
 impl Rank {
     /// Returns the utility at `now` of a waiting or running job with this rank. Utility grows with the job's age.
-    pub fn worth(self, spec: &JobSpec, now: Timestamp) -> Worth {
+    pub fn utility(self, spec: &JobSpec, now: Timestamp) -> Utility {
         let second = size(spec) as i64 * 1000;
-        let service = (self.0 - earned(now) as i64).max(second);
+        let service = (self.0 - age_credit(now) as i64).max(second);
         size(spec) as f64 / service as f64
     }
 }
@@ -79,13 +79,13 @@ impl Rank {
 /// Returns the size of a task in thousandths of a GPU. For a CPU-only job, eight cores count as one GPU, because they keep other
 /// jobs from using one.
 pub(super) fn size(spec: &JobSpec) -> u64 {
-    let of_node = match spec.request.gpus.count {
+    let per_node = match spec.request.gpus.count {
         0 => spec.request.cpus.0 / 8,
         gpus => u64::from(gpus) * 1000,
     };
-    (of_node * u64::from(spec.nodes())).max(1)
+    (per_node * u64::from(spec.nodes())).max(1)
 }
 
-fn earned(time: Timestamp) -> u64 {
-    time.0 * EARNED_BY_WAITING
+fn age_credit(time: Timestamp) -> u64 {
+    time.0 * AGE_CREDIT_RATE
 }

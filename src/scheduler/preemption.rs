@@ -15,372 +15,372 @@ use std::{
 use crate::{
     model::{AttemptId, GpuSet, Job, Layout, Millis, QueueOrder, Request, TaskId},
     scheduler::{
-        class::ClassMark,
+        class::ClassId,
         fleet::Slot,
-        line::{Line, Place},
-        order::{Turn, Worth, rank, rank_by_service},
-        reservation::{Reservation, prospect},
-        room::{Holding, Piece, Room},
+        subqueue::{Subqueue, Position},
+        order::{SortKey, Utility, rank, rank_by_service},
+        backfill::{Reservation, estimate_start},
+        capacity::{Allocation, Resources, Capacity},
         round::Round,
     },
 };
 
 /// Factor by which a job's utility must exceed its victims', so that similar jobs do not preempt each other forever.
-const MARGIN: Worth = 1.2;
+const MARGIN: Utility = 1.2;
 /// The preemption margin for `las`, where run times are unknown.
-const MARGIN_UNKNOWN: Worth = 1.5;
+const LAS_MARGIN: Utility = 1.5;
 /// With `srsf` and `las`, an attempt cannot be preempted until it has run this long. Otherwise jobs that together fill a worker
 /// could preempt each other in turn.
-const SETTLED: Millis = Millis(5 * 60_000);
+const MIN_RUN_TIME: Millis = Millis(5 * 60_000);
 /// Maximum number of victim sets evaluated per job, cheapest first.
-const PLACES: usize = 8;
+const MAX_VICTIM_SETS: usize = 8;
 /// Number of later jobs whose use of the leftover capacity counts towards the gain of a preemption.
-const FOLLOWERS: usize = 16;
+const LOOKAHEAD: usize = 16;
 
 /// The jobs to which a failed search for victims applies: a whole class, or one subqueue.
-pub(super) type Claim = (ClassMark, Option<Line>);
+pub(super) type SearchScope = (ClassId, Option<Subqueue>);
 
 /// The attempts that must be preempted for a job to fit on one worker.
-struct Clearing {
-    cost: Worth,
+struct VictimSet {
+    cost: Utility,
     slot: Slot,
     /// The attempts to preempt, each with its share of the cost.
-    victims: Vec<(AttemptId, Worth)>,
+    victims: Vec<(AttemptId, Utility)>,
 }
 
 impl Round<'_> {
     /// Reserves capacity for a job from stopping attempts, preempting more if needed. Returns whether the job has a reservation.
-    pub(super) fn finds_room_soon(&mut self, line: &Line, place: Place, job: &Job) -> bool {
-        if self.is_awaited(place.1) {
+    pub(super) fn try_preempt(&mut self, subqueue: &Subqueue, position: Position, job: &Job) -> bool {
+        if self.has_reservation(position.1) {
             return true;
         }
         if self.policy.preemptions == 0
-            || self.unyielding.contains(&self.claim(line))
-            || !self.may_stop(job)
+            || self.no_victims.contains(&self.search_scope(subqueue))
+            || !self.may_preempt(job)
         {
             return false;
         }
-        let found = self.comes_free(line, place, job);
-        let Some(found) = found.or_else(|| self.make_room(line, place, job)) else {
-            self.unyielding.insert(self.claim(line));
-            self.wake_at(self.settles_at.get());
+        let found = self.fit_after_stops(subqueue, position, job);
+        let Some(found) = found.or_else(|| self.select_victims(subqueue, position, job)) else {
+            self.no_victims.insert(self.search_scope(subqueue));
+            self.wake_at(self.next_preemptible.get());
             return false;
         };
-        let suiting = |slot| self.classes.hosts(line.class).suiting(slot).unwrap_or_default();
-        let prospects = found.into_iter().filter_map(|(slot, request)| {
-            let (room, held) = (self.fleet.room(slot), self.held_on(slot));
-            prospect(&request, suiting(slot), slot, room, held, self.view.now)
+        let eligible = |slot| self.classes.hosts(subqueue.class).eligible(slot).unwrap_or_default();
+        let estimates = found.into_iter().filter_map(|(slot, request)| {
+            let (capacity, held) = (self.fleet.capacity(slot), self.held_on(slot));
+            estimate_start(&request, eligible(slot), slot, capacity, held, self.view.now)
         });
-        let kept = Reservation::new(place.1, prospects.collect());
-        self.kept.push(kept);
-        self.promised.insert(place.1);
+        let reservation = Reservation::new(position.1, estimates.collect());
+        self.reserved.push(reservation);
+        self.preemptors.insert(position.1);
         true
     }
 
     /// Returns the scope of a failed search for victims. With `srsf` and `las` it is the class, whose later jobs have less
     /// utility.
-    fn claim(&self, line: &Line) -> Claim {
-        (line.class, (!self.counts_completions()).then_some(*line))
+    fn search_scope(&self, subqueue: &Subqueue) -> SearchScope {
+        (subqueue.class, (!self.uses_utility()).then_some(*subqueue))
     }
 
     /// Whether the job could have any victim, or some attempt is already stopping. This fast check runs for every subqueue and is
     /// usually false.
-    fn may_stop(&self, job: &Job) -> bool {
-        let standing = |job: &Job| self.standing(job);
-        let lowest = || self.state.yielding().map(standing).min();
-        let Some(lowest) = *self.lowest.get_or_init(lowest) else {
-            return !self.leaving.is_empty();
+    fn may_preempt(&self, job: &Job) -> bool {
+        let priority = |job: &Job| self.priority(job);
+        let lowest = || self.state.yielding().map(priority).min();
+        let Some(lowest) = *self.min_priority.get_or_init(lowest) else {
+            return !self.stopping.is_empty();
         };
         let queue = self.state.queues.get(&job.spec.queue);
-        !self.leaving.is_empty()
-            || self.counts_completions()
-            || lowest < self.standing(job)
+        !self.stopping.is_empty()
+            || self.uses_utility()
+            || lowest < self.priority(job)
             || queue.is_some_and(|queue| queue.guaranteed_gpus > 0)
     }
 
     /// Returns the workers on which the job fits once the stopping attempts have ended. Preempted jobs have first claim to their
     /// leftover capacity over jobs that are scheduled after them.
-    fn comes_free(&mut self, line: &Line, place: Place, job: &Job) -> Option<Vec<(Slot, Request)>> {
-        if self.leaving.is_empty() || self.is_after_the_stopped(line, place) {
+    fn fit_after_stops(&mut self, subqueue: &Subqueue, position: Position, job: &Job) -> Option<Vec<(Slot, Request)>> {
+        if self.stopping.is_empty() || self.is_behind_victim(subqueue, position) {
             return None;
         }
-        if self.is_scattered(line) {
-            return self.finds_scattered_room(line, place, job, false);
+        if self.must_spread(subqueue) {
+            return self.fit_spread(subqueue, position, job, false);
         }
-        let hosts = self.classes.hosts(line.class);
-        let stay = self.stay(line);
+        let hosts = self.classes.hosts(subqueue.class);
+        let window = self.window(subqueue);
         let (request, nodes) = (&hosts.class.request, hosts.class.nodes());
         let fits = |slot: &Slot| {
-            let room = self.room_after_leaving(*slot);
-            let gpus = hosts.suiting(*slot).unwrap_or_default();
-            stay.may_begin(room.id, self.view.now) && room.fits(request, gpus)
+            let capacity = self.future_capacity(*slot);
+            let gpus = hosts.eligible(*slot).unwrap_or_default();
+            window.may_start(capacity.id, self.view.now) && capacity.fits(request, gpus)
         };
-        let found = hosts.able(self.fleet).filter(fits).take(nodes);
+        let found = hosts.feasible_hosts(self.fleet).filter(fits).take(nodes);
         let found: Vec<_> = found.map(|slot| (slot, request.clone())).collect();
         (found.len() == nodes).then_some(found)
     }
 
     /// Whether the job uses `--nodes any` and fits on no single worker.
-    fn is_scattered(&self, line: &Line) -> bool {
-        let hosts = self.classes.hosts(line.class);
-        hosts.class.layout == Layout::Anywhere && hosts.able(self.fleet).next().is_none()
+    fn must_spread(&self, subqueue: &Subqueue) -> bool {
+        let hosts = self.classes.hosts(subqueue.class);
+        hosts.class.layout == Layout::Anywhere && hosts.feasible_hosts(self.fleet).next().is_none()
     }
 
     /// Selects victims so that the job fits, and adds them to the plan. Returns the workers on which the job will run.
-    fn make_room(&mut self, line: &Line, place: Place, job: &Job) -> Option<Vec<(Slot, Request)>> {
-        let is_behind = self.is_after_the_stopped(line, place);
-        if self.is_scattered(line) {
+    fn select_victims(&mut self, subqueue: &Subqueue, position: Position, job: &Job) -> Option<Vec<(Slot, Request)>> {
+        let is_behind = self.is_behind_victim(subqueue, position);
+        if self.must_spread(subqueue) {
             // The gain of a preemption can be computed only for a fixed number of nodes.
-            let may_stop = !self.counts_completions() && !is_behind;
-            return may_stop.then(|| self.finds_scattered_room(line, place, job, true)).flatten();
+            let may_preempt = !self.uses_utility() && !is_behind;
+            return may_preempt.then(|| self.fit_spread(subqueue, position, job, true)).flatten();
         }
-        let (class, stay) = (self.classes.class(line.class).clone(), self.stay(line));
-        let may_begin = |slot: &Slot| stay.may_begin(self.fleet.room(*slot).id, self.view.now);
-        let able = self.classes.hosts(line.class).able(self.fleet);
-        let able: Vec<Slot> = able.filter(may_begin).collect();
-        let clearing = |slot| self.clearing(line, place, job, &class.request, slot);
-        let clearings = able.into_iter().filter_map(clearing);
+        let (class, window) = (self.classes.class(subqueue.class).clone(), self.window(subqueue));
+        let may_start = |slot: &Slot| window.may_start(self.fleet.capacity(*slot).id, self.view.now);
+        let feasible_hosts = self.classes.hosts(subqueue.class).feasible_hosts(self.fleet);
+        let feasible_hosts: Vec<Slot> = feasible_hosts.filter(may_start).collect();
+        let victim_set = |slot| self.victim_set(subqueue, position, job, &class.request, slot);
+        let candidates = feasible_hosts.into_iter().filter_map(victim_set);
         // Capacity that preempted jobs left is not available to jobs behind them in the queue.
-        let mut clearings: Vec<Clearing> =
-            clearings.filter(|it| !is_behind || !it.victims.is_empty()).collect();
-        clearings.sort_by(|a, b| a.cost.total_cmp(&b.cost).then(a.slot.cmp(&b.slot)));
-        let followers = match self.counts_completions() {
-            true => self.next_in_line(place, FOLLOWERS),
+        let mut candidates: Vec<VictimSet> =
+            candidates.filter(|it| !is_behind || !it.victims.is_empty()).collect();
+        candidates.sort_by(|a, b| a.cost.total_cmp(&b.cost).then(a.slot.cmp(&b.slot)));
+        let followers = match self.uses_utility() {
+            true => self.next_jobs(position, LOOKAHEAD),
             false => Vec::new(),
         };
-        let places = clearings.windows(class.nodes()).take(PLACES);
-        let gains = places.map(|it| (self.gain(line, place, it, &followers), it));
-        let (gain, places) =
+        let sets = candidates.windows(class.nodes()).take(MAX_VICTIM_SETS);
+        let gains = sets.map(|it| (self.gain(subqueue, position, it, &followers), it));
+        let (gain, sets) =
             gains.reduce(|best, next| if next.0 > best.0 { next } else { best })?;
         if gain <= 0.0 {
             return None;
         }
         let victims: BTreeSet<AttemptId> =
-            places.iter().flat_map(|it| &it.victims).map(|victim| victim.0).collect();
-        let found = places.iter().map(|place| (place.slot, class.request.clone())).collect();
-        self.tell_to_stop(victims);
+            sets.iter().flat_map(|it| &it.victims).map(|victim| victim.0).collect();
+        let found = sets.iter().map(|set| (set.slot, class.request.clone())).collect();
+        self.preempt(victims);
         Some(found)
     }
 
-    pub(super) fn tell_to_stop(&mut self, victims: BTreeSet<AttemptId>) {
+    pub(super) fn preempt(&mut self, victims: BTreeSet<AttemptId>) {
         self.plan.preemptions.extend(victims.iter().copied());
         for victim in &victims {
-            let turn = self.turn_after_stop(*victim);
-            self.stopped.extend(turn);
+            let key = self.requeued_key(*victim);
+            self.victim_keys.extend(key);
         }
-        self.leaving.extend(victims);
+        self.stopping.extend(victims);
     }
 
     /// Returns the sort key that a preempted attempt's job will have once it is requeued.
-    pub(super) fn turn_after_stop(&self, victim: AttemptId) -> Option<Turn> {
+    pub(super) fn requeued_key(&self, victim: AttemptId) -> Option<SortKey> {
         let id = victim.task.job;
         let job = self.state.jobs.get(&id)?;
         let queue = self.state.queues.get(&job.spec.queue);
-        let place = (rank(self.state, self.outlook, id, job), id);
+        let position = (rank(self.state, self.estimator, id, job), id);
         let queue_priority = Reverse(queue.map_or(0, |queue| queue.priority));
-        Some(Turn { has_its_own: true, queue_priority, shares: (0, 0), place })
+        Some(SortKey { over_guarantee: true, queue_priority, shares: (0, 0), position })
     }
 
     /// Whether a preempted job will be scheduled before this one. Always false with `srsf` and `las`, which compare utilities.
-    fn is_after_the_stopped(&self, line: &Line, place: Place) -> bool {
-        let turn = self.turn_by_standing(line, place);
-        !self.counts_completions() && self.stopped.first().is_some_and(|first| *first < turn)
+    fn is_behind_victim(&self, subqueue: &Subqueue, position: Position) -> bool {
+        let key = self.priority_key(subqueue, position);
+        !self.uses_utility() && self.victim_keys.first().is_some_and(|first| *first < key)
     }
 
     /// Selects the cheapest victims on a worker until the request fits, then drops unnecessary victims, most expensive first.
-    fn clearing(
+    fn victim_set(
         &self,
-        line: &Line,
-        place: Place,
+        subqueue: &Subqueue,
+        position: Position,
         job: &Job,
         request: &Request,
         slot: Slot,
-    ) -> Option<Clearing> {
-        let suiting = self.classes.hosts(line.class).suiting(slot)?;
-        let price =
-            |held: &Holding| Some((self.price(line, place, job, held)?, held.attempt, held.piece));
-        let mut victims: Vec<(Worth, AttemptId, Piece)> =
-            self.fleet.holdings(self.state, slot).iter().filter_map(price).collect();
+    ) -> Option<VictimSet> {
+        let eligible = self.classes.hosts(subqueue.class).eligible(slot)?;
+        let victim_cost =
+            |held: &Allocation| Some((self.victim_cost(subqueue, position, job, held)?, held.attempt, held.resources));
+        let mut victims: Vec<(Utility, AttemptId, Resources)> =
+            self.fleet.allocations(self.state, slot).iter().filter_map(victim_cost).collect();
         victims.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
-        let mut room = self.room_after_leaving(slot);
+        let mut capacity = self.future_capacity(slot);
         let mut stopped = 0;
-        while !room.fits(request, suiting) {
-            room.give_back(&victims.get(stopped)?.2);
+        while !capacity.fits(request, eligible) {
+            capacity.release(&victims.get(stopped)?.2);
             stopped += 1;
         }
         let mut needed = Vec::new();
         for victim in victims[..stopped].iter().rev() {
-            let mut without = room.clone();
-            without.take(&victim.2);
-            match without.fits(request, suiting) {
-                true => room = without,
+            let mut without = capacity.clone();
+            without.allocate(&victim.2);
+            match without.fits(request, eligible) {
+                true => capacity = without,
                 false => needed.push(*victim),
             }
         }
         let cost = needed.iter().map(|victim| victim.0).sum();
-        Some(Clearing { cost, slot, victims: needed.into_iter().map(|it| (it.1, it.0)).collect() })
+        Some(VictimSet { cost, slot, victims: needed.into_iter().map(|it| (it.1, it.0)).collect() })
     }
 
     /// Returns the cost of preempting an allocation for the job, or `None` if that preemption is not allowed.
-    pub(super) fn price(
+    pub(super) fn victim_cost(
         &self,
-        line: &Line,
-        place: Place,
+        subqueue: &Subqueue,
+        position: Position,
         job: &Job,
-        held: &Holding,
-    ) -> Option<Worth> {
+        held: &Allocation,
+    ) -> Option<Utility> {
         let other = self.state.jobs.get(&held.attempt.task.job)?;
         let task = self.state.tasks.get(&held.attempt.task)?;
         let attempt = task.attempt()?;
-        if !self.may_be_stopped(other, held.attempt.task) || self.leaving.contains(&held.attempt) {
+        if !self.is_preemptible(other, held.attempt.task) || self.stopping.contains(&held.attempt) {
             return None;
         }
         let now = self.view.now;
         let ran = attempt.started_at.map_or(Millis(0), |at| now.since(at));
-        if self.counts_completions() {
-            let settled = attempt.started_at.unwrap_or(now) + SETTLED;
-            if settled > now {
-                self.settles_at.set(self.settles_at.get().into_iter().chain([settled]).min());
+        if self.uses_utility() {
+            let preemptible_at = attempt.started_at.unwrap_or(now) + MIN_RUN_TIME;
+            if preemptible_at > now {
+                self.next_preemptible.set(self.next_preemptible.get().into_iter().chain([preemptible_at]).min());
                 return None;
             }
             let attained = Millis(task.served.0 + ran.0);
-            let rank = rank_by_service(self.policy, self.outlook, other, attained);
+            let rank = rank_by_service(self.policy, self.estimator, other, attained);
             // A multi-node attempt's cost is divided among its workers.
             return Some(
-                self.margin() * rank.worth(&other.spec, now) / attempt.parts.len() as Worth,
+                self.margin() * rank.utility(&other.spec, now) / attempt.parts.len() as Utility,
             );
         }
         // A victim that is scheduled first after requeueing would retake the capacity and be preempted again.
         let is_behind = || {
-            let then = self.turn_after_stop(held.attempt);
-            then.is_some_and(|then| self.turn_by_standing(line, place) < then)
+            let then = self.requeued_key(held.attempt);
+            then.is_some_and(|then| self.priority_key(subqueue, position) < then)
         };
-        let is_lower = self.standing(other) < self.standing(job)
+        let is_lower = self.priority(other) < self.priority(job)
             && is_behind()
-            && !self.has_only_its_own(line, other);
-        let gives_way = is_lower || self.reclaims(line, job, other);
+            && !self.is_guaranteed(subqueue, other);
+        let is_allowed = is_lower || self.reclaims(subqueue, job, other);
         // The cost is the work lost since the attempt started.
-        gives_way.then_some((ran.0 + 1) as Worth * (held.piece.gpus.len() + 1) as Worth)
+        is_allowed.then_some((ran.0 + 1) as Utility * (held.resources.gpus.len() + 1) as Utility)
     }
 
     /// Returns the benefit of a preemption minus its cost. Only a positive gain justifies preempting.
     fn gain(
         &self,
-        line: &Line,
-        place: Place,
-        places: &[Clearing],
-        followers: &[(Line, Place)],
-    ) -> Worth {
-        let cost: Worth = places.iter().map(|place| place.cost).sum();
-        if !self.counts_completions() {
+        subqueue: &Subqueue,
+        position: Position,
+        sets: &[VictimSet],
+        followers: &[(Subqueue, Position)],
+    ) -> Utility {
+        let cost: Utility = sets.iter().map(|set| set.cost).sum();
+        if !self.uses_utility() {
             // The job is entitled to preempt, so the cheapest victims are the best.
             return 1.0 / (1.0 + cost);
         }
-        let room = |slot| (slot, self.room_after_leaving(slot));
-        let mut rooms: BTreeMap<Slot, Room> = places.iter().map(|it| room(it.slot)).collect();
-        let victims: BTreeMap<AttemptId, Worth> =
-            places.iter().flat_map(|place| &place.victims).copied().collect();
+        let capacity = |slot| (slot, self.future_capacity(slot));
+        let mut capacities: BTreeMap<Slot, Capacity> = sets.iter().map(|it| capacity(it.slot)).collect();
+        let victims: BTreeMap<AttemptId, Utility> =
+            sets.iter().flat_map(|set| &set.victims).copied().collect();
         let mut gain = 0.0;
         for (victim, part) in victims {
             // A victim frees all its workers, not only those that the job needs.
             let Some(attempt) = self.state.live_attempt(victim) else { continue };
-            gain -= part * attempt.parts.len() as Worth;
+            gain -= part * attempt.parts.len() as Utility;
             for slot in attempt.parts.iter().filter_map(|it| self.fleet.slot(it.slice.worker)) {
-                let room = rooms.entry(slot).or_insert_with(|| self.room_after_leaving(slot));
-                let runs = self.fleet.holdings(self.state, slot).iter();
-                runs.filter(|it| it.attempt == victim).for_each(|it| room.give_back(&it.piece));
+                let capacity = capacities.entry(slot).or_insert_with(|| self.future_capacity(slot));
+                let runs = self.fleet.allocations(self.state, slot).iter();
+                runs.filter(|it| it.attempt == victim).for_each(|it| capacity.release(&it.resources));
             }
         }
-        for (line, place) in std::iter::once(&(*line, place)).chain(followers) {
-            if self.seat(&mut rooms, line) {
-                let job = self.state.jobs.get(&place.1);
-                gain += job.map_or(0.0, |job| place.0.worth(&job.spec, self.view.now));
+        for (subqueue, position) in std::iter::once(&(*subqueue, position)).chain(followers) {
+            if self.try_allocate(&mut capacities, subqueue) {
+                let job = self.state.jobs.get(&position.1);
+                gain += job.map_or(0.0, |job| position.0.utility(&job.spec, self.view.now));
             }
         }
         gain
     }
 
     /// Subtracts one job of `subqueue` from `capacities` if it fits, and returns whether it did.
-    fn seat(&self, rooms: &mut BTreeMap<Slot, Room>, line: &Line) -> bool {
-        let hosts = self.classes.hosts(line.class);
+    fn try_allocate(&self, capacities: &mut BTreeMap<Slot, Capacity>, subqueue: &Subqueue) -> bool {
+        let hosts = self.classes.hosts(subqueue.class);
         let (request, nodes) = (&hosts.class.request, hosts.class.nodes());
-        let fitting = rooms.iter().filter_map(|(slot, room)| {
-            let gpus = hosts.suiting(*slot)?;
-            room.fits(request, gpus).then(|| (*slot, first_piece(room, request, gpus)))
+        let fitting = capacities.iter().filter_map(|(slot, capacity)| {
+            let gpus = hosts.eligible(*slot)?;
+            capacity.fits(request, gpus).then(|| (*slot, first_fit(capacity, request, gpus)))
         });
-        let pieces: Vec<(Slot, Piece)> = fitting.take(nodes).collect();
-        if pieces.len() < nodes {
+        let parts: Vec<(Slot, Resources)> = fitting.take(nodes).collect();
+        if parts.len() < nodes {
             return false;
         }
-        for (slot, piece) in pieces {
-            rooms.entry(slot).and_modify(|room| room.take(&piece));
+        for (slot, resources) in parts {
+            capacities.entry(slot).and_modify(|capacity| capacity.allocate(&resources));
         }
         true
     }
 
     /// Returns a worker's free capacity once stopping attempts have ended and the jobs that preempted them have started.
-    pub(super) fn room_after_leaving(&self, slot: Slot) -> Room {
-        let mut room = self.fleet.room(slot).clone();
-        let runs = self.fleet.holdings(self.state, slot).iter();
-        let leaving = runs.filter(|it| self.leaving.contains(&it.attempt));
-        leaving.for_each(|it| room.give_back(&it.piece));
-        for (request, suiting) in self.kept.iter().filter_map(|kept| kept.claim(slot)) {
-            if room.fits(request, suiting) {
-                room.take(&first_piece(&room, request, suiting));
+    pub(super) fn future_capacity(&self, slot: Slot) -> Capacity {
+        let mut capacity = self.fleet.capacity(slot).clone();
+        let runs = self.fleet.allocations(self.state, slot).iter();
+        let stopping = runs.filter(|it| self.stopping.contains(&it.attempt));
+        stopping.for_each(|it| capacity.release(&it.resources));
+        for (request, eligible) in self.reserved.iter().filter_map(|reservation| reservation.request_on(slot)) {
+            if capacity.fits(request, eligible) {
+                capacity.allocate(&first_fit(&capacity, request, eligible));
             }
         }
-        room
+        capacity
     }
 
     /// Whether a task may use capacity that backfill reserved. With `srsf` and `las`, a preemptible task cannot starve a waiting
     /// job, whose utility grows with age until it can preempt the task.
-    pub(super) fn delays_nobody(&self, job: &Job, task: TaskId) -> bool {
-        self.counts_completions() && self.may_be_stopped(job, task)
+    pub(super) fn ignores_backfill(&self, job: &Job, task: TaskId) -> bool {
+        self.uses_utility() && self.is_preemptible(job, task)
     }
 
-    fn may_be_stopped(&self, job: &Job, task: TaskId) -> bool {
+    fn is_preemptible(&self, job: &Job, task: TaskId) -> bool {
         let stopped = self.state.tasks.get(&task).map_or(0, |task| task.preemptions);
         job.spec.preemptible && stopped < self.policy.preemptions
     }
 
-    pub(super) fn counts_completions(&self) -> bool {
+    pub(super) fn uses_utility(&self) -> bool {
         matches!(self.policy.order, QueueOrder::Srsf | QueueOrder::Las)
     }
 
-    fn margin(&self) -> Worth {
-        if self.policy.order == QueueOrder::Las { MARGIN_UNKNOWN } else { MARGIN }
+    fn margin(&self) -> Utility {
+        if self.policy.order == QueueOrder::Las { LAS_MARGIN } else { MARGIN }
     }
 
-    fn standing(&self, job: &Job) -> (u32, u32) {
+    fn priority(&self, job: &Job) -> (u32, u32) {
         let queue = self.state.queues.get(&job.spec.queue);
         (queue.map_or(0, |queue| queue.priority), job.spec.priority)
     }
 
     /// Whether `other` is in a different queue that is within its GPU guarantee. Such a job must not be preempted, or the two
     /// queues would preempt each other forever.
-    fn has_only_its_own(&self, line: &Line, other: &Job) -> bool {
+    fn is_guaranteed(&self, subqueue: &Subqueue, other: &Job) -> bool {
         let Some(ledger) = &self.ledger else { return false };
-        let (queue, _) = self.lines.owner(line.owner);
+        let (queue, _) = self.subqueues.owner(subqueue.owner);
         let guaranteed =
             self.state.queues.get(&other.spec.queue).map_or(0, |row| row.guaranteed_gpus);
-        let held = ledger.of_queue(&other.spec.queue).gpus;
+        let held = ledger.queue_usage(&other.spec.queue).gpus;
         *queue != other.spec.queue && (1..=u64::from(guaranteed)).contains(&held)
     }
 
     /// Whether the job's queue would reclaim guaranteed GPUs from a queue that exceeds its own guarantee.
-    fn reclaims(&self, line: &Line, job: &Job, other: &Job) -> bool {
+    fn reclaims(&self, subqueue: &Subqueue, job: &Job, other: &Job) -> bool {
         let Some(ledger) = &self.ledger else { return false };
-        let asked = u64::from(job.spec.request.gpus.count) * u64::from(job.spec.nodes());
-        let ((queue, _), theirs) = (self.lines.owner(line.owner), &other.spec.queue);
-        let guaranteed = self.state.queues.get(theirs).map_or(0, |row| row.guaranteed_gpus);
-        queue != theirs
-            && self.is_owed(queue, asked)
-            && ledger.of_queue(theirs).gpus > u64::from(guaranteed)
+        let requested = u64::from(job.spec.request.gpus.count) * u64::from(job.spec.nodes());
+        let ((queue, _), other_queue) = (self.subqueues.owner(subqueue.owner), &other.spec.queue);
+        let guaranteed = self.state.queues.get(other_queue).map_or(0, |row| row.guaranteed_gpus);
+        queue != other_queue
+            && self.fits_guarantee(queue, requested)
+            && ledger.queue_usage(other_queue).gpus > u64::from(guaranteed)
     }
 }
 
 /// Returns the request's resources on the first usable GPUs, for estimates in which only the GPU count matters.
-fn first_piece(room: &Room, request: &Request, suiting: GpuSet) -> Piece {
-    let gpus = room.usable(request, suiting).iter().take(request.gpus.count as usize).collect();
-    Piece { gpus, share: request.gpu_share(), ..Piece::without_gpus(request) }
+fn first_fit(capacity: &Capacity, request: &Request, eligible: GpuSet) -> Resources {
+    let gpus = capacity.usable(request, eligible).iter().take(request.gpus.count as usize).collect();
+    Resources { gpus, share: request.gpu_share(), ..Resources::without_gpus(request) }
 }

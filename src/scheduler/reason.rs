@@ -6,8 +6,8 @@ use crate::{
     model::{Job, JobId, QueueOrder, TaskState, Timestamp, WaitReason},
     scheduler::{
         Reserved, View,
-        line::{Line, Lines, Place, Standing},
-        round::Found,
+        subqueue::{Subqueue, Subqueues, Position, WaitState},
+        round::Waits,
     },
     state::State,
 };
@@ -17,8 +17,8 @@ use crate::{
 pub struct Reasons<'a> {
     pub(super) state: &'a State,
     pub(super) view: &'a View,
-    pub(super) lines: &'a Lines,
-    pub(super) found: Found,
+    pub(super) subqueues: &'a Subqueues,
+    pub(super) waits: Waits,
     /// The round's backfill reservation.
     pub(super) reserved: Option<Reserved>,
 }
@@ -31,39 +31,39 @@ impl Reasons<'_> {
     /// Returns why tasks of job `id` are not running, or `None` if all its unfinished tasks are running.
     pub fn of(&self, id: JobId) -> Option<WaitReason> {
         let job = self.state.jobs.get(&id).filter(|job| !job.is_finished())?;
-        match self.lines.standing(id) {
-            Some(Standing::Kept(reason, _)) => Some(reason),
-            Some(Standing::InLine(line, rank)) => {
-                let of_line = self.found.lines.get(&line);
-                let of_line = of_line.filter(|(from, _)| *from <= (rank, id));
-                let reason = self.found.jobs.get(&id).or(of_line.map(|(_, reason)| reason));
+        match self.subqueues.wait_state(id) {
+            Some(WaitState::Blocked(reason, _)) => Some(reason),
+            Some(WaitState::Queued(subqueue, rank)) => {
+                let shared = self.waits.subqueues.get(&subqueue);
+                let shared = shared.filter(|(from, _)| *from <= (rank, id));
+                let reason = self.waits.jobs.get(&id).or(shared.map(|(_, reason)| reason));
                 // A queued job without a reason had all its tasks placed in the dry run.
                 Some(reason.copied().unwrap_or(WaitReason::Starting))
             }
-            None => self.of_active(id, job),
+            None => self.active_reason(id, job),
         }
     }
 
     /// Returns the number of jobs scheduled before this one, or `None` if the job is blocked or the order is `drf`.
     pub(super) fn ahead(&self, id: JobId) -> Option<u64> {
-        let Some(Standing::InLine(own, rank)) = self.lines.standing(id) else { return None };
+        let Some(WaitState::Queued(own, rank)) = self.subqueues.wait_state(id) else { return None };
         if self.state.policy().order == QueueOrder::Drf {
             return None;
         }
-        let priority = |line: &Line| {
-            let (queue, _) = self.lines.owner(line.owner);
+        let priority = |subqueue: &Subqueue| {
+            let (queue, _) = self.subqueues.owner(subqueue.owner);
             self.state.queues.get(queue).map_or(0, |row| row.priority)
         };
         let before =
-            |(line, jobs): (Line, &BTreeSet<Place>)| match priority(&line).cmp(&priority(&own)) {
+            |(subqueue, jobs): (Subqueue, &BTreeSet<Position>)| match priority(&subqueue).cmp(&priority(&own)) {
                 Ordering::Greater => jobs.len(),
                 Ordering::Equal => jobs.range(..(rank, id)).count(),
                 Ordering::Less => 0,
             };
-        Some(self.lines.iter().map(before).sum::<usize>() as u64)
+        Some(self.subqueues.iter().map(before).sum::<usize>() as u64)
     }
 
-    fn of_active(&self, id: JobId, job: &Job) -> Option<WaitReason> {
+    fn active_reason(&self, id: JobId, job: &Job) -> Option<WaitReason> {
         let counts = self.state.counts(id, job, self.view.now);
         match counts.summary() {
             TaskState::Recovering => Some(WaitReason::Recovering),
@@ -80,7 +80,7 @@ impl Reasons<'_> {
 
 impl WaitReason {
     /// Whether the job waits only for free capacity.
-    pub(super) fn is_for_room(self) -> bool {
+    pub(super) fn needs_capacity(self) -> bool {
         match self {
             WaitReason::Resources | WaitReason::Priority | WaitReason::Reserved => true,
             WaitReason::Held

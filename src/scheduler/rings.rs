@@ -24,16 +24,16 @@ type Bits = u64;
 #[derive(Clone, Debug)]
 pub(super) struct Rings {
     all: Bits,
-    worth: Worth,
+    scores: Scores,
 }
 
 #[derive(Clone, Debug)]
-enum Worth {
+enum Scores {
     /// All links are equal, so every GPU set is equally good.
-    Even,
-    Known(Table),
+    Uniform,
+    Exact(Table),
     /// The machine has too many GPUs to score every set.
-    Guessed(Topology),
+    Heuristic(Topology),
 }
 
 /// Scores of every GPU set, indexed by the set's bitmask.
@@ -47,16 +47,16 @@ struct Table {
 
 impl Rings {
     /// Maximum number of GPUs for an exact table. The table takes 512 KiB for 16 GPUs and doubles with each further GPU.
-    const MOST_KNOWN: usize = 16;
+    const MAX_TABLE_GPUS: usize = 16;
 
-    pub fn of(topology: &Topology) -> Rings {
+    pub fn new(topology: &Topology) -> Rings {
         let kinds: BTreeSet<Link> = topology.links().collect();
-        let worth = match topology.gpus() {
-            _ if kinds.len() <= 1 => Worth::Even,
-            ..=Self::MOST_KNOWN => Worth::Known(Table::of(topology)),
-            _ => Worth::Guessed(topology.clone()),
+        let scores = match topology.gpus() {
+            _ if kinds.len() <= 1 => Scores::Uniform,
+            ..=Self::MAX_TABLE_GPUS => Scores::Exact(Table::new(topology)),
+            _ => Scores::Heuristic(topology.clone()),
         };
-        Rings { all: Bits::MAX >> (Bits::BITS as usize - topology.gpus()), worth }
+        Rings { all: Bits::MAX >> (Bits::BITS as usize - topology.gpus()), scores }
     }
 
     /// Returns the best `count` of the `free` GPUs, or `None` if too few are free.
@@ -74,24 +74,24 @@ impl Rings {
 
     /// Returns the speed of the best ring through `gpus` in GB/s, or 0 if the machine has no score table.
     pub fn speed(&self, gpus: GpuSet) -> u32 {
-        match &self.worth {
-            Worth::Known(table) => table.speeds[(gpus.0 & self.all) as usize],
-            Worth::Even | Worth::Guessed(_) => 0,
+        match &self.scores {
+            Scores::Exact(table) => table.speeds[(gpus.0 & self.all) as usize],
+            Scores::Uniform | Scores::Heuristic(_) => 0,
         }
     }
 
     fn best(&self, free: Bits, held: &[Bits], count: u32) -> Option<Bits> {
-        match &self.worth {
+        match &self.scores {
             _ if count == 0 => Some(0),
-            Worth::Even => Some(lowest(free, count)),
-            Worth::Known(table) => table.choose(free, held, count),
-            Worth::Guessed(topology) => guess(topology, free, count),
+            Scores::Uniform => Some(lowest(free, count)),
+            Scores::Exact(table) => table.choose(free, held, count),
+            Scores::Heuristic(topology) => choose_greedily(topology, free, count),
         }
     }
 }
 
 impl Table {
-    fn of(topology: &Topology) -> Table {
+    fn new(topology: &Topology) -> Table {
         let speeds = ring_speeds(topology);
         let closeness = closeness(&speeds, topology.gpus() as u32);
         Table { speeds, closeness }
@@ -112,7 +112,7 @@ impl Table {
             |set: Bits| u64::from(self.closeness[set as usize & (self.closeness.len() - 1)]);
         let left = free & !job;
         let now = within(job) + within(left);
-        held.iter().chain([&job]).map(|given_back| now + within(left | given_back)).sum()
+        held.iter().chain([&job]).map(|released| now + within(left | released)).sum()
     }
 }
 
@@ -198,7 +198,7 @@ fn best_within(speeds: &[u32], size: u32) -> Vec<u32> {
 /// Selects GPUs heuristically on a machine too large for a table. Builds a nearest-neighbour path from each free GPU and takes
 /// the fastest ring. Ties go to the path whose first GPU has the fewest equally close neighbours, which keeps larger groups
 /// intact.
-fn guess(topology: &Topology, free: Bits, count: u32) -> Option<Bits> {
+fn choose_greedily(topology: &Topology, free: Bits, count: u32) -> Option<Bits> {
     let rank = |path: &Vec<usize>| {
         let steps = iter::zip(path, path.iter().cycle().skip(1));
         let slowest = steps.filter_map(|(one, next)| topology.link(*one, *next)).min();
@@ -258,7 +258,7 @@ mod tests {
     /// Checks the GPUs chosen for each request, `COUNT of FREE` or `COUNT of FREE beside HELD HELD …`. A set is its GPUs' digits.
     #[track_caller]
     fn check(topology: &str, requests: &str, expected: Expect) {
-        let rings = Rings::of(&topology.parse().unwrap());
+        let rings = Rings::new(&topology.parse().unwrap());
         let set = |digits: &str| digits.bytes().map(|digit| 1 << (digit - b'0')).sum::<Bits>();
         let answer = |request: &str| {
             let words: Vec<&str> = request.split_whitespace().collect();
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn close_gpus_go_together_and_stay_together() {
+    fn well_connected_gpus_are_kept_together() {
         let two_pairs_and_a_third_far_off =
             "PIX\nNODE NODE\nNODE NODE PIX\nSYS SYS SYS SYS\nSYS SYS SYS SYS PIX";
         let requests = "2 of 012345
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn where_all_links_are_alike_the_first_gpus_are_taken() {
+    fn uniform_links_select_the_first_gpus() {
         check(
             "NV4\nNV4 NV4\nNV4 NV4 NV4",
             "2 of 123\n4 of 0123\n4 of 012",
@@ -318,11 +318,11 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_too_large_for_a_table_has_its_groups_too() {
+    fn heuristic_keeps_groups_intact_on_large_machines() {
         let link = |one: usize, other: usize| if one / 4 == other / 4 { "NV4" } else { "SYS" };
         let row = |gpu| (0..gpu).map(|other| link(gpu, other)).collect::<Vec<_>>().join(" ");
         let chart = (1..64).map(row).collect::<Vec<_>>().join("\n");
-        let rings = Rings::of(&chart.parse().unwrap());
+        let rings = Rings::new(&chart.parse().unwrap());
         let choose = |free, count| rings.choose(GpuSet(free), &[], count).map(|set| set.0);
         assert_eq!(choose(Bits::MAX, 4), Some(0b1111));
         assert_eq!(
@@ -336,7 +336,7 @@ mod tests {
 
     /// Compares the chosen GPUs with a brute-force search, for every free set and GPU count.
     #[test]
-    fn no_better_ring_was_free() {
+    fn chosen_ring_is_optimal_on_published_topologies() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/data/topo");
         let Ok(files) = fs::read_dir(&folder) else {
             return eprintln!("skipped: {} is absent", folder.display());
@@ -344,9 +344,9 @@ mod tests {
         for file in files {
             let text = fs::read_to_string(file.unwrap().path()).unwrap();
             let topology = Topology::from_nvidia_smi(&text).unwrap();
-            let rings = Rings::of(&topology);
+            let rings = Rings::new(&topology);
             let sets = 0..1 << topology.gpus();
-            let speeds: Vec<u32> = sets.clone().map(|set| try_rings(&topology, set)).collect();
+            let speeds: Vec<u32> = sets.clone().map(|set| brute_force_speed(&topology, set)).collect();
             for free in sets.clone() {
                 let mut best = vec![0; free.count_ones() as usize + 1];
                 for set in sets.clone().filter(|set| set & !free == 0) {
@@ -362,12 +362,12 @@ mod tests {
         }
     }
 
-    fn try_rings(topology: &Topology, set: Bits) -> u32 {
-        fn go_on(topology: &Topology, first: usize, last: usize, left: Bits) -> u32 {
+    fn brute_force_speed(topology: &Topology, set: Bits) -> u32 {
+        fn extend(topology: &Topology, first: usize, last: usize, left: Bits) -> u32 {
             let link = |other| topology.link(last, other).map_or(0, speed);
-            let through = |next| link(next).min(go_on(topology, first, next, left & !(1 << next)));
+            let through = |next| link(next).min(extend(topology, first, next, left & !(1 << next)));
             members(left).map(through).max().unwrap_or_else(|| link(first))
         }
-        members(set).next().map_or(0, |first| go_on(topology, first, first, set & !(1 << first)))
+        members(set).next().map_or(0, |first| extend(topology, first, first, set & !(1 << first)))
     }
 }

@@ -15,21 +15,21 @@ use crate::{
     },
     scheduler::{
         Plan, View,
-        class::ClassMark,
+        class::ClassId,
         explain::infeasible_class as infeasible,
         fleet::{Fleet, Slot},
-        gang::{anywhere, network, part, together},
-        hosts::{Classes, Hosts},
-        ledger::{Amounts, Ledger, gpus_of},
-        line::{Line, Lines, Owner, Place, Standing, max_running},
-        order::Turn,
-        outlook::Outlook,
+        gang::{spread_gpus, network, scale_request, select_gang},
+        hosts::{ClassCache, Hosts},
+        ledger::{Amounts, Ledger, total_gpus},
+        subqueue::{Subqueue, Subqueues, Owner, Position, WaitState, max_running},
+        order::SortKey,
+        runtime_estimator::RuntimeEstimator,
         planner::Planner,
-        preemption::Claim,
-        reservation::{Prospect, Reservation, prospect, sort},
-        room::{End, Piece, Room},
-        rule::{self, Chooser},
-        stay::Stay,
+        preemption::SearchScope,
+        backfill::{StartEstimate, Reservation, estimate_start, sort},
+        capacity::{Deadline, Resources, Capacity},
+        placement::{self, Scorer},
+        time_window::TimeWindow,
     },
     state::State,
 };
@@ -39,275 +39,275 @@ pub(super) struct Round<'a> {
     pub view: &'a View,
     pub policy: Policy,
     pub budget: usize,
-    pub lines: &'a Lines,
+    pub subqueues: &'a Subqueues,
     pub fleet: &'a mut Fleet,
-    pub classes: &'a mut Classes,
+    pub classes: &'a mut ClassCache,
     /// Allocated resources per queue and user. Present only with fair sharing, quotas or guarantees.
     pub ledger: Option<&'a mut Ledger>,
     pub plan: Plan,
-    pub found: Found,
+    pub waits: Waits,
     /// Failed placements, with the reason. Capacity only shrinks within a round, so equivalent tasks fail too.
-    closed: BTreeMap<Like, WaitReason>,
+    failed: BTreeMap<FitKey, WaitReason>,
     /// The job classes that did not fit so far in this round.
-    pub blocked: Vec<ClassMark>,
+    pub blocked: Vec<ClassId>,
     reservation: Option<Reservation>,
     /// Reservations of the capacity that stopping attempts will free.
-    pub kept: Vec<Reservation>,
+    pub reserved: Vec<Reservation>,
     /// Attempts that are stopping, or that this round preempts.
-    pub leaving: BTreeSet<AttemptId>,
+    pub stopping: BTreeSet<AttemptId>,
     /// The sort keys that preempted jobs will have once they are requeued.
-    pub stopped: BTreeSet<Turn>,
+    pub victim_keys: BTreeSet<SortKey>,
     /// Workers on which a preempted gang has already stopped, with the gang's sort key. Jobs behind the gang cannot use these
     /// workers until its other parts have stopped.
-    vacated: BTreeMap<Slot, Turn>,
+    vacated: BTreeMap<Slot, SortKey>,
     /// Classes and subqueues for which the search for victims has failed in this round.
-    pub unyielding: BTreeSet<Claim>,
+    pub no_victims: BTreeSet<SearchScope>,
     /// The earliest time at which a recently started attempt becomes preemptible.
-    pub settles_at: Cell<Option<Timestamp>>,
+    pub next_preemptible: Cell<Option<Timestamp>>,
     /// The lowest (queue priority, job priority) among preemptible jobs.
-    pub lowest: OnceCell<Option<(u32, u32)>>,
-    pub outlook: Option<&'a Outlook>,
-    pub chooser: &'a Chooser,
-    pub promised: &'a mut BTreeSet<JobId>,
+    pub min_priority: OnceCell<Option<(u32, u32)>>,
+    pub estimator: Option<&'a RuntimeEstimator>,
+    pub scorer: &'a Scorer,
+    pub preemptors: &'a mut BTreeSet<JobId>,
     /// The task that gets the backfill reservation, which is computed only once a later job could take the capacity.
-    first_in_line: Option<Candidate<'a>>,
+    backfill_head: Option<Candidate<'a>>,
     /// This round's placements on each worker, with their deadlines.
-    planned: BTreeMap<Slot, Vec<(End, Piece)>>,
+    planned: BTreeMap<Slot, Vec<(Deadline, Resources)>>,
     /// The task indices of each job that this round placed.
-    given: BTreeMap<JobId, BTreeSet<u32>>,
+    placed: BTreeMap<JobId, BTreeSet<u32>>,
 }
 
 /// The waiting reasons of the jobs that a round reached.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Found {
+pub(super) struct Waits {
     /// For each blocked subqueue, its first blocked job and the reason, which also applies to all later jobs.
-    pub lines: BTreeMap<Line, (Place, WaitReason)>,
+    pub subqueues: BTreeMap<Subqueue, (Position, WaitReason)>,
     /// Reasons that apply to a single job.
     pub jobs: BTreeMap<JobId, WaitReason>,
 }
 
 /// Identifies tasks with the same placement options: the same class, time limit and, while advance reservations exist, owner.
-type Like = (ClassMark, Option<Millis>, Option<Owner>);
+type FitKey = (ClassId, Option<Millis>, Option<Owner>);
 
 /// A task that the round is trying to place.
 #[derive(Clone, Copy)]
 struct Candidate<'a> {
     job: JobId,
-    place: Place,
-    line: Line,
+    position: Position,
+    subqueue: Subqueue,
     avoid: Option<&'a BTreeSet<WorkerId>>,
 }
 
 /// The result of trying to schedule one job.
-enum Served {
+enum Progress {
     /// A task was placed. The job is sorted again before its next task is tried.
     Again,
     /// The job is fully placed, or waits for a reason that does not block its subqueue.
-    Passed(Option<WaitReason>),
+    Done(Option<WaitReason>),
     /// Neither this job nor any later job in its subqueue can be placed.
     Blocked(WaitReason),
 }
 
 impl<'a> Round<'a> {
     pub fn new(planner: &'a mut Planner, state: &'a State, view: &'a View, budget: usize) -> Self {
-        let Planner { lines, fleet, classes, ledger, policy, outlook, chooser, promised, .. } =
+        let Planner { subqueues, fleet, classes, ledger, policy, estimator, scorer, preemptors, .. } =
             planner;
-        let mut plan = Plan { next_change: lines.next_change(), ..Plan::default() };
-        plan.waiting.clone_from(lines.kept());
+        let mut plan = Plan { next_change: subqueues.next_change(), ..Plan::default() };
+        plan.waiting.clone_from(subqueues.blocked());
         let mut round = Round {
             state,
             view,
             policy: *policy,
             budget,
-            lines,
+            subqueues,
             fleet,
             classes,
             ledger: ledger.as_mut(),
             plan,
-            found: Found::default(),
-            closed: BTreeMap::new(),
+            waits: Waits::default(),
+            failed: BTreeMap::new(),
             blocked: Vec::new(),
             reservation: None,
-            kept: Vec::new(),
-            leaving: state.stopping().collect(),
-            stopped: BTreeSet::new(),
+            reserved: Vec::new(),
+            stopping: state.stopping().collect(),
+            victim_keys: BTreeSet::new(),
             vacated: BTreeMap::new(),
-            unyielding: BTreeSet::new(),
-            settles_at: Cell::new(None),
-            lowest: OnceCell::new(),
-            outlook: outlook.as_ref(),
-            chooser,
-            promised,
-            first_in_line: None,
+            no_victims: BTreeSet::new(),
+            next_preemptible: Cell::new(None),
+            min_priority: OnceCell::new(),
+            estimator: estimator.as_ref(),
+            scorer,
+            preemptors,
+            backfill_head: None,
             planned: BTreeMap::new(),
-            given: BTreeMap::new(),
+            placed: BTreeMap::new(),
         };
-        round.note_stopped();
+        round.load_victims();
         round
     }
 
-    fn note_stopped(&mut self) {
-        if self.counts_completions() {
+    fn load_victims(&mut self) {
+        if self.uses_utility() {
             return;
         }
         for id in self.state.stopping() {
             let Some(attempt) = self.state.live_attempt(id) else { continue };
-            let turn =
-                self.turn_after_stop(id).filter(|_| attempt.stop == Some(StopReason::Preempted));
-            let Some(turn) = turn else { continue };
-            self.stopped.insert(turn);
+            let key =
+                self.requeued_key(id).filter(|_| attempt.stop == Some(StopReason::Preempted));
+            let Some(key) = key else { continue };
+            self.victim_keys.insert(key);
             let left = attempt.parts.iter().filter(|part| !part.is_live());
             for slot in left.filter_map(|part| self.fleet.slot(part.slice.worker)) {
-                let first = self.vacated.entry(slot).or_insert(turn);
-                *first = turn.min(*first);
+                let first = self.vacated.entry(slot).or_insert(key);
+                *first = key.min(*first);
             }
         }
     }
 
     /// Schedules the waiting jobs in order until all are handled or the budget is used up.
     pub fn run(&mut self) {
-        let kept = self.keep_promises();
+        let done = self.schedule_preemptors();
         // Number of jobs already handled in each subqueue.
-        let mut passed: BTreeMap<Line, usize> = BTreeMap::new();
-        let heads = self.lines.iter().filter_map(|(line, jobs)| Some((line, *jobs.first()?)));
+        let mut passed: BTreeMap<Subqueue, usize> = BTreeMap::new();
+        let heads = self.subqueues.iter().filter_map(|(subqueue, jobs)| Some((subqueue, *jobs.first()?)));
         let heads: Vec<_> = heads.collect();
-        let turns = heads.into_iter().map(|(line, place)| Reverse((self.turn(&line, place), line)));
-        let mut turns: BinaryHeap<_> = turns.collect();
-        while let Some(Reverse((turn, line))) = turns.pop() {
-            if self.is_spent() {
+        let heap = heads.into_iter().map(|(subqueue, position)| Reverse((self.sort_key(&subqueue, position), subqueue)));
+        let mut heap: BinaryHeap<_> = heap.collect();
+        while let Some(Reverse((key, subqueue))) = heap.pop() {
+            if self.is_budget_spent() {
                 return;
             }
             // The owner's share may have grown since this entry was pushed.
-            let now = self.turn(&line, turn.place);
-            if now > turn {
-                turns.push(Reverse((now, line)));
+            let current = self.sort_key(&subqueue, key.position);
+            if current > key {
+                heap.push(Reverse((current, subqueue)));
                 continue;
             }
-            let (_, id) = turn.place;
+            let (_, id) = key.position;
             let Some(job) = self.state.jobs.get(&id) else { continue };
-            let served = match kept.contains(&id) {
-                true => Served::Passed(None),
-                false => self.serve(&line, turn.place, job),
+            let progress = match done.contains(&id) {
+                true => Progress::Done(None),
+                false => self.schedule(&subqueue, key.position, job),
             };
-            match served {
-                Served::Again => turns.push(Reverse((self.turn(&line, turn.place), line))),
-                Served::Blocked(reason) => {
-                    let left = self.lines.len(&line) - passed.remove(&line).unwrap_or(0);
+            match progress {
+                Progress::Again => heap.push(Reverse((self.sort_key(&subqueue, key.position), subqueue))),
+                Progress::Blocked(reason) => {
+                    let left = self.subqueues.len(&subqueue) - passed.remove(&subqueue).unwrap_or(0);
                     *self.plan.waiting.entry(reason).or_default() += left;
-                    self.found.lines.insert(line, (turn.place, reason));
+                    self.waits.subqueues.insert(subqueue, (key.position, reason));
                 }
-                Served::Passed(reason) => {
-                    *passed.entry(line).or_default() += 1;
+                Progress::Done(reason) => {
+                    *passed.entry(subqueue).or_default() += 1;
                     if let Some(reason) = reason {
                         *self.plan.waiting.entry(reason).or_default() += 1;
-                        self.found.jobs.insert(id, reason);
+                        self.waits.jobs.insert(id, reason);
                     }
-                    let next = self.lines.after(&line, turn.place);
-                    turns.extend(next.map(|next| Reverse((self.turn(&line, next), line))));
+                    let next = self.subqueues.after(&subqueue, key.position);
+                    heap.extend(next.map(|next| Reverse((self.sort_key(&subqueue, next), subqueue))));
                 }
             }
         }
     }
 
     /// Schedules the jobs for which attempts were preempted. Returns those that are now fully placed.
-    fn keep_promises(&mut self) -> BTreeSet<JobId> {
-        let mut kept = BTreeSet::new();
-        for id in std::mem::take(self.promised) {
-            let (Some(Standing::InLine(line, rank)), Some(job)) =
-                (self.lines.standing(id), self.state.jobs.get(&id))
+    fn schedule_preemptors(&mut self) -> BTreeSet<JobId> {
+        let mut done = BTreeSet::new();
+        for id in std::mem::take(self.preemptors) {
+            let (Some(WaitState::Queued(subqueue, rank)), Some(job)) =
+                (self.subqueues.wait_state(id), self.state.jobs.get(&id))
             else {
                 continue;
             };
-            if let Served::Passed(None) = self.serve(&line, (rank, id), job) {
-                kept.insert(id);
+            if let Progress::Done(None) = self.schedule(&subqueue, (rank, id), job) {
+                done.insert(id);
             }
         }
-        kept
+        done
     }
 
-    pub fn is_spent(&self) -> bool {
+    pub fn is_budget_spent(&self) -> bool {
         self.plan.placements.len() >= self.budget
     }
 
-    pub fn end(mut self) -> (Plan, Found) {
-        let kept = self.reservation.as_ref().or(self.kept.first());
-        self.plan.reserved = kept.map(Reservation::summary);
-        (self.plan, self.found)
+    pub fn finish(mut self) -> (Plan, Waits) {
+        let reserved = self.reservation.as_ref().or(self.reserved.first());
+        self.plan.reserved = reserved.map(Reservation::summary);
+        (self.plan, self.waits)
     }
 
-    fn turn(&self, line: &Line, place: Place) -> Turn {
-        let (queue, user) = self.lines.owner(line.owner);
+    fn sort_key(&self, subqueue: &Subqueue, position: Position) -> SortKey {
+        let (queue, user) = self.subqueues.owner(subqueue.owner);
         let row = self.state.queues.get(queue);
         let shares = match &self.ledger {
             Some(ledger) if self.policy.order == QueueOrder::Drf => {
                 let weight = row.map_or(1, |row| row.weight);
-                let of_queue = ledger.dominant_share(ledger.of_queue(queue), weight);
+                let by_queue = ledger.dominant_share(ledger.queue_usage(queue), weight);
                 let weight = self.state.rules().users.get(user).map_or(1, |rule| rule.weight);
-                (of_queue, ledger.dominant_share(ledger.of_owner(line.owner), weight))
+                (by_queue, ledger.dominant_share(ledger.owner_usage(subqueue.owner), weight))
             }
             Some(_) | None => (0, 0),
         };
-        let class = self.classes.class(line.class);
-        let has_its_own = !self.is_owed(queue, gpus_of(&class.request, class.nodes()));
+        let class = self.classes.class(subqueue.class);
+        let over_guarantee = !self.fits_guarantee(queue, total_gpus(&class.request, class.nodes()));
         let queue_priority = Reverse(row.map_or(0, |row| row.priority));
-        Turn { has_its_own, queue_priority, shares, place }
+        SortKey { over_guarantee, queue_priority, shares, position }
     }
 
     /// Returns a job's sort key without the fair-share component.
-    pub fn turn_by_standing(&self, line: &Line, place: Place) -> Turn {
-        Turn { shares: (0, 0), ..self.turn(line, place) }
+    pub fn priority_key(&self, subqueue: &Subqueue, position: Position) -> SortKey {
+        SortKey { shares: (0, 0), ..self.sort_key(subqueue, position) }
     }
 
     /// Returns the user and time limit that the jobs of `subqueue` have in common.
-    pub fn stay(&self, line: &Line) -> Stay<'a> {
-        let lines: &'a Lines = self.lines;
-        let (_, user) = lines.owner(line.owner);
-        Stay { state: self.state, user, limit: line.limit, now: self.view.now }
+    pub fn window(&self, subqueue: &Subqueue) -> TimeWindow<'a> {
+        let subqueues: &'a Subqueues = self.subqueues;
+        let (_, user) = subqueues.owner(subqueue.owner);
+        TimeWindow { state: self.state, user, limit: subqueue.limit, now: self.view.now }
     }
 
     /// Whether the queue stays within its GPU guarantee with `gpus` more GPUs.
-    pub fn is_owed(&self, queue: &QueueName, gpus: u64) -> bool {
+    pub fn fits_guarantee(&self, queue: &QueueName, gpus: u64) -> bool {
         let Some(ledger) = self.ledger.as_ref().filter(|_| gpus > 0) else { return false };
         let guaranteed = self.state.queues.get(queue).map_or(0, |row| row.guaranteed_gpus);
-        ledger.of_queue(queue).gpus + gpus <= u64::from(guaranteed)
+        ledger.queue_usage(queue).gpus + gpus <= u64::from(guaranteed)
     }
 
     /// Places as many of the job's tasks as possible.
-    fn serve(&mut self, line: &Line, place: Place, job: &'a Job) -> Served {
-        if let Some(reason) = self.closed.get(&self.like(line)).copied() {
+    fn schedule(&mut self, subqueue: &Subqueue, position: Position, job: &'a Job) -> Progress {
+        if let Some(reason) = self.failed.get(&self.fit_key(subqueue)).copied() {
             // Equivalent tasks see the same capacity, but their owners have different quotas.
-            let nodes = self.classes.class(line.class).nodes();
-            if self.is_over_quota(line, gpus_of(&job.spec.request, nodes)) {
-                return self.judge(place.1, WaitReason::Quota);
+            let nodes = self.classes.class(subqueue.class).nodes();
+            if self.is_over_quota(subqueue, total_gpus(&job.spec.request, nodes)) {
+                return self.on_failure(position.1, WaitReason::Quota);
             }
             // This job may be allowed to preempt even though the equivalent job was not.
-            return match reason.is_for_room() && self.finds_room_soon(line, place, job) {
-                true => Served::Passed(Some(reason)),
-                false => Served::Blocked(reason),
+            return match reason.needs_capacity() && self.try_preempt(subqueue, position, job) {
+                true => Progress::Done(Some(reason)),
+                false => Progress::Blocked(reason),
             };
         }
-        let candidate = Candidate { job: place.1, place, line: *line, avoid: None };
-        let left = match self.place_requeued(line, candidate, job) {
+        let candidate = Candidate { job: position.1, position, subqueue: *subqueue, avoid: None };
+        let left = match self.place_requeued(subqueue, candidate, job) {
             Ok(left) => left,
-            Err(reason) => return self.judge(place.1, reason),
+            Err(reason) => return self.on_failure(position.1, reason),
         };
-        match self.place_queued(line, candidate, job) {
-            Ok(true) => Served::Again,
-            Ok(false) => Served::Passed(left),
-            Err(reason) => self.judge(place.1, reason),
+        match self.place_queued(subqueue, candidate, job) {
+            Ok(true) => Progress::Again,
+            Ok(false) => Progress::Done(left),
+            Err(reason) => self.on_failure(position.1, reason),
         }
     }
 
     /// Whether capacity of stopping attempts is reserved for the job.
-    pub fn is_awaited(&self, id: JobId) -> bool {
-        self.kept.iter().any(|kept| kept.job == id)
+    pub fn has_reservation(&self, id: JobId) -> bool {
+        self.reserved.iter().any(|reserved| reserved.job == id)
     }
 
-    fn judge(&self, id: JobId, reason: WaitReason) -> Served {
-        let is_awaited = self.is_awaited(id);
-        match is_awaited || reason == WaitReason::MaxRunning {
-            true => Served::Passed(Some(reason)),
-            false => Served::Blocked(reason),
+    fn on_failure(&self, id: JobId, reason: WaitReason) -> Progress {
+        let has_reservation = self.has_reservation(id);
+        match has_reservation || reason == WaitReason::MaxRunning {
+            true => Progress::Done(Some(reason)),
+            false => Progress::Blocked(reason),
         }
     }
 
@@ -315,14 +315,14 @@ impl<'a> Round<'a> {
     /// does not block the job's other tasks.
     fn place_requeued(
         &mut self,
-        line: &Line,
+        subqueue: &Subqueue,
         candidate: Candidate<'a>,
         job: &'a Job,
     ) -> Result<Option<WaitReason>, WaitReason> {
         let state = self.state;
         let mut left = None;
         for task in state.requeued_of(candidate.job) {
-            if self.has_given(task) {
+            if self.is_placed(task) {
                 continue;
             }
             let Some(row) = state.tasks.get(&task) else { continue };
@@ -333,10 +333,10 @@ impl<'a> Round<'a> {
                 continue;
             }
             let avoid = (!row.avoid.is_empty()).then_some(&row.avoid);
-            match self.place(line, &Candidate { avoid, ..candidate }, task, job) {
+            match self.place_task(subqueue, &Candidate { avoid, ..candidate }, task, job) {
                 Ok(()) => {}
                 // Another task of the job may use the workers that this one avoids.
-                Err(reason) if avoid.is_some() && reason.is_for_room() => left = Some(reason),
+                Err(reason) if avoid.is_some() && reason.needs_capacity() => left = Some(reason),
                 Err(reason) => return Err(reason),
             }
         }
@@ -346,19 +346,19 @@ impl<'a> Round<'a> {
     /// Places the job's tasks that never ran. Returns whether the job has more to place after it is sorted again.
     fn place_queued(
         &mut self,
-        line: &Line,
+        subqueue: &Subqueue,
         candidate: Candidate<'a>,
         job: &'a Job,
     ) -> Result<bool, WaitReason> {
         let id = candidate.job;
-        let given = self.given.get(&id).and_then(BTreeSet::last).map_or(0, |last| last + 1);
+        let placed = self.placed.get(&id).and_then(BTreeSet::last).map_or(0, |last| last + 1);
         let mut waiting =
-            job.queued.iter_from(given).map(|index| TaskId { job: id, index }).peekable();
+            job.queued.iter_from(placed).map(|index| TaskId { job: id, index }).peekable();
         while let Some(task) = waiting.peek() {
             let blocked = self.blocked.len();
-            if let Err(reason) = self.place(line, &candidate, *task, job) {
+            if let Err(reason) = self.place_task(subqueue, &candidate, *task, job) {
                 if self.blocked.len() > blocked {
-                    self.prefetch(line.class, id, job, waiting);
+                    self.prefetch(subqueue.class, id, job, waiting);
                 }
                 return Err(reason);
             }
@@ -371,84 +371,84 @@ impl<'a> Round<'a> {
         Ok(false)
     }
 
-    fn has_given(&self, task: TaskId) -> bool {
-        self.given.get(&task.job).is_some_and(|given| given.contains(&task.index))
+    fn is_placed(&self, task: TaskId) -> bool {
+        self.placed.get(&task.job).is_some_and(|placed| placed.contains(&task.index))
     }
 
-    fn place(
+    fn place_task(
         &mut self,
-        line: &Line,
+        subqueue: &Subqueue,
         candidate: &Candidate<'a>,
         task: TaskId,
         job: &'a Job,
     ) -> Result<(), WaitReason> {
-        if self.is_spent() {
+        if self.is_budget_spent() {
             return Err(WaitReason::Starting);
         }
-        if self.is_at_most_running(candidate.job, job) {
+        if self.is_at_max_running(candidate.job, job) {
             return Err(WaitReason::MaxRunning);
         }
-        let nodes = self.classes.class(candidate.line.class).nodes();
-        if self.is_over_quota(line, gpus_of(&job.spec.request, nodes)) {
+        let nodes = self.classes.class(candidate.subqueue.class).nodes();
+        if self.is_over_quota(subqueue, total_gpus(&job.spec.request, nodes)) {
             return Err(WaitReason::Quota);
         }
-        let offers = match self.find(candidate, self.delays_nobody(job, task)) {
+        let offers = match self.find(candidate, self.ignores_backfill(job, task)) {
             Ok(offers) => offers,
             Err(reason) => {
-                let soon = reason.is_for_room()
+                let preempts = reason.needs_capacity()
                     && candidate.avoid.is_none()
-                    && self.finds_room_soon(line, candidate.place, job);
-                return Err(if soon { reason } else { self.note_block(candidate, reason) });
+                    && self.try_preempt(subqueue, candidate.position, job);
+                return Err(if preempts { reason } else { self.record_failure(candidate, reason) });
             }
         };
-        let end = End::of(&job.spec, None, None);
+        let end = Deadline::new(&job.spec, None, None);
         let mut slices = Vec::with_capacity(offers.len());
-        for (slot, piece) in &offers {
+        for (slot, resources) in &offers {
             if let Some(ledger) = &mut self.ledger {
-                ledger.plan(self.lines, line.owner, piece, self.fleet.room(*slot));
+                ledger.charge(self.subqueues, subqueue.owner, resources, self.fleet.capacity(*slot));
             }
-            self.take(*slot, piece, end);
-            let id = self.fleet.room(*slot).id;
+            self.allocate(*slot, resources, end);
+            let id = self.fleet.capacity(*slot).id;
             let worker = self.state.workers.get(&id).expect("a schedulable worker is registered");
-            slices.push(piece.slice(id, worker));
+            slices.push(resources.slice(id, worker));
         }
-        number_ranks(&mut slices, &job.spec);
+        assign_ranks(&mut slices, &job.spec);
         self.push(Placement { task, slices, prefetch: false });
         Ok(())
     }
 
-    fn is_over_quota(&self, line: &Line, gpus: u64) -> bool {
+    fn is_over_quota(&self, subqueue: &Subqueue, gpus: u64) -> bool {
         let Some(ledger) = self.ledger.as_ref().filter(|_| gpus > 0) else { return false };
-        let (queue, user) = self.lines.owner(line.owner);
-        let over = |most: Option<u32>, held: Amounts| {
-            most.is_some_and(|most| held.gpus + gpus > u64::from(most))
+        let (queue, user) = self.subqueues.owner(subqueue.owner);
+        let over = |max: Option<u32>, held: Amounts| {
+            max.is_some_and(|max| held.gpus + gpus > u64::from(max))
         };
-        let of_queue = self.state.queues.get(queue).and_then(|row| row.max_gpus);
-        let of_user = self.state.rules().users.get(user).and_then(|rule| rule.max_gpus);
-        over(of_queue, ledger.of_queue(queue)) || over(of_user, ledger.of_user(user))
+        let by_queue = self.state.queues.get(queue).and_then(|row| row.max_gpus);
+        let by_user = self.state.rules().users.get(user).and_then(|rule| rule.max_gpus);
+        over(by_queue, ledger.queue_usage(queue)) || over(by_user, ledger.user_usage(user))
     }
 
-    fn is_at_most_running(&self, id: JobId, job: &Job) -> bool {
-        max_running(job).is_some_and(|most| self.running(id) >= most)
+    fn is_at_max_running(&self, id: JobId, job: &Job) -> bool {
+        max_running(job).is_some_and(|max| self.running(id) >= max)
     }
 
     /// Counts the job's active attempts, including those placed in this round.
     pub fn running(&self, id: JobId) -> usize {
-        self.state.active_of(id) as usize + self.given.get(&id).map_or(0, BTreeSet::len)
+        self.state.active_of(id) as usize + self.placed.get(&id).map_or(0, BTreeSet::len)
     }
 
     pub fn push(&mut self, placement: Placement) {
-        self.given.entry(placement.task.job).or_default().insert(placement.task.index);
+        self.placed.entry(placement.task.job).or_default().insert(placement.task.index);
         self.plan.placements.push(placement);
     }
 
-    fn take(&mut self, slot: Slot, piece: &Piece, end: End) {
-        self.fleet.take(slot, piece);
-        self.planned.entry(slot).or_default().push((end, *piece));
+    fn allocate(&mut self, slot: Slot, resources: &Resources, end: Deadline) {
+        self.fleet.allocate(slot, resources);
+        self.planned.entry(slot).or_default().push((end, *resources));
         let until = end.until(self.view.now);
-        for kept in self.reservation.iter_mut().chain(&mut self.kept) {
-            if !kept.outlasts(until) {
-                kept.take(slot, piece);
+        for reserved in self.reservation.iter_mut().chain(&mut self.reserved) {
+            if !reserved.starts_after(until) {
+                reserved.allocate(slot, resources);
             }
         }
     }
@@ -460,85 +460,85 @@ impl<'a> Round<'a> {
     fn find(
         &mut self,
         candidate: &Candidate<'a>,
-        delays_nobody: bool,
-    ) -> Result<Vec<(Slot, Piece)>, WaitReason> {
-        if self.first_in_line.is_some() {
+        ignores_backfill: bool,
+    ) -> Result<Vec<(Slot, Resources)>, WaitReason> {
+        if self.backfill_head.is_some() {
             let hosts =
-                self.classes.look(candidate.line.class, self.chooser, self.state, self.fleet);
+                self.classes.refresh(candidate.subqueue.class, self.scorer, self.state, self.fleet);
             if hosts.offer(self.fleet, |_, _| true) > 0 {
-                self.reserve_for_first_in_line();
+                self.reserve_backfill();
             }
         }
         let avoid = self.avoided(candidate);
-        let (now, stay) = (self.view.now, self.stay(&candidate.line));
-        let until = candidate.line.limit.map(|limit| now + limit);
-        let turn = self.turn_by_standing(&candidate.line, candidate.place);
-        let class = self.classes.class(candidate.line.class).clone();
+        let (now, window) = (self.view.now, self.window(&candidate.subqueue));
+        let until = candidate.subqueue.limit.map(|limit| now + limit);
+        let key = self.priority_key(&candidate.subqueue, candidate.position);
+        let class = self.classes.class(candidate.subqueue.class).clone();
         let (request, nodes) = (&class.request, class.nodes());
         let (state, fleet) = (self.state, &*self.fleet);
-        let (kept, vacated, chooser) = (&self.kept, &self.vacated, self.chooser);
-        let reservation = self.reservation.as_ref().filter(|_| !delays_nobody);
+        let (reserved, vacated, scorer) = (&self.reserved, &self.vacated, self.scorer);
+        let reservation = self.reservation.as_ref().filter(|_| !ignores_backfill);
         // The worker must be available for the whole time limit, and no reserved job may be delayed.
-        let may_have = |slot: Slot, piece: &Piece| {
-            let harmless = |kept: &Reservation| kept.outlasts(until) || kept.permits(slot, piece);
-            stay.may_begin(fleet.room(slot).id, now)
-                && vacated.get(&slot).is_none_or(|stopped| turn < *stopped)
-                && reservation.into_iter().chain(kept).all(harmless)
+        let is_allowed = |slot: Slot, resources: &Resources| {
+            let harmless = |reserved: &Reservation| reserved.starts_after(until) || reserved.permits(slot, resources);
+            window.may_start(fleet.capacity(slot).id, now)
+                && vacated.get(&slot).is_none_or(|victim| key < *victim)
+                && reservation.into_iter().chain(reserved).all(harmless)
         };
         let is_avoided = |id: WorkerId| avoid.is_some_and(|avoid| avoid.contains(&id));
-        let (mut roomy, mut found) = (0, Vec::with_capacity(nodes));
-        let hosts = self.classes.look(candidate.line.class, chooser, state, fleet);
-        hosts.offer(fleet, |slot, suiting| {
-            let room = fleet.room(slot);
-            if is_avoided(room.id) {
+        let (mut fitting, mut found) = (0, Vec::with_capacity(nodes));
+        let hosts = self.classes.refresh(candidate.subqueue.class, scorer, state, fleet);
+        hosts.offer(fleet, |slot, eligible| {
+            let capacity = fleet.capacity(slot);
+            if is_avoided(capacity.id) {
                 return false;
             }
-            roomy += 1;
-            let usable = room.usable(request, suiting);
-            let held = || rule::sets(fleet.holdings(state, slot));
-            let piece = chooser.piece(fleet.site(slot), held, request, usable);
-            if may_have(slot, &piece) {
-                found.push((slot, piece));
+            fitting += 1;
+            let usable = capacity.usable(request, eligible);
+            let held = || placement::gpu_sets(fleet.allocations(state, slot));
+            let resources = scorer.resources(fleet.node(slot), held, request, usable);
+            if is_allowed(slot, &resources) {
+                found.push((slot, resources));
             }
-            found.len() == nodes && (nodes == 1 || fleet.apart.is_empty())
+            found.len() == nodes && (nodes == 1 || fleet.constrained.is_empty())
         });
         let found = match (nodes, class.layout) {
             (1, Layout::Anywhere) if found.is_empty() => {
-                let rooms = fleet.open().filter(|(_, room)| !is_avoided(room.id));
-                let rooms = rooms
-                    .filter_map(|(slot, room)| Some((slot, room.clone(), hosts.suiting(slot)?)));
-                let parts = anywhere(state, request, rooms);
-                parts.filter(|it| it.iter().all(|(slot, piece)| may_have(*slot, piece)))
+                let capacities = fleet.schedulable().filter(|(_, capacity)| !is_avoided(capacity.id));
+                let capacities = capacities
+                    .filter_map(|(slot, capacity)| Some((slot, capacity.clone(), hosts.eligible(slot)?)));
+                let parts = spread_gpus(state, request, capacities);
+                parts.filter(|it| it.iter().all(|(slot, resources)| is_allowed(*slot, resources)))
             }
             (1, _) => (!found.is_empty()).then_some(found),
-            _ => together(state, fleet, found, nodes),
+            _ => select_gang(state, fleet, found, nodes),
         };
-        found.ok_or_else(|| self.why_no_room(candidate, avoid, roomy))
+        found.ok_or_else(|| self.wait_reason(candidate, avoid, fitting))
     }
 
     /// Refreshes and returns the candidate workers of a class.
-    fn hosts(&mut self, class: ClassMark) -> &mut Hosts {
-        self.classes.look(class, self.chooser, self.state, self.fleet)
+    fn hosts(&mut self, class: ClassId) -> &mut Hosts {
+        self.classes.refresh(class, self.scorer, self.state, self.fleet)
     }
 
     /// Returns the workers on which the task had a cluster failure, unless too few other workers could run it.
     fn avoided(&mut self, candidate: &Candidate<'a>) -> Option<&'a BTreeSet<WorkerId>> {
         let avoid = candidate.avoid?;
-        self.hosts(candidate.line.class);
-        let hosts = self.classes.hosts(candidate.line.class);
-        let others = hosts.able(self.fleet).filter(|it| !avoid.contains(&self.fleet.room(*it).id));
+        self.hosts(candidate.subqueue.class);
+        let hosts = self.classes.hosts(candidate.subqueue.class);
+        let others = hosts.feasible_hosts(self.fleet).filter(|it| !avoid.contains(&self.fleet.capacity(*it).id));
         (others.count() >= hosts.class.nodes()).then_some(avoid)
     }
 
     /// Returns why a task was not placed. `fitting` is the number of eligible workers that had enough free capacity.
-    fn why_no_room(
+    fn wait_reason(
         &mut self,
         candidate: &Candidate<'a>,
         avoid: Option<&BTreeSet<WorkerId>>,
-        roomy: usize,
+        fitting: usize,
     ) -> WaitReason {
         let state = self.state;
-        let hosts = self.classes.look(candidate.line.class, self.chooser, state, self.fleet);
+        let hosts = self.classes.refresh(candidate.subqueue.class, self.scorer, state, self.fleet);
         let nodes = hosts.class.nodes();
         if !hosts.is_feasible(state, self.fleet) {
             return match infeasible(state, &hosts.class) {
@@ -546,108 +546,108 @@ impl<'a> Round<'a> {
                 Some(_) => WaitReason::Infeasible,
             };
         }
-        if roomy >= nodes {
+        if fitting >= nodes {
             return WaitReason::Reserved;
         }
-        let before = self.fleet.before().filter(|(slot, room)| {
-            let avoided = avoid.is_some_and(|avoid| avoid.contains(&room.id));
-            let suiting = hosts.suiting(*slot).filter(|_| !avoided);
-            suiting.is_some_and(|gpus| room.fits(&hosts.class.request, gpus))
+        let before = self.fleet.round_start().filter(|(slot, capacity)| {
+            let avoided = avoid.is_some_and(|avoid| avoid.contains(&capacity.id));
+            let eligible = hosts.eligible(*slot).filter(|_| !avoided);
+            eligible.is_some_and(|gpus| capacity.fits(&hosts.class.request, gpus))
         });
-        match before.count() + roomy >= nodes {
+        match before.count() + fitting >= nodes {
             true => WaitReason::Priority,
             false => WaitReason::Resources,
         }
     }
-    fn like(&self, line: &Line) -> Like {
-        let booked = !self.state.rules().bookings.is_empty();
-        (line.class, line.limit, booked.then_some(line.owner))
+    fn fit_key(&self, subqueue: &Subqueue) -> FitKey {
+        let per_owner = !self.state.rules().bookings.is_empty();
+        (subqueue.class, subqueue.limit, per_owner.then_some(subqueue.owner))
     }
 
     /// Records a failed placement for all equivalent tasks. The first task that lacks capacity gets the backfill reservation.
-    fn note_block(&mut self, candidate: &Candidate<'a>, reason: WaitReason) -> WaitReason {
-        if reason.is_for_room() && self.reservation.is_none() {
-            self.first_in_line.get_or_insert(*candidate);
+    fn record_failure(&mut self, candidate: &Candidate<'a>, reason: WaitReason) -> WaitReason {
+        if reason.needs_capacity() && self.reservation.is_none() {
+            self.backfill_head.get_or_insert(*candidate);
         }
         if candidate.avoid.is_none() {
-            self.closed.insert(self.like(&candidate.line), reason);
-            if reason.is_for_room() && !self.blocked.contains(&candidate.line.class) {
-                self.blocked.push(candidate.line.class);
+            self.failed.insert(self.fit_key(&candidate.subqueue), reason);
+            if reason.needs_capacity() && !self.blocked.contains(&candidate.subqueue.class) {
+                self.blocked.push(candidate.subqueue.class);
             }
         }
         reason
     }
 
     /// Computes the deferred backfill reservation. Nothing was placed since its task failed to fit, so deferring changes nothing.
-    fn reserve_for_first_in_line(&mut self) {
-        let Some(candidate) = self.first_in_line.take() else { return };
+    fn reserve_backfill(&mut self) {
+        let Some(candidate) = self.backfill_head.take() else { return };
         let avoid = self.avoided(&candidate);
         let now = self.view.now;
-        self.hosts(candidate.line.class);
-        let hosts = self.classes.hosts(candidate.line.class);
+        self.hosts(candidate.subqueue.class);
+        let hosts = self.classes.hosts(candidate.subqueue.class);
         let class = hosts.class.clone();
         let mut parts: Vec<(Slot, Request)> =
-            hosts.able(self.fleet).map(|slot| (slot, class.request.clone())).collect();
+            hosts.feasible_hosts(self.fleet).map(|slot| (slot, class.request.clone())).collect();
         let is_spread = parts.is_empty();
         if is_spread {
-            let spread = hosts.spread(self.state, self.fleet, Room::vacated).into_iter().flatten();
-            let of = |piece: Piece| part(&class.request, piece.gpus.len());
-            parts.extend(spread.map(|(slot, piece)| (slot, of(piece))));
+            let spread = hosts.spread(self.state, self.fleet, Capacity::without_jobs).into_iter().flatten();
+            let scale = |resources: Resources| scale_request(&class.request, resources.gpus.len());
+            parts.extend(spread.map(|(slot, resources)| (slot, scale(resources))));
         }
-        let mut prospects: Vec<Prospect> = Vec::new();
-        let stay = self.stay(&candidate.line);
+        let mut estimates: Vec<StartEstimate> = Vec::new();
+        let window = self.window(&candidate.subqueue);
         for (slot, request) in parts {
-            let id = self.fleet.room(slot).id;
+            let id = self.fleet.capacity(slot).id;
             if avoid.is_some_and(|avoid| avoid.contains(&id)) {
                 continue;
             }
-            let suiting =
-                self.classes.hosts(candidate.line.class).suiting(slot).unwrap_or_default();
-            let room = self.fleet.room(slot);
-            let prospect = prospect(&request, suiting, slot, room, self.held_on(slot), now);
-            prospects.extend(prospect.filter(|it| stay.may_begin(id, it.at.unwrap_or(now))));
+            let eligible =
+                self.classes.hosts(candidate.subqueue.class).eligible(slot).unwrap_or_default();
+            let capacity = self.fleet.capacity(slot);
+            let estimate = estimate_start(&request, eligible, slot, capacity, self.held_on(slot), now);
+            estimates.extend(estimate.filter(|it| window.may_start(id, it.at.unwrap_or(now))));
         }
-        sort(&mut prospects);
+        sort(&mut estimates);
         let chosen = match is_spread {
-            true => (!prospects.is_empty()).then_some(prospects),
-            false => self.first_together(prospects, class.nodes()),
+            true => (!estimates.is_empty()).then_some(estimates),
+            false => self.first_in_one_network(estimates, class.nodes()),
         };
         self.reservation = chosen.map(|chosen| Reservation::new(candidate.job, chosen));
     }
 
     /// Returns a worker's allocations, including this round's placements, each with its deadline.
-    pub fn held_on(&self, slot: Slot) -> Vec<(Option<Timestamp>, Piece)> {
+    pub fn held_on(&self, slot: Slot) -> Vec<(Option<Timestamp>, Resources)> {
         let now = self.view.now;
         let planned = self.planned.get(&slot).into_iter().flatten();
-        let runs = self.fleet.holdings(self.state, slot).iter().map(|held| {
-            let leaves = self.leaving.contains(&held.attempt).then_some(End::In(held.grace));
-            (leaves.unwrap_or(held.end).until(now), held.piece)
+        let runs = self.fleet.allocations(self.state, slot).iter().map(|held| {
+            let leaves = self.stopping.contains(&held.attempt).then_some(Deadline::In(held.grace));
+            (leaves.unwrap_or(held.deadline).until(now), held.resources)
         });
-        runs.chain(planned.map(|(end, piece)| (end.until(now), *piece))).collect()
+        runs.chain(planned.map(|(end, resources)| (end.until(now), *resources))).collect()
     }
 
     /// Returns the next `max` jobs after `position`, in scheduling order.
-    pub fn next_in_line(&self, place: Place, most: usize) -> Vec<(Line, Place)> {
-        let behind = |(line, jobs): (Line, &BTreeSet<Place>)| {
-            let behind = jobs.range((Bound::Excluded(place), Bound::Unbounded)).take(most);
-            behind.map(|place| (self.turn(&line, *place), line)).collect::<Vec<_>>()
+    pub fn next_jobs(&self, position: Position, max: usize) -> Vec<(Subqueue, Position)> {
+        let behind = |(subqueue, jobs): (Subqueue, &BTreeSet<Position>)| {
+            let behind = jobs.range((Bound::Excluded(position), Bound::Unbounded)).take(max);
+            behind.map(|position| (self.sort_key(&subqueue, *position), subqueue)).collect::<Vec<_>>()
         };
-        let mut next: Vec<(Turn, Line)> = self.lines.iter().flat_map(behind).collect();
+        let mut next: Vec<(SortKey, Subqueue)> = self.subqueues.iter().flat_map(behind).collect();
         next.sort_unstable();
-        next.into_iter().take(most).map(|(turn, line)| (line, turn.place)).collect()
+        next.into_iter().take(max).map(|(key, subqueue)| (subqueue, key.position)).collect()
     }
 
     /// Selects the first `nodes` workers that are in one network.
-    fn first_together(&self, prospects: Vec<Prospect>, nodes: usize) -> Option<Vec<Prospect>> {
-        let mut networks: BTreeMap<&str, Vec<Prospect>> = BTreeMap::new();
-        for prospect in prospects {
-            let worker = self.state.workers.get(&self.fleet.room(prospect.slot).id)?;
+    fn first_in_one_network(&self, estimates: Vec<StartEstimate>, nodes: usize) -> Option<Vec<StartEstimate>> {
+        let mut networks: BTreeMap<&str, Vec<StartEstimate>> = BTreeMap::new();
+        for estimate in estimates {
+            let worker = self.state.workers.get(&self.fleet.capacity(estimate.slot).id)?;
             // The network is irrelevant for a single-node job.
             let network = if nodes == 1 { Some("") } else { network(worker) };
             let Some(network) = network else { continue };
-            let together = networks.entry(network).or_default();
-            together.push(prospect);
-            if together.len() == nodes {
+            let group = networks.entry(network).or_default();
+            group.push(estimate);
+            if group.len() == nodes {
                 return networks.remove(network);
             }
         }
@@ -656,7 +656,7 @@ impl<'a> Round<'a> {
 }
 
 /// Distributes ranks evenly over the workers; the first workers take the remainder. A `--nodes any` job has one rank per GPU.
-fn number_ranks(slices: &mut [Slice], spec: &JobSpec) {
+fn assign_ranks(slices: &mut [Slice], spec: &JobSpec) {
     let workers = slices.len() as u32;
     if spec.layout == Layout::Anywhere && (workers > 1 || spec.backend == Backend::Distributed) {
         let mut next = 0;
@@ -668,9 +668,9 @@ fn number_ranks(slices: &mut [Slice], spec: &JobSpec) {
     }
     let world = spec.world_size().max(workers);
     let mut next = 0;
-    for (place, slice) in (0..).zip(slices) {
+    for (index, slice) in (0..).zip(slices) {
         slice.first_rank = next;
-        slice.ranks = world / workers + u32::from(place < world % workers);
+        slice.ranks = world / workers + u32::from(index < world % workers);
         next += slice.ranks;
     }
 }

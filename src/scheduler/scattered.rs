@@ -6,106 +6,106 @@ use crate::{
     model::{AttemptId, GpuSet, Job, Request},
     scheduler::{
         fleet::Slot,
-        gang::{anywhere, part},
-        line::{Line, Place},
-        order::Worth,
-        room::{Piece, Room},
+        gang::{spread_gpus, scale_request},
+        subqueue::{Subqueue, Position},
+        order::Utility,
+        capacity::{Resources, Capacity},
         round::Round,
     },
 };
 
 /// Each worker's free capacity, and its GPUs that match the job.
-type Rooms = BTreeMap<Slot, (Room, GpuSet)>;
+type Capacities = BTreeMap<Slot, (Capacity, GpuSet)>;
 
 impl Round<'_> {
     /// Returns the job's request on each worker once stopping attempts have ended. With `may_preempt`, also selects victims.
-    pub(super) fn finds_scattered_room(
+    pub(super) fn fit_spread(
         &mut self,
-        line: &Line,
-        place: Place,
+        subqueue: &Subqueue,
+        position: Position,
         job: &Job,
-        may_stop: bool,
+        may_preempt: bool,
     ) -> Option<Vec<(Slot, Request)>> {
-        let request = self.classes.class(line.class).request.clone();
-        let mut rooms = self.rooms_to_come(line);
-        let mut found = self.gathered(&request, &rooms);
+        let request = self.classes.class(subqueue.class).request.clone();
+        let mut capacities = self.future_capacities(subqueue);
+        let mut found = self.spread(&request, &capacities);
         let mut stopped = Vec::new();
-        if found.is_none() && may_stop {
-            let victims = self.cheapest(line, place, job, &rooms);
-            let could_do =
-                victims.iter().map(|(_, _, gpus)| gpus).sum::<usize>() + free(&request, &rooms);
+        if found.is_none() && may_preempt {
+            let victims = self.cheapest(subqueue, position, job, &capacities);
+            let max_gpus =
+                victims.iter().map(|(_, _, gpus)| gpus).sum::<usize>() + free(&request, &capacities);
             let mut victims =
-                victims.into_iter().filter(|_| could_do >= request.gpus.count as usize);
+                victims.into_iter().filter(|_| max_gpus >= request.gpus.count as usize);
             while found.is_none() {
                 let (_, victim, _) = victims.next()?;
-                self.shift(&mut rooms, victim, Room::give_back);
+                self.adjust(&mut capacities, victim, Capacity::release);
                 stopped.push(victim);
-                if free(&request, &rooms) >= request.gpus.count as usize {
-                    found = self.gathered(&request, &rooms);
+                if free(&request, &capacities) >= request.gpus.count as usize {
+                    found = self.spread(&request, &capacities);
                 }
             }
         }
         // Drop the victims that turned out to be unnecessary.
         let mut needed = BTreeSet::new();
         for victim in stopped.into_iter().rev() {
-            let mut without = rooms.clone();
-            self.shift(&mut without, victim, Room::take);
-            match self.gathered(&request, &without) {
-                Some(other) => (rooms, found) = (without, Some(other)),
+            let mut without = capacities.clone();
+            self.adjust(&mut without, victim, Capacity::allocate);
+            match self.spread(&request, &without) {
+                Some(other) => (capacities, found) = (without, Some(other)),
                 None => drop(needed.insert(victim)),
             }
         }
-        self.tell_to_stop(needed);
-        let part = |(slot, piece): (Slot, Piece)| (slot, part(&request, piece.gpus.len()));
+        self.preempt(needed);
+        let part = |(slot, resources): (Slot, Resources)| (slot, scale_request(&request, resources.gpus.len()));
         Some(found?.into_iter().map(part).collect())
     }
 
-    fn rooms_to_come(&self, line: &Line) -> Rooms {
-        let (hosts, stay) = (self.classes.hosts(line.class), self.stay(line));
-        let open = self.fleet.open().filter(|(_, room)| stay.may_begin(room.id, self.view.now));
-        let suiting =
-            |(slot, _)| Some((slot, (self.room_after_leaving(slot), hosts.suiting(slot)?)));
-        open.filter_map(suiting).collect()
+    fn future_capacities(&self, subqueue: &Subqueue) -> Capacities {
+        let (hosts, window) = (self.classes.hosts(subqueue.class), self.window(subqueue));
+        let open = self.fleet.schedulable().filter(|(_, capacity)| window.may_start(capacity.id, self.view.now));
+        let eligible =
+            |(slot, _)| Some((slot, (self.future_capacity(slot), hosts.eligible(slot)?)));
+        open.filter_map(eligible).collect()
     }
 
-    fn gathered(&self, request: &Request, rooms: &Rooms) -> Option<Vec<(Slot, Piece)>> {
-        let rooms = rooms.iter().map(|(slot, (room, suiting))| (*slot, room.clone(), *suiting));
-        anywhere(self.state, request, rooms)
+    fn spread(&self, request: &Request, capacities: &Capacities) -> Option<Vec<(Slot, Resources)>> {
+        let capacities = capacities.iter().map(|(slot, (capacity, eligible))| (*slot, capacity.clone(), *eligible));
+        spread_gpus(self.state, request, capacities)
     }
 
     /// Returns the possible victims on these workers with their cost and GPU count, cheapest first.
     fn cheapest(
         &self,
-        line: &Line,
-        place: Place,
+        subqueue: &Subqueue,
+        position: Position,
         job: &Job,
-        rooms: &Rooms,
-    ) -> Vec<(Worth, AttemptId, usize)> {
-        let mut prices: BTreeMap<AttemptId, (Worth, usize)> = BTreeMap::new();
-        for held in rooms.keys().flat_map(|slot| self.fleet.holdings(self.state, *slot)) {
-            let Some(price) =
-                self.price(line, place, job, held).filter(|_| !held.piece.gpus.is_empty())
+        capacities: &Capacities,
+    ) -> Vec<(Utility, AttemptId, usize)> {
+        let mut costs: BTreeMap<AttemptId, (Utility, usize)> = BTreeMap::new();
+        for held in capacities.keys().flat_map(|slot| self.fleet.allocations(self.state, *slot)) {
+            let Some(cost) =
+                self.victim_cost(subqueue, position, job, held).filter(|_| !held.resources.gpus.is_empty())
             else {
                 continue;
             };
-            let (sum, gpus) = prices.entry(held.attempt).or_default();
-            (*sum, *gpus) = (*sum + price, *gpus + held.piece.gpus.len());
+            let (sum, gpus) = costs.entry(held.attempt).or_default();
+            (*sum, *gpus) = (*sum + cost, *gpus + held.resources.gpus.len());
         }
         let mut victims: Vec<_> =
-            prices.into_iter().map(|(id, (price, gpus))| (price, id, gpus)).collect();
+            costs.into_iter().map(|(id, (cost, gpus))| (cost, id, gpus)).collect();
         victims.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
         victims
     }
 
     /// Applies `change` (release or allocate) to `capacities` for every allocation of `victim`.
-    fn shift(&self, rooms: &mut Rooms, victim: AttemptId, change: fn(&mut Room, &Piece)) {
-        for (slot, (room, _)) in rooms {
-            let held = self.fleet.holdings(self.state, *slot).iter();
-            held.filter(|it| it.attempt == victim).for_each(|it| change(room, &it.piece));
+    fn adjust(&self, capacities: &mut Capacities, victim: AttemptId, change: fn(&mut Capacity, &Resources)) {
+        for (slot, (capacity, _)) in capacities {
+            let held = self.fleet.allocations(self.state, *slot).iter();
+            held.filter(|it| it.attempt == victim).for_each(|it| change(capacity, &it.resources));
         }
     }
 }
 
-fn free(request: &Request, rooms: &Rooms) -> usize {
-    rooms.values().map(|(room, suiting)| room.usable(request, *suiting).len()).sum()
+fn free(request: &Request, capacities: &Capacities) -> usize {
+    capacities.values().map(|(capacity, eligible)| capacity.usable(request, *eligible).len()).sum()
 }

@@ -8,9 +8,9 @@ mod gangs;
 mod liveness;
 mod placing;
 mod policies;
-mod remembering;
-mod starving;
-mod streams;
+mod caching;
+mod backfill;
+mod prefetch;
 mod vram;
 
 use std::{cell::RefCell, collections::BTreeMap, fmt::Write as _};
@@ -28,32 +28,32 @@ use crate::{
 
 #[track_caller]
 fn check(script: &str, expected: Expect) {
-    let mut stage = Stage::default();
+    let mut fixture = Fixture::default();
     let printed: String = script
         .lines()
         .map(str::trim)
         .filter(|line| !line.is_empty())
-        .map(|line| stage.run(line))
+        .map(|line| fixture.run(line))
         .collect();
     expected.assert_eq(&printed);
 }
 
 #[derive(Default)]
-struct Stage {
+struct Fixture {
     world: World,
-    muted: Vec<WorkerId>,
-    unwell: BTreeMap<WorkerId, String>,
+    disconnected: Vec<WorkerId>,
+    unhealthy: BTreeMap<WorkerId, String>,
     vram: BTreeMap<GpuUuid, MeasuredVram>,
     planner: RefCell<Planner>,
 }
 
-impl Stage {
+impl Fixture {
     fn run(&mut self, line: &str) -> String {
         let words: Vec<&str> = line.split_whitespace().collect();
         match words[..] {
             ["plan"] => self.show(&self.plan(1000)),
             ["plan", budget] => self.show(&self.plan(budget.parse().unwrap())),
-            ["follow"] => self.follow(),
+            ["follow"] => self.apply_plan(),
             ["explain", target] => self.explain(target),
             ["reasons"] => self.reasons(),
             ["infeasible", job] => {
@@ -62,17 +62,17 @@ impl Stage {
                 why.unwrap_or_else(|| String::from("feasible")) + "\n"
             }
             ["disconnect", name] => {
-                self.muted.push(self.world.state.worker_named(name).unwrap().0);
+                self.disconnected.push(self.world.state.worker_named(name).unwrap().0);
                 String::new()
             }
             ["reconnect", name] => {
                 let id = self.world.state.worker_named(name).unwrap().0;
-                self.muted.retain(|muted| *muted != id);
+                self.disconnected.retain(|disconnected| *disconnected != id);
                 String::new()
             }
-            [who @ ("foreign-use" | "jobs-use"), name, place, amount] => {
+            [who @ ("foreign-use" | "jobs-use"), name, index, amount] => {
                 let (_, worker) = self.world.state.worker_named(name).unwrap();
-                let gpu = worker.gpus[place.parse::<usize>().unwrap()].uuid.clone();
+                let gpu = worker.gpus[index.parse::<usize>().unwrap()].uuid.clone();
                 let MeasuredVram { ours, others, .. } = self.vram.entry(gpu).or_default();
                 let used = if who == "foreign-use" { others } else { ours };
                 *used = Bytes::parse(amount, Bytes(1)).unwrap();
@@ -88,7 +88,7 @@ impl Stage {
             }
             ["unhealthy", name, ref why @ ..] => {
                 let id = self.world.state.worker_named(name).unwrap().0;
-                self.unwell.insert(id, why.join(" "));
+                self.unhealthy.insert(id, why.join(" "));
                 String::new()
             }
             _ => self.world.run(line),
@@ -99,8 +99,8 @@ impl Stage {
         let workers = self.world.state.workers.keys().copied();
         View {
             now: self.world.now,
-            in_touch: workers.filter(|id| !self.muted.contains(id)).collect(),
-            unwell: self.unwell.clone(),
+            in_touch: workers.filter(|id| !self.disconnected.contains(id)).collect(),
+            unwell: self.unhealthy.clone(),
             leading_since: crate::state::testing::NOON,
             lease: Millis::from_secs(20),
             vram: self.vram.clone().into(),
@@ -111,13 +111,13 @@ impl Stage {
     fn plan(&self, budget: usize) -> Plan {
         let (state, view) = (&self.world.state, self.view());
         let plan = Planner::default().plan(state, &view, budget);
-        let kept = self.planner.borrow_mut().plan(state, &view, budget);
-        assert_eq!(kept, plan, "the cached planner disagrees with a new planner");
+        let cached = self.planner.borrow_mut().plan(state, &view, budget);
+        assert_eq!(cached, plan, "the cached planner disagrees with a new planner");
         plan
     }
 
     /// Applies the plan. The state must accept every planned command.
-    fn follow(&mut self) -> String {
+    fn apply_plan(&mut self) -> String {
         let plan = self.plan(1000);
         let text = self.show(&plan);
         for attempt in plan.recalls {
@@ -187,22 +187,22 @@ impl Stage {
             index,
         ) {
             Err(rejection) => format!("NO, {rejection}\n"),
-            Ok(told) => {
-                let mut text = format!("{}: {}", told.target, told.state);
-                if let Some(reason) = told.reason {
+            Ok(result) => {
+                let mut text = format!("{}: {}", result.target, result.state);
+                if let Some(reason) = result.reason {
                     let _ = write!(text, " {reason}");
                 }
-                if let Some(ended) = told.ended {
+                if let Some(ended) = result.ended {
                     let _ = write!(text, " {ended}");
                 }
-                if let Some(ahead) = told.ahead.filter(|ahead| *ahead > 0) {
+                if let Some(ahead) = result.ahead.filter(|ahead| *ahead > 0) {
                     let _ = write!(text, ", {ahead} ahead");
                 }
-                if let Some(start) = told.earliest_start {
+                if let Some(start) = result.earliest_start {
                     let _ = write!(text, ", not before {}", clock(start));
                 }
                 text.push('\n');
-                for line in told.lines {
+                for line in result.lines {
                     let _ = writeln!(text, "  {line}");
                 }
                 text

@@ -1,17 +1,17 @@
 //! Explains placed tasks: those that are starting, running, stopping or on an unreachable worker.
 
-use super::{soon, when, worker_name};
+use super::{expected_time, relative_time, worker_name};
 use crate::{
     model::{
         Attempt, AttemptId, JobId, Link, LostAfter, Part, PartStatus, StopReason, Task, TaskId,
         Timestamp, Worker, WorkerId, counted,
     },
-    scheduler::{View, room::End},
+    scheduler::{View, capacity::Deadline},
     state::State,
 };
 
 /// Maximum number of tasks listed individually. The rest are only counted.
-const MOST_TOLD: usize = 5;
+const MAX_LISTED: usize = 5;
 
 /// Describes the first few placed tasks of a job, or only the task `index`.
 pub(super) fn describe_active(
@@ -28,35 +28,35 @@ pub(super) fn describe_active(
         .collect();
     let mut lines: Vec<String> = active
         .iter()
-        .take(MOST_TOLD)
+        .take(MAX_LISTED)
         .flat_map(|(task, attempt)| {
             let id = AttemptId { task: *task, number: attempt.number };
             describe_attempt(state, view, id, attempt)
         })
         .collect();
-    if active.len() > MOST_TOLD {
-        lines.push(format!("and {} more scheduled or running", active.len() - MOST_TOLD));
+    if active.len() > MAX_LISTED {
+        lines.push(format!("and {} more scheduled or running", active.len() - MAX_LISTED));
     }
     lines
 }
 
 fn describe_attempt(state: &State, view: &View, id: AttemptId, attempt: &Attempt) -> Vec<String> {
     let mut lines = Vec::new();
-    let (lost, present): (Vec<&Part>, Vec<&Part>) = attempt
+    let (lost, reachable): (Vec<&Part>, Vec<&Part>) = attempt
         .parts
         .iter()
         .filter(|part| part.is_live())
-        .partition(|part| silent_since(state, part.slice.worker).is_some());
+        .partition(|part| unreachable_since(state, part.slice.worker).is_some());
     lines.extend(lost.iter().map(|part| describe_lost(state, view, id, part)));
     let names: Vec<String> =
-        present.iter().map(|part| worker_name(state, part.slice.worker)).collect();
+        reachable.iter().map(|part| worker_name(state, part.slice.worker)).collect();
     if names.is_empty() {
         return lines;
     }
-    let running = present.iter().any(|part| part.status == PartStatus::Running);
+    let running = reachable.iter().any(|part| part.status == PartStatus::Running);
     let mut line = match (attempt.started_at, attempt.prefetched) {
         (Some(at), _) if running => {
-            format!("{id} is running on {}, started {}", names.join(", "), when(at, view.now))
+            format!("{id} is running on {}, started {}", names.join(", "), relative_time(at, view.now))
         }
         (_, true) => {
             format!("{id} is queued on {} until an earlier task finishes", names.join(", "))
@@ -68,9 +68,9 @@ fn describe_attempt(state: &State, view: &View, id: AttemptId, attempt: &Attempt
         ),
     };
     let job = state.jobs.get(&id.task.job);
-    let end = job.and_then(|job| End::of(&job.spec, attempt.started_at, None).until(view.now));
+    let end = job.and_then(|job| Deadline::new(&job.spec, attempt.started_at, None).until(view.now));
     if let Some(end) = end.filter(|_| running) {
-        line += &format!(", reaches its time limit {}", soon(end, view.now));
+        line += &format!(", reaches its time limit {}", expected_time(end, view.now));
     }
     if let Some(stop) = attempt.stop {
         line += match stop {
@@ -89,39 +89,39 @@ fn describe_lost(state: &State, view: &View, id: AttemptId, part: &Part) -> Stri
     let worker_id = part.slice.worker;
     let name = worker_name(state, worker_id);
     // The worker was marked unreachable one lease after its last heartbeat.
-    let since = silent_since(state, worker_id).unwrap_or(view.now);
-    let heard = Timestamp(since.0.saturating_sub(view.lease.0));
-    let silence = view.now.since(heard);
+    let since = unreachable_since(state, worker_id).unwrap_or(view.now);
+    let last_heartbeat = Timestamp(since.0.saturating_sub(view.lease.0));
+    let downtime = view.now.since(last_heartbeat);
     let lost_after = state
         .workers
         .get(&worker_id)
         .map_or(LostAfter::Keep, |worker| lost_after(state, id.task.job, worker));
-    let estranged = state.workers.get(&worker_id).is_some_and(|worker| worker.estranged);
-    let given_up = match lost_after {
-        _ if estranged => {
+    let unreconciled = state.workers.get(&worker_id).is_some_and(|worker| worker.estranged);
+    let expiry = match lost_after {
+        _ if unreconciled => {
             String::from("is never marked lost automatically after a cluster recovery or restore")
         }
         LostAfter::Keep => String::from("is never marked lost automatically (lost_after keep)"),
         LostAfter::After(length) => {
             // The worker counts `lost_after` from its last contact with a leader.
-            let at = heard.max(view.leading_since) + length + view.lease;
-            format!("will otherwise be marked lost {} (lost_after {length})", soon(at, view.now))
+            let at = last_heartbeat.max(view.leading_since) + length + view.lease;
+            format!("will otherwise be marked lost {} (lost_after {length})", expected_time(at, view.now))
         }
     };
     let is_stopped = state.live_attempt(id).is_some_and(|attempt| attempt.stop.is_some());
-    let then = if is_stopped { "stops" } else { "continues" };
+    let action = if is_stopped { "stops" } else { "continues" };
     format!(
-        "{id} may still be running on {name} (unreachable for {silence}). The attempt {then} if the worker reconnects, \
-         and {given_up}. To mark it lost now, run `drigs worker forget {name}`"
+        "{id} may still be running on {name} (unreachable for {downtime}). The attempt {action} if the worker reconnects, \
+         and {expiry}. To mark it lost now, run `drigs worker forget {name}`"
     )
 }
 
 fn lost_after(state: &State, job: JobId, worker: &Worker) -> LostAfter {
-    let asked = state.jobs.get(&job).and_then(|job| job.spec.lost_after);
-    asked.unwrap_or_else(|| worker.default_lost_after())
+    let requested = state.jobs.get(&job).and_then(|job| job.spec.lost_after);
+    requested.unwrap_or_else(|| worker.default_lost_after())
 }
 
-fn silent_since(state: &State, worker: WorkerId) -> Option<Timestamp> {
+fn unreachable_since(state: &State, worker: WorkerId) -> Option<Timestamp> {
     match state.workers.get(&worker)?.link {
         Link::Connected => None,
         Link::Silent { since } => Some(since),
@@ -134,8 +134,8 @@ pub(super) fn describe_recovering(state: &State, view: &View, id: JobId) -> Opti
     let count = state.tasks_of(id).filter(|(_, task)| lost(task)).count() as u64;
     let soonest = state.requeued_of(id).filter_map(|task| super::waiting::not_before(state, task));
     let soonest = soonest.filter(|at| *at > view.now).min();
-    let again = soonest
-        .map_or(String::new(), |at| format!("; the first can restart {}", when(at, view.now)));
+    let restart = soonest
+        .map_or(String::new(), |at| format!("; the first can restart {}", relative_time(at, view.now)));
     (count > 0)
-        .then(|| format!("{} requeued after a cluster failure{again}", counted(count, "task")))
+        .then(|| format!("{} requeued after a cluster failure{restart}", counted(count, "task")))
 }

@@ -8,10 +8,10 @@ use crate::{
         Bytes, Gpu, GpuRequest, JobSpec, Layout, MilliCpus, Request, UserName, Worker, counted,
     },
     scheduler::{
-        class::Class,
-        gang::{anywhere, network},
-        ledger::gpus_of,
-        room::{Room, suiting},
+        class::JobClass,
+        gang::{spread_gpus, network},
+        ledger::total_gpus,
+        capacity::{Capacity, eligible_gpus},
     },
     state::State,
 };
@@ -19,58 +19,58 @@ use crate::{
 /// Returns why the registered workers could not run the job even if idle and healthy. Returns `None` if they could, or if no
 /// worker is registered.
 pub fn infeasible(state: &State, spec: &JobSpec) -> Option<String> {
-    infeasible_class(state, &Class::of(spec))
+    infeasible_class(state, &JobClass::new(spec))
 }
 
 /// Returns a message if the job alone exceeds the GPU quota of its queue or user.
 pub fn beyond_quota(state: &State, user: &UserName, spec: &JobSpec) -> Option<String> {
-    let asked = gpus_of(&spec.request, spec.nodes() as usize);
-    let of_queue = state.queues.get(&spec.queue).and_then(|row| row.max_gpus);
-    let of_user = state.rules().users.get(user).and_then(|rule| rule.max_gpus);
+    let requested = total_gpus(&spec.request, spec.nodes() as usize);
+    let queue_quota = state.queues.get(&spec.queue).and_then(|row| row.max_gpus);
+    let user_quota = state.rules().users.get(user).and_then(|rule| rule.max_gpus);
     let limits =
-        [(format!("queue `{}`", spec.queue), of_queue), (format!("user `{user}`"), of_user)];
-    let mut beyond = limits.into_iter().filter_map(|(who, most)| {
-        let most = u64::from(most?);
-        let gpus = counted(asked, "GPU");
-        (asked > most)
-            .then(|| format!("the job requests {gpus}, but the GPU quota of {who} is {most}"))
+        [(format!("queue `{}`", spec.queue), queue_quota), (format!("user `{user}`"), user_quota)];
+    let mut exceeded = limits.into_iter().filter_map(|(owner, max)| {
+        let max = u64::from(max?);
+        let gpus = counted(requested, "GPU");
+        (requested > max)
+            .then(|| format!("the job requests {gpus}, but the GPU quota of {owner} is {max}"))
     });
-    beyond.next()
+    exceeded.next()
 }
 
-pub(in crate::scheduler) fn infeasible_class(state: &State, class: &Class) -> Option<String> {
+pub(in crate::scheduler) fn infeasible_class(state: &State, class: &JobClass) -> Option<String> {
     let nodes = class.nodes();
-    let able: Vec<&Worker> = state.workers.values().filter(|it| class.could_run_on(it)).collect();
+    let suitable: Vec<&Worker> = state.workers.values().filter(|it| class.could_run_on(it)).collect();
     if state.workers.is_empty()
-        || most_together(&able, |_| 1) >= nodes
-        || is_scattered(state, class)
+        || max_per_network(&suitable, |_| 1) >= nodes
+        || fits_spread(state, class)
     {
         return None;
     }
     let shortage = shortage(state, class);
-    Some(match (nodes, able.len()) {
+    Some(match (nodes, suitable.len()) {
         (1, _) => format!("no worker can run this job: {shortage}"),
         (_, 0) => format!("no worker can run a node of this {nodes}-node job: {shortage}"),
-        (_, able) if able >= nodes => format!(
+        (_, suitable) if suitable >= nodes => format!(
             "{nodes} nodes requested, but no {nodes} suitable workers share a network (label `network`)"
         ),
-        (_, able) => format!(
+        (_, suitable) => format!(
             "{nodes} nodes requested, but the cluster has only {}",
-            counted(able, "suitable worker")
+            counted(suitable, "suitable worker")
         ),
     })
 }
 
 /// Whether the job may spread its GPUs over several workers (`--nodes any`) and one network has enough.
-fn is_scattered(state: &State, class: &Class) -> bool {
-    let rooms = (0..).zip(state.workers.iter()).filter_map(|(slot, (id, worker))| {
-        Some((slot, Room::whole(*id, worker), suiting(class, worker)?))
+fn fits_spread(state: &State, class: &JobClass) -> bool {
+    let capacities = (0..).zip(state.workers.iter()).filter_map(|(slot, (id, worker))| {
+        Some((slot, Capacity::full(*id, worker), eligible_gpus(class, worker)?))
     });
-    class.layout == Layout::Anywhere && anywhere(state, &class.request, rooms).is_some()
+    class.layout == Layout::Anywhere && spread_gpus(state, &class.request, capacities).is_some()
 }
 
 /// Returns the largest sum of `count` over the workers of one network. A worker without a network counts alone.
-fn most_together(workers: &[&Worker], count: impl Fn(&Worker) -> usize) -> usize {
+fn max_per_network(workers: &[&Worker], count: impl Fn(&Worker) -> usize) -> usize {
     let mut networks: BTreeMap<&str, usize> = BTreeMap::new();
     for worker in workers {
         if let Some(network) = network(worker) {
@@ -82,52 +82,52 @@ fn most_together(workers: &[&Worker], count: impl Fn(&Worker) -> usize) -> usize
 }
 
 /// Describes the requested resources that exceed what the largest eligible worker has.
-fn shortage(state: &State, class: &Class) -> String {
+fn shortage(state: &State, class: &JobClass) -> String {
     let all: Vec<&Worker> = state.workers.values().collect();
     let admitted: Vec<&Worker> = all.iter().copied().filter(|it| class.admits(it)).collect();
     if admitted.is_empty() {
-        return wrong_kind(&all, class);
+        return unmet_constraint(&all, class);
     }
     let request = &class.request;
-    let most_cpus = admitted.iter().map(|it| it.cpus).max().unwrap_or(MilliCpus(0));
-    let most_memory = admitted.iter().map(|it| it.memory).max().unwrap_or(Bytes(0));
-    let most_gpus = admitted.iter().map(|it| class.gpus_of_its_kind(it).count()).max().unwrap_or(0);
+    let max_cpus = admitted.iter().map(|it| it.cpus).max().unwrap_or(MilliCpus(0));
+    let max_memory = admitted.iter().map(|it| it.memory).max().unwrap_or(Bytes(0));
+    let max_gpus = admitted.iter().map(|it| class.matching_gpus(it).count()).max().unwrap_or(0);
     let gpus = describe_gpus(request.gpus.count as usize, request);
-    let mut short = Vec::new();
-    if request.cpus > most_cpus {
-        short.push(format!(
-            "{} requested, but the largest worker has {most_cpus}",
+    let mut problems = Vec::new();
+    if request.cpus > max_cpus {
+        problems.push(format!(
+            "{} requested, but the largest worker has {max_cpus}",
             counted(request.cpus, "CPU")
         ));
     }
-    if request.memory > most_memory {
-        short.push(format!(
-            "{} of memory requested, but the largest worker has {most_memory}",
+    if request.memory > max_memory {
+        problems.push(format!(
+            "{} of memory requested, but the largest worker has {max_memory}",
             request.memory
         ));
     }
-    if let Some(largest) = too_small(&admitted, request) {
-        short.push(largest);
-    } else if request.gpus.count > 0 && most_gpus == 0 {
-        short.push(format!("the eligible workers have {}", describe_gpus(0, request)));
+    if let Some(largest) = vram_shortage(&admitted, request) {
+        problems.push(largest);
+    } else if request.gpus.count > 0 && max_gpus == 0 {
+        problems.push(format!("the eligible workers have {}", describe_gpus(0, request)));
     } else if class.layout == Layout::Anywhere {
-        let together = most_together(&admitted, |it| class.gpus_of_its_kind(it).count());
-        short.push(format!("{gpus} requested, but the largest network of workers has {together}"));
-    } else if request.gpus.count as usize > most_gpus {
-        short.push(format!("{gpus} requested, but the largest worker has {most_gpus}"));
+        let total = max_per_network(&admitted, |it| class.matching_gpus(it).count());
+        problems.push(format!("{gpus} requested, but the largest network of workers has {total}"));
+    } else if request.gpus.count as usize > max_gpus {
+        problems.push(format!("{gpus} requested, but the largest worker has {max_gpus}"));
     }
-    match short.is_empty() {
+    match problems.is_empty() {
         true => String::from("no single worker has all of the requested CPUs, memory and GPUs"),
-        false => short.join("; "),
+        false => problems.join("; "),
     }
 }
 
 /// Returns a message if no GPU has the requested VRAM. The number of GPUs is then irrelevant.
-fn too_small(workers: &[&Worker], request: &Request) -> Option<String> {
+fn vram_shortage(workers: &[&Worker], request: &Request) -> Option<String> {
     let memory = request.gpus.memory.filter(|_| request.gpus.count > 0)?;
-    let of_any_size = GpuRequest { memory: None, ..request.gpus.clone() };
+    let any_size = GpuRequest { memory: None, ..request.gpus.clone() };
     let gpus = workers.iter().flat_map(|worker| &worker.gpus);
-    let largest = gpus.filter(|gpu| of_any_size.suits(gpu)).map(|gpu| gpu.memory).max()?;
+    let largest = gpus.filter(|gpu| any_size.suits(gpu)).map(|gpu| gpu.memory).max()?;
     (memory > request.gpus.largest_on(largest)).then(|| {
         let model = request.gpus.model.as_ref().map_or(String::new(), |model| format!("{model} "));
         let fits_whole = memory <= Gpu::advertised_size(largest);
@@ -136,7 +136,7 @@ fn too_small(workers: &[&Worker], request: &Request) -> Option<String> {
     })
 }
 
-fn wrong_kind(workers: &[&Worker], class: &Class) -> String {
+fn unmet_constraint(workers: &[&Worker], class: &JobClass) -> String {
     if let Some(backend) = workers.iter().map(|it| class.missing_backend(it)).min().flatten() {
         return format!("no worker supports {backend:?} jobs").to_lowercase();
     }

@@ -4,7 +4,7 @@ mod active;
 mod infeasible;
 mod obstacle;
 mod waiting;
-mod withheld;
+mod unavailable_gpus;
 
 use self::active::{describe_active, describe_recovering};
 pub(super) use self::infeasible::infeasible_class;
@@ -49,21 +49,21 @@ fn explain_job(
 ) -> Explanation {
     let counts = state.counts(id, job, view.now);
     let status = counts.summary();
-    let mut told = blank(id.to_string(), status);
+    let mut result = empty_explanation(id.to_string(), status);
     if job.is_finished() {
-        told.ended = ended_as(job, None, status);
-        told.lines = vec![over(job, None, status)];
-        return told;
+        result.ended = end_reason(job, None, status);
+        result.lines = vec![describe_finished(job, None, status)];
+        return result;
     }
     if job.spec.tasks() > 1 {
-        told.lines.push(count_tasks(&counts));
+        result.lines.push(count_tasks(&counts));
     }
     let reasons = planner.reasons(state, view);
-    told.reason = reasons.of(id);
-    tell_of_waiting(&mut told, &reasons, id, job);
-    told.lines.extend(describe_recovering(state, view, id));
-    told.lines.extend(describe_active(state, view, id, None));
-    told
+    result.reason = reasons.of(id);
+    add_waiting_details(&mut result, &reasons, id, job);
+    result.lines.extend(describe_recovering(state, view, id));
+    result.lines.extend(describe_active(state, view, id, None));
+    result
 }
 
 fn explain_task(
@@ -84,14 +84,14 @@ fn explain_task(
         None if eligible => TaskState::Queued,
         None => TaskState::Pending,
     };
-    let mut told = blank(task.to_string(), status);
+    let mut result = empty_explanation(task.to_string(), status);
     if status.is_final() {
-        told.ended = ended_as(job, Some(task.index), status);
-        told.lines = vec![over(job, Some(task.index), status)];
-        return told;
+        result.ended = end_reason(job, Some(task.index), status);
+        result.lines = vec![describe_finished(job, Some(task.index), status)];
+        return result;
     }
     if row.is_some_and(|row| row.attempt().is_some()) {
-        told.reason = match status {
+        result.reason = match status {
             TaskState::Recovering => Some(WaitReason::Recovering),
             TaskState::Scheduled => Some(WaitReason::Starting),
             TaskState::Pending
@@ -101,34 +101,34 @@ fn explain_task(
             | TaskState::Failed
             | TaskState::Cancelled => None,
         };
-        told.lines = describe_active(state, view, id, Some(task.index));
-        return told;
+        result.lines = describe_active(state, view, id, Some(task.index));
+        return result;
     }
     let reasons = planner.reasons(state, view);
-    told.reason = reasons.of(id);
+    result.reason = reasons.of(id);
     if let Some(TaskStatus::Queued { not_before, .. }) = row.map(|row| &row.status)
         && *not_before > view.now
         && eligible
     {
-        told.reason = Some(WaitReason::Backoff);
+        result.reason = Some(WaitReason::Backoff);
     }
-    tell_of_waiting(&mut told, &reasons, id, job);
-    told
+    add_waiting_details(&mut result, &reasons, id, job);
+    result
 }
 
-fn tell_of_waiting(told: &mut Explanation, reasons: &Reasons, id: JobId, job: &Job) {
-    let Some(reason) = told.reason else { return };
+fn add_waiting_details(result: &mut Explanation, reasons: &Reasons, id: JobId, job: &Job) {
+    let Some(reason) = result.reason else { return };
     let waits = !job.queued.is_empty() || reasons.state.requeued_of(id).next().is_some();
     if !waits {
         return;
     }
     let waiting = Waiting { reasons, id, job };
-    told.lines.extend(waiting.describe(reason));
-    told.ahead = waiting.ahead(reason);
-    told.earliest_start = waiting.earliest_start(reason);
+    result.lines.extend(waiting.describe(reason));
+    result.ahead = waiting.ahead(reason);
+    result.earliest_start = waiting.earliest_start(reason);
 }
 
-fn blank(target: String, state: TaskState) -> Explanation {
+fn empty_explanation(target: String, state: TaskState) -> Explanation {
     Explanation {
         target,
         state,
@@ -141,7 +141,7 @@ fn blank(target: String, state: TaskState) -> Explanation {
 }
 
 /// Returns the end reason of a finished job or task, if known. Only a job's first failure is kept in memory.
-fn ended_as(job: &Job, index: Option<u32>, status: TaskState) -> Option<EndReason> {
+fn end_reason(job: &Job, index: Option<u32>, status: TaskState) -> Option<EndReason> {
     match status {
         TaskState::Completed => Some(EndReason::Success),
         TaskState::Cancelled => Some(EndReason::User),
@@ -159,7 +159,7 @@ fn failure(job: &Job, index: Option<u32>) -> Option<&FirstFailure> {
     first.filter(|failure| index.is_none_or(|index| index == failure.index))
 }
 
-fn over(job: &Job, index: Option<u32>, status: TaskState) -> String {
+fn describe_finished(job: &Job, index: Option<u32>, status: TaskState) -> String {
     match failure(job, index).filter(|_| status == TaskState::Failed) {
         Some(first) if index.is_none() && job.spec.tasks() > 1 => {
             format!("finished; task {} failed first: {}", first.index, first.ending)
@@ -190,7 +190,7 @@ fn worker_name(state: &State, id: WorkerId) -> String {
 }
 
 /// Formats a time relative to `now`: `5m ago` or `in 5m`.
-fn when(at: Timestamp, now: Timestamp) -> String {
+fn relative_time(at: Timestamp, now: Timestamp) -> String {
     match at <= now {
         true => format!("{} ago", now.since(at)),
         false => format!("in {}", at.since(now)),
@@ -198,15 +198,15 @@ fn when(at: Timestamp, now: Timestamp) -> String {
 }
 
 /// Formats the time of an expected event: `in 5m`, or `any moment now` if the event is overdue.
-fn soon(at: Timestamp, now: Timestamp) -> String {
+fn expected_time(at: Timestamp, now: Timestamp) -> String {
     match at <= now {
         true => String::from("any moment now"),
-        false => when(at, now),
+        false => relative_time(at, now),
     }
 }
 
 /// Formats an upper bound on a time: `in 5m at the latest`.
-fn at_the_latest(at: Timestamp, now: Timestamp) -> String {
+fn latest_time(at: Timestamp, now: Timestamp) -> String {
     let latest = if at > now { " at the latest" } else { "" };
-    format!("{}{latest}", soon(at, now))
+    format!("{}{latest}", expected_time(at, now))
 }

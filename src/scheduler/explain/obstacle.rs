@@ -4,55 +4,55 @@ use crate::{
     model::{Layout, Link, Mode, Request, Worker, WorkerId, counted},
     scheduler::{
         View,
-        class::Class,
-        room::{Room, suiting},
+        class::JobClass,
+        capacity::{Capacity, eligible_gpus},
     },
     state::State,
 };
 
 /// Maximum number of worker names printed for one reason.
-const MOST_NAMES: usize = 4;
+const MAX_NAMES: usize = 4;
 
 /// The reason why a worker cannot run a task. Variants are in display order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Obstacle {
     /// The worker has too few free resources. The text lists them.
-    NoRoom(String),
+    Busy(String),
     /// The worker is drained, unreachable or unhealthy.
-    Away(String),
+    Unavailable(String),
     /// The worker could not run the task even if idle.
-    Unfit(String),
+    Ineligible(String),
     /// The worker has enough free resources for the task.
-    Room,
+    Available,
 }
 
-pub(super) fn obstacle(state: &State, view: &View, id: WorkerId, class: &Class) -> Obstacle {
+pub(super) fn obstacle(state: &State, view: &View, id: WorkerId, class: &JobClass) -> Obstacle {
     let worker = state.workers.get(&id);
-    let Some((worker, room)) = worker.zip(Room::of(state, view, id)) else {
-        return Obstacle::Away(String::from("removed from the cluster"));
+    let Some((worker, capacity)) = worker.zip(Capacity::new(state, view, id)) else {
+        return Obstacle::Unavailable(String::from("removed from the cluster"));
     };
-    if let Some(why) = unfit(worker, class) {
-        return Obstacle::Unfit(why);
+    if let Some(reason) = ineligibility(worker, class) {
+        return Obstacle::Ineligible(reason);
     }
     if let Mode::Draining { reason, .. } = &worker.mode {
-        return Obstacle::Away(format!("drained ({reason})"));
+        return Obstacle::Unavailable(format!("drained ({reason})"));
     }
     if let Link::Silent { since } = worker.link {
-        return Obstacle::Away(format!("unreachable for {}", view.now.since(since)));
+        return Obstacle::Unavailable(format!("unreachable for {}", view.now.since(since)));
     }
     if !view.in_touch.contains(&id) {
-        return Obstacle::Away(String::from("not connected to the leader"));
+        return Obstacle::Unavailable(String::from("not connected to the leader"));
     }
-    if let Some(why) = view.unwell.get(&id) {
-        return Obstacle::Away(format!("not accepting jobs: {why}"));
+    if let Some(reason) = view.unwell.get(&id) {
+        return Obstacle::Unavailable(format!("not accepting jobs: {reason}"));
     }
-    match missing(&room, worker, class) {
-        missing if missing.is_empty() => Obstacle::Room,
-        missing => Obstacle::NoRoom(missing.join(", ")),
+    match missing(&capacity, worker, class) {
+        missing if missing.is_empty() => Obstacle::Available,
+        missing => Obstacle::Busy(missing.join(", ")),
     }
 }
 
-fn unfit(worker: &Worker, class: &Class) -> Option<String> {
+fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String> {
     let request = &class.request;
     if let Some(backend) = class.missing_backend(worker) {
         return Some(format!("{backend:?} jobs not supported").to_lowercase());
@@ -79,7 +79,7 @@ fn unfit(worker: &Worker, class: &Class) -> Option<String> {
             worker.memory, request.memory
         ));
     }
-    Some(match class.gpus_of_its_kind(worker).count() {
+    Some(match class.matching_gpus(worker).count() {
         0 => describe_gpus(0, request),
         count => {
             format!("only {}, {} requested", describe_gpus(count, request), request.gpus.count)
@@ -88,25 +88,25 @@ fn unfit(worker: &Worker, class: &Class) -> Option<String> {
 }
 
 /// Lists the requested resources of which the worker has too little free.
-fn missing(room: &Room, worker: &Worker, class: &Class) -> Vec<String> {
+fn missing(capacity: &Capacity, worker: &Worker, class: &JobClass) -> Vec<String> {
     let mut missing = Vec::new();
     let request = &class.request;
     let wanted = request.gpus.count as usize;
-    let free = suiting(class, worker).map_or(0, |gpus| room.usable(request, gpus).len());
-    let sick = worker.gpus.iter().filter(|gpu| !gpu.is_healthy()).count();
-    let sick = if sick > 0 { format!(", {sick} quarantined") } else { String::new() };
+    let free = eligible_gpus(class, worker).map_or(0, |gpus| capacity.usable(request, gpus).len());
+    let quarantined = worker.gpus.iter().filter(|gpu| !gpu.is_healthy()).count();
+    let quarantined = if quarantined > 0 { format!(", {quarantined} quarantined") } else { String::new() };
     if class.layout == Layout::Anywhere {
-        missing.push(format!("{} free{sick}", counted(free, "GPU")));
+        missing.push(format!("{} free{quarantined}", counted(free, "GPU")));
     } else if free < wanted {
-        missing.push(format!("insufficient GPUs ({wanted} requested, {free} free{sick})"));
+        missing.push(format!("insufficient GPUs ({wanted} requested, {free} free{quarantined})"));
     }
-    if request.cpus > room.cpus {
-        missing.push(format!("insufficient CPUs ({} requested, {} free)", request.cpus, room.cpus));
+    if request.cpus > capacity.cpus {
+        missing.push(format!("insufficient CPUs ({} requested, {} free)", request.cpus, capacity.cpus));
     }
-    if request.memory > room.memory {
+    if request.memory > capacity.memory {
         missing.push(format!(
             "insufficient memory ({} requested, {} free)",
-            request.memory, room.memory
+            request.memory, capacity.memory
         ));
     }
     missing
@@ -138,13 +138,13 @@ pub(super) fn grouped(state: &State, obstacles: &[(WorkerId, Obstacle)]) -> Vec<
 
 fn line(state: &State, obstacle: &Obstacle, workers: &[WorkerId]) -> String {
     let mut names: Vec<String> =
-        workers.iter().take(MOST_NAMES).map(|id| super::worker_name(state, *id)).collect();
-    if workers.len() > MOST_NAMES {
+        workers.iter().take(MAX_NAMES).map(|id| super::worker_name(state, *id)).collect();
+    if workers.len() > MAX_NAMES {
         names.push(String::from("…"));
     }
-    let says = match obstacle {
-        Obstacle::NoRoom(what) | Obstacle::Away(what) | Obstacle::Unfit(what) => what.as_str(),
-        Obstacle::Room => "resources available",
+    let reason = match obstacle {
+        Obstacle::Busy(text) | Obstacle::Unavailable(text) | Obstacle::Ineligible(text) => text.as_str(),
+        Obstacle::Available => "resources available",
     };
-    format!("{} ({}): {says}", counted(workers.len(), "worker"), names.join(", "))
+    format!("{} ({}): {reason}", counted(workers.len(), "worker"), names.join(", "))
 }

@@ -1,11 +1,11 @@
 //! Explains why a job's tasks have not been placed yet.
 
 use super::{
-    at_the_latest,
+    latest_time,
     infeasible::infeasible,
     obstacle::{Obstacle, grouped, obstacle},
-    soon, when,
-    withheld::withheld,
+    expected_time, relative_time,
+    unavailable_gpus::unavailable_gpus,
     worker_name,
 };
 use crate::{
@@ -14,17 +14,17 @@ use crate::{
     },
     scheduler::{
         Reasons,
-        class::Class,
-        gang::part,
-        reservation::{prospect, sort},
-        room::{Holding, Room, holdings, suiting},
-        stay::Stay,
+        class::JobClass,
+        gang::scale_request,
+        backfill::{estimate_start, sort},
+        capacity::{Allocation, Capacity, allocations, eligible_gpus},
+        time_window::TimeWindow,
     },
     state::State,
 };
 
 /// Maximum number of attempts, workers or dependencies listed individually.
-const MOST_TOLD: usize = 5;
+const MAX_LISTED: usize = 5;
 
 /// Builds the explanation for one job that has waiting tasks.
 pub(super) struct Waiting<'a> {
@@ -42,7 +42,7 @@ impl Waiting<'_> {
             WaitReason::Dependency => self.dependencies(),
             WaitReason::BeginTime => {
                 let begin = self.job.spec.begin.unwrap_or(now);
-                vec![format!("waiting for the begin time, {}", when(begin, now))]
+                vec![format!("waiting for the begin time, {}", relative_time(begin, now))]
             }
             WaitReason::Quota => self.quota(),
             WaitReason::MaxRunning => vec![format!(
@@ -60,7 +60,7 @@ impl Waiting<'_> {
                 lines
             }
             WaitReason::Reserved => self.reserved(),
-            WaitReason::Recovering => vec![self.in_doubt()],
+            WaitReason::Recovering => vec![self.unreconciled()],
             WaitReason::Starting => {
                 vec![String::from("the job will be placed in the next scheduling round")]
             }
@@ -101,35 +101,35 @@ impl Waiting<'_> {
     /// Returns when the job would fit if running jobs used their full time limits and no other job started.
     fn first_fit(&self) -> Option<Timestamp> {
         let (state, view) = (self.reasons.state, self.reasons.view);
-        let class = Class::of(&self.job.spec);
-        let (stay, now) = (self.stay(), view.now);
-        let mut prospects: Vec<_> = (0..)
+        let class = JobClass::new(&self.job.spec);
+        let (window, now) = (self.window(), view.now);
+        let mut estimates: Vec<_> = (0..)
             .zip(&view.in_touch)
             .filter_map(|(slot, id)| {
-                let worker = state.workers.get(id).filter(|row| view.takes_work(*id, row))?;
-                let suiting = suiting(&class, worker)?;
-                let held = holdings(state, *id).into_iter();
-                let held = held.map(|it| (it.end.until(now), it.piece)).collect();
-                let room = Room::of(state, view, *id)?;
-                let mut found = prospect(&class.request, suiting, slot, &room, held, now)?;
+                let worker = state.workers.get(id).filter(|row| view.accepts_tasks(*id, row))?;
+                let eligible = eligible_gpus(&class, worker)?;
+                let held = allocations(state, *id).into_iter();
+                let held = held.map(|it| (it.deadline.until(now), it.resources)).collect();
+                let capacity = Capacity::new(state, view, *id)?;
+                let mut found = estimate_start(&class.request, eligible, slot, &capacity, held, now)?;
                 // A worker that is reserved for other users becomes available when the reservation ends.
                 let ends =
-                    self.bookings().filter(|it| it.1.workers.contains(id)).map(|it| it.1.until);
-                let is_closed = |at: &Timestamp| !stay.may_begin(*id, *at);
-                let open = ends.max().filter(|_| found.at.is_none_or(|at| is_closed(&at)));
+                    self.reservations().filter(|it| it.1.workers.contains(id)).map(|it| it.1.until);
+                let is_reserved = |at: &Timestamp| !window.may_start(*id, *at);
+                let open = ends.max().filter(|_| found.at.is_none_or(|at| is_reserved(&at)));
                 found.at = found.at.map(|at| open.map_or(at, |open| open.max(at)));
-                stay.may_begin(*id, found.at.unwrap_or(now)).then_some(found)
+                window.may_start(*id, found.at.unwrap_or(now)).then_some(found)
             })
             .collect();
-        sort(&mut prospects);
-        prospects.get(class.nodes() - 1)?.at
+        sort(&mut estimates);
+        estimates.get(class.nodes() - 1)?.at
     }
 
-    fn in_doubt(&self) -> String {
-        let estranged = self.reasons.state.estranged();
-        let mut names: Vec<&str> = estranged.map(|(_, worker)| worker.name.as_str()).collect();
-        let more = names.len().saturating_sub(MOST_TOLD);
-        names.truncate(MOST_TOLD);
+    fn unreconciled(&self) -> String {
+        let workers = self.reasons.state.estranged();
+        let mut names: Vec<&str> = workers.map(|(_, worker)| worker.name.as_str()).collect();
+        let more = names.len().saturating_sub(MAX_LISTED);
+        names.truncate(MAX_LISTED);
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         format!(
             "the cluster was recovered or restored, and the job may already be running on a worker that has not reconnected: \
@@ -140,7 +140,7 @@ impl Waiting<'_> {
 
     fn held(&self) -> Vec<String> {
         let Some(hold) = &self.job.hold else { return Vec::new() };
-        let since = when(hold.at, self.reasons.view.now);
+        let since = relative_time(hold.at, self.reasons.view.now);
         vec![format!(
             "held by {} {since}; run `drigs release {}` to release the job",
             hold.by, self.id
@@ -150,13 +150,13 @@ impl Waiting<'_> {
     fn dependencies(&self) -> Vec<String> {
         let state = self.reasons.state;
         let line = |(on, kind): (&JobId, &crate::model::DependencyKind)| {
-            let stands = state.jobs.get(on).map_or(String::from("no longer known"), |job| {
+            let status = state.jobs.get(on).map_or(String::from("no longer known"), |job| {
                 state.counts(*on, job, self.reasons.view.now).summary().to_string()
             });
-            format!("waiting for job {on} ({}), which is {stands}", kind.as_str())
+            format!("waiting for job {on} ({}), which is {status}", kind.as_str())
         };
-        let mut lines: Vec<String> = self.job.waits_for.iter().take(MOST_TOLD).map(line).collect();
-        let more = self.job.waits_for.len().saturating_sub(MOST_TOLD);
+        let mut lines: Vec<String> = self.job.waits_for.iter().take(MAX_LISTED).map(line).collect();
+        let more = self.job.waits_for.len().saturating_sub(MAX_LISTED);
         if more > 0 {
             lines.push(format!("and {more} more in the dependency list"));
         }
@@ -166,21 +166,21 @@ impl Waiting<'_> {
     fn quota(&self) -> Vec<String> {
         let state = self.reasons.state;
         let (queue, user) = (&self.job.spec.queue, &self.job.user);
-        let asked = u64::from(self.job.spec.request.gpus.count) * u64::from(self.job.spec.nodes());
-        let of_queue = state.queues.get(queue).and_then(|row| row.max_gpus);
-        let of_user = state.rules().users.get(user).and_then(|rule| rule.max_gpus);
+        let requested = u64::from(self.job.spec.request.gpus.count) * u64::from(self.job.spec.nodes());
+        let queue_quota = state.queues.get(queue).and_then(|row| row.max_gpus);
+        let user_quota = state.rules().users.get(user).and_then(|rule| rule.max_gpus);
         let limits = [
-            (format!("queue `{queue}`"), of_queue, self.gpus_held(|job| job.spec.queue == *queue)),
-            (format!("user `{user}`"), of_user, self.gpus_held(|job| job.user == *user)),
+            (format!("queue `{queue}`"), queue_quota, self.gpus_held(|job| job.spec.queue == *queue)),
+            (format!("user `{user}`"), user_quota, self.gpus_held(|job| job.user == *user)),
         ];
-        let over = limits.into_iter().filter_map(|(who, most, held)| {
-            let most = u64::from(most?);
-            (held + asked > most).then(|| {
-                let gpus = counted(most, "GPU");
-                format!("{who} is using {held} of its quota of {gpus}; this job needs {asked} more")
+        let exceeded = limits.into_iter().filter_map(|(owner, max, held)| {
+            let max = u64::from(max?);
+            (held + requested > max).then(|| {
+                let gpus = counted(max, "GPU");
+                format!("{owner} is using {held} of its quota of {gpus}; this job needs {requested} more")
             })
         });
-        over.collect()
+        exceeded.collect()
     }
 
     fn gpus_held(&self, by: impl Fn(&Job) -> bool) -> u64 {
@@ -198,12 +198,12 @@ impl Waiting<'_> {
             let TaskStatus::Queued { not_before, last } = &row.status else { return None };
             let ended =
                 last.as_ref().map_or(String::new(), |ending| format!(" ({})", ending.reason));
-            let again = soon(*not_before, now);
+            let retry = expected_time(*not_before, now);
             let why = last.as_ref().and_then(|ending| ending.message.as_ref());
             let why = why.map_or(String::new(), |message| format!(": {message}"));
-            Some(format!("{task} failed{ended} and will be retried {again}{why}"))
+            Some(format!("{task} failed{ended} and will be retried {retry}{why}"))
         };
-        state.requeued_of(self.id).filter_map(line).take(MOST_TOLD).collect()
+        state.requeued_of(self.id).filter_map(line).take(MAX_LISTED).collect()
     }
 
     fn no_workers(&self) -> Vec<String> {
@@ -214,9 +214,9 @@ impl Waiting<'_> {
     }
 
     fn resources(&self) -> Vec<String> {
-        let mut lines = self.closed();
+        let mut lines = self.time_conflicts();
         lines.extend(self.obstacles());
-        let nodes = Class::of(&self.job.spec).nodes();
+        let nodes = JobClass::new(&self.job.spec).nodes();
         let gpus = self.job.spec.request.gpus.count;
         if nodes > 1 {
             lines.insert(
@@ -233,90 +233,90 @@ impl Waiting<'_> {
         lines
     }
 
-    fn stay(&self) -> Stay<'_> {
+    fn window(&self) -> TimeWindow<'_> {
         let (state, now) = (self.reasons.state, self.reasons.view.now);
-        Stay { state, user: &self.job.user, limit: self.job.spec.time_limit, now }
+        TimeWindow { state, user: &self.job.user, limit: self.job.spec.time_limit, now }
     }
 
     /// Returns the current and future advance reservations that exclude the job's user.
-    fn bookings(&self) -> impl Iterator<Item = (&String, &Reservation)> {
-        let (bookings, now) = (&self.reasons.state.rules().bookings, self.reasons.view.now);
+    fn reservations(&self) -> impl Iterator<Item = (&String, &Reservation)> {
+        let (reservations, now) = (&self.reasons.state.rules().bookings, self.reasons.view.now);
         let user = &self.job.user;
-        bookings.iter().filter(move |(_, it)| it.until > now && !it.users.contains(user))
+        reservations.iter().filter(move |(_, it)| it.until > now && !it.users.contains(user))
     }
 
     /// Describes workers that are reserved for other users, or that shut down before the job's time limit.
-    fn closed(&self) -> Vec<String> {
+    fn time_conflicts(&self) -> Vec<String> {
         let (state, now) = (self.reasons.state, self.reasons.view.now);
-        let booked = |(name, booking): (&String, &Reservation)| {
+        let describe = |(name, reservation): (&String, &Reservation)| {
             let workers: Vec<String> =
-                booking.workers.iter().map(|id| worker_name(state, *id)).collect();
-            let begin = match booking.from > now {
-                true => format!("begins {}, ", when(booking.from, now)),
+                reservation.workers.iter().map(|id| worker_name(state, *id)).collect();
+            let begin = match reservation.from > now {
+                true => format!("begins {}, ", relative_time(reservation.from, now)),
                 false => String::new(),
             };
-            let (workers, end) = (workers.join(", "), when(booking.until, now));
+            let (workers, end) = (workers.join(", "), relative_time(reservation.until, now));
             format!("{workers}: reserved for other users ({name}: {begin}ends {end})")
         };
         let limit = self.job.spec.time_limit;
-        let stay = self.stay();
+        let window = self.window();
         let leaves = |(id, obstacle): (WorkerId, Obstacle)| {
             let worker = state.workers.get(&id)?;
-            let is_fit = matches!(obstacle, Obstacle::Room | Obstacle::NoRoom(_));
-            let leaves_at = worker.leaves_at.filter(|at| *at > now && is_fit)?;
-            let limit = limit.filter(|_| !stay.may_begin(id, now))?;
+            let is_eligible = matches!(obstacle, Obstacle::Available | Obstacle::Busy(_));
+            let leaves_at = worker.leaves_at.filter(|at| *at > now && is_eligible)?;
+            let limit = limit.filter(|_| !window.may_start(id, now))?;
             Some(format!(
                 "{} shuts down {}, but the job's time limit is {limit}",
                 worker.name,
-                when(leaves_at, now)
+                relative_time(leaves_at, now)
             ))
         };
-        let leaving = self.told_by_workers().into_iter().filter_map(leaves).take(MOST_TOLD);
-        self.bookings().map(booked).chain(leaving).collect()
+        let leaving = self.worker_obstacles().into_iter().filter_map(leaves).take(MAX_LISTED);
+        self.reservations().map(describe).chain(leaving).collect()
     }
 
     fn reserved(&self) -> Vec<String> {
         let state = self.reasons.state;
         let Some(reserved) = &self.reasons.reserved else {
-            let mut lines = self.closed();
+            let mut lines = self.time_conflicts();
             lines.extend(self.obstacles());
             return lines;
         };
         let names: Vec<String> =
             reserved.workers.iter().map(|id| worker_name(state, *id)).collect();
         let until = reserved.at.map_or(String::new(), |at| {
-            format!(" and starts {}", at_the_latest(at, self.reasons.view.now))
+            format!(" and starts {}", latest_time(at, self.reasons.view.now))
         });
         let mut lines = vec![format!(
             "resources on {} are reserved for job {}, which is ahead in the queue{until}",
             names.join(", "),
             reserved.job
         )];
-        lines.extend(self.closed());
+        lines.extend(self.time_conflicts());
         lines.extend(self.obstacles());
         lines
     }
 
     fn obstacles(&self) -> Vec<String> {
         let (state, view) = (self.reasons.state, self.reasons.view);
-        let told = self.told_by_workers();
-        let mut lines = grouped(state, &told);
-        let full = told.iter().filter(|(_, obstacle)| matches!(obstacle, Obstacle::NoRoom(_)));
-        lines.extend(withheld(state, view, &self.asked_of_one(), full.map(|(id, _)| *id)));
+        let obstacles = self.worker_obstacles();
+        let mut lines = grouped(state, &obstacles);
+        let full = obstacles.iter().filter(|(_, obstacle)| matches!(obstacle, Obstacle::Busy(_)));
+        lines.extend(unavailable_gpus(state, view, &self.per_worker_class(), full.map(|(id, _)| *id)));
         lines
     }
 
-    fn told_by_workers(&self) -> Vec<(WorkerId, Obstacle)> {
-        let (state, view, class) = (self.reasons.state, self.reasons.view, self.asked_of_one());
+    fn worker_obstacles(&self) -> Vec<(WorkerId, Obstacle)> {
+        let (state, view, class) = (self.reasons.state, self.reasons.view, self.per_worker_class());
         state.workers.keys().map(|id| (*id, obstacle(state, view, *id, &class))).collect()
     }
 
     /// Returns the smallest request that a worker must satisfy to take part in the job.
-    fn asked_of_one(&self) -> Class {
-        let mut class = Class::of(&self.job.spec);
+    fn per_worker_class(&self) -> JobClass {
+        let mut class = JobClass::new(&self.job.spec);
         if class.layout == Layout::Anywhere {
             // With `--nodes any`, a worker may contribute a single GPU.
-            class.request = part(&class.request, 1);
+            class.request = scale_request(&class.request, 1);
         }
         class
     }
@@ -325,40 +325,40 @@ impl Waiting<'_> {
     fn holders(&self) -> Vec<String> {
         let (state, now) = (self.reasons.state, self.reasons.view.now);
         let wants_gpus = self.job.spec.request.gpus.count > 0;
-        let workers = self.told_by_workers().into_iter();
-        let mut holders: Vec<(Timestamp, WorkerId, Holding)> = workers
-            .filter(|(_, obstacle)| matches!(obstacle, Obstacle::NoRoom(_)))
-            .flat_map(|(id, _)| holdings(state, id).into_iter().map(move |held| (id, held)))
-            .map(|(id, held)| (held.end.until(now).unwrap_or(Timestamp(u64::MAX)), id, held))
-            .filter(|(.., held)| !wants_gpus || !held.piece.gpus.is_empty())
+        let workers = self.worker_obstacles().into_iter();
+        let mut holders: Vec<(Timestamp, WorkerId, Allocation)> = workers
+            .filter(|(_, obstacle)| matches!(obstacle, Obstacle::Busy(_)))
+            .flat_map(|(id, _)| allocations(state, id).into_iter().map(move |held| (id, held)))
+            .map(|(id, held)| (held.deadline.until(now).unwrap_or(Timestamp(u64::MAX)), id, held))
+            .filter(|(.., held)| !wants_gpus || !held.resources.gpus.is_empty())
             .collect();
         holders.sort_by_key(|(end, worker, held)| (*end, held.attempt, *worker));
         let mut lines: Vec<String> =
-            holders.iter().take(MOST_TOLD).map(|holder| self.holder(holder)).collect();
-        if holders.len() > MOST_TOLD {
+            holders.iter().take(MAX_LISTED).map(|holder| self.holder(holder)).collect();
+        if holders.len() > MAX_LISTED {
             lines.push(format!(
                 "and {} more using resources that this job needs",
-                holders.len() - MOST_TOLD
+                holders.len() - MAX_LISTED
             ));
         }
         lines
     }
 
-    fn holder(&self, (end, worker, held): &(Timestamp, WorkerId, Holding)) -> String {
+    fn holder(&self, (end, worker, held): &(Timestamp, WorkerId, Allocation)) -> String {
         let (state, now) = (self.reasons.state, self.reasons.view.now);
-        let gpus = match held.piece.gpus.len() {
+        let gpus = match held.resources.gpus.len() {
             0 => String::new(),
             count => format!("{}, ", counted(count, "GPU")),
         };
         let end = match end.0 {
             u64::MAX => String::from("no time limit"),
-            _ => format!("ends {}", at_the_latest(*end, now)),
+            _ => format!("ends {}", latest_time(*end, now)),
         };
         let worker = worker_name(state, *worker);
         format!(
             "{} is using {gpus}{} on {worker}; {end}",
             held.attempt,
-            counted(held.piece.cpus, "CPU")
+            counted(held.resources.cpus, "CPU")
         )
     }
 }

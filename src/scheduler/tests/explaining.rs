@@ -5,7 +5,7 @@ use expect_test::expect;
 use super::check;
 
 #[test]
-fn what_keeps_a_job_back_whatever_room_there_is() {
+fn holds_dependencies_and_begin_times() {
     check(
         "explain 1
          job one held
@@ -38,7 +38,7 @@ fn what_keeps_a_job_back_whatever_room_there_is() {
 }
 
 #[test]
-fn no_worker_has_room() {
+fn insufficient_resources() {
     check(
         "worker a cpus 4 mem 8G gpus 2xA100:80G
          worker b cpus 4 mem 8G gpus 2xA100:80G
@@ -100,7 +100,7 @@ fn no_worker_has_room() {
 }
 
 #[test]
-fn somebody_is_served_before() {
+fn jobs_ahead_in_the_queue() {
     check(
         "worker a cpus 8
          job running cpus 4 limit 1h
@@ -134,7 +134,7 @@ fn somebody_is_served_before() {
 }
 
 #[test]
-fn what_should_be_over_by_now_ends_any_moment() {
+fn overdue_time_limits() {
     check(
         "worker a cpus 8
          job running cpus 4 limit 1h
@@ -162,7 +162,7 @@ fn what_should_be_over_by_now_ends_any_moment() {
 }
 
 #[test]
-fn no_worker_could_ever_run_it() {
+fn infeasible_requests() {
     check(
         "job one
          explain 1
@@ -272,7 +272,7 @@ fn limits_of_queues_and_arrays() {
 }
 
 #[test]
-fn second_tries_and_lost_attempts() {
+fn retries_and_lost_attempts() {
     check(
         "worker a cpus 2
          worker b ephemeral cpus 2
@@ -356,7 +356,7 @@ fn second_tries_and_lost_attempts() {
 }
 
 #[test]
-fn what_runs_what_starts_and_what_is_over() {
+fn running_starting_and_finished_tasks() {
     check(
         "worker a cpus 2
          worker b cpus 2

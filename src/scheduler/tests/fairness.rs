@@ -3,7 +3,7 @@
 
 use proptest::prelude::*;
 
-use super::Stage;
+use super::Fixture;
 use Resource::{Cpu, Memory};
 
 const CPUS: f64 = 400.0;
@@ -51,14 +51,14 @@ fn largest(demands: &[Demand]) -> f64 {
 
 /// Returns the number of tasks placed for each user when every user has a backlog.
 fn allocate(demands: &[Demand]) -> Vec<f64> {
-    let mut stage = Stage::default();
-    stage.run("policy drf");
-    stage.run(&format!("worker a cpus {CPUS} mem {GIBIBYTES}G"));
+    let mut fixture = Fixture::default();
+    fixture.run("policy drf");
+    fixture.run(&format!("worker a cpus {CPUS} mem {GIBIBYTES}G"));
     for (user, Demand { cpus, gibibytes }) in demands.iter().enumerate() {
-        stage.run(&format!("job j user u{user} array 0-399 cpus {cpus} mem {gibibytes}G"));
+        fixture.run(&format!("job j user u{user} array 0-399 cpus {cpus} mem {gibibytes}G"));
     }
     let mut tasks = vec![0.0; demands.len()];
-    for placement in stage.plan(1000).placements {
+    for placement in fixture.plan(1000).placements {
         tasks[placement.task.job.0 as usize - 1] += 1.0;
     }
     tasks
@@ -119,16 +119,16 @@ proptest! {
         budget in 1..=40usize,
     ) {
         const WORKERS: u32 = 64;
-        let mut stage = Stage::default();
-        stage.run("policy drf");
-        (0..WORKERS).for_each(|number| drop(stage.run(&format!("worker w{number} cpus 20"))));
+        let mut fixture = Fixture::default();
+        fixture.run("policy drf");
+        (0..WORKERS).for_each(|number| drop(fixture.run(&format!("worker w{number} cpus 20"))));
         for (user, (nodes, cpus)) in gangs.iter().enumerate() {
             for _ in 0..budget {
-                stage.run(&format!("job j user u{user} nodes {nodes} cpus {cpus}"));
+                fixture.run(&format!("job j user u{user} nodes {nodes} cpus {cpus}"));
             }
         }
         let mut cpus = vec![0; gangs.len()];
-        for placement in stage.plan(budget).placements {
+        for placement in fixture.plan(budget).placements {
             let user = (placement.task.job.0 as usize - 1) / budget;
             cpus[user] += gangs[user].0 * gangs[user].1;
         }

@@ -6,7 +6,7 @@ use super::check;
 
 /// Volcano #5805: a gang that lost a member stayed incomplete forever while holding its other resources.
 #[test]
-fn a_gang_that_loses_a_member_gives_all_back_and_returns_whole() {
+fn a_gang_that_loses_a_member_releases_all_nodes_and_restarts() {
     check(
         "policy drf
          worker a cpus 4

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::Stage;
+use super::Fixture;
 use crate::{
     model::{AttemptId, JobId, WorkerId},
     scheduler::infeasible,
@@ -33,19 +33,19 @@ fn job() -> impl Strategy<Value = String> {
 }
 
 /// Ends one running attempt. Returns false if none is running.
-fn end_one(stage: &mut Stage, place: usize) -> bool {
-    let attempts = running(stage);
-    let attempt = attempts.get(place % attempts.len().max(1)).copied();
-    attempt.is_some_and(|attempt| end(stage, attempt))
+fn end_one(fixture: &mut Fixture, index: usize) -> bool {
+    let attempts = running(fixture);
+    let attempt = attempts.get(index % attempts.len().max(1)).copied();
+    attempt.is_some_and(|attempt| end(fixture, attempt))
 }
 
-fn end_oldest(stage: &mut Stage) -> bool {
-    let oldest = running(stage).into_iter().min();
-    oldest.is_some_and(|attempt| end(stage, attempt))
+fn end_oldest(fixture: &mut Fixture) -> bool {
+    let oldest = running(fixture).into_iter().min();
+    oldest.is_some_and(|attempt| end(fixture, attempt))
 }
 
-fn running(stage: &Stage) -> Vec<(AttemptId, WorkerId)> {
-    let state = &stage.world.state;
+fn running(fixture: &Fixture) -> Vec<(AttemptId, WorkerId)> {
+    let state = &fixture.world.state;
     let on = |id: &WorkerId| {
         let id = *id;
         state.attempts_on(id).map(move |attempt| (attempt, id)).collect::<Vec<_>>()
@@ -58,14 +58,14 @@ fn running(stage: &Stage) -> Vec<(AttemptId, WorkerId)> {
         .collect()
 }
 
-fn end(stage: &mut Stage, (attempt, worker): (AttemptId, WorkerId)) -> bool {
-    let name = stage.world.state.workers.get(&worker).unwrap().name.to_string();
-    stage.run(&format!("end {attempt} on {name} ok"));
+fn end(fixture: &mut Fixture, (attempt, worker): (AttemptId, WorkerId)) -> bool {
+    let name = fixture.world.state.workers.get(&worker).unwrap().name.to_string();
+    fixture.run(&format!("end {attempt} on {name} ok"));
     true
 }
 
-fn is_started(stage: &Stage, id: u64) -> bool {
-    stage.world.state.jobs.get(&JobId(id)).unwrap().queued.is_empty()
+fn is_started(fixture: &Fixture, id: u64) -> bool {
+    fixture.world.state.jobs.get(&JobId(id)).unwrap().queued.is_empty()
 }
 
 proptest! {
@@ -77,23 +77,23 @@ proptest! {
         jobs in prop::collection::vec(job(), 1..8),
         places in prop::collection::vec(any::<usize>(), 1..8),
     ) {
-        let mut stage = Stage::default();
+        let mut fixture = Fixture::default();
         for (number, worker) in workers.iter().enumerate() {
-            stage.run(&format!("worker w-{number} {worker}"));
+            fixture.run(&format!("worker w-{number} {worker}"));
         }
         for job in &jobs {
-            stage.run(&format!("job any {job}"));
+            fixture.run(&format!("job any {job}"));
         }
         for turn in 0.. {
-            stage.run("+20ms");
-            stage.follow();
-            if !end_one(&mut stage, places[turn % places.len()]) {
+            fixture.run("+20ms");
+            fixture.apply_plan();
+            if !end_one(&mut fixture, places[turn % places.len()]) {
                 break;
             }
             prop_assert!(turn < 1000, "the jobs did not finish within 1000 rounds");
         }
-        for (id, job) in stage.world.state.jobs.iter() {
-            let hopeless = infeasible(&stage.world.state, &job.spec).is_some();
+        for (id, job) in fixture.world.state.jobs.iter() {
+            let hopeless = infeasible(&fixture.world.state, &job.spec).is_some();
             prop_assert!(job.is_finished() || hopeless, "feasible job {id} did not finish: {job:?}");
         }
     }
@@ -105,25 +105,25 @@ proptest! {
         places in prop::collection::vec(any::<usize>(), 1..8),
         small in prop::collection::vec(job(), 1..4),
     ) {
-        let mut stage = Stage::default();
-        stage.run("worker a cpus 4 mem 4G gpus 2xT4:16G");
-        stage.run("worker b cpus 4 mem 4G gpus 2xT4:16G");
-        (0..8).for_each(|_| drop(stage.run("job filler cpus 1")));
-        stage.follow();
-        stage.run(&format!("job big {big} prio 1"));
+        let mut fixture = Fixture::default();
+        fixture.run("worker a cpus 4 mem 4G gpus 2xT4:16G");
+        fixture.run("worker b cpus 4 mem 4G gpus 2xT4:16G");
+        (0..8).for_each(|_| drop(fixture.run("job filler cpus 1")));
+        fixture.apply_plan();
+        fixture.run(&format!("job big {big} prio 1"));
         for turn in 0.. {
             // Small jobs get no higher priority, and no time limits, because this test does not advance the clock.
             let small = small[turn % small.len()].replace("prio 2", "prio 1");
             let small = small.replace("limit 10s", "").replace("limit 1h", "");
-            stage.run(&format!("job small {small}"));
-            stage.follow();
-            if is_started(&stage, 9) {
+            fixture.run(&format!("job small {small}"));
+            fixture.apply_plan();
+            if is_started(&fixture, 9) {
                 break;
             }
             // End the oldest attempt every other round, so that no attempt runs forever.
             let ended = match turn % 2 {
-                0 => end_oldest(&mut stage),
-                _ => end_one(&mut stage, places[turn % places.len()]),
+                0 => end_oldest(&mut fixture),
+                _ => end_one(&mut fixture, places[turn % places.len()]),
             };
             prop_assert!(ended);
             prop_assert!(turn < 100, "job 9 ({big}) did not start within 100 rounds");

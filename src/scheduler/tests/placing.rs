@@ -49,7 +49,7 @@ fn the_worker_that_fits_best_is_chosen() {
 }
 
 #[test]
-fn gpus_are_chosen_by_what_is_asked_of_them() {
+fn gpus_match_the_requested_vram_model_and_capability() {
     check(
         "worker a cpus 32 gpus 2xA100:80G
          worker b cpus 32 gpus 2xT4:16G
@@ -108,7 +108,7 @@ fn report_34_shares_of_one_job_are_of_different_gpus() {
 }
 
 #[test]
-fn sick_drained_silent_unheard_and_unwell_workers_get_nothing() {
+fn unavailable_gpus_and_workers_get_no_tasks() {
     check(
         "worker a gpus 2xT4:16G
          worker b gpus 2xT4:16G
@@ -134,7 +134,7 @@ fn sick_drained_silent_unheard_and_unwell_workers_get_nothing() {
 }
 
 #[test]
-fn a_worker_that_closes_before_its_task_ends_gets_no_other() {
+fn a_worker_that_becomes_unhealthy_gets_no_next_task() {
     check(
         "worker a gpus 1xT4:16G
          job one gpus 1
@@ -194,7 +194,7 @@ fn a_job_can_ask_for_one_worker_by_name() {
 }
 
 #[test]
-fn a_tainted_worker_is_kept_for_those_who_say_so() {
+fn a_tainted_worker_accepts_only_jobs_with_the_label() {
     check(
         "worker a cpus 1 label taint=interactive
          worker b cpus 1
@@ -232,7 +232,7 @@ fn a_tainted_worker_is_kept_for_those_who_say_so() {
 }
 
 #[test]
-fn an_array_is_spread_until_it_may_not() {
+fn an_array_is_placed_up_to_its_running_limit() {
     check(
         "worker a cpus 4
          worker b cpus 4
@@ -259,7 +259,7 @@ fn an_array_is_spread_until_it_may_not() {
 }
 
 #[test]
-fn a_queue_holds_no_more_gpus_than_it_may() {
+fn queue_gpu_quota_is_enforced() {
     check(
         "worker a cpus 32 gpus 8xA100:80G
          queue night max-gpus 3
@@ -295,7 +295,7 @@ fn a_queue_holds_no_more_gpus_than_it_may() {
 }
 
 #[test]
-fn second_tries_go_first_when_their_time_has_come() {
+fn retries_go_first_after_their_backoff() {
     check(
         "worker a cpus 1
          job sweep array 0-3 retry 3
@@ -318,7 +318,7 @@ fn second_tries_go_first_when_their_time_has_come() {
 }
 
 #[test]
-fn a_place_where_it_failed_is_avoided_while_there_is_another() {
+fn a_retry_avoids_the_failed_worker_if_possible() {
     check(
         "worker a cpus 2
          worker b cpus 2
@@ -346,7 +346,7 @@ fn a_place_where_it_failed_is_avoided_while_there_is_another() {
 }
 
 #[test]
-fn a_gang_takes_so_many_workers_or_none() {
+fn gang_placement_is_all_or_nothing() {
     check(
         "worker a cpus 4 gpus 2xA100:80G
          worker b cpus 4 gpus 2xA100:80G
@@ -389,7 +389,7 @@ fn a_gang_takes_so_many_workers_or_none() {
 }
 
 #[test]
-fn what_only_time_can_change_is_known() {
+fn the_plan_reports_the_next_begin_time() {
     check(
         "worker a
          job later begin 13:00:00

@@ -2,12 +2,12 @@
 
 use expect_test::expect;
 
-use super::{Stage, check};
+use super::{Fixture, check};
 
 /// The example in Ghodsi et al., "Dominant Resource Fairness", NSDI 2011, section 4.1: on 9 CPUs and 18 GB, one user gets 3 tasks
 /// of (1 CPU, 4 GB) and the other gets 2 tasks of (3 CPUs, 1 GB).
 #[test]
-fn the_paper_of_dominant_resource_fairness() {
+fn drf_reproduces_the_example_from_the_paper() {
     check(
         "policy drf
          worker a cpus 9 mem 18G
@@ -26,7 +26,7 @@ fn the_paper_of_dominant_resource_fairness() {
 }
 
 #[test]
-fn under_a_fair_order_queues_share_first_and_then_their_users() {
+fn drf_shares_between_queues_then_between_users() {
     check(
         "policy drf
          worker a cpus 12
@@ -56,7 +56,7 @@ fn under_a_fair_order_queues_share_first_and_then_their_users() {
 }
 
 #[test]
-fn waiting_can_be_worth_priority() {
+fn ageing_raises_priority() {
     check(
         "policy ageing 1h
          worker a cpus 1
@@ -77,8 +77,8 @@ fn waiting_can_be_worth_priority() {
 }
 
 #[test]
-fn each_placement_has_its_worker() {
-    let stage = "worker a cpus 8 mem 16G gpus 4xT4:16G
+fn placement_rules_select_different_workers() {
+    let setup = "worker a cpus 8 mem 16G gpus 4xT4:16G
          worker b cpus 8 mem 16G gpus 4xT4:16G
          worker c cpus 8 mem 16G gpus 2xT4:16G
          job first gpus 1
@@ -114,12 +114,12 @@ fn each_placement_has_its_worker() {
         "#]],
         ),
     ] {
-        check(&format!("{stage}\npolicy {rule}\nplan"), expected);
+        check(&format!("{setup}\npolicy {rule}\nplan"), expected);
     }
 }
 
 #[test]
-fn a_user_holds_no_more_gpus_than_it_may() {
+fn user_gpu_quota_is_enforced() {
     check(
         "worker a cpus 32 gpus 8xA100:80G
          user ann max-gpus 2
@@ -141,7 +141,7 @@ fn a_user_holds_no_more_gpus_than_it_may() {
 }
 
 #[test]
-fn booked_workers_are_empty_in_time() {
+fn reserved_workers_are_idle_when_the_reservation_starts() {
     check(
         "worker a cpus 2
          worker b cpus 2
@@ -210,7 +210,7 @@ fn gangs_stay_in_one_rack_if_they_can() {
 }
 
 #[test]
-fn gpus_are_gathered_where_they_are() {
+fn nodes_any_spreads_gpus_over_workers() {
     check(
         "worker a cpus 8 gpus 2xA100:80G
          worker b cpus 8 gpus 4xA100:80G
@@ -270,7 +270,7 @@ fn well_connected_gpus_are_chosen_and_left_together() {
 }
 
 #[test]
-fn what_would_outlast_a_worker_stays_off_it() {
+fn a_job_must_end_before_its_worker_shuts_down() {
     check(
         "worker notebook ephemeral cpus 4 leaves 14:00:00
          job long limit 3h
@@ -290,7 +290,7 @@ fn what_would_outlast_a_worker_stays_off_it() {
 
 /// With `fifo`, the newer job is scheduled last regardless of priority, so its victims would retake the freed capacity.
 #[test]
-fn nobody_is_stopped_who_would_take_the_room_back() {
+fn no_preemption_if_the_victim_would_be_scheduled_first() {
     check(
         "level 3
          policy fifo
@@ -327,7 +327,7 @@ fn nobody_is_stopped_who_would_take_the_room_back() {
 
 /// A job over its quota must not inherit the reason of an equivalent job ahead of it.
 #[test]
-fn a_quota_is_named_also_behind_others_of_the_kind() {
+fn quota_is_reported_behind_an_equivalent_job() {
     check(
         "level 3
          user bob max-gpus 1
@@ -353,7 +353,7 @@ fn a_quota_is_named_also_behind_others_of_the_kind() {
 }
 
 #[test]
-fn whoever_has_a_higher_standing_may_stop_others() {
+fn higher_priority_preempts_lower_priority() {
     check(
         "level 3
          worker a cpus 8 gpus 4xA100:80G
@@ -458,7 +458,7 @@ fn a_queue_gets_its_guaranteed_gpus_back() {
 }
 
 #[test]
-fn a_gang_is_stopped_whole_and_not_too_often() {
+fn a_gang_is_preempted_on_all_nodes_up_to_the_limit() {
     check(
         "level 3
          policy preemptions 1
@@ -531,7 +531,7 @@ fn the_shortest_remaining_service_goes_first() {
 }
 
 #[test]
-fn whoever_can_be_stopped_need_not_wait_for_the_first_in_line() {
+fn preemptible_jobs_may_use_reserved_capacity_under_srsf() {
     check(
         "level 3
          policy srsf
@@ -556,7 +556,7 @@ fn whoever_can_be_stopped_need_not_wait_for_the_first_in_line() {
 }
 
 #[test]
-fn nobody_is_stopped_for_whoever_may_not_be_there() {
+fn no_preemption_on_workers_that_the_job_cannot_use() {
     check(
         "level 3
          worker a cpus 2 leaves 12:30:00
@@ -585,7 +585,7 @@ fn nobody_is_stopped_for_whoever_may_not_be_there() {
 }
 
 #[test]
-fn room_is_not_kept_where_a_worker_leaves_too_soon() {
+fn no_backfill_reservation_on_a_worker_that_shuts_down() {
     check(
         "worker notebook ephemeral cpus 8 gpus 8xH100:80G leaves 12:05:00
          job long gpus 8 limit 1h
@@ -604,7 +604,7 @@ fn room_is_not_kept_where_a_worker_leaves_too_soon() {
 }
 
 #[test]
-fn what_is_guaranteed_is_not_taken_back_by_priority() {
+fn priority_does_not_preempt_guaranteed_gpus() {
     check(
         "level 3
          policy preemptions 1000
@@ -637,7 +637,7 @@ fn what_is_guaranteed_is_not_taken_back_by_priority() {
 }
 
 #[test]
-fn whoever_was_stopped_keeps_its_place_in_line() {
+fn a_preempted_job_keeps_its_queue_position() {
     check(
         "level 3
          worker a cpus 8 gpus 4xA100:80G
@@ -684,7 +684,7 @@ fn whoever_was_stopped_keeps_its_place_in_line() {
 }
 
 #[test]
-fn room_is_made_for_gpus_wherever_they_are() {
+fn nodes_any_preempts_on_several_workers() {
     check(
         "level 3
          worker a cpus 8 gpus 4xA100:80G
@@ -739,8 +739,8 @@ fn room_is_made_for_gpus_wherever_they_are() {
 
 /// The first job of one sweep took ten hours, and that of another one minute. Each sweep's second job is expected to do the same.
 #[test]
-fn where_run_times_are_unknown_jobs_that_came_together_tell_of_each_other() {
-    let mut stage = Stage::default();
+fn las_estimates_run_times_from_the_same_sweep() {
+    let mut fixture = Fixture::default();
     let history = "level 3
         worker a cpus 1
         job long-1
@@ -756,10 +756,10 @@ fn where_run_times_are_unknown_jobs_that_came_together_tell_of_each_other() {
         start 3.0.1
         +1m
         end 3.0.1 ok";
-    history.lines().for_each(|line| drop(stage.run(line)));
+    history.lines().for_each(|line| drop(fixture.run(line)));
     let mut first_under = |order: &str| {
-        stage.run(&format!("policy {order}"));
-        stage.run("plan").lines().next().map(str::to_owned)
+        fixture.run(&format!("policy {order}"));
+        fixture.run("plan").lines().next().map(str::to_owned)
     };
     assert_eq!(first_under("las").as_deref(), Some("4.0 -> a"));
     assert_eq!(first_under("fifo").as_deref(), Some("2.0 -> a"));

@@ -2,10 +2,10 @@
 
 use expect_test::expect;
 
-use super::{Stage, check};
+use super::{Fixture, check};
 
 #[test]
-fn what_strangers_use_of_a_gpu_is_not_given_out() {
+fn foreign_vram_is_not_allocated() {
     check(
         "worker a cpus 32 gpus 2xA100:80G
          foreign-use a 0 20G
@@ -24,7 +24,7 @@ fn what_strangers_use_of_a_gpu_is_not_given_out() {
 }
 
 #[test]
-fn nobody_is_stopped_for_vram_that_strangers_keep() {
+fn no_preemption_if_foreign_vram_blocks_the_job() {
     check(
         "level 3
          worker a cpus 8 gpus 1xA100:80G
@@ -50,7 +50,7 @@ fn nobody_is_stopped_for_vram_that_strangers_keep() {
 
 /// Nearly every job exceeds its VRAM share slightly, because the CUDA context comes on top.
 #[test]
-fn who_uses_a_little_more_than_its_share_leaves_the_gpu_whole() {
+fn preempting_a_job_above_its_share_frees_the_whole_gpu() {
     check(
         "level 3
          worker a cpus 8 gpus 1xA100:80G
@@ -72,7 +72,7 @@ fn who_uses_a_little_more_than_its_share_leaves_the_gpu_whole() {
 }
 
 #[test]
-fn gpus_that_no_job_has_and_none_gets_are_named_with_the_cause() {
+fn explain_lists_unavailable_gpus_with_the_cause() {
     check(
         "worker a cpus 8 gpus 2xT4:16G
          worker b cpus 8 gpus 2xT4:16G
@@ -147,10 +147,10 @@ fn gpus_that_no_job_has_and_none_gets_are_named_with_the_cause() {
               1.0.1 holds 1 GPU, 1 CPU on a; no time limit
         "#]],
     );
-    let sick: String =
+    let quarantined: String =
         (0..8).map(|name| format!("worker w{name} gpus 2xT4:16G\ngpus w{name} sick 0\n")).collect();
     check(
-        &(sick + "job pair gpus 2\nexplain 1"),
+        &(quarantined + "job pair gpus 2\nexplain 1"),
         expect![[r#"
         GPUs of w0 updated
         GPUs of w1 updated
@@ -173,7 +173,7 @@ fn gpus_that_no_job_has_and_none_gets_are_named_with_the_cause() {
 }
 
 #[test]
-fn no_room_is_kept_for_a_job_that_waits_for_vram_of_strangers() {
+fn no_reservation_for_a_job_blocked_by_foreign_vram() {
     check(
         "worker a cpus 8 gpus 2xT4:16G
          worker b cpus 8 gpus 2xT4:16G
@@ -210,11 +210,11 @@ fn a_card_fits_its_advertised_size_and_a_desktop_does_not_block_it() {
         ("24564M", "5G", "vram 22G", false),
         ("24564M", "1300M", "vram 23G shared", false),
     ] {
-        let mut stage = Stage::default();
-        stage.run(&format!("worker a cpus 8 gpus 1xCard:{total}"));
-        stage.run(&format!("overhead a driver 450M desktop {desktop}"));
-        stage.run(format!("job train gpus 1 {request}").trim());
-        let outcome = stage.run("follow");
+        let mut fixture = Fixture::default();
+        fixture.run(&format!("worker a cpus 8 gpus 1xCard:{total}"));
+        fixture.run(&format!("overhead a driver 450M desktop {desktop}"));
+        fixture.run(format!("job train gpus 1 {request}").trim());
+        let outcome = fixture.run("follow");
         assert_eq!(outcome.contains("1.0 -> a"), is_placed, "{request} on {total}: {outcome}");
     }
 }

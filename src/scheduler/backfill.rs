@@ -12,7 +12,7 @@ use crate::{
     scheduler::{
         Reserved,
         fleet::Slot,
-        room::{Piece, Room},
+        capacity::{Resources, Capacity},
     },
 };
 
@@ -22,56 +22,56 @@ pub(super) struct Reservation {
     pub job: JobId,
     /// Time at which the job will fit, if all attempts that it waits for have a time limit.
     at: Option<Timestamp>,
-    futures: BTreeMap<Slot, Prospect>,
+    estimates: BTreeMap<Slot, StartEstimate>,
 }
 
 /// The time at which one node of a job will fit on a worker, and the worker's free capacity at that time.
 #[derive(Clone, Debug)]
-pub(super) struct Prospect {
+pub(super) struct StartEstimate {
     pub slot: Slot,
     pub at: Option<Timestamp>,
     pub ends_awaited: usize,
-    future: Room,
+    future: Capacity,
     request: Request,
-    suiting: GpuSet,
+    eligible: GpuSet,
 }
 
 impl Reservation {
-    pub fn new(job: JobId, chosen: Vec<Prospect>) -> Self {
+    pub fn new(job: JobId, chosen: Vec<StartEstimate>) -> Self {
         let at = chosen.iter().map(|it| it.at).collect::<Option<Vec<_>>>();
         let at = at.and_then(|times| times.into_iter().max());
-        Reservation { job, at, futures: chosen.into_iter().map(|it| (it.slot, it)).collect() }
+        Reservation { job, at, estimates: chosen.into_iter().map(|it| (it.slot, it)).collect() }
     }
 
     pub fn summary(&self) -> Reserved {
-        let workers = self.futures.values().map(|it| it.future.id).collect();
+        let workers = self.estimates.values().map(|it| it.future.id).collect();
         Reserved { job: self.job, workers, at: self.at }
     }
 
     /// Returns the reserved request on a worker, and the worker's GPUs that match it.
-    pub fn claim(&self, slot: Slot) -> Option<(&Request, GpuSet)> {
-        self.futures.get(&slot).map(|prospect| (&prospect.request, prospect.suiting))
+    pub fn request_on(&self, slot: Slot) -> Option<(&Request, GpuSet)> {
+        self.estimates.get(&slot).map(|estimate| (&estimate.request, estimate.eligible))
     }
 
     /// Whether a task that ends at `until` finishes before the reserved job can start.
-    pub fn outlasts(&self, until: Option<Timestamp>) -> bool {
+    pub fn starts_after(&self, until: Option<Timestamp>) -> bool {
         matches!((self.at, until), (Some(at), Some(until)) if until <= at)
     }
 
     /// Whether the reserved job still fits if `resources` are also allocated on the worker.
-    pub fn permits(&self, slot: Slot, piece: &Piece) -> bool {
-        let Some(Prospect { future, request, suiting, .. }) = self.futures.get(&slot) else {
+    pub fn permits(&self, slot: Slot, resources: &Resources) -> bool {
+        let Some(StartEstimate { future, request, eligible, .. }) = self.estimates.get(&slot) else {
             return true;
         };
         let mut future = future.clone();
-        future.take(piece);
-        future.fits(request, *suiting)
+        future.allocate(resources);
+        future.fits(request, *eligible)
     }
 
     /// Records that `resources` will still be allocated when the reserved job starts.
-    pub fn take(&mut self, slot: Slot, piece: &Piece) {
-        if let Some(prospect) = self.futures.get_mut(&slot) {
-            prospect.future.take(piece);
+    pub fn allocate(&mut self, slot: Slot, resources: &Resources) {
+        if let Some(estimate) = self.estimates.get_mut(&slot) {
+            estimate.future.allocate(resources);
         }
     }
 }
@@ -79,39 +79,39 @@ impl Reservation {
 const NEVER: Timestamp = Timestamp(u64::MAX);
 
 /// Sorts start estimates, earliest first.
-pub(super) fn sort(prospects: &mut [Prospect]) {
-    prospects.sort_by_key(|it| (it.at.unwrap_or(NEVER), it.ends_awaited, it.slot));
+pub(super) fn sort(estimates: &mut [StartEstimate]) {
+    estimates.sort_by_key(|it| (it.at.unwrap_or(NEVER), it.ends_awaited, it.slot));
 }
 
 /// Estimates when the request fits on a worker as the allocations in `held` end. Returns `None` if it never fits.
-pub(super) fn prospect(
+pub(super) fn estimate_start(
     request: &Request,
-    suiting: GpuSet,
+    eligible: GpuSet,
     slot: Slot,
-    room: &Room,
-    mut held: Vec<(Option<Timestamp>, Piece)>,
+    capacity: &Capacity,
+    mut held: Vec<(Option<Timestamp>, Resources)>,
     now: Timestamp,
-) -> Option<Prospect> {
-    if !room.fits_emptied(request, suiting) {
+) -> Option<StartEstimate> {
+    if !capacity.fits_idle(request, eligible) {
         return None;
     }
     held.sort_by_key(|(until, _)| until.unwrap_or(NEVER));
-    let found = |future, at, ends_awaited| Prospect {
+    let found = |future, at, ends_awaited| StartEstimate {
         slot,
         at,
         ends_awaited,
         future,
         request: request.clone(),
-        suiting,
+        eligible,
     };
-    let mut future = room.clone();
+    let mut future = capacity.clone();
     let mut at = Some(now);
-    for (ended, (until, piece)) in held.iter().enumerate() {
-        if future.fits(request, suiting) {
+    for (ended, (until, resources)) in held.iter().enumerate() {
+        if future.fits(request, eligible) {
             return Some(found(future, at, ended));
         }
-        future.give_back(piece);
+        future.release(resources);
         at = *until;
     }
-    future.fits(request, suiting).then(|| found(future, at, held.len()))
+    future.fits(request, eligible).then(|| found(future, at, held.len()))
 }

@@ -8,19 +8,19 @@ use std::{
 use crate::{
     model::{Job, JobId, Millis, QueueName, TaskStatus, Timestamp, UserName, WaitReason},
     scheduler::{
-        class::ClassMark,
-        hosts::Classes,
+        class::ClassId,
+        hosts::ClassCache,
         order::{Rank, rank},
-        outlook::Outlook,
+        runtime_estimator::RuntimeEstimator,
     },
     state::State,
 };
 
 /// Identifies the jobs with the same queue, user, class and time limit. If the first cannot be placed, neither can the rest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Line {
+pub(super) struct Subqueue {
     pub owner: Owner,
-    pub class: ClassMark,
+    pub class: ClassId,
     pub limit: Option<Millis>,
 }
 
@@ -29,151 +29,151 @@ pub(super) struct Line {
 pub(super) struct Owner(u32);
 
 /// A job's position in its subqueue. The smallest is scheduled first.
-pub(super) type Place = (Rank, JobId);
+pub(super) type Position = (Rank, JobId);
 
 /// Whether a job with waiting tasks is queued or blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
-    InLine(Line, Rank),
+pub(super) enum WaitState {
+    Queued(Subqueue, Rank),
     /// The job cannot start regardless of free capacity. Holds the reason and, if known, when the reason expires.
-    Kept(WaitReason, Option<Timestamp>),
+    Blocked(WaitReason, Option<Timestamp>),
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Lines {
-    lines: BTreeMap<Line, BTreeSet<Place>>,
-    jobs: BTreeMap<JobId, Standing>,
+pub(super) struct Subqueues {
+    subqueues: BTreeMap<Subqueue, BTreeSet<Position>>,
+    jobs: BTreeMap<JobId, WaitState>,
     owners: Vec<(QueueName, UserName)>,
-    numbers: BTreeMap<(QueueName, UserName), Owner>,
+    owner_ids: BTreeMap<(QueueName, UserName), Owner>,
     /// Number of blocked jobs by reason.
-    kept: BTreeMap<WaitReason, usize>,
+    blocked: BTreeMap<WaitReason, usize>,
     /// Jobs that are blocked until a known time, earliest first.
-    later: BTreeSet<(Timestamp, JobId)>,
+    timers: BTreeSet<(Timestamp, JobId)>,
 }
 
-impl Lines {
-    pub fn standing(&self, job: JobId) -> Option<Standing> {
+impl Subqueues {
+    pub fn wait_state(&self, job: JobId) -> Option<WaitState> {
         self.jobs.get(&job).copied()
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (Line, &BTreeSet<Place>)> {
-        self.lines.iter().map(|(line, jobs)| (*line, jobs))
+    pub fn iter(&self) -> impl Iterator<Item = (Subqueue, &BTreeSet<Position>)> {
+        self.subqueues.iter().map(|(subqueue, jobs)| (*subqueue, jobs))
     }
 
-    pub fn len(&self, line: &Line) -> usize {
-        self.lines.get(line).map_or(0, BTreeSet::len)
+    pub fn len(&self, subqueue: &Subqueue) -> usize {
+        self.subqueues.get(subqueue).map_or(0, BTreeSet::len)
     }
 
     /// Returns the next job in `subqueue` after `position`.
-    pub fn after(&self, line: &Line, place: Place) -> Option<Place> {
-        let behind = (Bound::Excluded(place), Bound::Unbounded);
-        self.lines.get(line)?.range(behind).next().copied()
+    pub fn after(&self, subqueue: &Subqueue, position: Position) -> Option<Position> {
+        let behind = (Bound::Excluded(position), Bound::Unbounded);
+        self.subqueues.get(subqueue)?.range(behind).next().copied()
     }
 
     pub fn owner(&self, owner: Owner) -> &(QueueName, UserName) {
         &self.owners[owner.0 as usize]
     }
 
-    pub fn number(&mut self, queue: &QueueName, user: &UserName) -> Owner {
+    pub fn intern_owner(&mut self, queue: &QueueName, user: &UserName) -> Owner {
         let key = (queue.clone(), user.clone());
-        if let Some(owner) = self.numbers.get(&key) {
+        if let Some(owner) = self.owner_ids.get(&key) {
             return *owner;
         }
         let owner = Owner(self.owners.len() as u32);
         self.owners.push(key.clone());
-        self.numbers.insert(key, owner);
+        self.owner_ids.insert(key, owner);
         owner
     }
 
-    pub fn kept(&self) -> &BTreeMap<WaitReason, usize> {
-        &self.kept
+    pub fn blocked(&self) -> &BTreeMap<WaitReason, usize> {
+        &self.blocked
     }
 
     /// Returns the earliest time at which a blocked job becomes eligible.
     pub fn next_change(&self) -> Option<Timestamp> {
-        self.later.first().map(|(at, _)| *at)
+        self.timers.first().map(|(at, _)| *at)
     }
 
     /// Returns the blocked jobs whose begin time or backoff has passed.
     pub fn due(&self, now: Timestamp) -> Vec<JobId> {
-        self.later.range(..=(now, JobId(u64::MAX))).map(|(_, job)| *job).collect()
+        self.timers.range(..=(now, JobId(u64::MAX))).map(|(_, job)| *job).collect()
     }
 
     /// Returns the jobs that wait for workers to reconnect after a cluster recovery or restore.
-    pub fn in_doubt(&self) -> Vec<JobId> {
-        if !self.kept.contains_key(&WaitReason::Recovering) {
+    pub fn unreconciled(&self) -> Vec<JobId> {
+        if !self.blocked.contains_key(&WaitReason::Recovering) {
             return Vec::new();
         }
-        let in_doubt =
-            |standing: &Standing| matches!(standing, Standing::Kept(WaitReason::Recovering, _));
-        self.jobs.iter().filter(|(_, it)| in_doubt(it)).map(|(id, _)| *id).collect()
+        let unreconciled =
+            |wait_state: &WaitState| matches!(wait_state, WaitState::Blocked(WaitReason::Recovering, _));
+        self.jobs.iter().filter(|(_, it)| unreconciled(it)).map(|(id, _)| *id).collect()
     }
 
     /// Re-indexes one job from its current state.
-    pub fn read(
+    pub fn reload(
         &mut self,
         state: &State,
-        classes: &mut Classes,
-        outlook: Option<&Outlook>,
+        classes: &mut ClassCache,
+        estimator: Option<&RuntimeEstimator>,
         id: JobId,
         now: Timestamp,
     ) {
         let job = state.jobs.get(&id);
-        let standing = job.and_then(|job| match kept_back(state, id, job, now)? {
-            Some((reason, until)) => Some(Standing::Kept(reason, until)),
+        let wait_state = job.and_then(|job| match blocked_until(state, id, job, now)? {
+            Some((reason, until)) => Some(WaitState::Blocked(reason, until)),
             None => {
-                let line = Line {
-                    owner: self.number(&job.spec.queue, &job.user),
-                    class: classes.enter(&job.spec),
+                let subqueue = Subqueue {
+                    owner: self.intern_owner(&job.spec.queue, &job.user),
+                    class: classes.intern(&job.spec),
                     limit: job.spec.time_limit,
                 };
-                Some(Standing::InLine(line, rank(state, outlook, id, job)))
+                Some(WaitState::Queued(subqueue, rank(state, estimator, id, job)))
             }
         });
-        let old = match standing {
-            Some(standing) => self.jobs.insert(id, standing),
+        let old = match wait_state {
+            Some(wait_state) => self.jobs.insert(id, wait_state),
             None => self.jobs.remove(&id),
         };
-        if old == standing {
+        if old == wait_state {
             return;
         }
         if let Some(old) = old {
-            self.leave(id, old);
+            self.remove(id, old);
         }
-        if let Some(new) = standing {
-            self.join(id, new);
-        }
-    }
-
-    fn join(&mut self, id: JobId, standing: Standing) {
-        match standing {
-            Standing::InLine(line, rank) => {
-                self.lines.entry(line).or_default().insert((rank, id));
-            }
-            Standing::Kept(reason, until) => {
-                *self.kept.entry(reason).or_default() += 1;
-                self.later.extend(until.map(|at| (at, id)));
-            }
+        if let Some(new) = wait_state {
+            self.insert(id, new);
         }
     }
 
-    fn leave(&mut self, id: JobId, standing: Standing) {
-        match standing {
-            Standing::InLine(line, rank) => {
-                let jobs = self.lines.entry(line).or_default();
+    fn insert(&mut self, id: JobId, wait_state: WaitState) {
+        match wait_state {
+            WaitState::Queued(subqueue, rank) => {
+                self.subqueues.entry(subqueue).or_default().insert((rank, id));
+            }
+            WaitState::Blocked(reason, until) => {
+                *self.blocked.entry(reason).or_default() += 1;
+                self.timers.extend(until.map(|at| (at, id)));
+            }
+        }
+    }
+
+    fn remove(&mut self, id: JobId, wait_state: WaitState) {
+        match wait_state {
+            WaitState::Queued(subqueue, rank) => {
+                let jobs = self.subqueues.entry(subqueue).or_default();
                 jobs.remove(&(rank, id));
                 if jobs.is_empty() {
-                    self.lines.remove(&line);
+                    self.subqueues.remove(&subqueue);
                 }
             }
-            Standing::Kept(reason, until) => {
-                let count = self.kept.entry(reason).or_default();
+            WaitState::Blocked(reason, until) => {
+                let count = self.blocked.entry(reason).or_default();
                 *count -= 1;
                 if *count == 0 {
-                    self.kept.remove(&reason);
+                    self.blocked.remove(&reason);
                 }
                 if let Some(at) = until {
-                    self.later.remove(&(at, id));
+                    self.timers.remove(&(at, id));
                 }
             }
         }
@@ -181,7 +181,7 @@ impl Lines {
 }
 
 /// Returns `None` if no task of the job is waiting. Otherwise returns why and until when the job is blocked, if it is.
-fn kept_back(
+fn blocked_until(
     state: &State,
     id: JobId,
     job: &Job,
@@ -191,11 +191,11 @@ fn kept_back(
     if job.queued.is_empty() && retry.is_none() {
         return None;
     }
-    if let Some(reason) = gate(state, id, job, now) {
+    if let Some(reason) = blocking_reason(state, id, job, now) {
         let until = job.spec.begin.filter(|_| reason == WaitReason::BeginTime);
         return Some(Some((reason, until)));
     }
-    if is_at_most_running(state, id, job) {
+    if is_at_max_running(state, id, job) {
         return Some(Some((WaitReason::MaxRunning, None)));
     }
     let retry = retry.filter(|at| job.queued.is_empty() && *at > now);
@@ -212,7 +212,7 @@ fn first_retry(state: &State, id: JobId) -> Option<Timestamp> {
 }
 
 /// Returns the reason, if any, that blocks all of the job's waiting tasks regardless of free capacity.
-pub(super) fn gate(state: &State, id: JobId, job: &Job, now: Timestamp) -> Option<WaitReason> {
+pub(super) fn blocking_reason(state: &State, id: JobId, job: &Job, now: Timestamp) -> Option<WaitReason> {
     if state.is_in_doubt(id) {
         return Some(WaitReason::Recovering);
     }
@@ -230,6 +230,6 @@ pub(super) fn max_running(job: &Job) -> Option<usize> {
     Some(job.spec.array.as_ref()?.max_running? as usize)
 }
 
-fn is_at_most_running(state: &State, id: JobId, job: &Job) -> bool {
-    max_running(job).is_some_and(|most| state.active_of(id) as usize >= most)
+fn is_at_max_running(state: &State, id: JobId, job: &Job) -> bool {
+    max_running(job).is_some_and(|max| state.active_of(id) as usize >= max)
 }

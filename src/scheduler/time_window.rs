@@ -7,21 +7,21 @@ use crate::{
 
 /// The user and time limit of a job, to be checked against advance reservations and worker shutdown times.
 #[derive(Clone, Copy)]
-pub(super) struct Stay<'a> {
+pub(super) struct TimeWindow<'a> {
     pub state: &'a State,
     pub user: &'a UserName,
     pub limit: Option<Millis>,
     pub now: Timestamp,
 }
 
-impl Stay<'_> {
+impl TimeWindow<'_> {
     /// Whether a job that starts at `at` ends before the worker is reserved for other users or shuts down. A job without a time
     /// limit may start on a worker that will shut down; otherwise ephemeral workers would never get such jobs.
-    pub fn may_begin(&self, worker: WorkerId, at: Timestamp) -> bool {
+    pub fn may_start(&self, worker: WorkerId, at: Timestamp) -> bool {
         let until = self.limit.map(|limit| at + limit);
-        let booked = self.state.rules().reserved_from(worker, self.user, self.now);
+        let reserved = self.state.rules().reserved_from(worker, self.user, self.now);
         let leaves_at = self.state.workers.get(&worker).and_then(|row| row.leaves_at);
-        booked.is_none_or(|(_, from)| until.is_some_and(|until| until <= from))
+        reserved.is_none_or(|(_, from)| until.is_some_and(|until| until <= from))
             && leaves_at.is_none_or(|leaves_at| until.unwrap_or(at) < leaves_at)
     }
 }

@@ -5,7 +5,7 @@ use expect_test::expect;
 use super::check;
 
 #[test]
-fn small_jobs_do_not_eat_the_room_that_a_big_one_waits_for() {
+fn small_jobs_do_not_take_reserved_capacity() {
     check(
         "worker a cpus 8
          job running cpus 4
@@ -36,7 +36,7 @@ fn small_jobs_do_not_eat_the_room_that_a_big_one_waits_for() {
 }
 
 #[test]
-fn they_may_use_what_it_does_not_need() {
+fn later_jobs_may_use_unreserved_capacity() {
     check(
         "worker a cpus 8 gpus 2xA100:80G
          job running gpus 2
@@ -65,7 +65,7 @@ fn they_may_use_what_it_does_not_need() {
 }
 
 #[test]
-fn they_may_pass_where_their_time_limit_ends_before() {
+fn jobs_that_end_before_the_reservation_are_backfilled() {
     check(
         "worker a cpus 8
          job running cpus 4 limit 1h
@@ -109,7 +109,7 @@ fn they_may_pass_where_their_time_limit_ends_before() {
 }
 
 #[test]
-fn it_waits_for_the_worker_that_is_free_soonest() {
+fn the_worker_that_is_free_soonest_is_reserved() {
     check(
         "worker a cpus 4
          worker b cpus 4
@@ -168,7 +168,7 @@ fn a_gang_is_not_starved_by_single_jobs() {
 }
 
 #[test]
-fn what_is_placed_in_the_same_round_counts_as_well() {
+fn reservations_include_placements_of_the_same_round() {
     check(
         "worker a cpus 8
          job first cpus 4
@@ -185,7 +185,7 @@ fn what_is_placed_in_the_same_round_counts_as_well() {
 }
 
 #[test]
-fn who_cannot_run_at_all_keeps_nothing() {
+fn blocked_and_infeasible_jobs_get_no_reservation() {
     check(
         "worker a cpus 8 gpus 1xT4:16G
          gpus a sick 0

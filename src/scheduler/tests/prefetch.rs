@@ -2,36 +2,36 @@
 
 use expect_test::expect;
 
-use super::{Stage, check};
+use super::{Fixture, check};
 
-fn stream(ended: u32, milliseconds: u64) -> Stage {
+fn stream(ended: u32, milliseconds: u64) -> Fixture {
     stream_of(100_000, ended, milliseconds)
 }
 
 /// Sets up an array on a two-CPU worker, with `ended` tasks finished within `milliseconds`.
-fn stream_of(tasks: u32, ended: u32, milliseconds: u64) -> Stage {
-    let mut stage = Stage::default();
-    stage.run("worker a cpus 2");
-    stage.run(&format!("job sweep array 0-{}", tasks - 1));
+fn stream_of(tasks: u32, ended: u32, milliseconds: u64) -> Fixture {
+    let mut fixture = Fixture::default();
+    fixture.run("worker a cpus 2");
+    fixture.run(&format!("job sweep array 0-{}", tasks - 1));
     for index in 0..2 {
-        stage.run(&format!("place 1.{index} on a"));
-        stage.run(&format!("start 1.{index}.1"));
+        fixture.run(&format!("place 1.{index} on a"));
+        fixture.run(&format!("start 1.{index}.1"));
     }
-    stage.run(&format!("+{milliseconds}ms"));
+    fixture.run(&format!("+{milliseconds}ms"));
     for index in 0..ended {
-        stage.run(&format!("end 1.{index}.1 ok"));
-        stage.run(&format!("place 1.{} on a", index + 2));
-        stage.run(&format!("start 1.{}.1", index + 2));
+        fixture.run(&format!("end 1.{index}.1 ok"));
+        fixture.run(&format!("place 1.{} on a", index + 2));
+        fixture.run(&format!("start 1.{}.1", index + 2));
     }
-    stage
+    fixture
 }
 
-fn prefetched(stage: &Stage) -> usize {
-    stage.plan(1000).placements.iter().filter(|it| it.prefetch).count()
+fn prefetched(fixture: &Fixture) -> usize {
+    fixture.plan(1000).placements.iter().filter(|it| it.prefetch).count()
 }
 
 #[test]
-fn two_hundred_milliseconds_of_work_wait_on_each_worker() {
+fn prefetch_depth_covers_200_milliseconds() {
     let depth = |ended, milliseconds| prefetched(&stream(ended, milliseconds));
     let cases = [
         (0, 10),
@@ -61,32 +61,32 @@ fn two_hundred_milliseconds_of_work_wait_on_each_worker() {
 }
 
 #[test]
-fn what_waits_already_is_counted() {
-    let mut stage = stream(100, 1000);
-    stage.follow();
-    assert_eq!(stage.run("plan"), "1 wait: RESOURCES\n");
-    stage.run("end 1.100.1 ok");
+fn already_prefetched_tasks_are_counted() {
+    let mut fixture = stream(100, 1000);
+    fixture.apply_plan();
+    assert_eq!(fixture.run("plan"), "1 wait: RESOURCES\n");
+    fixture.run("end 1.100.1 ok");
     expect![[r#"
         1.122 -> a (prefetch)
         1 wait: RESOURCES
     "#]]
-    .assert_eq(&stage.run("plan"));
+    .assert_eq(&fixture.run("plan"));
 }
 
 #[test]
-fn a_task_that_turns_out_long_gets_no_others_behind_it() {
-    let mut stage = stream(100, 1000);
-    stage.run("+3s");
-    assert_eq!(prefetched(&stage), 0);
+fn nothing_is_prefetched_behind_a_long_task() {
+    let mut fixture = stream(100, 1000);
+    fixture.run("+3s");
+    assert_eq!(prefetched(&fixture), 0);
 }
 
 #[test]
-fn room_elsewhere_comes_first() {
-    let mut stage = stream(100, 1000);
-    stage.run("worker b cpus 3");
-    let plan = stage.plan(1000);
+fn free_capacity_is_used_before_prefetching() {
+    let mut fixture = stream(100, 1000);
+    fixture.run("worker b cpus 3");
+    let plan = fixture.plan(1000);
     let shown: Vec<String> =
-        plan.placements.iter().take(5).map(|it| stage.show_placement(it)).collect();
+        plan.placements.iter().take(5).map(|it| fixture.show_placement(it)).collect();
     expect![[r#"
         1.102 -> b
         1.103 -> b
@@ -94,31 +94,31 @@ fn room_elsewhere_comes_first() {
         1.105 -> a (prefetch)
         1.106 -> a (prefetch)"#]]
     .assert_eq(&shown.join("\n"));
-    let mut stage = stream(100, 1000);
-    stage.run("worker b cpus 3");
-    assert_eq!(stage.plan(2).placements.iter().filter(|it| it.prefetch).count(), 0);
+    let mut fixture = stream(100, 1000);
+    fixture.run("worker b cpus 3");
+    assert_eq!(fixture.plan(2).placements.iter().filter(|it| it.prefetch).count(), 0);
 }
 
 #[test]
-fn nothing_is_handed_out_where_somebody_else_waits() {
-    let mut stage = stream(100, 1000);
-    stage.run("job lesser cpus 2");
-    assert!(prefetched(&stage) > 0);
-    stage.run("job bigger cpus 2 prio 9");
-    assert_eq!(prefetched(&stage), 0);
-    stage.run("cancel 3");
-    stage.run("job same prio 9");
-    assert_eq!(prefetched(&stage), 0);
-    stage.run("cancel 4");
-    stage.run("job gpu prio 9 gpus 1");
-    assert!(prefetched(&stage) > 0, "a job that cannot use this worker must not stop prefetching");
+fn no_prefetch_on_a_worker_that_an_earlier_job_needs() {
+    let mut fixture = stream(100, 1000);
+    fixture.run("job lesser cpus 2");
+    assert!(prefetched(&fixture) > 0);
+    fixture.run("job bigger cpus 2 prio 9");
+    assert_eq!(prefetched(&fixture), 0);
+    fixture.run("cancel 3");
+    fixture.run("job same prio 9");
+    assert_eq!(prefetched(&fixture), 0);
+    fixture.run("cancel 4");
+    fixture.run("job gpu prio 9 gpus 1");
+    assert!(prefetched(&fixture) > 0, "a job that cannot use this worker must not stop prefetching");
 }
 
 #[test]
-fn the_end_of_an_array_is_left_for_whoever_is_free_first() {
+fn prefetch_depth_shrinks_at_the_end_of_an_array() {
     let left = |queued: u32| {
-        let stage = stream_of(102 + queued, 100, 1000);
-        format!("{queued} left: {} prefetched\n", prefetched(&stage))
+        let fixture = stream_of(102 + queued, 100, 1000);
+        format!("{queued} left: {} prefetched\n", prefetched(&fixture))
     };
     expect![[r#"
         30 left: 20 prefetched
@@ -133,7 +133,7 @@ fn the_end_of_an_array_is_left_for_whoever_is_free_first() {
 }
 
 #[test]
-fn an_array_with_a_limit_keeps_to_it() {
+fn prefetching_respects_the_running_limit() {
     check(
         "worker a cpus 1
          job sweep array 0-99%3
@@ -206,7 +206,7 @@ fn an_array_with_a_limit_keeps_to_it() {
 }
 
 #[test]
-fn what_waits_in_vain_is_recalled_when_there_is_room_elsewhere() {
+fn stalled_tasks_are_recalled_if_another_worker_is_free() {
     check(
         "worker a cpus 1
          job sweep array 0-9
@@ -248,7 +248,7 @@ fn what_waits_in_vain_is_recalled_when_there_is_room_elsewhere() {
 }
 
 #[test]
-fn what_waits_for_its_turn_on_an_unwell_worker_is_recalled() {
+fn tasks_prefetched_on_an_unhealthy_worker_are_recalled() {
     check(
         "worker a cpus 1
          job sweep array 0-9

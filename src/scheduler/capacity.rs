@@ -1,0 +1,289 @@
+//! The free capacity and the allocations of one worker.
+
+use crate::{
+    model::{
+        AttemptId, Bytes, Epoch, Gpu, GpuGrant, GpuSet, JobSpec, MilliCpus, Millis, QueueName,
+        Request, Slice, StopReason, Timestamp, UserName, Worker, WorkerId,
+    },
+    scheduler::{MeasuredVram, View, class::JobClass},
+    state::State,
+};
+
+/// The free and total resources of a worker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Capacity {
+    pub id: WorkerId,
+    pub epoch: Epoch,
+    pub cpus: MilliCpus,
+    pub memory: Bytes,
+    /// The GPUs in the worker's order. A quarantined GPU has zero free and zero total VRAM.
+    pub gpus: Vec<GpuCapacity>,
+    pub total_cpus: MilliCpus,
+    pub total_memory: Bytes,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct GpuCapacity {
+    /// VRAM that can still be allocated.
+    pub free: Bytes,
+    pub total: Bytes,
+    /// VRAM allocated to attempts.
+    pub allocated: Bytes,
+    /// VRAM used by foreign processes. Ending an attempt does not free it.
+    pub others: Bytes,
+    /// The part of `others` that a desktop session uses.
+    pub desktop: Bytes,
+    /// VRAM reserved by the driver.
+    pub reserved: Bytes,
+}
+
+/// The resources that one task uses on one worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Resources {
+    pub cpus: MilliCpus,
+    pub memory: Bytes,
+    pub gpus: GpuSet,
+    /// VRAM on each GPU, or `None` for whole GPUs.
+    pub share: Option<Bytes>,
+}
+
+/// The resources that an attempt holds on a worker, and their latest release time.
+#[derive(Clone, Debug)]
+pub(super) struct Allocation {
+    pub attempt: AttemptId,
+    pub queue: QueueName,
+    pub user: UserName,
+    pub resources: Resources,
+    pub deadline: Deadline,
+    /// Maximum time from preempting the attempt until it has ended.
+    pub grace: Millis,
+}
+
+/// The latest time at which an attempt ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Deadline {
+    Unknown,
+    At(Timestamp),
+    /// A deadline relative to now: the time limit of an attempt that has not started, or the grace period of a stopping one.
+    In(Millis),
+}
+
+impl Capacity {
+    pub fn new(state: &State, view: &View, id: WorkerId) -> Option<Capacity> {
+        let worker = state.workers.get(&id)?;
+        let free = state.free(id)?;
+        let gpus = worker.gpus.iter().map(|gpu| {
+            let Some(left) = free.gpus.get(&gpu.uuid).copied() else { return GpuCapacity::NONE };
+            let allocated = gpu.memory - left;
+            let measured = view.vram.get(&gpu.uuid).copied().unwrap_or_default();
+            let left = measured.left(gpu.memory, allocated);
+            let MeasuredVram { others, desktop, reserved, .. } = measured;
+            GpuCapacity { free: left, total: gpu.memory, allocated, others, desktop, reserved }
+        });
+        Some(Capacity {
+            id,
+            epoch: worker.epoch,
+            cpus: free.cpus,
+            memory: free.memory,
+            gpus: gpus.collect(),
+            total_cpus: worker.cpus,
+            total_memory: worker.memory,
+        })
+    }
+
+    /// Returns a worker's full capacity, including quarantined GPUs.
+    pub fn full(id: WorkerId, worker: &Worker) -> Capacity {
+        let gpu = |gpu: &Gpu| GpuCapacity { free: gpu.memory, total: gpu.memory, ..GpuCapacity::NONE };
+        let (cpus, memory) = (worker.cpus, worker.memory);
+        let (epoch, gpus) = (worker.epoch, worker.gpus.iter().map(gpu).collect());
+        Capacity { id, epoch, cpus, memory, gpus, total_cpus: cpus, total_memory: memory }
+    }
+
+    /// Returns the worker's capacity without any jobs or foreign processes. Quarantined GPUs stay excluded.
+    pub fn idle(&self) -> Capacity {
+        let gpus =
+            self.gpus.iter().map(|it| GpuCapacity { free: it.total, total: it.total, ..GpuCapacity::NONE });
+        let (cpus, memory) = (self.total_cpus, self.total_memory);
+        Capacity { cpus, memory, gpus: gpus.collect(), ..*self }
+    }
+
+    /// Returns the worker's capacity once all jobs have ended. VRAM of foreign processes stays in use.
+    pub fn without_jobs(&self) -> Capacity {
+        let mut capacity = self.idle();
+        for (gpu, now) in capacity.gpus.iter_mut().zip(&self.gpus) {
+            *gpu = GpuCapacity { free: now.total - now.reserved - now.others, allocated: Bytes(0), ..*now };
+        }
+        capacity
+    }
+
+    /// Returns the `eligible` GPUs that can be allocated to the request now.
+    pub fn usable(&self, request: &Request, eligible: GpuSet) -> GpuSet {
+        eligible.iter().filter(|index| self.gpus[*index].can_allocate(request)).collect()
+    }
+
+    /// Whether one node of the request fits on this worker now.
+    pub fn fits(&self, request: &Request, eligible: GpuSet) -> bool {
+        let wanted = request.gpus.count as usize;
+        request.cpus <= self.cpus
+            && request.memory <= self.memory
+            && (wanted == 0 || self.usable(request, eligible).len() >= wanted)
+    }
+
+    pub fn fits_idle(&self, request: &Request, eligible: GpuSet) -> bool {
+        let healthy = eligible.iter().filter(|index| self.gpus[*index].total > Bytes(0)).count();
+        request.cpus <= self.total_cpus
+            && request.memory <= self.total_memory
+            && healthy >= request.gpus.count as usize
+    }
+
+    pub fn allocate(&mut self, resources: &Resources) {
+        self.cpus = self.cpus - resources.cpus;
+        self.memory = self.memory - resources.memory;
+        for index in resources.gpus.iter() {
+            let gpu = &mut self.gpus[index];
+            gpu.free = resources.share.map_or(Bytes(0), |share| gpu.free - share);
+            gpu.allocated = resources.share.map_or(gpu.total, |share| gpu.allocated + share);
+        }
+    }
+
+    /// Adds `resources` back to the free capacity.
+    pub fn release(&mut self, resources: &Resources) {
+        self.cpus = (self.cpus + resources.cpus).min(self.total_cpus);
+        self.memory = (self.memory + resources.memory).min(self.total_memory);
+        for index in resources.gpus.iter() {
+            let gpu = &mut self.gpus[index];
+            let share = resources.share.unwrap_or(gpu.total);
+            gpu.allocated = gpu.allocated - share;
+            let max = gpu.total - gpu.reserved - gpu.others - gpu.allocated;
+            // When the last attempt on a GPU ends, VRAM used beyond the shares is freed too.
+            gpu.free = if gpu.is_allocated() { (gpu.free + share).min(max) } else { max };
+        }
+    }
+}
+
+impl GpuCapacity {
+    const NONE: GpuCapacity = GpuCapacity {
+        free: Bytes(0),
+        total: Bytes(0),
+        allocated: Bytes(0),
+        others: Bytes(0),
+        desktop: Bytes(0),
+        reserved: Bytes(0),
+    };
+    /// How much of the VRAM that a job declared may be in use on a GPU that otherwise counts as whole.
+    const SHORTFALL_PERCENT: u64 = 7;
+
+    /// Whether the GPU, or a share of it, is allocated to an attempt.
+    pub fn is_allocated(&self) -> bool {
+        self.allocated > Bytes(0)
+    }
+
+    /// Returns the GPU's capacity if exactly the allocated VRAM were in use.
+    pub fn as_allocated(&self) -> GpuCapacity {
+        GpuCapacity {
+            free: self.total - self.reserved - self.allocated,
+            others: Bytes(0),
+            desktop: Bytes(0),
+            ..*self
+        }
+    }
+
+    /// Whether no job holds the GPU, and almost nothing but the driver and a desktop session uses it.
+    pub fn is_idle(&self) -> bool {
+        let in_use = self.total - self.free - self.reserved - self.desktop;
+        !self.is_allocated() && self.free.0 > 0 && in_use <= Gpu::idle_allowance(self.total)
+    }
+
+    /// Whether the request can have this GPU, or its share of it, now. The GPU must suit the request.
+    pub fn can_allocate(&self, request: &Request) -> bool {
+        // The driver's reservation is ignored for a job that is alone on the GPU. A request for the card's full size would
+        // otherwise wait forever.
+        let alone = self.free + self.reserved;
+        match (request.gpu_share(), request.gpus.memory) {
+            (Some(share), _) => share <= self.free || self.is_idle() && share <= alone,
+            (None, Some(declared)) if self.is_idle() => {
+                let needed = declared.min(self.total);
+                (needed - alone).0 <= needed.0 / 100 * Self::SHORTFALL_PERCENT
+            }
+            (None, Some(declared)) => !self.is_allocated() && self.free.0 > 0 && declared <= self.free,
+            (None, None) => self.is_idle(),
+        }
+    }
+}
+
+impl Resources {
+    pub fn without_gpus(request: &Request) -> Resources {
+        let (cpus, memory) = (request.cpus, request.memory);
+        Resources { cpus, memory, gpus: GpuSet::default(), share: None }
+    }
+
+    /// Converts the resources to the [`Slice`] that a placement stores in the Raft log.
+    pub fn slice(&self, id: WorkerId, worker: &Worker) -> Slice {
+        let grant =
+            |index: usize| GpuGrant { gpu: worker.gpus[index].uuid.clone(), share: self.share };
+        Slice {
+            worker: id,
+            epoch: worker.epoch,
+            cpus: self.cpus,
+            memory: self.memory,
+            gpus: self.gpus.iter().map(grant).collect(),
+            first_rank: 0,
+            ranks: 1,
+        }
+    }
+
+    fn new(slice: &Slice, worker: &Worker) -> Resources {
+        let index = |grant: &GpuGrant| worker.gpus.iter().position(|gpu| gpu.uuid == grant.gpu);
+        Resources {
+            cpus: slice.cpus,
+            memory: slice.memory,
+            gpus: slice.gpus.iter().filter_map(index).collect(),
+            share: slice.gpus.first().and_then(|grant| grant.share),
+        }
+    }
+}
+
+impl Deadline {
+    pub fn until(self, now: Timestamp) -> Option<Timestamp> {
+        match self {
+            Deadline::Unknown => None,
+            Deadline::At(at) => Some(at.max(now)),
+            Deadline::In(length) => Some(now + length),
+        }
+    }
+
+    pub fn new(spec: &JobSpec, started: Option<Timestamp>, stop: Option<StopReason>) -> Deadline {
+        match (stop, spec.time_limit, started) {
+            (Some(StopReason::Preempted), _, _) => Deadline::In(spec.max_stop_time()),
+            (Some(_), _, _) => Deadline::In(spec.stop.grace),
+            (None, None, _) => Deadline::Unknown,
+            (None, Some(limit), None) => Deadline::In(limit),
+            (None, Some(limit), Some(started)) => Deadline::At(started + limit),
+        }
+    }
+}
+
+/// Returns the allocations of all attempts on a worker, except prefetched attempts.
+pub(super) fn allocations(state: &State, id: WorkerId) -> Vec<Allocation> {
+    let Some(worker) = state.workers.get(&id) else { return Vec::new() };
+    let allocation = |attempt_id: AttemptId| {
+        let attempt = state.live_attempt(attempt_id).filter(|attempt| !attempt.prefetched)?;
+        let part = attempt.part_on(id).filter(|part| part.is_live())?;
+        let job = state.jobs.get(&attempt_id.task.job)?;
+        Some(Allocation {
+            attempt: attempt_id,
+            queue: job.spec.queue.clone(),
+            user: job.user.clone(),
+            resources: Resources::new(&part.slice, worker),
+            deadline: Deadline::new(&job.spec, attempt.started_at, attempt.stop),
+            grace: job.spec.max_stop_time(),
+        })
+    };
+    state.attempts_on(id).filter_map(allocation).collect()
+}
+
+/// Returns the worker's GPUs that match `class`, or `None` if the worker's backends, labels or taint exclude the class.
+pub(super) fn eligible_gpus(class: &JobClass, worker: &Worker) -> Option<GpuSet> {
+    let suits = |index: &usize| class.request.gpus.suits(&worker.gpus[*index]);
+    class.admits(worker).then(|| (0..worker.gpus.len()).filter(suits).collect())
+}

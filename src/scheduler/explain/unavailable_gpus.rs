@@ -1,0 +1,84 @@
+//! Explains why unallocated GPU capacity is unavailable: the GPU is quarantined, or its VRAM is in use.
+
+use std::collections::BTreeMap;
+
+use super::worker_name;
+use crate::{
+    model::{Bytes, GpuHealth, Layout, WorkerId, counted},
+    scheduler::{
+        View,
+        class::JobClass,
+        capacity::{GpuCapacity, Capacity, eligible_gpus},
+    },
+    state::State,
+};
+
+/// Maximum number of lines printed about unavailable GPUs.
+const MAX_LISTED: usize = 5;
+
+/// Describes the GPUs of `workers` that match `class` but are quarantined or have unallocated VRAM in use.
+pub(super) fn unavailable_gpus(
+    state: &State,
+    view: &View,
+    class: &JobClass,
+    workers: impl Iterator<Item = WorkerId>,
+) -> Vec<String> {
+    let mut causes = workers.flat_map(|id| on_worker(state, view, class, id));
+    let mut lines: Vec<String> = causes.by_ref().take(MAX_LISTED).map(|(line, _)| line).collect();
+    let more: u64 = causes.map(|(_, gpus)| gpus).sum();
+    if more > 0 {
+        lines.push(format!("and {}, quarantined or with VRAM in use", counted(more, "more GPU")));
+    }
+    lines
+}
+
+/// Returns one line per cause on this worker, with the number of GPUs that the line covers.
+fn on_worker(state: &State, view: &View, class: &JobClass, id: WorkerId) -> Vec<(String, u64)> {
+    let found = state
+        .workers
+        .get(&id)
+        .and_then(|worker| Some((worker, Capacity::new(state, view, id)?, eligible_gpus(class, worker)?)));
+    let Some((worker, capacity, eligible)) = found else { return Vec::new() };
+    let request = &class.request;
+    let has_enough = capacity.usable(request, eligible).len() >= request.gpus.count as usize;
+    if has_enough && class.layout != Layout::Anywhere {
+        return Vec::new();
+    }
+    let name = worker_name(state, id);
+    let mut quarantined: BTreeMap<&String, Vec<u32>> = BTreeMap::new();
+    let mut lines = Vec::new();
+    for index in eligible.iter() {
+        let (gpu, vram) = (&worker.gpus[index], &capacity.gpus[index]);
+        match &gpu.health {
+            GpuHealth::Quarantined { reason } => quarantined.entry(reason).or_default().push(gpu.index),
+            GpuHealth::Healthy if vram.can_allocate(request) => {}
+            GpuHealth::Healthy if vram.as_allocated().can_allocate(request) => {
+                lines.push((describe_excess(vram, &format!("gpu-{} on {name}", gpu.index)), 1));
+            }
+            GpuHealth::Healthy => {}
+        }
+    }
+    lines.extend(quarantined.into_iter().map(|(reason, gpus)| match gpus[..] {
+        [gpu] => (format!("gpu-{gpu} on {name} is quarantined: {reason}"), 1),
+        _ => {
+            let count = gpus.len() as u64;
+            (format!("{count} GPUs on {name} are quarantined: {reason}"), count)
+        }
+    }));
+    lines
+}
+
+/// Describes the VRAM that is in use on a GPU beyond its allocations.
+fn describe_excess(vram: &GpuCapacity, gpu: &str) -> String {
+    let by_jobs = vram.as_allocated().free - vram.free - vram.others;
+    let free = Bytes::from_gib(vram.free.0 >> 30);
+    if vram.others > Bytes(0) && !vram.is_allocated() && free > Bytes(0) {
+        format!("foreign processes use {} of {gpu}; --gpu-mem {free} would fit", vram.others)
+    } else if vram.others > Bytes(0) {
+        format!("foreign processes use {} of {gpu}", vram.others)
+    } else if vram.is_allocated() {
+        format!("jobs exceed their VRAM shares of {gpu} by {by_jobs}")
+    } else {
+        format!("{by_jobs} of {gpu} is still in use, although the GPU is not allocated")
+    }
+}

@@ -1,0 +1,122 @@
+//! Placement rules: score the workers on which a request fits, and select the GPUs on a worker.
+
+use std::cmp::Reverse;
+
+use crate::{
+    model::{Bytes, GpuSet, PlacementRule, Request},
+    scheduler::{
+        fleet::Node,
+        fragmentation::Forecast,
+        capacity::{Allocation, Resources, Capacity},
+    },
+};
+
+/// Scores workers by the active placement rule.
+#[derive(Debug, Default)]
+pub(super) struct Scorer {
+    pub placement: PlacementRule,
+    /// Expected future requests. Present only with [`PlacementRule::Fragmentation`].
+    pub forecast: Option<Forecast>,
+}
+
+/// A placement score, compared lexicographically; lower is better. Ties go to the worker that registered first.
+pub(super) type Score = (i64, i64);
+
+impl Scorer {
+    /// Scores a worker for a request that could get its `usable` GPUs.
+    pub fn score(&self, node: &Node, request: &Request, usable: GpuSet) -> Score {
+        let capacity = &node.capacity;
+        if self.uses_topology(request) {
+            let speed = node.rings.as_ref().map_or(0, |rings| {
+                let gpus = rings.choose(usable, &[], request.gpus.count).unwrap_or_default();
+                rings.speed(gpus)
+            });
+            let (vram, rest) = best_fit(capacity, request, usable);
+            return (-i64::from(speed), vram >> 20 << 32 | rest);
+        }
+        match self.placement {
+            PlacementRule::FirstFit => (0, 0),
+            PlacementRule::BinPack => (capacity.free_fraction(), 0),
+            PlacementRule::Spread => (-capacity.free_fraction(), 0),
+            PlacementRule::Fragmentation => match self.forecast.as_ref().zip(node.worker_type) {
+                Some((forecast, kind)) => {
+                    let resources = self.resources(node, Vec::new, request, usable);
+                    (forecast.cost(kind, capacity, &resources), 0)
+                }
+                None => best_fit(capacity, request, usable),
+            },
+            PlacementRule::BestFit | PlacementRule::MemoryAware | PlacementRule::TopologyAware => {
+                best_fit(capacity, request, usable)
+            }
+        }
+    }
+
+    /// Selects the resources, including the best GPUs, for one node of the request. `held` returns each running attempt's GPUs.
+    pub fn resources(
+        &self,
+        node: &Node,
+        held: impl FnOnce() -> Vec<GpuSet>,
+        request: &Request,
+        usable: GpuSet,
+    ) -> Resources {
+        let wanted = request.gpus.count;
+        let connected = || {
+            let rings = node.rings.as_ref().filter(|_| self.uses_topology(request))?;
+            rings.choose(usable, &held(), wanted)
+        };
+        let gpus = match wanted {
+            0 => GpuSet::default(),
+            _ if usable.len() == wanted as usize => usable,
+            _ => connected().unwrap_or_else(|| fullest(&node.capacity, wanted, usable)),
+        };
+        Resources { cpus: request.cpus, memory: request.memory, gpus, share: request.gpu_share() }
+    }
+
+    /// Whether the GPU topology matters for the request. Shared GPUs are for small jobs, which are packed instead.
+    fn uses_topology(&self, request: &Request) -> bool {
+        let requested = self.placement == PlacementRule::TopologyAware || request.gpus.topology_aware;
+        requested && request.gpus.count > 0 && request.gpu_share().is_none()
+    }
+}
+
+/// Returns the GPU set of each allocation that has GPUs.
+pub(super) fn gpu_sets(allocations: &[Allocation]) -> Vec<GpuSet> {
+    allocations.iter().map(|held| held.resources.gpus).filter(|gpus| !gpus.is_empty()).collect()
+}
+
+/// Returns the best-fit score. It compares the free VRAM of the chosen GPUs (a 16G job avoids an 80G card, and a sharing job
+/// takes the fullest card), then the number of idle GPUs (a CPU job avoids GPU machines), then the fraction of CPU and memory
+/// left.
+fn best_fit(capacity: &Capacity, request: &Request, usable: GpuSet) -> Score {
+    let vram = match request.gpus.count {
+        0 => Bytes(0),
+        _ => usable.iter().map(|index| capacity.gpus[index].free).min().unwrap_or_default(),
+    };
+    let spare = capacity.gpus.iter().filter(|gpu| gpu.is_idle()).count() as i64;
+    let left = permille(capacity.cpus.0 - request.cpus.0, capacity.total_cpus.0)
+        + permille(capacity.memory.0 - request.memory.0, capacity.total_memory.0);
+    (vram.0 as i64, spare << 16 | left)
+}
+
+fn fullest(capacity: &Capacity, wanted: u32, usable: GpuSet) -> GpuSet {
+    let mut indices: Vec<usize> = usable.iter().collect();
+    indices.sort_by_key(|index| {
+        (capacity.gpus[*index].free, Reverse(capacity.gpus[*index].is_allocated()), *index)
+    });
+    indices.into_iter().take(wanted as usize).collect()
+}
+
+impl Capacity {
+    /// Returns the sum of the worker's free CPU, memory and VRAM fractions in thousandths: 0 to 3000.
+    fn free_fraction(&self) -> i64 {
+        let left: u64 = self.gpus.iter().map(|gpu| gpu.free.0).sum();
+        let all: u64 = self.gpus.iter().map(|gpu| gpu.total.0).sum();
+        permille(self.cpus.0, self.total_cpus.0)
+            + permille(self.memory.0, self.total_memory.0)
+            + permille(left, all)
+    }
+}
+
+fn permille(part: u64, whole: u64) -> i64 {
+    (u128::from(part) * 1000 / u128::from(whole.max(1))) as i64
+}
