@@ -12,9 +12,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::dice::Dice;
-use crate::planted::Plant;
-use crate::sweep::{Case, Harm, Operation};
+use crate::rng::Rng;
+use crate::planted::PlantedBug;
+use crate::sweep::{Case, Failure, Operation};
 
 pub type Errno = i32;
 
@@ -24,16 +24,16 @@ pub struct Disks {
     root: PathBuf,
     prefix: String,
     disks: BTreeMap<u64, Disk>,
-    open: BTreeMap<i32, Open>,
-    dice: Dice,
-    plant: Option<Plant>,
-    pub met: BTreeMap<&'static str, u64>,
-    swept: Option<Swept>,
+    open: BTreeMap<i32, OpenFile>,
+    rng: Rng,
+    plant: Option<PlantedBug>,
+    pub event_counts: BTreeMap<&'static str, u64>,
+    swept: Option<SweepState>,
 }
 
 /// State of a sweep, which counts the calls to one disk and fails one of them.
 #[derive(Debug)]
-struct Swept {
+struct SweepState {
     node: u64,
     case: Case,
     /// The calls so far, each as the letter of its [`Operation`].
@@ -51,7 +51,7 @@ enum Hit {
 
 /// A file on a simulated disk. `name` is `None` for the disk's directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct DiskPath {
     node: u64,
     name: Option<String>,
 }
@@ -72,14 +72,14 @@ struct Disk {
     dead: bool,
     fault: Option<Fault>,
     /// Number of calls that succeed before the fault triggers.
-    fuse: u64,
+    calls_left: u64,
     durable: BTreeMap<String, Link>,
-    pending: Vec<NameChange>,
+    pending: Vec<DirChange>,
     files: BTreeMap<FileId, Contents>,
     /// Maps real inodes to simulated files. The real file system reuses the inode of a deleted file, but a power cut can bring
     /// that file back, so files need ids of their own.
     inodes: BTreeMap<u64, FileId>,
-    files_ever: FileId,
+    last_file_id: FileId,
     /// A sync has failed since the last power cut. The data that it covered will never be durable.
     pub broken_sync: bool,
     /// A sync has failed at any time during the run.
@@ -95,8 +95,8 @@ enum Link {
 }
 
 #[derive(Debug)]
-enum NameChange {
-    Made(String, Link),
+enum DirChange {
+    Created(String, Link),
     Renamed(String, String),
     Removed(String),
 }
@@ -114,12 +114,12 @@ enum Change {
 }
 
 #[derive(Clone, Debug)]
-struct Open {
-    place: Place,
+struct OpenFile {
+    location: DiskPath,
     file: FileId,
     is_directory: bool,
     /// A sync of this file failed on another descriptor. Linux reports the error once to each open descriptor.
-    owes_an_error: bool,
+    pending_error: bool,
 }
 
 /// Size of an atomic disk write, in bytes.
@@ -128,16 +128,16 @@ const SECTOR: u64 = 512;
 impl Disks {
     /// # Errors
     /// Fails if the directory cannot be created.
-    pub fn new(root: &Path, dice: Dice, plant: Option<Plant>) -> io::Result<Disks> {
+    pub fn new(root: &Path, rng: Rng, plant: Option<PlantedBug>) -> io::Result<Disks> {
         fs::create_dir_all(root)?;
         Ok(Disks {
             root: root.to_owned(),
             prefix: format!("{}/", root.display()),
             disks: BTreeMap::new(),
             open: BTreeMap::new(),
-            dice,
+            rng,
             plant,
-            met: BTreeMap::new(),
+            event_counts: BTreeMap::new(),
             swept: None,
         })
     }
@@ -155,9 +155,9 @@ impl Disks {
         Ok(path)
     }
 
-    pub fn break_down(&mut self, node: u64, fault: Fault, fuse: u64) {
+    pub fn inject_fault(&mut self, node: u64, fault: Fault, calls_left: u64) {
         let disk = self.disks.get_mut(&node).expect("every node has a disk");
-        (disk.fault, disk.fuse) = (Some(fault), fuse);
+        (disk.fault, disk.calls_left) = (Some(fault), calls_left);
     }
 
     pub fn repair(&mut self, node: u64) {
@@ -170,7 +170,7 @@ impl Disks {
     }
 
     /// Makes all further I/O on the node's disk fail.
-    pub fn cut_off(&mut self, node: u64) {
+    pub fn disconnect(&mut self, node: u64) {
         self.disks.get_mut(&node).expect("every node has a disk").dead = true;
     }
 
@@ -187,7 +187,7 @@ impl Disks {
     /// Starts counting the storage calls of `node`, and fails the one that `case` selects.
     pub fn sweep(&mut self, node: u64, case: Case) {
         let calls = String::new();
-        self.swept = Some(Swept { node, case, calls, hit: Hit::NotYet, crash: false });
+        self.swept = Some(SweepState { node, case, calls, hit: Hit::NotYet, crash: false });
     }
 
     /// Returns the storage calls counted so far, one letter per call.
@@ -196,7 +196,7 @@ impl Disks {
     }
 
     /// Returns whether a storage call of `node` failed since the last check, and whether the power was cut during it.
-    pub fn take_harm(&mut self, node: u64) -> (bool, bool) {
+    pub fn take_failure(&mut self, node: u64) -> (bool, bool) {
         let Some(swept) = self.swept.as_mut().filter(|swept| swept.node == node) else {
             return (false, false);
         };
@@ -207,7 +207,7 @@ impl Disks {
         (hit, std::mem::take(&mut swept.crash))
     }
 
-    pub fn how_it_ended(&self) -> &'static str {
+    pub fn sweep_outcome(&self) -> &'static str {
         match self.swept.as_ref().map_or(Hit::NotYet, |swept| swept.hit) {
             Hit::NotYet => "never hit",
             Hit::Now | Hit::Noticed => "clean",
@@ -215,7 +215,7 @@ impl Disks {
     }
 
     /// Counts a storage call and returns the failure to inject into it, if any.
-    fn call(&mut self, node: u64, operation: Operation) -> Option<Harm> {
+    fn count_call(&mut self, node: u64, operation: Operation) -> Option<Failure> {
         let swept = self.swept.as_mut().filter(|swept| swept.node == node)?;
         if swept.hit != Hit::NotYet {
             if swept.crash {
@@ -227,27 +227,27 @@ impl Disks {
         if swept.calls.len() as u64 != swept.case.call {
             return None;
         }
-        let harm = swept.case.harm?;
+        let failure = swept.case.harm?;
         swept.hit = Hit::Now;
-        match harm {
-            Harm::CrashBefore => {
+        match failure {
+            Failure::CrashBefore => {
                 swept.crash = true;
                 self.disks.get_mut(&node)?.dead = true;
             }
             // The disk is disconnected at the next call.
-            Harm::CrashAfter | Harm::Torn => swept.crash = true,
-            Harm::Error | Harm::NoSpace | Harm::Short | Harm::SyncFails => {}
+            Failure::CrashAfter | Failure::Torn => swept.crash = true,
+            Failure::Error | Failure::NoSpace | Failure::Short | Failure::SyncFails => {}
         }
-        Some(harm)
+        Some(failure)
     }
 
     /// Like [`Self::count_call`], for an operation that cannot partly succeed.
-    fn call_whole(&mut self, node: u64, operation: Operation) -> Result<(), Errno> {
-        match self.call(node, operation) {
-            Some(Harm::Error) => Err(libc::EIO),
-            Some(Harm::NoSpace) => Err(libc::ENOSPC),
-            Some(Harm::CrashBefore) => Err(libc::EIO),
-            Some(Harm::Short | Harm::Torn | Harm::SyncFails | Harm::CrashAfter) | None => Ok(()),
+    fn count_atomic_call(&mut self, node: u64, operation: Operation) -> Result<(), Errno> {
+        match self.count_call(node, operation) {
+            Some(Failure::Error) => Err(libc::EIO),
+            Some(Failure::NoSpace) => Err(libc::ENOSPC),
+            Some(Failure::CrashBefore) => Err(libc::EIO),
+            Some(Failure::Short | Failure::Torn | Failure::SyncFails | Failure::CrashAfter) | None => Ok(()),
         }
     }
 
@@ -257,22 +257,22 @@ impl Disks {
     /// Fails if the real directory cannot be written.
     pub fn restore(&mut self, node: u64, power_cut: bool) -> io::Result<()> {
         let path = self.path(node);
-        self.open.retain(|_, open| open.place.node != node);
+        self.open.retain(|_, open| open.location.node != node);
         let disk = self.disks.get_mut(&node).expect("every node has a disk");
         if power_cut {
-            let (image, lost) = disk.survivors(&mut self.dice);
+            let (image, lost) = disk.survivors(&mut self.rng);
             if lost > 0 {
-                *self.met.entry("writes lost to a power cut").or_default() += 1;
+                *self.event_counts.entry("writes lost to a power cut").or_default() += 1;
             }
             disk.write_image(&path, image)?;
         } else {
-            disk.renew_files(&path)?;
+            disk.recreate_files(&path)?;
         }
         disk.dead = false;
         Ok(())
     }
 
-    pub fn place(&self, path: &str) -> Option<Place> {
+    pub fn resolve(&self, path: &str) -> Option<DiskPath> {
         let below = path.strip_prefix(&self.prefix)?;
         let (node, name) = below.split_once('/').unwrap_or((below, ""));
         let node = node.parse().ok()?;
@@ -282,64 +282,64 @@ impl Disks {
             return None;
         }
         let name = Some(name.to_owned()).filter(|name| !name.is_empty());
-        Some(Place { node, name })
+        Some(DiskPath { node, name })
     }
 
-    pub fn may_open(&mut self, place: &Place) -> Result<(), Errno> {
-        self.call_whole(place.node, Operation::Open)?;
-        let disk = &self.disks[&place.node];
+    pub fn may_open(&mut self, location: &DiskPath) -> Result<(), Errno> {
+        self.count_atomic_call(location.node, Operation::Open)?;
+        let disk = &self.disks[&location.node];
         if disk.dead { Err(libc::EIO) } else { Ok(()) }
     }
 
-    pub fn opened(&mut self, place: &Place, at: i32, inode: u64, existed: bool, flags: i32) {
-        let disk = self.disks.get_mut(&place.node).expect("a resolved path is on a disk");
-        let is_directory = place.name.is_none();
+    pub fn opened(&mut self, location: &DiskPath, fd: i32, inode: u64, existed: bool, flags: i32) {
+        let disk = self.disks.get_mut(&location.node).expect("a resolved path is on a disk");
+        let is_directory = location.name.is_none();
         let known = disk.inodes.get(&inode).copied().filter(|_| existed && !is_directory);
         let file = known.unwrap_or_else(|| disk.new_file(inode));
-        let open = Open { place: place.clone(), file, is_directory, owes_an_error: false };
-        self.open.insert(at, open);
-        let Some(name) = &place.name else { return };
+        let open = OpenFile { location: location.clone(), file, is_directory, pending_error: false };
+        self.open.insert(fd, open);
+        let Some(name) = &location.name else { return };
         if !existed {
             disk.files.insert(file, Contents::default());
-            disk.pending.push(NameChange::Made(name.clone(), Link::File(file)));
+            disk.pending.push(DirChange::Created(name.clone(), Link::File(file)));
         } else if flags & libc::O_TRUNC != 0 {
             disk.files.entry(file).or_default().pending.push(Change::Truncated(0));
         }
     }
 
-    pub fn closed(&mut self, at: i32) {
-        self.open.remove(&at);
+    pub fn closed(&mut self, fd: i32) {
+        self.open.remove(&fd);
     }
 
-    pub fn is_open(&self, at: i32) -> bool {
-        self.open.contains_key(&at)
+    pub fn is_open(&self, fd: i32) -> bool {
+        self.open.contains_key(&fd)
     }
 
     /// Returns how many of `length` bytes may be read, or the injected error.
-    pub fn may_read(&mut self, at: i32, length: usize) -> Result<usize, Errno> {
-        let Some(node) = self.open.get(&at).map(|open| open.place.node) else { return Ok(length) };
-        let harm = self.call(node, Operation::Read);
-        self.meet(node, Fault::ReadFails)?;
-        match harm {
-            Some(Harm::Error) => Err(libc::EIO),
-            Some(Harm::Short) => Ok(length.div_ceil(2)),
+    pub fn may_read(&mut self, fd: i32, length: usize) -> Result<usize, Errno> {
+        let Some(node) = self.open.get(&fd).map(|open| open.location.node) else { return Ok(length) };
+        let failure = self.count_call(node, Operation::Read);
+        self.check_fault(node, Fault::ReadFails)?;
+        match failure {
+            Some(Failure::Error) => Err(libc::EIO),
+            Some(Failure::Short) => Ok(length.div_ceil(2)),
             _ => Ok(length),
         }
     }
 
     /// Returns how many of `length` bytes may be written, or the injected error.
-    pub fn may_write(&mut self, at: i32, length: usize) -> Result<usize, Errno> {
-        let Some(node) = self.open.get(&at).map(|open| open.place.node) else { return Ok(length) };
-        let harm = self.call(node, Operation::Write);
+    pub fn may_write(&mut self, fd: i32, length: usize) -> Result<usize, Errno> {
+        let Some(node) = self.open.get(&fd).map(|open| open.location.node) else { return Ok(length) };
+        let failure = self.count_call(node, Operation::Write);
         if self.disks[&node].fault == Some(Fault::Full) {
-            *self.met.entry("full disk").or_default() += 1;
+            *self.event_counts.entry("full disk").or_default() += 1;
             return Err(libc::ENOSPC);
         }
-        self.meet(node, Fault::WriteFails)?;
-        match harm {
-            Some(Harm::Error) => Err(libc::EIO),
-            Some(Harm::NoSpace) => Err(libc::ENOSPC),
-            Some(Harm::Short | Harm::Torn) => Ok(length.div_ceil(2)),
+        self.check_fault(node, Fault::WriteFails)?;
+        match failure {
+            Some(Failure::Error) => Err(libc::EIO),
+            Some(Failure::NoSpace) => Err(libc::ENOSPC),
+            Some(Failure::Short | Failure::Torn) => Ok(length.div_ceil(2)),
             _ => Ok(length),
         }
     }
@@ -347,54 +347,54 @@ impl Disks {
     /// Returns whether the planted bug reports a write that failed with `errno` as successful.
     pub fn hides_failed_writes(&self, errno: Errno) -> bool {
         match self.plant {
-            Some(Plant::WriteErrorsIgnored) => errno == libc::EIO,
-            Some(Plant::FullDiskIgnored) => errno == libc::ENOSPC,
+            Some(PlantedBug::WriteErrorsIgnored) => errno == libc::EIO,
+            Some(PlantedBug::FullDiskIgnored) => errno == libc::ENOSPC,
             _ => false,
         }
     }
 
     /// Returns the offset at which a write really lands. Only a planted bug changes it.
-    pub fn lands_at(&mut self, at: i32, offset: i64) -> i64 {
-        let misdirected = self.plant == Some(Plant::WritesMisdirected)
-            && self.open.contains_key(&at)
-            && self.dice.one_in(300);
+    pub fn actual_offset(&mut self, fd: i32, offset: i64) -> i64 {
+        let misdirected = self.plant == Some(PlantedBug::WritesMisdirected)
+            && self.open.contains_key(&fd)
+            && self.rng.one_in(300);
         if misdirected { offset + 4096 } else { offset }
     }
 
-    pub fn plant(&self) -> Option<Plant> {
+    pub fn plant(&self) -> Option<PlantedBug> {
         self.plant
     }
 
-    pub fn written(&mut self, at: i32, offset: u64, bytes: &[u8]) {
-        if let Some(file) = self.file(at) {
+    pub fn written(&mut self, fd: i32, offset: u64, bytes: &[u8]) {
+        if let Some(file) = self.file(fd) {
             file.pending.push(Change::Written { offset, bytes: bytes.to_vec() });
         }
     }
 
-    pub fn truncated(&mut self, at: i32, length: u64) {
-        if let Some(file) = self.file(at) {
+    pub fn truncated(&mut self, fd: i32, length: u64) {
+        if let Some(file) = self.file(fd) {
             file.pending.push(Change::Truncated(length));
         }
     }
 
     /// Simulates `fsync`. Returns `None` if the descriptor is not on a simulated disk.
-    pub fn sync(&mut self, at: i32) -> Option<Result<(), Errno>> {
-        let hides = self.plant == Some(Plant::SyncErrorsIgnored);
-        let open = self.open.get_mut(&at)?;
-        if std::mem::take(&mut open.owes_an_error) && !hides {
+    pub fn sync(&mut self, fd: i32) -> Option<Result<(), Errno>> {
+        let hides = self.plant == Some(PlantedBug::SyncErrorsIgnored);
+        let open = self.open.get_mut(&fd)?;
+        if std::mem::take(&mut open.pending_error) && !hides {
             return Some(Err(libc::EIO));
         }
         let open = open.clone();
-        let node = open.place.node;
-        let failed = match self.call(node, Operation::Sync) {
-            Some(Harm::SyncFails | Harm::Error) => Err(libc::EIO),
-            _ => self.meet(node, Fault::SyncFails),
+        let node = open.location.node;
+        let failed = match self.count_call(node, Operation::Sync) {
+            Some(Failure::SyncFails | Failure::Error) => Err(libc::EIO),
+            _ => self.check_fault(node, Fault::SyncFails),
         };
         if let Err(errno) = failed {
-            let has_it_open = |(other, it): &(&i32, &mut Open)| {
-                **other != at && (it.place.node, it.file) == (node, open.file)
+            let has_it_open = |(other, it): &(&i32, &mut OpenFile)| {
+                **other != fd && (it.location.node, it.file) == (node, open.file)
             };
-            self.open.iter_mut().filter(has_it_open).for_each(|(_, it)| it.owes_an_error = true);
+            self.open.iter_mut().filter(has_it_open).for_each(|(_, it)| it.pending_error = true);
             let disk = self.disks.get_mut(&node).expect("an open file is on a disk");
             let alive = !disk.dead;
             if alive && let Some(file) = disk.files.get_mut(&open.file) {
@@ -405,17 +405,17 @@ impl Disks {
             }
             return Some(if hides && alive { Ok(()) } else { Err(errno) });
         }
-        let name = open.place.name.as_deref().unwrap_or_default();
-        if self.plant.is_some_and(|plant| plant.forgets_sync_of(name)) {
+        let name = open.location.name.as_deref().unwrap_or_default();
+        if self.plant.is_some_and(|plant| plant.skips_sync_of(name)) {
             return Some(Ok(()));
         }
         let disk = self.disks.get_mut(&node).expect("an open file is on a disk");
         if !open.is_directory
             && let Some(file) = disk.files.get_mut(&open.file)
         {
-            file.settle();
+            file.flush();
         }
-        if self.plant != Some(Plant::NamesNotSynced) {
+        if self.plant != Some(PlantedBug::NamesNotSynced) {
             for change in disk.pending.drain(..) {
                 change.apply(&mut disk.durable);
             }
@@ -423,43 +423,43 @@ impl Disks {
         Some(Ok(()))
     }
 
-    pub fn may_change(&mut self, place: &Place) -> Result<(), Errno> {
-        self.call_whole(place.node, Operation::Change)?;
-        match self.disks[&place.node].dead {
+    pub fn may_change(&mut self, location: &DiskPath) -> Result<(), Errno> {
+        self.count_atomic_call(location.node, Operation::Change)?;
+        match self.disks[&location.node].dead {
             true => Err(libc::EIO),
             false => Ok(()),
         }
     }
 
-    pub fn renamed(&mut self, from: &Place, to: &Place) {
+    pub fn renamed(&mut self, from: &DiskPath, to: &DiskPath) {
         if let (Some(from_name), Some(to_name)) = (&from.name, &to.name) {
-            self.change(from.node, NameChange::Renamed(from_name.clone(), to_name.clone()));
+            self.change(from.node, DirChange::Renamed(from_name.clone(), to_name.clone()));
         }
     }
 
-    pub fn removed(&mut self, place: &Place) {
-        if let Some(name) = &place.name {
-            self.change(place.node, NameChange::Removed(name.clone()));
+    pub fn removed(&mut self, location: &DiskPath) {
+        if let Some(name) = &location.name {
+            self.change(location.node, DirChange::Removed(name.clone()));
         }
     }
 
-    pub fn linked(&mut self, place: &Place, target: &str) {
-        if let Some(name) = &place.name {
+    pub fn linked(&mut self, location: &DiskPath, target: &str) {
+        if let Some(name) = &location.name {
             let link = Link::Symbolic(target.to_owned());
-            self.change(place.node, NameChange::Made(name.clone(), link));
+            self.change(location.node, DirChange::Created(name.clone(), link));
         }
     }
 
-    fn change(&mut self, node: u64, change: NameChange) {
+    fn change(&mut self, node: u64, change: DirChange) {
         self.disks.get_mut(&node).expect("a resolved path is on a disk").pending.push(change);
     }
 
-    fn file(&mut self, at: i32) -> Option<&mut Contents> {
-        let open = self.open.get(&at)?;
-        self.disks.get_mut(&open.place.node)?.files.get_mut(&open.file)
+    fn file(&mut self, fd: i32) -> Option<&mut Contents> {
+        let open = self.open.get(&fd)?;
+        self.disks.get_mut(&open.location.node)?.files.get_mut(&open.file)
     }
 
-    fn meet(&mut self, node: u64, kind: Fault) -> Result<(), Errno> {
+    fn check_fault(&mut self, node: u64, kind: Fault) -> Result<(), Errno> {
         let disk = self.disks.get_mut(&node).expect("an open file is on a disk");
         if disk.dead {
             return Err(libc::EIO);
@@ -467,25 +467,25 @@ impl Disks {
         if disk.fault != Some(kind) {
             return Ok(());
         }
-        if disk.fuse > 0 {
-            disk.fuse -= 1;
+        if disk.calls_left > 0 {
+            disk.calls_left -= 1;
             return Ok(());
         }
         disk.fault = None;
-        let met = match kind {
+        let event = match kind {
             Fault::ReadFails => "read error",
             Fault::WriteFails => "write error",
             Fault::SyncFails => "sync error",
             Fault::Full => "full disk",
         };
-        *self.met.entry(met).or_default() += 1;
+        *self.event_counts.entry(event).or_default() += 1;
         Err(libc::EIO)
     }
 }
 
 /// Selects which unsynced writes survive a power cut.
 #[derive(Clone, Copy)]
-enum Mercy {
+enum Survival {
     Nothing,
     /// A prefix of each file's changes survives.
     InOrder,
@@ -502,16 +502,16 @@ enum Survivor {
 
 impl Disk {
     fn new_file(&mut self, inode: u64) -> FileId {
-        self.files_ever += 1;
-        self.inodes.insert(inode, self.files_ever);
-        self.files_ever
+        self.last_file_id += 1;
+        self.inodes.insert(inode, self.last_file_id);
+        self.last_file_id
     }
 
     /// Returns the disk's contents after a power cut, and the number of changes that may be lost.
-    fn survivors(&mut self, dice: &mut Dice) -> (Image, usize) {
-        let mercy =
-            dice.pick(&[Mercy::Nothing, Mercy::InOrder, Mercy::AnyWrites, Mercy::AnySectors]);
-        let kept = dice.below(self.pending.len() as u64 + 1) as usize;
+    fn survivors(&mut self, rng: &mut Rng) -> (Image, usize) {
+        let survival =
+            rng.pick(&[Survival::Nothing, Survival::InOrder, Survival::AnyWrites, Survival::AnySectors]);
+        let kept = rng.below(self.pending.len() as u64 + 1) as usize;
         let mut lost = self.pending.len() - kept;
         let mut names = std::mem::take(&mut self.durable);
         for change in self.pending.drain(..).take(kept) {
@@ -524,7 +524,7 @@ impl Disk {
                 Link::File(file) => {
                     let contents = self.files.remove(&file).unwrap_or_default();
                     lost += contents.pending.len();
-                    Survivor::File(contents.after_power_cut(mercy, dice))
+                    Survivor::File(contents.after_power_cut(survival, rng))
                 }
             };
             image.insert(name, survivor);
@@ -540,15 +540,15 @@ impl Disk {
             ..Disk::default()
         };
         for (name, survivor) in image {
-            let place = path.join(&name);
+            let location = path.join(&name);
             let link = match survivor {
                 Survivor::Symbolic(target) => {
-                    symlink(&target, &place)?;
+                    symlink(&target, &location)?;
                     Link::Symbolic(target)
                 }
                 Survivor::File(bytes) => {
-                    fs::write(&place, &bytes)?;
-                    let inode = fs::metadata(&place)?.ino();
+                    fs::write(&location, &bytes)?;
+                    let inode = fs::metadata(&location)?.ino();
                     let file = self.new_file(inode);
                     self.files.insert(file, Contents { durable: bytes, pending: Vec::new() });
                     Link::File(file)
@@ -560,27 +560,27 @@ impl Disk {
     }
 
     /// Replaces every file with a copy, so that locks and descriptors of the dead process cannot block its successor.
-    fn renew_files(&mut self, path: &Path) -> io::Result<()> {
+    fn recreate_files(&mut self, path: &Path) -> io::Result<()> {
         let mut inodes = BTreeMap::new();
         let mut kept = BTreeSet::new();
         for entry in fs::read_dir(path)? {
-            let place = entry?.path();
-            let found = fs::symlink_metadata(&place)?;
+            let location = entry?.path();
+            let found = fs::symlink_metadata(&location)?;
             if found.is_symlink() {
                 continue;
             }
-            let bytes = fs::read(&place)?;
-            let draft = PathBuf::from(format!("{}.renewed", place.display()));
+            let bytes = fs::read(&location)?;
+            let draft = PathBuf::from(format!("{}.renewed", location.display()));
             fs::write(&draft, bytes)?;
             if let Some(file) = self.inodes.get(&found.ino()) {
                 inodes.insert(fs::metadata(&draft)?.ino(), *file);
             }
-            kept.insert((draft, place));
+            kept.insert((draft, location));
         }
-        for (draft, place) in kept {
-            fs::rename(draft, &place)?;
-            if place.to_string_lossy().ends_with("-shm") {
-                fs::remove_file(place)?;
+        for (draft, location) in kept {
+            fs::rename(draft, &location)?;
+            if location.to_string_lossy().ends_with("-shm") {
+                fs::remove_file(location)?;
             }
         }
         self.inodes = inodes;
@@ -596,18 +596,18 @@ fn clear(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-impl NameChange {
+impl DirChange {
     fn apply(self, names: &mut BTreeMap<String, Link>) {
         match self {
-            NameChange::Made(name, link) => {
+            DirChange::Created(name, link) => {
                 names.insert(name, link);
             }
-            NameChange::Renamed(from, to) => {
+            DirChange::Renamed(from, to) => {
                 if let Some(link) = names.remove(&from) {
                     names.insert(to, link);
                 }
             }
-            NameChange::Removed(name) => {
+            DirChange::Removed(name) => {
                 names.remove(&name);
             }
         }
@@ -615,25 +615,25 @@ impl NameChange {
 }
 
 impl Contents {
-    fn settle(&mut self) {
+    fn flush(&mut self) {
         for change in self.pending.drain(..) {
             change.apply(&mut self.durable);
         }
     }
 
-    fn after_power_cut(self, mercy: Mercy, dice: &mut Dice) -> Vec<u8> {
+    fn after_power_cut(self, survival: Survival, rng: &mut Rng) -> Vec<u8> {
         let mut bytes = self.durable;
-        let in_order = dice.below(self.pending.len() as u64 + 1) as usize;
+        let in_order = rng.below(self.pending.len() as u64 + 1) as usize;
         for (number, change) in self.pending.into_iter().enumerate() {
-            match mercy {
-                Mercy::Nothing => {}
-                Mercy::InOrder if number < in_order => change.apply(&mut bytes),
-                Mercy::InOrder => {}
-                Mercy::AnyWrites if dice.percent(50) => change.apply(&mut bytes),
-                Mercy::AnyWrites => {}
-                Mercy::AnySectors => {
+            match survival {
+                Survival::Nothing => {}
+                Survival::InOrder if number < in_order => change.apply(&mut bytes),
+                Survival::InOrder => {}
+                Survival::AnyWrites if rng.percent(50) => change.apply(&mut bytes),
+                Survival::AnyWrites => {}
+                Survival::AnySectors => {
                     for part in change.sectors() {
-                        if dice.percent(50) {
+                        if rng.percent(50) {
                             part.apply(&mut bytes);
                         }
                     }
@@ -661,12 +661,12 @@ impl Change {
     fn sectors(self) -> Vec<Change> {
         let Change::Written { offset, bytes } = self else { return vec![self] };
         let mut parts = Vec::new();
-        let (mut at, mut rest) = (offset, &bytes[..]);
+        let (mut position, mut rest) = (offset, &bytes[..]);
         while !rest.is_empty() {
-            let room = (SECTOR - at % SECTOR) as usize;
-            let (part, after) = rest.split_at(room.min(rest.len()));
-            parts.push(Change::Written { offset: at, bytes: part.to_vec() });
-            at += part.len() as u64;
+            let sector_left = (SECTOR - position % SECTOR) as usize;
+            let (part, after) = rest.split_at(sector_left.min(rest.len()));
+            parts.push(Change::Written { offset: position, bytes: part.to_vec() });
+            position += part.len() as u64;
             rest = after;
         }
         parts
@@ -677,9 +677,9 @@ impl Change {
 mod tests {
     use super::*;
 
-    fn disk(dice: u64) -> (tempdir::Scratch, Disks) {
+    fn disk(seed: u64) -> (tempdir::Scratch, Disks) {
         let scratch = tempdir::Scratch::new();
-        let mut disks = Disks::new(scratch.path(), Dice::new(dice), None).unwrap();
+        let mut disks = Disks::new(scratch.path(), Rng::new(seed), None).unwrap();
         disks.insert(1).unwrap();
         (scratch, disks)
     }
@@ -689,15 +689,15 @@ mod tests {
         let path = disks.path(1).join(name);
         let existed = path.exists();
         fs::write(&path, text).unwrap();
-        let place = disks.place(path.to_str().unwrap()).unwrap();
+        let location = disks.resolve(path.to_str().unwrap()).unwrap();
         let inode = fs::metadata(&path).unwrap().ino();
-        disks.opened(&place, inode as i32, inode, existed, libc::O_TRUNC);
+        disks.opened(&location, inode as i32, inode, existed, libc::O_TRUNC);
         disks.written(inode as i32, 0, text.as_bytes());
         inode as i32
     }
 
     #[test]
-    fn only_what_was_synced_is_certain_to_outlive_a_power_cut() {
+    fn power_cut_keeps_synced_data_and_may_lose_the_rest() {
         let mut lost = 0;
         for seed in 0..50 {
             let (_scratch, mut disks) = disk(seed);
@@ -705,7 +705,7 @@ mod tests {
             assert_eq!(disks.sync(synced), Some(Ok(())));
             write(&mut disks, "unsynced", "perhaps");
             let path = disks.path(1);
-            disks.cut_off(1);
+            disks.disconnect(1);
             disks.restore(1, true).unwrap();
             assert_eq!(fs::read_to_string(path.join("synced")).unwrap(), "for ever");
             lost += u32::from(fs::read(path.join("unsynced")).ok() != Some(b"perhaps".to_vec()));
@@ -714,10 +714,10 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_process_loses_nothing() {
+    fn process_crash_loses_no_data() {
         let (_scratch, mut disks) = disk(1);
         write(&mut disks, "unsynced", "all of it");
-        disks.cut_off(1);
+        disks.disconnect(1);
         disks.restore(1, false).unwrap();
         let path = disks.path(1).join("unsynced");
         assert_eq!(fs::read_to_string(&path).unwrap(), "all of it");
@@ -730,14 +730,14 @@ mod tests {
     }
 
     #[test]
-    fn what_a_failed_sync_left_is_never_written() {
+    fn data_of_a_failed_sync_never_becomes_durable() {
         let (_scratch, mut disks) = disk(1);
         let file = write(&mut disks, "file", "lost");
         let path = disks.path(1).join("file");
-        let place = disks.place(path.to_str().unwrap()).unwrap();
+        let location = disks.resolve(path.to_str().unwrap()).unwrap();
         let other = -2;
-        disks.opened(&place, other, fs::metadata(&path).unwrap().ino(), true, 0);
-        disks.break_down(1, Fault::SyncFails, 0);
+        disks.opened(&location, other, fs::metadata(&path).unwrap().ino(), true, 0);
+        disks.inject_fault(1, Fault::SyncFails, 0);
         assert_eq!(disks.sync(file), Some(Err(libc::EIO)));
         assert_eq!(disks.sync(file), Some(Ok(())), "a second sync succeeds, as on Linux");
         assert_eq!(disks.sync(other), Some(Err(libc::EIO)), "other descriptors get the error too");

@@ -13,18 +13,18 @@ use std::{
 
 use libc::{clockid_t, mode_t, off_t, size_t, ssize_t, timespec};
 
-use crate::dice::Dice;
+use crate::rng::Rng;
 use crate::disk::{Disks, Errno};
 
 thread_local! {
-    static CHANCE: RefCell<Option<Dice>> = const { RefCell::new(None) };
+    static RNG: RefCell<Option<Rng>> = const { RefCell::new(None) };
     static NANOS: Cell<Option<u64>> = const { Cell::new(None) };
     static DISKS: RefCell<Option<Disks>> = const { RefCell::new(None) };
 }
 
 /// Makes the current thread use simulated randomness, time and disks.
-pub fn enter(chance: Dice, disks: Disks) {
-    CHANCE.set(Some(chance));
+pub fn enter(generator: Rng, disks: Disks) {
+    RNG.set(Some(generator));
     NANOS.set(Some(0));
     DISKS.set(Some(disks));
 }
@@ -35,19 +35,19 @@ pub fn set_time(nanos: u64) {
 }
 
 /// Gives access to the disk model. File I/O inside the closure is not intercepted.
-pub fn with_disks<T>(look: impl FnOnce(&mut Disks) -> T) -> T {
-    DISKS.with_borrow_mut(|disks| look(disks.as_mut().expect("the simulation has started")))
+pub fn with_disks<T>(action: impl FnOnce(&mut Disks) -> T) -> T {
+    DISKS.with_borrow_mut(|disks| action(disks.as_mut().expect("the simulation has started")))
 }
 
 /// Like [`with_disks`], but returns `None` outside a simulation or while the disk model itself does I/O.
-fn asked<T>(ask: impl FnOnce(&mut Disks) -> T) -> Option<T> {
+fn try_with_disks<T>(action: impl FnOnce(&mut Disks) -> T) -> Option<T> {
     DISKS
-        .try_with(|disks| disks.try_borrow_mut().ok().and_then(|mut it| it.as_mut().map(ask)))
+        .try_with(|disks| disks.try_borrow_mut().ok().and_then(|mut it| it.as_mut().map(action)))
         .ok()
         .flatten()
 }
 
-fn refuse(errno: Errno) -> c_int {
+fn fail_with(errno: Errno) -> c_int {
     // SAFETY: `errno` is thread-local.
     unsafe { *libc::__errno_location() = errno };
     -1
@@ -65,14 +65,14 @@ unsafe fn text<'a>(path: *const c_char) -> Option<&'a str> {
 /// The caller must meet the contract of the libc function of the same name. Here, `buffer` must hold `length` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: size_t, flags: c_uint) -> ssize_t {
-    let drawn = CHANCE.try_with(|chance| {
-        let mut chance = chance.try_borrow_mut().ok()?;
-        let dice = chance.as_mut()?;
+    let drawn = RNG.try_with(|generator| {
+        let mut generator = generator.try_borrow_mut().ok()?;
+        let rng = generator.as_mut()?;
         // SAFETY: the caller meets the libc contract.
         let bytes = unsafe { std::slice::from_raw_parts_mut(buffer.cast::<u8>(), length) };
         for chunk in bytes.chunks_mut(8) {
-            let roll = dice.roll().to_le_bytes();
-            chunk.copy_from_slice(&roll[..chunk.len()]);
+            let random = rng.next_u64().to_le_bytes();
+            chunk.copy_from_slice(&random[..chunk.len()]);
         }
         Some(length as ssize_t)
     });
@@ -125,20 +125,20 @@ pub unsafe extern "C" fn usleep(micros: c_uint) -> c_int {
 pub unsafe extern "C" fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
     // SAFETY: the caller meets the libc contract.
     let name = unsafe { text(path) };
-    let place = name.and_then(|name| asked(|disks| disks.place(name)).flatten());
+    let location = name.and_then(|name| try_with_disks(|disks| disks.resolve(name)).flatten());
     let raw = || {
         // SAFETY: the caller's arguments are passed on unchanged.
         unsafe { libc::syscall(libc::SYS_openat, libc::AT_FDCWD, path, flags, mode) as c_int }
     };
-    let Some(place) = place else { return refused_or(raw()) };
-    if let Some(Err(errno)) = asked(|disks| disks.may_open(&place)) {
-        return refuse(errno);
+    let Some(location) = location else { return refused_or(raw()) };
+    if let Some(Err(errno)) = try_with_disks(|disks| disks.may_open(&location)) {
+        return fail_with(errno);
     }
-    let existed = metadata(path).is_some();
+    let existed = path_inode(path).is_some();
     let descriptor = refused_or(raw());
     if descriptor >= 0 {
         let number = inode(descriptor);
-        asked(|disks| disks.opened(&place, descriptor, number, existed, flags));
+        try_with_disks(|disks| disks.opened(&location, descriptor, number, existed, flags));
     }
     descriptor
 }
@@ -155,7 +155,7 @@ pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: mode_t)
 /// See [`getrandom`].
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn close(descriptor: c_int) -> c_int {
-    asked(|disks| disks.closed(descriptor));
+    try_with_disks(|disks| disks.closed(descriptor));
     // SAFETY: the caller's arguments are passed on unchanged.
     refused_or(unsafe { libc::syscall(libc::SYS_close, descriptor) as c_int })
 }
@@ -164,9 +164,9 @@ pub unsafe extern "C" fn close(descriptor: c_int) -> c_int {
 /// See [`getrandom`].
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn read(descriptor: c_int, buffer: *mut c_void, length: size_t) -> ssize_t {
-    let length = match asked(|disks| disks.may_read(descriptor, length)) {
-        Some(Err(errno)) => return refuse(errno) as ssize_t,
-        Some(Ok(most)) => most.min(length),
+    let length = match try_with_disks(|disks| disks.may_read(descriptor, length)) {
+        Some(Err(errno)) => return fail_with(errno) as ssize_t,
+        Some(Ok(allowed)) => allowed.min(length),
         None => length,
     };
     // SAFETY: the caller's arguments are passed on unchanged.
@@ -177,9 +177,9 @@ pub unsafe extern "C" fn read(descriptor: c_int, buffer: *mut c_void, length: si
 /// See [`getrandom`].
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn write(descriptor: c_int, data: *const c_void, length: size_t) -> ssize_t {
-    let tracked = asked(|disks| disks.is_open(descriptor)).unwrap_or_default();
+    let tracked = try_with_disks(|disks| disks.is_open(descriptor)).unwrap_or_default();
     // SAFETY: `lseek` takes no pointers.
-    let at = match tracked {
+    let offset = match tracked {
         true => unsafe { libc::syscall(libc::SYS_lseek, descriptor, 0, libc::SEEK_CUR) },
         false => 0,
     };
@@ -187,7 +187,7 @@ pub unsafe extern "C" fn write(descriptor: c_int, data: *const c_void, length: s
         // SAFETY: `length` does not exceed the length of the caller's buffer.
         unsafe { libc::syscall(libc::SYS_write, descriptor, data, length) }
     };
-    written(descriptor, data, length, at, raw)
+    intercept_write(descriptor, data, length, offset, raw)
 }
 
 /// # Safety
@@ -199,12 +199,12 @@ pub unsafe extern "C" fn pwrite(
     length: size_t,
     offset: off_t,
 ) -> ssize_t {
-    let offset = asked(|disks| disks.lands_at(descriptor, offset)).unwrap_or(offset);
+    let offset = try_with_disks(|disks| disks.actual_offset(descriptor, offset)).unwrap_or(offset);
     let raw = |length: size_t| {
         // SAFETY: `length` does not exceed the length of the caller's buffer.
         unsafe { libc::syscall(libc::SYS_pwrite64, descriptor, data, length, offset) }
     };
-    written(descriptor, data, length, offset, raw)
+    intercept_write(descriptor, data, length, offset, raw)
 }
 
 /// # Safety
@@ -224,14 +224,14 @@ pub unsafe extern "C" fn pwrite64(
 /// See [`getrandom`].
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ftruncate(descriptor: c_int, length: off_t) -> c_int {
-    if let Some(Err(errno)) = asked(|disks| disks.may_write(descriptor, 0)) {
-        return refuse(errno);
+    if let Some(Err(errno)) = try_with_disks(|disks| disks.may_write(descriptor, 0)) {
+        return fail_with(errno);
     }
     // SAFETY: the caller's arguments are passed on unchanged.
     let done =
         refused_or(unsafe { libc::syscall(libc::SYS_ftruncate, descriptor, length) as c_int });
     if done == 0 {
-        asked(|disks| disks.truncated(descriptor, length as u64));
+        try_with_disks(|disks| disks.truncated(descriptor, length as u64));
     }
     done
 }
@@ -248,9 +248,9 @@ pub unsafe extern "C" fn ftruncate64(descriptor: c_int, length: off_t) -> c_int 
 /// See [`getrandom`].
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fsync(descriptor: c_int) -> c_int {
-    match asked(|disks| disks.sync(descriptor)).flatten() {
+    match try_with_disks(|disks| disks.sync(descriptor)).flatten() {
         Some(Ok(())) => 0,
-        Some(Err(errno)) => refuse(errno),
+        Some(Err(errno)) => fail_with(errno),
         // SAFETY: the caller's arguments are passed on unchanged.
         None => refused_or(unsafe { libc::syscall(libc::SYS_fsync, descriptor) as c_int }),
     }
@@ -272,7 +272,7 @@ pub unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int
     let names = unsafe { text(from).zip(text(to)) };
     if let Some((incoming, _)) =
         names.filter(|(from, to)| from.contains("/incoming-") && to.contains("/state-"))
-        && let Some(plant) = asked(|disks| disks.plant()).flatten()
+        && let Some(plant) = try_with_disks(|disks| disks.plant()).flatten()
     {
         // If the file is not a valid snapshot, the receiving controller detects that.
         let _ = plant.tamper_snapshot(std::path::Path::new(incoming));
@@ -282,9 +282,9 @@ pub unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int
         // SAFETY: the caller's arguments are passed on unchanged.
         refused_or(unsafe { libc::syscall(libc::SYS_renameat2, here, from, here, to, 0) } as c_int)
     };
-    change(raw, |disks| {
+    intercept_dir_change(raw, |disks| {
         let (from, to) = names?;
-        Some((disks.place(from)?, Some(disks.place(to)?)))
+        Some((disks.resolve(from)?, Some(disks.resolve(to)?)))
     })
 }
 
@@ -298,7 +298,7 @@ pub unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
         // SAFETY: the caller's arguments are passed on unchanged.
         refused_or(unsafe { libc::syscall(libc::SYS_unlinkat, libc::AT_FDCWD, path, 0) } as c_int)
     };
-    change(raw, |disks| Some((disks.place(name?)?, None)))
+    intercept_dir_change(raw, |disks| Some((disks.resolve(name?)?, None)))
 }
 
 /// # Safety
@@ -307,33 +307,33 @@ pub unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
 pub unsafe extern "C" fn symlink(target: *const c_char, path: *const c_char) -> c_int {
     // SAFETY: the caller meets the libc contract.
     let (points_to, name) = unsafe { (text(target), text(path)) };
-    let place = name.and_then(|name| asked(|disks| disks.place(name)).flatten());
-    if let Some(Err(errno)) = place.as_ref().and_then(|it| asked(|disks| disks.may_change(it))) {
-        return refuse(errno);
+    let location = name.and_then(|name| try_with_disks(|disks| disks.resolve(name)).flatten());
+    if let Some(Err(errno)) = location.as_ref().and_then(|it| try_with_disks(|disks| disks.may_change(it))) {
+        return fail_with(errno);
     }
     // SAFETY: the caller's arguments are passed on unchanged.
     let done = refused_or(unsafe {
         libc::syscall(libc::SYS_symlinkat, target, libc::AT_FDCWD, path) as c_int
     });
-    if let (0, Some(place), Some(points_to)) = (done, place, points_to) {
-        asked(|disks| disks.linked(&place, points_to));
+    if let (0, Some(location), Some(points_to)) = (done, location, points_to) {
+        try_with_disks(|disks| disks.linked(&location, points_to));
     }
     done
 }
 
-type Places = (crate::disk::Place, Option<crate::disk::Place>);
+type DiskPaths = (crate::disk::DiskPath, Option<crate::disk::DiskPath>);
 
 /// Performs a rename or an unlink and records it in the disk model.
-fn change(raw: impl FnOnce() -> c_int, places: impl FnOnce(&Disks) -> Option<Places>) -> c_int {
-    let places = asked(|disks| places(disks)).flatten();
-    if let Some((place, _)) = &places
-        && let Some(Err(errno)) = asked(|disks| disks.may_change(place))
+fn intercept_dir_change(raw: impl FnOnce() -> c_int, locations: impl FnOnce(&Disks) -> Option<DiskPaths>) -> c_int {
+    let locations = try_with_disks(|disks| locations(disks)).flatten();
+    if let Some((location, _)) = &locations
+        && let Some(Err(errno)) = try_with_disks(|disks| disks.may_change(location))
     {
-        return refuse(errno);
+        return fail_with(errno);
     }
     let done = raw();
-    if let (0, Some((from, to))) = (done, places) {
-        asked(|disks| match to {
+    if let (0, Some((from, to))) = (done, locations) {
+        try_with_disks(|disks| match to {
             Some(to) => disks.renamed(&from, &to),
             None => disks.removed(&from),
         });
@@ -341,26 +341,26 @@ fn change(raw: impl FnOnce() -> c_int, places: impl FnOnce(&Disks) -> Option<Pla
     done
 }
 
-fn written(
+fn intercept_write(
     descriptor: c_int,
     data: *const c_void,
     length: size_t,
     offset: i64,
     raw: impl FnOnce(size_t) -> i64,
 ) -> ssize_t {
-    let length = match asked(|disks| disks.may_write(descriptor, length)) {
-        Some(Err(errno)) if asked(|disks| disks.hides_failed_writes(errno)) == Some(true) => {
+    let length = match try_with_disks(|disks| disks.may_write(descriptor, length)) {
+        Some(Err(errno)) if try_with_disks(|disks| disks.hides_failed_writes(errno)) == Some(true) => {
             return length as ssize_t;
         }
-        Some(Err(errno)) => return refuse(errno) as ssize_t,
-        Some(Ok(most)) => most.min(length),
+        Some(Err(errno)) => return fail_with(errno) as ssize_t,
+        Some(Ok(allowed)) => allowed.min(length),
         None => length,
     };
     let done = refused_or_length(raw(length));
     if done > 0 {
         // SAFETY: the kernel has just read `done` bytes from `data`.
         let bytes = unsafe { std::slice::from_raw_parts(data.cast::<u8>(), done as usize) };
-        asked(|disks| disks.written(descriptor, offset as u64, bytes));
+        try_with_disks(|disks| disks.written(descriptor, offset as u64, bytes));
     }
     done
 }
@@ -385,7 +385,7 @@ fn inode(descriptor: c_int) -> u64 {
 }
 
 /// Returns the inode of `path`, or `None` if it does not exist.
-fn metadata(path: *const c_char) -> Option<u64> {
+fn path_inode(path: *const c_char) -> Option<u64> {
     // SAFETY: all zeros is a valid `stat`.
     let mut found: libc::stat = unsafe { std::mem::zeroed() };
     // SAFETY: `path` is the caller's C string, and `found` is writable.

@@ -16,22 +16,22 @@ struct Inner {
     now: u64,
     lines: u64,
     hasher: blake3::Hasher,
-    aloud: bool,
+    verbose: bool,
     /// The simulation's directory. It differs between processes, so it is removed from trace lines.
     root: String,
-    met: BTreeMap<&'static str, u64>,
+    event_counts: BTreeMap<&'static str, u64>,
     violation: Option<String>,
 }
 
 impl Journal {
-    pub fn new(aloud: bool, root: &Path) -> Journal {
+    pub fn new(verbose: bool, root: &Path) -> Journal {
         let inner = Inner {
             now: 0,
             lines: 0,
             hasher: blake3::Hasher::new(),
-            aloud,
+            verbose,
             root: root.display().to_string(),
-            met: BTreeMap::new(),
+            event_counts: BTreeMap::new(),
             violation: None,
         };
         Journal { inner: Arc::new(Mutex::new(inner)) }
@@ -46,7 +46,7 @@ impl Journal {
         self.lock().now
     }
 
-    pub fn note(&self, line: impl AsRef<str>) {
+    pub fn trace(&self, line: impl AsRef<str>) {
         let mut inner = self.lock();
         let line = line.as_ref().replace(&inner.root, "~");
         inner.lines += 1;
@@ -54,26 +54,26 @@ impl Journal {
         inner.hasher.update(&now.to_le_bytes());
         inner.hasher.update(line.as_bytes());
         inner.hasher.update(b"\n");
-        if inner.aloud {
+        if inner.verbose {
             println!("{:>10.3} {line}", now as f64 / 1e6);
         }
     }
 
     /// Counts an event for the coverage statistics.
-    pub fn met(&self, what: &'static str) {
-        *self.lock().met.entry(what).or_default() += 1;
+    pub fn count(&self, event: &'static str) {
+        *self.lock().event_counts.entry(event).or_default() += 1;
     }
 
-    pub fn meetings(&self) -> BTreeMap<&'static str, u64> {
-        self.lock().met.clone()
+    pub fn event_counts(&self) -> BTreeMap<&'static str, u64> {
+        self.lock().event_counts.clone()
     }
 
     /// Records an invariant violation. The first one becomes the run's result.
-    pub fn violate(&self, what: String) {
-        self.note(format!("VIOLATION: {what}"));
+    pub fn report_violation(&self, message: String) {
+        self.trace(format!("VIOLATION: {message}"));
         let mut inner = self.lock();
-        let what = what.replace(&inner.root, "~");
-        inner.violation.get_or_insert(what);
+        let message = message.replace(&inner.root, "~");
+        inner.violation.get_or_insert(message);
     }
 
     pub fn violation(&self) -> Option<String> {

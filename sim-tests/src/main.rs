@@ -3,7 +3,7 @@
 //!
 //! `simulation run 17 --story` prints the trace of seed 17; `simulation many 1 1000` runs a thousand seeds.
 
-mod dice;
+mod rng;
 mod disk;
 mod interposed;
 mod journal;
@@ -11,7 +11,7 @@ mod nemesis;
 mod network;
 mod node;
 mod oracle;
-mod people;
+mod clients;
 mod planted;
 mod runner;
 mod sweep;
@@ -22,23 +22,23 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-use self::planted::Plant;
-use self::sweep::{Case, Harm, Sweep};
+use self::planted::PlantedBug;
+use self::sweep::{Case, Failure, Sweep};
 
 #[derive(Parser)]
 #[command(about)]
 struct Arguments {
     #[command(subcommand)]
-    what: What,
+    what: Command,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Command {
     /// Run one seed in this process
     Run {
         seed: u64,
         #[arg(long)]
-        plant: Option<Plant>,
+        plant: Option<PlantedBug>,
         /// Print the trace
         #[arg(long)]
         story: bool,
@@ -48,7 +48,7 @@ enum What {
         first: u64,
         last: u64,
         #[arg(long)]
-        plant: Option<Plant>,
+        plant: Option<PlantedBug>,
         /// Number of seeds to run in parallel
         #[arg(long, default_value_t = 2)]
         at_once: usize,
@@ -65,7 +65,7 @@ enum What {
         #[arg(long, default_value_t = 200)]
         seeds: u64,
         #[arg(long)]
-        only: Vec<Plant>,
+        only: Vec<PlantedBug>,
     },
     /// Fail each storage call of a fixed scenario once, in every possible way
     Sweep(Sweep),
@@ -73,11 +73,11 @@ enum What {
     SweepCase {
         call: u64,
         #[arg(long)]
-        harm: Option<Harm>,
+        harm: Option<Failure>,
         #[arg(long, default_value_t = 1)]
         members: u64,
         #[arg(long)]
-        plant: Option<Plant>,
+        plant: Option<PlantedBug>,
         /// Print the trace
         #[arg(long)]
         story: bool,
@@ -91,22 +91,22 @@ enum What {
 
 fn main() -> ExitCode {
     match Arguments::parse().what {
-        What::Run { seed, plant, story } => runner::run(seed, plant, story),
-        What::Many { first, last, plant, at_once, twice, until_failure } => {
-            let many = runner::Many { first, last, plant, at_once, twice, until_failure };
+        Command::Run { seed, plant, story } => runner::run(seed, plant, story),
+        Command::Many { first, last, plant, at_once, twice, until_failure } => {
+            let many = runner::SeedRange { first, last, plant, parallel: at_once, twice, until_failure };
             many.run()
         }
-        What::Plants { seeds, only } => runner::plants(seeds, &only),
-        What::Sweep(sweep) => sweep.run(),
-        What::SweepCase { call, harm, members, plant, story } => {
+        Command::Plants { seeds, only } => runner::find_planted_bugs(seeds, &only),
+        Command::Sweep(sweep) => sweep.run(),
+        Command::SweepCase { call, harm, members, plant, story } => {
             runner::sweep_case(Case { call, harm }, members, plant, story)
         }
-        What::Replay { seeds } => {
-            let many = runner::Many {
+        Command::Replay { seeds } => {
+            let many = runner::SeedRange {
                 first: 1,
                 last: seeds,
                 plant: None,
-                at_once: 2,
+                parallel: 2,
                 twice: true,
                 until_failure: false,
             };

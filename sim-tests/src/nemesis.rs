@@ -4,103 +4,103 @@ use std::sync::atomic::Ordering;
 
 use drigs::raft::NodeId;
 
-use crate::dice::Dice;
+use crate::rng::Rng;
 use crate::disk::Fault;
 use crate::interposed;
-use crate::network::Weather;
+use crate::network::Latency;
 use crate::node::Node;
-use crate::world::{CALM, SECOND, Standing, World};
+use crate::world::{NORMAL_LATENCY, SECOND, ProcessState, World};
 
 pub struct Nemesis {
-    dice: Dice,
+    rng: Rng,
     next: u64,
     /// Scheduled repairs, each with its due time.
-    endings: Vec<(u64, Ending)>,
+    repairs: Vec<(u64, Repair)>,
     /// Typical interval between faults, in microseconds.
-    pace: u64,
+    interval: u64,
 }
 
-enum Ending {
-    Heal,
-    Weather,
-    Room(NodeId),
-    Speed(NodeId),
+enum Repair {
+    Partition,
+    Latency,
+    DiskSpace(NodeId),
+    DiskSpeed(NodeId),
 }
 
 impl Nemesis {
     pub fn new(world: &mut World) -> Nemesis {
-        let mut dice = world.dice.split(77);
-        let pace = dice.pick(&[SECOND / 2, SECOND, 3 * SECOND]);
-        Nemesis { next: world.now + pace, dice, endings: Vec::new(), pace }
+        let mut rng = world.rng.split(77);
+        let interval = rng.pick(&[SECOND / 2, SECOND, 3 * SECOND]);
+        Nemesis { next: world.now + interval, rng, repairs: Vec::new(), interval }
     }
 
-    pub fn act(&mut self, world: &mut World) {
-        self.end_what_is_over(world);
+    pub fn step(&mut self, world: &mut World) {
+        self.apply_due_repairs(world);
         if world.now < self.next {
             return;
         }
-        self.next = world.now + self.dice.between(self.pace / 4, self.pace * 2);
-        let ids: Vec<NodeId> = world.seats.keys().copied().collect();
-        let someone = match world.leader().filter(|_| self.dice.percent(50)) {
+        self.next = world.now + self.rng.between(self.interval / 4, self.interval * 2);
+        let ids: Vec<NodeId> = world.machines.keys().copied().collect();
+        let target = match world.leader().filter(|_| self.rng.percent(50)) {
             Some(leader) => leader,
-            None => self.dice.pick(&ids),
+            None => self.rng.pick(&ids),
         };
-        match self.dice.below(100) {
-            0..12 => self.kill(world, &[someone], false),
-            12..22 => self.kill(world, &[someone], true),
+        match self.rng.below(100) {
+            0..12 => self.kill(world, &[target], false),
+            12..22 => self.kill(world, &[target], true),
             22..25 => self.kill(world, &ids, false),
             25..32 => self.kill(world, &ids, true),
-            32..37 => world.ask_to_stop(someone),
-            37..47 => self.pause(world, someone),
-            47..65 => self.part(world, someone, &ids),
-            65..73 => self.spoil_the_weather(world),
-            73..79 => self.slow_down(world, someone),
-            79..89 => self.break_disk(world, someone),
-            89..93 => self.fill_disk(world, someone),
+            32..37 => world.request_shutdown(target),
+            37..47 => self.pause(world, target),
+            47..65 => self.partition(world, target, &ids),
+            65..73 => self.raise_latency(world),
+            73..79 => self.slow_down(world, target),
+            79..89 => self.break_disk(world, target),
+            89..93 => self.fill_disk(world, target),
             _ => self.transfer(world, &ids),
         }
     }
 
     /// Repairs all faults, and brings back every paused or dead controller within a second.
-    pub fn end(&mut self, world: &mut World) {
+    pub fn repair_all(&mut self, world: &mut World) {
         world.network.heal_all();
-        world.network.set_weather(CALM);
+        world.network.set_latency(NORMAL_LATENCY);
         let now = world.now;
-        for (id, seat) in &mut world.seats {
+        for (id, machine) in &mut world.machines {
             interposed::with_disks(|disks| disks.repair(*id));
-            match &mut seat.state {
-                Standing::Paused(until) | Standing::Down(until) => {
+            match &mut machine.state {
+                ProcessState::Paused(until) | ProcessState::Down(until) => {
                     *until = (*until).min(now + SECOND)
                 }
-                Standing::Runs | Standing::Resumes | Standing::Stops(_) => {}
+                ProcessState::Running | ProcessState::Resuming | ProcessState::Stopping(_) => {}
             }
-            if let Some(node) = &seat.node {
-                node.slowness.store(0, Ordering::Relaxed);
+            if let Some(node) = &machine.node {
+                node.disk_latency.store(0, Ordering::Relaxed);
             }
         }
-        self.endings.clear();
+        self.repairs.clear();
     }
 
-    fn end_what_is_over(&mut self, world: &mut World) {
+    fn apply_due_repairs(&mut self, world: &mut World) {
         let now = world.now;
-        let (over, rest) =
-            std::mem::take(&mut self.endings).into_iter().partition(|it| it.0 <= now);
-        self.endings = rest;
-        let over: Vec<(u64, Ending)> = over;
-        for (_, ending) in over {
-            match ending {
-                Ending::Heal => {
-                    world.journal.note("all partitions are healed");
+        let (due, rest) =
+            std::mem::take(&mut self.repairs).into_iter().partition(|it| it.0 <= now);
+        self.repairs = rest;
+        let due: Vec<(u64, Repair)> = due;
+        for (_, repair) in due {
+            match repair {
+                Repair::Partition => {
+                    world.journal.trace("all partitions are healed");
                     world.network.heal_all();
                 }
-                Ending::Weather => world.network.set_weather(CALM),
-                Ending::Room(id) => {
-                    world.journal.note(format!("{id} has disk space again"));
+                Repair::Latency => world.network.set_latency(NORMAL_LATENCY),
+                Repair::DiskSpace(id) => {
+                    world.journal.trace(format!("{id} has disk space again"));
                     interposed::with_disks(|disks| disks.repair(id));
                 }
-                Ending::Speed(id) => {
-                    if let Some(node) = world.seats[&id].node.as_ref() {
-                        node.slowness.store(0, Ordering::Relaxed);
+                Repair::DiskSpeed(id) => {
+                    if let Some(node) = world.machines[&id].node.as_ref() {
+                        node.disk_latency.store(0, Ordering::Relaxed);
                     }
                 }
             }
@@ -109,40 +109,40 @@ impl Nemesis {
 
     fn kill(&mut self, world: &mut World, ids: &[NodeId], power_cut: bool) {
         for id in ids {
-            if world.seats[id].node.is_none() {
+            if world.machines[id].node.is_none() {
                 continue;
             }
-            let away = self.dice.between(10, 4000) * 1000;
+            let downtime = self.rng.between(10, 4000) * 1000;
             let what = if power_cut { "loses power" } else { "is killed" };
-            world.journal.note(format!("{id} {what}"));
-            world.journal.met(if power_cut { "power cut" } else { "kill" });
-            world.end(*id, power_cut, !power_cut, away);
+            world.journal.trace(format!("{id} {what}"));
+            world.journal.count(if power_cut { "power cut" } else { "kill" });
+            world.kill(*id, power_cut, !power_cut, downtime);
         }
         if ids.len() > 1 {
-            world.journal.met(if power_cut { "power cut of all" } else { "kill of all" });
+            world.journal.count(if power_cut { "power cut of all" } else { "kill of all" });
         }
     }
 
     fn pause(&mut self, world: &mut World, id: NodeId) {
-        let until = world.now + self.dice.between(100, 6000) * 1000;
-        let seat = world.seats.get_mut(&id).expect("every node has a machine");
-        if seat.state == Standing::Runs && seat.node.is_some() {
-            seat.state = Standing::Paused(until);
-            world.journal.note(format!("{id} is paused"));
-            world.journal.met("pause");
+        let until = world.now + self.rng.between(100, 6000) * 1000;
+        let machine = world.machines.get_mut(&id).expect("every node has a machine");
+        if machine.state == ProcessState::Running && machine.node.is_some() {
+            machine.state = ProcessState::Paused(until);
+            world.journal.trace(format!("{id} is paused"));
+            world.journal.count("pause");
         }
     }
 
-    fn part(&mut self, world: &mut World, one: NodeId, ids: &[NodeId]) {
+    fn partition(&mut self, world: &mut World, one: NodeId, ids: &[NodeId]) {
         let others: Vec<NodeId> = ids.iter().copied().filter(|id| *id != one).collect();
-        let other = self.dice.pick(&others);
-        let both = self.dice.percent(60);
-        let chosen = if self.dice.percent(50) { others } else { vec![other] };
+        let other = self.rng.pick(&others);
+        let both = self.rng.percent(60);
+        let chosen = if self.rng.percent(50) { others } else { vec![other] };
         world
             .journal
-            .note(format!("{one} is partitioned from {chosen:?}, in both directions: {both}"));
-        world.journal.met(if both { "partition" } else { "one-way partition" });
-        let outward = self.dice.percent(50);
+            .trace(format!("{one} is partitioned from {chosen:?}, in both directions: {both}"));
+        world.journal.count(if both { "partition" } else { "one-way partition" });
+        let outward = self.rng.percent(50);
         for other in chosen {
             if both || outward {
                 world.network.cut(one, other);
@@ -151,60 +151,60 @@ impl Nemesis {
                 world.network.cut(other, one);
             }
         }
-        let length = self.dice.between(200, 6000) * 1000;
-        self.endings.push((world.now + length, Ending::Heal));
+        let duration = self.rng.between(200, 6000) * 1000;
+        self.repairs.push((world.now + duration, Repair::Partition));
     }
 
-    fn spoil_the_weather(&mut self, world: &mut World) {
-        let weather = Weather {
-            usual: (2_000, self.dice.between(5_000, 80_000)),
-            delayed: self.dice.below(200),
-            delay: self.dice.between(50_000, 600_000),
+    fn raise_latency(&mut self, world: &mut World) {
+        let latency = Latency {
+            usual: (2_000, self.rng.between(5_000, 80_000)),
+            delayed: self.rng.below(200),
+            delay: self.rng.between(50_000, 600_000),
         };
-        world.journal.note(format!("{weather:?}"));
-        world.journal.met("high latency");
-        world.network.set_weather(weather);
-        let length = self.dice.between(500, 6000) * 1000;
-        self.endings.push((world.now + length, Ending::Weather));
+        world.journal.trace(format!("{latency:?}"));
+        world.journal.count("high latency");
+        world.network.set_latency(latency);
+        let duration = self.rng.between(500, 6000) * 1000;
+        self.repairs.push((world.now + duration, Repair::Latency));
     }
 
     fn slow_down(&mut self, world: &mut World, id: NodeId) {
-        let slowness = self.dice.between(5_000, 400_000);
-        let Some(node) = world.seats[&id].node.as_ref() else { return };
-        node.slowness.store(slowness, Ordering::Relaxed);
-        world.journal.note(format!("{id} has a slow disk: {slowness}us"));
-        world.journal.met("slow disk");
-        let length = self.dice.between(500, 5000) * 1000;
-        self.endings.push((world.now + length, Ending::Speed(id)));
+        let disk_latency = self.rng.between(5_000, 400_000);
+        let Some(node) = world.machines[&id].node.as_ref() else { return };
+        node.disk_latency.store(disk_latency, Ordering::Relaxed);
+        world.journal.trace(format!("{id} has a slow disk: {disk_latency}us"));
+        world.journal.count("slow disk");
+        let duration = self.rng.between(500, 5000) * 1000;
+        self.repairs.push((world.now + duration, Repair::DiskSpeed(id)));
     }
 
     fn break_disk(&mut self, world: &mut World, id: NodeId) {
-        let fault = self.dice.pick(&[Fault::ReadFails, Fault::WriteFails, Fault::SyncFails]);
-        let fuse = self.dice.below(12);
-        let seat = world.seats.get_mut(&id).expect("every node has a machine");
-        if seat.node.is_none() {
+        let fault = self.rng.pick(&[Fault::ReadFails, Fault::WriteFails, Fault::SyncFails]);
+        let calls_left = self.rng.below(12);
+        let machine = world.machines.get_mut(&id).expect("every node has a machine");
+        if machine.node.is_none() {
             return;
         }
-        seat.may_end = true;
-        interposed::with_disks(|disks| disks.break_down(id, fault, fuse));
-        world.journal.note(format!("{id}: {fault:?} after {fuse} more calls"));
+        machine.may_exit = true;
+        interposed::with_disks(|disks| disks.inject_fault(id, fault, calls_left));
+        world.journal.trace(format!("{id}: {fault:?} after {calls_left} more calls"));
     }
 
     fn fill_disk(&mut self, world: &mut World, id: NodeId) {
-        world.seats.get_mut(&id).expect("every node has a machine").may_end = true;
-        interposed::with_disks(|disks| disks.break_down(id, Fault::Full, 0));
-        world.journal.note(format!("{id} has a full disk"));
-        let length = self.dice.between(200, 5000) * 1000;
-        self.endings.push((world.now + length, Ending::Room(id)));
+        world.machines.get_mut(&id).expect("every node has a machine").may_exit = true;
+        interposed::with_disks(|disks| disks.inject_fault(id, Fault::Full, 0));
+        world.journal.trace(format!("{id} has a full disk"));
+        let duration = self.rng.between(200, 5000) * 1000;
+        self.repairs.push((world.now + duration, Repair::DiskSpace(id)));
     }
 
     fn transfer(&mut self, world: &mut World, ids: &[NodeId]) {
-        let to = self.dice.pick(ids);
+        let to = self.rng.pick(ids);
         let Some(leader) = world.leader() else { return };
-        let Some(node) = world.seats[&leader].node.as_ref() else { return };
+        let Some(node) = world.machines[&leader].node.as_ref() else { return };
         let Some(raft) = Node::raft(node) else { return };
-        world.journal.note(format!("{leader} transfers leadership to {to}"));
-        world.journal.met("transfer");
+        world.journal.trace(format!("{leader} transfers leadership to {to}"));
+        world.journal.count("transfer");
         node.spawn(async move {
             let _ = raft.transfer_leadership(Some(to)).await;
         });

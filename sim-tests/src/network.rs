@@ -24,10 +24,10 @@ use tokio::{
 use tonic::Status;
 
 use self::call::Call;
-pub use self::call::answer;
-use self::tamper::{Memory, Tamper};
-use crate::dice::Dice;
-use crate::planted::Plant;
+pub use self::call::serve;
+use self::tamper::{CallContext, Tamper};
+use crate::rng::Rng;
+use crate::planted::PlantedBug;
 
 /// Identifies a controller or a client on the network.
 pub type HostId = u64;
@@ -39,13 +39,13 @@ pub struct Network {
 
 /// One host's interface to the network.
 #[derive(Clone)]
-pub struct Outlet {
+pub struct Interface {
     network: Network,
     from: HostId,
 }
 
 /// A request delivered to a server.
-pub struct Arrival {
+pub struct IncomingCall {
     pub request: http::Request<tonic::body::Body>,
     pub call: u64,
 }
@@ -53,7 +53,7 @@ pub struct Arrival {
 struct Inner {
     /// Microseconds since the simulation started.
     now: u64,
-    dice: Dice,
+    rng: Rng,
     hosts: BTreeMap<HostId, Host>,
     addresses: BTreeMap<String, HostId>,
     /// Partitioned links as `(from, to)`, each with the time at which it was cut.
@@ -61,16 +61,16 @@ struct Inner {
     calls: BTreeMap<u64, Exchange>,
     next_call: u64,
     /// Packets in flight, keyed by arrival time and then send order.
-    under_way: BTreeMap<(u64, u64), Parcel>,
+    in_flight: BTreeMap<(u64, u64), Packet>,
     sent: u64,
-    weather: Weather,
+    latency: Latency,
     tamper: Option<Tamper>,
-    pub met: BTreeMap<&'static str, u64>,
+    pub event_counts: BTreeMap<&'static str, u64>,
 }
 
 /// The network's latency distribution.
 #[derive(Clone, Copy, Debug)]
-pub struct Weather {
+pub struct Latency {
     /// Minimum and maximum of the normal latency, in microseconds.
     pub usual: (u64, u64),
     /// Number of messages per thousand that get an extra delay of up to `delay` microseconds.
@@ -79,7 +79,7 @@ pub struct Weather {
 }
 
 struct Host {
-    arrivals: Option<mpsc::UnboundedSender<Arrival>>,
+    arrivals: Option<mpsc::UnboundedSender<IncomingCall>>,
     /// Whether the host refuses connections while nothing listens. Otherwise they time out.
     refuses: bool,
     /// Set when the host's process has died. Anything that it still sends is dropped.
@@ -92,17 +92,17 @@ struct Exchange {
     server: HostId,
     request: Option<mpsc::UnboundedSender<Result<Frame<Bytes>, Status>>>,
     head: Option<oneshot::Sender<Result<http::response::Parts, Status>>>,
-    answer: Option<mpsc::UnboundedSender<Result<Frame<Bytes>, Status>>>,
-    answering: Option<AbortHandle>,
+    response: Option<mpsc::UnboundedSender<Result<Frame<Bytes>, Status>>>,
+    handler: Option<AbortHandle>,
     /// Arrival time of the latest unit in each direction. Later units never arrive before it.
     last: [u64; 2],
     held: [Vec<Unit>; 2],
-    memory: Memory,
+    context: CallContext,
 }
 
-struct Parcel {
+struct Packet {
     call: u64,
-    way: Direction,
+    direction: Direction,
     unit: Unit,
 }
 
@@ -127,36 +127,36 @@ enum Unit {
 const KEEP_ALIVE: u64 = 3_000_000;
 
 impl Network {
-    pub fn new(mut dice: Dice, weather: Weather, plant: Option<Plant>) -> Network {
-        let tamper = plant.map(|plant| Tamper::new(plant, dice.split(1)));
+    pub fn new(mut rng: Rng, latency: Latency, plant: Option<PlantedBug>) -> Network {
+        let tamper = plant.map(|plant| Tamper::new(plant, rng.split(1)));
         let inner = Inner {
             now: 0,
-            dice,
+            rng,
             hosts: BTreeMap::new(),
             addresses: BTreeMap::new(),
             cuts: BTreeMap::new(),
             calls: BTreeMap::new(),
             next_call: 0,
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             sent: 0,
-            weather,
+            latency,
             tamper,
-            met: BTreeMap::new(),
+            event_counts: BTreeMap::new(),
         };
         Network { inner: Arc::new(Mutex::new(inner)) }
     }
 
-    pub fn outlet(&self, from: HostId) -> Arc<Outlet> {
+    pub fn interface(&self, from: HostId) -> Arc<Interface> {
         self.lock().hosts.entry(from).or_insert(Host {
             arrivals: None,
             refuses: true,
             dead: false,
         });
-        Arc::new(Outlet { network: self.clone(), from })
+        Arc::new(Interface { network: self.clone(), from })
     }
 
     /// Makes `host` listen at `address` and returns its incoming requests.
-    pub fn listen(&self, host: HostId, address: &str) -> mpsc::UnboundedReceiver<Arrival> {
+    pub fn listen(&self, host: HostId, address: &str) -> mpsc::UnboundedReceiver<IncomingCall> {
         let (arrivals, inbox) = mpsc::unbounded_channel();
         let mut inner = self.lock();
         inner.addresses.insert(address.to_owned(), host);
@@ -165,25 +165,25 @@ impl Network {
     }
 
     /// Marks the process of `host` as dead. With `refuses`, its machine is still up and refuses connections.
-    pub fn silence(&self, host: HostId, refuses: bool) {
+    pub fn disconnect(&self, host: HostId, refuses: bool) {
         let mut inner = self.lock();
         inner.hosts.insert(host, Host { arrivals: None, refuses, dead: true });
         for (id, call) in inner.take_calls(|call| call.client == host || call.server == host) {
-            let way = match call.client == host {
+            let direction = match call.client == host {
                 true => Direction::ToServer,
                 false => Direction::ToClient,
             };
             let after = if refuses { inner.delay() } else { KEEP_ALIVE };
-            inner.give_up(id, call, way, after);
+            inner.reset_after(id, call, direction, after);
         }
     }
 
     /// Discards the units from `host` with a sequence number above `sent`, because it lost power before they left.
-    pub fn forget(&self, host: HostId, sent: u64) {
+    pub fn discard_sent_after(&self, host: HostId, sent: u64) {
         let mut inner = self.lock();
-        let Inner { under_way, calls, .. } = &mut *inner;
-        under_way.retain(|(_, number), parcel| {
-            let sender = calls.get(&parcel.call).map(|call| match parcel.way {
+        let Inner { in_flight, calls, .. } = &mut *inner;
+        in_flight.retain(|(_, number), packet| {
+            let sender = calls.get(&packet.call).map(|call| match packet.direction {
                 Direction::ToServer => call.client,
                 Direction::ToClient => call.server,
             });
@@ -203,17 +203,17 @@ impl Network {
         inner.send_held();
     }
 
-    pub fn set_weather(&self, weather: Weather) {
-        self.lock().weather = weather;
+    pub fn set_latency(&self, latency: Latency) {
+        self.lock().latency = latency;
     }
 
-    pub fn met(&self) -> BTreeMap<&'static str, u64> {
+    pub fn event_counts(&self) -> BTreeMap<&'static str, u64> {
         let inner = self.lock();
-        let mut met = inner.met.clone();
+        let mut event_counts = inner.event_counts.clone();
         if let Some(tamper) = &inner.tamper {
-            met.insert("message tampered with", tamper.done);
+            event_counts.insert("message tampered with", tamper.rewritten);
         }
-        met
+        event_counts
     }
 
     /// Returns the number of units sent so far.
@@ -227,23 +227,23 @@ impl Network {
         {
             let mut inner = self.lock();
             inner.now = now;
-            while let Some(first) = inner.under_way.first_entry()
+            while let Some(first) = inner.in_flight.first_entry()
                 && first.key().0 <= now
             {
                 due.push(first.remove());
             }
         }
-        for parcel in due {
-            self.bring(parcel);
+        for packet in due {
+            self.deliver_packet(packet);
         }
         self.break_dead_connections();
     }
 
-    fn bring(&self, parcel: Parcel) {
-        let Parcel { call: id, way, unit } = parcel;
+    fn deliver_packet(&self, packet: Packet) {
+        let Packet { call: id, direction, unit } = packet;
         let mut inner = self.lock();
         let Some(call) = inner.calls.get_mut(&id) else { return };
-        match (way, unit) {
+        match (direction, unit) {
             (Direction::ToServer, Unit::Open(parts)) => {
                 let server = call.server;
                 let (frames, body) = mpsc::unbounded_channel();
@@ -252,14 +252,14 @@ impl Network {
                 let Some(arrivals) = host.arrivals.clone() else {
                     let after = if host.refuses { inner.delay() } else { KEEP_ALIVE };
                     if let Some(call) = inner.calls.remove(&id) {
-                        inner.give_up(id, call, Direction::ToClient, after);
+                        inner.reset_after(id, call, Direction::ToClient, after);
                     }
                     return;
                 };
                 drop(inner);
                 let request = http::Request::from_parts(*parts, call::body(body, None));
                 // A dying host accepts nothing; `disconnect` resets its calls.
-                let _ = arrivals.send(Arrival { request, call: id });
+                let _ = arrivals.send(IncomingCall { request, call: id });
             }
             (Direction::ToServer, Unit::Frame(frame)) => {
                 if let Some(request) = &call.request {
@@ -274,17 +274,17 @@ impl Network {
             (Direction::ToServer, Unit::Reset(status)) => {
                 let request = call.request.take();
                 let at = inner.now + inner.delay();
-                inner.put(at, id, Direction::ToServer, Unit::Drop);
+                inner.enqueue(at, id, Direction::ToServer, Unit::Drop);
                 drop(inner);
                 if let Some(request) = request {
                     let _ = request.send(Err(status));
                 }
             }
             (Direction::ToServer, Unit::Drop) => {
-                let torn = inner.calls.remove(&id);
+                let closed = inner.calls.remove(&id);
                 drop(inner);
-                if let Some(answering) = torn.and_then(|call| call.answering) {
-                    answering.abort();
+                if let Some(handler) = closed.and_then(|call| call.handler) {
+                    handler.abort();
                 }
             }
             (Direction::ToClient, Unit::Head(parts)) => {
@@ -295,19 +295,19 @@ impl Network {
                 }
             }
             (Direction::ToClient, Unit::Frame(frame)) => {
-                if let Some(answer) = &call.answer {
-                    let _ = answer.send(Ok(frame));
+                if let Some(response) = &call.response {
+                    let _ = response.send(Ok(frame));
                 }
             }
             (Direction::ToClient, Unit::End) => {
-                let torn = inner.calls.remove(&id);
+                let closed = inner.calls.remove(&id);
                 drop(inner);
-                drop(torn);
+                drop(closed);
             }
             (Direction::ToClient, Unit::Reset(status)) => {
-                let torn = inner.calls.remove(&id);
+                let closed = inner.calls.remove(&id);
                 drop(inner);
-                if let Some(call) = torn {
+                if let Some(call) = closed {
                     call.fail(status);
                 }
             }
@@ -328,19 +328,19 @@ impl Network {
         if dead.is_empty() {
             return;
         }
-        let torn = inner.take_calls(|call| {
+        let closed = inner.take_calls(|call| {
             dead.contains(&(call.client, call.server)) || dead.contains(&(call.server, call.client))
         });
-        if !torn.is_empty() {
-            *inner.met.entry("keep-alive timeout").or_default() += 1;
+        if !closed.is_empty() {
+            *inner.event_counts.entry("keep-alive timeout").or_default() += 1;
         }
         drop(inner);
-        for (_, mut call) in torn {
+        for (_, mut call) in closed {
             if let Some(request) = call.request.take() {
                 let _ = request.send(Err(Status::unknown("keep-alive timed out")));
             }
-            if let Some(answering) = &call.answering {
-                answering.abort();
+            if let Some(handler) = &call.handler {
+                handler.abort();
             }
             call.fail(Status::unavailable("keep-alive timed out"));
         }
@@ -351,8 +351,8 @@ impl Network {
         let Some(server) = inner.addresses.get(address).copied() else {
             return Err(Status::unavailable(format!("no host has the address {address}")));
         };
-        let (head, headed) = oneshot::channel();
-        let (answer, answered) = mpsc::unbounded_channel();
+        let (head, head_rx) = oneshot::channel();
+        let (response, response_rx) = mpsc::unbounded_channel();
         let id = inner.next_call;
         inner.next_call += 1;
         inner.calls.insert(
@@ -362,23 +362,23 @@ impl Network {
                 server,
                 request: None,
                 head: Some(head),
-                answer: Some(answer),
-                answering: None,
+                response: Some(response),
+                handler: None,
                 last: [0; 2],
                 held: Default::default(),
-                memory: Memory::default(),
+                context: CallContext::default(),
             },
         );
-        Ok(Call::new(self.clone(), id, headed, answered))
+        Ok(Call::new(self.clone(), id, head_rx, response_rx))
     }
 
-    fn send(&self, call: u64, way: Direction, unit: Unit) {
-        self.lock().send(call, way, unit);
+    fn send(&self, call: u64, direction: Direction, unit: Unit) {
+        self.lock().send(call, direction, unit);
     }
 
-    fn set_answering(&self, call: u64, answering: AbortHandle) {
+    fn set_handler(&self, call: u64, handler: AbortHandle) {
         if let Some(call) = self.lock().calls.get_mut(&call) {
-            call.answering = Some(answering);
+            call.handler = Some(handler);
         }
     }
 
@@ -388,77 +388,77 @@ impl Network {
 }
 
 impl Inner {
-    fn send(&mut self, id: u64, way: Direction, unit: Unit) {
+    fn send(&mut self, id: u64, direction: Direction, unit: Unit) {
         let delay = self.delay();
-        let unit = self.tamper(id, way, unit);
+        let unit = self.tamper(id, direction, unit);
         let Some(call) = self.calls.get_mut(&id) else { return };
-        let link = match way {
+        let link = match direction {
             Direction::ToServer => (call.client, call.server),
             Direction::ToClient => (call.server, call.client),
         };
         if self.hosts.get(&link.0).is_some_and(|host| host.dead) {
             return;
         }
-        if self.cuts.contains_key(&link) || !call.held[way as usize].is_empty() {
-            call.held[way as usize].push(unit);
-            *self.met.entry("message held by a partition").or_default() += 1;
+        if self.cuts.contains_key(&link) || !call.held[direction as usize].is_empty() {
+            call.held[direction as usize].push(unit);
+            *self.event_counts.entry("message held by a partition").or_default() += 1;
             return;
         }
-        let at = (self.now + delay).max(call.last[way as usize]);
-        call.last[way as usize] = at;
-        self.put(at, id, way, unit);
+        let at = (self.now + delay).max(call.last[direction as usize]);
+        call.last[direction as usize] = at;
+        self.enqueue(at, id, direction, unit);
     }
 
     /// Applies the planted protocol bug, if any, to a unit.
-    fn tamper(&mut self, id: u64, way: Direction, unit: Unit) -> Unit {
+    fn tamper(&mut self, id: u64, direction: Direction, unit: Unit) -> Unit {
         let (Some(tamper), Some(call)) = (&mut self.tamper, self.calls.get_mut(&id)) else {
             return unit;
         };
         if let Unit::Open(parts) = &unit {
-            call.memory.path = parts.uri.path().to_owned();
+            call.context.path = parts.uri.path().to_owned();
         }
         let Unit::Frame(frame) = unit else { return unit };
-        let there = (call.client, call.server);
-        let cut = self.cuts.contains_key(&there);
+        let link = (call.client, call.server);
+        let cut = self.cuts.contains_key(&link);
         let bytes = match frame.into_data() {
             Ok(bytes) => bytes,
             Err(other) => return Unit::Frame(other),
         };
-        let Some((forward, answer)) = tamper.pass(&mut call.memory, way, &bytes, cut) else {
+        let Some((forward, response)) = tamper.rewrite_frame(&mut call.context, direction, &bytes, cut) else {
             return Unit::Frame(Frame::data(bytes));
         };
-        if let Some(answer) = answer {
+        if let Some(response) = response {
             let at = (self.now + 4_000).max(call.last[Direction::ToClient as usize]);
             call.last[Direction::ToClient as usize] = at;
-            self.put(at, id, Direction::ToClient, Unit::Frame(Frame::data(answer)));
+            self.enqueue(at, id, Direction::ToClient, Unit::Frame(Frame::data(response)));
         }
         Unit::Frame(Frame::data(forward))
     }
 
-    fn put(&mut self, at: u64, call: u64, way: Direction, unit: Unit) {
+    fn enqueue(&mut self, at: u64, call: u64, direction: Direction, unit: Unit) {
         self.sent += 1;
-        self.under_way.insert((at, self.sent), Parcel { call, way, unit });
+        self.in_flight.insert((at, self.sent), Packet { call, direction, unit });
     }
 
     fn send_held(&mut self) {
         let ids: Vec<u64> = self.calls.keys().copied().collect();
         for id in ids {
-            for way in [Direction::ToServer, Direction::ToClient] {
+            for direction in [Direction::ToServer, Direction::ToClient] {
                 let Some(call) = self.calls.get_mut(&id) else { continue };
-                let held = std::mem::take(&mut call.held[way as usize]);
+                let held = std::mem::take(&mut call.held[direction as usize]);
                 for unit in held {
-                    self.send(id, way, unit);
+                    self.send(id, direction, unit);
                 }
             }
         }
     }
 
     /// Sends a reset that arrives `after` microseconds from now.
-    fn give_up(&mut self, id: u64, call: Exchange, way: Direction, after: u64) {
-        let at = (self.now + after).max(call.last[way as usize]);
+    fn reset_after(&mut self, id: u64, call: Exchange, direction: Direction, after: u64) {
+        let at = (self.now + after).max(call.last[direction as usize]);
         self.calls.insert(id, call);
         let unit = Unit::Reset(Status::unavailable("connection closed by the other end"));
-        self.put(at, id, way, unit);
+        self.enqueue(at, id, direction, unit);
     }
 
     fn take_calls(&mut self, which: impl Fn(&Exchange) -> bool) -> Vec<(u64, Exchange)> {
@@ -468,13 +468,13 @@ impl Inner {
     }
 
     fn delay(&mut self) -> u64 {
-        let Weather { usual: (least, most), delayed, delay } = self.weather;
-        match self.dice.below(1000) < delayed {
+        let Latency { usual: (min, max), delayed, delay } = self.latency;
+        match self.rng.below(1000) < delayed {
             true => {
-                *self.met.entry("message delayed").or_default() += 1;
-                self.dice.between(most, most + delay)
+                *self.event_counts.entry("message delayed").or_default() += 1;
+                self.rng.between(max, max + delay)
             }
-            false => self.dice.between(least, most),
+            false => self.rng.between(min, max),
         }
     }
 }
@@ -484,15 +484,15 @@ impl Exchange {
         if let Some(head) = self.head.take() {
             let _ = head.send(Err(status.clone()));
         }
-        if let Some(answer) = self.answer.take() {
-            let _ = answer.send(Err(status));
+        if let Some(response) = self.response.take() {
+            let _ = response.send(Err(status));
         }
     }
 }
 
-impl Simulated for Outlet {
+impl Simulated for Interface {
     fn open(&self, address: &str) -> GrpcChannel {
-        call::way(self.clone(), address)
+        call::channel(self.clone(), address)
     }
 
     fn is_refused(&self, address: &str) -> BoxFuture<'static, bool> {
@@ -502,12 +502,12 @@ impl Simulated for Outlet {
             inner.cuts.contains_key(&(self.from, host))
                 || inner.cuts.contains_key(&(host, self.from))
         };
-        let silent = host.is_none_or(cut);
+        let unreachable = host.is_none_or(cut);
         let refused = host
             .and_then(|host| inner.hosts.get(&host))
             .is_some_and(|host| host.arrivals.is_none() && host.refuses);
         Box::pin(async move {
-            if silent {
+            if unreachable {
                 return std::future::pending().await;
             }
             tokio::time::sleep(Duration::from_millis(1)).await;

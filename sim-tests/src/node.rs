@@ -23,10 +23,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::dice::Dice;
+use crate::rng::Rng;
 use crate::journal::Journal;
-use crate::network::{Network, answer};
-use crate::planted::Plant;
+use crate::network::{Network, serve};
+use crate::planted::PlantedBug;
 
 pub const TOKEN: &str = "one token for all";
 /// Unix time at which the simulation starts, in milliseconds.
@@ -50,26 +50,26 @@ pub struct Settings {
 /// One controller process, from start to exit.
 pub struct Node {
     runtime: Option<Runtime>,
-    began: u64,
-    born: Instant,
+    started_at: u64,
+    start_instant: Instant,
     /// Clock rate relative to simulated time, in millionths.
-    rate: u64,
-    said: Arc<Mutex<Said>>,
+    clock_rate: u64,
+    shared: Arc<Mutex<Shared>>,
     stop: CancellationToken,
     /// Maximum extra latency of each disk operation, in microseconds.
-    pub slowness: Arc<AtomicU64>,
+    pub disk_latency: Arc<AtomicU64>,
 }
 
 /// State that the controller's task shares with the simulation.
 #[derive(Default)]
-struct Said {
+struct Shared {
     raft: Option<Raft>,
     /// The reason for the process's exit.
-    ended: Option<String>,
+    exit_reason: Option<String>,
 }
 
 /// Parameters for starting a controller process.
-pub struct Birth {
+pub struct StartParams {
     pub id: NodeId,
     pub address: String,
     pub data_dir: PathBuf,
@@ -78,34 +78,34 @@ pub struct Birth {
     pub journal: Journal,
     pub now: u64,
     /// Offset of the wall clock ahead of simulated time, in milliseconds.
-    pub wall_ahead: u64,
-    pub rate: u64,
+    pub clock_offset: u64,
+    pub clock_rate: u64,
     pub feature_level: u32,
-    pub plant: Option<Plant>,
-    pub dice: Dice,
+    pub plant: Option<PlantedBug>,
+    pub rng: Rng,
 }
 
 impl Node {
-    pub fn start(birth: Birth) -> Node {
+    pub fn start(params: StartParams) -> Node {
         let runtime = Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
             .build()
             .expect("cannot build the Tokio runtime");
-        let said = Arc::new(Mutex::new(Said::default()));
+        let shared = Arc::new(Mutex::new(Shared::default()));
         let stop = CancellationToken::new();
-        let slowness = Arc::new(AtomicU64::new(0));
-        let (now, rate) = (birth.now, birth.rate);
-        let born = runtime.block_on(async { Instant::now() });
-        runtime.spawn(live(birth, said.clone(), stop.clone(), slowness.clone()));
-        Node { runtime: Some(runtime), began: now, born, rate, said, stop, slowness }
+        let disk_latency = Arc::new(AtomicU64::new(0));
+        let (now, clock_rate) = (params.now, params.clock_rate);
+        let start_instant = runtime.block_on(async { Instant::now() });
+        runtime.spawn(run_controller(params, shared.clone(), stop.clone(), disk_latency.clone()));
+        Node { runtime: Some(runtime), started_at: now, start_instant, clock_rate, shared, stop, disk_latency }
     }
 
     /// Runs the controller up to `until`. After a pause its clock jumps, as it does after SIGSTOP and SIGCONT.
     pub fn run(&self, until: u64, was_paused: bool) {
         let Some(runtime) = &self.runtime else { return };
-        let age = (until - self.began) * self.rate / 1_000_000;
-        let target = self.born + Duration::from_micros(age);
+        let age = (until - self.started_at) * self.clock_rate / 1_000_000;
+        let target = self.start_instant + Duration::from_micros(age);
         runtime.block_on(async {
             if was_paused {
                 let behind = target.saturating_duration_since(Instant::now());
@@ -116,18 +116,18 @@ impl Node {
     }
 
     pub fn raft(&self) -> Option<Raft> {
-        self.said().raft.clone()
+        self.shared().raft.clone()
     }
 
     /// Inspects the Raft replica inside the node's runtime, so that the node's own clock applies.
-    pub fn look<T>(&self, look: impl FnOnce(&Raft) -> T) -> Option<T> {
+    pub fn inspect<T>(&self, inspect: impl FnOnce(&Raft) -> T) -> Option<T> {
         let _time = self.runtime.as_ref()?.enter();
-        self.raft().map(|raft| look(&raft))
+        self.raft().map(|raft| inspect(&raft))
     }
 
     /// Returns the reason if the process has exited by itself.
-    pub fn ended(&self) -> Option<String> {
-        self.said().ended.clone()
+    pub fn exit_reason(&self) -> Option<String> {
+        self.shared().exit_reason.clone()
     }
 
     /// Spawns a task on the node's runtime.
@@ -138,43 +138,43 @@ impl Node {
     }
 
     /// Requests a graceful shutdown. [`Self::exit_reason`] reports its completion.
-    pub fn ask_to_stop(&self) {
+    pub fn request_shutdown(&self) {
         self.stop.cancel();
     }
 
-    fn said(&self) -> std::sync::MutexGuard<'_, Said> {
-        self.said.lock().unwrap_or_else(PoisonError::into_inner)
+    fn shared(&self) -> std::sync::MutexGuard<'_, Shared> {
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for Node {
     /// Drops all tasks without warning, like SIGKILL.
     fn drop(&mut self) {
-        self.said().raft = None;
+        self.shared().raft = None;
         drop(self.runtime.take());
     }
 }
 
-async fn live(
-    birth: Birth,
-    said: Arc<Mutex<Said>>,
+async fn run_controller(
+    params: StartParams,
+    shared: Arc<Mutex<Shared>>,
     stop: CancellationToken,
-    slowness: Arc<AtomicU64>,
+    disk_latency: Arc<AtomicU64>,
 ) {
-    let (network, journal, id) = (birth.network.clone(), birth.journal.clone(), birth.id);
-    let mut arrivals = network.listen(id, &birth.address);
-    let clock = clock(&birth);
-    let ways = Connector::Simulated(network.outlet(id));
+    let (network, journal, id) = (params.network.clone(), params.journal.clone(), params.id);
+    let mut arrivals = network.listen(id, &params.address);
+    let clock = clock(&params);
+    let connector = Connector::Simulated(network.interface(id));
     let end = {
-        let (said, journal) = (said.clone(), journal.clone());
-        move |why: String| {
-            journal.note(format!("{id} exits: {why}"));
-            let mut said = said.lock().unwrap_or_else(PoisonError::into_inner);
-            said.ended.get_or_insert(why);
+        let (shared, journal) = (shared.clone(), journal.clone());
+        move |reason: String| {
+            journal.trace(format!("{id} exits: {reason}"));
+            let mut shared = shared.lock().unwrap_or_else(PoisonError::into_inner);
+            shared.exit_reason.get_or_insert(reason);
         }
     };
-    let (told, plant) = (end.clone(), birth.plant);
-    let settings = birth.settings;
+    let (report_exit, plant) = (end.clone(), params.plant);
+    let settings = params.settings;
     let config = Config {
         heartbeat: settings.heartbeat,
         election_min: settings.election_min,
@@ -184,33 +184,33 @@ async fn live(
         purge_batch: settings.purge_batch,
         recent_bytes: settings.recent_bytes,
         longest_log: settings.longest_log,
-        feature_level: birth.feature_level,
+        feature_level: params.feature_level,
         clock: clock.clone(),
         on_fatal: Arc::new(move |fatal| {
-            if plant != Some(Plant::FatalIgnored) {
-                told(format!("fatal {}: {}", fatal.exit_code, fatal.message));
+            if plant != Some(PlantedBug::FatalIgnored) {
+                report_exit(format!("fatal {}: {}", fatal.exit_code, fatal.message));
             }
         }),
-        hands: BlockingExecutor::Turns(turns(birth.dice, slowness)),
-        ways: ways.clone(),
-        ..Config::new(id, birth.data_dir, settings.peers, Some(String::from(TOKEN)))
+        hands: BlockingExecutor::Turns(blocking_durations(params.rng, disk_latency)),
+        ways: connector.clone(),
+        ..Config::new(id, params.data_dir, settings.peers, Some(String::from(TOKEN)))
     };
     let raft = match Raft::open(config).await {
         Ok(raft) => raft,
         Err(error) => return end(format!("cannot open: {error}")),
     };
-    said.lock().unwrap_or_else(PoisonError::into_inner).raft = Some(raft.clone());
+    shared.lock().unwrap_or_else(PoisonError::into_inner).raft = Some(raft.clone());
     let stopping = CancellationToken::new();
     let lease = Lease { length: settings.lease };
     let token = Some(String::from(TOKEN));
-    let seat = ControllerServices::start(raft.clone(), clock, lease, token, 0, ways, &stopping);
-    let routes = seat.services.into_routes();
+    let controller = ControllerServices::start(raft.clone(), clock, lease, token, 0, connector, &stopping);
+    let routes = controller.services.into_routes();
     loop {
         tokio::select! {
             biased;
             () = stop.cancelled() => break,
             arrival = arrivals.recv() => match arrival {
-                Some(arrival) => answer(&network, arrival, routes.clone()),
+                Some(arrival) => serve(&network, arrival, routes.clone()),
                 None => return,
             }
         }
@@ -227,17 +227,17 @@ async fn live(
     }
 }
 
-fn clock(birth: &Birth) -> Clock {
-    let born = Instant::now();
-    let base = birth.now / 1000;
-    let behind = if birth.plant == Some(Plant::ClockBehind) { 3_600_000 } else { 0 };
-    let ahead = Timestamp(EPOCH_MS + birth.wall_ahead - behind);
-    let plant = birth.plant;
+fn clock(params: &StartParams) -> Clock {
+    let start_instant = Instant::now();
+    let base = params.now / 1000;
+    let behind = if params.plant == Some(PlantedBug::ClockBehind) { 3_600_000 } else { 0 };
+    let ahead = Timestamp(EPOCH_MS + params.clock_offset - behind);
+    let plant = params.plant;
     let boot = move || {
-        let age = born.elapsed().as_millis() as u64;
+        let age = start_instant.elapsed().as_millis() as u64;
         Millis(match plant {
-            Some(Plant::LeaseClockStands) => base,
-            Some(Plant::ClockSlow) => base + age / 2,
+            Some(PlantedBug::LeaseClockStands) => base,
+            Some(PlantedBug::ClockSlow) => base + age / 2,
             _ => base + age,
         })
     };
@@ -245,15 +245,15 @@ fn clock(birth: &Birth) -> Clock {
 }
 
 /// Returns a function that draws the duration of each blocking operation.
-fn turns(dice: Dice, slowness: Arc<AtomicU64>) -> Arc<dyn Fn() -> Duration + Send + Sync> {
-    let dice = Mutex::new(dice);
+fn blocking_durations(rng: Rng, disk_latency: Arc<AtomicU64>) -> Arc<dyn Fn() -> Duration + Send + Sync> {
+    let rng = Mutex::new(rng);
     Arc::new(move || {
-        let mut dice = dice.lock().unwrap_or_else(PoisonError::into_inner);
-        let usual = dice.between(50, 2000);
-        let rare = if dice.one_in(100) { dice.between(1_000, 60_000) } else { 0 };
-        let slow = match slowness.load(Ordering::Relaxed) {
+        let mut rng = rng.lock().unwrap_or_else(PoisonError::into_inner);
+        let usual = rng.between(50, 2000);
+        let rare = if rng.one_in(100) { rng.between(1_000, 60_000) } else { 0 };
+        let slow = match disk_latency.load(Ordering::Relaxed) {
             0 => 0,
-            slowness => dice.below(slowness),
+            disk_latency => rng.below(disk_latency),
         };
         Duration::from_micros(usual + rare + slow)
     })

@@ -16,12 +16,12 @@ use crate::node::EPOCH_MS;
 /// The invariant checker. Clones share their state.
 #[derive(Clone)]
 pub struct Oracle {
-    known: Arc<Mutex<Known>>,
+    known: Arc<Mutex<Observations>>,
     journal: Journal,
 }
 
 #[derive(Default)]
-struct Known {
+struct Observations {
     /// The time at which each submission was first sent, by job name.
     sent: BTreeMap<String, u64>,
     /// Names of submissions that count as acknowledged although their job id is unknown.
@@ -32,7 +32,7 @@ struct Known {
     newest: u64,
     leaders: BTreeMap<u64, NodeId>,
     hashes: BTreeMap<u64, (NodeId, String)>,
-    looked_at: BTreeMap<NodeId, u64>,
+    last_checked: BTreeMap<NodeId, u64>,
     /// The feature levels above 1 that the cluster has reached.
     levels: BTreeSet<u32>,
     /// The first replica checked at the end, and its member list as `(id, is_voter)`.
@@ -58,7 +58,7 @@ impl Oracle {
         known.newest = known.newest.max(job.0);
         drop(known);
         if let Some(before) = before.filter(|before| *before != job) {
-            self.journal.violate(format!("{name} was acknowledged as {before} and as {job}"));
+            self.journal.report_violation(format!("{name} was acknowledged as {before} and as {job}"));
         }
     }
 
@@ -72,9 +72,9 @@ impl Oracle {
     }
 
     /// Checks a linearizable read that returned job `shown` and started when job `newest` was already known.
-    pub fn has_read(&self, newest: u64, shown: u64) {
+    pub fn check_read(&self, newest: u64, shown: u64) {
         if shown < newest {
-            self.journal.violate(format!(
+            self.journal.report_violation(format!(
                 "stale read: the newest job was {shown}, but job {newest} was already known"
             ));
         }
@@ -87,7 +87,7 @@ impl Oracle {
     }
 
     /// Checks a replica between steps: one leader per term, and equal state hashes at equal log indexes.
-    pub fn look(&self, id: NodeId, raft: &Raft) {
+    pub fn check_replica(&self, id: NodeId, raft: &Raft) {
         let (leads, term) = {
             let now = raft.leadership();
             let now = now.borrow();
@@ -95,42 +95,42 @@ impl Oracle {
         };
         if leads {
             let leader = *self.lock().leaders.entry(term).or_insert_with(|| {
-                self.journal.note(format!("{id} leads in term {term}"));
-                self.journal.met("leader");
+                self.journal.trace(format!("{id} leads in term {term}"));
+                self.journal.count("leader");
                 id
             });
             if leader != id {
-                self.journal.violate(format!("{leader} and {id} both lead in term {term}"));
+                self.journal.report_violation(format!("{leader} and {id} both lead in term {term}"));
             }
         }
         let applied = *raft.applied().borrow();
-        if self.lock().looked_at.insert(id, applied) == Some(applied) || applied == 0 {
+        if self.lock().last_checked.insert(id, applied) == Some(applied) || applied == 0 {
             return;
         }
-        self.compare(id, raft);
+        self.compare_hash(id, raft);
     }
 
     /// Checks that the cluster's feature level does not exceed the level that this controller supports.
-    pub fn look_at_the_level(&self, id: NodeId, understands: u32, raft: &Raft) {
+    pub fn check_feature_level(&self, id: NodeId, supported: u32, raft: &Raft) {
         let level = raft.read(|state| state.counters.feature_level);
-        if level > understands {
-            self.journal.violate(format!(
-                "{id} supports feature level {understands}, but is at level {level}"
+        if level > supported {
+            self.journal.report_violation(format!(
+                "{id} supports feature level {supported}, but is at level {level}"
             ));
         }
         if level > 1 && self.lock().levels.insert(level) {
-            self.journal.met("feature level raised");
+            self.journal.count("feature level raised");
         }
     }
 
-    fn compare(&self, id: NodeId, raft: &Raft) {
+    fn compare_hash(&self, id: NodeId, raft: &Raft) {
         let status = raft.status();
         let Some(index) = status.applied else { return };
-        self.journal.note(format!("{id} applied {index} {}", &status.state_hash[..8]));
+        self.journal.trace(format!("{id} applied {index} {}", &status.state_hash[..8]));
         let known = self.lock().hashes.get(&index).cloned();
         match known {
             Some((other, hash)) if hash != status.state_hash => {
-                self.journal.violate(format!(
+                self.journal.report_violation(format!(
                     "{other} and {id} have different state hashes at entry {index}"
                 ));
             }
@@ -142,40 +142,40 @@ impl Oracle {
     }
 
     /// Checks a replica's jobs and members after all replicas have converged.
-    pub fn look_at_the_end(&self, id: NodeId, raft: &Raft) {
+    pub fn check_final_state(&self, id: NodeId, raft: &Raft) {
         let known = self.lock();
-        let mut faults = Vec::new();
+        let mut violations = Vec::new();
         raft.read(|state| {
             let mut names: BTreeMap<&str, JobId> = BTreeMap::new();
             for (job, row) in state.jobs.iter() {
                 let name = row.spec.name.as_str();
                 match known.sent.get(name) {
                     None => {
-                        faults.push(format!("{id} has {job}, `{name}`, which nobody submitted"))
+                        violations.push(format!("{id} has {job}, `{name}`, which nobody submitted"))
                     }
                     Some(sent) if row.submitted_at < earliest(*sent) => {
-                        faults.push(format!("{id} has `{name}` as submitted before it was sent"));
+                        violations.push(format!("{id} has `{name}` as submitted before it was sent"));
                     }
                     Some(_) => {}
                 }
                 if let Some(other) = names.insert(name, *job) {
-                    faults.push(format!("{id} has `{name}` twice: {other} and {job}"));
+                    violations.push(format!("{id} has `{name}` twice: {other} and {job}"));
                 }
             }
             for (name, job) in &known.acknowledged {
                 if names.get(name.as_str()) != Some(job) {
                     let found = names.get(name.as_str());
-                    faults.push(format!("{id} lost `{name}`, acknowledged as {job}: {found:?}"));
+                    violations.push(format!("{id} lost `{name}`, acknowledged as {job}: {found:?}"));
                 }
             }
             for name in &known.promised {
                 if !names.contains_key(name.as_str()) {
-                    faults.push(format!("{id} lost `{name}`, which was acknowledged"));
+                    violations.push(format!("{id} lost `{name}`, which was acknowledged"));
                 }
             }
             for job in &known.cancelled {
                 if state.jobs.get(job).is_some_and(|row| !row.is_finished()) {
-                    faults.push(format!("{id} does not know that {job} was cancelled"));
+                    violations.push(format!("{id} does not know that {job} was cancelled"));
                 }
             }
         });
@@ -183,17 +183,17 @@ impl Oracle {
         let members: Vec<(NodeId, bool)> =
             raft.status().members.iter().map(|member| (member.id, member.voter)).collect();
         let mut known = self.lock();
-        let (other, theirs) = known.members.get_or_insert((id, members.clone())).clone();
+        let (other, expected) = known.members.get_or_insert((id, members.clone())).clone();
         drop(known);
-        if theirs != members {
-            faults.push(format!("{other} has the members {theirs:?}, and {id} has {members:?}"));
+        if expected != members {
+            violations.push(format!("{other} has the members {expected:?}, and {id} has {members:?}"));
         }
-        for fault in faults {
-            self.journal.violate(fault);
+        for violation in violations {
+            self.journal.report_violation(violation);
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, Observations> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

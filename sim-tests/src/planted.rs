@@ -8,7 +8,7 @@ use clap::ValueEnum;
 use rusqlite::{Connection, params};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum Plant {
+pub enum PlantedBug {
     // Bugs in the disk, or in the store's use of it.
     /// Entries and votes are acknowledged before they are on the disk (robustmq PR #2039, etcd #14370).
     LogNotSynced,
@@ -162,18 +162,18 @@ pub enum Plant {
     CancelMisdirected,
 }
 
-impl Plant {
+impl PlantedBug {
     pub fn name(self) -> String {
         let value = self.to_possible_value().expect("clap skips no variant");
         value.get_name().to_owned()
     }
 
-    pub fn forgets_sync_of(self, file: &str) -> bool {
+    pub fn skips_sync_of(self, file: &str) -> bool {
         match self {
-            Plant::LogNotSynced => file.starts_with("log.db"),
-            Plant::StateNotSynced => file.starts_with("state-"),
-            Plant::IdentityNotSynced => file.starts_with("node.json"),
-            Plant::SyncLies => true,
+            PlantedBug::LogNotSynced => file.starts_with("log.db"),
+            PlantedBug::StateNotSynced => file.starts_with("state-"),
+            PlantedBug::IdentityNotSynced => file.starts_with("node.json"),
+            PlantedBug::SyncLies => true,
             _ => false,
         }
     }
@@ -184,11 +184,11 @@ impl Plant {
     /// Fails if the disk returns an error or the data to damage does not exist yet.
     pub fn tamper(self, dir: &Path, earlier: &Path) -> Result<(), Box<dyn std::error::Error>> {
         match self {
-            Plant::VoteForgotten => rewrite_head(dir, |head| {
+            PlantedBug::VoteForgotten => rewrite_head(dir, |head| {
                 head.vote = head.vote.map(|[term, node, _]| [term.saturating_sub(1), node, 0]);
             }),
-            Plant::VoteDropped => rewrite_head(dir, |head| head.vote = None),
-            Plant::CommittedTooFar => {
+            PlantedBug::VoteDropped => rewrite_head(dir, |head| head.vote = None),
+            PlantedBug::CommittedTooFar => {
                 let last = open(dir, "log.db")?.query_row(
                     "SELECT term, idx FROM entries ORDER BY idx DESC LIMIT 1",
                     [],
@@ -196,19 +196,19 @@ impl Plant {
                 )?;
                 rewrite_head(dir, |head| head.committed = Some(last))
             }
-            Plant::PurgeForgotten => rewrite_head(dir, |head| head.purged = None),
-            Plant::LogTailLost => Ok(open(dir, "log.db")?.execute_batch(
+            PlantedBug::PurgeForgotten => rewrite_head(dir, |head| head.purged = None),
+            PlantedBug::LogTailLost => Ok(open(dir, "log.db")?.execute_batch(
                 "DELETE FROM entries WHERE idx > (SELECT max(idx) - 2 FROM entries)",
             )?),
-            Plant::LogHole => Ok(open(dir, "log.db")?.execute_batch(
+            PlantedBug::LogHole => Ok(open(dir, "log.db")?.execute_batch(
                 "DELETE FROM entries WHERE idx = (SELECT max(idx) - 1 FROM entries)",
             )?),
-            Plant::EntryBlanked => rewrite_the_newest_entry(dir, 0),
-            Plant::EntryOfALaterTerm => rewrite_the_newest_entry(dir, 1),
-            Plant::LogJournalGone => Ok(fs::remove_file(dir.join("log.db-wal"))?),
-            Plant::LogFileEmpty => Ok(fs::write(dir.join("log.db"), [])?),
-            Plant::IdentityGone => Ok(fs::remove_file(dir.join("node.json"))?),
-            Plant::IndexAdopted => {
+            PlantedBug::EntryBlanked => blank_last_entry(dir, 0),
+            PlantedBug::EntryOfALaterTerm => blank_last_entry(dir, 1),
+            PlantedBug::LogJournalGone => Ok(fs::remove_file(dir.join("log.db-wal"))?),
+            PlantedBug::LogFileEmpty => Ok(fs::write(dir.join("log.db"), [])?),
+            PlantedBug::IdentityGone => Ok(fs::remove_file(dir.join("node.json"))?),
+            PlantedBug::IndexAdopted => {
                 let last: i64 =
                     open(dir, "log.db")?
                         .query_row("SELECT max(idx) FROM entries", [], |row| row.get(0))?;
@@ -216,7 +216,7 @@ impl Plant {
                     .execute("UPDATE meta SET value = ?1 WHERE key = 'applied_index'", [last])
                     .map(drop)?)
             }
-            Plant::PurgedTooFar => {
+            PlantedBug::PurgedTooFar => {
                 let log = open(dir, "log.db")?;
                 let applied: i64 = open(dir, "state.db")?.query_row(
                     "SELECT value FROM meta WHERE key = 'applied_index'",
@@ -231,37 +231,37 @@ impl Plant {
                 log.execute("DELETE FROM entries WHERE idx <= ?1", [applied + 1])?;
                 rewrite_head(dir, |head| head.purged = Some([term, applied as u64 + 1, 0]))
             }
-            Plant::AppliedTwice => change_state(
+            PlantedBug::AppliedTwice => change_state(
                 dir,
                 "UPDATE meta SET value = value - 3 WHERE key = 'applied_index' AND value > 5",
             ),
-            Plant::EntrySkipped => {
+            PlantedBug::EntrySkipped => {
                 change_state(dir, "UPDATE meta SET value = value + 1 WHERE key = 'applied_index'")
             }
-            Plant::RowLost => change_state(
+            PlantedBug::RowLost => change_state(
                 dir,
                 "DELETE FROM tasks WHERE job = (SELECT max(id) FROM jobs); \
                  DELETE FROM jobs WHERE id = (SELECT max(id) FROM jobs)",
             ),
-            Plant::KeysForgotten => change_state(dir, "DELETE FROM idempotency_keys"),
-            Plant::CountersReset => change_state(
+            PlantedBug::KeysForgotten => change_state(dir, "DELETE FROM idempotency_keys"),
+            PlantedBug::CountersReset => change_state(
                 dir,
                 "UPDATE meta SET value = json_set(value, '$.jobs_submitted', \
                  max(0, json_extract(value, '$.jobs_submitted') - 2)) WHERE key = 'counters'",
             ),
-            Plant::NumbersReused => change_state(
+            PlantedBug::NumbersReused => change_state(
                 dir,
                 "UPDATE meta SET value = json_set(value, '$.jobs_submitted', \
                  max(0, json_extract(value, '$.jobs_submitted') / 2)) WHERE key = 'counters'",
             ),
-            Plant::HashForgotten => {
+            PlantedBug::HashForgotten => {
                 change_state(dir, "UPDATE meta SET value = zeroblob(32) WHERE key = 'state_hash'")
             }
-            Plant::MembershipForgotten => {
+            PlantedBug::MembershipForgotten => {
                 change_state(dir, "UPDATE meta SET value = x'' WHERE key = 'membership'")
             }
-            Plant::DiskRolledBack => Ok(roll_back(dir, earlier)?),
-            Plant::WipedAndBack => Ok(clear(dir)?),
+            PlantedBug::DiskRolledBack => Ok(roll_back(dir, earlier)?),
+            PlantedBug::WipedAndBack => Ok(clear(dir)?),
             _ => Ok(()),
         }
     }
@@ -272,14 +272,14 @@ impl Plant {
     /// Fails if the file is not a snapshot.
     pub fn tamper_snapshot(self, file: &Path) -> Result<(), rusqlite::Error> {
         let statements = match self {
-            Plant::SnapshotWithoutLastRow => {
+            PlantedBug::SnapshotWithoutLastRow => {
                 "DELETE FROM tasks WHERE job = (SELECT max(id) FROM jobs); \
                  DELETE FROM jobs WHERE id = (SELECT max(id) FROM jobs)"
             }
-            Plant::SnapshotAppliedTwice => {
+            PlantedBug::SnapshotAppliedTwice => {
                 "UPDATE meta SET value = value - 3 WHERE key = 'applied_index' AND value > 5"
             }
-            Plant::SnapshotOtherHash => {
+            PlantedBug::SnapshotOtherHash => {
                 "UPDATE meta SET value = zeroblob(32) WHERE key = 'state_hash'"
             }
             _ => return Ok(()),
@@ -335,13 +335,13 @@ fn rewrite_head(
             let number = |column| {
                 Ok::<_, rusqlite::Error>(row.get::<_, Option<i64>>(column)?.map(|it| it as u64))
             };
-            let place = |term: Option<u64>, index: Option<u64>| Some([term?, index?, 0]);
-            let vote = place(number(0)?, number(1)?);
+            let log_id = |term: Option<u64>, index: Option<u64>| Some([term?, index?, 0]);
+            let vote = log_id(number(0)?, number(1)?);
             let committed = number(2)?.unwrap_or_default();
             Ok(Head {
                 vote: vote.map(|[term, node, _]| [term, node, committed]),
-                purged: place(number(3)?, number(4)?),
-                committed: place(number(5)?, number(6)?),
+                purged: log_id(number(3)?, number(4)?),
+                committed: log_id(number(5)?, number(6)?),
             })
         },
     )?;
@@ -365,7 +365,7 @@ fn rewrite_head(
 }
 
 /// Replaces the newest log entry with a blank one whose term is higher by `later`.
-fn rewrite_the_newest_entry(dir: &Path, later: u64) -> Result<(), Box<dyn std::error::Error>> {
+fn blank_last_entry(dir: &Path, later: u64) -> Result<(), Box<dyn std::error::Error>> {
     let log = open(dir, "log.db")?;
     let (index, term): (u64, u64) =
         log.query_row("SELECT idx, term FROM entries ORDER BY idx DESC LIMIT 1", [], |row| {

@@ -16,30 +16,30 @@ use std::{
 use clap::ValueEnum as _;
 
 use crate::interposed;
-use crate::planted::Plant;
+use crate::planted::PlantedBug;
 use crate::sweep::Case;
 use crate::world::World;
 
 /// Runs one seed, prints a one-line result and exits.
-pub fn run(seed: u64, plant: Option<Plant>, story: bool) -> ExitCode {
-    show_logs(story);
-    watch(format!("seed {seed}"));
+pub fn run(seed: u64, plant: Option<PlantedBug>, verbose: bool) -> ExitCode {
+    show_logs(verbose);
+    start_watchdog(format!("seed {seed}"));
     let root = root();
-    let mut world = World::new(seed, plant, story, &root);
+    let mut world = World::new(seed, plant, verbose, &root);
     let outcome = world.run();
-    let mut met = world.journal.meetings();
-    met.extend(world.network.met());
-    met.extend(interposed::with_disks(|disks| std::mem::take(&mut disks.met)));
+    let mut event_counts = world.journal.event_counts();
+    event_counts.extend(world.network.event_counts());
+    event_counts.extend(interposed::with_disks(|disks| std::mem::take(&mut disks.event_counts)));
     let hash = world.journal.hash();
     let (now, sent) = (world.now / 1_000_000, world.network.sent());
-    let met: Vec<String> = met.iter().map(|(what, many)| format!("{what}={many}")).collect();
+    let event_counts: Vec<String> = event_counts.iter().map(|(event, count)| format!("{event}={count}")).collect();
     let verdict = match &outcome {
         Ok(()) => String::from("ok"),
-        Err(why) => format!("FAILED {}", why.replace('\n', " ")),
+        Err(reason) => format!("FAILED {}", reason.replace('\n', " ")),
     };
     println!(
         "seed {seed} trace {hash} seconds {now} units {sent} events {} : {verdict}",
-        met.join(",")
+        event_counts.join(",")
     );
     let _ = std::io::stdout().flush();
     let _ = std::fs::remove_dir_all(&root);
@@ -48,15 +48,15 @@ pub fn run(seed: u64, plant: Option<Plant>, story: bool) -> ExitCode {
 }
 
 /// Runs one sweep case, prints a one-line result and exits.
-pub fn sweep_case(case: Case, members: u64, plant: Option<Plant>, story: bool) -> ExitCode {
-    show_logs(story);
-    watch(format!("call {}", case.call));
+pub fn sweep_case(case: Case, members: u64, plant: Option<PlantedBug>, verbose: bool) -> ExitCode {
+    show_logs(verbose);
+    start_watchdog(format!("call {}", case.call));
     let root = root();
-    let mut world = World::for_sweep(case, members, plant, story, &root);
+    let mut world = World::for_sweep(case, members, plant, verbose, &root);
     let outcome = world.run_sweep();
     let verdict = match &outcome {
         Ok(end) => format!("ok, {end}"),
-        Err(why) => format!("FAILED {}", why.replace('\n', " ")),
+        Err(reason) => format!("FAILED {}", reason.replace('\n', " ")),
     };
     let calls = interposed::with_disks(|disks| disks.calls().to_owned());
     println!("trace {} calls {calls} : {verdict}", world.journal.hash());
@@ -66,11 +66,11 @@ pub fn sweep_case(case: Case, members: u64, plant: Option<Plant>, story: bool) -
 }
 
 /// Real-time limit for one run. It catches livelocks, in which simulated time stops advancing.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-fn watch(name: String) {
+fn start_watchdog(name: String) {
     thread::spawn(move || {
-        thread::sleep(PATIENCE);
+        thread::sleep(TIMEOUT);
         println!("{name} : FAILED timed out, probably in a livelock");
         std::process::exit(2);
     });
@@ -80,8 +80,8 @@ fn root() -> PathBuf {
     std::env::temp_dir().join(format!("drigs-simulation-{}", std::process::id()))
 }
 
-fn show_logs(story: bool) {
-    if story && std::env::var_os("RUST_LOG").is_some() {
+fn show_logs(verbose: bool) {
+    if verbose && std::env::var_os("RUST_LOG").is_some() {
         tracing_subscriber::fmt()
             .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
             .without_time()
@@ -92,18 +92,18 @@ fn show_logs(story: bool) {
 }
 
 /// A range of seeds.
-pub struct Many {
+pub struct SeedRange {
     pub first: u64,
     pub last: u64,
-    pub plant: Option<Plant>,
-    pub at_once: usize,
+    pub plant: Option<PlantedBug>,
+    pub parallel: usize,
     pub twice: bool,
     pub until_failure: bool,
 }
 
 /// Runs seeds against each planted bug until one detects it.
-pub fn plants(seeds: u64, only: &[Plant]) -> ExitCode {
-    let plants = if only.is_empty() { Plant::value_variants() } else { only };
+pub fn find_planted_bugs(seeds: u64, only: &[PlantedBug]) -> ExitCode {
+    let plants = if only.is_empty() { PlantedBug::value_variants() } else { only };
     let found = plants.iter().filter(|plant| is_found(**plant, seeds)).count();
     println!("{found} of {} planted bugs found", plants.len());
     match found == plants.len() {
@@ -112,21 +112,21 @@ pub fn plants(seeds: u64, only: &[Plant]) -> ExitCode {
     }
 }
 
-fn is_found(plant: Plant, seeds: u64) -> bool {
-    let many = Many {
+fn is_found(plant: PlantedBug, seeds: u64) -> bool {
+    let range = SeedRange {
         first: 1,
         last: seeds,
         plant: Some(plant),
-        at_once: 1,
+        parallel: 1,
         twice: false,
         until_failure: true,
     };
     let name = plant.name();
     for seed in 1..=seeds {
-        let line = many.check(seed);
+        let line = range.check(seed);
         if !line.ends_with(" : ok") {
-            let why = line.rsplit_once(" : ").map_or(line.as_str(), |(_, why)| why);
-            println!("{name} found by seed {seed}: {why}");
+            let reason = line.rsplit_once(" : ").map_or(line.as_str(), |(_, reason)| reason);
+            println!("{name} found by seed {seed}: {reason}");
             return true;
         }
     }
@@ -135,20 +135,20 @@ fn is_found(plant: Plant, seeds: u64) -> bool {
 }
 
 #[derive(Default)]
-struct Tally {
+struct Totals {
     done: u64,
     seconds: u64,
-    met: BTreeMap<String, u64>,
+    event_counts: BTreeMap<String, u64>,
     failed: BTreeMap<u64, String>,
 }
 
-impl Many {
+impl SeedRange {
     pub fn run(&self) -> ExitCode {
         let (next, stop) = (AtomicU64::new(self.first), AtomicBool::new(false));
-        let tally = Mutex::new(Tally::default());
+        let totals = Mutex::new(Totals::default());
         let began = Instant::now();
         thread::scope(|scope| {
-            for _ in 0..self.at_once.max(1) {
+            for _ in 0..self.parallel.max(1) {
                 scope.spawn(|| {
                     while !stop.load(Ordering::SeqCst) {
                         let seed = next.fetch_add(1, Ordering::SeqCst);
@@ -156,23 +156,23 @@ impl Many {
                             return;
                         }
                         let line = self.check(seed);
-                        let mut tally = tally.lock().unwrap_or_else(PoisonError::into_inner);
-                        if !tally.take(seed, &line) && self.until_failure {
+                        let mut totals = totals.lock().unwrap_or_else(PoisonError::into_inner);
+                        if !totals.record(seed, &line) && self.until_failure {
                             stop.store(true, Ordering::SeqCst);
                         }
                     }
                 });
             }
         });
-        let tally = tally.into_inner().unwrap_or_else(PoisonError::into_inner);
-        tally.print(began.elapsed().as_secs_f64())
+        let totals = totals.into_inner().unwrap_or_else(PoisonError::into_inner);
+        totals.print(began.elapsed().as_secs_f64())
     }
 
     /// Runs a seed in a child process, twice if requested, and returns its result line.
     fn check(&self, seed: u64) -> String {
-        let line = self.once(seed);
+        let line = self.run_once(seed);
         if self.twice {
-            let again = self.once(seed);
+            let again = self.run_once(seed);
             if again != line {
                 return format!("{line}\nseed {seed} : FAILED the second run differs:\n{again}");
             }
@@ -180,7 +180,7 @@ impl Many {
         line
     }
 
-    fn once(&self, seed: u64) -> String {
+    fn run_once(&self, seed: u64) -> String {
         let program = std::env::current_exe().expect("cannot find this executable");
         let mut command = Command::new(program);
         command.args(["run", &seed.to_string()]);
@@ -204,35 +204,35 @@ impl Many {
     }
 }
 
-impl Tally {
-    fn take(&mut self, seed: u64, line: &str) -> bool {
+impl Totals {
+    fn record(&mut self, seed: u64, line: &str) -> bool {
         self.done += 1;
         let mut words = line.split(' ');
         if words.by_ref().any(|word| word == "seconds") {
             self.seconds += words.next().and_then(|word| word.parse::<u64>().ok()).unwrap_or(0);
         }
         if let Some((_, rest)) = line.split_once(" events ") {
-            let met = rest.split(" : ").next().unwrap_or_default();
-            for (what, many) in met.split(',').filter_map(|part| part.split_once('=')) {
-                *self.met.entry(what.to_owned()).or_default() += many.parse::<u64>().unwrap_or(0);
+            let event_counts = rest.split(" : ").next().unwrap_or_default();
+            for (event, count) in event_counts.split(',').filter_map(|part| part.split_once('=')) {
+                *self.event_counts.entry(event.to_owned()).or_default() += count.parse::<u64>().unwrap_or(0);
             }
         }
-        let fine = line.ends_with(" : ok");
-        if !fine {
+        let passed = line.ends_with(" : ok");
+        if !passed {
             println!("{line}");
             self.failed.insert(seed, line.to_owned());
         }
-        fine
+        passed
     }
 
-    fn print(&self, took: f64) -> ExitCode {
-        println!("events: {:#?}", self.met);
+    fn print(&self, elapsed: f64) -> ExitCode {
+        println!("events: {:#?}", self.event_counts);
         println!(
-            "{} seeds, {} failed, {} simulated seconds in {took:.1} s: {:.0} seeds per minute",
+            "{} seeds, {} failed, {} simulated seconds in {elapsed:.1} s: {:.0} seeds per minute",
             self.done,
             self.failed.len(),
             self.seconds,
-            self.done as f64 * 60.0 / took
+            self.done as f64 * 60.0 / elapsed
         );
         if let Some(seed) = self.failed.keys().next() {
             println!("first failure: simulation run {seed} --story");

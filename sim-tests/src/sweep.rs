@@ -17,14 +17,14 @@ use std::{
 
 use clap::{Args, ValueEnum};
 
-use crate::planted::Plant;
+use crate::planted::PlantedBug;
 
 /// Id of the controller whose storage calls fail.
-pub const SWEPT: u64 = 1;
+pub const SWEPT_NODE: u64 = 1;
 
 /// The way in which a storage call fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum Harm {
+pub enum Failure {
     Error,
     NoSpace,
     /// The call transfers half of the bytes and returns that count.
@@ -52,7 +52,7 @@ pub enum Operation {
 #[derive(Clone, Copy, Debug)]
 pub struct Case {
     pub call: u64,
-    pub harm: Option<Harm>,
+    pub harm: Option<Failure>,
 }
 
 #[derive(Args)]
@@ -71,9 +71,9 @@ pub struct Sweep {
     every: usize,
     /// Use only these failure modes
     #[arg(long)]
-    harm: Vec<Harm>,
+    harm: Vec<Failure>,
     #[arg(long)]
-    plant: Option<Plant>,
+    plant: Option<PlantedBug>,
     /// Stop at the first violation
     #[arg(long)]
     until_failure: bool,
@@ -91,20 +91,20 @@ impl Operation {
     }
 }
 
-impl Harm {
+impl Failure {
     pub fn name(self) -> String {
         let value = self.to_possible_value().expect("clap skips no variant");
         value.get_name().to_owned()
     }
 
-    fn suits(self, operation: char) -> bool {
+    fn applies_to(self, operation: char) -> bool {
         match self {
-            Harm::Error => operation != 's',
-            Harm::CrashBefore | Harm::CrashAfter => true,
-            Harm::NoSpace => "owc".contains(operation),
-            Harm::Short => "rw".contains(operation),
-            Harm::Torn => operation == 'w',
-            Harm::SyncFails => operation == 's',
+            Failure::Error => operation != 's',
+            Failure::CrashBefore | Failure::CrashAfter => true,
+            Failure::NoSpace => "owc".contains(operation),
+            Failure::Short => "rw".contains(operation),
+            Failure::Torn => operation == 'w',
+            Failure::SyncFails => operation == 's',
         }
     }
 }
@@ -112,7 +112,7 @@ impl Harm {
 impl Sweep {
     pub fn run(&self) -> ExitCode {
         let began = Instant::now();
-        let listed = self.case(0, None);
+        let listed = self.run_case(0, None);
         let Some((_, calls)) = listed.split_once(" calls ") else {
             println!("the scenario fails without any fault: {listed}");
             return ExitCode::FAILURE;
@@ -121,15 +121,15 @@ impl Sweep {
         let mut cases = Vec::new();
         let chosen = calls.iter().enumerate().take(self.calls).skip(self.from.saturating_sub(1));
         let chosen = chosen.step_by(self.every);
-        let many = chosen.len();
+        let count = chosen.len();
         for (number, operation) in chosen {
-            let wanted = |harm: &&Harm| self.harm.is_empty() || self.harm.contains(harm);
-            let suiting = Harm::value_variants().iter().filter(|harm| harm.suits(*operation));
-            let suiting = suiting.filter(wanted);
-            cases.extend(suiting.map(|harm| (number as u64 + 1, *harm)));
+            let wanted = |harm: &&Failure| self.harm.is_empty() || self.harm.contains(harm);
+            let applicable = Failure::value_variants().iter().filter(|harm| harm.applies_to(*operation));
+            let applicable = applicable.filter(wanted);
+            cases.extend(applicable.map(|harm| (number as u64 + 1, *harm)));
         }
         let next = AtomicUsize::new(0);
-        let tally: Mutex<BTreeMap<(String, String), u64>> = Mutex::default();
+        let totals: Mutex<BTreeMap<(String, String), u64>> = Mutex::default();
         thread::scope(|scope| {
             for _ in 0..2 {
                 scope.spawn(|| {
@@ -139,29 +139,29 @@ impl Sweep {
                         if number > 0 && number.is_multiple_of(100) {
                             eprintln!("{number} of {} cases: at call {call}", cases.len());
                         }
-                        let line = self.case(*call, Some(*harm));
-                        let end = line.rsplit_once(" : ok, ").map_or("violation", |(_, end)| end);
-                        if end == "violation" {
+                        let line = self.run_case(*call, Some(*harm));
+                        let outcome = line.rsplit_once(" : ok, ").map_or("violation", |(_, outcome)| outcome);
+                        if outcome == "violation" {
                             println!("call {call} {}: {line}", harm.name());
                             if self.until_failure {
                                 next.store(cases.len(), Ordering::SeqCst);
                             }
                         }
-                        let mut tally = tally.lock().unwrap_or_else(PoisonError::into_inner);
-                        *tally.entry((harm.name(), end.to_owned())).or_default() += 1;
+                        let mut totals = totals.lock().unwrap_or_else(PoisonError::into_inner);
+                        *totals.entry((harm.name(), outcome.to_owned())).or_default() += 1;
                     }
                 });
             }
         });
-        let tally = tally.into_inner().unwrap_or_else(PoisonError::into_inner);
-        for ((harm, end), many) in &tally {
-            println!("{harm:>12} {many:>5} {end}");
+        let totals = totals.into_inner().unwrap_or_else(PoisonError::into_inner);
+        for ((harm, outcome), count) in &totals {
+            println!("{harm:>12} {count:>5} {outcome}");
         }
-        let done: u64 = tally.values().sum();
+        let done: u64 = totals.values().sum();
         let violations =
-            tally.iter().filter(|it| it.0.1 == "violation").map(|it| it.1).sum::<u64>();
+            totals.iter().filter(|it| it.0.1 == "violation").map(|it| it.1).sum::<u64>();
         println!(
-            "{many} of {} calls, {done} cases, {violations} violations in {:.0} s",
+            "{count} of {} calls, {done} cases, {violations} violations in {:.0} s",
             calls.len(),
             began.elapsed().as_secs_f64()
         );
@@ -172,7 +172,7 @@ impl Sweep {
     }
 
     /// Runs a case in a child process and returns its result line.
-    fn case(&self, call: u64, harm: Option<Harm>) -> String {
+    fn run_case(&self, call: u64, harm: Option<Failure>) -> String {
         let program = std::env::current_exe().expect("cannot find this executable");
         let mut command = Command::new(program);
         command.args(["sweep-case", &call.to_string(), "--members", &self.members.to_string()]);

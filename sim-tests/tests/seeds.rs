@@ -2,42 +2,42 @@
 
 use std::{env, process::Command};
 
-fn simulation(words: &[&str]) -> (bool, String) {
+fn simulation(args: &[&str]) -> (bool, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_simulation"))
-        .args(words)
+        .args(args)
         .output()
         .expect("the program starts");
-    let said = [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
-    (output.status.success(), said.concat())
+    let printed = [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+    (output.status.success(), printed.concat())
 }
 
 /// Set `DRIGS_SEEDS=1000` to run more seeds.
 #[test]
-fn nothing_that_is_promised_breaks_at_any_seed() {
+fn invariants_hold_for_every_seed() {
     let seeds = env::var("DRIGS_SEEDS").unwrap_or_else(|_| String::from("60"));
     let last: u64 = seeds.rsplit('.').next().and_then(|it| it.parse().ok()).unwrap_or(60);
-    let (passed, said) = simulation(&["many", "1", &last.to_string()]);
-    assert!(passed && said.contains(&format!("{last} seeds, 0 failed")), "{said}");
+    let (passed, printed) = simulation(&["many", "1", &last.to_string()]);
+    assert!(passed && printed.contains(&format!("{last} seeds, 0 failed")), "{printed}");
 }
 
 /// Regression: a rollback journal outlived its database in a power cut, and was rolled back into the next received snapshot.
 #[test]
-fn seeds_that_once_found_something_find_nothing_any_more() {
+fn regression_seeds_pass() {
     for seed in ["604", "1159", "1357"] {
-        let (passed, said) = simulation(&["run", seed]);
-        assert!(passed, "{said}");
+        let (passed, printed) = simulation(&["run", seed]);
+        assert!(passed, "{printed}");
     }
 }
 
 #[test]
-fn a_seed_is_the_same_run_each_time() {
-    let (passed, said) = simulation(&["replay", "--seeds", "12"]);
-    assert!(passed && said.contains("12 seeds, 0 failed"), "{said}");
+fn runs_are_deterministic() {
+    let (passed, printed) = simulation(&["replay", "--seeds", "12"]);
+    assert!(passed && printed.contains("12 seeds, 0 failed"), "{printed}");
 }
 
 /// Covers bugs that early seeds find. `simulation plants` checks all of them.
 #[test]
-fn planted_faults_are_found() {
+fn planted_bugs_are_found() {
     let plants = [
         "log-not-synced",
         "state-not-synced",
@@ -49,16 +49,16 @@ fn planted_faults_are_found() {
         "entry-blanked",
     ];
     let only = plants.iter().flat_map(|plant| ["--only", plant]);
-    let words: Vec<&str> = ["plants", "--seeds", "10"].into_iter().chain(only).collect();
-    let (passed, said) = simulation(&words);
-    assert!(passed && said.contains("8 of 8 planted bugs found"), "{said}");
+    let args: Vec<&str> = ["plants", "--seeds", "10"].into_iter().chain(only).collect();
+    let (passed, printed) = simulation(&args);
+    assert!(passed && printed.contains("8 of 8 planted bugs found"), "{printed}");
 }
 
 /// Fails every 25th of the first 500 storage calls on a single controller. `simulation sweep` fails all of them.
 #[test]
-fn storage_calls_that_fail_break_no_promise() {
-    let (passed, said) = simulation(&["sweep", "--calls", "500", "--every", "25"]);
-    assert!(passed && said.contains(", 0 violations"), "{said}");
+fn invariants_hold_when_storage_calls_fail() {
+    let (passed, printed) = simulation(&["sweep", "--calls", "500", "--every", "25"]);
+    assert!(passed && printed.contains(", 0 violations"), "{printed}");
 }
 
 /// Checks the sweep itself: it must detect a store that ignores failed syncs or writes.
@@ -66,9 +66,9 @@ fn storage_calls_that_fail_break_no_promise() {
 fn the_sweep_finds_a_store_that_ignores_errors() {
     for (plant, harm) in [("sync-errors-ignored", "sync-fails"), ("write-errors-ignored", "error")]
     {
-        let words = ["sweep", "--calls", "200", "--harm", harm, "--plant", plant];
-        let words = [&words[..], &["--until-failure"]].concat();
-        let (passed, said) = simulation(&words);
-        assert!(!passed && said.contains(": FAILED "), "{plant}: {said}");
+        let args = ["sweep", "--calls", "200", "--harm", harm, "--plant", plant];
+        let args = [&args[..], &["--until-failure"]].concat();
+        let (passed, printed) = simulation(&args);
+        assert!(!passed && printed.contains(": FAILED "), "{plant}: {printed}");
     }
 }

@@ -19,7 +19,7 @@ use tokio::{
 use tonic::{Status, body::Body};
 use tower::{Service, util::BoxCloneSyncService};
 
-use crate::network::{Arrival, Direction, Network, Outlet, Unit};
+use crate::network::{IncomingCall, Direction, Network, Interface, Unit};
 
 type Frames = mpsc::UnboundedReceiver<Result<Frame<Bytes>, Status>>;
 
@@ -28,9 +28,9 @@ pub(super) struct Call {
     network: Network,
     id: u64,
     head: Option<oneshot::Receiver<Result<http::response::Parts, Status>>>,
-    answer: Option<Frames>,
+    response: Option<Frames>,
     sending: Option<AbortHandle>,
-    over: bool,
+    finished: bool,
 }
 
 impl Call {
@@ -38,9 +38,9 @@ impl Call {
         network: Network,
         id: u64,
         head: oneshot::Receiver<Result<http::response::Parts, Status>>,
-        answer: Frames,
+        response: Frames,
     ) -> Call {
-        Call { network, id, head: Some(head), answer: Some(answer), sending: None, over: false }
+        Call { network, id, head: Some(head), response: Some(response), sending: None, finished: false }
     }
 }
 
@@ -49,9 +49,9 @@ impl Drop for Call {
         if let Some(sending) = &self.sending {
             sending.abort();
         }
-        if !self.over {
-            let gone = Status::cancelled("cancelled by the caller");
-            self.network.send(self.id, Direction::ToServer, Unit::Reset(gone));
+        if !self.finished {
+            let cancelled = Status::cancelled("cancelled by the caller");
+            self.network.send(self.id, Direction::ToServer, Unit::Reset(cancelled));
         }
     }
 }
@@ -80,23 +80,23 @@ impl http_body::Body for Incoming {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let polled = self.frames.poll_recv(context);
         if let (Poll::Ready(None | Some(Err(_))), Some(call)) = (&polled, &mut self.call) {
-            call.over = true;
+            call.finished = true;
         }
         polled
     }
 }
 
-pub(super) fn way(outlet: Outlet, address: &str) -> GrpcChannel {
-    BoxCloneSyncService::new(Calls { outlet, address: address.to_owned() })
+pub(super) fn channel(interface: Interface, address: &str) -> GrpcChannel {
+    BoxCloneSyncService::new(Channel { interface, address: address.to_owned() })
 }
 
 #[derive(Clone)]
-struct Calls {
-    outlet: Outlet,
+struct Channel {
+    interface: Interface,
     address: String,
 }
 
-impl Service<http::Request<Body>> for Calls {
+impl Service<http::Request<Body>> for Channel {
     type Response = http::Response<Body>;
     type Error = TransportError;
     type Future = BoxFuture<'static, Result<http::Response<Body>, TransportError>>;
@@ -106,14 +106,14 @@ impl Service<http::Request<Body>> for Calls {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let Calls { outlet, address } = self.clone();
+        let Channel { interface, address } = self.clone();
         Box::pin(async move {
-            let limit = limit(&request);
-            let called = make(outlet, &address, request);
+            let limit = grpc_timeout(&request);
+            let called = send_request(interface, &address, request);
             match limit {
                 // Same status and text as tonic's own channel.
                 Some(limit) => match tokio::time::timeout(limit, called).await {
-                    Ok(answer) => answer,
+                    Ok(response) => response,
                     Err(_) => Err(Status::cancelled("Timeout expired").into()),
                 },
                 None => called.await,
@@ -122,12 +122,12 @@ impl Service<http::Request<Body>> for Calls {
     }
 }
 
-async fn make(
-    outlet: Outlet,
+async fn send_request(
+    interface: Interface,
     address: &str,
     request: http::Request<Body>,
 ) -> Result<http::Response<Body>, TransportError> {
-    let Outlet { network, from } = outlet;
+    let Interface { network, from } = interface;
     let mut call = network.begin(from, address)?;
     let (parts, body) = request.into_parts();
     network.send(call.id, Direction::ToServer, Unit::Open(Box::new(parts)));
@@ -135,26 +135,26 @@ async fn make(
     call.sending = Some(sending.abort_handle());
     let head = call.head.take().expect("the headers are awaited once");
     let Ok(head) = head.await else {
-        call.over = true;
+        call.finished = true;
         return Err(Status::unavailable("the connection broke").into());
     };
-    let parts = head.inspect_err(|_| call.over = true)?;
-    let frames = call.answer.take().expect("the body is read once");
+    let parts = head.inspect_err(|_| call.finished = true)?;
+    let frames = call.response.take().expect("the body is read once");
     Ok(http::Response::from_parts(parts, self::body(frames, Some(call))))
 }
 
-async fn send_body(network: Network, call: u64, way: Direction, mut body: Body) {
+async fn send_body(network: Network, call: u64, direction: Direction, mut body: Body) {
     while let Some(frame) = body.frame().await {
         match frame {
-            Ok(frame) => network.send(call, way, Unit::Frame(frame)),
-            Err(status) => return network.send(call, way, Unit::Reset(status)),
+            Ok(frame) => network.send(call, direction, Unit::Frame(frame)),
+            Err(status) => return network.send(call, direction, Unit::Reset(status)),
         }
     }
-    network.send(call, way, Unit::End);
+    network.send(call, direction, Unit::End);
 }
 
 /// Spawns a task on the current runtime in which `service` handles an incoming call.
-pub fn answer<S>(network: &Network, arrival: Arrival, mut service: S)
+pub fn serve<S>(network: &Network, arrival: IncomingCall, mut service: S)
 where
     S: Service<
             http::Request<Body>,
@@ -164,32 +164,32 @@ where
         + 'static,
     S::Future: Send,
 {
-    let Arrival { request, call } = arrival;
-    let limit = limit(&request);
-    let there = network.clone();
-    let answering = tokio::spawn(async move {
-        let answered = service.call(request);
-        let answer = match limit {
-            Some(limit) => tokio::time::timeout(limit, answered).await,
-            None => Ok(answered.await),
+    let IncomingCall { request, call } = arrival;
+    let limit = grpc_timeout(&request);
+    let server_network = network.clone();
+    let handler = tokio::spawn(async move {
+        let handling = service.call(request);
+        let response = match limit {
+            Some(limit) => tokio::time::timeout(limit, handling).await,
+            None => Ok(handling.await),
         };
-        let Ok(answer) = answer else {
+        let Ok(response) = response else {
             let late = Status::cancelled("Timeout expired");
-            return there.send(call, Direction::ToClient, Unit::Reset(late));
+            return server_network.send(call, Direction::ToClient, Unit::Reset(late));
         };
-        let Ok(answer) = answer;
-        let (parts, body) = answer.into_parts();
-        there.send(call, Direction::ToClient, Unit::Head(Box::new(parts)));
+        let Ok(response) = response;
+        let (parts, body) = response.into_parts();
+        server_network.send(call, Direction::ToClient, Unit::Head(Box::new(parts)));
         if body.is_end_stream() {
-            return there.send(call, Direction::ToClient, Unit::End);
+            return server_network.send(call, Direction::ToClient, Unit::End);
         }
-        send_body(there, call, Direction::ToClient, body).await;
+        send_body(server_network, call, Direction::ToClient, body).await;
     });
-    network.set_answering(call, answering.abort_handle());
+    network.set_handler(call, handler.abort_handle());
 }
 
 /// Parses the `grpc-timeout` header: a number followed by a unit letter.
-fn limit(request: &http::Request<Body>) -> Option<Duration> {
+fn grpc_timeout(request: &http::Request<Body>) -> Option<Duration> {
     let text = request.headers().get("grpc-timeout")?.to_str().ok()?;
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let number = u64::from_str(number).ok()?;
