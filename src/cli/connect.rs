@@ -39,7 +39,7 @@ pub struct GlobalArgs {
     #[arg(long, global = true)]
     stale: bool,
     /// Timeout for each request, including retries [default: 10s]
-    #[arg(long, global = true, value_name = "TIME", value_parser = crate::spec::some_seconds)]
+    #[arg(long, global = true, value_name = "TIME", value_parser = crate::spec::nonzero_seconds)]
     deadline: Option<Millis>,
 }
 

@@ -48,7 +48,7 @@ const POLL_PAUSE: Duration = Duration::from_millis(100);
 
 pub async fn run(args: EventsArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let screen = &session.screen;
-    let since = args.since.as_deref().map(|it| spec::moment(it, screen.now(), &screen.time_zone));
+    let since = args.since.as_deref().map(|it| spec::past_time(it, screen.now(), &screen.time_zone));
     let since = since.transpose().map_err(|fault| Failure::usage(format!("--since: {fault}")))?;
     let filter = EventFilter {
         since,

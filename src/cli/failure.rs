@@ -3,7 +3,7 @@
 use std::io;
 
 use crate::rpc::api::{ApiError, ErrorKind};
-use crate::spec::Fault;
+use crate::spec::InputError;
 
 /// A command's error message and exit code.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,8 +56,8 @@ impl From<ApiError> for Failure {
     }
 }
 
-impl From<Fault> for Failure {
-    fn from(fault: Fault) -> Failure {
+impl From<InputError> for Failure {
+    fn from(fault: InputError) -> Failure {
         Failure::usage(fault.to_string())
     }
 }

@@ -218,7 +218,7 @@ fn report_usage(program: &str, error: &clap::Error) -> ExitCode {
     use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand as Lost;
     let _ = match error.kind() {
         Lost => error.print(),
-        _ => writeln!(io::stderr(), "{program}: {}", spec::condensed(error)),
+        _ => writeln!(io::stderr(), "{program}: {}", spec::one_line_error(error)),
     };
     ExitCode::from(code::USAGE)
 }

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use crate::cli::{Session, failure::Failure, screen::Screen, wait};
 use crate::model::{IdempotencyKey, JobSpec, UserName, check_user, submit_context, text};
 use crate::rpc::api::{Api, ApiError, ErrorKind, SubmitRequest, Submitted};
-use crate::spec::{self, Draft, Fault, Place, SpecFlags, Surroundings};
+use crate::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext};
 
 pub use self::script_args::separate_script_args;
 
@@ -155,14 +155,14 @@ pub fn read_command(
 ) -> Result<JobSpec, Failure> {
     let env = submit_env(screen);
     let environment = |name: &str| std::env::var(name).ok();
-    let mut flags = flags.into_draft(&environment, Place::new)?;
+    let mut flags = flags.into_draft(&environment, Span::new)?;
     flags.command = Some(words);
-    flags.places.insert("command", Place::new("submit"));
+    flags.places.insert("command", Span::new("submit"));
     Ok(context::capture(flags).finish(&env)?)
 }
 
-fn submit_env(screen: &Screen<'_>) -> Surroundings {
-    Surroundings {
+fn submit_env(screen: &Screen<'_>) -> SubmitContext {
+    SubmitContext {
         now: screen.now(),
         time_zone: screen.time_zone.clone(),
         directory: Some(working_dir()),
@@ -172,16 +172,16 @@ fn submit_env(screen: &Screen<'_>) -> Surroundings {
 /// Builds the job spec from the arguments. Also returns warnings for the user.
 fn read(
     args: &SubmitArgs,
-    env: &Surroundings,
+    env: &SubmitContext,
     environment: &dyn Fn(&str) -> Option<String>,
-) -> Result<(JobSpec, Vec<String>), Fault> {
-    let mut flags = args.spec.clone().into_draft(environment, Place::new)?;
+) -> Result<(JobSpec, Vec<String>), InputError> {
+    let mut flags = args.spec.clone().into_draft(environment, Span::new)?;
     let (base, warnings) = match &args.file {
         None => {
             if !args.words.is_empty() {
                 flags.command = Some(args.words.clone());
             }
-            flags.places.insert("command", Place::new("submit"));
+            flags.places.insert("command", Span::new("submit"));
             (Draft::default(), Vec::new())
         }
         Some(file) => read_source(file, &args.words, environment)?,
@@ -193,54 +193,54 @@ fn read_source(
     file: &str,
     args: &[String],
     environment: &dyn Fn(&str) -> Option<String>,
-) -> Result<(Draft, Vec<String>), Fault> {
+) -> Result<(Draft, Vec<String>), InputError> {
     let (name, text) = match file {
         "-" => ("stdin", read_text("stdin", &mut std::io::stdin())?),
         file => (file, read_named(file)?),
     };
-    let is_script = spec::unmarked(&text).starts_with("#!") || has_extension(file, &["sh", "bash"]);
+    let is_script = spec::strip_bom(&text).starts_with("#!") || has_extension(file, &["sh", "bash"]);
     if is_script && !is_spec_file(file) {
         let mut script = spec::read_script(name, &text, args, environment)?;
         script.draft.env.insert(submit_context::SCRIPT.to_owned(), context::script_path(file));
         return Ok((script.draft, script.warnings));
     }
     if !is_spec_file(file) && file != "-" {
-        return Err(Place::new(file).fault(
+        return Err(Span::new(file).error(
             "is neither a job file (.yaml, .json) nor a script: a script begins with `#!` and its interpreter",
         ));
     }
     if let Some(extra) = args.first() {
         return Err(
-            Place::new(file).fault(format!("a job file takes no arguments, but got `{extra}`"))
+            Span::new(file).error(format!("a job file takes no arguments, but got `{extra}`"))
         );
     }
     Ok((spec::read_file(name, &text)?, Vec::new()))
 }
 
-fn read_named(file: &str) -> Result<String, Fault> {
-    let place = Place::new(file);
+fn read_named(file: &str) -> Result<String, InputError> {
+    let place = Span::new(file);
     let mut opened = fs::File::open(file).map_err(|error| match error.kind() {
-        std::io::ErrorKind::NotFound if file.contains(['.', '/']) => place.fault("no such file"),
+        std::io::ErrorKind::NotFound if file.contains(['.', '/']) => place.error("no such file"),
         std::io::ErrorKind::NotFound => place
-            .fault(format!("no such file; a command goes after `--`: drigs submit -- {file} …")),
-        _ => place.fault(format!("cannot be read: {error}")),
+            .error(format!("no such file; a command goes after `--`: drigs submit -- {file} …")),
+        _ => place.error(format!("cannot be read: {error}")),
     })?;
     read_text(file, &mut opened)
 }
 
-fn read_text(name: &str, source: &mut dyn std::io::Read) -> Result<String, Fault> {
-    let place = Place::new(name);
+fn read_text(name: &str, source: &mut dyn std::io::Read) -> Result<String, InputError> {
+    let place = Span::new(name);
     let mut bytes = Vec::new();
     let limit = spec::MAX_TEXT as u64;
     source
         .take(limit + 1)
         .read_to_end(&mut bytes)
-        .map_err(|error| place.fault(format!("cannot be read: {error}")))?;
+        .map_err(|error| place.error(format!("cannot be read: {error}")))?;
     if bytes.len() as u64 > limit {
-        return Err(place.fault("is larger than the limit of 1 MiB"));
+        return Err(place.error("is larger than the limit of 1 MiB"));
     }
     text::decode(&bytes)
-        .map_err(|error| Place::new(format!("{name}:{}", error.line)).fault(error.to_string()))
+        .map_err(|error| Span::new(format!("{name}:{}", error.line)).error(error.to_string()))
 }
 
 /// Returns the working directory. Prefers a valid `$PWD`, which preserves symbolic links.

@@ -49,7 +49,7 @@ const DEFAULT_PERIOD: Millis = Millis::from_hours(30 * 24);
 pub async fn run(args: UsageArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let (now, zone) = (session.screen.now(), session.screen.time_zone.clone());
     let parse_time = |flag: &str, text: &Option<String>| {
-        let read = text.as_deref().map(|text| spec::moment(text, now, &zone));
+        let read = text.as_deref().map(|text| spec::past_time(text, now, &zone));
         read.transpose().map_err(|fault| Failure::usage(format!("{flag}: {fault}")))
     };
     let since = parse_time("--since", &args.since)?;

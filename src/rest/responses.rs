@@ -232,7 +232,7 @@ impl Job {
     /// Converts `view` and adds the spec and allocation from `detail`, which may be older than `view`.
     pub fn with_detail(view: JobView, detail: &JobDetail, gpus: &[GpuView]) -> Job {
         let mut job = Job::from(view);
-        job.spec = Some(spec::written(&detail.spec));
+        job.spec = Some(spec::to_job_file(&detail.spec));
         let holding = detail.task_list.iter().find(|task| {
             !task.status.is_final() && !task.worker_names.is_empty() && task.placed_at.is_some()
         });

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::model::{IdempotencyKey, JobSpec, TaskState, Timestamp, UserName, check_user, text};
 use crate::rpc::api::{ErrorKind, SubmitRequest, new_key};
-use crate::spec::{self, Surroundings};
+use crate::spec::{self, SubmitContext};
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -108,7 +108,7 @@ fn read(body: &[u8]) -> Result<JobSpec, Problem> {
     let invalid = |detail: String| Problem::new(ErrorKind::Invalid, detail);
     let text = text::decode(body).map_err(|error| invalid(format!("the body {error}")))?;
     let now = u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default();
-    let env = Surroundings { now: Timestamp(now), time_zone: TimeZone::UTC, directory: None };
+    let env = SubmitContext { now: Timestamp(now), time_zone: TimeZone::UTC, directory: None };
     let draft = spec::read_request("body", &text).map_err(|fault| invalid(fault.to_string()))?;
     draft.finish(&env).map_err(|fault| invalid(fault.to_string()))
 }

@@ -66,6 +66,6 @@ pub(super) async fn usage(
 
 pub(super) fn parse_time(name: &str, text: &str) -> Result<Timestamp, Problem> {
     let now = u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default();
-    spec::moment(text, Timestamp(now), &TimeZone::UTC)
+    spec::past_time(text, Timestamp(now), &TimeZone::UTC)
         .map_err(|fault| Problem::new(ErrorKind::Invalid, format!("{name}: {fault}")))
 }

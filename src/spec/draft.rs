@@ -12,7 +12,7 @@ use crate::model::{
     submit_context::{Export, SUBMIT_DIR},
 };
 use crate::spec::{
-    Fault, Place, Surroundings, files,
+    InputError, Span, SubmitContext, files,
     script::Slurm,
     value::{Begin, Nodes},
 };
@@ -64,7 +64,7 @@ pub struct Draft {
     /// Set for a script that was written for Slurm.
     pub slurm: Option<Slurm>,
     /// Where each field was said, by the field's name in a spec file.
-    pub places: BTreeMap<&'static str, Place>,
+    pub places: BTreeMap<&'static str, Span>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -146,39 +146,39 @@ impl Draft {
     ///
     /// # Errors
     /// Names the place of the first thing that is wrong.
-    pub fn finish(self, around: &Surroundings) -> Result<JobSpec, Fault> {
+    pub fn finish(self, around: &SubmitContext) -> Result<JobSpec, InputError> {
         let (places, slurm) = (self.places.clone(), self.slurm.clone());
         let mut spec = self.complete(around)?;
         if let Some(slurm) = slurm {
             let variables = slurm.variables(&spec, spec.env.get(SUBMIT_DIR));
             spec.env = joined(variables, spec.env);
         }
-        spec.check().map_err(|fault| place_of(&places, fault.field).fault(fault.message))?;
+        spec.check().map_err(|fault| place_of(&places, fault.field).error(fault.message))?;
         Ok(spec)
     }
 
-    fn complete(self, around: &Surroundings) -> Result<JobSpec, Fault> {
+    fn complete(self, around: &SubmitContext) -> Result<JobSpec, InputError> {
         let (layout, gpus) = self.layout()?;
         let begin = match self.begin {
             Some(begin) => Some(
                 begin
                     .at(around.now, &around.time_zone)
-                    .map_err(|message| self.place("begin").fault(message))?,
+                    .map_err(|message| self.place("begin").error(message))?,
             ),
             None => None,
         };
         let Some(mut command) = self.command else {
-            return Err(place_of(&self.places, "command").fault(
+            return Err(place_of(&self.places, "command").error(
                 "nothing to run: give the command after `--`, a script, or a file with `execution.entrypoint`",
             ));
         };
         command.extend(self.args.unwrap_or_default());
         if let (None, Some(field)) = (&self.container.image, self.container.field()) {
             let place = place_of(&self.places, field);
-            return Err(place.fault("is for containers, but no image is named"));
+            return Err(place.error("is for containers, but no image is named"));
         }
         if self.retry_on.is_some() && self.retry_max.is_none() {
-            return Err(place_of(&self.places, "retry_on").fault(
+            return Err(place_of(&self.places, "retry_on").error(
                 "says when to try again, but nothing says how often: add `--retry 3`, or `max: 3`",
             ));
         }
@@ -199,7 +199,7 @@ impl Draft {
             true => None,
             false => Some(
                 pack(&self.files, around)
-                    .map_err(|fault| place_of(&self.places, "files").fault(fault))?,
+                    .map_err(|fault| place_of(&self.places, "files").error(fault))?,
             ),
         };
         let mut env = self.env;
@@ -208,7 +208,7 @@ impl Draft {
         }
         let whole = |field, path: Option<String>| {
             let path = path.map(|path| absolute(&path, around.directory.as_deref()));
-            path.transpose().map_err(|fault| place_of(&self.places, field).fault(fault))
+            path.transpose().map_err(|fault| place_of(&self.places, field).error(fault))
         };
         let working_dir = whole("working_dir", self.working_dir)?;
         let checkpoint_dir = whole("checkpoint_dir", self.checkpoint.dir)?;
@@ -252,7 +252,7 @@ impl Draft {
         })
     }
 
-    fn layout(&self) -> Result<(Layout, GpuRequest), Fault> {
+    fn layout(&self) -> Result<(Layout, GpuRequest), InputError> {
         let layout = match self.nodes {
             None | Some(Nodes::Count(1)) => Layout::Single,
             Some(Nodes::Count(nodes)) => Layout::Nodes(nodes),
@@ -270,23 +270,23 @@ impl Draft {
     }
 
     /// How many GPUs each node gives. Who describes a GPU without saying how many wants one.
-    fn gpus_each(&self, layout: Layout) -> Result<u32, Fault> {
+    fn gpus_each(&self, layout: Layout) -> Result<u32, InputError> {
         let nodes = layout_nodes(layout);
         let described = self.gpu_memory.is_some_and(|memory| memory != Bytes(0))
             || self.gpu_model.is_some()
             || self.min_compute_capability.is_some()
             || self.gpu_sharing == Some(true);
         match (self.gpus_per_node, self.gpus) {
-            (Some(_), _) if layout == Layout::Anywhere => Err(self.place("gpus_per_node").fault(
+            (Some(_), _) if layout == Layout::Anywhere => Err(self.place("gpus_per_node").error(
                 "does not go with nodes `any`, which takes GPUs wherever they are; say how many in all",
             )),
             (Some(each), Some(all)) if each.checked_mul(nodes) != Some(all) => {
-                Err(self.place("gpus_per_node").fault(format!(
+                Err(self.place("gpus_per_node").error(format!(
                     "{each} on each of {nodes} nodes is not the {all} asked for in all; leave one out"
                 )))
             }
             (Some(each), _) => Ok(each),
-            (None, Some(all)) if all % nodes.max(1) != 0 => Err(self.place("gpus").fault(format!(
+            (None, Some(all)) if all % nodes.max(1) != 0 => Err(self.place("gpus").error(format!(
                 "{all} GPUs do not divide over {nodes} nodes; say how many each gives (gpus per node)"
             ))),
             (None, Some(all)) => Ok(all / nodes.max(1)),
@@ -294,7 +294,7 @@ impl Draft {
         }
     }
 
-    fn place(&self, field: &'static str) -> Place {
+    fn place(&self, field: &'static str) -> Span {
         place_of(&self.places, field)
     }
 }
@@ -377,7 +377,7 @@ impl CheckpointDraft {
     }
 }
 
-fn pack(paths: &[String], around: &Surroundings) -> Result<Files, String> {
+fn pack(paths: &[String], around: &SubmitContext) -> Result<Files, String> {
     // What lies where the request is read is nobody's to ask for.
     let Some(directory) = &around.directory else {
         return Err(String::from("`files` go along only with `drigs submit`, which packs them"));
@@ -394,8 +394,8 @@ fn layout_nodes(layout: Layout) -> u32 {
     }
 }
 
-fn place_of(places: &BTreeMap<&'static str, Place>, field: &'static str) -> Place {
-    places.get(field).cloned().unwrap_or_else(|| Place::new(field))
+fn place_of(places: &BTreeMap<&'static str, Span>, field: &'static str) -> Span {
+    places.get(field).cloned().unwrap_or_else(|| Span::new(field))
 }
 
 /// What a person would call it: the script if one is named, else the program.

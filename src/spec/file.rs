@@ -8,30 +8,30 @@ use self::entrypoint::Entrypoint;
 pub use self::entrypoint::shell_entrypoint;
 use crate::model::text::whole_number;
 use crate::spec::{
-    Draft, Fault, Place, nearest,
+    Draft, InputError, Span, nearest,
     node::{self, Node, Value},
     value,
 };
 
 /// One key of a table: its name, the field it says (aliases say the same one), and what it does to the draft.
-type Key = (&'static str, &'static str, fn(&mut Draft, &Node) -> Result<(), Fault>);
+type Key = (&'static str, &'static str, fn(&mut Draft, &Node) -> Result<(), InputError>);
 
 /// Reads a spec file's text. `file` is what its faults call it.
 ///
 /// # Errors
 /// Names line and column of the first mistake; for an unknown key, the nearest known one.
-pub fn read_file(file: &str, text: &str) -> Result<Draft, Fault> {
+pub fn read_file(file: &str, text: &str) -> Result<Draft, InputError> {
     read_job(file, text).map_err(|fault| node::copy_paste_error(file, text).unwrap_or(fault))
 }
 
-fn read_job(file: &str, text: &str) -> Result<Draft, Fault> {
+fn read_job(file: &str, text: &str) -> Result<Draft, InputError> {
     let root = node::parse(file, text)?;
     let mut draft = Draft::default();
     if matches!(root.value, Value::Null) {
-        return Err(Place::new(file).fault("is empty; a job needs at least `execution.entrypoint`"));
+        return Err(Span::new(file).error("is empty; a job needs at least `execution.entrypoint`"));
     }
     root.read_into(&mut draft, JOB)?;
-    draft.places.entry("command").or_insert_with(|| Place::new(file));
+    draft.places.entry("command").or_insert_with(|| Span::new(file));
     Ok(draft)
 }
 
@@ -39,7 +39,7 @@ fn read_job(file: &str, text: &str) -> Result<Draft, Fault> {
 ///
 /// # Errors
 /// As [`read_file`].
-pub fn read_request(source: &str, text: &str) -> Result<Draft, Fault> {
+pub fn read_request(source: &str, text: &str) -> Result<Draft, InputError> {
     let root = node::parse(source, text)
         .map_err(|fault| node::copy_paste_error(source, text).unwrap_or(fault))?;
     let Value::Table(entries) = &root.value else { return read_file(source, text) };
@@ -170,7 +170,7 @@ const RUNTIME: &[Key] = &[
         let limits = it.pairs()?.into_iter();
         let limits = limits.map(|(name, limit)| value::ulimit(&format!("{name}={limit}")));
         draft.container.ulimits =
-            limits.collect::<Result<_, _>>().map_err(|fault| it.place.fault(fault))?;
+            limits.collect::<Result<_, _>>().map_err(|fault| it.span.error(fault))?;
         Ok(())
     }),
 ];
@@ -188,14 +188,14 @@ const CHECKPOINT: &[Key] = &[
     }),
     ("checkpoint_dir", "checkpoint_dir", |draft, it| set(&mut draft.checkpoint.dir, it.text())),
     ("signal", "checkpoint_signal", |draft, it| {
-        set(&mut draft.checkpoint.notice, it.parse(value::notice))
+        set(&mut draft.checkpoint.notice, it.parse(value::checkpoint_signal))
     }),
 ];
 
 const RETRY: &[Key] = &[
     ("max", "retry", |draft, it| set(&mut draft.retry_max, it.parse(value::count))),
     ("on", "retry_on", |draft, it| {
-        let causes: Result<_, Fault> = match &it.value {
+        let causes: Result<_, InputError> = match &it.value {
             Value::List(items) => items.iter().map(|item| item.parse(value::retry_cause)).collect(),
             _ => it.parse(value::retry_causes),
         };
@@ -211,7 +211,7 @@ const STOP: &[Key] = &[
     ("grace", "grace", |draft, it| set(&mut draft.grace, it.parse(value::seconds))),
 ];
 
-fn gpu(draft: &mut Draft, node: &Node) -> Result<(), Fault> {
+fn gpu(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
     let gpus = node.parse(value::gpus)?;
     draft.gpus = gpus.count.or(draft.gpus);
     draft.gpu_memory = gpus.memory.or(draft.gpu_memory);
@@ -220,7 +220,7 @@ fn gpu(draft: &mut Draft, node: &Node) -> Result<(), Fault> {
 }
 
 /// `retry: 3` is short for `retry: {max: 3}`.
-fn retry(draft: &mut Draft, node: &Node) -> Result<(), Fault> {
+fn retry(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
     match node.value {
         Value::Table(_) => node.read_into(draft, RETRY),
         _ => set(&mut draft.retry_max, node.parse(value::count)),
@@ -228,7 +228,7 @@ fn retry(draft: &mut Draft, node: &Node) -> Result<(), Fault> {
 }
 
 /// An image's name, or the original's `{image: …}`.
-fn container(draft: &mut Draft, node: &Node) -> Result<(), Fault> {
+fn container(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
     match node.value {
         Value::Table(_) => node.read_into(draft, CONTAINER),
         _ => set(&mut draft.container.image, node.text()),
@@ -236,7 +236,7 @@ fn container(draft: &mut Draft, node: &Node) -> Result<(), Fault> {
 }
 
 /// Reads the `execution` table. An `entrypoint` list is the exact command; [`Entrypoint`] interprets a string.
-fn execution(draft: &mut Draft, table: &Node) -> Result<(), Fault> {
+fn execution(draft: &mut Draft, table: &Node) -> Result<(), InputError> {
     table.read_into(draft, EXECUTION)?;
     let Some(node) = table.get("entrypoint") else { return Ok(()) };
     if let Value::List(_) = node.value {
@@ -248,12 +248,12 @@ fn execution(draft: &mut Draft, table: &Node) -> Result<(), Fault> {
     let command = entrypoint.command(draft.args.as_ref().is_some_and(|args| !args.is_empty()));
     set(
         &mut draft.command,
-        command.ok_or_else(|| node.place.fault("a quotation mark is never closed")),
+        command.ok_or_else(|| node.span.error("a quotation mark is never closed")),
     )
 }
 
 /// `afterok:12,afterany:13`, `12`, or a list of such.
-fn depends_on(draft: &mut Draft, node: &Node) -> Result<(), Fault> {
+fn depends_on(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
     let texts = match &node.value {
         Value::List(items) => items.iter().collect(),
         _ => vec![node],
@@ -273,14 +273,14 @@ fn port(text: &str) -> Result<u16, String> {
     }
 }
 
-fn set<T>(field: &mut Option<T>, value: Result<T, Fault>) -> Result<(), Fault> {
+fn set<T>(field: &mut Option<T>, value: Result<T, InputError>) -> Result<(), InputError> {
     *field = Some(value?);
     Ok(())
 }
 
 impl Node {
     /// Reads a table of known keys. A key without a value is ignored, and so are `x-` keys, which hold YAML anchors.
-    fn read_into(&self, draft: &mut Draft, keys: &[Key]) -> Result<(), Fault> {
+    fn read_into(&self, draft: &mut Draft, keys: &[Key]) -> Result<(), InputError> {
         let Value::Table(entries) = &self.value else { return Err(self.wrong("a table of keys")) };
         let mut said: BTreeMap<&str, &str> = BTreeMap::new();
         for (name, place, node) in entries.iter().filter(|(name, ..)| !name.starts_with("x-")) {
@@ -291,10 +291,10 @@ impl Node {
             }
             if let Some(other) = said.insert(field, key) {
                 return Err(
-                    place.fault(format!("`{key}` says again what `{other}` says; keep one"))
+                    place.error(format!("`{key}` says again what `{other}` says; keep one"))
                 );
             }
-            draft.places.insert(field, node.place.clone());
+            draft.places.insert(field, node.span.clone());
             apply(draft, node)?;
         }
         Ok(())
@@ -307,23 +307,23 @@ impl Node {
         (!matches!(node.value, Value::Null)).then_some(node)
     }
 
-    fn wrong(&self, expected: &str) -> Fault {
-        self.place.fault(format!("{} where {expected} belongs", self.value.kind()))
+    fn wrong(&self, expected: &str) -> InputError {
+        self.span.error(format!("{} where {expected} belongs", self.value.kind()))
     }
 
     /// A single value, as it was written.
-    fn text(&self) -> Result<String, Fault> {
+    fn text(&self) -> Result<String, InputError> {
         match &self.value {
             Value::Text(text) | Value::Number(text) | Value::Boolean(_, text) => Ok(text.clone()),
             Value::Null | Value::List(_) | Value::Table(_) => Err(self.wrong("a single value")),
         }
     }
 
-    fn parse<T>(&self, parse: fn(&str) -> Result<T, String>) -> Result<T, Fault> {
-        parse(self.text()?.trim()).map_err(|message| self.place.fault(message))
+    fn parse<T>(&self, parse: fn(&str) -> Result<T, String>) -> Result<T, InputError> {
+        parse(self.text()?.trim()).map_err(|message| self.span.error(message))
     }
 
-    fn boolean(&self) -> Result<bool, Fault> {
+    fn boolean(&self) -> Result<bool, InputError> {
         match &self.value {
             Value::Boolean(value, _) => Ok(*value),
             Value::Text(text) if text.eq_ignore_ascii_case("true") => Ok(true),
@@ -332,7 +332,7 @@ impl Node {
         }
     }
 
-    fn texts(&self) -> Result<Vec<String>, Fault> {
+    fn texts(&self) -> Result<Vec<String>, InputError> {
         match &self.value {
             Value::List(items) => items.iter().map(Node::text).collect(),
             _ => Err(self.wrong("a list")),
@@ -340,13 +340,13 @@ impl Node {
     }
 
     /// A table of the user's own names.
-    fn pairs(&self) -> Result<BTreeMap<String, String>, Fault> {
+    fn pairs(&self) -> Result<BTreeMap<String, String>, InputError> {
         let Value::Table(entries) = &self.value else {
             return Err(self.wrong("a table of names and values"));
         };
-        let pair = |(name, _, node): &(String, Place, Node)| match node.value {
+        let pair = |(name, _, node): &(String, Span, Node)| match node.value {
             Value::Null => {
-                Err(node.place.fault(format!("`{name}` has no value; write \"\" for an empty one")))
+                Err(node.span.error(format!("`{name}` has no value; write \"\" for an empty one")))
             }
             _ => Ok((name.clone(), node.text()?)),
         };
@@ -354,7 +354,7 @@ impl Node {
     }
 }
 
-fn unknown(name: &str, place: &Place, keys: &[Key]) -> Fault {
+fn unknown(name: &str, place: &Span, keys: &[Key]) -> InputError {
     let elsewhere = SECTIONS.iter().find(|(_, keys)| keys.iter().any(|(key, ..)| *key == name));
     let known = keys.iter().map(|(key, ..)| *key);
     let advice = match (elsewhere, nearest(&name.to_lowercase(), known.clone())) {
@@ -363,7 +363,7 @@ fn unknown(name: &str, place: &Place, keys: &[Key]) -> Fault {
         (None, Some(nearest)) => format!("; did you mean `{nearest}`?"),
         (None, None) => format!("; known here: {}", known.collect::<Vec<_>>().join(", ")),
     };
-    place.fault(format!("unknown key `{name}`{advice}"))
+    place.error(format!("unknown key `{name}`{advice}"))
 }
 
 /// All keys of a job file, each with its table: `resources.gpus`.

@@ -11,23 +11,23 @@ use std::{
 use crate::model::{Bytes, Files};
 
 /// Maximum uncompressed size of an upload.
-const MOST_READ: Bytes = Bytes::from_mib(256);
-const LEVEL: i32 = 9;
+const MAX_INPUT_SIZE: Bytes = Bytes::from_mib(256);
+const ZSTD_LEVEL: i32 = 9;
 
 /// Archives the absolute `paths`. Files under `directory` keep their relative paths.
 ///
 /// # Errors
 /// A file cannot be read, or the files are too large.
 pub fn pack(paths: &[PathBuf], directory: &Path) -> Result<Files, String> {
-    let unpackable = |error: io::Error| format!("cannot create the archive: {error}");
-    let packer = zstd::Encoder::new(Vec::new(), LEVEL).map_err(unpackable)?;
+    let archive_error = |error: io::Error| format!("cannot create the archive: {error}");
+    let packer = zstd::Encoder::new(Vec::new(), ZSTD_LEVEL).map_err(archive_error)?;
     let mut archive = tar::Builder::new(packer);
     // Identical files must give an identical hash.
     archive.mode(tar::HeaderMode::Deterministic);
     archive.follow_symlinks(false);
     let mut read = Bytes(0);
     for path in paths {
-        let unreadable = |error: io::Error| match error.kind() {
+        let read_error = |error: io::Error| match error.kind() {
             io::ErrorKind::NotFound => format!("`{}` does not exist", path.display()),
             _ => format!("cannot read `{}`: {error}", path.display()),
         };
@@ -35,16 +35,16 @@ pub fn pack(paths: &[PathBuf], directory: &Path) -> Result<Files, String> {
             true => directory,
             false => path.parent().unwrap_or(path),
         };
-        for (file, size) in list(path).map_err(unreadable)? {
+        for (file, size) in list(path).map_err(read_error)? {
             read += size;
-            if read > MOST_READ {
-                return Err(format!("the upload exceeds {MOST_READ}; leave out data files"));
+            if read > MAX_INPUT_SIZE {
+                return Err(format!("the upload exceeds {MAX_INPUT_SIZE}; leave out data files"));
             }
             let name = file.strip_prefix(base).expect("listed files are under the base");
-            archive.append_path_with_name(&file, name).map_err(unreadable)?;
+            archive.append_path_with_name(&file, name).map_err(read_error)?;
         }
     }
-    let packed = archive.into_inner().and_then(zstd::Encoder::finish).map_err(unpackable)?;
+    let packed = archive.into_inner().and_then(zstd::Encoder::finish).map_err(archive_error)?;
     Ok(Files::new(packed.into()))
 }
 
@@ -53,22 +53,22 @@ pub fn pack(paths: &[PathBuf], directory: &Path) -> Result<Files, String> {
 /// # Errors
 /// The archive cannot be created.
 pub fn pack_texts(texts: &[(&str, &str)]) -> Result<Files, String> {
-    let unpackable = |error: io::Error| format!("cannot create the archive: {error}");
+    let archive_error = |error: io::Error| format!("cannot create the archive: {error}");
     let mut archive = tar::Builder::new(Vec::new());
     for (name, text) in texts {
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
         header.set_mode(0o600);
-        archive.append_data(&mut header, name, text.as_bytes()).map_err(unpackable)?;
+        archive.append_data(&mut header, name, text.as_bytes()).map_err(archive_error)?;
     }
-    let packed = archive.into_inner().and_then(|archive| zstd::encode_all(&archive[..], LEVEL));
-    Ok(Files::new(packed.map_err(unpackable)?.into()))
+    let packed = archive.into_inner().and_then(|archive| zstd::encode_all(&archive[..], ZSTD_LEVEL));
+    Ok(Files::new(packed.map_err(archive_error)?.into()))
 }
 
 /// Returns the sorted files and symlinks under `path` with their sizes, except those that Git ignores.
 fn list(path: &Path) -> io::Result<Vec<(PathBuf, Bytes)>> {
     let mut pending = match fs::metadata(path)?.is_dir() {
-        true => known_to_git(path).unwrap_or_else(|| vec![path.to_owned()]),
+        true => git_files(path).unwrap_or_else(|| vec![path.to_owned()]),
         false => vec![path.to_owned()],
     };
     let mut found = Vec::new();
@@ -91,7 +91,7 @@ fn list(path: &Path) -> io::Result<Vec<(PathBuf, Bytes)>> {
 }
 
 /// Lists the files that Git does not ignore. Returns `None` outside a repository, or if all files are ignored.
-fn known_to_git(directory: &Path) -> Option<Vec<PathBuf>> {
+fn git_files(directory: &Path) -> Option<Vec<PathBuf>> {
     let mut git = Command::new("git");
     git.arg("-C").arg(directory);
     git.args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_below_keeps_its_place_and_the_same_files_are_the_same() {
+    fn archives_keep_relative_paths_and_are_deterministic() {
         let root = TempDir::new().unwrap();
         let [here, there] = ["here", "there"].map(|name| root.path().join(name));
         for file in ["here/main.py", "here/lib/a.py", "here/.git/config", "there/data/b"] {
@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(pack(std::slice::from_ref(&here), &here).unwrap(), all);
         fs::write(here.join("main.py"), "changed").unwrap();
         assert_ne!(pack(std::slice::from_ref(&here), &here).unwrap(), all);
-        let fault = pack(&[here.join("none")], &here).unwrap_err();
-        assert_eq!(fault, format!("`{}/none` does not exist", here.display()));
+        let error = pack(&[here.join("none")], &here).unwrap_err();
+        assert_eq!(error, format!("`{}/none` does not exist", here.display()));
     }
 }

@@ -9,7 +9,7 @@ use crate::model::{
     Notice, Pull, RetryCause, submit_context::Export,
 };
 use crate::spec::{
-    Draft, Fault, Place,
+    Draft, InputError, Span,
     draft::ContainerDraft,
     value::{self, Begin, Gpus, Nodes},
 };
@@ -134,7 +134,7 @@ pub struct SpecFlags {
     #[arg(long, value_name = "DIR", help_heading = "Ending")]
     checkpoint_dir: Option<String>,
     /// Ask for a checkpoint before the time limit, or before it makes room for others: USR1@2m
-    #[arg(long, value_name = "SIGNAL[@TIME]", value_parser = value::notice, help_heading = "Ending")]
+    #[arg(long, value_name = "SIGNAL[@TIME]", value_parser = value::checkpoint_signal, help_heading = "Ending")]
     checkpoint_signal: Option<Notice>,
     /// How long it runs on while its worker hears from no controller: 5m, keep
     #[arg(long, value_name = "TIME", value_parser = value::lost_after, allow_negative_numbers = true, help_heading = "Ending")]
@@ -172,10 +172,10 @@ pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 impl SpecFlags {
     /// Reads the words of one directive at `place`.
-    pub fn from_directive(words: &[String], place: &Place) -> Result<SpecFlags, Fault> {
+    pub fn from_directive(words: &[String], place: &Span) -> Result<SpecFlags, InputError> {
         Directive::try_parse_from(words)
             .map(|directive| directive.flags)
-            .map_err(|error| place.fault(condensed(&error)))
+            .map_err(|error| place.error(one_line_error(&error)))
     }
 
     /// What the flags say. `place` names where a flag stands, given its name.
@@ -185,8 +185,8 @@ impl SpecFlags {
     pub fn into_draft(
         self,
         environment: Environment<'_>,
-        place: impl Fn(&'static str) -> Place,
-    ) -> Result<Draft, Fault> {
+        place: impl Fn(&'static str) -> Span,
+    ) -> Result<Draft, InputError> {
         let mut draft = Draft::default();
         for (field, flag, said) in self.said() {
             if said {
@@ -195,7 +195,7 @@ impl SpecFlags {
         }
         for text in &self.env {
             let (name, value) =
-                variable(text, environment).map_err(|it| place("--env").fault(it))?;
+                variable(text, environment).map_err(|it| place("--env").error(it))?;
             draft.env.insert(name, value);
         }
         for word in self.export.iter().flat_map(|list| list.split(',')).map(str::trim) {
@@ -204,13 +204,13 @@ impl SpecFlags {
                 "NONE" => Export::None,
                 _ => {
                     let (name, value) =
-                        variable(word, environment).map_err(|it| place("--export").fault(it))?;
+                        variable(word, environment).map_err(|it| place("--export").error(it))?;
                     draft.env.insert(name, value);
                     continue;
                 }
             };
             if draft.export.replace(mode).is_some_and(|earlier| earlier != mode) {
-                return Err(place("--export").fault("ALL and NONE conflict; use only one"));
+                return Err(place("--export").error("ALL and NONE conflict; use only one"));
             }
         }
         let gpus = self.gpus.unwrap_or_default();
@@ -314,7 +314,7 @@ fn variable(text: &str, environment: Environment<'_>) -> Result<(String, String)
 }
 
 /// A complaint of the command line's reader in one line: the flag, what is wrong with it, and what might have been meant.
-pub fn condensed(error: &clap::Error) -> String {
+pub fn one_line_error(error: &clap::Error) -> String {
     use clap::error::{ContextKind, ContextValue};
     let flag = match error.get(ContextKind::InvalidArg) {
         Some(ContextValue::String(flag)) => {
@@ -333,8 +333,8 @@ pub fn condensed(error: &clap::Error) -> String {
     {
         let known = known.join(", ");
         return match error.get(ContextKind::InvalidValue) {
-            Some(ContextValue::String(said)) if !said.is_empty() => {
-                format!("{flag}: `{said}` is not one of {known}")
+            Some(ContextValue::String(value)) if !value.is_empty() => {
+                format!("{flag}: `{value}` is not one of {known}")
             }
             _ => format!("{flag}: say one of {known}"),
         };

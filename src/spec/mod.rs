@@ -19,27 +19,27 @@ use crate::model::{JobSpec, Timestamp};
 pub use self::draft::Draft;
 pub use self::file::{known_keys, read_file, read_request, shell_entrypoint};
 pub use self::files::pack_texts;
-pub use self::flags::{SpecFlags, condensed};
+pub use self::flags::{SpecFlags, one_line_error};
 pub use self::node::parse_error;
 pub use self::script::read_script;
-pub use self::value::{Begin, begin, moment, priority, seconds, some_seconds};
-pub use self::written::written;
+pub use self::value::{Begin, begin, past_time, priority, seconds, nonzero_seconds};
+pub use self::written::to_job_file;
 
 /// An error in a submission, with its location.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{place}: {message}")]
-pub struct Fault {
-    pub place: Place,
+pub struct InputError {
+    pub place: Span,
     pub message: String,
 }
 
 /// The location of a value in a submission: `--gpus`, `job.yaml:4:3` or `job.sh:2`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place(String);
+pub struct Span(String);
 
 /// The context for resolving relative times and paths in a submission.
 #[derive(Clone, Debug)]
-pub struct Surroundings {
+pub struct SubmitContext {
     pub now: Timestamp,
     pub time_zone: jiff::tz::TimeZone,
     /// The submitter's working directory: the base of relative paths and the job's default directory. `None` for HTTP requests.
@@ -49,24 +49,24 @@ pub struct Surroundings {
 /// Maximum size of a job file or script, in bytes.
 pub const MAX_TEXT: usize = JobSpec::MAX_SIZE;
 
-impl Place {
-    pub fn new(text: impl Into<String>) -> Place {
-        Place(text.into())
+impl Span {
+    pub fn new(text: impl Into<String>) -> Span {
+        Span(text.into())
     }
 
-    pub fn fault(&self, message: impl Into<String>) -> Fault {
-        Fault { place: self.clone(), message: message.into() }
+    pub fn error(&self, message: impl Into<String>) -> InputError {
+        InputError { place: self.clone(), message: message.into() }
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
 /// Removes a UTF-8 byte order mark, which would hide a `#!` line or a directive.
-pub fn unmarked(text: &str) -> &str {
+pub fn strip_bom(text: &str) -> &str {
     text.strip_prefix('\u{feff}').unwrap_or(text)
 }
 

@@ -9,11 +9,11 @@ use serde::{
 use serde_saphyr::{Location, Spanned};
 
 use crate::model::{Bytes, text::normalize};
-use crate::spec::{Fault, MAX_TEXT, Place};
+use crate::spec::{InputError, MAX_TEXT, Span};
 
 #[derive(Clone, Debug)]
 pub struct Node {
-    pub place: Place,
+    pub span: Span,
     pub value: Value,
 }
 
@@ -25,27 +25,27 @@ pub enum Value {
     Number(String),
     Text(String),
     List(Vec<Node>),
-    Table(Vec<(String, Place, Node)>),
+    Table(Vec<(String, Span, Node)>),
 }
 
 /// Maximum nesting depth of a job file. Controllers parse untrusted files, and each level uses stack space.
-const DEEPEST: usize = 16;
+const MAX_DEPTH: usize = 16;
 /// Maximum number of parser events from YAML aliases, which could otherwise expand to exhaust memory.
-const MOST_REPEATED: usize = 10_000;
+const MAX_ALIAS_EVENTS: usize = 10_000;
 
 /// Parses one YAML document. `file` is the name used in errors.
-pub fn parse(file: &str, text: &str) -> Result<Node, Fault> {
+pub fn parse(file: &str, text: &str) -> Result<Node, InputError> {
     if text.len() > MAX_TEXT {
         let size = Bytes(text.len() as u64);
-        return Err(Place::new(file).fault(format!("the file is {size}; the limit is 1M")));
+        return Err(Span::new(file).error(format!("the file is {size}; the limit is 1M")));
     }
     let text = normalize(text);
     // A final `---` would start a second, empty document.
     let text =
         text.trim_end().strip_suffix("---").filter(|rest| rest.ends_with('\n')).unwrap_or(&text);
     let options = serde_saphyr::options! {
-        budget: serde_saphyr::budget! { max_depth: DEEPEST, flow_nesting_limit: DEEPEST },
-        alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: MOST_REPEATED },
+        budget: serde_saphyr::budget! { max_depth: MAX_DEPTH, flow_nesting_limit: MAX_DEPTH },
+        alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: MAX_ALIAS_EVENTS },
     };
     let spanned: Spanned<Raw> = serde_saphyr::from_str_with_options(text, options)
         .map_err(|error| parse_error(file, &error))?;
@@ -54,7 +54,7 @@ pub fn parse(file: &str, text: &str) -> Result<Node, Fault> {
 }
 
 /// Looks in a rejected text for a cause that the parser's own message would not name.
-pub fn copy_paste_error(file: &str, text: &str) -> Option<Fault> {
+pub fn copy_paste_error(file: &str, text: &str) -> Option<InputError> {
     (1u32..).zip(normalize(text).lines()).find_map(|(number, line)| {
         let content = line.trim_start_matches([' ', '\t']);
         let message = if content.starts_with('#') {
@@ -68,14 +68,14 @@ pub fn copy_paste_error(file: &str, text: &str) -> Option<Fault> {
         } else {
             return None;
         };
-        Some(Place::new(format!("{file}:{number}")).fault(message))
+        Some(Span::new(format!("{file}:{number}")).error(message))
     })
 }
 
 /// Converts a YAML parser error into an error with a location in `file`.
-pub fn parse_error(file: &str, error: &serde_saphyr::Error) -> Fault {
-    let place = error.location().map_or_else(|| Place::new(file), |it| place(file, it));
-    place.fault(message_of(error))
+pub fn parse_error(file: &str, error: &serde_saphyr::Error) -> InputError {
+    let span = error.location().map_or_else(|| Span::new(file), |it| span(file, it));
+    span.error(message_of(error))
 }
 
 /// Returns the YAML parser's message without its location.
@@ -97,8 +97,8 @@ fn message_of(error: &serde_saphyr::Error) -> String {
     line.strip_prefix("error: ").unwrap_or(line).to_owned()
 }
 
-fn place(file: &str, location: Location) -> Place {
-    Place::new(format!("{file}:{}:{}", location.line(), location.column()))
+fn span(file: &str, location: Location) -> Span {
+    Span::new(format!("{file}:{}:{}", location.line(), location.column()))
 }
 
 impl Value {
@@ -132,12 +132,12 @@ struct Source<'a> {
 
 impl Source<'_> {
     fn node(&self, spanned: Spanned<Raw>) -> Node {
-        let place = place(self.file, spanned.referenced);
-        let written = || self.written(spanned.defined);
+        let span = span(self.file, spanned.referenced);
+        let source_text = || self.source_text(spanned.defined);
         let value = match spanned.value {
             Raw::Null => Value::Null,
-            Raw::Boolean(value) => Value::Boolean(value, written()),
-            Raw::Number => Value::Number(written()),
+            Raw::Boolean(value) => Value::Boolean(value, source_text()),
+            Raw::Number => Value::Number(source_text()),
             Raw::Text(text) => Value::Text(text),
             Raw::List(items) => {
                 Value::List(items.into_iter().map(|item| self.node(item)).collect())
@@ -146,15 +146,15 @@ impl Source<'_> {
                 entries.into_iter().map(|(key, value)| self.entry(key, value)).collect(),
             ),
         };
-        Node { place, value }
+        Node { span, value }
     }
 
-    fn entry(&self, key: Spanned<String>, value: Spanned<Raw>) -> (String, Place, Node) {
-        (key.value, place(self.file, key.referenced), self.node(value))
+    fn entry(&self, key: Spanned<String>, value: Spanned<Raw>) -> (String, Span, Node) {
+        (key.value, span(self.file, key.referenced), self.node(value))
     }
 
     /// Returns the source text of a number or boolean, which never spans lines.
-    fn written(&self, location: Location) -> String {
+    fn source_text(&self, location: Location) -> String {
         let line = (location.line() as usize).checked_sub(1).and_then(|line| self.lines.get(line));
         let start = (location.column() as usize).saturating_sub(1);
         let length = location.span().len() as usize;

@@ -35,17 +35,17 @@ pub fn count(text: &str) -> Parsed<u32> {
 }
 
 pub fn cpus(text: &str) -> Parsed<MilliCpus> {
-    let fault = || format!("`{text}` is not a number of CPUs (such as 4 or 0.5)");
-    let cores: f64 = text.parse().map_err(|_| fault())?;
+    let error = || format!("`{text}` is not a number of CPUs (such as 4 or 0.5)");
+    let cores: f64 = text.parse().map_err(|_| error())?;
     match (0.0..1e9).contains(&cores) {
         true => Ok(MilliCpus((cores * 1000.0).round() as u64)),
-        false => Err(fault()),
+        false => Err(error()),
     }
 }
 
 /// Parses a memory size. As in Slurm, the default unit is MiB.
 pub fn memory(text: &str) -> Parsed<Bytes> {
-    Bytes::parse(text, Bytes::from_mib(1)).map_err(|fault| fault.to_string())
+    Bytes::parse(text, Bytes::from_mib(1)).map_err(|error| error.to_string())
 }
 
 /// A size with a unit, or a plausible number of bytes. Rejects `16`, which is a size whose unit was forgotten.
@@ -64,21 +64,21 @@ pub fn memory_in_file(text: &str) -> Parsed<Bytes> {
 
 /// A size with a unit, or any number of bytes: for keys that end in `_bytes`.
 pub fn bytes(text: &str) -> Parsed<Bytes> {
-    Bytes::parse(text, Bytes(1)).map_err(|fault| fault.to_string())
+    Bytes::parse(text, Bytes(1)).map_err(|error| error.to_string())
 }
 
 /// Parses a time limit. As in Slurm, the default unit is minutes.
 pub fn time_limit(text: &str) -> Parsed<Millis> {
-    Millis::parse(text, Millis::from_secs(60)).map_err(|fault| fault.to_string())
+    Millis::parse(text, Millis::from_secs(60)).map_err(|error| error.to_string())
 }
 
 /// Parses a duration. The default unit is seconds.
 pub fn seconds(text: &str) -> Parsed<Millis> {
-    Millis::parse(text, Millis::from_secs(1)).map_err(|fault| fault.to_string())
+    Millis::parse(text, Millis::from_secs(1)).map_err(|error| error.to_string())
 }
 
 /// Parses a non-zero duration. The default unit is seconds.
-pub fn some_seconds(text: &str) -> Parsed<Millis> {
+pub fn nonzero_seconds(text: &str) -> Parsed<Millis> {
     match seconds(text)? {
         Millis(0) => Err(format!("`{text}`: must be longer than 0, such as 10s")),
         length => Ok(length),
@@ -86,21 +86,21 @@ pub fn some_seconds(text: &str) -> Parsed<Millis> {
 }
 
 pub fn gpus(text: &str) -> Parsed<Gpus> {
-    let fault = || format!("`{text}` is not a GPU request (such as 2, a100:2 or A100:80GB:2)");
+    let error = || format!("`{text}` is not a GPU request (such as 2, a100:2 or A100:80GB:2)");
     let mut gpus = Gpus::default();
     let words: Vec<&str> = text.split(':').collect();
-    for (place, word) in words.iter().enumerate() {
-        let last = place + 1 == words.len();
+    for (index, word) in words.iter().enumerate() {
+        let last = index + 1 == words.len();
         if let (true, Ok(count)) = (last, word.parse()) {
             gpus.count = Some(count);
         } else if last && is_number(word) {
             return Err(format!("`{word}` is not a GPU count (a whole number up to 1024)"));
-        } else if let (None, Some(memory)) = (gpus.memory, amount(word)) {
+        } else if let (None, Some(memory)) = (gpus.memory, vram_size(word)) {
             gpus.memory = Some(memory);
-        } else if place == 0 && !word.is_empty() && !word.starts_with(['-', '.']) {
+        } else if index == 0 && !word.is_empty() && !word.starts_with(['-', '.']) {
             gpus.model = Some((*word).to_owned());
         } else {
-            return Err(fault());
+            return Err(error());
         }
     }
     Ok(gpus)
@@ -112,13 +112,13 @@ fn is_number(word: &str) -> bool {
 }
 
 /// Parses a VRAM size. The unit is required, because a plain number in a GPU request is a count.
-fn amount(word: &str) -> Option<Bytes> {
+fn vram_size(word: &str) -> Option<Bytes> {
     let has_unit = word.ends_with(|c: char| c.is_ascii_alphabetic());
     has_unit.then(|| Bytes::parse(word, Bytes(1)).ok()).flatten()
 }
 
 pub fn compute_capability(text: &str) -> Parsed<ComputeCapability> {
-    text.parse().map_err(|fault: crate::model::ParseUnitError| fault.to_string())
+    text.parse().map_err(|error: crate::model::ParseUnitError| error.to_string())
 }
 
 pub fn nodes(text: &str) -> Parsed<Nodes> {
@@ -139,18 +139,18 @@ pub fn priority(text: &str) -> Parsed<u32> {
 
 /// Parses array indices such as `0-99`, `1,5,9` or `0-100:10`, with an optional concurrency limit such as `%4`.
 pub fn array(text: &str) -> Parsed<Array> {
-    let (indices, most) = match text.split_once('%') {
-        Some((indices, most)) => (indices, Some(most)),
+    let (indices, max) = match text.split_once('%') {
+        Some((indices, max)) => (indices, Some(max)),
         None => (text, None),
     };
-    let fault = || format!("`{text}` is not an array of tasks (such as 0-99, 1,5,9 or 0-99%4)");
-    let max_running = match most {
-        Some(most) => Some(most.parse().map_err(|_| fault())?),
+    let error = || format!("`{text}` is not an array of tasks (such as 0-99, 1,5,9 or 0-99%4)");
+    let max_running = match max {
+        Some(max) => Some(max.parse().map_err(|_| error())?),
         None => None,
     };
-    let indices: IndexSet = indices.parse().map_err(|_| fault())?;
+    let indices: IndexSet = indices.parse().map_err(|_| error())?;
     if indices.is_empty() {
-        return Err(fault());
+        return Err(error());
     }
     Ok(Array { indices, max_running })
 }
@@ -255,9 +255,9 @@ pub fn signal(text: &str) -> Parsed<i32> {
 }
 
 /// Parses a checkpoint signal such as `USR1@2m`. As in Slurm, the lead time is in seconds by default, and 60 if omitted.
-pub fn notice(text: &str) -> Parsed<Notice> {
+pub fn checkpoint_signal(text: &str) -> Parsed<Notice> {
     let (name, before) = text.split_once('@').unwrap_or((text, "60"));
-    Ok(Notice { signal: signal(name)?, before: some_seconds(before)? })
+    Ok(Notice { signal: signal(name)?, before: nonzero_seconds(before)? })
 }
 
 pub fn lost_after(text: &str) -> Parsed<LostAfter> {
@@ -345,31 +345,31 @@ pub enum Begin {
 
 /// Parses a begin time: `now+1h`, `16:00`, `2026-01-31`, `2026-01-31T16:00`, or a time with a UTC offset.
 pub fn begin(text: &str) -> Parsed<Begin> {
-    let fault = || {
+    let error = || {
         format!(
             "`{text}` is not a time (such as now+1h, 16:00, 2026-01-31T16:00 or 2026-01-31T16:00Z)"
         )
     };
     if let Some(rest) = text.strip_prefix("now") {
         return match rest.strip_prefix('+') {
-            Some(length) => seconds(length.trim()).map(Begin::In).map_err(|_| fault()),
+            Some(length) => seconds(length.trim()).map(Begin::In).map_err(|_| error()),
             None if rest.is_empty() => Ok(Begin::In(Millis(0))),
-            None => Err(fault()),
+            None => Err(error()),
         };
     }
     if let Ok(instant) = text.parse::<jiff::Timestamp>() {
         return u64::try_from(instant.as_millisecond())
             .map(|millis| Begin::At(Timestamp(millis)))
-            .map_err(|_| fault());
+            .map_err(|_| error());
     }
     if let Ok(moment) = text.parse::<civil::DateTime>() {
         return Ok(Begin::Local(moment));
     }
-    clock(text).map(Begin::Next).ok_or_else(fault)
+    time_of_day(text).map(Begin::Next).ok_or_else(error)
 }
 
 /// Parses a time of day such as `16:00` or `9:00`.
-fn clock(text: &str) -> Option<civil::Time> {
+fn time_of_day(text: &str) -> Option<civil::Time> {
     let text = if text.find(':') == Some(1) { format!("0{text}") } else { text.to_owned() };
     text.parse().ok()
 }
@@ -378,27 +378,27 @@ fn clock(text: &str) -> Option<civil::Time> {
 ///
 /// # Errors
 /// The format is invalid.
-pub fn moment(text: &str, now: Timestamp, zone: &TimeZone) -> Parsed<Timestamp> {
-    let fault =
+pub fn past_time(text: &str, now: Timestamp, zone: &TimeZone) -> Parsed<Timestamp> {
+    let error =
         || format!("`{text}` is not a duration (30d), time of day (09:00) or date (2026-01-31)");
     if text.parse::<f64>().is_ok() {
-        return Err(fault());
+        return Err(error());
     }
     // Here `09:00` is a time of day, although it means nine minutes in a time limit.
     if text.split_once(':').is_some_and(|(hours, _)| hours.bytes().all(|it| it.is_ascii_digit())) {
-        return last(clock(text).ok_or_else(fault)?, now, zone);
+        return last_occurrence(time_of_day(text).ok_or_else(error)?, now, zone);
     }
     if let Ok(length) = Millis::parse(text, Millis::from_hours(24)) {
         return Ok(Timestamp(now.0.saturating_sub(length.0)));
     }
     match begin(text) {
         Ok(begin @ (Begin::At(_) | Begin::Local(_))) => begin.at(now, zone),
-        Ok(Begin::In(_) | Begin::Next(_)) | Err(_) => Err(fault()),
+        Ok(Begin::In(_) | Begin::Next(_)) | Err(_) => Err(error()),
     }
 }
 
 /// Returns the most recent occurrence of a local time of day.
-fn last(time: civil::Time, now: Timestamp, zone: &TimeZone) -> Parsed<Timestamp> {
+fn last_occurrence(time: civil::Time, now: Timestamp, zone: &TimeZone) -> Parsed<Timestamp> {
     let zoned = zoned(now, zone)?;
     let day = match time <= zoned.time() {
         true => zoned.date(),

@@ -8,7 +8,7 @@ use crate::model::{
 };
 
 /// All of `spec` but the files that it brought, which are no longer where it was submitted.
-pub fn written(spec: &JobSpec) -> Value {
+pub fn to_job_file(spec: &JobSpec) -> Value {
     let checkpoint = spec.checkpoint.as_deref();
     let said = json!({
         "name": spec.name,

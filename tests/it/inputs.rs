@@ -14,7 +14,7 @@ const JOB: &str =
 const TRACE: &str = "job_id,num_gpu,submit_time,model_name,duration\n0,1,0,resnet,600000\n1,2,1000,bert large,1200000\n";
 
 fn job(text: &str) -> Result<JobSpec, String> {
-    let around = spec::Surroundings {
+    let around = spec::SubmitContext {
         now: Timestamp(0),
         time_zone: jiff::tz::TimeZone::UTC,
         directory: None,

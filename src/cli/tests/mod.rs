@@ -23,7 +23,7 @@ fn run_on(fake: &Fake, line: &str) -> String {
     let words = shlex::split(&format!("drigs {line}")).unwrap();
     let arguments = match Arguments::try_parse_from(words) {
         Ok(arguments) => arguments,
-        Err(error) => return format!("usage: {}\n", crate::spec::condensed(&error)),
+        Err(error) => return format!("usage: {}\n", crate::spec::one_line_error(&error)),
     };
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let screen = Screen {

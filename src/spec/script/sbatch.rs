@@ -10,7 +10,7 @@ pub struct Translated {
 }
 
 /// The rule for translating one `sbatch` option.
-enum Meaning {
+enum Rule {
     /// The option maps to this DRIGS flag, with the same value.
     Flag(&'static str),
     /// The option maps to this DRIGS flag, which takes no value.
@@ -30,10 +30,10 @@ enum Meaning {
     Ignored(&'static str),
 }
 
-use Meaning::{Flag, Gres, Ignored, NodeList, Nodes, Signal, Switch, Tasks, TasksPerNode, Time};
+use Rule::{Flag, Gres, Ignored, NodeList, Nodes, Signal, Switch, Tasks, TasksPerNode, Time};
 
 /// The known `sbatch` options: long name, short name and translation.
-const OPTIONS: &[(&str, char, Meaning)] = &[
+const OPTIONS: &[(&str, char, Rule)] = &[
     ("job-name", 'J', Flag("--job-name")),
     ("partition", 'p', Flag("--queue")),
     ("priority", ' ', Flag("--priority")),
@@ -71,10 +71,10 @@ const OPTIONS: &[(&str, char, Meaning)] = &[
     ("cpus-per-gpu", ' ', Ignored("use `#DRIGS --cpus-per-task`")),
 ];
 
-const ONCE: &str = "the script runs once on each node";
+const RUNS_ONCE: &str = "the script runs once on each node";
 
 /// The known `sbatch` options that take no value.
-const ALONE: [&str; 4] = ["hold", "requeue", "no-requeue", "exclusive"];
+const SWITCHES: [&str; 4] = ["hold", "requeue", "no-requeue", "exclusive"];
 
 pub fn translate(words: &[String]) -> Translated {
     let mut translated = Translated::default();
@@ -83,7 +83,7 @@ pub fn translate(words: &[String]) -> Translated {
         if word.starts_with('#') {
             break;
         }
-        let Some((name, meaning, attached)) = option(word) else {
+        let Some((name, rule, attached)) = option(word) else {
             let takes_next = !word.contains('=') && word.starts_with('-');
             let value = takes_next.then(|| words.clone().next()).flatten();
             if value.is_some_and(|next| !next.starts_with('-')) {
@@ -94,34 +94,34 @@ pub fn translate(words: &[String]) -> Translated {
         };
         let value = match attached {
             Some(value) => Some(value),
-            None if ALONE.contains(&name) => None,
+            None if SWITCHES.contains(&name) => None,
             None => words.next(),
         };
-        translated.add(word, meaning, value.unwrap_or_default());
+        translated.add(word, rule, value.unwrap_or_default());
     }
     translated
 }
 
 /// Looks up the `sbatch` option in `word`. Also returns an attached value, as in `-c4` or `--mem=8G`.
-fn option(word: &str) -> Option<(&'static str, &'static Meaning, Option<&str>)> {
+fn option(word: &str) -> Option<(&'static str, &'static Rule, Option<&str>)> {
     if let Some(long) = word.strip_prefix("--") {
         let (name, value) = match long.split_once('=') {
             Some((name, value)) => (name, Some(value)),
             None => (long, None),
         };
-        let (known, _, meaning) = OPTIONS.iter().find(|(known, ..)| *known == name)?;
-        return Some((known, meaning, value));
+        let (known, _, rule) = OPTIONS.iter().find(|(known, ..)| *known == name)?;
+        return Some((known, rule, value));
     }
     let mut letters = word.strip_prefix('-')?.chars();
     let letter = letters.next().filter(|letter| *letter != ' ')?;
-    let (known, _, meaning) = OPTIONS.iter().find(|(_, short, _)| *short == letter)?;
+    let (known, _, rule) = OPTIONS.iter().find(|(_, short, _)| *short == letter)?;
     let rest = letters.as_str();
-    Some((known, meaning, (!rest.is_empty()).then_some(rest.trim_start_matches('='))))
+    Some((known, rule, (!rest.is_empty()).then_some(rest.trim_start_matches('='))))
 }
 
 impl Translated {
-    fn add(&mut self, word: &str, meaning: &Meaning, value: &str) {
-        match meaning {
+    fn add(&mut self, word: &str, rule: &Rule, value: &str) {
+        match rule {
             Flag(flag) => self.flag(flag, value),
             Switch(flag) => self.flags.push((*flag).to_owned()),
             Nodes => self.flag("--nodes", value.split('-').next().unwrap_or(value)),
@@ -135,19 +135,19 @@ impl Translated {
             Signal => self.signal(value),
             Tasks => {
                 self.tasks = value.parse().ok();
-                self.ignore(word, ONCE);
+                self.ignore(word, RUNS_ONCE);
             }
             TasksPerNode => {
                 self.tasks_per_node = value.parse().ok();
-                self.ignore(word, ONCE);
+                self.ignore(word, RUNS_ONCE);
             }
-            Ignored(why) => self.ignore(word, why),
+            Ignored(reason) => self.ignore(word, reason),
         }
     }
 
-    fn ignore(&mut self, word: &str, why: &str) {
+    fn ignore(&mut self, word: &str, reason: &str) {
         let option = word.split('=').next().unwrap_or(word);
-        self.warnings.push(format!("`{option}` is ignored: {why}"));
+        self.warnings.push(format!("`{option}` is ignored: {reason}"));
     }
 
     fn flag(&mut self, flag: &str, value: &str) {

@@ -18,7 +18,7 @@ pub struct Slurm {
 }
 
 /// The Slurm variables that DRIGS sets, at submission or on the worker.
-const SET: [&str; 20] = [
+const SUPPORTED: [&str; 20] = [
     "SLURM_ARRAY_JOB_ID",
     "SLURM_ARRAY_TASK_COUNT",
     "SLURM_ARRAY_TASK_ID",
@@ -45,7 +45,7 @@ const SET: [&str; 20] = [
 const TASKS: &str = "SLURM_NTASKS";
 
 /// Hints for unsupported Slurm variables. `SLURM_JOBID` is left unset because it makes Open MPI assume a real Slurm cluster.
-const INSTEAD: [(&str, &str); 7] = [
+const VARIABLE_HINTS: [(&str, &str); 7] = [
     ("SLURM_JOBID", "use `$SLURM_JOB_ID`"),
     ("SLURM_JOB_NODELIST", "`$MASTER_ADDR` is the first node"),
     ("SLURM_LOCALID", "use `$LOCAL_RANK` with `#DRIGS --backend distributed`"),
@@ -56,7 +56,7 @@ const INSTEAD: [(&str, &str); 7] = [
 ];
 
 /// Hints for replacing Slurm commands.
-const COMMANDS: [(&str, &str); 7] = [
+const COMMAND_HINTS: [(&str, &str); 7] = [
     (
         "srun",
         "remove it; the script runs once on each node, and once for each GPU with `#DRIGS --backend distributed`",
@@ -120,9 +120,9 @@ pub fn reads_tasks(text: &str) -> bool {
 }
 
 /// Returns a warning for each unsupported Slurm variable or command, with the line of its first use.
-pub fn missed(text: &str) -> Vec<(usize, String)> {
+pub fn warnings(text: &str) -> Vec<(usize, String)> {
     let mut seen = BTreeSet::new();
-    let mut missed = Vec::new();
+    let mut warnings = Vec::new();
     for (number, line) in code(text) {
         for (word, rest) in words(line) {
             if rest.starts_with('=') {
@@ -130,24 +130,24 @@ pub fn missed(text: &str) -> Vec<(usize, String)> {
                 seen.insert(word);
             }
             // The script handles an unset variable.
-            let is_ready = [":-", ":=", ":+"].iter().any(|next| rest.starts_with(next));
-            let complaint = complaint(word).filter(|_| !is_ready && seen.insert(word));
-            missed.extend(complaint.map(|complaint| (number, complaint)));
+            let has_default = [":-", ":=", ":+"].iter().any(|next| rest.starts_with(next));
+            let warning = warning(word).filter(|_| !has_default && seen.insert(word));
+            warnings.extend(warning.map(|warning| (number, warning)));
         }
     }
-    missed
+    warnings
 }
 
-fn complaint(word: &str) -> Option<String> {
-    if let Some((_, instead)) = COMMANDS.iter().find(|(command, _)| *command == word) {
-        return Some(format!("`{word}` is a Slurm command: {instead}"));
+fn warning(word: &str) -> Option<String> {
+    if let Some((_, hint)) = COMMAND_HINTS.iter().find(|(command, _)| *command == word) {
+        return Some(format!("`{word}` is a Slurm command: {hint}"));
     }
-    if !word.starts_with("SLURM_") || word == "SLURM_" || SET.contains(&word) {
+    if !word.starts_with("SLURM_") || word == "SLURM_" || SUPPORTED.contains(&word) {
         return None;
     }
-    let known = INSTEAD.iter().find(|(variable, _)| *variable == word);
-    let instead = known.map_or("docs/TASKS.md lists the job variables", |(_, instead)| *instead);
-    Some(format!("`{word}` is not set: {instead}"))
+    let known = VARIABLE_HINTS.iter().find(|(variable, _)| *variable == word);
+    let hint = known.map_or("docs/TASKS.md lists the job variables", |(_, hint)| *hint);
+    Some(format!("`{word}` is not set: {hint}"))
 }
 
 /// Returns the script's numbered lines without comments.

@@ -1,4 +1,4 @@
-mod mistakes;
+mod errors;
 
 use expect_test::{Expect, expect};
 use serde_json::Value;
@@ -6,12 +6,12 @@ use serde_json::Value;
 use crate::model::{JobSpec, Layout, Timestamp};
 use crate::rpc::json;
 use crate::spec::{
-    Draft, Fault, Place, SpecFlags, Surroundings, moment, read_file, read_request, read_script,
-    written,
+    Draft, InputError, Span, SpecFlags, SubmitContext, past_time, read_file, read_request, read_script,
+    to_job_file,
 };
 
-fn around() -> Surroundings {
-    Surroundings {
+fn context() -> SubmitContext {
+    SubmitContext {
         // 2026-01-31 12:00:00 UTC.
         now: Timestamp(1_769_860_800_000),
         time_zone: jiff::tz::TimeZone::UTC,
@@ -24,27 +24,27 @@ fn environment(name: &str) -> Option<String> {
 }
 
 /// Formats the fields that differ from a default spec, one per line.
-fn shown(spec: Result<JobSpec, Fault>) -> String {
+fn summarize(spec: Result<JobSpec, InputError>) -> String {
     let spec = match spec {
         Ok(spec) => {
-            submits_again(&spec);
+            check_round_trip(&spec);
             json::to_value(&spec)
         }
-        Err(fault) => return fault.to_string(),
+        Err(error) => return error.to_string(),
     };
     let mut plain = Draft { command: Some(vec!["true".into()]), ..Draft::default() };
     plain.name = Some("job".into());
-    let plain = json::to_value(&plain.finish(&around()).unwrap());
+    let plain = json::to_value(&plain.finish(&context()).unwrap());
     let mut lines = String::new();
     differences("", &plain, &spec, &mut lines);
     lines
 }
 
 /// Checks that a spec, written as a job file, parses back to the same spec without a working directory.
-fn submits_again(spec: &JobSpec) {
-    let text = written(spec).to_string();
-    let afar = Surroundings { directory: None, ..around() };
-    let again = read_request("shown", &text).and_then(|draft| draft.finish(&afar));
+fn check_round_trip(spec: &JobSpec) {
+    let text = to_job_file(spec).to_string();
+    let remote = SubmitContext { directory: None, ..context() };
+    let again = read_request("shown", &text).and_then(|draft| draft.finish(&remote));
     assert_eq!(again.as_ref(), Ok(&JobSpec { files: None, ..spec.clone() }), "{text}");
 }
 
@@ -67,34 +67,34 @@ fn flags(line: &str, expected: Expect) {
         Some(place) => (&words[..place], words[place + 1..].to_vec()),
         None => (&words[..], vec![String::from("true")]),
     };
-    let spec = SpecFlags::from_directive(flags, &Place::new("line"))
-        .and_then(|flags| flags.into_draft(&environment, Place::new))
-        .and_then(|draft| Draft { command: Some(command), ..draft }.finish(&around()));
-    expected.assert_eq(&shown(spec));
+    let spec = SpecFlags::from_directive(flags, &Span::new("line"))
+        .and_then(|flags| flags.into_draft(&environment, Span::new))
+        .and_then(|draft| Draft { command: Some(command), ..draft }.finish(&context()));
+    expected.assert_eq(&summarize(spec));
 }
 
 fn file(text: &str, expected: Expect) {
-    let spec = read_file("job.yaml", text).and_then(|draft| draft.finish(&around()));
-    expected.assert_eq(&shown(spec));
+    let spec = read_file("job.yaml", text).and_then(|draft| draft.finish(&context()));
+    expected.assert_eq(&summarize(spec));
 }
 
 fn script(text: &str, expected: Expect) {
     let args = ["a b".to_owned(), "--lr=1".to_owned()];
     let read = read_script("bin/job.sh", text, &args, &environment);
     let (spec, warnings) = match read {
-        Ok(script) => (script.draft.finish(&around()), script.warnings),
-        Err(fault) => (Err(fault), Vec::new()),
+        Ok(script) => (script.draft.finish(&context()), script.warnings),
+        Err(error) => (Err(error), Vec::new()),
     };
     let warnings: String = warnings.iter().map(|warning| format!("! {warning}\n")).collect();
-    expected.assert_eq(&(shown(spec) + &warnings));
+    expected.assert_eq(&(summarize(spec) + &warnings));
 }
 
 #[test]
-fn what_is_not_said_is_settled() {
+fn defaults_are_filled_in() {
     let spec =
         Draft { command: Some(vec!["python".into(), "src/train.py".into()]), ..Draft::default() };
     let text =
-        serde_json::to_string_pretty(&json::to_value(&spec.finish(&around()).unwrap())).unwrap();
+        serde_json::to_string_pretty(&json::to_value(&spec.finish(&context()).unwrap())).unwrap();
     expect![[r#"
         {
           "array": null,
@@ -489,7 +489,7 @@ fn flags_for_running_and_ending() {
 
 /// Covers every job file key of DRIGS 0.1, including aliases.
 #[test]
-fn files_of_the_original() {
+fn legacy_job_files() {
     file(
         "\
 name: bert
@@ -695,16 +695,16 @@ fn a_command_on_two_nodes_is_not_shown_as_a_single_process() {
     for (layout, mode) in [(Layout::Single, "single".into()), (Layout::Nodes(2), Value::Null)] {
         let mut spec = JobSpec { layout, ..JobSpec::default() };
         spec.request.gpus.count = 2;
-        let shown = written(&spec);
+        let shown = to_job_file(&spec);
         assert_eq!(shown["distribution"]["mode"], mode);
         assert_eq!(shown["resources"]["gpus"], 2 * spec.nodes());
     }
 }
 
 #[test]
-fn times_that_are_over() {
+fn parses_past_times() {
     let zone = jiff::tz::TimeZone::fixed(jiff::tz::offset(2));
-    let mut told = String::new();
+    let mut output = String::new();
     // The local time is 14:00.
     for text in [
         "30m",
@@ -719,11 +719,11 @@ fn times_that_are_over() {
         "12",
         "2026-01-31",
     ] {
-        let shown = match moment(text, around().now, &zone) {
+        let shown = match past_time(text, context().now, &zone) {
             Ok(at) => jiff::Timestamp::from_millisecond(at.0 as i64).unwrap().to_string(),
-            Err(fault) => fault,
+            Err(error) => error,
         };
-        told += &format!("{text}: {shown}\n");
+        output += &format!("{text}: {shown}\n");
     }
     expect![[r#"
         30m: 2026-01-31T11:30:00Z
@@ -738,5 +738,5 @@ fn times_that_are_over() {
         12: `12` is no length of time (30d), time of day (09:00) or day (2026-01-31)
         2026-01-31: 2026-01-30T22:00:00Z
     "#]]
-    .assert_eq(&told);
+    .assert_eq(&output);
 }

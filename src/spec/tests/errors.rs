@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn mistakes_in_files_name_their_place() {
+fn job_file_errors_have_locations() {
     file(
         "name: x\nresources:\n  gpuz: 2",
         expect!["job.yaml:3:3: unknown key `gpuz`; did you mean `gpus`?"],
@@ -269,13 +269,13 @@ fn scripts() {
 }
 
 #[test]
-fn flags_lie_over_directives() {
+fn flags_override_directives() {
     let below =
         read_script("job.sh", "#!/bin/sh\n#DRIGS -G 1 -t 1h -e A=1 -e B=1\nls", &[], &environment);
     let words = ["-t", "2h", "-e", "A=2"].map(String::from);
-    let above = SpecFlags::from_directive(&words, &Place::new("line")).unwrap();
-    let above = above.into_draft(&environment, Place::new).unwrap();
-    let spec = above.over(below.unwrap().draft).finish(&around());
+    let above = SpecFlags::from_directive(&words, &Span::new("line")).unwrap();
+    let above = above.into_draft(&environment, Span::new).unwrap();
+    let spec = above.over(below.unwrap().draft).finish(&context());
     expect![[r##"
         command = ["/bin/sh","-c","#!/bin/sh\n#DRIGS -G 1 -t 1h -e A=1 -e B=1\nls","job.sh"]
         env.A = "2"
@@ -284,24 +284,24 @@ fn flags_lie_over_directives() {
         request.gpus.count = 1
         time_limit = "7200s"
     "##]]
-    .assert_eq(&shown(spec));
+    .assert_eq(&summarize(spec));
 }
 
 /// Test threads have the same small stack as the controller threads that parse untrusted job files.
 #[test]
-fn no_file_is_too_much_for_its_reader() {
+fn deep_nesting_and_alias_bombs_are_rejected() {
     let aliases = (1..30).fold(String::from("a0: &a0 [x, x]\n"), |text, number| {
         let last = number - 1;
         format!("{text}a{number}: &a{number} [*a{last}, *a{last}, *a{last}, *a{last}]\n")
     });
     for text in ["- ".repeat(100_000), "[".repeat(100_000), "{a: ".repeat(100_000), aliases] {
-        let fault = read_request("body", &text).unwrap_err().to_string();
-        assert!(fault.ends_with("nested too deeply or expands too many YAML aliases"), "{fault}");
+        let error = read_request("body", &text).unwrap_err().to_string();
+        assert!(error.ends_with("nested too deeply or expands too many YAML aliases"), "{error}");
     }
 }
 
 #[test]
-fn a_mark_before_the_text_hides_nothing() {
+fn a_byte_order_mark_is_ignored() {
     file(
         "\u{feff}name: x\nresources: {gpus: 2}\nexecution: {entrypoint: ls}",
         expect![[r#"
