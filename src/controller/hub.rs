@@ -431,7 +431,7 @@ impl Session {
     }
 
     async fn send_changes(&self, sent: &mut Sent) -> bool {
-        let version = self.hub.raft.read(|state| state.orders_version(self.worker));
+        let version = self.hub.raft.read(|state| state.assignment_version(self.worker));
         if sent.version == Some(version) {
             return true;
         }
@@ -445,7 +445,7 @@ impl Session {
         let index = *self.hub.raft.applied().borrow();
         let lease = self.term.leases().lease();
         let read = self.hub.raft.read(|state| {
-            let version = state.orders_version(self.worker);
+            let version = state.assignment_version(self.worker);
             let row = state.workers.get(&self.worker)?;
             let is_recorded = !records_leases(state) || row.lease >= lease.length;
             is_recorded.then(|| (reconcile::orders(state, self.worker, lease), version))

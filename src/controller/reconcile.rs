@@ -142,7 +142,7 @@ fn order(state: &State, id: WorkerId, attempt_id: AttemptId, lease: Lease) -> Op
         node: node as u32,
         nodes: attempt.parts.len() as u32,
         world_size: attempt.parts.iter().map(|part| part.slice.ranks).sum(),
-        begun: state.is_of_before(attempt_id),
+        begun: state.predates_recovery(attempt_id),
         master: master(state, attempt_id, attempt),
         user: Some(job.user.clone()),
     })

@@ -87,7 +87,7 @@ impl Round<'_> {
     /// usually false.
     fn may_preempt(&self, job: &Job) -> bool {
         let priority = |job: &Job| self.priority(job);
-        let lowest = || self.state.yielding().map(priority).min();
+        let lowest = || self.state.preemptible_jobs().map(priority).min();
         let Some(lowest) = *self.min_priority.get_or_init(lowest) else {
             return !self.stopping.is_empty();
         };

@@ -7,7 +7,7 @@
 use crate::{
     model::{Attempt, AttemptId, Job, JobId, Millis, Placement, TaskId, WorkerId},
     scheduler::{class::ClassId, fleet::Slot, subqueue::max_running, capacity::Resources, round::Round},
-    state::{MOST_PREFETCHED, State},
+    state::{MAX_PREFETCHED, State},
 };
 
 /// Run time to prefetch per running task. It covers several round trips, and bounds the delay that a wrong estimate causes.
@@ -48,7 +48,7 @@ impl Round<'_> {
                 continue; // Another job has prefetched tasks on this worker.
             }
             let wanted = self.fresh_slots(id, worker, queued / depth as usize) * depth as usize;
-            let more = wanted.min(MOST_PREFETCHED).saturating_sub(queued);
+            let more = wanted.min(MAX_PREFETCHED).saturating_sub(queued);
             let Some(row) = self.state.workers.get(&worker) else { continue };
             for _ in 0..more.min(left) {
                 if self.is_budget_spent() {

@@ -197,7 +197,7 @@ impl Command {
         if let Command::SubmitJob(submission) = self {
             let JobSpec { retry, checkpoint, files, container, .. } = &submission.spec;
             if container.as_ref().is_some_and(|it| it.is_tuned()) {
-                return TUNED_CONTAINERS;
+                return CONTAINER_OPTIONS;
             }
             let is_new = |cause: &RetryCause| match cause {
                 RetryCause::OutOfMemoryHost
@@ -211,10 +211,10 @@ impl Command {
                 | RetryCause::StartFailed => false,
             };
             if retry.vram_percent.is_some() || retry.on.iter().any(is_new) {
-                return CAUSES;
+                return OOM_CAUSES;
             }
             if files.is_some() || checkpoint.as_ref().is_some_and(|it| it.notice.is_some()) {
-                return NOTICES;
+                return CHECKPOINT_SIGNALS;
             }
         }
         if let Command::SubmitJob(submission) = self
@@ -224,13 +224,13 @@ impl Command {
             return GANGS;
         }
         if matches!(self, Command::VacateWorker { .. }) {
-            return NOTICES;
+            return CHECKPOINT_SIGNALS;
         }
         if matches!(self, Command::ChangeTokens(_)) {
             return TOKENS;
         }
         if matches!(self, Command::PutQueue { queue, .. } if !queue.users.is_empty()) {
-            return QUEUES_FOR_SOME;
+            return RESTRICTED_QUEUES;
         }
         let is_new = match self {
             Command::PreemptAttempt { .. } | Command::ChangeRules(_) => true,
@@ -248,23 +248,23 @@ pub(super) const RULES: u32 = 3;
 /// First feature level with distributed jobs.
 pub(super) const GANGS: u32 = 4;
 /// First feature level that attributes out-of-memory failures to the job or to other processes.
-pub(super) const CAUSES: u32 = 5;
+pub(super) const OOM_CAUSES: u32 = 5;
 /// First feature level with checkpoint signals, file uploads and [`Command::VacateWorker`].
-pub(super) const NOTICES: u32 = 5;
+pub(super) const CHECKPOINT_SIGNALS: u32 = 5;
 /// First feature level with user and worker tokens.
 pub(super) const TOKENS: u32 = 6;
 /// First feature level at which a queue can be restricted to certain users.
-pub(super) const QUEUES_FOR_SOME: u32 = 7;
+pub(super) const RESTRICTED_QUEUES: u32 = 7;
 /// First feature level that stores log tails.
-pub(super) const TAILS: u32 = 7;
+pub(super) const LOG_TAILS: u32 = 7;
 /// First feature level with container limits and pull policies.
-pub(super) const TUNED_CONTAINERS: u32 = 7;
+pub(super) const CONTAINER_OPTIONS: u32 = 7;
 /// First feature level at which idempotency keys are scoped to a user.
-pub(super) const KEYS_OF_USERS: u32 = 7;
+pub(super) const PER_USER_KEYS: u32 = 7;
 /// First feature level at which jobs submitted after a restore or recovery number their attempts from 1.
 pub(super) const ATTEMPTS_FROM_ONE: u32 = 7;
 /// First feature level at which a long run resets a task's count of cluster failures.
-pub(super) const GOOD_RUNS: u32 = 7;
+pub(super) const FAILURE_RESET: u32 = 7;
 /// First feature level with [`Command::CancelInStates`].
 const CANCEL_BY_STATE: u32 = 8;
 /// First feature level at which a requeued job waits for its dependencies again.

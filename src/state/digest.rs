@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 pub struct Digest(u128);
 
 impl Digest {
-    pub fn of(asked: &impl Serialize) -> Self {
-        let text = serde_json::to_vec(asked).expect("requests serialize to JSON");
+    pub fn of(request: &impl Serialize) -> Self {
+        let text = serde_json::to_vec(request).expect("requests serialize to JSON");
         let hash = blake3::hash(&text);
         let (first, _) = hash.as_bytes().split_at(size_of::<u128>());
         Digest(u128::from_be_bytes(first.try_into().expect("the slice has 16 bytes")))
@@ -41,7 +41,7 @@ mod tests {
 
     /// Digests are stored, and a client can retry a submission across an upgrade.
     #[test]
-    fn it_is_written_as_ever() {
+    fn digest_encoding_is_stable() {
         let digest = Digest::of(&(&JobSpec::default(), &UserName::from("ann")));
         let text = serde_json::to_string(&digest).unwrap();
         assert_eq!(text, "\"38755f7b511052d06a916cdac7be0708\"");

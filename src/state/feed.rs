@@ -5,7 +5,7 @@ use std::{collections::VecDeque, sync::Arc};
 use crate::model::{JobId, WorkerId};
 
 /// Number of changes that the feed retains. A reader that falls further behind rebuilds its index, at a similar cost.
-const KEPT: usize = 1 << 18;
+const CAPACITY: usize = 1 << 18;
 
 /// An object in the state that has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +21,7 @@ pub enum Touched {
 /// A reader's position in one state's change feed.
 #[derive(Clone, Debug)]
 pub struct Bookmark {
-    of: Arc<()>,
+    feed: Arc<()>,
     next: u64,
 }
 
@@ -35,8 +35,8 @@ pub(super) struct Feed {
 }
 
 impl Feed {
-    pub fn note(&mut self, touched: Touched) {
-        if self.latest.len() == KEPT {
+    pub fn push(&mut self, touched: Touched) {
+        if self.latest.len() == CAPACITY {
             self.latest.pop_front();
             self.dropped += 1;
         }
@@ -44,11 +44,11 @@ impl Feed {
     }
 
     pub fn end(&self) -> Bookmark {
-        Bookmark { of: self.identity.clone(), next: self.dropped + self.latest.len() as u64 }
+        Bookmark { feed: self.identity.clone(), next: self.dropped + self.latest.len() as u64 }
     }
 
     pub fn since(&self, bookmark: &Bookmark) -> Option<impl Iterator<Item = Touched> + '_> {
-        let is_mine = Arc::ptr_eq(&self.identity, &bookmark.of);
+        let is_mine = Arc::ptr_eq(&self.identity, &bookmark.feed);
         let skipped = bookmark.next.checked_sub(self.dropped).filter(|_| is_mine)?;
         Some(self.latest.range(skipped as usize..).copied())
     }

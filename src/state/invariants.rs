@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::{Bytes, IndexSet, JobId, MilliCpus, TaskStatus, Worker, WorkerId};
-use crate::state::{MOST_PREFETCHED, State, derived::Derived, derived::Used};
+use crate::state::{MAX_PREFETCHED, State, indexes::Indexes, indexes::Used};
 
 impl State {
     /// Checks the invariants that hold after every command. Used by tests and simulations.
@@ -9,14 +9,14 @@ impl State {
     /// # Panics
     /// An invariant is violated, which means that `apply` has a bug.
     pub fn check_invariants(&self) {
-        assert_eq!(self.derived, Derived::of(self), "an index does not match the rows");
-        self.check_every_task_is_in_one_place();
+        assert_eq!(self.indexes, Indexes::build(self), "an index does not match the rows");
+        self.check_every_task_has_one_state();
         self.check_allocations();
-        self.check_waiting_lines();
+        self.check_prefetch_queues();
         self.check_gpus_have_one_claimant();
     }
 
-    fn check_every_task_is_in_one_place(&self) {
+    fn check_every_task_has_one_state(&self) {
         let mut started: BTreeMap<JobId, IndexSet> = BTreeMap::new();
         for id in self.tasks.keys() {
             assert!(self.jobs.contains(&id.job), "{id} has no job");
@@ -26,14 +26,14 @@ impl State {
             let mut all = IndexSet::new();
             let mut total = 0;
             let empty = IndexSet::new();
-            let places = [
+            let sets = [
                 &job.queued,
                 &job.completed,
                 &job.failed,
                 &job.cancelled,
                 started.get(id).unwrap_or(&empty),
             ];
-            for set in places {
+            for set in sets {
                 all.extend(set);
                 total += set.len();
             }
@@ -75,10 +75,10 @@ impl State {
         for (id, used) in &held {
             let worker = self.workers.get(id).expect("looked up above");
             for (gpu, usage) in &used.gpus {
-                assert!(usage.whole <= 1, "{gpu} has two owners");
-                assert!(usage.whole == 0 || usage.shares == 0, "{gpu} is exclusive and shared");
+                assert!(usage.exclusive <= 1, "{gpu} has two owners");
+                assert!(usage.exclusive == 0 || usage.shares == 0, "{gpu} is exclusive and shared");
             }
-            let added = self.added(*id, worker);
+            let added = self.allocated_since_registration(*id, worker);
             let fits = used.cpus <= worker.cpus || added.cpus == MilliCpus(0);
             assert!(fits, "the CPUs of {id} are overcommitted");
             let fits = used.memory <= worker.memory || added.memory == Bytes(0);
@@ -88,7 +88,7 @@ impl State {
 
     /// Returns the resources allocated since the worker last registered. A worker can re-register with less capacity than its
     /// attempts hold; no more of an overcommitted resource may be allocated then.
-    fn added(&self, id: WorkerId, worker: &Worker) -> Used {
+    fn allocated_since_registration(&self, id: WorkerId, worker: &Worker) -> Used {
         let mut added = Used::default();
         let attempts = self.attempts_on(id).filter_map(|attempt| self.live_attempt(attempt));
         for attempt in attempts.filter(|it| !it.prefetched && it.placed_at > worker.registered_at) {
@@ -98,14 +98,14 @@ impl State {
     }
 
     /// Checks that each worker's prefetched attempts belong to one job, and wait only while they do not fit.
-    fn check_waiting_lines(&self) {
+    fn check_prefetch_queues(&self) {
         for (id, worker) in self.workers.iter() {
             let mut jobs = BTreeSet::new();
             for waiting in self.prefetched(*id) {
                 jobs.insert(waiting.task.job);
             }
             assert!(jobs.len() <= 1, "several jobs are prefetched on {id}: {jobs:?}");
-            assert!(self.prefetched_on(*id) <= MOST_PREFETCHED, "too many prefetches on {id}");
+            assert!(self.prefetched_on(*id) <= MAX_PREFETCHED, "too many prefetches on {id}");
             let Some(first) = self.prefetched(*id).next() else { continue };
             let part = self.live_attempt(first).and_then(|attempt| attempt.part_on(*id));
             let slice = &part.expect("the attempt is prefetched on this worker").slice;

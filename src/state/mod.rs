@@ -2,13 +2,13 @@
 
 mod apply;
 mod command;
-mod derived;
+mod indexes;
 mod digest;
 mod event;
 mod feed;
 mod invariants;
 mod query;
-mod retell;
+mod projection;
 mod table;
 mod usage;
 
@@ -16,17 +16,17 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::apply::{MOST_PREFETCHED, Outcome};
+pub use self::apply::{MAX_PREFETCHED, Outcome};
 pub use self::command::{Batch, Command, RegisterWorker, SubmitJob, Target};
-use self::derived::Derived;
-pub use self::derived::Free;
+use self::indexes::Indexes;
+pub use self::indexes::Free;
 pub use self::digest::Digest;
 pub use self::event::{Event, Rejection};
 use self::feed::Feed;
 pub use self::feed::{Bookmark, Touched};
 pub use self::query::TaskCounts;
 pub use self::table::{Change, Table};
-use self::usage::Spent;
+use self::usage::NewUsage;
 use crate::model::{
     Account, ClusterEvent, IdempotencyKey, IndexSet, Job, JobId, Queue, QueueName, Rules, Task,
     TaskId, Timestamp, Token, TokenName, Usage, Worker, WorkerId,
@@ -44,13 +44,13 @@ pub struct State {
     /// Access tokens, in addition to the cluster secret.
     pub tokens: Table<TokenName, Token>,
     pub counters: Counters,
-    derived: Derived,
+    indexes: Indexes,
     /// Counts changes to each worker's assignments since this replica started, so that sessions need not compare them. Not
     /// replicated.
-    orders_versions: BTreeMap<WorkerId, u64>,
+    assignment_versions: BTreeMap<WorkerId, u64>,
     feed: Feed,
-    spent: Spent,
-    told: Vec<ClusterEvent>,
+    new_usage: NewUsage,
+    new_events: Vec<ClusterEvent>,
 }
 
 /// Cluster-wide counters, settings and the state's clock.
@@ -147,8 +147,8 @@ impl State {
             queues: self.queues.take_changes(),
             keys: self.keys.take_changes(),
             tokens: self.tokens.take_changes(),
-            usage: std::mem::take(&mut self.spent),
-            told: std::mem::take(&mut self.told),
+            usage: std::mem::take(&mut self.new_usage),
+            told: std::mem::take(&mut self.new_events),
         }
     }
 
@@ -160,7 +160,7 @@ impl State {
 
     /// Rebuilds the indexes after the tables were loaded from the store.
     pub fn rebuild(&mut self) {
-        self.derived = Derived::of(self);
+        self.indexes = Indexes::build(self);
         self.feed = Feed::default();
     }
 }
@@ -185,11 +185,11 @@ impl State {
             keys: Table::default(),
             tokens: Table::default(),
             counters: Counters { feature_level: FIRST_LEVEL, ..Counters::default() },
-            derived: Derived::default(),
-            orders_versions: BTreeMap::new(),
+            indexes: Indexes::default(),
+            assignment_versions: BTreeMap::new(),
             feed: Feed::default(),
-            spent: Spent::new(),
-            told: Vec::new(),
+            new_usage: NewUsage::new(),
+            new_events: Vec::new(),
         }
     }
 }

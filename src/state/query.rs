@@ -10,7 +10,7 @@ use crate::model::{
 };
 use crate::state::{
     Bookmark, State, Touched,
-    derived::{Free, Used},
+    indexes::{Free, Used},
 };
 
 /// The number of a job's tasks in each state.
@@ -29,7 +29,7 @@ pub struct TaskCounts {
 impl State {
     /// The jobs with tasks that wait to be started, in the order of submission. Some may be held or blocked.
     pub fn pending(&self) -> impl Iterator<Item = JobId> + '_ {
-        self.derived.pending.iter().copied()
+        self.indexes.pending.iter().copied()
     }
 
     /// Returns the scheduling policy, user quotas and reservations.
@@ -59,69 +59,69 @@ impl State {
 
     /// The tasks of `job` that wait for another attempt.
     pub fn requeued_of(&self, job: JobId) -> impl Iterator<Item = TaskId> + '_ {
-        self.derived.requeued.range(task_range(job)).copied()
+        self.indexes.requeued.range(task_range(job)).copied()
     }
 
     /// Whether `job` may already be running on a worker that is unreconciled since a recovery or restore.
     pub fn is_in_doubt(&self, job: JobId) -> bool {
-        job.0 <= self.counters.doubtful_jobs && self.estranged().next().is_some()
+        job.0 <= self.counters.doubtful_jobs && self.unreconciled().next().is_some()
     }
 
     /// Returns the workers that have not been reconciled since the last recovery or restore.
-    pub fn estranged(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
-        let estranged = self.workers.iter().filter(|(_, worker)| worker.estranged);
-        estranged.map(|(id, worker)| (*id, worker))
+    pub fn unreconciled(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
+        let workers = self.workers.iter().filter(|(_, worker)| worker.estranged);
+        workers.map(|(id, worker)| (*id, worker))
     }
 
     /// Whether the attempt was placed before the last recovery or restore, so the state's record of it may be outdated.
-    pub fn is_of_before(&self, id: AttemptId) -> bool {
-        id.number <= self.counters.doubtful_attempts && !self.is_of_this_history(id.task.job)
+    pub fn predates_recovery(&self, id: AttemptId) -> bool {
+        id.number <= self.counters.doubtful_attempts && !self.is_after_recovery(id.task.job)
     }
 
     /// Whether `job` was submitted after the last recovery or restore, so lost log entries cannot have used its id.
-    pub fn is_of_this_history(&self, job: JobId) -> bool {
+    pub fn is_after_recovery(&self, job: JobId) -> bool {
         self.counters.skipped_jobs.last().is_some_and(|last| job.0 > u64::from(last))
     }
 
     /// Returns the number of tasks of `job` that have an active attempt.
     pub fn active_of(&self, job: JobId) -> u32 {
-        self.derived.active.get(&job).copied().unwrap_or(0)
+        self.indexes.active.get(&job).copied().unwrap_or(0)
     }
 
     /// The active attempts with a live part on `worker`.
     pub fn attempts_on(&self, worker: WorkerId) -> impl Iterator<Item = AttemptId> + '_ {
-        self.derived.on_worker.get(&worker).into_iter().flatten().copied()
+        self.indexes.on_worker.get(&worker).into_iter().flatten().copied()
     }
 
     /// Returns a counter that increases whenever the assignments of `worker` change.
-    pub fn orders_version(&self, worker: WorkerId) -> u64 {
-        self.orders_versions.get(&worker).copied().unwrap_or(0)
+    pub fn assignment_version(&self, worker: WorkerId) -> u64 {
+        self.assignment_versions.get(&worker).copied().unwrap_or(0)
     }
 
     /// Returns the number of prefetched attempts on `worker`.
     pub fn prefetched_on(&self, worker: WorkerId) -> usize {
-        self.derived.prefetched.get(&worker).map_or(0, |waiting| waiting.len())
+        self.indexes.prefetched.get(&worker).map_or(0, |waiting| waiting.len())
     }
 
     /// Returns the preemptible jobs that have active tasks.
-    pub fn yielding(&self) -> impl Iterator<Item = &Job> + '_ {
-        let running = self.derived.preemptible.iter().filter(|id| self.active_of(**id) > 0);
+    pub fn preemptible_jobs(&self) -> impl Iterator<Item = &Job> + '_ {
+        let running = self.indexes.preemptible.iter().filter(|id| self.active_of(**id) > 0);
         running.filter_map(|id| self.jobs.get(id))
     }
 
     /// Returns the attempts that are being stopped.
     pub fn stopping(&self) -> impl Iterator<Item = AttemptId> + '_ {
-        self.derived.stopping.iter().copied()
+        self.indexes.stopping.iter().copied()
     }
 
     /// Returns the workers that have prefetched attempts.
     pub fn with_prefetched(&self) -> impl Iterator<Item = WorkerId> + '_ {
-        self.derived.prefetched.keys().copied()
+        self.indexes.prefetched.keys().copied()
     }
 
     /// Returns the prefetched attempts on `worker`, in start order.
     pub fn prefetched(&self, worker: WorkerId) -> impl Iterator<Item = AttemptId> + '_ {
-        self.derived.prefetched.get(&worker).into_iter().flatten().map(|(_, attempt)| *attempt)
+        self.indexes.prefetched.get(&worker).into_iter().flatten().map(|(_, attempt)| *attempt)
     }
 
     /// Returns all tasks with an active attempt, sorted by id.
@@ -132,12 +132,12 @@ impl State {
     /// Returns the unallocated resources of `worker`, even if it does not accept new tasks.
     pub fn free(&self, worker: WorkerId) -> Option<Free> {
         let row = self.workers.get(&worker)?;
-        Some(self.derived.used.get(&worker).unwrap_or(&Used::default()).left_of(row))
+        Some(self.indexes.used.get(&worker).unwrap_or(&Used::default()).free_on(row))
     }
 
     /// Returns the CPUs and memory allocated on `worker`.
     pub fn held(&self, worker: WorkerId) -> (MilliCpus, Bytes) {
-        self.derived
+        self.indexes
             .used
             .get(&worker)
             .map_or_else(Default::default, |used| (used.cpus, used.memory))
@@ -162,11 +162,11 @@ impl State {
 
     /// The jobs that are finished and still in memory, oldest end first.
     pub fn finished(&self) -> impl DoubleEndedIterator<Item = (Timestamp, JobId)> + '_ {
-        self.derived.finished.iter().copied()
+        self.indexes.finished.iter().copied()
     }
 
     pub fn finished_count(&self) -> usize {
-        self.derived.finished.len()
+        self.indexes.finished.len()
     }
 
     /// Whether the job can be scheduled: it is not held, and not waiting for a dependency or its begin time.
@@ -182,12 +182,12 @@ impl State {
     }
 
     pub fn worker_named(&self, name: &str) -> Option<(WorkerId, &Worker)> {
-        let id = *self.derived.names.get(&WorkerName::from(name))?;
+        let id = *self.indexes.names.get(&WorkerName::from(name))?;
         self.workers.get(&id).map(|worker| (id, worker))
     }
 
     pub fn worker_of(&self, uuid: Uuid) -> Option<(WorkerId, &Worker)> {
-        let id = *self.derived.uuids.get(&uuid)?;
+        let id = *self.indexes.uuids.get(&uuid)?;
         self.workers.get(&id).map(|worker| (id, worker))
     }
 
@@ -209,19 +209,19 @@ impl State {
     /// Returns the user-visible state of a task. A queued task is PENDING while its job is not eligible.
     pub fn state_of(&self, id: TaskId, task: &Task) -> TaskState {
         let job = self.jobs.get(&id.job);
-        let kept_back = job.is_some_and(|job| !self.is_eligible(job, self.counters.now));
+        let is_blocked = job.is_some_and(|job| !self.is_eligible(job, self.counters.now));
         match self.task_state(task) {
-            TaskState::Queued if kept_back => TaskState::Pending,
+            TaskState::Queued if is_blocked => TaskState::Pending,
             state => state,
         }
     }
 
     fn attempt_state(&self, attempt: &Attempt) -> TaskState {
-        let out_of_touch = |worker: &WorkerId| {
+        let is_unreachable = |worker: &WorkerId| {
             self.workers.get(worker).is_none_or(|worker| matches!(worker.link, Link::Silent { .. }))
         };
         let live = || attempt.parts.iter().filter(|part| part.is_live());
-        if live().any(|part| out_of_touch(&part.slice.worker)) {
+        if live().any(|part| is_unreachable(&part.slice.worker)) {
             return TaskState::Recovering;
         }
         match live().any(|part| part.status == PartStatus::Running) {
@@ -243,14 +243,14 @@ impl State {
             false => counts.pending = job.queued.len(),
         }
         for (id, task) in self.tasks_of(id) {
-            *counts.of(self.state_of(*id, task)) += 1;
+            *counts.count_mut(self.state_of(*id, task)) += 1;
         }
         counts
     }
 }
 
 impl TaskCounts {
-    fn of(&mut self, state: TaskState) -> &mut u64 {
+    fn count_mut(&mut self, state: TaskState) -> &mut u64 {
         match state {
             TaskState::Pending => &mut self.pending,
             TaskState::Queued => &mut self.queued,

@@ -10,39 +10,39 @@ use crate::model::{
 use crate::state::State;
 
 /// Usage that has not been written to the store yet.
-pub(super) type Spent = BTreeMap<Account, Usage>;
+pub(super) type NewUsage = BTreeMap<Account, Usage>;
 
 impl State {
     /// Records the usage of a finished attempt. `wasted` means that the attempt was lost or will be retried.
-    pub(super) fn charge(&mut self, id: JobId, attempt: &Attempt, in_vain: bool) {
+    pub(super) fn charge(&mut self, id: JobId, attempt: &Attempt, wasted: bool) {
         let Some(job) = self.jobs.get(&id) else { return };
         let now = self.counters.now;
         let mut parts = vec![(quarter_of(now), Usage { attempts: 1, ..Usage::default() })];
-        for (slice, from, to) in held(attempt, now) {
-            let part = |(quarter, length)| (quarter, self.worth(slice, length, in_vain));
+        for (slice, from, to) in allocations(attempt, now) {
+            let part = |(quarter, length)| (quarter, self.slice_usage(slice, length, wasted));
             parts.extend(quarters(from, to).map(part));
         }
-        self.note(account(job), parts);
+        self.add_usage(account(job), parts);
     }
 
     /// Records how long a task waited for the GPUs in `slices`.
     pub(super) fn charge_wait(&mut self, job: &Job, task: &Task, slices: &[Slice]) {
-        let gpus: u64 = slices.iter().map(|slice| self.thousandths(slice)).sum();
+        let gpus: u64 = slices.iter().map(|slice| self.milli_gpus(slice)).sum();
         if gpus == 0 {
             return;
         }
         let now = self.counters.now;
         let length = now.since(self.waits_since(job, last_ending(task)).unwrap_or(now));
-        let waited = Usage { gpu_hours_waited: times(length, gpus), ..Usage::default() };
-        self.note(account(job), vec![(quarter_of(now), waited)]);
+        let waited = Usage { gpu_hours_waited: scale(length, gpus), ..Usage::default() };
+        self.add_usage(account(job), vec![(quarter_of(now), waited)]);
     }
 
-    fn note(&mut self, mut account: Account, parts: Vec<(Timestamp, Usage)>) {
+    fn add_usage(&mut self, mut account: Account, parts: Vec<(Timestamp, Usage)>) {
         for (quarter, usage) in parts {
             account.quarter = quarter;
-            match self.spent.get_mut(&account) {
-                Some(spent) => *spent += usage,
-                None => _ = self.spent.insert(account.clone(), usage),
+            match self.new_usage.get_mut(&account) {
+                Some(total) => *total += usage,
+                None => _ = self.new_usage.insert(account.clone(), usage),
             }
         }
     }
@@ -59,8 +59,8 @@ impl State {
         for (id, _, attempt) in self.active_tasks().filter(|it| it.2.placed_at < until) {
             let Some(key) = self.jobs.get(&id.job).and_then(&key) else { continue };
             let mut usage = Usage { attempts: 1, ..Usage::default() };
-            for (slice, from, to) in held(attempt, until) {
-                usage += self.worth(slice, to.min(until).since(from.max(since)), false);
+            for (slice, from, to) in allocations(attempt, until) {
+                usage += self.slice_usage(slice, to.min(until).since(from.max(since)), false);
             }
             found.add(key, usage);
         }
@@ -76,7 +76,7 @@ impl State {
             let again: u64 = again.map(|task| waits(last_ending(task))).sum();
             let first = job.queued.len().saturating_mul(waits(None));
             let gpus = 1000 * u64::from(request.count) * u64::from(job.spec.nodes());
-            let gpu_hours_waited = times(Millis(first.saturating_add(again)), gpus);
+            let gpu_hours_waited = scale(Millis(first.saturating_add(again)), gpus);
             if gpu_hours_waited > Millis(0) {
                 found.add(key, Usage { gpu_hours_waited, ..Usage::default() });
             }
@@ -104,33 +104,33 @@ impl State {
         to: Timestamp,
     ) -> Vec<(Account, Usage)> {
         let Some(busy) = gpu.utilization else { return Vec::new() };
-        let worth = |(id, _): (AttemptId, Option<Bytes>)| {
+        let attribute = |(id, _): (AttemptId, Option<Bytes>)| {
             let attempt = self.live_attempt(id)?;
             let slice = &attempt.part_on(worker)?.slice;
             let grant = slice.gpus.iter().find(|grant| grant.gpu == gpu.gpu)?;
             let length = to.since(from.max(attempt.placed_at));
-            let measured = times(length, self.part_of_gpu(worker, grant));
-            let used = times(measured, u64::from(busy.min(100)) * 10);
+            let measured = scale(length, self.part_of_gpu(worker, grant));
+            let used = scale(measured, u64::from(busy.min(100)) * 10);
             let account =
                 Account { quarter: quarter_of(to), ..account(self.jobs.get(&id.task.job)?) };
             let (gpu_hours_measured, gpu_hours_used) = (measured, used);
             Some((account, Usage { gpu_hours_measured, gpu_hours_used, ..Usage::default() }))
         };
-        self.holders_of(worker, &gpu.gpu).into_iter().filter_map(worth).collect()
+        self.holders_of(worker, &gpu.gpu).into_iter().filter_map(attribute).collect()
     }
 
-    fn worth(&self, slice: &Slice, length: Millis, in_vain: bool) -> Usage {
-        let asked = times(length, self.thousandths(slice));
+    fn slice_usage(&self, slice: &Slice, length: Millis, wasted: bool) -> Usage {
+        let allocated = scale(length, self.milli_gpus(slice));
         Usage {
-            gpu_hours_asked: asked,
-            gpu_hours_wasted: if in_vain { asked } else { Millis(0) },
-            cpu_hours: times(length, slice.cpus.0),
+            gpu_hours_asked: allocated,
+            gpu_hours_wasted: if wasted { allocated } else { Millis(0) },
+            cpu_hours: scale(length, slice.cpus.0),
             ..Usage::default()
         }
     }
 
     /// Returns the slice's GPU allocation in thousandths of a GPU.
-    fn thousandths(&self, slice: &Slice) -> u64 {
+    fn milli_gpus(&self, slice: &Slice) -> u64 {
         slice.gpus.iter().map(|grant| self.part_of_gpu(slice.worker, grant)).sum()
     }
 
@@ -160,7 +160,7 @@ impl Groups {
 
 /// Returns each slice of `attempt` with its allocation period. Slices without GPUs may have been prefetched, so they count from
 /// the attempt's start.
-fn held(attempt: &Attempt, now: Timestamp) -> impl Iterator<Item = (&Slice, Timestamp, Timestamp)> {
+fn allocations(attempt: &Attempt, now: Timestamp) -> impl Iterator<Item = (&Slice, Timestamp, Timestamp)> {
     attempt.parts.iter().map(move |part| {
         let end = match &part.status {
             PartStatus::Ended(ending) => ending.at,
@@ -192,6 +192,6 @@ fn account(job: &Job) -> Account {
 }
 
 /// Multiplies a duration by `thousandths / 1000`, saturating.
-fn times(length: Millis, thousandths: u64) -> Millis {
+fn scale(length: Millis, thousandths: u64) -> Millis {
     Millis((u128::from(length.0) * u128::from(thousandths) / 1000).try_into().unwrap_or(u64::MAX))
 }

@@ -126,7 +126,7 @@ impl Waiting<'_> {
     }
 
     fn unreconciled(&self) -> String {
-        let workers = self.reasons.state.estranged();
+        let workers = self.reasons.state.unreconciled();
         let mut names: Vec<&str> = workers.map(|(_, worker)| worker.name.as_str()).collect();
         let more = names.len().saturating_sub(MAX_LISTED);
         names.truncate(MAX_LISTED);

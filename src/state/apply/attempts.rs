@@ -11,17 +11,17 @@ use crate::state::{
     Event, Rejection, State,
     apply::{Outcome, gpu_faults, vram::Demand},
     command::{
-        ATTEMPTS_FROM_ONE, CAUSES, GANGS, GOOD_RUNS, GPU_FAULT_LIMIT, MACHINE_FAULT_FIRST, RULES,
-        TAILS, WORKER_TIMES,
+        ATTEMPTS_FROM_ONE, OOM_CAUSES, GANGS, FAILURE_RESET, GPU_FAULT_LIMIT, MACHINE_FAULT_FIRST, RULES,
+        LOG_TAILS, WORKER_TIMES,
     },
 };
 
 /// Maximum number of consecutive retries after failures caused by the cluster.
-const MOST_CLUSTER_FAILURES: u32 = 16;
+const MAX_CLUSTER_FAILURES: u32 = 16;
 /// An attempt that runs this long resets the count of cluster failures, because a long job can outlive many machines.
-const GOOD_RUN: Millis = Millis::from_secs(600);
+const STABLE_RUN_TIME: Millis = Millis::from_secs(600);
 /// Maximum number of prefetched attempts per worker.
-pub const MOST_PREFETCHED: usize = 256;
+pub const MAX_PREFETCHED: usize = 256;
 
 impl State {
     pub(super) fn place_task(&mut self, placement: Placement) -> Outcome {
@@ -29,15 +29,15 @@ impl State {
         let job = self.job(id.job)?;
         let task = self.waiting_task(id, job)?;
         if let Some(array) = &job.spec.array
-            && array.max_running.is_some_and(|most| self.active_of(id.job) >= most)
+            && array.max_running.is_some_and(|max| self.active_of(id.job) >= max)
         {
             return Err(Rejection::AtMaxRunning(id.job));
         }
-        self.check_doubt(id.job)?;
+        self.check_not_in_doubt(id.job)?;
         let prefetched = self.check_slices(id, &slices, prefetch)?;
 
         let is_new =
-            self.counters.feature_level >= ATTEMPTS_FROM_ONE && self.is_of_this_history(id.job);
+            self.counters.feature_level >= ATTEMPTS_FROM_ONE && self.is_after_recovery(id.job);
         let skipped = if is_new { 0 } else { self.counters.doubtful_attempts };
         let number = task.attempts.max(skipped) + 1;
         let mut job = job.clone();
@@ -102,7 +102,7 @@ impl State {
             }
             let free = self.free(id).expect("looked up above");
             let fits = free.has_room_for(slice, worker);
-            let may_wait = prefetch && slices.len() == 1 && self.may_wait_on(task, slice);
+            let may_wait = prefetch && slices.len() == 1 && self.can_prefetch(task, slice);
             if !(fits || may_wait) || !workers.insert(id) {
                 return Err(Rejection::NoRoom { task, worker: id });
             }
@@ -116,7 +116,7 @@ impl State {
 
     /// Whether a task can be prefetched. To guarantee that it starts, the worker must run an attempt of the same job that is at
     /// least as large, and have no other job's attempts prefetched.
-    fn may_wait_on(&self, task: TaskId, slice: &Slice) -> bool {
+    fn can_prefetch(&self, task: TaskId, slice: &Slice) -> bool {
         let ahead = |id: AttemptId| {
             let Some(attempt) = self.live_attempt(id) else { return false };
             let Some(part) = attempt.part_on(slice.worker) else { return false };
@@ -126,7 +126,7 @@ impl State {
                 && part.slice.memory >= slice.memory
         };
         slice.gpus.is_empty()
-            && self.prefetched_on(slice.worker) < MOST_PREFETCHED
+            && self.prefetched_on(slice.worker) < MAX_PREFETCHED
             && self.prefetched(slice.worker).all(|other| other.task.job == task.job)
             && self.attempts_on(slice.worker).any(ahead)
     }
@@ -147,15 +147,15 @@ impl State {
         }
         part.status = PartStatus::Running;
         if first {
-            self.tell_start(id, attempt);
+            self.emit_start(id, attempt);
         }
         self.put_task(id.task, task);
-        self.note_start(id.task.job);
+        self.record_job_start(id.task.job);
         Ok(if first { vec![Event::AttemptStarted(id)] } else { Vec::new() })
     }
 
     /// Sets the job's start time, unless it is already set.
-    fn note_start(&mut self, id: JobId) {
+    fn record_job_start(&mut self, id: JobId) {
         let job = self.jobs.get(&id).expect("a task's job is in memory");
         if job.started_at.is_none() {
             self.put_job(id, Job { started_at: Some(self.now()), ..job.clone() });
@@ -209,8 +209,8 @@ impl State {
         let attempt = self.live_attempt(id).ok_or(Rejection::StaleAttempt(id))?;
         let may_stop = attempt.stop.is_none() && !attempt.prefetched;
         let task = self.tasks.get(&id.task).expect("a live attempt has a row");
-        let may_again = task.preemptions < self.policy().preemptions;
-        if !(may_stop && may_again && self.job(id.task.job)?.spec.preemptible) {
+        let below_limit = task.preemptions < self.policy().preemptions;
+        if !(may_stop && below_limit && self.job(id.task.job)?.spec.preemptible) {
             return Err(Rejection::NotPreemptible(id));
         }
         let mut events = Vec::new();
@@ -220,7 +220,7 @@ impl State {
 
     /// Preempts all attempts on a worker that is about to shut down.
     pub(super) fn vacate_worker(&mut self, worker: WorkerId, epoch: Epoch) -> Outcome {
-        self.worker_in(worker, epoch)?;
+        self.worker_at_epoch(worker, epoch)?;
         let mut events = Vec::new();
         for attempt in self.attempts_on(worker).collect::<Vec<_>>() {
             self.stop_attempt(attempt.task, StopReason::Preempted, &mut events);
@@ -232,16 +232,16 @@ impl State {
     pub(super) fn lose_attempts_on(
         &mut self,
         worker: WorkerId,
-        why: &str,
+        reason: &str,
         events: &mut Vec<Event>,
     ) {
         for id in self.attempts_on(worker).collect::<Vec<_>>() {
-            self.close_part(id, worker, self.node_lost(why), events);
+            self.close_part(id, worker, self.node_lost(reason), events);
         }
     }
 
-    fn node_lost(&self, why: &str) -> Ending {
-        Ending { message: Some(why.to_owned()), ..Ending::new(EndReason::NodeLost, self.now()) }
+    fn node_lost(&self, reason: &str) -> Ending {
+        Ending { message: Some(reason.to_owned()), ..Ending::new(EndReason::NodeLost, self.now()) }
     }
 
     /// Records the end of one part, and ends the attempt if no other part is live.
@@ -257,8 +257,8 @@ impl State {
             unreachable!("the attempt is live")
         };
         let level = self.counters.feature_level;
-        let blameless = ending.blameless && level >= CAUSES;
-        let tail = ending.tail.filter(|it| level >= TAILS && it.text.len() <= Tail::MAX_LEN);
+        let blameless = ending.blameless && level >= OOM_CAUSES;
+        let tail = ending.tail.filter(|it| level >= LOG_TAILS && it.text.len() <= Tail::MAX_LEN);
         let ran_for = ending.ran_for.filter(|_| level >= WORKER_TIMES);
         let run =
             ran_for.map(|length| run_interval(length, ending.at, attempt.placed_at, self.now()));
@@ -270,9 +270,9 @@ impl State {
         if has_run && level >= 3 {
             if attempt.started_at.is_none() {
                 attempt.started_at = Some(ending.at);
-                self.tell_start(id, attempt);
+                self.emit_start(id, attempt);
             }
-            self.note_start(id.task.job);
+            self.record_job_start(id.task.job);
         }
         if let Some((start, _)) = run {
             self.correct_start(id.task.job, attempt, start);
@@ -321,7 +321,7 @@ impl State {
     /// Finishes or requeues the task after all parts of its attempt have ended.
     fn close_attempt(&mut self, id: AttemptId, attempt: Attempt, events: &mut Vec<Event>) {
         let level = self.counters.feature_level;
-        let mut ending = ending_of(&attempt, level);
+        let mut ending = attempt_outcome(&attempt, level);
         events.push(Event::AttemptEnded(id, ending.clone()));
         let succeeded = ending.reason == EndReason::Success;
         if attempt.stop == Some(StopReason::User) && !succeeded {
@@ -335,10 +335,10 @@ impl State {
         let job = self.jobs.get(&id.task.job).expect("a task's job is in memory");
         let demand = self.demand_after(&ending, &attempt, &job.spec);
         let retry = &job.spec.retry;
-        let next = next_try(&mut task, &attempt, &ending, retry, demand, self.now(), level);
+        let next = next_retry(&mut task, &attempt, &ending, retry, demand, self.now(), level);
         let next = next.filter(|_| !is_fatal);
         self.charge(id.task.job, &attempt, next.is_some() || ending.is_clusters_fault());
-        self.tell_end(id, &attempt, &ending, next.is_some());
+        self.emit_end(id, &attempt, &ending, next.is_some());
         match next {
             Some(not_before) => {
                 if let Demand::More(memory) = demand {
@@ -350,7 +350,7 @@ impl State {
                 events.push(Event::TaskRequeued(id.task));
             }
             None => {
-                if demand == Demand::TooMuch {
+                if demand == Demand::Unsatisfiable {
                     ending.append_message("no GPU has more VRAM than it had");
                 }
                 self.put_task(id.task, task);
@@ -427,7 +427,7 @@ fn part_mut(attempt: &mut Attempt, worker: WorkerId) -> &mut Part {
 
 /// Returns an attempt's outcome: that of the part that most likely failed first. Exit code 1 ranks below other failures, because
 /// ranks exit with 1 when they lose a peer.
-fn ending_of(attempt: &Attempt, level: u32) -> Ending {
+fn attempt_outcome(attempt: &Attempt, level: u32) -> Ending {
     let rank = |ending: &&Ending| match ending.reason {
         EndReason::Success => 3,
         EndReason::GangFailed => 2,
@@ -442,14 +442,14 @@ fn ending_of(attempt: &Attempt, level: u32) -> Ending {
     };
     let endings = attempt.parts.iter().filter_map(Part::ending);
     let last_end = endings.clone().map(|ending| ending.at).max().filter(|_| level >= WORKER_TIMES);
-    let says_most =
+    let root_cause =
         endings.min_by_key(|ending| (rank(ending), ending.at)).expect("every part ended");
     // The log tail stays with the part, because millions of requeued tasks can keep their last outcome in memory.
-    Ending { tail: None, at: last_end.unwrap_or(says_most.at), ..says_most.clone() }
+    Ending { tail: None, at: last_end.unwrap_or(root_cause.at), ..root_cause.clone() }
 }
 
 /// Counts the failure and returns the earliest retry time, or `None` if the task is not retried.
-fn next_try(
+fn next_retry(
     task: &mut Task,
     attempt: &Attempt,
     ending: &Ending,
@@ -475,21 +475,21 @@ fn next_try(
     let port_taken = level >= GANGS && ending.reason == EndReason::Rendezvous;
     if ending.is_clusters_fault() || port_taken {
         let ran = attempt.started_at.map_or(Millis(0), |started| end.since(started));
-        if level >= GOOD_RUNS && ran >= GOOD_RUN {
+        if level >= FAILURE_RESET && ran >= STABLE_RUN_TIME {
             task.cluster_failures = 0;
         }
         task.cluster_failures += 1;
-        task.avoid = attempt.parts.iter().filter(failed_there).map(|it| it.slice.worker).collect();
+        task.avoid = attempt.parts.iter().filter(is_worker_fault).map(|it| it.slice.worker).collect();
         let tries = task.cluster_failures;
-        return (tries <= MOST_CLUSTER_FAILURES).then(|| now + backoff(tries - 1, 10_000, 600_000));
+        return (tries <= MAX_CLUSTER_FAILURES).then(|| now + backoff(tries - 1, 10_000, 600_000));
     }
-    let is_wanted = match demand {
-        Demand::AsBefore => is_retried(ending, retry, level),
+    let should_retry = match demand {
+        Demand::Unchanged => is_retried(ending, retry, level),
         Demand::More(_) => true,
         // A retry with the same VRAM would fail again.
-        Demand::TooMuch => false,
+        Demand::Unsatisfiable => false,
     };
-    if ending.reason == EndReason::Success || !is_wanted {
+    if ending.reason == EndReason::Success || !should_retry {
         return None;
     }
     task.failures += 1;
@@ -497,7 +497,7 @@ fn next_try(
 }
 
 /// Whether the part failed because of its worker, which the next attempt should then avoid.
-fn failed_there(part: &&Part) -> bool {
+fn is_worker_fault(part: &&Part) -> bool {
     part.ending().is_some_and(|ending| {
         ending.blameless
             || matches!(
@@ -508,10 +508,10 @@ fn failed_there(part: &&Part) -> bool {
 }
 
 /// Returns the retry delay: zero without failures, then doubling from `first` up to `max` milliseconds.
-fn backoff(failures: u32, first: u64, most: u64) -> Millis {
+fn backoff(failures: u32, first: u64, max: u64) -> Millis {
     match failures {
         0 => Millis(0),
-        _ => Millis(first.saturating_mul(1 << (failures - 1).min(20)).min(most)),
+        _ => Millis(first.saturating_mul(1 << (failures - 1).min(20)).min(max)),
     }
 }
 
@@ -530,7 +530,7 @@ fn is_retried(ending: &Ending, retry: &Retry, level: u32) -> bool {
         RetryCause::VramLimit => ending.reason == EndReason::VramLimit,
     };
     if retry.on.is_empty() {
-        return level < CAUSES || ending.reason != EndReason::VramLimit;
+        return level < OOM_CAUSES || ending.reason != EndReason::VramLimit;
     }
     retry.on.iter().any(matches)
 }

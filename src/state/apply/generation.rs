@@ -42,29 +42,29 @@ impl State {
         }
         counters.jobs_submitted = next;
         counters.adopted_cluster = adopted.or(counters.adopted_cluster.take());
-        self.settle_doubts();
+        self.unblock_if_reconciled();
         Ok(vec![Event::GenerationBegun])
     }
 
     /// Marks a worker as reconciled: it has connected and runs only known attempts.
-    pub(super) fn settle_worker(&mut self, id: WorkerId, epoch: Epoch) -> Outcome {
-        let worker = self.worker_in(id, epoch)?;
+    pub(super) fn mark_reconciled(&mut self, id: WorkerId, epoch: Epoch) -> Outcome {
+        let worker = self.worker_at_epoch(id, epoch)?;
         if !worker.estranged {
             return Ok(Vec::new());
         }
         self.put_worker(id, Worker { estranged: false, ..worker });
-        self.settle_doubts();
+        self.unblock_if_reconciled();
         Ok(vec![Event::WorkerSettled(id)])
     }
 
     /// Unblocks the previous generation's jobs once all workers are reconciled.
-    pub(super) fn settle_doubts(&mut self) {
+    pub(super) fn unblock_if_reconciled(&mut self) {
         if !self.workers.values().any(|worker| worker.estranged) {
             self.counters.doubtful_jobs = 0;
         }
     }
 
-    pub(super) fn check_doubt(&self, job: JobId) -> Result<(), Rejection> {
+    pub(super) fn check_not_in_doubt(&self, job: JobId) -> Result<(), Rejection> {
         match self.is_in_doubt(job) {
             true => Err(Rejection::InDoubt(job)),
             false => Ok(()),

@@ -13,20 +13,20 @@ use crate::model::{
 use crate::state::{
     Command, Digest, Event, KeyUse, Rejection, State, SubmitJob, Target, Touched,
     apply::Outcome,
-    command::{KEYS_OF_USERS, REQUEUE_DEPENDENCIES, RULES, WORKER_TIMES},
+    command::{PER_USER_KEYS, REQUEUE_DEPENDENCIES, RULES, WORKER_TIMES},
 };
 
 /// First feature level that rejects requeueing a task that is being cancelled. Earlier levels accept the command without effect.
 const NO_REQUEUE_OF_CANCELLED: u32 = 3;
 
 /// Maximum total size of the uploaded files of all unfinished jobs.
-const MOST_FILES: Bytes = Bytes::from_mib(256);
+const MAX_UPLOAD_TOTAL: Bytes = Bytes::from_mib(256);
 
 impl State {
     pub(super) fn submit_job(&mut self, submission: SubmitJob) -> Outcome {
         let SubmitJob { spec, user, key } = submission;
         let whole = Digest::of(&(&spec, &user));
-        let (own_key, digest) = match self.counters.feature_level >= KEYS_OF_USERS {
+        let (own_key, digest) = match self.counters.feature_level >= PER_USER_KEYS {
             true => (key.scoped_to(&user), digest_without_begin(&spec, &user).unwrap_or(whole)),
             false => (key.clone(), whole),
         };
@@ -39,7 +39,7 @@ impl State {
         }
         self.check_job(&spec, &user)?;
 
-        self.check_room_for_files(&spec)?;
+        self.check_upload_limit(&spec)?;
 
         let now = self.now();
         self.counters.jobs_submitted += 1;
@@ -68,16 +68,16 @@ impl State {
         self.put_job(id, job);
         let mut events = vec![Event::JobSubmitted(id)];
         for other in awaited {
-            if let Some(succeeded) = self.outcome_of(other) {
-                self.settle_dependency(id, other, succeeded, &mut events);
+            if let Some(succeeded) = self.job_succeeded(other) {
+                self.resolve_dependency(id, other, succeeded, &mut events);
             }
         }
-        self.finish_if_over(id, &mut events);
+        self.finish_if_done(id, &mut events);
         Ok(events)
     }
 
     /// Applies `command` once per key. A repeat does nothing; another command under the same key is rejected.
-    pub(super) fn do_once(&mut self, key: IdempotencyKey, job: JobId, command: Command) -> Outcome {
+    pub(super) fn apply_once(&mut self, key: IdempotencyKey, job: JobId, command: Command) -> Outcome {
         let digest = Digest::of(&command);
         if let Some(first) = self.keys.get(&key) {
             return match first.digest == digest {
@@ -111,7 +111,7 @@ impl State {
             self.cancel_started(task, &mut events);
         }
         self.end_never_started(id, &never_started, Ending::new(EndReason::User, self.now()));
-        self.finish_if_over(id, &mut events);
+        self.finish_if_done(id, &mut events);
         Ok(events)
     }
 
@@ -131,7 +131,7 @@ impl State {
     pub(super) fn stop_attempt(&mut self, id: TaskId, reason: StopReason, events: &mut Vec<Event>) {
         let mut task = self.tasks.get(&id).expect("listed by the caller").clone();
         let TaskStatus::Active(attempt) = &mut task.status else { return };
-        if attempt.stop.is_some_and(|present| weight(present) >= weight(reason)) {
+        if attempt.stop.is_some_and(|current| precedence(current) >= precedence(reason)) {
             return;
         }
         attempt.stop = Some(reason);
@@ -173,16 +173,16 @@ impl State {
         let id = target.job();
         let job = self.job(id)?;
         let targets = self.targets(target)?;
-        let mut over = IndexSet::new();
+        let mut finished = IndexSet::new();
         for set in [&job.completed, &job.failed, &job.cancelled] {
-            over.extend(&set.intersection(&targets));
+            finished.extend(&set.intersection(&targets));
         }
         let active: Vec<TaskId> = self
             .started_among(id, &targets)
             .into_iter()
             .filter(|task| self.tasks.get(task).is_some_and(|task| task.attempt().is_some()))
             .collect();
-        if over.is_empty() && active.is_empty() {
+        if finished.is_empty() && active.is_empty() {
             return Err(Rejection::NothingToRequeue(id));
         }
         let is_cancelled = |task: &&TaskId| {
@@ -205,8 +205,8 @@ impl State {
         for task in active {
             self.stop_attempt(task, StopReason::Requeue, &mut events);
         }
-        if !over.is_empty() {
-            self.queue_again(id, &over, &mut events);
+        if !finished.is_empty() {
+            self.requeue_finished(id, &finished, &mut events);
         }
         if let Some(waits_for) = restored {
             let job = self.jobs.get(&id).expect("looked up above").clone();
@@ -226,7 +226,7 @@ impl State {
         if let Some((on, kind)) = self.failed_dependency(&dependencies) {
             return Err(Rejection::DependencyNotSatisfied { job: id, on, kind });
         }
-        dependencies.retain(|on, _| self.outcome_of(*on).is_none());
+        dependencies.retain(|on, _| self.job_succeeded(*on).is_none());
         Ok(dependencies)
     }
 
@@ -235,7 +235,7 @@ impl State {
         dependencies: &BTreeMap<JobId, DependencyKind>,
     ) -> Option<(JobId, DependencyKind)> {
         let mut all = dependencies.iter().map(|(on, kind)| (*on, *kind));
-        all.find(|(on, kind)| self.outcome_of(*on).is_some_and(|ok| !is_satisfied(*kind, ok)))
+        all.find(|(on, kind)| self.job_succeeded(*on).is_some_and(|ok| !is_satisfied(*kind, ok)))
     }
 
     fn dependency_failure(&self, on: JobId, kind: DependencyKind) -> Ending {
@@ -259,7 +259,7 @@ impl State {
             return;
         };
         self.fail_waiting_tasks(id, ending, events);
-        self.finish_if_over(id, events);
+        self.finish_if_done(id, events);
     }
 
     /// Ends every task of the job that has no attempt. The caller finishes the job.
@@ -271,19 +271,19 @@ impl State {
         self.end_never_started(id, &never_started, ending);
     }
 
-    fn queue_again(&mut self, id: JobId, over: &IndexSet, events: &mut Vec<Event>) {
+    fn requeue_finished(&mut self, id: JobId, finished: &IndexSet, events: &mut Vec<Event>) {
         let mut job = self.jobs.get(&id).expect("looked up by the caller").clone();
-        for (first, last) in over.ranges() {
+        for (first, last) in finished.ranges() {
             job.completed.remove_range(first, last);
             job.failed.remove_range(first, last);
             job.cancelled.remove_range(first, last);
         }
-        events.push(Event::TasksQueuedAgain(id, over.clone()));
-        job.queued.extend(over);
+        events.push(Event::TasksQueuedAgain(id, finished.clone()));
+        job.queued.extend(finished);
         // Attempt numbers are never reused, even for tasks whose rows were evicted from memory.
         job.attempt_base = job.highest_attempt;
         job.finished_at = None;
-        if job.first_failure.as_ref().is_some_and(|failure| over.contains(failure.index)) {
+        if job.first_failure.as_ref().is_some_and(|failure| finished.contains(failure.index)) {
             job.first_failure = None;
         }
         self.put_job(id, job);
@@ -298,7 +298,7 @@ impl State {
         events: &mut Vec<Event>,
     ) {
         self.record_task_end(id, attempt, ending, events);
-        self.finish_if_over(id.job, events);
+        self.finish_if_done(id.job, events);
     }
 
     fn record_task_end(
@@ -370,14 +370,14 @@ impl State {
 
     /// Finishes the job if all its tasks have ended, then resolves its dependents. Iterates instead of recursing, because
     /// dependency chains can be long.
-    fn finish_if_over(&mut self, id: JobId, events: &mut Vec<Event>) {
-        let mut over = VecDeque::new();
-        over.extend(self.close_job(id, events).then_some(id));
-        while let Some(id) = over.pop_front() {
-            let succeeded = self.outcome_of(id).expect("the job has just finished");
-            for dependent in self.derived.dependents.get(&id).cloned().unwrap_or_default() {
-                self.settle_dependency(dependent, id, succeeded, events);
-                over.extend(self.close_job(dependent, events).then_some(dependent));
+    fn finish_if_done(&mut self, id: JobId, events: &mut Vec<Event>) {
+        let mut finished = VecDeque::new();
+        finished.extend(self.close_job(id, events).then_some(id));
+        while let Some(id) = finished.pop_front() {
+            let succeeded = self.job_succeeded(id).expect("the job has just finished");
+            for dependent in self.indexes.dependents.get(&id).cloned().unwrap_or_default() {
+                self.resolve_dependency(dependent, id, succeeded, events);
+                finished.extend(self.close_job(dependent, events).then_some(dependent));
             }
         }
     }
@@ -402,7 +402,7 @@ impl State {
     }
 
     /// Resolves the dependency of job `id` on the finished job `on`. If it is not satisfied, the waiting tasks of `id` fail.
-    fn settle_dependency(
+    fn resolve_dependency(
         &mut self,
         id: JobId,
         on: JobId,
@@ -423,7 +423,7 @@ impl State {
     }
 
     /// Returns whether all tasks of a job succeeded, or `None` if the job is unfinished.
-    fn outcome_of(&self, id: JobId) -> Option<bool> {
+    fn job_succeeded(&self, id: JobId) -> Option<bool> {
         match self.jobs.get(&id) {
             Some(job) if job.is_finished() => {
                 Some(job.failed.is_empty() && job.cancelled.is_empty())
@@ -454,9 +454,9 @@ impl State {
     }
 
     /// Enforces the total upload limit. Every controller keeps uploaded files in memory until their job finishes.
-    fn check_room_for_files(&self, spec: &JobSpec) -> Result<(), Rejection> {
-        let kept = self.derived.files;
-        match spec.files.as_ref().is_some_and(|files| kept + files.size > MOST_FILES) {
+    fn check_upload_limit(&self, spec: &JobSpec) -> Result<(), Rejection> {
+        let kept = self.indexes.files;
+        match spec.files.as_ref().is_some_and(|files| kept + files.size > MAX_UPLOAD_TOTAL) {
             true => Err(Rejection::NoRoomForFiles { kept }),
             false => Ok(()),
         }
@@ -491,9 +491,9 @@ impl State {
         for id in jobs {
             let Some(job) = self.jobs.get(&id).filter(|job| job.is_finished()) else { continue };
             let job = job.clone();
-            self.derived.remove_job(id, &job);
-            self.feed.note(Touched::Job(id));
-            if let (Ok(number), Some(true)) = (u32::try_from(id.0), self.outcome_of(id)) {
+            self.indexes.remove_job(id, &job);
+            self.feed.push(Touched::Job(id));
+            if let (Ok(number), Some(true)) = (u32::try_from(id.0), self.job_succeeded(id)) {
                 self.counters.retired_ok.insert(number);
             }
             self.jobs.archive(&id, job);
@@ -526,7 +526,7 @@ fn is_satisfied(kind: DependencyKind, succeeded: bool) -> bool {
 }
 
 /// Ranks stop reasons: user requests override preemption, which overrides a gang failure.
-fn weight(reason: StopReason) -> u32 {
+fn precedence(reason: StopReason) -> u32 {
     match reason {
         StopReason::User => 3,
         StopReason::Requeue => 2,

@@ -9,7 +9,7 @@ mod tokens;
 mod vram;
 mod workers;
 
-pub use self::attempts::MOST_PREFETCHED;
+pub use self::attempts::MAX_PREFETCHED;
 use crate::model::{
     IdempotencyKey, Job, JobId, Millis, StateSet, Task, TaskId, TaskStatus, Timestamp, Worker,
     WorkerId,
@@ -20,26 +20,26 @@ use crate::state::{Batch, Command, Event, KeyUse, Rejection, State, Touched};
 pub type Outcome = Result<Vec<Event>, Rejection>;
 
 /// Retention time of idempotency keys.
-const KEY_LIFE: Millis = Millis::from_hours(24);
+const KEY_TTL: Millis = Millis::from_hours(24);
 /// Maximum number of idempotency keys expired per batch, to bound the batch's latency.
-const MOST_KEYS_EXPIRED: usize = 256;
+const MAX_KEYS_EXPIRED: usize = 256;
 
 impl State {
     /// Applies one committed log entry: every replica calls this with the same batches in the same order.
     pub fn apply_batch(&mut self, batch: Batch) -> Vec<Outcome> {
         self.advance(batch.at);
-        batch.commands.into_iter().map(|command| self.apply_and_tell(command)).collect()
+        batch.commands.into_iter().map(|command| self.apply_and_emit(command)).collect()
     }
 
     /// Advances the state's clock monotonically and expires old idempotency keys.
     pub fn advance(&mut self, at: Timestamp) {
         self.counters.now = self.counters.now.max(at);
-        for _ in 0..MOST_KEYS_EXPIRED {
-            let Some((at, key)) = self.derived.key_ages.front().cloned() else { return };
-            if at + KEY_LIFE >= self.counters.now {
+        for _ in 0..MAX_KEYS_EXPIRED {
+            let Some((at, key)) = self.indexes.key_ages.front().cloned() else { return };
+            if at + KEY_TTL >= self.counters.now {
                 return;
             }
-            self.derived.key_ages.pop_front();
+            self.indexes.key_ages.pop_front();
             self.keys.delete(&key);
         }
     }
@@ -57,7 +57,7 @@ impl State {
             Command::ReleaseJob { job } => self.release_job(job),
             Command::RequeueTasks { target } => self.requeue_tasks(target),
             Command::SetPriority { job, priority } => self.set_priority(job, priority),
-            Command::Once { key, job, command } => self.do_once(key, job, *command),
+            Command::Once { key, job, command } => self.apply_once(key, job, *command),
             Command::RegisterWorker(registration) => self.register_worker(registration),
             Command::StartPart { attempt, worker, epoch } => {
                 self.start_part(attempt, worker, epoch)
@@ -67,7 +67,7 @@ impl State {
             }
             Command::UpdateGpus { worker, epoch, gpus } => self.update_gpus(worker, epoch, gpus),
             Command::PlaceTask(placement) => self.place_task(placement),
-            Command::SilenceWorker { worker, epoch } => self.silence_worker(worker, epoch),
+            Command::SilenceWorker { worker, epoch } => self.mark_unreachable(worker, epoch),
             Command::ReconnectWorker { worker, epoch } => self.reconnect_worker(worker, epoch),
             Command::GiveUpAttempt { attempt, worker } => self.give_up_attempt(attempt, worker),
             Command::RecallAttempt { attempt } => self.recall_attempt(attempt),
@@ -81,7 +81,7 @@ impl State {
             Command::ForgetWorker { worker } => self.forget_worker(worker),
             Command::PutQueue { name, queue } => Ok(self.put_queue(name, queue)),
             Command::BeginGeneration { adopted } => self.begin_generation(adopted),
-            Command::SettleWorker { worker, epoch } => self.settle_worker(worker, epoch),
+            Command::SettleWorker { worker, epoch } => self.mark_reconciled(worker, epoch),
             Command::RaiseFeatureLevel { level } => self.raise_feature_level(level),
         }
     }
@@ -97,9 +97,9 @@ impl State {
     /// Writes a job's row and updates the indexes. All job updates must use this function.
     fn put_job(&mut self, id: JobId, job: Job) {
         if let Some(old) = self.jobs.get(&id) {
-            self.derived.remove_job(id, old);
+            self.indexes.remove_job(id, old);
         }
-        self.derived.add_job(id, &job);
+        self.indexes.add_job(id, &job);
         self.jobs.insert(id, job);
         self.refresh_pending(id);
     }
@@ -108,18 +108,18 @@ impl State {
     fn put_task(&mut self, id: TaskId, task: Task) {
         let old = self.tasks.get(&id);
         if let Some(old) = old {
-            self.derived.remove_task(id, old);
+            self.indexes.remove_task(id, old);
         }
         for attempt in old.and_then(Task::attempt).into_iter().chain(task.attempt()) {
             for part in &attempt.parts {
-                *self.orders_versions.entry(part.slice.worker).or_default() += 1;
-                self.feed.note(Touched::Room(part.slice.worker));
+                *self.assignment_versions.entry(part.slice.worker).or_default() += 1;
+                self.feed.push(Touched::Room(part.slice.worker));
             }
         }
         match task.status {
             TaskStatus::Ended { .. } => self.tasks.archive(&id, task),
             TaskStatus::Queued { .. } | TaskStatus::Active(_) => {
-                self.derived.add_task(id, &task);
+                self.indexes.add_task(id, &task);
                 self.tasks.insert(id, task);
             }
         }
@@ -129,33 +129,33 @@ impl State {
     /// Writes a worker's row and updates the indexes. All worker updates must use this function.
     fn put_worker(&mut self, id: WorkerId, worker: Worker) {
         if let Some(before) = self.workers.get(&id) {
-            self.derived.remove_worker(id, before);
+            self.indexes.remove_worker(id, before);
         }
-        self.derived.add_worker(id, &worker);
+        self.indexes.add_worker(id, &worker);
         self.workers.insert(id, worker);
-        self.feed.note(Touched::Worker(id));
+        self.feed.push(Touched::Worker(id));
     }
 
     fn delete_worker(&mut self, id: WorkerId) {
         if let Some(before) = self.workers.get(&id) {
-            self.derived.remove_worker(id, before);
+            self.indexes.remove_worker(id, before);
         }
         self.workers.delete(&id);
-        self.feed.note(Touched::Worker(id));
+        self.feed.push(Touched::Worker(id));
     }
 
     fn put_key(&mut self, key: IdempotencyKey, usage: KeyUse) {
-        self.derived.add_key(usage.at, key.clone());
+        self.indexes.add_key(usage.at, key.clone());
         self.keys.insert(key, usage);
     }
 
     fn refresh_pending(&mut self, id: JobId) {
-        self.feed.note(Touched::Job(id));
+        self.feed.push(Touched::Job(id));
         let Some(job) = self.jobs.get(&id) else { return };
         if !job.queued.is_empty() || self.requeued_of(id).next().is_some() {
-            self.derived.pending.insert(id);
+            self.indexes.pending.insert(id);
         } else {
-            self.derived.pending.remove(&id);
+            self.indexes.pending.remove(&id);
         }
     }
 }

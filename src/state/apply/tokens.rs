@@ -6,9 +6,9 @@ use crate::model::{Grant, Millis, Timestamp, Token, TokenChange, TokenHash, Toke
 use crate::state::{Event, Rejection, State, apply::Outcome};
 
 /// Maximum number of tokens. Each join creates one, so the holder of a join token could otherwise exhaust memory.
-const MOST_TOKENS: usize = 100_000;
+const MAX_TOKENS: usize = 100_000;
 /// Minimum retention of expired tokens (to report them as expired, not unknown) and of tokens whose worker is not registered.
-const KEPT: Millis = Millis::from_hours(30 * 24);
+const RETENTION: Millis = Millis::from_hours(30 * 24);
 
 impl State {
     pub(super) fn change_tokens(&mut self, change: TokenChange) -> Outcome {
@@ -38,11 +38,11 @@ impl State {
             }
             Some(_) | None => {}
         }
-        if self.tokens.len() >= MOST_TOKENS {
+        if self.tokens.len() >= MAX_TOKENS {
             self.drop_old_tokens(token.created_at);
         }
-        if self.tokens.len() >= MOST_TOKENS {
-            return Err(Rejection::TooManyTokens(MOST_TOKENS));
+        if self.tokens.len() >= MAX_TOKENS {
+            return Err(Rejection::TooManyTokens(MAX_TOKENS));
         }
         self.tokens.insert(name, token);
         Ok(vec![Event::TokensChanged])
@@ -54,15 +54,15 @@ impl State {
         if self.tokens.get(&name).is_some_and(|known| known.hash == hash) {
             return Ok(Vec::new());
         }
-        let invitation = self.tokens.get(&by).filter(|token| !token.is_expired(now)).cloned();
-        let uses = match invitation.as_ref().map(|token| &token.grant) {
+        let join_token = self.tokens.get(&by).filter(|token| !token.is_expired(now)).cloned();
+        let uses = match join_token.as_ref().map(|token| &token.grant) {
             Some(Grant::Join { uses }) if *uses != Some(0) => *uses,
             Some(_) | None => return Err(Rejection::TokenSpent(by)),
         };
         let grant = Grant::Worker { uuid: worker };
         let events =
             self.add_token(name, Token { hash, grant, created_at: now, expires_at: None })?;
-        if let (Some(uses), Some(token)) = (uses, invitation) {
+        if let (Some(uses), Some(token)) = (uses, join_token) {
             self.tokens.insert(by, Token { grant: Grant::Join { uses: Some(uses - 1) }, ..token });
         }
         Ok(events)
@@ -71,10 +71,10 @@ impl State {
     fn drop_old_tokens(&mut self, now: Timestamp) {
         let is_old = |token: &Token| match token.grant {
             Grant::Worker { uuid } => {
-                self.worker_of(uuid).is_none() && token.created_at + KEPT <= now
+                self.worker_of(uuid).is_none() && token.created_at + RETENTION <= now
             }
             Grant::Person { .. } | Grant::Join { .. } => {
-                token.expires_at.is_some_and(|end| end + KEPT <= now)
+                token.expires_at.is_some_and(|end| end + RETENTION <= now)
             }
         };
         let old = self.tokens.iter().filter(|(_, token)| is_old(token));

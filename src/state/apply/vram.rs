@@ -5,16 +5,16 @@ use std::sync::Arc;
 use crate::model::{
     Attempt, Bytes, EndReason, Ending, GpuGrant, GpuRequest, Job, JobId, JobSpec, Request, WorkerId,
 };
-use crate::state::{State, command::CAUSES};
+use crate::state::{State, command::OOM_CAUSES};
 
 /// The VRAM that a task needs for its next attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Demand {
-    AsBefore,
+    Unchanged,
     /// The next attempt requests this much VRAM per GPU.
     More(Bytes),
     /// No suitable GPU has more VRAM than the failed attempt had.
-    TooMuch,
+    Unsatisfiable,
 }
 
 impl State {
@@ -24,21 +24,21 @@ impl State {
         attempt: &Attempt,
         spec: &JobSpec,
     ) -> Demand {
-        let lacked = matches!(ending.reason, EndReason::OutOfMemoryGpu | EndReason::VramLimit);
-        let is_own = lacked && !ending.blameless && self.counters.feature_level >= CAUSES;
+        let is_oom = matches!(ending.reason, EndReason::OutOfMemoryGpu | EndReason::VramLimit);
+        let is_own = is_oom && !ending.blameless && self.counters.feature_level >= OOM_CAUSES;
         let Some(percent) = spec.retry.vram_percent.filter(|_| is_own) else {
-            return Demand::AsBefore;
+            return Demand::Unchanged;
         };
         let grants = attempt.parts.iter().flat_map(|part| {
             part.slice.gpus.iter().map(|grant| self.vram_of(part.slice.worker, grant))
         });
-        let Some(had) = grants.flatten().min() else { return Demand::AsBefore };
-        let of_any_size = GpuRequest { memory: None, ..spec.request.gpus.clone() };
+        let Some(granted) = grants.flatten().min() else { return Demand::Unchanged };
+        let any_size = GpuRequest { memory: None, ..spec.request.gpus.clone() };
         let gpus = self.workers.iter().flat_map(|(_, worker)| &worker.gpus);
-        let largest = gpus.filter(|gpu| of_any_size.suits(gpu)).map(|gpu| gpu.memory).max();
+        let largest = gpus.filter(|gpu| any_size.suits(gpu)).map(|gpu| gpu.memory).max();
         let wanted =
-            Bytes(had.0.saturating_mul(percent.into()) / 100).min(largest.unwrap_or_default());
-        if wanted > had { Demand::More(wanted) } else { Demand::TooMuch }
+            Bytes(granted.0.saturating_mul(percent.into()) / 100).min(largest.unwrap_or_default());
+        if wanted > granted { Demand::More(wanted) } else { Demand::Unsatisfiable }
     }
 
     /// Returns the VRAM granted: the share, or else the GPU's total. `None` if that GPU is no longer known.
@@ -51,7 +51,7 @@ impl State {
     pub(super) fn raise_vram(&mut self, id: JobId, memory: Bytes) {
         let job = self.jobs.get(&id).expect("a task's job is in memory");
         let request = &job.spec.request;
-        if request.gpus.memory.is_some_and(|present| present >= memory) {
+        if request.gpus.memory.is_some_and(|current| current >= memory) {
             return;
         }
         let gpus = GpuRequest { memory: Some(memory), ..request.gpus.clone() };

@@ -9,9 +9,9 @@ impl State {
     pub(super) fn register_worker(&mut self, registration: RegisterWorker) -> Outcome {
         let known = self.worker_of(registration.uuid).map(|(id, worker)| (id, worker.clone()));
         let own = known.as_ref().map(|(id, _)| *id);
-        let namesake = self.worker_named(registration.name.as_str()).map(|(id, _)| id);
-        let namesake = namesake.filter(|id| Some(*id) != own);
-        if namesake.is_some_and(|id| !self.is_abandoned(id)) {
+        let same_name = self.worker_named(registration.name.as_str()).map(|(id, _)| id);
+        let same_name = same_name.filter(|id| Some(*id) != own);
+        if same_name.is_some_and(|id| !self.is_abandoned(id)) {
             return Err(Rejection::NameTaken(registration.name));
         }
         self.check_gpus(own, &registration.gpus)?;
@@ -22,7 +22,7 @@ impl State {
         }
 
         let mut events = Vec::new();
-        if let Some(id) = namesake {
+        if let Some(id) = same_name {
             self.delete_worker(id);
             events.push(Event::WorkerForgotten(id));
         }
@@ -31,12 +31,12 @@ impl State {
             WorkerId(self.counters.workers_registered)
         });
         let old_lease = known.as_ref().map_or(Millis(0), |(_, worker)| worker.lease);
-        let (mode, old_epoch, was_ephemeral, was_estranged) = match known {
+        let (mode, old_epoch, was_ephemeral, was_unreconciled) = match known {
             Some((_, worker)) => (worker.mode, worker.epoch, worker.ephemeral, worker.estranged),
             None => (Mode::Active, registration.epoch, true, false),
         };
         // A new epoch means that the machine rebooted, so no unknown attempt can be running there.
-        let estranged = was_estranged && registration.epoch == old_epoch;
+        let estranged = was_unreconciled && registration.epoch == old_epoch;
         if registration.epoch > old_epoch {
             self.lose_attempts_on(id, "its machine started anew", &mut events);
         }
@@ -65,7 +65,7 @@ impl State {
             lease: if is_idle { lease } else { lease.max(old_lease) },
         };
         self.put_worker(id, worker);
-        self.settle_doubts();
+        self.unblock_if_reconciled();
         events.push(Event::WorkerRegistered(id));
         self.promote_prefetched(id, &mut events);
         Ok(events)
@@ -83,7 +83,7 @@ impl State {
             return Err(Rejection::GpuClaimed(gpu.uuid.to_string()));
         }
         let is_claimed = |gpu: &&Gpu| {
-            let mut hosts = self.derived.gpu_hosts.get(&gpu.uuid).into_iter().flatten();
+            let mut hosts = self.indexes.gpu_hosts.get(&gpu.uuid).into_iter().flatten();
             hosts.any(|id| Some(*id) != own && !self.is_abandoned(*id))
         };
         match gpus.iter().find(is_claimed) {
@@ -93,14 +93,14 @@ impl State {
     }
 
     pub(super) fn update_gpus(&mut self, id: WorkerId, epoch: Epoch, gpus: Vec<Gpu>) -> Outcome {
-        let worker = self.worker_in(id, epoch)?;
+        let worker = self.worker_at_epoch(id, epoch)?;
         self.check_gpus(Some(id), &gpus)?;
         self.put_worker(id, Worker { gpus, ..worker });
         Ok(vec![Event::GpusUpdated(id)])
     }
 
-    pub(super) fn silence_worker(&mut self, id: WorkerId, epoch: Epoch) -> Outcome {
-        let worker = self.worker_in(id, epoch)?;
+    pub(super) fn mark_unreachable(&mut self, id: WorkerId, epoch: Epoch) -> Outcome {
+        let worker = self.worker_at_epoch(id, epoch)?;
         if !worker.is_connected() {
             return Ok(Vec::new());
         }
@@ -110,7 +110,7 @@ impl State {
     }
 
     pub(super) fn reconnect_worker(&mut self, id: WorkerId, epoch: Epoch) -> Outcome {
-        let worker = self.worker_in(id, epoch)?;
+        let worker = self.worker_at_epoch(id, epoch)?;
         if worker.is_connected() {
             return Ok(Vec::new());
         }
@@ -140,7 +140,7 @@ impl State {
         let mut events = Vec::new();
         self.lose_attempts_on(id, "an operator forgot its worker", &mut events);
         self.delete_worker(id);
-        self.settle_doubts();
+        self.unblock_if_reconciled();
         events.push(Event::WorkerForgotten(id));
         Ok(events)
     }
@@ -149,7 +149,7 @@ impl State {
         self.workers.get(&id).ok_or(Rejection::UnknownWorker(id))
     }
 
-    pub(super) fn worker_in(&self, id: WorkerId, epoch: Epoch) -> Result<Worker, Rejection> {
+    pub(super) fn worker_at_epoch(&self, id: WorkerId, epoch: Epoch) -> Result<Worker, Rejection> {
         let worker = self.worker(id)?;
         if worker.epoch != epoch {
             return Err(Rejection::StaleEpoch(id));

@@ -71,8 +71,8 @@ impl World {
     /// Runs one script line and returns its output. Accepted setup commands print nothing.
     pub fn run(&mut self, line: &str) -> String {
         match parse::line(line, self) {
-            Line::Command { command, scenery } => match self.apply(*command) {
-                Ok(_) if scenery => String::new(),
+            Line::Command { command, is_setup } => match self.apply(*command) {
+                Ok(_) if is_setup => String::new(),
                 Ok(events) if events.is_empty() => format!("{line}: nothing\n"),
                 Ok(events) => events.iter().map(|it| show::event(it, &self.state) + "\n").collect(),
                 Err(rejection) => format!("{line}: NO, {rejection}\n"),
@@ -83,7 +83,7 @@ impl World {
             }
             Line::Show => show_state(&self.state),
             Line::Usage => show::usage(&self.stored.usage),
-            Line::Told => std::mem::take(&mut self.stored.told).iter().map(show::told).collect(),
+            Line::ClusterEvents => std::mem::take(&mut self.stored.cluster_events).iter().map(show::cluster_events).collect(),
         }
     }
 
@@ -100,7 +100,7 @@ impl World {
         let before = self.state.clone();
         let may_overload =
             matches!(command, Command::RegisterWorker(_) | Command::UpdateGpus { .. });
-        let outcome = self.state.apply_and_tell(command.clone());
+        let outcome = self.state.apply_and_emit(command.clone());
         assert_eq!(outcome, self.replica.apply(command.clone()), "replica results differ");
         if outcome.is_err() {
             assert!(self.state == before, "a rejected command changed the state: {command:?}");
@@ -153,7 +153,7 @@ struct Stored {
     rows: Option<State>,
     history: usize,
     usage: BTreeMap<Account, Usage>,
-    told: Vec<ClusterEvent>,
+    cluster_events: Vec<ClusterEvent>,
 }
 
 impl Stored {
@@ -168,7 +168,7 @@ impl Stored {
         for (account, usage) in changes.usage {
             *self.usage.entry(account).or_default() += usage;
         }
-        self.told.extend(changes.told);
+        self.cluster_events.extend(changes.told);
     }
 
     fn load(&self) -> State {

@@ -23,14 +23,14 @@ pub(super) enum Line {
     /// A command to apply. Accepted setup commands print nothing.
     Command {
         command: Box<Command>,
-        scenery: bool,
+        is_setup: bool,
     },
     Time(Timestamp),
     Show,
     /// Prints the usage recorded so far.
     Usage,
     /// Prints the cluster events that have not been printed yet.
-    Told,
+    ClusterEvents,
 }
 
 /// The remaining words of a script line.
@@ -81,11 +81,11 @@ pub(super) fn line(line: &str, world: &World) -> Line {
     if let Some(length) = verb.strip_prefix('+') {
         return Line::Time(world.now + Millis::parse(length, Millis(1000)).expect("a time"));
     }
-    let scenery = matches!(verb, "worker" | "job" | "queue" | "policy" | "user" | "book");
+    let is_setup = matches!(verb, "worker" | "job" | "queue" | "policy" | "user" | "book");
     let command = match verb {
         "show" => return Line::Show,
         "usage" => return Line::Usage,
-        "told" => return Line::Told,
+        "told" => return Line::ClusterEvents,
         "at" => {
             let clock = Millis::parse(words.next(), Millis(1000)).expect("a time of day");
             return Line::Time(Timestamp(clock.0));
@@ -121,7 +121,7 @@ pub(super) fn line(line: &str, world: &World) -> Line {
             let worker = words.worker(state);
             let row = state.workers.get(&worker);
             let gpus = match words.take("sick") {
-                true => sicken(&mut words, row.expect("the worker exists").gpus.clone()),
+                true => quarantine(&mut words, row.expect("the worker exists").gpus.clone()),
                 false => {
                     let name = row.map_or("none", |row| row.name.as_str()).to_owned();
                     gpus(&mut words, &name)
@@ -190,7 +190,7 @@ pub(super) fn line(line: &str, world: &World) -> Line {
         _ => panic!("unknown command `{line}`"),
     };
     assert_eq!(words.rest.next(), None, "extra words in `{line}`");
-    Line::Command { command: Box::new(command), scenery }
+    Line::Command { command: Box::new(command), is_setup }
 }
 
 /// Wraps the command in [`Command::Once`] if `key KEY` follows.
@@ -270,7 +270,7 @@ fn gpus(words: &mut Words, name: &str) -> Vec<Gpu> {
         .collect()
 }
 
-fn sicken(words: &mut Words, mut gpus: Vec<Gpu>) -> Vec<Gpu> {
+fn quarantine(words: &mut Words, mut gpus: Vec<Gpu>) -> Vec<Gpu> {
     for index in words.next().split(',') {
         let index: usize = index.parse().expect("a GPU index");
         gpus[index].health = GpuHealth::Quarantined { reason: String::from("Xid 79") };
@@ -287,14 +287,14 @@ fn job(words: &mut Words, state: &State) -> Command {
         match words.next() {
             "user" => user = UserName::from(words.next()),
             "key" => key = words.next().to_owned(),
-            word => describe(&mut spec, word, words),
+            word => job_option(&mut spec, word, words),
         }
     }
     let key = IdempotencyKey::new(key);
     Command::SubmitJob(Box::new(SubmitJob { spec, user, key }))
 }
 
-fn describe(spec: &mut JobSpec, word: &str, words: &mut Words) {
+fn job_option(spec: &mut JobSpec, word: &str, words: &mut Words) {
     let request = &mut spec.request;
     match word {
         "array" => spec.array = Some(Box::new(array(words.next()))),
@@ -345,11 +345,11 @@ fn describe(spec: &mut JobSpec, word: &str, words: &mut Words) {
 }
 
 fn array(text: &str) -> Array {
-    let (indices, most) = match text.split_once('%') {
-        Some((indices, most)) => (indices, Some(most.parse().expect("a number"))),
+    let (indices, max) = match text.split_once('%') {
+        Some((indices, max)) => (indices, Some(max.parse().expect("a number"))),
         None => (text, None),
     };
-    Array { indices: indices.parse().expect("a set of indices"), max_running: most }
+    Array { indices: indices.parse().expect("a set of indices"), max_running: max }
 }
 
 fn cause(word: &str) -> RetryCause {

@@ -36,11 +36,11 @@ pub(super) fn event(event: &Event, state: &State) -> String {
         Event::PriorityChanged(job) => format!("job {job} has another priority"),
         Event::TaskRequeued(task) => format!("task {task} waits again"),
         Event::TasksQueuedAgain(job, tasks) => format!("tasks {job}.{tasks} are queued again"),
-        Event::TaskEnded(task, ending) => format!("task {task} is over: {}", how(ending)),
+        Event::TaskEnded(task, ending) => format!("task {task} is over: {}", show_outcome(ending)),
         Event::AttemptPlaced(attempt) => format!("{attempt} placed"),
         Event::AttemptPromoted(attempt) => format!("{attempt} has its turn"),
         Event::AttemptStarted(attempt) => format!("{attempt} started"),
-        Event::AttemptEnded(attempt, ending) => format!("{attempt} ended: {}", how(ending)),
+        Event::AttemptEnded(attempt, ending) => format!("{attempt} ended: {}", show_outcome(ending)),
         Event::AttemptStopping(attempt) => format!("{attempt} must stop"),
         Event::WorkerRegistered(id) => format!("worker {} registered", name(id)),
         Event::WorkerSilent(id) => format!("worker {} is silent", name(id)),
@@ -77,12 +77,12 @@ pub(super) fn usage(usage: &BTreeMap<Account, Usage>) -> String {
     text
 }
 
-pub(super) fn told(it: &ClusterEvent) -> String {
+pub(super) fn cluster_events(it: &ClusterEvent) -> String {
     let user = it.user.as_ref().map(|user| format!(" of {user}")).unwrap_or_default();
     format!("{} {}{user}: {}\n", clock(it.at), it.what.event(), it.what)
 }
 
-fn how(ending: &Ending) -> String {
+fn show_outcome(ending: &Ending) -> String {
     let mut text = ending.reason.to_string();
     if let Some(number) = ending.exit_code.filter(|code| *code != 0).or(ending.signal) {
         let _ = write!(text, " {number}");
@@ -131,7 +131,7 @@ fn show_job(state: &State, id: JobId, job: &Job) -> String {
         let _ = write!(text, ", waits {}:{on}", kind.as_str());
     }
     if let Some(failure) = &job.first_failure {
-        let _ = write!(text, ", first failure {} {}", failure.index, how(&failure.ending));
+        let _ = write!(text, ", first failure {} {}", failure.index, show_outcome(&failure.ending));
     }
     text
 }
@@ -173,7 +173,7 @@ fn show_part(state: &State, part: &Part) -> String {
     match &part.status {
         PartStatus::Assigned => place,
         PartStatus::Running => format!("{place} running"),
-        PartStatus::Ended(ending) => format!("{place} ended {}", how(ending)),
+        PartStatus::Ended(ending) => format!("{place} ended {}", show_outcome(ending)),
     }
 }
 

@@ -22,7 +22,7 @@ enum Step {
     Plan,
     /// A worker reports the start or end of an attempt.
     Report {
-        place: usize,
+        index: usize,
         ending: Option<EndReason>,
     },
 }
@@ -210,7 +210,7 @@ fn token() -> impl Strategy<Value = Command> {
     prop_oneof![2 => created, 2 => enrolled, 1 => revoked].prop_map(Command::ChangeTokens)
 }
 
-fn people() -> impl Strategy<Value = Command> {
+fn users() -> impl Strategy<Value = Command> {
     let queue = (0u32..3, prop::option::of(0u32..4), any::<bool>()).prop_map(
         |(priority, max_gpus, open)| Command::PutQueue {
             name: QueueName::from("q"),
@@ -271,28 +271,28 @@ fn leader() -> impl Strategy<Value = Command> {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let command = prop_oneof![3 => people(), 3 => workers(), 2 => leader()];
+    let command = prop_oneof![3 => users(), 3 => workers(), 2 => leader()];
     prop_oneof![
         8 => command.prop_map(|command| Step::Command(Box::new(command))),
         2 => Just(Step::Plan),
         4 => (any::<usize>(), prop::option::of(end_reason()))
-            .prop_map(|(place, ending)| Step::Report { place, ending }),
+            .prop_map(|(index, ending)| Step::Report { index, ending }),
         1 => (0u64..20_000).prop_map(|length| Step::Wait(Millis(length))),
         1 => (0u64..90_000_000).prop_map(|length| Step::Wait(Millis(length))),
     ]
 }
 
-fn take(world: &mut World, step: Step) {
+fn run_step(world: &mut World, step: Step) {
     match step {
         Step::Command(command) => drop(world.apply(*command)),
         Step::Wait(length) => world.advance(world.now + length),
-        Step::Plan => follow_the_plan(world),
-        Step::Report { place, ending } => report(world, place, ending),
+        Step::Plan => apply_plan(world),
+        Step::Report { index, ending } => report(world, index, ending),
     }
 }
 
 /// Checks that `apply` accepts a whole plan made from the current state.
-fn follow_the_plan(world: &mut World) {
+fn apply_plan(world: &mut World) {
     let view = View {
         now: world.now,
         in_touch: world.state.workers.keys().copied().collect(),
@@ -309,7 +309,7 @@ fn follow_the_plan(world: &mut World) {
     }
 }
 
-fn report(world: &mut World, place: usize, reason: Option<EndReason>) {
+fn report(world: &mut World, index: usize, reason: Option<EndReason>) {
     let parts: Vec<(AttemptId, WorkerId, Epoch)> = world
         .state
         .workers
@@ -323,7 +323,7 @@ fn report(world: &mut World, place: usize, reason: Option<EndReason>) {
     if parts.is_empty() {
         return;
     }
-    let (attempt, worker, epoch) = parts[place % parts.len()];
+    let (attempt, worker, epoch) = parts[index % parts.len()];
     let _ = world.apply(match reason {
         None => Command::StartPart { attempt, worker, epoch },
         Some(reason) => Command::EndPart { attempt, worker, epoch, ending: ending(reason) },
@@ -334,13 +334,13 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn nothing_that_must_hold_ever_breaks(steps in prop::collection::vec(step(), 1..80), upgraded: bool) {
+    fn invariants_always_hold(steps in prop::collection::vec(step(), 1..80), upgraded: bool) {
         let mut world = World::default();
         if upgraded {
             world.apply(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).unwrap();
         }
         for step in steps {
-            take(&mut world, step);
+            run_step(&mut world, step);
         }
     }
 }

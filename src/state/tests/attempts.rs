@@ -165,7 +165,7 @@ fn shares_of_a_gpu_add_up_to_its_memory() {
 }
 
 #[test]
-fn an_array_runs_as_many_tasks_as_it_may() {
+fn an_array_respects_its_concurrency_limit() {
     check(
         "worker a
          job sweep array 0-9%2
@@ -191,7 +191,7 @@ fn an_array_runs_as_many_tasks_as_it_may() {
 }
 
 #[test]
-fn reports_of_other_attempts_and_lives_change_nothing() {
+fn stale_reports_are_rejected() {
     check(
         "worker a
          worker b
@@ -231,7 +231,7 @@ fn reports_of_other_attempts_and_lives_change_nothing() {
 }
 
 #[test]
-fn failures_are_tried_again_with_a_growing_pause_and_a_cap() {
+fn retries_back_off_and_are_limited() {
     check(
         "worker a
          job flaky retry 2
@@ -268,7 +268,7 @@ fn failures_are_tried_again_with_a_growing_pause_and_a_cap() {
 }
 
 #[test]
-fn only_the_causes_named_are_tried_again() {
+fn only_listed_causes_are_retried() {
     check(
         "worker a cpus 16
          job exits array 0-7 retry 1 on failure
@@ -330,7 +330,7 @@ fn only_the_causes_named_are_tried_again() {
 }
 
 #[test]
-fn the_clusters_faults_are_not_the_jobs() {
+fn cluster_failures_use_no_job_retries() {
     check(
         "worker a
          worker b
@@ -381,7 +381,7 @@ fn the_clusters_faults_are_not_the_jobs() {
 }
 
 #[test]
-fn the_clusters_faults_end_a_task_too_when_they_never_stop() {
+fn cluster_failures_have_their_own_limit() {
     let mut script = String::from("worker a\njob one\n");
     for number in 1..=16 {
         script += &format!("place 1.0 on a\nend 1.0.{number} NODE_LOST\n");
@@ -404,7 +404,7 @@ fn the_clusters_faults_end_a_task_too_when_they_never_stop() {
 }
 
 #[test]
-fn a_long_run_makes_up_for_lost_attempts() {
+fn a_long_run_resets_cluster_failures() {
     check(
         "level 7
          worker a
@@ -445,7 +445,7 @@ fn a_long_run_makes_up_for_lost_attempts() {
 }
 
 #[test]
-fn what_is_run_again_at_a_persons_word_is_not_recovering() {
+fn a_requeued_task_is_not_recovering() {
     check(
         "worker a
          job one
@@ -475,7 +475,7 @@ fn what_is_run_again_at_a_persons_word_is_not_recovering() {
 
 /// A short task's end can be reported without a prior start.
 #[test]
-fn whatever_ended_by_itself_has_started() {
+fn an_exit_implies_a_start() {
     let mut world = World::default();
     let mut times = |level: &str| {
         let job = world.state.counters.jobs_submitted + 1;
@@ -498,7 +498,7 @@ fn whatever_ended_by_itself_has_started() {
 
 /// Log tails must not be copied into requeued tasks or a job's first failure, which stay in memory in large numbers.
 #[test]
-fn what_was_printed_last_stays_with_its_part_alone() {
+fn the_log_tail_is_stored_only_in_its_part() {
     for (level, is_kept) in [(6, false), (7, true)] {
         let mut world = World::default();
         for line in ["worker a cpus 4", "job one retry 1", &format!("level {level}")] {

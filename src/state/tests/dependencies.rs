@@ -61,7 +61,7 @@ fn each_kind_of_dependency_waits_for_its_end() {
 }
 
 #[test]
-fn a_failure_runs_down_the_chain() {
+fn a_failure_propagates_to_dependents() {
     check(
         "job one
          job two after ok 1
@@ -86,7 +86,7 @@ fn a_failure_runs_down_the_chain() {
 }
 
 #[test]
-fn one_failed_task_of_an_array_is_enough() {
+fn one_failed_array_task_fails_afterok() {
     check(
         "worker a
          job sweep array 0-1
@@ -111,7 +111,7 @@ fn one_failed_task_of_an_array_is_enough() {
 }
 
 #[test]
-fn a_job_that_left_memory_is_remembered_for_those_that_name_it() {
+fn dependencies_on_retired_jobs_resolve() {
     check(
         "worker a
          job good
@@ -185,7 +185,7 @@ fn a_dependent_may_be_cancelled_or_held_meanwhile() {
 }
 
 #[test]
-fn a_job_that_can_never_run_says_on_whose_account() {
+fn a_dependency_failure_names_the_dependency() {
     let mut world = World::default();
     for line in ["level 3", "job one", "job two after ok 1", "cancel 1"] {
         world.run(line);

@@ -57,7 +57,7 @@ fn a_gang_is_placed_whole_or_not_at_all() {
 
 /// Like a manual requeue, vacating a worker uses no retry.
 #[test]
-fn what_runs_on_a_machine_that_ends_soon_goes_on_elsewhere() {
+fn vacating_a_worker_requeues_the_gang() {
     check_three(
         "job other gpus 1
          vacate b
@@ -128,7 +128,7 @@ fn a_gang_ends_when_all_of_it_has_ended() {
 }
 
 #[test]
-fn a_part_that_fails_takes_the_others_with_it() {
+fn a_failed_part_stops_the_gang() {
     check_three(
         "end 1.0.1 on b exit 7
          show
@@ -214,7 +214,7 @@ fn a_lost_part_is_the_clusters_fault() {
 }
 
 #[test]
-fn what_a_person_said_stands_above_what_follows_from_it() {
+fn user_requests_override_gang_failure() {
     check_three(
         "requeue 1
          end 1.0.1 on a signal 15
@@ -310,11 +310,11 @@ fn two_lost_workers_are_given_up_one_by_one() {
 
 /// Ranks that lose a peer exit with code 1, often before the peer's own failure is reported.
 #[test]
-fn the_part_that_says_most_is_how_a_gang_ended() {
+fn a_gang_reports_its_root_cause() {
     let ends = "end 1.0.1 on a exit 1
          end 1.0.1 on b signal 9
          end 1.0.1 on c GANG_FAILED";
-    let how = |level: &str| {
+    let outcome = |level: &str| {
         let mut world = World::default();
         let printed = format!("{level}\n{THREE}{ends}")
             .lines()
@@ -322,12 +322,12 @@ fn the_part_that_says_most_is_how_a_gang_ended() {
             .collect::<String>();
         printed.lines().find(|line| line.starts_with("1.0.1 ended")).expect("ended").to_owned()
     };
-    assert_eq!(how("level 3"), "1.0.1 ended: EXIT 1");
-    assert_eq!(how("level 4"), "1.0.1 ended: SIGNAL 9");
+    assert_eq!(outcome("level 3"), "1.0.1 ended: EXIT 1");
+    assert_eq!(outcome("level 4"), "1.0.1 ended: SIGNAL 9");
 }
 
 #[test]
-fn a_port_that_was_taken_is_no_failure_of_the_job() {
+fn a_busy_rendezvous_port_uses_no_retry() {
     check(
         "level 4
          worker a cpus 4

@@ -70,7 +70,7 @@ fn nothing_that_may_still_run_is_run_twice() {
 }
 
 #[test]
-fn only_jobs_of_before_skip_numbers_of_attempts() {
+fn only_older_jobs_skip_attempt_numbers() {
     check(
         "level 7
          worker a
@@ -100,7 +100,7 @@ fn only_jobs_of_before_skip_numbers_of_attempts() {
 }
 
 #[test]
-fn a_worker_whose_machine_started_anew_runs_nothing_of_before() {
+fn a_rebooted_worker_is_reconciled() {
     check(
         "worker a
          job one
@@ -161,7 +161,7 @@ fn no_job_depends_on_one_that_was_lost() {
 }
 
 #[test]
-fn numbers_that_were_skipped_are_no_jobs() {
+fn skipped_ids_are_not_counted_as_jobs() {
     let mut world = World::default();
     for line in ["level 3", "job one", "job two", "anew", "job three", "anew"] {
         world.run(line);

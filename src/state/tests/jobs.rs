@@ -5,7 +5,7 @@ use expect_test::expect;
 use crate::state::testing::check;
 
 #[test]
-fn a_submission_is_taken_once() {
+fn submission_is_idempotent() {
     check(
         "job one key k
          job one key k
@@ -28,7 +28,7 @@ fn a_submission_is_taken_once() {
 }
 
 #[test]
-fn a_key_is_its_users_and_leaves_out_when_to_begin() {
+fn keys_are_per_user_and_ignore_the_begin_time() {
     check(
         "job early key k
          job early key k begin 1h
@@ -53,7 +53,7 @@ fn a_key_is_its_users_and_leaves_out_when_to_begin() {
 }
 
 #[test]
-fn a_submission_must_name_what_there_is() {
+fn submission_checks_queue_and_dependencies() {
     check(
         "level 7
          queue night closed
@@ -171,7 +171,7 @@ fn cancelling_ends_what_waits_and_stops_what_runs() {
 }
 
 #[test]
-fn a_cancelled_attempt_is_over_even_when_its_worker_is_lost() {
+fn a_cancelled_attempt_is_not_retried_after_node_loss() {
     check(
         "worker a
          job one
@@ -199,7 +199,7 @@ fn a_cancelled_attempt_is_over_even_when_its_worker_is_lost() {
 }
 
 #[test]
-fn what_is_asked_for_under_a_key_is_done_once() {
+fn job_actions_are_idempotent() {
     check(
         "worker a
          job one
@@ -238,7 +238,7 @@ fn what_is_asked_for_under_a_key_is_done_once() {
 }
 
 #[test]
-fn what_is_being_cancelled_is_not_said_to_run_again() {
+fn requeue_is_rejected_during_cancellation() {
     check(
         "level 3
          worker a
@@ -267,7 +267,7 @@ fn what_is_being_cancelled_is_not_said_to_run_again() {
 }
 
 #[test]
-fn tasks_that_are_run_again_never_use_a_number_twice() {
+fn requeue_never_reuses_attempt_numbers() {
     check(
         "worker a
          job sweep array 0-3 retry 1
@@ -332,7 +332,7 @@ fn tasks_that_are_run_again_never_use_a_number_twice() {
 }
 
 #[test]
-fn a_job_that_is_over_can_run_again_and_leave() {
+fn a_finished_job_can_be_requeued_and_retired() {
     check(
         "worker a
          job one
@@ -402,7 +402,7 @@ fn the_feature_level_only_rises() {
 }
 
 #[test]
-fn an_array_without_tasks_is_over_at_once() {
+fn an_empty_array_finishes_immediately() {
     use crate::{
         model::{Array, IndexSet, JobSpec},
         state::{Command, SubmitJob, testing::World},

@@ -16,25 +16,25 @@ fn check_at(level: u32, job: &str, tries: &[(&str, &str)], expected: Expect) {
         assert_eq!(world.run(line), "");
     }
     world.run(&format!("level {level}"));
-    let mut told = String::new();
+    let mut output = String::new();
     for (number, (place, end)) in (1..).zip(tries) {
         let placed = world.run(&format!("place 1.0 on {place}"));
         assert_eq!(placed, format!("1.0.{number} placed\n"));
-        told += &world.run(&format!("end 1.0.{number} {end}"));
+        output += &world.run(&format!("end 1.0.{number} {end}"));
         let job = world.state.jobs.get(&JobId(1)).unwrap();
         if let Some(memory) = job.spec.request.gpus.memory.filter(|_| !job.is_finished()) {
-            told += &format!("it asks for {memory}\n");
+            output += &format!("it asks for {memory}\n");
         }
         let shown = world.run("show");
-        told.extend(
+        output.extend(
             shown.lines().filter(|line| line.starts_with("task")).map(|it| format!("{it}\n")),
         );
     }
-    expected.assert_eq(&told);
+    expected.assert_eq(&output);
 }
 
 #[test]
-fn what_ran_out_of_vram_asks_for_more_until_no_gpu_has_it() {
+fn retries_raise_vram_up_to_the_largest_gpu() {
     check(
         "gpus 1 vram 8G shared retry 9 more-vram 200 on failure",
         &[
@@ -77,7 +77,7 @@ fn what_ran_out_of_vram_asks_for_more_until_no_gpu_has_it() {
 }
 
 #[test]
-fn other_ends_change_nothing_of_what_it_asks_for() {
+fn other_failures_keep_the_vram_request() {
     check(
         "gpus 1 vram 8G shared retry 1 more-vram 200",
         &[("b gpu 0 share 8G", "OUT_OF_MEMORY_HOST"), ("b gpu 0 share 8G", "exit 1")],
@@ -94,7 +94,7 @@ fn other_ends_change_nothing_of_what_it_asks_for() {
 }
 
 #[test]
-fn what_others_took_costs_no_retry() {
+fn a_blameless_oom_uses_no_retry() {
     let tries = [("a gpu 0", "OUT_OF_MEMORY_GPU blameless"), ("b gpu 0", "OUT_OF_MEMORY_GPU")];
     check(
         "gpus 1 retry 0",
@@ -124,7 +124,7 @@ fn what_others_took_costs_no_retry() {
 }
 
 #[test]
-fn a_limit_of_vram_is_not_met_again_unless_that_is_asked_for() {
+fn vram_limit_is_retried_only_on_request() {
     let job = "gpus 1 vram 8G shared retry 1";
     let tries = [("b gpu 0 share 8G", "VRAM_LIMIT"), ("b gpu 0 share 8G", "VRAM_LIMIT")];
     check(

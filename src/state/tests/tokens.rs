@@ -5,7 +5,7 @@ use expect_test::expect;
 use crate::state::testing::check;
 
 #[test]
-fn a_name_is_one_tokens_until_that_is_over() {
+fn a_token_name_is_reusable_after_expiry() {
     check(
         "token ann first for 1h
          token ann first for 1h
@@ -26,7 +26,7 @@ fn a_name_is_one_tokens_until_that_is_over() {
 }
 
 #[test]
-fn a_worker_gets_its_own_token_in_exchange_and_nobody_elses() {
+fn a_join_token_is_exchanged_for_one_worker_token() {
     check(
         "join rack secret for 1h uses 2
          token ann secret

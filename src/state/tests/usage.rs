@@ -8,7 +8,7 @@ use crate::model::{Bytes, GpuUsage, Millis, Timestamp, Usage, WorkerId};
 use crate::state::testing::{NOON, World, check};
 
 #[test]
-fn what_is_held_is_counted_where_it_lies_in_time() {
+fn usage_is_split_into_buckets() {
     check(
         "worker a gpus 2xA100:80G
          job train gpus 2
@@ -33,7 +33,7 @@ fn what_is_held_is_counted_where_it_lies_in_time() {
 }
 
 #[test]
-fn what_has_to_run_again_was_in_vain() {
+fn retried_attempts_count_as_wasted() {
     check(
         "worker a gpus 1xA100:80G
          job train gpus 1 retry 1
@@ -63,7 +63,7 @@ fn what_has_to_run_again_was_in_vain() {
 }
 
 #[test]
-fn a_share_of_a_gpu_is_a_part_of_it() {
+fn gpu_shares_count_proportionally() {
     check(
         "worker a gpus 1xA100:80G
          job notebook gpus 1 vram 20G shared
@@ -83,7 +83,7 @@ fn a_share_of_a_gpu_is_a_part_of_it() {
 
 /// Running and waiting tasks are counted up to the current time.
 #[test]
-fn what_is_not_over_is_counted_as_if_it_were() {
+fn unfinished_tasks_are_counted() {
     let mut world = World::default();
     let script = [
         "worker a gpus 1xA100:80G",

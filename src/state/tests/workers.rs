@@ -5,7 +5,7 @@ use expect_test::expect;
 use crate::state::testing::check;
 
 #[test]
-fn a_silent_worker_keeps_its_attempts_until_they_are_given_up() {
+fn an_unreachable_worker_keeps_its_attempts_until_timeout() {
     check(
         "worker a
          job one
@@ -63,7 +63,7 @@ fn a_silent_worker_keeps_its_attempts_until_they_are_given_up() {
 }
 
 #[test]
-fn a_new_life_ends_what_ran_in_the_old_one() {
+fn a_new_epoch_ends_old_attempts() {
     check(
         "worker a epoch 3
          job one
@@ -104,7 +104,7 @@ fn a_new_life_ends_what_ran_in_the_old_one() {
 }
 
 #[test]
-fn a_name_belongs_to_who_may_still_return() {
+fn a_name_stays_reserved_while_attempts_may_run() {
     check(
         "worker a uuid 1
          worker a uuid 2
@@ -197,7 +197,7 @@ fn a_gpu_has_one_machine() {
 }
 
 #[test]
-fn a_worker_may_return_with_less_than_it_gave() {
+fn a_worker_can_register_with_less_capacity() {
     check(
         "worker a cpus 8 mem 16G gpus 2xT4:16G
          job one cpus 6 mem 10G gpus 1
@@ -269,7 +269,7 @@ fn only_a_worker_that_is_gone_is_forgotten() {
 }
 
 #[test]
-fn a_drained_worker_finishes_what_it_has() {
+fn a_draining_worker_finishes_its_tasks() {
     check(
         "worker a gpus 1xT4:16G
          job one array 0-1

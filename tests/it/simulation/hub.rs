@@ -157,7 +157,7 @@ impl World {
             return;
         };
         let Some(mut orders) = reconcile::orders(&it.state, entry.worker, lease) else { return };
-        entry.version = Some(it.state.orders_version(entry.worker));
+        entry.version = Some(it.state.assignment_version(entry.worker));
         orders.retain(|order| !lead_has_end(lead, order.attempt));
         if silent_on_stops {
             orders.iter_mut().for_each(|order| order.stop = None);
@@ -175,7 +175,7 @@ impl World {
     pub fn orders_changed(&mut self, number: usize) {
         let it = &self.controllers[number];
         let changed =
-            |entry: &Session| Some(it.state.orders_version(entry.worker)) != entry.version;
+            |entry: &Session| Some(it.state.assignment_version(entry.worker)) != entry.version;
         let changed = it.sessions.iter().filter(|(_, entry)| changed(entry)).map(|(id, _)| *id);
         for session in changed.collect::<Vec<_>>() {
             self.send_orders(number, session);

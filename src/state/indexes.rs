@@ -21,7 +21,7 @@ pub(super) struct Used {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct GpuUse {
-    pub whole: u32,
+    pub exclusive: u32,
     pub shares: u32,
     pub shared: Bytes,
 }
@@ -36,7 +36,7 @@ pub struct Free {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Derived {
+pub(super) struct Indexes {
     pub used: BTreeMap<WorkerId, Used>,
     /// Active attempts on each worker, prefetched ones included.
     pub on_worker: BTreeMap<WorkerId, BTreeSet<AttemptId>>,
@@ -66,27 +66,27 @@ pub(super) struct Derived {
     pub key_ages: VecDeque<(Timestamp, IdempotencyKey)>,
 }
 
-impl Derived {
-    pub fn of(state: &State) -> Derived {
-        let mut derived = Derived::default();
+impl Indexes {
+    pub fn build(state: &State) -> Indexes {
+        let mut indexes = Indexes::default();
         for (id, worker) in state.workers.iter() {
-            derived.add_worker(*id, worker);
+            indexes.add_worker(*id, worker);
         }
         for (id, task) in state.tasks.iter() {
-            derived.add_task(*id, task);
+            indexes.add_task(*id, task);
         }
         // There can be millions of jobs and keys. Collecting sorted input is much faster than inserting one at a time.
         let waiting = state.jobs.iter().filter(|(_, job)| !job.queued.is_empty());
-        derived.pending = waiting.map(|(id, _)| *id).collect();
+        indexes.pending = waiting.map(|(id, _)| *id).collect();
         for (id, job) in state.jobs.iter() {
-            derived.add_job(*id, job);
+            indexes.add_job(*id, job);
         }
         let mut ages: Vec<_> =
             state.keys.iter().map(|(key, usage)| (usage.at, key.clone())).collect();
         ages.sort_unstable();
-        derived.key_ages = ages.into();
-        derived.pending.extend(derived.requeued.iter().map(|task| task.job));
-        derived
+        indexes.key_ages = ages.into();
+        indexes.pending.extend(indexes.requeued.iter().map(|task| task.job));
+        indexes
     }
 
     pub fn add_worker(&mut self, id: WorkerId, worker: &Worker) {
@@ -106,14 +106,14 @@ impl Derived {
     }
 
     pub fn add_task(&mut self, id: TaskId, task: &Task) {
-        self.shift_task(id, task, true);
+        self.update_task(id, task, true);
     }
 
     pub fn remove_task(&mut self, id: TaskId, task: &Task) {
-        self.shift_task(id, task, false);
+        self.update_task(id, task, false);
     }
 
-    fn shift_task(&mut self, id: TaskId, task: &Task, add: bool) {
+    fn update_task(&mut self, id: TaskId, task: &Task, add: bool) {
         let attempt = match &task.status {
             TaskStatus::Queued { .. } => return toggle(&mut self.requeued, id, add),
             TaskStatus::Ended { .. } => return,
@@ -130,14 +130,14 @@ impl Derived {
             if attempt.prefetched {
                 toggle_in(&mut self.prefetched, worker, (attempt.placed_at, attempt_id), add);
             } else {
-                self.shift_used(&part.slice, add);
+                self.update_used(&part.slice, add);
             }
         }
     }
 
-    fn shift_used(&mut self, slice: &Slice, add: bool) {
+    fn update_used(&mut self, slice: &Slice, add: bool) {
         let used = self.used.entry(slice.worker).or_default();
-        used.shift(slice, add);
+        used.update(slice, add);
         if *used == Used::default() {
             self.used.remove(&slice.worker);
         }
@@ -145,7 +145,7 @@ impl Derived {
 
     /// Indexes a job. The caller must update `pending`, which also depends on the job's tasks.
     pub fn add_job(&mut self, id: JobId, job: &Job) {
-        self.files += files_of(job);
+        self.files += upload_size(job);
         for on in job.waits_for.keys() {
             self.dependents.entry(*on).or_default().insert(id);
         }
@@ -159,12 +159,12 @@ impl Derived {
     /// Indexes an idempotency key. The state's clock is monotonic, so the insertion is near the end and cheap.
     pub fn add_key(&mut self, at: Timestamp, key: IdempotencyKey) {
         let aged = (at, key);
-        let place = self.key_ages.partition_point(|other| *other < aged);
-        self.key_ages.insert(place, aged);
+        let index = self.key_ages.partition_point(|other| *other < aged);
+        self.key_ages.insert(index, aged);
     }
 
     pub fn remove_job(&mut self, id: JobId, job: &Job) {
-        self.files = self.files - files_of(job);
+        self.files = self.files - upload_size(job);
         self.pending.remove(&id);
         self.preemptible.remove(&id);
         for on in job.waits_for.keys() {
@@ -176,17 +176,17 @@ impl Derived {
     }
 }
 
-fn files_of(job: &Job) -> Bytes {
+fn upload_size(job: &Job) -> Bytes {
     let files = job.spec.files.as_ref().filter(|_| !job.is_finished());
     files.map_or(Bytes(0), |files| files.size)
 }
 
 impl Used {
     pub fn add(&mut self, slice: &Slice) {
-        self.shift(slice, true);
+        self.update(slice, true);
     }
 
-    fn shift(&mut self, slice: &Slice, add: bool) {
+    fn update(&mut self, slice: &Slice, add: bool) {
         if add {
             self.cpus += slice.cpus;
             self.memory += slice.memory;
@@ -197,8 +197,8 @@ impl Used {
         for grant in &slice.gpus {
             let usage = self.gpus.entry(grant.gpu.clone()).or_default();
             match (grant.share, add) {
-                (None, true) => usage.whole += 1,
-                (None, false) => usage.whole -= 1,
+                (None, true) => usage.exclusive += 1,
+                (None, false) => usage.exclusive -= 1,
                 (Some(share), true) => {
                     usage.shares += 1;
                     usage.shared += share;
@@ -215,10 +215,10 @@ impl Used {
     }
 
     /// Returns the resources of `worker` minus these allocations. Unhealthy GPUs are omitted.
-    pub fn left_of(&self, worker: &Worker) -> Free {
+    pub fn free_on(&self, worker: &Worker) -> Free {
         let left = |uuid: &GpuUuid, total: Bytes| match self.gpus.get(uuid) {
             None => total,
-            Some(usage) if usage.whole > 0 => Bytes(0),
+            Some(usage) if usage.exclusive > 0 => Bytes(0),
             Some(usage) => total - usage.shared,
         };
         Free {

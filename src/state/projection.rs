@@ -15,32 +15,32 @@ struct Before {
 
 impl State {
     /// Applies `command` and buffers its cluster events until [`State::take_changes`].
-    pub(super) fn apply_and_tell(&mut self, command: Command) -> Outcome {
+    pub(super) fn apply_and_emit(&mut self, command: Command) -> Outcome {
         let before = self.before(&command);
-        let begin = self.told.len();
-        if let Some(note) = self.asked(&command) {
+        let begin = self.new_events.len();
+        if let Some(note) = self.request_event(&command) {
             let job = note.job;
-            self.tell(job, EventKind::Other(note));
+            self.emit(job, EventKind::Other(note));
         }
         let outcome = self.apply(command);
         match &outcome {
-            Ok(events) => events.iter().for_each(|event| self.retell(&before, event)),
-            Err(_) => self.told.truncate(begin),
+            Ok(events) => events.iter().for_each(|event| self.project(&before, event)),
+            Err(_) => self.new_events.truncate(begin),
         }
         outcome
     }
 
-    pub(super) fn tell(&mut self, job: Option<JobId>, what: EventKind) {
+    pub(super) fn emit(&mut self, job: Option<JobId>, what: EventKind) {
         let user = job.and_then(|job| Some(self.jobs.get(&job)?.user.clone()));
-        self.told.push(ClusterEvent { at: self.counters.now, user, what });
+        self.new_events.push(ClusterEvent { at: self.counters.now, user, what });
     }
 
-    pub(super) fn tell_start(&mut self, attempt: AttemptId, parts: &Attempt) {
+    pub(super) fn emit_start(&mut self, attempt: AttemptId, parts: &Attempt) {
         let workers = self.names_of(parts);
-        self.tell(Some(attempt.task.job), EventKind::Started { attempt, workers });
+        self.emit(Some(attempt.task.job), EventKind::Started { attempt, workers });
     }
 
-    pub(super) fn tell_end(
+    pub(super) fn emit_end(
         &mut self,
         attempt: AttemptId,
         parts: &Attempt,
@@ -55,7 +55,7 @@ impl State {
             message: ending.message.clone(),
             ..Ending::new(ending.reason, ending.at)
         };
-        self.tell(Some(attempt.task.job), EventKind::Ended { attempt, workers, ending, again });
+        self.emit(Some(attempt.task.job), EventKind::Ended { attempt, workers, ending, again });
     }
 
     fn names_of(&self, attempt: &Attempt) -> Vec<WorkerName> {
@@ -78,25 +78,25 @@ impl State {
     }
 
     /// Returns the cluster event that records a user's or operator's request, if `command` has one.
-    fn asked(&self, command: &Command) -> Option<Note> {
+    fn request_event(&self, command: &Command) -> Option<Note> {
         let job = |event, job: JobId, text| Note { job: Some(job), ..Note::new(event, text) };
         let by = |note, by: &_| Note { by: Some(Clone::clone(by)), ..note };
-        let worker = |event, id: &WorkerId, more: &str| {
+        let worker = |event, id: &WorkerId, detail: &str| {
             let name = self.name_of(*id);
-            Note { text: format!("{name}{more}"), worker: Some(name), ..Note::new(event, "") }
+            Note { text: format!("{name}{detail}"), worker: Some(name), ..Note::new(event, "") }
         };
         Some(match command {
             Command::Once { key, .. } if self.keys.contains(key) => return None,
-            Command::Once { command, .. } => return self.asked(command),
-            Command::CancelTasks { target, by: who } => {
-                by(job("CANCEL", target.job(), format!("{} by {who}", name(*target))), who)
+            Command::Once { command, .. } => return self.request_event(command),
+            Command::CancelTasks { target, by: user } => {
+                by(job("CANCEL", target.job(), format!("{} by {user}", name(*target))), user)
             }
-            Command::CancelInStates { target, states, by: who } => {
-                let text = format!("{} (tasks in state {states}) by {who}", name(*target));
-                by(job("CANCEL", target.job(), text), who)
+            Command::CancelInStates { target, states, by: user } => {
+                let text = format!("{} (tasks in state {states}) by {user}", name(*target));
+                by(job("CANCEL", target.job(), text), user)
             }
-            Command::HoldJob { job: id, by: who } => {
-                by(job("HOLD", *id, format!("job {id} by {who}")), who)
+            Command::HoldJob { job: id, by: user } => {
+                by(job("HOLD", *id, format!("job {id} by {user}")), user)
             }
             Command::ReleaseJob { job: id } => job("RELEASE", *id, format!("job {id}")),
             Command::RequeueTasks { target } => job("REQUEUE", target.job(), name(*target)),
@@ -109,8 +109,8 @@ impl State {
             Command::ResumeWorker { worker: id } => worker("WORKER_RESUMED", id, ""),
             Command::ForgetWorker { worker: id } => worker("WORKER_FORGOTTEN", id, ""),
             Command::VacateWorker { worker: id, .. } => {
-                let more = ": the machine is shutting down; its tasks are requeued";
-                worker("WORKER_LEAVING", id, more)
+                let detail = ": the machine is shutting down; its tasks are requeued";
+                worker("WORKER_LEAVING", id, detail)
             }
             Command::PutQueue { name, .. } => Note::new("QUEUE", format!("queue {name}")),
             Command::ChangeRules(change) => Note::new("RULES", rule(change)),
@@ -137,25 +137,25 @@ impl State {
         })
     }
 
-    fn retell(&mut self, before: &Before, event: &Event) {
+    fn project(&mut self, before: &Before, event: &Event) {
         match event {
             // A lower id belongs to a repeated submission.
             Event::JobSubmitted(id) if id.0 > before.jobs_submitted => {
                 let Some(job) = self.jobs.get(id) else { return };
                 let (name, user) = (job.spec.name.clone(), job.user.clone());
                 let tasks = job.spec.tasks();
-                self.tell(Some(*id), EventKind::Submitted { job: *id, name, user, tasks });
+                self.emit(Some(*id), EventKind::Submitted { job: *id, name, user, tasks });
             }
             Event::JobFinished(job, state) => {
-                self.tell(Some(*job), EventKind::Finished { job: *job, state: *state });
+                self.emit(Some(*job), EventKind::Finished { job: *job, state: *state });
             }
             Event::WorkerRegistered(id) => {
-                self.tell_arrival(*id, before.worker.as_ref());
-                self.tell_health(*id, before.worker.as_ref());
+                self.emit_registration(*id, before.worker.as_ref());
+                self.emit_gpu_health(*id, before.worker.as_ref());
             }
-            Event::GpusUpdated(id) => self.tell_health(*id, before.worker.as_ref()),
-            Event::WorkerSilent(id) => self.tell_of_worker(*id, "WORKER_SILENT", ""),
-            Event::WorkerBack(id) => self.tell_of_worker(*id, "WORKER_BACK", ""),
+            Event::GpusUpdated(id) => self.emit_gpu_health(*id, before.worker.as_ref()),
+            Event::WorkerSilent(id) => self.emit_worker_event(*id, "WORKER_SILENT", ""),
+            Event::WorkerBack(id) => self.emit_worker_event(*id, "WORKER_BACK", ""),
             // Requests and attempt changes were already emitted. The other events are internal.
             Event::JobSubmitted(_)
             | Event::JobHeld(_)
@@ -184,48 +184,48 @@ impl State {
     }
 
     /// Emits an event when a worker joins or returns, but not when it only re-registers with a new leader.
-    fn tell_arrival(&mut self, id: WorkerId, before: Option<&Worker>) {
+    fn emit_registration(&mut self, id: WorkerId, before: Option<&Worker>) {
         let Some(worker) = self.workers.get(&id) else { return };
         match before {
             None => {
                 let (cpus, gpus) = (counted(worker.cpus, "CPU"), counted(worker.gpus.len(), "GPU"));
-                let more = format!(": {cpus}, {gpus}");
-                self.tell_of_worker(id, "WORKER_JOINED", &more);
+                let detail = format!(": {cpus}, {gpus}");
+                self.emit_worker_event(id, "WORKER_JOINED", &detail);
             }
             Some(before) if before.epoch < worker.epoch => {
-                self.tell_of_worker(id, "WORKER_BACK", ": the machine rebooted");
+                self.emit_worker_event(id, "WORKER_BACK", ": the machine rebooted");
             }
             Some(before) if !before.is_connected() => {
-                self.tell_of_worker(id, "WORKER_BACK", "");
+                self.emit_worker_event(id, "WORKER_BACK", "");
             }
             Some(_) => {}
         }
     }
 
-    fn tell_of_worker(&mut self, id: WorkerId, event: &'static str, more: &str) {
+    fn emit_worker_event(&mut self, id: WorkerId, event: &'static str, detail: &str) {
         let name = self.name_of(id);
-        let text = format!("{name}{more}");
-        self.tell(None, EventKind::Other(Note { worker: Some(name), ..Note::new(event, text) }));
+        let text = format!("{name}{detail}");
+        self.emit(None, EventKind::Other(Note { worker: Some(name), ..Note::new(event, text) }));
     }
 
     /// Emits an event for each GPU that entered or left quarantine.
-    fn tell_health(&mut self, id: WorkerId, before: Option<&Worker>) {
+    fn emit_gpu_health(&mut self, id: WorkerId, before: Option<&Worker>) {
         let Some(worker) = self.workers.get(&id) else { return };
         let mut notes = Vec::new();
         for gpu in &worker.gpus {
             let old = before.and_then(|it| it.gpus.iter().find(|old| old.uuid == gpu.uuid));
             let was_healthy = old.is_none_or(Gpu::is_healthy);
-            let place = format!("gpu-{} of {}", gpu.index, worker.name);
+            let label = format!("gpu-{} of {}", gpu.index, worker.name);
             let (event, text) = match &gpu.health {
                 GpuHealth::Quarantined { reason } if was_healthy => {
-                    ("GPU_QUARANTINED", format!("{place}: {reason}"))
+                    ("GPU_QUARANTINED", format!("{label}: {reason}"))
                 }
-                GpuHealth::Healthy if !was_healthy => ("GPU_RELEASED", place),
+                GpuHealth::Healthy if !was_healthy => ("GPU_RELEASED", label),
                 _ => continue,
             };
             notes.push(Note { worker: Some(worker.name.clone()), ..Note::new(event, text) });
         }
-        notes.into_iter().for_each(|note| self.tell(None, EventKind::Other(note)));
+        notes.into_iter().for_each(|note| self.emit(None, EventKind::Other(note)));
     }
 }
 

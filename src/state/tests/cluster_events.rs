@@ -5,7 +5,7 @@ use expect_test::expect;
 use crate::state::testing::check;
 
 #[test]
-fn the_life_of_a_job() {
+fn job_events() {
     check(
         "worker a gpus 1xA100:80G
          job train gpus 1 retry 1
@@ -46,7 +46,7 @@ fn the_life_of_a_job() {
 }
 
 #[test]
-fn workers_that_come_and_go_and_gpus_that_fail() {
+fn worker_and_gpu_events() {
     check(
         "worker a gpus 2xA100:80G
          worker a gpus 2xA100:80G

@@ -5,7 +5,7 @@ use expect_test::expect;
 use crate::state::testing::check;
 
 #[test]
-fn a_waiting_task_gets_its_turn_when_one_before_it_ends() {
+fn a_prefetched_task_is_promoted_when_another_ends() {
     check(
         "worker a cpus 2
          job sweep array 0-9
@@ -48,7 +48,7 @@ fn a_waiting_task_gets_its_turn_when_one_before_it_ends() {
 }
 
 #[test]
-fn it_waits_only_where_its_turn_surely_comes() {
+fn prefetch_requires_a_guaranteed_start() {
     check(
         "worker a cpus 2 mem 8G gpus 1xT4:16G
          worker b cpus 2
@@ -121,7 +121,7 @@ fn it_waits_only_where_its_turn_surely_comes() {
 }
 
 #[test]
-fn a_room_that_came_free_is_taken_at_once() {
+fn a_prefetch_that_fits_is_placed_normally() {
     check(
         "worker a cpus 1
          job sweep array 0-9
@@ -142,7 +142,7 @@ fn a_room_that_came_free_is_taken_at_once() {
 }
 
 #[test]
-fn a_task_that_waits_in_vain_is_recalled() {
+fn a_prefetched_task_can_be_recalled() {
     check(
         "worker a cpus 1
          job sweep array 0-9
@@ -228,7 +228,7 @@ fn a_waiting_task_is_lost_like_any_other() {
 }
 
 #[test]
-fn a_line_is_no_longer_than_256() {
+fn a_worker_prefetches_at_most_256_tasks() {
     use crate::state::testing::World;
     let mut world = World::default();
     world.run("worker a cpus 1");
@@ -245,7 +245,7 @@ fn a_line_is_no_longer_than_256() {
 }
 
 #[test]
-fn a_worker_that_grew_takes_those_that_wait() {
+fn added_capacity_promotes_prefetched_tasks() {
     check(
         "worker a cpus 1
          job sweep array 0-9
