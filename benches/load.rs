@@ -25,7 +25,7 @@ use drigs::{
     state::FEATURE_LEVEL,
     store::{
         Applied, DataDir, Position, Snapshot, StateDb,
-        piece::{Cutter, Joiner},
+        chunk::{ChunkReader, ChunkWriter},
     },
 };
 use rustix::time::{ClockId, clock_gettime};
@@ -97,10 +97,10 @@ fn measure(filled: &Path, scratch: &Path, queued: u64, filled_now: bool) -> anyh
     db.snapshots().take()?.write_to(&copy)?;
     println!("snapshot copied in {}", began.took());
     let began = Stopwatch::now();
-    let (mut cutter, received) = (Cutter::open(&copy)?, scratch.join("received.db"));
-    let mut joiner = Joiner::create(&received)?;
+    let (mut cutter, received) = (ChunkReader::open(&copy)?, scratch.join("received.db"));
+    let mut joiner = ChunkWriter::create(&received)?;
     let mut sent = 0;
-    while let Some(piece) = cutter.cut()? {
+    while let Some(piece) = cutter.next_chunk()? {
         sent += piece.len();
         joiner.add(&piece)?;
     }

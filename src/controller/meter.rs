@@ -79,7 +79,7 @@ impl Meter {
         let this = self.clone();
         let read = self.executor.blocking(move || {
             this.flush();
-            store::sums_of_own(&this.file, &query)
+            store::read_local_usage(&this.file, &query)
         });
         match read.await {
             Ok(Ok(sums)) => sums,
@@ -96,7 +96,7 @@ impl Meter {
         if sums.is_empty() {
             return;
         }
-        if let Err(error) = store::add_to_own(&self.file, &sums) {
+        if let Err(error) = store::add_local_usage(&self.file, &sums) {
             warn!(%error, "cannot write usage.db; recent GPU utilization measurements are lost");
         }
     }

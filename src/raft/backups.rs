@@ -55,7 +55,7 @@ impl Replica {
 
     fn write_backup(&self, out: &mut ChannelWriter) -> anyhow::Result<()> {
         let snapshot = self.state_machine.snapshot()?;
-        snapshot.check_room(self.dir.path(), 1)?;
+        snapshot.check_free_space(self.dir.path(), 1)?;
         backup::write(snapshot, &self.state_machine.temp_path(), origin(self.id), out)?;
         Ok(())
     }
@@ -81,7 +81,7 @@ impl Replica {
             return Ok(None);
         }
         // Space is needed for the database copy and for the backup file.
-        snapshot.check_room(dir, 2)?;
+        snapshot.check_free_space(dir, 2)?;
         backup::save(snapshot, &target, origin(self.id))?;
         backup::keep_newest(dir, keep)?;
         Ok(Some(target))

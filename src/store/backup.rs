@@ -20,8 +20,8 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use crate::store::{
-    Error, Position, Snapshot, copies, load,
-    piece::{Cutter, Joiner, PIECE},
+    Error, Position, Snapshot, disk, load,
+    chunk::{ChunkReader, ChunkWriter, CHUNK_BYTES},
     sqlite,
     state_db::STATE,
 };
@@ -64,10 +64,10 @@ pub struct Origin {
 }
 
 const MAGIC: &[u8] = b"DRIGS-BACKUP 1\n";
-const MOST_HEADER: usize = 1 << 20;
+const MAX_HEADER_BYTES: usize = 1 << 20;
 /// Maximum size of a compressed chunk. zstd can slightly enlarge incompressible data.
-const MOST_PIECE: usize = PIECE + (PIECE >> 4);
-const ENDING: &str = "drigs";
+const MAX_CHUNK_BYTES: usize = CHUNK_BYTES + (CHUNK_BYTES >> 4);
+const EXTENSION: &str = "drigs";
 
 /// Writes `snapshot` to `out` as a backup. Copies it to the temporary file `scratch` first, so that a slow reader does not keep a
 /// database transaction open.
@@ -77,7 +77,7 @@ pub fn write(
     origin: Origin,
     out: &mut impl Write,
 ) -> Result<Header, Error> {
-    let scratch = Scratch(scratch.to_owned());
+    let scratch = TempFile(scratch.to_owned());
     snapshot.write_to(&scratch.0)?;
     let header = Header {
         contents: describe(&scratch.0)?,
@@ -86,17 +86,17 @@ pub fn write(
         taken_at: origin.taken_at,
         members: load::applied(&sqlite::open_reader(&scratch.0)?, &scratch.0)?.addresses_ever,
     };
-    let sent = send(&header, &scratch.0, &mut Hashing::new(out));
+    let sent = encode(&header, &scratch.0, &mut Hashing::new(out));
     sent.map_err(Error::io("write the backup of", &scratch.0))?;
     Ok(header)
 }
 
 /// Saves `snapshot` as a backup file. `target` is replaced atomically, and only after the new backup has been verified.
 pub fn save(snapshot: Snapshot, target: &Path, origin: Origin) -> Result<Header, Error> {
-    let draft = Scratch(draft_of(target)?);
-    let file = copies::create(&draft.0).map_err(Error::io("write", &draft.0))?;
+    let draft = TempFile(draft_of(target)?);
+    let file = disk::create(&draft.0).map_err(Error::io("write", &draft.0))?;
     let mut out = BufWriter::new(file);
-    write(snapshot, &with_ending(target, "database"), origin, &mut out)?;
+    write(snapshot, &with_suffix(target, "database"), origin, &mut out)?;
     let file = out.into_inner().map_err(|fault| fault.into_error());
     file.and_then(|file| file.sync_all()).map_err(Error::io("write", &draft.0))?;
     keep(&draft.0, target)
@@ -105,14 +105,14 @@ pub fn save(snapshot: Snapshot, target: &Path, origin: Origin) -> Result<Header,
 /// Returns the temporary path for a backup that will be renamed to `target`. Fails if `target` exists and is not a regular file.
 pub fn draft_of(target: &Path) -> Result<PathBuf, Error> {
     match fs::symlink_metadata(target) {
-        Ok(there) if !there.is_file() => Err(Error::NoFile { path: target.to_owned() }),
-        Ok(_) | Err(_) => Ok(with_ending(target, "part")),
+        Ok(metadata) if !metadata.is_file() => Err(Error::NoFile { path: target.to_owned() }),
+        Ok(_) | Err(_) => Ok(with_suffix(target, "part")),
     }
 }
 
 /// Verifies the backup in `draft`, then durably renames it to `target`.
 pub fn keep(draft: &Path, target: &Path) -> Result<Header, Error> {
-    let header = inspect(draft, &with_ending(target, "check"))?;
+    let header = inspect(draft, &with_suffix(target, "check"))?;
     fs::rename(draft, target).map_err(Error::io("write", target))?;
     sqlite::sync_dir(parent(target))?;
     Ok(header)
@@ -120,18 +120,18 @@ pub fn keep(draft: &Path, target: &Path) -> Result<Header, Error> {
 
 /// Verifies the hashes, database and header of the backup in `file`. Uses `scratch` as a temporary file.
 pub fn inspect(file: &Path, scratch: &Path) -> Result<Header, Error> {
-    let scratch = Scratch(scratch.to_owned());
+    let scratch = TempFile(scratch.to_owned());
     unpack(file, &scratch.0)
 }
 
 /// Verifies the backup in `file` and durably extracts its database to `database`.
 pub fn unpack(file: &Path, database: &Path) -> Result<Header, Error> {
-    let unsound = |problem: String| Error::Backup { path: file.to_owned(), problem };
+    let invalid = |problem: String| Error::Backup { path: file.to_owned(), problem };
     let source = File::open(file).map_err(Error::io("open", file))?;
     let mut source = Hashing::new(BufReader::new(source));
-    let header = receive(&mut source, database).map_err(|fault| match fault.kind() {
-        io::ErrorKind::UnexpectedEof => unsound(String::from("the file is truncated")),
-        io::ErrorKind::InvalidData => unsound(fault.to_string()),
+    let header = decode(&mut source, database).map_err(|fault| match fault.kind() {
+        io::ErrorKind::UnexpectedEof => invalid(String::from("the file is truncated")),
+        io::ErrorKind::InvalidData => invalid(fault.to_string()),
         _ => Error::io("unpack", file)(fault),
     })?;
     let connection = sqlite::open_reader(database)?;
@@ -140,7 +140,7 @@ pub fn unpack(file: &Path, database: &Path) -> Result<Header, Error> {
     drop(connection);
     let found = describe(database)?;
     if found != header.contents {
-        return Err(unsound(String::from("the header does not match the database")));
+        return Err(invalid(String::from("the header does not match the database")));
     }
     Ok(header)
 }
@@ -163,8 +163,8 @@ pub fn keep_newest(dir: &Path, keep: usize) -> Result<(), Error> {
     let entries = fs::read_dir(dir).map_err(Error::io("list", dir))?;
     let mut backups: Vec<PathBuf> = Vec::new();
     for path in entries.flatten().map(|entry| entry.path()) {
-        match path.extension().and_then(|ending| ending.to_str()) {
-            Some(ENDING) => backups.push(path),
+        match path.extension().and_then(|suffix| suffix.to_str()) {
+            Some(EXTENSION) => backups.push(path),
             Some("part" | "database" | "check") => {
                 fs::remove_file(&path).map_err(Error::io("remove", &path))?;
             }
@@ -206,59 +206,59 @@ fn describe(database: &Path) -> Result<Contents, Error> {
     })
 }
 
-fn send(header: &Header, database: &Path, out: &mut Hashing<impl Write>) -> io::Result<()> {
+fn encode(header: &Header, database: &Path, out: &mut Hashing<impl Write>) -> io::Result<()> {
     out.write_all(MAGIC)?;
     let text = serde_json::to_vec(header)?;
     out.write_all(&(text.len() as u32).to_le_bytes())?;
     out.write_all(&text)?;
-    let mut cutter = Cutter::open(database)?;
-    while let Some(piece) = cutter.cut()? {
-        out.write_all(&(piece.len() as u32).to_le_bytes())?;
-        out.write_all(&piece)?;
+    let mut reader = ChunkReader::open(database)?;
+    while let Some(chunk) = reader.next_chunk()? {
+        out.write_all(&(chunk.len() as u32).to_le_bytes())?;
+        out.write_all(&chunk)?;
     }
-    let (length, hash) = cutter.end();
+    let (length, hash) = reader.end();
     out.write_all(&0_u32.to_le_bytes())?;
     out.write_all(&length.to_le_bytes())?;
     out.write_all(&hash)?;
-    let whole = out.hash();
-    out.inner.write_all(&whole)?;
+    let file_hash = out.hash();
+    out.inner.write_all(&file_hash)?;
     out.inner.flush()
 }
 
-fn receive(source: &mut Hashing<impl Read>, database: &Path) -> io::Result<Header> {
-    let unsound = |problem: &str| io::Error::new(io::ErrorKind::InvalidData, problem);
+fn decode(source: &mut Hashing<impl Read>, database: &Path) -> io::Result<Header> {
+    let invalid = |problem: &str| io::Error::new(io::ErrorKind::InvalidData, problem);
     let mut magic = [0; MAGIC.len()];
     source.read_exact(&mut magic)?;
     if magic != MAGIC {
-        return Err(unsound("the file is not a DRIGS backup, or has a newer format"));
+        return Err(invalid("the file is not a DRIGS backup, or has a newer format"));
     }
-    let header = source.block(MOST_HEADER)?;
+    let header = source.block(MAX_HEADER_BYTES)?;
     let header: Header =
-        serde_json::from_slice(&header).map_err(|_| unsound("the header is damaged"))?;
-    let mut joiner = Joiner::create(database)?;
+        serde_json::from_slice(&header).map_err(|_| invalid("the header is damaged"))?;
+    let mut writer = ChunkWriter::create(database)?;
     loop {
-        let piece = source.block(MOST_PIECE)?;
-        if piece.is_empty() {
+        let chunk = source.block(MAX_CHUNK_BYTES)?;
+        if chunk.is_empty() {
             break;
         }
-        joiner.add(&piece).map_err(|fault| match fault.raw_os_error() {
+        writer.add(&chunk).map_err(|fault| match fault.raw_os_error() {
             Some(_) => fault,
-            None => unsound("a compressed chunk is damaged"),
+            None => invalid("a compressed chunk is damaged"),
         })?;
     }
     let (mut length, mut hash) = ([0; 8], [0; 32]);
     source.read_exact(&mut length)?;
     source.read_exact(&mut hash)?;
-    let whole = source.hash();
-    let mut said = [0; 32];
-    source.inner.read_exact(&mut said)?;
-    let ends = source.inner.read(&mut [0])? == 0;
-    if whole != said || !ends {
-        return Err(unsound("the file checksum does not match"));
+    let file_hash = source.hash();
+    let mut stored_hash = [0; 32];
+    source.inner.read_exact(&mut stored_hash)?;
+    let at_eof = source.inner.read(&mut [0])? == 0;
+    if file_hash != stored_hash || !at_eof {
+        return Err(invalid("the file checksum does not match"));
     }
-    joiner
+    writer
         .finish(u64::from_le_bytes(length), &hash)
-        .map_err(|_| unsound("the database checksum does not match"))?;
+        .map_err(|_| invalid("the database checksum does not match"))?;
     Ok(header)
 }
 
@@ -292,11 +292,11 @@ impl<T: Read> Hashing<T> {
         Ok(())
     }
 
-    fn block(&mut self, most: usize) -> io::Result<Vec<u8>> {
+    fn block(&mut self, max_bytes: usize) -> io::Result<Vec<u8>> {
         let mut length = [0; 4];
         self.read_exact(&mut length)?;
         let length = u32::from_le_bytes(length) as usize;
-        if length > most {
+        if length > max_bytes {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "a length field is damaged"));
         }
         let mut block = vec![0; length];
@@ -306,22 +306,22 @@ impl<T: Read> Hashing<T> {
 }
 
 /// A temporary file that is removed on drop, with its SQLite side files.
-struct Scratch(PathBuf);
+struct TempFile(PathBuf);
 
-impl Drop for Scratch {
+impl Drop for TempFile {
     fn drop(&mut self) {
-        for ending in ["", "-wal", "-shm", "-journal"] {
+        for suffix in ["", "-wal", "-shm", "-journal"] {
             let mut name = self.0.as_os_str().to_owned();
-            name.push(ending);
+            name.push(suffix);
             let _ = fs::remove_file(PathBuf::from(name));
         }
     }
 }
 
-fn with_ending(path: &Path, ending: &str) -> PathBuf {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".");
-    name.push(ending);
+    name.push(suffix);
     PathBuf::from(name)
 }
 

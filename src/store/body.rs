@@ -31,11 +31,11 @@ pub(super) trait Body: Serialize + DeserializeOwned {
 }
 
 /// First feature level at which job bodies omit default values.
-const SHORT: u32 = 2;
+const COMPACT_LEVEL: u32 = 2;
 
 impl Body for Job {
     fn write(&self, level: u32) -> String {
-        if level < SHORT {
+        if level < COMPACT_LEVEL {
             return serde_json::to_string(self).expect("rows serialize to JSON");
         }
         let mut body = Vec::with_capacity(512);
@@ -72,12 +72,12 @@ impl Body for KeyUse {
     /// Tries a fast path first. Startup loads a key for each submission of the last day, and a general JSON parser is five times
     /// slower.
     fn read(body: &str) -> Result<Self, serde_json::Error> {
-        as_written(body).map_or_else(|| serde_json::from_str(body), Ok)
+        parse_key_fast(body).map_or_else(|| serde_json::from_str(body), Ok)
     }
 }
 
 /// Parses an idempotency key row in exactly the layout that `write` produces. Returns `None` for any other layout.
-fn as_written(body: &str) -> Option<KeyUse> {
+fn parse_key_fast(body: &str) -> Option<KeyUse> {
     let (job, rest) = body.strip_prefix(r#"{"job":"#)?.split_once(',')?;
     let (at, rest) = rest.strip_prefix(r#""at":"#)?.split_once(',')?;
     let digest = rest.strip_prefix(r#""digest":""#)?.strip_suffix(r#""}"#)?;
@@ -255,21 +255,21 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_read_in_haste_as_at_leisure() {
+    fn fast_key_parser_matches_serde() {
         let usage = KeyUse {
             job: JobId(12),
             at: Timestamp(1_700_000_000_000),
             digest: crate::state::Digest::of(&"asked"),
         };
-        let body = usage.write(SHORT);
-        assert_eq!(as_written(&body).as_ref(), Some(&usage));
+        let body = usage.write(COMPACT_LEVEL);
+        assert_eq!(parse_key_fast(&body).as_ref(), Some(&usage));
         let spaced = body.replace(',', ", ");
-        assert_eq!((as_written(&spaced), KeyUse::read(&spaced).ok()), (None, Some(usage)));
+        assert_eq!((parse_key_fast(&spaced), KeyUse::read(&spaced).ok()), (None, Some(usage)));
         assert!(KeyUse::read(&body.replace("12", "-1")).is_err());
     }
 
     #[test]
-    fn a_plain_job() {
+    fn default_job_encoding() {
         check(
             &job(JobSpec::default()),
             &expect![[r#"
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_says_everything() {
+    fn full_job_encoding() {
         let text = |text: &str| text.to_owned();
         let words = || BTreeMap::from([(text("KEY"), text("value"))]);
         let gpus = GpuRequest {
@@ -533,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_body_is_refused() {
+    fn invalid_body_is_rejected() {
         for body in ["", "{}", "{\"spec\":{}}", "[]", "{\"user\":\"ann\"} and more"] {
             assert!(Job::read(body).is_err(), "{body}");
         }

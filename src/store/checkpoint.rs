@@ -12,7 +12,7 @@ use rusqlite::{Connection, ErrorCode, config::DbConfig};
 use crate::blocking::{BlockingExecutor, PeriodicTask};
 use crate::store::{
     Error,
-    sqlite::{BUSY, Kind},
+    sqlite::{BUSY_TIMEOUT, Schema},
 };
 
 /// Runs passive WAL checkpoints on a separate connection until dropped. Stops at the first failure, because a retried fsync can
@@ -22,30 +22,30 @@ pub(super) struct Checkpointer {
     path: PathBuf,
     failure: Arc<Mutex<Option<Error>>>,
     wal_limit: WalLimit,
-    repeated: Option<PeriodicTask>,
+    task: Option<PeriodicTask>,
 }
 
 /// Interval between WAL checkpoints. A checkpoint of an empty WAL is cheap.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Time that the writer waits for other connections when it truncates the WAL. Commits are blocked meanwhile.
-const PATIENCE: Duration = Duration::from_millis(5);
+const TRUNCATE_TIMEOUT: Duration = Duration::from_millis(5);
 
 impl Checkpointer {
     /// Starts checkpointing the database at `path`, and disables checkpoint-on-close for `writer`.
     pub(super) fn start(
         writer: &Connection,
         path: &Path,
-        kind: &Kind,
+        schema: &Schema,
         pragmas: &str,
-        hands: &BlockingExecutor,
+        executor: &BlockingExecutor,
     ) -> Result<Self, Error> {
-        let connection = super::sqlite::open(path, kind, pragmas)?;
+        let connection = super::sqlite::open(path, schema, pragmas)?;
         for each in [writer, &connection] {
             each.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
                 .map_err(Error::sqlite("open", path))?;
         }
         let failure = Arc::new(Mutex::new(None));
-        let (owned, told) = (path.to_owned(), failure.clone());
+        let (owned, failure_slot) = (path.to_owned(), failure.clone());
         let mut failed = false;
         let checkpoint = move || {
             if failed {
@@ -54,14 +54,14 @@ impl Checkpointer {
             if let Err(error) = checkpoint(&connection, "PASSIVE") {
                 failed = true;
                 let error = Error::sqlite("checkpoint", &owned)(error);
-                *told.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+                *failure_slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
             }
         };
-        let repeated = hands
+        let task = executor
             .repeat("checkpoint", INTERVAL, checkpoint)
             .map_err(Error::io("start a thread for", path))?;
         let wal_limit = WalLimit::new(path);
-        Ok(Checkpointer { path: path.to_owned(), failure, wal_limit, repeated: Some(repeated) })
+        Ok(Checkpointer { path: path.to_owned(), failure, wal_limit, task: Some(task) })
     }
 
     /// Limits the WAL size; the writer calls this after each commit. Fails if any checkpoint failed, and the writer must then
@@ -74,7 +74,7 @@ impl Checkpointer {
     /// Runs the final checkpoint before the writer closes the database. Fails if this or an earlier checkpoint failed.
     pub(super) fn finish(&mut self, writer: &Connection) -> Result<(), Error> {
         // Stop the background checkpoints, which would block this one.
-        self.repeated = None;
+        self.task = None;
         self.check()?;
         checkpoint(writer, "TRUNCATE").map(drop).map_err(Error::sqlite("close", &self.path))
     }
@@ -95,7 +95,7 @@ enum Outcome {
     /// A reader blocked part of the checkpoint.
     Partial,
     /// Another checkpoint was running, so this one did nothing.
-    NotBegun,
+    Busy,
 }
 
 fn checkpoint(connection: &Connection, mode: &str) -> Result<Outcome, rusqlite::Error> {
@@ -105,9 +105,9 @@ fn checkpoint(connection: &Connection, mode: &str) -> Result<Outcome, rusqlite::
     match connection.query_row(&pragma, [], read) {
         Ok((0, _)) => Ok(Outcome::Complete),
         Ok((_, 0..)) => Ok(Outcome::Partial),
-        Ok(_) => Ok(Outcome::NotBegun),
+        Ok(_) => Ok(Outcome::Busy),
         Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => {
-            Ok(Outcome::NotBegun)
+            Ok(Outcome::Busy)
         }
         Err(error) => Err(error),
     }
@@ -123,18 +123,18 @@ struct WalLimit {
 }
 
 impl WalLimit {
-    const FIRST: u64 = 64 << 20;
-    const EVERY: u32 = 128;
+    const BASE_LIMIT: u64 = 64 << 20;
+    const COMMITS_PER_CHECK: u32 = 128;
 
     fn new(path: &Path) -> Self {
         let mut wal = path.as_os_str().to_owned();
         wal.push("-wal");
-        WalLimit { wal: PathBuf::from(wal), commits: 0, limit: Self::FIRST }
+        WalLimit { wal: PathBuf::from(wal), commits: 0, limit: Self::BASE_LIMIT }
     }
 
     fn after_commit(&mut self, writer: &Connection) -> Result<(), rusqlite::Error> {
         self.commits += 1;
-        if self.commits < Self::EVERY {
+        if self.commits < Self::COMMITS_PER_CHECK {
             return Ok(());
         }
         self.commits = 0;
@@ -142,15 +142,15 @@ impl WalLimit {
         if size < self.limit {
             return Ok(());
         }
-        writer.busy_timeout(PATIENCE)?;
+        writer.busy_timeout(TRUNCATE_TIMEOUT)?;
         let outcome = checkpoint(writer, "TRUNCATE")?;
-        writer.busy_timeout(BUSY)?;
+        writer.busy_timeout(BUSY_TIMEOUT)?;
         self.limit = match outcome {
-            Outcome::Complete => Self::FIRST,
+            Outcome::Complete => Self::BASE_LIMIT,
             // A reader may hold old pages for a while, so retry only after the WAL has grown further.
-            Outcome::Partial => size + Self::FIRST / 2,
+            Outcome::Partial => size + Self::BASE_LIMIT / 2,
             // The running checkpoint will leave little to copy, so retry soon.
-            Outcome::NotBegun => self.limit,
+            Outcome::Busy => self.limit,
         };
         Ok(())
     }

@@ -30,7 +30,7 @@ pub struct DataDir {
     path: PathBuf,
     identity: Mutex<Identity>,
     clean: bool,
-    owes_check: AtomicBool,
+    check_pending: AtomicBool,
     lock: Mutex<Option<File>>,
 }
 
@@ -65,19 +65,19 @@ pub struct Recovery {
 const FORMAT: u32 = 1;
 const LOCK: &str = "LOCK";
 /// Time to wait for the directory lock. A forked child holds its parent's locks until it calls `exec`.
-const UNTIL_EXEC: Duration = Duration::from_secs(1);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const IDENTITY: &str = "node.json";
 const LOG: &str = "log.db";
 /// Symlink to the current state database. A snapshot is installed by replacing the link.
 const STATE: &str = "state.db";
 /// File that identifies a worker's data directory.
-const WORKERS: &str = "worker.json";
+const WORKER_IDENTITY: &str = "worker.json";
 /// Marker file that a clean shutdown creates and the next open removes.
 const CLEAN: &str = "CLEAN";
 /// Directory found at the root of a mounted filesystem. Ignored when checking that a data directory is empty.
 const LOST_AND_FOUND: &str = "lost+found";
 /// Marks an unfinished restore. The text is stored in `node.json` and compared, so it must not change.
-const UNFINISHED: &str =
+const UNFINISHED_RESTORE: &str =
     "a backup was being restored here, and that broke off: run `drigs cluster restore` again";
 
 impl DataDir {
@@ -98,7 +98,7 @@ impl DataDir {
         if let Some(why) = identity.dismissed {
             return Err(Error::Dismissed { path: path.to_owned(), why });
         }
-        let here = home(path)?;
+        let here = inode(path)?;
         match identity.home {
             Some(home) if home != here => return Err(Error::Copied { path: path.to_owned() }),
             Some(_) => {}
@@ -114,11 +114,11 @@ impl DataDir {
 
     /// Opens the directory like [`DataDir::open`], but for inspection, so copies and removed controllers are accepted too.
     pub fn open_to_read(path: &Path, node_id: u64) -> Result<Self, Error> {
-        make(path)?;
+        create_private(path)?;
         let lock = lock(path)?;
         let identity = match read_identity(&path.join(IDENTITY))? {
             Some(identity) => identity,
-            None if path.join(WORKERS).exists() => {
+            None if path.join(WORKER_IDENTITY).exists() => {
                 return Err(Error::Workers { path: path.to_owned() });
             }
             None => {
@@ -132,7 +132,7 @@ impl DataDir {
                     format: FORMAT,
                     node_id,
                     cluster_id: None,
-                    home: Some(home(path)?),
+                    home: Some(inode(path)?),
                     dismissed: None,
                     recovering: None,
                 };
@@ -161,7 +161,7 @@ impl DataDir {
             path: path.to_owned(),
             identity: Mutex::new(identity),
             clean,
-            owes_check: AtomicBool::new(false),
+            check_pending: AtomicBool::new(false),
             lock: Mutex::new(Some(lock)),
         })
     }
@@ -169,28 +169,28 @@ impl DataDir {
     /// Prepares a directory for restoring a backup. It must be empty or hold only an interrupted restore. No controller can start
     /// from it until [`DataDir::end_restoration`].
     pub fn begin_restoration(path: &Path, node_id: u64) -> Result<Self, Error> {
-        make(path)?;
+        create_private(path)?;
         // Restrict access to an existing directory. This may fail for a mount point that another user owns.
         let _ = fs::set_permissions(path, fs::Permissions::from_mode(0o700));
-        check_free(path)?;
+        check_empty(path)?;
         let lock = lock(path)?;
         // Another process may have filled the directory before the lock was taken.
-        check_free(path)?;
+        check_empty(path)?;
         clear(path)?;
         let identity = Identity {
             format: FORMAT,
             node_id,
             cluster_id: None,
-            dismissed: Some(UNFINISHED.to_owned()),
+            dismissed: Some(UNFINISHED_RESTORE.to_owned()),
             recovering: None,
-            home: Some(home(path)?),
+            home: Some(inode(path)?),
         };
         write_identity(path, &identity)?;
         Ok(DataDir {
             path: path.to_owned(),
             identity: Mutex::new(identity),
             clean: false,
-            owes_check: AtomicBool::new(false),
+            check_pending: AtomicBool::new(false),
             lock: Mutex::new(Some(lock)),
         })
     }
@@ -230,12 +230,12 @@ impl DataDir {
     }
 
     /// Records that the integrity check was deferred. Until it passes, a shutdown does not count as clean.
-    pub(super) fn owe_check(&self) {
-        self.owes_check.store(true, Ordering::SeqCst);
+    pub(super) fn defer_check(&self) {
+        self.check_pending.store(true, Ordering::SeqCst);
     }
 
-    pub(super) fn was_checked(&self) {
-        self.owes_check.store(false, Ordering::SeqCst);
+    pub(super) fn mark_checked(&self) {
+        self.check_pending.store(false, Ordering::SeqCst);
     }
 
     /// Returns the ID of the cluster that this controller has joined, if any.
@@ -296,9 +296,9 @@ impl DataDir {
     }
 
     /// Releases the directory lock. `clean` means that all files were flushed and closed.
-    pub fn close(&self, in_order: bool) -> Result<(), Error> {
+    pub fn close(&self, clean: bool) -> Result<(), Error> {
         let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if lock.is_none() || !in_order || self.owes_check.load(Ordering::SeqCst) {
+        if lock.is_none() || !clean || self.check_pending.load(Ordering::SeqCst) {
             return Ok(());
         }
         let path = self.path.join(CLEAN);
@@ -312,13 +312,13 @@ impl DataDir {
 }
 
 /// Returns the directory's inode as fixed-width hexadecimal, so that the size of `node.json` is deterministic.
-fn home(path: &Path) -> Result<String, Error> {
+fn inode(path: &Path) -> Result<String, Error> {
     let found = fs::metadata(path).map_err(Error::io("read", path))?;
     Ok(format!("{:016x}", found.ino()))
 }
 
 /// Creates the directory with owner-only access, because it holds job commands and environment variables.
-fn make(path: &Path) -> Result<(), Error> {
+fn create_private(path: &Path) -> Result<(), Error> {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true);
     // The parent may also contain a worker's directory, which job users must be able to reach.
@@ -333,11 +333,11 @@ fn names(path: &Path) -> Result<Vec<String>, Error> {
 }
 
 /// Fails unless the directory is empty or holds only the files of an interrupted restore.
-fn check_free(path: &Path) -> Result<(), Error> {
+fn check_empty(path: &Path) -> Result<(), Error> {
     let identity = read_identity(&path.join(IDENTITY))?;
-    let broke_off = identity.is_some_and(|it| it.dismissed.as_deref() == Some(UNFINISHED));
+    let interrupted = identity.is_some_and(|it| it.dismissed.as_deref() == Some(UNFINISHED_RESTORE));
     let is_free =
-        |name: &String| name == LOST_AND_FOUND || name == LOCK || (broke_off && is_own(name));
+        |name: &String| name == LOST_AND_FOUND || name == LOCK || (interrupted && is_restore_file(name));
     match names(path)?.iter().all(is_free) {
         true => Ok(()),
         false => Err(Error::NotEmpty { path: path.to_owned() }),
@@ -345,13 +345,13 @@ fn check_free(path: &Path) -> Result<(), Error> {
 }
 
 /// Whether a restore creates a file with this name.
-fn is_own(name: &str) -> bool {
+fn is_restore_file(name: &str) -> bool {
     [IDENTITY, LOG, STATE, "state-", CLEAN].iter().any(|own| name.starts_with(own))
 }
 
 /// Removes the files that a restore created, `node.json` last.
 fn clear(path: &Path) -> Result<(), Error> {
-    let mut own: Vec<String> = names(path)?.into_iter().filter(|name| is_own(name)).collect();
+    let mut own: Vec<String> = names(path)?.into_iter().filter(|name| is_restore_file(name)).collect();
     own.sort_by_key(|name| name == IDENTITY);
     own.iter()
         .map(|name| path.join(name))
@@ -367,7 +367,7 @@ fn lock(path: &Path) -> Result<File, Error> {
         .truncate(false)
         .open(&file)
         .map_err(Error::io("open", &file))?;
-    let deadline = Instant::now() + UNTIL_EXEC;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     while let Err(errno) = flock(&lock, FlockOperation::NonBlockingLockExclusive) {
         if errno != Errno::WOULDBLOCK {
             return Err(Error::io("lock", &file)(errno.into()));

@@ -22,7 +22,7 @@ use crate::store::{
 pub struct History {
     pool: Arc<Pool>,
     progress: Progress,
-    hands: BlockingExecutor,
+    executor: BlockingExecutor,
 }
 
 /// The log indexes applied to memory and to the database. An archived row leaves memory before it is stored, so readers check
@@ -59,60 +59,60 @@ pub struct TaskQuery {
 }
 
 /// Maximum number of concurrent history queries. Further queries wait.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_QUERIES: usize = 4;
 
 impl History {
     pub fn new(db: &StateDb, progress: Progress) -> Self {
         let pool = Pool {
             files: db.files(),
             idle: Mutex::default(),
-            permits: Arc::new(Semaphore::new(AT_ONCE)),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES)),
         };
-        History { pool: Arc::new(pool), progress, hands: db.hands().clone() }
+        History { pool: Arc::new(pool), progress, executor: db.executor().clone() }
     }
 
     /// Returns the stored job with this ID, if any.
     pub async fn job(&self, id: JobId) -> Result<Option<Job>, Error> {
         let select = "SELECT body FROM jobs WHERE id = ?1";
-        self.ask(move |asked| asked.one(select, &[&(id.0 as i64)])).await
+        self.read(move |reader| reader.one(select, &[&(id.0 as i64)])).await
     }
 
     /// Returns the stored task with this ID, if any.
     pub async fn task(&self, id: TaskId) -> Result<Option<Task>, Error> {
         let select = "SELECT body FROM tasks WHERE job = ?1 AND idx = ?2";
-        self.ask(move |asked| asked.one(select, &[&(id.job.0 as i64), &id.index])).await
+        self.read(move |reader| reader.one(select, &[&(id.job.0 as i64), &id.index])).await
     }
 
     /// Returns the archived jobs that match `query`, newest first.
     pub async fn jobs(&self, query: JobQuery) -> Result<Vec<(JobId, Job)>, Error> {
-        self.ask(move |asked| asked.jobs(&query)).await
+        self.read(move |reader| reader.jobs(&query)).await
     }
 
     /// Returns the archived tasks that match `query`, in index order.
     pub async fn tasks(&self, query: TaskQuery) -> Result<Vec<(TaskId, Task)>, Error> {
-        self.ask(move |asked| asked.tasks(&query)).await
+        self.read(move |reader| reader.tasks(&query)).await
     }
 
     /// Returns the resource usage of finished attempts, grouped as `query` specifies.
     pub async fn usage(&self, query: UsageQuery) -> Result<UsageSums, Error> {
-        self.ask(move |asked| {
-            usage::sums(&asked.connection, &query).map_err(Error::sqlite("read", &asked.path))
+        self.read(move |reader| {
+            usage::sums(&reader.connection, &query).map_err(Error::sqlite("read", &reader.path))
         })
         .await
     }
 
-    async fn ask<T: Send + 'static>(
+    async fn read<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&Asked) -> Result<T, Error> + Send + 'static,
+        query: impl FnOnce(&Reader) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         self.progress.catch_up().await;
         let pool = self.pool.clone();
         let permit = pool.permits.clone().acquire_owned().await.expect("the semaphore stays open");
-        let answer = self.hands.blocking(move || {
+        let result = self.executor.blocking(move || {
             let _permit = permit;
-            pool.ask(question)
+            pool.read(query)
         });
-        answer.await.expect("a history query neither panics nor is cancelled")
+        result.await.expect("a history query neither panics nor is cancelled")
     }
 }
 
@@ -146,41 +146,41 @@ impl Progress {
 #[derive(Debug)]
 struct Pool {
     files: StateFiles,
-    idle: Mutex<Vec<Asked>>,
+    idle: Mutex<Vec<Reader>>,
     permits: Arc<Semaphore>,
 }
 
 /// A read-only connection to one state database file.
 #[derive(Debug)]
-struct Asked {
+struct Reader {
     connection: Connection,
     path: PathBuf,
 }
 
 impl Pool {
-    fn ask<T>(&self, question: impl FnOnce(&Asked) -> Result<T, Error>) -> Result<T, Error> {
+    fn read<T>(&self, query: impl FnOnce(&Reader) -> Result<T, Error>) -> Result<T, Error> {
         let path = self.files.current();
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         // Installing a snapshot replaces the file, which makes older connections stale.
-        idle.retain(|asked| asked.path == path);
+        idle.retain(|reader| reader.path == path);
         let known = idle.pop();
         drop(idle);
-        let asked = match known {
-            Some(asked) => asked,
-            None => Asked { connection: sqlite::open_reader(&path)?, path },
+        let reader = match known {
+            Some(reader) => reader,
+            None => Reader { connection: sqlite::open_reader(&path)?, path },
         };
-        let answer = question(&asked);
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(asked);
-        answer
+        let result = query(&reader);
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(reader);
+        result
     }
 }
 
-impl Asked {
-    fn one<T: Body>(&self, select: &str, by: &[&dyn ToSql]) -> Result<Option<T>, Error> {
+impl Reader {
+    fn one<T: Body>(&self, select: &str, params: &[&dyn ToSql]) -> Result<Option<T>, Error> {
         let fault = Error::sqlite("read", &self.path);
         let mut select = self.connection.prepare_cached(select).map_err(&fault)?;
         let body: Option<String> =
-            select.query_row(by, |row| row.get(0)).optional().map_err(&fault)?;
+            select.query_row(params, |row| row.get(0)).optional().map_err(&fault)?;
         body.map(|body| self.parse(&body)).transpose()
     }
 
@@ -230,10 +230,10 @@ impl Asked {
             .collect())
     }
 
-    fn list<T: Body>(&self, select: &str, by: &[&dyn ToSql]) -> Result<Vec<(i64, T)>, Error> {
+    fn list<T: Body>(&self, select: &str, params: &[&dyn ToSql]) -> Result<Vec<(i64, T)>, Error> {
         let fault = Error::sqlite("read", &self.path);
         let mut select = self.connection.prepare_cached(select).map_err(&fault)?;
-        let mut rows = select.query(by).map_err(&fault)?;
+        let mut rows = select.query(params).map_err(&fault)?;
         let mut found = Vec::new();
         while let Some(row) = rows.next().map_err(&fault)? {
             let body: String = row.get(1).map_err(&fault)?;

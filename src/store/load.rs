@@ -11,49 +11,49 @@ use crate::state::{Counters, FEATURE_LEVEL, State, Table};
 use crate::store::{Applied, Error, Loaded, Position, body::Body, sqlite};
 
 /// Loads all rows that are not archived.
-pub(super) fn load(connection: &Connection, path: &Path, hands: &BlockingExecutor) -> Result<Loaded, Error> {
+pub(super) fn load(connection: &Connection, path: &Path, executor: &BlockingExecutor) -> Result<Loaded, Error> {
     let applied = applied(connection, path)?;
     if applied.position.is_none() {
         return Ok(Loaded { state: State::default(), applied });
     }
     let mut state = State::empty();
-    let file = File { connection, path };
+    let loader = Loader { connection, path };
     let State { jobs, tasks, workers, queues, tokens, .. } = &mut state;
     // Idempotency keys, one per submission of the last day, are a third of the work, so they load in parallel.
     let keys = || {
-        let beside = sqlite::open_reader(path)?;
-        let file = File { connection: &beside, path };
+        let reader = sqlite::open_reader(path)?;
+        let loader = Loader { connection: &reader, path };
         let mut keys = Table::default();
-        file.read(&mut keys, "SELECT body, key FROM idempotency_keys WHERE archived = 0", |row| {
+        loader.read(&mut keys, "SELECT body, key FROM idempotency_keys WHERE archived = 0", |row| {
             Ok(IdempotencyKey::from(row.get_ref(1)?.as_str()?))
         })?;
         Ok(keys)
     };
     let rest = || {
-        let mut rows = file
+        let mut rows = loader
             .rows::<_, Job, _>("SELECT body, id FROM jobs WHERE archived = 0", |row| {
                 Ok(JobId(row.get::<_, i64>(1)? as u64))
             })?;
-        file.bring_files(&mut rows)?;
+        loader.load_files(&mut rows)?;
         jobs.load(rows);
-        file.read(tasks, "SELECT body, job, idx FROM tasks WHERE archived = 0", |row| {
+        loader.read(tasks, "SELECT body, job, idx FROM tasks WHERE archived = 0", |row| {
             let job = JobId(row.get::<_, i64>(1)? as u64);
             Ok(TaskId { job, index: row.get(2)? })
         })?;
-        file.read(workers, "SELECT body, id FROM workers WHERE archived = 0", |row| {
+        loader.read(workers, "SELECT body, id FROM workers WHERE archived = 0", |row| {
             Ok(WorkerId(row.get::<_, i64>(1)? as u64))
         })?;
-        file.read(queues, "SELECT body, name FROM queues WHERE archived = 0", |row| {
+        loader.read(queues, "SELECT body, name FROM queues WHERE archived = 0", |row| {
             Ok(QueueName::from(row.get_ref(1)?.as_str()?))
         })?;
-        if !file.has_table("tokens")? {
+        if !loader.has_table("tokens")? {
             return Ok(());
         }
-        file.read(tokens, "SELECT body, name FROM tokens", |row| {
+        loader.read(tokens, "SELECT body, name FROM tokens", |row| {
             Ok(TokenName::from(row.get_ref(1)?.as_str()?))
         })
     };
-    let (rest, keys) = hands.both(rest, keys);
+    let (rest, keys) = executor.both(rest, keys);
     rest?;
     state.keys = keys?;
     state.counters = counters(connection, path)?;
@@ -109,12 +109,12 @@ fn meta<T: FromSql>(connection: &Connection, path: &Path, key: &str) -> Result<O
         .map_err(Error::sqlite("read", path))
 }
 
-struct File<'a> {
+struct Loader<'a> {
     connection: &'a Connection,
     path: &'a Path,
 }
 
-impl File<'_> {
+impl Loader<'_> {
     /// Fills `table` from the query `select`, whose first column must be the row body.
     fn read<K: Ord + Clone, V: Body, S: Borrow<V> + From<V>>(
         &self,
@@ -155,7 +155,7 @@ impl File<'_> {
     }
 
     /// Loads the uploaded file archives of `jobs`.
-    fn bring_files(&self, jobs: &mut [(JobId, Box<Job>)]) -> Result<(), Error> {
+    fn load_files(&self, jobs: &mut [(JobId, Box<Job>)]) -> Result<(), Error> {
         let fault = Error::sqlite("read", self.path);
         if !self.has_table("files")? {
             return Ok(());

@@ -19,7 +19,7 @@ use crate::blocking::{Actor, Mailbox, BlockingExecutor};
 use crate::store::{
     Error, LogSize,
     checkpoint::Checkpointer,
-    sqlite::{self, Kind},
+    sqlite::{self, Schema},
 };
 
 /// A Raft log entry in its stored form.
@@ -98,26 +98,26 @@ enum Write {
     Close,
 }
 
-const LOG: Kind =
-    Kind { application_id: 0x4452_4c47, migrations: &[include_str!("migrations/log_1.sql")] };
+const LOG: Schema =
+    Schema { application_id: 0x4452_4c47, migrations: &[include_str!("migrations/log_1.sql")] };
 const PRAGMAS: &str =
     "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA wal_autocheckpoint = 0;";
 /// Capacity of the log writer's request queue.
 const BACKLOG: usize = 16_384;
 /// Maximum number of write requests per transaction.
-const MOST_AT_ONCE: usize = 1024;
+const MAX_BATCH: usize = 1024;
 
 impl LogDb {
     /// Opens the log and verifies every entry. `failed` is called with the first write error, after which all writes fail.
     pub fn open(
         path: &Path,
         tail_bytes: usize,
-        hands: &BlockingExecutor,
+        executor: &BlockingExecutor,
         failed: Arc<dyn Fn(&Error) + Send + Sync>,
     ) -> Result<(LogDb, LogContents), Error> {
         let connection = sqlite::open(path, &LOG, PRAGMAS)?;
         let contents = read_contents(&connection, path, tail_bytes)?;
-        let checkpointer = Checkpointer::start(&connection, path, &LOG, PRAGMAS, hands)?;
+        let checkpointer = Checkpointer::start(&connection, path, &LOG, PRAGMAS, executor)?;
         let reader = Mutex::new(sqlite::open_reader(path)?);
         let writer = Writer {
             path: path.to_owned(),
@@ -129,7 +129,7 @@ impl LogDb {
             checkpointer,
         };
         let writer =
-            hands.spawn_actor("log", BACKLOG, writer).map_err(Error::io("start a thread for", path))?;
+            executor.spawn_actor("log", BACKLOG, writer).map_err(Error::io("start a thread for", path))?;
         let shared = Shared { path: path.to_owned(), inode: inode(path), writer, reader };
         Ok((LogDb { shared: Arc::new(shared) }, contents))
     }
@@ -169,7 +169,7 @@ impl LogDb {
 
     /// Reads the durable, unpurged entries in `from..to`. Stops once `max_bytes` is reached, but not before the first entry.
     /// Fails if an entry is damaged or the entries have a gap.
-    pub fn read(&self, from: u64, to: u64, most_bytes: usize) -> Result<Vec<Record>, Error> {
+    pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<Record>, Error> {
         let path = &self.shared.path;
         let fault = Error::sqlite("read", path);
         let connection = self.shared.reader.lock().unwrap_or_else(PoisonError::into_inner);
@@ -182,13 +182,13 @@ impl LogDb {
         let (mut records, mut bytes) = (Vec::new(), 0);
         while let Some(row) = rows.next().map_err(&fault)? {
             let record = read_record(row, path)?;
-            let wanted = records.last().map(|last: &Record| last.index + 1);
-            if wanted.is_some_and(|wanted| wanted != record.index) {
+            let expected = records.last().map(|last: &Record| last.index + 1);
+            if expected.is_some_and(|expected| expected != record.index) {
                 return Err(gap(path, record.index - 1));
             }
             bytes += record.body.len();
             records.push(record);
-            if bytes >= most_bytes {
+            if bytes >= max_bytes {
                 break;
             }
         }
@@ -232,7 +232,7 @@ impl Actor<Request> for Writer {
         rest: &mut dyn Iterator<Item = Request>,
     ) -> ControlFlow<()> {
         let (mut writes, mut waiting) = (Vec::new(), Vec::new());
-        for Request { write, done } in std::iter::once(first).chain(rest.take(MOST_AT_ONCE - 1)) {
+        for Request { write, done } in std::iter::once(first).chain(rest.take(MAX_BATCH - 1)) {
             writes.push(write);
             waiting.push(done);
         }
@@ -256,7 +256,7 @@ impl Writer {
         let only_hints =
             !closing && writes.iter().all(|write| matches!(write, Write::HintCommitted(_)));
         if only_hints {
-            self.hinted |= self.note_hints(&writes);
+            self.hinted |= self.record_hints(&writes);
             return;
         }
         let hinted = std::mem::take(&mut self.hinted);
@@ -274,7 +274,7 @@ impl Writer {
     }
 
     /// Keeps the latest commit position for the next transaction. Returns whether it changed.
-    fn note_hints(&mut self, writes: &[Write]) -> bool {
+    fn record_hints(&mut self, writes: &[Write]) -> bool {
         let before = self.head;
         for write in writes {
             if let Write::HintCommitted(committed) = write {
@@ -415,7 +415,7 @@ fn read_contents(
     let fault = Error::sqlite("read", path);
     let head = read_head(connection, path)?;
     // The log starts right after the purge position, or at index 0.
-    let mut wanted = head.purged.map_or(0, |purged| purged.index + 1);
+    let mut expected = head.purged.map_or(0, |purged| purged.index + 1);
     let (mut tail, mut bytes, mut last) = (VecDeque::new(), 0, head.purged);
     let mut size = LogSize::default();
     let mut select = connection
@@ -424,10 +424,10 @@ fn read_contents(
     let mut rows = select.query([]).map_err(&fault)?;
     while let Some(row) = rows.next().map_err(&fault)? {
         let record = read_record(row, path)?;
-        if record.index != wanted {
-            return Err(gap(path, wanted));
+        if record.index != expected {
+            return Err(gap(path, expected));
         }
-        wanted = record.index + 1;
+        expected = record.index + 1;
         last = Some(Position { term: record.term, index: record.index });
         size.push(record.index, record.body.len());
         bytes += record.body.len();

@@ -1,11 +1,11 @@
 //! Persistent storage: one SQLite database for the Raft log and one for the state. All SQL is in this module.
 
 pub mod backup;
-pub mod piece;
+pub mod chunk;
 
 mod body;
 mod checkpoint;
-mod copies;
+mod disk;
 mod data_dir;
 mod error;
 mod history;
@@ -26,11 +26,11 @@ pub use self::log_size::LogSize;
 pub use self::rows::Rows;
 pub use self::snapshot::Snapshot;
 pub use self::state_db::{Applied, Check, Loaded, Snapshots, StateDb};
-pub use self::usage::{UsageQuery, UsageSums, add_to_own, sums_of_own};
+pub use self::usage::{UsageQuery, UsageSums, add_local_usage, read_local_usage};
 
 /// Makes every later append to the log fail, to simulate a failing disk.
 #[cfg(test)]
-pub(crate) fn sabotage(log: &std::path::Path) {
+pub(crate) fn break_log(log: &std::path::Path) {
     let connection = rusqlite::Connection::open(log).expect("the log exists");
     connection.execute_batch("DROP TABLE entries").expect("the log is not locked");
 }

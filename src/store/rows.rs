@@ -197,9 +197,9 @@ impl Rows {
                     columns.priority,
                     columns.state.as_str(),
                     columns.tasks as i64,
-                    shown(columns.submitted_at),
-                    columns.started_at.map(shown),
-                    columns.finished_at.map(shown),
+                    rfc3339(columns.submitted_at),
+                    columns.started_at.map(rfc3339),
+                    columns.finished_at.map(rfc3339),
                     columns.exit_code,
                     archived,
                     body,
@@ -226,9 +226,9 @@ impl Rows {
                     columns.state.as_str(),
                     columns.attempts,
                     columns.worker,
-                    columns.placed_at.map(shown),
-                    columns.started_at.map(shown),
-                    columns.ended_at.map(shown),
+                    columns.placed_at.map(rfc3339),
+                    columns.started_at.map(rfc3339),
+                    columns.ended_at.map(rfc3339),
                     columns.reason,
                     columns.exit_code,
                     columns.signal,
@@ -301,7 +301,7 @@ impl Rows {
                 Row::Write { archived, columns, body } => replace.execute(params![
                     key.to_string(),
                     columns.job.0 as i64,
-                    shown(columns.used_at),
+                    rfc3339(columns.used_at),
                     archived,
                     body,
                 ])?,
@@ -390,7 +390,7 @@ fn task_columns(state: &State, task: &Task) -> TaskColumns {
         TaskStatus::Active(attempt) => (Some(attempt), None),
         TaskStatus::Ended { attempt, ending } => (attempt.as_ref(), Some(ending)),
     };
-    let is_over = matches!(task.status, TaskStatus::Ended { .. });
+    let is_finished = matches!(task.status, TaskStatus::Ended { .. });
     TaskColumns {
         state: state.task_state(task),
         attempts: task.attempts,
@@ -399,7 +399,7 @@ fn task_columns(state: &State, task: &Task) -> TaskColumns {
             .map(|part| part.slice.worker.to_string()),
         placed_at: attempt.map(|attempt| attempt.placed_at),
         started_at: attempt.and_then(|attempt| attempt.started_at),
-        ended_at: ending.filter(|_| is_over).map(|ending| ending.at),
+        ended_at: ending.filter(|_| is_finished).map(|ending| ending.at),
         reason: ending.map(|ending| ending.reason.as_str()),
         exit_code: ending.and_then(|ending| ending.exit_code),
         signal: ending.and_then(|ending| ending.signal),
@@ -424,7 +424,7 @@ fn worker_columns(worker: &Worker) -> WorkerColumns {
 }
 
 /// Formats a timestamp as RFC 3339, such as `2026-05-01T12:00:00.123Z`.
-fn shown(at: Timestamp) -> String {
+fn rfc3339(at: Timestamp) -> String {
     let millis = i64::try_from(at.0).ok();
     let instant = millis.and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok());
     // An out-of-range timestamp is shown as raw milliseconds.

@@ -8,7 +8,7 @@ use std::{
 
 use rusqlite::{Connection, backup::Backup};
 
-use crate::store::{Applied, Error, copies, load, sqlite};
+use crate::store::{Applied, Error, disk, load, sqlite};
 
 /// The state at one log position. SQLite cannot reclaim WAL pages while a snapshot is open, so drop it promptly.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl Snapshot {
     }
 
     /// Fails unless `dir` has space for `copies` copies of the snapshot, besides the reserve for the Raft log.
-    pub fn check_room(&self, dir: &Path, copies: u64) -> Result<(), Error> {
+    pub fn check_free_space(&self, dir: &Path, copies: u64) -> Result<(), Error> {
         let length = match &self.source {
             Source::File(path) => fs::metadata(path).map_err(Error::io("read", path))?.len(),
             Source::Live { connection, path } => {
@@ -56,7 +56,7 @@ impl Snapshot {
                 size.map_err(Error::sqlite("read", path))? as u64
             }
         };
-        copies::check_room(dir, length * copies)
+        disk::check_free_space(dir, length * copies)
     }
 
     /// Durably writes the snapshot to `target` as a single file without a WAL. A received snapshot is renamed instead.
@@ -66,7 +66,7 @@ impl Snapshot {
             Source::File(path) => fs::rename(&path, target).map_err(Error::io("move", &path)),
             Source::Live { connection, path } => {
                 let _ = fs::remove_file(target);
-                copies::create(target).map_err(Error::io("write", target))?;
+                disk::create(target).map_err(Error::io("write", target))?;
                 copy(&connection, target).map_err(Error::sqlite("copy", &path))?;
                 File::open(target)
                     .and_then(|file| file.sync_all())
@@ -77,12 +77,12 @@ impl Snapshot {
 }
 
 /// Pages copied per SQLite backup step. The open transaction keeps the source consistent between steps.
-const STEP: i32 = 4096;
+const PAGES_PER_STEP: i32 = 4096;
 
 fn copy(source: &Connection, target: &Path) -> Result<(), rusqlite::Error> {
     let mut copy = Connection::open(target)?;
     copy.execute_batch("PRAGMA synchronous = OFF")?;
-    Backup::new(source, &mut copy)?.run_to_completion(STEP, Duration::ZERO, None)?;
+    Backup::new(source, &mut copy)?.run_to_completion(PAGES_PER_STEP, Duration::ZERO, None)?;
     // The copied header enables WAL mode, but a snapshot must be a single file.
     copy.pragma_update(None, "journal_mode", "DELETE")
 }

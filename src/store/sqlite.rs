@@ -12,26 +12,26 @@ use rusqlite::{Connection, OpenFlags};
 use crate::store::Error;
 
 /// The application ID and migrations of one kind of database. Migration `n` upgrades version `n` to `n + 1`.
-pub(super) struct Kind {
+pub(super) struct Schema {
     pub application_id: i32,
     pub migrations: &'static [&'static str],
 }
 
 /// SQLite busy timeout. The controller is the only writer, so a longer wait means that a stray process holds the lock.
-pub(super) const BUSY: Duration = Duration::from_secs(5);
+pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// File mode that gives access only to the owner.
 const PRIVATE: u32 = 0o600;
 
 /// Opens a database for writing and brings its schema up to date.
-pub(super) fn open(path: &Path, kind: &Kind, pragmas: &str) -> Result<Connection, Error> {
+pub(super) fn open(path: &Path, schema: &Schema, pragmas: &str) -> Result<Connection, Error> {
     let fault = Error::sqlite("open", path);
     make_private(path);
     let mut connection = Connection::open(path).map_err(&fault)?;
-    connection.busy_timeout(BUSY).map_err(&fault)?;
-    check(&connection, path, kind)?;
+    connection.busy_timeout(BUSY_TIMEOUT).map_err(&fault)?;
+    check(&connection, path, schema)?;
     connection.execute_batch(pragmas).map_err(&fault)?;
-    migrate(&mut connection, path, kind)?;
+    migrate(&mut connection, path, schema)?;
     Ok(connection)
 }
 
@@ -41,7 +41,7 @@ fn make_private(path: &Path) {
     // Never open an existing file here: closing it would release SQLite's POSIX locks.
     let _ = File::options().write(true).create_new(true).mode(PRIVATE).open(path);
     let is_open = |found: fs::Metadata| found.permissions().mode() & 0o077 != 0;
-    for file in with_companions(path) {
+    for file in with_side_files(path) {
         if fs::metadata(&file).is_ok_and(is_open) {
             let _ = fs::set_permissions(&file, Permissions::from_mode(PRIVATE));
         }
@@ -50,7 +50,7 @@ fn make_private(path: &Path) {
 
 /// Returns the paths of a database and its SQLite side files. Remove them together, because a leftover journal would be rolled
 /// back into the next database of that name.
-pub(super) fn with_companions(path: &Path) -> [PathBuf; 4] {
+pub(super) fn with_side_files(path: &Path) -> [PathBuf; 4] {
     ["", "-wal", "-shm", "-journal"].map(|suffix| {
         let mut name = path.as_os_str().to_owned();
         name.push(suffix);
@@ -63,7 +63,7 @@ pub(super) fn open_reader(path: &Path) -> Result<Connection, Error> {
     let fault = Error::sqlite("open", path);
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags(path, flags).map_err(&fault)?;
-    connection.busy_timeout(BUSY).map_err(&fault)?;
+    connection.busy_timeout(BUSY_TIMEOUT).map_err(&fault)?;
     connection.pragma_update(None, "query_only", true).map_err(&fault)?;
     Ok(connection)
 }
@@ -75,10 +75,10 @@ pub(super) fn has_schema(path: &Path) -> Result<bool, Error> {
 }
 
 /// Fails unless the database has the expected application ID and a supported schema version.
-pub(super) fn check(connection: &Connection, path: &Path, kind: &Kind) -> Result<(), Error> {
+pub(super) fn check(connection: &Connection, path: &Path, schema: &Schema) -> Result<(), Error> {
     let (id, version) = (pragma(connection, path, "application_id")?, version(connection, path)?);
-    let known = kind.migrations.len() as i64;
-    if version > 0 && id != i64::from(kind.application_id) {
+    let known = schema.migrations.len() as i64;
+    if version > 0 && id != i64::from(schema.application_id) {
         return Err(Error::corrupt(path, "the file is not a DRIGS database"));
     }
     if version > known {
@@ -89,12 +89,12 @@ pub(super) fn check(connection: &Connection, path: &Path, kind: &Kind) -> Result
 
 /// Runs SQLite's `quick_check` on every page of the database.
 pub(super) fn quick_check(connection: &Connection, path: &Path) -> Result<(), Error> {
-    let verdict: String = connection
+    let result: String = connection
         .query_row("PRAGMA quick_check(1)", [], |row| row.get(0))
         .map_err(Error::sqlite("check", path))?;
-    match verdict.as_str() {
+    match result.as_str() {
         "ok" => Ok(()),
-        _ => Err(Error::corrupt(path, verdict)),
+        _ => Err(Error::corrupt(path, result)),
     }
 }
 
@@ -116,13 +116,13 @@ pub(super) fn sync_dir(path: &Path) -> Result<(), Error> {
     File::open(path).and_then(|dir| dir.sync_all()).map_err(Error::io("sync", path))
 }
 
-fn migrate(connection: &mut Connection, path: &Path, kind: &Kind) -> Result<(), Error> {
+fn migrate(connection: &mut Connection, path: &Path, schema: &Schema) -> Result<(), Error> {
     let fault = Error::sqlite("migrate", path);
     let from = version(connection, path)?;
-    for (step, migration) in kind.migrations.iter().enumerate().skip(from as usize) {
+    for (step, migration) in schema.migrations.iter().enumerate().skip(from as usize) {
         let transaction = connection.transaction().map_err(&fault)?;
         transaction.execute_batch(migration).map_err(&fault)?;
-        transaction.pragma_update(None, "application_id", kind.application_id).map_err(&fault)?;
+        transaction.pragma_update(None, "application_id", schema.application_id).map_err(&fault)?;
         transaction.pragma_update(None, "user_version", step as i64 + 1).map_err(&fault)?;
         transaction.commit().map_err(&fault)?;
     }

@@ -20,7 +20,7 @@ use crate::store::{
     checkpoint::Checkpointer,
     load,
     snapshot::Snapshot,
-    sqlite::{self, Kind},
+    sqlite::{self, Schema},
 };
 
 /// The last applied log position, and the metadata that is committed atomically with the rows.
@@ -51,7 +51,7 @@ pub struct StateDb {
     connection: Connection,
     files: StateFiles,
     checkpointer: Checkpointer,
-    hands: BlockingExecutor,
+    executor: BlockingExecutor,
 }
 
 /// Path of the current state database file, shared between the writer and readers.
@@ -61,8 +61,8 @@ pub(super) struct StateFiles {
     current: Arc<Mutex<PathBuf>>,
 }
 
-pub(super) const STATE: Kind =
-    Kind { application_id: 0x4452_5354, migrations: &[include_str!("migrations/state_1.sql")] };
+pub(super) const STATE: Schema =
+    Schema { application_id: 0x4452_5354, migrations: &[include_str!("migrations/state_1.sql")] };
 const PRAGMAS: &str = "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; \
                        PRAGMA wal_autocheckpoint = 0; PRAGMA cache_size = -65536;";
 /// Databases of this size or larger get an integrity check only after an unclean shutdown.
@@ -81,39 +81,39 @@ pub struct Check {
 
 impl StateDb {
     /// Opens the state database, creating it if needed, and loads the state. Fails if it is unreadable or damaged.
-    pub fn open(dir: &DataDir, hands: &BlockingExecutor) -> Result<(StateDb, Loaded), Error> {
+    pub fn open(dir: &DataDir, executor: &BlockingExecutor) -> Result<(StateDb, Loaded), Error> {
         let files = StateFiles::open(dir.state())?;
         let path = files.current();
         let small = fs::metadata(&path).is_ok_and(|file| file.len() < QUICK_CHECK_BELOW);
         let check = small || !dir.was_closed();
-        StateDb::open_synced(files, check, hands)
+        StateDb::open_synced(files, check, executor)
     }
 
     /// Like [`StateDb::open`], but skips the integrity check above `max_bytes`. After an unclean shutdown it then returns a
     /// [`Check`], which must pass before a shutdown counts as clean.
     pub fn open_and_check_later(
         dir: &Arc<DataDir>,
-        hands: &BlockingExecutor,
-        most: u64,
+        executor: &BlockingExecutor,
+        max_bytes: u64,
     ) -> Result<(StateDb, Loaded, Option<Check>), Error> {
         let files = StateFiles::open(dir.state())?;
         let path = files.current();
-        let large = fs::metadata(&path).is_ok_and(|file| file.len() > most);
-        let owed = (large && !dir.was_closed()).then(|| {
-            dir.owe_check();
+        let large = fs::metadata(&path).is_ok_and(|file| file.len() > max_bytes);
+        let deferred = (large && !dir.was_closed()).then(|| {
+            dir.defer_check();
             Check { dir: dir.clone(), files: files.clone(), path }
         });
-        let (db, loaded) = StateDb::open_synced(files, !large, hands)?;
-        Ok((db, loaded, owed))
+        let (db, loaded) = StateDb::open_synced(files, !large, executor)?;
+        Ok((db, loaded, deferred))
     }
 
     fn open_synced(
         files: StateFiles,
         check: bool,
-        hands: &BlockingExecutor,
+        executor: &BlockingExecutor,
     ) -> Result<(StateDb, Loaded), Error> {
         let path = files.current();
-        let (db, loaded) = StateDb::open_file(files, &path, check, hands)?;
+        let (db, loaded) = StateDb::open_file(files, &path, check, executor)?;
         // A crashed process may have left writes only in the page cache, so sync before relying on them.
         sqlite::sync_with_wal(&path)?;
         Ok((db, loaded))
@@ -123,15 +123,15 @@ impl StateDb {
         files: StateFiles,
         path: &Path,
         check: bool,
-        hands: &BlockingExecutor,
+        executor: &BlockingExecutor,
     ) -> Result<(StateDb, Loaded), Error> {
         let connection = sqlite::open(path, &STATE, PRAGMAS)?;
         if check {
             sqlite::quick_check(&connection, path)?;
         }
-        let loaded = load::load(&connection, path, hands)?;
-        let checkpointer = Checkpointer::start(&connection, path, &STATE, PRAGMAS, hands)?;
-        let db = StateDb { connection, files, checkpointer, hands: hands.clone() };
+        let loaded = load::load(&connection, path, executor)?;
+        let checkpointer = Checkpointer::start(&connection, path, &STATE, PRAGMAS, executor)?;
+        let db = StateDb { connection, files, checkpointer, executor: executor.clone() };
         Ok((db, loaded))
     }
 
@@ -161,7 +161,7 @@ impl StateDb {
         // Make the removal durable first, so that the new database cannot pick up a stale journal.
         sqlite::sync_dir(new.parent().expect("the path is in the data directory"))?;
         fs::rename(file, &new).map_err(Error::io("install", &new))?;
-        let (db, loaded) = StateDb::open_file(self.files.clone(), &new, false, &self.hands)?;
+        let (db, loaded) = StateDb::open_file(self.files.clone(), &new, false, &self.executor)?;
         sqlite::sync_with_wal(&new)?;
         self.files.switch_to(&new)?;
         *self = db;
@@ -169,8 +169,8 @@ impl StateDb {
         Ok(loaded)
     }
 
-    pub(super) fn hands(&self) -> &BlockingExecutor {
-        &self.hands
+    pub(super) fn executor(&self) -> &BlockingExecutor {
+        &self.executor
     }
 
     pub(super) fn files(&self) -> StateFiles {
@@ -198,7 +198,7 @@ impl Check {
         if self.files.current() == self.path {
             found?;
         }
-        self.dir.was_checked();
+        self.dir.mark_checked();
         Ok(())
     }
 }
@@ -233,7 +233,7 @@ impl StateFiles {
         }
         let target = fs::read_link(&link).map_err(Error::io("read the symlink", &link))?;
         let current = dir.join(target);
-        let in_use = sqlite::with_companions(&current);
+        let in_use = sqlite::with_side_files(&current);
         for entry in fs::read_dir(dir).map_err(Error::io("list", dir))?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let is_ours = name.starts_with("state-") || name.starts_with("incoming-");
@@ -309,7 +309,7 @@ fn verify(file: &Path, cluster_id: Option<&str>) -> Result<(), Error> {
 }
 
 fn remove(path: &Path) {
-    for file in sqlite::with_companions(path) {
+    for file in sqlite::with_side_files(path) {
         // A failed removal is retried at the next start.
         let _ = fs::remove_file(file);
     }

@@ -8,7 +8,7 @@ use rusqlite::{Connection, Row, params};
 use crate::model::{Account, Millis, Timestamp, Usage, UsageBy};
 use crate::store::{
     Error,
-    sqlite::{self, Kind},
+    sqlite::{self, Schema},
 };
 
 /// Time range, grouping and user filter of a usage report.
@@ -40,10 +40,10 @@ const TABLE: &str = "CREATE TABLE IF NOT EXISTS usage (\
     PRIMARY KEY (quarter, user, queue, name)) WITHOUT ROWID";
 const SUMS: &str = "coalesce(sum(attempts), 0), coalesce(sum(asked), 0), coalesce(sum(measured), 0), \
     coalesce(sum(used), 0), coalesce(sum(wasted), 0), coalesce(sum(waited), 0), coalesce(sum(cpu), 0)";
-const WANTED: &str =
+const FILTER: &str =
     "FROM usage WHERE quarter >= ?1 AND quarter < ?2 AND (?3 IS NULL OR user = ?3)";
 
-const OWN: Kind = Kind { application_id: 0x4452_5355, migrations: &[TABLE] };
+const LOCAL: Schema = Schema { application_id: 0x4452_5355, migrations: &[TABLE] };
 
 /// Adds `usage` to the stored totals.
 pub(super) fn add(
@@ -96,16 +96,16 @@ pub(super) fn sums(
     let known_since: Option<i64> =
         connection.query_row("SELECT min(quarter) FROM usage", [], |row| row.get(0))?;
     let (since, until) = (query.since.0 as i64, i64::try_from(query.until.0).unwrap_or(i64::MAX));
-    let all = format!("SELECT count(DISTINCT {by}), {SUMS} {WANTED}");
+    let all = format!("SELECT count(DISTINCT {by}), {SUMS} {FILTER}");
     let all =
         connection.prepare_cached(&all)?.query_row(params![since, until, query.user], |row| {
             Ok((row.get::<_, i64>(0)? as u64, usage(row)?))
         })?;
-    let most = format!(
-        "SELECT {by}, {SUMS} {WANTED} GROUP BY {by} ORDER BY sum(asked) DESC, sum(cpu) DESC LIMIT ?4"
+    let top = format!(
+        "SELECT {by}, {SUMS} {FILTER} GROUP BY {by} ORDER BY sum(asked) DESC, sum(cpu) DESC LIMIT ?4"
     );
-    let mut most = connection.prepare_cached(&most)?;
-    let groups = most
+    let mut top = connection.prepare_cached(&top)?;
+    let groups = top
         .query_map(params![since, until, query.user, query.limit], |row| {
             Ok((row.get(0)?, usage(row)?))
         })?
@@ -129,16 +129,16 @@ fn usage(row: &Row<'_>) -> Result<Usage, rusqlite::Error> {
 }
 
 /// Adds `usage` to the controller's local usage database, creating it if needed. The file may be deleted at any time.
-pub fn add_to_own(path: &Path, usage: &BTreeMap<Account, Usage>) -> Result<(), Error> {
+pub fn add_local_usage(path: &Path, usage: &BTreeMap<Account, Usage>) -> Result<(), Error> {
     let fault = Error::sqlite("write", path);
-    let mut connection = sqlite::open(path, &OWN, "PRAGMA synchronous = NORMAL")?;
+    let mut connection = sqlite::open(path, &LOCAL, "PRAGMA synchronous = NORMAL")?;
     let transaction = connection.transaction().map_err(&fault)?;
     add(&transaction, usage).map_err(&fault)?;
     transaction.commit().map_err(&fault)
 }
 
 /// Queries the controller's local usage database. Returns empty totals if the file does not exist.
-pub fn sums_of_own(path: &Path, query: &UsageQuery) -> Result<UsageSums, Error> {
+pub fn read_local_usage(path: &Path, query: &UsageQuery) -> Result<UsageSums, Error> {
     if !path.exists() {
         return Ok(UsageSums::default());
     }
@@ -155,12 +155,12 @@ mod tests {
         Account { quarter: Timestamp(quarter), user, queue, name: name.to_owned() }
     }
 
-    fn asked(length: u64) -> Usage {
+    fn allocated(length: u64) -> Usage {
         Usage { attempts: 1, gpu_hours_asked: Millis(length), ..Usage::default() }
     }
 
     #[test]
-    fn sums_of_any_time_by_anything() {
+    fn usage_is_filtered_and_grouped() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("usage.db");
         let query = UsageQuery {
@@ -170,14 +170,14 @@ mod tests {
             user: None,
             limit: 10,
         };
-        assert_eq!(sums_of_own(&path, &query).unwrap(), UsageSums::default());
-        let first = [(account(900, "ann", "a"), asked(1)), (account(900, "bob", "a"), asked(2))];
-        let second = [(account(900, "ann", "a"), asked(4)), (account(1800, "ann", "b"), asked(8))];
+        assert_eq!(read_local_usage(&path, &query).unwrap(), UsageSums::default());
+        let first = [(account(900, "ann", "a"), allocated(1)), (account(900, "bob", "a"), allocated(2))];
+        let second = [(account(900, "ann", "a"), allocated(4)), (account(1800, "ann", "b"), allocated(8))];
         for usage in [first, second] {
-            add_to_own(&path, &usage.into()).unwrap();
+            add_local_usage(&path, &usage.into()).unwrap();
         }
         let check = |query: UsageQuery, groups: &[(&str, u64)], count: u64, total: u64| {
-            let sums = sums_of_own(&path, &query).unwrap();
+            let sums = read_local_usage(&path, &query).unwrap();
             let found = sums.groups.iter().map(|(name, it)| (name.as_str(), it.gpu_hours_asked.0));
             assert_eq!(found.collect::<Vec<_>>(), groups);
             assert_eq!((sums.count, sums.total.gpu_hours_asked.0), (count, total));

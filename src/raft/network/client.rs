@@ -48,7 +48,7 @@ use crate::rpc::{
     },
     connector::{GrpcChannel, Connector},
 };
-use crate::store::{self, DataDir, piece::Cutter};
+use crate::store::{self, DataDir, chunk::ChunkReader};
 
 /// Creates connections for openraft. Each peer gets separate connections for entries and votes, heartbeats and snapshots, to
 /// avoid head-of-line blocking.
@@ -436,14 +436,14 @@ async fn send_chunks(
     sender: &mpsc::Sender<SnapshotPiece>,
 ) -> anyhow::Result<()> {
     let copy = file.to_owned();
-    let copied = move || -> anyhow::Result<Cutter> {
-        snapshot.check_room(copy.parent().expect("the path is in the data directory"), 1)?;
+    let copied = move || -> anyhow::Result<ChunkReader> {
+        snapshot.check_free_space(copy.parent().expect("the path is in the data directory"), 1)?;
         snapshot.write_to(&copy)?;
-        Ok(Cutter::open(&copy)?)
+        Ok(ChunkReader::open(&copy)?)
     };
     let mut reader = executor.blocking(copied).await??;
     loop {
-        let (data, rest) = executor.blocking(move || (reader.cut(), reader)).await?;
+        let (data, rest) = executor.blocking(move || (reader.next_chunk(), reader)).await?;
         reader = rest;
         let Some(data) = data? else { break };
         sender.send(SnapshotPiece { piece: Some(Piece::Data(data)) }).await?;

@@ -27,7 +27,7 @@ use crate::rpc::{
         peer_server::Peer, snapshot_piece::Piece,
     },
 };
-use crate::store::{self, DataDir, piece::Joiner};
+use crate::store::{self, DataDir, chunk::ChunkWriter};
 
 #[derive(Clone)]
 pub struct PeerService {
@@ -127,7 +127,7 @@ impl PeerService {
         chunks: &mut Streaming<SnapshotPiece>,
         file: &Path,
     ) -> Result<(), Status> {
-        let mut writer = Joiner::create(file)?;
+        let mut writer = ChunkWriter::create(file)?;
         loop {
             let message = tokio::time::timeout(CHUNK_TIMEOUT, chunks.message()).await;
             let message =

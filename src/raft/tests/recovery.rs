@@ -267,7 +267,7 @@ async fn disk_failure_is_fatal() {
     let cluster = Cluster::started(1).await;
     cluster.submit(1).await;
     // Simulate a disk failure by making every log append fail.
-    crate::store::sabotage(&cluster.path(1).join("log.db"));
+    crate::store::break_log(&cluster.path(1).join("log.db"));
     let proposed = cluster.raft(1).propose(vec![super::harness::submission()]).await;
     assert!(proposed.is_err());
     let fatals = cluster.nodes[&1].fatals.clone();

@@ -14,9 +14,9 @@ const WORKERS: u64 = 3;
 const EPOCH: Epoch = Epoch(1);
 
 /// Generates batches of mostly valid commands, mixed with some that `apply` rejects.
-pub fn batches(most: usize) -> impl Strategy<Value = Vec<Batch>> {
+pub fn batches(max: usize) -> impl Strategy<Value = Vec<Batch>> {
     let batch = (1u64..5_000, prop::collection::vec(command(), 0..8));
-    prop::collection::vec(batch, 1..most).prop_map(|batches| {
+    prop::collection::vec(batch, 1..max).prop_map(|batches| {
         let mut at = 1_700_000_000_000;
         let setup = Batch { at: Timestamp(at), commands: (1..=WORKERS).map(register).collect() };
         let rest = batches.into_iter().map(|(pause, commands)| {
@@ -52,7 +52,7 @@ fn command() -> impl Strategy<Value = Command> {
         1 => worker().prop_map(|worker| Command::ResumeWorker { worker }),
         1 => worker().prop_map(|worker| Command::ForgetWorker { worker }),
         1 => (0u32..3).prop_map(put_queue),
-        1 => (0u32..3, any::<bool>()).prop_map(|(number, there)| token(number, there)),
+        1 => (0u32..3, any::<bool>()).prop_map(|(number, create)| token(number, create)),
         1 => (1u32..=FEATURE_LEVEL).prop_map(|level| Command::RaiseFeatureLevel { level }),
     ]
 }
@@ -103,10 +103,10 @@ fn register(number: u64) -> Command {
     })
 }
 
-fn token(number: u32, is_there: bool) -> Command {
+fn token(number: u32, create: bool) -> Command {
     let name = TokenName::new(format!("token-{number}"));
     let grant = Grant::Join { uses: Some(number) };
-    Command::ChangeTokens(match is_there {
+    Command::ChangeTokens(match create {
         true => TokenChange::Create { name, hash: TokenHash::of("x"), grant, lifetime: None },
         false => TokenChange::Revoke { name },
     })

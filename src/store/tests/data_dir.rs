@@ -1,11 +1,11 @@
 use crate::store::{DataDir, Error};
 
 #[test]
-fn a_directory_keeps_to_its_controller_and_cluster() {
-    let temporary = tempfile::tempdir().unwrap();
-    let dir = DataDir::open(temporary.path(), 1).unwrap();
+fn directory_is_bound_to_its_controller_and_cluster() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = DataDir::open(temp_dir.path(), 1).unwrap();
     assert_eq!(dir.cluster_id(), None);
-    let locked = DataDir::open(temporary.path(), 1).unwrap_err().to_string();
+    let locked = DataDir::open(temp_dir.path(), 1).unwrap_err().to_string();
     assert!(locked.contains(&format!("in use by process {}", std::process::id())), "{locked}");
     dir.join("red").unwrap();
     dir.join("red").unwrap();
@@ -16,19 +16,19 @@ fn a_directory_keeps_to_its_controller_and_cluster() {
     }
     dir.close(true).unwrap();
 
-    let dir = DataDir::open(temporary.path(), 1).unwrap();
+    let dir = DataDir::open(temp_dir.path(), 1).unwrap();
     assert_eq!(dir.cluster_id().as_deref(), Some("red"));
     assert!(dir.was_closed());
     drop(dir);
-    let dir = DataDir::open(temporary.path(), 1).unwrap();
+    let dir = DataDir::open(temp_dir.path(), 1).unwrap();
     assert!(!dir.was_closed(), "the directory was not closed cleanly");
     drop(dir);
-    let foreign = DataDir::open(temporary.path(), 2);
+    let foreign = DataDir::open(temp_dir.path(), 2);
     assert!(matches!(foreign, Err(Error::OtherNode { found: 1, expected: 2, .. })));
 }
 
 #[test]
-fn a_copy_is_not_taken_for_the_original() {
+fn copied_directory_is_rejected() {
     let root = tempfile::tempdir().unwrap();
     let (original, copy, moved) =
         (root.path().join("original"), root.path().join("copy"), root.path().join("moved"));
@@ -43,10 +43,10 @@ fn a_copy_is_not_taken_for_the_original() {
     std::fs::rename(&original, &moved).unwrap();
     drop(DataDir::open(&moved, 1).expect("a renamed directory keeps its inode"));
     // Clear `home`, as an operator would. Older versions did not write it either.
-    let mut told: serde_json::Value =
+    let mut json: serde_json::Value =
         serde_json::from_slice(&std::fs::read(&identity).unwrap()).unwrap();
-    told["home"] = serde_json::Value::Null;
-    std::fs::write(&identity, told.to_string()).unwrap();
+    json["home"] = serde_json::Value::Null;
+    std::fs::write(&identity, json.to_string()).unwrap();
     drop(DataDir::open(&copy, 1).unwrap());
     std::fs::rename(&moved, &original).unwrap();
     std::fs::copy(&identity, original.join("node.json")).unwrap();
@@ -55,33 +55,33 @@ fn a_copy_is_not_taken_for_the_original() {
 }
 
 #[test]
-fn a_controller_that_was_dismissed_can_still_be_read() {
-    let temporary = tempfile::tempdir().unwrap();
-    let dir = DataDir::open(temporary.path(), 1).unwrap();
+fn evicted_directory_can_be_read() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = DataDir::open(temp_dir.path(), 1).unwrap();
     dir.dismiss("it was removed").unwrap();
     drop(dir);
-    let refused = DataDir::open(temporary.path(), 1).unwrap_err();
+    let refused = DataDir::open(temp_dir.path(), 1).unwrap_err();
     assert!(matches!(refused, Error::Dismissed { .. }), "{refused}");
-    DataDir::open_to_read(temporary.path(), 1).unwrap();
+    DataDir::open_to_read(temp_dir.path(), 1).unwrap();
 }
 
 #[test]
-fn what_is_missing_is_named() {
-    let temporary = tempfile::tempdir().unwrap();
-    let dir = DataDir::open(temporary.path(), 1).unwrap();
+fn errors_name_the_missing_or_damaged_file() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = DataDir::open(temp_dir.path(), 1).unwrap();
     dir.join("red").unwrap();
     drop(dir);
-    let fault = DataDir::open(temporary.path(), 1).unwrap_err().to_string();
-    assert!(fault.contains("log.db is damaged (the file is missing)"), "{fault}");
-    let identity = temporary.path().join("node.json");
+    let error = DataDir::open(temp_dir.path(), 1).unwrap_err().to_string();
+    assert!(error.contains("log.db is damaged (the file is missing)"), "{error}");
+    let identity = temp_dir.path().join("node.json");
     std::fs::write(&identity, "{ half").unwrap();
-    let fault = DataDir::open(temporary.path(), 1).unwrap_err().to_string();
-    assert!(fault.contains("node.json is damaged"), "{fault}");
+    let error = DataDir::open(temp_dir.path(), 1).unwrap_err().to_string();
+    assert!(error.contains("node.json is damaged"), "{error}");
     std::fs::remove_file(&identity).unwrap();
-    std::fs::write(temporary.path().join("log.db"), "").unwrap();
-    let fault = DataDir::open(temporary.path(), 1).unwrap_err().to_string();
-    assert!(fault.contains("there is a log.db, but no node.json"), "{fault}");
+    std::fs::write(temp_dir.path().join("log.db"), "").unwrap();
+    let error = DataDir::open(temp_dir.path(), 1).unwrap_err().to_string();
+    assert!(error.contains("there is a log.db, but no node.json"), "{error}");
     std::fs::write(&identity, r#"{"format": 9, "node_id": 1, "cluster_id": null}"#).unwrap();
-    let fault = DataDir::open(temporary.path(), 1).unwrap_err().to_string();
-    assert!(fault.contains("newer DRIGS"), "{fault}");
+    let error = DataDir::open(temp_dir.path(), 1).unwrap_err().to_string();
+    assert!(error.contains("newer DRIGS"), "{error}");
 }

@@ -25,9 +25,9 @@ fn records(indices: std::ops::Range<u64>, term: u64) -> Vec<Record> {
 }
 
 #[test]
-fn what_was_durable_is_found_again() {
-    let temporary = tempfile::tempdir().unwrap();
-    let path = temporary.path().join("log.db");
+fn durable_writes_survive_reopening() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("log.db");
     let vote = Vote { term: 3, node: 2, committed: true };
     let (log, contents) = open(&path).unwrap();
     assert_eq!(contents.last, None);
@@ -60,9 +60,9 @@ fn what_was_durable_is_found_again() {
 }
 
 #[test]
-fn many_requests_are_answered_in_order() {
-    let temporary = tempfile::tempdir().unwrap();
-    let (log, _) = open(&temporary.path().join("log.db")).unwrap();
+fn writes_complete_in_order() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (log, _) = open(&temp_dir.path().join("log.db")).unwrap();
     let answered = Arc::new(Mutex::new(Vec::new()));
     for index in 0..2000 {
         let answered = answered.clone();
@@ -80,7 +80,7 @@ fn many_requests_are_answered_in_order() {
 }
 
 #[test]
-fn a_changed_or_missing_entry_is_named() {
+fn corruption_is_detected() {
     let damage = [
         ("UPDATE entries SET body = 'other' WHERE idx = 7", "entry 7 does not match its checksum"),
         ("UPDATE entries SET term = 9 WHERE idx = 3", "entry 3 does not match its checksum"),
@@ -91,23 +91,23 @@ fn a_changed_or_missing_entry_is_named() {
         ("PRAGMA user_version = 99", "newer DRIGS"),
     ];
     for (statement, expected) in damage {
-        let temporary = tempfile::tempdir().unwrap();
-        let path = temporary.path().join("log.db");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("log.db");
         let (log, _) = open(&path).unwrap();
         durably(|done| log.append(records(0..10, 1), done)).unwrap();
         durably(|done| log.save_vote(Vote { term: 1, node: 1, committed: false }, done)).unwrap();
         log.close();
         rusqlite::Connection::open(&path).unwrap().execute_batch(statement).unwrap();
-        let fault = open(&path).unwrap_err().to_string();
-        assert!(fault.contains(expected), "{statement}: {fault}");
-        assert!(fault.contains("log.db"), "{fault}");
+        let error = open(&path).unwrap_err().to_string();
+        assert!(error.contains(expected), "{statement}: {error}");
+        assert!(error.contains("log.db"), "{error}");
     }
 }
 
 #[test]
-fn after_a_failure_nothing_is_written_any_more() {
-    let temporary = tempfile::tempdir().unwrap();
-    let path = temporary.path().join("log.db");
+fn write_error_stops_the_writer() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("log.db");
     let (sender, failures) = mpsc::channel();
     let sender = Mutex::new(sender);
     let failed = move |error: &Error| sender.lock().unwrap().send(error.to_string()).unwrap();
@@ -129,16 +129,16 @@ fn after_a_failure_nothing_is_written_any_more() {
 }
 
 #[test]
-fn a_checkpoint_that_failed_ends_the_writing() {
-    let temporary = tempfile::tempdir().unwrap();
-    let path = temporary.path().join("log.db");
+fn checkpoint_error_stops_the_writer() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("log.db");
     let (sender, failures) = mpsc::channel();
     let sender = Mutex::new(sender);
     let failed = move |error: &Error| sender.lock().unwrap().send(error.to_string()).unwrap();
     let (log, _) = LogDb::open(&path, 1 << 20, &BlockingExecutor::Threads, Arc::new(failed)).unwrap();
     let deadline = Instant::now() + Duration::from_secs(30);
     let mut next = 0;
-    let why = loop {
+    let error = loop {
         // Truncating the WAL breaks checkpoints but not commits, which only append to it.
         let appended = durably(|done| log.append(records(next..next + 1, 1), done));
         fs::File::options()
@@ -149,10 +149,10 @@ fn a_checkpoint_that_failed_ends_the_writing() {
             .unwrap();
         next += 1;
         match failures.recv_timeout(Duration::from_millis(20)) {
-            Ok(why) => break why,
+            Ok(error) => break error,
             Err(_) => assert!(appended.is_ok() && Instant::now() < deadline),
         }
     };
-    assert!(why.contains("cannot checkpoint") && why.contains("log.db"), "{why}");
+    assert!(error.contains("cannot checkpoint") && error.contains("log.db"), "{error}");
     assert!(durably(|done| log.append(records(next..next + 1, 1), done)).is_err());
 }

@@ -49,18 +49,18 @@ impl Replica {
 
 /// The databases hold job commands and environment variables, so they are private even in a world-readable directory.
 #[test]
-fn only_their_owner_reads_the_files() {
-    let temporary = tempfile::tempdir().unwrap();
-    std::fs::set_permissions(temporary.path(), Permissions::from_mode(0o755)).unwrap();
+fn databases_are_private() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    std::fs::set_permissions(temp_dir.path(), Permissions::from_mode(0o755)).unwrap();
     let open = || {
-        let replica = Replica::open(temporary.path());
+        let replica = Replica::open(temp_dir.path());
         LogDb::open(&replica.dir.log(), 1 << 20, &BlockingExecutor::Threads, Arc::new(|_| ()))
             .unwrap()
             .0
             .close();
     };
     let databases = || {
-        let files = std::fs::read_dir(temporary.path()).unwrap().map(|file| file.unwrap().path());
+        let files = std::fs::read_dir(temp_dir.path()).unwrap().map(|file| file.unwrap().path());
         let is_database =
             |path: &PathBuf| path.to_string_lossy().contains(".db") && !path.is_symlink();
         let found: Vec<_> = files.filter(is_database).collect();
@@ -83,20 +83,20 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_is_loaded_is_what_was_in_memory(
+    fn state_round_trips(
         batches in commands::batches(40),
         together in 1usize..5,
         reopen_after in 1usize..6,
     ) {
-        let temporary = tempfile::tempdir().unwrap();
-        let mut replica = Replica::open(temporary.path());
+        let temp_dir = tempfile::tempdir().unwrap();
+        let mut replica = Replica::open(temp_dir.path());
         for (step, chunk) in batches.chunks(together).enumerate() {
             replica.apply(chunk);
             replica.state.check_invariants();
             if step % reopen_after == 0 {
                 let Replica { dir, db, state, applied } = replica;
                 drop((db, dir));
-                replica = Replica::open(temporary.path());
+                replica = Replica::open(temp_dir.path());
                 prop_assert!(replica.state == state, "the loaded state differs from the written state");
                 prop_assert_eq!(&replica.applied, &applied);
                 replica.state.check_invariants();
@@ -105,7 +105,7 @@ proptest! {
     }
 
     #[test]
-    fn a_snapshot_is_the_state_it_was_taken_of(batches in commands::batches(30)) {
+    fn snapshot_excludes_later_writes(batches in commands::batches(30)) {
         let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let mut sender = Replica::open(from.path());
         let (first, second) = batches.split_at(batches.len() / 2);
@@ -132,54 +132,54 @@ proptest! {
 
 /// A power failure can leave a journal without its database. A later database of that name must not pick it up.
 #[test]
-fn what_earlier_generations_left_is_removed() {
-    let temporary = tempfile::tempdir().unwrap();
-    let dir = DataDir::open(temporary.path(), 1).unwrap();
+fn stale_database_files_are_removed() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = DataDir::open(temp_dir.path(), 1).unwrap();
     let leftovers = ["state-2.db-journal", "state-3.db-wal", "state-3.db", "incoming-0.db-journal"];
     for name in leftovers {
-        std::fs::write(temporary.path().join(name), "left").unwrap();
+        std::fs::write(temp_dir.path().join(name), "left").unwrap();
     }
     let (db, _) = StateDb::open(&dir, &BlockingExecutor::Threads).unwrap();
     for name in leftovers {
-        assert!(!temporary.path().join(name).exists(), "{name}");
+        assert!(!temp_dir.path().join(name).exists(), "{name}");
     }
-    assert!(temporary.path().join("state-1.db").exists());
+    assert!(temp_dir.path().join("state-1.db").exists());
     db.close().unwrap();
 }
 
 #[test]
-fn what_is_closed_is_one_file() {
+fn close_empties_the_wal() {
     for _ in 0..20 {
-        let temporary = tempfile::tempdir().unwrap();
-        let dir = DataDir::open(temporary.path(), 1).unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = DataDir::open(temp_dir.path(), 1).unwrap();
         let (mut db, loaded) = StateDb::open(&dir, &BlockingExecutor::Threads).unwrap();
         let applied = Applied { cluster_id: Some("a".repeat(1 << 20)), ..loaded.applied };
         db.write(&Rows::default(), &loaded.state.counters, &applied).unwrap();
         db.close().unwrap();
-        let wal = temporary.path().join("state-1.db-wal");
+        let wal = temp_dir.path().join("state-1.db-wal");
         assert_eq!(std::fs::metadata(wal).map_or(0, |file| file.len()), 0);
     }
 }
 
 #[test]
-fn what_was_never_checked_was_not_closed_in_order() {
-    let temporary = tempfile::tempdir().unwrap();
-    let mut replica = Replica::open(temporary.path());
+fn deferred_check_stays_pending_across_restarts() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut replica = Replica::open(temp_dir.path());
     replica.apply(&[]);
     drop(replica);
     let open = || {
-        let dir = Arc::new(DataDir::open(temporary.path(), 1).unwrap());
-        let (db, _, owed) = StateDb::open_and_check_later(&dir, &BlockingExecutor::Threads, 0).unwrap();
-        (dir, db, owed)
+        let dir = Arc::new(DataDir::open(temp_dir.path(), 1).unwrap());
+        let (db, _, deferred) = StateDb::open_and_check_later(&dir, &BlockingExecutor::Threads, 0).unwrap();
+        (dir, db, deferred)
     };
     for _ in 0..2 {
-        let (dir, db, owed) = open();
-        assert!(owed.is_some());
+        let (dir, db, deferred) = open();
+        assert!(deferred.is_some());
         db.close().unwrap();
         dir.close(true).unwrap();
     }
-    let (dir, db, owed) = open();
-    owed.unwrap().run().unwrap();
+    let (dir, db, deferred) = open();
+    deferred.unwrap().run().unwrap();
     db.close().unwrap();
     dir.close(true).unwrap();
     assert!(open().2.is_none());
@@ -187,11 +187,11 @@ fn what_was_never_checked_was_not_closed_in_order() {
 
 #[test]
 fn a_foreign_or_damaged_snapshot_is_not_installed() {
-    let temporary = tempfile::tempdir().unwrap();
-    let mut replica = Replica::open(temporary.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut replica = Replica::open(temp_dir.path());
     replica.applied.cluster_id = Some("theirs".to_owned());
     replica.apply(&[]);
-    let file = temporary.path().join("incoming-1.db");
+    let file = temp_dir.path().join("incoming-1.db");
     replica.db.snapshots().take().unwrap().write_to(&file).unwrap();
     let foreign = replica.db.install(&file, Some("ours")).unwrap_err();
     assert!(matches!(foreign, Error::OtherCluster { .. }), "{foreign}");
@@ -207,10 +207,10 @@ fn a_foreign_or_damaged_snapshot_is_not_installed() {
 }
 
 #[tokio::test]
-async fn history_answers_what_left_memory() {
+async fn history_returns_archived_jobs() {
     use crate::state::{Command, SubmitJob, Target};
-    let temporary = tempfile::tempdir().unwrap();
-    let mut replica = Replica::open(temporary.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut replica = Replica::open(temp_dir.path());
     let progress = Progress::new(0);
     let history = History::new(&replica.db, progress.clone());
     let submit = |number: u64| {
@@ -256,8 +256,8 @@ async fn history_answers_what_left_memory() {
 
     // While memory is ahead of the database, the query waits.
     progress.in_memory(5);
-    let asked = history.clone();
-    let answer = tokio::spawn(async move { asked.job(JobId(1)).await });
+    let reader = history.clone();
+    let answer = tokio::spawn(async move { reader.job(JobId(1)).await });
     tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     assert!(!answer.is_finished());
     progress.stored(5);

@@ -8,36 +8,36 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::store::copies;
+use crate::store::disk;
 
 /// Maximum uncompressed size of a snapshot chunk.
-pub const PIECE: usize = 1 << 20;
+pub const CHUNK_BYTES: usize = 1 << 20;
 /// zstd level, chosen for speed. The database compresses well at any level.
-const LEVEL: i32 = 1;
+const ZSTD_LEVEL: i32 = 1;
 
 /// Reads a file as a sequence of compressed chunks.
 #[derive(Debug)]
-pub struct Cutter {
+pub struct ChunkReader {
     file: File,
     hasher: blake3::Hasher,
     length: u64,
 }
 
-impl Cutter {
+impl ChunkReader {
     pub fn open(path: &Path) -> io::Result<Self> {
-        Ok(Cutter { file: File::open(path)?, hasher: blake3::Hasher::new(), length: 0 })
+        Ok(ChunkReader { file: File::open(path)?, hasher: blake3::Hasher::new(), length: 0 })
     }
 
     /// Returns the next compressed chunk, or `None` at the end of the file.
-    pub fn cut(&mut self) -> io::Result<Option<Bytes>> {
-        let mut raw = Vec::with_capacity(PIECE);
-        (&mut self.file).take(PIECE as u64).read_to_end(&mut raw)?;
+    pub fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
+        let mut raw = Vec::with_capacity(CHUNK_BYTES);
+        (&mut self.file).take(CHUNK_BYTES as u64).read_to_end(&mut raw)?;
         if raw.is_empty() {
             return Ok(None);
         }
         self.hasher.update(&raw);
         self.length += raw.len() as u64;
-        Ok(Some(zstd::bulk::compress(&raw, LEVEL)?.into()))
+        Ok(Some(zstd::bulk::compress(&raw, ZSTD_LEVEL)?.into()))
     }
 
     pub fn end(&self) -> (u64, [u8; 32]) {
@@ -47,19 +47,19 @@ impl Cutter {
 
 /// Reassembles a file from compressed chunks.
 #[derive(Debug)]
-pub struct Joiner {
+pub struct ChunkWriter {
     file: File,
     hasher: blake3::Hasher,
     length: u64,
 }
 
-impl Joiner {
+impl ChunkWriter {
     pub fn create(path: &Path) -> io::Result<Self> {
-        Ok(Joiner { file: copies::create(path)?, hasher: blake3::Hasher::new(), length: 0 })
+        Ok(ChunkWriter { file: disk::create(path)?, hasher: blake3::Hasher::new(), length: 0 })
     }
 
-    pub fn add(&mut self, piece: &[u8]) -> io::Result<()> {
-        let raw = zstd::bulk::decompress(piece, PIECE)?;
+    pub fn add(&mut self, chunk: &[u8]) -> io::Result<()> {
+        let raw = zstd::bulk::decompress(chunk, CHUNK_BYTES)?;
         self.hasher.update(&raw);
         self.length += raw.len() as u64;
         self.file.write_all(&raw)

@@ -8,10 +8,10 @@ use crate::model::Bytes;
 use crate::store::Error;
 
 /// Upper bound on the disk space reserved for the Raft log, which is otherwise a tenth of the disk.
-const MOST_KEPT: u64 = 1 << 30;
+const MAX_RESERVED_BYTES: u64 = 1 << 30;
 
 /// Fails if writing `needed` bytes to `dir` would use the disk space reserved for the Raft log.
-pub fn check_room(dir: &Path, needed: u64) -> Result<(), Error> {
+pub fn check_free_space(dir: &Path, needed: u64) -> Result<(), Error> {
     // If the free space is unknown, let the write itself fail.
     let Ok(disk) = statvfs(dir) else { return Ok(()) };
     let (size, free) = (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize);
@@ -24,7 +24,7 @@ pub fn check_room(dir: &Path, needed: u64) -> Result<(), Error> {
 }
 
 fn fits(needed: u64, size: u64, free: u64) -> bool {
-    free >= needed.saturating_add((size / 10).min(MOST_KEPT))
+    free >= needed.saturating_add((size / 10).min(MAX_RESERVED_BYTES))
 }
 
 /// Creates a file that only its owner can read, because the state contains job commands and environment variables.
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_room_is_always_left() {
+    fn space_is_reserved_for_the_log() {
         const GIB: u64 = 1 << 30;
         // A copy that needs all remaining space is rejected.
         assert!(!fits(3 * GIB, 9 * GIB, 3 * GIB));
