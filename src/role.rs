@@ -18,7 +18,7 @@ use tracing::info;
 use crate::controller::{self, ControllerArgs};
 use crate::model::{Millis, Role};
 use crate::rpc::{secret::Secret, tls::TlsArgs};
-use crate::telemetry::{self, LogFormat, say};
+use crate::telemetry::{self, LogFormat, print_stderr};
 use crate::worker::{
     self, WorkerArgs,
     account::{Account, RunAs},
@@ -201,7 +201,7 @@ fn runs_jobs_as_admin(run_as: &RunAs) -> bool {
 }
 
 fn usage_error(program: &str, error: &anyhow::Error) -> ExitCode {
-    say(format_args!("{program}: {error:#}"));
+    print_stderr(format_args!("{program}: {error:#}"));
     ExitCode::from(EXIT_USAGE)
 }
 
@@ -224,7 +224,7 @@ where
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            say(format_args!("{program}: {error:#}"));
+            print_stderr(format_args!("{program}: {error:#}"));
             match error.is::<worker::identity::Unclear>() {
                 true => ExitCode::from(EXIT_IDENTITY),
                 false => ExitCode::FAILURE,

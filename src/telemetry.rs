@@ -1,6 +1,6 @@
 //! Structured logging to stderr, one line per event.
 
-pub mod tame;
+pub mod sanitize;
 pub mod traces;
 
 use std::io::{self, IsTerminal, Write};
@@ -17,13 +17,13 @@ pub enum LogFormat {
 
 /// Log writer that escapes newlines and control characters, so that user-supplied fields cannot forge a log line or send terminal
 /// commands. Each `write` call must contain one whole event.
-struct OneLineEach<W> {
+struct SanitizingWriter<W> {
     to: W,
     colours: bool,
 }
 
 /// Prints a line to stderr. Unlike `eprintln!`, does not panic if stderr is full or closed.
-pub fn say(line: std::fmt::Arguments<'_>) {
+pub fn print_stderr(line: std::fmt::Arguments<'_>) {
     let _ = writeln!(io::stderr(), "{line}");
 }
 
@@ -34,7 +34,7 @@ pub fn init(format: LogFormat) {
     let colours = io::stderr().is_terminal();
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(move || OneLineEach { to: io::stderr(), colours })
+        .with_writer(move || SanitizingWriter { to: io::stderr(), colours })
         .with_target(false)
         // Internal errors would go to `eprintln!`, which panics if stderr is full.
         .log_internal_errors(false)
@@ -46,16 +46,16 @@ pub fn init(format: LogFormat) {
     };
 }
 
-impl<W: Write> Write for OneLineEach<W> {
+impl<W: Write> Write for SanitizingWriter<W> {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let line = event.strip_suffix(b"\n").unwrap_or(event);
         let text = String::from_utf8_lossy(line);
-        let tamed = tame::tame_but_colours(&text, self.colours);
-        if tamed.len() == line.len() && !tamed.contains('\n') {
+        let sanitized = sanitize::sanitize_with_colours(&text, self.colours);
+        if sanitized.len() == line.len() && !sanitized.contains('\n') {
             return self.to.write(event);
         }
         let end = &event[line.len()..];
-        self.to.write_all(&[tamed.replace('\n', "\\n").as_bytes(), end].concat())?;
+        self.to.write_all(&[sanitized.replace('\n', "\\n").as_bytes(), end].concat())?;
         Ok(event.len())
     }
 
@@ -73,9 +73,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Page(Arc<Mutex<Vec<u8>>>);
+    struct Buffer(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Page {
+    impl Write for Buffer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().write(bytes)
         }
@@ -86,11 +86,11 @@ mod tests {
     }
 
     #[test]
-    fn nobody_writes_an_event_by_what_they_are_called() {
-        let page = Page::default();
-        let writer = page.clone();
+    fn field_values_cannot_forge_log_lines() {
+        let buffer = Buffer::default();
+        let writer = buffer.clone();
         let subscriber = tracing_subscriber::fmt()
-            .with_writer(move || OneLineEach { to: writer.clone(), colours: false })
+            .with_writer(move || SanitizingWriter { to: writer.clone(), colours: false })
             .with_ansi(false)
             .without_time()
             .finish();
@@ -99,7 +99,7 @@ mod tests {
             info!(%name, "not changed");
             info!("the next");
         });
-        let text = String::from_utf8(page.0.lock().unwrap().clone()).unwrap();
+        let text = String::from_utf8(buffer.0.lock().unwrap().clone()).unwrap();
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines.len(), 2, "{text}");
         assert!(

@@ -47,7 +47,7 @@ use crate::rpc::{
     offline::Offline,
 };
 use crate::spec;
-use crate::telemetry::tame::tame;
+use crate::telemetry::sanitize::sanitize;
 
 /// A highly available job scheduler for GPU clusters.
 #[derive(Debug, Parser)]
@@ -177,7 +177,7 @@ pub fn main(
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if !failure.message.is_empty() {
-                let _ = writeln!(io::stderr(), "drigs: {}", tame(&failure.message));
+                let _ = writeln!(io::stderr(), "drigs: {}", sanitize(&failure.message));
             }
             ExitCode::from(failure.code)
         }

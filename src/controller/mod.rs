@@ -73,7 +73,7 @@ const ANONYMOUS_CALLS_PER_SECOND: u32 = 100;
 pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
     raise_open_file_limit();
     if let Some(endpoint) = &config.otlp {
-        traces::tell(endpoint, "drigs-controller", config.id)?;
+        traces::init(endpoint, "drigs-controller", config.id)?;
     }
     let (port, http) = (Port::bind(config.listen).await?, Port::bind(config.http).await?);
     let clock = Clock::start();

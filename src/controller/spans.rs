@@ -39,14 +39,14 @@ pub fn submitted(traces: &Traces, raft: &Raft, job: JobId, from: SystemTime) {
     let trace = JobTrace::new(raft, job);
     let fields = vec![("job", job.to_string()), ("controller", raft.id().to_string())];
     let span = trace.span("submit", from, SystemTime::now(), fields);
-    traces.note(Span { id: trace.root, parent: None, ..span });
+    traces.record(Span { id: trace.root, parent: None, ..span });
 }
 
 /// Records the `commit` span of `job`, which was proposed at `from` and committed as log entry `index`.
 pub fn committed(raft: &Raft, job: JobId, index: u64, from: SystemTime) {
     let Some(traces) = traces() else { return };
     let fields = vec![("job", job.to_string()), ("index", index.to_string())];
-    traces.note(JobTrace::new(raft, job).span("commit", from, SystemTime::now(), fields));
+    traces.record(JobTrace::new(raft, job).span("commit", from, SystemTime::now(), fields));
 }
 
 /// Records `wait` and `start` spans for the attempts that were placed or started in `outcomes`.
@@ -66,7 +66,7 @@ pub fn record_attempts(raft: &Raft, outcomes: &[Outcome]) {
         let job = attempt.task.job;
         let fields =
             vec![("job", job.to_string()), ("attempt", attempt.to_string()), ("workers", workers)];
-        traces.note(JobTrace::new(raft, job).span(name, system_time(from), system_time(to), fields));
+        traces.record(JobTrace::new(raft, job).span(name, system_time(from), system_time(to), fields));
     }
 }
 

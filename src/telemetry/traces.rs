@@ -34,7 +34,7 @@ static TRACES: OnceLock<Traces> = OnceLock::new();
 
 /// Starts exporting spans to the OTLP/gRPC collector at `endpoint` (`http://host:4317`). Must be called within a tokio runtime.
 /// Fails if the URL is invalid.
-pub fn tell(endpoint: &str, service: &'static str, instance: u64) -> anyhow::Result<()> {
+pub fn init(endpoint: &str, service: &'static str, instance: u64) -> anyhow::Result<()> {
     ensure!(
         endpoint.starts_with("http://"),
         "--otlp {endpoint} is not a collector URL; expected http://HOST:4317"
@@ -55,7 +55,7 @@ pub fn traces() -> Option<&'static Traces> {
 }
 
 impl Traces {
-    pub fn note(&self, span: Span) {
+    pub fn record(&self, span: Span) {
         let (trace, id) = (TraceId::from_bytes(span.trace), SpanId::from_bytes(span.id));
         let state = TraceState::default();
         let field = |(name, value): (&'static str, String)| KeyValue::new(name, value);

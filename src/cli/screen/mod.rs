@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::cli::failure::Failure;
 use crate::model::{Millis, Timestamp};
 use crate::rpc::json;
-use crate::telemetry::tame::{tame, tame_but_colours};
+use crate::telemetry::sanitize::{sanitize, sanitize_with_colours};
 
 pub use self::table::{Cell, Table};
 
@@ -80,7 +80,7 @@ impl Screen<'_> {
         if std::mem::take(&mut self.clear) {
             self.out.write_all(b"\x1b[H\x1b[2J")?;
         }
-        self.write(tame_but_colours(text, self.colours).as_bytes())
+        self.write(sanitize_with_colours(text, self.colours).as_bytes())
     }
 
     /// Writes bytes, such as job output, to stdout without sanitizing them.
@@ -95,7 +95,7 @@ impl Screen<'_> {
 
     /// Prints a message to stderr. Write errors are ignored, because there is nowhere to report them.
     pub fn note(&mut self, text: impl fmt::Display) {
-        let _ = writeln!(self.err, "{}", tame(&text.to_string()));
+        let _ = writeln!(self.err, "{}", sanitize(&text.to_string()));
     }
 
     pub fn is_wide(&self) -> bool {

@@ -7,7 +7,7 @@ use comfy_table::{
 
 use crate::cli::screen::Screen;
 use crate::model::TaskState;
-use crate::telemetry::tame::tame;
+use crate::telemetry::sanitize::sanitize;
 
 #[derive(Clone, Debug)]
 pub struct Table {
@@ -113,7 +113,7 @@ impl<T: ToString> From<T> for Cell {
     /// Keeps only the first line and shows empty text as `-`, so that scripts can count columns.
     fn from(text: T) -> Cell {
         let text = text.to_string();
-        let line = tame(text.lines().next().unwrap_or_default().trim());
+        let line = sanitize(text.lines().next().unwrap_or_default().trim());
         Cell {
             text: if line.is_empty() { "-".to_owned() } else { line.into_owned() },
             colour: None,

@@ -30,7 +30,7 @@ use rustix::{
 pub(super) use self::client::{Client, Launcher, Reply};
 use crate::{
     model::AttemptId,
-    telemetry::say,
+    telemetry::print_stderr,
     worker::{
         attempt_dir::DataDir,
         clock::boot_id,
@@ -56,7 +56,7 @@ pub fn run_if_asked() {
     let code = match run(Path::new(&dir)) {
         Ok(()) => 0,
         Err(error) => {
-            say(format_args!("the launcher in {} failed: {error}", dir.display()));
+            print_stderr(format_args!("the launcher in {} failed: {error}", dir.display()));
             1
         }
     };
@@ -187,7 +187,7 @@ impl Zygote {
         match shim::run(&self.proof, DataDir::at("."), attempt, &self.boot_id) {
             Ok(()) => sys::exit_now(0),
             Err(error) => {
-                say(format_args!("the shim of attempt {attempt} failed: {error}"));
+                print_stderr(format_args!("the shim of attempt {attempt} failed: {error}"));
                 sys::exit_now(1)
             }
         }

@@ -39,7 +39,7 @@ use self::{
 };
 use crate::{
     model::{AttemptId, LostAfter, Millis, Timestamp},
-    telemetry::say,
+    telemetry::print_stderr,
     worker::{
         attempt_dir::{
             AttemptDir, Claim, DataDir, Ended, Exit, Launch, StopCause, Stopped, Tree, Unsynced,
@@ -388,7 +388,7 @@ impl Shim {
         }
         let began = BootTime::now();
         while let Err(error) = container.remove(REMOVED_WITHIN) {
-            say(format_args!("cannot remove the container of {}: {error}", self.launch.attempt));
+            print_stderr(format_args!("cannot remove the container of {}: {error}", self.launch.attempt));
             self.excuse_job();
             // During a shutdown the daemon does not come back, and systemd waits for this process.
             self.wait_for_signal(Duration::ZERO);
@@ -439,7 +439,7 @@ impl Shim {
         loop {
             match self.publish_exit(tree.clone()) {
                 Err(error) if self.dir.path().exists() => {
-                    say(format_args!(
+                    print_stderr(format_args!(
                         "cannot record the result of {}: {error}",
                         self.launch.attempt
                     ));

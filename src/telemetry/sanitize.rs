@@ -4,35 +4,35 @@
 use std::borrow::Cow;
 
 /// Escapes all control characters except newline and tab as `\uXXXX`.
-pub fn tame(text: &str) -> Cow<'_, str> {
-    tame_but_colours(text, false)
+pub fn sanitize(text: &str) -> Cow<'_, str> {
+    sanitize_with_colours(text, false)
 }
 
 /// Escapes control characters like [`sanitize`], but keeps ANSI colour sequences if `colours` is set.
-pub fn tame_but_colours(text: &str, colours: bool) -> Cow<'_, str> {
-    let is_wild = |c: char| c.is_control() && !matches!(c, '\n' | '\t');
-    if !text.contains(is_wild) {
+pub fn sanitize_with_colours(text: &str, colours: bool) -> Cow<'_, str> {
+    let needs_escape = |c: char| c.is_control() && !matches!(c, '\n' | '\t');
+    if !text.contains(needs_escape) {
         return Cow::Borrowed(text);
     }
-    let mut tamed = String::with_capacity(text.len() + 16);
+    let mut sanitized = String::with_capacity(text.len() + 16);
     let mut rest = text;
-    while let Some(at) = rest.find(is_wild) {
-        tamed.push_str(&rest[..at]);
+    while let Some(at) = rest.find(needs_escape) {
+        sanitized.push_str(&rest[..at]);
         rest = &rest[at..];
         let colour = if colours { colour(rest) } else { "" };
         let length = match colour.len() {
-            0 => rest.chars().next().map_or(0, |wild| {
+            0 => rest.chars().next().map_or(0, |control| {
                 // Use JSON's escape syntax, so that sanitized JSON stays valid.
-                tamed.push_str(&format!("\\u{:04x}", u32::from(wild)));
-                wild.len_utf8()
+                sanitized.push_str(&format!("\\u{:04x}", u32::from(control)));
+                control.len_utf8()
             }),
             length => length,
         };
-        tamed.push_str(colour);
+        sanitized.push_str(colour);
         rest = &rest[length..];
     }
-    tamed.push_str(rest);
-    Cow::Owned(tamed)
+    sanitized.push_str(rest);
+    Cow::Owned(sanitized)
 }
 
 /// Returns the ANSI colour sequence (such as `ESC [ 1 ; 31 m`) at the start of `text`, or an empty string.
@@ -50,12 +50,12 @@ mod tests {
 
     #[track_caller]
     fn check(text: &str, plain: &str, coloured: &str) {
-        assert_eq!(tame(text), plain);
-        assert_eq!(tame_but_colours(text, true), coloured);
+        assert_eq!(sanitize(text), plain);
+        assert_eq!(sanitize_with_colours(text, true), coloured);
     }
 
     #[test]
-    fn a_terminal_is_told_nothing_but_colours() {
+    fn control_sequences_other_than_colours_are_escaped() {
         check("a\tb\nç", "a\tb\nç", "a\tb\nç");
         check("\u{1b}[1;31mred", r"\u001b[1;31mred", "\u{1b}[1;31mred");
         check("\u{1b}[2Jgone", r"\u001b[2Jgone", r"\u001b[2Jgone");
