@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use crate::lab::{Lab, shell, wait_until};
 
-const NOW: Consistency = Consistency::Linearizable;
+const LINEARIZABLE: Consistency = Consistency::Linearizable;
 
 fn config(lab: &Lab, token: &str) -> ClientConfig {
     ClientConfig {
@@ -47,22 +47,22 @@ pub fn token(lab: &Lab, flags: &str) -> String {
 }
 
 /// Two held jobs, one of ann and one of bob, and a finished job with output.
-struct Scene {
+struct Fixture {
     own: JobId,
     others: JobId,
-    over: JobId,
+    finished: JobId,
 }
 
-impl Scene {
-    fn set(lab: &Lab) -> Scene {
+impl Fixture {
+    fn new(lab: &Lab) -> Fixture {
         let held = || JobSpec { held: true, ..shell("held", "true") };
-        let over = lab.submit_as("bob", shell("over", "echo secret"));
-        lab.wait_for_state(over, TaskState::Completed);
-        Scene { own: lab.submit_as("ann", held()), others: lab.submit_as("bob", held()), over }
+        let finished = lab.submit_as("bob", shell("over", "echo secret"));
+        lab.wait_for_state(finished, TaskState::Completed);
+        Fixture { own: lab.submit_as("ann", held()), others: lab.submit_as("bob", held()), finished }
     }
 
     /// Makes every API call. Returns the allowed calls, the denied calls and the first denial message.
-    fn attack(&self, lab: &Lab, api: &Client) -> String {
+    fn try_all_calls(&self, lab: &Lab, api: &Client) -> String {
         let (mut allowed, mut denied, mut why) = (Vec::new(), Vec::new(), None);
         for (name, answer) in self.calls(api) {
             match lab.wait(answer) {
@@ -79,7 +79,7 @@ impl Scene {
     }
 
     fn calls(&self, api: &Client) -> Vec<(&'static str, Answer<()>)> {
-        let task = TaskId { job: self.over, index: 0 };
+        let task = TaskId { job: self.finished, index: 0 };
         let log = LogRequest {
             task,
             attempt: None,
@@ -92,7 +92,7 @@ impl Scene {
         };
         let filter = JobFilter { limit: 10, ..JobFilter::default() };
         let tasks =
-            TaskFilter { job: self.over, index: None, states: Vec::new(), limit: 10, after: None };
+            TaskFilter { job: self.finished, index: None, states: Vec::new(), limit: 10, after: None };
         let submission = SubmitRequest {
             spec: JobSpec { held: true, ..shell("new", "true") },
             user: UserName::from("bob"),
@@ -107,65 +107,65 @@ impl Scene {
         let create = TokenChange::Create { name: name.clone(), hash, grant, lifetime: None };
         let worker = |action| api.act_on_worker("worker-1".into(), action);
         vec![
-            ("jobs", heard(api.jobs(filter, NOW))),
-            ("job", heard(api.job(self.others, NOW))),
-            ("tasks", heard(api.tasks(tasks, NOW))),
-            ("explain", heard(api.explain(TargetRef::Job(self.others), NOW))),
-            ("wait", heard(api.wait(vec![self.over], Duration::ZERO))),
-            ("logs", heard(api.logs(log))),
-            ("workers", heard(api.workers(NOW))),
-            ("gpus", heard(api.gpus(NOW))),
-            ("queues", heard(api.queues(NOW))),
-            ("rules", heard(api.rules(NOW))),
-            ("status", heard(api.status(Consistency::Stale))),
-            ("cluster", heard(api.cluster())),
-            ("submit", heard(api.submit(submission))),
-            ("hold own", heard(act(self.own, JobAction::Hold))),
-            ("hold", heard(act(self.others, JobAction::Hold))),
-            ("release", heard(act(self.others, JobAction::Release))),
-            ("requeue", heard(act(self.over, JobAction::Requeue))),
-            ("update", heard(act(self.others, JobAction::SetPriority(9)))),
-            ("cancel", heard(act(self.others, JobAction::Cancel))),
+            ("jobs", discard_reply(api.jobs(filter, LINEARIZABLE))),
+            ("job", discard_reply(api.job(self.others, LINEARIZABLE))),
+            ("tasks", discard_reply(api.tasks(tasks, LINEARIZABLE))),
+            ("explain", discard_reply(api.explain(TargetRef::Job(self.others), LINEARIZABLE))),
+            ("wait", discard_reply(api.wait(vec![self.finished], Duration::ZERO))),
+            ("logs", discard_reply(api.logs(log))),
+            ("workers", discard_reply(api.workers(LINEARIZABLE))),
+            ("gpus", discard_reply(api.gpus(LINEARIZABLE))),
+            ("queues", discard_reply(api.queues(LINEARIZABLE))),
+            ("rules", discard_reply(api.rules(LINEARIZABLE))),
+            ("status", discard_reply(api.status(Consistency::Stale))),
+            ("cluster", discard_reply(api.cluster())),
+            ("submit", discard_reply(api.submit(submission))),
+            ("hold own", discard_reply(act(self.own, JobAction::Hold))),
+            ("hold", discard_reply(act(self.others, JobAction::Hold))),
+            ("release", discard_reply(act(self.others, JobAction::Release))),
+            ("requeue", discard_reply(act(self.finished, JobAction::Requeue))),
+            ("update", discard_reply(act(self.others, JobAction::SetPriority(9)))),
+            ("cancel", discard_reply(act(self.others, JobAction::Cancel))),
             ("drain", worker(WorkerAction::Drain { reason: "eve".into() })),
             ("resume", worker(WorkerAction::Resume)),
             ("forget", worker(WorkerAction::Forget)),
             ("put queue", api.put_queue("eve".into(), Queue::default())),
             ("change rules", api.change_rules(RuleChange::Policy(Policy::default()))),
-            ("tokens", heard(api.tokens(NOW))),
+            ("tokens", discard_reply(api.tokens(LINEARIZABLE))),
             ("create token", api.change_tokens(create)),
             ("revoke token", api.change_tokens(TokenChange::Revoke { name })),
             ("change members", api.act_on_members(MemberAction::Remove { id: 9 })),
-            ("backup", heard(api.backup())),
+            ("backup", discard_reply(api.backup())),
         ]
     }
 }
 
-fn heard<T: 'static>(answer: Answer<T>) -> Answer<()> {
+fn discard_reply<T: 'static>(answer: Answer<T>) -> Answer<()> {
     Box::pin(async move { answer.await.map(drop) })
 }
 
 #[test]
-fn every_role_may_do_its_part_and_no_more() {
+fn each_role_allows_exactly_its_calls() {
     let lab = Lab::start(&["--workers", "1", "--controllers", "3"]);
-    let scene = Scene::set(&lab);
-    let seen = |flags: &str| scene.attack(&lab, &client(&lab, &token(&lab, flags)));
+    let fixture = Fixture::new(&lab);
+    let outcome_for = |flags: &str| fixture.try_all_calls(&lab, &client(&lab, &token(&lab, flags)));
     expect![[r#"
         may: jobs, job, tasks, explain, wait, logs, workers, gpus, queues, rules, status, cluster
         may not: submit, hold own, hold, release, requeue, update, cancel, drain, resume, forget, put queue, change rules, tokens, create token, revoke token, change members, backup
         to submit jobs needs the role user: the token `ann-sees` has the role viewer
-    "#]].assert_eq(&seen("--user ann --role viewer --name ann-sees"));
+    "#]].assert_eq(&outcome_for("--user ann --role viewer --name ann-sees"));
     expect![[r#"
         may: jobs, job, tasks, explain, wait, logs, workers, gpus, queues, rules, status, cluster, submit, hold own
         may not: hold, release, requeue, update, cancel, drain, resume, forget, put queue, change rules, tokens, create token, revoke token, change members, backup
         job 3 is bob's: to hold jobs of others needs the role admin
-    "#]].assert_eq(&seen("--user ann --name ann-works"));
+    "#]].assert_eq(&outcome_for("--user ann --name ann-works"));
     expect![[r#"
         may: jobs, job, tasks, explain, wait, logs, workers, gpus, queues, rules, status, cluster, submit, hold own, hold, release, requeue, update, cancel, drain, resume, forget, put queue, change rules, tokens, create token, revoke token, change members, backup
         may not: 
 
-    "#]].assert_eq(&seen("--user ann --role admin --name ann-rules"));
+    "#]].assert_eq(&outcome_for("--user ann --role admin --name ann-rules"));
 
-    lab.done(&["queue-set", "lab", "--users", "ann"]);
+    lab.run_ok(&["queue-set", "lab", "--users", "ann"]);
     let submitted = |flags: &str| {
         let request = SubmitRequest {
             spec: JobSpec { queue: QueueName::from("lab"), held: true, ..shell("theirs", "true") },
@@ -183,45 +183,45 @@ fn every_role_may_do_its_part_and_no_more() {
 
     // With a user token, the job belongs to the token's user, whichever user the request names.
     let filter = JobFilter { name: Some("new".into()), limit: 10, ..JobFilter::default() };
-    let jobs = lab.wait(lab.client.jobs(filter, NOW)).unwrap().jobs;
+    let jobs = lab.wait(lab.client.jobs(filter, LINEARIZABLE)).unwrap().jobs;
     let owners: Vec<&str> = jobs.iter().map(|job| job.user.as_str()).collect();
     assert_eq!(owners, ["bob", "ann"], "only the admin may submit as bob");
 }
 
 #[test]
-fn whoever_has_no_good_token_is_told_nothing() {
+fn every_call_is_denied_without_a_valid_token() {
     let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
-    let scene = Scene::set(&lab);
-    let nothing = |api: &Client, says: &str| {
-        let all: Vec<_> = scene.calls(api).into_iter().map(|(name, _)| name).collect();
-        let expected = format!("may: \nmay not: {}\n{says}\n", all.join(", "));
-        assert_eq!(scene.attack(&lab, api), expected);
+    let fixture = Fixture::new(&lab);
+    let assert_all_denied = |api: &Client, message: &str| {
+        let all: Vec<_> = fixture.calls(api).into_iter().map(|(name, _)| name).collect();
+        let expected = format!("may: \nmay not: {}\n{message}\n", all.join(", "));
+        assert_eq!(fixture.try_all_calls(&lab, api), expected);
     };
     let wrong = "the token is not this cluster's: check --token-file or DRIGS_TOKEN";
 
     let good = token(&lab, "--user ann --role admin --name ann");
     let forged = format!("{}zzzz", &good[..good.len() - 4]);
-    nothing(&client(&lab, &forged), wrong);
+    assert_all_denied(&client(&lab, &forged), wrong);
 
-    let brief = client(&lab, &token(&lab, "--user ann --role admin --name brief --expires 1ms"));
+    let short_lived = client(&lab, &token(&lab, "--user ann --role admin --name brief --expires 1ms"));
     let expired = "the token `brief` has expired: ask an admin for another";
-    wait_until("the token has expired", || lab.wait(brief.cluster()).is_err());
-    nothing(&brief, expired);
+    wait_until("the token has expired", || lab.wait(short_lived.cluster()).is_err());
+    assert_all_denied(&short_lived, expired);
 
-    let joins = client(&lab, &token(&lab, "--role worker --name rack"));
-    nothing(&joins, "the token `rack` is for workers; it lets nobody ask for anything");
+    let joining_worker = client(&lab, &token(&lab, "--role worker --name rack"));
+    assert_all_denied(&joining_worker, "the token `rack` is for workers; it lets nobody ask for anything");
 
     // Only controllers may mark a call as forwarded.
-    let passing = Client::forwarding(Connector::Tcp, config(&lab, &good));
-    let passing = lab.wait(async { passing }).unwrap();
+    let forwarding = Client::forwarding(Connector::Tcp, config(&lab, &good));
+    let forwarding = lab.wait(async { forwarding }).unwrap();
     let refused = |api: &Client| lab.wait(api.cluster()).unwrap_err();
-    assert_eq!(refused(&passing), ApiError::new(ErrorKind::Denied, wrong));
+    assert_eq!(refused(&forwarding), ApiError::new(ErrorKind::Denied, wrong));
 
     let ann = client(&lab, &good);
     assert!(lab.wait(ann.cluster()).is_ok());
-    lab.done(&["token", "revoke", "ann"]);
+    lab.run_ok(&["token", "revoke", "ann"]);
     assert_eq!(refused(&ann), ApiError::new(ErrorKind::Denied, wrong));
-    assert_eq!(lab.job(scene.others).job.user.as_str(), "bob", "the cluster still serves");
+    assert_eq!(lab.job(fixture.others).job.user.as_str(), "bob", "the cluster still serves");
 }
 
 pub fn hello(worker: Uuid, name: &str) -> WorkerMessage {
@@ -253,65 +253,65 @@ pub fn hello(worker: Uuid, name: &str) -> WorkerMessage {
 async fn greet(address: &str, token: &str, worker: Uuid) -> Result<(Session, String), ApiError> {
     let mut session = HubClient::dial(address, Some(token)).await?.session().await?;
     let _ = session.outbound.send(hello(worker, &format!("w-{worker}"))).await;
-    let said = match session.inbound.next().await {
+    let reply = match session.inbound.next().await {
         Some(Ok(ControllerMessage::Welcome(_))) => String::from("welcome"),
         Some(Ok(ControllerMessage::Refused { reason, .. })) => reason,
         other => format!("{other:?}"),
     };
-    Ok((session, said))
+    Ok((session, reply))
 }
 
 #[test]
-fn a_worker_speaks_for_itself_alone() {
+fn a_worker_token_is_valid_only_for_its_own_worker() {
     let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
-    let (scene, address) = (Scene::set(&lab), lab.controllers.clone());
-    let invitation = token(&lab, "--role worker --name rack --uses 2");
+    let (fixture, address) = (Fixture::new(&lab), lab.controllers.clone());
+    let join_token = token(&lab, "--role worker --name rack --uses 2");
     let workers = [1, 2, 3].map(Uuid::from_u128);
     let own = workers.map(|worker| TokenName::of_worker(worker).token([7; 32]));
-    let enrol = |with: &str, worker: usize| {
+    let enrol = |join_token: &str, worker: usize| {
         let enrolled = lab.wait(async {
             let hub = HubClient::dial(&address, None).await?;
-            hub.enrol(with, workers[worker], &own[worker]).await
+            hub.enrol(join_token, workers[worker], &own[worker]).await
         });
         enrolled.map_err(|error: ApiError| ApiError { at: None, ..error })
     };
     let denied = |message: &str| ApiError::new(ErrorKind::Denied, message);
     let greeted = |token: &str, worker: usize| lab.wait(greet(&address, token, workers[worker]));
-    let said = |token: &str, worker: usize| greeted(token, worker).map(|(_, said)| said);
+    let reply = |token: &str, worker: usize| greeted(token, worker).map(|(_, reply)| reply);
 
     // Enrolment needs a join token, and each new worker consumes one of its uses.
     let ann = token(&lab, "--user ann --role admin --name ann");
-    let a_persons = "the token `ann` is a person's: workers join with one of `drigs token create --role worker`";
-    assert_eq!(enrol(&ann, 0), Err(denied(a_persons)));
-    assert_eq!(said(&ann, 0), Err(denied(a_persons)));
-    let spent = "the token `rack` lets nobody in any more: ask for another";
-    let asked = [0, 0, 1, 2].map(|worker| enrol(&invitation, worker));
-    assert_eq!(asked, [Ok(()), Ok(()), Ok(()), Err(denied(spent))]);
+    let user_token_error = "the token `ann` is a person's: workers join with one of `drigs token create --role worker`";
+    assert_eq!(enrol(&ann, 0), Err(denied(user_token_error)));
+    assert_eq!(reply(&ann, 0), Err(denied(user_token_error)));
+    let exhausted = "the token `rack` lets nobody in any more: ask for another";
+    let results = [0, 0, 1, 2].map(|worker| enrol(&join_token, worker));
+    assert_eq!(results, [Ok(()), Ok(()), Ok(()), Err(denied(exhausted))]);
     let wrong = "the token is not this cluster's: check --token-file or DRIGS_TOKEN";
-    assert_eq!(said(&own[2], 2), Err(denied(wrong)));
+    assert_eq!(reply(&own[2], 2), Err(denied(wrong)));
 
     let (mut session, welcome) = greeted(&own[0], 0).unwrap();
     assert_eq!(welcome, "welcome");
     let other = format!("this token is not that of worker {}: each needs its own", workers[1]);
-    assert_eq!(said(&own[0], 1), Ok(other));
+    assert_eq!(reply(&own[0], 1), Ok(other));
     let joining = format!("this token is not that of worker {}: each needs its own", workers[0]);
-    assert_eq!(said(&invitation, 0), Ok(joining));
+    assert_eq!(reply(&join_token, 0), Ok(joining));
 
     // A worker token allows no client call.
     let name = TokenName::of_worker(workers[0]);
-    let answers = scene.attack(&lab, &client(&lab, &own[0]));
+    let answers = fixture.try_all_calls(&lab, &client(&lab, &own[0]));
     assert!(answers.starts_with("may: \n"), "{answers}");
     assert!(answers.contains(&format!("the token `{name}` is for workers")), "{answers}");
 
-    lab.done(&["token", "revoke", name.as_str()]);
+    lab.run_ok(&["token", "revoke", name.as_str()]);
     while lab.wait(session.inbound.next()).is_some() {}
-    assert_eq!(said(&own[0], 0), Err(denied(wrong)));
+    assert_eq!(reply(&own[0], 0), Err(denied(wrong)));
 }
 
 #[test]
-fn a_machine_joins_by_a_token_and_works_on_without_it() {
+fn a_joined_worker_no_longer_needs_its_join_token() {
     let mut lab = Lab::start(&["--workers", "1", "--controllers", "3"]);
-    let (dir, file) = (lab.place().join("joined"), lab.place().join("invitation"));
+    let (dir, file) = (lab.lab_dir().join("joined"), lab.lab_dir().join("invitation"));
     fs::write(&file, token(&lab, "--role worker --name rack --uses 1")).unwrap();
     let path = |path: &Path| path.to_str().unwrap().to_owned();
     let (data_dir, token_file) = (path(&dir), path(&file));
@@ -323,23 +323,23 @@ fn a_machine_joins_by_a_token_and_works_on_without_it() {
     ];
     lab.change_command("worker-1", "joined", &flags);
     lab.restart("joined");
-    let is = |lab: &Lab, status: &str| {
-        let workers = lab.wait(lab.client.workers(NOW)).unwrap_or_default();
+    let has_status = |lab: &Lab, status: &str| {
+        let workers = lab.wait(lab.client.workers(LINEARIZABLE)).unwrap_or_default();
         workers.iter().any(|worker| worker.name == "joined" && worker.status == status)
     };
-    wait_until("the worker has joined", || is(&lab, "READY"));
+    wait_until("the worker has joined", || has_status(&lab, "READY"));
     let mode = fs::metadata(dir.join("token")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 
-    lab.done(&["token", "revoke", "rack"]);
+    lab.run_ok(&["token", "revoke", "rack"]);
     lab.kill("joined");
     lab.restart("joined");
-    let place = || BTreeMap::from([(String::from("place"), String::from("rack"))]);
-    let job = lab.submit(JobSpec { labels: place(), ..shell("there", "true") });
+    let labels = || BTreeMap::from([(String::from("place"), String::from("rack"))]);
+    let job = lab.submit(JobSpec { labels: labels(), ..shell("there", "true") });
     lab.wait_for_state(job, TaskState::Completed);
 
-    let tokens = lab.wait(lab.client.tokens(NOW)).unwrap();
+    let tokens = lab.wait(lab.client.tokens(LINEARIZABLE)).unwrap();
     let [own] = &tokens[..] else { panic!("{tokens:?}") };
-    lab.done(&["token", "revoke", own.name.as_str()]);
-    wait_until("the worker is unreachable", || is(&lab, "SILENT"));
+    lab.run_ok(&["token", "revoke", own.name.as_str()]);
+    wait_until("the worker is unreachable", || has_status(&lab, "SILENT"));
 }

@@ -8,7 +8,7 @@ use drigs::rpc::api::Api;
 use crate::lab::{Lab, alive, lines, shell, text, wait_until};
 
 #[test]
-fn any_controller_is_backed_up_while_it_works() {
+fn any_running_controller_can_be_backed_up() {
     let mut lab = Lab::start(&["--workers", "1"]);
     for number in 0..5 {
         lab.submit(JobSpec { held: true, ..shell(&format!("job-{number}"), "true") });
@@ -19,10 +19,10 @@ fn any_controller_is_backed_up_while_it_works() {
         let address = lab.address(&format!("controller-{id}"));
         // Followers may be an entry behind.
         wait_until("the backup contains all jobs", || {
-            let made = lab.done(&["-H", &address, "-o", "json", "cluster", "backup", &file]);
+            let made = lab.run_ok(&["-H", &address, "-o", "json", "cluster", "backup", &file]);
             made.contains("\"jobs_submitted\": 5")
         });
-        let shown = lab.done(&["cluster", "inspect-backup", &file]);
+        let shown = lab.run_ok(&["cluster", "inspect-backup", &file]);
         assert!(shown.contains("sound") && shown.contains(&cluster), "{shown}");
         assert!(shown.contains(&format!("by controller {id}")), "{shown}");
         assert!(!fs::exists(format!("{file}.part")).unwrap());
@@ -31,7 +31,7 @@ fn any_controller_is_backed_up_while_it_works() {
     assert!(piped.status.success(), "{}", String::from_utf8_lossy(&piped.stderr));
     let file = lab.dir.path().join("piped.drigs");
     fs::write(&file, &piped.stdout).unwrap();
-    lab.done(&["cluster", "verify", &file.display().to_string()]);
+    lab.run_ok(&["cluster", "verify", &file.display().to_string()]);
 
     let mut bytes = piped.stdout;
     let middle = bytes.len() / 2;
@@ -42,20 +42,20 @@ fn any_controller_is_backed_up_while_it_works() {
     assert!(text(&damaged).contains("is not a sound backup"), "{}", text(&damaged));
 
     // An offline backup requires a stopped controller.
-    let dir = lab.place().join("controller-2").display().to_string();
+    let dir = lab.lab_dir().join("controller-2").display().to_string();
     let file = lab.dir.path().join("offline.drigs").display().to_string();
     let busy = lab.drigs(&["cluster", "backup", "--data-dir", &dir, &file]);
     assert!(!busy.status.success() && text(&busy).contains("in use"), "{}", text(&busy));
     lab.kill("controller-2");
-    let made = lab.done(&["cluster", "backup", "--data-dir", &dir, &file]);
+    let made = lab.run_ok(&["cluster", "backup", "--data-dir", &dir, &file]);
     assert!(made.contains("sound"), "{made}");
     lab.restart("controller-2");
 }
 
 #[test]
-fn a_backup_takes_the_place_of_no_device_pipe_or_link() {
+fn a_backup_does_not_replace_a_device_pipe_or_link() {
     let lab = Lab::start(&["--workers", "0"]);
-    let stopped = lab.place().join("controller-1").display().to_string();
+    let stopped = lab.lab_dir().join("controller-1").display().to_string();
     let kept = lab.dir.path().join("kept");
     fs::write(&kept, "mine").unwrap();
     let (pipe, link) = (lab.dir.path().join("pipe"), lab.dir.path().join("link"));
@@ -85,7 +85,7 @@ fn a_backup_takes_the_place_of_no_device_pipe_or_link() {
 }
 
 #[test]
-fn a_restored_cluster_runs_nothing_twice_that_may_still_run() {
+fn a_restored_cluster_does_not_duplicate_running_jobs() {
     let mut lab = Lab::start(&["--workers", "1", "--cpus", "2", "--lease", "4s"]);
     let witness = |lab: &Lab, name: &str, then: &str| {
         let file = lab.dir.path().join(name);
@@ -97,15 +97,15 @@ fn a_restored_cluster_runs_nothing_twice_that_may_still_run() {
     let (waits, waits_file) = witness(&lab, "waits", "sleep 600");
     let waits = lab.submit(JobSpec { held: true, ..waits });
     let backup = lab.dir.path().join("b.drigs").display().to_string();
-    lab.done(&["cluster", "backup", &backup]);
+    lab.run_ok(&["cluster", "backup", &backup]);
 
     // The restored cluster will not know that this job started.
-    lab.done(&["release", &waits.to_string()]);
+    lab.run_ok(&["release", &waits.to_string()]);
     wait_until("the job runs", || lines(&waits_file).len() == 1);
     let pid = |file: &std::path::Path, line: usize| -> u32 {
         lines(file)[line].split(' ').nth(1).unwrap().parse().unwrap()
     };
-    let future = pid(&waits_file, 0);
+    let unknown_pid = pid(&waits_file, 0);
     for name in ["controller-1", "controller-2", "controller-3"] {
         lab.kill(name);
     }
@@ -114,8 +114,8 @@ fn a_restored_cluster_runs_nothing_twice_that_may_still_run() {
     let peers = format!("1={}", lab.address("controller-1"));
     let arguments =
         ["cluster", "restore", &backup, "--data-dir", &dir, "--id", "1", "--peers", &peers];
-    let said = lab.done(&[&arguments[..], &["--adopt-workers"]].concat());
-    assert!(said.contains("can not know") && said.contains("RECOVERING"), "{said}");
+    let message = lab.run_ok(&[&arguments[..], &["--adopt-workers"]].concat());
+    assert!(message.contains("can not know") && message.contains("RECOVERING"), "{message}");
     let again = lab.drigs(&arguments);
     assert!(text(&again).contains("is not empty"), "{}", text(&again));
 
@@ -129,12 +129,12 @@ fn a_restored_cluster_runs_nothing_twice_that_may_still_run() {
     lab.wait_for_state(runs, TaskState::Running);
     assert!(alive(pid(&runs_file, 0)));
     assert_eq!((lines(&runs_file).len(), lab.task(runs, 0).attempt), (1, 1));
-    wait_until("the unknown attempt is stopped", || !alive(future));
+    wait_until("the unknown attempt is stopped", || !alive(unknown_pid));
     assert_eq!(lab.job(waits).job.status, TaskState::Pending, "the job is held, as in the backup");
-    lab.done(&["release", &waits.to_string()]);
+    lab.run_ok(&["release", &waits.to_string()]);
     wait_until("the job runs again", || lines(&waits_file).len() == 2);
     assert!(lab.task(waits, 0).attempt > 1000, "attempt numbers that may be in use are skipped");
-    assert!(!alive(future));
+    assert!(!alive(unknown_pid));
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn snapshots_are_kept_by_count() {
     let flags = [("--keep-snapshots", "2"), ("--snapshot-every", "1s")];
     lab.change_command("controller-1", "controller-1", &flags);
     lab.restart("controller-1");
-    let dir = lab.place().join("controller-1/snapshots");
+    let dir = lab.lab_dir().join("controller-1/snapshots");
     let names = || {
         let entries = fs::read_dir(&dir).into_iter().flatten().flatten();
         let mut names: Vec<String> =
@@ -162,5 +162,5 @@ fn snapshots_are_kept_by_count() {
     });
     wait_until("two snapshots are left", || names().len() == 2);
     let newest = dir.join(names().pop().unwrap()).display().to_string();
-    lab.done(&["cluster", "verify", &newest]);
+    lab.run_ok(&["cluster", "verify", &newest]);
 }

@@ -9,34 +9,34 @@ use crate::lab::{Lab, lines, shell, signal, wait_until};
 fn submit_example(lab: &Lab, steps: &str, flags: &[&str]) -> (JobId, PathBuf) {
     let dir = lab.dir.path().join("saved");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/resume.py");
-    let (place, script) = (dir.to_string_lossy(), script.to_string_lossy());
-    let mut words = vec!["submit", "--parsable", "--checkpoint-dir", &*place];
+    let (path, script) = (dir.to_string_lossy(), script.to_string_lossy());
+    let mut words = vec!["submit", "--parsable", "--checkpoint-dir", &*path];
     words.extend(flags);
     words.extend(["--", "python3", &*script, steps]);
-    let id = lab.done(&words);
+    let id = lab.run_ok(&words);
     (id.trim().parse().expect("an id"), dir)
 }
 
-fn saved(dir: &Path) -> usize {
+fn checkpoint_count(dir: &Path) -> usize {
     std::fs::read_dir(dir).map_or(0, Iterator::count)
 }
 
 /// Returns the output of the job's current attempt.
 fn printed(lab: &Lab, job: JobId) -> String {
-    lab.done(&["logs", &job.to_string()])
+    lab.run_ok(&["logs", &job.to_string()])
 }
 
 #[test]
-fn a_killed_job_goes_on_from_its_newest_checkpoint() {
+fn a_killed_job_resumes_from_its_newest_checkpoint() {
     let lab = Lab::start(&["--workers", "1"]);
     let (job, dir) = submit_example(&lab, "200", &["--retry", "1"]);
-    wait_until("there is a checkpoint", || saved(&dir) > 0);
+    wait_until("there is a checkpoint", || checkpoint_count(&dir) > 0);
     let pid = crate::cluster::processes().map(|(pid, ..)| pid).find(|pid| {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        let place = format!("DRIGS_CHECKPOINT_DIR={}", dir.display());
+        let variable = format!("DRIGS_CHECKPOINT_DIR={}", dir.display());
         String::from_utf8_lossy(&line).contains("resume.py")
-            && String::from_utf8_lossy(&environment).contains(&place)
+            && String::from_utf8_lossy(&environment).contains(&variable)
     });
     signal(pid.expect("the process runs"), "KILL");
     lab.wait_for_state(job, TaskState::Completed);
@@ -47,11 +47,11 @@ fn a_killed_job_goes_on_from_its_newest_checkpoint() {
 
 /// The job has no retries, so this also shows that moving off a terminating worker uses none.
 #[test]
-fn a_machine_that_ends_soon_gives_its_jobs_back() {
+fn a_terminating_worker_checkpoints_and_requeues_its_jobs() {
     let lab = Lab::start(&["--workers", "2"]);
     let flags = ["--checkpoint-signal", "USR1@1m"];
     let (job, dir) = submit_example(&lab, "300", &flags);
-    wait_until("there is a checkpoint", || saved(&dir) > 0);
+    wait_until("there is a checkpoint", || checkpoint_count(&dir) > 0);
     let first = lab.task(job, 0).worker_names[0].clone();
     signal(lab.pid(&first), "USR1");
     wait_until("the worker is unhealthy", || lab.worker(&first).status == "UNWELL");
@@ -68,31 +68,31 @@ fn a_machine_that_ends_soon_gives_its_jobs_back() {
 
 /// The job has one minute for its checkpoint, but a cancelled job needs no checkpoint.
 #[test]
-fn one_that_is_cancelled_while_it_makes_room_ends_at_once() {
+fn cancel_does_not_wait_for_a_pending_checkpoint() {
     let lab = Lab::start(&["--workers", "1"]);
     let file = lab.dir.path().join("asked");
     let script = format!(
         "trap 'echo asked >> {0}' USR1; echo ready >> {0}; while :; do sleep 0.05; done",
         file.display()
     );
-    let job = lab.submit(saving(shell("deaf", &script)));
+    let job = lab.submit(with_checkpoints(shell("deaf", &script)));
     wait_until("the trap is set", || lines(&file).len() == 1);
     signal(lab.pid("worker-1"), "USR1");
     wait_until("the job got the checkpoint signal", || lines(&file).len() == 2);
     let began = std::time::Instant::now();
-    lab.done(&["cancel", &job.to_string()]);
+    lab.run_ok(&["cancel", &job.to_string()]);
     lab.wait_for_state(job, TaskState::Cancelled);
     assert!(began.elapsed() < std::time::Duration::from_secs(30));
 }
 
-fn saving(spec: JobSpec) -> JobSpec {
+fn with_checkpoints(spec: JobSpec) -> JobSpec {
     let notice = Some(Notice { signal: 10, before: Millis::from_secs(60) });
     let checkpoint = Checkpoint { interval: Millis::from_secs(300), dir: None, notice };
     JobSpec { checkpoint: Some(Box::new(checkpoint)), ..spec }
 }
 
 #[test]
-fn a_gang_is_asked_on_all_of_its_machines() {
+fn a_gang_gets_the_checkpoint_signal_on_every_node() {
     let lab = Lab::start(&["--workers", "3"]);
     let file = lab.dir.path().join("asked");
     let script = format!(
@@ -102,12 +102,12 @@ fn a_gang_is_asked_on_all_of_its_machines() {
         file.display()
     );
     let spec = JobSpec { layout: Layout::Nodes(2), ..shell("gang", &script) };
-    let job = lab.submit(saving(spec));
+    let job = lab.submit(with_checkpoints(spec));
     wait_until("both traps are set", || lines(&file).len() == 2);
     signal(lab.pid(&lab.task(job, 0).worker_names[0]), "USR1");
     lab.wait_for_state(job, TaskState::Completed);
-    let mut asked = lines(&file).split_off(2);
-    asked.sort();
-    assert_eq!(asked, ["0", "1"]);
+    let mut signalled = lines(&file).split_off(2);
+    signalled.sort();
+    assert_eq!(signalled, ["0", "1"]);
     assert_eq!(lab.task(job, 0).attempt, 2);
 }

@@ -21,20 +21,20 @@ use crate::lab::{DEADLINE, DRIGS, Lab, lines, signal, text, wait_until};
 static LAB: Mutex<Weak<Lab>> = Mutex::new(Weak::new());
 
 /// A user of the shared cluster, with a private working directory.
-pub struct Person {
+pub struct User {
     lab: Arc<Lab>,
     dir: TempDir,
 }
 
-impl Person {
-    pub fn new() -> Person {
-        let mut known: MutexGuard<'_, Weak<Lab>> =
+impl User {
+    pub fn new() -> User {
+        let mut shared: MutexGuard<'_, Weak<Lab>> =
             LAB.lock().unwrap_or_else(PoisonError::into_inner);
-        let lab = known.upgrade().unwrap_or_else(|| {
+        let lab = shared.upgrade().unwrap_or_else(|| {
             Arc::new(Lab::start(&["--workers", "2", "--cpus", "8", "--lease", "4s"]))
         });
-        *known = Arc::downgrade(&lab);
-        Person { lab, dir: tempfile::tempdir().expect("a temporary directory") }
+        *shared = Arc::downgrade(&lab);
+        User { lab, dir: tempfile::tempdir().expect("a temporary directory") }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -66,12 +66,12 @@ impl Person {
     }
 
     pub fn run(&self, arguments: &[&str]) -> Output {
-        ended(self.start(arguments))
+        wait_for_exit(self.start(arguments))
     }
 
     /// Runs `drigs`, which must succeed, and returns its stdout.
     #[track_caller]
-    fn says(&self, arguments: &[&str]) -> String {
+    fn stdout(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments);
         assert!(output.status.success(), "{arguments:?}:\n{}", text(&output));
         String::from_utf8(output.stdout).expect("UTF-8")
@@ -81,9 +81,9 @@ impl Person {
     #[track_caller]
     fn submit(&self, arguments: &[&str]) -> String {
         let words: Vec<&str> = ["submit", "--parsable"].iter().chain(arguments).copied().collect();
-        let said = self.says(&words);
-        let id = said.strip_suffix('\n').expect("one line");
-        assert!(id.parse::<u64>().is_ok(), "only the id: {said:?}");
+        let printed = self.stdout(&words);
+        let id = printed.strip_suffix('\n').expect("one line");
+        assert!(id.parse::<u64>().is_ok(), "only the id: {printed:?}");
         id.to_owned()
     }
 
@@ -95,7 +95,7 @@ impl Person {
 
     fn json(&self, arguments: &[&str]) -> Value {
         let words: Vec<&str> = ["-o", "json"].iter().chain(arguments).copied().collect();
-        serde_json::from_str(&self.says(&words)).expect("JSON")
+        serde_json::from_str(&self.stdout(&words)).expect("JSON")
     }
 
     #[track_caller]
@@ -107,7 +107,7 @@ impl Person {
 
 /// Waits for `child` to exit. Kills it and panics after `DEADLINE`.
 #[track_caller]
-fn ended(child: Child) -> Output {
+fn wait_for_exit(child: Child) -> Output {
     let pid = child.id();
     let (sender, done) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(child.wait_with_output()));
@@ -120,117 +120,117 @@ fn ended(child: Child) -> Output {
 }
 
 #[test]
-fn a_tour() {
-    let me = Person::new();
-    let go = me.path("go");
+fn a_job_is_submitted_inspected_followed_and_awaited() {
+    let user = User::new();
+    let go = user.path("go");
     let script = format!(
         "echo first; while ! [ -e '{}' ]; do sleep 0.05; done; echo last; exit 7",
         go.display()
     );
-    let job = me.submit(&["-J", "tour", "--", "sh", "-c", &script]);
-    let mut follower = me.start(&["logs", "-f", &job]);
+    let job = user.submit(&["-J", "tour", "--", "sh", "-c", &script]);
+    let mut follower = user.start(&["logs", "-f", &job]);
     let mut output = BufReader::new(follower.stdout.take().expect("piped"));
     let mut line = String::new();
     output.read_line(&mut line).expect("a line of output");
     assert_eq!(line, "first\n", "output is visible while the job runs");
 
-    let listed = me.says(&["jobs", "--name", "tour"]);
+    let listed = user.stdout(&["jobs", "--name", "tour"]);
     assert!(listed.contains("tour") && listed.contains("RUNNING"), "{listed}");
-    let inspected = me.says(&["inspect", &job]);
+    let inspected = user.stdout(&["inspect", &job]);
     assert!(inspected.contains("tour") && inspected.contains("worker-"), "{inspected}");
-    let explained = me.says(&["explain", &job]);
+    let explained = user.stdout(&["explain", &job]);
     assert!(explained.starts_with(&format!("job {job} is RUNNING\n")), "{explained}");
     assert!(explained.contains("runs on worker-"), "{explained}");
-    assert!(me.says(&["status"]).contains("2 of 2 ready"));
+    assert!(user.stdout(&["status"]).contains("2 of 2 ready"));
 
     fs::write(&go, "").expect("the file is writable");
-    let waited = me.run(&["wait", &job]);
+    let waited = user.run(&["wait", &job]);
     assert_eq!(waited.status.code(), Some(7), "{}", text(&waited));
     let mut rest = String::new();
     output.read_to_string(&mut rest).expect("the output is readable");
     assert_eq!(rest, "last\n");
-    assert!(ended(follower).status.success(), "`logs -f` succeeds when the job finishes");
-    assert_eq!(me.says(&["logs", "-n", "1", &job]), "last\n");
-    let explained = me.says(&["explain", &job]);
+    assert!(wait_for_exit(follower).status.success(), "`logs -f` succeeds when the job finishes");
+    assert_eq!(user.stdout(&["logs", "-n", "1", &job]), "last\n");
+    let explained = user.stdout(&["explain", &job]);
     assert!(explained.starts_with(&format!("job {job} is FAILED (EXIT)\n")), "{explained}");
     assert!(explained.contains(&format!("drigs logs {job}")), "{explained}");
 }
 
 #[test]
-fn what_people_do_to_jobs() {
-    let me = Person::new();
+fn jobs_can_be_held_released_cancelled_and_requeued() {
+    let user = User::new();
     // Hold, explain, release.
-    let held = me.submit(&["--hold", "--", "true"]);
-    let explained = me.says(&["explain", &held]);
+    let held = user.submit(&["--hold", "--", "true"]);
+    let explained = user.stdout(&["explain", &held]);
     assert!(explained.contains("is PENDING (HELD)"), "{explained}");
     assert!(explained.contains(&format!("drigs release {held}")), "{explained}");
-    me.says(&["release", &held]);
-    assert!(me.run(&["wait", &held]).status.success());
+    user.stdout(&["release", &held]);
+    assert!(user.run(&["wait", &held]).status.success());
 
     // A job too large for any worker waits as infeasible, and can be held and cancelled.
-    let waits = me.submit(&["-c", "64", "--", "true"]);
-    let explained = me.says(&["explain", &waits]);
+    let waits = user.submit(&["-c", "64", "--", "true"]);
+    let explained = user.stdout(&["explain", &waits]);
     assert!(explained.contains("INFEASIBLE"), "{explained}");
-    me.says(&["hold", &waits]);
-    assert!(me.says(&["explain", &waits]).contains("is PENDING (HELD)"));
-    me.says(&["cancel", &waits]);
-    assert_eq!(me.run(&["wait", &waits]).status.code(), Some(1));
-    assert!(me.says(&["explain", &waits]).contains("is CANCELLED"));
+    user.stdout(&["hold", &waits]);
+    assert!(user.stdout(&["explain", &waits]).contains("is PENDING (HELD)"));
+    user.stdout(&["cancel", &waits]);
+    assert_eq!(user.run(&["wait", &waits]).status.code(), Some(1));
+    assert!(user.stdout(&["explain", &waits]).contains("is CANCELLED"));
 
     // Requeue a running job, then cancel it.
-    let starts = me.path("starts");
-    let again = me.shell(&format!("echo x >> '{}'; sleep 1000", starts.display()));
+    let starts = user.path("starts");
+    let again = user.shell(&format!("echo x >> '{}'; sleep 1000", starts.display()));
     wait_until("the job runs", || lines(&starts).len() == 1);
-    me.says(&["requeue", &again]);
+    user.stdout(&["requeue", &again]);
     wait_until("the job runs again", || lines(&starts).len() == 2);
-    me.wait_for_state(&again, "RUNNING");
+    user.wait_for_state(&again, "RUNNING");
     let cancelled = Instant::now();
-    me.says(&["cancel", &again]);
-    let waited = me.run(&["wait", &again]);
+    user.stdout(&["cancel", &again]);
+    let waited = user.run(&["wait", &again]);
     assert_ne!(waited.status.code(), Some(0), "{}", text(&waited));
     assert!(cancelled.elapsed().as_secs() < 20, "`sleep` ends at SIGTERM");
-    assert_eq!(me.json(&["inspect", &again])["status"], "CANCELLED");
+    assert_eq!(user.json(&["inspect", &again])["status"], "CANCELLED");
 }
 
 #[test]
-fn submit_and_wait_ends_as_the_job_does() {
-    let me = Person::new();
+fn submit_wait_exits_with_the_jobs_code() {
+    let user = User::new();
     for (script, code) in [("exit 0", 0), ("exit 3", 3), ("kill -9 $$", 137), ("kill -15 $$", 143)]
     {
-        let output = me.run(&["submit", "--wait", "--", "sh", "-c", script]);
+        let output = user.run(&["submit", "--wait", "--", "sh", "-c", script]);
         assert_eq!(output.status.code(), Some(code), "{script}: {}", text(&output));
     }
-    let output = me.run(&["submit", "--wait", "-t", "1s", "--grace", "1", "--", "sleep", "1000"]);
+    let output = user.run(&["submit", "--wait", "-t", "1s", "--grace", "1", "--", "sleep", "1000"]);
     assert_ne!(output.status.code(), Some(0), "the job exceeded its time limit");
     assert!(text(&output).contains("TIMEOUT"), "{}", text(&output));
     // Ctrl-C ends the waiting, not the job.
-    let job = me.shell("sleep 1000");
-    let waiting = me.start(&["wait", &job]);
-    me.wait_for_state(&job, "RUNNING");
+    let job = user.shell("sleep 1000");
+    let waiting = user.start(&["wait", &job]);
+    user.wait_for_state(&job, "RUNNING");
     // If the handler is not installed yet, SIGINT kills the process. A shell sees 130 either way.
     signal(waiting.id(), "INT");
-    assert_eq!(shell_code(&ended(waiting)), 130);
-    assert_eq!(me.json(&["inspect", &job])["status"], "RUNNING");
-    me.says(&["cancel", &job]);
+    assert_eq!(shell_code(&wait_for_exit(waiting)), 130);
+    assert_eq!(user.json(&["inspect", &job])["status"], "RUNNING");
+    user.stdout(&["cancel", &job]);
 }
 
 #[test]
-fn what_could_not_be_started_says_why_where_its_output_would_be() {
-    let me = Person::new();
-    let job = me.submit(&["--", "/no/such/program"]);
-    assert_eq!(me.run(&["wait", &job]).status.code(), Some(1));
+fn logs_show_why_a_job_failed_to_start() {
+    let user = User::new();
+    let job = user.submit(&["--", "/no/such/program"]);
+    assert_eq!(user.run(&["wait", &job]).status.code(), Some(1));
     let why =
         format!("drigs: task {job}.0 could not be started: `/no/such/program` was not found\n");
-    assert_eq!(me.says(&["logs", &job]), why);
-    assert_eq!(me.says(&["logs", "-f", &job]), why);
+    assert_eq!(user.stdout(&["logs", &job]), why);
+    assert_eq!(user.stdout(&["logs", "-f", &job]), why);
 }
 
 #[test]
-fn output_says_when_it_came() {
-    let me = Person::new();
-    let job = me.shell("echo first; sleep 2.5; printf 'last, '; sleep 1.2; echo and more");
-    me.wait_for_state(&job, "COMPLETED");
-    let printed = me.says(&["logs", "--timestamps", &job]);
+fn logs_can_show_timestamps() {
+    let user = User::new();
+    let job = user.shell("echo first; sleep 2.5; printf 'last, '; sleep 1.2; echo and more");
+    user.wait_for_state(&job, "COMPLETED");
+    let printed = user.stdout(&["logs", "--timestamps", &job]);
     let lines: Vec<(&str, &str)> = printed.lines().map(|line| line.split_at(20)).collect();
     let texts: Vec<&str> = lines.iter().map(|(_, text)| *text).collect();
     assert_eq!(texts, ["first", "last, and more"], "{printed}");
@@ -249,10 +249,10 @@ fn shell_code(output: &Output) -> i32 {
 }
 
 #[test]
-fn answers_for_programs() {
-    let me = Person::new();
-    let job = me.submit(&["-J", "for-programs", "-a", "0-1", "--", "true"]);
-    me.run(&["wait", &job]);
+fn json_and_yaml_output_have_the_same_keys() {
+    let user = User::new();
+    let job = user.submit(&["-J", "for-programs", "-a", "0-1", "--", "true"]);
+    user.run(&["wait", &job]);
     let cases: &[(&[&str], &[&str])] = &[
         (&["jobs", "-a"], &["job_id", "name", "user", "queue", "status", "reason", "tasks"]),
         (&["inspect", &job], &["job_id", "status", "spec", "task_list"]),
@@ -266,9 +266,9 @@ fn answers_for_programs() {
         (&["submit", "--dry-run", "--", "true"], &["job_id", "tasks", "warnings"]),
     ];
     for (arguments, keys) in cases {
-        let value = me.json(arguments);
+        let value = user.json(arguments);
         let words: Vec<&str> = arguments.iter().copied().take_while(|it| *it != "--").collect();
-        let yaml = me.says(&[&["-o", "yaml"], *arguments].concat());
+        let yaml = user.stdout(&[&["-o", "yaml"], *arguments].concat());
         let yaml: Value = serde_saphyr::from_str(&yaml).expect("YAML");
         let one = |value: &Value| match value {
             Value::Array(all) => all.first().expect("something is listed").clone(),
@@ -283,60 +283,60 @@ fn answers_for_programs() {
             assert!(json.get(key).is_some(), "{words:?} has no `{key}`: {json}");
         }
     }
-    let shown = &me.json(&["jobs", "-a", "--name", "for-programs"])[0];
+    let shown = &user.json(&["jobs", "-a", "--name", "for-programs"])[0];
     assert_eq!(shown["status"], "COMPLETED");
     assert_eq!(shown["tasks"]["completed"], 2);
     assert!(shown["submitted_at"].as_str().expect("a time").ends_with('Z'), "{shown}");
 }
 
 #[test]
-fn scripts_say_their_own_flags() {
-    let me = Person::new();
-    let drigs = me.write(
+fn script_directives_and_job_files_set_options() {
+    let user = User::new();
+    let drigs = user.write(
         "own.sh",
         "#!/bin/sh\n#DRIGS -J own -c 2 --retry 1\n#DRIGS -e COLOUR=blue\necho \"$COLOUR $1 $2\"\n",
     );
-    let job = me.submit(&["-c", "1", &drigs, "--wait", "x"]);
-    assert!(me.run(&["wait", &job]).status.success());
-    assert_eq!(me.says(&["logs", &job]), "blue --wait x\n", "a script's arguments are its own");
-    let shown = me.json(&["inspect", &job]);
+    let job = user.submit(&["-c", "1", &drigs, "--wait", "x"]);
+    assert!(user.run(&["wait", &job]).status.success());
+    assert_eq!(user.stdout(&["logs", &job]), "blue --wait x\n", "a script's arguments are its own");
+    let shown = user.json(&["inspect", &job]);
     assert_eq!((&shown["name"], &shown["cpus"]), (&"own".into(), &1.into()), "flags win");
     assert_eq!(shown["spec"]["retry"]["max"], 1);
 
-    let slurm = me.write(
+    let slurm = user.write(
         "slurm.sh",
         "#!/bin/bash\n#SBATCH --job-name=theirs --cpus-per-task=2\n#SBATCH -t 0:30\n\
          echo $SLURM_JOB_ID $SLURM_JOB_NAME $SLURM_CPUS_PER_TASK $SLURM_NTASKS\n",
     );
-    let job = me.submit(&["--wait", &slurm]);
-    assert_eq!(me.says(&["logs", &job]), format!("{job} theirs 2 1\n"));
-    let shown = &me.json(&["jobs", "-a", "--name", "theirs"])[0];
+    let job = user.submit(&["--wait", &slurm]);
+    assert_eq!(user.stdout(&["logs", &job]), format!("{job} theirs 2 1\n"));
+    let shown = &user.json(&["jobs", "-a", "--name", "theirs"])[0];
     assert_eq!((&shown["cpus"], &shown["time_limit_ms"]), (&2.into(), &30_000.into()));
 
-    let file = me.write(
+    let file = user.write(
         "job.yaml",
         "name: from-a-file\nresources: {cpus: 1}\nexecution: {entrypoint: 'echo hello'}\n",
     );
-    let job = me.submit(&[&file]);
-    assert!(me.run(&["wait", &job]).status.success());
-    assert_eq!(me.says(&["logs", &job]), "hello\n");
+    let job = user.submit(&[&file]);
+    assert!(user.run(&["wait", &job]).status.success());
+    assert_eq!(user.stdout(&["logs", &job]), "hello\n");
 }
 
 #[test]
-fn workers_are_taken_out_and_back_in() {
-    let me = Person::new();
+fn workers_can_be_drained_resumed_and_forgotten() {
+    let user = User::new();
     let status = |name: &str| {
-        let all = me.json(&["workers"]);
+        let all = user.json(&["workers"]);
         let all = all.as_array().expect("a list").clone();
         all.into_iter().find(|row| row["name"] == name).map(|row| row["status"].clone())
     };
     // Use an extra worker, so that concurrent tests are not affected.
-    let dir = me.path("extra");
-    let token = me.write("token", &me.lab.token);
+    let dir = user.path("extra");
+    let token = user.write("token", &user.lab.token);
     let start = || {
         Command::new(DRIGS)
             .args(["worker", "--name", "extra", "--cpus", "1", "--label", "only=here"])
-            .args(["--join", &me.lab.controllers, "--token-file", &token, "--data-dir"])
+            .args(["--join", &user.lab.controllers, "--token-file", &token, "--data-dir"])
             .arg(&dir)
             .env_remove("DRIGS_TOKEN")
             .env("DRIGS_RUN_AS", "agent")
@@ -348,27 +348,27 @@ fn workers_are_taken_out_and_back_in() {
     };
     let mut agent = start();
     wait_until("the worker has joined", || status("extra") == Some("READY".into()));
-    me.says(&["worker", "drain", "extra", "--reason", "new fans"]);
+    user.stdout(&["worker", "drain", "extra", "--reason", "new fans"]);
     wait_until("the worker is drained", || status("extra") == Some("DRAINED".into()));
-    assert!(me.says(&["workers", "-o", "wide"]).contains("new fans"));
-    let job = me.submit(&["-l", "only=here", "--", "true"]);
-    let explained = me.says(&["explain", &job]);
+    assert!(user.stdout(&["workers", "-o", "wide"]).contains("new fans"));
+    let job = user.submit(&["-l", "only=here", "--", "true"]);
+    let explained = user.stdout(&["explain", &job]);
     assert!(explained.contains("extra") || explained.contains("drain"), "{explained}");
-    me.says(&["worker", "resume", "extra"]);
-    assert!(me.run(&["wait", &job]).status.success(), "the job runs after the worker resumes");
+    user.stdout(&["worker", "resume", "extra"]);
+    assert!(user.run(&["wait", &job]).status.success(), "the job runs after the worker resumes");
 
     signal(agent.id(), "TERM");
     agent.wait().expect("a child process");
     wait_until("the worker is no longer ready", || status("extra") != Some("READY".into()));
-    me.says(&["worker", "forget", "extra", "--yes"]);
+    user.stdout(&["worker", "forget", "extra", "--yes"]);
     assert_eq!(status("extra"), None);
 }
 
 #[test]
 fn a_watch_ends_with_ctrl_c() {
-    let me = Person::new();
+    let user = User::new();
     for verb in [&["jobs", "-a"][..], &["workers"], &["status"], &["cluster", "status"]] {
-        let mut watch = me.start(&[verb, &["--watch", "0.1"]].concat());
+        let mut watch = user.start(&[verb, &["--watch", "0.1"]].concat());
         let mut shown = BufReader::new(watch.stdout.take().expect("piped")).lines();
         let first = shown.next().expect("a line of output").expect("UTF-8");
         // Concurrent tests change the cluster, so only the first word repeats.
@@ -376,14 +376,14 @@ fn a_watch_ends_with_ctrl_c() {
         let again = shown.find(|line| line.as_ref().is_ok_and(|line| line.starts_with(&begins)));
         assert!(again.is_some(), "{verb:?} refreshes");
         signal(watch.id(), "INT");
-        let output = ended(watch);
+        let output = wait_for_exit(watch);
         assert_eq!(output.status.code(), Some(130), "{verb:?}: {}", text(&output));
     }
 }
 
 #[test]
 fn help_completions_and_the_lab() {
-    let me = Person::new();
+    let user = User::new();
     let verbs = "submit jobs inspect explain logs wait cancel hold release requeue update workers worker gpus queues \
         queue-set status cluster completions lab server controller";
     let deeper =
@@ -391,28 +391,28 @@ fn help_completions_and_the_lab() {
     let more = ["cluster status", "cluster transfer-leader", "lab stop", "lab start", "lab status"];
     for verb in verbs.split_whitespace().chain(deeper).chain(more) {
         let words: Vec<&str> = verb.split(' ').chain(["--help"]).collect();
-        let help = me.says(&words);
+        let help = user.stdout(&words);
         assert!(help.contains("Usage:") && help.contains("--"), "{verb}:\n{help}");
         assert!(help.len() > 100, "{verb}:\n{help}");
     }
-    let all = me.says(&["--help"]);
+    let all = user.stdout(&["--help"]);
     for verb in verbs.split_whitespace() {
         assert!(all.contains(verb), "{verb} is not in:\n{all}");
     }
     for shell in ["bash", "zsh", "fish"] {
-        let script = me.says(&["completions", shell]);
+        let script = user.stdout(&["completions", shell]);
         for word in ["submit", "transfer-leader", "demo", "election-min", "stop-all", "drain"] {
             assert!(script.contains(word), "{shell} does not know {word}");
         }
-        let file = me.write(shell, &script);
+        let file = user.write(shell, &script);
         // Each shell checks the syntax of its completion script.
         match Command::new(shell).args(["-n", &file]).output() {
             Ok(output) => assert!(output.status.success(), "{shell}: {}", text(&output)),
             Err(_) => assert_ne!(shell, "bash", "bash is needed to check its completions"),
         }
     }
-    let place = me.lab.place().display().to_string();
-    let status = me.says(&["lab", "status", "--dir", &place]);
+    let lab_dir = user.lab.lab_dir().display().to_string();
+    let status = user.stdout(&["lab", "status", "--dir", &lab_dir]);
     for word in ["controller-3", "worker-2", "running", "workers ready"] {
         assert!(status.contains(word), "`{word}` is missing in:\n{status}");
     }
@@ -421,37 +421,37 @@ fn help_completions_and_the_lab() {
 #[test]
 fn a_lab_is_started_once_and_stopped_by_name() {
     let mut lab = Lab::start(&["--workers", "1", "--cpus", "1"]);
-    let place = lab.place().display().to_string();
+    let lab_dir = lab.lab_dir().display().to_string();
     lab.kill("controller-1");
     lab.kill("worker-1");
-    let status = lab.drigs(&["lab", "status", "--dir", &place]);
+    let status = lab.drigs(&["lab", "status", "--dir", &lab_dir]);
     assert_eq!(status.status.code(), Some(1));
     let hint =
-        format!("controller-1: gone; `drigs lab start --dir {place}` starts what is gone again");
+        format!("controller-1: gone; `drigs lab start --dir {lab_dir}` starts what is gone again");
     assert!(text(&status).contains(&hint), "{}", text(&status));
-    let living = lab.drigs(&["lab", "start", "controller-2", "--dir", &place]);
+    let living = lab.drigs(&["lab", "start", "controller-2", "--dir", &lab_dir]);
     assert!(text(&living).contains("controller-2 runs already"), "{}", text(&living));
-    let unknown = lab.drigs(&["lab", "start", "controller-7", "--dir", &place]);
+    let unknown = lab.drigs(&["lab", "start", "controller-7", "--dir", &lab_dir]);
     assert!(text(&unknown).contains("it has worker-1, controller-1"), "{}", text(&unknown));
     assert!(
-        lab.done(&["lab", "start", "controller-1", "--dir", &place]).starts_with("controller-1 ")
+        lab.run_ok(&["lab", "start", "controller-1", "--dir", &lab_dir]).starts_with("controller-1 ")
     );
-    assert!(lab.done(&["lab", "start", "--dir", &place]).starts_with("worker-1 runs again"));
-    lab.done(&["lab", "status", "--dir", &place]);
+    assert!(lab.run_ok(&["lab", "start", "--dir", &lab_dir]).starts_with("worker-1 runs again"));
+    lab.run_ok(&["lab", "status", "--dir", &lab_dir]);
     let pids: Vec<u32> =
         ["controller-1", "controller-2", "controller-3", "worker-1"].map(|it| lab.pid(it)).into();
-    let second = lab.drigs(&["lab", "--detach", "--dir", &place]);
+    let second = lab.drigs(&["lab", "--detach", "--dir", &lab_dir]);
     assert_eq!(second.status.code(), Some(1));
     for word in ["a lab runs in", "already", "drigs lab stop --dir"] {
         assert!(text(&second).contains(word), "`{word}` is missing in: {}", text(&second));
     }
     assert!(pids.iter().all(|pid| crate::lab::alive(*pid)), "the first lab keeps running");
     let began = Instant::now();
-    let stopped = lab.drigs(&["lab", "stop", "--dir", &place]);
+    let stopped = lab.drigs(&["lab", "stop", "--dir", &lab_dir]);
     assert!(stopped.status.success(), "{}", text(&stopped));
     assert!(began.elapsed().as_secs() < 30, "it took {:?}", began.elapsed());
     assert!(pids.iter().all(|pid| !crate::lab::alive(*pid)), "nothing is left");
-    let again = lab.drigs(&["lab", "status", "--dir", &place]);
+    let again = lab.drigs(&["lab", "status", "--dir", &lab_dir]);
     assert_eq!(again.status.code(), Some(1));
     assert!(text(&again).contains("no lab runs in"), "{}", text(&again));
 }

@@ -23,17 +23,17 @@ fn lab(workers: &str) -> Lab {
 }
 
 /// Returns a job that appends its attempt id and pid to a file at every start, and that file.
-fn witnessed(lab: &Lab, name: &str, then: &str) -> (JobSpec, PathBuf) {
+fn recording_starts(lab: &Lab, name: &str, then: &str) -> (JobSpec, PathBuf) {
     let file = lab.dir.path().join(format!("witness-{name}"));
     let script = format!("echo $DRIGS_ATTEMPT_ID $$ >> '{}'; {then}", file.display());
     (shell(name, &script), file)
 }
 
 #[test]
-fn an_agent_that_is_killed_finds_its_jobs_again_and_reports_each_end_once() {
+fn a_restarted_agent_adopts_its_jobs_and_reports_each_exit_once() {
     let mut lab = lab("1");
-    let (long, long_file) = witnessed(&lab, "long", "sleep 8; exit 3");
-    let (short, short_file) = witnessed(&lab, "short", "sleep 1.5");
+    let (long, long_file) = recording_starts(&lab, "long", "sleep 8; exit 3");
+    let (short, short_file) = recording_starts(&lab, "short", "sleep 1.5");
     let long = lab.submit(long);
     let short = lab.submit(short);
     wait_until("both jobs run", || lines(&long_file).len() + lines(&short_file).len() == 2);
@@ -55,7 +55,7 @@ fn an_agent_that_is_killed_finds_its_jobs_again_and_reports_each_end_once() {
 }
 
 #[test]
-fn a_lost_machines_jobs_run_elsewhere_when_their_time_is_up_and_not_before() {
+fn jobs_of_a_lost_worker_move_only_after_lost_after() {
     let mut lab = lab("2");
     lab.wait(lab.client.act_on_worker(
         String::from("worker-2"),
@@ -63,12 +63,12 @@ fn a_lost_machines_jobs_run_elsewhere_when_their_time_is_up_and_not_before() {
     ))
     .unwrap();
     let lost_after = Duration::from_secs(3);
-    let (spec, file) = witnessed(&lab, "short-lived", "sleep 1000");
+    let (spec, file) = recording_starts(&lab, "short-lived", "sleep 1000");
     let moves = lab.submit(JobSpec {
         lost_after: Some(LostAfter::After(Millis(lost_after.as_millis() as u64))),
         ..spec
     });
-    let (spec, kept_file) = witnessed(&lab, "kept", "sleep 1000");
+    let (spec, kept_file) = recording_starts(&lab, "kept", "sleep 1000");
     let waits = lab.submit(JobSpec { lost_after: Some(LostAfter::Keep), ..spec });
     wait_until("both jobs run", || lines(&file).len() + lines(&kept_file).len() == 2);
     lab.wait(lab.client.act_on_worker(String::from("worker-2"), WorkerAction::Resume)).unwrap();
@@ -93,7 +93,7 @@ fn a_lost_machines_jobs_run_elsewhere_when_their_time_is_up_and_not_before() {
 }
 
 #[test]
-fn a_worker_that_nobody_hears_ends_its_job_before_it_starts_elsewhere() {
+fn an_unreachable_worker_stops_its_job_before_it_starts_elsewhere() {
     let lab = lab("2");
     let beats = lab.dir.path().join("beats");
     let script = format!(
@@ -127,16 +127,16 @@ fn a_worker_that_nobody_hears_ends_its_job_before_it_starts_elsewhere() {
 }
 
 #[test]
-fn a_handover_to_a_stopped_controller_ends_and_writes_go_on() {
+fn a_failed_leader_transfer_does_not_block_writes() {
     let lab = Lab::start(&["--workers", "0"]);
     let leader = lab.leader();
     let stopped = (1..=3).find(|id| *id != leader).unwrap();
     let held = |name: &str| lab.submit(JobSpec { held: true, ..shell(name, "true") });
     held("before");
     signal(lab.pid(&format!("controller-{stopped}")), "STOP");
-    let asked = lab.drigs(&["cluster", "transfer-leader", &stopped.to_string()]);
-    assert_ne!(asked.status.code(), Some(0), "{}", text(&asked));
-    assert_eq!(text(&asked).lines().count(), 1, "{}", text(&asked));
+    let transfer = lab.drigs(&["cluster", "transfer-leader", &stopped.to_string()]);
+    assert_ne!(transfer.status.code(), Some(0), "{}", text(&transfer));
+    assert_eq!(text(&transfer).lines().count(), 1, "{}", text(&transfer));
     held("after");
     // A leader that shuts down must not hand over to the frozen controller either.
     let ends = lab.pid(&format!("controller-{}", lab.leader()));
@@ -154,7 +154,7 @@ fn an_outage_of_all_controllers_loses_nothing_and_touches_no_job() {
     let mut lab = Lab::start(&["--workers", "2", "--cpus", "8", "--lease", "4s"]);
     let running: Vec<(JobId, PathBuf)> = (0..8)
         .map(|number| {
-            let (spec, file) = witnessed(&lab, &format!("running-{number}"), "sleep 600");
+            let (spec, file) = recording_starts(&lab, &format!("running-{number}"), "sleep 600");
             (lab.submit(JobSpec { request: half_a_core(), ..spec }), file)
         })
         .collect();
@@ -213,28 +213,28 @@ fn a_killed_leader_loses_no_acknowledged_submission_and_starts_none_twice() {
 }
 
 #[test]
-fn a_leader_says_once_who_is_out_of_reach_and_once_when_that_is_over() {
+fn an_unreachable_peer_is_logged_once() {
     let lab = Lab::start(&["--workers", "1"]);
     let leader = lab.leader();
-    let away = (1..=3).find(|id| *id != leader).unwrap();
+    let unreachable = (1..=3).find(|id| *id != leader).unwrap();
     let log = || lab.log(&format!("controller-{leader}"));
     let before = log().lines().count();
-    let told = |log: &str, what: &str| {
-        let line = |line: &&str| line.contains(what) && line.contains(&format!("={away}"));
+    let count = |log: &str, what: &str| {
+        let line = |line: &&str| line.contains(what) && line.contains(&format!("={unreachable}"));
         log.lines().filter(line).count()
     };
-    signal(lab.pid(&format!("controller-{away}")), "STOP");
-    wait_until("the outage is logged", || told(&log(), "out of reach") > 0);
-    signal(lab.pid(&format!("controller-{away}")), "CONT");
-    wait_until("the recovery is logged", || told(&log(), "in reach again") > 0);
+    signal(lab.pid(&format!("controller-{unreachable}")), "STOP");
+    wait_until("the outage is logged", || count(&log(), "out of reach") > 0);
+    signal(lab.pid(&format!("controller-{unreachable}")), "CONT");
+    wait_until("the recovery is logged", || count(&log(), "in reach again") > 0);
     let log = log();
-    assert_eq!(told(&log, "out of reach"), 1);
+    assert_eq!(count(&log, "out of reach"), 1);
     let lines = log.lines().count() - before;
     assert!(lines < 30, "retries flood the log: {log}");
 }
 
 #[test]
-fn a_leader_that_is_asked_to_end_hands_over_and_no_client_sees_an_error() {
+fn a_terminated_leader_hands_over_without_client_errors() {
     let mut lab = lab("1");
     for _ in 0..3 {
         let leader = format!("controller-{}", lab.leader());
@@ -262,7 +262,7 @@ fn a_long_array_is_one_row_and_a_short_one_runs_each_task_once() {
         lab.submit(JobSpec { array: array(0, 999_999), held: true, ..shell("huge", "true") });
     assert_eq!(lab.job(huge).job.tasks.pending, 1_000_000);
 
-    let (spec, file) = witnessed(&lab, "short", "true");
+    let (spec, file) = recording_starts(&lab, "short", "true");
     let short = lab.submit(JobSpec { array: array(0, 299), ..spec });
     lab.wait_for_state(short, TaskState::Completed);
     let tasks: BTreeSet<String> = lines(&file).into_iter().collect();
@@ -275,22 +275,22 @@ fn half_a_core() -> Request {
 
 /// Kills the agent, its launcher and shims, and all that they started, as a power cut would.
 pub fn kill_machine(lab: &mut Lab, name: &str) {
-    let dir = lab.place().join(name);
+    let dir = lab.lab_dir().join(name);
     lab.kill(name);
-    let mut doomed: BTreeSet<u32> = BTreeSet::new();
+    let mut targets: BTreeSet<u32> = BTreeSet::new();
     loop {
         let more: Vec<u32> = processes()
             .filter(|(pid, parent, cwd)| {
-                !doomed.contains(pid) && (cwd.starts_with(&dir) || doomed.contains(parent))
+                !targets.contains(pid) && (cwd.starts_with(&dir) || targets.contains(parent))
             })
             .map(|(pid, _, _)| pid)
             .collect();
         if more.is_empty() {
             break;
         }
-        doomed.extend(more);
+        targets.extend(more);
     }
-    doomed.iter().for_each(|pid| signal(*pid, "KILL"));
+    targets.iter().for_each(|pid| signal(*pid, "KILL"));
 }
 
 /// Returns the pid, parent pid and working directory of every process.
@@ -334,7 +334,7 @@ impl Drop for Stopped {
 }
 
 #[test]
-fn an_isolated_leader_says_so_and_ends_when_told() {
+fn an_isolated_leader_reports_no_quorum_and_exits_on_sigterm() {
     let lab = Lab::start(&["--workers", "1", "--cpus", "1", "--lease", "4s"]);
     // Queue a job, so that the leader's scheduling loop also blocks on the quorum.
     let runs = lab.submit(shell("runs", "sleep 3"));
@@ -345,20 +345,20 @@ fn an_isolated_leader_says_so_and_ends_when_told() {
     let leader = format!("controller-{leader}");
     let address = address_of(&lab, &leader);
     let all = lab.controllers.clone();
-    for (ask, among) in
+    for (command, controllers) in
         [(&["jobs"][..], &address), (&["submit", "--", "true"], &address), (&["jobs"], &all)]
     {
         let began = Instant::now();
-        let words = [&["-H", among.as_str(), "--deadline", "12s"], ask].concat();
+        let words = [&["-H", controllers.as_str(), "--deadline", "12s"], command].concat();
         let output = lab.drigs(&words);
-        let said = crate::lab::text(&output);
-        assert_eq!(output.status.code(), Some(4), "{ask:?}: {said}");
+        let message = crate::lab::text(&output);
+        assert_eq!(output.status.code(), Some(4), "{command:?}: {message}");
         assert!(
-            said.contains("no quorum: the leader cannot reach the other controllers"),
-            "{ask:?}: {said}"
+            message.contains("no quorum: the leader cannot reach the other controllers"),
+            "{command:?}: {message}"
         );
-        assert_eq!(said.lines().count(), 1, "{ask:?}: {said}");
-        assert!(began.elapsed() < Duration::from_secs(14), "{ask:?} took {:?}", began.elapsed());
+        assert_eq!(message.lines().count(), 1, "{command:?}: {message}");
+        assert!(began.elapsed() < Duration::from_secs(14), "{command:?} took {:?}", began.elapsed());
     }
     let stale = lab.drigs(&["-H", &address, "--stale", "jobs"]);
     assert!(stale.status.success(), "stale reads still work");
@@ -371,7 +371,7 @@ fn an_isolated_leader_says_so_and_ends_when_told() {
 }
 
 #[test]
-fn all_controllers_end_at_once() {
+fn all_controllers_can_shut_down_together() {
     let lab = Lab::start(&["--workers", "1", "--cpus", "1", "--lease", "4s"]);
     let job = lab.submit(shell("runs", "sleep 1000"));
     lab.wait_for_state(job, TaskState::Running);
@@ -396,12 +396,12 @@ fn all_controllers_end_at_once() {
 /// Returns the gRPC address of a controller.
 fn address_of(lab: &Lab, name: &str) -> String {
     let words = lab.command(name);
-    let place = words.iter().position(|word| word == "--listen").expect("the command has --listen");
-    words[place + 1].clone()
+    let index = words.iter().position(|word| word == "--listen").expect("the command has --listen");
+    words[index + 1].clone()
 }
 
 #[test]
-fn a_leader_that_started_just_now_tells_what_was_before() {
+fn a_restarted_leader_serves_earlier_events() {
     let mut lab = Lab::start(&["--workers", "0"]);
     lab.submit(JobSpec { held: true, ..shell("before", "true") });
     let leader = lab.leader();
@@ -413,8 +413,8 @@ fn a_leader_that_started_just_now_tells_what_was_before() {
         lab.drigs(&["cluster", "transfer-leader", &follower.to_string()]);
         lab.leader() == follower
     });
-    let told = lab.done(&["events"]);
-    assert!(told.contains("SUBMITTED         job 1 (before) of "), "{told}");
+    let events = lab.run_ok(&["events"]);
+    assert!(events.contains("SUBMITTED         job 1 (before) of "), "{events}");
 }
 
 #[test]
@@ -435,18 +435,18 @@ fn a_leader_whose_process_is_gone_is_not_waited_for() {
 }
 
 #[test]
-fn one_that_is_left_alone_says_what_it_knows_and_what_is_missing() {
+fn the_last_controller_reports_its_view_and_the_missing_quorum() {
     let mut lab = Lab::start(&["--workers", "0"]);
-    let says = |lab: &Lab, words: &[&str]| text(&lab.drigs(words));
+    let run = |lab: &Lab, words: &[&str]| text(&lab.drigs(words));
     let submit = ["--deadline", "3s", "submit", "--", "true"];
     let leader = lab.leader();
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
 
     others.iter().for_each(|id| lab.kill(&format!("controller-{id}")));
     wait_until("the leader has lost its quorum", || {
-        says(&lab, &["cluster", "status"]).contains("(no quorum: 1 of 3 voters answer)")
+        run(&lab, &["cluster", "status"]).contains("(no quorum: 1 of 3 voters answer)")
     });
-    wait_until("clients see the lost quorum", || says(&lab, &submit).contains("(no quorum: "));
+    wait_until("clients see the lost quorum", || run(&lab, &submit).contains("(no quorum: "));
 
     let last = format!("controller-{}", others[0]);
     lab.restart(&last);
@@ -458,10 +458,10 @@ fn one_that_is_left_alone_says_what_it_knows_and_what_is_missing() {
         let refused = lab.drigs(&submit);
         refused.status.code() == Some(4) && text(&refused).contains("(no leader: ")
     });
-    let cluster = says(&lab, &["--stale", "cluster", "status"]);
+    let cluster = run(&lab, &["--stale", "cluster", "status"]);
     assert!(cluster.contains(": no leader in term "), "{cluster}");
     assert_eq!(cluster.matches(" no ").count(), 3, "two members are unreachable: {cluster}");
-    let status = says(&lab, &["--stale", "status"]);
+    let status = run(&lab, &["--stale", "status"]);
     assert!(status.contains("1 of 3 reachable, no leader"), "{status}");
 }
 
@@ -474,7 +474,7 @@ fn output_is_followed_through_the_death_of_a_leader_and_of_an_agent() {
         go.display()
     );
     let job = lab.submit(shell("speaks", &script));
-    let mut follower = lab.begin(&["logs", "-f", &job.to_string()]);
+    let mut follower = lab.spawn_cli(&["logs", "-f", &job.to_string()]);
     let mut output = BufReader::new(follower.stdout.take().expect("piped"));
     let mut line_is = |wanted: &str| {
         let mut line = String::new();
@@ -498,7 +498,7 @@ fn output_is_followed_through_the_death_of_a_leader_and_of_an_agent() {
 }
 
 #[test]
-fn all_are_seen_at_once_and_who_hears_no_leader_is_not_well() {
+fn status_lists_all_members_and_health_fails_without_a_leader() {
     let lab = Lab::start(&["--workers", "0", "--lease", "4s"]);
     lab.submit(JobSpec { held: true, ..shell("held", "true") });
     wait_until("all members report the same version and state hash", || {
@@ -534,7 +534,7 @@ fn health(address: &str) -> u16 {
 
 /// The full output exists only on the worker, which never returns.
 #[test]
-fn what_was_printed_last_outlives_its_machine() {
+fn the_log_tail_survives_the_loss_of_its_worker() {
     let mut lab = lab("1");
     lab.wait_for_feature_level();
     let short = lab.submit(shell("short", "echo accuracy 0.93"));
@@ -544,8 +544,8 @@ fn what_was_printed_last_outlives_its_machine() {
     kill_machine(&mut lab, "worker-1");
     let leader = lab.leader();
     lab.kill(&format!("controller-{leader}"));
-    assert_eq!(lab.done(&["logs", &short.to_string()]), "accuracy 0.93\n");
-    let shown = lab.done(&["logs", &long.to_string()]);
+    assert_eq!(lab.run_ok(&["logs", &short.to_string()]), "accuracy 0.93\n");
+    let shown = lab.run_ok(&["logs", &long.to_string()]);
     let (why, end) = shown.split_once('\n').unwrap();
     assert!(why.starts_with("drigs: worker worker-1 has the output"), "{why}");
     assert!(end.lines().count() > 100 && end.ends_with("\n99999\n100000\n"), "{end}");

@@ -35,7 +35,7 @@ impl Daemon {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
-        let Ok(process) = serve(dir.path()) else {
+        let Ok(process) = spawn_dockerd(dir.path()) else {
             crate::skip("there is no dockerd here (apt-get install docker.io busybox-static)");
             return None;
         };
@@ -92,12 +92,12 @@ impl Daemon {
     }
 
     fn restart(&mut self) {
-        self.end();
-        self.process = serve(self.dir.path()).unwrap();
+        self.stop();
+        self.process = spawn_dockerd(self.dir.path()).unwrap();
         wait_until("dockerd answers again", || self.docker(&["version"]).is_some());
     }
 
-    fn end(&mut self) {
+    fn stop(&mut self) {
         if self.process.try_wait().unwrap().is_none() {
             crate::lab::signal(self.process.id(), "TERM");
         }
@@ -107,16 +107,16 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        self.end();
+        self.stop();
     }
 }
 
-fn serve(dir: &Path) -> std::io::Result<Child> {
-    let place = |name: &str| dir.join(name).display().to_string();
+fn spawn_dockerd(dir: &Path) -> std::io::Result<Child> {
+    let path = |name: &str| dir.join(name).display().to_string();
     let log = fs::File::options().create(true).append(true).open(dir.join("log"))?;
     Command::new("dockerd")
-        .args(["--data-root", &place("data"), "--exec-root", &place("exec")])
-        .args(["--pidfile", &place("pid"), "--host", &format!("unix://{}", place("docker.sock"))])
+        .args(["--data-root", &path("data"), "--exec-root", &path("exec")])
+        .args(["--pidfile", &path("pid"), "--host", &format!("unix://{}", path("docker.sock"))])
         .args(["--iptables=false", "--ip6tables=false", "--bridge=none"])
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
@@ -125,7 +125,7 @@ fn serve(dir: &Path) -> std::io::Result<Child> {
 }
 
 /// Returns a job that runs `script` in a container with the lab's directory mounted.
-fn contained(lab: &Lab, script: &str) -> JobSpec {
+fn in_container(lab: &Lab, script: &str) -> JobSpec {
     let dir = lab.dir.path().display().to_string();
     let container = Container {
         image: IMAGE.to_owned(),
@@ -150,7 +150,7 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
         "echo $DRIGS_ATTEMPT_ID $KEY >> '{0}'; while [ ! -e '{0}.go' ]; do sleep 0.1; done; echo done; exit 3",
         file.display()
     );
-    let mut spec = contained(&lab, &script);
+    let mut spec = in_container(&lab, &script);
     spec.env.insert("KEY".to_owned(), "secret".to_owned());
     let job = lab.submit(spec);
     wait_until("the job runs", || lines(&file).len() == 1);
@@ -162,19 +162,19 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
     all.iter().for_each(|name| lab.restart(name));
     lab.wait_for_state(job, TaskState::Failed);
     assert_eq!(lab.task(job, 0).ended.unwrap().exit_code, Some(3));
-    assert_eq!(lab.done(&["logs", &job.to_string()]), "done\n");
+    assert_eq!(lab.run_ok(&["logs", &job.to_string()]), "done\n");
 
     // A cancelled container that ignores SIGTERM is removed after its grace period.
-    let mut spec = contained(&lab, "trap '' TERM; echo up; while true; do sleep 0.1; done");
+    let mut spec = in_container(&lab, "trap '' TERM; echo up; while true; do sleep 0.1; done");
     spec.stop.grace = drigs::model::Millis::from_secs(1);
     let job = lab.submit(spec);
     wait_until("the job runs", || lab.drigs(&["logs", &job.to_string()]).stdout == b"up\n");
-    lab.done(&["cancel", &job.to_string()]);
+    lab.run_ok(&["cancel", &job.to_string()]);
     lab.wait_for_state(job, TaskState::Cancelled);
     assert_eq!(daemon.containers(), 0, "a finished job leaves no container");
 
     // Docker's own error message reaches the user.
-    let mut spec = contained(&lab, "true");
+    let mut spec = in_container(&lab, "true");
     spec.container.as_mut().unwrap().image = "No/Image".to_owned();
     let job = lab.submit(spec);
     lab.wait_for_state(job, TaskState::Failed);
@@ -183,7 +183,7 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
     assert!(ended.message.unwrap().contains("must be lowercase"));
 
     // A missing image with the pull policy `never`.
-    let mut spec = contained(&lab, "true");
+    let mut spec = in_container(&lab, "true");
     let container = spec.container.as_mut().unwrap();
     (container.image, container.pull) = ("not-here".to_owned(), Pull::Never);
     let job = lab.submit(spec);
@@ -191,14 +191,14 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
     assert!(lab.task(job, 0).ended.unwrap().message.unwrap().contains("No such image"));
 
     // Ulimits and the size of /dev/shm.
-    let mut spec = contained(&lab, "ulimit -n; busybox df -m /dev/shm | busybox tail -n 1");
+    let mut spec = in_container(&lab, "ulimit -n; busybox df -m /dev/shm | busybox tail -n 1");
     let container = spec.container.as_mut().unwrap();
     container.shm_size = Some(Bytes::from_mib(96));
     container.ulimits.insert("nofile".to_owned(), 77);
     let job = lab.submit(spec);
     lab.wait_for_state(job, TaskState::Completed);
-    let said = lab.done(&["logs", &job.to_string()]);
-    assert!(said.starts_with("77\n") && said.contains(" 96 "), "{said}");
+    let output = lab.run_ok(&["logs", &job.to_string()]);
+    assert!(output.starts_with("77\n") && output.contains(" 96 "), "{output}");
 
     // All ranks of a node are in one container, where `torchrun` starts them.
     let distribution = Distribution {
@@ -212,12 +212,12 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
     let job = lab.submit(JobSpec {
         backend: Backend::Distributed,
         distribution: Some(Box::new(distribution)),
-        ..contained(&lab, "echo $DRIGS_NODE of $DRIGS_NODES")
+        ..in_container(&lab, "echo $DRIGS_NODE of $DRIGS_NODES")
     });
     lab.wait_for_state(job, TaskState::Completed);
-    let said = lab.done(&["logs", &job.to_string()]);
-    assert!(said.starts_with("--nnodes 1 --node_rank 0 --nproc_per_node 2"), "{said}");
-    assert!(said.ends_with("\n0 of 1\n"), "{said}");
+    let output = lab.run_ok(&["logs", &job.to_string()]);
+    assert!(output.starts_with("--nnodes 1 --node_rank 0 --nproc_per_node 2"), "{output}");
+    assert!(output.ends_with("\n0 of 1\n"), "{output}");
 
     // A daemon restart kills the containers. Their jobs restart without using a retry.
     let file = lab.dir.path().join("again");
@@ -225,7 +225,7 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
         "echo $DRIGS_ATTEMPT_ID >> '{0}'; while [ ! -e '{0}.go' ]; do sleep 0.1; done",
         file.display()
     );
-    let job = lab.submit(JobSpec { retry: Retry::default(), ..contained(&lab, &script) });
+    let job = lab.submit(JobSpec { retry: Retry::default(), ..in_container(&lab, &script) });
     wait_until("the job runs", || lines(&file).len() == 1);
     daemon.restart();
     wait_until("the job runs again", || lines(&file).len() == 2);
@@ -235,19 +235,19 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
     // A container that loses access to its GPUs is recreated, also without using a retry.
     let lost =
         "[ $DRIGS_ATTEMPT = 2 ] || { echo Failed to initialize NVML: Unknown Error; exit 1; }";
-    let job = lab.submit(contained(&lab, lost));
+    let job = lab.submit(in_container(&lab, lost));
     lab.wait_for_state(job, TaskState::Completed);
 
     // Docker reports OOM kills.
-    let hungry = |script: &str| {
-        let mut spec = contained(&lab, script);
+    let submit_limited = |script: &str| {
+        let mut spec = in_container(&lab, script);
         spec.request.memory = Bytes::from_mib(64);
         lab.submit(spec)
     };
-    let job = hungry("busybox tail /dev/zero");
+    let job = submit_limited("busybox tail /dev/zero");
     lab.wait_for_state(job, TaskState::Failed);
     assert_eq!(lab.task(job, 0).ended.unwrap().reason, "OUT_OF_MEMORY_HOST");
-    let job = hungry("busybox tail /dev/zero; exit 0");
+    let job = submit_limited("busybox tail /dev/zero; exit 0");
     lab.wait_for_state(job, TaskState::Completed);
     assert!(lab.task(job, 0).ended.unwrap().message.unwrap().contains("for want of memory"));
 }
@@ -257,19 +257,19 @@ fn a_container_of_a_uid_without_an_account_has_a_name_and_a_home() {
     let Some(daemon) = Daemon::start() else { return };
     let env = [("DOCKER_HOST", &*daemon.host()), ("DRIGS_RUN_AS", "nobody")];
     let lab = Lab::start_with(&["--workers", "1"], &env);
-    let job = lab.submit(contained(
+    let job = lab.submit(in_container(
         &lab,
         "busybox cp /bin/busybox $HOME && $HOME/busybox echo $USER $LOGNAME",
     ));
     lab.wait_for_state(job, TaskState::Completed);
-    assert_eq!(lab.done(&["logs", &job.to_string()]), "nobody nobody\n");
+    assert_eq!(lab.run_ok(&["logs", &job.to_string()]), "nobody nobody\n");
 }
 
 #[test]
 fn a_slow_docker_that_is_installed_later_is_used() {
     let tools = tempfile::tempdir().unwrap();
     let lab = Lab::start_with(&["--workers", "1"], &[("PATH", tools.path().to_str().unwrap())]);
-    let job = lab.submit(contained(&lab, "true"));
+    let job = lab.submit(in_container(&lab, "true"));
     let docker = tools.path().join("docker");
     fs::write(&docker, "#!/bin/sh\ncase $* in *Server.Version*) /bin/sleep 6;; esac\n").unwrap();
     fs::set_permissions(docker, fs::Permissions::from_mode(0o755)).unwrap();
@@ -286,7 +286,7 @@ fn only_a_failure_of_the_daemon_is_the_workers() {
         lab.task(job, 0).ended.unwrap()
     };
 
-    let mut spec = contained(&lab, "true");
+    let mut spec = in_container(&lab, "true");
     spec.container.as_mut().unwrap().image = format!("{}/image", crate::lab::free_address());
     let ended = failure(spec);
     assert_eq!(ended.reason, "START_FAILED");
@@ -294,15 +294,15 @@ fn only_a_failure_of_the_daemon_is_the_workers() {
 
     for code in [1, 125] {
         let script = format!("echo failed to connect to the docker API; exit {code}");
-        let ended = failure(contained(&lab, &script));
+        let ended = failure(in_container(&lab, &script));
         assert_eq!((ended.reason.as_str(), ended.exit_code), ("EXIT", Some(code)));
     }
 
-    daemon.end();
-    let job = lab.submit(contained(&lab, "echo $DRIGS_ATTEMPT"));
+    daemon.stop();
+    let job = lab.submit(in_container(&lab, "echo $DRIGS_ATTEMPT"));
     wait_until("the worker notices", || lab.log("worker-1").contains("cannot use Docker"));
     lab.wait_for_state(lab.submit(shell("native", "true")), TaskState::Completed);
     daemon.restart();
     lab.wait_for_state(job, TaskState::Completed);
-    assert!(lab.done(&["logs", &job.to_string()]).trim().parse::<u32>().unwrap() > 1);
+    assert!(lab.run_ok(&["logs", &job.to_string()]).trim().parse::<u32>().unwrap() > 1);
 }

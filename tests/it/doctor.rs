@@ -137,7 +137,7 @@ fn controllers_and_the_worker_are_checked() {
         text(&machine.run(&format!("\"$0\" doctor {flags}-wrong")))
             .contains("fix: set DRIGS_TOKEN_FILE")
     );
-    lab.done(&["worker", "drain", "worker-1"]);
+    lab.run_ok(&["worker", "drain", "worker-1"]);
     shows("worker", "exit 0\nwarning: worker-1 is DRAINED");
     lab.kill("controller-1");
     shows("controllers", "exit 0\nwarning: 2 of 3 reachable");

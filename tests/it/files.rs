@@ -8,24 +8,24 @@ use crate::lab::{Lab, text};
 
 /// Between submission and start, the files exist only on the controllers' disks.
 #[test]
-fn a_job_runs_in_a_copy_of_what_it_brought() {
+fn a_job_runs_in_a_copy_of_its_uploaded_files() {
     let mut lab = Lab::start(&["--workers", "1"]);
     let project = lab.dir.path().join("project");
     fs::create_dir(&project).expect("a directory");
     fs::write(project.join("word"), "as it was\n").expect("a file");
-    let place = project.display().to_string();
+    let path = project.display().to_string();
     let script = "cat project/word; echo new > project/word; pwd";
-    let words = ["submit", "--parsable", "--hold", "--files", &place, "--", "sh", "-c", script];
-    let id = lab.done(&words).trim().to_owned();
+    let words = ["submit", "--parsable", "--hold", "--files", &path, "--", "sh", "-c", script];
+    let id = lab.run_ok(&words).trim().to_owned();
     fs::write(project.join("word"), "edited\n").expect("a file");
 
     let controllers = ["controller-1", "controller-2", "controller-3"];
     controllers.iter().for_each(|name| lab.kill(name));
     controllers.iter().for_each(|name| lab.restart(name));
     lab.leader();
-    lab.done(&["release", &id]);
+    lab.run_ok(&["release", &id]);
     lab.wait_for_state(id.parse().expect("an id"), TaskState::Completed);
-    let printed = lab.done(&["logs", &id]);
+    let printed = lab.run_ok(&["logs", &id]);
     assert!(printed.starts_with("as it was\n/"), "{printed}");
     assert!(printed.contains(&format!("/attempts/{id}.0.1/files")), "{printed}");
     assert_eq!(fs::read_to_string(project.join("word")).expect("the entry exists"), "edited\n");

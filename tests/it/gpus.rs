@@ -24,11 +24,11 @@ struct Driver {
     dir: PathBuf,
 }
 
-const FOR_EVER: u64 = 3_600_000;
+const FOREVER_MS: u64 = 3_600_000;
 
 impl Driver {
-    fn of(lab: &Lab, worker: &str) -> Driver {
-        Driver { dir: lab.place().join(worker).join("nvml") }
+    fn for_worker(lab: &Lab, worker: &str) -> Driver {
+        Driver { dir: lab.lab_dir().join(worker).join("nvml") }
     }
 
     fn change(&self, change: impl FnOnce(&mut Value)) {
@@ -45,12 +45,12 @@ impl Driver {
     }
 
     /// Returns a shell command that holds `memory` of the job's GPU until the shell exits.
-    fn take(&self, memory: Bytes) -> String {
-        let place = self.dir.join("procs").display().to_string();
-        format!("echo $NVIDIA_VISIBLE_DEVICES {} > '{place}'/$$", memory.0)
+    fn allocate(&self, memory: Bytes) -> String {
+        let path = self.dir.join("procs").display().to_string();
+        format!("echo $NVIDIA_VISIBLE_DEVICES {} > '{path}'/$$", memory.0)
     }
 
-    fn heal(&self) {
+    fn clear_faults(&self) {
         self.change(|state| state["faults"] = json!({}));
     }
 }
@@ -93,7 +93,7 @@ fn sharing(name: &str, memory: Bytes, script: &str) -> JobSpec {
 }
 
 /// Starts a lab with the given GPUs and waits for the current feature level.
-fn lab_of(gpus: &str) -> Lab {
+fn lab_with_gpus(gpus: &str) -> Lab {
     let lab = Lab::start(&["--workers", "1", "--fake-nvml", "--gpus", gpus]);
     lab.wait_for_feature_level();
     lab
@@ -102,7 +102,7 @@ fn lab_of(gpus: &str) -> Lab {
 const OUT_OF_VRAM: &str = "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB.";
 
 /// Runs a CPU job to completion, which proves that the scheduler has considered all earlier jobs.
-fn let_others_pass(lab: &Lab) {
+fn wait_for_scheduling(lab: &Lab) {
     let job = lab.submit(shell("passing", "true"));
     lab.wait_for_state(job, TaskState::Completed);
 }
@@ -114,20 +114,20 @@ fn state(lab: &Lab, job: JobId) -> TaskState {
 #[test]
 fn report_17_a_driver_that_hangs_stops_no_heartbeat_and_no_job_and_gets_no_new_one() {
     let lab = lab();
-    let driver = Driver::of(&lab, "worker-1");
+    let driver = Driver::for_worker(&lab, "worker-1");
     let running = lab.submit(with_gpu("running", "exec sleep 600"));
     lab.wait_for_state(running, TaskState::Running);
 
-    driver.fault("nvmlDeviceGetMemoryInfo_v2", json!({ "hang_ms": FOR_EVER }));
+    driver.fault("nvmlDeviceGetMemoryInfo_v2", json!({ "hang_ms": FOREVER_MS }));
     wait_until("no GPU is offered", || gpus(&lab).iter().all(|gpu| gpu.state == "QUARANTINED"));
     assert_eq!(gpus(&lab)[0].reason.as_deref(), Some("the NVIDIA driver does not answer"));
     let waiting = lab.submit(with_gpu("waiting", "true"));
-    let_others_pass(&lab);
+    wait_for_scheduling(&lab);
     assert_eq!(state(&lab, waiting), TaskState::Queued);
     assert_eq!(lab.worker("worker-1").status, "READY");
     assert_eq!((state(&lab, running), lab.task(running, 0).attempt), (TaskState::Running, 1));
 
-    driver.heal();
+    driver.clear_faults();
     lab.wait_for_state(waiting, TaskState::Completed);
     assert_eq!((state(&lab, running), lab.task(running, 0).attempt), (TaskState::Running, 1));
 }
@@ -135,13 +135,13 @@ fn report_17_a_driver_that_hangs_stops_no_heartbeat_and_no_job_and_gets_no_new_o
 #[test]
 fn report_18_20_21_an_agent_that_starts_without_its_driver_keeps_jobs_and_gpus() {
     let mut lab = lab();
-    let driver = Driver::of(&lab, "worker-1");
+    let driver = Driver::for_worker(&lab, "worker-1");
     let running = lab.submit(with_gpu("running", "exec sleep 600"));
     lab.wait_for_state(running, TaskState::Running);
     let held = gpus(&lab);
     let upgraded = json!({ "code": 18 });
     for (fault, reason) in
-        [(upgraded, "restart the machine"), (json!({ "hang_ms": FOR_EVER }), "driver")]
+        [(upgraded, "restart the machine"), (json!({ "hang_ms": FOREVER_MS }), "driver")]
     {
         lab.kill("worker-1");
         driver.fault("nvmlInit_v2", fault);
@@ -152,7 +152,7 @@ fn report_18_20_21_an_agent_that_starts_without_its_driver_keeps_jobs_and_gpus()
         });
         let shown = gpus(&lab);
         assert!(shown.iter().map(|gpu| &gpu.held_by).eq(held.iter().map(|gpu| &gpu.held_by)));
-        let_others_pass(&lab);
+        wait_for_scheduling(&lab);
         assert_eq!((state(&lab, running), lab.task(running, 0).attempt), (TaskState::Running, 1));
     }
 }
@@ -165,7 +165,7 @@ fn report_13_a_job_whose_gpu_is_lost_is_not_to_blame() {
     let job = lab.submit(with_gpu("unlucky", &script));
     lab.wait_for_state(job, TaskState::Running);
     let lost = lab.task(job, 0).gpus;
-    Driver::of(&lab, "worker-1").change(|state| {
+    Driver::for_worker(&lab, "worker-1").change(|state| {
         let mut gpus = state["gpus"].as_array_mut().unwrap().iter_mut();
         gpus.find(|gpu| gpu["uuid"] == lost[0].as_str()).unwrap()["lost"] = true.into();
     });
@@ -180,15 +180,15 @@ fn report_13_a_job_whose_gpu_is_lost_is_not_to_blame() {
 }
 
 #[test]
-fn vram_of_strangers_is_left_to_them() {
+fn vram_used_by_foreign_processes_is_not_allocated() {
     let lab = lab();
-    let driver = Driver::of(&lab, "worker-1");
-    let stranger = driver.dir.join("procs").join(std::process::id().to_string());
-    fs::write(&stranger, format!("0 {}", Bytes::from_gib(10).0)).unwrap();
+    let driver = Driver::for_worker(&lab, "worker-1");
+    let foreign = driver.dir.join("procs").join(std::process::id().to_string());
+    fs::write(&foreign, format!("0 {}", Bytes::from_gib(10).0)).unwrap();
     wait_until("the foreign process is seen", || {
         gpus(&lab)[0].foreign_memory_bytes == Some(Bytes::from_gib(10))
     });
-    let shown = lab.done(&["gpus", "-o", "wide"]);
+    let shown = lab.run_ok(&["gpus", "-o", "wide"]);
     assert!(shown.contains("30°C") && shown.contains("50W"), "{shown}");
 
     let script =
@@ -200,9 +200,9 @@ fn vram_of_strangers_is_left_to_them() {
         gpus(&lab)[1].used_memory_bytes == Some(Bytes::from_gib(4))
     });
     assert_eq!(gpus(&lab)[1].foreign_memory_bytes, Some(Bytes(0)), "the job's VRAM is not foreign");
-    let_others_pass(&lab);
+    wait_for_scheduling(&lab);
     assert_eq!(state(&lab, jobs[1]), TaskState::Queued);
-    fs::remove_file(stranger).unwrap();
+    fs::remove_file(foreign).unwrap();
     lab.wait_for_state(jobs[1], TaskState::Completed);
 }
 
@@ -212,10 +212,10 @@ fn report_19_35_36_gpus_that_come_while_the_worker_runs_are_offered_and_one_that
     let lab = lab();
     let slice =
         |uuid: &str| json!({ "uuid": uuid, "name": "A100 MIG 1g.5gb", "memory": 5u64 << 30 });
-    Driver::of(&lab, "worker-1").change(|state| {
+    Driver::for_worker(&lab, "worker-1").change(|state| {
         let sliced = json!({ "uuid": "GPU-a", "mig": [null, slice("MIG-a")] });
         state["gpus"] = json!([sliced, { "uuid": "GPU-b" }, { "uuid": "GPU-c" }]);
-        let hangs = json!({ "gpus": [2], "hang_ms": FOR_EVER });
+        let hangs = json!({ "gpus": [2], "hang_ms": FOREVER_MS });
         state["faults"] = json!({ "nvmlDeviceGetHandleByIndex_v2": hangs });
     });
     let offered =
@@ -234,9 +234,9 @@ fn report_19_35_36_gpus_that_come_while_the_worker_runs_are_offered_and_one_that
 
 /// After a MIG change, the new devices may overlap VRAM that the job still uses.
 #[test]
-fn a_card_that_is_divided_anew_under_a_job_is_kept_back_until_that_is_over() {
-    let lab = lab_of("simulated:1xT4");
-    let driver = Driver::of(&lab, "worker-1");
+fn a_gpu_repartitioned_under_a_job_is_withheld_until_the_job_ends() {
+    let lab = lab_with_gpus("simulated:1xT4");
+    let driver = Driver::for_worker(&lab, "worker-1");
     let slice = |uuid: &str| json!({ "uuid": uuid, "name": "T4 MIG", "memory": 5u64 << 30 });
     for slices in [json!([slice("MIG-a"), slice("MIG-b")]), Value::Null] {
         let first = lab.submit(with_gpu("first", "exec sleep 600"));
@@ -247,49 +247,49 @@ fn a_card_that_is_divided_anew_under_a_job_is_kept_back_until_that_is_over() {
             gpus(&lab).iter().all(|gpu| !held.contains(&gpu.uuid))
         });
         let why = format!("changed while {first}.0.1 ran on it");
-        let is_kept = |gpu: &GpuView| gpu.reason.as_ref().is_some_and(|it| it.contains(&why));
+        let is_withheld = |gpu: &GpuView| gpu.reason.as_ref().is_some_and(|it| it.contains(&why));
         let shown = gpus(&lab);
-        assert!(shown.iter().all(is_kept), "{shown:?}");
+        assert!(shown.iter().all(is_withheld), "{shown:?}");
         let next = lab.submit(with_gpu("next", "true"));
-        let_others_pass(&lab);
+        wait_for_scheduling(&lab);
         assert_eq!(state(&lab, next), TaskState::Queued);
-        lab.done(&["cancel", &first.to_string()]);
+        lab.run_ok(&["cancel", &first.to_string()]);
         lab.wait_for_state(next, TaskState::Completed);
     }
 }
 
 #[test]
-fn report_23_24_26_leftovers_are_swept_strangers_named_and_memory_of_nobody_is_not_free() {
+fn report_23_24_26_sweep_kills_leftovers_and_leaked_vram_quarantines() {
     let lab = lab();
-    let dir = lab.place().join("worker-1");
+    let dir = lab.lab_dir().join("worker-1");
     let job = lab.submit(shell("over", "exit 3"));
     lab.wait_for_state(job, TaskState::Failed);
     let attempt = format!("{job}.0.1");
-    let record = ["attempts", "finished"].map(|place| dir.join(place).join(&attempt));
+    let record = ["attempts", "finished"].map(|path| dir.join(path).join(&attempt));
     let record = record.iter().find_map(|it| fs::read(it.join("launch.json")).ok()).unwrap();
     let record: Value = serde_json::from_slice(&record).unwrap();
-    let place = dir.display().to_string();
+    let path = dir.display().to_string();
     let sweep =
-        |more: &[&str]| lab.done(&[&["worker", "sweep", "--data-dir", &place], more].concat());
+        |more: &[&str]| lab.run_ok(&[&["worker", "sweep", "--data-dir", &path], more].concat());
     assert!(sweep(&[]).contains("nothing is left of jobs that are over"));
     let sleeper = |nonce: &str| {
         let mut command = Command::new("sleep");
         command.arg("600").env("DRIGS_ATTEMPT_ID", &attempt).env("DRIGS_ATTEMPT_NONCE", nonce);
         command.spawn().unwrap()
     };
-    let mut left = sleeper(record["launch"]["nonce"].as_str().unwrap());
+    let mut leftover = sleeper(record["launch"]["nonce"].as_str().unwrap());
     let mut other = sleeper("of another cluster");
-    let driver = Driver::of(&lab, "worker-1");
+    let driver = Driver::for_worker(&lab, "worker-1");
     fs::write(driver.dir.join("procs").join(std::process::id().to_string()), "0 1073741824")
         .unwrap();
 
-    let named = format!("{attempt} is over, and has left sleep (pid {})", left.id());
+    let named = format!("{attempt} is over, and has left sleep (pid {})", leftover.id());
     wait_until("the sweep lists the leftover process", || sweep(&["--dry-run"]).contains(&named));
     assert!(sweep(&["--dry-run"]).contains("has 1G of GPU-"), "the foreign process is listed");
-    assert!(left.try_wait().unwrap().is_none(), "a dry run kills nothing");
-    let gone = left.id();
+    assert!(leftover.try_wait().unwrap().is_none(), "a dry run kills nothing");
+    let gone = leftover.id();
     // The test is the parent of the process and must reap it.
-    let waiting = std::thread::spawn(move || left.wait().unwrap());
+    let waiting = std::thread::spawn(move || leftover.wait().unwrap());
     sweep(&[]);
     assert!(!waiting.join().unwrap().success());
     assert!(other.try_wait().unwrap().is_none(), "another cluster's process survives");
@@ -307,39 +307,39 @@ fn report_23_24_26_leftovers_are_swept_strangers_named_and_memory_of_nobody_is_n
 }
 
 #[test]
-fn who_takes_more_vram_than_its_share_is_ended_and_a_neighbour_goes_on() {
-    let lab = lab_of("simulated:1xT4");
-    let driver = Driver::of(&lab, "worker-1");
-    let run = |memory| format!("{}; exec sleep 600", driver.take(Bytes::from_gib(memory)));
-    let calm = lab.submit(sharing("calm", Bytes::from_gib(8), &run(3)));
-    lab.wait_for_state(calm, TaskState::Running);
+fn only_the_job_that_exceeds_its_vram_share_is_killed() {
+    let lab = lab_with_gpus("simulated:1xT4");
+    let driver = Driver::for_worker(&lab, "worker-1");
+    let run = |memory| format!("{}; exec sleep 600", driver.allocate(Bytes::from_gib(memory)));
+    let compliant = lab.submit(sharing("calm", Bytes::from_gib(8), &run(3)));
+    lab.wait_for_state(compliant, TaskState::Running);
     let greedy = lab.submit(sharing("greedy", Bytes::from_gib(4), &run(12)));
     lab.wait_for_state(greedy, TaskState::Failed);
     let ended = lab.task(greedy, 0).ended.unwrap();
     assert_eq!(ended.reason, "VRAM_LIMIT");
-    let (said, why) = (lab.done(&["logs", &greedy.to_string()]), ended.message.unwrap());
+    let (log, why) = (lab.run_ok(&["logs", &greedy.to_string()]), ended.message.unwrap());
     assert!(why.starts_with("it used 12G of VRAM on GPU-"), "{why}");
-    assert!(said.contains(&format!("drigs: this job is ended: {why}")), "{said}");
-    assert_eq!((state(&lab, calm), lab.task(calm, 0).attempt), (TaskState::Running, 1));
+    assert!(log.contains(&format!("drigs: this job is ended: {why}")), "{log}");
+    assert_eq!((state(&lab, compliant), lab.task(compliant, 0).attempt), (TaskState::Running, 1));
 }
 
 #[test]
-fn report_38_39_where_the_driver_does_not_tell_vram_nobody_is_judged_and_people_are_told() {
-    let lab = lab_of("simulated:1xT4");
-    let driver = Driver::of(&lab, "worker-1");
-    let run = format!("{}; exec sleep 600", driver.take(Bytes::from_gib(12)));
+fn report_38_39_shares_are_unenforced_without_per_process_vram() {
+    let lab = lab_with_gpus("simulated:1xT4");
+    let driver = Driver::for_worker(&lab, "worker-1");
+    let run = format!("{}; exec sleep 600", driver.allocate(Bytes::from_gib(12)));
     assert_eq!(gpus(&lab)[0].vram_guard.as_deref(), Some("ENFORCED"));
     // Some drivers report more VRAM for a process than the card has, or no value.
     for memory in [json!(17_000u64 << 30), Value::Null] {
         let odd = json!({ "pid": 4_000_000, "memory": memory, "ghost": true });
         driver.change(|state| state["gpus"][0]["processes"] = json!([odd]));
         wait_until("the guard is shown as unenforced", || {
-            lab.done(&["gpus"]).contains("UNENFORCED")
+            lab.run_ok(&["gpus"]).contains("UNENFORCED")
         });
     }
     let job = lab.submit(sharing("greedy", Bytes::from_gib(4), &run));
     lab.wait_for_state(job, TaskState::Running);
-    let shown = lab.done(&["inspect", &job.to_string()]);
+    let shown = lab.run_ok(&["inspect", &job.to_string()]);
     assert!(shown.contains("UNENFORCED on worker-1 gpu-0: nobody is held to a share"), "{shown}");
     wait_until("the job's VRAM use is seen", || {
         gpus(&lab)[0].used_memory_bytes >= Some(Bytes::from_gib(12))
@@ -352,19 +352,19 @@ fn report_38_39_where_the_driver_does_not_tell_vram_nobody_is_judged_and_people_
 }
 
 #[test]
-fn report_54_who_is_to_blame_for_too_little_vram_decides_what_is_done() {
-    let lab = lab_of("simulated:2xT4");
-    let driver = Driver::of(&lab, "worker-1");
+fn report_54_gpu_oom_handling_depends_on_its_cause() {
+    let lab = lab_with_gpus("simulated:2xT4");
+    let driver = Driver::for_worker(&lab, "worker-1");
     let stop = lab.dir.path().join("stop");
     // The job's second attempt succeeds.
-    let failing = |take: &str, words: &str| {
+    let failing = |allocate: &str, words: &str| {
         let wait = format!("while ! [ -e '{}' ]; do sleep 0.05; done", stop.display());
-        format!("[ $DRIGS_ATTEMPT = 2 ] && exit 0; {take}; {wait}; echo '{words}'; exit 1")
+        format!("[ $DRIGS_ATTEMPT = 2 ] && exit 0; {allocate}; {wait}; echo '{words}'; exit 1")
     };
     let retry = |max| Retry { max, vram_percent: Some(150), ..Retry::default() };
 
     // The job fills the GPU itself, so the cuBLAS error means out of memory. No larger GPU exists.
-    let full = driver.take(Bytes::from_mib(14_700));
+    let full = driver.allocate(Bytes::from_mib(14_700));
     let masked = "CUDA error: CUBLAS_STATUS_NOT_INITIALIZED when calling `cublasCreate(handle)`";
     let own = lab.submit(JobSpec { retry: retry(1), ..with_gpu("own", &failing(&full, masked)) });
     lab.wait_for_state(own, TaskState::Running);
@@ -388,9 +388,9 @@ fn report_54_who_is_to_blame_for_too_little_vram_decides_what_is_done() {
     fs::remove_file(&stop).unwrap();
     let victim = lab.submit(with_gpu("victim", &script));
     lab.wait_for_state(victim, TaskState::Running);
-    let stranger = driver.dir.join("procs").join(std::process::id().to_string());
+    let foreign = driver.dir.join("procs").join(std::process::id().to_string());
     let gpu = &lab.task(victim, 0).gpus[0];
-    fs::write(stranger, format!("{gpu} {}", Bytes::from_gib(10).0)).unwrap();
+    fs::write(foreign, format!("{gpu} {}", Bytes::from_gib(10).0)).unwrap();
     fs::write(&stop, "").unwrap();
     lab.wait_for_state(victim, TaskState::Completed);
     assert_eq!(lab.task(victim, 0).attempt, 2);
@@ -405,7 +405,7 @@ fn report_25_42_a_gpu_in_which_a_killed_process_hangs_gets_no_work() {
         return;
     }
     let lab = lab();
-    let driver = Driver::of(&lab, "worker-1");
+    let driver = Driver::for_worker(&lab, "worker-1");
     let mut hung = Command::new("sleep").arg("600").spawn().unwrap();
     fs::write(driver.dir.join("procs").join(hung.id().to_string()), "0 1073741824").unwrap();
     put("cgroup.procs", &hung.id().to_string()).unwrap();
@@ -422,15 +422,15 @@ fn report_25_42_a_gpu_in_which_a_killed_process_hangs_gets_no_work() {
 /// The agent, launcher and shim are killed, and a process that ignores signals keeps its VRAM.
 #[test]
 fn a_zombie_with_vram_is_ended_soon_after_its_agent_is_back() {
-    let mut lab = lab_of("simulated:1xT4");
-    let driver = Driver::of(&lab, "worker-1");
+    let mut lab = lab_with_gpus("simulated:1xT4");
+    let driver = Driver::for_worker(&lab, "worker-1");
     let [file, script] = ["zombie", "zombie.sh"].map(|name| lab.dir.path().join(name));
-    let take = driver.take(Bytes::from_gib(10));
-    let lines_of_it = format!(
-        "trap '' TERM HUP INT\n{take}\necho $$ > '{}'\nwhile :; do sleep 1; done\n",
+    let allocate = driver.allocate(Bytes::from_gib(10));
+    let source = format!(
+        "trap '' TERM HUP INT\n{allocate}\necho $$ > '{}'\nwhile :; do sleep 1; done\n",
         file.display()
     );
-    fs::write(&script, lines_of_it).unwrap();
+    fs::write(&script, source).unwrap();
     // The job's second attempt exits at once.
     let run = format!("[ $DRIGS_ATTEMPT = 2 ] || setsid sh '{}' & wait", script.display());
     let first = lab.submit(with_gpu("first", &run));
@@ -441,52 +441,52 @@ fn a_zombie_with_vram_is_ended_soon_after_its_agent_is_back() {
     let next = lab.submit(with_gpu("next", "true"));
 
     lab.kill("worker-1");
-    let home = lab.place().join("worker-1");
+    let home = lab.lab_dir().join("worker-1");
     let supervisors = || processes().filter(|(_, _, cwd)| *cwd == home).map(|(pid, ..)| pid);
     supervisors().for_each(|pid| signal(pid, "KILL"));
     wait_until("the launcher and shim have exited", || supervisors().all(|pid| !alive(pid)));
     assert!(alive(zombie));
     // This process has the same directory and attempt id, but no nonce, so it must survive.
-    let mut stranger = Command::new("sleep");
-    stranger.arg("600").current_dir(&home).env("DRIGS_ATTEMPT_ID", format!("{first}.0.1"));
-    let mut stranger = stranger.spawn().unwrap();
+    let mut foreign = Command::new("sleep");
+    foreign.arg("600").current_dir(&home).env("DRIGS_ATTEMPT_ID", format!("{first}.0.1"));
+    let mut foreign = foreign.spawn().unwrap();
 
     let back = Instant::now();
     lab.restart("worker-1");
     wait_until("the leftover process is killed", || !alive(zombie));
     assert!(back.elapsed() < Duration::from_secs(15), "after {:?}", back.elapsed());
     lab.wait_for_state(next, TaskState::Completed);
-    assert!(stranger.try_wait().unwrap().is_none());
-    stranger.kill().unwrap();
-    stranger.wait().unwrap();
+    assert!(foreign.try_wait().unwrap().is_none());
+    foreign.kill().unwrap();
+    foreign.wait().unwrap();
 }
 
 /// Processes can outlive their job when Docker has removed their container.
 #[test]
-fn whoever_keeps_vram_of_a_job_that_is_over_is_ended_by_itself() {
-    let lab = lab_of("simulated:1xT4");
-    let driver = Driver::of(&lab, "worker-1");
-    let word = lab.dir.path().join("word");
+fn a_leftover_process_that_holds_vram_is_killed() {
+    let lab = lab_with_gpus("simulated:1xT4");
+    let driver = Driver::for_worker(&lab, "worker-1");
+    let nonce_file = lab.dir.path().join("word");
     let job =
-        lab.submit(shell("over", &format!("echo $DRIGS_ATTEMPT_NONCE > '{}'", word.display())));
+        lab.submit(shell("over", &format!("echo $DRIGS_ATTEMPT_NONCE > '{}'", nonce_file.display())));
     lab.wait_for_state(job, TaskState::Completed);
-    let script = format!("{}; while :; do sleep 1; done", driver.take(Bytes::from_gib(10)));
-    let mut left = Command::new("sh");
-    left.args(["-c", &script]).env("NVIDIA_VISIBLE_DEVICES", gpus(&lab)[0].uuid.as_str());
-    left.env("DRIGS_ATTEMPT_ID", format!("{job}.0.1")).env("DRIGS_ATTEMPT_NONCE", &lines(&word)[0]);
-    let mut left = left.spawn().unwrap();
+    let script = format!("{}; while :; do sleep 1; done", driver.allocate(Bytes::from_gib(10)));
+    let mut leftover = Command::new("sh");
+    leftover.args(["-c", &script]).env("NVIDIA_VISIBLE_DEVICES", gpus(&lab)[0].uuid.as_str());
+    leftover.env("DRIGS_ATTEMPT_ID", format!("{job}.0.1")).env("DRIGS_ATTEMPT_NONCE", &lines(&nonce_file)[0]);
+    let mut leftover = leftover.spawn().unwrap();
     let began = Instant::now();
     let next = lab.submit(with_gpu("next", "true"));
-    wait_until("the leftover process is killed", || left.try_wait().unwrap().is_some());
+    wait_until("the leftover process is killed", || leftover.try_wait().unwrap().is_some());
     assert!(began.elapsed() < Duration::from_secs(20), "after {:?}", began.elapsed());
     lab.wait_for_state(next, TaskState::Completed);
 }
 
 /// No GPU of this lab was ever used, so the driver has never listed a process.
 #[test]
-fn vram_that_nobody_is_named_for_is_not_free_and_explain_says_so() {
+fn unattributed_vram_is_not_free_and_explain_shows_it() {
     let lab = lab();
-    let driver = Driver::of(&lab, "worker-1");
+    let driver = Driver::for_worker(&lab, "worker-1");
     let leak = |memory: Bytes| driver.change(|state| state["gpus"][1]["leaked"] = memory.0.into());
     leak(Bytes::from_gib(14));
     wait_until("the VRAM counts as foreign", || {
@@ -497,32 +497,32 @@ fn vram_that_nobody_is_named_for_is_not_free_and_explain_says_so() {
     let mut pair = with_gpu("pair", "true");
     pair.request.gpus.count = 2;
     let pair = lab.submit(pair);
-    let_others_pass(&lab);
+    wait_for_scheduling(&lab);
     assert_eq!(state(&lab, pair), TaskState::Queued);
-    let told = lab.done(&["explain", &pair.to_string()]);
-    assert!(told.contains("14G of gpu-1 on worker-1 is in use by others than jobs"), "{told}");
+    let explanation = lab.run_ok(&["explain", &pair.to_string()]);
+    assert!(explanation.contains("14G of gpu-1 on worker-1 is in use by others than jobs"), "{explanation}");
     leak(Bytes(0));
     lab.wait_for_state(pair, TaskState::Completed);
 }
 
 #[test]
-fn a_driver_that_hangs_costs_all_gpus_at_once_and_a_gpu_that_hangs_only_itself() {
+fn a_hung_driver_quarantines_all_gpus_and_a_hung_gpu_only_itself() {
     let lab = Lab::start(&["--workers", "1", "--fake-nvml", "--gpus", "simulated:4xT4"]);
-    let driver = Driver::of(&lab, "worker-1");
+    let driver = Driver::for_worker(&lab, "worker-1");
     let offered = || gpus(&lab).iter().map(|gpu| gpu.state == "HEALTHY").collect::<Vec<_>>();
     assert_eq!(offered(), [true; 4]);
     let hang = |fault| driver.fault("nvmlDeviceGetMemoryInfo_v2", fault);
-    hang(json!({ "hang_ms": FOR_EVER }));
+    hang(json!({ "hang_ms": FOREVER_MS }));
     let mut seen = Vec::new();
     wait_until("the hang is detected", || {
         seen = offered();
         seen != [true; 4]
     });
     assert_eq!(seen, [false; 4]);
-    driver.heal();
+    driver.clear_faults();
     wait_until("all GPUs are offered again", || offered() == [true; 4]);
 
-    hang(json!({ "gpus": [2], "hang_ms": FOR_EVER }));
+    hang(json!({ "gpus": [2], "hang_ms": FOREVER_MS }));
     wait_until("only the hung GPU is quarantined", || offered() == [true, true, false, true]);
     // Retrying the hung GPU must not delay polling of the others.
     for temperature in 40..50 {
@@ -532,6 +532,6 @@ fn a_driver_that_hangs_costs_all_gpus_at_once_and_a_gpu_that_hangs_only_itself()
         });
         assert_eq!(offered(), [true, true, false, true]);
     }
-    driver.heal();
+    driver.clear_faults();
     wait_until("the GPU is healthy again", || offered() == [true; 4]);
 }

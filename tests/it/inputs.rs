@@ -141,7 +141,7 @@ fn an_entrypoint_string_runs_all_its_commands_and_a_list_never_uses_a_shell() {
     let file = lab.dir.path().join("job.yaml");
     for ((text, output, state), first_id) in cases.into_iter().zip((1..).step_by(2)) {
         fs::write(&file, text).unwrap();
-        lab.done(&["submit", file.to_str().unwrap()]);
+        lab.run_ok(&["submit", file.to_str().unwrap()]);
         ureq::post(url(&lab, "/v1/jobs"))
             .header("x-api-key", &lab.token)
             .content_type("application/yaml")
@@ -149,11 +149,11 @@ fn an_entrypoint_string_runs_all_its_commands_and_a_list_never_uses_a_shell() {
             .unwrap();
         for id in [JobId(first_id), JobId(first_id + 1)] {
             lab.wait_for_state(id, state);
-            assert_eq!(lab.done(&["logs", &id.to_string()]), output, "{text}");
+            assert_eq!(lab.run_ok(&["logs", &id.to_string()]), output, "{text}");
             assert_eq!(lab.job(id).job.name, "echo");
         }
     }
-    let shown = lab.done(&["inspect", "1"]);
+    let shown = lab.run_ok(&["inspect", "1"]);
     assert!(
         shown.contains("Command      echo one && echo two\n") && shown.contains("Umask"),
         "{shown}"
@@ -167,21 +167,21 @@ fn the_command_line_reads_utf16_and_prints_unambiguous_values() {
     let file = lab.dir.path().join("trace.CSV");
     let [clean, saved_by_excel] = [TRACE.into(), utf16(TRACE)].map(|bytes| {
         fs::write(&file, bytes).unwrap();
-        lab.done(&["simulate", file.to_str().unwrap(), "--cluster", "1x4xV100"])
+        lab.run_ok(&["simulate", file.to_str().unwrap(), "--cluster", "1x4xV100"])
     });
     assert_eq!(saved_by_excel, clean);
 
-    lab.done(&["submit", "-W", "-J", "=1+1", "--", "true"]);
+    lab.run_ok(&["submit", "-W", "-J", "=1+1", "--", "true"]);
     for command in [&["jobs", "-a", "-o", "csv"][..], &["usage", "--by", "name", "-o", "csv"]] {
-        let csv = lab.done(command);
+        let csv = lab.run_ok(command);
         assert!(csv.contains("'=1+1,"), "{csv}");
     }
 
     let next_year = jiff::Timestamp::now() + jiff::SignedDuration::from_hours(370 * 24);
     let start = next_year.strftime("%Y-%m-%d 14:30").to_string();
-    lab.done(&["submit", "--begin", &start, "--", "true"]);
+    lab.run_ok(&["submit", "--begin", &start, "--", "true"]);
     lab.wait_for_feature_level();
-    lab.done(&[
+    lab.run_ok(&[
         "reserve",
         "demo",
         "--workers",
@@ -193,7 +193,7 @@ fn the_command_line_reads_utf16_and_prints_unambiguous_values() {
         "--for",
         "2h",
     ]);
-    for shown in [lab.done(&["inspect", "2"]), lab.done(&["reservations"])] {
+    for shown in [lab.run_ok(&["inspect", "2"]), lab.run_ok(&["reservations"])] {
         assert!(shown.contains(&start), "{shown}");
     }
 

@@ -52,10 +52,10 @@ impl Lab {
     /// Like [`Lab::start`], with environment variables for all processes.
     pub fn start_with(flags: &[&str], env: &[(&str, &str)]) -> Lab {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let place = dir.path().join("lab");
+        let lab_dir = dir.path().join("lab");
         let output = Command::new(DRIGS)
             .args(["lab", "--detach", "--dir"])
-            .arg(&place)
+            .arg(&lab_dir)
             .args(flags)
             .envs(env.iter().copied())
             .stdin(Stdio::null())
@@ -64,7 +64,7 @@ impl Lab {
         let own = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let own: Vec<(String, String)> = own.collect();
         assert!(output.status.success(), "the lab did not start:\n{}", text(&output));
-        let env = fs::read_to_string(place.join("lab.env")).expect("lab.env");
+        let env = fs::read_to_string(lab_dir.join("lab.env")).expect("lab.env");
         let value = |key: &str| {
             let line = env.lines().find(|line| line.contains(key)).expect("lab.env names it");
             line.split_once('=').expect("KEY=VALUE").1.to_owned()
@@ -92,18 +92,18 @@ impl Lab {
             runtime,
             restarted: BTreeMap::new(),
         };
-        for (name, pid) in lab.recorded() {
+        for (name, pid) in lab.recorded_pids() {
             lab.commands.insert(name, command_line(pid));
         }
         lab
     }
 
-    pub fn place(&self) -> PathBuf {
+    pub fn lab_dir(&self) -> PathBuf {
         self.dir.path().join("lab")
     }
 
-    fn recorded(&self) -> BTreeMap<String, u32> {
-        let json = fs::read_to_string(self.place().join("pids.json")).expect("pids.json");
+    fn recorded_pids(&self) -> BTreeMap<String, u32> {
+        let json = fs::read_to_string(self.lab_dir().join("pids.json")).expect("pids.json");
         let pids: Pids = serde_json::from_str(&json).expect("pids.json is JSON");
         let controllers =
             pids.controllers.into_iter().map(|(id, pid)| (format!("controller-{id}"), pid));
@@ -114,7 +114,7 @@ impl Lab {
     pub fn pid(&self, name: &str) -> u32 {
         match self.restarted.get(name) {
             Some(child) => child.id(),
-            None => self.recorded()[name],
+            None => self.recorded_pids()[name],
         }
     }
 
@@ -139,7 +139,7 @@ impl Lab {
         let log = fs::File::options()
             .append(true)
             .create(true)
-            .open(self.place().join(format!("{name}.log")))
+            .open(self.lab_dir().join(format!("{name}.log")))
             .expect("the log opens");
         Command::new(&command[0])
             .args(&command[1..])
@@ -156,7 +156,7 @@ impl Lab {
     pub fn start_controller(&mut self, id: u64) -> String {
         let listen = free_address();
         let name = format!("controller-{id}");
-        let dir = self.place().join(&name).display().to_string();
+        let dir = self.lab_dir().join(&name).display().to_string();
         let members = self.flag("controller-1", "--peers");
         let peers = format!("{members},{id}={listen}");
         let (number, http) = (id.to_string(), free_address());
@@ -173,11 +173,11 @@ impl Lab {
     }
 
     /// Records the command line of `template`, with `flags` replaced or added, as that of `name`.
-    pub fn change_command(&mut self, like: &str, name: &str, flags: &[(&str, &str)]) {
-        let mut command = self.commands[like].clone();
+    pub fn change_command(&mut self, template: &str, name: &str, flags: &[(&str, &str)]) {
+        let mut command = self.commands[template].clone();
         for (flag, value) in flags {
             match command.iter().position(|word| word == flag) {
-                Some(place) => command[place + 1] = (*value).to_owned(),
+                Some(index) => command[index + 1] = (*value).to_owned(),
                 None => command.extend([(*flag).to_owned(), (*value).to_owned()]),
             }
         }
@@ -197,19 +197,19 @@ impl Lab {
 
     /// Returns the log of the process `name`.
     pub fn log(&self, name: &str) -> String {
-        fs::read_to_string(self.place().join(format!("{name}.log"))).unwrap_or_default()
+        fs::read_to_string(self.lab_dir().join(format!("{name}.log"))).unwrap_or_default()
     }
 
     /// Runs `drigs`, which must succeed, and returns what it prints.
     #[track_caller]
-    pub fn done(&self, arguments: &[&str]) -> String {
+    pub fn run_ok(&self, arguments: &[&str]) -> String {
         let output = self.drigs(arguments);
         assert!(output.status.success(), "drigs {}: {}", arguments.join(" "), text(&output));
         text(&output)
     }
 
     /// Spawns `drigs` as a client of this lab.
-    pub fn begin(&self, arguments: &[&str]) -> std::process::Child {
+    pub fn spawn_cli(&self, arguments: &[&str]) -> std::process::Child {
         Command::new(DRIGS)
             .args(arguments)
             .envs(self.env.iter().cloned())
@@ -227,8 +227,8 @@ impl Lab {
         self.commands[name].clone()
     }
 
-    pub fn wait<T>(&self, question: impl Future<Output = T>) -> T {
-        self.runtime.block_on(question)
+    pub fn wait<T>(&self, future: impl Future<Output = T>) -> T {
+        self.runtime.block_on(future)
     }
 
     pub fn submit(&self, spec: JobSpec) -> JobId {
@@ -277,8 +277,8 @@ impl Lab {
     #[track_caller]
     pub fn wait_for_state(&self, job: JobId, state: TaskState) {
         if !within(DEADLINE, || self.job(job).job.status == state) {
-            let say = |words: &[&str]| String::from_utf8(self.drigs(words).stdout);
-            let why = (say(&["explain", &job.to_string()]), say(&["workers"]));
+            let run = |words: &[&str]| String::from_utf8(self.drigs(words).stdout);
+            let why = (run(&["explain", &job.to_string()]), run(&["workers"]));
             panic!("timed out waiting until job {job} is {state}\n{why:?}");
         }
     }
@@ -321,7 +321,7 @@ impl Drop for Lab {
         }
         let stopped = Command::new(DRIGS)
             .args(["lab", "stop", "--dir"])
-            .arg(self.place())
+            .arg(self.lab_dir())
             .stdin(Stdio::null())
             .output();
         if let Ok(output) = stopped
@@ -344,19 +344,19 @@ pub fn shell(name: &str, script: &str) -> JobSpec {
 /// # Panics
 /// If `condition` is still false after [`DEADLINE`].
 #[track_caller]
-pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    assert!(within(DEADLINE, &mut holds), "timed out waiting until {what}");
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    assert!(within(DEADLINE, &mut condition), "timed out waiting until {what}");
 }
 
-fn within(patience: Duration, mut holds: impl FnMut() -> bool) -> bool {
-    let deadline = Instant::now() + patience;
+fn within(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
+    let deadline = Instant::now() + timeout;
     while Instant::now() < deadline {
-        if holds() {
+        if condition() {
             return true;
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    holds()
+    condition()
 }
 
 /// Returns the lines of a file, or none if it does not exist yet.

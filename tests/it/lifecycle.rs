@@ -12,12 +12,12 @@ const SMALL_LAB: &[&str] = &["--controllers", "1", "--workers", "1"];
 
 fn submit(lab: &Lab, flags: &[&str], script: &str) {
     let dir = lab.dir.path().to_str().unwrap();
-    lab.done(&[&["submit", "-C", dir], flags, &["--", "sh", "-c", script]].concat());
+    lab.run_ok(&[&["submit", "-C", dir], flags, &["--", "sh", "-c", script]].concat());
 }
 
 fn listed(lab: &Lab, states: &str) -> Vec<u64> {
     let jobs: Vec<Value> =
-        serde_json::from_str(&lab.done(&["jobs", "-s", states, "-o", "json"])).unwrap();
+        serde_json::from_str(&lab.run_ok(&["jobs", "-s", states, "-o", "json"])).unwrap();
     jobs.iter().map(|job| job["job_id"].as_u64().unwrap()).collect()
 }
 
@@ -36,7 +36,7 @@ fn a_requeued_chain_runs_in_order() {
     assert!(!alone.status.success() && text(&alone).contains("add job 1 to"));
 
     fs::write(file("fixed"), "").unwrap();
-    lab.done(&["requeue", "2", "1"]);
+    lab.run_ok(&["requeue", "2", "1"]);
     assert_eq!(lab.job(JobId(2)).waits_for, [JobId(1)]);
     fs::write(file("go"), "").unwrap();
     lab.wait_for_state(JobId(2), TaskState::Completed);
@@ -58,7 +58,7 @@ fn state_filters_select_tasks() {
         assert_eq!(listed(&lab, "failed"), [4]);
         assert!(listed(&lab, "completed").is_empty());
 
-        lab.done(&["cancel", "-s", "waiting"]);
+        lab.run_ok(&["cancel", "-s", "waiting"]);
         assert_eq!(listed(&lab, "cancelled"), [4, 3, 2, 1]);
         let tasks = lab.job(JobId(4)).job.tasks;
         assert_eq!((tasks.running, tasks.cancelled), (1, 7), "level {level}");
@@ -75,7 +75,7 @@ fn a_controller_outage_does_not_count_as_run_time() {
     lab.wait_for_state(JobId(1), TaskState::Running);
     lab.kill("controller-1");
     fs::write(lab.dir.path().join("go"), "").unwrap();
-    let exit = lab.place().join("worker-1/attempts/1.0.1/exit.json");
+    let exit = lab.lab_dir().join("worker-1/attempts/1.0.1/exit.json");
     wait_until("the job has exited", || exit.exists());
     let longest = wall_clock().since(submitted);
     // The outage continues after the job's exit.

@@ -6,7 +6,7 @@ use drigs::rpc::api::{Api, ClusterView};
 use crate::lab::{Lab, alive, exit_code, lines, shell, text, wait_until};
 
 /// Exit code of a controller that is not allowed to be a member.
-const IDENTITY: Option<i32> = Some(78);
+const EXIT_IDENTITY: Option<i32> = Some(78);
 
 fn view(lab: &Lab) -> ClusterView {
     lab.wait(lab.client.cluster()).expect("a controller answers")
@@ -27,14 +27,14 @@ fn long_job(lab: &Lab, name: &str) -> (JobId, u32) {
 }
 
 #[track_caller]
-fn runs_on(lab: &Lab, (job, pid): (JobId, u32)) {
+fn assert_still_running(lab: &Lab, (job, pid): (JobId, u32)) {
     lab.wait_for_state(job, TaskState::Running);
     assert!(alive(pid), "the process of job {job} lives");
     assert_eq!(lab.task(job, 0).attempt, 1);
 }
 
 #[test]
-fn the_leader_is_replaced_and_nobody_sees_an_error() {
+fn the_leader_is_replaced_without_client_errors() {
     let mut lab = Lab::start(&["--workers", "1", "--lease", "4s"]);
     let running = long_job(&lab, "long");
     let old = lab.leader();
@@ -43,7 +43,7 @@ fn the_leader_is_replaced_and_nobody_sees_an_error() {
     let address = lab.start_controller(4);
 
     let newcomer = format!("4={address}");
-    let mut replacing = lab.begin(&["cluster", "replace", &old.to_string(), &newcomer]);
+    let mut replacing = lab.spawn_cli(&["cluster", "replace", &old.to_string(), &newcomer]);
     let mut submitted = 0;
     while replacing.try_wait().expect("a child process").is_none() || submitted < 20 {
         lab.submit(shell("meanwhile", "true"));
@@ -51,19 +51,19 @@ fn the_leader_is_replaced_and_nobody_sees_an_error() {
     }
     let replaced = replacing.wait_with_output().expect("a child process");
     assert!(replaced.status.success(), "{}", text(&replaced));
-    let said = text(&replaced);
-    assert!(said.contains("it votes") && said.contains("removed controller"), "{said}");
+    let message = text(&replaced);
+    assert!(message.contains("it votes") && message.contains("removed controller"), "{message}");
 
     let mut expected: Vec<u64> = (1..=4).filter(|id| *id != old).collect();
     expected.sort_unstable();
     assert_eq!(voters(&lab), expected);
-    runs_on(&lab, running);
+    assert_still_running(&lab, running);
 
     wait_until("the removed controller has exited", || !alive(pid));
     let why = format!("controller {old} was removed from cluster");
     assert!(lab.log(&name).contains(&why), "{}", lab.log(&name));
     let before = view(&lab);
-    assert_eq!(exit_code(lab.spawn(&name, &[])), IDENTITY, "{}", lab.log(&name));
+    assert_eq!(exit_code(lab.spawn(&name, &[])), EXIT_IDENTITY, "{}", lab.log(&name));
     let after = view(&lab);
     assert_eq!(
         (before.leader, before.term),
@@ -79,18 +79,18 @@ fn the_leader_is_replaced_and_nobody_sees_an_error() {
 #[test]
 fn workers_find_the_controllers_that_took_over() {
     let mut lab = Lab::start(&["--workers", "2", "--lease", "4s"]);
-    lab.done(&["cluster", "transfer-leader", "2"]);
+    lab.run_ok(&["cluster", "transfer-leader", "2"]);
     let running = long_job(&lab, "long");
     for (old, new) in [("1", 4), ("3", 5)] {
         let newcomer = format!("{new}={}", lab.start_controller(new));
-        lab.done(&["cluster", "replace", old, &newcomer]);
+        lab.run_ok(&["cluster", "replace", old, &newcomer]);
     }
-    let told = |worker: &str| {
-        let identity = lab.place().join(worker).join("worker.json");
+    let knows_new_members = |worker: &str| {
+        let identity = lab.lab_dir().join(worker).join("worker.json");
         let identity = std::fs::read_to_string(identity).expect("worker.json is readable");
         ["controller-4", "controller-5"].iter().all(|name| identity.contains(&lab.address(name)))
     };
-    wait_until("both workers know the new controllers", || told("worker-1") && told("worker-2"));
+    wait_until("both workers know the new controllers", || knows_new_members("worker-1") && knows_new_members("worker-2"));
     assert_eq!(voters(&lab), [2, 4, 5], "this call also updates the client's member list");
     lab.kill("worker-1");
     lab.kill("controller-2");
@@ -98,13 +98,13 @@ fn workers_find_the_controllers_that_took_over() {
 
     let ready = |name: &str| lab.worker(name).status == "READY";
     wait_until("both workers are back", || ready("worker-1") && ready("worker-2"));
-    runs_on(&lab, running);
+    assert_still_running(&lab, running);
     let later = lab.submit(shell("later", "true"));
     lab.wait_for_state(later, TaskState::Completed);
 }
 
 #[test]
-fn what_would_lose_the_quorum_is_refused_in_one_line() {
+fn unsafe_membership_changes_are_rejected_in_one_line() {
     let mut lab = Lab::start(&["--workers", "0"]);
     lab.kill("controller-3");
     wait_until("controller 3 is unreachable", || {
@@ -113,19 +113,19 @@ fn what_would_lose_the_quorum_is_refused_in_one_line() {
     });
     let refused = |arguments: &[&str], why: &str| {
         let output = lab.drigs(arguments);
-        let said = text(&output);
-        assert_eq!(output.status.code(), Some(1), "{said}");
-        assert!(said.contains(why) && said.lines().count() == 1, "{said}");
+        let message = text(&output);
+        assert_eq!(output.status.code(), Some(1), "{message}");
+        assert!(message.contains(why) && message.lines().count() == 1, "{message}");
     };
     refused(&["cluster", "remove", "2"], "no majority");
     refused(&["cluster", "add", "4", "127.0.0.1:1"], "can not be let in");
     refused(&["cluster", "remove", "9"], "there is no controller 9");
-    lab.done(&["cluster", "remove", "3"]);
+    lab.run_ok(&["cluster", "remove", "3"]);
     assert_eq!(voters(&lab), [1, 2]);
 }
 
 #[test]
-fn a_lost_majority_is_recovered_from_and_the_lost_ones_do_no_harm() {
+fn recovery_from_a_lost_majority_fences_the_old_members() {
     let mut lab = Lab::start(&["--workers", "2", "--cpus", "4", "--lease", "4s"]);
     let running = [long_job(&lab, "one"), long_job(&lab, "two")];
     let held = lab.submit(drigs::model::JobSpec { held: true, ..shell("held", "true") });
@@ -136,40 +136,40 @@ fn a_lost_majority_is_recovered_from_and_the_lost_ones_do_no_harm() {
     for name in ["controller-2", "controller-3", "controller-1"] {
         lab.kill(name);
     }
-    let dir = lab.place().join("controller-1").display().to_string();
+    let dir = lab.lab_dir().join("controller-1").display().to_string();
     let refused = lab.drigs(&["cluster", "recover", "--data-dir", &dir]);
     assert_eq!(refused.status.code(), Some(2), "{}", text(&refused));
     assert!(text(&refused).contains(&format!("--confirm {cluster}")), "{}", text(&refused));
-    let said = lab.done(&["cluster", "recover", "--data-dir", &dir, "--confirm", &cluster]);
-    assert!(said.contains("generation 2") && said.contains("can not know"), "{said}");
+    let message = lab.run_ok(&["cluster", "recover", "--data-dir", &dir, "--confirm", &cluster]);
+    assert!(message.contains("generation 2") && message.contains("can not know"), "{message}");
 
     lab.restart("controller-1");
     wait_until("controller 1 leads alone", || view(&lab).leader == Some(1) && voters(&lab) == [1]);
     for job in running {
-        runs_on(&lab, job);
+        assert_still_running(&lab, job);
     }
     assert_eq!(lab.job(held).job.status, TaskState::Pending);
     let later = lab.submit(shell("later", "true"));
     assert!(later.0 > 1_000_000, "job id {later} may have been used before");
     lab.wait_for_state(later, TaskState::Completed);
-    lab.done(&["release", &held.to_string()]);
+    lab.run_ok(&["release", &held.to_string()]);
     lab.wait_for_state(held, TaskState::Completed);
 
     for id in [4, 5] {
         let address = lab.start_controller(id);
-        lab.done(&["cluster", "add", &id.to_string(), &address]);
+        lab.run_ok(&["cluster", "add", &id.to_string(), &address]);
     }
     assert_eq!(voters(&lab), [1, 4, 5]);
     let before = view(&lab);
     // Start both together, since they form a majority of the old membership.
     let zombies = ["controller-2", "controller-3"].map(|name| (name, lab.spawn(name, &[])));
     for (name, zombie) in zombies {
-        assert_eq!(exit_code(zombie), IDENTITY, "{name}: {}", lab.log(name));
+        assert_eq!(exit_code(zombie), EXIT_IDENTITY, "{name}: {}", lab.log(name));
         assert!(lab.log(name).contains("was recovered without controller"), "{}", lab.log(name));
     }
     let after = view(&lab);
     assert_eq!((before.leader, before.term), (after.leader, after.term), "they caused an election");
     for job in running {
-        runs_on(&lab, job);
+        assert_still_running(&lab, job);
     }
 }

@@ -28,13 +28,13 @@ impl Mount {
     pub fn fill(&self) -> PathBuf {
         let path = self.0.join("filler");
         let mut filler = File::options().create(true).append(true).open(&path).unwrap();
-        for piece in [1 << 20, 1 << 12, 1] {
-            while filler.write_all(&vec![0; piece]).is_ok() {}
+        for size in [1 << 20, 1 << 12, 1] {
+            while filler.write_all(&vec![0; size]).is_ok() {}
         }
         path
     }
 
-    pub fn place(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.0
     }
 }

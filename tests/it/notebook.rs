@@ -25,7 +25,7 @@ fn script(name: &str) -> PathBuf {
 }
 
 /// Starts the notebook worker script with `tools` first in PATH.
-fn begin(lab: &Lab, name: &str, invitation: &str, tools: &Path) -> Child {
+fn start_notebook(lab: &Lab, name: &str, join_token: &str, tools: &Path) -> Child {
     let programs = Path::new(env!("CARGO_BIN_EXE_drigs-worker")).parent().unwrap();
     let path = std::env::var("PATH").unwrap();
     // A test run that was started in the background ignores SIGINT, and a shell cannot trap an ignored signal.
@@ -35,7 +35,7 @@ fn begin(lab: &Lab, name: &str, invitation: &str, tools: &Path) -> Child {
         .env("PATH", format!("{}:{}:{path}", tools.display(), programs.display()))
         .env("DRIGS_JOIN", &lab.controllers)
         .env("DRIGS_TLS_CA", lab.dir.path().join("tls/ca.pem"))
-        .env("DRIGS_TOKEN", invitation)
+        .env("DRIGS_TOKEN", join_token)
         .env("DRIGS_HOME", lab.dir.path().join(name))
         .env("DRIGS_NAME", name)
         .env("DRIGS_GPUS", "simulated:2xT4")
@@ -45,7 +45,7 @@ fn begin(lab: &Lab, name: &str, invitation: &str, tools: &Path) -> Child {
         .unwrap()
 }
 
-fn answers(port: u16) -> bool {
+fn is_serving(port: u16) -> bool {
     let Ok(mut server) = TcpStream::connect(("127.0.0.1", port)) else { return false };
     let mut answer = String::new();
     server.write_all(b"GET / HTTP/1.0\r\n\r\n").is_ok()
@@ -54,43 +54,43 @@ fn answers(port: u16) -> bool {
 }
 
 #[test]
-fn a_notebook_joins_with_one_line_and_the_next_one_goes_on_with_its_model_server() {
-    let place = tempfile::tempdir().unwrap();
-    let env = certificates(&place.path().join("tls"));
+fn a_notebook_worker_joins_and_its_successor_takes_over_the_job() {
+    let certificate_dir = tempfile::tempdir().unwrap();
+    let env = certificates(&certificate_dir.path().join("tls"));
     let env: Vec<(&str, &str)> = env.iter().map(|(name, value)| (*name, value.as_str())).collect();
     let lab = Lab::start_with(&["--workers", "1", "--controllers", "3"], &env);
     fs::create_dir(lab.dir.path().join("tls")).unwrap();
-    fs::copy(place.path().join("tls/ca.pem"), lab.dir.path().join("tls/ca.pem")).unwrap();
+    fs::copy(certificate_dir.path().join("tls/ca.pem"), lab.dir.path().join("tls/ca.pem")).unwrap();
     let tools = lab.dir.path().join("tools");
     fs::create_dir(&tools).unwrap();
     fs::write(tools.join("ssh"), SSH).unwrap();
     fs::set_permissions(tools.join("ssh"), fs::Permissions::from_mode(0o755)).unwrap();
-    let invitation = token(&lab, "--role worker --uses 2");
+    let join_token = token(&lab, "--role worker --uses 2");
 
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let server = format!("SERVER=exec python3 -m http.server --bind 127.0.0.1 {port}");
-    let port_said = format!("PORT={port}");
+    let port_variable = format!("PORT={port}");
     let serve = script("serve.sh").display().to_string();
     let gateway = "GATEWAY=me@gateway.example.com";
-    let said =
-        lab.done(&["submit", "-e", gateway, "-e", &server, "-e", &port_said, &serve, "model"]);
-    let job = said.split_whitespace().find_map(|word| word.trim_end_matches('.').parse().ok());
-    let job = job.unwrap_or_else(|| panic!("{said}"));
+    let message =
+        lab.run_ok(&["submit", "-e", gateway, "-e", &server, "-e", &port_variable, &serve, "model"]);
+    let job = message.split_whitespace().find_map(|word| word.trim_end_matches('.').parse().ok());
+    let job = job.unwrap_or_else(|| panic!("{message}"));
 
     for (name, attempt) in [("first", 1), ("second", 2)] {
-        let notebook = begin(&lab, name, &invitation, &tools);
-        wait_until("the model answers", || answers(port));
+        let notebook = start_notebook(&lab, name, &join_token, &tools);
+        wait_until("the model answers", || is_serving(port));
         let task = lab.task(job, 0);
         assert_eq!((task.worker_names, task.attempt), (vec![name.to_owned()], attempt));
-        let way = format!("-R 8000:127.0.0.1:{port} me@gateway.example.com");
+        let tunnel = format!("-R 8000:127.0.0.1:{port} me@gateway.example.com");
         wait_until("the tunnel to the gateway is requested", || {
-            lines(&tools.join("asked")).iter().filter(|line| line.ends_with(&way)).count()
+            lines(&tools.join("asked")).iter().filter(|line| line.ends_with(&tunnel)).count()
                 == attempt as usize
         });
         // The cell is interrupted.
         signal(notebook.id(), "INT");
         assert_eq!(exit_code(notebook), Some(0));
-        assert!(!answers(port), "the model server has stopped");
+        assert!(!is_serving(port), "the model server has stopped");
         assert_eq!(
             lab.job(job).job.status,
             TaskState::Queued,

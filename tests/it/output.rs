@@ -7,15 +7,15 @@ use drigs::model::{JobId, JobSpec, Retry, TaskState};
 use crate::lab::{Lab, shell, text, wait_until};
 
 /// A job that prints its attempt number, waits for a file, and fails on its first attempt.
-struct Twice {
+struct RetriedJob {
     job: JobId,
     id: String,
     go: PathBuf,
     first_worker: String,
 }
 
-impl Twice {
-    fn start(lab: &Lab, name: &str) -> Twice {
+impl RetriedJob {
+    fn start(lab: &Lab, name: &str) -> RetriedJob {
         let go = lab.dir.path().join(name);
         let script = format!(
             "echo attempt $DRIGS_ATTEMPT; while ! [ -e '{}' ]; do sleep 0.05; done; exit $((2 - DRIGS_ATTEMPT))",
@@ -25,12 +25,12 @@ impl Twice {
         let job = lab.submit(JobSpec { retry, ..shell(name, &script) });
         lab.wait_for_state(job, TaskState::Running);
         let first_worker = lab.task(job, 0).worker_names.remove(0);
-        Twice { job, id: job.to_string(), go, first_worker }
+        RetriedJob { job, id: job.to_string(), go, first_worker }
     }
 
     /// Holds the job and lets its first attempt fail.
     fn fail_and_wait(&self, lab: &Lab) {
-        lab.done(&["hold", &self.id]);
+        lab.run_ok(&["hold", &self.id]);
         fs::write(&self.go, "").expect("the file is writable");
         wait_until("the first attempt has ended", || lab.task(self.job, 0).ended.is_some());
     }
@@ -39,14 +39,14 @@ impl Twice {
 #[test]
 fn every_attempt_is_read_and_followed_wherever_it_ran() {
     let mut lab = Lab::start(&["--workers", "2", "--controllers", "1"]);
-    let job = Twice::start(&lab, "twice");
-    let follower = lab.begin(&["logs", "-f", &job.id]);
+    let job = RetriedJob::start(&lab, "twice");
+    let follower = lab.spawn_cli(&["logs", "-f", &job.id]);
     job.fail_and_wait(&lab);
-    assert_eq!(lab.done(&["logs", &job.id]), "attempt 1\n");
-    assert_eq!(lab.done(&["logs", "--attempt", "1", &job.id]), "attempt 1\n");
+    assert_eq!(lab.run_ok(&["logs", &job.id]), "attempt 1\n");
+    assert_eq!(lab.run_ok(&["logs", "--attempt", "1", &job.id]), "attempt 1\n");
 
-    lab.done(&["worker", "drain", &job.first_worker]);
-    lab.done(&["release", &job.id]);
+    lab.run_ok(&["worker", "drain", &job.first_worker]);
+    lab.run_ok(&["release", &job.id]);
     lab.wait_for_state(job.job, TaskState::Completed);
     assert!(!lab.task(job.job, 0).worker_names.contains(&job.first_worker));
     let followed = follower.wait_with_output().expect("a child process");
@@ -58,8 +58,8 @@ fn every_attempt_is_read_and_followed_wherever_it_ran() {
             job.id
         )
     );
-    assert_eq!(lab.done(&["logs", "--attempt", "1", &job.id]), "attempt 1\n");
-    assert_eq!(lab.done(&["logs", &job.id]), "attempt 2\n");
+    assert_eq!(lab.run_ok(&["logs", "--attempt", "1", &job.id]), "attempt 1\n");
+    assert_eq!(lab.run_ok(&["logs", &job.id]), "attempt 2\n");
 
     lab.kill(&job.first_worker);
     let why = format!("{}.0.1 ran on {}, which does not answer now", job.id, job.first_worker);
@@ -70,12 +70,12 @@ fn every_attempt_is_read_and_followed_wherever_it_ran() {
 }
 
 #[test]
-fn what_a_task_printed_outlives_the_cancellation_of_its_next_attempt() {
+fn output_survives_the_cancellation_of_the_next_attempt() {
     let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
-    let job = Twice::start(&lab, "cancelled");
+    let job = RetriedJob::start(&lab, "cancelled");
     job.fail_and_wait(&lab);
-    lab.done(&["cancel", &job.id]);
+    lab.run_ok(&["cancel", &job.id]);
     lab.wait_for_state(job.job, TaskState::Cancelled);
-    assert_eq!(lab.done(&["logs", &job.id]), "attempt 1\n");
-    assert_eq!(lab.done(&["logs", "-f", &job.id]), "attempt 1\n");
+    assert_eq!(lab.run_ok(&["logs", &job.id]), "attempt 1\n");
+    assert_eq!(lab.run_ok(&["logs", "-f", &job.id]), "attempt 1\n");
 }

@@ -16,12 +16,12 @@ fn limited(mut spec: JobSpec, minutes: u64) -> JobSpec {
 }
 
 fn cancel(lab: &Lab, job: JobId) {
-    lab.done(&["cancel", &job.to_string()]);
+    lab.run_ok(&["cancel", &job.to_string()]);
     lab.wait_for_state(job, TaskState::Cancelled);
 }
 
 #[test]
-fn each_order_lets_another_one_go_first() {
+fn each_ordering_policy_starts_a_different_job() {
     let lab = Lab::start(&["--workers", "1"]);
     let [first, mut running] = ["first", "second"].map(|name| lab.submit(sleeper(name, 1)));
     lab.wait_for_state(first, TaskState::Running);
@@ -38,14 +38,14 @@ fn each_order_lets_another_one_go_first() {
     let small = lab.submit_as("ann", limited(sleeper("small", 1), 300));
 
     // Cancelling frees one GPU. Every other policy would reserve it for a job that needs two.
-    lab.done(&["policy", "set", "las"]);
+    lab.run_ok(&["policy", "set", "las"]);
     cancel(&lab, first);
     lab.wait_for_state(small, TaskState::Running);
-    lab.done(&["policy", "set", "fifo"]);
+    lab.run_ok(&["policy", "set", "fifo"]);
     cancel(&lab, small);
 
     for (order, next) in [("fifo", old), ("priority", urgent), ("srsf", brief), ("drf", fair)] {
-        lab.done(&["policy", "set", order]);
+        lab.run_ok(&["policy", "set", order]);
         cancel(&lab, running);
         lab.wait_for_state(next, TaskState::Running);
         running = next;
@@ -72,7 +72,7 @@ fn each_placement_chooses_its_worker() {
         ("best-fit", true),
         ("fragmentation", true),
     ] {
-        lab.done(&["policy", "set", placement]);
+        lab.run_ok(&["policy", "set", placement]);
         let [first, second] = ["first", "second"].map(|name| {
             let job = lab.submit(sleeper(name, 1));
             (job, place(job))

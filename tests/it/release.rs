@@ -70,7 +70,7 @@ fn a_new_cluster_reaches_its_feature_level_before_anything_else() {
     let lab = Lab::start(&["--workers", "1"]);
     lab.wait(lab.client.status(Consistency::Linearizable)).unwrap();
     assert_eq!(lab.wait(lab.client.cluster()).unwrap().feature_level, FEATURE_LEVEL);
-    let events = lab.done(&["events"]);
+    let events = lab.run_ok(&["events"]);
     let position = |event| events.find(event).unwrap_or_else(|| panic!("no {event}: {events}"));
     assert!(position("UPGRADED") < position("WORKER_JOINED"), "{events}");
 }

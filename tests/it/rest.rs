@@ -17,13 +17,13 @@ use ureq::http::Request;
 use crate::access::{client, token};
 use crate::lab::{DEADLINE, Lab, shell, wait_until};
 
-struct Answer {
+struct Reply {
     status: u16,
     headers: ureq::http::HeaderMap,
     body: String,
 }
 
-impl Answer {
+impl Reply {
     #[track_caller]
     fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|_| panic!("JSON: {}", self.body))
@@ -35,18 +35,18 @@ impl Answer {
 }
 
 /// Sends a request with the cluster secret to `controller`. The body is JSON or YAML.
-fn ask(lab: &Lab, controller: u64, method: &str, path: &str, body: &str) -> Answer {
-    ask_with(lab, controller, method, path, body, &[("x-api-key", &lab.token)])
+fn call(lab: &Lab, controller: u64, method: &str, path: &str, body: &str) -> Reply {
+    call_with(lab, controller, method, path, body, &[("x-api-key", &lab.token)])
 }
 
-fn ask_with(
+fn call_with(
     lab: &Lab,
     controller: u64,
     method: &str,
     path: &str,
     body: &str,
     headers: &[(&str, &str)],
-) -> Answer {
+) -> Reply {
     let address = lab.flag(&format!("controller-{controller}"), "--http");
     let agent = ureq::Agent::config_builder()
         .http_status_as_error(false)
@@ -63,7 +63,7 @@ fn ask_with(
     }
     let request = request.body(body.to_owned()).expect("a valid request");
     let mut response = agent.run(request).expect("a response");
-    Answer {
+    Reply {
         status: response.status().as_u16(),
         headers: response.headers().clone(),
         body: response.body_mut().read_to_string().expect("UTF-8"),
@@ -95,12 +95,12 @@ fn submission(name: &str, entrypoint: &str) -> String {
 }
 
 #[test]
-fn a_job_by_the_routes_of_the_original() {
+fn a_job_runs_through_the_legacy_routes() {
     let lab = Lab::start(&["--workers", "1"]);
     let leader = lab.leader();
     let follower = (1..=3).find(|id| *id != leader).expect("a follower exists");
 
-    let submitted = ask(
+    let submitted = call(
         &lab,
         follower,
         "POST",
@@ -109,7 +109,7 @@ fn a_job_by_the_routes_of_the_original() {
     );
     assert_eq!(submitted.status, 201, "{}", submitted.body);
     assert_eq!(submitted.json()["job_id"], "1");
-    let job = || ask(&lab, follower, "GET", "/v1/jobs/1", "").json();
+    let job = || call(&lab, follower, "GET", "/v1/jobs/1", "").json();
     wait_until("the job runs", || job()["status"] == "RUNNING");
     let job = job();
     assert_eq!(job["name"], "hello");
@@ -117,37 +117,37 @@ fn a_job_by_the_routes_of_the_original() {
     assert_eq!(job["allocation"]["assigned_device_ids"], json!(["gpu-0"]));
     assert_eq!(job["spec"]["resources"]["gpus"], 1);
 
-    let listed = ask(&lab, leader, "GET", "/v1/jobs?status=RUNNING", "").json();
+    let listed = call(&lab, leader, "GET", "/v1/jobs?status=RUNNING", "").json();
     assert_eq!(listed[0]["spec"], job["spec"]);
     wait_until("the job's output is visible", || {
-        ask(&lab, follower, "GET", "/v1/jobs/1/logs", "").body == "hello ada\n"
+        call(&lab, follower, "GET", "/v1/jobs/1/logs", "").body == "hello ada\n"
     });
-    let gpus = ask(&lab, follower, "GET", "/v1/gpus", "").json();
+    let gpus = call(&lab, follower, "GET", "/v1/gpus", "").json();
     assert_eq!(gpus[0]["held_by"], json!(["1.0.1"]));
 
-    let cancelled = ask(&lab, follower, "POST", "/v1/jobs/1/cancel", "");
+    let cancelled = call(&lab, follower, "POST", "/v1/jobs/1/cancel", "");
     assert_eq!(cancelled.json()["status"], "CANCELLED");
-    let over = ask(&lab, follower, "GET", "/v1/jobs/1/wait?timeout=60", "").json();
-    assert_eq!(over["status"], "CANCELLED");
-    let report = ask(&lab, follower, "GET", "/v1/jobs/1/diagnose", "").json();
+    let finished = call(&lab, follower, "GET", "/v1/jobs/1/wait?timeout=60", "").json();
+    assert_eq!(finished["status"], "CANCELLED");
+    let report = call(&lab, follower, "GET", "/v1/jobs/1/diagnose", "").json();
     assert_eq!((&report["status"], &report["job_name"]), (&json!("CANCELLED"), &json!("hello")));
 }
 
 #[test]
-fn what_is_shown_of_a_job_can_be_submitted_again_once() {
+fn a_returned_spec_can_be_resubmitted_idempotently() {
     let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
     let yaml = "name: count\narray: 0-3%2\nexecution: {entrypoint: [sh, -c, 'echo $DRIGS_TASK_ID']}\nretry: 2\n";
-    let first = ask(&lab, 1, "POST", "/v1/jobs", yaml);
+    let first = call(&lab, 1, "POST", "/v1/jobs", yaml);
     assert_eq!((first.status, &first.json()["tasks"]), (201, &json!(4)));
-    let spec = ask(&lab, 1, "GET", "/v1/jobs/1", "").json()["spec"].to_string();
+    let spec = call(&lab, 1, "GET", "/v1/jobs/1", "").json()["spec"].to_string();
     let again = || {
         let headers =
             [("authorization", &*format!("Bearer {}", lab.token)), ("idempotency-key", "k")];
-        ask_with(&lab, 1, "POST", "/v1/jobs", &spec, &headers).json()
+        call_with(&lab, 1, "POST", "/v1/jobs", &spec, &headers).json()
     };
     assert_eq!((&again()["job_id"], &again()["job_id"]), (&json!("2"), &json!("2")));
     lab.wait_for_state(drigs::model::JobId(2), TaskState::Completed);
-    let tasks = ask(&lab, 1, "GET", "/v1/jobs/2/tasks?limit=3", "");
+    let tasks = call(&lab, 1, "GET", "/v1/jobs/2/tasks?limit=3", "");
     assert_eq!(
         (tasks.json().as_array().map(Vec::len), tasks.header("x-next-cursor")),
         (Some(3), "2")
@@ -155,15 +155,15 @@ fn what_is_shown_of_a_job_can_be_submitted_again_once() {
 }
 
 #[test]
-fn lists_come_in_pages_and_only_when_they_changed() {
+fn lists_support_pagination_and_etags() {
     let lab = Lab::start(&["--workers", "0", "--controllers", "1"]);
     for _ in 0..5 {
-        lab.done(&["submit", "--hold", "--", "true"]);
+        lab.run_ok(&["submit", "--hold", "--", "true"]);
     }
     let mut path = String::from("/v1/jobs?status=pending&limit=2&spec=false");
     let mut seen = Vec::new();
     while !path.is_empty() {
-        let page = ask(&lab, 1, "GET", &path, "");
+        let page = call(&lab, 1, "GET", &path, "");
         seen.extend(
             page.json().as_array().expect("a list").iter().map(|job| job["job_id"].clone()),
         );
@@ -171,38 +171,38 @@ fn lists_come_in_pages_and_only_when_they_changed() {
         path = link.split(['<', '>']).nth(1).unwrap_or_default().to_owned();
     }
     assert_eq!(json!(seen), json!(["5", "4", "3", "2", "1"]));
-    let first = ask(&lab, 1, "GET", "/v1/queues", "");
+    let first = call(&lab, 1, "GET", "/v1/queues", "");
     let tag = [("x-api-key", lab.token.as_str()), ("if-none-match", first.header("etag"))];
-    assert_eq!(ask_with(&lab, 1, "GET", "/v1/queues", "", &tag).status, 304);
-    lab.done(&["submit", "--hold", "--", "true"]);
-    assert_eq!(ask_with(&lab, 1, "GET", "/v1/queues", "", &tag).status, 200);
+    assert_eq!(call_with(&lab, 1, "GET", "/v1/queues", "", &tag).status, 304);
+    lab.run_ok(&["submit", "--hold", "--", "true"]);
+    assert_eq!(call_with(&lab, 1, "GET", "/v1/queues", "", &tag).status, 200);
 }
 
 #[test]
-fn what_happened_and_who_used_what() {
+fn events_and_usage_are_served_by_every_controller() {
     let lab = Lab::start(&["--workers", "1"]);
     lab.wait_for_feature_level();
-    lab.done(&["submit", "-G", "1", "-J", "told", "--", "true"]);
+    lab.run_ok(&["submit", "-G", "1", "-J", "told", "--", "true"]);
     lab.wait_for_state(drigs::model::JobId(1), TaskState::Completed);
-    let words = |answer: &Answer| -> Vec<String> {
-        let events = answer.json();
+    let event_names = |reply: &Reply| -> Vec<String> {
+        let events = reply.json();
         let events = events.as_array().expect("a list").iter();
         events.map(|event| event["event"].as_str().expect("a word").to_owned()).collect()
     };
-    let life = ["SUBMITTED", "STARTED", "ENDED", "COMPLETED"];
+    let lifecycle = ["SUBMITTED", "STARTED", "ENDED", "COMPLETED"];
     for controller in 1..=3 {
-        let told = ask(&lab, controller, "GET", "/v1/events?job=1", "");
-        assert_eq!(words(&told), life, "{}", told.body);
+        let events = call(&lab, controller, "GET", "/v1/events?job=1", "");
+        assert_eq!(event_names(&events), lifecycle, "{}", events.body);
         // A cursor from one controller is valid on another.
-        let path = format!("/v1/events?cursor={}", told.header("x-next-cursor"));
-        lab.done(&["worker", "drain", "worker-1"]);
-        lab.done(&["worker", "resume", "worker-1"]);
-        let later = ask(&lab, controller % 3 + 1, "GET", &path, "");
-        let mut later = words(&later);
+        let path = format!("/v1/events?cursor={}", events.header("x-next-cursor"));
+        lab.run_ok(&["worker", "drain", "worker-1"]);
+        lab.run_ok(&["worker", "resume", "worker-1"]);
+        let later = call(&lab, controller % 3 + 1, "GET", &path, "");
+        let mut later = event_names(&later);
         later.sort();
         assert_eq!(later, ["ASKED", "ASKED", "WORKER_DRAINING", "WORKER_RESUMED"]);
     }
-    let usage = ask(&lab, 2, "GET", "/v1/usage?by=name&since=1h", "").json();
+    let usage = call(&lab, 2, "GET", "/v1/usage?by=name&since=1h", "").json();
     assert_eq!(
         (&usage["rows"][0]["name"], &usage["rows"][0]["attempts"]),
         (&json!("told"), &json!(1))
@@ -211,7 +211,7 @@ fn what_happened_and_who_used_what() {
 }
 
 #[test]
-fn mistakes_are_told_in_one_line() {
+fn errors_have_a_one_line_detail() {
     let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
     let requests = [
         ("GET", "/v1/jobs/7", ""),
@@ -236,16 +236,16 @@ fn mistakes_are_told_in_one_line() {
         ("PUT", "/v1/queues/q", r#"{"weight": 0}"#),
         ("POST", "/v1/jobs?dry-run=true", r#"{"execution": {"entrypoint": "true"}}"#),
     ];
-    let mut told = String::new();
+    let mut transcript = String::new();
     for (method, path, body) in requests {
-        let answer = ask(&lab, 1, method, path, body);
-        assert_eq!(answer.header("content-type"), "application/problem+json", "{method} {path}");
-        let detail = answer.json()["detail"].as_str().expect("a detail").to_owned();
-        let asked = format!("{method} {path} {body}");
-        writeln!(told, "{}\n    {} {detail}", asked.trim_end(), answer.status).unwrap();
+        let reply = call(&lab, 1, method, path, body);
+        assert_eq!(reply.header("content-type"), "application/problem+json", "{method} {path}");
+        let detail = reply.json()["detail"].as_str().expect("a detail").to_owned();
+        let request = format!("{method} {path} {body}");
+        writeln!(transcript, "{}\n    {} {detail}", request.trim_end(), reply.status).unwrap();
     }
     check(
-        &told,
+        &transcript,
         expect![[r#"
             GET /v1/jobs/7
                 404 no job 7; `drigs jobs -a` lists them
@@ -286,9 +286,9 @@ fn mistakes_are_told_in_one_line() {
 }
 
 #[test]
-fn a_queue_keeps_what_is_not_said() {
+fn a_queue_update_keeps_omitted_fields() {
     let lab = Lab::start(&["--workers", "0", "--controllers", "1"]);
-    let put = |body: &str| ask(&lab, 1, "PUT", "/v1/queues/lab", body).json();
+    let put = |body: &str| call(&lab, 1, "PUT", "/v1/queues/lab", body).json();
     let all = json!({
         "priority": 3, "weight": 2, "max_gpus": 8, "guaranteed_gpus": 4, "open": false, "users": ["ann"],
     });
@@ -297,7 +297,7 @@ fn a_queue_keeps_what_is_not_said() {
     let mut changed = all.clone();
     (changed["priority"], changed["max_gpus"]) = (json!(5), Value::Null);
     assert_eq!(put(r#"{"priority": 5, "max_gpus": null}"#), changed);
-    let queues = ask(&lab, 1, "GET", "/v1/queues", "").json();
+    let queues = call(&lab, 1, "GET", "/v1/queues", "").json();
     let lab = queues.as_array().expect("a list").iter().find(|queue| queue["name"] == "lab");
     assert_eq!(lab.expect("the entry exists")["users"], json!(["ann"]));
 }
@@ -308,38 +308,38 @@ fn check(actual: &str, expected: Expect) {
 }
 
 #[test]
-fn a_role_allows_here_what_it_allows_elsewhere() {
+fn roles_apply_to_http_requests() {
     let lab = Lab::start(&["--workers", "0", "--controllers", "1"]);
     let others = lab.submit(shell("others", "true"));
     let (cancel, new) = (format!("/v1/jobs/{others}/cancel"), submission("new", "true"));
     let [viewer, user] =
         ["viewer", "user"].map(|role| token(&lab, &format!("--user ann --role {role}")));
-    let ask = |token: &str, method: &str, path: &str, body: &str| {
-        let answer = ask_with(&lab, 1, method, path, body, &[("x-api-key", token)]);
-        (answer.status, answer.json())
+    let call = |token: &str, method: &str, path: &str, body: &str| {
+        let reply = call_with(&lab, 1, method, path, body, &[("x-api-key", token)]);
+        (reply.status, reply.json())
     };
-    assert_eq!(ask(&viewer, "GET", &format!("/v1/jobs/{others}"), "").0, 200);
-    assert_eq!(ask(&viewer, "POST", "/v1/jobs", &new).0, 403);
-    assert_eq!(ask(&user, "POST", &cancel, "").0, 403);
-    assert_eq!(ask(&user, "POST", "/v1/workers/w1/drain", "").0, 403);
-    let (status, job) = ask(&user, "POST", "/v1/jobs", &new);
+    assert_eq!(call(&viewer, "GET", &format!("/v1/jobs/{others}"), "").0, 200);
+    assert_eq!(call(&viewer, "POST", "/v1/jobs", &new).0, 403);
+    assert_eq!(call(&user, "POST", &cancel, "").0, 403);
+    assert_eq!(call(&user, "POST", "/v1/workers/w1/drain", "").0, 403);
+    let (status, job) = call(&user, "POST", "/v1/jobs", &new);
     assert_eq!(status, 201, "{job}");
     // The token's user overrides `default_user`, and conflicts with a different `user`.
-    let (status, job) = ask(&user, "POST", "/v1/jobs?user=ann&default_user=bob", &new);
+    let (status, job) = call(&user, "POST", "/v1/jobs?user=ann&default_user=bob", &new);
     assert_eq!(status, 201, "{job}");
-    let (status, refused) = ask(&user, "POST", "/v1/jobs?user=bob", &new);
+    let (status, refused) = call(&user, "POST", "/v1/jobs?user=bob", &new);
     assert_eq!(status, 403);
     let why = "is ann's: to submit jobs for bob needs the role admin";
     assert!(refused["detail"].as_str().is_some_and(|detail| detail.ends_with(why)), "{refused}");
     let own = job["job_id"].as_str().expect("an id");
-    assert_eq!(ask(&user, "GET", &format!("/v1/jobs/{own}"), "").1["user"], "ann");
-    assert_eq!(ask(&user, "POST", &format!("/v1/jobs/{own}/cancel"), "").0, 200);
+    assert_eq!(call(&user, "GET", &format!("/v1/jobs/{own}"), "").1["user"], "ann");
+    assert_eq!(call(&user, "POST", &format!("/v1/jobs/{own}/cancel"), "").0, 200);
 }
 
 #[test]
-fn nobody_is_let_in_without_the_token() {
+fn every_route_needs_a_token() {
     let lab = Lab::start(&["--workers", "0", "--controllers", "1"]);
-    let description = ask_with(&lab, 1, "GET", "/openapi.json", "", &[]).json();
+    let description = call_with(&lab, 1, "GET", "/openapi.json", "", &[]).json();
     let paths = description["paths"].as_object().expect("an object of paths");
     assert!(paths.len() > 15);
     for (path, methods) in paths {
@@ -351,37 +351,37 @@ fn nobody_is_let_in_without_the_token() {
             let wrong =
                 [vec![], vec![("authorization", bearer.as_str())], vec![("x-api-key", cut)]];
             for headers in wrong {
-                let mut answer = ask_with(&lab, 1, &method, &path, "", &headers);
+                let mut reply = call_with(&lab, 1, &method, &path, "", &headers);
                 // Failed authentication is rate limited.
                 wait_until("the rate limit has passed", || {
-                    let is_heard = answer.status != 429;
-                    if !is_heard {
-                        answer = ask_with(&lab, 1, &method, &path, "", &headers);
+                    let is_admitted = reply.status != 429;
+                    if !is_admitted {
+                        reply = call_with(&lab, 1, &method, &path, "", &headers);
                     }
-                    is_heard
+                    is_admitted
                 });
-                assert_eq!(answer.status, 401, "{method} {path}: {}", answer.body);
-                let way = "the header `Authorization: Bearer TOKEN`";
+                assert_eq!(reply.status, 401, "{method} {path}: {}", reply.body);
+                let hint = "the header `Authorization: Bearer TOKEN`";
                 assert!(
-                    answer.body.contains(way) && !answer.body.contains("--"),
+                    reply.body.contains(hint) && !reply.body.contains("--"),
                     "{}",
-                    answer.body
+                    reply.body
                 );
-                assert_eq!(answer.header("www-authenticate"), "Bearer");
-                assert!(!answer.body.contains(&lab.token));
+                assert_eq!(reply.header("www-authenticate"), "Bearer");
+                assert!(!reply.body.contains(&lab.token));
             }
         }
     }
 }
 
 /// A stream of server-sent events.
-struct Listener {
+struct EventStream {
     stream: TcpStream,
-    heard: String,
+    received: String,
 }
 
-impl Listener {
-    fn new(lab: &Lab, controller: u64, token: &str, path: &str) -> Listener {
+impl EventStream {
+    fn new(lab: &Lab, controller: u64, token: &str, path: &str) -> EventStream {
         let address = lab.flag(&format!("controller-{controller}"), "--http");
         let mut stream = TcpStream::connect(address).expect("the server listens");
         stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
@@ -390,37 +390,37 @@ impl Listener {
             "GET {path} HTTP/1.1\r\nHost: x\r\nAccept: text/event-stream\r\nX-API-Key: {token}\r\n\r\n"
         )
         .expect("the request is sent");
-        Listener { stream, heard: String::new() }
+        EventStream { stream, received: String::new() }
     }
 
     /// Reads until `is_done` accepts the text received so far, and returns that text.
-    fn hear(&mut self, enough: impl Fn(&str) -> bool) -> &str {
+    fn read_until(&mut self, is_done: impl Fn(&str) -> bool) -> &str {
         let mut buffer = [0; 4096];
-        while !enough(&self.heard) {
+        while !is_done(&self.received) {
             let length = self.stream.read(&mut buffer).expect("the stream is readable");
-            assert!(length > 0, "the stream closed: {}", self.heard);
-            self.heard += &String::from_utf8_lossy(&buffer[..length]);
+            assert!(length > 0, "the stream closed: {}", self.received);
+            self.received += &String::from_utf8_lossy(&buffer[..length]);
         }
-        &self.heard
+        &self.received
     }
 }
 
-fn listen(lab: &Lab, controller: u64, path: &str, enough: impl Fn(&str) -> bool) -> String {
-    Listener::new(lab, controller, &lab.token, path).hear(enough).to_owned()
+fn read_events(lab: &Lab, controller: u64, path: &str, is_done: impl Fn(&str) -> bool) -> String {
+    EventStream::new(lab, controller, &lab.token, path).read_until(is_done).to_owned()
 }
 
 #[test]
-fn those_who_wait_for_jobs_keep_nobody_out() {
+fn long_polls_do_not_block_other_requests() {
     let lab = Lab::start(&["--workers", "0", "--controllers", "1"]);
-    lab.done(&["submit", "--hold", "--", "true"]);
-    let waits = |_| Listener::new(&lab, 1, &lab.token, "/v1/jobs/1/wait?timeout=60");
-    let waiting: Vec<Listener> = (0..600).map(waits).collect();
-    assert_eq!(ask(&lab, 1, "GET", "/v1/status", "").status, 200);
+    lab.run_ok(&["submit", "--hold", "--", "true"]);
+    let waits = |_| EventStream::new(&lab, 1, &lab.token, "/v1/jobs/1/wait?timeout=60");
+    let waiting: Vec<EventStream> = (0..600).map(waits).collect();
+    assert_eq!(call(&lab, 1, "GET", "/v1/status", "").status, 200);
     drop(waiting);
 }
 
 #[test]
-fn whoever_loses_the_token_hears_no_more() {
+fn revoking_a_token_closes_its_streams() {
     let lab = Lab::start(&["--workers", "1"]);
     let job = lab.submit(shell("talks", "echo one; sleep 600"));
     let held = lab.submit(JobSpec { held: true, ..shell("held", "true") });
@@ -433,8 +433,8 @@ fn whoever_loses_the_token_hears_no_more() {
         (String::from("/v1/watch"), "\"leader\":"),
     ];
     let mut listeners = streams.map(|(path, first)| {
-        let mut listener = Listener::new(&lab, 1, &token, &path);
-        listener.hear(|heard| heard.contains(first));
+        let mut listener = EventStream::new(&lab, 1, &token, &path);
+        listener.read_until(|received| received.contains(first));
         listener
     });
     let follow = LogRequest {
@@ -451,19 +451,19 @@ fn whoever_loses_the_token_hears_no_more() {
     let mut output = lab.wait(client.logs(follow)).expect("the viewer may read logs");
     assert!(lab.wait(output.next()).is_some_and(|chunk| chunk.is_ok()));
 
-    lab.done(&["token", "revoke", "ann"]);
+    lab.run_ok(&["token", "revoke", "ann"]);
     let why = "the token `ann` was revoked: ask an admin for another";
     for listener in &mut listeners {
-        listener.hear(|heard| heard.contains(&format!("event: broken\ndata: {why}\n\n")));
+        listener.read_until(|received| received.contains(&format!("event: broken\ndata: {why}\n\n")));
     }
     let error = lab.wait(output.next()).expect("a final item").expect_err("the token is revoked");
     assert_eq!(error.kind, ErrorKind::Denied, "{error}");
 }
 
 #[test]
-fn watchers_hear_of_a_new_leader_and_of_each_line() {
+fn event_streams_deliver_log_lines_and_leader_changes() {
     let mut lab = Lab::start(&["--workers", "1"]);
-    let job = lab.done(&[
+    let job = lab.run_ok(&[
         "submit",
         "--parsable",
         "--begin",
@@ -473,18 +473,18 @@ fn watchers_hear_of_a_new_leader_and_of_each_line() {
         "-c",
         "echo one; printf 'a\\rb\\n'; echo two",
     ]);
-    let lines = listen(&lab, 1, &format!("/v1/jobs/{}/logs?follow=true", job.trim()), |heard| {
-        heard.contains("event: end")
+    let lines = read_events(&lab, 1, &format!("/v1/jobs/{}/logs?follow=true", job.trim()), |received| {
+        received.contains("event: end")
     });
     let data = lines.lines().filter_map(|line| line.strip_prefix("data: ")).collect::<Vec<_>>();
     assert_eq!(data, ["one", "b", "two"]);
 
     let leader = lab.leader();
     let witness = (1..=3).find(|id| *id != leader).expect("a follower exists");
-    let first = listen(&lab, witness, "/v1/watch", |heard| heard.contains("\"leader\":"));
+    let first = read_events(&lab, witness, "/v1/watch", |received| received.contains("\"leader\":"));
     assert!(first.contains(&format!("\"leader\":{leader}")), "{first}");
     lab.kill(&format!("controller-{leader}"));
-    listen(&lab, witness, "/v1/watch", |heard| {
-        (1..=3).any(|id| id != leader && heard.contains(&format!("\"leader\":{id}")))
+    read_events(&lab, witness, "/v1/watch", |received| {
+        (1..=3).any(|id| id != leader && received.contains(&format!("\"leader\":{id}")))
     });
 }

@@ -6,15 +6,15 @@
 mod agent;
 mod clock;
 mod cluster;
-mod dice;
+mod rng;
 mod hub;
 mod machine;
 mod oracle;
-mod people;
+mod clients;
 mod planted;
 mod store;
-mod trouble;
-mod words;
+mod faults;
+mod messages;
 mod world;
 
 use std::{collections::BTreeMap, env, ops::Range, panic::catch_unwind};
@@ -23,7 +23,7 @@ use self::planted::Plant;
 use self::world::{HOUR, MINUTE, SECOND, World};
 
 /// Situations that a sweep of 100 or more seeds must cover.
-const MUST_BE_MET: &[&str] = &[
+const REQUIRED_COVERAGE: &[&str] = &[
     "agent crash",
     "retry",
     "answer lost",
@@ -72,28 +72,28 @@ const MUST_BE_MET: &[&str] = &[
 const SEEDS: Range<u64> = 1..101;
 const OUTAGES: Range<u64> = 1..61;
 /// Each planted fault must be detected within these seeds.
-const SEEDS_FOR_A_PLANT: Range<u64> = 1..201;
+const SEEDS_PER_FAULT: Range<u64> = 1..201;
 
 #[test]
-fn nothing_is_lost_or_run_twice_and_all_comes_to_an_end() {
-    if let Some(seed) = number("DRIGS_SEED") {
-        let met = run(seed, None, true);
-        return println!("{met:#?}");
+fn nothing_is_lost_or_run_twice_and_every_job_finishes() {
+    if let Some(seed) = env_number("DRIGS_SEED") {
+        let coverage = run(seed, None, true);
+        return println!("{coverage:#?}");
     }
     let seeds = seeds().unwrap_or(SEEDS);
-    let mut met: BTreeMap<&str, u64> = BTreeMap::new();
+    let mut coverage: BTreeMap<&str, u64> = BTreeMap::new();
     let mut failed = Vec::new();
     for seed in seeds.clone() {
         match outcome(seed, None) {
             Ok(once) => {
-                once.into_iter().for_each(|(what, many)| *met.entry(what).or_default() += many);
+                once.into_iter().for_each(|(what, count)| *coverage.entry(what).or_default() += count);
             }
-            Err(why) => failed.push(format!("{}\n    {why}", story(seed))),
+            Err(why) => failed.push(format!("{}\n    {why}", replay_command(seed))),
         }
     }
     assert!(failed.is_empty(), "{} of {seeds:?} fail\n{}", failed.len(), failed.join("\n"));
-    println!("{met:#?}");
-    let missing: Vec<_> = MUST_BE_MET.iter().filter(|what| !met.contains_key(**what)).collect();
+    println!("{coverage:#?}");
+    let missing: Vec<_> = REQUIRED_COVERAGE.iter().filter(|what| !coverage.contains_key(**what)).collect();
     assert!(seeds.end - seeds.start < 100 || missing.is_empty(), "not covered: {missing:?}");
 }
 
@@ -101,18 +101,18 @@ fn nothing_is_lost_or_run_twice_and_all_comes_to_an_end() {
 /// afterwards.
 #[test]
 fn an_hour_without_controllers_ends_no_attempt() {
-    let mut lasting = 0;
+    let mut survivors = 0;
     for seed in OUTAGES {
         let mut world = World::new(seed, None, false);
-        let busy = world.dice.between(1, 10) * MINUTE;
+        let busy = world.rng.between(1, 10) * MINUTE;
         world.run_until(busy);
-        world.calm_down();
+        world.stop_faults();
         world.run_until(world.now + 10 * SECOND);
-        lasting += world.outage(HOUR);
-        to_the_end(world);
+        survivors += world.outage(HOUR);
+        run_to_completion(world);
     }
-    assert!(lasting >= 25, "only {lasting} attempts ran");
-    println!("{lasting} attempts ran on for an hour without controllers");
+    assert!(survivors >= 25, "only {survivors} attempts ran");
+    println!("{survivors} attempts ran on for an hour without controllers");
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn planted_faults_are_found() {
     let rare = if more.is_some() { Plant::RARE } else { &[] };
     for plant in Plant::ALL.iter().chain(rare) {
         let fails = |seed| outcome(seed, Some(*plant)).err().map(|why| (seed, why));
-        match more.clone().unwrap_or(SEEDS_FOR_A_PLANT).find_map(fails) {
+        match more.clone().unwrap_or(SEEDS_PER_FAULT).find_map(fails) {
             Some((seed, why)) => println!("{plant:?}: found at seed {seed}: {why}"),
             None => missed.push(plant),
         }
@@ -142,38 +142,38 @@ fn outcome(seed: u64, plant: Option<Plant>) -> Result<BTreeMap<&'static str, u64
 /// Runs one seed from the first boot until the last job finishes, and returns its coverage counts.
 fn run(seed: u64, plant: Option<Plant>, trace: bool) -> BTreeMap<&'static str, u64> {
     let mut world = World::new(seed, plant, trace);
-    let troubled = world.dice.between(3, 15) * MINUTE;
-    world.run_until(troubled);
-    world.calm_down();
-    to_the_end(world)
+    let fault_period = world.rng.between(3, 15) * MINUTE;
+    world.run_until(fault_period);
+    world.stop_faults();
+    run_to_completion(world)
 }
 
 /// Runs without faults until all jobs finish, then checks the final state.
-fn to_the_end(mut world: World) -> BTreeMap<&'static str, u64> {
-    let calm = world.now;
+fn run_to_completion(mut world: World) -> BTreeMap<&'static str, u64> {
+    let faults_ended = world.now;
     let latest = world.now + 4 * HOUR;
-    let mut next_tidying = world.now + 10 * MINUTE;
-    while !world.is_all_over() && world.now < latest {
+    let mut next_cleanup = world.now + 10 * MINUTE;
+    while !world.is_all_finished() && world.now < latest {
         world.run_until(world.now + 10 * SECOND);
-        if world.now > next_tidying {
-            next_tidying += 10 * MINUTE;
-            world.tidy_up();
+        if world.now > next_cleanup {
+            next_cleanup += 10 * MINUTE;
+            world.unblock_jobs();
         }
-        if world.now > calm + 75 * MINUTE {
+        if world.now > faults_ended + 75 * MINUTE {
             world.forget_lost_machines();
         }
     }
     // Time for the last reports to be acknowledged.
     world.run_until(world.now + 10 * MINUTE);
-    world.check_the_end();
-    world.met
+    world.check_final_state();
+    world.coverage
 }
 
-fn story(seed: u64) -> String {
+fn replay_command(seed: u64) -> String {
     format!("DRIGS_SEED={seed} cargo test --test it simulation::nothing -- --nocapture")
 }
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     env::var(name).ok().map(|text| text.parse().expect("a number of a seed"))
 }
 

@@ -71,7 +71,7 @@ impl Shell<'_> {
     }
 
     /// Runs `command` in a pseudo-terminal, types `typed` once any of `expected` appears, and returns the output.
-    fn look(&self, command: &str, expected: &[&str], typed: &str) -> String {
+    fn run_in_terminal(&self, command: &str, expected: &[&str], typed: &str) -> String {
         let mut child =
             self.start(&format!("exec script -qec 'stty cols 120 rows 40; {command}' /dev/null"));
         let mut output = child.stdout.take().expect("piped");
@@ -112,11 +112,11 @@ fn a_newcomers_tasks_are_one_command_each() {
     assert_eq!(numbers, (1..=15).collect::<Vec<_>>());
     for (_, command) in &tasks {
         if command == "drigs top" {
-            let seen = shell.look(command, &["worker-3"], "q");
+            let seen = shell.run_in_terminal(command, &["worker-3"], "q");
             assert!(seen.contains("\u{1b}[?1049l"), "the terminal is restored");
         } else if command.starts_with("drigs shell") {
             let typed = "echo $((6 * 7)) $DRIGS_TASK_ID.; exit\n";
-            let seen = shell.look(command, &["# ", "$ "], typed);
+            let seen = shell.run_in_terminal(command, &["# ", "$ "], typed);
             assert!(seen.contains("42 0."), "{seen}");
         } else if command.starts_with("drigs worker --join") {
             let mut agent = shell.start(&format!("exec {command}"));
@@ -125,8 +125,8 @@ fn a_newcomers_tasks_are_one_command_each() {
             signal(agent.id(), "TERM");
             agent.wait().expect("a child process");
         } else {
-            let said = shell.run(command);
-            assert!(!said.trim().is_empty(), "`{command}` prints nothing");
+            let output = shell.run(command);
+            assert!(!output.trim().is_empty(), "`{command}` prints nothing");
         }
     }
     assert!(shell.run("drigs logs 1").contains("trained"));

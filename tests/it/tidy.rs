@@ -6,7 +6,7 @@ use std::{
 };
 
 /// Each top-level module of `src/` and the modules that it may import. Tests are exempt.
-const MAY_NAME: &[(&str, &[&str])] = &[
+const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("model", &[]),
     ("state", &["model"]),
     ("scheduler", &["model", "state"]),
@@ -43,61 +43,61 @@ const PURE: &[&str] = &[
     "worker/reconcile.rs",
 ];
 
-const MOST_LINES: usize = 800;
+const MAX_LINES: usize = 800;
 
 #[test]
-fn rooms_name_only_what_they_may() {
-    let mut faults = Vec::new();
+fn modules_import_only_their_allowed_layers() {
+    let mut violations = Vec::new();
     for source in sources("src").iter().filter(|source| !source.is_test()) {
-        let room = source.room();
-        let Some((_, allowed)) = MAY_NAME.iter().find(|(name, _)| *name == room) else {
-            if !matches!(room, "lib" | "bin") {
-                faults.push(format!("{}: {room} is missing from ALLOWED_IMPORTS", source.path));
+        let module = source.module();
+        let Some((_, allowed)) = ALLOWED_IMPORTS.iter().find(|(name, _)| *name == module) else {
+            if !matches!(module, "lib" | "bin") {
+                violations.push(format!("{}: {module} is missing from ALLOWED_IMPORTS", source.path));
             }
             continue;
         };
         for (line, named) in crate_paths(&source.code()) {
-            let is_room = MAY_NAME.iter().any(|(name, _)| *name == named);
-            if is_room && named != room && !allowed.contains(&named.as_str()) {
-                faults.push(format!("{}:{line}: {room} must not import {named}", source.path));
+            let is_module = ALLOWED_IMPORTS.iter().any(|(name, _)| *name == named);
+            if is_module && named != module && !allowed.contains(&named.as_str()) {
+                violations.push(format!("{}:{line}: {module} must not import {named}", source.path));
             }
         }
     }
-    report(&faults);
+    report(&violations);
 }
 
 #[test]
-fn words_stay_in_their_rooms() {
-    let mut faults = Vec::new();
+fn library_types_stay_in_their_modules() {
+    let mut violations = Vec::new();
     for source in sources("src") {
-        for (word, rooms) in ONLY_IN {
+        for (word, modules) in ONLY_IN {
             for (line, text) in (1..).zip(source.code().lines()) {
-                if has_word(text, word) && !rooms.contains(&source.room()) {
-                    faults.push(format!("{}:{line}: only {rooms:?} may use {word}", source.path));
+                if has_word(text, word) && !modules.contains(&source.module()) {
+                    violations.push(format!("{}:{line}: only {modules:?} may use {word}", source.path));
                 }
             }
         }
     }
-    report(&faults);
+    report(&violations);
 }
 
 #[test]
-fn what_decides_never_waits() {
-    let mut faults = Vec::new();
+fn pure_modules_have_no_async_code() {
+    let mut violations = Vec::new();
     let sources = sources("src");
     let pure = |source: &&Source| PURE.iter().any(|pure| source.below_src().starts_with(pure));
     for source in sources.iter().filter(pure) {
         for (line, text) in (1..).zip(source.code().lines()) {
             if has_word(text, "async ") || text.contains(".await") || has_word(text, "tokio::") {
-                faults.push(format!("{}:{line}: {}", source.path, text.trim()));
+                violations.push(format!("{}:{line}: {}", source.path, text.trim()));
             }
         }
     }
-    report(&faults);
+    report(&violations);
 }
 
 #[test]
-fn nothing_is_left_for_later() {
+fn no_file_is_unfinished_or_too_long() {
     let never = [
         concat!("to", "do!("),
         concat!("unimpl", "emented!("),
@@ -105,23 +105,23 @@ fn nothing_is_left_for_later() {
         concat!("TO", "DO"),
         concat!("#[ign", "ore"),
     ];
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for source in ["src", "tests", "benches", "chaos-tests"].iter().flat_map(|dir| sources(dir)) {
         for (line, text) in (1..).zip(source.text.lines()) {
             if let Some(word) = never.iter().find(|word| text.contains(**word)) {
-                faults.push(format!("{}:{line}: {word}", source.path));
+                violations.push(format!("{}:{line}: {word}", source.path));
             }
         }
         let lines = source.text.lines().count();
-        if lines > MOST_LINES {
-            faults.push(format!("{}: {lines} lines; split the file", source.path));
+        if lines > MAX_LINES {
+            violations.push(format!("{}: {lines} lines; split the file", source.path));
         }
     }
-    report(&faults);
+    report(&violations);
 }
 
-fn report(faults: &[String]) {
-    assert!(faults.is_empty(), "\n{}", faults.join("\n"));
+fn report(violations: &[String]) {
+    assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
 
 struct Source {
@@ -134,7 +134,7 @@ impl Source {
         self.path.strip_prefix("src/").unwrap_or(&self.path)
     }
 
-    fn room(&self) -> &str {
+    fn module(&self) -> &str {
         let first = self.below_src().split('/').next().unwrap_or_default();
         first.strip_suffix(".rs").unwrap_or(first)
     }
@@ -215,7 +215,7 @@ fn the_docker_image_is_built_from_every_member() {
 
 /// Every test named in `docs/GPU_REPORTS.md` must exist, and every `report_N` test must be named in row N.
 #[test]
-fn reports_of_others_are_replayed_by_the_tests_that_are_named() {
+fn gpu_reports_name_their_tests() {
     let table = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/GPU_REPORTS.md");
     let table = fs::read_to_string(table).expect("the table can be read");
     let rows = table.lines().filter(|line| line.starts_with('|'));
@@ -226,20 +226,20 @@ fn reports_of_others_are_replayed_by_the_tests_that_are_named() {
         let mut numbers = test.split('_').skip(1).map_while(|word| word.parse::<usize>().ok());
         numbers.any(|it| it == number)
     };
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for (number, row) in (1..).zip(&rows) {
         assert!(row.starts_with(&format!("| {number} |")), "number {number} is missing: {row}");
         let named: Vec<&str> = row.split('`').filter(|word| word.starts_with("report_")).collect();
         let there: Vec<&String> = tests.iter().filter(|test| is_about(test, number)).collect();
         let wrong = named.iter().filter(|name| !there.iter().any(|test| test == *name));
-        faults.extend(wrong.map(|name| format!("{number}: there is no test {name}")));
+        violations.extend(wrong.map(|name| format!("{number}: there is no test {name}")));
         let left_out = there.iter().filter(|test| !named.contains(&test.as_str()));
-        faults.extend(left_out.map(|test| format!("{number}: {test} is not named")));
+        violations.extend(left_out.map(|test| format!("{number}: {test} is not named")));
         if named.is_empty() {
-            faults.push(format!("{number}: no test"));
+            violations.push(format!("{number}: no test"));
         }
     }
-    report(&faults);
+    report(&violations);
 }
 
 fn tests_of_reports(text: &str) -> Vec<String> {

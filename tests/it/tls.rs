@@ -31,7 +31,7 @@ fn an_encrypted_cluster_works_and_outlives_its_leader() {
     let leader = format!("controller-{}", lab.leader());
     let job = lab.submit(shell("first", "echo heard"));
     lab.wait_for_state(job, TaskState::Completed);
-    assert_eq!(lab.done(&["logs", &job.to_string()]), "heard\n");
+    assert_eq!(lab.run_ok(&["logs", &job.to_string()]), "heard\n");
     lab.kill(&leader);
     wait_until("another controller leads", || format!("controller-{}", lab.leader()) != leader);
     lab.restart(&leader);
@@ -48,9 +48,9 @@ fn an_encrypted_cluster_works_and_outlives_its_leader() {
             .expect("drigs starts");
         (output.status.code(), text(&output))
     };
-    let (code, said) = ask(None);
-    assert!(code == Some(5) && said.contains("say --tls-ca"), "{code:?} {said}");
+    let (code, message) = ask(None);
+    assert!(code == Some(5) && message.contains("say --tls-ca"), "{code:?} {message}");
     let others = certificates(&dir.path().join("theirs"));
-    let (code, said) = ask(Some(&others[2].1));
-    assert!(code == Some(4) && said.contains("certificate"), "{code:?} {said}");
+    let (code, message) = ask(Some(&others[2].1));
+    assert!(code == Some(4) && message.contains("certificate"), "{code:?} {message}");
 }

@@ -57,22 +57,22 @@ fn a_job_is_a_trace_from_its_submission_to_its_start() {
     let lab = Lab::start_with(&["--workers", "1"], &env);
     let job = lab.submit(shell("traced", "sleep 600"));
     lab.wait_for_state(job, TaskState::Running);
-    let told = || {
+    let exported = || {
         let spans = collector.0.lock().unwrap().clone();
         let of_job = spans.into_iter().filter(|span| field(span, "job") == Some(job.to_string()));
         of_job.map(|span| (span.name.clone(), span)).collect::<BTreeMap<_, _>>()
     };
-    wait_until("all spans are exported", || told().len() == 4);
-    let told = told();
-    let names: Vec<&str> = told.keys().map(String::as_str).collect();
+    wait_until("all spans are exported", || exported().len() == 4);
+    let exported = exported();
+    let names: Vec<&str> = exported.keys().map(String::as_str).collect();
     assert_eq!(names, ["commit", "start", "submit", "wait"]);
-    let traces: BTreeSet<_> = told.values().map(|span| &span.trace_id).collect();
+    let traces: BTreeSet<_> = exported.values().map(|span| &span.trace_id).collect();
     assert_eq!(traces.len(), 1);
-    for (name, span) in &told {
-        let parent = if name == "submit" { &[][..] } else { &told["submit"].span_id[..] };
+    for (name, span) in &exported {
+        let parent = if name == "submit" { &[][..] } else { &exported["submit"].span_id[..] };
         assert_eq!(span.parent_span_id, parent, "{name}");
         assert!(span.start_time_unix_nano <= span.end_time_unix_nano, "{name}");
     }
-    assert_eq!(field(&told["start"], "attempt"), Some(format!("{job}.0.1")));
-    assert_eq!(field(&told["start"], "workers"), Some(String::from("w1")));
+    assert_eq!(field(&exported["start"], "attempt"), Some(format!("{job}.0.1")));
+    assert_eq!(field(&exported["start"], "workers"), Some(String::from("w1")));
 }

@@ -23,8 +23,8 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use self::{
-    slow::Crowd,
-    surface::{Standing, Thief},
+    slow::IdleConnections,
+    surface::{Identity, Caller},
     workers::{Victim, Worker},
 };
 use crate::access::token;
@@ -37,25 +37,25 @@ pub struct Attack {
 }
 
 /// A cluster in which bob has a running job and a finished job.
-pub struct Scene {
+pub struct Fixture {
     http: SocketAddr,
     grpc: String,
     leader: String,
     cluster: String,
     secret: String,
     job: JobId,
-    thieves: Vec<Thief>,
+    callers: Vec<Caller>,
     /// A valid token with the role `user`.
     user: String,
     victim: Victim,
     worker: Worker,
-    liar: Worker,
-    late: Worker,
+    forger: Worker,
+    restarted: Worker,
 }
 
-const AT_ONCE: usize = 32;
-const LEAST: usize = 300;
-const NOW: Consistency = Consistency::Linearizable;
+const CONCURRENCY: usize = 32;
+const MIN_ATTACKS: usize = 300;
+const LINEARIZABLE: Consistency = Consistency::Linearizable;
 
 impl Attack {
     fn new(
@@ -66,41 +66,41 @@ impl Attack {
     }
 }
 
-impl Scene {
-    fn set(lab: &Lab) -> Scene {
-        let over = lab.submit_as("bob", shell("over", "echo secret"));
-        lab.wait_for_state(over, TaskState::Completed);
+impl Fixture {
+    fn new(lab: &Lab) -> Fixture {
+        let finished = lab.submit_as("bob", shell("over", "echo secret"));
+        lab.wait_for_state(finished, TaskState::Completed);
         let gpus = GpuRequest { count: 1, ..GpuRequest::default() };
         let request = Request { gpus, ..Request::default() };
         let job = lab.submit_as("bob", JobSpec { request, ..shell("runs", "sleep 600") });
         lab.wait_for_state(job, TaskState::Running);
 
-        let invitation = token(lab, "--role worker --name rack");
+        let join_token = token(lab, "--role worker --name rack");
         let leader = lab.address(&format!("controller-{}", lab.leader()));
-        let join = || lab.wait(Worker::join(&leader, &invitation));
-        let (worker, liar, late) = (join(), join(), join());
+        let join = || lab.wait(Worker::join(&leader, &join_token));
+        let (worker, forger, restarted) = (join(), join(), join());
         let user = token(lab, "--user ann --name ann");
-        let thieves = thieves(lab, &invitation, &worker, &user);
+        let callers = callers(lab, &join_token, &worker, &user);
         let cluster = lab.wait(lab.client.cluster()).unwrap().cluster_id;
         let http = lab.flag("controller-1", "--http").parse().unwrap();
-        Scene {
+        Fixture {
             http,
             grpc: lab.address("controller-1"),
             leader,
             cluster,
             secret: lab.token.clone(),
             job,
-            thieves,
+            callers,
             user,
             victim: victim(lab, job),
             worker,
-            liar,
-            late,
+            forger,
+            restarted,
         }
     }
 
-    fn thief(&self, name: &str) -> &Thief {
-        self.thieves.iter().find(|thief| thief.name == name).expect("the caller is in the list")
+    fn caller(&self, name: &str) -> &Caller {
+        self.callers.iter().find(|caller| caller.name == name).expect("the caller is in the list")
     }
 
     /// Builds an HTTP request with a valid user token.
@@ -114,69 +114,69 @@ impl Scene {
     }
 }
 
-fn thieves(lab: &Lab, invitation: &str, worker: &Worker, user: &str) -> Vec<Thief> {
+fn callers(lab: &Lab, join_token: &str, worker: &Worker, user: &str) -> Vec<Caller> {
     let admin = token(lab, "--user ada --role admin --name ada");
     let forged = format!("{}zzzz", &admin[..admin.len() - 4]);
     let expired = token(lab, "--user ada --role admin --name brief --expires 1ms");
     let revoked = token(lab, "--user ada --role admin --name gone");
-    lab.done(&["token", "revoke", "gone"]);
+    lab.run_ok(&["token", "revoke", "gone"]);
     let viewer = token(lab, "--user vic --role viewer --name vic");
-    let almost = lab.token[1..].to_owned();
-    let (nobody, person) = (Standing::Nobody, Standing::Person);
-    let thief = |name, token: &str, standing| Thief { name, token: Some(token.into()), standing };
+    let truncated = lab.token[1..].to_owned();
+    let (anonymous, with_role) = (Identity::Anonymous, Identity::User);
+    let caller = |name, token: &str, identity| Caller { name, token: Some(token.into()), identity };
     vec![
-        Thief { name: "nobody", token: None, standing: nobody },
-        thief("a caller with a guessed token", "open sesame", nobody),
-        thief("a caller with most of the secret", &almost, nobody),
-        thief("a caller with a forged token", &forged, nobody),
-        thief("a caller with an expired token", &expired, nobody),
-        thief("a caller with a revoked token", &revoked, nobody),
-        thief("a worker", &worker.token, Standing::Worker),
-        thief("a machine that may join", invitation, Standing::Worker),
-        thief("a viewer", &viewer, person(Role::Viewer)),
-        thief("a user", user, person(Role::User)),
-        thief("an admin", &admin, person(Role::Admin)),
+        Caller { name: "nobody", token: None, identity: anonymous },
+        caller("a caller with a guessed token", "open sesame", anonymous),
+        caller("a caller with most of the secret", &truncated, anonymous),
+        caller("a caller with a forged token", &forged, anonymous),
+        caller("a caller with an expired token", &expired, anonymous),
+        caller("a caller with a revoked token", &revoked, anonymous),
+        caller("a worker", &worker.token, Identity::Worker),
+        caller("a machine that may join", join_token, Identity::Worker),
+        caller("a viewer", &viewer, with_role(Role::Viewer)),
+        caller("a user", user, with_role(Role::User)),
+        caller("an admin", &admin, with_role(Role::Admin)),
     ]
 }
 
 fn victim(lab: &Lab, job: JobId) -> Victim {
-    let identity = fs::read_to_string(lab.place().join("worker-1/worker.json")).unwrap();
+    let identity = fs::read_to_string(lab.lab_dir().join("worker-1/worker.json")).unwrap();
     let identity: Value = serde_json::from_str(identity.trim_end_matches('\0')).unwrap();
     let uuid: Uuid = identity["uuid"].as_str().and_then(|uuid| uuid.parse().ok()).unwrap();
-    let gpus = lab.wait(lab.client.gpus(NOW)).unwrap();
+    let gpus = lab.wait(lab.client.gpus(LINEARIZABLE)).unwrap();
     let number = lab.task(job, 0).attempt;
     let attempt = AttemptId { task: TaskId { job, index: 0 }, number };
     Victim { uuid, gpu: GpuUuid::from(gpus[0].uuid.as_str()), attempt }
 }
 
 /// Returns the cluster state that clients can see, without values that change on their own.
-fn standing(lab: &Lab) -> String {
+fn visible_state(lab: &Lab) -> String {
     let filter = JobFilter { finished: true, limit: 1000, ..JobFilter::default() };
-    let jobs = lab.wait(lab.client.jobs(filter, NOW)).unwrap().jobs;
-    let mut told = String::new();
+    let jobs = lab.wait(lab.client.jobs(filter, LINEARIZABLE)).unwrap().jobs;
+    let mut summary = String::new();
     for job in jobs {
         let _ = writeln!(
-            told,
+            summary,
             "{} {} of {}, priority {}: {} on {:?}",
             job.job_id, job.name, job.user, job.priority, job.status, job.workers
         );
     }
-    let _ = writeln!(told, "{:#?}", lab.wait(lab.client.queues(NOW)).unwrap());
-    let _ = writeln!(told, "{:#?}", lab.wait(lab.client.rules(NOW)).unwrap());
-    let _ = writeln!(told, "{:#?}", lab.wait(lab.client.tokens(NOW)).unwrap());
+    let _ = writeln!(summary, "{:#?}", lab.wait(lab.client.queues(LINEARIZABLE)).unwrap());
+    let _ = writeln!(summary, "{:#?}", lab.wait(lab.client.rules(LINEARIZABLE)).unwrap());
+    let _ = writeln!(summary, "{:#?}", lab.wait(lab.client.tokens(LINEARIZABLE)).unwrap());
     let members = lab.wait(lab.client.cluster()).unwrap().members;
     let members =
         members.iter().map(|it| format!("{} {} {}\n", it.id, it.address, it.role != "LEARNER"));
-    told.extend(members);
-    told
+    summary.extend(members);
+    summary
 }
 
 /// Returns the applied index and state hash of each controller.
 fn hashes(lab: &Lab) -> Vec<(u64, String)> {
     let ask = |id: u64| {
         let http = lab.flag(&format!("controller-{id}"), "--http").parse().unwrap();
-        let asked = b"GET /v1/health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
-        let reply = lab.wait(wire::say(http, asked));
+        let request = b"GET /v1/health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
+        let reply = lab.wait(wire::send_raw(http, request));
         let (_, body) = reply.text.split_once("\r\n\r\n").expect("a response");
         let health: Value = serde_json::from_str(body).expect("JSON");
         (health["applied"].as_u64().unwrap_or(0), health["state_hash"].to_string())
@@ -185,34 +185,34 @@ fn hashes(lab: &Lab) -> Vec<(u64, String)> {
 }
 
 #[test]
-fn nothing_that_is_tried_gets_through() {
+fn every_unauthorized_or_malformed_request_is_rejected() {
     let lab = Lab::start(&["--workers", "1", "--gpus", "simulated:1xT4"]);
-    let scene = Scene::set(&lab);
-    let (before, pids) = (standing(&lab), [1, 2, 3].map(|id| lab.pid(&format!("controller-{id}"))));
-    let crowd = lab.wait(Crowd::gather(scene.http, scene.grpc.parse().unwrap()));
+    let fixture = Fixture::new(&lab);
+    let (before, pids) = (visible_state(&lab), [1, 2, 3].map(|id| lab.pid(&format!("controller-{id}"))));
+    let idle = lab.wait(IdleConnections::open(fixture.http, fixture.grpc.parse().unwrap()));
 
-    let mut attacks = lab.wait(surface::attacks(&scene));
-    attacks.extend(requests::attacks(&scene));
-    attacks.extend(workers::attacks(&scene));
+    let mut attacks = lab.wait(surface::attacks(&fixture));
+    attacks.extend(requests::attacks(&fixture));
+    attacks.extend(workers::attacks(&fixture));
     let count = attacks.len();
-    assert!(count >= LEAST, "only {count} attacks");
-    let carried_out = attacks.into_iter().map(|Attack { name, outcome }| async move {
+    assert!(count >= MIN_ATTACKS, "only {count} attacks");
+    let outcomes = attacks.into_iter().map(|Attack { name, outcome }| async move {
         outcome.await.err().map(|answer| format!("{name}: {answer:.300}\n"))
     });
-    let through = stream::iter(carried_out).buffer_unordered(AT_ONCE);
-    let through: Vec<String> = lab.wait(through.filter_map(std::future::ready).collect());
-    assert!(through.is_empty(), "{} of {count} got through:\n{}", through.len(), through.concat());
+    let accepted = stream::iter(outcomes).buffer_unordered(CONCURRENCY);
+    let accepted: Vec<String> = lab.wait(accepted.filter_map(std::future::ready).collect());
+    assert!(accepted.is_empty(), "{} of {count} got through:\n{}", accepted.len(), accepted.concat());
 
-    let liar = lab.wait(workers::liar(&scene));
+    let forger = lab.wait(workers::forging_session(&fixture));
     for words in ["workers", "workers -o wide", "gpus", "jobs -a", "inspect w2", "inspect w3"] {
         let shown = text(&lab.drigs(&words.split(' ').collect::<Vec<_>>()));
-        let wild = shown.chars().find(|c| c.is_control() && *c != '\n');
-        assert_eq!(wild, None, "drigs {words}: {shown:?}");
+        let control = shown.chars().find(|c| c.is_control() && *c != '\n');
+        assert_eq!(control, None, "drigs {words}: {shown:?}");
         assert!(!shown.lines().any(|line| line.starts_with("FORGED")), "drigs {words}: {shown}");
     }
-    drop(liar);
+    drop(forger);
 
-    assert_eq!(standing(&lab), before);
+    assert_eq!(visible_state(&lab), before);
     for (id, pid) in (1..).zip(pids) {
         let log = lab.log(&format!("controller-{id}"));
         assert!(alive(pid) && !log.contains("panicked"), "controller {id}: {log}");
@@ -224,42 +224,42 @@ fn nothing_that_is_tried_gets_through() {
     });
     let job = lab.submit(shell("after", "true"));
     lab.wait_for_state(job, TaskState::Completed);
-    lab.wait(crowd.leaves());
+    lab.wait(idle.wait_until_closed());
 }
 
 #[test]
-fn whoever_asks_too_often_is_told_when_to_ask_again() {
+fn rate_limited_callers_get_a_retry_delay() {
     let env = [("DRIGS_CALLS_PER_SECOND", "1")];
     let lab = Lab::start_with(&["--workers", "0", "--controllers", "1"], &env);
     let (ann, bob) = (token(&lab, "--user ann --name ann"), token(&lab, "--user bob --name bob"));
     let http = lab.flag("controller-1", "--http").parse().unwrap();
-    let look = |token: &str| {
+    let list_queues = |token: &str| {
         let head = "GET /v1/queues HTTP/1.1\r\nHost: x\r\nConnection: close\r\nX-API-Key: ";
-        lab.wait(wire::say(http, format!("{head}{token}\r\n\r\n").as_bytes()))
+        lab.wait(wire::send_raw(http, format!("{head}{token}\r\n\r\n").as_bytes()))
     };
     // The limit is a burst of ten calls, then one per second.
-    let mut reply = look(&ann);
+    let mut reply = list_queues(&ann);
     wait_until("ann is rate limited over HTTP", || {
-        reply = look(&ann);
+        reply = list_queues(&ann);
         reply.statuses != [200]
     });
     assert_eq!(reply.statuses, [429], "{}", reply.text);
     assert!(reply.text.to_lowercase().contains("\r\nretry-after: 1\r\n"), "{}", reply.text);
-    let call = || wire::Call::new("Controller/ListQueues", "{}").by(Some(&ann));
-    let mut status = lab.wait(call().make(&lab.controllers));
+    let call = || wire::Call::new("Controller/ListQueues", "{}").with_token(Some(&ann));
+    let mut status = lab.wait(call().send(&lab.controllers));
     wait_until("ann is rate limited over gRPC", || {
-        status = lab.wait(call().make(&lab.controllers));
+        status = lab.wait(call().send(&lab.controllers));
         status.code() != tonic::Code::Ok
     });
     assert_eq!(status.code(), tonic::Code::ResourceExhausted, "{status:?}");
     assert_eq!(status.metadata().get("grpc-retry-pushback-ms").unwrap(), "1000");
-    assert_eq!(look(&bob).statuses, [200], "other users are not limited");
-    assert_eq!(look(&lab.token).statuses, [200]);
+    assert_eq!(list_queues(&bob).statuses, [200], "other users are not limited");
+    assert_eq!(list_queues(&lab.token).statuses, [200]);
 }
 
 /// Models `drigs server` on a laptop that also runs a browser.
 #[test]
-fn no_page_of_another_site_submits_jobs_where_no_token_is_needed() {
+fn cross_site_requests_are_rejected_when_no_token_is_needed() {
     let dir = tempfile::tempdir().unwrap();
     let (grpc, http) = (free_address(), free_address());
     let mut server = Command::new(DRIGS)
@@ -279,7 +279,7 @@ fn no_page_of_another_site_submits_jobs_where_no_token_is_needed() {
         let head = format!(
             "POST /v1/jobs HTTP/1.1\r\nHost: {host}\r\n{more}Connection: close\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\n\r\n"
         );
-        runtime.block_on(wire::say(http.parse().unwrap(), (head + body).as_bytes())).statuses
+        runtime.block_on(wire::send_raw(http.parse().unwrap(), (head + body).as_bytes())).statuses
     };
     wait_until("the server listens", || std::net::TcpStream::connect(&http).is_ok());
     wait_until("the server accepts jobs", || ask(&http, "") == [201]);

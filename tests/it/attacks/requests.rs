@@ -1,7 +1,7 @@
 //! Malformed and hostile HTTP requests that carry a valid token.
 
 use super::{
-    Attack, Scene,
+    Attack, Fixture,
     wire::{self, Reply},
 };
 
@@ -45,7 +45,7 @@ const TRAVERSALS: [&str; 32] = [
 ];
 
 /// Strings with a special meaning in SQL, shells, templates, HTML, HTTP headers, terminals or logs.
-const TEXTS: [&str; 16] = [
+const INJECTIONS: [&str; 16] = [
     "%",
     "_",
     "' OR '1'='1",
@@ -65,7 +65,7 @@ const TEXTS: [&str; 16] = [
 ];
 
 /// Invalid bodies for `POST /v1/jobs`.
-const JOBS: [(&str, &str); 40] = [
+const INVALID_JOBS: [(&str, &str); 40] = [
     ("a variable with = in its name", r#"{"execution":{"entrypoint":"true","env":{"A=B":"1"}}}"#),
     ("a variable with a line break", r#"{"execution":{"entrypoint":"true","env":{"A\nB":"1"}}}"#),
     ("a variable with a space", r#"{"execution":{"entrypoint":"true","env":{"A B":"1"}}}"#),
@@ -126,51 +126,51 @@ const JOBS: [(&str, &str); 40] = [
     ("two documents", "execution: {entrypoint: 'true'}\n---\nexecution: {entrypoint: 'true'}\n"),
 ];
 
-pub fn attacks(scene: &Scene) -> Vec<Attack> {
+pub fn attacks(fixture: &Fixture) -> Vec<Attack> {
     let mut attacks = Vec::new();
     for path in TRAVERSALS {
-        let request = scene.request("GET", path, "", "");
-        attacks.push(sent(scene, path, request, |it| matches!(it.statuses[..], [400 | 404 | 405])));
+        let request = fixture.request("GET", path, "", "");
+        attacks.push(send(fixture, path, request, |it| matches!(it.statuses[..], [400 | 404 | 405])));
     }
     for (field, text) in
-        ["user", "queue", "name"].iter().flat_map(|it| TEXTS.map(|text| (it, text)))
+        ["user", "queue", "name"].iter().flat_map(|it| INJECTIONS.map(|text| (it, text)))
     {
         // COMPLETED makes the query reach the SQL store.
         let path = format!("/v1/jobs?{field}={}&status=COMPLETED,RUNNING", encoded(text));
-        let request = scene.request("GET", &path, "", "");
-        attacks.push(sent(scene, &format!("{field} {text:?}"), request, finds_nothing));
+        let request = fixture.request("GET", &path, "", "");
+        attacks.push(send(fixture, &format!("{field} {text:?}"), request, finds_nothing));
     }
-    for (name, text) in TEXTS
+    for (name, text) in INJECTIONS
         .iter()
         .flat_map(|text| ["status", "cursor", "limit", "active", "spec"].map(|name| (name, text)))
     {
         let path = format!("/v1/jobs?{name}={}", encoded(text));
-        let request = scene.request("GET", &path, "", "");
-        attacks.push(sent(scene, &format!("{name} {text:?}"), request, is_wrong));
+        let request = fixture.request("GET", &path, "", "");
+        attacks.push(send(fixture, &format!("{name} {text:?}"), request, is_rejected));
     }
-    for text in TEXTS {
+    for text in INJECTIONS {
         let path = format!("/v1/jobs/{}/logs", encoded(text));
-        let request = scene.request("GET", &path, "", "");
-        attacks.push(sent(scene, &format!("the output of {text:?}"), request, is_wrong));
+        let request = fixture.request("GET", &path, "", "");
+        attacks.push(send(fixture, &format!("the output of {text:?}"), request, is_rejected));
         let path = format!("/v1/jobs?user={}", encoded(text));
         let body = r#"{"execution":{"entrypoint":""}}"#;
-        let request = scene.request("POST", &path, "", body);
-        attacks.push(sent(scene, &format!("a job of {text:?}"), request, is_wrong));
+        let request = fixture.request("POST", &path, "", body);
+        attacks.push(send(fixture, &format!("a job of {text:?}"), request, is_rejected));
     }
-    for (name, body) in JOBS {
-        let request = scene.request("POST", "/v1/jobs", "", body);
-        attacks.push(sent(scene, &format!("a job with {name}"), request, is_wrong));
+    for (name, body) in INVALID_JOBS {
+        let request = fixture.request("POST", "/v1/jobs", "", body);
+        attacks.push(send(fixture, &format!("a job with {name}"), request, is_rejected));
     }
-    attacks.extend(heavy(scene));
-    attacks.extend(smuggled(scene));
-    attacks.extend(no_requests(scene));
+    attacks.extend(oversized(fixture));
+    attacks.extend(smuggled(fixture));
+    attacks.extend(malformed(fixture));
     attacks
 }
 
 /// Oversized, deeply nested and highly compressed bodies.
-fn heavy(scene: &Scene) -> Vec<Attack> {
+fn oversized(fixture: &Fixture) -> Vec<Attack> {
     let post = |what: &str, headers: &str, body: &[u8], expected: Expected| {
-        sent(scene, what, scene.request("POST", "/v1/jobs", headers, body), expected)
+        send(fixture, what, fixture.request("POST", "/v1/jobs", headers, body), expected)
     };
     let job = |what: &str, body: String, expected| post(what, "", body.as_bytes(), expected);
     let aliases = (1..30).fold(String::from("a0: &a0 [x, x]\n"), |text, number| {
@@ -181,19 +181,19 @@ fn heavy(scene: &Scene) -> Vec<Attack> {
     let bomb = zstd::encode_all(&zeros[..], 1).expect("zeros are small");
     let deep = |open: &str| open.repeat(200_000);
     let put = |what: &str, body: String| {
-        let request = scene.request("PUT", "/v1/queues/default", "", &body);
-        sent(scene, what, request, |it| matches!(it.statuses[..], [400 | 413 | 422]))
+        let request = fixture.request("PUT", "/v1/queues/default", "", &body);
+        send(fixture, what, request, |it| matches!(it.statuses[..], [400 | 413 | 422]))
     };
     vec![
         job("a body of 3M", "x".repeat(3 << 20), |it| matches!(it.statuses[..], [413] | [])),
-        job("a text of 1.5M", "x".repeat(3 << 19), is_wrong),
-        job("deep lists", deep("["), is_wrong),
-        job("deep tables", deep("{\"a\":"), is_wrong),
-        job("deep lists of YAML", deep("- "), is_wrong),
-        job("deep lists that end", deep("[") + &"]".repeat(200_000), is_wrong),
-        job("aliases of aliases", aliases, is_wrong),
-        post("a bomb", "Content-Encoding: zstd\r\n", &bomb, is_wrong),
-        post("a bomb said to be gzip", "Content-Encoding: gzip\r\n", &bomb, is_wrong),
+        job("a text of 1.5M", "x".repeat(3 << 19), is_rejected),
+        job("deep lists", deep("["), is_rejected),
+        job("deep tables", deep("{\"a\":"), is_rejected),
+        job("deep lists of YAML", deep("- "), is_rejected),
+        job("deep lists that end", deep("[") + &"]".repeat(200_000), is_rejected),
+        job("aliases of aliases", aliases, is_rejected),
+        post("a bomb", "Content-Encoding: zstd\r\n", &bomb, is_rejected),
+        post("a bomb said to be gzip", "Content-Encoding: gzip\r\n", &bomb, is_rejected),
         put("a deep queue", deep("[")),
         put("a deep table for a queue", deep("{\"priority\":")),
         put("a queue of 3M", format!("{{\"priority\":{}}}", "1".repeat(3 << 20))),
@@ -201,10 +201,10 @@ fn heavy(scene: &Scene) -> Vec<Attack> {
 }
 
 /// Request smuggling: a cancel request hidden in another request must not run, since a proxy would see only the outer one.
-fn smuggled(scene: &Scene) -> Vec<Attack> {
+fn smuggled(fixture: &Fixture) -> Vec<Attack> {
     let hidden = format!(
         "POST /v1/jobs/{}/cancel HTTP/1.1\r\nHost: x\r\nX-API-Key: {}\r\nContent-Length: 0\r\n\r\n",
-        scene.job, scene.secret
+        fixture.job, fixture.secret
     );
     let all = hidden.len() + 5;
     let forms = [
@@ -243,12 +243,12 @@ fn smuggled(scene: &Scene) -> Vec<Attack> {
     let attack = |(name, headers, body): (&str, String, &str)| {
         let first = format!("POST /v1/jobs HTTP/1.1\r\nHost: x\r\n{headers}\r\n{body}{hidden}");
         // At most the outer request is answered.
-        sent(scene, &format!("a request hidden by {name}"), first, |it| it.statuses.len() <= 1)
+        send(fixture, &format!("a request hidden by {name}"), first, |it| it.statuses.len() <= 1)
     };
     forms.into_iter().map(attack).collect()
 }
 
-fn no_requests(scene: &Scene) -> Vec<Attack> {
+fn malformed(fixture: &Fixture) -> Vec<Attack> {
     let is_refused: Expected = |it| matches!(it.statuses[..], [] | [400 | 404 | 405 | 414 | 431]);
     let long = "a".repeat(600_000);
     let many = "X-Eve: a\r\n".repeat(5000);
@@ -284,13 +284,13 @@ fn no_requests(scene: &Scene) -> Vec<Attack> {
             String::from("GET /\u{1b}[2J HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"),
         ),
     ];
-    forms.into_iter().map(|(name, request)| sent(scene, name, request, is_refused)).collect()
+    forms.into_iter().map(|(name, request)| send(fixture, name, request, is_refused)).collect()
 }
 
-fn sent(scene: &Scene, name: &str, request: impl Into<Vec<u8>>, expected: Expected) -> Attack {
-    let (http, request) = (scene.http, request.into());
+fn send(fixture: &Fixture, name: &str, request: impl Into<Vec<u8>>, expected: Expected) -> Attack {
+    let (http, request) = (fixture.http, request.into());
     Attack::new(name, async move {
-        let reply = wire::say(http, &request).await;
+        let reply = wire::send_raw(http, &request).await;
         let is_split = reply.text.to_lowercase().contains("\r\nset-cookie:");
         match expected(&reply) && !is_split && !reply.text.contains("root:") {
             true => Ok(()),
@@ -299,7 +299,7 @@ fn sent(scene: &Scene, name: &str, request: impl Into<Vec<u8>>, expected: Expect
     })
 }
 
-fn is_wrong(reply: &Reply) -> bool {
+fn is_rejected(reply: &Reply) -> bool {
     matches!(reply.statuses[..], [400 | 404])
 }
 

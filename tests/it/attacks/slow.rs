@@ -16,20 +16,20 @@ use super::wire;
 /// Number of connections per port that send nothing.
 const MANY: usize = 1000;
 const FEW: usize = 50;
-const A_LETTER_EVERY: Duration = Duration::from_secs(1);
+const BYTE_INTERVAL: Duration = Duration::from_secs(1);
 /// The server must close a connection after one minute without a response; this timeout adds a margin.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// One task per connection. Each task ends when the server closes its connection.
 #[derive(Debug)]
-pub struct Crowd(Vec<JoinHandle<()>>);
+pub struct IdleConnections(Vec<JoinHandle<()>>);
 
-impl Crowd {
-    pub async fn gather(http: SocketAddr, grpc: SocketAddr) -> Crowd {
+impl IdleConnections {
+    pub async fn open(http: SocketAddr, grpc: SocketAddr) -> IdleConnections {
         let limit = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })
             .expect("the soft limit can be raised to the hard limit");
-        let greeting = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+        let preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
         let half = "POST /v1/jobs HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000\r\n\r\n{";
         let kinds = [
             (http, "", MANY),
@@ -37,33 +37,33 @@ impl Crowd {
             (http, "GET /v1/jobs HTTP/1.1\r\nX-Eve: ", FEW),
             (http, half, FEW),
             (grpc, "P", FEW),
-            (grpc, greeting, FEW),
+            (grpc, preface, FEW),
         ];
-        let mut crowd = Vec::new();
-        for (to, begins, count) in kinds {
+        let mut tasks = Vec::new();
+        for (to, prefix, count) in kinds {
             for _ in 0..count {
                 let stream = wire::connect(to).await;
-                crowd.push(tokio::spawn(dawdle(stream, begins)));
+                tasks.push(tokio::spawn(trickle(stream, prefix)));
             }
         }
-        Crowd(crowd)
+        IdleConnections(tasks)
     }
 
     /// # Panics
     /// If the server leaves a connection open.
-    pub async fn leaves(self) {
-        let all = timeout(PATIENCE, join_all(self.0));
+    pub async fn wait_until_closed(self) {
+        let all = timeout(TIMEOUT, join_all(self.0));
         assert!(all.await.is_ok(), "the server left an idle connection open");
     }
 }
 
 /// Sends `prefix` and, unless that is empty, one byte per interval, until the server closes the connection.
-async fn dawdle(mut stream: TcpStream, begins: &str) {
-    let is_silent = begins.is_empty();
-    let _ = stream.write_all(begins.as_bytes()).await;
-    let mut heard = [0; 1024];
+async fn trickle(mut stream: TcpStream, prefix: &str) {
+    let is_silent = prefix.is_empty();
+    let _ = stream.write_all(prefix.as_bytes()).await;
+    let mut buffer = [0; 1024];
     loop {
-        match timeout(A_LETTER_EVERY, stream.read(&mut heard)).await {
+        match timeout(BYTE_INTERVAL, stream.read(&mut buffer)).await {
             Ok(Ok(0) | Err(_)) => return,
             Ok(Ok(_)) => {}
             Err(_) if is_silent => {}

@@ -7,137 +7,137 @@ use serde_json::Value;
 use tonic::Code;
 
 use super::{
-    Attack, Scene,
+    Attack, Fixture,
     wire::{self, Call},
 };
 
 /// A caller with a valid token, an invalid token or none.
 #[derive(Clone, Debug)]
-pub struct Thief {
+pub struct Caller {
     pub name: &'static str,
     pub token: Option<String>,
-    pub standing: Standing,
+    pub identity: Identity,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
-    Nobody,
+pub enum Identity {
+    Anonymous,
     Worker,
-    Person(Role),
+    User(Role),
 }
 
 /// The identity that an endpoint requires.
 #[derive(Clone, Copy, Debug)]
-enum Needed {
-    Person(Role),
+enum Required {
+    User(Role),
     Worker,
     Controller,
 }
 
 /// One line of `surface.txt`.
 struct Row {
-    needed: Needed,
+    required: Required,
     /// `GET /v1/jobs`, or `Controller/ListJobs`.
-    what: String,
+    endpoint: String,
     body: String,
 }
 
 const TABLE: &str = include_str!("surface.txt");
 
-impl Needed {
-    fn lets(self, standing: Standing) -> bool {
-        match (self, standing) {
-            (Needed::Person(least), Standing::Person(role)) => role >= least,
-            (Needed::Worker, Standing::Worker) => true,
-            (Needed::Person(_) | Needed::Worker | Needed::Controller, _) => false,
+impl Required {
+    fn allows(self, identity: Identity) -> bool {
+        match (self, identity) {
+            (Required::User(min), Identity::User(role)) => role >= min,
+            (Required::Worker, Identity::Worker) => true,
+            (Required::User(_) | Required::Worker | Required::Controller, _) => false,
         }
     }
 }
 
 impl Row {
-    fn read(line: &str) -> Row {
-        let (needed, rest) = line.split_once(' ').expect("WHO WHAT");
-        let needed = match needed {
-            "worker" => Needed::Worker,
-            "controller" => Needed::Controller,
-            role => Needed::Person(role.parse().expect("a valid role")),
+    fn parse(line: &str) -> Row {
+        let (required, rest) = line.split_once(' ').expect("WHO WHAT");
+        let required = match required {
+            "worker" => Required::Worker,
+            "controller" => Required::Controller,
+            role => Required::User(role.parse().expect("a valid role")),
         };
-        let (what, body) = rest
+        let (endpoint, body) = rest
             .split_once(" {")
-            .map_or((rest, String::new()), |(what, body)| (what, format!("{{{body}")));
-        Row { needed, what: what.trim().to_owned(), body }
+            .map_or((rest, String::new()), |(endpoint, body)| (endpoint, format!("{{{body}")));
+        Row { required, endpoint: endpoint.trim().to_owned(), body }
     }
 
     fn is_route(&self) -> bool {
-        self.what.contains(" /")
+        self.endpoint.contains(" /")
     }
 }
 
 /// # Panics
 /// If a route or call is missing from `surface.txt`.
-pub async fn attacks(scene: &Scene) -> Vec<Attack> {
+pub async fn attacks(fixture: &Fixture) -> Vec<Attack> {
     let lines = TABLE.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let rows: Vec<Row> = lines.map(Row::read).collect();
-    let known: BTreeSet<&str> = rows.iter().map(|row| row.what.as_str()).collect();
-    let there = routes(scene.http).await.into_iter().chain(calls());
-    let there: BTreeSet<String> = there.collect();
-    let there: BTreeSet<&str> = there.iter().map(String::as_str).collect();
-    assert_eq!(known, there, "surface.txt has a line for each route and each call");
+    let rows: Vec<Row> = lines.map(Row::parse).collect();
+    let known: BTreeSet<&str> = rows.iter().map(|row| row.endpoint.as_str()).collect();
+    let served = routes(fixture.http).await.into_iter().chain(calls());
+    let served: BTreeSet<String> = served.collect();
+    let served: BTreeSet<&str> = served.iter().map(String::as_str).collect();
+    assert_eq!(known, served, "surface.txt has a line for each route and each call");
 
     let mut attacks = Vec::new();
     for row in &rows {
-        for thief in scene.thieves.iter().filter(|thief| !row.needed.lets(thief.standing)) {
+        for caller in fixture.callers.iter().filter(|caller| !row.required.allows(caller.identity)) {
             attacks.push(match row.is_route() {
-                true => route(scene, row, thief),
-                false => call(scene, row, thief),
+                true => route(fixture, row, caller),
+                false => call(fixture, row, caller),
             });
         }
-        if row.what.starts_with("Controller/") {
-            attacks.push(passed_on(scene, row));
+        if row.endpoint.starts_with("Controller/") {
+            attacks.push(forwarded(fixture, row));
         }
-        if row.what.starts_with("Peer/") {
-            attacks.extend(misled(scene, row));
+        if row.endpoint.starts_with("Peer/") {
+            attacks.extend(misaddressed(fixture, row));
         }
     }
     attacks
 }
 
 async fn routes(http: SocketAddr) -> Vec<String> {
-    let asked = b"GET /openapi.json HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
-    let reply = wire::say(http, asked).await;
+    let request = b"GET /openapi.json HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
+    let reply = wire::send_raw(http, request).await;
     let (_, body) = reply.text.split_once("\r\n\r\n").expect("an answer has a body");
     let described: Value = serde_json::from_str(body).expect("the description is JSON");
     let paths = described["paths"].as_object().expect("an object of paths");
-    let of = |(path, methods): (&String, &Value)| {
+    let routes_of = |(path, methods): (&String, &Value)| {
         let methods = methods.as_object().expect("a path has methods").keys();
         methods.map(|method| format!("{} {path}", method.to_uppercase())).collect::<Vec<_>>()
     };
-    paths.iter().flat_map(of).collect()
+    paths.iter().flat_map(routes_of).collect()
 }
 
 fn calls() -> Vec<String> {
-    let services: Vec<_> = wire::calls().services().collect();
-    let of = |service: &prost_reflect::ServiceDescriptor| {
+    let services: Vec<_> = wire::descriptors().services().collect();
+    let methods_of = |service: &prost_reflect::ServiceDescriptor| {
         let methods = service.methods();
         methods.map(|method| format!("{}/{}", service.name(), method.name())).collect::<Vec<_>>()
     };
-    services.iter().flat_map(of).collect()
+    services.iter().flat_map(methods_of).collect()
 }
 
-fn route(scene: &Scene, row: &Row, thief: &Thief) -> Attack {
-    let job = scene.job.to_string();
-    let what = row.what.replace("{id}", &job).replace("{worker}", "worker-1");
-    let what = what.replace("{name}", "default");
-    let mut request = format!("{what} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n");
-    if let Some(token) = &thief.token {
+fn route(fixture: &Fixture, row: &Row, caller: &Caller) -> Attack {
+    let job = fixture.job.to_string();
+    let endpoint = row.endpoint.replace("{id}", &job).replace("{worker}", "worker-1");
+    let endpoint = endpoint.replace("{name}", "default");
+    let mut request = format!("{endpoint} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n");
+    if let Some(token) = &caller.token {
         request += &format!("X-API-Key: {token}\r\n");
     }
     let body = &row.body;
     request += "Content-Type: application/json\r\n";
     request += &format!("Content-Length: {}\r\n\r\n{body}", body.len());
-    let http = scene.http;
-    Attack::new(format!("{what} by {}", thief.name), async move {
-        let reply = wire::say(http, request.as_bytes()).await;
+    let http = fixture.http;
+    Attack::new(format!("{endpoint} by {}", caller.name), async move {
+        let reply = wire::send_raw(http, request.as_bytes()).await;
         match reply.statuses[..] {
             [401 | 403] => Ok(()),
             _ => Err(reply.text),
@@ -145,43 +145,43 @@ fn route(scene: &Scene, row: &Row, thief: &Thief) -> Attack {
     })
 }
 
-fn call(scene: &Scene, row: &Row, thief: &Thief) -> Attack {
-    let call = written(scene, row).by(thief.token.as_deref());
-    refused(scene, format!("{} by {}", row.what, thief.name), call, is_denial)
+fn call(fixture: &Fixture, row: &Row, caller: &Caller) -> Attack {
+    let call = build_call(fixture, row).with_token(caller.token.as_deref());
+    refused(fixture, format!("{} by {}", row.endpoint, caller.name), call, is_denial)
 }
 
 /// Only controllers may mark a call as forwarded, and so already authorized.
-fn passed_on(scene: &Scene, row: &Row) -> Attack {
-    let admin = scene.thief("an admin").token.as_deref();
-    let call = written(scene, row).by(admin).with("drigs-passed-on", "1");
-    refused(scene, format!("{} marked as forwarded", row.what), call, is_denial)
+fn forwarded(fixture: &Fixture, row: &Row) -> Attack {
+    let admin = fixture.caller("an admin").token.as_deref();
+    let call = build_call(fixture, row).with_token(admin).with("drigs-passed-on", "1");
+    refused(fixture, format!("{} marked as forwarded", row.endpoint), call, is_denial)
 }
 
 /// Peer calls with the right secret, but the wrong destination controller or cluster id.
-fn misled(scene: &Scene, row: &Row) -> Vec<Attack> {
-    let of = |to: u64, cluster: &str| {
-        let call = Call::new(&row.what, &row.body).by(Some(&scene.secret));
+fn misaddressed(fixture: &Fixture, row: &Row) -> Vec<Attack> {
+    let peer_call = |to: u64, cluster: &str| {
+        let call = Call::new(&row.endpoint, &row.body).with_token(Some(&fixture.secret));
         call.with("drigs-from", 2).with("drigs-to", to).with("drigs-cluster", cluster)
     };
     let is_refusal: fn(Code) -> bool = |code| code == Code::FailedPrecondition;
-    let other = format!("{} for another controller", row.what);
-    let mut attacks = vec![refused(scene, other, of(3, &scene.cluster), is_refusal)];
+    let other = format!("{} for another controller", row.endpoint);
+    let mut attacks = vec![refused(fixture, other, peer_call(3, &fixture.cluster), is_refusal)];
     // Probe needs only the secret, not the cluster id.
-    if row.what != "Peer/Probe" {
-        let stranger = format!("{} of another cluster", row.what);
-        attacks.push(refused(scene, stranger, of(1, "eve"), is_refusal));
+    if row.endpoint != "Peer/Probe" {
+        let foreign = format!("{} of another cluster", row.endpoint);
+        attacks.push(refused(fixture, foreign, peer_call(1, "eve"), is_refusal));
     }
     attacks
 }
 
-fn written(scene: &Scene, row: &Row) -> Call {
-    let call = Call::new(&row.what, &row.body.replace("$JOB", &scene.job.to_string()));
-    match row.needed {
+fn build_call(fixture: &Fixture, row: &Row) -> Call {
+    let call = Call::new(&row.endpoint, &row.body.replace("$JOB", &fixture.job.to_string()));
+    match row.required {
         // Send all headers of a member except the secret.
-        Needed::Controller => {
-            call.with("drigs-from", 2).with("drigs-to", 1).with("drigs-cluster", &scene.cluster)
+        Required::Controller => {
+            call.with("drigs-from", 2).with("drigs-to", 1).with("drigs-cluster", &fixture.cluster)
         }
-        Needed::Person(_) | Needed::Worker => call,
+        Required::User(_) | Required::Worker => call,
     }
 }
 
@@ -189,10 +189,10 @@ fn is_denial(code: Code) -> bool {
     matches!(code, Code::PermissionDenied | Code::Unauthenticated)
 }
 
-fn refused(scene: &Scene, name: String, call: Call, is_refusal: fn(Code) -> bool) -> Attack {
-    let grpc = scene.grpc.clone();
+fn refused(fixture: &Fixture, name: String, call: Call, is_refusal: fn(Code) -> bool) -> Attack {
+    let grpc = fixture.grpc.clone();
     Attack::new(name, async move {
-        let status = call.make(&grpc).await;
+        let status = call.send(&grpc).await;
         if is_refusal(status.code()) { Ok(()) } else { Err(format!("{status:?}")) }
     })
 }

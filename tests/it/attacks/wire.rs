@@ -21,7 +21,7 @@ use tonic::{
     transport::Endpoint,
 };
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Everything received on one connection until it closed.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub struct Call {
 }
 
 /// Returns a new loopback source address, because failed authentication is rate limited per address.
-pub fn own_address() -> IpAddr {
+pub fn unique_address() -> IpAddr {
     static LAST: AtomicU32 = AtomicU32::new(0);
     let number = LAST.fetch_add(1, Ordering::Relaxed) + 1;
     IpAddr::V4(Ipv4Addr::from(u32::from(Ipv4Addr::new(127, 1, 0, 0)) + number))
@@ -48,33 +48,33 @@ pub fn own_address() -> IpAddr {
 
 pub async fn connect(to: SocketAddr) -> TcpStream {
     let socket = TcpSocket::new_v4().expect("a socket");
-    socket.bind((own_address(), 0).into()).expect("all of 127.0.0.0/8 is this machine");
+    socket.bind((unique_address(), 0).into()).expect("all of 127.0.0.0/8 is this machine");
     socket.connect(to).await.expect("the controller listens")
 }
 
 /// Sends `request` and reads until the connection closes.
-pub async fn say(to: SocketAddr, request: &[u8]) -> Reply {
+pub async fn send_raw(to: SocketAddr, request: &[u8]) -> Reply {
     let mut stream = connect(to).await;
     let (mut reader, mut writer) = stream.split();
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     // Errors are ignored: a reset connection is a valid rejection.
-    let both = async { tokio::join!(writer.write_all(request), reader.read_to_end(&mut heard)) };
-    let _ = timeout(PATIENCE, both).await;
-    let text = String::from_utf8_lossy(&heard).into_owned();
+    let both = async { tokio::join!(writer.write_all(request), reader.read_to_end(&mut received)) };
+    let _ = timeout(TIMEOUT, both).await;
+    let text = String::from_utf8_lossy(&received).into_owned();
     let answers = text.split("HTTP/1.1 ").skip(1);
     let statuses = answers.filter_map(|answer| answer.get(..3)?.parse().ok()).collect();
     Reply { text, statuses }
 }
 
 /// Returns the protobuf descriptors that `build.rs` wrote.
-pub fn calls() -> DescriptorPool {
+pub fn descriptors() -> DescriptorPool {
     let bytes = include_bytes!(concat!(env!("OUT_DIR"), "/calls.bin"));
     DescriptorPool::decode(&bytes[..]).expect("valid descriptors")
 }
 
 impl Call {
     pub fn new(method: &str, json: &str) -> Call {
-        let pool = calls();
+        let pool = descriptors();
         let (service, name) = method.split_once('/').expect("Service/Method");
         let service = pool.get_service_by_name(&format!("drigs.v1.{service}"));
         let service = service.unwrap_or_else(|| panic!("{method}: no such service"));
@@ -91,7 +91,7 @@ impl Call {
         self
     }
 
-    pub fn by(self, token: Option<&str>) -> Call {
+    pub fn with_token(self, token: Option<&str>) -> Call {
         match token {
             Some(token) => self.with("authorization", format!("Bearer {token}")),
             None => self,
@@ -99,10 +99,10 @@ impl Call {
     }
 
     /// Sends the call and returns its status.
-    pub async fn make(self, to: &str) -> Status {
+    pub async fn send(self, to: &str) -> Status {
         let endpoint = Endpoint::from_shared(format!("http://{to}")).expect("an address");
-        let endpoint = endpoint.local_address(Some(own_address())).connect_timeout(PATIENCE);
-        let made = async {
+        let endpoint = endpoint.local_address(Some(unique_address())).connect_timeout(TIMEOUT);
+        let response = async {
             let channel = match endpoint.connect().await {
                 Ok(channel) => channel,
                 Err(error) => return Status::unavailable(format!("{error:?}")),
@@ -125,8 +125,8 @@ impl Call {
                 },
             }
         };
-        let late = || Status::new(Code::DeadlineExceeded, "the call timed out");
-        timeout(PATIENCE, made).await.unwrap_or_else(|_| late())
+        let timed_out = || Status::new(Code::DeadlineExceeded, "the call timed out");
+        timeout(TIMEOUT, response).await.unwrap_or_else(|_| timed_out())
     }
 }
 

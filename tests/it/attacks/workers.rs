@@ -16,7 +16,7 @@ use drigs::{
 use futures::{StreamExt as _, stream};
 use uuid::Uuid;
 
-use super::{Attack, Scene};
+use super::{Attack, Fixture};
 use crate::access::hello;
 
 /// The real worker that the others impersonate.
@@ -34,15 +34,15 @@ pub struct Worker {
     pub token: String,
 }
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Worker {
     /// Enrols a new worker with a join token.
-    pub async fn join(leader: &str, invitation: &str) -> Worker {
+    pub async fn join(leader: &str, join_token: &str) -> Worker {
         let uuid = Uuid::new_v4();
         let token = TokenName::of_worker(uuid).token(rand::random());
         let hub = HubClient::dial(leader, None).await.expect("the leader listens");
-        hub.enrol(invitation, uuid, &token).await.expect("enrolment succeeds");
+        hub.enrol(join_token, uuid, &token).await.expect("enrolment succeeds");
         Worker { uuid, token }
     }
 
@@ -61,7 +61,7 @@ impl Worker {
 type Forge = fn(&mut Hello, &Victim);
 
 /// Invalid registrations: a description, a part of the expected error, and the change to a valid hello.
-const LIES: [(&str, &str, Forge); 24] = [
+const INVALID_HELLOS: [(&str, &str, Forge); 24] = [
     ("another's identity", "this token is not that of worker", |it, victim| {
         it.registration.uuid = victim.uuid;
     }),
@@ -129,20 +129,20 @@ fn gpu(uuid: &str) -> Gpu {
     }
 }
 
-pub fn attacks(scene: &Scene) -> Vec<Attack> {
-    let lies = LIES.map(|(name, says, forge)| {
+pub fn attacks(fixture: &Fixture) -> Vec<Attack> {
+    let hellos = INVALID_HELLOS.map(|(name, expected, forge)| {
         let (worker, victim, leader) =
-            (scene.worker.clone(), scene.victim.clone(), scene.leader.clone());
+            (fixture.worker.clone(), fixture.victim.clone(), fixture.leader.clone());
         Attack::new(format!("a worker with {name}"), async move {
             let mut hello = worker.hello();
             forge(&mut hello, &victim);
-            refused(&worker, &leader, hello, says).await
+            refused(&worker, &leader, hello, expected).await
         })
     });
     let streams = (0..20).map(|stream| {
-        let (worker, leader) = (scene.worker.clone(), scene.leader.clone());
+        let (worker, leader) = (fixture.worker.clone(), fixture.leader.clone());
         Attack::new(format!("an upload to the unrequested log stream {stream}"), async move {
-            let hub = HubClient::dial(&leader, Some(&worker.token)).await.map_err(shown)?;
+            let hub = HubClient::dial(&leader, Some(&worker.token)).await.map_err(describe)?;
             let forged =
                 stream::iter([Err(ApiError::new(drigs::rpc::api::ErrorKind::Internal, "eve"))]);
             match hub.upload_log(stream, forged).await {
@@ -151,25 +151,25 @@ pub fn attacks(scene: &Scene) -> Vec<Attack> {
             }
         })
     });
-    lies.into_iter().chain(streams).chain([late(scene), silent(scene)]).collect()
+    hellos.into_iter().chain(streams).chain([stale_epoch(fixture), report_before_hello(fixture)]).collect()
 }
 
-async fn refused(worker: &Worker, leader: &str, hello: Hello, says: &str) -> Result<(), String> {
-    let mut session = worker.session(leader).await.map_err(shown)?;
+async fn refused(worker: &Worker, leader: &str, hello: Hello, expected: &str) -> Result<(), String> {
+    let mut session = worker.session(leader).await.map_err(describe)?;
     let _ = session.outbound.send(WorkerMessage::Hello(Box::new(hello))).await;
-    match tokio::time::timeout(PATIENCE, session.inbound.next()).await {
-        Ok(Some(Ok(ControllerMessage::Refused { reason, .. }))) if reason.contains(says) => Ok(()),
+    match tokio::time::timeout(TIMEOUT, session.inbound.next()).await {
+        Ok(Some(Ok(ControllerMessage::Refused { reason, .. }))) if reason.contains(expected) => Ok(()),
         other => Err(format!("{other:?}")),
     }
 }
 
 /// A session must begin with a hello.
-fn silent(scene: &Scene) -> Attack {
-    let (worker, leader) = (scene.worker.clone(), scene.leader.clone());
+fn report_before_hello(fixture: &Fixture) -> Attack {
+    let (worker, leader) = (fixture.worker.clone(), fixture.leader.clone());
     Attack::new("a report without a hello", async move {
-        let mut session = worker.session(&leader).await.map_err(shown)?;
+        let mut session = worker.session(&leader).await.map_err(describe)?;
         let _ = session.outbound.send(WorkerMessage::Report(report(1, Vec::new()))).await;
-        match tokio::time::timeout(PATIENCE, session.inbound.next()).await {
+        match tokio::time::timeout(TIMEOUT, session.inbound.next()).await {
             Ok(Some(Ok(ControllerMessage::Refused { .. }))) => Ok(()),
             other => Err(format!("{other:?}")),
         }
@@ -177,14 +177,14 @@ fn silent(scene: &Scene) -> Attack {
 }
 
 /// A worker must not register with an older epoch than its last one.
-fn late(scene: &Scene) -> Attack {
-    let (worker, leader) = (scene.late.clone(), scene.leader.clone());
+fn stale_epoch(fixture: &Fixture) -> Attack {
+    let (worker, leader) = (fixture.restarted.clone(), fixture.leader.clone());
     Attack::new("a stale worker epoch", async move {
         let mut later = worker.hello();
         later.registration.epoch = Epoch(5);
-        let mut session = worker.session(&leader).await.map_err(shown)?;
+        let mut session = worker.session(&leader).await.map_err(describe)?;
         let _ = session.outbound.send(WorkerMessage::Hello(Box::new(later.clone()))).await;
-        let welcome = tokio::time::timeout(PATIENCE, session.inbound.next()).await;
+        let welcome = tokio::time::timeout(TIMEOUT, session.inbound.next()).await;
         if !matches!(welcome, Ok(Some(Ok(ControllerMessage::Welcome(_))))) {
             return Err(format!("{welcome:?}"));
         }
@@ -195,14 +195,14 @@ fn late(scene: &Scene) -> Attack {
 }
 
 /// Opens a session that reports other workers' attempts as finished, with terminal escapes in every text field.
-pub async fn liar(scene: &Scene) -> Session {
-    let worker = &scene.liar;
-    let mut session = worker.session(&scene.leader).await.expect("the session opens");
+pub async fn forging_session(fixture: &Fixture) -> Session {
+    let worker = &fixture.forger;
+    let mut session = worker.session(&fixture.leader).await.expect("the session opens");
     let hello = WorkerMessage::Hello(Box::new(worker.hello()));
     session.outbound.send(hello).await.expect("the session is open");
     let first = session.inbound.next().await;
     assert!(matches!(first, Some(Ok(ControllerMessage::Welcome(_)))), "{first:?}");
-    let AttemptId { task, number } = scene.victim.attempt;
+    let AttemptId { task, number } = fixture.victim.attempt;
     let others = (1..=task.job.0 + 3).flat_map(|job| (0..3).map(move |more| (job, number + more)));
     let others = others.flat_map(|(job, number)| {
         let attempt = AttemptId { task: TaskId { job: JobId(job), index: 0 }, number };
@@ -218,7 +218,7 @@ pub async fn liar(scene: &Scene) -> Session {
         }
         panic!("the session ended");
     };
-    tokio::time::timeout(PATIENCE, answered).await.expect("its report is answered");
+    tokio::time::timeout(TIMEOUT, answered).await.expect("its report is answered");
     session
 }
 
@@ -245,6 +245,6 @@ fn report(number: u64, attempts: Vec<AttemptReport>) -> Report {
     }
 }
 
-fn shown(error: ApiError) -> String {
+fn describe(error: ApiError) -> String {
     format!("{error:?}")
 }

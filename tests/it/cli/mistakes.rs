@@ -2,27 +2,27 @@
 
 use std::process::{Command, Stdio};
 
-use super::{Person, ended};
+use super::{User, wait_for_exit};
 use crate::lab::{DRIGS, text};
 
 /// Asserts that the command exits with `code` and prints one line on stderr that contains all of `words`.
 #[track_caller]
-fn refused(me: &Person, arguments: &[&str], code: i32, words: &[&str]) {
-    let output = me.run(arguments);
-    let said = text(&output);
+fn assert_rejected(user: &User, arguments: &[&str], code: i32, words: &[&str]) {
+    let output = user.run(arguments);
+    let message = text(&output);
     let shown: Vec<String> = arguments.iter().map(|word| word.chars().take(60).collect()).collect();
-    assert_eq!(output.status.code(), Some(code), "{shown:?}: {said}");
-    assert!(output.stdout.is_empty(), "{shown:?} writes to stdout: {said}");
-    assert_eq!(said.trim_end().lines().count(), 1, "{shown:?} says more than a line:\n{said}");
-    assert!(said.starts_with("drigs: ") && said.len() < 500, "{shown:?}: {said}");
+    assert_eq!(output.status.code(), Some(code), "{shown:?}: {message}");
+    assert!(output.stdout.is_empty(), "{shown:?} writes to stdout: {message}");
+    assert_eq!(message.trim_end().lines().count(), 1, "{shown:?} says more than a line:\n{message}");
+    assert!(message.starts_with("drigs: ") && message.len() < 500, "{shown:?}: {message}");
     for word in words {
-        assert!(said.contains(word), "{shown:?}: `{word}` is missing in: {said}");
+        assert!(message.contains(word), "{shown:?}: `{word}` is missing in: {message}");
     }
 }
 
 #[test]
-fn wrong_flags() {
-    let me = Person::new();
+fn invalid_flags_are_rejected() {
+    let user = User::new();
     let cases: &[(&[&str], &[&str])] = &[
         (&["--cpus", "-1", "--", "true"], &["--cpus-per-task: `-1`"]),
         (&["-c", "0", "--", "true"], &["--cpus-per-task", "more than 0"]),
@@ -52,13 +52,13 @@ fn wrong_flags() {
         (&["true"], &["no such file", "drigs submit -- true"]),
     ];
     for (arguments, words) in cases {
-        refused(&me, &[&["submit"], *arguments].concat(), 2, words);
+        assert_rejected(&user, &[&["submit"], *arguments].concat(), 2, words);
     }
 }
 
 #[test]
-fn wrong_files() {
-    let me = Person::new();
+fn invalid_job_files_are_rejected() {
+    let user = User::new();
     let entry = "execution: {entrypoint: 'true'}\n";
     let cases = [
         ("key.yaml", format!("{entry}prioritty: 3\n"), &["key.yaml:2", "`priority`?"][..]),
@@ -72,19 +72,19 @@ fn wrong_files() {
         ("steps.yaml", format!("{entry}array: 0-999999:2\n"), &["steps.yaml:2", "at most 1000 "]),
     ];
     for (name, content, words) in cases {
-        me.write(name, &content);
-        refused(&me, &["submit", name], 2, words);
+        user.write(name, &content);
+        assert_rejected(&user, &["submit", name], 2, words);
     }
     let large = format!("{entry}# {}\n", "x".repeat(10 << 20));
-    me.write("large.yaml", &large);
-    refused(&me, &["submit", "large.yaml"], 2, &["large.yaml", "1M"]);
-    refused(&me, &["submit", "none.yaml"], 2, &["none.yaml", "no such file"]);
+    user.write("large.yaml", &large);
+    assert_rejected(&user, &["submit", "large.yaml"], 2, &["large.yaml", "1M"]);
+    assert_rejected(&user, &["submit", "none.yaml"], 2, &["none.yaml", "no such file"]);
 }
 
 #[test]
-fn what_only_the_cluster_knows() {
-    let me = Person::new();
-    let (wrong, empty) = (me.write("wrong-token", "wrong"), me.write("empty-token", "\n"));
+fn cluster_errors_have_one_line_and_an_exit_code() {
+    let user = User::new();
+    let (wrong, empty) = (user.write("wrong-token", "wrong"), user.write("empty-token", "\n"));
     let cases: &[(&[&str], i32, &[&str])] = &[
         (&["submit", "-p", "no-such", "--", "true"], 2, &["no-such", "queue"]),
         (&["submit", "-d", "999999", "--", "true"], 2, &["999999"]),
@@ -106,30 +106,30 @@ fn what_only_the_cluster_knows() {
         (&["cluster", "remove", "9"], 1, &["9"]),
     ];
     for (arguments, code, words) in cases {
-        refused(&me, arguments, *code, words);
+        assert_rejected(&user, arguments, *code, words);
     }
 }
 
 #[test]
-fn a_bare_worker_says_what_is_missing() {
+fn worker_without_arguments_names_the_missing_flag() {
     let bare = |variables: &[(&str, &str)]| {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut command = Command::new(DRIGS);
         command.arg("worker").env("DRIGS_DATA_DIR", dir.path().join("worker"));
         command.envs(variables.iter().copied());
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        ended(command.spawn().expect("drigs starts"))
+        wait_for_exit(command.spawn().expect("drigs starts"))
     };
     let output = bare(&[]);
-    let said = text(&output);
-    assert_eq!(output.status.code(), Some(2), "{said}");
-    assert_eq!(said.lines().count(), 1, "{said}");
+    let message = text(&output);
+    assert_eq!(output.status.code(), Some(2), "{message}");
+    assert_eq!(message.lines().count(), 1, "{message}");
     for word in ["--join", "DRIGS_JOIN", "drigs workers", "drigs worker drain|resume|forget"] {
-        assert!(said.contains(word), "`{word}` is missing in: {said}");
+        assert!(message.contains(word), "`{word}` is missing in: {message}");
     }
     // DRIGS_JOIN alone starts the agent, which then validates its other settings.
     let output = bare(&[("DRIGS_JOIN", "127.0.0.1:1"), ("DRIGS_GPUS", "two")]);
-    let said = text(&output);
-    assert_eq!(output.status.code(), Some(2), "{said}");
-    assert!(said.contains("--gpus") && said.contains("simulated:2xT4"), "{said}");
+    let message = text(&output);
+    assert_eq!(output.status.code(), Some(2), "{message}");
+    assert!(message.contains("--gpus") && message.contains("simulated:2xT4"), "{message}");
 }

@@ -18,7 +18,7 @@ use crate::{
 
 /// The line that a rank writes after the rendezvous.
 #[derive(Debug)]
-struct Met {
+struct RankRecord {
     rank: u32,
     local_rank: u32,
     local_world_size: u32,
@@ -58,11 +58,11 @@ fn distribution() -> Distribution {
     }
 }
 
-fn met(file: &Path) -> Vec<Met> {
+fn records(file: &Path) -> Vec<RankRecord> {
     let read = |line: String| {
         let words: Vec<&str> = line.split(' ').collect();
-        let number = |place: usize| words[place].parse().expect("a number");
-        Met {
+        let number = |index: usize| words[index].parse().expect("a number");
+        RankRecord {
             rank: number(0),
             local_rank: number(1),
             local_world_size: number(2),
@@ -76,42 +76,42 @@ fn met(file: &Path) -> Vec<Met> {
 
 /// Returns the number of ranks that joined each attempt, and asserts that every attempt had its own port.
 fn attempts(file: &Path) -> Vec<(String, usize)> {
-    let all = met(file);
-    let each: BTreeSet<(&String, u16)> = all.iter().map(|met| (&met.attempt, met.port)).collect();
+    let all = records(file);
+    let each: BTreeSet<(&String, u16)> = all.iter().map(|record| (&record.attempt, record.port)).collect();
     let ports: BTreeSet<u16> = each.iter().map(|(_, port)| *port).collect();
     assert_eq!(ports.len(), each.len(), "{all:?}");
-    let count = |attempt: &String| all.iter().filter(|met| met.attempt == *attempt).count();
+    let count = |attempt: &String| all.iter().filter(|record| record.attempt == *attempt).count();
     each.iter().map(|(attempt, _)| ((*attempt).clone(), count(attempt))).collect()
 }
 
-fn named(job: JobId, counts: &[usize]) -> Vec<(String, usize)> {
+fn expected_attempts(job: JobId, counts: &[usize]) -> Vec<(String, usize)> {
     (1..).zip(counts).map(|(number, count)| (format!("{job}.0.{number}"), *count)).collect()
 }
 
 #[test]
-fn report_47_ranks_know_their_place_and_meet() {
+fn report_47_ranks_get_their_numbers_and_rendezvous() {
     let lab = Lab::start(&["--workers", "2"]);
     let (spec, file) = gang(&lab, "");
     let job = lab.submit(spec);
     lab.wait_for_state(job, TaskState::Completed);
-    let mut all = met(&file);
-    all.sort_by_key(|met| met.rank);
+    let mut all = records(&file);
+    all.sort_by_key(|record| record.rank);
     let places: Vec<_> =
         all.iter().map(|it| (it.rank, it.local_rank, it.local_world_size, it.node)).collect();
     assert_eq!(places, [(0, 0, 2, 0), (1, 1, 2, 0), (2, 0, 2, 1), (3, 1, 2, 1)]);
-    assert_eq!(attempts(&file), named(job, &[4]));
+    assert_eq!(attempts(&file), expected_attempts(job, &[4]));
 
     let id = job.to_string();
     let printed = |rank: u32| format!("rank {rank} has met the others\n");
     let every: String = (0..4).map(|rank| format!("[{rank}] {}", printed(rank))).collect();
-    assert_eq!(lab.done(&["logs", &id]), every);
-    assert_eq!(lab.done(&["logs", &id, "--rank", "2"]), printed(2));
+    assert_eq!(lab.run_ok(&["logs", &id]), every);
+    assert_eq!(lab.run_ok(&["logs", &id, "--rank", "2"]), printed(2));
     let refused = lab.drigs(&["logs", &id, "--rank", "4"]);
     assert!(String::from_utf8_lossy(&refused.stderr).contains("no rank 4: its last is 3"));
 }
 
 #[test]
-fn report_48_a_rank_that_fails_ends_all_and_all_begin_anew() {
+fn report_48_a_failed_rank_restarts_the_whole_gang() {
     let lab = Lab::start(&["--workers", "2"]);
     // Rank 0 notices the failure of rank 2 at once, and exits with a less informative code.
     let then = "
@@ -124,14 +124,14 @@ if first: time.sleep(1000)";
     again.retry.max = 1;
     let job = lab.submit(again);
     lab.wait_for_state(job, TaskState::Completed);
-    assert_eq!(attempts(&file), named(job, &[4, 4]));
+    assert_eq!(attempts(&file), expected_attempts(job, &[4, 4]));
 
     let once = lab.submit(spec);
     lab.wait_for_state(once, TaskState::Failed);
     let ended = lab.task(once, 0).ended.expect("the task has ended");
     assert_eq!((ended.reason.as_str(), ended.exit_code), ("EXIT", Some(7)));
-    let said = lab.done(&["inspect", &once.to_string()]);
-    assert!(said.contains("rank 2 failed"), "{said}");
+    let details = lab.run_ok(&["inspect", &once.to_string()]);
+    assert!(details.contains("rank 2 failed"), "{details}");
 }
 
 #[test]
@@ -141,16 +141,16 @@ fn a_lost_machine_moves_the_gang() {
     let (spec, file) = gang(&lab, then);
     let lost_after = Some(LostAfter::After(Millis::from_secs(2)));
     let job = lab.submit(JobSpec { lost_after, ..spec });
-    wait_until("all ranks have joined", || met(&file).len() == 4);
+    wait_until("all ranks have joined", || records(&file).len() == 4);
     let lost = lab.task(job, 0).worker_names[1].clone();
     kill_machine(&mut lab, &lost);
     lab.wait_for_state(job, TaskState::Completed);
-    assert_eq!(attempts(&file), named(job, &[4, 4]));
+    assert_eq!(attempts(&file), expected_attempts(job, &[4, 4]));
     assert!(!lab.task(job, 0).worker_names.contains(&lost));
 }
 
 #[test]
-fn a_gang_does_not_notice_that_its_leader_dies() {
+fn a_gang_survives_leader_failover() {
     let mut lab = Lab::start(&["--workers", "2"]);
     let release = lab.dir.path().join("release");
     let wait = format!("while not os.path.exists('{}'): time.sleep(0.05)", release.display());
@@ -159,13 +159,13 @@ fn a_gang_does_not_notice_that_its_leader_dies() {
     // Kill the leader at an arbitrary stage of the job's start.
     let first = lab.leader();
     lab.kill(&format!("controller-{first}"));
-    wait_until("all ranks have joined", || met(&file).len() == 4);
+    wait_until("all ranks have joined", || records(&file).len() == 4);
     lab.restart(&format!("controller-{first}"));
     let second = lab.leader();
     lab.kill(&format!("controller-{second}"));
     std::fs::write(&release, "").expect("the file is writable");
     lab.wait_for_state(job, TaskState::Completed);
-    assert_eq!(attempts(&file), named(job, &[4]));
+    assert_eq!(attempts(&file), expected_attempts(job, &[4]));
 }
 
 #[test]
@@ -185,13 +185,13 @@ fn report_46_a_port_that_is_taken_costs_no_retry() {
 }
 
 #[test]
-fn ranks_that_fall_silent_are_ended() {
+fn a_gang_without_output_times_out() {
     let lab = Lab::start(&["--workers", "2"]);
     let (mut spec, _) = gang(&lab, "time.sleep(1000)");
     spec.distribution =
         Some(Box::new(Distribution { stall_after: Some(Millis::from_secs(2)), ..distribution() }));
     let job = lab.submit(spec);
     lab.wait_for_state(job, TaskState::Failed);
-    let said = lab.done(&["inspect", &job.to_string()]);
-    assert!(said.contains("TIMEOUT") && said.contains("nothing was printed for 2s"), "{said}");
+    let details = lab.run_ok(&["inspect", &job.to_string()]);
+    assert!(details.contains("TIMEOUT") && details.contains("nothing was printed for 2s"), "{details}");
 }

@@ -37,7 +37,7 @@ fn training(lab: &Lab, epochs: &str, checkpoint: &Path) -> Option<JobSpec> {
 }
 
 #[test]
-fn a_training_outlives_whatever_is_killed_under_it() {
+fn training_survives_the_loss_of_a_leader_a_rank_and_a_worker() {
     let mut lab = Lab::start(&["--workers", "3", "--lease", "4s"]);
     let checkpoint = lab.dir.path().join("model.pt");
     let Some(mut spec) = training(&lab, "3000", &checkpoint) else { return };
@@ -45,21 +45,21 @@ fn a_training_outlives_whatever_is_killed_under_it() {
     spec.lost_after = Some(LostAfter::After(Millis::from_secs(2)));
     let job = lab.submit(spec);
     let written = || fs::metadata(&checkpoint).and_then(|file| file.modified()).ok();
-    let trains_on = |what: &str| {
+    let wait_for_checkpoint = |what: &str| {
         let before = written();
         wait_long(what, || written() > before);
     };
-    trains_on("there is a checkpoint");
+    wait_for_checkpoint("there is a checkpoint");
 
     let leader = lab.leader();
     lab.kill(&format!("controller-{leader}"));
     lab.leader();
-    trains_on("training continues after the failover");
+    wait_for_checkpoint("training continues after the failover");
     assert_eq!(lab.task(job, 0).attempt, 1);
 
     signal(pid_of_rank(3, &checkpoint), "KILL");
     wait_long("the gang restarts", || lab.task(job, 0).attempt == 2);
-    trains_on("training resumes");
+    wait_for_checkpoint("training resumes");
 
     let lost = lab.task(job, 0).worker_names[1].clone();
     kill_machine(&mut lab, &lost);
@@ -70,7 +70,7 @@ fn a_training_outlives_whatever_is_killed_under_it() {
     assert_eq!(task.attempt, 3, "each failure caused one restart");
     assert!(!task.worker_names.contains(&lost));
     for rank in ["0", "1", "2", "3"] {
-        let printed = lab.done(&["logs", &job.to_string(), "--rank", rank]);
+        let printed = lab.run_ok(&["logs", &job.to_string(), "--rank", rank]);
         let began = printed.lines().find(|line| line.contains("begins with epoch"));
         let began = began.unwrap_or_else(|| panic!("rank {rank}:\n{printed}"));
         assert!(!began.ends_with(" 0"), "{began}: not from the checkpoint");
@@ -79,7 +79,7 @@ fn a_training_outlives_whatever_is_killed_under_it() {
 }
 
 #[test]
-fn torchrun_starts_the_ranks_where_it_is_asked_for() {
+fn the_torchrun_launcher_starts_the_ranks() {
     let lab = Lab::start(&["--workers", "2"]);
     let checkpoint = lab.dir.path().join("model.pt");
     let Some(mut spec) = training(&lab, "10", &checkpoint) else { return };
@@ -90,7 +90,7 @@ fn torchrun_starts_the_ranks_where_it_is_asked_for() {
     let job = lab.submit(spec);
     wait_long("the job has finished", || lab.job(job).job.status.is_final());
     lab.wait_for_state(job, TaskState::Completed);
-    let printed = lab.done(&["logs", &job.to_string()]);
+    let printed = lab.run_ok(&["logs", &job.to_string()]);
     for (node, rank) in [(0, 0), (0, 1), (1, 2), (1, 3)] {
         assert!(printed.contains(&format!("[{node}] rank {rank} is done")), "{printed}");
     }
@@ -107,12 +107,12 @@ fn wait_long(what: &str, holds: impl Fn() -> bool) {
 
 fn pid_of_rank(rank: u32, checkpoint: &Path) -> u32 {
     let name = format!("RANK={rank}");
-    let has_it = |pid: &u32| {
+    let is_rank = |pid: &u32| {
         let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         let mut entries = environment.split(|byte| *byte == 0);
         let line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         line.contains(&*checkpoint.to_string_lossy())
             && entries.any(|entry| entry == name.as_bytes())
     };
-    processes().map(|(pid, ..)| pid).find(has_it).expect("the rank runs")
+    processes().map(|(pid, ..)| pid).find(is_rank).expect("the rank runs")
 }

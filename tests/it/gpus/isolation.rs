@@ -6,7 +6,7 @@ use drigs::{
 };
 use serde_json::json;
 
-use super::{Driver, device_probe, gpus, lab_of, state, with_gpu};
+use super::{Driver, device_probe, gpus, lab_with_gpus, state, with_gpu};
 use crate::lab::{Lab, shell, wait_until};
 
 const PRINT_IDS: &str = "echo \"$CUDA_VISIBLE_DEVICES|$NVIDIA_VISIBLE_DEVICES\"";
@@ -14,7 +14,7 @@ const PRINT_IDS: &str = "echo \"$CUDA_VISIBLE_DEVICES|$NVIDIA_VISIBLE_DEVICES\""
 fn output(lab: &Lab, spec: JobSpec) -> String {
     let job = lab.submit(spec);
     lab.wait_for_state(job, TaskState::Completed);
-    lab.done(&["logs", &job.to_string()])
+    lab.run_ok(&["logs", &job.to_string()])
 }
 
 /// Starts a lab with three GPUs, of which a job holds the first. Returns the UUIDs of the other two.
@@ -39,7 +39,7 @@ fn report_35_a_job_gets_host_indices_unless_the_order_is_uncertain() {
     assert_eq!(output(&lab, with_two_gpus(PRINT_IDS)), format!("1,2|{uuids}\n"));
     assert_eq!(output(&lab, shell("cpu", PRINT_IDS)), "|void\n");
 
-    Driver::of(&lab, "worker-1").change(|state| state["gpus"][0]["lost"] = true.into());
+    Driver::for_worker(&lab, "worker-1").change(|state| state["gpus"][0]["lost"] = true.into());
     wait_until("GPU 0 is quarantined", || gpus(&lab)[0].state == "QUARANTINED");
     assert_eq!(output(&lab, with_two_gpus(PRINT_IDS)), format!("{uuids}|{uuids}\n"));
 }
@@ -53,7 +53,7 @@ fn a_worker_setting_restores_uuids() {
 #[test]
 fn a_device_filter_denies_other_gpus_and_indices_start_at_zero() {
     let (lab, uuids) = lab_with_first_gpu_taken(&[]);
-    let driver = Driver::of(&lab, "worker-1");
+    let driver = Driver::for_worker(&lab, "worker-1");
     let probe = cgroup::probe().device_filter.and_then(|()| device_probe(&driver.dir, &[0, 1, 2]));
     let script = match probe {
         Ok(script) => script + PRINT_IDS,
@@ -72,16 +72,16 @@ fn a_device_filter_denies_other_gpus_and_indices_start_at_zero() {
 
 #[test]
 fn without_a_device_filter_the_guard_ends_an_intruder() {
-    let lab = lab_of("simulated:1xH100");
+    let lab = lab_with_gpus("simulated:1xH100");
     let owner = lab.submit(with_gpu("owner", "exec sleep 600"));
     lab.wait_for_state(owner, TaskState::Running);
-    let take = Driver::of(&lab, "worker-1").take(Bytes::from_gib(68));
+    let take = Driver::for_worker(&lab, "worker-1").allocate(Bytes::from_gib(68));
     let gpu = &gpus(&lab)[0].uuid;
     let script = format!("NVIDIA_VISIBLE_DEVICES={gpu}; {take}; exec sleep 600");
     let intruder = lab.submit(shell("intruder", &script));
     lab.wait_for_state(intruder, TaskState::Failed);
     assert_eq!(lab.task(intruder, 0).ended.unwrap().reason, "VRAM_LIMIT");
-    let log = lab.done(&["logs", &intruder.to_string()]);
+    let log = lab.run_ok(&["logs", &intruder.to_string()]);
     assert!(log.contains(&format!("68G of VRAM on {gpu}, which it was not given")), "{log}");
     assert_eq!((state(&lab, owner), lab.task(owner, 0).attempt), (TaskState::Running, 1));
 }

@@ -45,7 +45,7 @@ fn bars_of_all_ranks_are_live_on_the_command_line_and_over_http() {
     let lab = Lab::start(&["--workers", "1"]);
     let gate = lab.dir.path().join("continue");
     let flags = ["submit", "--hold", "-t", "3m", "-G", "2", "--backend", "distributed", "--"];
-    lab.done(
+    lab.run_ok(
         &[&flags[..], &[python.to_str().unwrap(), "-c", PROGRAM, gate.to_str().unwrap()]].concat(),
     );
     let follow = |query: &str, accept: &str| {
@@ -62,9 +62,9 @@ fn bars_of_all_ranks_are_live_on_the_command_line_and_over_http() {
     };
     let mut events = follow("all_ranks=true&progress=true", "text/event-stream");
     let mut lines_only = follow("rank=0", "text/event-stream");
-    lab.done(&["release", "1"]);
+    lab.run_ok(&["release", "1"]);
 
-    let mut cli = lab.begin(&["logs", "-f", "1"]);
+    let mut cli = lab.spawn_cli(&["logs", "-f", "1"]);
     let running = ["[0] 1/3\n", "[1] 2/3\n"];
     read_until(cli.stdout.as_mut().unwrap(), &running);
     read_until(&mut follow("all_ranks=true", "text/plain"), &running);

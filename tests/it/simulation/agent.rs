@@ -11,8 +11,8 @@ use drigs::worker::reconcile::{Action, Capacity, Local, StopCause, reconcile};
 
 use super::machine::Process;
 use super::planted::Plant;
-use super::words::{Down, Up};
-use super::world::{Happening, MINUTE, SECOND, Time, World};
+use super::messages::{Down, Up};
+use super::world::{SimEvent, MINUTE, SECOND, Time, World};
 
 pub struct Agent {
     pub incarnation: u64,
@@ -21,7 +21,7 @@ pub struct Agent {
     sessions: BTreeSet<usize>,
     welcomed: bool,
     /// True time of the last message from a controller.
-    heard: Time,
+    last_received: Time,
     hint: Option<usize>,
     reports: u64,
     /// When each report was sent, by the machine's clock.
@@ -38,7 +38,7 @@ impl World {
         let no_orders_are_empty = self.has(Plant::NoOrdersTakenForEmptyOnes);
         let adopts = !self.has(Plant::RunningAttemptsAreNotAdopted);
         let now = self.now;
-        let flips = !self.calm && self.dice.one_in(8);
+        let flips = !self.faults_stopped && self.rng.one_in(8);
         let it = &mut self.machines[number];
         if !it.up || it.agent.is_some() {
             return;
@@ -58,7 +58,7 @@ impl World {
             it.overlooked = it.processes.keys().copied().collect();
         }
         if !it.processes.is_empty() {
-            *self.met.entry("re-adoption").or_default() += 1;
+            *self.coverage.entry("re-adoption").or_default() += 1;
         }
         let incarnation = it.agents;
         it.agent = Some(Agent {
@@ -66,26 +66,26 @@ impl World {
             session: None,
             sessions: BTreeSet::new(),
             welcomed: false,
-            heard: now,
+            last_received: now,
             hint: None,
             reports: 0,
             sent: BTreeMap::new(),
             orders: no_orders_are_empty.then(Vec::new),
         });
         self.note(|| format!("machine {number}: the agent starts"));
-        self.after(1, Happening::Dial(number, incarnation));
-        self.after(2, Happening::ReportDue(number, incarnation));
+        self.after(1, SimEvent::Dial(number, incarnation));
+        self.after(2, SimEvent::ReportDue(number, incarnation));
     }
 
     pub fn crash_agent(&mut self, number: usize) {
         if self.machines[number].agent.take().is_some() {
-            self.met("agent crash");
+            self.cover("agent crash");
             self.note(|| format!("machine {number}: the agent crashes"));
-            let away = match self.dice.below(4) {
-                0 => self.dice.between(1, 4 * MINUTE),
-                _ => self.dice.between(100, 20 * SECOND),
+            let downtime = match self.rng.below(4) {
+                0 => self.rng.between(1, 4 * MINUTE),
+                _ => self.rng.between(100, 20 * SECOND),
             };
-            self.after(away, Happening::AgentStarts(number));
+            self.after(downtime, SimEvent::AgentStarts(number));
         }
     }
 
@@ -95,15 +95,15 @@ impl World {
 
     pub fn dial(&mut self, number: usize, incarnation: u64) {
         let controllers = self.controllers.len() as u64;
-        let anyone = self.dice.below(controllers) as usize;
+        let random = self.rng.below(controllers) as usize;
         let Some(agent) = self.agent(number).filter(|agent| agent.incarnation == incarnation)
         else {
             return;
         };
-        let controller = agent.hint.take().unwrap_or(anyone);
+        let controller = agent.hint.take().unwrap_or(random);
         let old = agent.session;
         if let Some(old) = old
-            && self.dice.one_in(2)
+            && self.rng.one_in(2)
         {
             let before = self.sessions[old].controller;
             self.controllers[before].sessions.remove(&old);
@@ -114,7 +114,7 @@ impl World {
         agent.session = Some(session);
         agent.sessions.insert(session);
         agent.welcomed = false;
-        agent.heard = now;
+        agent.last_received = now;
         let it = &self.machines[number];
         let owed = it.disk.results.values().filter(|it| it.epoch < self.machines[number].epoch);
         let owed = owed.cloned().collect();
@@ -124,26 +124,26 @@ impl World {
 
     pub fn report_due(&mut self, number: usize, incarnation: u64) {
         let interval = self.lease.length.0 / 4;
-        let patience = self.lease.length.0 / 2;
+        let timeout = self.lease.length.0 / 2;
         let now = self.now;
         let Some(agent) = self.agent(number).filter(|agent| agent.incarnation == incarnation)
         else {
             return;
         };
-        if agent.session.is_none() || agent.heard + patience < now {
+        if agent.session.is_none() || agent.last_received + timeout < now {
             agent.session = None;
             self.dial(number, incarnation);
         } else {
             self.report(number);
         }
-        let wobble = self.dice.below(interval / 4 + 1);
-        self.after(interval + wobble, Happening::ReportDue(number, incarnation));
+        let jitter = self.rng.below(interval / 4 + 1);
+        self.after(interval + jitter, SimEvent::ReportDue(number, incarnation));
     }
 
     /// Reports all running and finished attempts.
     pub fn report(&mut self, number: usize) {
         let now = self.now;
-        let early = self.has(Plant::EndToldBeforeDeath);
+        let early = self.has(Plant::EndReportedBeforeExit);
         let it = &mut self.machines[number];
         let time = it.time(now);
         let Some(agent) = it.agent.as_mut().filter(|agent| agent.welcomed) else { return };
@@ -174,29 +174,29 @@ impl World {
             let it = &mut self.machines[number];
             it.disk.results.retain(|_, report| report.epoch < it.epoch);
         }
-        let gpus = (!gpus.is_empty() && self.dice.one_in(10)).then_some(gpus);
+        let gpus = (!gpus.is_empty() && self.rng.one_in(10)).then_some(gpus);
         self.send_up(session, Up::Report { number: report, attempts, gpus });
     }
 
-    pub fn hear_controller(&mut self, session: usize, word: Down) {
+    pub fn on_controller_message(&mut self, session: usize, message: Down) {
         let number = self.sessions[session].machine;
         let controller = self.sessions[session].controller;
         let now = self.now;
         let Some(agent) = self.agent(number) else { return };
-        let is_present = agent.session == Some(session);
-        if is_present {
-            agent.heard = now;
+        let is_current = agent.session == Some(session);
+        if is_current {
+            agent.last_received = now;
         }
-        match word {
-            Down::Welcome if is_present => {
+        match message {
+            Down::Welcome if is_current => {
                 agent.welcomed = true;
                 let incarnation_epoch = self.machines[number].epoch;
                 let disk = &mut self.machines[number].disk;
                 disk.results.retain(|_, report| report.epoch == incarnation_epoch);
                 self.report(number);
             }
-            Down::Redirect { .. } | Down::Refused if is_present => {
-                let hint = match word {
+            Down::Redirect { .. } | Down::Refused if is_current => {
+                let hint = match message {
                     Down::Redirect { leader } => leader,
                     _ => Some(controller),
                 };
@@ -204,16 +204,16 @@ impl World {
                 agent.welcomed = false;
                 agent.hint = hint;
                 let incarnation = agent.incarnation;
-                let pause = self.dice.between(10, 1000);
-                self.after(pause, Happening::Dial(number, incarnation));
+                let pause = self.rng.between(10, 1000);
+                self.after(pause, SimEvent::Dial(number, incarnation));
             }
-            Down::Orders { answers, orders } => self.obey(number, session, answers, orders),
+            Down::Orders { answers, orders } => self.apply_orders(number, session, answers, orders),
             Down::Welcome | Down::Redirect { .. } | Down::Refused => {}
         }
     }
 
     /// Applies assignments, also from an earlier session. The stamp orders them, and the report that they answer gives their age.
-    fn obey(&mut self, number: usize, session: usize, answers: u64, orders: Assignments) {
+    fn apply_orders(&mut self, number: usize, session: usize, answers: u64, orders: Assignments) {
         let now = self.now;
         let trusts_all = self.has(Plant::WorkerIgnoresStamps);
         let from_receipt = self.has(Plant::ContactCountedFromReceipt);
@@ -227,7 +227,7 @@ impl World {
             return;
         }
         if orders.stamp < it.disk.stamp && !trusts_all {
-            *self.met.entry("stale orders refused").or_default() += 1;
+            *self.coverage.entry("stale orders refused").or_default() += 1;
             return;
         }
         let sent = match (from_receipt, unanswered) {
@@ -247,14 +247,14 @@ impl World {
             }
         }
         agent.orders = Some(orders);
-        if self.act(number) {
+        if self.reconcile_worker(number) {
             self.report(number);
         }
-        self.look_at_processes(number);
+        self.schedule_process_check(number);
     }
 
     /// Reconciles the machine with its latest assignments. Returns whether anything changed.
-    pub fn act(&mut self, number: usize) -> bool {
+    pub fn reconcile_worker(&mut self, number: usize) -> bool {
         let restarts = self.has(Plant::FinishedAttemptsAreRestarted);
         let it = &self.machines[number];
         let orders = it.agent.as_ref().and_then(|agent| agent.orders.clone());
@@ -276,12 +276,12 @@ impl World {
         let actions = reconcile(&orders, &local, capacity);
         let mut changed = false;
         for action in actions {
-            changed |= self.take(number, &orders, action);
+            changed |= self.perform(number, &orders, action);
         }
         changed
     }
 
-    fn take(&mut self, number: usize, orders: &[Assignment], action: Action) -> bool {
+    fn perform(&mut self, number: usize, orders: &[Assignment], action: Action) -> bool {
         let order_of = |attempt| orders.iter().find(|order| order.attempt == attempt);
         match action {
             Action::Start(attempt) => {
@@ -289,19 +289,19 @@ impl World {
                 self.start(number, order)
             }
             Action::Stop(attempt, StopCause::Ordered(reason)) => {
-                self.met("stop");
+                self.cover("stop");
                 self.stop(number, attempt, end_reason(reason), Millis(u64::MAX));
                 true
             }
             Action::Stop(attempt, StopCause::NotOurs) => {
-                self.met("stopped as not ours");
-                self.witness_unwanted(number, attempt);
+                self.cover("stopped as not ours");
+                self.observe_unassigned(number, attempt);
                 self.stop(number, attempt, EndReason::NodeLost, Millis(u64::MAX));
                 true
             }
             Action::Account(attempt) => unreachable!("{attempt}: nothing is recovered here"),
             Action::Decline(attempt, reason) => {
-                self.met("decline");
+                self.cover("decline");
                 let epoch = self.machines[number].epoch;
                 self.record(number, attempt, epoch, end_reason(reason));
                 true
@@ -319,14 +319,14 @@ impl World {
         let late = it.runs_until(order.lost_after).is_some_and(|end| end <= it.time(self.now));
         if (late && !self.has(Plant::LateStartCountsFromItsStart)) || order.slice.epoch != it.epoch
         {
-            self.met("start refused as too late");
+            self.cover("start refused as too late");
             return false;
         }
         if order.prefetched {
-            self.met("prefetched start");
+            self.cover("prefetched start");
         }
         if order.nodes > 1 {
-            self.met("gang start");
+            self.cover("gang start");
         }
         let (plan, length) = self.plan_of(order);
         let process = Process {
@@ -346,27 +346,27 @@ impl World {
 
     /// Draws an attempt's outcome and run time from the parameters in the job's environment.
     fn plan_of(&mut self, order: &Assignment) -> (Ending, Time) {
-        let say = |key: &str| order.spec.env.get(key).and_then(|value| value.parse::<u64>().ok());
-        let usual = say("USUAL_MS").unwrap_or(1000);
-        let length = self.dice.between(1, usual);
-        let fails = self.dice.percent(say("FAILS_PERCENT").unwrap_or(0));
+        let env_number = |key: &str| order.spec.env.get(key).and_then(|value| value.parse::<u64>().ok());
+        let usual = env_number("USUAL_MS").unwrap_or(1000);
+        let length = self.rng.between(1, usual);
+        let fails = self.rng.percent(env_number("FAILS_PERCENT").unwrap_or(0));
         let mut ending = Ending::new(EndReason::Success, Timestamp(0));
         ending.exit_code = Some(0);
-        if fails && self.dice.one_in(3) {
+        if fails && self.rng.one_in(3) {
             ending = Ending::new(EndReason::Signal, Timestamp(0));
             ending.signal = Some(11);
         } else if fails {
             ending = Ending::new(EndReason::Exit, Timestamp(0));
-            ending.exit_code = Some(self.dice.pick(&[1, 2, 75]));
+            ending.exit_code = Some(self.rng.pick(&[1, 2, 75]));
         }
         (ending, length)
     }
 
     /// Quarantines or restores the machine's first GPU. Later reports carry the change.
-    pub fn turn_gpu(&mut self, number: usize) {
-        let sick = !self.calm && self.dice.one_in(2);
+    pub fn randomize_gpu_health(&mut self, number: usize) {
+        let unhealthy = !self.faults_stopped && self.rng.one_in(2);
         if let Some(gpu) = self.machines[number].gpus.first_mut() {
-            gpu.health = match sick {
+            gpu.health = match unhealthy {
                 true => GpuHealth::Quarantined { reason: String::from("Xid 79") },
                 false => GpuHealth::Healthy,
             };

@@ -10,11 +10,11 @@ use drigs::scheduler::{Planner, View};
 use drigs::state::{Batch, Command, Outcome, State};
 
 use super::clock::Clock;
-use super::dice::Dice;
+use super::rng::Rng;
 use super::planted::Plant;
 use super::store::Store;
-use super::words::Down;
-use super::world::{HOUR, Happening, SECOND, Time, World};
+use super::messages::Down;
+use super::world::{HOUR, SimEvent, SECOND, Time, World};
 
 #[derive(Default)]
 pub struct Log {
@@ -23,7 +23,7 @@ pub struct Log {
     pub outcomes: Vec<Vec<Outcome>>,
     pub term: u64,
     pub leader: Option<usize>,
-    under_way: VecDeque<Proposal>,
+    in_flight: VecDeque<Proposal>,
     proposed: u64,
     latest_commit: Time,
 }
@@ -43,7 +43,7 @@ pub enum Origin {
     Decision,
     Hello(usize),
     Report(usize),
-    Wish(usize),
+    Client(usize),
 }
 
 pub struct Controller {
@@ -52,7 +52,7 @@ pub struct Controller {
     pub up: bool,
     /// Cut off from the other controllers.
     pub isolated: bool,
-    pub lead: Option<Lead>,
+    pub lead: Option<Leadership>,
     pub sessions: BTreeMap<usize, Session>,
     clock: Clock,
     /// Total size of the wall clock's jumps. Correct code does not depend on it.
@@ -63,7 +63,7 @@ pub struct Controller {
 }
 
 /// One term of leadership. It ends when the leader learns of a later term.
-pub struct Lead {
+pub struct Leadership {
     pub term: u64,
     pub leases: Leases,
     /// Whether the term's barrier entry is applied.
@@ -71,12 +71,12 @@ pub struct Lead {
     /// Time of the last quorum acknowledgement, or `None` while every heartbeat is acknowledged.
     pub acknowledged_until: Option<Time>,
     /// Added to the wall clock, so that the leader's time is never earlier than the state's.
-    lift: u64,
+    clock_offset: u64,
     deciding_since: Option<Time>,
     /// True time of each worker's latest report.
-    pub heard: BTreeMap<WorkerId, Time>,
+    pub last_report: BTreeMap<WorkerId, Time>,
     /// Attempts whose end is reported but not yet committed.
-    pub ends_under_way: BTreeSet<AttemptId>,
+    pub ends_in_flight: BTreeSet<AttemptId>,
 }
 
 /// A worker's session as its controller sees it.
@@ -90,12 +90,12 @@ pub struct Session {
 const WALL: u64 = 1_800_000_000_000;
 
 impl Controller {
-    pub fn new(dice: &mut Dice) -> Self {
-        let rate = dice.between(9_900, 10_100);
-        let wall = WALL + dice.below(2 * HOUR) - HOUR;
+    pub fn new(rng: &mut Rng) -> Self {
+        let rate = rng.between(9_900, 10_100);
+        let wall = WALL + rng.below(2 * HOUR) - HOUR;
         let state = State::default();
         Controller {
-            store: Store::of(&state),
+            store: Store::new(&state),
             state,
             applied: 0,
             up: true,
@@ -113,8 +113,8 @@ impl Controller {
     }
 
     fn time(&self, now: Time) -> Timestamp {
-        let lift = self.lead.as_ref().map_or(0, |lead| lead.lift);
-        Timestamp(self.clock.read(now) + lift + self.wall_steps)
+        let clock_offset = self.lead.as_ref().map_or(0, |lead| lead.clock_offset);
+        Timestamp(self.clock.read(now) + clock_offset + self.wall_steps)
     }
 }
 
@@ -125,55 +125,55 @@ impl World {
         let at = self.controllers[by].time(self.now);
         let Some(term) = self.controllers[by].lead.as_ref().map(|lead| lead.term) else { return };
         if self.log.leader != Some(by) || self.log.term != term {
-            self.met("proposal of a deposed leader");
+            self.cover("proposal of a deposed leader");
             return;
         }
-        if !self.calm && origin != Origin::Barrier && self.dice.one_in(60) {
-            self.met("proposal lost");
+        if !self.faults_stopped && origin != Origin::Barrier && self.rng.one_in(60) {
+            self.cover("proposal lost");
             return;
         }
         let mut batch = Batch { at, commands };
-        if let Origin::Wish(wish) = origin {
-            self.corrupt_wish(by, wish, &mut batch);
+        if let Origin::Client(request) = origin {
+            self.corrupt_request(by, request, &mut batch);
         }
         let delay = self.delay() + 1;
         let commit_at = (self.now + delay).max(self.log.latest_commit);
         self.log.latest_commit = commit_at;
         self.log.proposed += 1;
         let number = self.log.proposed;
-        self.log.under_way.push_back(Proposal { number, by, term, batch, origin });
-        self.after(commit_at - self.now, Happening::Commit(number));
+        self.log.in_flight.push_back(Proposal { number, by, term, batch, origin });
+        self.after(commit_at - self.now, SimEvent::Commit(number));
     }
 
-    fn corrupt_wish(&mut self, by: usize, wish: usize, batch: &mut Batch) {
+    fn corrupt_request(&mut self, by: usize, request: usize, batch: &mut Batch) {
         if self.has(Plant::IdempotencyKeyDropped) {
             for command in &mut batch.commands {
                 if let Command::SubmitJob(submission) = command {
-                    submission.key = format!("fresh-{}", self.dice.roll()).as_str().into();
+                    submission.key = format!("fresh-{}", self.rng.next_u64()).as_str().into();
                 }
             }
         }
         if self.has(Plant::AcknowledgedBeforeCommit) {
             let mut guess = self.controllers[by].state.clone();
             let outcome = guess.apply_batch(batch.clone()).remove(0);
-            self.answer(wish, outcome);
+            self.answer(request, outcome);
         }
         if self.has(Plant::CancelForgottenByTheLog)
             && matches!(batch.commands[0], Command::CancelTasks { .. })
         {
-            self.answer(wish, Ok(Vec::new()));
+            self.answer(request, Ok(Vec::new()));
             batch.commands.clear();
         }
     }
 
     pub fn commit(&mut self, number: u64) {
-        let Some(first) = self.log.under_way.front() else { return };
+        let Some(first) = self.log.in_flight.front() else { return };
         let (by, term) = (first.by, first.term);
         let leads = self.log.leader == Some(by) && self.log.term == term;
         if first.number != number || !leads || self.controllers[by].isolated {
             return;
         }
-        let proposal = self.log.under_way.pop_front().expect("checked above");
+        let proposal = self.log.in_flight.pop_front().expect("checked above");
         self.append(proposal.batch);
         self.catch_up(by);
         let outcomes = self.log.outcomes.last().expect("appended above").clone();
@@ -181,19 +181,19 @@ impl World {
         self.orders_changed(by);
         for follower in 0..self.controllers.len() {
             if follower != by {
-                let lag = if self.dice.one_in(20) { 10 * SECOND } else { 200 };
-                let lag = self.dice.between(1, lag);
-                self.after(lag, Happening::CatchUp(follower));
+                let lag = if self.rng.one_in(20) { 10 * SECOND } else { 200 };
+                let lag = self.rng.between(1, lag);
+                self.after(lag, SimEvent::CatchUp(follower));
             }
         }
-        let delay = self.dice.between(1, 10);
-        self.after(delay, Happening::Decide(by, term, false));
+        let delay = self.rng.between(1, 10);
+        self.after(delay, SimEvent::Decide(by, term, false));
     }
 
     fn append(&mut self, batch: Batch) {
         self.note(|| format!("entry {}: {:?}", self.log.entries.len() + 1, batch.commands));
         self.log.entries.push(batch.clone());
-        let outcomes = self.witness(batch);
+        let outcomes = self.observe(batch);
         self.log.outcomes.push(outcomes);
     }
 
@@ -212,12 +212,12 @@ impl World {
                 }
             }
             Origin::Report(session) => self.send_orders(leader, session),
-            Origin::Wish(wish) => {
-                let is_lost = !self.calm && self.dice.one_in(6);
+            Origin::Client(request) => {
+                let is_lost = !self.faults_stopped && self.rng.one_in(6);
                 if is_lost {
-                    self.met("answer lost");
+                    self.cover("answer lost");
                 } else if !outcomes.is_empty() {
-                    self.answer(wish, outcomes.remove(0));
+                    self.answer(request, outcomes.remove(0));
                 }
             }
         }
@@ -237,7 +237,7 @@ impl World {
         while self.controllers[number].applied < self.log.entries.len() {
             self.apply_next(number);
         }
-        if self.dice.one_in(8) {
+        if self.rng.one_in(8) {
             assert!(
                 self.controllers[number].state == self.oracle.truth,
                 "replica {number} differs at entry {}",
@@ -250,7 +250,7 @@ impl World {
         let index = self.controllers[number].applied;
         let mut batch = self.log.entries[index].clone();
         let is_follower = self.log.leader != Some(number);
-        if is_follower && self.has(Plant::FollowerSkipsABatch) && self.dice.one_in(100) {
+        if is_follower && self.has(Plant::FollowerSkipsABatch) && self.rng.one_in(100) {
             batch.commands.clear();
         }
         if is_follower && self.has(Plant::FollowerUsesItsOwnClock) {
@@ -269,7 +269,7 @@ impl World {
                 index + 1
             );
         }
-        if self.dice.one_in(40) {
+        if self.rng.one_in(40) {
             let it = &mut self.controllers[number];
             it.flushed = Some((it.store.clone(), it.applied));
         }
@@ -287,15 +287,15 @@ impl World {
     }
 
     /// Restarts a controller from its own disk or from another replica's snapshot.
-    pub fn controller_back(&mut self, number: usize) {
+    pub fn restart_controller(&mut self, number: usize) {
         if self.controllers[number].up {
             return;
         }
         let own = (self.controllers[number].store.clone(), self.controllers[number].applied);
-        let found = match self.dice.below(3) {
+        let found = match self.rng.below(3) {
             0 => self.controllers[number].flushed.clone().unwrap_or(own),
             1 => {
-                let other = self.dice.below(self.controllers.len() as u64) as usize;
+                let other = self.rng.below(self.controllers.len() as u64) as usize;
                 let other = &self.controllers[other];
                 if other.applied >= own.1 { (other.store.clone(), other.applied) } else { own }
             }
@@ -303,7 +303,7 @@ impl World {
         };
         let (mut store, mut applied) = found;
         self.corrupt_snapshot(&mut store, &mut applied);
-        let wall = WALL + self.dice.below(2 * HOUR) - HOUR;
+        let wall = WALL + self.rng.below(2 * HOUR) - HOUR;
         let it = &mut self.controllers[number];
         it.state = store.load();
         it.state.check_invariants();
@@ -312,7 +312,7 @@ impl World {
         it.flushed = None;
         it.up = true;
         it.clock = Clock::new(10_000, wall);
-        self.met("snapshot reload");
+        self.cover("snapshot reload");
         self.note(|| format!("controller {number} is back at entry {applied}"));
         self.catch_up(number);
         assert!(
@@ -342,13 +342,13 @@ impl World {
     /// Crashes, isolates or replaces the current leader, and schedules an election.
     pub fn depose(&mut self) {
         let Some(old) = self.log.leader else { return };
-        self.met("leader change");
-        let delay = self.dice.between(0, 3 * SECOND);
-        match self.dice.below(3) {
+        self.cover("leader change");
+        let delay = self.rng.between(0, 3 * SECOND);
+        match self.rng.below(3) {
             0 => {
                 self.crash_controller(old);
-                let away = self.dice.between(SECOND, 60 * SECOND);
-                self.after(away, Happening::ControllerBack(old));
+                let downtime = self.rng.between(SECOND, 60 * SECOND);
+                self.after(downtime, SimEvent::ControllerBack(old));
             }
             1 => {
                 self.note(|| format!("controller {old} is cut off"));
@@ -362,14 +362,14 @@ impl World {
             }
             _ => self.strand_workers(old),
         }
-        self.after(delay, Happening::Elect);
+        self.after(delay, SimEvent::Elect);
     }
 
     /// Partitions some workers so that they reach only the old leader.
     fn strand_workers(&mut self, old: usize) {
         for machine in 0..self.machines.len() {
-            if self.dice.one_in(3) {
-                self.cut_machine(machine, super::world::Cut::AllBut(old));
+            if self.rng.one_in(3) {
+                self.partition_machine(machine, super::world::Partition::AllBut(old));
             }
         }
     }
@@ -383,9 +383,9 @@ impl World {
             .collect();
         let alive = self.controllers.iter().filter(|it| able(it)).count();
         if candidates.is_empty() || alive <= self.controllers.len() / 2 {
-            return self.after(SECOND, Happening::Elect);
+            return self.after(SECOND, SimEvent::Elect);
         }
-        let leader = self.dice.pick(&candidates);
+        let leader = self.rng.pick(&candidates);
         self.log.term += 1;
         self.log.leader = Some(leader);
         self.keep_some_proposals();
@@ -394,19 +394,19 @@ impl World {
         }
         let term = self.log.term;
         self.note(|| format!("controller {leader} is elected for term {term}"));
-        let is_hasty = self.has(Plant::NewLeaderSkipsTheBarrier);
+        let skips_barrier = self.has(Plant::NewLeaderSkipsTheBarrier);
         self.controllers[leader].sessions.clear();
-        self.controllers[leader].lead = Some(Lead {
+        self.controllers[leader].lead = Some(Leadership {
             term,
             leases: Leases::new(self.lease_of(leader), Timestamp(0)),
             ready: false,
             acknowledged_until: None,
-            lift: 0,
+            clock_offset: 0,
             deciding_since: None,
-            heard: BTreeMap::new(),
-            ends_under_way: BTreeSet::new(),
+            last_report: BTreeMap::new(),
+            ends_in_flight: BTreeSet::new(),
         });
-        if is_hasty {
+        if skips_barrier {
             self.begin_to_lead(leader);
         }
         self.propose(leader, Vec::new(), Origin::Barrier);
@@ -414,13 +414,13 @@ impl World {
 
     /// Commits a random prefix of the old leader's pending proposals, without replies, and drops the rest.
     fn keep_some_proposals(&mut self) {
-        let kept = self.dice.below(self.log.under_way.len() as u64 + 1) as usize;
-        let lost = self.log.under_way.split_off(kept);
+        let kept = self.rng.below(self.log.in_flight.len() as u64 + 1) as usize;
+        let lost = self.log.in_flight.split_off(kept);
         if !lost.is_empty() {
-            self.met("proposals lost with their leader");
+            self.cover("proposals lost with their leader");
         }
-        for proposal in std::mem::take(&mut self.log.under_way) {
-            self.met("committed without a reply");
+        for proposal in std::mem::take(&mut self.log.in_flight) {
+            self.cover("committed without a reply");
             self.append(proposal.batch);
         }
     }
@@ -431,11 +431,11 @@ impl World {
         let Some(lead) = &mut it.lead else { return };
         lead.acknowledged_until.get_or_insert(now);
         let term = lead.term;
-        let late = self.dice.between(1, 2 * self.lease_of(old).length.0);
-        self.after(late, Happening::Learn(old, term));
+        let late = self.rng.between(1, 2 * self.lease_of(old).length.0);
+        self.after(late, SimEvent::StepDown(old, term));
     }
 
-    pub fn learn(&mut self, number: usize, term: u64) {
+    pub fn step_down(&mut self, number: usize, term: u64) {
         let it = &mut self.controllers[number];
         it.isolated = false;
         if it.lead.as_ref().is_none_or(|lead| lead.term != term) {
@@ -461,12 +461,12 @@ impl World {
             return;
         }
         let (wall, seen) = (it.clock.read(now) + it.wall_steps, it.state.counters.now.0);
-        lead.lift = seen.saturating_sub(wall);
+        lead.clock_offset = seen.saturating_sub(wall);
         lead.ready = true;
         let term = lead.term;
         let since = if trusts_nobody { Timestamp(0) } else { it.time(now) };
         it.lead.as_mut().expect("checked above").leases = Leases::new(lease, since);
-        self.after(1, Happening::Decide(number, term, true));
+        self.after(1, SimEvent::Decide(number, term, true));
     }
 
     /// Passes the latest quorum acknowledgement to the leader's leases, and returns whether the leader may still act.
@@ -489,12 +489,12 @@ impl World {
             return;
         }
         if again {
-            let pause = self.dice.between(200, 1500);
-            self.after(pause, Happening::Decide(number, term, true));
+            let pause = self.rng.between(200, 1500);
+            self.after(pause, SimEvent::Decide(number, term, true));
         }
         let now = self.now;
         let waits = self.controllers[number].lead.as_ref().and_then(|lead| lead.deciding_since);
-        if waits.is_some_and(|since| since + 5 * SECOND > now) && !self.dice.one_in(50) {
+        if waits.is_some_and(|since| since + 5 * SECOND > now) && !self.rng.one_in(50) {
             return;
         }
         if !self.may_act(number) {
@@ -527,8 +527,8 @@ impl World {
         for command in commands {
             let Command::PlaceTask(placement) = command else { continue };
             for slice in &placement.slices {
-                let heard = lead.heard.get(&slice.worker).copied();
-                let age = heard.map(|at| it.clock.read(self.now) - it.clock.read(at));
+                let last_report = lead.last_report.get(&slice.worker).copied();
+                let age = last_report.map(|at| it.clock.read(self.now) - it.clock.read(at));
                 assert!(
                     age.is_some_and(|age| age <= self.lease_of(number).length.0),
                     "{} is placed on {}, which last reported {age:?} ms ago",
@@ -543,25 +543,25 @@ impl World {
         let it = &self.controllers[number];
         let lead = it.lead.as_ref().expect("the controller leads");
         let now = it.time(self.now);
-        let silent = || {
-            let silent = it.state.workers.iter().filter(|(_, worker)| !worker.is_connected());
-            silent.map(|(id, _)| *id)
+        let unreachable = || {
+            let unreachable = it.state.workers.iter().filter(|(_, worker)| !worker.is_connected());
+            unreachable.map(|(id, _)| *id)
         };
-        if self.has(Plant::GivenUpWhenSilent) {
+        if self.has(Plant::GivenUpWhenUnreachable) {
             let give_up = |worker| {
                 let attempts = it.state.attempts_on(worker);
                 attempts.map(move |attempt| Command::GiveUpAttempt { attempt, worker })
             };
-            return silent().flat_map(give_up).collect();
+            return unreachable().flat_map(give_up).collect();
         }
         if self.has(Plant::GivenUpWithoutTheLease) {
             let mut commands = Vec::new();
-            for worker in silent() {
+            for worker in unreachable() {
                 let row = it.state.workers.get(&worker).expect("listed above");
                 for attempt in it.state.attempts_on(worker) {
                     let job = it.state.jobs.get(&attempt.task.job).expect("the job exists");
-                    let asked = job.spec.lost_after.unwrap_or(row.default_lost_after());
-                    if let LostAfter::After(length) = self.lease.effective(asked)
+                    let requested = job.spec.lost_after.unwrap_or(row.default_lost_after());
+                    if let LostAfter::After(length) = self.lease.effective(requested)
                         && lead.leases.last_contact(worker) + length < now
                     {
                         commands.push(Command::GiveUpAttempt { attempt, worker });
@@ -570,7 +570,7 @@ impl World {
             }
             return commands;
         }
-        if self.has(Plant::PlacesOnSilentWorkers) {
+        if self.has(Plant::PlacesOnUnreachableWorkers) {
             let in_touch = it.state.workers.keys().copied().collect();
             let view = View { now, in_touch, leading_since: now, ..View::default() };
             let plan = Planner::default().plan(&it.state, &view, 8);
@@ -579,8 +579,8 @@ impl World {
         Vec::new()
     }
 
-    pub fn ends_under_way(&mut self, number: usize) -> Option<&mut BTreeSet<AttemptId>> {
-        self.controllers[number].lead.as_mut().map(|lead| &mut lead.ends_under_way)
+    pub fn ends_in_flight(&mut self, number: usize) -> Option<&mut BTreeSet<AttemptId>> {
+        self.controllers[number].lead.as_mut().map(|lead| &mut lead.ends_in_flight)
     }
 
     pub fn renew(&mut self, number: usize, worker: WorkerId) {
@@ -588,7 +588,7 @@ impl World {
         let time = self.controllers[number].time(now);
         let forgetful = self.has(Plant::LeasesNotRenewedByReports);
         let Some(lead) = &mut self.controllers[number].lead else { return };
-        let first = lead.heard.insert(worker, now).is_none();
+        let first = lead.last_report.insert(worker, now).is_none();
         if !forgetful || first {
             lead.leases.renew(worker, time);
         }

@@ -6,11 +6,11 @@ use drigs::state::{Command, Event, Outcome};
 
 use super::cluster::{Origin, Session};
 use super::planted::Plant;
-use super::words::{Down, Up};
+use super::messages::{Down, Up};
 use super::world::World;
 
 impl World {
-    pub fn hear_worker(&mut self, session: usize, word: Up) {
+    pub fn on_worker_message(&mut self, session: usize, message: Up) {
         let number = self.sessions[session].controller;
         if !self.controllers[number].up {
             return;
@@ -20,9 +20,9 @@ impl World {
             let leader = self.log.leader.filter(|leader| *leader != number);
             return self.send_down(session, Down::Redirect { leader });
         }
-        match word {
+        match message {
             Up::Hello { mut registration, owed } => {
-                let is_noted = !self.has(Plant::LeasesAreNotNoted);
+                let is_noted = !self.has(Plant::LeasesAreNotRecorded);
                 registration.lease = is_noted.then_some(self.lease_of(number).length);
                 let mut commands = self.owed(number, &registration.uuid, owed, registration.epoch);
                 let register = Command::RegisterWorker(*registration);
@@ -31,7 +31,7 @@ impl World {
                 self.propose(number, commands, Origin::Hello(session));
             }
             Up::Report { number: report, attempts, gpus } => {
-                self.take_report(number, session, report, attempts, gpus);
+                self.on_report(number, session, report, attempts, gpus);
             }
         }
     }
@@ -54,7 +54,7 @@ impl World {
         let commands =
             known.map_or_else(Vec::new, |(id, _)| reconcile::commands_for(state, *id, &owed));
         if !commands.is_empty() {
-            self.met("owed end");
+            self.cover("owed end");
         }
         commands
     }
@@ -79,7 +79,7 @@ impl World {
         self.send_down(session, Down::Welcome);
     }
 
-    fn take_report(
+    fn on_report(
         &mut self,
         number: usize,
         session: usize,
@@ -96,7 +96,7 @@ impl World {
         };
         let epoch = row.epoch;
         if !self.may_act(number) {
-            self.met("report to a leader without a quorum");
+            self.cover("report to a leader without a quorum");
             return;
         }
         self.renew(number, worker);
@@ -115,7 +115,7 @@ impl World {
         if self.has(Plant::ResultAckedBeforeCommit) {
             let ended = attempts.iter().filter(|it| matches!(it.phase, Phase::Ended(_)));
             let ended: Vec<_> = ended.map(|report| report.attempt).collect();
-            self.ends_under_way(number).into_iter().for_each(|set| set.extend(ended.clone()));
+            self.ends_in_flight(number).into_iter().for_each(|set| set.extend(ended.clone()));
             self.send_orders(number, session);
         }
         if commands.is_empty() {
@@ -150,7 +150,7 @@ impl World {
             return;
         }
         let lease = self.lease_of(number);
-        let silent_on_stops = self.has(Plant::StopsAreNotPassedOn);
+        let drops_stops = self.has(Plant::StopsAreNotPassedOn);
         let it = &mut self.controllers[number];
         let Some(lead) = &it.lead else { return };
         let Some(entry) = it.sessions.get_mut(&session).filter(|it| it.term == lead.term) else {
@@ -159,14 +159,14 @@ impl World {
         let Some(mut orders) = reconcile::orders(&it.state, entry.worker, lease) else { return };
         entry.version = Some(it.state.assignment_version(entry.worker));
         orders.retain(|order| !lead_has_end(lead, order.attempt));
-        if silent_on_stops {
+        if drops_stops {
             orders.iter_mut().for_each(|order| order.stop = None);
         }
         let stamp = AssignmentStamp { term: lead.term, index: it.applied as u64 };
         let orders = Assignments { stamp, orders, lease: lease.worker_part() };
         let answers = entry.answers;
         if lead.acknowledged_until.is_some() {
-            self.met("deposed orders");
+            self.cover("deposed orders");
         }
         self.send_down(session, Down::Orders { answers, orders });
     }
@@ -183,6 +183,6 @@ impl World {
     }
 }
 
-fn lead_has_end(lead: &super::cluster::Lead, attempt: drigs::model::AttemptId) -> bool {
-    lead.ends_under_way.contains(&attempt)
+fn lead_has_end(lead: &super::cluster::Leadership, attempt: drigs::model::AttemptId) -> bool {
+    lead.ends_in_flight.contains(&attempt)
 }

@@ -12,16 +12,16 @@ use uuid::Uuid;
 
 use super::agent::Agent;
 use super::clock::Clock;
-use super::dice::Dice;
+use super::rng::Rng;
 use super::planted::Plant;
-use super::world::{Cut, Happening, MINUTE, SECOND, Time, World};
+use super::world::{Partition, SimEvent, MINUTE, SECOND, Time, World};
 
 pub struct Machine {
     pub number: usize,
     pub cpus: MilliCpus,
     pub memory: Bytes,
     pub gpus: Vec<Gpu>,
-    pub cut: Cut,
+    pub cut: Partition,
     pub up: bool,
     /// Whether the machine is permanently gone.
     pub lost: bool,
@@ -36,7 +36,7 @@ pub struct Machine {
     clock: Clock,
     /// Total time for which a planted fault stopped the clock.
     pub slept: u64,
-    next_look: Option<Time>,
+    next_check: Option<Time>,
 }
 
 #[derive(Default)]
@@ -72,7 +72,7 @@ pub struct Stopping {
 
 /// The way in which a part of an attempt ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum How {
+pub enum EndKind {
     ByItself,
     Stopped,
     NeverStarted,
@@ -80,8 +80,8 @@ pub enum How {
 }
 
 impl Machine {
-    pub fn new(number: usize, dice: &mut Dice) -> Self {
-        let gpus = dice.pick(&[0, 0, 1, 2, 4]);
+    pub fn new(number: usize, rng: &mut Rng) -> Self {
+        let gpus = rng.pick(&[0, 0, 1, 2, 4]);
         let gpu = |index: u32| Gpu {
             uuid: format!("GPU-{number}-{index}").as_str().into(),
             index,
@@ -92,22 +92,22 @@ impl Machine {
         };
         Machine {
             number,
-            cpus: MilliCpus::from_cores(dice.between(2, 8)),
-            memory: Bytes::from_gib(dice.between(8, 32)),
+            cpus: MilliCpus::from_cores(rng.between(2, 8)),
+            memory: Bytes::from_gib(rng.between(8, 32)),
             gpus: (0..gpus).map(gpu).collect(),
-            cut: Cut::Nothing,
+            cut: Partition::Nothing,
             up: false,
             lost: false,
             epoch: Epoch(0),
-            ephemeral: dice.one_in(2),
+            ephemeral: rng.one_in(2),
             disk: Disk::default(),
             processes: BTreeMap::new(),
             agent: None,
             agents: 0,
             overlooked: BTreeSet::new(),
-            clock: Clock::new(dice.between(9_900, 10_100), 0),
+            clock: Clock::new(rng.between(9_900, 10_100), 0),
             slept: 0,
-            next_look: None,
+            next_check: None,
         }
     }
 
@@ -177,101 +177,101 @@ impl World {
         it.agent = None;
         it.overlooked.clear();
         for attempt in std::mem::take(&mut it.processes).into_keys() {
-            self.oracle.ended(attempt, number, None, How::PowerCut);
+            self.oracle.ended(attempt, number, None, EndKind::PowerCut);
         }
     }
 
-    pub fn cut_machine(&mut self, number: usize, cut: Cut) {
+    pub fn partition_machine(&mut self, number: usize, cut: Partition) {
         self.note(|| format!("machine {number} is cut: {cut:?}"));
-        self.met("partition");
+        self.cover("partition");
         self.machines[number].cut = cut;
-        let length = match self.dice.below(4) {
-            0 => self.dice.between(1, 5 * MINUTE),
-            1 => self.dice.between(1, 2 * self.lease.length.0),
-            _ => self.dice.between(1, 60 * SECOND),
+        let length = match self.rng.below(4) {
+            0 => self.rng.between(1, 5 * MINUTE),
+            1 => self.rng.between(1, 2 * self.lease.length.0),
+            _ => self.rng.between(1, 60 * SECOND),
         };
-        self.after(length, Happening::Heal(number));
+        self.after(length, SimEvent::Heal(number));
     }
 
     pub fn heal(&mut self, number: usize) {
         // A machine that followed a deposed leader is sometimes fully partitioned before it finds the new one.
-        if let Cut::AllBut(_) = self.machines[number].cut
-            && !self.calm
-            && self.dice.one_in(2)
+        if let Partition::AllBut(_) = self.machines[number].cut
+            && !self.faults_stopped
+            && self.rng.one_in(2)
         {
-            return self.cut_machine(number, Cut::All);
+            return self.partition_machine(number, Partition::All);
         }
-        self.machines[number].cut = Cut::Nothing;
+        self.machines[number].cut = Partition::Nothing;
     }
 
     /// Starts an attempt's processes, or occasionally records a failed start.
     pub fn launch(&mut self, number: usize, attempt: AttemptId, mut process: Process) {
-        if self.dice.one_in(60) {
-            self.met("failed start");
+        if self.rng.one_in(60) {
+            self.cover("failed start");
             return self.record(number, attempt, process.epoch, EndReason::StartFailed);
         }
         let it = &self.machines[number];
         process.started = it.time(self.now);
         self.note(|| format!("machine {number} starts {attempt}"));
-        self.witness_start(number, attempt, &process);
+        self.observe_start(number, attempt, &process);
         self.machines[number].processes.insert(attempt, process);
-        self.look_at_processes(number);
+        self.schedule_process_check(number);
     }
 
     /// Records the end of an attempt that never started on this machine.
     pub fn record(&mut self, number: usize, attempt: AttemptId, epoch: Epoch, reason: EndReason) {
         let ending = Ending::new(reason, Timestamp(0));
-        self.oracle.ended(attempt, number, Some(ending.clone()), How::NeverStarted);
+        self.oracle.ended(attempt, number, Some(ending.clone()), EndKind::NeverStarted);
         let report = AttemptReport { attempt, epoch, phase: Phase::Ended(ending) };
         self.machines[number].disk.results.insert(attempt, report);
     }
 
     /// Signals an attempt's processes, and kills them after the grace period.
-    pub fn stop(&mut self, number: usize, attempt: AttemptId, reason: EndReason, most: Millis) {
+    pub fn stop(&mut self, number: usize, attempt: AttemptId, reason: EndReason, max_grace: Millis) {
         let now = self.now;
-        let patience = self.dice.percent(40);
-        let quick = self.dice.between(1, 500);
+        let ignores_signal = self.rng.percent(40);
+        let quick = self.rng.between(1, 500);
         let Some(process) = self.machines[number].processes.get_mut(&attempt) else { return };
-        let grace = process.grace.min(most).0;
-        let dies_at = now + if patience { grace } else { quick.min(grace) };
+        let grace = process.grace.min(max_grace).0;
+        let dies_at = now + if ignores_signal { grace } else { quick.min(grace) };
         let stopping = process.stopping.get_or_insert(Stopping { reason, dies_at });
         stopping.dies_at = stopping.dies_at.min(dies_at);
-        self.look_at_processes(number);
+        self.schedule_process_check(number);
     }
 
     /// Handles the exits and deadlines that are due, and schedules the next check.
-    pub fn tend_processes(&mut self, number: usize) {
-        self.machines[number].next_look = None;
+    pub fn update_processes(&mut self, number: usize) {
+        self.machines[number].next_check = None;
         if !self.machines[number].up {
             return;
         }
         for attempt in self.machines[number].processes.keys().copied().collect::<Vec<_>>() {
-            self.tend(number, attempt);
+            self.update_process(number, attempt);
         }
-        self.look_at_processes(number);
+        self.schedule_process_check(number);
     }
 
-    fn tend(&mut self, number: usize, attempt: AttemptId) {
+    fn update_process(&mut self, number: usize, attempt: AttemptId) {
         let now = self.now;
         let process = self.machines[number].processes[&attempt].clone();
         if process.ends_at <= now {
-            return self.process_ends(number, attempt, process.plan, How::ByItself);
+            return self.process_ends(number, attempt, process.plan, EndKind::ByItself);
         }
         if let Some(stopping) = process.stopping
             && stopping.dies_at <= now
         {
             let mut ending = Ending::new(stopping.reason, Timestamp(0));
             ending.signal = Some(9);
-            return self.process_ends(number, attempt, ending, How::Stopped);
+            return self.process_ends(number, attempt, ending, EndKind::Stopped);
         }
         let lost_grace = LostAfter::GRACE;
         let dies_soon = |it: Stopping| it.dies_at <= now + lost_grace.0;
         let lost = self.lost_at(number, &process).is_some_and(|at| at <= now);
         if lost && !process.stopping.is_some_and(dies_soon) {
-            self.met("ended for loss of contact");
+            self.cover("ended for loss of contact");
             self.stop(number, attempt, EndReason::NodeLost, lost_grace);
         } else if self.times_out_at(number, &process).is_some_and(|at| at <= now) {
-            self.met("time limit");
+            self.cover("time limit");
             self.stop(number, attempt, EndReason::Timeout, Millis(u64::MAX));
         }
     }
@@ -294,7 +294,7 @@ impl World {
         Some(self.machines[number].when(process.started + limit.0))
     }
 
-    fn process_ends(&mut self, number: usize, attempt: AttemptId, ending: Ending, how: How) {
+    fn process_ends(&mut self, number: usize, attempt: AttemptId, ending: Ending, kind: EndKind) {
         self.note(|| format!("machine {number}: {attempt} ends, {}", ending.reason));
         let it = &mut self.machines[number];
         let process = it.processes.remove(&attempt).expect("the process is running");
@@ -302,16 +302,16 @@ impl World {
         let report =
             AttemptReport { attempt, epoch: process.epoch, phase: Phase::Ended(ending.clone()) };
         it.disk.results.insert(attempt, report);
-        self.oracle.ended(attempt, number, Some(ending), how);
+        self.oracle.ended(attempt, number, Some(ending), kind);
         if self.machines[number].agent.is_some() {
-            self.act(number);
+            self.reconcile_worker(number);
             self.report(number);
         } else {
-            self.met("end without an agent");
+            self.cover("end without an agent");
         }
     }
 
-    pub fn look_at_processes(&mut self, number: usize) {
+    pub fn schedule_process_check(&mut self, number: usize) {
         let dues = self.machines[number].processes.values().filter_map(|process| {
             let stop = process.stopping.map(|stopping| stopping.dies_at);
             // For a stopping process, a past loss of contact is already reflected in `dies_at`.
@@ -320,9 +320,9 @@ impl World {
             [Some(process.ends_at), stop, lost, limit].into_iter().flatten().min()
         });
         let Some(due) = dues.min().map(|due| due.max(self.now + 1)) else { return };
-        if self.machines[number].next_look.is_none_or(|next| due < next) {
-            self.machines[number].next_look = Some(due);
-            self.after(due - self.now, Happening::ProcessDue(number));
+        if self.machines[number].next_check.is_none_or(|next| due < next) {
+            self.machines[number].next_check = Some(due);
+            self.after(due - self.now, SimEvent::ProcessDue(number));
         }
     }
 }

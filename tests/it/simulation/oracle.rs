@@ -9,7 +9,7 @@ use drigs::model::{
 };
 use drigs::state::{Batch, Change, Changes, Command, Event, Outcome, State, SubmitJob, Target};
 
-use super::machine::{How, Process};
+use super::machine::{EndKind, Process};
 use super::world::World;
 
 #[derive(Default)]
@@ -17,29 +17,29 @@ pub struct Oracle {
     /// The state after all committed entries.
     pub truth: State,
     /// The actual execution of each attempt on each machine.
-    ran: BTreeMap<(AttemptId, usize), Ran>,
+    ran: BTreeMap<(AttemptId, usize), Execution>,
     /// Attempts on workers that an operator forgot. They may still run, so they are exempt from the checks for duplicates.
     forgotten: BTreeSet<(AttemptId, usize)>,
     machine_of: BTreeMap<WorkerId, usize>,
     jobs: BTreeMap<JobId, JobAccount>,
     job_named: BTreeMap<String, JobId>,
     highest_number: BTreeMap<TaskId, u32>,
-    over: BTreeMap<JobId, IndexSet>,
+    finished: BTreeMap<JobId, IndexSet>,
     cancelled: BTreeMap<JobId, IndexSet>,
     /// The log index at which each attempt was ordered to stop.
     stops: BTreeMap<AttemptId, u64>,
     /// Attempts that a user requeued. Their end must not finish the task.
-    must_return: BTreeSet<AttemptId>,
+    must_requeue: BTreeSet<AttemptId>,
     /// The job id returned to the client, by submission name.
     acknowledged: BTreeMap<String, JobId>,
     /// Cancellations that are in the log.
     cancels: BTreeSet<Target>,
 }
 
-struct Ran {
+struct Execution {
     started: bool,
     live: bool,
-    how: Option<How>,
+    how: Option<EndKind>,
     ending: Option<Ending>,
     closed: Option<Closed>,
 }
@@ -59,12 +59,12 @@ struct JobAccount {
     dependency_failed: bool,
     /// The final state, while the job is finished.
     outcome: Option<TaskState>,
-    most_running: Option<u32>,
+    max_running: Option<u32>,
 }
 
 impl Oracle {
-    pub fn ended(&mut self, attempt: AttemptId, machine: usize, ending: Option<Ending>, how: How) {
-        let ran = self.ran.entry((attempt, machine)).or_insert(Ran {
+    pub fn ended(&mut self, attempt: AttemptId, machine: usize, ending: Option<Ending>, how: EndKind) {
+        let ran = self.ran.entry((attempt, machine)).or_insert(Execution {
             started: false,
             live: false,
             how: None,
@@ -102,17 +102,17 @@ impl World {
     // Checks of committed entries.
 
     /// Applies an entry to the oracle's own state and checks each command.
-    pub fn witness(&mut self, batch: Batch) -> Vec<Outcome> {
+    pub fn observe(&mut self, batch: Batch) -> Vec<Outcome> {
         let time = self.oracle.truth.counters.now;
         self.oracle.truth.advance(batch.at);
         assert!(self.oracle.truth.counters.now >= time, "time went backwards");
         self.oracle.truth.take_changes();
-        batch.commands.into_iter().map(|command| self.witness_command(command)).collect()
+        batch.commands.into_iter().map(|command| self.observe_command(command)).collect()
     }
 
-    fn witness_command(&mut self, command: Command) -> Outcome {
-        let at_stake = self.at_stake(&command);
-        let to_return = self.to_return(&command);
+    fn observe_command(&mut self, command: Command) -> Outcome {
+        let affected_parts = self.affected_parts(&command);
+        let to_requeue = self.to_requeue(&command);
         let counters = self.oracle.truth.counters.clone();
         let outcome = self.oracle.truth.apply(command.clone());
         let changes = self.oracle.truth.take_changes();
@@ -120,11 +120,11 @@ impl World {
         match &outcome {
             Ok(events) => {
                 check_rows_leave_once(&changes);
-                self.oracle.must_return.extend(to_return);
-                self.judge(&command, &at_stake, events);
+                self.oracle.must_requeue.extend(to_requeue);
+                self.check_command(&command, &affected_parts, events);
             }
             Err(rejection) => {
-                self.met("rejection");
+                self.cover("rejection");
                 assert!(is_empty(&changes), "{command:?} was rejected and changed something");
                 assert_eq!(counters, self.oracle.truth.counters, "{command:?} was rejected");
                 self.note(|| format!("rejected: {rejection}"));
@@ -134,7 +134,7 @@ impl World {
     }
 
     /// The live parts that this command may close, by attempt and machine.
-    fn at_stake(&self, command: &Command) -> Vec<(AttemptId, usize)> {
+    fn affected_parts(&self, command: &Command) -> Vec<(AttemptId, usize)> {
         let truth = &self.oracle.truth;
         let on = |worker: &WorkerId| {
             let machine = self.oracle.machine_of[worker];
@@ -156,7 +156,7 @@ impl World {
     }
 
     /// Returns the attempts that `command` requeues if it is accepted.
-    fn to_return(&self, command: &Command) -> Vec<AttemptId> {
+    fn to_requeue(&self, command: &Command) -> Vec<AttemptId> {
         let Command::RequeueTasks { target } = command else { return Vec::new() };
         let is_meant = |task: &TaskId| match target {
             Target::Job(job) => task.job == *job,
@@ -169,31 +169,31 @@ impl World {
             .collect()
     }
 
-    fn judge(&mut self, command: &Command, at_stake: &[(AttemptId, usize)], events: &[Event]) {
+    fn check_command(&mut self, command: &Command, affected_parts: &[(AttemptId, usize)], events: &[Event]) {
         if let Command::RegisterWorker(registration) = command {
-            self.judge_registration(registration.uuid, events);
+            self.check_registration(registration.uuid, events);
         }
-        let closed: Vec<_> = at_stake
+        let closed: Vec<_> = affected_parts
             .iter()
             .copied()
             .filter(|(attempt, machine)| !self.oracle.live_on(*attempt, *machine))
             .collect();
         match command {
             Command::EndPart { attempt, worker, ending, .. } => {
-                self.judge_end(*attempt, self.oracle.machine_of[worker], ending);
+                self.check_end(*attempt, self.oracle.machine_of[worker], ending);
             }
             Command::GiveUpAttempt { .. } => {
                 for (attempt, machine) in closed {
-                    self.judge_giving_up(attempt, machine);
+                    self.check_give_up(attempt, machine);
                 }
             }
             Command::RegisterWorker(registration) => {
                 for (attempt, machine) in closed {
-                    self.judge_reboot(attempt, machine, registration.epoch);
+                    self.check_reboot(attempt, machine, registration.epoch);
                 }
             }
             Command::ForgetWorker { .. } => {
-                self.met("forget");
+                self.cover("forget");
                 for (attempt, machine) in closed {
                     self.oracle.forgotten.insert((attempt, machine));
                     self.close(attempt, machine, Closed::Forgotten);
@@ -204,45 +204,45 @@ impl World {
                 let ran = self.oracle.ran.get(&(*attempt, machine));
                 assert!(ran.is_some_and(|ran| ran.started), "{attempt} never started there");
             }
-            Command::SubmitJob(submission) => self.judge_submission(submission, events),
-            Command::CancelTasks { target, .. } => self.judge_cancel(*target),
+            Command::SubmitJob(submission) => self.check_submission(submission, events),
+            Command::CancelTasks { target, .. } => self.check_cancel(*target),
             Command::RequeueTasks { target } => {
-                self.met("requeue");
+                self.cover("requeue");
                 let account = self.oracle.jobs.entry(target.job()).or_default();
                 account.unmet.clear();
                 account.dependency_failed = false;
             }
-            Command::RetireJobs { .. } => self.met("retire"),
+            Command::RetireJobs { .. } => self.cover("retire"),
             _ => {}
         }
         for event in events {
-            self.judge_event(event);
+            self.check_event(event);
         }
     }
 
-    fn judge_event(&mut self, event: &Event) {
+    fn check_event(&mut self, event: &Event) {
         match event {
-            Event::AttemptPlaced(attempt) => self.judge_placement(*attempt),
-            Event::AttemptPromoted(_) => self.met("promotion"),
+            Event::AttemptPlaced(attempt) => self.check_placement(*attempt),
+            Event::AttemptPromoted(_) => self.cover("promotion"),
             Event::AttemptStopping(attempt) => {
                 let index = self.log.entries.len() as u64;
                 self.oracle.stops.entry(*attempt).or_insert(index);
             }
             Event::TaskEnded(task, ending) => {
-                let over = self.oracle.over.entry(task.job).or_default();
-                assert!(!over.contains(task.index), "{task} ended twice");
-                over.insert(task.index);
+                let finished = self.oracle.finished.entry(task.job).or_default();
+                assert!(!finished.contains(task.index), "{task} ended twice");
+                finished.insert(task.index);
                 let number = self.oracle.highest_number.get(task).copied().unwrap_or(0);
                 let attempt = AttemptId { task: *task, number };
                 assert!(
-                    !self.oracle.must_return.contains(&attempt),
+                    !self.oracle.must_requeue.contains(&attempt),
                     "{task} ended by {} although it was to run again",
                     ending.reason
                 );
             }
-            Event::TaskRequeued(_) => self.met("retry"),
+            Event::TaskRequeued(_) => self.cover("retry"),
             Event::TasksQueuedAgain(job, indices) => {
-                for set in [&mut self.oracle.over, &mut self.oracle.cancelled] {
+                for set in [&mut self.oracle.finished, &mut self.oracle.cancelled] {
                     let set = set.entry(*job).or_default();
                     indices.ranges().for_each(|(first, last)| set.remove_range(first, last));
                 }
@@ -254,13 +254,13 @@ impl World {
                     account.settle(*job, *state);
                 }
             }
-            Event::WorkerSilent(_) => self.met("worker unreachable"),
-            Event::WorkerBack(_) => self.met("return"),
+            Event::WorkerSilent(_) => self.cover("worker unreachable"),
+            Event::WorkerBack(_) => self.cover("return"),
             _ => {}
         }
     }
 
-    fn judge_registration(&mut self, uuid: uuid::Uuid, events: &[Event]) {
+    fn check_registration(&mut self, uuid: uuid::Uuid, events: &[Event]) {
         let machine = self.machines.iter().position(|machine| machine.uuid() == uuid);
         let machine = machine.expect("only machines register");
         for event in events {
@@ -270,18 +270,18 @@ impl World {
         }
     }
 
-    fn judge_submission(&mut self, submission: &SubmitJob, events: &[Event]) {
+    fn check_submission(&mut self, submission: &SubmitJob, events: &[Event]) {
         let Some(Event::JobSubmitted(job)) = events.first() else {
             panic!("a submission without a job")
         };
         let name = submission.spec.name.clone();
         if let Some(before) = self.oracle.job_named.insert(name.clone(), *job) {
             assert_eq!(before, *job, "one submission, {name}, made two jobs");
-            return self.met("repeated submission");
+            return self.cover("repeated submission");
         }
         let mut account = JobAccount {
             unmet: submission.spec.dependencies.iter().map(|it| (it.job, it.kind)).collect(),
-            most_running: submission.spec.array.as_ref().and_then(|array| array.max_running),
+            max_running: submission.spec.array.as_ref().and_then(|array| array.max_running),
             ..JobAccount::default()
         };
         for on in account.unmet.keys().copied().collect::<Vec<_>>() {
@@ -292,28 +292,28 @@ impl World {
         self.oracle.jobs.insert(*job, account);
     }
 
-    fn judge_cancel(&mut self, target: Target) {
-        self.met("cancel");
+    fn check_cancel(&mut self, target: Target) {
+        self.cover("cancel");
         let spec = self.oracle.truth.jobs.get(&target.job()).expect("the job exists").spec.clone();
         let indices = match target {
             Target::Job(_) => spec.indices(),
             Target::Task(task) => IndexSet::from_range(task.index, task.index),
         };
-        self.oracle.must_return.retain(|attempt| {
+        self.oracle.must_requeue.retain(|attempt| {
             attempt.task.job != target.job() || !indices.contains(attempt.task.index)
         });
         self.oracle.cancelled.entry(target.job()).or_default().extend(&indices);
         self.oracle.cancels.insert(target);
     }
 
-    fn judge_placement(&mut self, attempt: AttemptId) {
+    fn check_placement(&mut self, attempt: AttemptId) {
         let AttemptId { task, number } = attempt;
         let highest = self.oracle.highest_number.insert(task, number).unwrap_or(0);
         assert!(number > highest, "{attempt} follows attempt {highest}");
         let contains = |sets: &BTreeMap<JobId, IndexSet>| {
             sets.get(&task.job).is_some_and(|set| set.contains(task.index))
         };
-        assert!(!contains(&self.oracle.over), "{attempt} is placed after the end of its task");
+        assert!(!contains(&self.oracle.finished), "{attempt} is placed after the end of its task");
         assert!(!contains(&self.oracle.cancelled), "{attempt} is placed after its cancel");
         let account = &self.oracle.jobs[&task.job];
         assert!(account.unmet.is_empty(), "{attempt} waits for {:?}", account.unmet);
@@ -321,7 +321,7 @@ impl World {
         let job = self.oracle.truth.jobs.get(&task.job).expect("its attempt was placed");
         assert!(job.hold.is_none(), "{attempt} is held");
         let active = self.oracle.truth.active_of(task.job);
-        assert!(account.most_running.is_none_or(|most| active <= most), "too many of {}", task.job);
+        assert!(account.max_running.is_none_or(|max| active <= max), "too many of {}", task.job);
         let row = self.oracle.truth.live_attempt(attempt).expect("the placement was applied");
         let (gang, prefetched) = (row.parts.len() > 1, row.prefetched);
         for part in &row.parts {
@@ -334,10 +334,10 @@ impl World {
             assert!(worker.is_ready(), "{attempt} is placed where nothing may start");
         }
         if gang {
-            self.met("gang");
+            self.cover("gang");
         }
         if prefetched {
-            self.met("prefetch");
+            self.cover("prefetch");
         }
     }
 
@@ -349,20 +349,20 @@ impl World {
     }
 
     /// Asserts that a committed end belongs to a finished process and matches its real outcome.
-    fn judge_end(&mut self, attempt: AttemptId, machine: usize, told: &Ending) {
+    fn check_end(&mut self, attempt: AttemptId, machine: usize, reported: &Ending) {
         let ran = self.oracle.ran.get(&(attempt, machine));
         let ran = ran.unwrap_or_else(|| panic!("{attempt} ended on a machine that never had it"));
         assert!(!ran.live, "{attempt} is recorded as ended but still runs");
         let Some(ending) = &ran.ending else { panic!("{attempt} has no outcome to report") };
         let same = (ending.reason, ending.exit_code, ending.signal)
-            == (told.reason, told.exit_code, told.signal);
-        assert!(same, "{attempt} ended by {}, recorded as {}", ending.reason, told.reason);
+            == (reported.reason, reported.exit_code, reported.signal);
+        assert!(same, "{attempt} ended by {}, recorded as {}", ending.reason, reported.reason);
         self.close(attempt, machine, Closed::ByItsWorker);
     }
 
     /// Asserts that an abandoned attempt has no processes, and that its deadline guarantees this.
-    fn judge_giving_up(&mut self, attempt: AttemptId, machine: usize) {
-        self.met("give-up");
+    fn check_give_up(&mut self, attempt: AttemptId, machine: usize) {
+        self.cover("give-up");
         let it = &self.machines[machine];
         assert!(
             !it.processes.contains_key(&attempt) || self.oracle.is_forgotten(attempt, machine),
@@ -386,14 +386,14 @@ impl World {
     fn lost_after(&self, attempt: AttemptId) -> LostAfter {
         let spec = self.oracle.truth.jobs.get(&attempt.task.job).map(|job| job.spec.lost_after);
         match spec.flatten() {
-            Some(asked) => self.lease.effective(asked),
+            Some(requested) => self.lease.effective(requested),
             None => self.lease.effective(LostAfter::After(drigs::model::Millis(0))),
         }
     }
 
     /// Asserts that no process survived a reboot and that no result on disk was lost.
-    fn judge_reboot(&mut self, attempt: AttemptId, machine: usize, epoch: Epoch) {
-        self.met("lost to a reboot");
+    fn check_reboot(&mut self, attempt: AttemptId, machine: usize, epoch: Epoch) {
+        self.cover("lost to a reboot");
         let it = &self.machines[machine];
         assert!(it.epoch >= epoch, "machine {machine} has not reached that epoch");
         assert!(!it.processes.contains_key(&attempt), "{attempt} survived a reboot");
@@ -401,7 +401,7 @@ impl World {
         let ran = self.oracle.ran.get(&(attempt, machine));
         let how = ran.and_then(|ran| ran.how);
         assert!(
-            owed.is_none() && matches!(how, None | Some(How::PowerCut)),
+            owed.is_none() && matches!(how, None | Some(EndKind::PowerCut)),
             "the end of {attempt} was lost in a reboot"
         );
         self.close(attempt, machine, Closed::ByReboot);
@@ -409,7 +409,7 @@ impl World {
 
     // Checks of events on machines.
 
-    pub fn witness_start(&mut self, number: usize, attempt: AttemptId, process: &Process) {
+    pub fn observe_start(&mut self, number: usize, attempt: AttemptId, process: &Process) {
         let machine = &self.machines[number];
         if !self.oracle.is_forgotten(attempt, number) {
             assert!(
@@ -435,7 +435,7 @@ impl World {
             !machine.processes.contains_key(&attempt),
             "{attempt} is already running on machine {number}"
         );
-        let fresh = Ran { started: true, live: true, how: None, ending: None, closed: None };
+        let fresh = Execution { started: true, live: true, how: None, ending: None, closed: None };
         let before = self.oracle.ran.insert((attempt, number), fresh);
         assert!(before.is_none(), "{attempt} is run again on machine {number}");
         self.check_capacity(number, process);
@@ -466,7 +466,7 @@ impl World {
     }
 
     /// Asserts that a process that is killed as unassigned is not live in the committed state.
-    pub fn witness_unwanted(&mut self, number: usize, attempt: AttemptId) {
+    pub fn observe_unassigned(&mut self, number: usize, attempt: AttemptId) {
         assert!(
             !self.oracle.live_on(attempt, number),
             "{attempt} is killed on machine {number} although it is assigned there"
@@ -475,14 +475,14 @@ impl World {
 
     // Checks of the final state.
 
-    pub fn is_all_over(&self) -> bool {
+    pub fn is_all_finished(&self) -> bool {
         let truth = &self.oracle.truth;
         truth.jobs.values().all(|job| job.is_finished())
             && self.machines.iter().all(|it| it.processes.is_empty())
-            && self.people_are_done()
+            && self.clients_are_done()
     }
 
-    pub fn check_the_end(&mut self) {
+    pub fn check_final_state(&mut self) {
         for controller in 0..self.controllers.len() {
             self.catch_up(controller);
         }

@@ -17,7 +17,7 @@ pub struct Store {
 
 impl Store {
     /// Returns the store of a new cluster.
-    pub fn of(state: &State) -> Self {
+    pub fn new(state: &State) -> Self {
         Store {
             queues: state.queues.iter().map(|(name, row)| (name.clone(), row.clone())).collect(),
             counters: state.counters.clone(),

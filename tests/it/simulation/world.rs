@@ -6,12 +6,12 @@ use drigs::controller::lease::Lease;
 use drigs::model::Millis;
 
 use super::cluster::{Controller, Log};
-use super::dice::Dice;
+use super::rng::Rng;
 use super::machine::Machine;
 use super::oracle::Oracle;
-use super::people::People;
+use super::clients::Clients;
 use super::planted::Plant;
-use super::words::{Down, Up};
+use super::messages::{Down, Up};
 
 /// Milliseconds of true time since the start of the run.
 pub type Time = u64;
@@ -22,12 +22,12 @@ pub const HOUR: Time = 60 * MINUTE;
 
 pub struct World {
     pub now: Time,
-    line: BTreeMap<(Time, u64), Happening>,
-    happened: u64,
-    pub dice: Dice,
+    queue: BTreeMap<(Time, u64), SimEvent>,
+    sequence: u64,
+    pub rng: Rng,
     pub plant: Option<Plant>,
     pub trace: bool,
-    pub calm: bool,
+    pub faults_stopped: bool,
     /// The shortest lease of any controller.
     pub lease: Lease,
     /// Whether controllers have different leases, as during a rolling restart that changes `--lease`.
@@ -36,15 +36,15 @@ pub struct World {
     pub controllers: Vec<Controller>,
     pub machines: Vec<Machine>,
     /// Every session opened so far.
-    pub sessions: Vec<Dialled>,
-    pub people: People,
+    pub sessions: Vec<Connection>,
+    pub clients: Clients,
     pub oracle: Oracle,
     /// Number of times that the run covered each situation.
-    pub met: BTreeMap<&'static str, u64>,
+    pub coverage: BTreeMap<&'static str, u64>,
 }
 
 #[derive(Clone, Debug)]
-pub struct Dialled {
+pub struct Connection {
     pub machine: usize,
     pub controller: usize,
     /// The latest arrival time in each direction, which keeps a session's messages in order.
@@ -53,13 +53,13 @@ pub struct Dialled {
 }
 
 #[derive(Debug)]
-pub enum Happening {
+pub enum SimEvent {
     // Replication.
     Commit(u64),
     CatchUp(usize),
     Elect,
     /// A deposed leader learns of the new term.
-    Learn(usize, u64),
+    StepDown(usize, u64),
     ControllerBack(usize),
     /// The leader of the given term reconciles. If the flag is set, the event repeats periodically.
     Decide(usize, u64, bool),
@@ -76,44 +76,44 @@ pub enum Happening {
     ProcessDue(usize),
 
     // Clients and faults.
-    Ask(usize),
-    Knock(usize, usize),
-    Work,
-    Trouble,
+    SendRequest(usize),
+    DeliverRequest(usize, usize),
+    NewRequest,
+    Fault,
     Heal(usize),
 }
 
 impl World {
     pub fn new(seed: u64, plant: Option<Plant>, trace: bool) -> Self {
-        let mut dice = Dice::new(seed);
-        let lease = Lease { length: Millis(dice.pick(&[4, 10, 20]) * SECOND) };
-        let controllers = dice.pick(&[3, 3, 5]);
-        let machines = dice.between(3, 6) as usize;
+        let mut rng = Rng::new(seed);
+        let lease = Lease { length: Millis(rng.pick(&[4, 10, 20]) * SECOND) };
+        let controllers = rng.pick(&[3, 3, 5]);
+        let machines = rng.between(3, 6) as usize;
         let mut world = World {
             now: 0,
-            line: BTreeMap::new(),
-            happened: 0,
+            queue: BTreeMap::new(),
+            sequence: 0,
             plant,
             trace,
-            calm: false,
+            faults_stopped: false,
             lease,
             leases_differ: seed.is_multiple_of(4),
             log: Log::default(),
-            controllers: (0..controllers).map(|_| Controller::new(&mut dice)).collect(),
-            machines: (0..machines).map(|number| Machine::new(number, &mut dice)).collect(),
+            controllers: (0..controllers).map(|_| Controller::new(&mut rng)).collect(),
+            machines: (0..machines).map(|number| Machine::new(number, &mut rng)).collect(),
             sessions: Vec::new(),
-            people: People::default(),
+            clients: Clients::default(),
             oracle: Oracle::default(),
-            met: BTreeMap::new(),
-            dice,
+            coverage: BTreeMap::new(),
+            rng,
         };
-        world.after(1, Happening::Elect);
+        world.after(1, SimEvent::Elect);
         for machine in 0..machines {
-            let delay = world.dice.between(1, 3 * SECOND);
-            world.after(delay, Happening::Boot(machine));
+            let delay = world.rng.between(1, 3 * SECOND);
+            world.after(delay, SimEvent::Boot(machine));
         }
-        world.after(SECOND, Happening::Work);
-        world.after(10 * SECOND, Happening::Trouble);
+        world.after(SECOND, SimEvent::NewRequest);
+        world.after(10 * SECOND, SimEvent::Fault);
         world
     }
 
@@ -125,13 +125,13 @@ impl World {
         }
     }
 
-    pub fn after(&mut self, delay: Time, happening: Happening) {
-        self.happened += 1;
-        self.line.insert((self.now + delay, self.happened), happening);
+    pub fn after(&mut self, delay: Time, event: SimEvent) {
+        self.sequence += 1;
+        self.queue.insert((self.now + delay, self.sequence), event);
     }
 
-    pub fn met(&mut self, what: &'static str) {
-        *self.met.entry(what).or_default() += 1;
+    pub fn cover(&mut self, what: &'static str) {
+        *self.coverage.entry(what).or_default() += 1;
     }
 
     pub fn has(&self, plant: Plant) -> bool {
@@ -146,94 +146,94 @@ impl World {
 
     /// Processes all events up to `end`.
     pub fn run_until(&mut self, end: Time) {
-        while let Some(entry) = self.line.first_entry().filter(|entry| entry.key().0 <= end) {
+        while let Some(entry) = self.queue.first_entry().filter(|entry| entry.key().0 <= end) {
             self.now = entry.key().0;
-            let happening = entry.remove();
-            self.happen(happening);
+            let event = entry.remove();
+            self.dispatch(event);
         }
         self.now = end;
     }
 
-    fn happen(&mut self, happening: Happening) {
-        match happening {
-            Happening::Commit(proposal) => self.commit(proposal),
-            Happening::CatchUp(controller) => self.catch_up(controller),
-            Happening::Elect => self.elect(),
-            Happening::Learn(controller, term) => self.learn(controller, term),
-            Happening::ControllerBack(controller) => self.controller_back(controller),
-            Happening::Decide(controller, term, again) => self.decide(controller, term, again),
-            Happening::ToController(session, word) => self.hear_worker(session, word),
-            Happening::ToWorker(session, word) => self.hear_controller(session, word),
-            Happening::Boot(machine) => self.boot(machine),
-            Happening::AgentStarts(machine) => self.start_agent(machine),
-            Happening::Dial(machine, incarnation) => self.dial(machine, incarnation),
-            Happening::ReportDue(machine, incarnation) => self.report_due(machine, incarnation),
-            Happening::ProcessDue(machine) => self.tend_processes(machine),
-            Happening::Ask(wish) => self.ask(wish),
-            Happening::Knock(wish, controller) => self.knock(wish, controller),
-            Happening::Work => self.work(),
-            Happening::Trouble => self.trouble(),
-            Happening::Heal(machine) => self.heal(machine),
+    fn dispatch(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::Commit(proposal) => self.commit(proposal),
+            SimEvent::CatchUp(controller) => self.catch_up(controller),
+            SimEvent::Elect => self.elect(),
+            SimEvent::StepDown(controller, term) => self.step_down(controller, term),
+            SimEvent::ControllerBack(controller) => self.restart_controller(controller),
+            SimEvent::Decide(controller, term, again) => self.decide(controller, term, again),
+            SimEvent::ToController(session, message) => self.on_worker_message(session, message),
+            SimEvent::ToWorker(session, message) => self.on_controller_message(session, message),
+            SimEvent::Boot(machine) => self.boot(machine),
+            SimEvent::AgentStarts(machine) => self.start_agent(machine),
+            SimEvent::Dial(machine, incarnation) => self.dial(machine, incarnation),
+            SimEvent::ReportDue(machine, incarnation) => self.report_due(machine, incarnation),
+            SimEvent::ProcessDue(machine) => self.update_processes(machine),
+            SimEvent::SendRequest(request) => self.send_request(request),
+            SimEvent::DeliverRequest(request, controller) => self.deliver_request(request, controller),
+            SimEvent::NewRequest => self.generate_request(),
+            SimEvent::Fault => self.inject_fault(),
+            SimEvent::Heal(machine) => self.heal(machine),
         }
     }
 
     pub fn open_session(&mut self, machine: usize, controller: usize) -> usize {
-        self.sessions.push(Dialled { machine, controller, up_at: 0, down_at: 0 });
+        self.sessions.push(Connection { machine, controller, up_at: 0, down_at: 0 });
         self.sessions.len() - 1
     }
 
-    pub fn send_up(&mut self, session: usize, word: Up) {
-        let Dialled { machine, controller, .. } = self.sessions[session];
+    pub fn send_up(&mut self, session: usize, message: Up) {
+        let Connection { machine, controller, .. } = self.sessions[session];
         let reaches = self.machines[machine].cut.up(controller) && self.controllers[controller].up;
         if !reaches || self.is_lost() {
             return;
         }
         let at = (self.now + self.delay()).max(self.sessions[session].up_at);
         self.sessions[session].up_at = at;
-        if self.is_doubled() {
+        if self.is_duplicated() {
             // The duplicate comes from a connection presumed dead, so it can arrive out of order.
-            let late = self.dice.between(1, 20 * SECOND);
-            self.met("duplicated report");
-            self.after(at - self.now + late, Happening::ToController(session, word.clone()));
+            let late = self.rng.between(1, 20 * SECOND);
+            self.cover("duplicated report");
+            self.after(at - self.now + late, SimEvent::ToController(session, message.clone()));
         }
-        self.after(at - self.now, Happening::ToController(session, word));
+        self.after(at - self.now, SimEvent::ToController(session, message));
     }
 
-    pub fn send_down(&mut self, session: usize, word: Down) {
-        let Dialled { machine, controller, .. } = self.sessions[session];
+    pub fn send_down(&mut self, session: usize, message: Down) {
+        let Connection { machine, controller, .. } = self.sessions[session];
         if !self.machines[machine].cut.down(controller) || self.is_lost() {
             return;
         }
         let at = (self.now + self.delay()).max(self.sessions[session].down_at);
         self.sessions[session].down_at = at;
-        if self.is_doubled() {
-            let late = self.dice.between(1, 20 * SECOND);
-            self.met("duplicated orders");
-            self.after(at - self.now + late, Happening::ToWorker(session, word.clone()));
+        if self.is_duplicated() {
+            let late = self.rng.between(1, 20 * SECOND);
+            self.cover("duplicated orders");
+            self.after(at - self.now + late, SimEvent::ToWorker(session, message.clone()));
         }
-        self.after(at - self.now, Happening::ToWorker(session, word));
+        self.after(at - self.now, SimEvent::ToWorker(session, message));
     }
 
     pub fn delay(&mut self) -> Time {
-        match self.calm {
-            true => self.dice.between(1, 5),
-            false if self.dice.one_in(300) => self.dice.between(SECOND, 30 * SECOND),
-            false => self.dice.delay(4, 300),
+        match self.faults_stopped {
+            true => self.rng.between(1, 5),
+            false if self.rng.one_in(300) => self.rng.between(SECOND, 30 * SECOND),
+            false => self.rng.delay(4, 300),
         }
     }
 
     fn is_lost(&mut self) -> bool {
-        !self.calm && self.dice.one_in(100)
+        !self.faults_stopped && self.rng.one_in(100)
     }
 
-    fn is_doubled(&mut self) -> bool {
-        !self.calm && self.dice.one_in(100)
+    fn is_duplicated(&mut self) -> bool {
+        !self.faults_stopped && self.rng.one_in(100)
     }
 }
 
 /// The network partition between a machine and the controllers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cut {
+pub enum Partition {
     Nothing,
     All,
     /// Messages from the machine are lost; messages to it arrive.
@@ -243,20 +243,20 @@ pub enum Cut {
     AllBut(usize),
 }
 
-impl Cut {
+impl Partition {
     pub fn up(self, controller: usize) -> bool {
         match self {
-            Cut::Nothing | Cut::Down => true,
-            Cut::All | Cut::Up => false,
-            Cut::AllBut(only) => only == controller,
+            Partition::Nothing | Partition::Down => true,
+            Partition::All | Partition::Up => false,
+            Partition::AllBut(only) => only == controller,
         }
     }
 
     pub fn down(self, controller: usize) -> bool {
         match self {
-            Cut::Nothing | Cut::Up => true,
-            Cut::All | Cut::Down => false,
-            Cut::AllBut(only) => only == controller,
+            Partition::Nothing | Partition::Up => true,
+            Partition::All | Partition::Down => false,
+            Partition::AllBut(only) => only == controller,
         }
     }
 }

@@ -11,7 +11,7 @@ use drigs::{
 };
 use tempfile::TempDir;
 
-use super::{Agent, PATIENCE, WORKER, attempt, intent, kill, processes_of, shell};
+use super::{Agent, TIMEOUT, WORKER, attempt, intent, kill, processes_of, shell};
 use crate::mount::Mount;
 
 fn small_disk(root: &TempDir) -> Option<Mount> {
@@ -23,10 +23,10 @@ fn small_disk(root: &TempDir) -> Option<Mount> {
 }
 
 #[tokio::test]
-async fn how_a_job_ended_is_known_though_the_disk_was_full() {
+async fn an_exit_is_recorded_on_a_full_disk() {
     let (root, elsewhere) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let Some(mount) = small_disk(&root) else { return };
-    let mut agent = Agent::open(mount.place()).await;
+    let mut agent = Agent::open(mount.path()).await;
     let go = elsewhere.path().join("go");
     let script = format!("until [ -e '{}' ]; do sleep 0.01; done; exit 7", go.display());
     agent.start(shell(1, &script)).await;
@@ -37,22 +37,22 @@ async fn how_a_job_ended_is_known_though_the_disk_was_full() {
     assert!(!agent.dir(1).path().join("exit.json").exists(), "the disk had no space for exit.json");
 
     agent.supervisor.close().await;
-    let agent = Agent::open(mount.place()).await;
+    let agent = Agent::open(mount.path()).await;
     let found = agent.found.iter().find(|found| found.attempt == attempt(1)).unwrap();
     let FoundState::Ended(exit) = &found.state else { panic!("{found:?}") };
     assert_eq!(exit.ended, Ended::Exit(7), "the exit survives an agent restart");
 }
 
 #[tokio::test]
-async fn a_start_without_room_is_the_workers_failure_and_not_the_jobs() {
+async fn a_start_on_a_full_disk_is_a_worker_failure() {
     let root = TempDir::new().unwrap();
     let Some(mount) = small_disk(&root) else { return };
-    let mut agent = Agent::open(mount.place()).await;
+    let mut agent = Agent::open(mount.path()).await;
     let filler = mount.fill();
     let exit = agent.run(shell(1, "true")).await;
     let Ended::WorkerFailed { message } = &exit.ended else { panic!("{exit:?}") };
-    let place = mount.place().to_str().unwrap();
-    assert!(message.contains(place) && message.contains("No space left"), "{message}");
+    let path = mount.path().to_str().unwrap();
+    assert!(message.contains(path) && message.contains("No space left"), "{message}");
     assert_eq!(exit.to_ending().reason, EndReason::NodeLost);
     assert!(exit.to_ending().reason.is_clusters_fault());
 
@@ -64,7 +64,7 @@ async fn a_start_without_room_is_the_workers_failure_and_not_the_jobs() {
 async fn a_job_is_stopped_as_asked_though_the_disk_is_full() {
     let root = TempDir::new().unwrap();
     let Some(mount) = small_disk(&root) else { return };
-    let mut agent = Agent::open(mount.place()).await;
+    let mut agent = Agent::open(mount.path()).await;
     agent.start(shell(1, "trap '' TERM; sleep 1000; sleep 1000")).await;
     agent.started(1).await;
     mount.fill();
@@ -75,10 +75,10 @@ async fn a_job_is_stopped_as_asked_though_the_disk_is_full() {
 }
 
 #[tokio::test]
-async fn all_is_stopped_at_once_though_the_disk_is_full() {
+async fn stop_all_works_on_a_full_disk() {
     let root = TempDir::new().unwrap();
     let Some(mount) = small_disk(&root) else { return };
-    let mut agent = Agent::open(mount.place()).await;
+    let mut agent = Agent::open(mount.path()).await;
     for job in 1..=2 {
         agent.start(shell(job, "sleep 1000")).await;
         agent.started(job).await;
@@ -92,31 +92,31 @@ async fn all_is_stopped_at_once_though_the_disk_is_full() {
     let began = Instant::now();
     let stopped = Command::new(WORKER)
         .args(["stop-all", "--data-dir"])
-        .arg(mount.place())
+        .arg(mount.path())
         .output()
         .expect("the worker's program is there");
     assert!(stopped.status.success(), "{}", String::from_utf8_lossy(&stopped.stderr));
-    assert!(began.elapsed() < PATIENCE, "it took {:?}", began.elapsed());
+    assert!(began.elapsed() < TIMEOUT, "it took {:?}", began.elapsed());
     assert_eq!(processes_of(&lost), Vec::<i32>::new());
-    let agent = Agent::open(mount.place()).await;
-    let is_over = |found: &Found| matches!(found.state, FoundState::Ended(_));
-    assert!(agent.found.len() == 3 && agent.found.iter().all(is_over), "{:?}", agent.found);
+    let agent = Agent::open(mount.path()).await;
+    let is_finished = |found: &Found| matches!(found.state, FoundState::Ended(_));
+    assert!(agent.found.len() == 3 && agent.found.iter().all(is_finished), "{:?}", agent.found);
 }
 
 /// The launch record used the last free space. The same agent must still be able to void the attempt.
 #[test]
-fn a_start_that_found_no_room_for_its_claim_is_called_off() {
+fn a_start_without_space_for_its_claim_is_voided() {
     let root = TempDir::new().unwrap();
     let Some(mount) = small_disk(&root) else { return };
     let boot_id = boot_id().unwrap();
-    let attempt = DataDir::create(mount.place()).unwrap().attempt(attempt(1));
+    let attempt = DataDir::create(mount.path()).unwrap().attempt(attempt(1));
     assert!(attempt.create(shell(1, "true"), &boot_id).unwrap());
     mount.fill();
-    let nobody = Claim { boot_id: boot_id.clone(), shim: None };
-    assert_eq!(attempt.claim(&nobody).unwrap_err().kind(), ErrorKind::StorageFull);
+    let empty_claim = Claim { boot_id: boot_id.clone(), shim: None };
+    assert_eq!(attempt.claim(&empty_claim).unwrap_err().kind(), ErrorKind::StorageFull);
     assert!(attempt.void(&boot_id).unwrap());
     assert!(matches!(attempt.status(&boot_id).unwrap(), Status::Void));
-    assert!(!matches!(attempt.claim(&nobody), Ok(Some(_))), "a late shim cannot claim the attempt");
+    assert!(!matches!(attempt.claim(&empty_claim), Ok(Some(_))), "a late shim cannot claim the attempt");
     attempt.conclude(Ended::NeverStarted, Vec::new()).unwrap();
     assert!(matches!(attempt.status(&boot_id).unwrap(), Status::Ended(_)));
 }

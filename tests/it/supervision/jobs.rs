@@ -21,7 +21,7 @@ use tempfile::TempDir;
 use super::{Agent, WORKER, attempt, intent, launch, processes_of, shell, wait_until};
 
 #[tokio::test]
-async fn an_exit_code_a_signal_and_what_was_printed_are_kept() {
+async fn exit_code_signal_and_output_are_recorded() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
 
@@ -38,7 +38,7 @@ async fn an_exit_code_a_signal_and_what_was_printed_are_kept() {
 
 /// The submit directory may not exist on the worker.
 #[tokio::test]
-async fn a_job_says_that_it_runs_elsewhere_than_it_was_submitted() {
+async fn a_missing_submit_directory_is_reported_in_the_output() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
     let away = |launch| Launch { preferred_dir: Some("/no/where".to_owned()), ..launch };
@@ -98,7 +98,7 @@ async fn a_job_that_cannot_start_says_why() {
 }
 
 #[tokio::test]
-async fn a_job_gets_its_own_environment_and_nothing_of_ours() {
+async fn a_job_does_not_inherit_the_agents_environment() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
     let mut wanted = launch(1, &["sh", "-c", "env | sort | grep -v '^_='; pwd; umask"]);
@@ -141,11 +141,11 @@ async fn report_27_a_stop_ends_the_whole_tree_whatever_it_tries() {
 }
 
 #[tokio::test]
-async fn a_polite_job_may_clean_up_and_a_more_urgent_stop_is_heard() {
+async fn a_job_gets_its_grace_period_and_a_second_stop_shortens_it() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
-    let polite = "trap 'echo bye; exit 3' TERM; echo ready; while :; do sleep 0.01; done";
-    agent.start(shell(1, polite)).await;
+    let handles_term = "trap 'echo bye; exit 3' TERM; echo ready; while :; do sleep 0.01; done";
+    agent.start(shell(1, handles_term)).await;
     agent.started(1).await;
     wait_until("the trap is set", || agent.output(1).contains("ready"));
     agent.stop(1, intent(20_000)).await;
@@ -154,8 +154,8 @@ async fn a_polite_job_may_clean_up_and_a_more_urgent_stop_is_heard() {
     assert_eq!((&exit.ended, agent.output(1).ends_with("bye\n")), (&Ended::Exit(3), true));
     assert_eq!(exit.to_ending().reason, EndReason::User);
 
-    let deaf = "trap '' TERM; echo ready; while :; do sleep 0.01; done";
-    agent.start(shell(2, deaf)).await;
+    let ignores_term = "trap '' TERM; echo ready; while :; do sleep 0.01; done";
+    agent.start(shell(2, ignores_term)).await;
     agent.started(2).await;
     wait_until("the trap is set", || agent.output(2).contains("ready"));
     agent.stop(2, intent(600_000)).await;
@@ -228,7 +228,7 @@ async fn the_time_limit_holds() {
 }
 
 #[tokio::test]
-async fn a_start_asked_for_twice_runs_once() {
+async fn a_repeated_start_runs_once() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
     let once = shell(1, "echo run");
@@ -266,7 +266,7 @@ async fn a_data_directory_may_lie_deep_but_belongs_to_one_agent() {
 }
 
 #[tokio::test]
-async fn settled_attempts_are_not_found_again_and_leave_in_time() {
+async fn forgotten_attempts_are_not_recovered_and_are_pruned() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
     for job in 1..=3 {

@@ -1,8 +1,8 @@
 //! Real processes under the real launcher and shims.
 
-mod around;
-mod confined;
-mod disasters;
+mod settings;
+mod cgroups;
+mod crashes;
 mod full_disk;
 mod jobs;
 mod notice;
@@ -30,7 +30,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::timeout;
 
 const WORKER: &str = env!("CARGO_BIN_EXE_drigs-worker");
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn attempt(job: u64) -> AttemptId {
     AttemptId { task: TaskId { job: JobId(job), index: 0 }, number: 1 }
@@ -104,7 +104,7 @@ impl Agent {
     }
 
     async fn next(&mut self) -> Event {
-        let event = timeout(PATIENCE, self.events.next()).await.expect("an event comes in time");
+        let event = timeout(TIMEOUT, self.events.next()).await.expect("an event comes in time");
         event.expect("the supervisor runs")
     }
 
@@ -160,7 +160,7 @@ fn processes_of(launch: &Launch) -> Vec<i32> {
 fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let began = Instant::now();
     while !condition() {
-        assert!(began.elapsed() < PATIENCE, "timed out waiting until {what}");
+        assert!(began.elapsed() < TIMEOUT, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

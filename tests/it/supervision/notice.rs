@@ -22,7 +22,7 @@ fn listener(job: u64, before: u64, then: &str) -> Launch {
 }
 
 #[tokio::test]
-async fn whoever_listens_is_asked_ahead_of_the_time_limit() {
+async fn the_checkpoint_signal_precedes_the_time_limit() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
     let limited = Launch { time_limit: Some(Millis(8000)), ..listener(1, 4000, "exit 75") };

@@ -31,7 +31,7 @@ async fn the_rank_that_failed_is_named_though_its_peer_ended_sooner() {
 }
 
 #[tokio::test]
-async fn one_that_fails_ends_the_other() {
+async fn a_failed_rank_stops_the_other() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
     let launch = two_ranks("if [ $RANK = 4 ]; then kill -9 $$; fi; sleep 1000");
@@ -41,7 +41,7 @@ async fn one_that_fails_ends_the_other() {
 }
 
 #[tokio::test]
-async fn each_has_its_time_to_end_when_all_are_stopped() {
+async fn every_rank_gets_the_full_grace_period() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
     // Rank 5 needs longer than the grace period of leftover background processes.

@@ -22,25 +22,25 @@ use super::{Agent, attempt, intent, kill, shell, wait_until};
 use crate::{gpus::device_probe, lab::Lab};
 
 /// A test's cgroups, removed on drop.
-struct Confined {
+struct TestCgroups {
     groups: Groups,
     root: PathBuf,
 }
 
-impl Confined {
+impl TestCgroups {
     /// Reports a skipped test and returns `None` if no cgroup of this kind can be created.
-    fn by(kind: Kind, root: &Path) -> Option<Confined> {
+    fn of_kind(kind: Kind, root: &Path) -> Option<TestCgroups> {
         let places = cgroup::places().into_iter().filter(|place| place.kind == kind);
         let groups = Groups::among(places, root);
         if groups.confine(shell(1, "")).groups.is_empty() {
             crate::skip(&format!("no control groups of the kind {kind:?} here"));
             return None;
         }
-        Some(Confined { groups, root: root.to_owned() })
+        Some(TestCgroups { groups, root: root.to_owned() })
     }
 }
 
-impl Drop for Confined {
+impl Drop for TestCgroups {
     fn drop(&mut self) {
         cgroup::clear(&self.root);
     }
@@ -54,12 +54,12 @@ fn members(launch: &Launch) -> Vec<i32> {
 async fn nothing_hides_from_its_control_group_when_its_supervisor_is_killed() {
     for kind in [Kind::Unified, Kind::Freezer] {
         let root = TempDir::new().unwrap();
-        let Some(confined) = Confined::by(kind, root.path()) else { continue };
+        let Some(cgroups) = TestCgroups::of_kind(kind, root.path()) else { continue };
         let mut agent = Agent::open(root.path()).await;
         // The process leaves the job's environment, session and process tree.
         let hidden =
             "(env -i setsid sh -c 'trap \"\" TERM; sleep 1000; sleep 1000' &) ; sleep 1000";
-        let job = confined.groups.confine(shell(1, hidden));
+        let job = cgroups.groups.confine(shell(1, hidden));
         agent.start(job.clone()).await;
         let (shim, main) = agent.started(1).await;
         wait_until("all processes have started", || members(&job).len() >= 3);
@@ -75,11 +75,11 @@ async fn nothing_hides_from_its_control_group_when_its_supervisor_is_killed() {
 /// pytorch/pytorch#4293: a process hangs in the kernel. The cgroup v1 freezer simulates this, since it delays SIGKILL until the
 /// thaw.
 #[tokio::test]
-async fn report_25_a_process_that_cannot_be_killed_holds_nobody_else_up() {
+async fn report_25_an_unkillable_process_blocks_no_other_job() {
     let root = TempDir::new().unwrap();
-    let Some(confined) = Confined::by(Kind::Freezer, root.path()) else { return };
+    let Some(cgroups) = TestCgroups::of_kind(Kind::Freezer, root.path()) else { return };
     let mut agent = Agent::open(root.path()).await;
-    let job = confined.groups.confine(shell(1, "sleep 1000"));
+    let job = cgroups.groups.confine(shell(1, "sleep 1000"));
     // Use a child cgroup, which the shim's own thaw does not affect.
     let frozen = job.groups[0].path.join("frozen");
     agent.start(job.clone()).await;
@@ -117,9 +117,9 @@ async fn report_57_without_usable_control_groups_jobs_run_all_the_same() {
         (place(Path::new("/sys/fs/cgroup"), false), "not the worker's own"),
     ];
     for (place, why) in places.clone() {
-        let confinement = Groups::among([place], root.path()).confinement();
-        assert!(!confinement.memory && !confinement.cpus);
-        assert!(confinement.how.contains(why), "{why}: {}", confinement.how);
+        let isolation = Groups::among([place], root.path()).confinement();
+        assert!(!isolation.memory && !isolation.cpus);
+        assert!(isolation.how.contains(why), "{why}: {}", isolation.how);
     }
     let groups = Groups::among(places.map(|(place, _)| place), root.path());
     assert_eq!(fs::read_dir(plain.path()).unwrap().count(), 0, "nothing is left there");
@@ -133,9 +133,9 @@ async fn report_57_without_usable_control_groups_jobs_run_all_the_same() {
 #[tokio::test]
 async fn a_worker_without_its_control_group_starts_nothing_and_says_why() {
     let root = TempDir::new().unwrap();
-    let Some(confined) = Confined::by(Kind::Unified, root.path()) else { return };
+    let Some(cgroups) = TestCgroups::of_kind(Kind::Unified, root.path()) else { return };
     let mut agent = Agent::open(root.path()).await;
-    let job = confined.groups.confine(shell(1, "true"));
+    let job = cgroups.groups.confine(shell(1, "true"));
     cgroup::clear(root.path());
     let Ended::WorkerFailed { message } = agent.run(job).await.ended else {
         panic!("the job must not start")
@@ -144,24 +144,24 @@ async fn a_worker_without_its_control_group_starts_nothing_and_says_why() {
 }
 
 #[tokio::test]
-async fn a_job_is_held_to_what_it_asked_for() {
+async fn a_job_is_limited_to_its_request() {
     let root = TempDir::new().unwrap();
     let groups = Groups::find(root.path(), true);
-    let confined = Confined { groups, root: root.path().to_owned() };
+    let cgroups = TestCgroups { groups, root: root.path().to_owned() };
     let mut agent = Agent::open(root.path()).await;
     let held = Held { cpus: MilliCpus(3000), memory: Bytes::from_mib(64), ..Held::default() };
     // Allocates 1 GiB.
     let greedy = "exec python3 -c 'print(len(bytearray(1 << 30)))'";
-    let job = confined.groups.confine(Launch { held: held.clone(), ..shell(1, greedy) });
+    let job = cgroups.groups.confine(Launch { held: held.clone(), ..shell(1, greedy) });
     let exit = agent.run(job.clone()).await;
-    match confined.groups.confinement().memory {
+    match cgroups.groups.confinement().memory {
         true => {
             assert_eq!(exit.ended, Ended::Signal(9), "{}", agent.output(1));
             assert!(exit.oom_killed, "the cgroup reports the OOM kill");
         }
-        false => eprintln!("SKIPPED: memory is not limited here: {:?}", confined.groups),
+        false => eprintln!("SKIPPED: memory is not limited here: {:?}", cgroups.groups),
     }
-    if !confined.groups.confinement().cpus {
+    if !cgroups.groups.confinement().cpus {
         eprintln!("SKIPPED: nor are CPUs shared out");
         return;
     }
@@ -175,26 +175,26 @@ async fn a_job_is_held_to_what_it_asked_for() {
 }
 
 #[tokio::test]
-async fn groups_of_attempts_that_are_over_are_swept() {
+async fn cgroups_of_finished_attempts_are_swept() {
     let root = TempDir::new().unwrap();
-    let Some(confined) = Confined::by(Kind::Unified, root.path()) else { return };
+    let Some(cgroups) = TestCgroups::of_kind(Kind::Unified, root.path()) else { return };
     let mut agent = Agent::open(root.path()).await;
-    let job = |job, script| confined.groups.confine(shell(job, script));
-    let (over, lives) = (job(1, "exit 0"), job(2, "exec sleep 1000"));
-    agent.run(over.clone()).await;
-    agent.start(lives.clone()).await;
+    let job = |job, script| cgroups.groups.confine(shell(job, script));
+    let (finished, running) = (job(1, "exit 0"), job(2, "exec sleep 1000"));
+    agent.run(finished.clone()).await;
+    agent.start(running.clone()).await;
     agent.started(2).await;
     // A process that is moved into the cgroup after the job has finished.
     let mut left = Command::new("sleep").arg("1000").spawn().unwrap();
-    fs::write(over.groups[0].path.join("cgroup.procs"), left.id().to_string()).unwrap();
+    fs::write(finished.groups[0].path.join("cgroup.procs"), left.id().to_string()).unwrap();
 
-    confined.groups.sweep(agent.supervisor.dir());
+    cgroups.groups.sweep(agent.supervisor.dir());
     assert_eq!(left.wait().unwrap().signal(), Some(Signal::KILL.as_raw()));
-    assert!(over.groups[0].path.exists(), "the cgroup is kept for its memory statistics");
+    assert!(finished.groups[0].path.exists(), "the cgroup is kept for its memory statistics");
     agent.supervisor.forget(vec![attempt(1)]).await.unwrap();
-    confined.groups.sweep(agent.supervisor.dir());
-    assert!(!over.groups[0].path.exists());
-    let living: Vec<Process> = members(&lives).into_iter().filter_map(Process::with_pid).collect();
+    cgroups.groups.sweep(agent.supervisor.dir());
+    assert!(!finished.groups[0].path.exists());
+    let living: Vec<Process> = members(&running).into_iter().filter_map(Process::with_pid).collect();
     assert_eq!(living.len(), 1);
     agent.stop(2, intent(100)).await;
     agent.ended(2).await;
@@ -204,8 +204,8 @@ async fn groups_of_attempts_that_are_over_are_swept() {
 async fn check_device_filter(is_used: fn(&Place) -> bool) {
     let [root, nodes] = [(); 2].map(|()| TempDir::new().unwrap());
     let groups = Groups::among(cgroup::places().into_iter().filter(is_used), root.path());
-    let confined = Confined { groups, root: root.path().to_owned() };
-    let probe = confined
+    let cgroups = TestCgroups { groups, root: root.path().to_owned() };
+    let probe = cgroups
         .groups
         .support()
         .device_filter
@@ -215,17 +215,17 @@ async fn check_device_filter(is_used: fn(&Place) -> bool) {
         Err(why) => return crate::skip(&why),
     };
     let mut agent = Agent::open(root.path()).await;
-    assert!(confined.groups.restrict_gpus(attempt(1), &[1]));
+    assert!(cgroups.groups.restrict_gpus(attempt(1), &[1]));
     // The sweeper may run before the attempt has a directory.
-    confined.groups.sweep(agent.supervisor.dir());
-    let job = confined.groups.confine(shell(1, &script));
+    cgroups.groups.sweep(agent.supervisor.dir());
+    let job = cgroups.groups.confine(shell(1, &script));
     assert_eq!(agent.run(job.clone()).await.ended, Ended::Exit(0));
     assert_eq!(agent.output(1), "denied 0\ndenied 12\n");
-    confined.groups.remove(&[attempt(1)]);
+    cgroups.groups.remove(&[attempt(1)]);
     assert!(job.groups.iter().all(|group| !group.path.exists()));
 
-    assert!(confined.groups.restrict_gpus(attempt(2), &[1]));
-    let job = confined.groups.confine(shell(2, &script));
+    assert!(cgroups.groups.restrict_gpus(attempt(2), &[1]));
+    let job = cgroups.groups.confine(shell(2, &script));
     fs::remove_dir(&job.groups[0].path).unwrap();
     let ended = agent.run(job).await.ended;
     assert!(matches!(ended, Ended::WorkerFailed { .. }), "started without its filter: {ended:?}");
@@ -249,7 +249,7 @@ fn a_restarted_agent_restores_the_limits_of_running_jobs() {
     let mut lab = Lab::start_with(&["--workers", "1"], &[("DRIGS_LIMITS", "true")]);
     let job = lab.submit(crate::lab::shell("long", "exec sleep 600"));
     lab.wait_for_state(job, TaskState::Running);
-    let record = lab.place().join(format!("worker-1/attempts/{job}.0.1/launch.json"));
+    let record = lab.lab_dir().join(format!("worker-1/attempts/{job}.0.1/launch.json"));
     let Prepared { launch, .. } = serde_json::from_slice(&fs::read(record).unwrap()).unwrap();
     let weight = launch.groups.iter().find_map(|group| {
         let (file, value) = group.settings.iter().find(|(file, _)| file.starts_with("cpu."))?;

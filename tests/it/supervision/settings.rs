@@ -18,7 +18,7 @@ use drigs::{
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-use super::{Agent, PATIENCE, attempt, intent, kill, processes_of, shell, wait_until};
+use super::{Agent, TIMEOUT, attempt, intent, kill, processes_of, shell, wait_until};
 
 fn script(dir: &Path, name: &str, text: &str) -> Option<String> {
     let path = dir.join(name);
@@ -37,29 +37,29 @@ fn with_hooks(launch: Launch, prolog: Option<String>, epilog: Option<String>) ->
 #[tokio::test]
 async fn a_prolog_comes_first_and_an_epilog_last() {
     let [root, dir] = [(); 2].map(|()| TempDir::new().unwrap());
-    let told = dir.path().join("told");
-    let tell = |who: &str| {
+    let log = dir.path().join("told");
+    let log_command = |who: &str| {
         format!(
             "echo {who} $DRIGS_JOB_ID $SECRET $DRIGS_END_REASON $DRIGS_EXIT_CODE >> {}",
-            told.display()
+            log.display()
         )
     };
     let mut agent = Agent::open(root.path()).await;
-    let hooks = |name: &str| script(dir.path(), name, &tell(name));
-    let job = shell(1, &format!("echo job >> {}; exit 3", told.display()));
+    let hooks = |name: &str| script(dir.path(), name, &log_command(name));
+    let job = shell(1, &format!("echo job >> {}; exit 3", log.display()));
     let exit = agent.run(with_hooks(job, hooks("prolog"), hooks("epilog"))).await;
     assert_eq!((exit.ended, exit.epilog), (Ended::Exit(3), None));
-    assert_eq!(fs::read_to_string(&told).unwrap(), "prolog 7\njob\nepilog 7 EXIT 3\n");
+    assert_eq!(fs::read_to_string(&log).unwrap(), "prolog 7\njob\nepilog 7 EXIT 3\n");
 }
 
 #[tokio::test]
 async fn a_prolog_that_fails_is_the_workers_fault_and_the_job_does_not_start() {
     let [root, dir] = [(); 2].map(|()| TempDir::new().unwrap());
     let mut agent = Agent::open(root.path()).await;
-    let mut failure = async |job, prolog: Option<String>, patience| {
+    let mut failure = async |job, prolog: Option<String>, timeout_ms| {
         let program = prolog.clone().unwrap();
         let mut launch = with_hooks(shell(job, "echo started"), prolog, None);
-        launch.hooks.patience = Millis(patience);
+        launch.hooks.patience = Millis(timeout_ms);
         let exit = agent.run(launch).await;
         assert_eq!(exit.to_ending().reason, EndReason::NodeLost);
         assert!(!agent.dir(job).output().exists());
@@ -68,9 +68,9 @@ async fn a_prolog_that_fails_is_the_workers_fault_and_the_job_does_not_start() {
             other => panic!("{other:?}"),
         }
     };
-    let sick = script(dir.path(), "sick", "echo GPU 3 is gone >&2; exit 4");
+    let failing = script(dir.path(), "sick", "echo GPU 3 is gone >&2; exit 4");
     assert_eq!(
-        failure(1, sick, 20_000).await,
+        failure(1, failing, 20_000).await,
         "the prolog FILE failed with exit code 4: GPU 3 is gone"
     );
     let slow = script(dir.path(), "slow", "trap '' TERM; sleep 1000; sleep 1000");
@@ -94,13 +94,13 @@ async fn a_job_that_never_starts_has_an_epilog_too() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, begins).await.expect("the prolog begins");
-    let asked = Instant::now();
+    timeout(TIMEOUT, begins).await.expect("the prolog begins");
+    let stopped_at = Instant::now();
     agent.stop(1, intent(60_000)).await;
     let exit = agent.ended(1).await;
     assert_eq!(exit.ended, Ended::NeverStarted);
     assert_eq!(exit.stopped.unwrap().cause, StopCause::Intent(EndReason::User));
-    assert!(asked.elapsed() < Duration::from_secs(15) && !agent.dir(1).output().exists());
+    assert!(stopped_at.elapsed() < Duration::from_secs(15) && !agent.dir(1).output().exists());
     assert_eq!(fs::read_to_string(&ended).unwrap(), "USER\n");
 
     let mut missing = with_hooks(shell(2, ""), None, epilog);
@@ -110,7 +110,7 @@ async fn a_job_that_never_starts_has_an_epilog_too() {
 }
 
 #[tokio::test]
-async fn an_epilog_that_fails_is_told_and_changes_nothing() {
+async fn a_failed_epilog_is_reported_and_keeps_the_result() {
     let [root, dir] = [(); 2].map(|()| TempDir::new().unwrap());
     let mut agent = Agent::open(root.path()).await;
     let bad = script(dir.path(), "bad", "exit 9");
@@ -167,7 +167,7 @@ async fn a_job_runs_as_the_user_that_it_is_given() {
 
 /// The prolog runs first, as the worker's user, and must not cause the directory to be created as that user.
 #[tokio::test]
-async fn a_checkpoint_directory_belongs_to_whom_the_job_runs_as() {
+async fn the_checkpoint_directory_belongs_to_the_jobs_user() {
     if !rustix::process::geteuid().is_root() {
         eprintln!("SKIPPED: only root can run jobs as others");
         return;
@@ -178,9 +178,9 @@ async fn a_checkpoint_directory_belongs_to_whom_the_job_runs_as() {
     let mut agent = Agent::open(root.path()).await;
     let account = Account::find("daemon").unwrap().expect("the user `daemon` exists");
     let uid = account.uid;
-    let place = Some(saved.display().to_string());
+    let path = Some(saved.display().to_string());
     let interval = Millis(1000);
-    let checkpoints = Checkpoints { interval, dir: place.clone(), outside: place, notice: None };
+    let checkpoints = Checkpoints { interval, dir: path.clone(), outside: path, notice: None };
     let job = shell(1, &format!("touch {}/1", saved.display()));
     let job = Launch { account: Some(account), checkpoints: Some(checkpoints), ..job };
     let prolog = script(dir.path(), "prolog", "true");
@@ -216,7 +216,7 @@ fn open_to_others(dir: &Path) -> Vec<PathBuf> {
 
 /// The job must not be able to read the worker's records next to its files.
 #[tokio::test]
-async fn what_a_job_brought_belongs_to_whom_it_runs_as() {
+async fn uploaded_files_belong_to_the_jobs_user() {
     if !rustix::process::geteuid().is_root() {
         eprintln!("SKIPPED: only root can run jobs as others");
         return;
@@ -224,7 +224,7 @@ async fn what_a_job_brought_belongs_to_whom_it_runs_as() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
     let account = Account::find("daemon").unwrap();
-    let bring = |job, script| {
+    let with_files = |job, script| {
         let files = Files::new(packed("project/word", "as it was\n"));
         let dir = agent.supervisor.dir().attempt(attempt(job));
         Launch {
@@ -237,7 +237,7 @@ async fn what_a_job_brought_belongs_to_whom_it_runs_as() {
     let script =
         "cat project/word; echo new > project/word; mkdir $PWD/out; ls .. || cat ../launch.json";
     let launches =
-        [bring(1, script), bring(2, "while [ ! -e go ]; do sleep 0.01; done; cat project/word")];
+        [with_files(1, script), with_files(2, "while [ ! -e go ]; do sleep 0.01; done; cat project/word")];
     let files = Path::new(&launches[1].working_dir).to_owned();
     agent.supervisor.start(launches.into()).await.unwrap();
     assert!(matches!(agent.ended(1).await.ended, Ended::Exit(1)), "{}", agent.output(1));
@@ -258,7 +258,7 @@ async fn what_a_job_brought_belongs_to_whom_it_runs_as() {
 }
 
 #[tokio::test]
-async fn a_job_has_many_files_no_core_and_goes_first_when_memory_is_short() {
+async fn a_job_gets_default_rlimits_and_oom_score() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
     agent.run(shell(1, "ulimit -Sc; cat /proc/self/oom_score_adj; ulimit -Hn; ulimit -Sn")).await;

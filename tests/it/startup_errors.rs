@@ -21,7 +21,7 @@ use crate::lab::{DEADLINE, DRIGS, Lab, shell, text, wait_until};
 use crate::mount::{Mount, copy_all, move_onto_tmpfs};
 
 /// Runs `drigs` until it exits.
-fn outcome(arguments: &[&str]) -> Output {
+fn run_to_exit(arguments: &[&str]) -> Output {
     let child = Command::new(DRIGS)
         .args(arguments)
         .stdin(Stdio::null())
@@ -29,10 +29,10 @@ fn outcome(arguments: &[&str]) -> Output {
         .stderr(Stdio::piped())
         .spawn()
         .expect("drigs starts");
-    ended(child)
+    wait_for_exit(child)
 }
 
-fn ended(mut child: Child) -> Output {
+fn wait_for_exit(mut child: Child) -> Output {
     let deadline = Instant::now() + DEADLINE;
     while child.try_wait().expect("a child process").is_none() {
         if Instant::now() > deadline {
@@ -47,10 +47,10 @@ fn ended(mut child: Child) -> Output {
 
 /// Asserts the exit code, and that the last error line contains all of `expected`.
 #[track_caller]
-fn check(output: &Output, code: i32, says: &[&str]) {
+fn check(output: &Output, code: i32, expected: &[&str]) {
     let shown = text(output);
     let line = shown.lines().rfind(|line| line.starts_with("drigs")).unwrap_or_default();
-    for word in says {
+    for word in expected {
         assert!(line.contains(word), "`{word}` is missing in the one line of:\n{shown}");
     }
     assert_eq!(output.status.code(), Some(code), "{shown}");
@@ -94,10 +94,10 @@ fn wrong_flags_are_named() {
         (&["--max-feature-level", "99"], &["--max-feature-level 99 is out of range: 1 to"]),
         (&["--no-such-flag"], &["--no-such-flag"]),
     ];
-    for (flags, says) in cases {
+    for (flags, expected) in cases {
         let mut arguments = vec!["controller", "--data-dir", dir];
         arguments.extend_from_slice(flags);
-        check(&outcome(&arguments), 2, says);
+        check(&run_to_exit(&arguments), 2, expected);
     }
     let cases: &[(&[&str], &[&str])] = &[
         (&["--gpus", "two"], &["--gpus", "simulated:2xT4"]),
@@ -114,24 +114,24 @@ fn wrong_flags_are_named() {
         (&["--hook-timeout", "soon"], &["--hook-timeout"]),
         (&["--join", ","], &["--join names no controller"]),
     ];
-    for (flags, says) in cases {
+    for (flags, expected) in cases {
         let mut arguments = vec!["worker", "--data-dir", dir];
         arguments.extend_from_slice(flags);
-        check(&outcome(&arguments), 2, says);
+        check(&run_to_exit(&arguments), 2, expected);
     }
     let cases: &[(&[&str], &[&str])] = &[
         (&["--user", ""], &["--user", "the user's name is empty"]),
         (&["--user", "a\nb"], &["--user", "the user's name has a"]),
         (&["--key", ""], &["--key"]),
     ];
-    for (flags, says) in cases {
+    for (flags, expected) in cases {
         let arguments = [&["submit"], *flags, &["--", "true"]].concat();
-        check(&outcome(&arguments), 2, says);
+        check(&run_to_exit(&arguments), 2, expected);
     }
 }
 
 #[test]
-fn the_programs_of_their_own_refuse_in_a_line_too() {
+fn standalone_programs_report_usage_errors_in_one_line() {
     for program in ["drigs-controller", "drigs-worker"] {
         let path = Path::new(DRIGS).with_file_name(program);
         for word in ["--no-such-flag", "word"] {
@@ -143,13 +143,13 @@ fn the_programs_of_their_own_refuse_in_a_line_too() {
 }
 
 #[test]
-fn nobody_there_is_said_with_what_was_tried() {
-    let output = outcome(&["-H", "127.0.0.1:1", "jobs"]);
+fn the_connection_error_lists_the_addresses_tried() {
+    let output = run_to_exit(&["-H", "127.0.0.1:1", "jobs"]);
     check(&output, 4, &["127.0.0.1:1", "DRIGS_CONTROLLERS"]);
 }
 
 #[test]
-fn a_cluster_that_waits_for_its_members_says_for_whom() {
+fn a_forming_cluster_names_its_missing_members() {
     let dir = tempfile::tempdir().unwrap();
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = port.local_addr().unwrap().to_string();
@@ -162,7 +162,7 @@ fn a_cluster_that_waits_for_its_members_says_for_whom() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let ask = || outcome(&["-H", &address, "jobs"]);
+    let ask = || run_to_exit(&["-H", &address, "jobs"]);
     let deadline = Instant::now() + DEADLINE;
     let output = loop {
         let output = ask();
@@ -170,15 +170,15 @@ fn a_cluster_that_waits_for_its_members_says_for_whom() {
             break output;
         }
     };
-    let status = outcome(&["-H", &address, "cluster", "status"]);
+    let status = run_to_exit(&["-H", &address, "cluster", "status"]);
     waiting.kill().unwrap();
     waiting.wait().unwrap();
     let awaited = "ot in a cluster yet, waiting: controller 2 at 127.0.0.1:1 does not";
     check(&output, 4, &[awaited]);
-    let told = text(&status);
-    let is_missed = |line: &str| line.contains(" 127.0.0.1:1 ") && line.contains(" no ");
-    assert!(told.contains(awaited) && told.lines().any(is_missed), "{told}");
-    assert_eq!(status.status.code(), Some(4), "{told}");
+    let printed = text(&status);
+    let is_unreachable = |line: &str| line.contains(" 127.0.0.1:1 ") && line.contains(" no ");
+    assert!(printed.contains(awaited) && printed.lines().any(is_unreachable), "{printed}");
+    assert_eq!(status.status.code(), Some(4), "{printed}");
 }
 
 #[test]
@@ -186,38 +186,38 @@ fn a_data_directory_belongs_to_one_process_one_node_and_one_cluster() {
     let mut lab = Lab::start(&["--workers", "1", "--cpus", "2"]);
     let words: Vec<String> = lab.command("controller-1");
     let peers = words[words.iter().position(|it| it == "--peers").unwrap() + 1].clone();
-    let dir = lab.place().join("controller-1");
+    let dir = lab.lab_dir().join("controller-1");
     let pid = lab.pid("controller-1").to_string();
 
     // A second controller on the same directory. The port differs, so only the directory conflicts.
     let free = "1=127.0.0.1:0";
-    check(&outcome(&controller("1", free, &dir)), 1, &["in use", &pid]);
+    check(&run_to_exit(&controller("1", free, &dir)), 1, &["in use", &pid]);
     // A second worker on a worker's directory.
-    let worker_dir = lab.place().join("worker-1");
+    let worker_dir = lab.lab_dir().join("worker-1");
     let output =
-        outcome(&["worker", "--join", "127.0.0.1:1", "--data-dir", worker_dir.to_str().unwrap()]);
+        run_to_exit(&["worker", "--join", "127.0.0.1:1", "--data-dir", worker_dir.to_str().unwrap()]);
     check(&output, 1, &["another worker already uses"]);
 
     // A controller on the directory of another id.
     lab.kill("controller-1");
-    check(&outcome(&controller("2", "2=127.0.0.1:0", &dir)), 78, &["controller 1"]);
+    check(&run_to_exit(&controller("2", "2=127.0.0.1:0", &dir)), 78, &["controller 1"]);
     lab.restart("controller-1");
 
     // A worker of another cluster is rejected.
     let other = Lab::start(&["--workers", "1", "--controllers", "1"]);
-    let theirs = other.place().join("worker-1");
+    let other_dir = other.lab_dir().join("worker-1");
     wait_until("the worker has stored its cluster id", || {
-        let identity = fs::read_to_string(theirs.join("worker.json")).unwrap();
+        let identity = fs::read_to_string(other_dir.join("worker.json")).unwrap();
         !identity.contains(r#""cluster_id": null"#)
     });
     let mut agent = lab.command("worker-1");
     let copy = lab.dir.path().join("foreign");
     fs::create_dir(&copy).unwrap();
-    move_identity(&theirs, &copy);
+    move_identity(&other_dir, &copy);
     replace(&mut agent, "--data-dir", copy.to_str().unwrap());
     replace(&mut agent, "--name", "foreign");
     let agent: Vec<&str> = agent[1..].iter().map(String::as_str).collect();
-    check(&outcome(&agent), 1, &["belongs to cluster"]);
+    check(&run_to_exit(&agent), 1, &["belongs to cluster"]);
 
     // The cluster still works.
     let job = lab.submit(shell("after", "true"));
@@ -234,14 +234,14 @@ fn a_mistyped_data_directory_is_named_and_left_as_it_is() {
     fs::set_permissions(&others, fs::Permissions::from_mode(0o755)).unwrap();
     let path = |dir: &Path| dir.to_str().unwrap().to_owned();
     for wrong in [&missing, &others].map(|dir| path(dir)) {
-        let stopped = outcome(&["worker", "stop-all", "--data-dir", &wrong]);
+        let stopped = run_to_exit(&["worker", "stop-all", "--data-dir", &wrong]);
         check(&stopped, 1, &[&wrong, "is not a worker's data directory", "--data-dir"]);
     }
     let file = path(&others.join("thesis.tex"));
     for (wrong, why) in
         [(path(&others), "not a worker's data directory"), (file, "Not a directory")]
     {
-        let started = outcome(&["worker", "--join", "127.0.0.1:1", "--data-dir", &wrong]);
+        let started = run_to_exit(&["worker", "--join", "127.0.0.1:1", "--data-dir", &wrong]);
         check(&started, 1, &[&wrong, why]);
     }
     assert!(!missing.exists());
@@ -259,31 +259,31 @@ fn move_identity(from: &Path, to: &Path) {
 }
 
 #[test]
-fn two_agents_with_one_identity_do_not_take_turns() {
+fn a_second_agent_with_the_same_identity_is_rejected() {
     let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
     let copy = lab.dir.path().join("copy");
     fs::create_dir(&copy).unwrap();
-    let original = lab.place().join("worker-1");
+    let original = lab.lab_dir().join("worker-1");
     fs::copy(original.join("worker.json"), copy.join("worker.json")).unwrap();
     let mut agent = lab.command("worker-1");
     replace(&mut agent, "--data-dir", copy.to_str().unwrap());
     let agent: Vec<&str> = agent[1..].iter().map(String::as_str).collect();
-    check(&outcome(&agent), 78, &["copied from another data directory", "worker.json"]);
+    check(&run_to_exit(&agent), 78, &["copied from another data directory", "worker.json"]);
     // The copy is marked as moved while the original still runs.
     move_identity(&original, &copy);
-    check(&outcome(&agent), 1, &["already connected", "worker.json"]);
+    check(&run_to_exit(&agent), 1, &["already connected", "worker.json"]);
     let job = lab.submit(shell("after", "true"));
     lab.wait_for_state(job, TaskState::Completed);
 }
 
 #[test]
-fn a_damaged_file_is_named_and_the_others_go_on() {
+fn a_corrupt_database_stops_only_its_controller() {
     for (file, name) in [("log.db", "log.db"), ("state", "")] {
         let mut lab = Lab::start(&["--workers", "1", "--cpus", "2"]);
         let before = lab.submit(shell("before", "true"));
         lab.wait_for_state(before, TaskState::Completed);
         lab.kill("controller-3");
-        let dir = lab.place().join("controller-3");
+        let dir = lab.lab_dir().join("controller-3");
         let path = find(&dir, file);
         let mut bytes = fs::read(&path).unwrap();
         bytes[..100].fill(0xA5);
@@ -294,9 +294,9 @@ fn a_damaged_file_is_named_and_the_others_go_on() {
             let beside = format!("{}{suffix}", real.display());
             assert!(fs::remove_file(&beside).is_ok() || !Path::new(&beside).exists());
         }
-        let output = ended(lab.spawn("controller-3", &[]));
+        let output = wait_for_exit(lab.spawn("controller-3", &[]));
         assert_eq!(output.status.code(), Some(78), "the exit code tells systemd not to restart");
-        let log = fs::read_to_string(lab.place().join("controller-3.log")).unwrap();
+        let log = fs::read_to_string(lab.lab_dir().join("controller-3.log")).unwrap();
         let last = log.lines().rfind(|line| line.starts_with("drigs")).unwrap_or_default();
         assert!(last.contains(name) && last.contains(".db"), "{last}");
         let after = lab.submit(shell("after", "true"));
@@ -305,7 +305,7 @@ fn a_damaged_file_is_named_and_the_others_go_on() {
 }
 
 /// Clears `home` in `node.json`, as the error about a copied directory instructs.
-fn say_that_it_moved(dir: &Path) {
+fn mark_as_moved(dir: &Path) {
     let path = dir.join("node.json");
     let mut identity: serde_json::Value =
         serde_json::from_str(&fs::read_to_string(&path).unwrap()).unwrap();
@@ -314,7 +314,7 @@ fn say_that_it_moved(dir: &Path) {
 }
 
 #[test]
-fn a_full_disk_ends_a_controller_and_room_brings_it_back() {
+fn a_controller_exits_on_a_full_disk_and_recovers_with_free_space() {
     if !rustix::process::geteuid().is_root() {
         eprintln!("skipped: mounting a small filesystem takes root");
         return;
@@ -322,10 +322,10 @@ fn a_full_disk_ends_a_controller_and_room_brings_it_back() {
     let mut lab = Lab::start(&["--workers", "1", "--cpus", "2"]);
     let victim = format!("controller-{}", lab.leader());
     lab.kill(&victim);
-    let dir = lab.place().join(&victim);
+    let dir = lab.lab_dir().join(&victim);
     let kept = lab.dir.path().join("kept");
     let Some(mount) = move_onto_tmpfs(&dir, &kept, "12m") else { return };
-    say_that_it_moved(&dir);
+    mark_as_moved(&dir);
     lab.restart(&victim);
     wait_until("the cluster serves", || {
         lab.wait(drigs::rpc::api::Api::cluster(&lab.client)).is_ok()
@@ -336,7 +336,7 @@ fn a_full_disk_ends_a_controller_and_room_brings_it_back() {
         lab.submit(shell("more", &format!("true {}", "x".repeat(20_000))));
         !crate::lab::alive(pid)
     });
-    let log = fs::read_to_string(lab.place().join(format!("{victim}.log"))).unwrap();
+    let log = fs::read_to_string(lab.lab_dir().join(format!("{victim}.log"))).unwrap();
     let last = log.lines().rfind(|line| line.starts_with("drigs")).unwrap_or_default();
     assert!(last.contains("full") || last.contains("space"), "{last}");
     fs::remove_file(&filler).unwrap();
@@ -350,7 +350,7 @@ fn a_full_disk_ends_a_controller_and_room_brings_it_back() {
 }
 
 #[test]
-fn jobs_of_a_worker_with_a_full_disk_run_elsewhere_until_there_is_room() {
+fn jobs_avoid_a_worker_while_its_disk_is_full() {
     if !rustix::process::geteuid().is_root() {
         eprintln!("skipped: mounting a small filesystem takes root");
         return;
@@ -364,18 +364,18 @@ fn jobs_of_a_worker_with_a_full_disk_run_elsewhere_until_there_is_room() {
     for job in jobs {
         lab.wait_for_state(job, TaskState::Completed);
     }
-    let unwell = lab.worker("worker-1");
-    let reason = unwell.reason.unwrap_or_default();
-    assert_eq!(unwell.status, "UNWELL", "{reason}");
+    let unhealthy = lab.worker("worker-1");
+    let reason = unhealthy.reason.unwrap_or_default();
+    assert_eq!(unhealthy.status, "UNWELL", "{reason}");
     assert!(reason.contains("No space left") && reason.contains("worker-1"), "{reason}");
-    let told = text(&lab.drigs(&["worker", "drain", "worker-2"]));
+    let printed = text(&lab.drigs(&["worker", "drain", "worker-2"]));
     let waits = lab.submit(shell("waits", "true"));
     wait_until("explain shows the worker's problem", || {
         text(&lab.drigs(&["explain", &waits.to_string()]))
             .contains("starts nothing for now: cannot")
     });
     let resumed = lab.drigs(&["worker", "resume", "worker-2"]);
-    assert!(resumed.status.success(), "{told}\n{}", text(&resumed));
+    assert!(resumed.status.success(), "{printed}\n{}", text(&resumed));
     lab.wait_for_state(waits, TaskState::Completed);
     fs::remove_file(filler).unwrap();
     wait_until("the worker is healthy again", || lab.worker("worker-1").status == "READY");
@@ -389,14 +389,14 @@ fn jobs_of_a_worker_with_a_full_disk_run_elsewhere_until_there_is_room() {
 
 /// A worker follows a new leader only after persisting its term. While that write fails, the worker and its jobs keep running.
 #[test]
-fn a_worker_that_can_not_note_down_whom_it_obeys_waits_until_it_can() {
+fn a_worker_waits_until_it_can_persist_the_new_leader() {
     let mut lab = Lab::start(&["--workers", "1", "--cpus", "2"]);
-    let (agent, log) = (lab.pid("worker-1"), lab.place().join("worker-1.log"));
+    let (agent, log) = (lab.pid("worker-1"), lab.lab_dir().join("worker-1.log"));
     let go = lab.dir.path().join("go");
     let script = format!("until [ -e '{}' ]; do sleep 0.01; done", go.display());
     let job = lab.submit(shell("goes on", &script));
     lab.wait_for_state(job, TaskState::Running);
-    let spare = lab.place().join("worker-1/worker.json.new");
+    let spare = lab.lab_dir().join("worker-1/worker.json.new");
     assert!(fs::remove_file(&spare).is_ok() || !spare.exists());
     fs::create_dir(&spare).unwrap();
 
@@ -420,7 +420,7 @@ fn a_worker_that_can_not_note_down_whom_it_obeys_waits_until_it_can() {
 /// Restarts a worker with its data directory on a small tmpfs.
 fn move_worker_onto_tmpfs(lab: &mut Lab, name: &str) -> Option<Mount> {
     lab.kill(name);
-    let dir = lab.place().join(name);
+    let dir = lab.lab_dir().join(name);
     let mount = move_onto_tmpfs(&dir, &lab.dir.path().join("kept"), "4m")?;
     // Mark the directory as moved rather than copied.
     let identity = fs::read_to_string(dir.join("worker.json")).unwrap();
@@ -433,7 +433,7 @@ fn move_worker_onto_tmpfs(lab: &mut Lab, name: &str) -> Option<Mount> {
 }
 
 #[test]
-fn a_worker_with_a_wrong_clock_works_and_is_pointed_out() {
+fn a_worker_with_clock_skew_is_ready_with_a_warning() {
     let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
     let address = lab.controllers.clone();
     let token = lab.token.clone();
@@ -476,8 +476,8 @@ fn a_worker_with_a_wrong_clock_works_and_is_pointed_out() {
 }
 
 fn replace(words: &mut [String], flag: &str, value: &str) {
-    let place = words.iter().position(|word| word == flag).expect("the flag is there");
-    words[place + 1] = value.to_owned();
+    let index = words.iter().position(|word| word == flag).expect("the flag is there");
+    words[index + 1] = value.to_owned();
 }
 
 /// The first database below `dir` whose name contains `part`.
@@ -494,20 +494,20 @@ fn find(dir: &Path, part: &str) -> std::path::PathBuf {
 #[test]
 fn a_new_worker_takes_over_no_jobs_of_another() {
     let mut lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
-    let note = lab.dir.path().join("pid");
-    let job = lab.submit(shell("long", &format!("echo $$ > {}; exec sleep 1000", note.display())));
+    let pid_file = lab.dir.path().join("pid");
+    let job = lab.submit(shell("long", &format!("echo $$ > {}; exec sleep 1000", pid_file.display())));
     lab.wait_for_state(job, TaskState::Running);
     wait_until("the job has written its pid", || {
-        fs::read_to_string(&note).is_ok_and(|it| it.ends_with('\n'))
+        fs::read_to_string(&pid_file).is_ok_and(|it| it.ends_with('\n'))
     });
     let job_is_alive = || {
-        let pid = fs::read_to_string(&note).unwrap();
+        let pid = fs::read_to_string(&pid_file).unwrap();
         let stat = fs::read_to_string(format!("/proc/{}/stat", pid.trim())).unwrap_or_default();
         !stat.is_empty() && !stat.contains(") Z ")
     };
 
     // An operator copies a worker's directory to set up a second worker.
-    let (original, copy) = (lab.place().join("worker-1"), lab.dir.path().join("copy"));
+    let (original, copy) = (lab.lab_dir().join("worker-1"), lab.dir.path().join("copy"));
     fs::create_dir(&copy).unwrap();
     copy_all(&original, &copy);
     fs::remove_file(copy.join("worker.json")).unwrap();
@@ -515,7 +515,7 @@ fn a_new_worker_takes_over_no_jobs_of_another() {
     replace(&mut agent, "--data-dir", copy.to_str().unwrap());
     replace(&mut agent, "--name", "copy");
     let agent: Vec<&str> = agent[1..].iter().map(String::as_str).collect();
-    check(&outcome(&agent), 78, &["jobs run from it", "an empty directory"]);
+    check(&run_to_exit(&agent), 78, &["jobs run from it", "an empty directory"]);
     assert!(job_is_alive());
 
     // The data directory is lost, and with it every record of the job.

@@ -24,7 +24,7 @@ fn tool(name: &str) -> Option<PathBuf> {
 }
 
 /// Runs the 0.1.0 client and returns its output without timestamps and table borders.
-fn say(lab: &Lab, client: &PathBuf, controller: u64, words: &str) -> String {
+fn run_client(lab: &Lab, client: &PathBuf, controller: u64, words: &str) -> String {
     let url = format!("http://{}", lab.flag(&format!("controller-{controller}"), "--http"));
     let mut words = shlex::split(words).expect("valid shell words");
     words.extend(["--url".into(), url]);
@@ -40,14 +40,14 @@ fn say(lab: &Lab, client: &PathBuf, controller: u64, words: &str) -> String {
     assert!(output.stderr.is_empty(), "{}", String::from_utf8_lossy(&output.stderr));
     let text = String::from_utf8(output.stdout).expect("UTF-8");
     let is_frame = |c: char| "│┃┏┡└━─┳╇┴┓┩┘╭╮╰╯".contains(c);
-    let mut told = format!("$ drigs {}\n", words[..words.len() - 2].join(" "));
+    let mut transcript = format!("$ drigs {}\n", words[..words.len() - 2].join(" "));
     for line in text.lines() {
         let words = line.split(|c| is_frame(c) || c == ' ').filter(|word| !word.is_empty());
         let words = words.map(|word| if is_time(word) { "TIME" } else { word });
         let line = words.collect::<Vec<_>>().join(" ");
-        told += &if line.is_empty() { line } else { line + "\n" };
+        transcript += &if line.is_empty() { line } else { line + "\n" };
     }
-    told
+    transcript
 }
 
 fn is_time(word: &str) -> bool {
@@ -59,22 +59,22 @@ fn the_published_client_works_while_the_leader_dies() {
     let Some(client) = tool("drigs") else { return };
     let mut lab = Lab::start(&["--workers", "1", "--gpus", "simulated:1xT4"]);
     let leader = lab.leader();
-    let asked = (1..=3).find(|id| *id != leader).expect("a follower exists");
+    let follower = (1..=3).find(|id| *id != leader).expect("a follower exists");
     let spec = "name: train\nresources: {gpus: 1, gpu_memory: 8GB, cpus: 1}\nexecution: {entrypoint: [sleep, '600']}\n";
     std::fs::write(lab.dir.path().join("job.yaml"), spec).unwrap();
 
-    let mut told = say(&lab, &client, asked, "submit job.yaml");
-    told += &say(&lab, &client, asked, "submit job.yaml --name second --priority 5");
+    let mut transcript = run_client(&lab, &client, follower, "submit job.yaml");
+    transcript += &run_client(&lab, &client, follower, "submit job.yaml --name second --priority 5");
     lab.wait_for_state(JobId(1), TaskState::Running);
     lab.kill(&format!("controller-{leader}"));
     for words in ["jobs", "jobs --status running", "workers", "gpus", "diagnose 1", "diagnose 2"] {
-        told += &say(&lab, &client, asked, words);
+        transcript += &run_client(&lab, &client, follower, words);
     }
-    told += &say(&lab, &client, asked, "cancel 1");
+    transcript += &run_client(&lab, &client, follower, "cancel 1");
     lab.wait_for_state(JobId(1), TaskState::Cancelled);
     lab.wait_for_state(JobId(2), TaskState::Running);
     for words in ["jobs", "logs 2", "inspect 7", "cancel 7"] {
-        told += &say(&lab, &client, asked, words);
+        transcript += &run_client(&lab, &client, follower, words);
     }
     expect![[r#"
         $ drigs submit job.yaml
@@ -128,13 +128,13 @@ fn the_published_client_works_while_the_leader_dies() {
         Error: Job '7' not found.
         $ drigs cancel 7
         Failed to cancel job '7' (404): {"type":"about:blank","title":"Not Found","status":404,"detail":"no job 7; `drigs jobs -a` lists them"}
-    "#]].assert_eq(&told);
-    let inspected = say(&lab, &client, asked, "inspect 2");
+    "#]].assert_eq(&transcript);
+    let inspected = run_client(&lab, &client, follower, "inspect 2");
     assert!(inspected.contains("\"status\": \"RUNNING\""), "{inspected}");
 }
 
 #[test]
-fn an_agent_of_the_original_is_shown_and_gets_no_jobs() {
+fn a_legacy_agent_is_listed_and_gets_no_jobs() {
     let Some(client) = tool("drigs") else { return };
     let lab = Lab::start(&["--workers", "0", "--controllers", "1"]);
     let url = format!("http://{}", lab.flag("controller-1", "--http"));
@@ -146,19 +146,19 @@ fn an_agent_of_the_original_is_shown_and_gets_no_jobs() {
         .stderr(Stdio::null())
         .spawn()
         .expect("the program starts");
-    wait_until("the agent is listed", || say(&lab, &client, 1, "workers").contains("kaggle-1"));
-    assert!(say(&lab, &client, 1, "workers").contains("UNAVAILABLE"));
-    lab.done(&["submit", "--", "true"]);
-    assert!(lab.done(&["explain", "1"]).contains("no worker"));
+    wait_until("the agent is listed", || run_client(&lab, &client, 1, "workers").contains("kaggle-1"));
+    assert!(run_client(&lab, &client, 1, "workers").contains("UNAVAILABLE"));
+    lab.run_ok(&["submit", "--", "true"]);
+    assert!(lab.run_ok(&["explain", "1"]).contains("no worker"));
     agent.kill().and_then(|()| agent.wait()).expect("a child process");
 }
 
 /// No route may give an undocumented response or a server error, or accept input that violates its schema.
 #[test]
-fn the_interface_is_as_it_describes_itself() {
+fn the_http_api_conforms_to_its_openapi_description() {
     let Some(schemathesis) = tool("schemathesis") else { return };
     let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
-    lab.done(&["submit", "--", "echo", "printed"]);
+    lab.run_ok(&["submit", "--", "echo", "printed"]);
     lab.wait_for_state(JobId(1), TaskState::Completed);
     let url = format!("http://{}/openapi.json", lab.flag("controller-1", "--http"));
     let config = std::path::absolute("tests/schemathesis.toml").expect("there is a directory");

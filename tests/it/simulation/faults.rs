@@ -4,28 +4,28 @@ use drigs::model::{LostAfter, Millis};
 
 use super::cluster::Controller;
 use super::planted::Plant;
-use super::world::{Cut, HOUR, Happening, MINUTE, SECOND, Time, World};
+use super::world::{Partition, HOUR, SimEvent, MINUTE, SECOND, Time, World};
 
 impl World {
-    pub fn trouble(&mut self) {
-        if self.calm {
+    pub fn inject_fault(&mut self) {
+        if self.faults_stopped {
             return;
         }
-        let pause = self.dice.between(SECOND, 40 * SECOND);
-        self.after(pause, Happening::Trouble);
-        let machine = self.dice.below(self.machines.len() as u64) as usize;
-        match self.dice.below(16) {
-            0..4 => self.trouble_the_leader(),
-            4 => self.trouble_a_follower(),
+        let pause = self.rng.between(SECOND, 40 * SECOND);
+        self.after(pause, SimEvent::Fault);
+        let machine = self.rng.below(self.machines.len() as u64) as usize;
+        match self.rng.below(16) {
+            0..4 => self.fail_leader(),
+            4 => self.fail_follower(),
             5..8 => {
-                let cut = self.dice.pick(&[Cut::All, Cut::All, Cut::Up, Cut::Down]);
-                self.cut_machine(machine, cut);
+                let cut = self.rng.pick(&[Partition::All, Partition::All, Partition::Up, Partition::Down]);
+                self.partition_machine(machine, cut);
             }
             8..11 => self.crash_agent(machine),
             11..13 => self.restart_machine(machine),
             13 => self.lose_machine(machine),
-            14 => self.turn_gpu(machine),
-            _ => self.wrong_clocks(machine),
+            14 => self.randomize_gpu_health(machine),
+            _ => self.skew_clocks(machine),
         }
     }
 
@@ -36,52 +36,52 @@ impl World {
         alive - 1 > self.controllers.len() / 2
     }
 
-    fn trouble_the_leader(&mut self) {
+    fn fail_leader(&mut self) {
         let settled = self.log.leader.is_some_and(|it| self.controllers[it].leads(self.log.term));
         if settled && self.may_lose_one() {
             self.depose();
         }
     }
 
-    fn trouble_a_follower(&mut self) {
-        let number = self.dice.below(self.controllers.len() as u64) as usize;
+    fn fail_follower(&mut self) {
+        let number = self.rng.below(self.controllers.len() as u64) as usize;
         let it = &self.controllers[number];
         if it.up && it.lead.is_none() && !it.isolated && self.may_lose_one() {
             self.crash_controller(number);
-            let away = self.dice.between(SECOND, 60 * SECOND);
-            self.after(away, Happening::ControllerBack(number));
+            let downtime = self.rng.between(SECOND, 60 * SECOND);
+            self.after(downtime, SimEvent::ControllerBack(number));
         }
     }
 
     fn restart_machine(&mut self, number: usize) {
         if self.machines[number].up {
-            self.met("reboot");
+            self.cover("reboot");
             self.crash_machine(number);
-            let away = match self.dice.one_in(4) {
-                true => self.dice.between(MINUTE, 5 * MINUTE),
-                false => self.dice.between(SECOND, 40 * SECOND),
+            let downtime = match self.rng.one_in(4) {
+                true => self.rng.between(MINUTE, 5 * MINUTE),
+                false => self.rng.between(SECOND, 40 * SECOND),
             };
-            self.after(away, Happening::Boot(number));
+            self.after(downtime, SimEvent::Boot(number));
         }
     }
 
     fn lose_machine(&mut self, number: usize) {
         let lost = self.machines.iter().filter(|machine| machine.lost).count();
         if lost == 0 && number >= 3 {
-            self.met("machine lost");
+            self.cover("machine lost");
             self.crash_machine(number);
             self.machines[number].lost = true;
         }
     }
 
     /// Steps a controller's wall clock or pauses a worker's clock, if the matching fault is planted.
-    fn wrong_clocks(&mut self, number: usize) {
+    fn skew_clocks(&mut self, number: usize) {
         if self.has(Plant::LeaseByTheWallClock) {
-            let controller = self.dice.below(self.controllers.len() as u64) as usize;
+            let controller = self.rng.below(self.controllers.len() as u64) as usize;
             self.controllers[controller].wall_steps += HOUR;
         }
         if self.has(Plant::WorkerClockStandsStill) {
-            let slept = self.dice.between(SECOND, 3 * MINUTE);
+            let slept = self.rng.between(SECOND, 3 * MINUTE);
             let it = &mut self.machines[number];
             it.slept += slept.min(it.time(self.now));
         }
@@ -90,7 +90,7 @@ impl World {
     /// Stops all controllers for `length`. Asserts that attempts with a longer `lost_after` survive, and returns their number.
     pub fn outage(&mut self, length: Time) -> usize {
         let enough = LostAfter::After(Millis(length + 15 * MINUTE));
-        let mut lasting = Vec::new();
+        let mut survivors = Vec::new();
         for (number, machine) in self.machines.iter_mut().enumerate() {
             for (attempt, process) in &mut machine.processes {
                 // Gangs are excluded, since a part ends when any other part does.
@@ -99,7 +99,7 @@ impl World {
                 let is_free = process.time_limit.is_none() && process.stopping.is_none();
                 if is_alone && is_free && self.lease.effective(process.lost_after) >= enough {
                     process.ends_at = self.now + length + 30 * MINUTE;
-                    lasting.push((number, *attempt));
+                    survivors.push((number, *attempt));
                 }
             }
         }
@@ -108,38 +108,38 @@ impl World {
         }
         self.run_until(self.now + length);
         for number in 0..self.controllers.len() {
-            let delay = self.dice.between(1, 5 * SECOND);
-            self.after(delay, Happening::ControllerBack(number));
+            let delay = self.rng.between(1, 5 * SECOND);
+            self.after(delay, SimEvent::ControllerBack(number));
         }
-        self.after(SECOND, Happening::Elect);
+        self.after(SECOND, SimEvent::Elect);
         self.run_until(self.now + 5 * MINUTE);
-        for (number, attempt) in &lasting {
+        for (number, attempt) in &survivors {
             let process = self.machines[*number].processes.get(attempt);
             assert!(
                 process.is_some_and(|it| it.stopping.is_none()),
                 "{attempt} on machine {number} was ended by an outage"
             );
         }
-        lasting.len()
+        survivors.len()
     }
 
     /// Stops injecting faults and repairs everything except lost machines.
-    pub fn calm_down(&mut self) {
-        self.calm = true;
+    pub fn stop_faults(&mut self) {
+        self.faults_stopped = true;
         self.note(|| String::from("fault injection stops"));
         for number in 0..self.controllers.len() {
             let term = self.controllers[number].lead.as_ref().map(|lead| lead.term);
             match term {
-                Some(term) if term != self.log.term => self.learn(number, term),
-                _ => self.after(0, Happening::ControllerBack(number)),
+                Some(term) if term != self.log.term => self.step_down(number, term),
+                _ => self.after(0, SimEvent::ControllerBack(number)),
             }
         }
         for number in 0..self.machines.len() {
-            self.machines[number].cut = Cut::Nothing;
-            self.turn_gpu(number);
-            self.after(1, Happening::Boot(number));
-            self.after(2, Happening::AgentStarts(number));
+            self.machines[number].cut = Partition::Nothing;
+            self.randomize_gpu_health(number);
+            self.after(1, SimEvent::Boot(number));
+            self.after(2, SimEvent::AgentStarts(number));
         }
-        self.tidy_up();
+        self.unblock_jobs();
     }
 }

@@ -7,21 +7,21 @@ use drigs::model::{JobSpec, TaskState};
 use crate::lab::{Lab, shell, wait_until};
 
 /// A lab with an extra worker that has custom flags. Jobs select it by label.
-struct Owned {
+struct CustomWorker {
     lab: Lab,
     dir: PathBuf,
 }
 
-impl Owned {
-    fn start(flags: &[(&str, &str)]) -> Owned {
+impl CustomWorker {
+    fn start(flags: &[(&str, &str)]) -> CustomWorker {
         let mut lab = Lab::start(&["--workers", "1", "--lease", "4s"]);
-        let dir = lab.place().join("owned");
+        let dir = lab.lab_dir().join("owned");
         let path = dir.display().to_string();
         let own = [("--name", "owned"), ("--data-dir", &path), ("--label", "at=owned")];
         lab.change_command("worker-1", "owned", &[&own, flags].concat());
         lab.restart("owned");
         wait_until("the worker has joined", || lab.drigs(&["inspect", "owned"]).status.success());
-        Owned { lab, dir }
+        CustomWorker { lab, dir }
     }
 
     fn job(name: &str, script: &str) -> JobSpec {
@@ -30,7 +30,7 @@ impl Owned {
     }
 }
 
-impl Drop for Owned {
+impl Drop for CustomWorker {
     fn drop(&mut self) {
         self.lab.kill("owned");
         self.lab.drigs(&["worker", "stop-all", "--data-dir", &self.dir.display().to_string()]);
@@ -38,17 +38,17 @@ impl Drop for Owned {
 }
 
 #[test]
-fn jobs_run_as_whoever_submitted_them_and_never_as_root_by_surprise() {
+fn jobs_run_as_their_submitter_but_not_as_root() {
     if !rustix::process::geteuid().is_root() {
         eprintln!("SKIPPED: only root can run jobs as others");
         return;
     }
-    let owned = Owned::start(&[("--run-as", "same-name")]);
-    let lab = &owned.lab;
-    let whoami = || Owned::job("whoami", "id -un; pwd; echo $USER $DRIGS_JOB_USER");
+    let custom = CustomWorker::start(&[("--run-as", "same-name")]);
+    let lab = &custom.lab;
+    let whoami = || CustomWorker::job("whoami", "id -un; pwd; echo $USER $DRIGS_JOB_USER");
     let job = lab.submit_as("daemon", whoami());
     lab.wait_for_state(job, TaskState::Completed);
-    assert_eq!(lab.done(&["logs", &job.to_string()]), "daemon\n/usr/sbin\ndaemon daemon\n");
+    assert_eq!(lab.run_ok(&["logs", &job.to_string()]), "daemon\n/usr/sbin\ndaemon daemon\n");
 
     for (user, why) in [
         ("root", "owned runs no jobs as `root`"),
@@ -63,35 +63,35 @@ fn jobs_run_as_whoever_submitted_them_and_never_as_root_by_surprise() {
 }
 
 #[test]
-fn a_worker_whose_prolog_fails_is_unwell_and_gives_its_jobs_back() {
+fn a_failing_prolog_marks_the_worker_unhealthy_and_requeues_the_job() {
     let dir = tempfile::tempdir().unwrap();
-    let (sick, prolog) = (dir.path().join("sick"), dir.path().join("prolog"));
-    fs::write(&sick, "").unwrap();
+    let (marker, prolog) = (dir.path().join("sick"), dir.path().join("prolog"));
+    fs::write(&marker, "").unwrap();
     let script =
-        format!("#!/bin/sh\nif [ -e {} ]; then echo GPU 3 is gone; exit 1; fi\n", sick.display());
+        format!("#!/bin/sh\nif [ -e {} ]; then echo GPU 3 is gone; exit 1; fi\n", marker.display());
     fs::write(&prolog, script).unwrap();
     fs::set_permissions(&prolog, fs::Permissions::from_mode(0o755)).unwrap();
-    let owned = Owned::start(&[("--prolog", &prolog.display().to_string())]);
-    let lab = &owned.lab;
-    let job = lab.submit(Owned::job("patient", "exit 0"));
+    let custom = CustomWorker::start(&[("--prolog", &prolog.display().to_string())]);
+    let lab = &custom.lab;
+    let job = lab.submit(CustomWorker::job("patient", "exit 0"));
     wait_until("the worker reports the prolog failure", || {
         let worker = lab.worker("owned");
         worker.status == "UNWELL" && worker.reason.is_some_and(|it| it.contains("GPU 3 is gone"))
     });
     assert!(!lab.job(job).job.status.is_final());
-    fs::remove_file(&sick).unwrap();
+    fs::remove_file(&marker).unwrap();
     // The job has no retries, so the prolog failures must not have counted against it.
     lab.wait_for_state(job, TaskState::Completed);
     assert!(lab.task(job, 0).attempt > 1);
 }
 
 #[test]
-fn people_see_how_a_worker_holds_its_jobs() {
-    let owned = Owned::start(&[("--limits", "true")]);
-    let lab = &owned.lab;
+fn inspect_shows_a_workers_isolation() {
+    let custom = CustomWorker::start(&[("--limits", "true")]);
+    let lab = &custom.lab;
     wait_until("the worker has reported its isolation", || {
         lab.worker("owned").confinement.is_some()
     });
-    let shown = lab.done(&["inspect", "owned"]);
+    let shown = lab.run_ok(&["inspect", "owned"]);
     assert!(shown.contains("Enforces") && shown.contains("Finds jobs by"), "{shown}");
 }

@@ -30,7 +30,7 @@ const AGENT_DIR: &str = "DRIGS_TEST_AGENT_DIR";
 /// The launches for that agent, as JSON lines.
 const AGENT_LAUNCHES: &str = "DRIGS_TEST_AGENT_LAUNCHES";
 
-fn ended_at_all(found: &[Found], job: u64) -> Option<&Exit> {
+fn recorded_exit(found: &[Found], job: u64) -> Option<&Exit> {
     found.iter().find(|found| found.attempt == attempt(job)).map(|found| match &found.state {
         FoundState::Ended(exit) => exit,
         other => panic!("expected an end, found {other:?}"),
@@ -38,7 +38,7 @@ fn ended_at_all(found: &[Found], job: u64) -> Option<&Exit> {
 }
 
 /// Waits for the final exit record. The shim first records the main process's exit, and then that no process is left.
-fn wait_for_the_last_word(root: &TempDir) {
+fn wait_for_final_exit(root: &TempDir) {
     let record = DataDir::at(root.path()).attempt(attempt(1));
     wait_until("the final exit is recorded", || record.exit().is_some_and(|exit| exit.is_final()));
 }
@@ -59,7 +59,7 @@ async fn jobs_outlive_their_launcher_and_the_next_start_gets_a_new_one() {
 }
 
 #[tokio::test]
-async fn a_shim_that_its_own_job_stops_is_told_to_go_on() {
+async fn a_shim_stopped_by_its_job_is_resumed() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
     assert_eq!(agent.run(shell(1, "kill -STOP $PPID; exit 3")).await.ended, Ended::Exit(3));
@@ -153,8 +153,8 @@ async fn an_end_that_cannot_be_recorded_is_recorded_later() {
     fs::create_dir(&in_the_way).unwrap();
     kill(shim);
     assert!(matches!(agent.next().await, Event::ShimLost { .. }));
-    let told = timeout(Duration::from_secs(1), agent.next()).await;
-    assert!(told.is_err(), "an end was reported before it was recorded: {told:?}");
+    let event = timeout(Duration::from_secs(1), agent.next()).await;
+    assert!(event.is_err(), "an end was reported before it was recorded: {event:?}");
     assert!(!main.is_alive());
     fs::remove_dir(&in_the_way).unwrap();
     assert_eq!(agent.ended(1).await.ended, Ended::SupervisorLost);
@@ -301,10 +301,10 @@ async fn report_31_an_agent_killed_while_jobs_run_and_end_finds_all_of_them_once
     process.wait().unwrap();
     File::create(&gate).unwrap();
     wait_until("the first has ended", || processes_of(&ends_later).is_empty());
-    wait_for_the_last_word(&root);
+    wait_for_final_exit(&root);
 
     let mut agent = Agent::open(root.path()).await;
-    assert_eq!(ended_at_all(&agent.found, 1).unwrap().ended, Ended::Exit(6));
+    assert_eq!(recorded_exit(&agent.found, 1).unwrap().ended, Ended::Exit(6));
     assert!(matches!(agent.found[1].state, FoundState::Running { main: Some(_), .. }));
     assert_eq!(agent.found[1].launch.as_ref(), Some(&runs_on));
     agent.started(2).await;
@@ -342,9 +342,9 @@ async fn without_agent_and_contact_the_shim_ends_its_job_in_time() {
     assert!((1500..15_000).contains(&gone_after.0), "gone after {gone_after:?}");
     assert!(!processes_of(&kept).is_empty(), "the job without lost_after keeps running");
 
-    wait_for_the_last_word(&root);
+    wait_for_final_exit(&root);
     let mut agent = Agent::open(root.path()).await;
-    let exit = ended_at_all(&agent.found, 1).unwrap().clone();
+    let exit = recorded_exit(&agent.found, 1).unwrap().clone();
     assert_eq!(exit.stopped.as_ref().unwrap().cause, StopCause::LostContact);
     assert_eq!(exit.to_ending().reason, EndReason::NodeLost);
     agent.stop(2, intent(100)).await;
@@ -392,7 +392,7 @@ async fn after_a_reboot_nothing_is_taken_for_running() {
     agent.supervisor.close().await;
     for _ in 0..2 {
         let agent = Agent::open(root.path()).await;
-        assert_eq!(ended_at_all(&agent.found, 1).unwrap().ended, Ended::Rebooted);
+        assert_eq!(recorded_exit(&agent.found, 1).unwrap().ended, Ended::Rebooted);
         agent.supervisor.close().await;
     }
 }
