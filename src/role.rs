@@ -225,7 +225,7 @@ where
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             print_stderr(format_args!("{program}: {error:#}"));
-            match error.is::<worker::identity::Unclear>() {
+            match error.is::<worker::identity::IdentityConflict>() {
                 true => ExitCode::from(EXIT_IDENTITY),
                 false => ExitCode::FAILURE,
             }

@@ -51,11 +51,11 @@ pub enum Refusal {
 pub struct Accounts {
     worker: WorkerName,
     run_as: RunAs,
-    known: BTreeMap<String, (Instant, Account)>,
+    cache: BTreeMap<String, (Instant, Account)>,
 }
 
-const KNOWN_FOR: Duration = Duration::from_secs(60);
-const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+const CACHE_TTL: Duration = Duration::from_secs(60);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RunAs {
     /// Parses `--run-as`. A worker started by root defaults to `same-name`, so jobs do not run as root by accident.
@@ -112,7 +112,7 @@ impl Account {
 
 impl Accounts {
     pub fn new(worker: WorkerName, run_as: RunAs) -> Accounts {
-        Accounts { worker, run_as, known: BTreeMap::new() }
+        Accounts { worker, run_as, cache: BTreeMap::new() }
     }
 
     /// Returns the account for a job submitted by `user`, or `None` for the agent's own. Times out after a few seconds.
@@ -125,8 +125,8 @@ impl Accounts {
             (RunAs::User(name), _) => name.clone(),
             (RunAs::SameName, Some(user)) => user.to_string(),
             (RunAs::SameName, None) => {
-                let why = "the controllers are too old to send the job's submitter; upgrade them";
-                return Err(Refusal::NotNow(why.to_owned()));
+                let reason = "the controllers are too old to send the job's submitter; upgrade them";
+                return Err(Refusal::NotNow(reason.to_owned()));
             }
         };
         let account = self.find(&name).await?;
@@ -140,16 +140,16 @@ impl Accounts {
     }
 
     async fn find(&mut self, name: &str) -> Result<Account, Refusal> {
-        self.known.retain(|_, (at, _)| at.elapsed() < KNOWN_FOR);
-        if let Some((_, account)) = self.known.get(name) {
+        self.cache.retain(|_, (at, _)| at.elapsed() < CACHE_TTL);
+        if let Some((_, account)) = self.cache.get(name) {
             return Ok(account.clone());
         }
         let wanted = name.to_owned();
-        let found = timeout(ANSWERS_WITHIN, spawn_blocking(move || Account::find(&wanted))).await;
-        let failed = |why: String| {
-            Refusal::NotNow(format!("cannot look up user accounts on this worker: {why}"))
+        let found = timeout(LOOKUP_TIMEOUT, spawn_blocking(move || Account::find(&wanted))).await;
+        let failed = |reason: String| {
+            Refusal::NotNow(format!("cannot look up user accounts on this worker: {reason}"))
         };
-        let found = found.map_err(|_| failed(format!("timed out after {ANSWERS_WITHIN:?}")))?;
+        let found = found.map_err(|_| failed(format!("timed out after {LOOKUP_TIMEOUT:?}")))?;
         let found = found.map_err(io::Error::from).flatten();
         let account = found.map_err(|error| failed(error.to_string()))?.ok_or_else(|| {
             Refusal::Never(format!(
@@ -157,7 +157,7 @@ impl Accounts {
                 self.worker
             ))
         })?;
-        self.known.insert(name.to_owned(), (Instant::now(), account.clone()));
+        self.cache.insert(name.to_owned(), (Instant::now(), account.clone()));
         Ok(account)
     }
 }
@@ -166,35 +166,35 @@ impl Accounts {
 mod tests {
     use super::*;
 
-    async fn of(run_as: RunAs, user: Option<&str>) -> Result<Option<String>, Refusal> {
+    async fn resolve(run_as: RunAs, user: Option<&str>) -> Result<Option<String>, Refusal> {
         let mut accounts = Accounts::new(WorkerName::from("gpu1"), run_as);
         let account = accounts.of(user.map(UserName::from).as_ref()).await?;
         Ok(account.map(|account| format!("{} {}", account.name, account.home)))
     }
 
-    fn never(why: &str) -> Result<Option<String>, Refusal> {
-        Err(Refusal::Never(why.to_owned()))
+    fn never(reason: &str) -> Result<Option<String>, Refusal> {
+        Err(Refusal::Never(reason.to_owned()))
     }
 
     #[tokio::test]
-    async fn a_job_runs_as_whom_its_worker_says() {
-        assert_eq!(of(RunAs::Agent, Some("ann")).await, Ok(None));
+    async fn run_as_selects_the_account() {
+        assert_eq!(resolve(RunAs::Agent, Some("ann")).await, Ok(None));
         let daemon = Ok(Some(String::from("daemon /usr/sbin")));
-        assert_eq!(of(RunAs::SameName, Some("daemon")).await, daemon);
-        assert_eq!(of(RunAs::User("daemon".into()), None).await, daemon);
+        assert_eq!(resolve(RunAs::SameName, Some("daemon")).await, daemon);
+        assert_eq!(resolve(RunAs::User("daemon".into()), None).await, daemon);
         assert_eq!(
-            of(RunAs::SameName, Some("no-such")).await,
+            resolve(RunAs::SameName, Some("no-such")).await,
             never(
                 "gpu1 has no user `no-such` to run the job as; create the account, or change the worker's --run-as"
             )
         );
-        assert!(matches!(of(RunAs::SameName, None).await, Err(Refusal::NotNow(_))));
+        assert!(matches!(resolve(RunAs::SameName, None).await, Err(Refusal::NotNow(_))));
     }
 
     #[tokio::test]
-    async fn nobody_becomes_root_by_calling_himself_that() {
+    async fn same_name_rejects_root() {
         assert_eq!(
-            of(RunAs::SameName, Some("root")).await,
+            resolve(RunAs::SameName, Some("root")).await,
             never(
                 "gpu1 does not run jobs as `root`: submit as another user, or start the worker with --run-as agent"
             )

@@ -4,7 +4,7 @@
 mod cleaning;
 mod entry;
 mod health;
-mod leaving;
+mod termination;
 mod session_end;
 mod startup;
 mod tails;
@@ -30,10 +30,10 @@ use uuid::Uuid;
 use self::{
     entry::Entry,
     health::Unwell,
-    leaving::{Leaving, Notices},
+    termination::{Leaving, Notices},
     session_end::Over,
-    startup::{find_groups, nothing_runs_from, restore_limits},
-    tails::Allowance,
+    startup::{find_cgroups, ensure_idle, restore_limits},
+    tails::TailLimiter,
 };
 use crate::model::{
     AttemptId, AttemptReport, Backend, EndReason, Ending, LostAfter, Millis, Assignment, AssignmentStamp,
@@ -58,9 +58,9 @@ use crate::worker::{
         docker,
         gang::{Gang, obstacle},
     },
-    gpu::{Gpus, Sight, Told},
+    gpu::{Gpus, GpuSnapshot, ReportedGpus},
     identity::Identity,
-    link::{Joined, Link, Way},
+    link::{Joined, Link, ControllerPicker},
     logs,
     reconcile::{self, Action, Capacity, StopCause},
     supervisor::{Event, Events, Supervisor},
@@ -95,17 +95,17 @@ pub struct Agent {
     /// Since when somebody has VRAM whose job does not live here.
     leftovers_since: Option<BootTime>,
     sweeper: Option<JoinHandle<()>>,
-    tails: Allowance,
+    tails: TailLimiter,
 }
 
 /// The controllers may have answered fewer reports than these; then the next one waits and carries more.
-const MOST_UNANSWERED: usize = 2;
+const MAX_UNANSWERED: usize = 2;
 /// How long reports wait for each other while there is other work to do.
 const COALESCED: Duration = Duration::from_millis(40);
 /// Reports per worker's part of the lease, when nothing changes.
 const REPORTS_PER_LEASE: u32 = 8;
 /// A session that answers nothing for this part of a lease is dead.
-const PATIENCE_PER_LEASE: u32 = 2;
+const TIMEOUT_PER_LEASE: u32 = 2;
 /// A refusal that time may heal is taken for final after this.
 const REFUSALS_DEADLINE: Duration = Duration::from_secs(45);
 /// How often old output is looked through.
@@ -122,7 +122,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let boot_id = clock::boot_id().context("cannot read the kernel's boot id")?;
     let root = supervisor.dir().root().to_owned();
     if !Identity::exists(&root) {
-        nothing_runs_from(root.clone(), &found).await?;
+        ensure_idle(root.clone(), &found).await?;
     }
     let identity = Identity::load(&root, &boot_id)?;
     let (token, ways) = (config.token.clone(), config.ways.clone());
@@ -135,7 +135,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let has_gpus = config.gpus.is_real();
     let docker = docker::Monitor::start(has_gpus).await;
     let notices = Notices::open(&config).context("cannot listen for signals")?;
-    let groups = find_groups(&supervisor, config.limits).await;
+    let groups = find_cgroups(&supervisor, config.limits).await;
     restore_limits(&found);
     let run_as = config.run_as.clone();
     tokio::task::spawn_blocking(move || super::logind::warn_about_remove_ipc(&run_as)).await?;
@@ -165,11 +165,11 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
         gpus,
         leftovers_since: None,
         sweeper: None,
-        tails: Allowance::default(),
+        tails: TailLimiter::default(),
     };
     agent.spare_tails();
     let result = agent.serve(&mut events, &shutdown).await;
-    if agent.attempts.values().all(|entry| entry.ending.is_some()) {
+    if agent.attempts.values().all(|entry| entry.outcome.is_some()) {
         cgroup::clear(agent.supervisor.dir().root());
     }
     agent.supervisor.close().await;
@@ -190,14 +190,14 @@ impl Agent {
         events: &mut Events,
         shutdown: &CancellationToken,
     ) -> anyhow::Result<()> {
-        let mut way = Way::new(self.config.join.clone());
+        let mut way = ControllerPicker::new(self.config.join.clone());
         let mut refused_since: Option<Instant> = None;
         let mut leaderless = false;
         // What keeps this worker out, by controller: said once, and again when it changes.
         let mut told: BTreeMap<String, String> = BTreeMap::new();
         while !self.has_left() {
             let controller = way.next(&self.identity.controllers);
-            let gpus = Told::new(self.offered_gpus());
+            let gpus = ReportedGpus::new(self.offered_gpus());
             let link = Link::new(
                 controller.clone(),
                 self.identity.controllers.clone(),
@@ -214,20 +214,20 @@ impl Agent {
                     refused_since = None;
                     leaderless = false;
                     told.clear();
-                    way.arrived();
+                    way.connected();
                     self.attend(events, session, welcome, gpus, shutdown).await
                 }
                 Err(over) => over.into(),
             };
             match over {
                 Over::Shutdown => return Ok(()),
-                Over::Outdated => way.follow(Some(controller)),
+                Over::Outdated => way.redirect(Some(controller)),
                 Over::Elsewhere(leader) => {
                     // Said once: while a cluster is founded, or elects, every controller says so again and again.
                     if leader.is_none() && !std::mem::replace(&mut leaderless, true) {
                         info!("the cluster has no leader yet; retrying");
                     }
-                    way.follow(leader);
+                    way.redirect(leader);
                 }
                 Over::Broken(why) => {
                     if told.get(&controller) != Some(&why) {
@@ -248,7 +248,7 @@ impl Agent {
                     way.failed();
                 }
             }
-            let pause = tokio::time::sleep(way.pause());
+            let pause = tokio::time::sleep(way.backoff());
             tokio::select! {
                 () = self.meanwhile(events, pause) => {}
                 () = shutdown.cancelled() => return Ok(()),
@@ -275,7 +275,7 @@ impl Agent {
         [Backend::Native, Backend::Distributed].into_iter().chain(docker).collect()
     }
 
-    fn hello(&self, seen: &Sight) -> Hello {
+    fn hello(&self, seen: &GpuSnapshot) -> Hello {
         let config = &self.config;
         let identity = &self.identity;
         Hello {
@@ -309,7 +309,7 @@ impl Agent {
         events: &mut Events,
         session: Joined,
         welcome: Welcome,
-        mut gpus: Told,
+        mut gpus: ReportedGpus,
         shutdown: &CancellationToken,
     ) -> Over {
         let Session { outbound, mut inbound } = session.stream;
@@ -334,8 +334,8 @@ impl Agent {
         let mut reported = Instant::now();
         self.dirty = true;
         loop {
-            let may_report = self.dirty && unanswered.len() < MOST_UNANSWERED;
-            let next_report = reported + self.patience();
+            let may_report = self.dirty && unanswered.len() < MAX_UNANSWERED;
+            let next_report = reported + self.timeout();
             if may_report && Instant::now() >= next_report {
                 number += 1;
                 reported = Instant::now();
@@ -344,7 +344,7 @@ impl Agent {
                 let report = Report {
                     number,
                     attempts: self.reports().collect(),
-                    gpus: gpus.news(&seen.gpus),
+                    gpus: gpus.update(&seen.gpus),
                     settled: self.is_settled(),
                     unwell: self.obstacle(),
                     leaving: self.leaving.is_some(),
@@ -399,7 +399,7 @@ impl Agent {
                     if self.has_left() {
                         return Over::Shutdown;
                     }
-                    if heard.elapsed() > lease / PATIENCE_PER_LEASE {
+                    if heard.elapsed() > lease / TIMEOUT_PER_LEASE {
                         return Over::Broken(String::from("the controller stopped responding"));
                     }
                     self.dirty = true;
@@ -520,7 +520,7 @@ impl Agent {
 
     /// How long a report may wait for others to share its way: nothing here depends on the answer as long as tasks wait
     /// for their turn, and a log entry costs the same for one end as for twenty.
-    fn patience(&self) -> Duration {
+    fn timeout(&self) -> Duration {
         let waits = |order: &Assignment| order.prefetched && !self.attempts.contains_key(&order.attempt);
         if self.orders.iter().any(waits) { COALESCED } else { Duration::ZERO }
     }
@@ -692,7 +692,7 @@ impl Agent {
     fn note_ending(&mut self, attempt: AttemptId, ending: Ending) {
         let Some(order) = self.orders.iter().find(|order| order.attempt == attempt) else { return };
         let held = Held { epoch: order.slice.epoch, ..Held::default() };
-        let entry = Entry { ending: Some(ending), ..Entry::new(held, String::new()) };
+        let entry = Entry { outcome: Some(ending), ..Entry::new(held, String::new()) };
         self.attempts.insert(attempt, entry);
         self.dirty = true;
     }
@@ -735,14 +735,14 @@ impl Agent {
     fn end(&mut self, attempt: AttemptId, ending: Option<Ending>) {
         if let (Some(entry), Some(mut ending)) = (self.attempts.get_mut(&attempt), ending) {
             self.tails.apply(&mut ending, BootTime::now());
-            entry.ending = Some(ending);
+            entry.outcome = Some(ending);
             self.dirty = true;
         }
     }
 
     fn reports(&self) -> impl Iterator<Item = AttemptReport> + '_ {
         self.attempts.iter().filter_map(|(attempt, entry)| {
-            let phase = match &entry.ending {
+            let phase = match &entry.outcome {
                 Some(ending) => Phase::Ended(ending.clone()),
                 None if entry.running => Phase::Running,
                 None => return None,

@@ -160,10 +160,10 @@ pub struct Config {
     pub hooks: Hooks,
 }
 
-const LEAST_MEMORY: Bytes = Bytes::from_mib(1);
-const LEAST_OUTPUT: Bytes = Bytes::from_mib(1);
+const MIN_MEMORY: Bytes = Bytes::from_mib(1);
+const MIN_OUTPUT: Bytes = Bytes::from_mib(1);
 /// Maximum length of a worker name, label key or label value, in bytes.
-const LONGEST_NAME: usize = 128;
+const MAX_NAME_BYTES: usize = 128;
 
 impl WorkerArgs {
     /// # Errors
@@ -177,13 +177,13 @@ impl WorkerArgs {
             None => machine::memory()?,
         };
         ensure!(
-            memory >= LEAST_MEMORY,
-            "--memory {memory} is too small; the minimum is {LEAST_MEMORY}"
+            memory >= MIN_MEMORY,
+            "--memory {memory} is too small; the minimum is {MIN_MEMORY}"
         );
         let log_limit = Bytes::parse(&self.log_limit, Bytes::from_mib(1)).context("--log-limit")?;
         ensure!(
-            log_limit >= LEAST_OUTPUT,
-            "--log-limit {log_limit} is too small; the minimum is {LEAST_OUTPUT}"
+            log_limit >= MIN_OUTPUT,
+            "--log-limit {log_limit} is too small; the minimum is {MIN_OUTPUT}"
         );
         let age =
             Millis::parse(&self.keep_output, Millis::from_hours(24)).context("--keep-output")?;
@@ -207,7 +207,7 @@ impl WorkerArgs {
                 .map(|text| parse_label(text))
                 .collect::<anyhow::Result<_>>()?,
             topology: self.topology.as_deref().map(read_topology).transpose()?,
-            leaves_at: self.lifetime.as_deref().map(end_of_life).transpose()?,
+            leaves_at: self.lifetime.as_deref().map(parse_lifetime).transpose()?,
             notice: Millis::parse(&self.notice, Millis::from_secs(1)).context("--notice")?,
             notice_file: self.notice_file,
             ephemeral: self.ephemeral,
@@ -216,8 +216,8 @@ impl WorkerArgs {
             limits: self.limits,
             run_as: RunAs::parse(self.run_as.as_deref()).context("--run-as")?,
             hooks: Hooks {
-                prolog: self.prolog.map(program).transpose().context("--prolog")?,
-                epilog: self.epilog.map(program).transpose().context("--epilog")?,
+                prolog: self.prolog.map(hook_path).transpose().context("--prolog")?,
+                epilog: self.epilog.map(hook_path).transpose().context("--epilog")?,
                 patience: Millis::parse(&self.hook_timeout, Millis::from_secs(1))
                     .context("--hook-timeout")?,
             },
@@ -228,7 +228,7 @@ impl WorkerArgs {
 }
 
 /// Returns the absolute path of a hook program, because hooks run in a different working directory.
-fn program(path: PathBuf) -> anyhow::Result<String> {
+fn hook_path(path: PathBuf) -> anyhow::Result<String> {
     let found = path.canonicalize().with_context(|| path.display().to_string())?;
     ensure!(found.is_file(), "{} is not a file", found.display());
     found.into_os_string().into_string().map_err(|path| anyhow!("{path:?} is not UTF-8"))
@@ -240,7 +240,7 @@ fn read_topology(path: &Path) -> anyhow::Result<Topology> {
     Topology::from_nvidia_smi(&text).with_context(|| format!("--topology {}", path.display()))
 }
 
-fn end_of_life(text: &str) -> anyhow::Result<Timestamp> {
+fn parse_lifetime(text: &str) -> anyhow::Result<Timestamp> {
     let length = Millis::parse(text, Millis::from_secs(60)).context("--lifetime")?;
     Ok(clock::wall_clock() + length)
 }
@@ -262,18 +262,18 @@ fn parse_label(text: &str) -> anyhow::Result<(String, String)> {
         text.split_once('=').with_context(|| format!("--label {text} is not KEY=VALUE"))?;
     check_name("--label", key)?;
     ensure!(
-        value.len() <= LONGEST_NAME,
-        "--label {key}: the value is longer than {LONGEST_NAME} bytes"
+        value.len() <= MAX_NAME_BYTES,
+        "--label {key}: the value is longer than {MAX_NAME_BYTES} bytes"
     );
     Ok((key.to_owned(), value.to_owned()))
 }
 
 fn check_name(flag: &str, name: &str) -> anyhow::Result<()> {
-    let fits = (1..=LONGEST_NAME).contains(&name.len());
+    let fits = (1..=MAX_NAME_BYTES).contains(&name.len());
     let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
     ensure!(
         fits && plain,
-        "{flag} {name:?} is not a valid name: use 1 to {LONGEST_NAME} letters, digits, '-', '_' or '.'"
+        "{flag} {name:?} is not a valid name: use 1 to {MAX_NAME_BYTES} letters, digits, '-', '_' or '.'"
     );
     Ok(())
 }

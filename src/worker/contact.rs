@@ -62,13 +62,13 @@ pub fn last_contact(dir: &DataDir, boot_id: &str) -> Option<BootTime> {
     let file = File::open(dir.root().join(FILE)).ok()?;
     let mut bytes = vec![0; TIME_LENGTH + boot_id.len()];
     file.read_exact_at(&mut bytes, 0).ok()?;
-    let time = settled_time(&file).ok()?;
+    let time = read_stable_time(&file).ok()?;
     let plausible = 0 < time.0 && time <= BootTime::now();
     (plausible && &bytes[TIME_LENGTH..] == boot_id.as_bytes()).then_some(time)
 }
 
 /// Reads the time until two reads agree, because a concurrent write can tear a read.
-fn settled_time(file: &File) -> io::Result<BootTime> {
+fn read_stable_time(file: &File) -> io::Result<BootTime> {
     let read = || {
         let mut bytes = [0; TIME_LENGTH];
         file.read_exact_at(&mut bytes, 0)?;
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_contact_that_lies_ahead_is_none() {
+    fn a_contact_time_in_the_future_is_ignored() {
         let root = TempDir::new().unwrap();
         let dir = DataDir::create(root.path()).unwrap();
         let mut contact = Contact::open(&dir, "boot-1").unwrap();

@@ -22,9 +22,9 @@ use crate::rpc::{
 pub struct Credential {
     worker: Uuid,
     /// The configured cluster secret or join token.
-    given: Option<String>,
+    configured: Option<String>,
     own: Option<String>,
-    ways: Connector,
+    connector: Connector,
 }
 
 const FILE: &str = "token";
@@ -35,10 +35,10 @@ impl Credential {
     pub fn load(
         dir: &Path,
         worker: Uuid,
-        given: Option<String>,
-        ways: Connector,
+        configured: Option<String>,
+        connector: Connector,
     ) -> anyhow::Result<Credential> {
-        let joins = given.as_deref().is_some_and(|given| TokenName::of(given).is_some());
+        let has_join_token = configured.as_deref().is_some_and(|configured| TokenName::of(configured).is_some());
         let path = dir.join(FILE);
         let own = match fs::read_to_string(&path) {
             Ok(text) => Some(text.trim().to_owned()).filter(|text| !text.is_empty()),
@@ -48,15 +48,15 @@ impl Credential {
             }
         };
         let own = match own {
-            None if joins => {
+            None if has_join_token => {
                 let own = TokenName::of_worker(worker).token(rand::random());
                 write(&path, &own).with_context(|| format!("cannot write {}", path.display()))?;
                 Some(own)
             }
             // A configured cluster secret takes precedence over a saved per-worker token.
-            own => own.filter(|_| joins || given.is_none()),
+            own => own.filter(|_| has_join_token || configured.is_none()),
         };
-        Ok(Credential { worker, given, own, ways })
+        Ok(Credential { worker, configured, own, connector })
     }
 
     /// Opens a session at `address`. If the controller rejects the per-worker token, registers that token using the join token.
@@ -64,11 +64,11 @@ impl Credential {
     /// # Errors
     /// `Denied` if both tokens are rejected; `Unavailable` if the controller cannot be reached.
     pub async fn open(&self, address: &str) -> Result<(HubClient, Session), ApiError> {
-        let shown = self.own.as_ref().or(self.given.as_ref());
-        let hub = HubClient::dial_by(&self.ways, address, shown.map(String::as_str)).await?;
-        let session = match (hub.session().await, &self.own, &self.given) {
-            (Err(denied), Some(own), Some(invitation)) if denied.kind == api::ErrorKind::Denied => {
-                hub.enrol(invitation, self.worker, own).await?;
+        let token = self.own.as_ref().or(self.configured.as_ref());
+        let hub = HubClient::dial_by(&self.connector, address, token.map(String::as_str)).await?;
+        let session = match (hub.session().await, &self.own, &self.configured) {
+            (Err(denied), Some(own), Some(join_token)) if denied.kind == api::ErrorKind::Denied => {
+                hub.enrol(join_token, self.worker, own).await?;
                 hub.session().await?
             }
             (opened, _, _) => opened?,
@@ -78,12 +78,12 @@ impl Credential {
 }
 
 fn write(path: &Path, own: &str) -> std::io::Result<()> {
-    let draft = path.with_extension("new");
+    let temp = path.with_extension("new");
     let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&draft)?;
+        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp)?;
     file.write_all(own.as_bytes())?;
     file.sync_all()?;
-    fs::rename(&draft, path)
+    fs::rename(&temp, path)
 }
 
 /// Omits the tokens, to keep them out of logs.
@@ -100,11 +100,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_that_joins_by_a_token_has_one_of_its_own_from_then_on() {
+    fn a_join_token_creates_a_persistent_worker_token() {
         let dir = tempfile::tempdir().unwrap();
         let worker = Uuid::from_u128(7);
-        let load = |given: Option<&str>| {
-            Credential::load(dir.path(), worker, given.map(str::to_owned), Connector::Tcp).unwrap().own
+        let load = |configured: Option<&str>| {
+            Credential::load(dir.path(), worker, configured.map(str::to_owned), Connector::Tcp).unwrap().own
         };
         assert_eq!(load(None), None);
         assert_eq!(load(Some("open sesame")), None, "the cluster secret needs no per-worker token");

@@ -35,7 +35,7 @@ pub struct Identity {
 
 /// An identity conflict that an operator must resolve. Restarting the worker does not help.
 #[derive(Debug, thiserror::Error)]
-pub enum Unclear {
+pub enum IdentityConflict {
     #[error(
         "{} was copied from another data directory, and workers cannot share an identity: start a new worker with an empty directory. \
          If the directory was moved and nothing runs at the old location, set `home` to null in that file",
@@ -100,7 +100,7 @@ impl Identity {
             home: None,
         });
         if identity.home.is_some_and(|it| it != home) {
-            return Err(Unclear::Copied(path).into());
+            return Err(IdentityConflict::Copied(path).into());
         }
         identity.home = Some(home);
         if identity.boot_id != boot_id {
@@ -121,7 +121,7 @@ impl Identity {
     /// # Errors
     /// The file cannot be written.
     pub fn save(&self, dir: &Path) -> anyhow::Result<()> {
-        let (draft, path) = (dir.join(SPARE), dir.join(FILE));
+        let (temp, path) = (dir.join(SPARE), dir.join(FILE));
         let write = || {
             let mut text = serde_json::to_vec_pretty(self)?;
             text.resize(text.len().max(SIZE), b' ');
@@ -130,8 +130,8 @@ impl Identity {
             file.set_len(text.len() as u64)?;
             file.sync_all()?;
             // Some file systems do not support `RENAME_EXCHANGE`.
-            if renameat_with(CWD, &draft, CWD, &path, RenameFlags::EXCHANGE).is_err() {
-                fs::rename(&draft, &path)?;
+            if renameat_with(CWD, &temp, CWD, &path, RenameFlags::EXCHANGE).is_err() {
+                fs::rename(&temp, &path)?;
             }
             fs::File::open(dir)?.sync_all()
         };
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_is_not_taken_for_the_original() {
+    fn a_copied_identity_is_rejected() {
         let root = tempfile::tempdir().unwrap();
         let (original, copy) = (root.path().join("original"), root.path().join("copy"));
         fs::create_dir(&original).unwrap();
@@ -171,8 +171,8 @@ mod tests {
         // A file from an earlier version has no `home`, and adopts the current directory.
         let written = Identity { home: None, ..identity.clone() };
         fs::write(copy.join(FILE), serde_json::to_vec(&written).unwrap()).unwrap();
-        let settled = Identity::load(&copy, "boot").unwrap();
-        assert_ne!(settled.home, identity.home);
-        assert_eq!(settled.uuid, identity.uuid);
+        let adopted = Identity::load(&copy, "boot").unwrap();
+        assert_ne!(adopted.home, identity.home);
+        assert_eq!(adopted.uuid, identity.uuid);
     }
 }

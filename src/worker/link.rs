@@ -31,34 +31,34 @@ pub struct Joined {
 }
 
 /// The reason why a registration failed.
-pub enum Refusal {
+pub enum SessionEnd {
     /// The controller is not the leader. Contains the leader's address, if known.
-    Elsewhere(Option<String>),
+    Redirect(Option<String>),
     Refused {
         reason: String,
         retry: bool,
     },
-    Broken(String),
+    Failed(String),
 }
 
 /// Chooses the next controller to connect to, and the delay before connecting.
 #[derive(Clone, Debug)]
-pub struct Way {
+pub struct ControllerPicker {
     /// The addresses given with `--join`.
-    named: Vec<String>,
-    turn: usize,
+    seeds: Vec<String>,
+    index: usize,
     /// The leader's address from the last redirect.
     leader: Option<String>,
     failures: u32,
 }
 
 /// Timeout of the handshake, which includes committing the worker's registration.
-const WELCOME_DEADLINE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a worker waits for DNS before it tries another controller. A later attempt uses the result of the lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(100);
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
+const MIN_BACKOFF: Duration = Duration::from_millis(10);
 /// Maximum reconnect delay. Well below the full lease that a new leader waits for its workers.
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 impl Link {
     pub fn new(
@@ -71,24 +71,24 @@ impl Link {
         Link { address, members, credential, own_address, hello }
     }
 
-    pub async fn dial(self) -> Result<(Joined, Welcome), Refusal> {
+    pub async fn dial(self) -> Result<(Joined, Welcome), SessionEnd> {
         let address = self.address.clone();
-        match tokio::time::timeout(WELCOME_DEADLINE, self.join()).await {
+        match tokio::time::timeout(HANDSHAKE_TIMEOUT, self.join()).await {
             Ok(joined) => joined,
-            Err(_) => Err(Refusal::Broken(format!("registration with {address} timed out"))),
+            Err(_) => Err(SessionEnd::Failed(format!("registration with {address} timed out"))),
         }
     }
 
-    async fn join(mut self) -> Result<(Joined, Welcome), Refusal> {
-        let broken = |error: &dyn std::fmt::Display| Refusal::Broken(error.to_string());
+    async fn join(mut self) -> Result<(Joined, Welcome), SessionEnd> {
+        let failed = |error: &dyn std::fmt::Display| SessionEnd::Failed(error.to_string());
         if dns::resolve(&self.address, LOOKUP_TIMEOUT).await == Err(LookupError::Pending) {
-            return Err(Refusal::Broken(format!(
+            return Err(SessionEnd::Failed(format!(
                 "the DNS lookup of {} is still pending",
                 self.address
             )));
         }
         let opened = self.credential.open(&self.address).await;
-        let (hub, mut stream) = opened.map_err(|error| broken(&error))?;
+        let (hub, mut stream) = opened.map_err(|error| failed(&error))?;
         let own_address = match self.own_address {
             Some(address) => address,
             None => {
@@ -104,26 +104,26 @@ impl Link {
             Some(Ok(ControllerMessage::Welcome(welcome))) => {
                 Ok((Joined { stream, hub, own_address }, welcome))
             }
-            Some(Ok(ControllerMessage::Redirect { leader })) => Err(Refusal::Elsewhere(leader)),
+            Some(Ok(ControllerMessage::Redirect { leader })) => Err(SessionEnd::Redirect(leader)),
             Some(Ok(ControllerMessage::Refused { reason, retry })) => {
-                Err(Refusal::Refused { reason, retry })
+                Err(SessionEnd::Refused { reason, retry })
             }
             Some(Ok(ControllerMessage::Orders { .. } | ControllerMessage::OpenLog { .. })) => {
-                Err(Refusal::Broken(format!(
+                Err(SessionEnd::Failed(format!(
                     "{} sent a request before accepting the registration",
                     self.address
                 )))
             }
-            Some(Err(error)) => Err(broken(&error)),
-            None => Err(Refusal::Broken(format!("{} closed the session", self.address))),
+            Some(Err(error)) => Err(failed(&error)),
+            None => Err(SessionEnd::Failed(format!("{} closed the session", self.address))),
         }
     }
 }
 
-impl Way {
-    pub fn new(named: Vec<String>) -> Self {
-        let turn = rand::rng().random_range(0..named.len().max(1));
-        Way { named, turn, leader: None, failures: 0 }
+impl ControllerPicker {
+    pub fn new(seeds: Vec<String>) -> Self {
+        let index = rand::rng().random_range(0..seeds.len().max(1));
+        ControllerPicker { seeds, index, leader: None, failures: 0 }
     }
 
     /// Returns the leader's address if known; otherwise rotates through the `--join` addresses and `members`. Skips names whose
@@ -140,20 +140,20 @@ impl Way {
         if let Some(leader) = self.leader.take() {
             return leader;
         }
-        let others = members.iter().filter(|member| !self.named.contains(member));
-        let all: Vec<&String> = self.named.iter().chain(others).collect();
-        let step = (1..=all.len()).find(|step| is_answered(all[(self.turn + step) % all.len()]));
-        self.turn = (self.turn + step.unwrap_or(1)) % all.len();
-        all[self.turn].clone()
+        let others = members.iter().filter(|member| !self.seeds.contains(member));
+        let all: Vec<&String> = self.seeds.iter().chain(others).collect();
+        let step = (1..=all.len()).find(|step| is_answered(all[(self.index + step) % all.len()]));
+        self.index = (self.index + step.unwrap_or(1)) % all.len();
+        all[self.index].clone()
     }
 
     /// Resets the backoff after a successful registration.
-    pub fn arrived(&mut self) {
+    pub fn connected(&mut self) {
         self.failures = 0;
     }
 
     /// Records a redirect. `leader` is `None` if the controller knows no leader.
-    pub fn follow(&mut self, leader: Option<String>) {
+    pub fn redirect(&mut self, leader: Option<String>) {
         self.failures = self.failures.saturating_add(1);
         self.leader = leader;
     }
@@ -163,12 +163,12 @@ impl Way {
     }
 
     /// Returns the delay before the next connection: exponential backoff with jitter.
-    pub fn pause(&self) -> Duration {
+    pub fn backoff(&self) -> Duration {
         if self.failures <= 1 && self.leader.is_some() {
             return Duration::ZERO;
         }
-        let longest = (FIRST_PAUSE * 2u32.pow(self.failures.min(8))).min(LONGEST_PAUSE);
-        longest.mul_f64(rand::rng().random_range(0.5..1.0))
+        let max = (MIN_BACKOFF * 2u32.pow(self.failures.min(8))).min(MAX_BACKOFF);
+        max.mul_f64(rand::rng().random_range(0.5..1.0))
     }
 }
 
@@ -177,20 +177,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_took_over_is_asked_as_well() {
+    fn rotates_through_seeds_and_current_members() {
         let name = |name: &str| name.to_owned();
-        let mut way = Way::new(vec![name("a"), name("b")]);
-        let mut asked = |members: &[String]| {
+        let mut picker = ControllerPicker::new(vec![name("a"), name("b")]);
+        let mut tried = |members: &[String]| {
             let mut round: Vec<String> = (0..12)
-                .map(|_| way.next_preferring(members, |name| name != "unanswered"))
+                .map(|_| picker.next_preferring(members, |name| name != "unanswered"))
                 .collect();
             round.sort();
             round.dedup();
             round
         };
-        assert_eq!(asked(&[]), ["a", "b"]);
-        assert_eq!(asked(&[name("b"), name("c"), name("d")]), ["a", "b", "c", "d"]);
-        assert_eq!(asked(&[name("d"), name("e")]), ["a", "b", "d", "e"], "c was removed");
-        assert_eq!(asked(&[name("unanswered"), name("d")]), ["a", "b", "d"]);
+        assert_eq!(tried(&[]), ["a", "b"]);
+        assert_eq!(tried(&[name("b"), name("c"), name("d")]), ["a", "b", "c", "d"]);
+        assert_eq!(tried(&[name("d"), name("e")]), ["a", "b", "d", "e"], "c was removed");
+        assert_eq!(tried(&[name("unanswered"), name("d")]), ["a", "b", "d"]);
     }
 }

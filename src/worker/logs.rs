@@ -19,11 +19,11 @@ use crate::worker::{
     },
 };
 
-const CHUNK: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// Interval at which a followed output file is polled.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of bytes searched for the last lines of an output.
-const FARTHEST_TAIL: u64 = 4 << 20;
+const MAX_TAIL_BYTES: u64 = 4 << 20;
 
 /// Uploads the requested output in a separate task, so that a slow reader does not block the agent.
 pub fn send(dir: DataDir, hub: HubClient, stream: u64, request: LogRequest) {
@@ -59,10 +59,10 @@ fn chunks(
             Progress::Done => return Ok(None),
         };
         loop {
-            let looked = position.clone();
-            let (chunk, times, over) = blocking(move || looked.look()).await??;
-            if chunk.bytes.is_empty() && !over && !is_first {
-                tokio::time::sleep(LOOK_EVERY).await;
+            let reader = position.clone();
+            let (chunk, times, is_last) = blocking(move || reader.read()).await??;
+            if chunk.bytes.is_empty() && !is_last && !is_first {
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
             position.offset = chunk.offset + chunk.bytes.len() as u64;
@@ -73,7 +73,7 @@ fn chunks(
                 bytes: chunk.bytes,
                 times,
             };
-            let next = if over { Progress::Done } else { Progress::At(position) };
+            let next = if is_last { Progress::Done } else { Progress::At(position) };
             return Ok(Some((sent, next)));
         }
     })
@@ -82,10 +82,10 @@ fn chunks(
 impl Position {
     /// Returns the next chunk, its timestamps, and whether it is the last chunk. The attempt can be archived at any time, so each
     /// call looks up its directory, and reads again if the directory moved during the read.
-    fn look(&self) -> Result<(Chunk, Vec<Printed>, bool), ApiError> {
+    fn read(&self) -> Result<(Chunk, Vec<Printed>, bool), ApiError> {
         loop {
-            let dir = self.dir.find(self.attempt).ok_or_else(|| gone(self.attempt.task))?;
-            let chunk = output::read_with_head(&dir, self.rank, self.offset, CHUNK)
+            let dir = self.dir.find(self.attempt).ok_or_else(|| not_found(self.attempt.task))?;
+            let chunk = output::read_with_head(&dir, self.rank, self.offset, CHUNK_BYTES)
                 .map_err(|error| internal(&error))?;
             let end = chunk.offset + chunk.bytes.len() as u64;
             let times = match self.times {
@@ -100,9 +100,9 @@ impl Position {
             }
             let at_end = end >= chunk.end;
             // An attempt whose shim died can be archived without an exit record.
-            let settled = dir.path().starts_with(self.dir.finished());
-            let over = chunk.complete || (at_end && (settled || !self.follow));
-            return Ok((chunk, times, over));
+            let archived = dir.path().starts_with(self.dir.finished());
+            let is_last = chunk.complete || (at_end && (archived || !self.follow));
+            return Ok((chunk, times, is_last));
         }
     }
 }
@@ -127,21 +127,21 @@ impl Start {
         };
         let attempt = number.map(|number| AttemptId { task, number });
         let found = attempt.and_then(|attempt| Some((attempt, self.dir.find(attempt)?)));
-        let Some((attempt, dir)) = found.filter(|(_, dir)| self.is_part_of(dir)) else {
-            return Err(gone(task));
+        let Some((attempt, dir)) = found.filter(|(_, dir)| self.has_requested_part(dir)) else {
+            return Err(not_found(task));
         };
         let LogRequest { rank, from, tail, follow, times, .. } = self.request;
         // Ranks started by an external launcher share one output file.
         let rank = rank.filter(|_| !dir.output().exists());
         let offset = match (from, tail) {
-            (0, Some(lines)) => last(&dir, rank, lines).map_err(|error| internal(&error))?,
+            (0, Some(lines)) => tail_offset(&dir, rank, lines).map_err(|error| internal(&error))?,
             (from, _) => from,
         };
         Ok(Position { dir: self.dir, attempt, rank, offset, follow, times })
     }
 
     /// Whether this worker ran the requested node or rank. For an earlier attempt, the controllers query all workers.
-    fn is_part_of(&self, dir: &AttemptDir) -> bool {
+    fn has_requested_part(&self, dir: &AttemptDir) -> bool {
         let portion = dir.prepared().ok().and_then(|prepared| prepared.launch.portion);
         portion.is_none_or(|portion| portion.has(self.request.node, self.request.rank))
     }
@@ -150,8 +150,8 @@ impl Start {
 /// Returns the highest attempt number of `task` on this worker.
 fn latest(dir: &DataDir, task: TaskId) -> io::Result<Option<u32>> {
     let mut latest = None;
-    for place in [dir.attempts(), dir.finished()] {
-        for entry in std::fs::read_dir(place)? {
+    for parent in [dir.attempts(), dir.finished()] {
+        for entry in std::fs::read_dir(parent)? {
             let name = entry?.file_name();
             let attempt = name.to_str().and_then(|name| name.parse::<AttemptId>().ok());
             if let Some(attempt) = attempt.filter(|attempt| attempt.task == task) {
@@ -163,13 +163,13 @@ fn latest(dir: &DataDir, task: TaskId) -> io::Result<Option<u32>> {
 }
 
 /// Returns the offset at which the last `lines` lines begin.
-fn last(dir: &AttemptDir, rank: Option<u32>, lines: u64) -> io::Result<u64> {
+fn tail_offset(dir: &AttemptDir, rank: Option<u32>, lines: u64) -> io::Result<u64> {
     let end = output::read_of(dir, rank, u64::MAX, 0)?.end;
-    let from = end.saturating_sub(FARTHEST_TAIL);
+    let from = end.saturating_sub(MAX_TAIL_BYTES);
     let mut bytes = Vec::new();
     let mut offset = from;
     loop {
-        let chunk = output::read_of(dir, rank, offset, CHUNK)?;
+        let chunk = output::read_of(dir, rank, offset, CHUNK_BYTES)?;
         if chunk.bytes.is_empty() || offset >= end {
             break;
         }
@@ -193,7 +193,7 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(|error| internal(&error))
 }
 
-fn gone(task: TaskId) -> ApiError {
+fn not_found(task: TaskId) -> ApiError {
     ApiError::new(
         ErrorKind::NotFound,
         format!("this worker has no output of task {task}; the output may have expired"),
@@ -223,9 +223,9 @@ mod tests {
         text: &str,
     ) -> (DataDir, BoxStream<'static, Result<LogChunk, ApiError>>) {
         let dir = DataDir::create(root.path()).unwrap();
-        let living = dir.attempt(ATTEMPT);
-        fs::create_dir(living.path()).unwrap();
-        fs::write(living.output(), text).unwrap();
+        let active = dir.attempt(ATTEMPT);
+        fs::create_dir(active.path()).unwrap();
+        fs::write(active.output(), text).unwrap();
         let request = LogRequest {
             task: TASK,
             attempt: None,
@@ -241,7 +241,7 @@ mod tests {
 
     /// Without a first chunk, the client would assume that the worker is not responding.
     #[tokio::test]
-    async fn one_that_prints_nothing_yet_has_an_output() {
+    async fn an_empty_output_yields_a_first_chunk() {
         let root = TempDir::new().unwrap();
         let (_, mut chunks) = follow(&root, "");
         let first = tokio::time::timeout(Duration::from_secs(10), chunks.next()).await;
@@ -250,13 +250,13 @@ mod tests {
 
     /// A follower must get the output written just before archiving, and then the end of the stream.
     #[tokio::test]
-    async fn a_reader_outlives_the_move_of_what_it_reads() {
+    async fn following_continues_after_archiving() {
         let root = TempDir::new().unwrap();
         let (dir, mut chunks) = follow(&root, "one");
-        let living = dir.attempt(ATTEMPT);
+        let active = dir.attempt(ATTEMPT);
         assert_eq!(chunks.next().await.unwrap().unwrap().bytes, b"one");
 
-        fs::write(living.output(), "one, two").unwrap();
+        fs::write(active.output(), "one, two").unwrap();
         dir.settle(ATTEMPT).unwrap();
         assert_eq!(chunks.next().await.unwrap().unwrap().bytes, b", two");
         let end = tokio::time::timeout(Duration::from_secs(10), chunks.next()).await;

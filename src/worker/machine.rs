@@ -19,7 +19,7 @@ pub fn host_name() -> String {
 }
 
 /// Timeout of the DNS lookup of a controller.
-const LOOK_UP: Duration = Duration::from_millis(500);
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the address to advertise: this machine's source address on the route to `controllers`. Returns a loopback address only
 /// if no controller is reached through another interface.
@@ -42,7 +42,7 @@ pub async fn address_towards(controllers: &[&str]) -> IpAddr {
 
 /// Returns the source address of the kernel's route to `address`. Sends no packet to that address.
 async fn source_towards(address: &str) -> io::Result<IpAddr> {
-    let addresses = dns::resolve(address, LOOK_UP).await.map_err(io::Error::other)?;
+    let addresses = dns::resolve(address, LOOKUP_TIMEOUT).await.map_err(io::Error::other)?;
     let target = *addresses.first().ok_or(io::ErrorKind::NotFound)?;
     let any: IpAddr = match target {
         std::net::SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -56,20 +56,20 @@ async fn source_towards(address: &str) -> io::Result<IpAddr> {
 /// Returns the source address of this machine's default route, or `None` if there is no such route.
 pub fn outer_address() -> Option<IpAddr> {
     // An address reserved for documentation. No packet is sent to it.
-    const FAR_AWAY: (Ipv4Addr, u16) = (Ipv4Addr::new(192, 0, 2, 1), 9);
+    const TEST_NET: (Ipv4Addr, u16) = (Ipv4Addr::new(192, 0, 2, 1), 9);
     let socket = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-    socket.connect(FAR_AWAY).ok()?;
+    socket.connect(TEST_NET).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
 /// The name of the network interface that has `address`.
 pub fn interface_with(address: IpAddr) -> Option<String> {
-    let is_it = |storage: &SockaddrStorage| match address {
+    let matches = |storage: &SockaddrStorage| match address {
         IpAddr::V4(address) => storage.as_sockaddr_in().is_some_and(|it| it.ip() == address),
         IpAddr::V6(address) => storage.as_sockaddr_in6().is_some_and(|it| it.ip() == address),
     };
     let mut interfaces = getifaddrs().ok()?;
-    let found = interfaces.find(|interface| interface.address.as_ref().is_some_and(is_it));
+    let found = interfaces.find(|interface| interface.address.as_ref().is_some_and(matches));
     found.map(|interface| interface.interface_name)
 }
 

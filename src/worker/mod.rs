@@ -23,7 +23,7 @@ mod machine;
 pub mod process;
 pub mod shim;
 mod stop_all;
-mod strays;
+mod orphans;
 pub mod supervisor;
 mod sweep;
 pub mod symptom;
@@ -52,6 +52,6 @@ pub fn run_if_asked() {
 pub async fn act(action: WorkerAction) -> anyhow::Result<()> {
     match action {
         WorkerAction::StopAll { data_dir } => stop_all::stop_all(&data_dir).await,
-        WorkerAction::Sweep { data_dir, dry_run } => sweep::act(&data_dir, dry_run).await,
+        WorkerAction::Sweep { data_dir, dry_run } => sweep::run(&data_dir, dry_run).await,
     }
 }

@@ -94,12 +94,12 @@ impl Process {
 
     fn has_in_masks(self, signal: Signal, masks: &[&str]) -> bool {
         let status = fs::read_to_string(self.proc_dir().join("status")).unwrap_or_default();
-        let has_it = |kind: &str| {
+        let is_set = |kind: &str| {
             let mask = status.lines().find_map(|line| line.strip_prefix(kind)).map(str::trim);
             let mask = mask.and_then(|mask| u64::from_str_radix(mask, 16).ok());
             mask.is_some_and(|mask| (mask >> (signal.as_raw() - 1)) & 1 == 1)
         };
-        masks.iter().copied().any(has_it)
+        masks.iter().copied().any(is_set)
     }
 
     /// Returns `/proc/<pid>`, which describes a different process if the pid has been reused.
@@ -152,12 +152,12 @@ impl Stat {
 pub fn descendants(
     all: &[Stat],
     roots: &[Process],
-    is_there: impl Fn(Process) -> bool,
+    exists: impl Fn(Process) -> bool,
 ) -> Vec<Process> {
     let mut found = Vec::new();
     let mut parents = roots.to_vec();
     while let Some(parent) = parents.pop() {
-        if !is_there(parent) {
+        if !exists(parent) {
             continue;
         }
         let is_child =

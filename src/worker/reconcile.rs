@@ -41,32 +41,32 @@ pub struct Capacity {
 
 /// Returns the actions that bring the local attempts in line with the assignments.
 pub fn reconcile(
-    orders: &[Assignment],
+    assignments: &[Assignment],
     local: &BTreeMap<AttemptId, Local>,
     capacity: Capacity,
 ) -> Vec<Action> {
-    let ordered: BTreeSet<AttemptId> = orders.iter().map(|order| order.attempt).collect();
+    let assigned: BTreeSet<AttemptId> = assignments.iter().map(|order| order.attempt).collect();
     let mut actions: Vec<Action> = local
         .iter()
-        .filter(|(attempt, _)| !ordered.contains(attempt))
+        .filter(|(attempt, _)| !assigned.contains(attempt))
         .filter_map(|(attempt, local)| match local {
             Local::Live { stopping: true, .. } => None,
             Local::Live { .. } => Some(Action::Stop(*attempt, StopCause::NotOurs)),
             Local::Ended => Some(Action::Forget(*attempt)),
         })
         .collect();
-    let mut room = Room::left_by(local, &ordered, capacity);
-    for order in orders {
-        actions.extend(action_for(order, local.get(&order.attempt), &mut room));
+    let mut free = FreeCapacity::new(local, &assigned, capacity);
+    for order in assignments {
+        actions.extend(action_for(order, local.get(&order.attempt), &mut free));
     }
     actions
 }
 
-fn action_for(order: &Assignment, local: Option<&Local>, room: &mut Room) -> Option<Action> {
+fn action_for(order: &Assignment, local: Option<&Local>, free: &mut FreeCapacity) -> Option<Action> {
     match (local, order.stop) {
         (None, _) if order.begun => Some(Action::Account(order.attempt)),
         (None, Some(reason)) => Some(Action::Decline(order.attempt, reason)),
-        (None, None) if room.take(order) => Some(Action::Start(order.attempt)),
+        (None, None) if free.reserve(order) => Some(Action::Start(order.attempt)),
         (Some(Local::Live { stopping: false, .. }), Some(reason)) => {
             Some(Action::Stop(order.attempt, StopCause::Ordered(reason)))
         }
@@ -75,44 +75,44 @@ fn action_for(order: &Assignment, local: Option<&Local>, room: &mut Room) -> Opt
 }
 
 /// The capacity that live attempts do not use.
-struct Room {
+struct FreeCapacity {
     cpus: MilliCpus,
     memory: Bytes,
     /// Prefetched attempts start in order: set once one does not fit, so that no later one starts.
-    closed: bool,
+    blocked: bool,
     /// An unassigned attempt is still running. The controllers no longer count it, but its GPUs are not free.
     leftovers: bool,
 }
 
-impl Room {
-    fn left_by(
+impl FreeCapacity {
+    fn new(
         local: &BTreeMap<AttemptId, Local>,
-        ordered: &BTreeSet<AttemptId>,
+        assigned: &BTreeSet<AttemptId>,
         capacity: Capacity,
-    ) -> Room {
+    ) -> FreeCapacity {
         let Capacity { cpus, memory } = capacity;
-        let mut room = Room { cpus, memory, closed: false, leftovers: false };
+        let mut free = FreeCapacity { cpus, memory, blocked: false, leftovers: false };
         for (attempt, local) in local {
             if let Local::Live { cpus, memory, .. } = local {
-                room.cpus = room.cpus - *cpus;
-                room.memory = room.memory - *memory;
-                room.leftovers |= !ordered.contains(attempt);
+                free.cpus = free.cpus - *cpus;
+                free.memory = free.memory - *memory;
+                free.leftovers |= !assigned.contains(attempt);
             }
         }
-        room
+        free
     }
 
     /// Reserves capacity for an assignment, and returns whether it can start now. The controllers have already checked capacity
     /// for assignments that are not prefetched, so those wait only for unassigned attempts to exit.
-    fn take(&mut self, order: &Assignment) -> bool {
+    fn reserve(&mut self, order: &Assignment) -> bool {
         let slice = &order.slice;
         let fits = slice.cpus <= self.cpus && slice.memory <= self.memory;
         let starts = match (order.prefetched, self.leftovers) {
-            (true, _) => fits && !self.closed,
+            (true, _) => fits && !self.blocked,
             (false, true) => fits && slice.gpus.is_empty(),
             (false, false) => true,
         };
-        self.closed |= order.prefetched && !starts;
+        self.blocked |= order.prefetched && !starts;
         if starts || !order.prefetched {
             self.cpus = self.cpus - slice.cpus;
             self.memory = self.memory - slice.memory;

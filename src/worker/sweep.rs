@@ -17,80 +17,80 @@ use crate::{
     worker::{
         attempt_dir::{DataDir, Exit, Prepared},
         clock::wall_clock,
-        gpu::nvml::{self, Stranger},
+        gpu::nvml::{self, ForeignProcess},
         process::{Process, Stat},
-        strays::{self, NONCE, Proof},
+        orphans::{self, NONCE, Proof},
     },
 };
 
 /// The leftover processes of one finished attempt.
 #[derive(Debug)]
-struct Remains {
+struct Leftovers {
     attempt: AttemptId,
     prepared: Prepared,
     found: Vec<Process>,
 }
 
 /// An attempt is swept only this long after its exit, because the regular cleanup may still be running.
-const SETTLED_AFTER: Millis = Millis::from_secs(10);
+const SWEEP_DELAY: Millis = Millis::from_secs(10);
 
 /// Runs `drigs worker sweep`: lists leftover processes, and kills them unless `dry_run` is set.
 ///
 /// # Errors
 /// `data_dir` is not a worker's directory, or a process survives SIGKILL.
-pub async fn act(data_dir: &Path, dry_run: bool) -> anyhow::Result<()> {
+pub async fn run(data_dir: &Path, dry_run: bool) -> anyhow::Result<()> {
     DataDir::must_exist(data_dir)?;
-    let strangers = nvml::strangers(data_dir).await;
-    for Stranger { gpu, holder } in &strangers {
+    let foreign = nvml::foreign_processes(data_dir).await;
+    for ForeignProcess { gpu, holder } in &foreign {
         let memory = holder.memory.map_or("VRAM".into(), |it| Bytes(it).to_string());
-        let who = shown(holder.pid.cast_signed());
-        tell(format_args!("{who} uses {memory} of {gpu}, and belongs to no job on this worker"));
+        let process = describe(holder.pid.cast_signed());
+        print(format_args!("{process} uses {memory} of {gpu}, and belongs to no job on this worker"));
     }
     let dir = DataDir::at(data_dir);
-    let remains = tokio::task::spawn_blocking(move || find(&dir)).await?;
-    for it in &remains {
-        let left: Vec<String> = it.found.iter().map(|it| shown(it.pid)).collect();
+    let leftovers = tokio::task::spawn_blocking(move || find(&dir)).await?;
+    for it in &leftovers {
+        let left: Vec<String> = it.found.iter().map(|it| describe(it.pid)).collect();
         // The Python client parses " has left " and "(pid N)".
-        tell(format_args!("attempt {} finished but has left {}", it.attempt, left.join(", ")));
+        print(format_args!("attempt {} finished but has left {}", it.attempt, left.join(", ")));
     }
-    if remains.is_empty() && strangers.is_empty() {
-        tell(format_args!("no leftover job processes or foreign GPU processes found"));
+    if leftovers.is_empty() && foreign.is_empty() {
+        print(format_args!("no leftover job processes or foreign GPU processes found"));
     }
-    if dry_run || remains.is_empty() {
+    if dry_run || leftovers.is_empty() {
         return Ok(());
     }
-    let left = tokio::task::spawn_blocking(move || end(&remains)).await?;
+    let left = tokio::task::spawn_blocking(move || terminate(&leftovers)).await?;
     ensure!(
         left == 0,
         "{} survived SIGKILL, probably blocked in the kernel",
         counted(left, "process")
     );
-    tell(format_args!("killed all leftover processes"));
+    print(format_args!("killed all leftover processes"));
     Ok(())
 }
 
 /// Kills leftover processes on behalf of the agent. Blocks for up to about a minute per attempt.
 pub fn sweep(dir: &DataDir) {
-    let remains = find(dir);
-    for it in &remains {
+    let leftovers = find(dir);
+    for it in &leftovers {
         warn!(attempt = %it.attempt, processes = it.found.len(), "killing leftover processes of a finished attempt");
     }
-    end(&remains);
+    terminate(&leftovers);
 }
 
 /// Kills the leftover processes, and returns the number of survivors.
-fn end(remains: &[Remains]) -> usize {
-    let proofs = remains.iter().map(|it| Proof { prepared: Some(&it.prepared), known: &[] });
-    proofs.map(|proof| strays::end(proof).len()).sum()
+fn terminate(leftovers: &[Leftovers]) -> usize {
+    let proofs = leftovers.iter().map(|it| Proof { prepared: Some(&it.prepared), known: &[] });
+    proofs.map(|proof| orphans::terminate(proof).len()).sum()
 }
 
-fn find(dir: &DataDir) -> Vec<Remains> {
-    let mut all: Vec<Remains> = Vec::new();
+fn find(dir: &DataDir) -> Vec<Leftovers> {
+    let mut all: Vec<Leftovers> = Vec::new();
     for process in Stat::read_all().into_iter().map(|stat| stat.process) {
-        let Some((attempt, nonce)) = marks(process) else { continue };
+        let Some((attempt, nonce)) = attempt_marker(process) else { continue };
         match all.iter_mut().find(|it| it.attempt == attempt && it.prepared.launch.nonce == nonce) {
             Some(known) => known.found.push(process),
-            None => all.extend(record_of_ended(dir, attempt, &nonce).map(|prepared| Remains {
+            None => all.extend(record_of_ended(dir, attempt, &nonce).map(|prepared| Leftovers {
                 attempt,
                 prepared,
                 found: vec![process],
@@ -101,7 +101,7 @@ fn find(dir: &DataDir) -> Vec<Remains> {
 }
 
 /// Returns the attempt id and the nonce from the environment of `process`.
-fn marks(process: Process) -> Option<(AttemptId, String)> {
+fn attempt_marker(process: Process) -> Option<(AttemptId, String)> {
     let environment = fs::read(process.proc_dir().join("environ")).ok()?;
     let value = |name: &str| {
         let mut entries = environment.split(|byte| *byte == 0).map(OsStr::from_bytes);
@@ -116,16 +116,16 @@ fn record_of_ended(dir: &DataDir, attempt: AttemptId, nonce: &str) -> Option<Pre
     let attempt = dir.find(attempt)?;
     let exit = attempt.exit().filter(Exit::is_final)?;
     let prepared = attempt.prepared().ok()?;
-    let is_settled = wall_clock().since(exit.ended_at) > SETTLED_AFTER;
-    (is_settled && prepared.launch.nonce == nonce).then_some(prepared)
+    let is_due = wall_clock().since(exit.ended_at) > SWEEP_DELAY;
+    (is_due && prepared.launch.nonce == nonce).then_some(prepared)
 }
 
-fn shown(pid: i32) -> String {
+fn describe(pid: i32) -> String {
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     format!("{} (pid {pid})", name.trim_end())
 }
 
 /// Prints a line, ignoring a closed stdout.
-fn tell(line: fmt::Arguments<'_>) {
+fn print(line: fmt::Arguments<'_>) {
     let _ = writeln!(io::stdout(), "{line}");
 }

@@ -77,18 +77,18 @@ const PATTERNS: &[Pattern] = &[
 
 /// Lines with these substrings report errors that the program recovered from.
 const HARMLESS: [&str; 4] = ["WARNING", "Warning:", "not a failure", "retrying"];
-const LONGEST_LINE: usize = 300;
+const MAX_LINE_CHARS: usize = 300;
 
 /// Returns the most informative symptom in `output`, with the last line that shows it.
 pub fn find(output: &str) -> Option<Finding> {
     let lines =
         output.lines().map(str::trim).filter(|line| !HARMLESS.iter().any(|it| line.contains(it)));
-    let found = lines.filter_map(|line| Some((read(line)?, line)));
+    let found = lines.filter_map(|line| Some((classify(line)?, line)));
     let (symptom, line) = found.rev().min_by_key(|(symptom, _)| *symptom)?;
-    Some(Finding { symptom, line: line.chars().take(LONGEST_LINE).collect() })
+    Some(Finding { symptom, line: line.chars().take(MAX_LINE_CHARS).collect() })
 }
 
-fn read(line: &str) -> Option<Symptom> {
+fn classify(line: &str) -> Option<Symptom> {
     let matching = PATTERNS.iter().filter(|(_, pieces)| has_all(line, pieces));
     matching.map(|(symptom, _)| *symptom).min()
 }
@@ -96,12 +96,12 @@ fn read(line: &str) -> Option<Symptom> {
 fn has_all(line: &str, pieces: &[&str]) -> bool {
     let mut rest = line;
     pieces.iter().all(|piece| {
-        let place = match piece.strip_prefix('^') {
+        let offset = match piece.strip_prefix('^') {
             Some(piece) => rest.starts_with(piece).then_some(piece.len()),
-            None => rest.find(piece).map(|place| place + piece.len()),
+            None => rest.find(piece).map(|offset| offset + piece.len()),
         };
-        rest = &rest[place.unwrap_or(0)..];
-        place.is_some()
+        rest = &rest[offset.unwrap_or(0)..];
+        offset.is_some()
     })
 }
 
@@ -177,14 +177,14 @@ mod tests {
     ];
 
     #[test]
-    fn every_form_of_too_little_vram_is_known() {
-        let missed = VRAM.iter().filter(|line| read(line) != Some(Symptom::Vram));
+    fn recognizes_gpu_out_of_memory_errors() {
+        let missed = VRAM.iter().filter(|line| classify(line) != Some(Symptom::Vram));
         assert_eq!(missed.collect::<Vec<_>>(), Vec::<&&str>::new());
     }
 
     #[test]
-    fn report_53_55_56_what_only_sounds_like_it_is_told_apart() {
-        let told = |line: &&str| format!("{:?} {line:.50}\n", find(line).map(|it| it.symptom));
+    fn report_53_55_56_similar_errors_are_not_gpu_oom() {
+        let describe = |line: &&str| format!("{:?} {line:.50}\n", find(line).map(|it| it.symptom));
         expect![[r#"
             Some(MaybeVram) RuntimeError: CUDA error: CUBLAS_STATUS_NOT_INITIA
             Some(Memory) alloc_tensor_range: failed to allocate CPU buffer 
@@ -195,13 +195,13 @@ mod tests {
             Some(Memory) numpy.core._exceptions._ArrayMemoryError: Unable t
             Some(ContainerGpu) Failed to initialize NVML: Unknown Error
         "#]]
-        .assert_eq(&OTHERS.iter().map(told).collect::<String>());
+        .assert_eq(&OTHERS.iter().map(describe).collect::<String>());
         let wrong = NONE.iter().filter(|line| find(line).is_some());
         assert_eq!(wrong.collect::<Vec<_>>(), Vec::<&&str>::new());
     }
 
     #[test]
-    fn of_a_whole_output_the_line_counts_that_says_most() {
+    fn the_most_informative_line_wins() {
         let output = format!(
             "epoch 1\n{}\nTraceback (most recent call last):\n  File \"train.py\", line 7\n{}\n{}\n{}\nbye\n",
             VRAM[2], OTHERS[0], VRAM[0], OTHERS[4]

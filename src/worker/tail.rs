@@ -3,41 +3,41 @@
 use crate::model::{Bytes, Tail};
 
 /// Number of output bytes read to build the tail. Larger than the tail, because progress bars rewrite a line many times.
-pub const LOOKED_AT: u64 = 16 << 10;
-const CUT: &str = "…";
+pub const SCAN_BYTES: u64 = 16 << 10;
+const ELLIPSIS: &str = "…";
 
 /// Returns the tail of an output of `length` bytes that ends with `printed`, or `None` if the output is empty.
-pub fn of(printed: &[u8], length: Bytes, rank: Option<u32>) -> Option<Tail> {
+pub fn extract(printed: &[u8], length: Bytes, rank: Option<u32>) -> Option<Tail> {
     let tail = |text: String| (!text.is_empty()).then_some(Tail { text, of: length, rank });
     let is_whole = printed.len() as u64 == length.0 && printed.len() <= Tail::MAX_LEN;
     if let (true, Ok(text)) = (is_whole, str::from_utf8(printed)) {
         return tail(text.to_owned());
     }
     let text = String::from_utf8_lossy(printed);
-    let mut room = Tail::MAX_LEN;
+    let mut space = Tail::MAX_LEN;
     let mut lines = Vec::new();
-    for line in text.lines().rev().map(shown) {
+    for line in text.lines().rev().map(visible) {
         let length = line.len() + 1;
-        if length > room {
+        if length > space {
             // If even the last line is too long, keep its end.
-            lines.extend(lines.is_empty().then(|| end_of(line, room - 1)));
+            lines.extend(lines.is_empty().then(|| end_of(line, space - 1)));
             break;
         }
-        room -= length;
+        space -= length;
         lines.push(line.to_owned());
     }
     tail(lines.into_iter().rev().map(|line| line + "\n").collect())
 }
 
 /// Returns the part of `line` after the last carriage return.
-fn shown(line: &str) -> &str {
+fn visible(line: &str) -> &str {
     line.trim_end_matches('\r').rsplit('\r').next().unwrap_or_default()
 }
 
-fn end_of(line: &str, room: usize) -> String {
-    let from = line.len() + CUT.len() - room;
+fn end_of(line: &str, space: usize) -> String {
+    let from = line.len() + ELLIPSIS.len() - space;
     let (from, _) = line.char_indices().find(|(at, _)| *at >= from).unwrap_or_default();
-    format!("{CUT}{}", &line[from..])
+    format!("{ELLIPSIS}{}", &line[from..])
 }
 
 #[cfg(test)]
@@ -45,19 +45,19 @@ mod tests {
     use super::*;
 
     fn text(printed: &str, length: u64) -> Option<String> {
-        of(printed.as_bytes(), Bytes(length), None).map(|tail| tail.text)
+        extract(printed.as_bytes(), Bytes(length), None).map(|tail| tail.text)
     }
 
     #[test]
     fn a_short_output_is_kept_as_it_is() {
         let printed = "50%\r100%\nbye";
         assert_eq!(text(printed, 12).as_deref(), Some(printed));
-        assert!(of(printed.as_bytes(), Bytes(12), None).unwrap().is_whole());
+        assert!(extract(printed.as_bytes(), Bytes(12), None).unwrap().is_whole());
         assert_eq!(text("", 0), None);
     }
 
     #[test]
-    fn of_a_long_one_the_last_lines_are_kept_as_they_were_seen() {
+    fn a_long_output_keeps_its_last_visible_lines() {
         let bar: String = (0..300).map(|percent| format!("\repoch 1: {percent}")).collect();
         let printed = format!("begun\n{bar}\nloss 0.5\n");
         assert_eq!(text(&printed, 1 << 20).unwrap(), "begun\nepoch 1: 299\nloss 0.5\n");
@@ -68,11 +68,11 @@ mod tests {
     }
 
     #[test]
-    fn of_a_line_that_has_no_room_the_end_is_kept() {
+    fn an_overlong_line_keeps_its_end() {
         let kept = text(&"äö".repeat(3000), 12_000).unwrap();
         assert!(kept.starts_with('…') && kept.ends_with("äö\n"), "{kept}");
         assert!(kept.len() <= Tail::MAX_LEN && kept.len() > Tail::MAX_LEN - 5, "{}", kept.len());
-        let odd = of(&[0xff, b'a', b'\n'], Bytes(3), None).unwrap();
+        let odd = extract(&[0xff, b'a', b'\n'], Bytes(3), None).unwrap();
         assert_eq!(odd.text, "\u{fffd}a\n");
     }
 }

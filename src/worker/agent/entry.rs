@@ -18,12 +18,12 @@ pub struct Entry {
     pub shim: Option<Process>,
     pub running: bool,
     pub stopping: bool,
-    pub ending: Option<Ending>,
+    pub outcome: Option<Ending>,
 }
 
 impl Entry {
     pub fn new(held: Held, nonce: String) -> Self {
-        Entry { held, nonce, shim: None, running: false, stopping: false, ending: None }
+        Entry { held, nonce, shim: None, running: false, stopping: false, outcome: None }
     }
 
     /// Rebuilds the record of an attempt found on disk after an agent restart. An attempt without a complete launch record gets
@@ -31,7 +31,7 @@ impl Entry {
     pub fn adopt(found: &Found, epoch: Epoch) -> Entry {
         let held = found.launch.as_ref().map(|launch| launch.held.clone());
         let held = held.unwrap_or_else(|| Held { epoch, ..Held::default() });
-        let ending = match &found.state {
+        let outcome = match &found.state {
             FoundState::Ended(exit) => Some(exit.to_ending()),
             FoundState::NeverStarted => Some(Ending {
                 message: Some(String::from("the worker restarted before the attempt started")),
@@ -46,11 +46,11 @@ impl Entry {
             }
         };
         let nonce = found.launch.as_ref().map(|launch| launch.nonce.clone()).unwrap_or_default();
-        Entry { shim, running, ending, ..Entry::new(held, nonce) }
+        Entry { shim, running, outcome, ..Entry::new(held, nonce) }
     }
 
     pub fn local(&self) -> Local {
-        match self.ending {
+        match self.outcome {
             Some(_) => Local::Ended,
             None => Local::Live {
                 cpus: self.held.cpus,
@@ -66,11 +66,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_an_attempt_without_a_whole_record_is_told_under_the_present_epoch() {
+    fn an_incomplete_record_is_reported_under_the_current_epoch() {
         let attempt = "12.0.1".parse().unwrap();
         let found = Found { attempt, launch: None, state: FoundState::NeverStarted };
         let entry = Entry::adopt(&found, Epoch(3));
         assert_eq!(entry.held.epoch, Epoch(3));
-        assert_eq!(entry.ending.unwrap().reason, EndReason::NodeLost);
+        assert_eq!(entry.outcome.unwrap().reason, EndReason::NodeLost);
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::{Agent, find_groups};
+use super::{Agent, find_cgroups};
 use crate::model::AttemptId;
 
 /// A worker that starts nothing for now: what would come of it is that all jobs fail here one after the other.
@@ -50,7 +50,7 @@ impl Agent {
         match self.supervisor.probe().await {
             Ok(()) => {
                 // Somebody may have removed what it had.
-                self.groups = find_groups(&self.supervisor, self.config.limits).await;
+                self.groups = find_cgroups(&self.supervisor, self.config.limits).await;
                 self.unwell.iter_mut().for_each(|unwell| unwell.until = None);
             }
             Err(why) => {

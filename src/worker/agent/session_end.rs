@@ -15,12 +15,12 @@ pub enum Over {
     Shutdown,
 }
 
-impl From<link::Refusal> for Over {
-    fn from(refusal: link::Refusal) -> Over {
+impl From<link::SessionEnd> for Over {
+    fn from(refusal: link::SessionEnd) -> Over {
         match refusal {
-            link::Refusal::Elsewhere(leader) => Over::Elsewhere(leader),
-            link::Refusal::Refused { reason, retry } => Over::Refused { reason, retry },
-            link::Refusal::Broken(why) => Over::Broken(why),
+            link::SessionEnd::Redirect(leader) => Over::Elsewhere(leader),
+            link::SessionEnd::Refused { reason, retry } => Over::Refused { reason, retry },
+            link::SessionEnd::Failed(why) => Over::Broken(why),
         }
     }
 }

@@ -8,27 +8,27 @@ use crate::worker::{
     attempt_dir::{Found, FoundState},
     cgroup::{Group, Groups},
     identity,
-    strays::{self, Proof},
+    orphans::{self, Proof},
     supervisor::Supervisor,
 };
 
 /// Ensures that a worker with a new identity starts on an idle machine. Kills the jobs of a deleted data directory, whose worker
 /// cannot return. Fails if running jobs still have records in `root`, because they may belong to another live worker.
-pub async fn nothing_runs_from(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
+pub async fn ensure_idle(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
     let is_live = |found: &&Found| {
         matches!(found.state, FoundState::Running { .. } | FoundState::SupervisorLost { .. })
     };
     let live = found.iter().filter(is_live).count();
     if live > 0 {
-        return Err(identity::Unclear::Orphans(root.display().to_string(), live).into());
+        return Err(identity::IdentityConflict::Orphans(root.display().to_string(), live).into());
     }
     let left = tokio::task::spawn_blocking(move || {
-        let shims = strays::shims_of(&root);
+        let shims = orphans::shims_of(&root);
         if !shims.is_empty() {
             let jobs = shims.len();
             warn!(jobs, "killing jobs left over from a deleted data directory");
         }
-        strays::end(Proof { prepared: None, known: &shims })
+        orphans::terminate(Proof { prepared: None, known: &shims })
     });
     let left = left.await?.len();
     anyhow::ensure!(
@@ -38,7 +38,7 @@ pub async fn nothing_runs_from(root: PathBuf, found: &[Found]) -> anyhow::Result
     Ok(())
 }
 
-pub async fn find_groups(supervisor: &Supervisor, limits: bool) -> Arc<Groups> {
+pub async fn find_cgroups(supervisor: &Supervisor, limits: bool) -> Arc<Groups> {
     let root = supervisor.dir().root().to_owned();
     let found = tokio::task::spawn_blocking(move || Groups::find(&root, limits)).await;
     Arc::new(found.unwrap_or_default())

@@ -9,34 +9,34 @@ use crate::{
 
 /// Limits the log tails of failed and successful attempts separately, so that successes cannot crowd out failures.
 #[derive(Debug, Default)]
-pub struct Allowance {
-    failures: Pace,
-    others: Pace,
+pub struct TailLimiter {
+    failures: Bucket,
+    successes: Bucket,
 }
 
 /// GCRA state: the time at which the full burst is available again.
 #[derive(Debug, Default)]
-struct Pace(BootTime);
+struct Bucket(BootTime);
 
 /// Sustained rate: one log tail per this interval.
-const EACH: Millis = Millis::from_secs(10);
+const INTERVAL: Millis = Millis::from_secs(10);
 /// A burst may use the quota of this period.
-const MOST: Millis = Millis::from_secs(300);
+const BURST_WINDOW: Millis = Millis::from_secs(300);
 
-impl Allowance {
-    pub fn apply(&mut self, ending: &mut Ending, now: BootTime) {
-        let has_failed = ending.reason != EndReason::Success;
-        let pace = if has_failed { &mut self.failures } else { &mut self.others };
-        ending.tail.take_if(|_| !pace.grants(now));
+impl TailLimiter {
+    pub fn apply(&mut self, outcome: &mut Ending, now: BootTime) {
+        let has_failed = outcome.reason != EndReason::Success;
+        let bucket = if has_failed { &mut self.failures } else { &mut self.successes };
+        outcome.tail.take_if(|_| !bucket.try_acquire(now));
     }
 }
 
-impl Pace {
-    fn grants(&mut self, now: BootTime) -> bool {
-        let paid = self.0.max(now) + EACH;
-        let is_granted = paid.since(now) <= MOST;
+impl Bucket {
+    fn try_acquire(&mut self, now: BootTime) -> bool {
+        let full_at = self.0.max(now) + INTERVAL;
+        let is_granted = full_at.since(now) <= BURST_WINDOW;
         if is_granted {
-            self.0 = paid;
+            self.0 = full_at;
         }
         is_granted
     }
@@ -45,8 +45,8 @@ impl Pace {
 impl Agent {
     /// Of what has ended before this agent began.
     pub(super) fn spare_tails(&mut self) {
-        let endings = self.attempts.values_mut().filter_map(|entry| entry.ending.as_mut());
-        endings.for_each(|ending| self.tails.apply(ending, BootTime::now()));
+        let endings = self.attempts.values_mut().filter_map(|entry| entry.outcome.as_mut());
+        endings.for_each(|outcome| self.tails.apply(outcome, BootTime::now()));
     }
 }
 
@@ -56,18 +56,18 @@ mod tests {
     use crate::model::{Bytes, Tail, Timestamp};
 
     #[test]
-    fn a_flood_of_ends_leaves_room_for_what_fails() {
-        let mut allowance = Allowance::default();
-        let mut told = |reason, at| {
+    fn successes_do_not_use_up_the_quota_of_failures() {
+        let mut limiter = TailLimiter::default();
+        let mut keeps_tail = |reason, at| {
             let tail = Tail { text: String::from("bye"), of: Bytes(3), rank: None };
-            let mut ending = Ending::new(reason, Timestamp(0));
-            ending.tail = Some(Box::new(tail));
-            allowance.apply(&mut ending, BootTime(at));
-            ending.tail.is_some()
+            let mut outcome = Ending::new(reason, Timestamp(0));
+            outcome.tail = Some(Box::new(tail));
+            limiter.apply(&mut outcome, BootTime(at));
+            outcome.tail.is_some()
         };
-        let flood = (0..1000).filter(|at| told(EndReason::Success, *at)).count();
+        let flood = (0..1000).filter(|at| keeps_tail(EndReason::Success, *at)).count();
         assert_eq!(flood, 30);
-        assert!(told(EndReason::Exit, 1000));
-        assert!(!told(EndReason::Success, 1000) && told(EndReason::Success, 12_000));
+        assert!(keeps_tail(EndReason::Exit, 1000));
+        assert!(!keeps_tail(EndReason::Success, 1000) && keeps_tail(EndReason::Success, 12_000));
     }
 }

@@ -10,7 +10,7 @@ use crate::{
         clock::BootTime,
         driver::gpu_env::Visibility,
         gpu::{
-            Sight,
+            GpuSnapshot,
             guard::{Mode, Tenant, Verdict},
         },
         supervisor::Events,
@@ -25,7 +25,7 @@ const HURRIED_FOR: Millis = Millis::from_secs(20);
 impl Agent {
     /// What lives here, with the GPUs that it was given.
     fn tenant(&self, order: &Assignment) -> Option<Tenant> {
-        let entry = self.attempts.get(&order.attempt).filter(|entry| entry.ending.is_none())?;
+        let entry = self.attempts.get(&order.attempt).filter(|entry| entry.outcome.is_none())?;
         Some(Tenant {
             attempt: order.attempt,
             gpus: order.slice.gpus.clone(),
@@ -36,14 +36,14 @@ impl Agent {
 
     /// Whether nothing lives here but what the orders of this session name.
     pub(super) fn is_settled(&self) -> bool {
-        let lives = self.attempts.iter().filter(|(_, entry)| entry.ending.is_none());
+        let lives = self.attempts.iter().filter(|(_, entry)| entry.outcome.is_none());
         let ordered = |attempt| self.orders.iter().any(|order| order.attempt == attempt);
         self.ordered && lives.into_iter().all(|(attempt, _)| ordered(*attempt))
     }
 
     /// Nothing of a card is offered while an attempt lives on what it was before.
-    pub(super) fn offered_gpus(&self) -> Sight {
-        let living = self.attempts.iter().filter(|(_, entry)| entry.ending.is_none());
+    pub(super) fn offered_gpus(&self) -> GpuSnapshot {
+        let living = self.attempts.iter().filter(|(_, entry)| entry.outcome.is_none());
         self.gpus.offer(
             living.flat_map(|(attempt, entry)| entry.held.gpus.iter().map(|gpu| (*attempt, gpu))),
         )
@@ -70,7 +70,7 @@ impl Agent {
 
     /// Attempts that failed with a GPU, once it is known whether that was its fault.
     pub(super) async fn end_judged(&mut self, events: &mut Events) {
-        let judged = self.gpus.judged();
+        let judged = self.gpus.take_outcomes();
         if !judged.is_empty() {
             judged.into_iter().for_each(|(attempt, ending)| self.end(attempt, Some(ending)));
             self.take_turns(events).await;
@@ -123,7 +123,7 @@ impl Agent {
 
     /// Says something where its user looks.
     fn remark(&self, attempt: AttemptId, text: &str) {
-        if let Err(error) = self.supervisor.dir().attempt(attempt).remark(text) {
+        if let Err(error) = self.supervisor.dir().attempt(attempt).append_notice(text) {
             warn!(%attempt, %error, "cannot append a notice to the job's output");
         }
     }

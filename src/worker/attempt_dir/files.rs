@@ -9,7 +9,7 @@ use std::{
 use crate::{model::Files, worker::account::Account};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Brought {
+pub struct JobFiles {
     pub files: Files,
     /// The account that the job runs as; `None` for the agent's own user.
     pub owner: Option<Account>,
@@ -23,16 +23,16 @@ pub fn unpack(packed: &[u8], into: &Path) -> io::Result<()> {
 }
 
 /// Changes the owner of `path` recursively, without following symbolic links. Requires root.
-pub fn give(path: &Path, owner: &Account) -> io::Result<()> {
+pub fn chown_recursive(path: &Path, owner: &Account) -> io::Result<()> {
     if fs::symlink_metadata(path)?.is_dir() {
         for entry in fs::read_dir(path)? {
-            give(&entry?.path(), owner)?;
+            chown_recursive(&entry?.path(), owner)?;
         }
     }
     lchown(path, Some(owner.uid), Some(owner.gid))
 }
 
 /// Lets all users traverse `directory`, but not list it.
-pub fn let_pass(directory: &Path) -> io::Result<()> {
+pub fn allow_traversal(directory: &Path) -> io::Result<()> {
     fs::set_permissions(directory, fs::Permissions::from_mode(0o711))
 }

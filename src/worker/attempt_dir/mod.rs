@@ -41,7 +41,7 @@ use anyhow::{Context as _, ensure};
 use serde::{Serialize, de::DeserializeOwned};
 
 pub use self::{
-    files::Brought,
+    files::JobFiles,
     record::{
         Claim, Ended, Exit, Held, Hooks, Intent, Launch, Portion, Prepared, Rank, RankEnd,
         StopCause, Stopped, Tree,
@@ -56,7 +56,7 @@ use crate::{
 
 const OUTPUT: &str = "output";
 const FILES: &str = "files";
-const PROBE: usize = 1 << 18;
+const PROBE_BYTES: usize = 1 << 18;
 
 #[derive(Clone, Debug)]
 pub struct DataDir {
@@ -124,13 +124,13 @@ impl DataDir {
         let missing: Vec<&Path> = root.ancestors().take_while(is_missing).collect();
         builder.recursive(true).mode(0o711).create(root)?;
         // The umask may have removed the search permission.
-        missing.into_iter().try_for_each(files::let_pass)?;
+        missing.into_iter().try_for_each(files::allow_traversal)?;
         builder.mode(0o700);
         let dir = DataDir { root: root.canonicalize()? };
         // Keep the search permission that running jobs of other users need to reach their files.
         let attempts = fs::metadata(dir.attempts());
-        let passable = attempts.map_or(0, |attempts| attempts.permissions().mode() & 0o011);
-        fs::set_permissions(root, Permissions::from_mode(0o700 | passable))?;
+        let search_bits = attempts.map_or(0, |attempts| attempts.permissions().mode() & 0o011);
+        fs::set_permissions(root, Permissions::from_mode(0o700 | search_bits))?;
         builder.create(dir.attempts())?;
         builder.create(dir.finished())?;
         Ok(dir)
@@ -154,8 +154,8 @@ impl DataDir {
 
     /// Returns the directory of an active or archived attempt, or `None` if there is none.
     pub fn find(&self, attempt: AttemptId) -> Option<AttemptDir> {
-        let places = [self.attempts(), self.finished()];
-        let mut paths = places.iter().map(|place| place.join(attempt.to_string()));
+        let parents = [self.attempts(), self.finished()];
+        let mut paths = parents.iter().map(|parent| parent.join(attempt.to_string()));
         paths.find(|path| path.is_dir()).map(|path| AttemptDir { path })
     }
 
@@ -181,7 +181,7 @@ impl DataDir {
     /// The test file cannot be written or removed.
     pub fn probe(&self) -> io::Result<()> {
         let path = self.attempts().join("probe");
-        let written = File::create(&path).and_then(|mut file| file.write_all(&[0; PROBE]));
+        let written = File::create(&path).and_then(|mut file| file.write_all(&[0; PROBE_BYTES]));
         let removed = fs::remove_file(&path);
         written.and(removed)
     }
@@ -252,7 +252,7 @@ impl AttemptDir {
     ///
     /// # Errors
     /// The output file is missing or cannot be written.
-    pub fn remark(&self, text: &str) -> io::Result<()> {
+    pub fn append_notice(&self, text: &str) -> io::Result<()> {
         let output = self.outputs().into_iter().min().ok_or(ErrorKind::NotFound)?;
         let mut file = OpenOptions::new().append(true).open(output)?;
         file.write_all(format!("drigs: {text}\n").as_bytes())
@@ -267,11 +267,11 @@ impl AttemptDir {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(false),
             other => other?,
         }
-        let brought = launch.files.clone();
+        let job_files = launch.files.clone();
         let prepared =
             Prepared { boot_id: boot_id.to_owned(), prepared_at: BootTime::now(), launch };
         // Write the launch record last: an attempt without one counts as never started.
-        let unpacked = brought.map_or(Ok(()), |brought| self.unpack(&brought));
+        let unpacked = job_files.map_or(Ok(()), |job_files| self.unpack(&job_files));
         let written = unpacked
             .and_then(|()| new_file(&self.path.join("launch.json")))
             .and_then(|mut file| file.write_all(&to_json(&prepared)));
@@ -284,13 +284,13 @@ impl AttemptDir {
         }
     }
 
-    fn unpack(&self, brought: &Brought) -> io::Result<()> {
-        let Some(packed) = &brought.files.packed else { return Ok(()) };
+    fn unpack(&self, job_files: &JobFiles) -> io::Result<()> {
+        let Some(packed) = &job_files.files.packed else { return Ok(()) };
         files::unpack(packed, &self.files())?;
-        let Some(owner) = &brought.owner else { return Ok(()) };
-        files::give(&self.files(), owner)?;
+        let Some(owner) = &job_files.owner else { return Ok(()) };
+        files::chown_recursive(&self.files(), owner)?;
         // The job must traverse the attempt's directory, `attempts/` and the data directory.
-        self.path.ancestors().take(3).try_for_each(files::let_pass)
+        self.path.ancestors().take(3).try_for_each(files::allow_traversal)
     }
 
     /// # Errors
@@ -304,11 +304,11 @@ impl AttemptDir {
     /// # Errors
     /// The claim cannot be written.
     pub fn claim(&self, claim: &Claim) -> io::Result<Option<File>> {
-        let draft = self.path.join(format!("shim.json.{}", std::process::id()));
-        let mut file = new_file(&draft)?;
+        let temp = self.path.join(format!("shim.json.{}", std::process::id()));
+        let mut file = new_file(&temp)?;
         let linked = write_line(&mut file, claim)
-            .and_then(|()| fs::hard_link(&draft, self.path.join("shim.json")));
-        fs::remove_file(&draft)?;
+            .and_then(|()| fs::hard_link(&temp, self.path.join("shim.json")));
+        fs::remove_file(&temp)?;
         match linked {
             Ok(()) => Ok(Some(file)),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(None),
@@ -349,7 +349,7 @@ impl AttemptDir {
     /// Reads the stop request. If there are two, the one with the shorter timeout is the newer one and wins.
     pub fn intent(&self) -> Option<Intent> {
         let file: Option<Intent> = read_complete(&self.path.join("intent.json"));
-        [file, self.behind_the_claim()].into_iter().flatten().min_by_key(Intent::patience)
+        [file, self.read_from_claim()].into_iter().flatten().min_by_key(Intent::timeout)
     }
 
     /// Writes the exit record durably. The rename precedes the sync, so that common file systems need only one journal commit.
@@ -384,7 +384,7 @@ impl AttemptDir {
     }
 
     /// Returns the last record of type `T` in the claim file. Record types are distinguished by their fields.
-    fn behind_the_claim<T: DeserializeOwned>(&self) -> Option<T> {
+    fn read_from_claim<T: DeserializeOwned>(&self) -> Option<T> {
         let claim = fs::read_to_string(self.path.join("shim.json")).ok()?;
         claim.lines().rev().find_map(|line| serde_json::from_str(line).ok())
     }
@@ -395,20 +395,20 @@ impl AttemptDir {
         if written.as_ref().is_some_and(Exit::is_final) {
             return written;
         }
-        self.behind_the_claim().or(written)
+        self.read_from_claim().or(written)
     }
 
     fn replace(&self, name: &str, value: &impl Serialize) -> io::Result<File> {
-        let draft = self.path.join(format!("{name}.{}", std::process::id()));
+        let temp = self.path.join(format!("{name}.{}", std::process::id()));
         let write = || {
-            let mut file = create_private(&draft)?;
+            let mut file = create_private(&temp)?;
             file.write_all(&to_json(value))?;
-            fs::rename(&draft, self.path.join(name))?;
+            fs::rename(&temp, self.path.join(name))?;
             Ok(file)
         };
         write().inspect_err(|_| {
             // Free the space of the partial file.
-            let _ = fs::remove_file(&draft);
+            let _ = fs::remove_file(&temp);
         })
     }
 }

@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{FILES, files::Brought};
+use super::{FILES, files::JobFiles};
 use crate::{
     model::{
         AttemptId, Bytes, EndReason, Ending, Epoch, GpuUuid, MilliCpus, Millis, Tail, Timestamp,
@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The maximum number of other ranks listed in a failure message.
-const MOST_RANKS_TOLD: usize = 16;
+const MAX_RANKS_LISTED: usize = 16;
 const OOM_KILLED: &str = "the kernel's OOM killer killed a process of the job";
 
 /// Everything that a shim needs to run one attempt.
@@ -77,7 +77,7 @@ pub struct Launch {
     pub held: Held,
     /// Submitted files to unpack into the working directory. Not stored in `launch.json`.
     #[serde(skip)]
-    pub files: Option<Brought>,
+    pub files: Option<JobFiles>,
 }
 
 /// One process of a distributed job.
@@ -243,7 +243,7 @@ pub enum Tree {
 
 impl Intent {
     /// Returns the total time from the stop request to SIGKILL.
-    pub fn patience(&self) -> Millis {
+    pub fn timeout(&self) -> Millis {
         self.notice + self.grace
     }
 }
@@ -312,36 +312,36 @@ impl Exit {
 
     /// Converts the exit record to the outcome that is reported to the controllers.
     pub fn to_ending(&self) -> Ending {
-        let mut ending = Ending::new(self.reason(), self.ended_at);
-        ending.ran_for = Some(self.ran_for).filter(|it| it.0 > 0);
-        ending.tail = self.tail.clone();
+        let mut outcome = Ending::new(self.reason(), self.ended_at);
+        outcome.ran_for = Some(self.ran_for).filter(|it| it.0 > 0);
+        outcome.tail = self.tail.clone();
         match &self.ended {
             Ended::Exit(code) => {
-                ending.exit_code = Some(*code);
-                ending.message = self.explanation();
+                outcome.exit_code = Some(*code);
+                outcome.message = self.explanation();
             }
             Ended::Signal(signal) => {
-                ending.signal = Some(*signal);
-                ending.message = self.explanation();
+                outcome.signal = Some(*signal);
+                outcome.message = self.explanation();
             }
             Ended::StartFailed { message, .. } | Ended::WorkerFailed { message } => {
-                ending.message = Some(message.clone())
+                outcome.message = Some(message.clone())
             }
-            Ended::NeverStarted => ending.message = Some("stopped before it started".to_owned()),
+            Ended::NeverStarted => outcome.message = Some("stopped before it started".to_owned()),
             Ended::Stuck => {
-                ending.message =
+                outcome.message =
                     Some("the job is blocked in the kernel and cannot be killed".to_owned());
             }
             Ended::SupervisorLost => {
-                ending.message = Some("the process that supervised the job was killed".to_owned());
+                outcome.message = Some("the process that supervised the job was killed".to_owned());
             }
-            Ended::Rebooted => ending.message = Some("the machine was restarted".to_owned()),
+            Ended::Rebooted => outcome.message = Some("the machine was restarted".to_owned()),
         }
-        if let Some(why) = &self.epilog {
-            let before = ending.message.map(|message| format!("{message}; ")).unwrap_or_default();
-            ending.message = Some(format!("{before}{why}"));
+        if let Some(error) = &self.epilog {
+            let before = outcome.message.map(|message| format!("{message}; ")).unwrap_or_default();
+            outcome.message = Some(format!("{before}{error}"));
         }
-        ending
+        outcome
     }
 
     fn explanation(&self) -> Option<String> {
@@ -355,25 +355,25 @@ impl Exit {
         }
         let killed = self.oom_killed.then(|| OOM_KILLED.to_owned());
         let finding = self.finding.as_ref().filter(|_| killed.is_none()).map(Finding::explain);
-        let parts = [self.about_ranks(), killed, finding];
+        let parts = [self.describe_ranks(), killed, finding];
         let parts: Vec<String> = parts.into_iter().flatten().collect();
         (!parts.is_empty()).then(|| parts.join("; "))
     }
 
     /// Describes which rank caused the failure, and how the other local ranks exited.
-    fn about_ranks(&self) -> Option<String> {
-        let is_guilty = |end: &&RankEnd| end.ended == self.ended;
-        let guilty = self.ranks.iter().find(is_guilty).filter(|_| self.stopped.is_none())?;
-        if guilty.ended == Ended::Exit(0) {
+    fn describe_ranks(&self) -> Option<String> {
+        let is_cause = |end: &&RankEnd| end.ended == self.ended;
+        let failed = self.ranks.iter().find(is_cause).filter(|_| self.stopped.is_none())?;
+        if failed.ended == Ended::Exit(0) {
             return None;
         }
-        let mut text = format!("rank {} failed", guilty.rank);
+        let mut text = format!("rank {} failed", failed.rank);
         if self.port_taken {
             text.push_str(": the rendezvous port was already in use");
         }
-        let others = self.ranks.iter().filter(|end| end.rank != guilty.rank);
-        for (place, end) in others.take(MOST_RANKS_TOLD).enumerate() {
-            let before = if place == 0 { "; on the same worker," } else { "," };
+        let others = self.ranks.iter().filter(|end| end.rank != failed.rank);
+        for (index, end) in others.take(MAX_RANKS_LISTED).enumerate() {
+            let before = if index == 0 { "; on the same worker," } else { "," };
             let _ = write!(text, "{before} rank {} ended with {}", end.rank, end.ended);
         }
         Some(text)

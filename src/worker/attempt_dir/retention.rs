@@ -27,61 +27,61 @@ impl Default for Retention {
 }
 
 /// Old output is removed to keep one twentieth of the disk free, or `MAX_RESERVED_BYTES` if that is less.
-const FREE_PART: u64 = 20;
-const FREE_BYTES: u64 = 1 << 30;
+const RESERVE_DIVISOR: u64 = 20;
+const MAX_RESERVED_BYTES: u64 = 1 << 30;
 
 /// Removes finished attempts that exceed `retention`, and more if disk space is low. Returns the number removed.
 ///
 /// # Errors
 /// `finished/` cannot be read, or an attempt cannot be removed.
 pub fn prune(dir: &DataDir, retention: &Retention) -> io::Result<usize> {
-    let mut settled = fs::read_dir(dir.finished())?
-        .map(|entry| Settled::read(entry?.path()))
+    let mut archived = fs::read_dir(dir.finished())?
+        .map(|entry| Archived::read(entry?.path()))
         .collect::<io::Result<Vec<_>>>()?;
-    settled.sort_by_key(|settled| std::cmp::Reverse(settled.at));
+    archived.sort_by_key(|archived| std::cmp::Reverse(archived.at));
     let now = SystemTime::now();
     let (mut kept, mut bytes, mut removed) = (Vec::new(), 0, 0);
-    for settled in settled {
-        let age = now.duration_since(settled.at).unwrap_or_default();
-        let over = kept.len() >= retention.count || bytes + settled.bytes > retention.bytes;
-        if over || age > retention.age {
-            remove(&settled.path)?;
+    for archived in archived {
+        let age = now.duration_since(archived.at).unwrap_or_default();
+        let too_many = kept.len() >= retention.count || bytes + archived.bytes > retention.bytes;
+        if too_many || age > retention.age {
+            remove(&archived.path)?;
             removed += 1;
         } else {
-            bytes += settled.bytes;
-            kept.push(settled);
+            bytes += archived.bytes;
+            kept.push(archived);
         }
     }
-    let mut lacking = lacking(&dir.finished())?;
-    while lacking > 0
+    let mut shortfall = shortfall(&dir.finished())?;
+    while shortfall > 0
         && let Some(oldest) = kept.pop()
     {
         remove(&oldest.path)?;
         removed += 1;
-        lacking = lacking.saturating_sub(oldest.bytes);
+        shortfall = shortfall.saturating_sub(oldest.bytes);
     }
     Ok(removed)
 }
 
 /// Returns how many bytes must be freed on the file system of `path` to restore the reserve.
-fn lacking(path: &Path) -> io::Result<u64> {
+fn shortfall(path: &Path) -> io::Result<u64> {
     let disk = statvfs(path)?;
-    let wanted = (disk.f_blocks * disk.f_frsize / FREE_PART).min(FREE_BYTES);
+    let wanted = (disk.f_blocks * disk.f_frsize / RESERVE_DIVISOR).min(MAX_RESERVED_BYTES);
     Ok(wanted.saturating_sub(disk.f_bavail * disk.f_frsize))
 }
 
-struct Settled {
+struct Archived {
     path: PathBuf,
     at: SystemTime,
     bytes: u64,
 }
 
-impl Settled {
+impl Archived {
     fn read(path: PathBuf) -> io::Result<Self> {
         // Archiving does not change the directory's mtime, so this is when the exit record was written.
         let at = fs::metadata(&path)?.modified()?;
         let bytes = size_on_disk(&path)?;
-        Ok(Settled { path, at, bytes })
+        Ok(Archived { path, at, bytes })
     }
 }
 
@@ -104,19 +104,19 @@ fn size_on_disk(directory: &Path) -> io::Result<u64> {
 fn remove(directory: &Path) -> io::Result<()> {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            unlock(directory);
+            make_writable(directory);
             fs::remove_dir_all(directory)
         }
         other => other,
     }
 }
 
-fn unlock(directory: &Path) {
+fn make_writable(directory: &Path) {
     // If this fails, the removal reports the error.
     let _ = fs::set_permissions(directory, fs::Permissions::from_mode(0o700));
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            unlock(&entry.path());
+            make_writable(&entry.path());
         }
     }
 }

@@ -12,12 +12,12 @@ use crate::{
     worker::{
         clock::{BootTime, wall_clock},
         process::Process,
-        strays,
+        orphans,
     },
 };
 
 /// A start takes milliseconds, so `/proc` is searched for an unclaimed attempt's processes only after this long.
-const CLAIMED_WITHIN: Millis = Millis::from_secs(5);
+const CLAIM_DELAY: Millis = Millis::from_secs(5);
 
 /// An attempt's state according to its directory and the process table.
 #[derive(Clone, Debug)]
@@ -79,7 +79,7 @@ impl AttemptDir {
             Err(error) if error.kind() == ErrorKind::InvalidData => {
                 return Ok(Status::SupervisorLost { main: None });
             }
-            Err(error) => return Err(named(&self.path, &error)),
+            Err(error) => return Err(with_path(&self.path, &error)),
         };
         if claim.boot_id != boot_id {
             return Ok(Status::Rebooted);
@@ -102,7 +102,7 @@ impl AttemptDir {
             return Status::Rebooted;
         }
         let age = BootTime::now().since(prepared.prepared_at);
-        match age > CLAIMED_WITHIN && strays::any(&prepared) {
+        match age > CLAIM_DELAY && orphans::any(&prepared) {
             true => Status::SupervisorLost { main: None },
             false => Status::Unclaimed,
         }
@@ -115,13 +115,13 @@ impl AttemptDir {
     pub fn void(&self, boot_id: &str) -> io::Result<bool> {
         let claim = Claim { boot_id: boot_id.to_owned(), shim: None };
         match self.claim(&claim) {
-            Err(error) if is_full(&error) => self.void_without_room(),
+            Err(error) if is_full(&error) => self.void_on_full_disk(),
             claimed => Ok(claimed?.is_some()),
         }
     }
 
     /// Voids the attempt by hard-linking `launch.json` as the claim, which needs no disk space.
-    fn void_without_room(&self) -> io::Result<bool> {
+    fn void_on_full_disk(&self) -> io::Result<bool> {
         match fs::hard_link(self.path.join("launch.json"), self.path.join("shim.json")) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
@@ -133,9 +133,9 @@ impl AttemptDir {
     ///
     /// # Errors
     /// The record cannot be written.
-    pub fn conclude(&self, ended: Ended, left: Vec<i32>) -> io::Result<Exit> {
+    pub fn conclude(&self, ended: Ended, survivors: Vec<i32>) -> io::Result<Exit> {
         let mut exit = self.exit().unwrap_or_else(|| Exit::at_once(ended, wall_clock()));
-        exit.tree = if left.is_empty() { Tree::Empty } else { Tree::Unkillable(left) };
+        exit.tree = if survivors.is_empty() { Tree::Empty } else { Tree::Unkillable(survivors) };
         self.write_exit(&exit)?;
         Ok(exit)
     }
@@ -153,14 +153,14 @@ pub fn scan(dir: &DataDir, boot_id: &str) -> io::Result<Vec<Found>> {
         let attempt_dir = dir.attempt(attempt);
         let launch = attempt_dir.prepared().ok().map(|prepared| prepared.launch);
         let state = find_state(&attempt_dir, boot_id);
-        let state = state.map_err(|error| named(attempt_dir.path(), &error))?;
+        let state = state.map_err(|error| with_path(attempt_dir.path(), &error))?;
         found.push(Found { attempt, launch, state });
     }
     found.sort_by_key(|found| found.attempt);
     Ok(found)
 }
 
-fn named(path: &Path, error: &io::Error) -> io::Error {
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
     match error.get_ref() {
         // The error already includes a path.
         Some(_) => io::Error::new(error.kind(), error.to_string()),

@@ -48,7 +48,7 @@ fn exit() -> Exit {
 }
 
 #[test]
-fn a_directory_of_others_is_left_as_it_is() {
+fn an_unrelated_directory_is_rejected_unchanged() {
     let root = TempDir::new().unwrap();
     fs::set_permissions(root.path(), Permissions::from_mode(0o755)).unwrap();
     fs::create_dir(root.path().join("lost+found")).unwrap();
@@ -74,7 +74,7 @@ fn prepared() -> (TempDir, DataDir, AttemptDir) {
 }
 
 #[test]
-fn the_last_word_may_stand_behind_the_claim() {
+fn the_exit_record_can_be_appended_to_the_claim() {
     let (_root, _dir, attempt) = prepared();
     let claim = Claim { boot_id: BOOT.to_owned(), shim: Some(Process::current().unwrap()) };
     let mut record = attempt.claim(&claim).unwrap().unwrap();
@@ -113,7 +113,7 @@ fn a_voided_attempt_cannot_be_claimed() {
 }
 
 #[test]
-fn an_end_cut_short_by_a_loss_of_power_is_none_and_a_draining_one_is_not_final() {
+fn truncated_and_draining_exit_records_are_not_final() {
     let (_root, dir, attempt) = prepared();
     let dead = Process { pid: i32::MAX, start: 1 };
     attempt.claim(&Claim { boot_id: BOOT.to_owned(), shim: Some(dead) }).unwrap();
@@ -128,7 +128,7 @@ fn an_end_cut_short_by_a_loss_of_power_is_none_and_a_draining_one_is_not_final()
 }
 
 #[test]
-fn strange_entries_are_left_alone() {
+fn scan_ignores_unknown_entries() {
     let (_root, dir, _) = prepared();
     fs::create_dir(dir.attempts().join("lost+found")).unwrap();
     fs::create_dir(dir.attempts().join("2.0.1")).unwrap();
@@ -139,7 +139,7 @@ fn strange_entries_are_left_alone() {
 
 /// The record format must stay stable: jobs keep running while the agent is upgraded.
 #[test]
-fn the_records_as_they_are_written() {
+fn the_record_format_is_stable() {
     let stopped = Stopped { cause: StopCause::Intent(EndReason::User), by: "ada".to_owned() };
     let records = [
         serde_json::to_string(&Prepared {
@@ -174,7 +174,7 @@ fn the_records_as_they_are_written() {
 }
 
 #[test]
-fn the_newest_are_kept_up_to_a_count_a_size_and_an_age() {
+fn prune_enforces_count_size_and_age() {
     let root = TempDir::new().unwrap();
     let dir = DataDir::create(root.path()).unwrap();
     for job in 1..=4 {
@@ -199,22 +199,22 @@ fn the_newest_are_kept_up_to_a_count_a_size_and_an_age() {
 }
 
 #[test]
-fn report_41_51_52_53_an_end_is_told_by_its_cause() {
-    let told = |ended: Ended, oom_killed: bool, output: &str| {
+fn report_41_51_52_53_the_outcome_names_the_cause() {
+    let describe = |ended: Ended, oom_killed: bool, output: &str| {
         let finding = symptom::find(output);
         let exit = Exit { oom_killed, finding, ..Exit::at_once(ended, Timestamp(0)) };
         exit.to_ending().to_string() + "\n"
     };
     let out_of_vram = "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2 GiB.";
     let shown = [
-        told(Ended::Exit(1), false, "Failed to initialize NVML: Unknown Error"),
-        told(Ended::Signal(9), true, ""),
-        told(Ended::Exit(137), true, out_of_vram),
-        told(Ended::Exit(137), false, ""),
-        told(Ended::Exit(0), true, ""),
-        told(Ended::Exit(1), false, "RuntimeError: CUDA error: device-side assert triggered"),
-        told(Ended::Exit(1), false, out_of_vram),
-        told(
+        describe(Ended::Exit(1), false, "Failed to initialize NVML: Unknown Error"),
+        describe(Ended::Signal(9), true, ""),
+        describe(Ended::Exit(137), true, out_of_vram),
+        describe(Ended::Exit(137), false, ""),
+        describe(Ended::Exit(0), true, ""),
+        describe(Ended::Exit(1), false, "RuntimeError: CUDA error: device-side assert triggered"),
+        describe(Ended::Exit(1), false, out_of_vram),
+        describe(
             Ended::Exit(1),
             false,
             "RuntimeError: DataLoader worker (pid 13) is killed by signal: Bus error.",

@@ -11,7 +11,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use super::{Group, Kind, PROBE, Place, bpf, group};
+use super::{Group, Kind, PROBE, ParentCgroup, bpf, group};
 use crate::model::{AttemptId, Bytes, MilliCpus};
 
 /// Major device number of `/dev/nvidia*`.
@@ -24,15 +24,15 @@ const DEV_FULL: (u8, u8) = (1, 7);
 /// A cgroup hierarchy in which device filters are known to work.
 #[derive(Debug)]
 pub struct DeviceFilter {
-    pub place: Place,
+    pub parent: ParentCgroup,
     /// Attempts that have a filter. Their cgroups exist before their directories do, so the sweeper must not remove them.
     installed: Mutex<BTreeSet<AttemptId>>,
 }
 
 impl DeviceFilter {
     /// Tests that device filters work below `parent`, by denying `/dev/full` to a child process.
-    pub fn probe(place: Place) -> io::Result<DeviceFilter> {
-        let filter = DeviceFilter { place, installed: Mutex::default() };
+    pub fn probe(parent: ParentCgroup) -> io::Result<DeviceFilter> {
+        let filter = DeviceFilter { parent, installed: Mutex::default() };
         let group = filter.group(PROBE);
         let denied = deny(&group, DEV_FULL.0, &[DEV_FULL.1]).and_then(|()| denies_dev_full(&group));
         group::remove(&group.path)?;
@@ -60,7 +60,7 @@ impl DeviceFilter {
     }
 
     fn group(&self, name: &str) -> Group {
-        let group = self.place.clone().bare().group(name, MilliCpus(0), Bytes(0));
+        let group = self.parent.clone().bare().group(name, MilliCpus(0), Bytes(0));
         Group { has_device_filter: true, ..group }
     }
 

@@ -42,7 +42,7 @@ pub enum Kind {
 
 /// Open files for entering a cgroup. A privileged process can open them for an unprivileged one.
 #[derive(Debug)]
-pub enum Door {
+pub enum CgroupHandle {
     /// A cgroup v2, whose directory lets a process be created directly inside the cgroup.
     Unified {
         directory: File,
@@ -52,12 +52,12 @@ pub enum Door {
 }
 
 /// Maximum number of polls while waiting for a cgroup to freeze, or for an empty cgroup to become removable.
-const LOOKS: u32 = 100;
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(1);
+const MAX_POLLS: u32 = 100;
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Kind {
     /// Whether this kind of cgroup can list and kill all its processes.
-    pub fn finds(self) -> bool {
+    pub fn can_kill(self) -> bool {
         match self {
             Kind::Unified | Kind::Freezer => true,
             Kind::Limits => false,
@@ -75,7 +75,7 @@ impl Group {
             && let Err(error) = fs::create_dir(&self.path)
             && error.kind() != ErrorKind::AlreadyExists
         {
-            return Err(self.named(&error));
+            return Err(self.with_path(&error));
         }
         self.apply_settings()
     }
@@ -88,7 +88,7 @@ impl Group {
         for (file, value) in &self.settings {
             let path = self.path.join(file);
             if ![SWAP_MAX, MEMORY_AND_SWAP_LIMIT].contains(&file.as_str()) || path.exists() {
-                fs::write(path, value).map_err(|error| self.named(&error))?;
+                fs::write(path, value).map_err(|error| self.with_path(&error))?;
             }
         }
         Ok(())
@@ -96,16 +96,16 @@ impl Group {
 
     /// # Errors
     /// The cgroup does not exist, or this process may not add processes to it.
-    pub fn open(&self) -> io::Result<Door> {
+    pub fn open(&self) -> io::Result<CgroupHandle> {
         let processes = OpenOptions::new().write(true).open(self.path.join("cgroup.procs"));
-        let processes = processes.map_err(|error| self.named(&error))?;
+        let processes = processes.map_err(|error| self.with_path(&error))?;
         Ok(match self.kind {
-            Kind::Unified => Door::Unified { directory: File::open(&self.path)?, processes },
-            Kind::Freezer | Kind::Limits => Door::Other(processes),
+            Kind::Unified => CgroupHandle::Unified { directory: File::open(&self.path)?, processes },
+            Kind::Freezer | Kind::Limits => CgroupHandle::Other(processes),
         })
     }
 
-    fn named(&self, error: &io::Error) -> io::Error {
+    fn with_path(&self, error: &io::Error) -> io::Error {
         io::Error::new(error.kind(), format!("cgroup {}: {error}", self.path.display()))
     }
 
@@ -131,8 +131,8 @@ impl Group {
                     let state = fs::read_to_string(self.path.join("freezer.state"));
                     state.is_ok_and(|state| state.trim() == "FROZEN")
                 };
-                for _ in (0..LOOKS).take_while(|_| !is_frozen()) {
-                    std::thread::sleep(LOOK_AGAIN_AFTER);
+                for _ in (0..MAX_POLLS).take_while(|_| !is_frozen()) {
+                    std::thread::sleep(POLL_INTERVAL);
                 }
                 self.kill_each();
                 let _ = write("freezer.state", "THAWED");
@@ -149,12 +149,12 @@ impl Group {
     }
 }
 
-impl Door {
+impl CgroupHandle {
     /// Returns the cgroup v2 directory for `CLONE_INTO_CGROUP`, which avoids the milliseconds that migrating a process takes.
     pub fn directory(&self) -> Option<BorrowedFd<'_>> {
         match self {
-            Door::Unified { directory, .. } => Some(directory.as_fd()),
-            Door::Other(_) => None,
+            CgroupHandle::Unified { directory, .. } => Some(directory.as_fd()),
+            CgroupHandle::Other(_) => None,
         }
     }
 
@@ -163,7 +163,7 @@ impl Door {
     /// # Errors
     /// The kernel rejects the move.
     pub fn enter(&self) -> io::Result<()> {
-        let (Door::Unified { processes, .. } | Door::Other(processes)) = self;
+        let (CgroupHandle::Unified { processes, .. } | CgroupHandle::Other(processes)) = self;
         (&*processes).write_all(b"0")
     }
 }
@@ -172,10 +172,10 @@ fn members(group: &Path) -> Vec<i32> {
     let text = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
     // A process in another pid namespace is listed as 0.
     let own = text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 0);
-    own.chain(below(group).iter().flat_map(|group| members(group))).collect()
+    own.chain(children(group).iter().flat_map(|group| members(group))).collect()
 }
 
-fn below(group: &Path) -> Vec<PathBuf> {
+fn children(group: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(group).into_iter().flatten().flatten();
     let directories = entries.filter(|entry| entry.file_type().is_ok_and(|it| it.is_dir()));
     directories.map(|entry| entry.path()).collect()
@@ -186,20 +186,20 @@ fn below(group: &Path) -> Vec<PathBuf> {
 /// # Errors
 /// The cgroup still contains a process.
 pub fn remove(group: &Path) -> io::Result<()> {
-    for group in below(group) {
+    for group in children(group) {
         remove(&group)?;
     }
-    let mut looks = 0;
+    let mut polls = 0;
     loop {
         match fs::remove_dir(group) {
             // A cgroup stays busy for a moment after its last process has exited.
             Err(error)
                 if error.kind() == ErrorKind::ResourceBusy
-                    && looks < LOOKS
+                    && polls < MAX_POLLS
                     && members(group).is_empty() =>
             {
-                looks += 1;
-                std::thread::sleep(LOOK_AGAIN_AFTER);
+                polls += 1;
+                std::thread::sleep(POLL_INTERVAL);
             }
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             removed => return removed,

@@ -12,7 +12,7 @@
 mod bpf;
 mod devices;
 mod group;
-mod place;
+mod parent;
 
 use std::{
     fs, io,
@@ -32,8 +32,8 @@ use self::devices::DeviceFilter;
 pub use self::{
     bpf::drop_ambient_capabilities,
     devices::NVIDIA_MAJOR,
-    group::{Door, Group, Kind},
-    place::Place,
+    group::{CgroupHandle, Group, Kind},
+    parent::ParentCgroup,
 };
 use crate::{
     model::{AttemptId, Bytes, Isolation, MilliCpus},
@@ -46,9 +46,9 @@ use crate::{
 /// Creates and removes the cgroups of this worker's attempts.
 #[derive(Debug, Default)]
 pub struct Groups {
-    places: Vec<Place>,
+    parents: Vec<ParentCgroup>,
     /// The hierarchies that cannot be used, each with the reason.
-    troubles: Vec<String>,
+    problems: Vec<String>,
     device_filter: Option<DeviceFilter>,
     /// Why the preferred hierarchy supports no device filter.
     device_filter_error: Option<String>,
@@ -67,14 +67,14 @@ pub struct Support {
 /// Tests the machine's cgroups, and removes those that it created. Blocks for some milliseconds.
 pub fn probe() -> Support {
     let name = format!("probe-{}", uuid::Uuid::new_v4());
-    let support = Groups::among(places(), Path::new(&name)).support();
+    let support = Groups::among(candidate_parents(), Path::new(&name)).support();
     clear(Path::new(&name));
     support
 }
 
 const PROBE: &str = "probe";
-const PROBE_PATIENCE: Duration = Duration::from_secs(2);
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The `statfs(2)` filesystem types of cgroup v2 and v1.
 const MAGIC: [u64; 2] = [0x6367_7270, 0x0027_e0eb];
 /// Extended attributes with which systemd marks a cgroup as delegated to its service.
@@ -84,8 +84,8 @@ impl Groups {
     /// Detects the usable cgroups for the worker with this data directory. Without `limits`, they are used only to track and kill
     /// processes. Blocks for some milliseconds.
     pub fn find(data: &Path, limits: bool) -> Groups {
-        let places = places().into_iter().map(|place| if limits { place } else { place.bare() });
-        let groups = Groups::among(places, data);
+        let parents = candidate_parents().into_iter().map(|parent| if limits { parent } else { parent.bare() });
+        let groups = Groups::among(parents, data);
         let Isolation { memory, cpus, how } = groups.confinement();
         let device_filter = groups.support().device_filter.err();
         let device_filter = device_filter.as_deref().unwrap_or("available");
@@ -94,34 +94,34 @@ impl Groups {
             cpus,
             tracking = how,
             device_filter,
-            problems = groups.troubles.join("; "),
+            problems = groups.problems.join("; "),
             "detected cgroup support"
         );
         groups
     }
 
     /// Like [`find`](Self::find), but tests only the given parent cgroups, in order of preference.
-    pub fn among(places: impl IntoIterator<Item = Place>, data: &Path) -> Groups {
+    pub fn among(parents: impl IntoIterator<Item = ParentCgroup>, data: &Path) -> Groups {
         let mut groups = Groups::default();
-        let (v1_devices, places): (Vec<_>, Vec<_>) = places.into_iter().partition(|it| it.devices);
-        for place in places {
-            if !groups.lacks(&place) {
+        let (v1_devices, parents): (Vec<_>, Vec<_>) = parents.into_iter().partition(|it| it.devices);
+        for parent in parents {
+            if !groups.needs(&parent) {
                 continue;
             }
-            match settle(&place, &name_of(data)) {
-                Ok(place) => groups.places.push(place),
+            match set_up(&parent, &cgroup_name(data)) {
+                Ok(parent) => groups.parents.push(parent),
                 Err(error) => {
                     let error = error.to_string();
                     // Strip the error number from the message.
                     let error = error.split(" (os error").next().unwrap_or_default();
-                    groups.troubles.push(format!("{}: {error}", place.dir.display()));
+                    groups.problems.push(format!("{}: {error}", parent.dir.display()));
                 }
             }
         }
-        let v2 = groups.places.iter().find(|place| place.kind == Kind::Unified).cloned().map(Ok);
-        let v1 = v1_devices.iter().map(|place| settle(place, &name_of(data)));
-        groups.device_filter = v2.into_iter().chain(v1).find_map(|place| {
-            let filter = place.and_then(DeviceFilter::probe);
+        let v2 = groups.parents.iter().find(|parent| parent.kind == Kind::Unified).cloned().map(Ok);
+        let v1 = v1_devices.iter().map(|parent| set_up(parent, &cgroup_name(data)));
+        groups.device_filter = v2.into_iter().chain(v1).find_map(|parent| {
+            let filter = parent.and_then(DeviceFilter::probe);
             filter.map_err(|error| groups.device_filter_error.get_or_insert(error.to_string())).ok()
         });
         groups
@@ -133,7 +133,7 @@ impl Groups {
         Support {
             confinement: self.confinement(),
             device_filter: self.device_filter.as_ref().map(|_| ()).ok_or_else(|| error.to_owned()),
-            problems: self.troubles.clone(),
+            problems: self.problems.clone(),
         }
     }
 
@@ -152,30 +152,30 @@ impl Groups {
     }
 
     /// Every hierarchy in which attempts may have a cgroup.
-    fn all_places(&self) -> impl Iterator<Item = &Place> {
-        let v1_devices = self.device_filter.iter().map(|it| &it.place).filter(|it| it.devices);
-        self.places.iter().chain(v1_devices)
+    fn all_parents(&self) -> impl Iterator<Item = &ParentCgroup> {
+        let v1_devices = self.device_filter.iter().map(|it| &it.parent).filter(|it| it.devices);
+        self.parents.iter().chain(v1_devices)
     }
 
-    fn lacks(&self, place: &Place) -> bool {
-        let has = |what: fn(&Place) -> bool| self.places.iter().any(what);
-        (place.finds() && !has(Place::finds))
-            || (place.memory && !has(|it| it.memory))
-            || (place.cpus && !has(|it| it.cpus))
+    fn needs(&self, parent: &ParentCgroup) -> bool {
+        let has = |feature: fn(&ParentCgroup) -> bool| self.parents.iter().any(feature);
+        (parent.can_kill() && !has(ParentCgroup::can_kill))
+            || (parent.memory && !has(|it| it.memory))
+            || (parent.cpus && !has(|it| it.cpus))
     }
 
     /// Returns the isolation that these cgroups provide, for display to users.
     pub fn confinement(&self) -> Isolation {
-        let finder = self.places.iter().find(|place| place.finds());
-        let how = match finder.map(|place| place.kind) {
+        let tracker = self.parents.iter().find(|parent| parent.can_kill());
+        let how = match tracker.map(|parent| parent.kind) {
             Some(Kind::Unified) => String::from("control groups"),
             Some(Kind::Freezer | Kind::Limits) => String::from("control groups, version 1"),
             None => {
-                let why = self.troubles.first().map(|why| format!(" ({why})")).unwrap_or_default();
-                format!("process tree; cgroups are unavailable{why}")
+                let reason = self.problems.first().map(|reason| format!(" ({reason})")).unwrap_or_default();
+                format!("process tree; cgroups are unavailable{reason}")
             }
         };
-        let has = |what: fn(&Place) -> bool| self.places.iter().any(what);
+        let has = |feature: fn(&ParentCgroup) -> bool| self.parents.iter().any(feature);
         Isolation { memory: has(|it| it.memory), cpus: has(|it| it.cpus), how }
     }
 
@@ -187,7 +187,7 @@ impl Groups {
         let name = launch.attempt.to_string();
         let Held { cpus, memory, .. } = launch.held;
         let mut groups: Vec<Group> =
-            self.places.iter().map(|place| place.group(&name, cpus, memory)).collect();
+            self.parents.iter().map(|parent| parent.group(&name, cpus, memory)).collect();
         if let Some(filtered) = self.filtered_group(launch.attempt) {
             match groups.iter_mut().find(|group| group.path == filtered.path) {
                 Some(group) => group.has_device_filter = true,
@@ -202,10 +202,10 @@ impl Groups {
         if let Some(filter) = &self.device_filter {
             attempts.iter().for_each(|attempt| filter.forget(*attempt));
         }
-        for place in self.all_places() {
+        for parent in self.all_parents() {
             for attempt in attempts {
                 // A later sweep retries a cgroup that is still busy.
-                let _ = group::remove(&place.dir.join(attempt.to_string()));
+                let _ = group::remove(&parent.dir.join(attempt.to_string()));
             }
         }
     }
@@ -216,8 +216,8 @@ impl Groups {
         if !data.attempts().is_dir() {
             return;
         }
-        for place in self.all_places() {
-            for entry in fs::read_dir(&place.dir).into_iter().flatten().flatten() {
+        for parent in self.all_parents() {
+            for entry in fs::read_dir(&parent.dir).into_iter().flatten().flatten() {
                 let name = entry.file_name();
                 let Some(attempt) = name.to_str().and_then(|name| name.parse().ok()) else {
                     continue;
@@ -228,7 +228,7 @@ impl Groups {
                 if is_starting || is_known && !dir.exit().is_some_and(|exit| exit.is_final()) {
                     continue;
                 }
-                let group = place.group(&attempt.to_string(), MilliCpus(0), Bytes(0));
+                let group = parent.group(&attempt.to_string(), MilliCpus(0), Bytes(0));
                 let left = group.members().len();
                 if left > 0 {
                     warn!(%attempt, processes = left, "killing processes left in the cgroup of a finished attempt");
@@ -245,83 +245,83 @@ impl Groups {
 
 /// Removes all empty cgroups that were created by the worker with this data directory.
 pub fn clear(data: &Path) {
-    for place in places() {
-        let _ = group::remove(&place.dir.join(name_of(data)));
+    for parent in candidate_parents() {
+        let _ = group::remove(&parent.dir.join(cgroup_name(data)));
     }
 }
 
 /// Returns the name of the worker's cgroup. It depends on the data directory, because workers may share a parent cgroup.
-fn name_of(data: &Path) -> String {
+fn cgroup_name(data: &Path) -> String {
     let data = data.canonicalize().unwrap_or_else(|_| data.to_owned());
     let hash = blake3::hash(data.as_os_str().as_encoded_bytes()).to_hex();
     format!("drigs-{:.12}", hash.as_str())
 }
 
 /// Returns the cgroups below which this process might create its own, in order of preference.
-pub fn places() -> Vec<Place> {
+pub fn candidate_parents() -> Vec<ParentCgroup> {
     let read = |file: &str| fs::read_to_string(file).unwrap_or_default();
-    place::find(&read("/proc/self/mountinfo"), &read("/proc/self/cgroup"), &is_given)
+    parent::find(&read("/proc/self/mountinfo"), &read("/proc/self/cgroup"), &is_delegated)
 }
 
 /// Whether a cgroup is delegated to this process. Older systemd versions set an attribute that only root can read, so for other
 /// users the topmost cgroup that they own also counts.
-fn is_given(group: &Path) -> bool {
+fn is_delegated(group: &Path) -> bool {
     let own = geteuid();
     let is_own = |group: &Path| fs::metadata(group).is_ok_and(|it| it.uid() == own.as_raw());
-    let begins_here = !own.is_root() && is_own(group) && !group.parent().is_some_and(is_own);
-    begins_here || DELEGATED.iter().any(|name| getxattr_query(group, *name).is_ok())
+    let is_topmost = !own.is_root() && is_own(group) && !group.parent().is_some_and(is_own);
+    is_topmost || DELEGATED.iter().any(|name| getxattr_query(group, *name).is_ok())
 }
 
 /// Creates the worker's cgroup below `parent` and tests it with a real process. Creating a directory proves nothing, because the
 /// path may be on an ordinary filesystem.
-fn settle(place: &Place, name: &str) -> io::Result<Place> {
-    if !place.is_ours {
+fn set_up(parent: &ParentCgroup, name: &str) -> io::Result<ParentCgroup> {
+    if !parent.is_ours {
         return Err(io::Error::other("the cgroup is not delegated to the worker"));
     }
-    place.enable(&place.dir)?;
-    let own = Place { dir: place.dir.join(name), ..place.clone() };
+    parent.enable(&parent.dir)?;
+    let own = ParentCgroup { dir: parent.dir.join(name), ..parent.clone() };
     // The worker's cgroup also needs a CPU share, which weighs all jobs against the machine's other processes.
-    let all = place.group(name, MilliCpus::from_cores(machine::cpus()), Bytes(0));
+    let all = parent.group(name, MilliCpus::from_cores(machine::cpus()), Bytes(0));
     all.create()?;
-    let tried = own.enable(&own.dir).and_then(|()| try_out(&own));
-    tried.inspect_err(|_| {
+    let result = own.enable(&own.dir).and_then(|()| verify(&own));
+    result.inspect_err(|_| {
         let _ = group::remove(&own.dir);
     })?;
     Ok(own)
 }
 
-fn try_out(place: &Place) -> io::Result<()> {
-    if !MAGIC.contains(&(statfs(&place.dir)?.f_type as u64)) {
+fn verify(parent: &ParentCgroup) -> io::Result<()> {
+    if !MAGIC.contains(&(statfs(&parent.dir)?.f_type as u64)) {
         return Err(io::Error::other("not a cgroup filesystem"));
     }
-    let group = place.group(PROBE, MilliCpus::from_cores(1), Bytes::from_gib(1));
+    let group = parent.group(PROBE, MilliCpus::from_cores(1), Bytes::from_gib(1));
     group.create()?;
     let mut command = Command::new("cat");
     let mut child =
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-    let tried = confine(&group, &mut child);
+    let result = verify_kill(&group, &mut child);
     let _ = child.kill();
     child.wait()?;
     group::remove(&group.path)?;
-    tried
+    result
 }
 
 /// Moves an idle child process into the cgroup, and checks that the cgroup can kill it.
-fn confine(group: &Group, child: &mut Child) -> io::Result<()> {
+fn verify_kill(group: &Group, child: &mut Child) -> io::Result<()> {
     fs::write(group.path.join("cgroup.procs"), child.id().to_string())?;
     if !group.members().contains(&child.id().cast_signed()) {
         return Err(io::Error::other("cannot move a process into the cgroup"));
     }
-    if !group.kind.finds() {
+    if !group.kind.can_kill() {
         return Ok(());
     }
     group.kill();
     let began = Instant::now();
     while child.try_wait()?.is_none() {
-        if began.elapsed() > PROBE_PATIENCE {
+        if began.elapsed() > PROBE_TIMEOUT {
             return Err(io::Error::other("cannot kill the processes in the cgroup"));
         }
-        std::thread::sleep(LOOK_AGAIN_AFTER);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path};
 
 use serde::{Deserialize, Serialize};
 
-use super::named;
+use super::env_var;
 use crate::model::{Millis, Notice, Assignment};
 
 /// A job's checkpoint settings.
@@ -22,21 +22,21 @@ pub struct Checkpoints {
 pub const RESTORE: [&str; 2] = ["DRIGS_RESTORE_CHECKPOINT", "DRIGS_RESTORE_STEP"];
 /// A symbolic link or text file that names the checkpoint to restore, as DeepSpeed writes it.
 const LATEST: &str = "latest";
-const LONGEST_NAME: u64 = 4096;
+const MAX_NAME_BYTES: u64 = 4096;
 
 impl Checkpoints {
     pub fn of(order: &Assignment) -> Option<Checkpoints> {
-        let asked = order.spec.checkpoint.as_ref()?;
-        let own = |dir: &String| match order.spec.array {
+        let spec = order.spec.checkpoint.as_ref()?;
+        let task_dir = |dir: &String| match order.spec.array {
             Some(_) => format!("{dir}/{}", order.attempt.task.index),
             None => dir.clone(),
         };
-        let dir = asked.dir.as_ref().map(own);
+        let dir = spec.dir.as_ref().map(task_dir);
         Some(Checkpoints {
-            interval: asked.interval,
+            interval: spec.interval,
             outside: dir.clone(),
             dir,
-            notice: asked.notice,
+            notice: spec.notice,
         })
     }
 
@@ -55,7 +55,7 @@ impl Checkpoints {
     pub fn env(&self) -> impl Iterator<Item = (String, String)> + '_ {
         let seconds = (self.interval.0 / 1000).max(1).to_string();
         let dir = self.dir.iter().map(|dir| ("DRIGS_CHECKPOINT_DIR", dir.clone()));
-        dir.chain([("DRIGS_CHECKPOINT_INTERVAL", seconds)]).map(named)
+        dir.chain([("DRIGS_CHECKPOINT_INTERVAL", seconds)]).map(env_var)
     }
 
     /// Creates the checkpoint directory; call it as the job's user. Creates at most one parent, so that nothing is written in
@@ -74,8 +74,8 @@ impl Checkpoints {
         let (Some(dir), Some(name)) = (&self.dir, found) else { return Vec::new() };
         let step = step(&name).map(|step| step.to_string());
         let values = [Some(format!("{dir}/{name}")), step];
-        let said = RESTORE.into_iter().zip(values);
-        said.filter_map(|(variable, value)| Some(named((variable, value?)))).collect()
+        let pairs = RESTORE.into_iter().zip(values);
+        pairs.filter_map(|(variable, value)| Some(env_var((variable, value?)))).collect()
     }
 }
 
@@ -83,13 +83,13 @@ impl Checkpoints {
 /// because the others may be logs or settings.
 fn newest(dir: &Path) -> Option<String> {
     let entries = fs::read_dir(dir).ok()?.flatten();
-    let whole = entries.filter_map(|entry| {
-        let name = entry.file_name().into_string().ok().filter(|name| is_whole(name))?;
+    let complete = entries.filter_map(|entry| {
+        let name = entry.file_name().into_string().ok().filter(|name| is_complete(name))?;
         let changed = fs::metadata(entry.path()).ok()?.modified().ok()?;
         let step = step(&name);
         Some((step.is_some(), changed, step, name))
     });
-    latest(dir).or_else(|| whole.max().map(|(.., name)| name))
+    latest(dir).or_else(|| complete.max().map(|(.., name)| name))
 }
 
 fn latest(dir: &Path) -> Option<String> {
@@ -98,7 +98,7 @@ fn latest(dir: &Path) -> Option<String> {
         Ok(target) => target.file_name()?.to_str()?.to_owned(),
         Err(_) => {
             let file = fs::metadata(&path).ok().filter(fs::Metadata::is_file)?;
-            (file.len() < LONGEST_NAME).then(|| fs::read_to_string(&path).ok()).flatten()?
+            (file.len() < MAX_NAME_BYTES).then(|| fs::read_to_string(&path).ok()).flatten()?
         }
     };
     let name = text.trim();
@@ -107,7 +107,7 @@ fn latest(dir: &Path) -> Option<String> {
 }
 
 /// Excludes hidden and temporary names, so that a job that writes and then renames never restores a partial checkpoint.
-fn is_whole(name: &str) -> bool {
+fn is_complete(name: &str) -> bool {
     !name.starts_with('.') && !name.contains("tmp") && name != LATEST
 }
 
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_that_is_whole_is_found() {
+    fn finds_the_newest_complete_checkpoint() {
         let root = TempDir::new().unwrap();
         let dir = root.path();
         let began = SystemTime::now();
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_is_told_its_own_name_of_a_checkpoint() {
+    fn a_container_gets_the_checkpoint_path_inside_its_volume() {
         let root = TempDir::new().unwrap();
         fs::create_dir_all(root.path().join("run/step-7")).unwrap();
         let checkpoints = Checkpoints {
@@ -205,10 +205,10 @@ mod tests {
         let volumes = |inside: &str| {
             BTreeMap::from([(root.path().to_str().unwrap().to_owned(), inside.to_owned())])
         };
-        let told = checkpoints.clone().within(&volumes("/saved")).restore();
+        let env = checkpoints.clone().within(&volumes("/saved")).restore();
         let expected =
             [("DRIGS_RESTORE_CHECKPOINT", "/saved/run/step-7"), ("DRIGS_RESTORE_STEP", "7")];
-        assert_eq!(told, expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        assert_eq!(env, expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
         assert!(checkpoints.within(&volumes("/data")).restore().is_empty());
     }
 }

@@ -34,7 +34,7 @@ use crate::{
 pub struct Docker {
     /// The path of the Docker client, followed by its global options.
     client: Vec<String>,
-    gpus: Access,
+    gpus: GpuAccess,
     /// The name of the agent's own user.
     agent_user: String,
     /// A rootless daemon cannot raise a container's limits above its own.
@@ -43,13 +43,13 @@ pub struct Docker {
 
 /// The mechanism that passes GPUs to containers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Access {
+enum GpuAccess {
     /// The worker has no real GPUs to pass.
     None,
     /// `--gpus`, which uses the NVIDIA Container Toolkit's hook.
     Hook,
     /// `--device` with CDI specs (<https://github.com/cncf-tags/container-device-interface>).
-    Described,
+    Cdi,
 }
 
 /// A handle with which the shim or the agent can inspect and remove an attempt's container.
@@ -70,14 +70,14 @@ const CACHE: &str = "/tmp/.cache";
 const INFINIBAND_DEVICES: &str = "/dev/infiniband";
 const CPU_SHARES_PER_CORE: u64 = 1024;
 const LABEL: &str = "drigs.attempt";
-const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Probes run in the background, so they can wait for a daemon on a busy machine.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Default size of `/dev/shm`. Docker's 64 MiB is too small for PyTorch data loaders, and only used pages take memory.
 const SHARED_MEMORY: Bytes = Bytes::from_gib(8);
 /// Prefixes of environment variables that affect the Docker client or its dynamic loader. The client has the agent's privileges,
 /// so a job must not set these variables for it.
-const OBEYED: [&str; 28] = [
+const CLIENT_VARIABLES: [&str; 28] = [
     "BUILDKIT_",
     "BUILDX_",
     "DOCKER_",
@@ -109,7 +109,7 @@ const OBEYED: [&str; 28] = [
 ];
 /// The NVIDIA runtime hook. Docker supports `--gpus` only if it finds this program at startup.
 const HOOK: &str = "nvidia-container-runtime-hook";
-const KIND: &str = "nvidia.com/gpu";
+const CDI_KIND: &str = "nvidia.com/gpu";
 
 impl Docker {
     /// Returns `None` if Docker is not installed or its daemon does not answer.
@@ -126,7 +126,7 @@ impl Docker {
         // The age filter protects newly created containers, which count as stopped until they start.
         let (ours, old) = (format!("label={LABEL}"), "until=1h");
         let prune = ["container", "prune", "--force", "--filter", &ours, "--filter", old];
-        if let Err(error) = run(&docker.client, &prune, ANSWERS_WITHIN) {
+        if let Err(error) = run(&docker.client, &prune, COMMAND_TIMEOUT) {
             warn!(%error, "cannot remove old containers");
         }
         info!(program = docker.client[0], version, gpus = ?docker.gpus, "Docker is available");
@@ -140,7 +140,7 @@ impl Docker {
         // The client runs with the job's environment, so pass the agent's daemon address as a flag.
         client.extend(env::var("DOCKER_HOST").map(|host| format!("--host={host}")));
         Some(daemon_version(&client, PROBE_TIMEOUT).map(|version| {
-            let gpus = if has_gpus { Access::find(&client) } else { Access::None };
+            let gpus = if has_gpus { GpuAccess::find(&client) } else { GpuAccess::None };
             let security = run(&client, &["info", "--format={{.SecurityOptions}}"], PROBE_TIMEOUT);
             let is_rootless = security.is_ok_and(|options| options.contains("rootless"));
             let user = User::from_uid(Uid::effective()).ok().flatten();
@@ -151,19 +151,19 @@ impl Docker {
 
     /// Whether the machine has GPUs that Docker cannot pass to containers.
     pub(crate) fn lacks_gpu_toolkit(&self) -> bool {
-        self.gpus == Access::Hook && on_path(HOOK).is_none()
+        self.gpus == GpuAccess::Hook && on_path(HOOK).is_none()
     }
 
     /// Returns the launch record that runs `work` in `container`.
     pub fn launch(&self, work: &Work, container: &Container) -> Launch {
-        self.contain(native::launch_in_container(work), work, container)
+        self.wrap(native::launch_in_container(work), work, container)
     }
 
-    fn contain(&self, launch: Launch, work: &Work, container: &Container) -> Launch {
+    fn wrap(&self, launch: Launch, work: &Work, container: &Container) -> Launch {
         let name = format!("drigs-{}-{:.8}", launch.attempt, launch.nonce);
-        let mut words = self.client.clone();
-        words.extend(["run", "--init"].map(String::from));
-        let mut flag = |name: &str, value: String| words.push(format!("--{name}={value}"));
+        let mut args = self.client.clone();
+        args.extend(["run", "--init"].map(String::from));
+        let mut flag = |name: &str, value: String| args.push(format!("--{name}={value}"));
         flag("name", name.clone());
         flag("label", format!("{LABEL}={}", launch.attempt));
         // A weight and no quota, as for native jobs: idle cores are free to use. The bounds are the kernel's.
@@ -205,23 +205,23 @@ impl Docker {
             flag("network", String::from("host"));
         }
         match self.gpus {
-            Access::Hook if !work.gpus.is_empty() => {
+            GpuAccess::Hook if !work.gpus.is_empty() => {
                 flag("gpus", format!("\"device={}\"", work.gpus.join(",")));
             }
-            Access::Described => {
-                work.gpus.iter().for_each(|gpu| flag("device", format!("{KIND}={gpu}")));
+            GpuAccess::Cdi => {
+                work.gpus.iter().for_each(|gpu| flag("device", format!("{CDI_KIND}={gpu}")));
             }
-            Access::None | Access::Hook => {}
+            GpuAccess::None | GpuAccess::Hook => {}
         }
         for (outside, inside) in &container.volumes {
             flag("volume", format!("{outside}:{inside}"));
         }
-        let told = launch
+        let passed = launch
             .env
             .iter()
             .filter(|(name, _)| work.env.contains_key(*name) || !native::is_inherited(name));
-        for (name, value) in told {
-            match is_obeyed(name) {
+        for (name, value) in passed {
+            match affects_client(name) {
                 true => flag("env", format!("{name}={value}")),
                 // Pass only the name, because all users can read command lines.
                 false => flag("env", name.clone()),
@@ -231,14 +231,14 @@ impl Docker {
         if checkpoints.is_some() {
             RESTORE.iter().for_each(|name| flag("env", (*name).to_owned()));
         }
-        words.extend(self.login_flags(work, container, (user, group)));
-        words.extend(self.infiniband_flags(Path::new(INFINIBAND_DEVICES), container));
-        words.push(container.image.clone());
-        words.extend(launch.argv);
-        let others = launch.env.into_iter().filter(|(name, _)| !is_obeyed(name));
+        args.extend(self.login_flags(work, container, (user, group)));
+        args.extend(self.infiniband_flags(Path::new(INFINIBAND_DEVICES), container));
+        args.push(container.image.clone());
+        args.extend(launch.argv);
+        let others = launch.env.into_iter().filter(|(name, _)| !affects_client(name));
         let own = ["HOME", "PATH"].map(|name| Some((name.to_owned(), env::var(name).ok()?)));
         Launch {
-            argv: words,
+            argv: args,
             env: others.chain(own.into_iter().flatten()).collect(),
             working_dir: String::from("/"),
             preferred_dir: None,
@@ -290,28 +290,28 @@ impl Docker {
     }
 }
 
-pub(super) fn is_obeyed(name: &str) -> bool {
-    OBEYED.iter().any(|begins| name.starts_with(begins))
+pub(super) fn affects_client(name: &str) -> bool {
+    CLIENT_VARIABLES.iter().any(|prefix| name.starts_with(prefix))
         || name.to_ascii_uppercase().ends_with("_PROXY")
 }
 
-impl Access {
+impl GpuAccess {
     /// Prefers the NVIDIA hook, because CDI specs may be older than the driver. With neither, Docker reports an error for each
     /// job.
-    fn find(client: &[String]) -> Access {
-        let words = ["info", "--format={{range .CDISpecDirs}}{{.}}\n{{end}}"];
-        let is_description = |path: &PathBuf| {
-            fs::read_to_string(path).is_ok_and(|text| text.contains(KIND) && text.contains("GPU-"))
+    fn find(client: &[String]) -> GpuAccess {
+        let args = ["info", "--format={{range .CDISpecDirs}}{{.}}\n{{end}}"];
+        let is_cdi_spec = |path: &PathBuf| {
+            fs::read_to_string(path).is_ok_and(|text| text.contains(CDI_KIND) && text.contains("GPU-"))
         };
-        let described = || {
+        let has_cdi_spec = || {
             // This query fails on Docker versions without CDI.
-            let dirs = run(client, &words, PROBE_TIMEOUT).unwrap_or_default();
+            let dirs = run(client, &args, PROBE_TIMEOUT).unwrap_or_default();
             let files = dirs.lines().filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten();
-            files.map(|file| file.path()).any(|path| is_description(&path))
+            files.map(|file| file.path()).any(|path| is_cdi_spec(&path))
         };
-        match on_path(HOOK).is_none() && described() {
-            true => Access::Described,
-            false => Access::Hook,
+        match on_path(HOOK).is_none() && has_cdi_spec() {
+            true => GpuAccess::Cdi,
+            false => GpuAccess::Hook,
         }
     }
 }
@@ -321,14 +321,14 @@ impl Contained {
     ///
     /// # Errors
     /// Docker fails or times out.
-    pub fn remove(&self, patience: Duration) -> io::Result<()> {
-        run(&self.client, &["rm", "--force", "--volumes", &self.name], patience).map(drop)
+    pub fn remove(&self, timeout: Duration) -> io::Result<()> {
+        run(&self.client, &["rm", "--force", "--volumes", &self.name], timeout).map(drop)
     }
 
     /// Whether the OOM killer killed a process in the container. Returns `false` if Docker does not respond.
-    pub fn was_oom_killed(&self, patience: Duration) -> bool {
-        let words = ["inspect", "--format={{.State.OOMKilled}}", &self.name];
-        run(&self.client, &words, patience).is_ok_and(|answer| answer.trim() == "true")
+    pub fn was_oom_killed(&self, timeout: Duration) -> bool {
+        let args = ["inspect", "--format={{.State.OOMKilled}}", &self.name];
+        run(&self.client, &args, timeout).is_ok_and(|answer| answer.trim() == "true")
     }
 
     /// Explains an exit of `docker run` with `code` and `output`. Returns `None` if the code is the job's own.
@@ -339,8 +339,8 @@ impl Contained {
         if code != REFUSED && code != CLIENT_ERROR {
             return None;
         }
-        let words = ["inspect", "--format={{.State.Status}} {{.State.ExitCode}}", &self.name];
-        let state = run(&self.client, &words, ANSWERS_WITHIN);
+        let args = ["inspect", "--format={{.State.Status}} {{.State.ExitCode}}", &self.name];
+        let state = run(&self.client, &args, COMMAND_TIMEOUT);
         if state.is_ok_and(|state| state.trim() == format!("exited {code}")) {
             return None;
         }
@@ -348,7 +348,7 @@ impl Contained {
         if reported.as_ref().is_some_and(|failure| failure.cause != Cause::Rejected) {
             return reported;
         }
-        match daemon_version(&self.client, ANSWERS_WITHIN) {
+        match daemon_version(&self.client, COMMAND_TIMEOUT) {
             Err(error) if error.kind() != io::ErrorKind::TimedOut => {
                 Some(RunFailure::new(Cause::DaemonLost, &error.to_string()))
             }
@@ -362,8 +362,8 @@ fn daemon_version(client: &[String], timeout: Duration) -> io::Result<String> {
     Ok(version.trim().to_owned())
 }
 
-fn run(client: &[String], words: &[&str], timeout: Duration) -> io::Result<String> {
-    tool::output(Command::new(&client[0]).args(&client[1..]).args(words), timeout)
+fn run(client: &[String], args: &[&str], timeout: Duration) -> io::Result<String> {
+    tool::output(Command::new(&client[0]).args(&client[1..]).args(args), timeout)
 }
 
 #[cfg(test)]
@@ -383,19 +383,19 @@ mod tests {
 
     fn docker() -> Docker {
         let (client, agent_user) = (vec!["docker".to_owned()], "drigs".to_owned());
-        Docker { client, gpus: Access::None, agent_user, is_rootless: false }
+        Docker { client, gpus: GpuAccess::None, agent_user, is_rootless: false }
     }
 
     #[test]
-    fn a_container_has_the_user_whom_other_jobs_run_as() {
+    fn a_container_runs_as_the_jobs_account() {
         let files = Some(Files::new(bytes::Bytes::new()));
         let work = Work { account: Some(account()), files, ..work() };
         let container = Container { image: "busybox".to_owned(), ..Container::default() };
         let docker = docker();
-        let launch = docker.contain(native::launch(&work), &work, &container);
-        let is_of_users = |word: &&String| word.contains("-user=") || word.contains("-group-add=");
-        let words: Vec<&String> = launch.argv.iter().filter(is_of_users).collect();
-        assert_eq!(words, ["--user=1001:1001", "--group-add=1001", "--group-add=44"]);
+        let launch = docker.wrap(native::launch(&work), &work, &container);
+        let is_user_flag = |arg: &&String| arg.contains("-user=") || arg.contains("-group-add=");
+        let args: Vec<&String> = launch.argv.iter().filter(is_user_flag).collect();
+        assert_eq!(args, ["--user=1001:1001", "--group-add=1001", "--group-add=44"]);
         assert!(launch.argv.contains(&"--security-opt=no-new-privileges".to_owned()));
         assert_eq!(launch.account, None, "the Docker client keeps the agent's privileges");
         assert_eq!(launch.files.unwrap().owner, work.account);
@@ -419,17 +419,17 @@ mod tests {
             ulimits: BTreeMap::from([("memlock".to_owned(), -1)]),
         };
         let docker =
-            Docker { client: vec!["/usr/bin/docker".to_owned()], gpus: Access::Hook, ..docker() };
-        let launch = docker.contain(
+            Docker { client: vec!["/usr/bin/docker".to_owned()], gpus: GpuAccess::Hook, ..docker() };
+        let launch = docker.wrap(
             Launch { nonce: "0123456789abcdef".to_owned(), ..native::launch(&work) },
             &work,
             &container,
         );
-        let words: Vec<&str> = launch
+        let args: Vec<&str> = launch
             .argv
             .iter()
             .map(String::as_str)
-            .filter(|word| {
+            .filter(|arg| {
                 let host_specific = [
                     "--user",
                     "--security-opt",
@@ -439,7 +439,7 @@ mod tests {
                     "--env=XDG_",
                     "--device",
                 ];
-                !host_specific.iter().any(|it| word.starts_with(it))
+                !host_specific.iter().any(|it| arg.starts_with(it))
             })
             .collect();
         expect![[r#"
@@ -477,16 +477,16 @@ mod tests {
             pytorch/pytorch:2.4
             python
             train.py"#]]
-        .assert_eq(&words.join("\n"));
+        .assert_eq(&args.join("\n"));
         assert_eq!(launch.env["API_KEY"], "secret");
         // The Docker client runs with the agent's privileges.
         assert_eq!(launch.env.get("PATH"), env::var("PATH").ok().as_ref());
         assert!(!launch.env.contains_key("LD_PRELOAD"));
 
-        let docker = Docker { gpus: Access::Described, ..docker };
-        let launch = docker.contain(native::launch(&work), &work, &container);
+        let docker = Docker { gpus: GpuAccess::Cdi, ..docker };
+        let launch = docker.wrap(native::launch(&work), &work, &container);
         let devices: Vec<&String> =
-            launch.argv.iter().filter(|word| word.starts_with("--device=nvidia")).collect();
+            launch.argv.iter().filter(|arg| arg.starts_with("--device=nvidia")).collect();
         assert_eq!(devices, ["--device=nvidia.com/gpu=GPU-a", "--device=nvidia.com/gpu=GPU-b"]);
     }
 
@@ -509,14 +509,14 @@ mod tests {
         let container = Container { image: "busybox".to_owned(), ..Container::default() };
         let docker = docker();
         let has_network = |work: &Work| {
-            let launch = docker.contain(native::launch(work), work, &container);
+            let launch = docker.wrap(native::launch(work), work, &container);
             launch.argv.contains(&"--network=host".to_owned())
         };
         assert!(!has_network(&work()) && has_network(&Work { gang: Some(gang), ..work() }));
     }
 
     #[test]
-    fn report_42_44_a_docker_that_hangs_is_not_waited_for() {
+    fn report_42_44_hung_docker_commands_time_out() {
         let client = ["/bin/sh", "-c", "exec sleep 600"].map(str::to_owned).to_vec();
         let container = Contained { client, name: String::from("drigs-1.0.1") };
         let error = container.remove(Duration::from_millis(50)).unwrap_err();

@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-use super::named;
+use super::env_var;
 use crate::{
     model::{AttemptId, Backend, EndReason, Ending, Launcher, Master, Assignment},
     worker::{
@@ -83,8 +83,8 @@ impl Gang {
             [("GLOO_SOCKET_IFNAME", name.clone()), ("NCCL_SOCKET_IFNAME", format!("={name}"))]
         });
         // Make ranks fail instead of hang when a peer dies.
-        let watched = ("TORCH_NCCL_ASYNC_ERROR_HANDLING", String::from("1"));
-        interfaces.chain([watched]).map(named)
+        let fail_fast = ("TORCH_NCCL_ASYNC_ERROR_HANDLING", String::from("1"));
+        interfaces.chain([fail_fast]).map(env_var)
     }
 
     /// Returns the environment variables shared by all ranks on this worker.
@@ -110,7 +110,7 @@ impl Gang {
                 ("TORCHELASTIC_USE_AGENT_STORE", String::from("False")),
             ]);
         }
-        env.into_iter().map(named).collect()
+        env.into_iter().map(env_var).collect()
     }
 
     /// Returns the ranks that the shim starts directly; empty unless the mode is [`Start::Ranks`].
@@ -121,7 +121,7 @@ impl Gang {
         let rank = |local: u32| {
             let rank = self.first_rank + local;
             let own = [("RANK", rank), ("ROLE_RANK", rank), ("LOCAL_RANK", local)];
-            let env = own.map(|(name, number)| named((name, number.to_string())));
+            let env = own.map(|(name, number)| env_var((name, number.to_string())));
             Rank { rank, env: BTreeMap::from(env) }
         };
         (0..self.ranks).map(rank).collect()
@@ -145,7 +145,7 @@ impl Gang {
             true => vec![program.to_owned(), "-m".to_owned(), "torch.distributed.run".to_owned()],
             false => vec!["torchrun".to_owned()],
         };
-        let place = [
+        let flags = [
             ("--nnodes", self.nodes.to_string()),
             ("--node_rank", self.node.to_string()),
             ("--nproc_per_node", self.ranks.to_string()),
@@ -153,13 +153,13 @@ impl Gang {
             ("--master_port", self.master.port.to_string()),
             ("--rdzv_id", self.attempt.to_string()),
         ];
-        let place = place.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
+        let flags = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
         let fixed = TORCHRUN.iter().map(|word| (*word).to_owned());
-        torchrun.into_iter().chain(place).chain(fixed).chain(command.iter().cloned()).collect()
+        torchrun.into_iter().chain(flags).chain(fixed).chain(command.iter().cloned()).collect()
     }
 
     /// Whether rank 0 runs on another machine that advertises a loopback address.
-    fn is_master_hidden(&self) -> bool {
+    fn is_master_unreachable(&self) -> bool {
         let is_local = |address: IpAddr| address.is_loopback();
         self.first_rank > 0
             && self.master.address.parse().is_ok_and(is_local)
@@ -168,14 +168,14 @@ impl Gang {
 
     /// Whether rank 0 is assigned to this worker and its rendezvous port is in use.
     pub fn is_port_taken(&self) -> bool {
-        let everywhere = [
+        let wildcards = [
             SocketAddr::from((Ipv4Addr::UNSPECIFIED, self.master.port)),
             SocketAddr::from((Ipv6Addr::UNSPECIFIED, self.master.port)),
         ];
         let is_taken = |address: &SocketAddr| {
             TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
         };
-        self.first_rank == 0 && everywhere.iter().any(is_taken)
+        self.first_rank == 0 && wildcards.iter().any(is_taken)
     }
 }
 
@@ -202,7 +202,7 @@ pub fn obstacle(order: &Assignment, gang: Option<&Gang>) -> Option<Ending> {
             EndReason::NodeLost,
             "the controllers are too old to send a rendezvous address; upgrade them".into(),
         ),
-        Some(gang) if gang.is_master_hidden() => end(
+        Some(gang) if gang.is_master_unreachable() => end(
             EndReason::StartFailed,
             format!(
                 "the worker of rank 0 advertises the loopback address {}; restart that worker with --address",
@@ -245,23 +245,23 @@ mod tests {
     }
 
     #[test]
-    fn torchrun_is_told_where_it_is() {
-        let place = "--nnodes 2 --node_rank 1 --nproc_per_node 2 --master_addr 10.0.0.7 --master_port 20001 --rdzv_id 12.0.2 \
+    fn torchrun_gets_the_rendezvous_flags() {
+        let flags = "--nnodes 2 --node_rank 1 --nproc_per_node 2 --master_addr 10.0.0.7 --master_port 20001 --rdzv_id 12.0.2 \
                      --max_restarts 0 --no_python";
         check(
             "/venv/bin/python3 -u train.py",
             &format!(
-                "/venv/bin/python3 -m torch.distributed.run {place} /venv/bin/python3 -u train.py"
+                "/venv/bin/python3 -m torch.distributed.run {flags} /venv/bin/python3 -u train.py"
             ),
         );
-        check("./train", &format!("torchrun {place} ./train"));
+        check("./train", &format!("torchrun {flags} ./train"));
     }
 
     #[test]
     fn a_master_on_another_machines_loopback_is_out_of_reach() {
         let at = |master: &str, own: &str| {
             let master = Master { address: master.to_owned(), port: 20_001 };
-            Gang { master, own_address: own.parse().ok(), ..gang(Start::Ranks) }.is_master_hidden()
+            Gang { master, own_address: own.parse().ok(), ..gang(Start::Ranks) }.is_master_unreachable()
         };
         assert!(at("127.0.0.1", "10.0.0.8"));
         assert!(!at("127.0.0.1", "127.0.0.1") && !at("10.0.0.7", "10.0.0.8"));

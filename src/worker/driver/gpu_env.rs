@@ -1,9 +1,9 @@
 //! The environment variables that tell a job which GPUs it has.
 
-use super::{Work, named};
+use super::{Work, env_var};
 use crate::{
     model::GpuUuid,
-    worker::gpu::{Sight, guard},
+    worker::gpu::{GpuSnapshot, guard},
 };
 
 /// How `CUDA_VISIBLE_DEVICES` identifies GPUs.
@@ -29,18 +29,18 @@ impl GpuIds {
     pub fn indices(
         self,
         granted: &[String],
-        seen: &Sight,
+        snapshot: &GpuSnapshot,
         visible: Visibility,
     ) -> Option<Vec<u32>> {
         let host_index = |uuid: &String| {
-            let gpu = seen.gpus.iter().find(|gpu| gpu.uuid.as_str() == uuid)?;
-            let is_mig_slice = seen.cards.get(&gpu.uuid).is_some_and(|card| card != uuid);
+            let gpu = snapshot.gpus.iter().find(|gpu| gpu.uuid.as_str() == uuid)?;
+            let is_mig_slice = snapshot.cards.get(&gpu.uuid).is_some_and(|card| card != uuid);
             (!is_mig_slice).then_some(gpu.index)
         };
         let on_host: Vec<u32> = granted.iter().map(host_index).collect::<Option<_>>()?;
         match (self, visible) {
             (GpuIds::Uuid, Visibility::AllGpus | Visibility::OwnGpus) => None,
-            (GpuIds::Index, Visibility::AllGpus) => seen.order_is_certain.then_some(on_host),
+            (GpuIds::Index, Visibility::AllGpus) => snapshot.order_is_certain.then_some(on_host),
             (GpuIds::Index, Visibility::OwnGpus) => {
                 let rank = |index| on_host.iter().filter(|other| *other < index).count() as u32;
                 Some(on_host.iter().map(rank).collect())
@@ -65,7 +65,7 @@ pub fn variables(work: &Work) -> Vec<(String, String)> {
         let limits = work.gpus.iter().map(|uuid| format!("{uuid}={mib}M"));
         variables.push(("CUDA_MPS_PINNED_DEVICE_MEM_LIMIT", comma_separated(limits)));
     }
-    variables.into_iter().map(named).collect()
+    variables.into_iter().map(env_var).collect()
 }
 
 /// Returns a `CUDA_VISIBLE_DEVICES` value that is also valid outside the job's container or cgroup.
@@ -104,15 +104,15 @@ mod tests {
             ("unknown", OwnGpus, true, None),
             ("", AllGpus, true, Some(vec![])),
         ] {
-            let seen = Sight {
+            let snapshot = GpuSnapshot {
                 gpus: (0..).zip(["a", "b", "c", "d", "slice"]).map(gpu).collect(),
                 cards: [("b".into(), "b".into()), ("slice".into(), "e".into())].into(),
                 order_is_certain,
-                ..Sight::default()
+                ..GpuSnapshot::default()
             };
             let granted: Vec<String> = granted.split_whitespace().map(String::from).collect();
-            assert_eq!(GpuIds::Index.indices(&granted, &seen, visible), expected, "{granted:?}");
-            assert_eq!(GpuIds::Uuid.indices(&granted, &seen, visible), None);
+            assert_eq!(GpuIds::Index.indices(&granted, &snapshot, visible), expected, "{granted:?}");
+            assert_eq!(GpuIds::Uuid.indices(&granted, &snapshot, visible), None);
         }
     }
 }

@@ -66,6 +66,6 @@ impl Limits {
     pub const DEFAULT_LOG: Bytes = Bytes::from_mib(64);
 }
 
-fn named((name, value): (&str, String)) -> (String, String) {
+fn env_var((name, value): (&str, String)) -> (String, String) {
     (name.to_owned(), value)
 }

@@ -5,7 +5,7 @@ mod container;
 use std::{collections::BTreeMap, env};
 
 pub use self::container::launch_in_container;
-use super::{Work, checkpoints::Checkpoints, gang::Gang, gpu_env, named};
+use super::{Work, checkpoints::Checkpoints, gang::Gang, gpu_env, env_var};
 use crate::{
     model::{
         GpuUuid, TaskId,
@@ -13,8 +13,8 @@ use crate::{
     },
     worker::{
         account::Account,
-        attempt_dir::{Brought, Held, Hooks, Launch},
-        strays::NONCE,
+        attempt_dir::{JobFiles, Held, Hooks, Launch},
+        orphans::NONCE,
     },
 };
 
@@ -74,7 +74,7 @@ fn launch_with(
         log_limit: work.limits.log.0,
         stall_after: work.limits.stall,
         checkpoints: work.checkpoints.clone(),
-        files: work.files.clone().map(|files| Brought { files, owner: work.account.clone() }),
+        files: work.files.clone().map(|files| JobFiles { files, owner: work.account.clone() }),
         container: None,
         groups: Vec::new(),
         account: work.account.clone(),
@@ -113,10 +113,10 @@ fn environment(
     }
     env.extend(submit_context::explicit(&work.env));
     for name in RESOLVED_AT_START {
-        env.extend(work.env.get(name).map(|value| named((name, value.clone()))));
+        env.extend(work.env.get(name).map(|value| env_var((name, value.clone()))));
     }
     env.extend(identity(work, nonce));
-    env.extend(work.user.clone().map(|user| named(("DRIGS_JOB_USER", user))));
+    env.extend(work.user.clone().map(|user| env_var(("DRIGS_JOB_USER", user))));
     env.extend(gpu_env::variables(work));
     env.extend(work.checkpoints.iter().flat_map(Checkpoints::env));
     env.extend(work.gang.iter().flat_map(Gang::env));
@@ -144,7 +144,7 @@ fn identity(work: &Work, nonce: &str) -> [(String, String); 7] {
         ("DRIGS_WORKER_ID", work.worker.clone()),
         (NONCE, nonce.to_owned()),
     ]
-    .map(named)
+    .map(env_var)
 }
 
 /// Returns the `SLURM_*` variables that depend on the attempt; `spec::script::slurm` sets the rest at submission. As in Slurm,
@@ -168,7 +168,7 @@ fn slurm(work: &Work) -> Vec<(String, String)> {
     if work.attempt.number > 1 {
         env.push(("SLURM_RESTART_COUNT", (work.attempt.number - 1).to_string()));
     }
-    env.into_iter().map(named).collect()
+    env.into_iter().map(env_var).collect()
 }
 
 #[cfg(test)]
@@ -235,7 +235,7 @@ mod tests {
     };
 
     fn check(work: &Work, inherited: &[(&str, &str)], expected: Expect) {
-        let inherited = inherited.iter().map(|variable| named((variable.0, variable.1.to_owned())));
+        let inherited = inherited.iter().map(|variable| env_var((variable.0, variable.1.to_owned())));
         let launch = launch_with(work, inherited, "n0nce".to_owned());
         let mut text = format!("in {}\n", launch.working_dir);
         for (name, value) in &launch.env {
@@ -300,7 +300,7 @@ mod tests {
             ("NCCL_DEBUG", "WARN"),
         ];
         let work = Work {
-            env: own.into_iter().map(|(name, value)| named((name, value.to_owned()))).collect(),
+            env: own.into_iter().map(|(name, value)| env_var((name, value.to_owned()))).collect(),
             gpus: vec!["GPU-a".to_owned(), "GPU-b".to_owned()],
             working_dir: Some("/data".to_owned()),
             ..work()
@@ -330,24 +330,24 @@ mod tests {
     }
 
     #[test]
-    fn a_script_for_slurm_finds_its_ids() {
-        let told = |own: &[&str], number| {
-            let env = own.iter().map(|name| named((name, String::from("10"))));
+    fn a_slurm_script_gets_slurm_ids() {
+        let slurm_env = |own: &[&str], number| {
+            let env = own.iter().map(|name| env_var((name, String::from("10"))));
             let mut work = Work { env: env.collect(), ..work() };
             work.attempt.number = number;
             let env = launch_with(&work, std::iter::empty(), String::new()).env;
             let slurm = env.into_iter().filter(|(name, _)| name.starts_with("SLURM_"));
             slurm.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
         };
-        assert_eq!(told(&[], 1), "");
+        assert_eq!(slurm_env(&[], 1), "");
         expect!["SLURM_JOB_ID=12 SLURM_JOB_NAME=10 SLURM_NODEID=0"]
-            .assert_eq(&told(&["SLURM_JOB_NAME"], 1));
+            .assert_eq(&slurm_env(&["SLURM_JOB_NAME"], 1));
         expect!["SLURM_ARRAY_JOB_ID=12 SLURM_ARRAY_TASK_COUNT=10 SLURM_ARRAY_TASK_ID=3 SLURM_JOB_ID=12_3 SLURM_JOB_NAME=10 SLURM_NODEID=0 SLURM_RESTART_COUNT=1"]
-            .assert_eq(&told(&["SLURM_JOB_NAME", "SLURM_ARRAY_TASK_COUNT"], 2));
+            .assert_eq(&slurm_env(&["SLURM_JOB_NAME", "SLURM_ARRAY_TASK_COUNT"], 2));
     }
 
     #[test]
-    fn a_share_of_vram_is_told_to_whoever_can_refuse_more() {
+    fn a_vram_share_sets_the_mps_limit() {
         let gpus = vec!["GPU-a".to_owned(), "GPU-b".to_owned()];
         let work = Work { gpus, vram: Some(Bytes::from_gib(20)), ..work() };
         let env = launch_with(&work, std::iter::empty(), String::new()).env;
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_runs_as_another_user_is_at_home_there() {
+    fn a_job_gets_its_accounts_home_and_login_variables() {
         let work = Work { user: Some("ann".to_owned()), account: Some(account()), ..work() };
         check(
             &work,
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_of_a_gang_knows_its_place() {
+    fn ranks_get_the_torchrun_variables() {
         let gang = Gang {
             attempt: work().attempt,
             start: Start::Ranks,

@@ -23,22 +23,22 @@ const LIBRARY: &str = "libfake_nvml.so";
 const DIRECTORY: &str = "nvml";
 
 /// Returns the path at which a worker installs the mock NVML library.
-pub fn installed(data_dir: &Path) -> PathBuf {
+pub fn library_path(data_dir: &Path) -> PathBuf {
     data_dir.join(DIRECTORY).join("libnvidia-ml.so.1")
 }
 
 impl Fake {
     /// Installs the mock library and its `state.json` in the worker's `nvml` directory. Editing that file changes the GPUs.
     pub fn install(&self, data_dir: &Path, worker: Uuid) -> anyhow::Result<PathBuf> {
-        let installed = installed(data_dir);
+        let installed = library_path(data_dir);
         let dir = data_dir.join(DIRECTORY);
         fs::create_dir_all(dir.join("procs"))
             .with_context(|| format!("cannot create {}", dir.display()))?;
         let library = self.library()?;
         // Replace the library by renaming, because an earlier helper process may still have it loaded.
-        let draft = dir.join("library.new");
-        fs::copy(&library, &draft)
-            .and_then(|_| fs::rename(&draft, &installed))
+        let temp = dir.join("library.new");
+        fs::copy(&library, &temp)
+            .and_then(|_| fs::rename(&temp, &installed))
             .with_context(|| format!("cannot copy {} to {}", library.display(), dir.display()))?;
         let state = dir.join("state.json");
         if !state.exists() {
@@ -69,8 +69,8 @@ impl Fake {
         let program = env::current_exe().context("cannot find the path of this executable")?;
         let dir = program.parent().unwrap_or(Path::new("/"));
         // Cargo puts the library in `deps` when building it for tests.
-        let places = [dir.join(LIBRARY), dir.join("deps").join(LIBRARY)];
-        let found = places.into_iter().find(|place| place.exists());
+        let paths = [dir.join(LIBRARY), dir.join("deps").join(LIBRARY)];
+        let found = paths.into_iter().find(|path| path.exists());
         found.with_context(|| {
             format!(
                 "{LIBRARY} was not found next to {}; build it with `cargo build -p fake-nvml`, or give its path",

@@ -64,22 +64,22 @@ pub enum Verdict {
 #[derive(Debug, Default)]
 pub struct Guard {
     mode: Mode,
-    watched: BTreeMap<AttemptId, Watched>,
+    violations: BTreeMap<AttemptId, Violations>,
 }
 
 #[derive(Debug, Default)]
-struct Watched {
+struct Violations {
     is_warned: bool,
     /// Number of consecutive polls in which the attempt exceeded its VRAM limit.
-    looks_over: u32,
+    polls_over: u32,
     /// GPUs outside the attempt's allocation about which it has been warned.
-    strayed: BTreeSet<GpuUuid>,
+    warned_gpus: BTreeSet<GpuUuid>,
 }
 
 /// Number of consecutive one-second polls above the VRAM limit after which a job is stopped, if no other job needs the VRAM.
-const LOOKS: u32 = 4;
+const MAX_POLLS_OVER: u32 = 4;
 /// VRAM overhead of a CUDA context, which programs do not see in their own accounting.
-const CONTEXT: Bytes = Bytes::from_mib(512);
+const CUDA_CONTEXT: Bytes = Bytes::from_mib(512);
 /// OpenGL and Vulkan take a few MiB on each GPU that they enumerate, which only causes a warning. A CUDA context is larger.
 const MAX_STRAY_VRAM: Bytes = Bytes::from_mib(64);
 
@@ -90,16 +90,16 @@ pub fn limit(share: Bytes) -> Bytes {
 
 /// Returns the allowed excess over a VRAM share: 5%, or the size of a CUDA context if that is more.
 fn tolerance(share: Bytes) -> Bytes {
-    Bytes(share.0 / 20).max(CONTEXT)
+    Bytes(share.0 / 20).max(CUDA_CONTEXT)
 }
 
 impl Guard {
     pub fn new(mode: Mode) -> Self {
-        Guard { mode, watched: BTreeMap::new() }
+        Guard { mode, violations: BTreeMap::new() }
     }
 
     /// Returns why VRAM shares are not enforced on this GPU, or `None` if they are.
-    pub fn gap(&self, reading: &Reading) -> Option<&'static str> {
+    pub fn unenforced_reason(&self, reading: &Reading) -> Option<&'static str> {
         match self.mode {
             Mode::Enforce => reading.blind,
             Mode::Warn => Some("the worker runs with --vram-guard warn"),
@@ -108,25 +108,25 @@ impl Guard {
     }
 
     /// Returns the attempts to warn or stop after a driver poll. A stop is repeated on each poll until the attempt has ended.
-    pub fn look(&mut self, tenants: &[Tenant], readings: &[Reading]) -> Vec<(AttemptId, Verdict)> {
-        let mut before = mem::take(&mut self.watched);
+    pub fn check(&mut self, tenants: &[Tenant], readings: &[Reading]) -> Vec<(AttemptId, Verdict)> {
+        let mut before = mem::take(&mut self.violations);
         let mut verdicts = Vec::new();
         for tenant in tenants {
-            let mut watched = before.remove(&tenant.attempt).unwrap_or_default();
+            let mut violations = before.remove(&tenant.attempt).unwrap_or_default();
             if self.mode != Mode::Off {
-                let stray = watched.stray(self.mode, tenant, readings);
-                let over = watched.judge(self.mode, tenant, tenants, readings);
+                let stray = violations.check_other_gpus(self.mode, tenant, readings);
+                let over = violations.check_share(self.mode, tenant, tenants, readings);
                 verdicts.extend(stray.into_iter().chain(over).map(|it| (tenant.attempt, it)));
             }
-            self.watched.insert(tenant.attempt, watched);
+            self.violations.insert(tenant.attempt, violations);
         }
         verdicts
     }
 }
 
-impl Watched {
+impl Violations {
     /// Judges a job that uses a GPU that it was not given, which is possible without a container or device filter.
-    fn stray(&mut self, mode: Mode, tenant: &Tenant, readings: &[Reading]) -> Option<Verdict> {
+    fn check_other_gpus(&mut self, mode: Mode, tenant: &Tenant, readings: &[Reading]) -> Option<Verdict> {
         let others = readings.iter().filter(|reading| !tenant.is_on(reading));
         let (used, gpu) = others.map(|reading| (tenant.uses(reading), &reading.gpu)).max()?;
         if mode == Mode::Enforce && used > MAX_STRAY_VRAM {
@@ -135,14 +135,14 @@ impl Watched {
                  override CUDA_VISIBLE_DEVICES (as `deepspeed --num_gpus` and Accelerate's `gpu_ids` do)"
             )));
         }
-        (used > Bytes(0) && self.strayed.insert(gpu.clone())).then(|| {
+        (used > Bytes(0) && self.warned_gpus.insert(gpu.clone())).then(|| {
             Verdict::Warn(format!(
                 "this job uses {used} of VRAM on {gpu}, which it was not given; use only the GPUs in CUDA_VISIBLE_DEVICES"
             ))
         })
     }
 
-    fn judge(
+    fn check_share(
         &mut self,
         mode: Mode,
         tenant: &Tenant,
@@ -155,10 +155,10 @@ impl Watched {
         let (used, gpu) = (tenant.uses(reading), &reading.gpu);
         let share = tenant.share_of(reading)?;
         let limit = limit(share);
-        self.looks_over = if used > limit { self.looks_over + 1 } else { 0 };
-        let is_over = self.looks_over >= LOOKS
-            || self.looks_over > 0 && reading.free < missing(tenant, all, reading);
-        if is_over && mode == Mode::Enforce {
+        self.polls_over = if used > limit { self.polls_over + 1 } else { 0 };
+        let must_stop = self.polls_over >= MAX_POLLS_OVER
+            || self.polls_over > 0 && reading.free < unused_shares(tenant, all, reading);
+        if must_stop && mode == Mode::Enforce {
             return Some(Verdict::End(format!(
                 "the job used {used} of VRAM on {gpu}, exceeding its share of {share}"
             )));
@@ -167,19 +167,19 @@ impl Watched {
         if !is_near || mem::replace(&mut self.is_warned, true) {
             return None;
         }
-        let outlook = match mode {
+        let consequence = match mode {
             Mode::Enforce => format!("the job will be stopped above {limit}"),
             Mode::Warn | Mode::Off => String::from("using more may leave other jobs without VRAM"),
         };
         Some(Verdict::Warn(format!(
-            "this job uses {used} of VRAM on {gpu}, and its share is {share}; {outlook}"
+            "this job uses {used} of VRAM on {gpu}, and its share is {share}; {consequence}"
         )))
     }
 }
 
 /// Returns the VRAM on this GPU that is allocated to other attempts but not yet used by them.
-fn missing(than: &Tenant, all: &[Tenant], reading: &Reading) -> Bytes {
-    let others = all.iter().filter(|tenant| tenant.attempt != than.attempt);
+fn unused_shares(except: &Tenant, all: &[Tenant], reading: &Reading) -> Bytes {
+    let others = all.iter().filter(|tenant| tenant.attempt != except.attempt);
     let unused = others.filter_map(|it| Some(it.share_of(reading)? - it.uses(reading)));
     Bytes(unused.map(|unused| unused.0).sum())
 }
@@ -219,7 +219,7 @@ impl Tenant {
 
     /// Whether other processes use so much of this GPU that the attempt cannot get its share. Without per-process usage, the
     /// result is valid only after the attempt has ended, when all used VRAM belongs to others.
-    pub fn is_robbed(&self, reading: &Reading) -> bool {
+    pub fn is_starved(&self, reading: &Reading) -> bool {
         let Some(share) = self.share_of(reading) else { return false };
         let others = match reading.blind {
             Some(_) => reading.used,
@@ -295,19 +295,19 @@ mod tests {
     };
 
     /// Checks the guard's verdicts for a series of readings, one per line.
-    fn check_as(mode: Mode, given: &str, looks: &str, expected: Expect) {
-        let (mut guard, tenants) = (Guard::new(mode), tenants(given));
-        let mut told = String::new();
-        for (number, look) in looks.lines().enumerate() {
-            for (attempt, verdict) in guard.look(&tenants, &[reading("a", look)]) {
-                told += &format!("{}. {attempt} {verdict:?}\n", number + 1);
+    fn check_as(mode: Mode, allocations: &str, polls: &str, expected: Expect) {
+        let (mut guard, tenants) = (Guard::new(mode), tenants(allocations));
+        let mut output = String::new();
+        for (number, poll) in polls.lines().enumerate() {
+            for (attempt, verdict) in guard.check(&tenants, &[reading("a", poll)]) {
+                output += &format!("{}. {attempt} {verdict:?}\n", number + 1);
             }
         }
-        expected.assert_eq(&told);
+        expected.assert_eq(&output);
     }
 
-    fn check(given: &str, looks: &str, expected: Expect) {
-        check_as(Mode::Enforce, given, looks, expected);
+    fn check(allocations: &str, polls: &str, expected: Expect) {
+        check_as(Mode::Enforce, allocations, polls, expected);
     }
 
     #[test]
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_ended_at_once_where_others_need_what_it_took() {
+    fn a_job_is_stopped_at_once_if_others_need_the_vram() {
         check(
             "1:8G 2:30G",
             "1:9G 2:29G\n1:9G 2:30G\n1:12G 2:20G",
@@ -355,32 +355,32 @@ mod tests {
     }
 
     #[test]
-    fn report_38_39_nobody_is_judged_by_what_the_driver_does_not_tell() {
+    fn report_38_39_shares_are_not_enforced_without_per_process_usage() {
         check("1:8G", "1:20G 1:?\n1:20G 1:?\n1:20G 1:?\n1:20G 1:?\n1:20G 1:?", expect![[""]]);
-        let gap = |mode, look| Guard::new(mode).gap(&reading("a", look));
-        assert_eq!(gap(Mode::Enforce, "1:?"), Some("unknown usage"));
-        assert_eq!(gap(Mode::Enforce, "1:1G"), None);
+        let unenforced_reason = |mode, poll| Guard::new(mode).unenforced_reason(&reading("a", poll));
+        assert_eq!(unenforced_reason(Mode::Enforce, "1:?"), Some("unknown usage"));
+        assert_eq!(unenforced_reason(Mode::Enforce, "1:1G"), None);
     }
 
     #[test]
-    fn whole_gpus_have_no_limit_and_other_modes_end_nobody() {
+    fn whole_gpus_and_non_enforcing_modes_stop_no_job() {
         check("1:all", "1:40G\n1:40G\n1:40G\n1:40G\n1:40G", expect![[""]]);
-        let looks = "1:12G\n1:12G\n1:12G\n1:12G\n1:12G";
+        let polls = "1:12G\n1:12G\n1:12G\n1:12G\n1:12G";
         check_as(
             Mode::Warn,
             "1:8G",
-            looks,
+            polls,
             expect![[r#"
             1. 1.0.1 Warn("this job uses 12G of VRAM on a, where it has 8G; more may be missing to others")
         "#]],
         );
-        check_as(Mode::Off, "1:8G", looks, expect![[""]]);
+        check_as(Mode::Off, "1:8G", polls, expect![[""]]);
     }
 
     #[test]
     fn a_job_on_another_gpu_is_ended_unless_it_only_enumerated_that_gpu() {
         let verdicts =
-            |mode, users| Guard::new(mode).look(&tenants("1:all"), &[reading("b", users)]);
+            |mode, users| Guard::new(mode).check(&tenants("1:all"), &[reading("b", users)]);
         assert!(matches!(verdicts(Mode::Enforce, "1:100M")[..], [(_, Verdict::End(_))]));
         assert!(matches!(verdicts(Mode::Enforce, "1:6M")[..], [(_, Verdict::Warn(_))]));
         assert_eq!(verdicts(Mode::Enforce, "2:8G x:8G"), []);
@@ -390,14 +390,14 @@ mod tests {
     #[test]
     fn a_desktop_does_not_excuse_running_out_of_vram_on_a_whole_gpu() {
         let (job, foreign) = (&tenants("1:all")[0], reading("a", "1:37G x:3G"));
-        assert!(job.is_robbed(&foreign));
-        assert!(!job.is_robbed(&Reading { desktop: Bytes::from_gib(3), ..foreign }));
+        assert!(job.is_starved(&foreign));
+        assert!(!job.is_starved(&Reading { desktop: Bytes::from_gib(3), ..foreign }));
     }
 
     #[test]
-    fn a_gpu_that_a_job_was_not_given_is_said_once() {
+    fn using_an_unallocated_gpu_warns_once() {
         let mut guard = Guard::new(Mode::Warn);
-        let look = [reading("a", "1:1G"), reading("b", "1:2G x:3G")];
+        let poll = [reading("a", "1:1G"), reading("b", "1:2G x:3G")];
         expect![[r#"
             [
                 (
@@ -415,7 +415,7 @@ mod tests {
                     ),
                 ),
             ]
-        "#]].assert_debug_eq(&guard.look(&tenants("1:8G"), &look));
-        assert_eq!(guard.look(&tenants("1:8G"), &look), []);
+        "#]].assert_debug_eq(&guard.check(&tenants("1:8G"), &poll));
+        assert_eq!(guard.check(&tenants("1:8G"), &poll), []);
     }
 }

@@ -1,13 +1,13 @@
 //! Discovers and monitors the worker's GPUs.
 
-mod divided;
+mod mig;
 mod fake;
 pub mod guard;
 pub mod nvml;
-mod plight;
+mod fault_history;
 mod simulated;
-mod suspects;
-mod told;
+mod failures;
+mod reported;
 mod unclaimed;
 
 use std::{collections::BTreeMap, path::Path, str::FromStr, sync::Arc, time::Duration};
@@ -20,14 +20,14 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
-pub use self::told::Told;
+pub use self::reported::ReportedGpus;
 use self::{
     fake::Fake,
     guard::{Guard, Mode, Reading, Tenant, User, Verdict},
     nvml::Owner,
-    plight::Plights,
+    fault_history::FaultHistory,
     simulated::Simulated,
-    suspects::Suspects,
+    failures::PendingFailures,
     unclaimed::Unclaimed,
 };
 use crate::{
@@ -56,7 +56,7 @@ impl Inventory {
 
 /// The inventory, health and usage of the worker's GPUs at one time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Sight {
+pub struct GpuSnapshot {
     pub gpus: Vec<Gpu>,
     /// The links between the GPUs, in the order of `gpus`.
     pub topology: Option<Topology>,
@@ -78,7 +78,7 @@ pub struct Sight {
     pub looked_at: BootTime,
 }
 
-impl Sight {
+impl GpuSnapshot {
     /// Returns the minor device numbers of `gpus`, or `None` if device nodes do not control access to them (WSL, simulation).
     pub fn minors_of(&self, gpus: &[String]) -> Option<Vec<u8>> {
         if self.minors.is_empty() {
@@ -96,18 +96,18 @@ impl Sight {
 /// The agent's interface to the GPUs. Queries use the latest poll, and never wait for the driver.
 #[derive(Debug)]
 pub struct Gpus {
-    seen: watch::Receiver<Sight>,
-    hurry: Arc<Notify>,
+    snapshot: watch::Receiver<GpuSnapshot>,
+    poll_now: Arc<Notify>,
     guard: Guard,
-    plights: Plights,
-    suspects: Suspects,
+    history: FaultHistory,
+    failures: PendingFailures,
     unclaimed: Unclaimed,
     /// The task that polls the driver. `None` for a fixed inventory.
     watcher: Option<AbortOnDropHandle<()>>,
 }
 
 /// Maximum time that a starting worker waits for the first driver poll. GPUs found later are reported then.
-const FIRST_LOOK: Duration = Duration::from_secs(2);
+const FIRST_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Gpus {
     /// Starts monitoring the GPUs. `worker` makes the UUIDs of simulated GPUs unique in the cluster.
@@ -127,93 +127,93 @@ impl Gpus {
             Inventory::Auto => None,
             Inventory::Fake(fake) => Some(fake.install(data_dir, worker)?),
         };
-        let (watcher, mut seen) = nvml::Watcher::new(library, data_dir, boot_id);
-        let hurry = Arc::new(Notify::new());
-        let watcher = AbortOnDropHandle::new(tokio::spawn(watcher.run(hurry.clone())));
+        let (watcher, mut snapshot) = nvml::Watcher::new(library, data_dir, boot_id);
+        let poll_now = Arc::new(Notify::new());
+        let watcher = AbortOnDropHandle::new(tokio::spawn(watcher.run(poll_now.clone())));
         // After a timeout, the snapshot still holds the GPUs from the worker's previous run.
-        let _ = timeout(FIRST_LOOK, seen.changed()).await;
+        let _ = timeout(FIRST_POLL_TIMEOUT, snapshot.changed()).await;
         Ok(Gpus {
-            seen,
-            hurry,
+            snapshot,
+            poll_now,
             guard: Guard::new(guard),
-            plights: Plights::default(),
-            suspects: Suspects::default(),
+            history: FaultHistory::default(),
+            failures: PendingFailures::default(),
             unclaimed: Unclaimed::default(),
             watcher: Some(watcher),
         })
     }
 
     fn fixed(gpus: Vec<Gpu>) -> Gpus {
-        let (_, seen) = watch::channel(Sight { gpus, order_is_certain: true, ..Sight::default() });
+        let (_, snapshot) = watch::channel(GpuSnapshot { gpus, order_is_certain: true, ..GpuSnapshot::default() });
         Gpus {
-            seen,
-            hurry: Arc::default(),
+            snapshot,
+            poll_now: Arc::default(),
             guard: Guard::default(),
-            plights: Plights::default(),
-            suspects: Suspects::default(),
+            history: FaultHistory::default(),
+            failures: PendingFailures::default(),
             unclaimed: Unclaimed::default(),
             watcher: None,
         }
     }
 
     /// Returns the GPUs to offer to the scheduler. `held` lists the GPUs of all live attempts on this worker.
-    pub fn offer<'a>(&self, held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>) -> Sight {
-        let mut seen = self.now();
-        divided::keep_back(&mut seen, held);
-        seen
+    pub fn offer<'a>(&self, held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>) -> GpuSnapshot {
+        let mut snapshot = self.now();
+        mig::quarantine_repartitioned(&mut snapshot, held);
+        snapshot
     }
 
     /// Returns a GPU in `grants` that a MIG layout change has removed, if any.
     pub fn removed<'a>(&self, grants: &'a [GpuGrant]) -> Option<&'a GpuUuid> {
-        let seen = self.seen.borrow();
-        grants.iter().map(|grant| &grant.gpu).find(|gpu| seen.is_removed(gpu))
+        let snapshot = self.snapshot.borrow();
+        grants.iter().map(|grant| &grant.gpu).find(|gpu| snapshot.is_removed(gpu))
     }
 
     /// Returns the result of the latest driver poll.
-    pub fn now(&self) -> Sight {
-        let mut seen = self.seen.borrow().clone();
-        for reading in &mut seen.readings {
-            reading.unclaimed = self.unclaimed.of(&reading.gpu);
+    pub fn now(&self) -> GpuSnapshot {
+        let mut snapshot = self.snapshot.borrow().clone();
+        for reading in &mut snapshot.readings {
+            reading.unclaimed = self.unclaimed.get(&reading.gpu);
         }
-        seen
+        snapshot
     }
 
     /// Waits for the next driver poll. Never returns for a fixed inventory.
     pub async fn changed(&mut self) {
-        if self.seen.changed().await.is_err() {
+        if self.snapshot.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
     /// Returns each GPU's usage, and whether VRAM shares are enforced on it.
     pub fn usage(&self) -> Vec<GpuUsage> {
-        let seen = self.now();
+        let snapshot = self.now();
         let guarded = |(usage, reading): (GpuUsage, &Reading)| {
-            let guard = match self.guard.gap(reading) {
-                Some(why) => VramGuard::Unenforced { why: why.to_owned() },
+            let guard = match self.guard.unenforced_reason(reading) {
+                Some(reason) => VramGuard::Unenforced { why: reason.to_owned() },
                 None => VramGuard::Enforced,
             };
             let foreign = (usage.foreign + reading.unclaimed).min(usage.used);
             GpuUsage { guard: Some(guard), foreign, ..usage }
         };
-        seen.usage.into_iter().zip(&seen.readings).map(guarded).collect()
+        snapshot.usage.into_iter().zip(&snapshot.readings).map(guarded).collect()
     }
 
     /// Returns the attempts to warn or stop for their VRAM usage. Call after each poll. Unattributed VRAM is updated only if
     /// `is_complete` says that `tenants` lists every attempt on this worker.
-    pub fn guard(&mut self, tenants: &[Tenant], are_all: bool) -> Vec<(AttemptId, Verdict)> {
-        if are_all {
-            self.unclaimed.look(tenants, &self.seen.borrow().readings);
+    pub fn guard(&mut self, tenants: &[Tenant], is_complete: bool) -> Vec<(AttemptId, Verdict)> {
+        if is_complete {
+            self.unclaimed.record(tenants, &self.snapshot.borrow().readings);
         }
-        let seen = self.now();
-        self.plights.look(tenants, &seen);
-        self.guard.look(tenants, &seen.readings)
+        let snapshot = self.now();
+        self.history.record(tenants, &snapshot);
+        self.guard.check(tenants, &snapshot.readings)
     }
 
     /// Whether VRAM is held by a process of an attempt outside `tenants`: a finished one, or another worker's.
     pub fn has_leftovers(&self, tenants: &[Tenant]) -> bool {
-        let seen = self.seen.borrow();
-        let mut users = seen.readings.iter().flat_map(|reading| &reading.users);
+        let snapshot = self.snapshot.borrow();
+        let mut users = snapshot.readings.iter().flat_map(|reading| &reading.users);
         let is_jobs = |user: &User| matches!(user.owner, Owner::Job(_));
         users.any(|user| is_jobs(user) && !tenants.iter().any(|tenant| tenant.has(user)))
     }
@@ -224,12 +224,12 @@ impl Gpus {
         if tenant.gpus.is_empty() || self.watcher.is_none() {
             return Some(exit.to_ending());
         }
-        self.hurry.notify_one();
-        self.suspects.hold(tenant, exit)
+        self.poll_now.notify_one();
+        self.failures.defer(tenant, exit)
     }
 
-    pub fn judged(&mut self) -> Vec<(AttemptId, Ending)> {
-        self.suspects.judge(&self.now(), &self.plights)
+    pub fn take_outcomes(&mut self) -> Vec<(AttemptId, Ending)> {
+        self.failures.diagnose(&self.now(), &self.history)
     }
 }
 

@@ -42,7 +42,7 @@ const KNOWN: &[(&str, u64, (u32, u32))] = &[
     ("B200", 183_359, (10, 0)),
 ];
 
-const MOST: usize = 64;
+const MAX_GPUS: usize = 64;
 
 impl Simulated {
     pub fn gpus(&self, worker: Uuid) -> Vec<Gpu> {
@@ -76,8 +76,8 @@ impl FromStr for Simulated {
             false => parse_groups(text)?,
         };
         ensure!(
-            (1..=MOST).contains(&models.len()),
-            "cannot simulate {} GPUs; the count must be 1 to {MOST}",
+            (1..=MAX_GPUS).contains(&models.len()),
+            "cannot simulate {} GPUs; the count must be 1 to {MAX_GPUS}",
             models.len()
         );
         Ok(Simulated { models })
@@ -105,8 +105,8 @@ fn parse_groups(text: &str) -> anyhow::Result<Vec<Model>> {
                 format!("`{group}` is not COUNTxMODEL (such as 2xT4 or 8xA100-80GB)")
             })?;
         ensure!(
-            (1..=MOST).contains(&count),
-            "cannot simulate {count} {name} GPUs; the count must be 1 to {MOST}"
+            (1..=MAX_GPUS).contains(&count),
+            "cannot simulate {count} {name} GPUs; the count must be 1 to {MAX_GPUS}"
         );
         models.extend(std::iter::repeat_n(parse_model(name)?, count));
     }
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn invalid_specs_are_explained() {
         check(
             "T4",
             expect![[r#"
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gpu_keeps_its_name_and_shares_it_with_none() {
+    fn uuids_are_stable_and_unique() {
         let simulated: Simulated = "2xT4".parse().unwrap();
         let (a, b) = (Uuid::from_u128(1), Uuid::from_u128(2));
         assert_eq!(simulated.gpus(a), simulated.gpus(a));

@@ -11,57 +11,57 @@ use crate::model::{Bytes, GpuUuid};
 
 /// The unattributed VRAM of each GPU.
 #[derive(Debug, Default)]
-pub struct Unclaimed(BTreeMap<GpuUuid, Rest>);
+pub struct Unclaimed(BTreeMap<GpuUuid, Estimate>);
 
 #[derive(Debug, Default)]
-struct Rest {
+struct Estimate {
     /// The unattributed VRAM in the most recent polls.
-    looks: VecDeque<Bytes>,
-    certain: Bytes,
+    polls: VecDeque<Bytes>,
+    confirmed: Bytes,
 }
 
 /// Number of consecutive polls that must show unattributed VRAM. Exiting processes free VRAM late, and new ones are listed late.
-const LOOKS: usize = 3;
+const MIN_POLLS: usize = 3;
 /// Unattributed VRAM that is ignored as driver overhead, once per GPU and once per process.
-const TRIFLE: Bytes = Bytes::from_mib(256);
+const DRIVER_OVERHEAD: Bytes = Bytes::from_mib(256);
 
 impl Unclaimed {
     /// Records one poll. `tenants` must list every attempt that has a GPU on this worker.
-    pub fn look(&mut self, tenants: &[Tenant], readings: &[Reading]) {
+    pub fn record(&mut self, tenants: &[Tenant], readings: &[Reading]) {
         self.0.retain(|gpu, _| readings.iter().any(|reading| reading.gpu == *gpu));
         for reading in readings {
-            self.0.entry(reading.gpu.clone()).or_default().look(tenants, reading);
+            self.0.entry(reading.gpu.clone()).or_default().record(tenants, reading);
         }
     }
 
-    pub fn of(&self, gpu: &GpuUuid) -> Bytes {
-        self.0.get(gpu).map_or(Bytes(0), |rest| rest.certain)
+    pub fn get(&self, gpu: &GpuUuid) -> Bytes {
+        self.0.get(gpu).map_or(Bytes(0), |rest| rest.confirmed)
     }
 }
 
-impl Rest {
-    fn look(&mut self, tenants: &[Tenant], reading: &Reading) {
-        let strangers = reading.users.iter().filter(|user| user.owner == Owner::Stranger);
-        let strangers = strangers.filter_map(|user| user.memory);
-        let named = strangers.chain(tenants.iter().map(|tenant| tenant.uses(reading)));
+impl Estimate {
+    fn record(&mut self, tenants: &[Tenant], reading: &Reading) {
+        let foreign = reading.users.iter().filter(|user| user.owner == Owner::Stranger);
+        let foreign = foreign.filter_map(|user| user.memory);
+        let named = foreign.chain(tenants.iter().map(|tenant| tenant.uses(reading)));
         let rest = reading.used - named.fold(Bytes(0), |sum, memory| sum + memory);
         // If the driver lists no process of some attempt, the remainder may belong to that attempt.
         let mut own = tenants.iter().filter(|tenant| tenant.is_on(reading));
         if own.any(|tenant| tenant.uses(reading) == Bytes(0)) {
-            self.looks.clear();
-            self.certain = self.certain.min(rest);
+            self.polls.clear();
+            self.confirmed = self.confirmed.min(rest);
             return;
         }
-        self.looks.push_back(rest);
-        if self.looks.len() > LOOKS {
-            self.looks.pop_front();
+        self.polls.push_back(rest);
+        if self.polls.len() > MIN_POLLS {
+            self.polls.pop_front();
         }
-        let least = self.looks.iter().copied().min().unwrap_or_default();
-        let trifle = Bytes(TRIFLE.0 * (1 + reading.users.len() as u64));
-        self.certain = match self.looks.len() == LOOKS {
-            true if least > trifle => least,
+        let min = self.polls.iter().copied().min().unwrap_or_default();
+        let overhead = Bytes(DRIVER_OVERHEAD.0 * (1 + reading.users.len() as u64));
+        self.confirmed = match self.polls.len() == MIN_POLLS {
+            true if min > overhead => min,
             true => Bytes(0),
-            false => self.certain.min(least),
+            false => self.confirmed.min(min),
         };
     }
 }
@@ -76,20 +76,20 @@ mod tests {
     };
 
     /// Checks the unattributed VRAM after each poll. Each line is `ALLOCATIONS | USAGE`; see [`reading`].
-    fn check(looks: &str, expected: Expect) {
+    fn check(polls: &str, expected: Expect) {
         let mut unclaimed = Unclaimed::default();
-        let mut told = String::new();
-        for look in looks.lines().map(str::trim) {
-            let (given, used) = look.split_once('|').unwrap();
+        let mut output = String::new();
+        for poll in polls.lines().map(str::trim) {
+            let (allocations, used) = poll.split_once('|').unwrap();
             let reading = reading("a", used);
-            unclaimed.look(&tenants(given.trim()), std::slice::from_ref(&reading));
-            told += &format!("{look} -> {}\n", unclaimed.of(&reading.gpu));
+            unclaimed.record(&tenants(allocations.trim()), std::slice::from_ref(&reading));
+            output += &format!("{poll} -> {}\n", unclaimed.get(&reading.gpu));
         }
-        expected.assert_eq(&told);
+        expected.assert_eq(&output);
     }
 
     #[test]
-    fn what_stays_in_use_and_nobody_has_is_unclaimed() {
+    fn persistent_unattributed_vram_is_unclaimed() {
         check(
             "| ?:15G
              | ?:15G
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_jobs_leave_for_a_moment_or_take_before_they_are_named_is_theirs() {
+    fn vram_of_starting_and_exiting_jobs_is_not_unclaimed() {
         check(
             "1:8G | 1:8G
              | ?:8G
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn it_stays_so_beside_a_job_that_the_driver_does_not_name() {
+    fn the_estimate_does_not_grow_while_a_job_is_unlisted() {
         check(
             "| ?:10G
              | ?:10G
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn beside_one_that_it_names_the_rest_is_known() {
+    fn usage_of_listed_jobs_is_subtracted() {
         check(
             "1:8G | 1:8G ?:10G
              1:8G | 1:8G ?:10G

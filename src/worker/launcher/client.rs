@@ -19,12 +19,12 @@ use tokio::{
     time::timeout,
 };
 
-use super::{ARGUMENT, SOCKET, build_of};
+use super::{ARGUMENT, SOCKET, build_id};
 use crate::{model::AttemptId, worker::attempt_dir::DataDir};
 
 /// Timeout of the handshake, which is delayed while the launcher serves a previous agent's requests.
-const GREETING_PATIENCE: Duration = Duration::from_secs(5);
-const START_PATIENCE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG: &str = "launcher.log";
 const LOG_LIMIT: u64 = 1 << 20;
 
@@ -53,13 +53,13 @@ pub struct Reply {
 impl Launcher {
     /// `program` must exist, and must call [`run_if_asked`](super::run_if_asked) at the start of `main`.
     pub fn new(dir: DataDir, program: PathBuf) -> io::Result<Launcher> {
-        let build = build_of(&program)?;
+        let build = build_id(&program)?;
         Ok(Launcher { dir, program, build })
     }
 
     /// Connects to a launcher of the agent's own build. Starts one if necessary, and retires a launcher of another build.
     pub async fn connect(&self) -> io::Result<Client> {
-        if let Ok(mut client) = self.greet().await {
+        if let Ok(mut client) = self.handshake().await {
             if client.build == self.build {
                 return Ok(client);
             }
@@ -67,7 +67,7 @@ impl Launcher {
             let _ = client.requests.write_all(b"retire\n").await;
         }
         self.spawn().await?;
-        let client = self.greet().await?;
+        let client = self.handshake().await?;
         if client.build == self.build {
             Ok(client)
         } else {
@@ -77,8 +77,8 @@ impl Launcher {
         }
     }
 
-    async fn greet(&self) -> io::Result<Client> {
-        let greeting = async {
+    async fn handshake(&self) -> io::Result<Client> {
+        let handshake = async {
             let path = self.dir.socket(SOCKET)?;
             let stream = UnixStream::connect(&path).await?;
             let (replies, requests) = stream.into_split();
@@ -86,7 +86,7 @@ impl Launcher {
             let build = replies.next_line().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
             Ok(Client { build, replies, requests })
         };
-        timeout(GREETING_PATIENCE, greeting).await?
+        timeout(HANDSHAKE_TIMEOUT, handshake).await?
     }
 
     /// Starts a launcher and waits until it is listening.
@@ -100,7 +100,7 @@ impl Launcher {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(self.open_log()?);
-        let status = timeout(START_PATIENCE, spawn_blocking(move || command.status())).await???;
+        let status = timeout(START_TIMEOUT, spawn_blocking(move || command.status())).await???;
         if status.success() {
             Ok(())
         } else {

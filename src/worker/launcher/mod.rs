@@ -43,8 +43,8 @@ const ARGUMENT: &str = "__launcher";
 const SOCKET: &str = "launcher.sock";
 /// The signals that the launcher ignores. Ignoring SIGCHLD makes the kernel reap exited shims.
 pub(super) const IGNORED: [Signal; 3] = [Signal::HUP, Signal::PIPE, Signal::CHILD];
-const IDLE_LIMIT: Duration = Duration::from_secs(60);
-const IDLE_LOOK: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// If this process was started as the launcher, runs the launcher and never returns.
 pub fn run_if_asked() {
@@ -64,7 +64,7 @@ pub fn run_if_asked() {
 }
 
 /// Returns an id for this build of `program`, so that an upgraded agent can detect an outdated launcher.
-fn build_of(program: &Path) -> io::Result<String> {
+fn build_id(program: &Path) -> io::Result<String> {
     let file = fs::metadata(program)?;
     let version = env!("CARGO_PKG_VERSION");
     Ok(format!("{version}-{}-{}-{}.{}", file.dev(), file.ino(), file.mtime(), file.mtime_nsec()))
@@ -79,9 +79,9 @@ struct Zygote {
     build: String,
 }
 
-enum Parting {
+enum Disconnect {
     /// The agent disconnected. The launcher waits for the next connection.
-    Left,
+    Closed,
     Retired,
 }
 
@@ -102,7 +102,7 @@ fn run(dir: &Path) -> io::Result<()> {
         listener,
         address: socket_address()?,
         boot_id: boot_id()?,
-        build: build_of(Path::new("/proc/self/exe"))?,
+        build: build_id(Path::new("/proc/self/exe"))?,
     };
     setsid().ok();
     match zygote.proof.fork()? {
@@ -113,11 +113,11 @@ fn run(dir: &Path) -> io::Result<()> {
 
 /// Binds the launcher socket, atomically replacing any earlier one. Existing connections are unaffected.
 fn listen() -> io::Result<UnixListener> {
-    let draft = format!("{SOCKET}.{}", std::process::id());
-    let listener = UnixListener::bind(&draft)?;
+    let temp = format!("{SOCKET}.{}", std::process::id());
+    let listener = UnixListener::bind(&temp)?;
     // Anyone who can connect can start processes.
-    fs::set_permissions(&draft, fs::Permissions::from_mode(0o600))?;
-    fs::rename(draft, SOCKET)?;
+    fs::set_permissions(&temp, fs::Permissions::from_mode(0o600))?;
+    fs::rename(temp, SOCKET)?;
     Ok(listener)
 }
 
@@ -134,22 +134,22 @@ impl Zygote {
     fn serve(self) -> io::Result<()> {
         let mut idle_since = Instant::now();
         loop {
-            if sys::wait_readable(self.listener.as_fd(), IDLE_LOOK)? {
+            if sys::wait_readable(self.listener.as_fd(), POLL_INTERVAL)? {
                 let (stream, _) = self.listener.accept()?;
                 if sys::peer_uid(&stream)? != getuid().as_raw() {
                     continue;
                 }
                 match self.serve_agent(&stream) {
-                    Ok(Parting::Retired) => return wait_for_shims(),
-                    Ok(Parting::Left) | Err(_) => idle_since = Instant::now(),
+                    Ok(Disconnect::Retired) => return wait_for_shims(),
+                    Ok(Disconnect::Closed) | Err(_) => idle_since = Instant::now(),
                 }
-            } else if (idle_since.elapsed() > IDLE_LIMIT || !self.is_reachable()) && !has_shims() {
+            } else if (idle_since.elapsed() > IDLE_TIMEOUT || !self.is_reachable()) && !has_shims() {
                 return Ok(());
             }
         }
     }
 
-    fn serve_agent(&self, stream: &UnixStream) -> io::Result<Parting> {
+    fn serve_agent(&self, stream: &UnixStream) -> io::Result<Disconnect> {
         let mut requests = BufReader::new(stream);
         let mut replies = BufWriter::new(stream);
         writeln!(replies, "{}", self.build)?;
@@ -160,20 +160,20 @@ impl Zygote {
             }
             line.clear();
             if requests.read_line(&mut line)? == 0 {
-                return Ok(Parting::Left);
+                return Ok(Disconnect::Closed);
             }
             match line.trim_end().split_once(' ') {
                 Some(("start", attempt)) => {
                     let attempt = attempt.parse().map_err(io::Error::other)?;
-                    self.answer(&mut replies, attempt)?;
+                    self.fork_shim(&mut replies, attempt)?;
                 }
-                None if line == "retire\n" => return Ok(Parting::Retired),
+                None if line == "retire\n" => return Ok(Disconnect::Retired),
                 _ => return Err(io::Error::other("invalid request from the agent")),
             }
         }
     }
 
-    fn answer(&self, replies: &mut impl Write, attempt: AttemptId) -> io::Result<()> {
+    fn fork_shim(&self, replies: &mut impl Write, attempt: AttemptId) -> io::Result<()> {
         match self.proof.fork() {
             Ok(Fork::Child) => self.become_shim(attempt),
             Ok(Fork::Parent(pid)) => writeln!(replies, "{attempt} {}", pid.as_raw_nonzero()),
@@ -205,7 +205,7 @@ fn socket_address() -> io::Result<(u64, u64)> {
 
 fn wait_for_shims() -> io::Result<()> {
     while has_shims() {
-        std::thread::sleep(IDLE_LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }

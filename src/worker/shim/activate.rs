@@ -8,7 +8,7 @@ use std::{
 
 use serde::Deserialize;
 
-use super::start::{SHELL_PATH, plain};
+use super::start::{SHELL_PATH, error_text};
 use crate::model::submit_context::{CONDA_PREFIX, VIRTUAL_ENV, Variables};
 
 /// Sources the activation scripts of conda packages and prints the resulting environment.
@@ -51,12 +51,12 @@ pub fn activate(env: &mut Variables) -> Vec<String> {
 }
 
 fn check_usable(root: &Path) -> Result<(), String> {
-    fs::metadata(root.join(".")).map_err(|error| plain(&error))?;
+    fs::metadata(root.join(".")).map_err(|error| error_text(&error))?;
     // A venv on a shared disk links to an interpreter that each machine must have.
     let python = root.join("bin/python");
     match fs::metadata(&python) {
         Err(error) if python.is_symlink() => {
-            Err(format!("the target of bin/python: {}", plain(&error)))
+            Err(format!("the target of bin/python: {}", error_text(&error)))
         }
         Ok(_) | Err(_) => Ok(()),
     }
@@ -89,7 +89,7 @@ fn add_conda_variables(
         .envs(&*env)
         .stderr(Stdio::inherit())
         .output()
-        .map_err(|error| failed(format!("/bin/bash: {}", plain(&error))))?;
+        .map_err(|error| failed(format!("/bin/bash: {}", error_text(&error))))?;
     if !output.status.success() {
         return Err(failed(output.status.to_string()));
     }

@@ -25,28 +25,28 @@ use crate::worker::{
 
 /// The reason why a hook did not succeed.
 #[derive(Debug)]
-pub enum Fault {
+pub enum HookError {
     Failed(String),
     /// The attempt was stopped while the hook ran.
-    CalledOff(Stopped),
+    Cancelled(Stopped),
 }
 
 /// Whether the shim has received SIGTERM or SIGINT.
-pub type IsTold = bool;
+pub type GotSignal = bool;
 
 /// The `PATH` of hooks. Hooks may run as root, so they must not use the job's `PATH`.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A hook that survives SIGKILL for this long is abandoned.
 const GIVE_UP_AFTER: Millis = Millis::from_secs(60);
-const LONGEST_COMPLAINT: usize = 200;
+const MAX_MESSAGE_CHARS: usize = 200;
 
-impl Fault {
+impl HookError {
     /// Returns the exit record of an attempt that this error prevented from starting.
     pub fn into_exit(self) -> Exit {
         match self {
-            Fault::Failed(message) => Exit::at_once(Ended::WorkerFailed { message }, wall_clock()),
-            Fault::CalledOff(stopped) => {
+            HookError::Failed(message) => Exit::at_once(Ended::WorkerFailed { message }, wall_clock()),
+            HookError::Cancelled(stopped) => {
                 Exit { stopped: Some(stopped), ..Exit::at_once(Ended::NeverStarted, wall_clock()) }
             }
         }
@@ -54,31 +54,31 @@ impl Fault {
 }
 
 /// Runs the prolog, if configured. After an error, the job must not start.
-pub fn before(
+pub fn prolog(
     proof: &SingleThreaded,
     dir: &AttemptDir,
     launch: &Launch,
-    called_off: impl Fn(IsTold) -> Option<Stopped>,
-) -> Result<(), Fault> {
+    cancelled: impl Fn(GotSignal) -> Option<Stopped>,
+) -> Result<(), HookError> {
     let Some(program) = &launch.hooks.prolog else { return Ok(()) };
-    run(proof, dir, launch, ("prolog", program), BTreeMap::new(), called_off)
+    run(proof, dir, launch, ("prolog", program), BTreeMap::new(), cancelled)
 }
 
 /// Runs the epilog, if configured, and returns its error message on failure.
-pub fn after(
+pub fn epilog(
     proof: &SingleThreaded,
     dir: &AttemptDir,
     launch: &Launch,
     exit: &Exit,
 ) -> Option<String> {
     let program = launch.hooks.epilog.as_ref()?;
-    let ending = exit.to_ending();
-    let code = ending.exit_code.map(|code| ("DRIGS_EXIT_CODE", code.to_string()));
-    let end = [("DRIGS_END_REASON", ending.reason.to_string())].into_iter().chain(code);
+    let outcome = exit.to_ending();
+    let code = outcome.exit_code.map(|code| ("DRIGS_EXIT_CODE", code.to_string()));
+    let end = [("DRIGS_END_REASON", outcome.reason.to_string())].into_iter().chain(code);
     let end = end.map(|(name, value)| (name.to_owned(), value)).collect();
     match run(proof, dir, launch, ("epilog", program), end, |_| None) {
-        Ok(()) | Err(Fault::CalledOff(_)) => None,
-        Err(Fault::Failed(why)) => Some(why),
+        Ok(()) | Err(HookError::Cancelled(_)) => None,
+        Err(HookError::Failed(reason)) => Some(reason),
     }
 }
 
@@ -87,22 +87,22 @@ fn run(
     dir: &AttemptDir,
     launch: &Launch,
     (name, program): (&str, &str),
-    more: BTreeMap<String, String>,
-    called_off: impl Fn(IsTold) -> Option<Stopped>,
-) -> Result<(), Fault> {
+    extra_env: BTreeMap<String, String>,
+    cancelled: impl Fn(GotSignal) -> Option<Stopped>,
+) -> Result<(), HookError> {
     let log = dir.path().join(format!("{name}.log"));
-    let failed = |why: &str| {
-        let said = last_line(&log).map(|said| format!(": {said}")).unwrap_or_default();
-        Fault::Failed(format!("the {name} {program} {why}{said}"))
+    let failed = |reason: &str| {
+        let line = last_line(&log).map(|line| format!(": {line}")).unwrap_or_default();
+        HookError::Failed(format!("the {name} {program} {reason}{line}"))
     };
     let mut options = OpenOptions::new();
     let output = options.append(true).create(true).mode(0o600).open(&log);
     let output = output.map_err(|error| failed(&format!("cannot open its log file: {error}")))?;
-    let hook = as_launch(launch, program, more);
+    let hook = as_launch(launch, program, extra_env);
     let main = start::start(proof, &hook, &output, || ())
         .map_err(|error: StartError| failed(&format!("failed to start: {}", error.message())))?;
     let began = BootTime::now();
-    let (mut stopped, mut is_late, mut is_told) = (None, false, false);
+    let (mut stopped, mut timed_out, mut got_signal) = (None, false, false);
     let status = loop {
         match sys::reap() {
             Reaped::Child { pid, status, .. } if pid == main.process.pid => break status,
@@ -111,21 +111,21 @@ fn run(
             Reaped::NoChildren => return Err(failed("exited with an unknown status")),
         }
         let took = BootTime::now().since(began);
-        is_late = took >= launch.hooks.patience;
+        timed_out = took >= launch.hooks.patience;
         if took >= launch.hooks.patience + GIVE_UP_AFTER {
             return Err(failed("cannot be killed"));
         }
-        stopped = stopped.or_else(|| called_off(is_told));
-        if is_late || stopped.is_some() {
+        stopped = stopped.or_else(|| cancelled(got_signal));
+        if timed_out || stopped.is_some() {
             tree::kill();
         }
-        let signal = sys::wait_signal(LOOK_EVERY).and_then(Signal::from_named_raw);
-        is_told |= matches!(signal, Some(Signal::TERM | Signal::INT));
+        let signal = sys::wait_signal(POLL_INTERVAL).and_then(Signal::from_named_raw);
+        got_signal |= matches!(signal, Some(Signal::TERM | Signal::INT));
     };
     match (stopped, status) {
-        (Some(stopped), _) => Err(Fault::CalledOff(stopped)),
+        (Some(stopped), _) => Err(HookError::Cancelled(stopped)),
         (None, WaitStatus::Exited(0)) => Ok(()),
-        (None, _) if is_late => Err(failed(&format!("took longer than {}", launch.hooks.patience))),
+        (None, _) if timed_out => Err(failed(&format!("took longer than {}", launch.hooks.patience))),
         (None, WaitStatus::Exited(code)) => Err(failed(&format!("failed with exit code {code}"))),
         (None, WaitStatus::Signaled(signal)) => {
             Err(failed(&format!("was killed by signal {signal}")))
@@ -135,11 +135,11 @@ fn run(
 
 /// Returns a hook's launch record. A hook runs as the agent's user, outside the job's cgroups, with only the variables that DRIGS
 /// sets.
-fn as_launch(launch: &Launch, program: &str, more: BTreeMap<String, String>) -> Launch {
-    let is_told = |name: &str| name.starts_with("DRIGS_") || name == "CUDA_VISIBLE_DEVICES";
-    let told = launch.env.iter().filter(|(name, _)| is_told(name));
+fn as_launch(launch: &Launch, program: &str, extra_env: BTreeMap<String, String>) -> Launch {
+    let is_passed = |name: &str| name.starts_with("DRIGS_") || name == "CUDA_VISIBLE_DEVICES";
+    let passed = launch.env.iter().filter(|(name, _)| is_passed(name));
     let mut env: BTreeMap<String, String> =
-        told.map(|(name, value)| (name.clone(), value.clone())).collect();
+        passed.map(|(name, value)| (name.clone(), value.clone())).collect();
     if let Some(devices) = env.get_mut("CUDA_VISIBLE_DEVICES") {
         // The job's indices are not valid outside its cgroup or container.
         *devices = gpu_env::uuid_list(&launch.held.gpus);
@@ -147,7 +147,7 @@ fn as_launch(launch: &Launch, program: &str, more: BTreeMap<String, String>) -> 
     // A hook may run as root, so it must not activate the submitter's environment.
     env.retain(|name, _| !RESOLVED_AT_START.contains(&name.as_str()));
     env.insert("PATH".to_owned(), PATH.to_owned());
-    env.extend(more);
+    env.extend(extra_env);
     Launch {
         argv: vec![program.to_owned()],
         ranks: Vec::new(),
@@ -165,5 +165,5 @@ fn as_launch(launch: &Launch, program: &str, more: BTreeMap<String, String>) -> 
 fn last_line(log: &Path) -> Option<String> {
     let text = String::from_utf8_lossy(&fs::read(log).ok()?).into_owned();
     let line = text.lines().rev().map(str::trim).find(|line| !line.is_empty())?;
-    Some(line.chars().take(LONGEST_COMPLAINT).collect())
+    Some(line.chars().take(MAX_MESSAGE_CHARS).collect())
 }

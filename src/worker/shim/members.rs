@@ -36,7 +36,7 @@ pub struct Members {
     /// The exits of the main processes, in chronological order.
     ends: Vec<End>,
     /// A stop signal has been sent, and may be the cause of any later exit.
-    pub asked: bool,
+    pub signalled: bool,
     /// `docker run` could not connect to the daemon, so there is no container to remove.
     pub container_never_started: bool,
 }
@@ -46,18 +46,18 @@ struct Member {
     rank: Option<u32>,
     main: Main,
     output: Output,
-    lives: bool,
+    is_alive: bool,
 }
 
 #[derive(Debug)]
 struct End {
     rank: Option<u32>,
     ended: Ended,
-    asked: bool,
+    signalled: bool,
 }
 
 /// Number of bytes at the end of an output that are searched for error messages.
-const LAST_WORDS: u64 = 64 << 10;
+const ERROR_SCAN_BYTES: u64 = 64 << 10;
 const PORT_TAKEN: [&str; 2] = ["ddress already in use", "EADDRINUSE"];
 
 impl Members {
@@ -80,7 +80,7 @@ impl Members {
                 Ok(member) => members.all.push(member),
                 Err(error) if members.all.is_empty() => return Err(error),
                 Err(error) => {
-                    members.note(Some(rank.rank), error.into_ended());
+                    members.record(Some(rank.rank), error.into_ended());
                     break;
                 }
             }
@@ -93,10 +93,10 @@ impl Members {
     }
 
     /// Records the exit of `pid` if it is a main process.
-    pub fn ended(&mut self, pid: i32, status: WaitStatus, launch: &Launch) {
-        let is_it = |member: &&mut Member| member.lives && member.main.process.pid == pid;
-        let Some(member) = self.all.iter_mut().find(is_it) else { return };
-        member.lives = false;
+    pub fn on_exit(&mut self, pid: i32, status: WaitStatus, launch: &Launch) {
+        let matches = |member: &&mut Member| member.is_alive && member.main.process.pid == pid;
+        let Some(member) = self.all.iter_mut().find(matches) else { return };
+        member.is_alive = false;
         member.output.copy_from_pipe();
         let ended = match status {
             WaitStatus::Exited(code) => match member.main.check_start() {
@@ -115,28 +115,28 @@ impl Members {
             WaitStatus::Signaled(signal) => Ended::Signal(signal),
         };
         let rank = member.rank;
-        self.note(rank, ended);
+        self.record(rank, ended);
     }
 
-    fn note(&mut self, rank: Option<u32>, ended: Ended) {
-        self.ends.push(End { rank, ended, asked: self.asked });
+    fn record(&mut self, rank: Option<u32>, ended: Ended) {
+        self.ends.push(End { rank, ended, signalled: self.signalled });
     }
 
     pub fn count_ended(&self) -> usize {
         self.ends.len()
     }
 
-    pub fn any_lives(&self) -> bool {
-        self.all.iter().any(|member| member.lives)
+    pub fn any_alive(&self) -> bool {
+        self.all.iter().any(|member| member.is_alive)
     }
 
     /// Returns the job's result once a main process has failed or all have exited. Prefers the first informative failure: ranks
     /// usually exit with code 1 merely because a peer died.
-    pub fn verdict(&self) -> Option<Ended> {
+    pub fn result(&self) -> Option<Ended> {
         let failures = self.ends.iter().filter(|end| end.ended != Ended::Exit(0));
-        match failures.min_by_key(|end| (end.asked, end.ended == Ended::Exit(1))) {
+        match failures.min_by_key(|end| (end.signalled, end.ended == Ended::Exit(1))) {
             Some(end) => Some(end.ended.clone()),
-            None => (!self.any_lives()).then_some(Ended::Exit(0)),
+            None => (!self.any_alive()).then_some(Ended::Exit(0)),
         }
     }
 
@@ -147,28 +147,28 @@ impl Members {
     }
 
     /// Whether a main process printed that `port` is already in use.
-    pub fn lacked(&self, port: &str) -> bool {
-        self.all.iter().any(|member| member.last_words().is_ok_and(|text| complains(&text, port)))
+    pub fn saw_port_conflict(&self, port: &str) -> bool {
+        self.all.iter().any(|member| member.recent_output().is_ok_and(|text| is_port_conflict(&text, port)))
     }
 
     /// Searches the outputs for a known cause of failure.
     pub fn find_symptom(&self) -> Option<Finding> {
-        let outputs = self.all.iter().filter_map(|member| member.last_words().ok());
+        let outputs = self.all.iter().filter_map(|member| member.recent_output().ok());
         outputs.filter_map(|text| symptom::find(&text)).min_by_key(|finding| finding.symptom)
     }
 
     /// Returns the log tail of the process that determined the job's result.
     pub fn tail(&self, ended: &Ended) -> Option<Tail> {
-        let guilty = self.ends.iter().find(|end| end.ended == *ended).and_then(|end| end.rank);
-        let member = self.all.iter().find(|member| member.rank == guilty).or(self.all.first())?;
-        let (printed, length) = member.last_bytes(tail::LOOKED_AT).ok()?;
-        tail::of(&printed, Bytes(length), member.rank)
+        let failed = self.ends.iter().find(|end| end.ended == *ended).and_then(|end| end.rank);
+        let member = self.all.iter().find(|member| member.rank == failed).or(self.all.first())?;
+        let (printed, length) = member.last_bytes(tail::SCAN_BYTES).ok()?;
+        tail::extract(&printed, Bytes(length), member.rank)
     }
 
     /// Signals the process group of each running main process.
-    pub fn ask(&self, signal: Signal) {
-        for member in self.all.iter().filter(|member| member.lives) {
-            tree::ask_group(member.main.process, signal);
+    pub fn signal(&self, signal: Signal) {
+        for member in self.all.iter().filter(|member| member.is_alive) {
+            tree::signal_group(member.main.process, signal);
         }
     }
 
@@ -195,13 +195,13 @@ impl Members {
 
     /// Whether a main process that has not been reaped yet has a handler for `signal`.
     pub fn any_handles(&self, signal: Signal) -> bool {
-        self.all.iter().any(|member| member.lives && member.main.process.catches(signal))
+        self.all.iter().any(|member| member.is_alive && member.main.process.catches(signal))
     }
 
     /// Returns the time of the most recent output of any main process.
-    pub fn last_heard(&self) -> BootTime {
-        let heard = self.all.iter().map(|member| member.output.grown_at);
-        heard.max().expect("a job has at least one main process")
+    pub fn last_output_at(&self) -> BootTime {
+        let times = self.all.iter().map(|member| member.output.grown_at);
+        times.max().expect("a job has at least one main process")
     }
 }
 
@@ -219,32 +219,32 @@ impl Member {
             let checkpoints = launch.checkpoints.as_ref().filter(|_| launch.container.is_none());
             checkpoints.into_iter().for_each(Checkpoints::make_dir);
         })?;
-        Ok(Member { rank, main, output, lives: true })
+        Ok(Member { rank, main, output, is_alive: true })
     }
 
     /// The failure of Docker behind the exit `code`, if the code is not the job's own.
     fn docker_failure(&self, code: i32, launch: &Launch) -> Option<RunFailure> {
-        launch.container.as_ref()?.failure(code, &self.last_words().ok()?)
+        launch.container.as_ref()?.failure(code, &self.recent_output().ok()?)
     }
 
-    fn last_words(&self) -> io::Result<String> {
-        let (bytes, _) = self.last_bytes(LAST_WORDS)?;
+    fn recent_output(&self) -> io::Result<String> {
+        let (bytes, _) = self.last_bytes(ERROR_SCAN_BYTES)?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     /// Returns up to `max` bytes from the end of the output, and the output file's length.
-    fn last_bytes(&self, most: u64) -> io::Result<(Vec<u8>, u64)> {
+    fn last_bytes(&self, max: u64) -> io::Result<(Vec<u8>, u64)> {
         let file = self.output.file();
         let end = file.metadata()?.len();
-        let mut bytes = vec![0; end.min(most) as usize];
-        let read = file.read_at(&mut bytes, end.saturating_sub(most))?;
+        let mut bytes = vec![0; end.min(max) as usize];
+        let read = file.read_at(&mut bytes, end.saturating_sub(max))?;
         bytes.truncate(read);
         Ok((bytes, end))
     }
 }
 
 /// Whether `text` reports that `port` is in use. Conflicts on other ports are ordinary job failures.
-fn complains(text: &str, port: &str) -> bool {
+fn is_port_conflict(text: &str, port: &str) -> bool {
     text.lines().any(|line| line.contains(port) && PORT_TAKEN.iter().any(|it| line.contains(it)))
 }
 
@@ -252,33 +252,33 @@ fn complains(text: &str, port: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn verdict(ends: &[(bool, Ended)]) -> Option<Ended> {
-        let end = |(asked, ended): &(bool, Ended)| End {
+    fn result(ends: &[(bool, Ended)]) -> Option<Ended> {
+        let end = |(signalled, ended): &(bool, Ended)| End {
             rank: Some(0),
             ended: ended.clone(),
-            asked: *asked,
+            signalled: *signalled,
         };
-        Members { ends: ends.iter().map(end).collect(), ..Members::default() }.verdict()
+        Members { ends: ends.iter().map(end).collect(), ..Members::default() }.result()
     }
 
     #[test]
-    fn the_first_end_that_says_something_is_the_jobs() {
+    fn the_first_informative_failure_is_the_result() {
         let (echo, own) = ((false, Ended::Exit(1)), (false, Ended::Exit(3)));
-        let (killed, asked) = ((false, Ended::Signal(9)), (true, Ended::Signal(15)));
+        let (killed, signalled) = ((false, Ended::Signal(9)), (true, Ended::Signal(15)));
         let good = (false, Ended::Exit(0));
-        assert_eq!(verdict(&[good.clone(), good.clone()]), Some(Ended::Exit(0)));
-        assert_eq!(verdict(&[good, echo.clone(), asked.clone()]), Some(Ended::Exit(1)));
-        assert_eq!(verdict(&[echo.clone(), own.clone(), killed.clone()]), Some(Ended::Exit(3)));
-        assert_eq!(verdict(&[echo, killed, own]), Some(Ended::Signal(9)));
-        assert_eq!(verdict(&[asked]), Some(Ended::Signal(15)));
+        assert_eq!(result(&[good.clone(), good.clone()]), Some(Ended::Exit(0)));
+        assert_eq!(result(&[good, echo.clone(), signalled.clone()]), Some(Ended::Exit(1)));
+        assert_eq!(result(&[echo.clone(), own.clone(), killed.clone()]), Some(Ended::Exit(3)));
+        assert_eq!(result(&[echo, killed, own]), Some(Ended::Signal(9)));
+        assert_eq!(result(&[signalled]), Some(Ended::Signal(15)));
     }
 
     #[test]
     fn only_the_port_of_the_rendezvous_counts() {
         let torch_1 = "[W socket.cpp:436] [c10d] The server socket has failed to bind to [::]:20017 (errno: 98 - Address already in use).";
         let torch_2 = "DistNetworkError: The server socket has failed to listen on any local network address. port: 20017, useIpv6: false, code: -98, name: EADDRINUSE, message: address already in use";
-        assert!(complains(torch_1, "20017") && complains(torch_2, "20017"));
-        assert!(!complains("OSError: [Errno 98] Address already in use: 6006", "20017"));
-        assert!(!complains("MASTER_PORT=20017\nAddress already in use", "20017"));
+        assert!(is_port_conflict(torch_1, "20017") && is_port_conflict(torch_2, "20017"));
+        assert!(!is_port_conflict("OSError: [Errno 98] Address already in use: 6006", "20017"));
+        assert!(!is_port_conflict("MASTER_PORT=20017\nAddress already in use", "20017"));
     }
 }

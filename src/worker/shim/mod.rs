@@ -35,7 +35,7 @@ use self::{
     members::Members,
     oom_kills::OomKills,
     start::StartError,
-    stop::{Ladder, Rung},
+    stop::{Escalation, StopStep},
 };
 use crate::{
     model::{AttemptId, LostAfter, Millis, Timestamp},
@@ -60,32 +60,32 @@ pub const NAME: &CStr = c"drigs-shim";
 /// Maximum grace period after lost contact, because the task may be about to restart on another worker.
 const LOST_CONTACT_GRACE: Millis = LostAfter::GRACE;
 /// Delay between a rank's failure and stopping the other ranks. The rank at fault may exit later than the peers that noticed.
-const LAST_WORDS: Millis = Millis::from_secs(1);
+const RANK_FAILURE_DELAY: Millis = Millis::from_secs(1);
 /// How long background processes may continue after the main process, such as a `tee` that still has output to write.
 const BACKGROUND_GRACE: Millis = Millis::from_secs(2);
 const BACKGROUND_NOTICE: &str = "stopping background processes that outlived the job's command; end the script with `wait` to let them finish";
 /// A port conflict counts as a rendezvous failure only if the job fails within this time of its start.
-const RENDEZVOUS_WITHIN: Millis = Millis::from_secs(600);
+const RENDEZVOUS_WINDOW: Millis = Millis::from_secs(600);
 /// Timeout for notifying a busy agent. A lost notification is harmless, because the agent also polls every second.
-const NOTIFY_PATIENCE: Duration = Duration::from_millis(200);
+const NOTIFY_TIMEOUT: Duration = Duration::from_millis(200);
 /// Timeout of `docker inspect`.
-const ASKED_FOR: Duration = Duration::from_secs(5);
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of one `docker rm`.
-const REMOVED_WITHIN: Duration = Duration::from_secs(20);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Total time for which the removal of a container is retried.
-const GIVE_UP_CONTAINER: Millis = Millis::from_secs(60);
+const REMOVE_RETRY_PERIOD: Millis = Millis::from_secs(60);
 /// A shell reports death by signal N as this exit code plus N.
-const FIRST_SIGNAL: i32 = 128;
+const SIGNAL_BASE: i32 = 128;
 /// Minimum peak RSS of a plausible OOM victim, in bytes. The kernel kills the largest process.
-const LEAST_OOM_VICTIM: u64 = 64 << 20;
+const MIN_OOM_VICTIM: u64 = 64 << 20;
 const KILL: i32 = Signal::KILL.as_raw();
 /// The exit code with which a shell reports SIGKILL.
-const KILLED: i32 = FIRST_SIGNAL + KILL;
+const KILLED: i32 = SIGNAL_BASE + KILL;
 /// The longest time between two checks of the limits.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const AGENT_SOCKET: &str = "agent.sock";
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const MIN_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 struct Shim {
     data: DataDir,
@@ -94,7 +94,7 @@ struct Shim {
     launch: Launch,
     members: Members,
     /// The number of main process exits that have been evaluated.
-    judged: usize,
+    exits_seen: usize,
     started: BootTime,
     started_at: Timestamp,
     usage: Usage,
@@ -107,7 +107,7 @@ struct Shim {
     stalled: bool,
     /// The checkpoint signal that precedes the time limit has been sent.
     notified: bool,
-    ladder: Option<Ladder>,
+    escalation: Option<Escalation>,
     /// A signalfd that is readable while a signal is pending.
     signals: OwnedFd,
     /// The job was seen with a SIGTERM handler, so any exit code may be its response to that signal.
@@ -131,39 +131,39 @@ pub fn run(
     let Some(record) = dir.claim(&claim)? else { return Ok(()) };
 
     let began = BootTime::now();
-    let called_off = |is_told| called_off(&data, &dir, &launch, boot_id, began, is_told);
-    let started = match hook::before(proof, &dir, &launch, called_off) {
+    let cancellation = |got_signal| cancellation(&data, &dir, &launch, boot_id, began, got_signal);
+    let started = match hook::prolog(proof, &dir, &launch, cancellation) {
         Ok(()) => Shim::start(proof, &data, &dir, launch, boot_id).map_err(StartError::into_exit),
-        Err(fault) => Err(fault.into_exit()),
+        Err(error) => Err(error.into_exit()),
     };
     match started {
         Ok(shim) => shim.supervise(proof, record),
         Err(mut exit) => {
             // Run the epilog even after a failed start, to undo the prolog's setup.
             let prepared = dir.prepared().ok();
-            exit.epilog = prepared.and_then(|it| hook::after(proof, &dir, &it.launch, &exit));
+            exit.epilog = prepared.and_then(|it| hook::epilog(proof, &dir, &it.launch, &exit));
             dir.write_exit(&exit)?;
-            notify(&data, attempt);
+            notify_agent(&data, attempt);
             Ok(())
         }
     }
 }
 
 /// Returns the reason, if any, to abort an attempt during its prolog, which started at `began`.
-fn called_off(
+fn cancellation(
     data: &DataDir,
     dir: &AttemptDir,
     launch: &Launch,
     boot_id: &str,
     began: BootTime,
-    is_told: bool,
+    got_signal: bool,
 ) -> Option<Stopped> {
     if let Some(intent) = dir.intent() {
         return Some(Stopped { cause: StopCause::Intent(intent.reason), by: intent.by });
     }
-    let heard = last_contact(data, boot_id).unwrap_or(began);
-    let is_lost = launch.lost_after.is_some_and(|length| BootTime::now() >= heard + length);
-    let cause = match (is_lost, is_told) {
+    let contact = last_contact(data, boot_id).unwrap_or(began);
+    let is_lost = launch.lost_after.is_some_and(|length| BootTime::now() >= contact + length);
+    let cause = match (is_lost, got_signal) {
         (true, _) => StopCause::LostContact,
         (false, true) => StopCause::Shutdown,
         (false, false) => return None,
@@ -185,10 +185,10 @@ fn detach() -> io::Result<()> {
 }
 
 /// Notifies the agent, if it is running, that the attempt's state has changed.
-fn notify(data: &DataDir, attempt: AttemptId) {
+fn notify_agent(data: &DataDir, attempt: AttemptId) {
     let send = || {
         let socket = UnixDatagram::unbound()?;
-        socket.set_write_timeout(Some(NOTIFY_PATIENCE))?;
+        socket.set_write_timeout(Some(NOTIFY_TIMEOUT))?;
         socket.send_to(attempt.to_string().as_bytes(), data.root().join(AGENT_SOCKET))
     };
     let _ = send();
@@ -214,7 +214,7 @@ impl Shim {
             boot_id: boot_id.to_owned(),
             launch,
             members,
-            judged: 0,
+            exits_seen: 0,
             started,
             started_at,
             usage: Usage::default(),
@@ -225,7 +225,7 @@ impl Shim {
             lost_contact: false,
             stalled: false,
             notified: false,
-            ladder: None,
+            escalation: None,
             signals,
             handles_sigterm: false,
         })
@@ -236,9 +236,9 @@ impl Shim {
             write_line(&mut record, &process)?;
         }
         drop(record);
-        notify(&self.data, self.launch.attempt);
+        notify_agent(&self.data, self.launch.attempt);
         // A stop request written before the claim existed came without a signal.
-        self.obey_intent(None);
+        self.apply_intent(None);
         loop {
             self.handles_sigterm = self.handles_sigterm || self.members.any_handles(Signal::TERM);
             let has_children = self.reap();
@@ -256,10 +256,10 @@ impl Shim {
             }
             self.check_limits(now);
             self.oom_kills.forget_old(now);
-            if self.climb_ladder(now) == Some(Rung::GiveUp) {
+            if self.escalate(now) == Some(StopStep::GiveUp) {
                 return self.finish(proof, Tree::Unkillable(pids_alive()));
             }
-            self.wait_for_signal(self.wait_at_most(CHECK_INTERVAL));
+            self.wait_for_signal(self.next_timeout(CHECK_INTERVAL));
         }
     }
 
@@ -268,7 +268,7 @@ impl Shim {
         self.members.copy_output_until(self.signals.as_fd(), timeout);
         let signal = sys::wait_signal(Duration::ZERO).and_then(Signal::from_named_raw);
         if matches!(signal, Some(Signal::TERM | Signal::INT)) {
-            self.obey_intent(Some(StopCause::Shutdown));
+            self.apply_intent(Some(StopCause::Shutdown));
         }
     }
 
@@ -307,29 +307,29 @@ impl Shim {
                 Reaped::Child { pid, status, usage } => {
                     self.usage.cpu += usage.cpu;
                     self.usage.max_rss_bytes = self.usage.max_rss_bytes.max(usage.max_rss_bytes);
-                    self.members.ended(pid, status, &self.launch);
+                    self.members.on_exit(pid, status, &self.launch);
                 }
                 Reaped::NoneEnded => break true,
                 Reaped::NoChildren => break false,
             }
         };
-        if self.judged < self.members.count_ended() {
-            self.judged = self.members.count_ended();
+        if self.exits_seen < self.members.count_ended() {
+            self.exits_seen = self.members.count_ended();
             self.members.copy_output();
-            self.judge(has_children);
+            self.update_result(has_children);
         }
         has_children
     }
 
     /// Updates the job's result after a main process exits. A later rank's exit may explain a failure better.
-    fn judge(&mut self, has_children: bool) {
-        let Some(ended) = self.members.verdict() else { return };
-        let mut exit = self.exit.take().unwrap_or_else(|| self.describe_end(ended.clone()));
+    fn update_result(&mut self, has_children: bool) {
+        let Some(ended) = self.members.result() else { return };
+        let mut exit = self.exit.take().unwrap_or_else(|| self.new_exit(ended.clone()));
         exit.ended = ended;
         exit.ranks = self.members.rank_ends();
         exit.port_taken = exit.ended != Ended::Exit(0)
-            && exit.ran_for < RENDEZVOUS_WITHIN
-            && self.launch.env.get("MASTER_PORT").is_some_and(|port| self.members.lacked(port));
+            && exit.ran_for < RENDEZVOUS_WINDOW
+            && self.launch.env.get("MASTER_PORT").is_some_and(|port| self.members.saw_port_conflict(port));
         if exit.stopped.is_none() {
             self.find_cause(&mut exit);
         }
@@ -346,12 +346,12 @@ impl Shim {
         let fits = |it: &Finding| is_contained || it.symptom != Symptom::ContainerGpu;
         exit.finding = has_failed.then(|| self.members.find_symptom()).flatten().filter(fits);
         let is_kill = matches!(exit.ended, Ended::Signal(KILL) | Ended::Exit(KILLED));
-        let had_much = self.usage.max_rss_bytes > LEAST_OOM_VICTIM;
-        let looks_like_it = had_much && (is_kill || exit.shows(Symptom::Killed));
-        exit.oom_killed = self.oom_kills.any(looks_like_it);
+        let is_large = self.usage.max_rss_bytes > MIN_OOM_VICTIM;
+        let suggests_oom = is_large && (is_kill || exit.shows(Symptom::Killed));
+        exit.oom_killed = self.oom_kills.any(suggests_oom);
     }
 
-    fn describe_end(&self, ended: Ended) -> Exit {
+    fn new_exit(&self, ended: Ended) -> Exit {
         let mut exit = Exit::at_once(ended, wall_clock());
         exit.started_at = self.started_at;
         exit.ran_for = BootTime::now().since(self.started);
@@ -364,14 +364,14 @@ impl Shim {
         // The record is provisional, so a write error is harmless.
         let _ = self.publish_exit(Tree::Draining(pids_alive())).and_then(Unsynced::sync);
         let now = BootTime::now();
-        match &mut self.ladder {
+        match &mut self.escalation {
             // Ranks that are being stopped keep their full grace period, whichever exits first.
-            Some(_) if self.members.any_lives() => {}
-            Some(ladder) => ladder.main_ended(now),
-            None if self.members.any_lives() => {
-                self.ladder = Some(Ladder::for_leftovers(now + LAST_WORDS));
+            Some(_) if self.members.any_alive() => {}
+            Some(escalation) => escalation.main_ended(now),
+            None if self.members.any_alive() => {
+                self.escalation = Some(Escalation::for_leftovers(now + RANK_FAILURE_DELAY));
             }
-            None => self.ladder = Some(Ladder::for_leftovers(now + BACKGROUND_GRACE)),
+            None => self.escalation = Some(Escalation::for_leftovers(now + BACKGROUND_GRACE)),
         }
     }
 
@@ -384,29 +384,29 @@ impl Shim {
         // The record is provisional, so a write error is harmless.
         let _ = self.publish_exit(Tree::Draining(Vec::new())).and_then(Unsynced::sync);
         if let Some(exit) = self.exit.as_mut().filter(|exit| exit.stopped.is_none()) {
-            exit.oom_killed = container.was_oom_killed(ASKED_FOR);
+            exit.oom_killed = container.was_oom_killed(INSPECT_TIMEOUT);
         }
         let began = BootTime::now();
-        while let Err(error) = container.remove(REMOVED_WITHIN) {
+        while let Err(error) = container.remove(REMOVE_TIMEOUT) {
             print_stderr(format_args!("cannot remove the container of {}: {error}", self.launch.attempt));
-            self.excuse_job();
+            self.blame_docker();
             // During a shutdown the daemon does not come back, and systemd waits for this process.
             self.wait_for_signal(Duration::ZERO);
             let stopped = self.exit.as_ref().and_then(|exit| exit.stopped.as_ref());
             let is_shutdown = stopped.is_some_and(|stopped| stopped.cause == StopCause::Shutdown);
-            if is_shutdown || BootTime::now().since(began) > GIVE_UP_CONTAINER {
+            if is_shutdown || BootTime::now().since(began) > REMOVE_RETRY_PERIOD {
                 return Tree::Unkillable(Vec::new());
             }
-            std::thread::sleep(FIRST_PAUSE);
+            std::thread::sleep(MIN_BACKOFF);
         }
         Tree::Empty
     }
 
     /// Attributes a death by signal to the Docker daemon, which kills its containers and rejects requests while it stops.
-    fn excuse_job(&mut self) {
+    fn blame_docker(&mut self) {
         if let Some(exit) = &mut self.exit
             && exit.stopped.is_none()
-            && matches!(exit.ended, Ended::Exit(code) if code > FIRST_SIGNAL)
+            && matches!(exit.ended, Ended::Exit(code) if code > SIGNAL_BASE)
         {
             let message = String::from("docker: the daemon was stopped, and the container with it");
             exit.ended = Ended::WorkerFailed { message };
@@ -415,7 +415,7 @@ impl Shim {
 
     fn finish(mut self, proof: &SingleThreaded, tree: Tree) -> io::Result<()> {
         if self.exit.is_none() {
-            self.exit = Some(self.describe_end(Ended::Stuck));
+            self.exit = Some(self.new_exit(Ended::Stuck));
         }
         start::remove_script_copies(proof, &self.launch);
         if self.launch.hooks.epilog.is_some() {
@@ -423,19 +423,19 @@ impl Shim {
             let _ = self.publish_exit(Tree::Draining(Vec::new())).and_then(Unsynced::sync);
         }
         if let Some(exit) = &mut self.exit {
-            exit.epilog = hook::after(proof, &self.dir, &self.launch, exit);
+            exit.epilog = hook::epilog(proof, &self.dir, &self.launch, exit);
             exit.tail = self.members.tail(&exit.ended).map(Box::new);
         }
-        let written = self.write_last_word(tree)?;
+        let written = self.write_final_exit(tree)?;
         // Notify before syncing: the attempt's resources are already free, and the record is not needed once the controllers have
         // committed the result.
-        notify(&self.data, self.launch.attempt);
+        notify_agent(&self.data, self.launch.attempt);
         written.sync()
     }
 
     /// Writes the final exit record. Only the shim knows the result, so it retries for as long as the attempt's directory exists.
-    fn write_last_word(&mut self, tree: Tree) -> io::Result<Unsynced> {
-        let mut pause = FIRST_PAUSE;
+    fn write_final_exit(&mut self, tree: Tree) -> io::Result<Unsynced> {
+        let mut backoff = MIN_BACKOFF;
         loop {
             match self.publish_exit(tree.clone()) {
                 Err(error) if self.dir.path().exists() => {
@@ -446,8 +446,8 @@ impl Shim {
                 }
                 other => return other,
             }
-            std::thread::sleep(pause);
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            std::thread::sleep(backoff);
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
@@ -463,7 +463,7 @@ impl Shim {
     fn check_limits(&mut self, now: BootTime) {
         if self.notice_at().is_some_and(|at| now >= at) {
             self.notified = true;
-            self.notify();
+            self.request_checkpoint();
         }
         if self.time_limit_at().is_some_and(|limit| now >= limit) {
             self.timed_out = true;
@@ -490,14 +490,14 @@ impl Shim {
 
     fn notice_at(&self) -> Option<BootTime> {
         let notice = self.launch.checkpoints.as_ref()?.notice?;
-        let limit = self.launch.time_limit.filter(|_| !self.notified && self.ladder.is_none())?;
+        let limit = self.launch.time_limit.filter(|_| !self.notified && self.escalation.is_none())?;
         Some(self.started + Millis(limit.0.saturating_sub(notice.before.0)))
     }
 
-    fn notify(&self) {
+    fn request_checkpoint(&self) {
         let notice = self.launch.checkpoints.as_ref().and_then(|it| it.notice);
         if let Some(signal) = notice.and_then(|it| Signal::from_named_raw(it.signal)) {
-            tree::notify(signal);
+            tree::signal_handlers(signal);
         }
     }
 
@@ -508,15 +508,15 @@ impl Shim {
 
     fn stalled_at(&self) -> Option<BootTime> {
         let length = self.launch.stall_after.filter(|_| !self.stalled)?;
-        Some(self.members.last_heard() + length)
+        Some(self.members.last_output_at() + length)
     }
 
     /// Applies the agent's stop request. If there is none, stops the job with the cause `otherwise`, if given.
-    fn obey_intent(&mut self, otherwise: Option<StopCause>) {
+    fn apply_intent(&mut self, otherwise: Option<StopCause>) {
         match (self.dir.intent(), otherwise) {
             (Some(intent), _) => {
-                if intent.notice > Millis(0) && self.ladder.is_none() {
-                    self.notify();
+                if intent.notice > Millis(0) && self.escalation.is_none() {
+                    self.request_checkpoint();
                 }
                 let cause = StopCause::Intent(intent.reason);
                 self.stop(cause, &intent.by, intent.notice, intent.grace);
@@ -535,43 +535,43 @@ impl Shim {
         if self.exit.is_none() {
             self.stopped.get_or_insert_with(|| Stopped { cause, by: by.to_owned() });
         }
-        match &mut self.ladder {
-            Some(ladder) => ladder.hurry(now, notice, grace),
-            None => self.ladder = Some(Ladder::new(now, notice, grace)),
+        match &mut self.escalation {
+            Some(escalation) => escalation.shorten(now, notice, grace),
+            None => self.escalation = Some(Escalation::new(now, notice, grace)),
         }
     }
 
-    fn climb_ladder(&mut self, now: BootTime) -> Option<Rung> {
+    fn escalate(&mut self, now: BootTime) -> Option<StopStep> {
         let signal = Signal::from_named_raw(self.launch.stop_signal).unwrap_or(Signal::TERM);
-        let rung = self.ladder.as_mut()?.climb(now)?;
-        self.members.asked = true;
-        match rung {
-            Rung::AskMain => self.members.ask(signal),
-            Rung::AskTree if self.members.any_lives() => tree::ask(signal),
-            Rung::AskTree => {
-                if self.stopped.is_none() && self.members.verdict() == Some(Ended::Exit(0)) {
-                    let _ = self.dir.remark(BACKGROUND_NOTICE);
+        let step = self.escalation.as_mut()?.advance(now)?;
+        self.members.signalled = true;
+        match step {
+            StopStep::AskMain => self.members.signal(signal),
+            StopStep::AskTree if self.members.any_alive() => tree::signal_all(signal),
+            StopStep::AskTree => {
+                if self.stopped.is_none() && self.members.result() == Some(Ended::Exit(0)) {
+                    let _ = self.dir.append_notice(BACKGROUND_NOTICE);
                 }
-                tree::ask(Signal::TERM);
+                tree::signal_all(Signal::TERM);
             }
-            Rung::KillTree => {
+            StopStep::KillTree => {
                 self.launch.groups.iter().for_each(Group::kill);
                 tree::kill();
             }
-            Rung::GiveUp => {}
+            StopStep::GiveUp => {}
         }
-        Some(rung)
+        Some(step)
     }
 
     /// Returns the time until the next deadline, capped at `max`.
-    fn wait_at_most(&self, next_look: Duration) -> Duration {
+    fn next_timeout(&self, max: Duration) -> Duration {
         let now = BootTime::now();
         let limits =
             [self.notice_at(), self.time_limit_at(), self.contact_lost_at(), self.stalled_at()];
-        let rung = self.ladder.as_ref().map(Ladder::due);
+        let step = self.escalation.as_ref().map(Escalation::due);
         let next =
-            limits.into_iter().flatten().chain(rung).map(|at| at.since(now).to_duration()).min();
-        next.map_or(next_look, |next| next.min(next_look))
+            limits.into_iter().flatten().chain(step).map(|at| at.since(now).to_duration()).min();
+        next.map_or(max, |next| next.min(max))
     }
 }
 

@@ -14,7 +14,7 @@ pub struct OomKills {
     /// The counter value above which a kill may belong to this job.
     before: u64,
     recent: u64,
-    next_look: BootTime,
+    next_poll: BootTime,
 }
 
 #[derive(Clone, Debug)]
@@ -32,24 +32,24 @@ impl OomKills {
     pub fn watch<'a>(cgroups: impl IntoIterator<Item = &'a Path>, now: BootTime) -> OomKills {
         let source = source(cgroups);
         let before = source.as_ref().and_then(Source::count).unwrap_or(0);
-        OomKills { source, before, recent: before, next_look: now + FORGET_AFTER }
+        OomKills { source, before, recent: before, next_poll: now + FORGET_AFTER }
     }
 
     /// Expires old machine-wide OOM kills. Call it periodically.
     pub fn forget_old(&mut self, now: BootTime) {
-        if let Some(source) = self.source.as_ref().filter(|it| !it.is_own && now >= self.next_look)
+        if let Some(source) = self.source.as_ref().filter(|it| !it.is_own && now >= self.next_poll)
         {
             self.before = self.recent;
             self.recent = source.count().unwrap_or(self.recent);
-            self.next_look = now + FORGET_AFTER;
+            self.next_poll = now + FORGET_AFTER;
         }
     }
 
     /// Whether the OOM killer killed a process of this job. The machine-wide counter counts only if the job's exit
     /// `suggests_oom`.
-    pub fn any(&self, looks_like_it: bool) -> bool {
+    pub fn any(&self, suggests_oom: bool) -> bool {
         let Some(source) = &self.source else { return false };
-        (source.is_own || looks_like_it) && source.count().is_some_and(|now| now > self.before)
+        (source.is_own || suggests_oom) && source.count().is_some_and(|now| now > self.before)
     }
 }
 
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_jobs_own_cgroup_is_believed_and_the_machines_count_needs_a_sign() {
+    fn only_the_machine_wide_counter_needs_other_evidence() {
         let dir = tempfile::tempdir().unwrap();
         let (events, control) =
             (dir.path().join("memory.events"), dir.path().join("memory.oom_control"));
@@ -89,7 +89,7 @@ mod tests {
         assert!(first.any(false) && second.any(false));
 
         let machines = Source { file: control, is_own: false };
-        let mut kills = OomKills { source: Some(machines), before: 2, recent: 2, next_look: now };
+        let mut kills = OomKills { source: Some(machines), before: 2, recent: 2, next_poll: now };
         assert!(kills.any(true) && !kills.any(false));
         kills.forget_old(now);
         assert!(kills.any(true), "a recent kill counts");

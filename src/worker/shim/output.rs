@@ -153,7 +153,7 @@ impl Output {
         if size > self.last_size {
             self.grown_at = now;
         }
-        self.times.look(now, self.base + size, self.grown_at);
+        self.times.record(now, self.base + size, self.grown_at);
         self.last_size = size;
         self.dropped = self.dropped.min(size);
         let is_whole = self.base + self.dropped == 0;
@@ -182,9 +182,9 @@ impl Output {
 
     fn replace_sidecar(&self, extension: &str, contents: &[u8]) -> io::Result<()> {
         let output = self.attempt.output_of(self.rank);
-        let draft = output.with_extension("draft");
-        create_private(&draft)?.write_all(contents)?;
-        fs::rename(draft, output.with_extension(extension))
+        let temp = output.with_extension("draft");
+        create_private(&temp)?.write_all(contents)?;
+        fs::rename(temp, output.with_extension(extension))
     }
 
     /// Drops the oldest output. A disk error must not fail the job, so errors are ignored and the next check retries.
@@ -196,7 +196,7 @@ impl Output {
                 Err(_) => return,
             }
         }
-        let _ = self.cut(size);
+        let _ = self.truncate(size);
     }
 
     /// Keeps the newest three quarters, so that not every write needs a punch. Whole blocks only: part of a block would
@@ -214,7 +214,7 @@ impl Output {
     }
 
     /// Truncates the file to its tail. The new base offset is saved afterwards; in between, readers are past the end and wait.
-    fn cut(&mut self, size: u64) -> io::Result<()> {
+    fn truncate(&mut self, size: u64) -> io::Result<()> {
         let kept = (self.limit / 2).min(MAX_SAVED_BYTES);
         let mut tail = vec![0; kept as usize];
         self.file.read_exact_at(&mut tail, size - kept)?;
@@ -227,7 +227,7 @@ impl Output {
 }
 
 /// Returns the number of bytes that truncation has removed, on a file system without holes.
-fn cut_before(output: &Path) -> u64 {
+fn truncated_bytes(output: &Path) -> u64 {
     let count = fs::read_to_string(output.with_extension(DROPPED));
     count.ok().and_then(|count| count.trim().parse().ok()).unwrap_or(0)
 }
@@ -251,14 +251,14 @@ pub fn read_of(
     max: usize,
 ) -> io::Result<Chunk> {
     // Check for the exit first: if the attempt has finished, the size read afterwards is final.
-    let over = attempt.exit().is_some_and(|exit| Exit::is_final(&exit));
+    let finished = attempt.exit().is_some_and(|exit| Exit::is_final(&exit));
     let output = attempt.output_of(rank);
     let mut chunk = match File::open(&output) {
-        Ok(file) => read_file(&file, cut_before(&output), offset, max)?,
+        Ok(file) => read_file(&file, truncated_bytes(&output), offset, max)?,
         Err(error) if error.kind() == ErrorKind::NotFound => Chunk { offset, ..Chunk::default() },
         Err(error) => return Err(error),
     };
-    chunk.complete = over && chunk.offset + chunk.bytes.len() as u64 >= chunk.end;
+    chunk.complete = finished && chunk.offset + chunk.bytes.len() as u64 >= chunk.end;
     Ok(chunk)
 }
 
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn without_holes_the_file_is_cut_and_offsets_go_on() {
+    fn truncation_without_holes_preserves_offsets() {
         let (_root, mut output) = output();
         output.has_holes = false;
         for (begin, tail) in [(0, "ghij"), (10, "qrst")] {
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_truncates_its_own_output_confuses_nobody() {
+    fn output_stays_readable_after_the_job_truncates_it() {
         let (_root, mut output) = output();
         print(&output, 0..10);
         output.keep_to_limit(BootTime::now());

@@ -25,7 +25,7 @@ use crate::model::submit_context::SCRIPT;
 use crate::worker::{
     account::Account,
     attempt_dir::{Ended, Exit, Launch},
-    cgroup::{Door, Group},
+    cgroup::{CgroupHandle, Group},
     clock::wall_clock,
     driver::checkpoints::Checkpoints,
     process::Process,
@@ -33,9 +33,9 @@ use crate::worker::{
 };
 
 /// Maximum wait for `exec`, which a hung file system can delay. Afterwards, supervision begins without the result of the start.
-const START_PATIENCE: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Target for a job's open-file soft limit. A higher limit slows down programs that iterate over all descriptors.
-const FILES: u64 = 65_536;
+const MAX_OPEN_FILES: u64 = 65_536;
 /// Timeout for removing the copies of a job's script.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 pub const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
@@ -45,7 +45,7 @@ pub const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 pub struct Main {
     pub process: Process,
     /// Carries any error that occurs before `exec`. A successful `exec` closes the pipe.
-    trouble: PipeReader,
+    error_pipe: PipeReader,
 }
 
 /// A user-facing explanation of why a job could not start.
@@ -64,7 +64,7 @@ enum Step {
     WorkingDir,
     Script,
     Exec,
-    Confine,
+    Cgroup,
     User,
 }
 
@@ -73,29 +73,29 @@ pub fn start(
     proof: &SingleThreaded,
     launch: &Launch,
     output: &File,
-    first: impl FnOnce(),
+    pre_exec: impl FnOnce(),
 ) -> Result<Main, StartError> {
     // Reject an invalid command before forking.
     Program::new(launch)?;
-    let (trouble, report) = io::pipe().map_err(StartError::from)?;
-    let no_input = File::open("/dev/null").map_err(StartError::from)?;
+    let (error_pipe, report) = io::pipe().map_err(StartError::from)?;
+    let dev_null = File::open("/dev/null").map_err(StartError::from)?;
     let shim = getpid();
-    let doors: Vec<Door> = launch
+    let cgroups: Vec<CgroupHandle> = launch
         .groups
         .iter()
         .map(Group::open)
         .collect::<Result<_, _>>()
         .map_err(StartError::group)?;
-    let (forked, is_inside) = fork(proof, &doors);
+    let (forked, is_inside) = fork(proof, &cgroups);
     match forked.map_err(StartError::from)? {
         Fork::Child => {
-            let outside = doors.iter().filter(|door| !is_inside || door.directory().is_none());
-            let prepared = confine(outside)
-                .and_then(|()| prepare(launch, &no_input, output))
+            let outside = cgroups.iter().filter(|cgroup| !is_inside || cgroup.directory().is_none());
+            let prepared = join_cgroups(outside)
+                .and_then(|()| prepare(launch, &dev_null, output))
                 .and_then(|()| become_user(launch.account.as_ref()))
                 .and_then(|()| die_with(shim));
             if prepared.is_ok() {
-                first();
+                pre_exec();
             }
             become_job(launch, prepared, report)
         }
@@ -103,9 +103,9 @@ pub fn start(
             drop(report);
             let process = Process::with_pid(pid.as_raw_nonzero().get())
                 .ok_or_else(|| io::Error::other("cannot read /proc"))?;
-            let mut main = Main { process, trouble };
-            if sys::wait_readable(main.trouble.as_fd(), START_PATIENCE).unwrap_or(true) {
-                main.check_start().inspect_err(|_| take_note_of(pid))?;
+            let mut main = Main { process, error_pipe };
+            if sys::wait_readable(main.error_pipe.as_fd(), START_TIMEOUT).unwrap_or(true) {
+                main.check_start().inspect_err(|_| reap(pid))?;
             }
             Ok(main)
         }
@@ -113,8 +113,8 @@ pub fn start(
 }
 
 /// Forks, and also returns whether the child starts inside its v2 cgroup, which older kernels do not support.
-fn fork(proof: &SingleThreaded, doors: &[Door]) -> (io::Result<Fork>, bool) {
-    match doors.iter().find_map(Door::directory).map(|group| proof.fork_into(group)) {
+fn fork(proof: &SingleThreaded, cgroups: &[CgroupHandle]) -> (io::Result<Fork>, bool) {
+    match cgroups.iter().find_map(CgroupHandle::directory).map(|group| proof.fork_into(group)) {
         Some(Ok(forked)) => (Ok(forked), true),
         Some(Err(_)) | None => (proof.fork(), false),
     }
@@ -124,7 +124,7 @@ impl Main {
     /// Blocks until `exec` has succeeded or the start has failed.
     pub fn check_start(&mut self) -> Result<(), StartError> {
         let mut report = Vec::new();
-        let _ = self.trouble.read_to_end(&mut report);
+        let _ = self.error_pipe.read_to_end(&mut report);
         serde_json::from_slice(&report).map_or(Ok(()), Err)
     }
 }
@@ -147,7 +147,7 @@ impl StartError {
     }
 
     pub fn group(error: io::Error) -> Self {
-        let message = format!("cannot set up the job's cgroup: {}", plain(&error));
+        let message = format!("cannot set up the job's cgroup: {}", error_text(&error));
         StartError { message, errno: error.raw_os_error(), is_workers_fault: true }
     }
 
@@ -156,14 +156,14 @@ impl StartError {
     }
 
     fn failed(step: Step, error: &io::Error, launch: &Launch) -> Self {
-        let (command, dir, cause) = (&launch.argv[0], &launch.working_dir, plain(error));
+        let (command, dir, cause) = (&launch.argv[0], &launch.working_dir, error_text(error));
         let message = match step {
             Step::WorkingDir => format!("cannot enter the working directory `{dir}`: {cause}"),
             Step::Script => {
                 format!("cannot write the script to a temporary directory: {cause}; check TMPDIR")
             }
             Step::Exec => explain_exec(command, error, launch),
-            Step::Confine => format!("cannot move `{command}` into its cgroup: {cause}"),
+            Step::Cgroup => format!("cannot move `{command}` into its cgroup: {cause}"),
             Step::User => {
                 let name = launch.account.as_ref().map_or("", |account| &account.name);
                 format!("cannot run `{command}` as {name}: {cause}")
@@ -171,13 +171,13 @@ impl StartError {
             Step::Prepare => format!("cannot prepare a process for `{command}`: {cause}"),
         };
         let is_workers_step = match step {
-            Step::Prepare | Step::Confine | Step::User => true,
+            Step::Prepare | Step::Cgroup | Step::User => true,
             // The worker created the directory of submitted files.
             Step::WorkingDir => launch.runs_in_its_files(),
             Step::Script | Step::Exec => false,
         };
         let errno = error.raw_os_error();
-        let is_workers_fault = is_workers_step || errno.is_some_and(is_of_the_machine);
+        let is_workers_fault = is_workers_step || errno.is_some_and(is_machine_error);
         StartError { message, errno, is_workers_fault }
     }
 }
@@ -185,7 +185,7 @@ impl StartError {
 impl From<io::Error> for StartError {
     fn from(error: io::Error) -> Self {
         StartError {
-            message: format!("cannot start a process: {}", plain(&error)),
+            message: format!("cannot start a process: {}", error_text(&error)),
             errno: error.raw_os_error(),
             is_workers_fault: true,
         }
@@ -193,7 +193,7 @@ impl From<io::Error> for StartError {
 }
 
 /// Whether `errno` indicates resource exhaustion or a disk failure, as opposed to a problem with the command.
-fn is_of_the_machine(errno: i32) -> bool {
+fn is_machine_error(errno: i32) -> bool {
     [libc::EIO, libc::EAGAIN, libc::ENOMEM, libc::ENFILE, libc::EMFILE].contains(&errno)
 }
 
@@ -215,14 +215,14 @@ fn explain_exec(command: &str, error: &io::Error, launch: &Launch) -> String {
         ErrorKind::ArgumentListTooLong => {
             format!("cannot run `{command}`: arguments and environment are too long")
         }
-        _ => format!("cannot run `{command}`: {}", plain(error)),
+        _ => format!("cannot run `{command}`: {}", error_text(error)),
     }
 }
 
 /// Returns the notice for a job that cannot run in its submit directory.
-fn explain_dir(barred: Errno, launch: &Launch) -> String {
+fn explain_dir(denied: Errno, launch: &Launch) -> String {
     let preferred = launch.preferred_dir.as_deref().unwrap_or_default();
-    let why = plain(&barred.into());
+    let why = error_text(&denied.into());
     let dir = &launch.working_dir;
     format!(
         "this worker cannot enter `{preferred}`, where the job was submitted ({why}), so it runs in `{dir}`: \
@@ -231,7 +231,7 @@ fn explain_dir(barred: Errno, launch: &Launch) -> String {
 }
 
 /// Formats an I/O error without the `(os error 2)` suffix.
-pub fn plain(error: &io::Error) -> String {
+pub fn error_text(error: &io::Error) -> String {
     let text = error.to_string();
     match text.split_once(" (os error") {
         Some((text, _)) => text.to_lowercase(),
@@ -254,8 +254,8 @@ impl Program {
         let candidates = if command.contains('/') {
             vec![c_string("the command", command)?]
         } else {
-            let places = search_path(launch).split(':').map(|place| Path::new(place).join(command));
-            places
+            let paths = search_path(launch).split(':').map(|dir| Path::new(dir).join(command));
+            paths
                 .map(|path| {
                     CString::new(path.as_os_str().as_bytes()).map_err(|_| nul("the command"))
                 })
@@ -306,12 +306,12 @@ fn nul(what: &str) -> StartError {
 }
 
 /// Reaps a child that is about to exit, so that the shim leaves no zombie behind.
-fn take_note_of(child: Pid) {
+fn reap(child: Pid) {
     let _ = waitpid(Some(child), WaitOptions::empty());
 }
 
 /// Executes the job in the forked child. On failure, writes the error to `report` and exits.
-fn become_job(launch: &Launch, prepared: Result<(), Fault>, mut report: PipeWriter) -> ! {
+fn become_job(launch: &Launch, prepared: Result<(), StepError>, mut report: PipeWriter) -> ! {
     let mut notices = Vec::new();
     let mut error = match prepared.and_then(|()| resolve(launch, &mut notices)) {
         Ok(resolved) => exec_with_notices(&resolved, &notices),
@@ -325,7 +325,7 @@ fn become_job(launch: &Launch, prepared: Result<(), Fault>, mut report: PipeWrit
 }
 
 /// Enters the working directory, and completes the parts of `launch` that depend on which files the job's user can access.
-fn resolve(launch: &Launch, notices: &mut Vec<String>) -> Result<Launch, Fault> {
+fn resolve(launch: &Launch, notices: &mut Vec<String>) -> Result<Launch, StepError> {
     let mut resolved = launch.clone();
     let dir = enter_dir(launch, notices).map_err(|error| (Step::WorkingDir, error))?;
     resolved.env.entry("PWD".to_owned()).or_insert_with(|| dir.to_owned());
@@ -340,13 +340,13 @@ fn resolve(launch: &Launch, notices: &mut Vec<String>) -> Result<Launch, Fault> 
 
 /// Returns the directory that was entered.
 fn enter_dir<'a>(launch: &'a Launch, notices: &mut Vec<String>) -> io::Result<&'a str> {
-    let barred = match launch.preferred_dir.as_deref().map(|dir| (dir, chdir(dir))) {
+    let denied = match launch.preferred_dir.as_deref().map(|dir| (dir, chdir(dir))) {
         Some((dir, Ok(()))) => return Ok(dir),
         Some((_, Err(errno))) => Some(errno),
         None => None,
     };
     chdir(&launch.working_dir)?;
-    notices.extend(barred.map(|errno| explain_dir(errno, launch)));
+    notices.extend(denied.map(|errno| explain_dir(errno, launch)));
     Ok(&launch.working_dir)
 }
 
@@ -379,7 +379,7 @@ pub fn remove_script_copies(proof: &SingleThreaded, launch: &Launch) {
         Ok(Fork::Parent(child)) => {
             drop(held_by_child);
             if sys::wait_readable(exited.as_fd(), CLEANUP_TIMEOUT).unwrap_or(false) {
-                take_note_of(child);
+                reap(child);
             }
         }
         Err(_) => {}
@@ -387,21 +387,21 @@ pub fn remove_script_copies(proof: &SingleThreaded, launch: &Launch) {
 }
 
 /// A failed setup step in the forked child, and its error.
-type Fault = (Step, io::Error);
+type StepError = (Step, io::Error);
 
-fn confine<'a>(mut groups: impl Iterator<Item = &'a Door>) -> Result<(), Fault> {
-    groups.try_for_each(Door::enter).map_err(|error| (Step::Confine, error))
+fn join_cgroups<'a>(mut groups: impl Iterator<Item = &'a CgroupHandle>) -> Result<(), StepError> {
+    groups.try_for_each(CgroupHandle::enter).map_err(|error| (Step::Cgroup, error))
 }
 
-fn prepare(launch: &Launch, no_input: &File, output: &File) -> Result<(), Fault> {
-    prepare_process(launch, no_input, output).map_err(|error| (Step::Prepare, error))
+fn prepare(launch: &Launch, dev_null: &File, output: &File) -> Result<(), StepError> {
+    prepare_process(launch, dev_null, output).map_err(|error| (Step::Prepare, error))
 }
 
-fn prepare_process(launch: &Launch, no_input: &File, output: &File) -> io::Result<()> {
+fn prepare_process(launch: &Launch, dev_null: &File, output: &File) -> io::Result<()> {
     setpgid(None, None)?;
-    invite_the_oom_killer();
+    raise_oom_score();
     set_limits();
-    sys::duplicate_onto(no_input.as_fd(), 0)?;
+    sys::duplicate_onto(dev_null.as_fd(), 0)?;
     sys::duplicate_onto(output.as_fd(), 1)?;
     sys::duplicate_onto(output.as_fd(), 2)?;
     umask(Mode::from_bits_truncate(launch.umask));
@@ -410,7 +410,7 @@ fn prepare_process(launch: &Launch, no_input: &File, output: &File) -> io::Resul
 }
 
 /// Switches to `account`. The per-thread system calls suffice, because the process has one thread.
-fn become_user(account: Option<&Account>) -> Result<(), Fault> {
+fn become_user(account: Option<&Account>) -> Result<(), StepError> {
     let Some(account) = account else { return Ok(()) };
     let change = || -> Result<(), Errno> {
         let groups: Vec<Gid> = account.groups.iter().copied().map(Gid::from_raw).collect();
@@ -424,7 +424,7 @@ fn become_user(account: Option<&Account>) -> Result<(), Fault> {
 
 /// Makes the kernel kill the job if the shim dies, because nothing else enforces the job's limits. The signal is tied to the
 /// parent *thread*, and the shim has only one. Changing the uid clears the setting, so call this function last.
-fn die_with(shim: Pid) -> Result<(), Fault> {
+fn die_with(shim: Pid) -> Result<(), StepError> {
     let set = set_parent_process_death_signal(Some(Signal::KILL));
     set.map_err(|error| (Step::Prepare, error.into()))?;
     match getppid() == Some(shim) {
@@ -434,7 +434,7 @@ fn die_with(shim: Pid) -> Result<(), Fault> {
 }
 
 /// Makes the OOM killer prefer the job to its shim. Best effort.
-fn invite_the_oom_killer() {
+fn raise_oom_score() {
     if let Ok(mut file) = OpenOptions::new().write(true).open("/proc/self/oom_score_adj") {
         let _ = file.write_all(b"500");
     }
@@ -444,8 +444,8 @@ fn invite_the_oom_killer() {
 /// as large as the job's memory and rarely used.
 fn set_limits() {
     let files = getrlimit(Resource::Nofile);
-    let most = |most: Option<u64>| most.unwrap_or(FILES).min(FILES);
-    let wanted = files.current.map(|now| now.max(most(files.maximum)));
+    let cap = |cap: Option<u64>| cap.unwrap_or(MAX_OPEN_FILES).min(MAX_OPEN_FILES);
+    let wanted = files.current.map(|now| now.max(cap(files.maximum)));
     // If a limit cannot be raised, the job keeps the current one.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: wanted, ..files });
     let unlimited = Rlimit { current: None, maximum: None };
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_machine_lacks_is_not_laid_to_the_job() {
+    fn machine_errors_are_worker_failures() {
         let error = io::Error::from_raw_os_error(libc::EAGAIN);
         check(
             error.into(),

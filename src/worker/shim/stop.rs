@@ -8,17 +8,17 @@ const KILL_AGAIN_AFTER: Millis = Millis::from_secs(1);
 const GIVE_UP_AFTER: Millis = Millis::from_secs(60);
 
 #[derive(Debug)]
-pub struct Ladder {
+pub struct Escalation {
     /// Time to signal the main process group; `None` if that step is done or skipped.
-    ask_main_at: Option<BootTime>,
+    signal_main_at: Option<BootTime>,
     /// Time to signal the whole process tree; `None` if that step is done or skipped.
-    ask_tree_at: Option<BootTime>,
+    signal_tree_at: Option<BootTime>,
     kill_at: BootTime,
     next_kill: BootTime,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rung {
+pub enum StopStep {
     /// Send the stop signal to the main process group.
     AskMain,
     /// Send the stop signal to all of the job's processes.
@@ -27,64 +27,64 @@ pub enum Rung {
     GiveUp,
 }
 
-impl Ladder {
+impl Escalation {
     /// Schedules the stop signal after `notice`, and SIGKILL after a further `grace`.
-    pub fn new(now: BootTime, notice: Millis, grace: Millis) -> Ladder {
+    pub fn new(now: BootTime, notice: Millis, grace: Millis) -> Escalation {
         let begin = now + notice;
         let kill_at = begin + grace;
-        Ladder {
-            ask_main_at: Some(begin),
-            ask_tree_at: Some(begin + Millis(grace.0 / 2)),
+        Escalation {
+            signal_main_at: Some(begin),
+            signal_tree_at: Some(begin + Millis(grace.0 / 2)),
             kill_at,
             next_kill: kill_at,
         }
     }
 
     /// Schedules the stop of processes that outlive the main process.
-    pub fn for_leftovers(now: BootTime) -> Ladder {
+    pub fn for_leftovers(now: BootTime) -> Escalation {
         let kill_at = now + LEFTOVERS_GRACE;
-        Ladder { ask_main_at: None, ask_tree_at: Some(now), kill_at, next_kill: kill_at }
+        Escalation { signal_main_at: None, signal_tree_at: Some(now), kill_at, next_kill: kill_at }
     }
 
     /// Moves the deadlines earlier for a more urgent stop request. Never postpones them.
-    pub fn hurry(&mut self, now: BootTime, notice: Millis, grace: Millis) {
+    pub fn shorten(&mut self, now: BootTime, notice: Millis, grace: Millis) {
         let begin = now + notice;
-        self.ask_main_at = self.ask_main_at.map(|at| at.min(begin));
-        self.ask_tree_at = self.ask_tree_at.map(|at| at.min(begin + Millis(grace.0 / 2)));
+        self.signal_main_at = self.signal_main_at.map(|at| at.min(begin));
+        self.signal_tree_at = self.signal_tree_at.map(|at| at.min(begin + Millis(grace.0 / 2)));
         self.kill_at = self.kill_at.min(begin + grace);
         self.next_kill = self.next_kill.min(self.kill_at.max(now));
     }
 
     /// Schedules an immediate signal for the remaining processes, because the main process has exited.
     pub fn main_ended(&mut self, now: BootTime) {
-        self.hurry(now, Millis(0), LEFTOVERS_GRACE);
-        self.ask_main_at = None;
-        self.ask_tree_at = Some(now);
+        self.shorten(now, Millis(0), LEFTOVERS_GRACE);
+        self.signal_main_at = None;
+        self.signal_tree_at = Some(now);
     }
 
     /// Returns the step that is due, if any. If several are due, skips to the most severe.
-    pub fn climb(&mut self, now: BootTime) -> Option<Rung> {
+    pub fn advance(&mut self, now: BootTime) -> Option<StopStep> {
         if now >= self.kill_at + GIVE_UP_AFTER {
-            return Some(Rung::GiveUp);
+            return Some(StopStep::GiveUp);
         }
         if now >= self.next_kill {
             self.next_kill = now + KILL_AGAIN_AFTER;
-            self.ask_main_at = None;
-            self.ask_tree_at = None;
-            return Some(Rung::KillTree);
+            self.signal_main_at = None;
+            self.signal_tree_at = None;
+            return Some(StopStep::KillTree);
         }
-        if self.ask_tree_at.is_some_and(|at| now >= at) {
-            self.ask_main_at = None;
-            self.ask_tree_at = None;
-            return Some(Rung::AskTree);
+        if self.signal_tree_at.is_some_and(|at| now >= at) {
+            self.signal_main_at = None;
+            self.signal_tree_at = None;
+            return Some(StopStep::AskTree);
         }
-        self.ask_main_at.take_if(|at| now >= *at).map(|_| Rung::AskMain)
+        self.signal_main_at.take_if(|at| now >= *at).map(|_| StopStep::AskMain)
     }
 
     /// Returns the time of the next step.
     pub fn due(&self) -> BootTime {
         let next = self.next_kill.min(self.kill_at + GIVE_UP_AFTER);
-        [self.ask_main_at, self.ask_tree_at].into_iter().flatten().fold(next, BootTime::min)
+        [self.signal_main_at, self.signal_tree_at].into_iter().flatten().fold(next, BootTime::min)
     }
 }
 
@@ -100,21 +100,21 @@ mod tests {
 
     /// Simulates ten seconds of escalation. Each line of `events` is `TIME hurry GRACE` or `TIME main-ended`.
     fn check_with_notice(notice: u64, grace: u64, events: &str, expected: Expect) {
-        let mut ladder = Ladder::new(BootTime(0), Millis(notice), Millis(grace));
+        let mut escalation = Escalation::new(BootTime(0), Millis(notice), Millis(grace));
         let mut events = events.lines().map(Event::parse).peekable();
         let mut log = String::new();
         let mut now = BootTime(0);
         while now.0 <= 10_000 {
             while let Some(event) = events.next_if(|event| event.at <= now) {
                 match event.hurry {
-                    Some(grace) => ladder.hurry(now, Millis(0), grace),
-                    None => ladder.main_ended(now),
+                    Some(grace) => escalation.shorten(now, Millis(0), grace),
+                    None => escalation.main_ended(now),
                 }
             }
-            while let Some(rung) = ladder.climb(now) {
-                log.push_str(&format!("{} {rung:?}\n", now.0));
+            while let Some(step) = escalation.advance(now) {
+                log.push_str(&format!("{} {step:?}\n", now.0));
             }
-            now = events.peek().map_or(ladder.due(), |event| event.at.min(ladder.due()));
+            now = events.peek().map_or(escalation.due(), |event| event.at.min(escalation.due()));
         }
         expected.assert_eq(&log);
     }
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn asks_the_main_process_then_the_tree_then_kills() {
+    fn signals_the_main_process_then_the_tree_then_kills() {
         check(
             8000,
             "",
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_notice_the_way_is_the_same() {
+    fn a_checkpoint_notice_delays_all_steps() {
         check_with_notice(
             3000,
             4000,
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_more_urgent_stop_shortens_the_way_and_a_lazier_one_does_not_lengthen_it() {
+    fn later_requests_can_only_shorten_the_grace_period() {
         check(
             60_000,
             "1000 hurry 4000\n2000 hurry 50000",
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_outlives_the_main_process_is_asked_at_once_and_killed_soon() {
+    fn leftovers_are_signalled_at_once_and_killed_soon() {
         check(
             60_000,
             "3000 main-ended",
@@ -238,8 +238,8 @@ mod tests {
 
     #[test]
     fn gives_up_a_minute_after_the_first_kill() {
-        let mut ladder = Ladder::new(BootTime(0), Millis(0), Millis(1000));
-        assert_eq!(ladder.climb(BootTime(60_999)), Some(Rung::KillTree));
-        assert_eq!(ladder.climb(BootTime(61_000)), Some(Rung::GiveUp));
+        let mut escalation = Escalation::new(BootTime(0), Millis(0), Millis(1000));
+        assert_eq!(escalation.advance(BootTime(60_999)), Some(StopStep::KillTree));
+        assert_eq!(escalation.advance(BootTime(61_000)), Some(StopStep::GiveUp));
     }
 }

@@ -36,10 +36,10 @@ pub struct Times {
 }
 
 const SUFFIX: &str = "times";
-const MARK: usize = 16;
+const MARK_BYTES: usize = 16;
 const INTERVAL: Millis = Millis::from_secs(1);
 /// Maximum number of timestamps. At this count, every second one is dropped and the interval doubles.
-const MOST: usize = 32 << 10;
+const MAX_MARKS: usize = 32 << 10;
 
 impl Times {
     pub fn new(output: &Path, now: BootTime) -> Times {
@@ -53,7 +53,7 @@ impl Times {
     }
 
     /// Records, if a timestamp is due, that the output reached offset `end` at `grown_at`. Write errors lose only timestamps.
-    pub fn look(&mut self, now: BootTime, end: u64, grown_at: BootTime) {
+    pub fn record(&mut self, now: BootTime, end: u64, grown_at: BootTime) {
         if end < self.marked {
             // The job has truncated its output.
             (self.marked, self.count) = (0, 0);
@@ -68,13 +68,13 @@ impl Times {
     }
 
     fn add(&mut self, mark: Mark) -> io::Result<()> {
-        if self.count >= MOST {
+        if self.count >= MAX_MARKS {
             let every_second = read(&self.path).into_iter().skip(1).step_by(2);
             let kept: Vec<u8> = every_second.flat_map(Mark::to_bytes).collect();
-            let draft = self.path.with_extension("draft");
-            create_private(&draft)?.write_all(&kept)?;
-            fs::rename(&draft, &self.path)?;
-            self.count = kept.len() / MARK;
+            let temp = self.path.with_extension("draft");
+            create_private(&temp)?.write_all(&kept)?;
+            fs::rename(&temp, &self.path)?;
+            self.count = kept.len() / MARK_BYTES;
             self.interval = self.interval + self.interval;
         }
         let mut options = OpenOptions::new();
@@ -86,8 +86,8 @@ impl Times {
 }
 
 impl Mark {
-    fn to_bytes(self) -> [u8; MARK] {
-        let mut bytes = [0; MARK];
+    fn to_bytes(self) -> [u8; MARK_BYTES] {
+        let mut bytes = [0; MARK_BYTES];
         bytes[..8].copy_from_slice(&self.end.to_le_bytes());
         bytes[8..].copy_from_slice(&self.at.0.to_le_bytes());
         bytes
@@ -98,7 +98,7 @@ fn read(path: &Path) -> Vec<Mark> {
     let bytes = fs::read(path).unwrap_or_default();
     let number = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
     let mark = |bytes: &[u8]| Mark { end: number(&bytes[..8]), at: Timestamp(number(&bytes[8..])) };
-    bytes.chunks_exact(MARK).map(mark).collect()
+    bytes.chunks_exact(MARK_BYTES).map(mark).collect()
 }
 
 /// Returns the timestamps of bytes `begin..end` of `output`. Bytes after the last timestamp get the time `otherwise`.
@@ -128,45 +128,45 @@ mod tests {
 
     const LATER: Timestamp = Timestamp(u64::MAX);
 
-    fn froms(output: &Path, begin: u64, end: u64) -> Vec<(u64, bool)> {
+    fn offsets(output: &Path, begin: u64, end: u64) -> Vec<(u64, bool)> {
         let times = of(output, begin, end, LATER);
         times.iter().map(|printed| (printed.from, printed.at == LATER)).collect()
     }
 
     #[test]
-    fn a_time_holds_for_what_was_printed_since_the_one_before() {
+    fn a_timestamp_covers_the_output_since_the_previous_one() {
         let root = TempDir::new().unwrap();
         let output = root.path().join("output-3");
         let began = BootTime::now();
         let mut times = Times::new(&output, began);
-        let mut look = |second: u64, end| {
+        let mut record = |second: u64, end| {
             let now = began + Millis::from_secs(second);
-            times.look(now, end, now);
+            times.record(now, end, now);
         };
-        look(0, 10);
-        assert_eq!(froms(&output, 0, 10), [(0, true)], "the fallback time applies");
-        look(1, 20);
-        look(2, 20);
-        look(3, 50);
-        assert_eq!(froms(&output, 0, 60), [(0, false), (20, false), (50, true)]);
-        assert_eq!(froms(&output, 20, 50), [(20, false)]);
-        assert_eq!(froms(&output, 15, 21), [(15, false), (20, false)]);
-        look(5, 7);
-        assert_eq!(froms(&output, 0, 7), [(0, false)], "truncation resets the timestamps");
+        record(0, 10);
+        assert_eq!(offsets(&output, 0, 10), [(0, true)], "the fallback time applies");
+        record(1, 20);
+        record(2, 20);
+        record(3, 50);
+        assert_eq!(offsets(&output, 0, 60), [(0, false), (20, false), (50, true)]);
+        assert_eq!(offsets(&output, 20, 50), [(20, false)]);
+        assert_eq!(offsets(&output, 15, 21), [(15, false), (20, false)]);
+        record(5, 7);
+        assert_eq!(offsets(&output, 0, 7), [(0, false)], "truncation resets the timestamps");
     }
 
     #[test]
-    fn a_long_life_has_fewer_times_not_a_longer_file() {
+    fn timestamps_of_long_jobs_are_downsampled() {
         let root = TempDir::new().unwrap();
         let output = root.path().join("output");
         let began = BootTime::now();
         let mut times = Times::new(&output, began);
-        for second in 1..=MOST as u64 + 100 {
+        for second in 1..=MAX_MARKS as u64 + 100 {
             let now = began + Millis::from_secs(second);
-            times.look(now, second, now);
+            times.record(now, second, now);
         }
         let kept = read(&output.with_extension(SUFFIX));
-        assert!(kept.len() < MOST && kept.is_sorted_by_key(|mark| mark.end));
+        assert!(kept.len() < MAX_MARKS && kept.is_sorted_by_key(|mark| mark.end));
         assert_eq!((kept.len(), times.interval), (times.count, Millis::from_secs(2)));
     }
 }

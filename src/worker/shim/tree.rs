@@ -14,10 +14,10 @@ pub fn alive() -> Vec<Process> {
 }
 
 /// Signals all of the job's processes. Errors are ignored, because the caller sees which processes survive.
-pub fn ask(signal: Signal) {
+pub fn signal_all(signal: Signal) {
     for process in alive() {
         let _ = process.signal(signal);
-        wake(process);
+        resume(process);
     }
 }
 
@@ -38,7 +38,7 @@ pub fn kill() {
 
 /// Signals only the topmost processes that handle `signal`. The signal would kill a wrapper shell, and a process that handles it
 /// is responsible for its own children.
-pub fn notify(signal: Signal) {
+pub fn signal_handlers(signal: Signal) {
     let all = Stat::read_all();
     let mut parents = vec![std::process::id().cast_signed()];
     while let Some(parent) = parents.pop() {
@@ -53,13 +53,13 @@ pub fn notify(signal: Signal) {
 }
 
 /// Signals the process group of `main`. `main` must not have been reaped, or its group id could have been reused.
-pub fn ask_group(main: Process, signal: Signal) {
+pub fn signal_group(main: Process, signal: Signal) {
     let Some(group) = Pid::from_raw(main.pid) else { return };
     let _ = kill_process_group(group, signal);
     let _ = kill_process_group(group, Signal::CONT);
 }
 
 /// Sends SIGCONT, because a suspended process cannot handle signals.
-fn wake(process: Process) {
+fn resume(process: Process) {
     let _ = process.signal(Signal::CONT);
 }

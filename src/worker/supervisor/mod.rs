@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// Capacity of the watcher's command queue. Commands accumulate only while the watcher starts a launcher.
-const COMMANDS: usize = 64;
+const COMMAND_CAPACITY: usize = 64;
 
 #[derive(Debug)]
 pub struct Supervisor {
@@ -113,16 +113,16 @@ impl Supervisor {
         })
         .await?;
 
-        let (events, told) = mpsc::unbounded_channel();
-        let (commands, orders) = mpsc::channel(COMMANDS);
+        let (events, event_rx) = mpsc::unbounded_channel();
+        let (commands, command_rx) = mpsc::channel(COMMAND_CAPACITY);
         let live = found.iter().filter_map(|found| match found.state {
             FoundState::Running { .. } | FoundState::SupervisorLost { .. } => Some(found.attempt),
             FoundState::NeverStarted | FoundState::Ended(_) => None,
         });
         let watcher = Watcher::new(dir.clone(), boot_id.clone(), launcher, events, live.collect());
-        let watcher = tokio::spawn(watcher.run(orders, socket));
+        let watcher = tokio::spawn(watcher.run(command_rx, socket));
         let supervisor = Supervisor { dir, boot_id, commands, watcher, _lock: lock };
-        Ok((supervisor, Events(told), found))
+        Ok((supervisor, Events(event_rx), found))
     }
 
     pub fn dir(&self) -> &DataDir {
@@ -135,8 +135,8 @@ impl Supervisor {
     /// The supervisor has shut down.
     pub async fn start(&self, launches: Vec<Launch>) -> Result<(), Error> {
         let (dir, boot_id) = (self.dir.clone(), self.boot_id.clone());
-        let (wanted, failed) = blocking(move || Ok(prepare(&dir, &boot_id, launches))).await?;
-        self.command(Command::Launch { wanted, failed }).await
+        let (pending, failed) = blocking(move || Ok(prepare(&dir, &boot_id, launches))).await?;
+        self.command(Command::Launch { pending, failed }).await
     }
 
     /// Checks that the data directory is writable and has space for new attempts.
@@ -152,7 +152,7 @@ impl Supervisor {
     pub async fn stop(&self, attempt: AttemptId, intent: Intent) -> Result<(), Error> {
         let (dir, boot_id) = (self.dir.clone(), self.boot_id.clone());
         blocking(move || Ok(stop(&dir, &boot_id, attempt, &intent))).await??;
-        self.command(Command::Look(attempt)).await
+        self.command(Command::Poll(attempt)).await
     }
 
     /// Signals an attempt's main process group, for example to request a checkpoint.
@@ -175,8 +175,8 @@ impl Supervisor {
     ) -> impl Future<Output = Result<(), Error>> + Send + 'static {
         let (dir, commands) = (self.dir.clone(), self.commands.clone());
         async move {
-            let settled = attempts.clone();
-            blocking(move || settled.into_iter().try_for_each(|attempt| dir.settle(attempt)))
+            let finished = attempts.clone();
+            blocking(move || finished.into_iter().try_for_each(|attempt| dir.settle(attempt)))
                 .await?;
             send(&commands, Command::Forget(attempts)).await
         }
@@ -233,18 +233,18 @@ fn prepare(
     boot_id: &str,
     launches: Vec<Launch>,
 ) -> (Vec<AttemptId>, BTreeMap<AttemptId, Exit>) {
-    let (mut wanted, mut failed) = (Vec::new(), BTreeMap::new());
+    let (mut pending, mut failed) = (Vec::new(), BTreeMap::new());
     for launch in launches {
         let attempt = launch.attempt;
         match dir.attempt(attempt).create(launch, boot_id) {
-            Ok(_) => wanted.push(attempt),
+            Ok(_) => pending.push(attempt),
             Err(error) => {
                 let ended = Ended::WorkerFailed { message: cannot_write(dir, &error) };
                 failed.insert(attempt, Exit::at_once(ended, wall_clock()));
             }
         }
     }
-    (wanted, failed)
+    (pending, failed)
 }
 
 fn cannot_write(dir: &DataDir, error: &io::Error) -> String {

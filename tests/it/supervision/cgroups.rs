@@ -11,7 +11,7 @@ use drigs::{
     model::{Bytes, MilliCpus, TaskState},
     worker::{
         attempt_dir::{Ended, Held, Launch, Prepared, Tree},
-        cgroup::{self, Group, Groups, Kind, Place},
+        cgroup::{self, Group, Groups, Kind, ParentCgroup},
         process::Process,
     },
 };
@@ -30,7 +30,7 @@ struct TestCgroups {
 impl TestCgroups {
     /// Reports a skipped test and returns `None` if no cgroup of this kind can be created.
     fn of_kind(kind: Kind, root: &Path) -> Option<TestCgroups> {
-        let places = cgroup::places().into_iter().filter(|place| place.kind == kind);
+        let places = cgroup::candidate_parents().into_iter().filter(|place| place.kind == kind);
         let groups = Groups::among(places, root);
         if groups.confine(shell(1, "")).groups.is_empty() {
             crate::skip(&format!("no control groups of the kind {kind:?} here"));
@@ -102,7 +102,7 @@ async fn report_25_an_unkillable_process_blocks_no_other_job() {
 #[tokio::test]
 async fn report_57_without_usable_control_groups_jobs_run_all_the_same() {
     let [root, plain] = [(); 2].map(|()| TempDir::new().unwrap());
-    let place = |dir: &Path, is_ours| Place {
+    let place = |dir: &Path, is_ours| ParentCgroup {
         dir: dir.to_owned(),
         kind: Kind::Unified,
         memory: false,
@@ -201,9 +201,9 @@ async fn cgroups_of_finished_attempts_are_swept() {
 }
 
 /// Denies GPU 0 and GPU 12 to a job through the cgroup hierarchies that `is_used` selects.
-async fn check_device_filter(is_used: fn(&Place) -> bool) {
+async fn check_device_filter(is_used: fn(&ParentCgroup) -> bool) {
     let [root, nodes] = [(); 2].map(|()| TempDir::new().unwrap());
-    let groups = Groups::among(cgroup::places().into_iter().filter(is_used), root.path());
+    let groups = Groups::among(cgroup::candidate_parents().into_iter().filter(is_used), root.path());
     let cgroups = TestCgroups { groups, root: root.path().to_owned() };
     let probe = cgroups
         .groups

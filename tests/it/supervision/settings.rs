@@ -11,7 +11,7 @@ use drigs::{
     model::{EndReason, Files, Millis},
     worker::{
         account::Account,
-        attempt_dir::{Brought, Ended, Hooks, Launch, StopCause},
+        attempt_dir::{JobFiles, Ended, Hooks, Launch, StopCause},
         driver::checkpoints::Checkpoints,
     },
 };
@@ -228,7 +228,7 @@ async fn uploaded_files_belong_to_the_jobs_user() {
         let files = Files::new(packed("project/word", "as it was\n"));
         let dir = agent.supervisor.dir().attempt(attempt(job));
         Launch {
-            files: Some(Brought { files, owner: account.clone() }),
+            files: Some(JobFiles { files, owner: account.clone() }),
             working_dir: dir.files().display().to_string(),
             account: account.clone(),
             ..shell(job, script)

@@ -4,7 +4,7 @@ use super::{is_inherited, is_proxy, launch};
 use crate::model::submit_context::{self, SCRIPT, SUBMIT_DIR, Variables, script::ScriptCommand};
 use crate::worker::{
     attempt_dir::Launch,
-    driver::{Work, docker::is_obeyed},
+    driver::{Work, docker::affects_client},
     shim::script::original_path,
 };
 
@@ -26,7 +26,7 @@ const HOST_SOFTWARE: [&str; 7] =
 pub fn launch_in_container(work: &Work) -> Launch {
     let is_portable = |name: &str| {
         !is_inherited(name)
-            && !is_obeyed(name)
+            && !affects_client(name)
             && !HOST_SOFTWARE.iter().any(|it| name.starts_with(it))
     };
     let captured = submit_context::captured(&work.env).filter(|(name, _)| is_portable(name));
@@ -72,10 +72,10 @@ mod tests {
     use std::{fs, process::Command};
 
     use super::*;
-    use crate::worker::driver::{named, native::testing::work};
+    use crate::worker::driver::{env_var, native::testing::work};
 
     fn variables(pairs: &[(&str, &str)]) -> Variables {
-        pairs.iter().map(|(name, value)| named((name, (*value).to_owned()))).collect()
+        pairs.iter().map(|(name, value)| env_var((name, (*value).to_owned()))).collect()
     }
 
     #[test]

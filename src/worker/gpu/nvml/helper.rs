@@ -24,11 +24,11 @@ use crate::worker::sys;
 
 const ARGUMENT: &str = "__nvml";
 /// Timeout for initializing the driver, which takes seconds per GPU without persistence mode.
-const START_DEADLINE: Duration = Duration::from_secs(30);
-pub const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
-const REAP_DEADLINE: Duration = Duration::from_millis(500);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+pub const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+const REAP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Number of unkillable helper processes at which no further helper is started.
-const MOST_STUCK: usize = 2;
+const MAX_STUCK: usize = 2;
 
 /// A request to the NVML helper, sent as one line of JSON.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -41,11 +41,11 @@ pub enum Request {
 
 /// A failed request to the NVML helper.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Trouble {
+pub enum DriverError {
     Unavailable(Unavailable),
     /// The driver returned an error, or the helper crashed.
-    Refused(String),
-    Silent,
+    Failed(String),
+    Timeout,
 }
 
 /// Runs the NVML helper and exits, if this process was started as the helper.
@@ -63,19 +63,19 @@ fn serve(library: Option<&Path>) -> io::Result<()> {
     let requests = listen();
     match Reader::open(library) {
         Ok(reader) => {
-            say(&Ok::<_, Unavailable>(()))?;
-            answer(reader, requests)
+            send(&Ok::<_, Unavailable>(()))?;
+            handle_requests(reader, requests)
         }
-        Err(unavailable) => say(&Err::<(), _>(unavailable)),
+        Err(unavailable) => send(&Err::<(), _>(unavailable)),
     }
 }
 
-fn answer(mut cards: impl Cards, requests: mpsc::Receiver<Request>) -> io::Result<()> {
+fn handle_requests(mut cards: impl Cards, requests: mpsc::Receiver<Request>) -> io::Result<()> {
     for request in requests {
         match request {
-            Request::Count => say(&cards.count())?,
-            Request::Card(index) => say(&cards.card(index))?,
-            Request::Links(index) => say(&cards.links(index))?,
+            Request::Count => send(&cards.count())?,
+            Request::Card(index) => send(&cards.card(index))?,
+            Request::Links(index) => send(&cards.links(index))?,
         }
     }
     Ok(())
@@ -96,8 +96,8 @@ fn listen() -> mpsc::Receiver<Request> {
     requests
 }
 
-fn say(answer: &impl Serialize) -> io::Result<()> {
-    let mut line = serde_json::to_vec(answer)?;
+fn send(reply: &impl Serialize) -> io::Result<()> {
+    let mut line = serde_json::to_vec(reply)?;
     line.push(b'\n');
     let mut out = io::stdout().lock();
     out.write_all(&line)?;
@@ -112,14 +112,14 @@ pub struct Driver {
     /// Helper processes that were killed but have not exited.
     stuck: Vec<Child>,
     /// Number of additional stuck helpers allowed: one for each card that is known to hang.
-    excused: usize,
+    hung_cards: usize,
 }
 
 #[derive(Debug)]
 struct Helper {
     process: Child,
     requests: ChildStdin,
-    answers: Lines<BufReader<ChildStdout>>,
+    replies: Lines<BufReader<ChildStdout>>,
     since: Instant,
     /// Whether the helper has initialized the driver.
     is_ready: bool,
@@ -127,11 +127,11 @@ struct Helper {
 
 impl Driver {
     pub fn new(library: Option<PathBuf>) -> Self {
-        Driver { library, helper: None, stuck: Vec::new(), excused: 0 }
+        Driver { library, helper: None, stuck: Vec::new(), hung_cards: 0 }
     }
 
     /// Starts a helper if needed, and waits until it has initialized the driver. Cancel-safe: another call resumes waiting.
-    pub async fn start(&mut self) -> Result<(), Trouble> {
+    pub async fn start(&mut self) -> Result<(), DriverError> {
         if self.helper.is_none() {
             self.spawn()?;
         }
@@ -139,55 +139,55 @@ impl Driver {
         if helper.is_ready {
             return Ok(());
         }
-        let patience = START_DEADLINE.saturating_sub(helper.since.elapsed());
-        let trouble = match helper.hear::<Result<(), Unavailable>>(patience).await {
+        let limit = START_TIMEOUT.saturating_sub(helper.since.elapsed());
+        let error = match helper.receive::<Result<(), Unavailable>>(limit).await {
             Ok(Ok(())) => {
                 helper.is_ready = true;
                 return Ok(());
             }
-            Ok(Err(unavailable)) => Trouble::Unavailable(unavailable),
-            Err(trouble) => trouble,
+            Ok(Err(unavailable)) => DriverError::Unavailable(unavailable),
+            Err(error) => error,
         };
-        self.give_up().await;
-        Err(trouble)
+        self.kill_helper().await;
+        Err(error)
     }
 
-    fn spawn(&mut self) -> Result<(), Trouble> {
+    fn spawn(&mut self) -> Result<(), DriverError> {
         self.stuck.retain_mut(|process| matches!(process.try_wait(), Ok(None)));
-        if self.stuck.len() >= MOST_STUCK + self.excused {
-            return Err(Trouble::Silent);
+        if self.stuck.len() >= MAX_STUCK + self.hung_cards {
+            return Err(DriverError::Timeout);
         }
         let helper = Helper::spawn(self.library.as_deref()).map_err(|error| {
-            let why = format!("cannot start the NVML helper process: {error}");
-            Trouble::Unavailable(Unavailable::Broken(why))
+            let reason = format!("cannot start the NVML helper process: {error}");
+            DriverError::Unavailable(Unavailable::Broken(reason))
         });
         self.helper = Some(helper?);
         Ok(())
     }
 
-    pub async fn ask<T: DeserializeOwned>(&mut self, request: Request) -> Result<T, Trouble> {
+    pub async fn call<T: DeserializeOwned>(&mut self, request: Request) -> Result<T, DriverError> {
         self.start().await?;
         let helper = self.helper.as_mut().expect("the NVML helper is running");
-        match helper.ask::<Result<T, String>>(request).await {
-            Ok(answer) => answer.map_err(Trouble::Refused),
-            Err(trouble) => {
-                self.give_up().await;
-                Err(trouble)
+        match helper.call::<Result<T, String>>(request).await {
+            Ok(reply) => reply.map_err(DriverError::Failed),
+            Err(error) => {
+                self.kill_helper().await;
+                Err(error)
             }
         }
     }
 
     /// Allows one more stuck helper for each hanging card, so that the other cards can still be polled.
-    pub fn excuse(&mut self, cards: usize) {
-        self.excused = cards;
+    pub fn set_hung_cards(&mut self, cards: usize) {
+        self.hung_cards = cards;
     }
 
     /// Kills the helper process.
-    pub async fn give_up(&mut self) {
+    pub async fn kill_helper(&mut self) {
         let Some(Helper { mut process, .. }) = self.helper.take() else { return };
         // The helper may have exited already.
         let _ = process.start_kill();
-        if timeout(REAP_DEADLINE, process.wait()).await.is_err() {
+        if timeout(REAP_TIMEOUT, process.wait()).await.is_err() {
             self.stuck.push(process);
         }
     }
@@ -204,25 +204,25 @@ impl Helper {
             .kill_on_drop(true)
             .spawn()?;
         let pipes = process.stdin.take().zip(process.stdout.take());
-        let (requests, answers) = pipes.expect("stdin and stdout are piped");
-        let answers = BufReader::new(answers).lines();
-        Ok(Helper { process, requests, answers, since: Instant::now(), is_ready: false })
+        let (requests, replies) = pipes.expect("stdin and stdout are piped");
+        let replies = BufReader::new(replies).lines();
+        Ok(Helper { process, requests, replies, since: Instant::now(), is_ready: false })
     }
 
-    async fn ask<T: DeserializeOwned>(&mut self, request: Request) -> Result<T, Trouble> {
+    async fn call<T: DeserializeOwned>(&mut self, request: Request) -> Result<T, DriverError> {
         let mut line = serde_json::to_vec(&request).expect("a request serializes to JSON");
         line.push(b'\n');
         // If the helper has exited, reading the reply reports the error.
         let _ = self.requests.write_all(&line).await;
-        self.hear(ANSWER_DEADLINE).await
+        self.receive(REPLY_TIMEOUT).await
     }
 
-    async fn hear<T: DeserializeOwned>(&mut self, patience: Duration) -> Result<T, Trouble> {
-        let Ok(line) = timeout(patience, self.answers.next_line()).await else {
-            return Err(Trouble::Silent);
+    async fn receive<T: DeserializeOwned>(&mut self, limit: Duration) -> Result<T, DriverError> {
+        let Ok(line) = timeout(limit, self.replies.next_line()).await else {
+            return Err(DriverError::Timeout);
         };
-        let answer = line.ok().flatten().and_then(|line| serde_json::from_str(&line).ok());
-        answer.ok_or_else(|| Trouble::Refused(String::from("the NVML helper process crashed")))
+        let reply = line.ok().flatten().and_then(|line| serde_json::from_str(&line).ok());
+        reply.ok_or_else(|| DriverError::Failed(String::from("the NVML helper process crashed")))
     }
 }
 
@@ -236,16 +236,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_so_many_stuck_helpers_are_left_behind() {
+    async fn the_number_of_stuck_helpers_is_bounded() {
         let mut driver = Driver::new(None);
-        driver.stuck = (0..MOST_STUCK).map(|_| unkillable()).collect();
-        assert_eq!(driver.spawn(), Err(Trouble::Silent));
+        driver.stuck = (0..MAX_STUCK).map(|_| unkillable()).collect();
+        assert_eq!(driver.spawn(), Err(DriverError::Timeout));
         assert!(driver.helper.is_none());
-        driver.excuse(1);
+        driver.set_hung_cards(1);
         assert_eq!(driver.spawn(), Ok(()), "a hanging card must allow one more stuck helper");
-        driver.give_up().await;
-        driver.excuse(0);
-        assert_eq!(driver.spawn(), Err(Trouble::Silent));
+        driver.kill_helper().await;
+        driver.set_hung_cards(0);
+        assert_eq!(driver.spawn(), Err(DriverError::Timeout));
         driver.stuck[0].kill().await.unwrap();
         assert_eq!(driver.spawn(), Ok(()), "a helper must start once a stuck one has exited");
     }

@@ -16,10 +16,10 @@ pub struct Connected<'a> {
 /// Returns the topology of `gpus`, or `None` if the driver reports no links.
 pub fn topology<'a>(gpus: impl Iterator<Item = Connected<'a>>) -> Option<Topology> {
     let gpus: Vec<Connected<'_>> = gpus.collect();
-    let is_told = |gpu: &Connected<'_>| {
+    let has_links = |gpu: &Connected<'_>| {
         gpu.links.is_some_and(|links| !links.pcie.is_empty() || !links.nvlinks.is_empty())
     };
-    if !gpus.iter().any(is_told) {
+    if !gpus.iter().any(has_links) {
         return None;
     }
     let row = |(this, gpu): (usize, &Connected<'_>)| {
@@ -41,11 +41,11 @@ fn between(all: &[Connected<'_>], one: &Connected<'_>, other: &Connected<'_>) ->
             return format!("NV{links}");
         }
     }
-    let told = |from: &Connected<'_>, to: &Connected<'_>| from.links?.pcie.get(to.bus).cloned();
-    told(one, other).or_else(|| told(other, one)).unwrap_or_else(|| String::from("SYS"))
+    let pcie = |from: &Connected<'_>, to: &Connected<'_>| from.links?.pcie.get(to.bus).cloned();
+    pcie(one, other).or_else(|| pcie(other, one)).unwrap_or_else(|| String::from("SYS"))
 }
 
-fn count(gpu: &Connected<'_>, is_meant: impl Fn(&str) -> bool) -> usize {
+fn count(gpu: &Connected<'_>, matches: impl Fn(&str) -> bool) -> usize {
     let links = gpu.links.map_or(&[][..], |links| &links.nvlinks);
-    links.iter().filter(|bus| is_meant(bus)).count()
+    links.iter().filter(|bus| matches(bus)).count()
 }

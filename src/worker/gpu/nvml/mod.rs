@@ -7,9 +7,9 @@ mod links;
 mod owner;
 mod raw;
 mod reader;
-mod silent;
+mod hung_cards;
 pub(crate) mod snapshot;
-mod ward;
+mod health;
 mod xid;
 
 use std::{
@@ -33,15 +33,15 @@ pub use self::{
     raw::Holder,
 };
 use self::{
-    helper::{ANSWER_DEADLINE, Driver, Request, Trouble},
+    helper::{REPLY_TIMEOUT, Driver, Request, DriverError},
     leaks::Leaks,
     owner::Owners,
     reader::{Card, Part, Unavailable},
-    silent::Silent,
-    ward::{Round, Ward},
+    hung_cards::HungCards,
+    health::{Poll, HealthTracker},
 };
 use super::{
-    Sight, fake,
+    GpuSnapshot, fake,
     guard::{Reading, User},
 };
 use crate::{
@@ -56,28 +56,28 @@ use crate::{
 #[derive(Debug)]
 pub struct Watcher {
     driver: Driver,
-    ward: Ward,
+    tracker: HealthTracker,
     owners: Owners,
-    records: Records,
-    silent: Silent,
+    health_file: HealthFile,
+    hung: HungCards,
     leaks: Leaks,
     order_is_certain: bool,
     usage: Vec<GpuUsage>,
     readings: Vec<Reading>,
     /// The current error of the driver, or of cards that have never been read.
-    trouble: Option<String>,
-    looked_at: BootTime,
-    seen: watch::Sender<Sight>,
+    error: Option<String>,
+    polled_at: BootTime,
+    sender: watch::Sender<GpuSnapshot>,
 }
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-pub const SILENT: &str = "the NVIDIA driver is not responding";
-const NOT_SEEN: &str = "the NVIDIA driver has not responded since the worker started";
+pub const DRIVER_TIMEOUT: &str = "the NVIDIA driver is not responding";
+const NOT_POLLED: &str = "the NVIDIA driver has not responded since the worker started";
 
 /// Whether a quarantine reason means that the GPU itself failed. With other reasons, running jobs may be unaffected.
 pub fn has_failed(reason: &str) -> bool {
-    ![SILENT, leaks::LEAK, leaks::HUNG].contains(&reason)
+    ![DRIVER_TIMEOUT, leaks::LEAK, leaks::HUNG].contains(&reason)
 }
 
 impl Watcher {
@@ -86,82 +86,82 @@ impl Watcher {
         library: Option<PathBuf>,
         dir: &Path,
         boot_id: &str,
-    ) -> (Self, watch::Receiver<Sight>) {
-        let records = Records::new(dir, boot_id);
-        let mut ward = records.read();
-        ward.quarantine_all(NOT_SEEN);
-        let (seen, receiver) = watch::channel(Sight::default());
+    ) -> (Self, watch::Receiver<GpuSnapshot>) {
+        let health_file = HealthFile::new(dir, boot_id);
+        let mut tracker = health_file.read();
+        tracker.quarantine_all(NOT_POLLED);
+        let (sender, receiver) = watch::channel(GpuSnapshot::default());
         let watcher = Watcher {
             owners: Owners::new(library.is_some()),
-            silent: Silent::new(library.clone()),
+            hung: HungCards::new(library.clone()),
             driver: Driver::new(library),
-            ward,
-            records,
+            tracker,
+            health_file,
             leaks: Leaks::default(),
             order_is_certain: false,
             usage: Vec::new(),
             readings: Vec::new(),
-            trouble: None,
-            looked_at: BootTime::default(),
-            seen,
+            error: None,
+            polled_at: BootTime::default(),
+            sender,
         };
-        watcher.seen.send_replace(watcher.sight());
+        watcher.sender.send_replace(watcher.snapshot());
         (watcher, receiver)
     }
 
     /// Polls until all receivers are dropped, or the machine turns out to have no driver. Notifying `poll_now` skips the wait.
-    pub async fn run(mut self, hurry: Arc<Notify>) {
+    pub async fn run(mut self, poll_now: Arc<Notify>) {
         loop {
-            let pause = match self.look().await {
-                Ok(()) => LOOK_EVERY,
-                Err(Trouble::Unavailable(Unavailable::Absent(why))) if self.ward.is_empty() => {
-                    info!(reason = why, "no NVIDIA driver found; running without GPUs");
-                    self.seen.send_replace(Sight::default());
+            let pause = match self.poll().await {
+                Ok(()) => POLL_INTERVAL,
+                Err(DriverError::Unavailable(Unavailable::Absent(reason))) if self.tracker.is_empty() => {
+                    info!(reason = reason, "no NVIDIA driver found; running without GPUs");
+                    self.sender.send_replace(GpuSnapshot::default());
                     return;
                 }
-                Err(trouble) => {
-                    self.fail(&trouble);
+                Err(error) => {
+                    self.fail(&error);
                     RETRY_AFTER
                 }
             };
             self.publish();
             tokio::select! {
                 () = sleep(pause) => {}
-                () = hurry.notified() => {}
-                () = self.seen.closed() => return,
+                () = poll_now.notified() => {}
+                () = self.sender.closed() => return,
             }
         }
     }
 
     /// Polls all cards once. A broken card does not affect the others.
-    async fn look(&mut self) -> Result<(), Trouble> {
-        match self.ask_all(false).await {
+    async fn poll(&mut self) -> Result<(), DriverError> {
+        match self.read_cards(false).await {
             // One card or the whole driver may hang, so quarantine every card until it responds.
-            Err(Trouble::Silent) => {
-                self.fail(&Trouble::Silent);
+            Err(DriverError::Timeout) => {
+                self.fail(&DriverError::Timeout);
                 self.publish();
-                self.ask_all(true).await
+                self.read_cards(true).await
             }
             done => done,
         }
     }
 
     /// Reads every card. With `after_timeout`, each card that responds is published at once, and a timeout affects only its card.
-    async fn ask_all(&mut self, in_doubt: bool) -> Result<(), Trouble> {
+    async fn read_cards(&mut self, after_timeout: bool) -> Result<(), DriverError> {
         let began = BootTime::now();
         self.start().await?;
-        let count: u32 = self.driver.ask(Request::Count).await?;
-        let (mut round, mut usage, mut readings) = (Round::default(), Vec::new(), Vec::new());
-        let mut answered = Vec::new();
+        let count: u32 = self.driver.call(Request::Count).await?;
+        let (mut poll, mut usage, mut readings) = (Poll::default(), Vec::new(), Vec::new());
+        let mut responded = Vec::new();
         let mut whole_cards = 0;
         for index in 0..count {
-            let mut card = self.card(index, in_doubt).await?;
+            let mut card = self.card(index, after_timeout).await?;
             if let Ok(card) = &mut card {
-                let leak = self.leaks.of(card, self.owners);
+                let leak = self.leaks.check(card, self.owners);
                 card.sick = card.sick.take().or(leak);
             }
-            round.note(&mut self.ward, index, &card, clock::wall_clock());
-            if in_doubt {
+            poll.record(&mut self.tracker, index, &card, clock::wall_clock());
+            if after_timeout {
                 self.publish();
             }
             let Ok(card) = card else { continue };
@@ -171,82 +171,82 @@ impl Watcher {
                 usage.push(usage_of(&card, part, &reading));
                 readings.push(reading);
             }
-            answered.push((index, card.uuid));
+            responded.push((index, card.uuid));
         }
-        if in_doubt {
-            self.silent.judge(!answered.is_empty());
+        if after_timeout {
+            self.hung.finish_poll(!responded.is_empty());
         }
-        self.connect(&answered).await;
-        self.trouble = round.close(&mut self.ward);
+        self.read_links(&responded).await;
+        self.error = poll.finish(&mut self.tracker);
         self.order_is_certain =
-            whole_cards == count as usize && whole_cards == self.ward.gpus().len();
-        (self.usage, self.readings, self.looked_at) = (usage, readings, began);
+            whole_cards == count as usize && whole_cards == self.tracker.gpus().len();
+        (self.usage, self.readings, self.polled_at) = (usage, readings, began);
         Ok(())
     }
 
     /// Reads one card. The inner error concerns only that card; the outer error may concern the whole driver.
-    async fn card(&mut self, index: u32, in_doubt: bool) -> Result<Result<Card, String>, Trouble> {
-        if self.silent.has(index) {
-            return Ok(Err(SILENT.to_owned()));
+    async fn card(&mut self, index: u32, after_timeout: bool) -> Result<Result<Card, String>, DriverError> {
+        if self.hung.contains(index) {
+            return Ok(Err(DRIVER_TIMEOUT.to_owned()));
         }
         self.start().await?;
-        match self.driver.ask(Request::Card(index)).await {
+        match self.driver.call(Request::Card(index)).await {
             Ok(card) => Ok(Ok(card)),
-            Err(Trouble::Refused(why)) => Ok(Err(why)),
-            Err(Trouble::Silent) => {
-                let is_alone = in_doubt || self.silent.hangs_alone(index);
-                self.silent.add(index);
-                if is_alone { Ok(Err(SILENT.to_owned())) } else { Err(Trouble::Silent) }
+            Err(DriverError::Failed(reason)) => Ok(Err(reason)),
+            Err(DriverError::Timeout) => {
+                let is_alone = after_timeout || self.hung.hangs_alone(index);
+                self.hung.add(index);
+                if is_alone { Ok(Err(DRIVER_TIMEOUT.to_owned())) } else { Err(DriverError::Timeout) }
             }
-            Err(trouble @ Trouble::Unavailable(_)) => Err(trouble),
+            Err(error @ DriverError::Unavailable(_)) => Err(error),
         }
     }
 
     /// Reads the links of cards that have none recorded. Skipped while a card hangs, because each query touches all cards.
-    async fn connect(&mut self, cards: &[(u32, String)]) {
-        if self.silent.count() > 0 {
+    async fn read_links(&mut self, cards: &[(u32, String)]) {
+        if self.hung.count() > 0 {
             return;
         }
         for (index, uuid) in cards {
-            if self.ward.lacks_links(uuid) {
+            if self.tracker.lacks_links(uuid) {
                 // A card without link data is still usable, and counts as far from the others.
-                let links = self.driver.ask(Request::Links(*index)).await.unwrap_or_default();
-                self.ward.connect(uuid, &links);
+                let links = self.driver.call(Request::Links(*index)).await.unwrap_or_default();
+                self.tracker.set_links(uuid, &links);
             }
         }
     }
 
     /// Initializes the driver. If that is slow, the GPUs are quarantined in the meantime.
-    async fn start(&mut self) -> Result<(), Trouble> {
-        self.driver.excuse(self.silent.count());
-        if let Ok(started) = timeout(ANSWER_DEADLINE, self.driver.start()).await {
+    async fn start(&mut self) -> Result<(), DriverError> {
+        self.driver.set_hung_cards(self.hung.count());
+        if let Ok(started) = timeout(REPLY_TIMEOUT, self.driver.start()).await {
             return started;
         }
-        self.fail(&Trouble::Silent);
+        self.fail(&DriverError::Timeout);
         self.publish();
         self.driver.start().await
     }
 
-    fn fail(&mut self, trouble: &Trouble) {
-        let why = match trouble {
-            Trouble::Unavailable(Unavailable::Absent(why) | Unavailable::Broken(why))
-            | Trouble::Refused(why) => why,
-            Trouble::Silent => SILENT,
+    fn fail(&mut self, error: &DriverError) {
+        let reason = match error {
+            DriverError::Unavailable(Unavailable::Absent(reason) | Unavailable::Broken(reason))
+            | DriverError::Failed(reason) => reason,
+            DriverError::Timeout => DRIVER_TIMEOUT,
         };
-        if self.trouble.as_deref() != Some(why) {
-            warn!(reason = why, "all GPUs are unavailable; retrying");
+        if self.error.as_deref() != Some(reason) {
+            warn!(reason = reason, "all GPUs are unavailable; retrying");
         }
-        self.ward.quarantine_all(why);
+        self.tracker.quarantine_all(reason);
         self.order_is_certain = false;
         self.usage.clear();
         self.readings.clear();
-        self.trouble = Some(why.to_owned());
+        self.error = Some(reason.to_owned());
     }
 
     fn read(&self, part: &Part) -> Reading {
         let holders = part.holders.iter().flatten();
         let user = |holder: &Holder| User {
-            owner: self.owners.of(holder.pid),
+            owner: self.owners.lookup(holder.pid),
             memory: holder.memory.map(Bytes),
         };
         let users: Vec<User> = holders.clone().map(user).collect();
@@ -275,25 +275,25 @@ impl Watcher {
         }
     }
 
-    fn sight(&self) -> Sight {
-        Sight {
-            gpus: self.ward.gpus(),
-            topology: self.ward.topology(),
-            cards: self.ward.cards(),
-            minors: self.ward.minors(),
+    fn snapshot(&self) -> GpuSnapshot {
+        GpuSnapshot {
+            gpus: self.tracker.gpus(),
+            topology: self.tracker.topology(),
+            cards: self.tracker.cards(),
+            minors: self.tracker.minors(),
             order_is_certain: self.order_is_certain,
             suspected: self.leaks.unconfirmed(),
             usage: self.usage.clone(),
             readings: self.readings.clone(),
-            trouble: self.trouble.clone(),
-            looked_at: self.looked_at,
+            trouble: self.error.clone(),
+            looked_at: self.polled_at,
         }
     }
 
     fn publish(&mut self) {
-        let sight = self.sight();
-        for gpu in &sight.gpus {
-            let before = self.seen.borrow().gpus.iter().find(|it| it.uuid == gpu.uuid).cloned();
+        let snapshot = self.snapshot();
+        for gpu in &snapshot.gpus {
+            let before = self.sender.borrow().gpus.iter().find(|it| it.uuid == gpu.uuid).cloned();
             match &gpu.health {
                 health if before.is_some_and(|before| before.health == *health) => {}
                 GpuHealth::Healthy => info!(gpu = %gpu.uuid, "GPU is healthy"),
@@ -302,8 +302,8 @@ impl Watcher {
                 }
             }
         }
-        self.records.write(&self.ward);
-        self.seen.send_replace(sight);
+        self.health_file.write(&self.tracker);
+        self.sender.send_replace(snapshot);
     }
 }
 
@@ -314,8 +314,8 @@ fn max_desktop_vram(total: Bytes) -> Bytes {
 }
 
 fn usage_of(card: &Card, part: &Part, reading: &Reading) -> GpuUsage {
-    let strangers = reading.users.iter().filter(|user| user.owner == Owner::Stranger);
-    let foreign = strangers.filter_map(|user| user.memory).map(|memory| memory.0).sum();
+    let processes = reading.users.iter().filter(|user| user.owner == Owner::Stranger);
+    let foreign = processes.filter_map(|user| user.memory).map(|memory| memory.0).sum();
     GpuUsage {
         gpu: reading.gpu.clone(),
         used: reading.used,
@@ -331,50 +331,50 @@ fn usage_of(card: &Card, part: &Part, reading: &Reading) -> GpuUsage {
 
 /// A process that uses VRAM and was not started by DRIGS.
 #[derive(Clone, Debug)]
-pub struct Stranger {
+pub struct ForeignProcess {
     /// The UUID of the GPU that the process uses.
     pub gpu: String,
     pub holder: Holder,
 }
 
 /// Returns the foreign processes on the GPUs of the worker in `data_dir`. Cards that cannot be read are skipped.
-pub async fn strangers(data_dir: &Path) -> Vec<Stranger> {
-    let library = Some(fake::installed(data_dir)).filter(|library| library.exists());
+pub async fn foreign_processes(data_dir: &Path) -> Vec<ForeignProcess> {
+    let library = Some(fake::library_path(data_dir)).filter(|library| library.exists());
     let owners = Owners::new(library.is_some());
     let mut driver = Driver::new(library);
-    let mut strangers = Vec::new();
-    for index in 0..driver.ask(Request::Count).await.unwrap_or(0) {
-        let Ok(Card { parts, .. }) = driver.ask(Request::Card(index)).await else { continue };
+    let mut processes = Vec::new();
+    for index in 0..driver.call(Request::Count).await.unwrap_or(0) {
+        let Ok(Card { parts, .. }) = driver.call(Request::Card(index)).await else { continue };
         for part in parts {
             let holders = part.holders.unwrap_or_default().into_iter();
-            let foreign = holders.filter(|holder| owners.of(holder.pid) == Owner::Stranger);
-            strangers.extend(foreign.map(|holder| Stranger { gpu: part.uuid.clone(), holder }));
+            let foreign = holders.filter(|holder| owners.lookup(holder.pid) == Owner::Stranger);
+            processes.extend(foreign.map(|holder| ForeignProcess { gpu: part.uuid.clone(), holder }));
         }
     }
-    strangers
+    processes
 }
 
 /// Stores the GPU inventory and health in `gpus.json`, so that they survive an agent restart.
 #[derive(Debug)]
-struct Records {
+struct HealthFile {
     path: PathBuf,
     boot_id: String,
-    written: Option<Ward>,
+    written: Option<HealthTracker>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct Record {
     /// The boot during which the record was written. A record from an earlier boot is ignored.
     boot_id: String,
-    ward: Ward,
+    ward: HealthTracker,
 }
 
-impl Records {
+impl HealthFile {
     fn new(dir: &Path, boot_id: &str) -> Self {
-        Records { path: dir.join("gpus.json"), boot_id: boot_id.to_owned(), written: None }
+        HealthFile { path: dir.join("gpus.json"), boot_id: boot_id.to_owned(), written: None }
     }
 
-    fn read(&self) -> Ward {
+    fn read(&self) -> HealthTracker {
         let record = fs::read(&self.path).ok();
         let record = record.and_then(|bytes| serde_json::from_slice::<Record>(&bytes).ok());
         // The first poll rebuilds a missing or corrupt record.
@@ -382,25 +382,25 @@ impl Records {
         record.map(|record| record.ward).unwrap_or_default()
     }
 
-    fn write(&mut self, ward: &Ward) {
-        if self.written.as_ref() == Some(ward) {
+    fn write(&mut self, tracker: &HealthTracker) {
+        if self.written.as_ref() == Some(tracker) {
             return;
         }
-        match self.try_write(ward) {
+        match self.try_write(tracker) {
             Ok(()) => {}
             // The next change retries the write. Until then, a restarted agent would read older data.
             Err(error) => {
                 warn!(%error, path = %self.path.display(), "cannot save the GPU health record")
             }
         }
-        self.written = Some(ward.clone());
+        self.written = Some(tracker.clone());
     }
 
-    fn try_write(&self, ward: &Ward) -> io::Result<()> {
-        let record = Record { boot_id: self.boot_id.clone(), ward: ward.clone() };
-        let draft = self.path.with_extension("json.new");
-        create_private(&draft)?.write_all(&serde_json::to_vec(&record)?)?;
-        fs::rename(draft, &self.path)
+    fn try_write(&self, tracker: &HealthTracker) -> io::Result<()> {
+        let record = Record { boot_id: self.boot_id.clone(), ward: tracker.clone() };
+        let temp = self.path.with_extension("json.new");
+        create_private(&temp)?.write_all(&serde_json::to_vec(&record)?)?;
+        fs::rename(temp, &self.path)
     }
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 
 use crate::worker::{
     process::{Process, Stat},
-    shim, strays,
+    shim, orphans,
 };
 
 /// Looks up the owners of GPU processes in `/proc`.
@@ -33,17 +33,17 @@ pub enum Trace {
 }
 
 /// The host's initial pid namespace (`PROC_PID_INIT_INO`).
-const FIRST_NAMESPACE: &str = "pid:[4026531836]";
-const MOST_ANCESTORS: usize = 64;
+const HOST_NAMESPACE: &str = "pid:[4026531836]";
+const MAX_ANCESTORS: usize = 64;
 
 impl Owners {
     /// Set `local` if the driver is known to report pids of this process's namespace.
     pub fn new(local: bool) -> Self {
         let namespace = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
-        Owners { knows_pids: local || namespace.as_os_str() == FIRST_NAMESPACE }
+        Owners { knows_pids: local || namespace.as_os_str() == HOST_NAMESPACE }
     }
 
-    pub fn of(self, pid: u32) -> Owner {
+    pub fn lookup(self, pid: u32) -> Owner {
         if !self.knows_pids {
             return Owner::Unknown;
         }
@@ -57,14 +57,14 @@ impl Owners {
 /// Returns the attempt nonce in a process's environment, or else the shim among its ancestors.
 fn trace(stat: Stat) -> Option<Trace> {
     let environment = fs::read(stat.process.proc_dir().join("environ")).unwrap_or_default();
-    let marker = format!("{}=", strays::NONCE);
+    let marker = format!("{}=", orphans::NONCE);
     let nonce = environment
         .split(|byte| *byte == 0)
         .find_map(|entry| entry.strip_prefix(marker.as_bytes()))
         .map(|nonce| Trace::Nonce(String::from_utf8_lossy(nonce).into_owned()));
     nonce.or_else(|| {
         std::iter::successors(Some(stat), |stat| Stat::read(stat.parent))
-            .take(MOST_ANCESTORS)
+            .take(MAX_ANCESTORS)
             .find(is_shim)
             .map(|stat| Trace::Shim(stat.process))
     })

@@ -82,11 +82,11 @@ pub fn holders(nvml: &Nvml, device: &Device<'_>, total: u64) -> Option<Vec<Holde
             None => holders.push(holder),
         }
     }
-    let most = fs::read_to_string("/proc/sys/kernel/pid_max").ok()?.trim().parse().ok()?;
-    let is_sound = |it: &Holder| {
-        (2..=most).contains(&it.pid) && it.memory.is_none_or(|memory| memory <= total)
+    let pid_max = fs::read_to_string("/proc/sys/kernel/pid_max").ok()?.trim().parse().ok()?;
+    let is_plausible = |it: &Holder| {
+        (2..=pid_max).contains(&it.pid) && it.memory.is_none_or(|memory| memory <= total)
     };
-    holders.iter().all(is_sound).then_some(holders)
+    holders.iter().all(is_plausible).then_some(holders)
 }
 
 const WORDS_PER_ENTRY: usize = 4;
@@ -96,14 +96,14 @@ const TOO_SHORT: u32 = 7;
 /// Reads an NVML process list, deducing the entry size from the bytes written. Drivers have changed that size without notice, and
 /// assuming one size yields pids such as 0 and -1, or a buffer overflow.
 fn list(call: impl Fn(*mut u32, *mut u8) -> u32) -> Result<Vec<Holder>, NvmlError> {
-    let mut room = 64;
+    let mut capacity = 64;
     loop {
         let filled = u64::from_ne_bytes([UNTOUCHED; 8]);
-        let mut words = vec![filled; (room as usize + 2) * WORDS_PER_ENTRY];
-        let mut count = room;
+        let mut words = vec![filled; (capacity as usize + 2) * WORDS_PER_ENTRY];
+        let mut count = capacity;
         match call(&mut count, words.as_mut_ptr().cast()) {
-            TOO_SHORT if room < 1 << 16 => {
-                room = count.clamp(room, 1 << 16) * 2;
+            TOO_SHORT if capacity < 1 << 16 => {
+                capacity = count.clamp(capacity, 1 << 16) * 2;
                 continue;
             }
             code => nvml_try(code)?,

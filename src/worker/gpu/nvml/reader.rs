@@ -115,15 +115,15 @@ struct Memory {
     used: u64,
     free: u64,
     /// Whether `used` includes the driver's reservation.
-    with_drivers: bool,
+    has_reserved: bool,
 }
 
 /// GPU models with unified memory, which report no VRAM of their own.
 const UNIFIED: [&str; 6] = ["GB10", "Jetson", "Orin", "Thor", "Xavier", "Tegra"];
 /// Maximum unattributed VRAM, in bytes, that is assumed to be an old driver's reservation.
-const DRIVERS_OWN: u64 = 1 << 30;
-const MOST_NVLINKS: u32 = 18;
-const MOST_XIDS: usize = 16;
+const MAX_RESERVED: u64 = 1 << 30;
+const MAX_NVLINKS: u32 = 18;
+const MAX_XIDS: usize = 16;
 
 impl Reader {
     /// Loads and initializes `library`, or the system's NVML if `None`.
@@ -134,7 +134,7 @@ impl Reader {
         }
         let nvml = builder.init().map_err(|error| match &error {
             NvmlError::LibloadingError(missing) => Unavailable::Absent(missing.to_string()),
-            _ => Unavailable::Broken(why(&error)),
+            _ => Unavailable::Broken(describe(&error)),
         })?;
         let device_dir = library.and_then(Path::parent).unwrap_or(Path::new("/dev")).to_owned();
         Ok(Reader { nvml: Box::leak(Box::new(nvml)), device_dir, events: BTreeMap::new() })
@@ -143,17 +143,17 @@ impl Reader {
 
 impl Cards for Reader {
     fn count(&self) -> Result<u32, String> {
-        self.nvml.device_count().map_err(|error| why(&error))
+        self.nvml.device_count().map_err(|error| describe(&error))
     }
 
     fn card(&mut self, index: u32) -> Result<Card, String> {
-        let device = self.nvml.device_by_index(index).map_err(|error| why(&error))?;
-        let card = self.read(&device).map_err(|error| why(&error))?;
+        let device = self.nvml.device_by_index(index).map_err(|error| describe(&error))?;
+        let card = self.read(&device).map_err(|error| describe(&error))?;
         Ok(Card { xids: self.xids(&device, &card.uuid), ..card })
     }
 
     fn links(&self, index: u32) -> Result<Links, String> {
-        let device = self.nvml.device_by_index(index).map_err(|error| why(&error))?;
+        let device = self.nvml.device_by_index(index).map_err(|error| describe(&error))?;
         let mut links = Links::default();
         for other in (0..self.count()?).filter(|other| *other != index) {
             // Skip errors: the link may still be read from the other card.
@@ -163,11 +163,11 @@ impl Cards for Reader {
                 links.pcie.insert(bus, link(level).to_string());
             }
         }
-        for number in 0..MOST_NVLINKS {
+        for number in 0..MAX_NVLINKS {
             let link = device.link_wrapper_for(number);
             match link.is_active() {
                 Ok(true) => {
-                    links.nvlinks.extend(link.remote_pci_info().map(|it| short(&it.bus_id)))
+                    links.nvlinks.extend(link.remote_pci_info().map(|it| kernel_address(&it.bus_id)))
                 }
                 Ok(false) => {}
                 Err(_) => break,
@@ -191,14 +191,14 @@ impl Reader {
             minor: self.minor(device),
             capability,
             parts: self.parts(device)?,
-            utilization: known(device.utilization_rates())?.map(|it| it.gpu),
-            temperature: known(device.temperature(TemperatureSensor::Gpu))?,
-            power: known(device.power_usage())?,
+            utilization: optional(device.utilization_rates())?.map(|it| it.gpu),
+            temperature: optional(device.temperature(TemperatureSensor::Gpu))?,
+            power: optional(device.power_usage())?,
             ecc_errors: ecc.ok(),
             xids: Vec::new(),
             reports_recovery_action: action.is_some(),
             sick: self
-                .sickness(device)
+                .memory_fault(device)
                 .or(action.and_then(xid::recovery_reason))
                 .map(str::to_owned),
         })
@@ -215,17 +215,17 @@ impl Reader {
         if !device.mig_mode().is_ok_and(|mode| mode.current != 0) {
             return Ok(vec![self.part(device)?]);
         }
-        let places = 0..device.mig_device_count()?;
+        let slots = 0..device.mig_device_count()?;
         // Some MIG slots may be unused.
-        let slices = places.filter_map(|place| device.mig_device_by_index(place).ok());
+        let slices = slots.filter_map(|slot| device.mig_device_by_index(slot).ok());
         slices.map(|slice| self.part(&slice)).collect()
     }
 
     fn part(&self, device: &Device<'_>) -> Result<Part, NvmlError> {
         let (uuid, model) = (device.uuid()?, device.name()?);
-        let shares = UNIFIED.iter().any(|name| model.contains(name));
+        let is_unified = UNIFIED.iter().any(|name| model.contains(name));
         let memory = match self.memory(device) {
-            Err(NvmlError::NotSupported) if shares => None,
+            Err(NvmlError::NotSupported) if is_unified => None,
             memory => Some(memory?),
         };
         let total = match &memory {
@@ -235,10 +235,10 @@ impl Reader {
         let holders = raw::holders(self.nvml, device, total);
         let held: u64 = holders.iter().flatten().filter_map(|holder| holder.memory).sum();
         let used = match &memory {
-            Some(Memory { used, with_drivers: true, .. }) => {
-                held.max(used.saturating_sub(DRIVERS_OWN))
+            Some(Memory { used, has_reserved: true, .. }) => {
+                held.max(used.saturating_sub(MAX_RESERVED))
             }
-            Some(Memory { used, with_drivers: false, .. }) => *used,
+            Some(Memory { used, has_reserved: false, .. }) => *used,
             None => held,
         };
         let used = used.min(total);
@@ -256,18 +256,18 @@ impl Reader {
     fn memory(&self, device: &Device<'_>) -> Result<Memory, NvmlError> {
         match device.memory_info() {
             Ok(it) => {
-                Ok(Memory { total: it.total, used: it.used, free: it.free, with_drivers: false })
+                Ok(Memory { total: it.total, used: it.used, free: it.free, has_reserved: false })
             }
             Err(error) if is_missing(&error) => {
                 let (total, used) = raw::old_memory(self.nvml, device)?;
                 let free = total.saturating_sub(used);
-                Ok(Memory { total, used, free, with_drivers: true })
+                Ok(Memory { total, used, free, has_reserved: true })
             }
             Err(error) => Err(error),
         }
     }
 
-    fn sickness(&self, device: &Device<'_>) -> Option<&'static str> {
+    fn memory_fault(&self, device: &Device<'_>) -> Option<&'static str> {
         let rows = raw::remapped_rows(self.nvml, device).unwrap_or_default();
         let pages = device.are_pages_pending_retired().unwrap_or(false);
         match () {
@@ -288,7 +288,7 @@ impl Reader {
             self.events.extend(set.map(|set| (uuid.to_owned(), set)));
             return Vec::new();
         };
-        let events = std::iter::from_fn(|| set.wait(0).ok()).take(MOST_XIDS);
+        let events = std::iter::from_fn(|| set.wait(0).ok()).take(MAX_XIDS);
         let code = |xid| match xid {
             XidError::Value(code) => code,
             XidError::Unknown => 999,
@@ -310,8 +310,8 @@ fn recovery_action(device: &Device<'_>) -> Option<u64> {
 }
 
 /// Converts an unsupported reading to `None`. Fails only if the GPU is lost or needs a reset.
-fn known<T>(answer: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> {
-    match answer {
+fn optional<T>(result: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> {
+    match result {
         Ok(value) => Ok(Some(value)),
         Err(error @ (NvmlError::GpuLost | NvmlError::ResetRequired)) => Err(error),
         Err(_) => Ok(None),
@@ -331,11 +331,11 @@ fn is_missing(error: &NvmlError) -> bool {
 }
 
 fn bus(device: &Device<'_>) -> Result<String, NvmlError> {
-    device.pci_info().map(|info| short(&info.bus_id))
+    device.pci_info().map(|info| kernel_address(&info.bus_id))
 }
 
 /// Converts NVML's PCI address (uppercase, eight-digit domain) to the kernel's format.
-fn short(bus: &str) -> String {
+fn kernel_address(bus: &str) -> String {
     let bus = bus.to_lowercase();
     let (domain, rest) = bus.split_once(':').unwrap_or(("0", &bus));
     format!("{:0>4}:{rest}", domain.trim_start_matches('0'))
@@ -352,7 +352,7 @@ fn link(level: TopologyLevel) -> Link {
 }
 
 /// Describes an NVML error for users, with the remedy if one is known.
-fn why(error: &NvmlError) -> String {
+fn describe(error: &NvmlError) -> String {
     let text = match error {
         NvmlError::GpuLost => "the GPU has fallen off the bus",
         NvmlError::ResetRequired => "the GPU needs a reset",

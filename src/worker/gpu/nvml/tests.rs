@@ -17,7 +17,7 @@ struct Machine {
     /// Declared before `dir`, because dropping the reader calls the mock library, which reads that directory.
     reader: Reader,
     dir: TempDir,
-    ward: Ward,
+    tracker: HealthTracker,
     now: Timestamp,
 }
 
@@ -47,7 +47,7 @@ impl Machine {
         let dir = tempfile::tempdir().unwrap();
         write(&dir, &state);
         let reader = Reader::open(Some(&library(&dir, functions))).unwrap();
-        Machine { dir, reader, ward: Ward::default(), now: Timestamp(0) }
+        Machine { dir, reader, tracker: HealthTracker::default(), now: Timestamp(0) }
     }
 
     fn set(&self, state: Value) {
@@ -55,17 +55,17 @@ impl Machine {
     }
 
     /// Polls once, and formats each GPU's health, VRAM and processes.
-    fn look(&mut self) -> String {
-        let mut round = Round::default();
+    fn poll(&mut self) -> String {
+        let mut round = Poll::default();
         let mut text = String::new();
         let mut used = Vec::new();
         for index in 0..self.reader.count().unwrap() {
             let card = self.reader.card(index);
-            round.note(&mut self.ward, index, &card, self.now);
+            round.record(&mut self.tracker, index, &card, self.now);
             used.extend(card.into_iter().flat_map(|card| card.parts));
         }
-        let trouble = round.close(&mut self.ward);
-        for gpu in self.ward.gpus() {
+        let error = round.finish(&mut self.tracker);
+        for gpu in self.tracker.gpus() {
             let health = match &gpu.health {
                 GpuHealth::Healthy => "healthy",
                 GpuHealth::Quarantined { reason } => reason,
@@ -82,19 +82,19 @@ impl Machine {
             }
             text += "\n";
         }
-        text + &trouble.map(|trouble| trouble + "\n").unwrap_or_default()
+        text + &error.map(|error| error + "\n").unwrap_or_default()
     }
 
     #[track_caller]
     fn check(&mut self, expected: Expect) {
-        expected.assert_eq(&self.look());
+        expected.assert_eq(&self.poll());
     }
 }
 
 fn write(dir: &TempDir, state: &Value) {
-    let draft = dir.path().join("draft");
-    fs::write(&draft, state.to_string()).unwrap();
-    fs::rename(draft, dir.path().join("state.json")).unwrap();
+    let temp = dir.path().join("draft");
+    fs::write(&temp, state.to_string()).unwrap();
+    fs::rename(temp, dir.path().join("state.json")).unwrap();
 }
 
 /// Copies the mock library into `dir`, hiding the functions in `without` by changing their symbol names.
@@ -103,10 +103,10 @@ fn library(dir: &TempDir, without: &[&str]) -> PathBuf {
         fs::read(env::current_exe().unwrap().with_file_name("libfake_nvml.so")).unwrap();
     for function in without {
         let name = format!("\0{function}\0").into_bytes();
-        let places: Vec<usize> =
+        let offsets: Vec<usize> =
             (0..bytes.len() - name.len()).filter(|at| bytes[*at..].starts_with(&name)).collect();
-        assert!(!places.is_empty(), "the mock library does not export {function}");
-        places.into_iter().for_each(|at| bytes[at + 1] = b'x');
+        assert!(!offsets.is_empty(), "the mock library does not export {function}");
+        offsets.into_iter().for_each(|at| bytes[at + 1] = b'x');
     }
     let path = dir.path().join("libnvidia-ml.so.1");
     fs::write(&path, bytes).unwrap();
@@ -122,12 +122,12 @@ fn report_1_2_entries_of_any_size_are_read() {
         "#]]);
     }
     let many: Vec<Value> = (0..300).map(|pid| ghost(1000 + pid, 1 << 20)).collect();
-    let shown = Machine::new(processes(32, many.into())).look();
+    let shown = Machine::new(processes(32, many.into())).poll();
     assert!(shown.contains(" 1299:1M"), "{shown}");
 }
 
 #[test]
-fn report_3_39_a_list_with_nonsense_in_it_is_dropped() {
+fn report_3_39_an_implausible_process_list_is_ignored() {
     Machine::new(processes(24, json!([ghost(100, GIB), ghost(4_294_967_295, 1)]))).check(expect![
         [r#"
             0 a 40G: healthy; used 1G by unknown
@@ -139,7 +139,7 @@ fn report_3_39_a_list_with_nonsense_in_it_is_dropped() {
 }
 
 #[test]
-fn report_4_6_what_an_old_driver_lacks_is_asked_in_the_old_way() {
+fn report_4_6_old_drivers_use_the_older_functions() {
     let state = || processes(24, json!([ghost(100, GIB)]));
     let new = [
         "nvmlDeviceGetMemoryInfo_v2",
@@ -169,22 +169,22 @@ fn report_5_7_an_idle_gpu_is_free() {
 }
 
 #[test]
-fn report_8_9_10_only_a_process_that_is_surely_somebody_elses_counts_as_foreign() {
+fn report_8_9_10_only_identified_processes_count_as_foreign() {
     let (own, gone) = (std::process::id(), u32::MAX >> 1);
     assert_eq!(
-        Owners::new(true).of(own),
+        Owners::new(true).lookup(own),
         Owner::Stranger,
         "the test process does not belong to a job"
     );
-    assert_eq!(Owners::new(true).of(gone), Owner::Nobody);
+    assert_eq!(Owners::new(true).lookup(gone), Owner::Nobody);
     let in_container = Owners { knows_pids: false };
-    assert_eq!(in_container.of(own), Owner::Unknown, "host pids cannot be resolved in a container");
+    assert_eq!(in_container.lookup(own), Owner::Unknown, "host pids cannot be resolved in a container");
 }
 
 #[test]
 fn report_11_12_13_a_lost_gpu_hides_no_other() {
     let mut machine = Machine::new(json!({ "gpus": gpus("a b c") }));
-    machine.look();
+    machine.poll();
     let mut lost = gpus("a b c");
     lost[1]["lost"] = true.into();
     machine.set(json!({ "gpus": lost }));
@@ -217,13 +217,13 @@ fn report_11_12_13_a_lost_gpu_hides_no_other() {
 }
 
 #[test]
-fn report_14_15_errors_of_programs_are_theirs_and_others_pass_after_a_rest() {
+fn report_14_15_only_hardware_xids_cause_a_timed_quarantine() {
     let mut machine = Machine::new(json!({ "gpus": gpus("a") }));
-    machine.look();
+    machine.poll();
     let mut state = |xids: &[u64], after: Millis| {
         machine.set(json!({ "gpus": [{ "uuid": "a", "xids": xids, "recovery_action": 0 }] }));
         machine.now = machine.now + after;
-        machine.look()
+        machine.poll()
     };
     let shown = [
         state(&[31, 94], Millis(0)),
@@ -247,30 +247,30 @@ fn report_14_15_errors_of_programs_are_theirs_and_others_pass_after_a_rest() {
 }
 
 #[test]
-fn report_16_30_what_was_known_outlives_the_agent_but_not_the_machines_boot() {
+fn report_16_30_health_survives_an_agent_restart_but_not_a_reboot() {
     let mut machine = Machine::new(json!({ "gpus": gpus("a") }));
-    machine.look();
+    machine.poll();
     machine.set(json!({ "gpus": [{ "uuid": "a", "xids": [79], "recovery_action": 0 }] }));
-    machine.look();
+    machine.poll();
     let dir = machine.dir.path();
-    Records::new(dir, "this boot").write(&machine.ward);
-    assert_eq!(Records::new(dir, "another boot").read(), Ward::default());
+    HealthFile::new(dir, "this boot").write(&machine.tracker);
+    assert_eq!(HealthFile::new(dir, "another boot").read(), HealthTracker::default());
 
-    let (_, seen) = Watcher::new(None, dir, "this boot");
-    let quarantined = GpuHealth::Quarantined { reason: NOT_SEEN.to_owned() };
+    let (_, snapshot) = Watcher::new(None, dir, "this boot");
+    let quarantined = GpuHealth::Quarantined { reason: NOT_POLLED.to_owned() };
     assert_eq!(
-        seen.borrow().gpus[0].health,
+        snapshot.borrow().gpus[0].health,
         quarantined,
         "a GPU must be quarantined until the first poll"
     );
-    machine.ward = Records::new(dir, "this boot").read();
+    machine.tracker = HealthFile::new(dir, "this boot").read();
     machine.check(expect![[r#"
         0 a 40G: it has fallen off the bus (XID 79); used 0B
     "#]]);
 }
 
 #[test]
-fn report_20_a_driver_that_does_not_fit_its_library_is_named() {
+fn report_20_a_driver_version_mismatch_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     write(&dir, &json!({ "faults": { "nvmlInit_v2": { "code": 18 } } }));
     let error = Reader::open(Some(&library(&dir, &[]))).err().unwrap();
@@ -285,9 +285,9 @@ fn report_20_a_driver_that_does_not_fit_its_library_is_named() {
 }
 
 #[test]
-fn report_32_gpus_go_by_their_uuid_whatever_their_index() {
+fn report_32_gpus_are_identified_by_uuid() {
     let mut machine = Machine::new(json!({ "gpus": gpus("a b") }));
-    machine.look();
+    machine.poll();
     let mut swapped = gpus("b a");
     swapped[0]["bus"] = "0000:02:00.0".into();
     swapped[1]["bus"] = "0000:01:00.0".into();
@@ -303,7 +303,7 @@ fn report_36_slices_are_offered_in_place_of_their_gpu() {
     let slice = |uuid: &str| json!({ "uuid": uuid, "name": "A100 MIG 1g.5gb", "memory": 5 * GIB });
     let sliced = json!({ "uuid": "a", "mig": [slice("MIG-1"), null, slice("MIG-2")] });
     let mut machine = Machine::new(json!({ "gpus": gpus("a b") }));
-    machine.look();
+    machine.poll();
     machine.set(json!({ "gpus": [sliced, { "uuid": "b" }] }));
     machine.check(expect![[r#"
         0 MIG-1 5G: healthy; used 0B
@@ -313,22 +313,22 @@ fn report_36_slices_are_offered_in_place_of_their_gpu() {
 }
 
 #[test]
-fn report_37_a_gpu_that_shares_the_machines_memory_has_that() {
+fn report_37_unified_memory_gpus_report_host_memory() {
     let gpu = json!({ "uuid": "a", "name": "NVIDIA GB10", "memory": null });
     let mut machine = Machine::new(json!({ "gpus": [gpu] }));
-    machine.look();
-    assert_eq!(machine.ward.gpus()[0].memory, crate::worker::machine::memory().unwrap());
+    machine.poll();
+    assert_eq!(machine.tracker.gpus()[0].memory, crate::worker::machine::memory().unwrap());
 }
 
 #[test]
-fn report_38_vram_that_can_not_be_told_is_unknown_and_not_endless() {
+fn report_38_unavailable_process_vram_is_unknown() {
     Machine::new(processes(24, json!([ghost(100, Value::Null)]))).check(expect![[r#"
         0 a 40G: healthy; used 0B 100:?
     "#]]);
 }
 
 #[test]
-fn report_58_gpus_that_are_forbidden_are_said_and_the_others_offered() {
+fn report_58_inaccessible_gpus_are_reported_and_the_others_offered() {
     let fault = json!({ "nvmlDeviceGetHandleByIndex_v2": { "gpus": [2, 3], "code": 4 } });
     Machine::new(json!({ "gpus": gpus("a b c d"), "faults": fault })).check(expect![[r#"
         0 a 40G: healthy; used 0B
@@ -338,7 +338,7 @@ fn report_58_gpus_that_are_forbidden_are_said_and_the_others_offered() {
 }
 
 #[test]
-fn memory_that_wears_out_is_noticed() {
+fn memory_faults_cause_a_quarantine() {
     let gpu = |uuid: &str, key: &str, value: Value| json!({ "uuid": uuid, key: value });
     let mut machine = Machine::new(json!({ "gpus": [
         gpu("failed", "remapped_rows", json!([0, 9, 1, 1])),
@@ -364,7 +364,7 @@ fn memory_that_wears_out_is_noticed() {
 }
 
 #[test]
-fn links_are_told_as_nvidia_smi_does() {
+fn topology_matches_nvidia_smi() {
     let gpu = |uuid: &str, levels: [u32; 4], nvlinks: &[&str]| json!({ "uuid": uuid, "levels": levels, "nvlinks": nvlinks });
     let (a, b, switch) = ("0000:01:00.0", "0000:02:00.0", "0000:99:00.0");
     let mut machine = Machine::new(json!({ "gpus": [
@@ -373,16 +373,16 @@ fn links_are_told_as_nvidia_smi_does() {
         gpu("c", [40, 40, 0, 20], &[switch, switch, switch]),
         gpu("d", [50, 50, 20, 0], &[switch, switch]),
     ] }));
-    machine.look();
+    machine.poll();
     for (index, uuid) in (0..).zip(["a", "b", "c", "d"]) {
         let links = machine.reader.links(index).unwrap();
-        machine.ward.connect(uuid, &links);
+        machine.tracker.set_links(uuid, &links);
     }
     expect![[r#"
         NV2
         NODE NODE
         SYS SYS NV2"#]]
-    .assert_eq(&machine.ward.topology().unwrap().to_string());
+    .assert_eq(&machine.tracker.topology().unwrap().to_string());
 }
 
 #[test]
@@ -400,13 +400,13 @@ fn a_gpu_that_needs_a_reset_stays_quarantined() {
     for (xids, action, expected) in cases {
         for xid in xids {
             let mut machine = Machine::new(json!({ "gpus": gpus("a") }));
-            machine.look();
+            machine.poll();
             machine.set(
                 json!({ "gpus": [{ "uuid": "a", "xids": [xid], "recovery_action": action }] }),
             );
             let healthy = [0, 24].map(|hours| {
                 machine.now = machine.now + Millis::from_hours(hours);
-                machine.look().contains("healthy")
+                machine.poll().contains("healthy")
             });
             assert_eq!(healthy, expected, "XID {xid}, action {action:?}");
         }
@@ -420,10 +420,10 @@ fn cached_pages_and_small_leftovers_are_not_leaks() {
     {
         let mut machine = Machine::new(processes(24, json!([ghost(100, GIB)])));
         let mut leaks = Leaks::default();
-        leaks.of(&machine.reader.card(0).unwrap(), Owners::new(true));
+        leaks.check(&machine.reader.card(0).unwrap(), Owners::new(true));
         machine.set(json!({ "gpus": [{ "uuid": "a", "numa_node": numa_node, "leaked": leaked }] }));
         let card = machine.reader.card(0).unwrap();
-        let found = (0..5).any(|_| leaks.of(&card, Owners::new(true)).is_some());
+        let found = (0..5).any(|_| leaks.check(&card, Owners::new(true)).is_some());
         assert_eq!(found, is_leak, "{card:?}");
         assert_eq!(card.parts[0].used, if numa_node.is_some() { 0 } else { leaked });
     }
@@ -433,6 +433,6 @@ fn cached_pages_and_small_leftovers_are_not_leaks() {
 fn mps_clients_are_listed_once() {
     let client = |pid: u32| json!({ "pid": pid, "memory": GIB, "ghost": true, "mps": true });
     let shown =
-        Machine::new(processes(24, json!([ghost(100, GIB), client(100), client(101)]))).look();
+        Machine::new(processes(24, json!([ghost(100, GIB), client(100), client(101)]))).poll();
     assert!(shown.ends_with("G 100:1G 101:1G\n") && shown.matches("100:").count() == 1, "{shown}");
 }

@@ -21,9 +21,9 @@ use crate::worker::{
 pub(super) struct Notices {
     signal: Signal,
     file: Option<PathBuf>,
-    look: Interval,
+    poll: Interval,
     /// What is left after a notice that does not say.
-    length: Millis,
+    default_notice: Millis,
     /// As the worker has announced it itself.
     end: Option<BootTime>,
 }
@@ -35,21 +35,21 @@ pub(super) struct Leaving {
     until: BootTime,
 }
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// For the controllers to hear how the last attempt ended.
-const LAST_REPORT: Millis = Millis::from_secs(5);
+const FINAL_REPORT_MARGIN: Millis = Millis::from_secs(5);
 /// For what is on its way here to come, and to be turned away.
 const LINGER: Millis = Millis::from_secs(10);
 
 impl Notices {
     pub fn open(config: &Config) -> io::Result<Notices> {
-        let mut look = interval(LOOK_EVERY);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut poll = interval(POLL_INTERVAL);
+        poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Ok(Notices {
             signal: signal(SignalKind::user_defined1())?,
             file: config.notice_file.clone(),
-            look,
-            length: config.notice,
+            poll,
+            default_notice: config.notice,
             end: config.leaves_at.map(|at| BootTime::now() + at.since(wall_clock())),
         })
     }
@@ -58,8 +58,8 @@ impl Notices {
     pub async fn next(&mut self) -> Millis {
         loop {
             tokio::select! {
-                Some(()) = self.signal.recv() => return self.length,
-                _ = self.look.tick() => if let Some(left) = self.find() {
+                Some(()) = self.signal.recv() => return self.default_notice,
+                _ = self.poll.tick() => if let Some(left) = self.find() {
                     return left;
                 }
             }
@@ -70,11 +70,11 @@ impl Notices {
     fn find(&mut self) -> Option<Millis> {
         if let Some(file) = self.file.take_if(|file| file.exists()) {
             let text = fs::read_to_string(file).unwrap_or_default();
-            let said = Millis::parse(text.trim(), Millis::from_secs(1));
-            return Some(said.unwrap_or(self.length));
+            let parsed = Millis::parse(text.trim(), Millis::from_secs(1));
+            return Some(parsed.unwrap_or(self.default_notice));
         }
         let now = BootTime::now();
-        self.end.take_if(|end| end.since(now) <= self.length).map(|end| end.since(now))
+        self.end.take_if(|end| end.since(now) <= self.default_notice).map(|end| end.since(now))
     }
 }
 
@@ -89,7 +89,7 @@ impl Agent {
         warn!(%left, "termination notice received; stopping all jobs so that they can be requeued");
         self.leaving = Some(Leaving { since: now, until });
         self.dirty = true;
-        let live = self.attempts.iter().filter(|(_, entry)| entry.ending.is_none());
+        let live = self.attempts.iter().filter(|(_, entry)| entry.outcome.is_none());
         for attempt in live.map(|(attempt, _)| *attempt).collect::<Vec<_>>() {
             self.stop(attempt, StopCause::Ordered(StopReason::Preempted)).await;
         }
@@ -144,9 +144,9 @@ impl Agent {
 
 /// Less of both where there is not enough time, and most of it for the checkpoint.
 fn fit(left: Millis, notice: Millis, grace: Millis) -> (Millis, Millis) {
-    let left = left - LAST_REPORT.min(Millis(left.0 / 5));
-    let most = if notice > Millis(0) { Millis(left.0 / 4) } else { left };
-    let grace = grace.min(most);
+    let left = left - FINAL_REPORT_MARGIN.min(Millis(left.0 / 5));
+    let max_grace = if notice > Millis(0) { Millis(left.0 / 4) } else { left };
+    let grace = grace.min(max_grace);
     (notice.min(left - grace), grace)
 }
 
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stop_fits_into_what_is_left() {
+    fn stop_periods_fit_into_the_remaining_time() {
         let fit = |left, notice, grace| {
             let seconds = Millis::from_secs;
             let (notice, grace) = fit(seconds(left), seconds(notice), seconds(grace));

@@ -14,15 +14,15 @@ use crate::model::{Bytes, Gpu, GpuHealth, GpuUuid, Millis, Timestamp, topology::
 /// All GPUs seen since the machine booted, with their health. Cards cannot be unplugged from a running machine, so none is
 /// forgotten. The worker stores this on disk, so the GPUs stay known while the driver hangs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ward {
-    known: Vec<Known>,
+pub struct HealthTracker {
+    known: Vec<TrackedGpu>,
     /// GPUs removed by a MIG layout change, each with the UUID of its card.
     #[serde(default)]
     removed: BTreeMap<GpuUuid, String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Known {
+struct TrackedGpu {
     gpu: Gpu,
     /// The UUID of the physical card.
     card: String,
@@ -35,12 +35,12 @@ struct Known {
     index: u32,
     links: Option<Links>,
     ecc_errors: Option<u64>,
-    rest: Option<Rest>,
+    rest: Option<Cooldown>,
 }
 
 /// A timed quarantine after a GPU error that may be transient. Each repeat doubles the duration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Rest {
+struct Cooldown {
     reason: String,
     until: Timestamp,
     times: u32,
@@ -51,19 +51,19 @@ struct Rest {
 
 /// Collects the results of one poll of all cards.
 #[derive(Clone, Debug, Default)]
-pub struct Round {
-    seen: Vec<String>,
-    missed: Vec<u32>,
+pub struct Poll {
+    responded: Vec<String>,
+    failed: Vec<u32>,
     unknown: Vec<String>,
 }
 
 const RESET_HINT: &str =
     "reboot, or stop the worker, run `nvidia-smi -r` and delete gpus.json in its data directory";
-const FIRST_REST: Millis = Millis::from_secs(30);
-const LONGEST_REST: Millis = Millis::from_secs(600);
+const MIN_COOLDOWN: Millis = Millis::from_secs(30);
+const MAX_COOLDOWN: Millis = Millis::from_secs(600);
 const NOT_LISTED: &str = "the NVIDIA driver no longer lists the GPU";
 
-impl Ward {
+impl HealthTracker {
     pub fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
@@ -97,24 +97,24 @@ impl Ward {
         self.known.iter().any(|known| known.card == card && known.links.is_none())
     }
 
-    pub fn connect(&mut self, card: &str, links: &Links) {
+    pub fn set_links(&mut self, card: &str, links: &Links) {
         let parts = self.known.iter_mut().filter(|known| known.card == card);
         parts.for_each(|known| known.links = Some(links.clone()));
     }
 
-    fn see(&mut self, index: u32, card: &Card, now: Timestamp) {
+    fn update(&mut self, index: u32, card: &Card, now: Timestamp) {
         let is_part =
-            |known: &Known| card.parts.iter().any(|part| known.gpu.uuid.as_str() == part.uuid);
+            |known: &TrackedGpu| card.parts.iter().any(|part| known.gpu.uuid.as_str() == part.uuid);
         // A MIG layout change removes the old slices, or the entry for the whole card.
-        let is_removed = |known: &mut Known| known.card == card.uuid && !is_part(known);
+        let is_removed = |known: &mut TrackedGpu| known.card == card.uuid && !is_part(known);
         let removed = self.known.extract_if(.., is_removed);
         self.removed.extend(removed.map(|known| (known.gpu.uuid, known.card)));
         for (place, part) in card.parts.iter().enumerate() {
             let known = self.known.iter().position(|known| known.gpu.uuid.as_str() == part.uuid);
             let old = known.map(|known| self.known.swap_remove(known));
-            let rest = rest(card, old.as_ref(), now);
-            let resting = rest.as_ref().filter(|rest| rest.needs_reset || rest.until > now);
-            let reason = card.sick.clone().or_else(|| resting.map(|rest| rest.reason.clone()));
+            let cooldown = next_cooldown(card, old.as_ref(), now);
+            let active = cooldown.as_ref().filter(|cooldown| cooldown.needs_reset || cooldown.until > now);
+            let reason = card.sick.clone().or_else(|| active.map(|cooldown| cooldown.reason.clone()));
             let gpu = Gpu {
                 uuid: GpuUuid::from(part.uuid.as_str()),
                 index: 0,
@@ -124,7 +124,7 @@ impl Ward {
                 health: reason
                     .map_or(GpuHealth::Healthy, |reason| GpuHealth::Quarantined { reason }),
             };
-            self.known.push(Known {
+            self.known.push(TrackedGpu {
                 gpu,
                 card: card.uuid.clone(),
                 bus: card.bus.clone(),
@@ -133,10 +133,10 @@ impl Ward {
                 index,
                 links: old.and_then(|old| old.links),
                 ecc_errors: card.ecc_errors,
-                rest,
+                rest: cooldown,
             });
         }
-        let order = |known: &Known| (known.bus.clone(), known.place, known.gpu.uuid.clone());
+        let order = |known: &TrackedGpu| (known.bus.clone(), known.place, known.gpu.uuid.clone());
         self.known.sort_by_cached_key(order);
         for (index, known) in (0..).zip(&mut self.known) {
             known.gpu.index = index;
@@ -144,60 +144,60 @@ impl Ward {
     }
 
     /// Quarantines the card with this index because it could not be read. Returns whether the card is known.
-    pub fn miss(&mut self, index: u32, why: &str) -> bool {
+    pub fn mark_unreadable(&mut self, index: u32, reason: &str) -> bool {
         let mut parts = self.known.iter_mut().filter(|known| known.index == index).peekable();
         let is_known = parts.peek().is_some();
-        parts.for_each(|known| known.quarantine(why));
+        parts.for_each(|known| known.quarantine(reason));
         is_known
     }
 
-    pub fn quarantine_all(&mut self, why: &str) {
-        self.known.iter_mut().for_each(|known| known.quarantine(why));
+    pub fn quarantine_all(&mut self, reason: &str) {
+        self.known.iter_mut().for_each(|known| known.quarantine(reason));
     }
 }
 
-impl Round {
+impl Poll {
     /// Records the reading or error of the card with this index.
-    pub fn note(
+    pub fn record(
         &mut self,
-        ward: &mut Ward,
+        tracker: &mut HealthTracker,
         index: u32,
         card: &Result<Card, String>,
         now: Timestamp,
     ) {
         match card {
             Ok(card) => {
-                ward.see(index, card, now);
-                self.seen.push(card.uuid.clone());
+                tracker.update(index, card, now);
+                self.responded.push(card.uuid.clone());
             }
-            Err(why) => {
-                self.missed.push(index);
-                if !ward.miss(index, why) {
-                    self.unknown.push(format!("GPU {index} is unavailable: {why}"));
+            Err(reason) => {
+                self.failed.push(index);
+                if !tracker.mark_unreadable(index, reason) {
+                    self.unknown.push(format!("GPU {index} is unavailable: {reason}"));
                 }
             }
         }
     }
 
     /// Quarantines known cards that the driver no longer lists. Returns the errors of cards that have never been read.
-    pub fn close(self, ward: &mut Ward) -> Option<String> {
-        let is_gone = |known: &&mut Known| {
-            !self.seen.contains(&known.card) && !self.missed.contains(&known.index)
+    pub fn finish(self, tracker: &mut HealthTracker) -> Option<String> {
+        let is_gone = |known: &&mut TrackedGpu| {
+            !self.responded.contains(&known.card) && !self.failed.contains(&known.index)
         };
-        ward.known.iter_mut().filter(is_gone).for_each(|known| known.quarantine(NOT_LISTED));
+        tracker.known.iter_mut().filter(is_gone).for_each(|known| known.quarantine(NOT_LISTED));
         (!self.unknown.is_empty()).then(|| self.unknown.join("; "))
     }
 }
 
-impl Known {
-    fn quarantine(&mut self, why: &str) {
-        self.gpu.health = GpuHealth::Quarantined { reason: why.to_owned() };
+impl TrackedGpu {
+    fn quarantine(&mut self, reason: &str) {
+        self.gpu.health = GpuHealth::Quarantined { reason: reason.to_owned() };
     }
 }
 
-fn rest(card: &Card, old: Option<&Known>, now: Timestamp) -> Option<Rest> {
+fn next_cooldown(card: &Card, old: Option<&TrackedGpu>, now: Timestamp) -> Option<Cooldown> {
     let before = old.and_then(|old| old.rest.clone());
-    if before.as_ref().is_some_and(|rest| rest.needs_reset) {
+    if before.as_ref().is_some_and(|cooldown| cooldown.needs_reset) {
         return before;
     }
     let classify = |code: &u64| {
@@ -213,7 +213,7 @@ fn rest(card: &Card, old: Option<&Known>, now: Timestamp) -> Option<Rest> {
         (None, Some((old, new))) if new > old => String::from("uncorrectable ECC error"),
         _ => return before,
     };
-    let times = before.map_or(0, |rest| rest.times.min(8));
-    let length = Millis(FIRST_REST.0 << times).min(LONGEST_REST);
-    Some(Rest { reason, until: now + length, times: times + 1, needs_reset })
+    let times = before.map_or(0, |cooldown| cooldown.times.min(8));
+    let length = Millis(MIN_COOLDOWN.0 << times).min(MAX_COOLDOWN);
+    Some(Cooldown { reason, until: now + length, times: times + 1, needs_reset })
 }

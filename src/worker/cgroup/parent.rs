@@ -14,7 +14,7 @@ use crate::model::{Bytes, MilliCpus};
 
 /// A cgroup below which child cgroups can be created, and the controllers that it offers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct ParentCgroup {
     pub dir: PathBuf,
     pub kind: Kind,
     pub memory: bool,
@@ -30,25 +30,25 @@ pub struct Place {
 struct Hierarchy {
     /// The controllers of a v1 hierarchy. Empty for v2.
     controllers: Vec<String>,
-    top: PathBuf,
+    mount_point: PathBuf,
     own: PathBuf,
 }
 
 /// Minimum headroom of a memory limit above the job's request. The headroom is otherwise a sixteenth of the request.
-const LEAST_SLACK: Bytes = Bytes::from_mib(64);
-const PER_SLACK: u64 = 16;
+const MIN_HEADROOM: Bytes = Bytes::from_mib(64);
+const HEADROOM_DIVISOR: u64 = 16;
 /// `cpu.weight` per requested core. It equals the default weight of other cgroups.
 const WEIGHT_PER_CORE: u64 = 100;
 const SHARES_PER_CORE: u64 = 1024;
 
-impl Place {
+impl ParentCgroup {
     /// Whether cgroups in this hierarchy can list and kill all their processes.
-    pub fn finds(&self) -> bool {
-        self.kind.finds()
+    pub fn can_kill(&self) -> bool {
+        self.kind.can_kill()
     }
 
-    pub fn bare(self) -> Place {
-        Place { memory: false, cpus: false, ..self }
+    pub fn bare(self) -> ParentCgroup {
+        ParentCgroup { memory: false, cpus: false, ..self }
     }
 
     /// Enables the memory and CPU controllers for the children of `dir`. Does nothing on cgroup v1, which does not need it.
@@ -74,7 +74,7 @@ impl Place {
                 ("memory.limit_in_bytes", "cpu.shares", shares)
             }
         };
-        let limit = memory + Bytes(memory.0 / PER_SLACK).max(LEAST_SLACK);
+        let limit = memory + Bytes(memory.0 / HEADROOM_DIVISOR).max(MIN_HEADROOM);
         let (swap_file, swap_limit) = match self.kind {
             Kind::Unified => (SWAP_MAX, 0),
             Kind::Freezer | Kind::Limits => (MEMORY_AND_SWAP_LIMIT, limit.0),
@@ -98,29 +98,29 @@ impl Place {
 
 /// Returns all candidate parent cgroups, best first. `mounts` and `own` are the contents of `/proc/self/mountinfo` and
 /// `/proc/self/cgroup`.
-pub fn find(mounts: &str, own: &str, is_given: &dyn Fn(&Path) -> bool) -> Vec<Place> {
+pub fn find(mounts: &str, own: &str, is_delegated: &dyn Fn(&Path) -> bool) -> Vec<ParentCgroup> {
     let hierarchies: Vec<Hierarchy> =
         mounts.lines().filter_map(|mount| Hierarchy::read(mount, own)).collect();
-    let (unified, separate): (Vec<_>, Vec<_>) =
+    let (unified, v1): (Vec<_>, Vec<_>) =
         hierarchies.iter().partition(|it| it.controllers.is_empty());
-    let unified = unified.into_iter().flat_map(|it| it.unified(is_given));
+    let unified = unified.into_iter().flat_map(|it| it.unified(is_delegated));
     // With cgroup v1, systemd marks delegation only in the hierarchy that it uses to track processes.
     let is_marked = |group: &Hierarchy| {
-        let mut telling = hierarchies.iter().filter(|it| it.is_for_processes());
-        telling.any(|it| it.below_top() == group.below_top() && it.is_given(is_given))
+        let mut tracking = hierarchies.iter().filter(|it| it.tracks_processes());
+        tracking.any(|it| it.relative_path() == group.relative_path() && it.is_delegated(is_delegated))
     };
-    let separate = ["freezer", "memory", "cpu", "devices"].into_iter().filter_map(|controller| {
-        let it = separate.iter().find(|it| it.controllers.iter().any(|it| it == controller))?;
-        Some(Place {
+    let v1 = ["freezer", "memory", "cpu", "devices"].into_iter().filter_map(|controller| {
+        let it = v1.iter().find(|it| it.controllers.iter().any(|it| it == controller))?;
+        Some(ParentCgroup {
             dir: it.own.clone(),
             kind: if controller == "freezer" { Kind::Freezer } else { Kind::Limits },
             memory: controller == "memory",
             cpus: controller == "cpu",
             devices: controller == "devices",
-            is_ours: it.is_given(is_given) || is_marked(it),
+            is_ours: it.is_delegated(is_delegated) || is_marked(it),
         })
     });
-    unified.chain(separate).collect()
+    unified.chain(v1).collect()
 }
 
 impl Hierarchy {
@@ -128,7 +128,7 @@ impl Hierarchy {
     fn read(mount: &str, own: &str) -> Option<Hierarchy> {
         let (before, after) = mount.split_once(" - ")?;
         let mut before = before.split(' ').skip(3);
-        let (root, top) = (before.next()?, PathBuf::from(before.next()?));
+        let (root, mount_point) = (before.next()?, PathBuf::from(before.next()?));
         let after: Vec<&str> = after.split(' ').collect();
         let controllers: Vec<String> = match after[..] {
             ["cgroup2", ..] => Vec::new(),
@@ -142,47 +142,47 @@ impl Hierarchy {
         let path = own.lines().find_map(|line| {
             let (names, path) = line.split_once(':')?.1.split_once(':')?;
             let mut names = names.split(',').filter(|name| !name.is_empty()).peekable();
-            let is_it = match names.peek() {
+            let matches = match names.peek() {
                 None => controllers.is_empty(),
                 Some(_) => names.any(|name| controllers.iter().any(|it| it == name)),
             };
-            is_it.then_some(path)
+            matches.then_some(path)
         })?;
         let below = Path::new(path).strip_prefix(root).ok()?;
-        let own = if below == Path::new("") { top.clone() } else { top.join(below) };
-        Some(Hierarchy { controllers, top, own })
+        let own = if below == Path::new("") { mount_point.clone() } else { mount_point.join(below) };
+        Some(Hierarchy { controllers, mount_point, own })
     }
 
-    fn is_for_processes(&self) -> bool {
+    fn tracks_processes(&self) -> bool {
         self.controllers.iter().all(|controller| controller == "name=systemd")
     }
 
-    fn below_top(&self) -> Option<&Path> {
-        self.own.strip_prefix(&self.top).ok()
+    fn relative_path(&self) -> Option<&Path> {
+        self.own.strip_prefix(&self.mount_point).ok()
     }
 
     /// Whether this process's cgroup is the root, which has no manager above it, or it or its parent is delegated.
-    fn is_given(&self, is_given: &dyn Fn(&Path) -> bool) -> bool {
-        self.own == self.top || is_given(&self.own) || self.service(is_given).is_some()
+    fn is_delegated(&self, is_delegated: &dyn Fn(&Path) -> bool) -> bool {
+        self.own == self.mount_point || is_delegated(&self.own) || self.service(is_delegated).is_some()
     }
 
-    fn service(&self, is_given: &dyn Fn(&Path) -> bool) -> Option<&Path> {
-        self.own.parent().filter(|parent| *parent != self.top && is_given(parent))
+    fn service(&self, is_delegated: &dyn Fn(&Path) -> bool) -> Option<&Path> {
+        self.own.parent().filter(|parent| *parent != self.mount_point && is_delegated(parent))
     }
 
     /// Returns the cgroup v2 candidates, those with controllers first. Only the machine's root cgroup may have both processes and
     /// children with controllers; elsewhere the worker's processes must be in a sibling cgroup.
-    fn unified(&self, is_given: &dyn Fn(&Path) -> bool) -> Vec<Place> {
-        let own = (self.own.as_path(), self.is_given(is_given));
-        let mut places = Vec::new();
-        for (dir, is_ours) in self.service(is_given).map(|dir| (dir, true)).into_iter().chain([own])
+    fn unified(&self, is_delegated: &dyn Fn(&Path) -> bool) -> Vec<ParentCgroup> {
+        let own = (self.own.as_path(), self.is_delegated(is_delegated));
+        let mut parents = Vec::new();
+        for (dir, is_ours) in self.service(is_delegated).map(|dir| (dir, true)).into_iter().chain([own])
         {
             let read = |file: &str| fs::read_to_string(dir.join(file));
             let controllers = read("cgroup.controllers").unwrap_or_default();
             let has = |name: &str| controllers.split_whitespace().any(|it| it == name);
             let is_free = read("cgroup.type").is_err()
                 || read("cgroup.procs").is_ok_and(|processes| processes.is_empty());
-            let bare = Place {
+            let bare = ParentCgroup {
                 dir: dir.to_owned(),
                 kind: Kind::Unified,
                 memory: false,
@@ -191,12 +191,12 @@ impl Hierarchy {
                 is_ours,
             };
             if is_free && (has("memory") || has("cpu")) {
-                places.push(Place { memory: has("memory"), cpus: has("cpu"), ..bare.clone() });
+                parents.push(ParentCgroup { memory: has("memory"), cpus: has("cpu"), ..bare.clone() });
             }
-            places.push(bare);
+            parents.push(bare);
         }
-        places.sort_by_key(|place| !(place.memory || place.cpus));
-        places
+        parents.sort_by_key(|parent| !(parent.memory || parent.cpus));
+        parents
     }
 }
 
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     /// Checks the candidates found in a mock cgroup tree. `files` has lines `PATH: CONTENT`, and `delegated` lists cgroups.
-    fn check(mounts: &str, own: &str, files: &str, given: &[&str], expected: Expect) {
+    fn check(mounts: &str, own: &str, files: &str, delegated: &[&str], expected: Expect) {
         let root = TempDir::new().unwrap();
         for line in files.lines() {
             let (path, content) = line.trim().split_once(':').unwrap();
@@ -218,14 +218,14 @@ mod tests {
         }
         let mounts =
             mounts.replace('@', root.path().to_str().unwrap()).replace("\n             ", "\n");
-        let is_given = |group: &Path| given.iter().any(|it| group == root.path().join(it));
+        let is_delegated = |group: &Path| delegated.iter().any(|it| group == root.path().join(it));
         let mut text = String::new();
-        for place in find(&mounts, own, &is_given) {
-            let dir = place.dir.strip_prefix(root.path()).unwrap().display();
-            let does = [(place.finds(), "finds"), (place.memory, "memory"), (place.cpus, "cpus")];
-            let does: Vec<&str> = does.iter().filter(|it| it.0).map(|it| it.1).collect();
-            let whose = if place.is_ours { "" } else { ", not ours" };
-            text.push_str(&format!("{dir}: {}{whose}\n", does.join(" ")));
+        for parent in find(&mounts, own, &is_delegated) {
+            let dir = parent.dir.strip_prefix(root.path()).unwrap().display();
+            let features = [(parent.can_kill(), "finds"), (parent.memory, "memory"), (parent.cpus, "cpus")];
+            let features: Vec<&str> = features.iter().filter(|it| it.0).map(|it| it.1).collect();
+            let whose = if parent.is_ours { "" } else { ", not ours" };
+            text.push_str(&format!("{dir}: {}{whose}\n", features.join(" ")));
         }
         expected.assert_eq(&text);
     }
@@ -233,7 +233,7 @@ mod tests {
     const UNIFIED: &str = "30 24 0:26 / @/cg rw,nosuid - cgroup2 cgroup2 rw,nsdelegate";
 
     #[test]
-    fn a_delegated_service_divides_its_group_beside_its_own_processes() {
+    fn a_delegated_service_with_a_subgroup_has_limits() {
         check(
             UNIFIED,
             "0::/system.slice/drigs-worker.service/agent",
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_login_sessions_group_is_not_ours() {
+    fn a_login_session_is_not_delegated() {
         check(
             UNIFIED,
             "0::/user.slice/user-0.slice/session-3.scope",
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hybrid_host_finds_by_version_2_and_limits_by_version_1() {
+    fn a_hybrid_host_tracks_with_v2_and_limits_with_v1() {
         check(
             "31 23 0:27 / @/cg/unified rw - cgroup2 cgroup2 rw
              32 23 0:28 / @/cg/systemd rw - cgroup cgroup rw,xattr,name=systemd
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_sees_its_own_group_at_the_top() {
+    fn a_containers_cgroup_is_the_mount_root() {
         check(
             "34 23 0:30 /docker/ab12 @/cg/memory ro - cgroup cgroup rw,memory
              35 23 0:31 / @/cg/cpu ro - cgroup cgroup rw,cpu",
@@ -319,8 +319,8 @@ mod tests {
     }
 
     #[test]
-    fn a_job_may_have_a_little_more_memory_than_it_asked_for() {
-        let place = |kind| Place {
+    fn memory_limits_include_headroom() {
+        let parent = |kind| ParentCgroup {
             dir: PathBuf::from("/cg/w"),
             kind,
             memory: true,
@@ -329,7 +329,7 @@ mod tests {
             is_ours: true,
         };
         let shown = |kind, cpus, memory| {
-            let group = place(kind).group("7.0.1", MilliCpus(cpus), memory);
+            let group = parent(kind).group("7.0.1", MilliCpus(cpus), memory);
             format!("{} {:?}", group.path.display(), group.settings)
         };
         expect![[r#"/cg/w/7.0.1 {"cpu.weight": "250", "memory.max": "9126805504", "memory.swap.max": "0"}"#]]

@@ -1,19 +1,19 @@
 //! Handles cards whose MIG layout changed while an attempt used them. The new slices may cover the same VRAM under other UUIDs,
 //! so they are quarantined until that attempt ends.
 
-use super::Sight;
+use super::GpuSnapshot;
 use crate::model::{AttemptId, GpuHealth, GpuUuid};
 
 /// Quarantines the slices of repartitioned cards that are still in use. `held` lists the GPUs of all live attempts.
-pub fn keep_back<'a>(seen: &mut Sight, held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>) {
+pub fn quarantine_repartitioned<'a>(snapshot: &mut GpuSnapshot, held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>) {
     for (attempt, old) in held {
-        if !seen.is_removed(old) {
+        if !snapshot.is_removed(old) {
             continue;
         }
         let reason = format!(
             "the MIG layout changed while {attempt} was running; waiting for that attempt to end"
         );
-        let Sight { gpus, cards, .. } = seen;
+        let GpuSnapshot { gpus, cards, .. } = snapshot;
         let is_same_card = |uuid: &GpuUuid| cards.get(uuid) == cards.get(old);
         let offered = gpus.iter_mut().filter(|gpu| gpu.health == GpuHealth::Healthy);
         for gpu in offered.filter(|gpu| is_same_card(&gpu.uuid)) {

@@ -1,36 +1,36 @@
 //! Tracks the GPU inventory that the worker has reported to the controllers.
 
-use super::Sight;
+use super::GpuSnapshot;
 use crate::model::{Gpu, GpuHealth};
 
 /// The GPUs reported in the current session with the leader.
 #[derive(Debug)]
-pub struct Told {
-    first: Sight,
+pub struct ReportedGpus {
+    first: GpuSnapshot,
     /// Whether the GPUs have changed since registration. Every later report then lists them, in case one is not committed.
-    amended: bool,
+    has_changed: bool,
 }
 
-impl Told {
-    pub fn new(first: Sight) -> Self {
-        Told { first, amended: false }
+impl ReportedGpus {
+    pub fn new(first: GpuSnapshot) -> Self {
+        ReportedGpus { first, has_changed: false }
     }
 
     /// Returns the snapshot that was sent with the registration.
-    pub fn first(&self) -> &Sight {
+    pub fn first(&self) -> &GpuSnapshot {
         &self.first
     }
 
     /// Returns the GPUs to include in the next report, or `None` if they have not changed since registration.
-    pub fn news(&mut self, gpus: &[Gpu]) -> Option<Vec<Gpu>> {
-        self.amended |= self.first.gpus != gpus;
-        self.amended.then(|| gpus.to_vec())
+    pub fn update(&mut self, gpus: &[Gpu]) -> Option<Vec<Gpu>> {
+        self.has_changed |= self.first.gpus != gpus;
+        self.has_changed.then(|| gpus.to_vec())
     }
 
     /// Whether the inventory or topology has changed, not only GPU health. The worker must then register again.
-    pub fn is_outdated(&self, seen: &Sight) -> bool {
+    pub fn is_outdated(&self, snapshot: &GpuSnapshot) -> bool {
         let card = |gpu: &Gpu| Gpu { health: GpuHealth::Healthy, ..gpu.clone() };
-        self.first.topology != seen.topology
-            || !self.first.gpus.iter().map(card).eq(seen.gpus.iter().map(card))
+        self.first.topology != snapshot.topology
+            || !self.first.gpus.iter().map(card).eq(snapshot.gpus.iter().map(card))
     }
 }

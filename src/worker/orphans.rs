@@ -19,10 +19,10 @@ use crate::worker::{
 
 pub const NONCE: &str = "DRIGS_ATTEMPT_NONCE";
 
-const ASK_FOR: Duration = Duration::from_secs(2);
-const KILL_FOR: Duration = Duration::from_secs(60);
+const TERM_GRACE: Duration = Duration::from_secs(2);
+const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 const KILL_AGAIN_AFTER: Duration = Duration::from_secs(1);
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The evidence that identifies an attempt's processes.
 #[derive(Clone, Copy, Debug)]
@@ -33,15 +33,15 @@ pub struct Proof<'a> {
 }
 
 /// Terminates the attempt's processes, and returns those that survive SIGKILL. Blocks for up to about a minute.
-pub fn end(proof: Proof<'_>) -> Vec<Process> {
-    if signal_all(proof, Signal::TERM, ASK_FOR).is_empty() {
+pub fn terminate(proof: Proof<'_>) -> Vec<Process> {
+    if signal_all(proof, Signal::TERM, TERM_GRACE).is_empty() {
         return Vec::new();
     }
     let began = Instant::now();
     loop {
-        let left = signal_all(proof, Signal::KILL, KILL_AGAIN_AFTER);
-        if left.is_empty() || began.elapsed() > KILL_FOR {
-            return left;
+        let survivors = signal_all(proof, Signal::KILL, KILL_AGAIN_AFTER);
+        if survivors.is_empty() || began.elapsed() > KILL_TIMEOUT {
+            return survivors;
         }
     }
 }
@@ -54,14 +54,14 @@ pub fn any(prepared: &Prepared) -> bool {
 /// Returns the shims started for the data directory `root`, even if that directory was deleted.
 pub fn shims_of(root: &Path) -> Vec<Process> {
     let is_for = |process: &Process| {
-        let place = process.proc_dir();
-        let name = fs::read(place.join("comm")).unwrap_or_default();
-        let words = fs::read(place.join("cmdline")).unwrap_or_default();
+        let dir = process.proc_dir();
+        let name = fs::read(dir.join("comm")).unwrap_or_default();
+        let args = fs::read(dir.join("cmdline")).unwrap_or_default();
         name.trim_ascii_end() == shim::NAME.to_bytes()
-            && words.split(|byte| *byte == 0).any(|word| word == root.as_os_str().as_bytes())
+            && args.split(|byte| *byte == 0).any(|arg| arg == root.as_os_str().as_bytes())
     };
     let all = Stat::read_all().into_iter().filter(|stat| !stat.zombie).map(|stat| stat.process);
-    all.filter(|process| is_own_users(*process)).filter(is_for).collect()
+    all.filter(|process| has_job_uid(*process)).filter(is_for).collect()
 }
 
 /// An attempt's live processes, identified by their open output files.
@@ -70,7 +70,7 @@ pub struct ByOutput {
     /// Shims that have the output open.
     pub shims: Vec<Process>,
     /// Processes whose stdout or stderr is the output. Excludes processes that only read it.
-    pub printers: Vec<Process>,
+    pub writers: Vec<Process>,
 }
 
 pub fn by_output(attempt: &AttemptDir) -> ByOutput {
@@ -78,22 +78,22 @@ pub fn by_output(attempt: &AttemptDir) -> ByOutput {
     let outputs: Vec<PathBuf> =
         outputs.flat_map(|path| [shim::pipe::proc_link(&path), path]).collect();
     let all = Stat::read_all();
-    let living = all.iter().filter(|stat| !stat.zombie).map(|stat| stat.process);
+    let alive = all.iter().filter(|stat| !stat.zombie).map(|stat| stat.process);
     let mut found = ByOutput::default();
-    for process in living.filter(|process| is_own_users(*process)) {
+    for process in alive.filter(|process| has_job_uid(*process)) {
         if is_shim_of(process, &outputs) {
             found.shims.push(process);
         } else if prints_to(process, &outputs) {
-            found.printers.push(process);
+            found.writers.push(process);
         }
     }
     found
 }
 
 fn is_shim_of(process: Process, outputs: &[PathBuf]) -> bool {
-    let place = process.proc_dir();
-    let name = fs::read(place.join("comm")).unwrap_or_default();
-    let mut open = fs::read_dir(place.join("fd")).into_iter().flatten().flatten();
+    let dir = process.proc_dir();
+    let name = fs::read(dir.join("comm")).unwrap_or_default();
+    let mut open = fs::read_dir(dir.join("fd")).into_iter().flatten().flatten();
     name.trim_ascii_end() == shim::NAME.to_bytes()
         && open.any(|entry| is_link_to(entry.path(), outputs))
 }
@@ -116,29 +116,29 @@ pub fn kill_shims(shims: &[Process]) {
     }
     let began = Instant::now();
     while shims.iter().any(|shim| shim.is_alive()) && began.elapsed() < KILL_AGAIN_AFTER {
-        std::thread::sleep(LOOK_AGAIN_AFTER);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Signals the attempt's processes and waits for them to exit. Returns those still alive after `timeout`.
-fn signal_all(proof: Proof<'_>, signal: Signal, patience: Duration) -> Vec<Process> {
+fn signal_all(proof: Proof<'_>, signal: Signal, timeout: Duration) -> Vec<Process> {
     let began = Instant::now();
-    let mut strays = find(proof);
-    while !strays.is_empty() {
-        for stray in &strays {
+    let mut orphans = find(proof);
+    while !orphans.is_empty() {
+        for orphan in &orphans {
             // A process that cannot be signalled is returned as a survivor.
-            let _ = stray.signal(signal);
+            let _ = orphan.signal(signal);
         }
-        while strays.iter().any(|stray| stray.is_alive()) {
-            if began.elapsed() > patience {
-                strays.retain(|stray| stray.is_alive());
-                return strays;
+        while orphans.iter().any(|orphan| orphan.is_alive()) {
+            if began.elapsed() > timeout {
+                orphans.retain(|orphan| orphan.is_alive());
+                return orphans;
             }
-            std::thread::sleep(LOOK_AGAIN_AFTER);
+            std::thread::sleep(POLL_INTERVAL);
         }
-        strays = find(proof);
+        orphans = find(proof);
     }
-    strays
+    orphans
 }
 
 /// Returns the processes that match `proof`, and their descendants.
@@ -155,10 +155,10 @@ fn find(proof: Proof<'_>) -> Vec<Process> {
     };
     let groups = proof.prepared.iter().flat_map(|prepared| &prepared.launch.groups);
     let members: Vec<i32> =
-        groups.filter(|group| group.kind.finds()).flat_map(Group::members).collect();
+        groups.filter(|group| group.kind.can_kill()).flat_map(Group::members).collect();
     let is_ours = |process: Process| {
         let is_known = proof.known.contains(&process) || members.contains(&process.pid);
-        is_own_users(process) && (is_known || is_marked(process))
+        has_job_uid(process) && (is_known || is_marked(process))
     };
     choose(&all, std::process::id().cast_signed(), is_ours, Process::is_there)
 }
@@ -169,14 +169,14 @@ fn choose(
     all: &[Stat],
     own: i32,
     is_ours: impl Fn(Process) -> bool,
-    is_there: impl Fn(Process) -> bool,
+    exists: impl Fn(Process) -> bool,
 ) -> Vec<Process> {
     let is_other = |process: &Process| process.pid != own && process.pid > 1;
-    let living = all.iter().filter(|stat| !stat.zombie).map(|stat| stat.process);
+    let alive = all.iter().filter(|stat| !stat.zombie).map(|stat| stat.process);
     // Evidence read by pid is valid only if the same process still has that pid afterwards.
     let mut found: Vec<Process> =
-        living.filter(is_other).filter(|process| is_ours(*process) && is_there(*process)).collect();
-    found.extend(descendants(all, &found, |process| is_other(&process) && is_there(process)));
+        alive.filter(is_other).filter(|process| is_ours(*process) && exists(*process)).collect();
+    found.extend(descendants(all, &found, |process| is_other(&process) && exists(process)));
     found.retain(is_other);
     found.sort_unstable();
     found.dedup();
@@ -184,7 +184,7 @@ fn choose(
 }
 
 /// Whether `process` could belong to one of this agent's jobs: it has the agent's uid, or the agent is root.
-fn is_own_users(process: Process) -> bool {
+fn has_job_uid(process: Process) -> bool {
     let is_own = |uid| geteuid().is_root() || uid == geteuid().as_raw();
     fs::metadata(process.proc_dir()).is_ok_and(|directory| is_own(directory.uid()))
 }

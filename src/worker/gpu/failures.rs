@@ -2,9 +2,9 @@
 //! failure.
 
 use super::{
-    Sight,
+    GpuSnapshot,
     guard::Tenant,
-    plight::{Fault, Plights},
+    fault_history::{Fault, FaultHistory},
 };
 use crate::{
     model::{AttemptId, EndReason, Ending, Millis},
@@ -12,28 +12,28 @@ use crate::{
 };
 
 #[derive(Debug, Default)]
-pub struct Suspects(Vec<Suspect>);
+pub struct PendingFailures(Vec<Failure>);
 
 #[derive(Debug)]
-struct Suspect {
+struct Failure {
     tenant: Tenant,
-    ending: Ending,
+    outcome: Ending,
     /// Whether the job's output has an error that a full GPU could cause.
     may_lack_vram: bool,
     since: BootTime,
 }
 
 /// Maximum time that a failed attempt's outcome waits for the next driver poll.
-const PATIENCE: Millis = Millis::from_secs(3);
+const POLL_TIMEOUT: Millis = Millis::from_secs(3);
 /// Maximum time that an outcome waits for a suspected leak on its GPU to be confirmed or cleared.
 const LEAK_TIMEOUT: Millis = Millis::from_secs(10);
-const ROBBED: &str = "other processes used VRAM that was allocated to the job";
+const VRAM_TAKEN: &str = "other processes used VRAM that was allocated to the job";
 
-impl Suspects {
+impl PendingFailures {
     /// Defers the outcome of an attempt that crashed or exceeded a limit. Returns any other outcome at once.
-    pub fn hold(&mut self, tenant: Tenant, exit: &Exit) -> Option<Ending> {
-        let ending = exit.to_ending();
-        let is_suspect = match ending.reason {
+    pub fn defer(&mut self, tenant: Tenant, exit: &Exit) -> Option<Ending> {
+        let outcome = exit.to_ending();
+        let needs_poll = match outcome.reason {
             EndReason::Exit
             | EndReason::Signal
             | EndReason::OutOfMemoryGpu
@@ -51,50 +51,50 @@ impl Suspects {
             | EndReason::User
             | EndReason::DependencyFailed => false,
         };
-        if !is_suspect {
-            return Some(ending);
+        if !needs_poll {
+            return Some(outcome);
         }
         let may_lack_vram = exit.shows(Symptom::MaybeVram);
-        self.0.push(Suspect { tenant, ending, may_lack_vram, since: BootTime::now() });
+        self.0.push(Failure { tenant, outcome, may_lack_vram, since: BootTime::now() });
         None
     }
 
     /// Removes and returns the deferred outcomes whose cause can now be determined, or whose wait has timed out.
-    pub fn judge(&mut self, seen: &Sight, plights: &Plights) -> Vec<(AttemptId, Ending)> {
+    pub fn diagnose(&mut self, snapshot: &GpuSnapshot, history: &FaultHistory) -> Vec<(AttemptId, Ending)> {
         let now = BootTime::now();
-        let is_ripe = |suspect: &mut Suspect| {
-            let waited = now.since(suspect.since);
-            match suspect.tenant.gpus.iter().any(|grant| seen.suspected.contains(&grant.gpu)) {
+        let is_ready = |failure: &mut Failure| {
+            let waited = now.since(failure.since);
+            match failure.tenant.gpus.iter().any(|grant| snapshot.suspected.contains(&grant.gpu)) {
                 true => waited > LEAK_TIMEOUT,
-                false => seen.looked_at > suspect.since || waited > PATIENCE,
+                false => snapshot.looked_at > failure.since || waited > POLL_TIMEOUT,
             }
         };
-        self.0.extract_if(.., is_ripe).map(|suspect| suspect.judge(seen, plights)).collect()
+        self.0.extract_if(.., is_ready).map(|failure| failure.diagnose(snapshot, history)).collect()
     }
 }
 
-impl Suspect {
-    fn judge(self, seen: &Sight, plights: &Plights) -> (AttemptId, Ending) {
-        let Suspect { tenant, mut ending, may_lack_vram, .. } = self;
-        let plight = plights.of(tenant.attempt);
-        if ending.reason == EndReason::Exit && may_lack_vram && plight.is_full {
-            ending.reason = EndReason::OutOfMemoryGpu;
+impl Failure {
+    fn diagnose(self, snapshot: &GpuSnapshot, history: &FaultHistory) -> (AttemptId, Ending) {
+        let Failure { tenant, mut outcome, may_lack_vram, .. } = self;
+        let conditions = history.conditions(tenant.attempt);
+        if outcome.reason == EndReason::Exit && may_lack_vram && conditions.is_full {
+            outcome.reason = EndReason::OutOfMemoryGpu;
         }
-        let lacked_vram = ending.reason == EndReason::OutOfMemoryGpu;
+        let lacked_vram = outcome.reason == EndReason::OutOfMemoryGpu;
         // A fault from which the GPU has recovered explains a crash, but not an exceeded limit.
-        let crashed = matches!(ending.reason, EndReason::Exit | EndReason::Signal);
-        let past = plight.fault.filter(|_| crashed);
-        let fault = Fault::of(&tenant, seen).next().or(past);
-        let is_robbed =
-            plight.is_robbed || seen.readings.iter().any(|reading| tenant.is_robbed(reading));
+        let crashed = matches!(outcome.reason, EndReason::Exit | EndReason::Signal);
+        let past = conditions.fault.filter(|_| crashed);
+        let fault = Fault::current(&tenant, snapshot).next().or(past);
+        let is_starved =
+            conditions.is_starved || snapshot.readings.iter().any(|reading| tenant.is_starved(reading));
         if let Some(fault) = fault {
-            ending.reason = EndReason::GpuFault;
-            ending.message = Some(fault.to_string());
-        } else if lacked_vram && is_robbed {
-            ending.blameless = true;
-            ending.append_message(ROBBED);
+            outcome.reason = EndReason::GpuFault;
+            outcome.message = Some(fault.to_string());
+        } else if lacked_vram && is_starved {
+            outcome.blameless = true;
+            outcome.append_message(VRAM_TAKEN);
         }
-        (tenant.attempt, ending)
+        (tenant.attempt, outcome)
     }
 }
 
@@ -105,7 +105,7 @@ mod tests {
     use super::{
         super::{
             guard::testing::{reading, tenants},
-            nvml::SILENT,
+            nvml::DRIVER_TIMEOUT,
         },
         *,
     };
@@ -116,23 +116,23 @@ mod tests {
 
     /// Returns job 1's outcome after a series of one-second polls of GPU `a`. Each step is a reading, `lost`, `silent` (the
     /// driver hangs), `removed`, or `exits` (the job ends).
-    fn judge(given: &str, symptom: Option<Symptom>, looks: &str) -> String {
-        let (mut suspects, mut plights) = (Suspects::default(), Plights::default());
-        let (tenants, began) = (tenants(given), BootTime::now());
+    fn diagnose(allocations: &str, symptom: Option<Symptom>, polls: &str) -> String {
+        let (mut failures, mut history) = (PendingFailures::default(), FaultHistory::default());
+        let (tenants, began) = (tenants(allocations), BootTime::now());
         let finding = symptom.map(|symptom| Finding { symptom, line: String::from("no") });
         let exit = Exit { finding, ..Exit::at_once(Ended::Exit(1), Timestamp(0)) };
-        let mut told = looks.to_owned();
-        for (second, look) in (1..).zip(looks.split(',').map(str::trim)) {
-            let health = match look {
+        let mut output = polls.to_owned();
+        for (second, poll) in (1..).zip(polls.split(',').map(str::trim)) {
+            let health = match poll {
                 "exits" => {
-                    assert_eq!(suspects.hold(tenants[0].clone(), &exit), None);
+                    assert_eq!(failures.defer(tenants[0].clone(), &exit), None);
                     continue;
                 }
                 "lost" => GpuHealth::Quarantined { reason: String::from("it is lost") },
-                "silent" => GpuHealth::Quarantined { reason: SILENT.to_owned() },
+                "silent" => GpuHealth::Quarantined { reason: DRIVER_TIMEOUT.to_owned() },
                 _ => GpuHealth::Healthy,
             };
-            let is_told = health == GpuHealth::Healthy && look != "removed";
+            let is_readable = health == GpuHealth::Healthy && poll != "removed";
             let gpu = Gpu {
                 uuid: GpuUuid::from("a"),
                 index: 0,
@@ -141,31 +141,31 @@ mod tests {
                 compute_capability: None,
                 health,
             };
-            let seen = Sight {
-                gpus: (look != "removed").then_some(gpu).into_iter().collect(),
+            let snapshot = GpuSnapshot {
+                gpus: (poll != "removed").then_some(gpu).into_iter().collect(),
                 cards: [(GpuUuid::from("a"), String::from("card"))].into(),
-                readings: is_told.then(|| reading("a", look)).into_iter().collect(),
+                readings: is_readable.then(|| reading("a", poll)).into_iter().collect(),
                 looked_at: began + Millis::from_secs(second),
-                ..Sight::default()
+                ..GpuSnapshot::default()
             };
-            plights.look(&tenants, &seen);
-            for (_, ending) in suspects.judge(&seen, &plights) {
-                let blame = if ending.blameless { ", blameless" } else { "" };
-                told += &format!(" -> {}{blame}\n", ending.reason);
+            history.record(&tenants, &snapshot);
+            for (_, outcome) in failures.diagnose(&snapshot, &history) {
+                let blame = if outcome.blameless { ", blameless" } else { "" };
+                output += &format!(" -> {}{blame}\n", outcome.reason);
             }
         }
-        told
+        output
     }
 
     #[test]
     fn a_job_is_not_blamed_for_vram_that_a_neighbour_had_taken_before() {
-        let vram = |looks: &str| judge("1:20G 2:20G", Some(Symptom::Vram), looks);
+        let vram = |polls: &str| diagnose("1:20G 2:20G", Some(Symptom::Vram), polls);
         let shown = [
             vram("2:36G, 1:1G, exits, 3:1G"),
             vram("2:36G, exits, 2:1G"),
             vram("1:1G, exits, 2:36G"),
             vram("1:20G 2:20G, exits, 2:20G"),
-            judge("1:20G 2:20G", Some(Symptom::MaybeVram), "2:39.5G, 1:1G, exits, 2:1G"),
+            diagnose("1:20G 2:20G", Some(Symptom::MaybeVram), "2:39.5G, 1:1G, exits, 2:1G"),
         ];
         expect![[r#"
             2:36G, 1:1G, exits, 3:1G -> OUT_OF_MEMORY_GPU, blameless
@@ -193,6 +193,6 @@ mod tests {
             1:1G, removed, 1:0, exits, 1:0 -> GPU_FAULT
             1:1G, silent, 1:1G, exits, 1:0 -> EXIT
         "#]]
-        .assert_eq(&shown.map(|looks| judge("1:all", None, looks)).concat());
+        .assert_eq(&shown.map(|polls| diagnose("1:all", None, polls)).concat());
     }
 }
