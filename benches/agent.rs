@@ -85,7 +85,8 @@ impl Worker {
             pids(&move |stat: &Stat| {
                 let proc_dir = stat.process.proc_dir();
                 fs::read_link(proc_dir.join("cwd")).is_ok_and(|cwd| cwd == self.dir)
-                    && fs::read_to_string(proc_dir.join("comm")).is_ok_and(|it| it.trim_end() == name)
+                    && fs::read_to_string(proc_dir.join("comm"))
+                        .is_ok_and(|it| it.trim_end() == name)
             })
         };
         [
@@ -109,8 +110,10 @@ impl Worker {
         tokio::time::sleep(length).await;
         for ((role, pids), before) in processes.iter().zip(before) {
             let used = 100.0 * (cpu(pids) - before) / length.as_secs_f64();
-            let memory: Vec<f64> =
-                pids.iter().map(|pid| Ok(Memory::read(*pid)?.pss)).collect::<anyhow::Result<_>>()?;
+            let memory: Vec<f64> = pids
+                .iter()
+                .map(|pid| Ok(Memory::read(*pid)?.pss))
+                .collect::<anyhow::Result<_>>()?;
             let cells = [used, memory.iter().sum()].map(|number| format!("{number:.1}"));
             let cells = [pids.len().to_string()].into_iter().chain(cells);
             results.row(&format!("{when}: {role}"), cells);

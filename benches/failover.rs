@@ -259,9 +259,11 @@ impl Plan {
             writer.context("a client panicked")??;
         }
         // A round lasts until the next fault.
-        let injected_at: Vec<Instant> = rounds.iter().map(|round| round.injected_at).skip(1).collect();
+        let injected_at: Vec<Instant> =
+            rounds.iter().map(|round| round.injected_at).skip(1).collect();
         let end_times = injected_at.into_iter().chain([Instant::now()]);
-        let rounds = rounds.into_iter().zip(end_times).map(|(round, ended_at)| Round { ended_at, ..round });
+        let rounds =
+            rounds.into_iter().zip(end_times).map(|(round, ended_at)| Round { ended_at, ..round });
         Ok(journal.finish(rounds.collect()))
     }
 
@@ -270,7 +272,11 @@ impl Plan {
         tokio::time::sleep(Duration::from_millis(length)).await;
     }
 
-    async fn inject<C: Cluster>(&self, cluster: &mut C, journal: &Journal) -> anyhow::Result<Round> {
+    async fn inject<C: Cluster>(
+        &self,
+        cluster: &mut C,
+        journal: &Journal,
+    ) -> anyhow::Result<Round> {
         let leader = cluster.leader().await?;
         let injected_at = Instant::now();
         let mut reconnected_at = None;
@@ -375,8 +381,10 @@ async fn write_until<W: Writer>(
                 Err(error) => {
                     let waited = sent_at.elapsed();
                     ensure!(waited < WRITE_DEADLINE, "{name} was not acknowledged: {error:#}");
-                    journal
-                        .record_error(format!("{name}, after {} ms: {error:#}", waited.as_millis()));
+                    journal.record_error(format!(
+                        "{name}, after {} ms: {error:#}",
+                        waited.as_millis()
+                    ));
                     writer.fail_over();
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
@@ -416,8 +424,11 @@ impl Outcome {
         let last = self.acknowledged.partition_point(|it| it.at <= to);
         let last = (last + 1).min(self.acknowledged.len());
         let mut longest = Duration::ZERO;
-        let mut sent_at =
-            self.acknowledged[last..].iter().map(|it| it.sent_at).min().unwrap_or_else(Instant::now);
+        let mut sent_at = self.acknowledged[last..]
+            .iter()
+            .map(|it| it.sent_at)
+            .min()
+            .unwrap_or_else(Instant::now);
         for next in (first..last).rev() {
             let it = &self.acknowledged[next];
             // The gap starts no earlier than the oldest write that was still pending.

@@ -16,8 +16,8 @@ use clap::Parser;
 use common::{
     Harness,
     fill::{self, Jobs},
-    process::Memory,
     latency::ms,
+    process::Memory,
     table,
 };
 use drigs::{
@@ -77,7 +77,8 @@ fn measure(filled: &Path, scratch: &Path, queued: u64, filled_now: bool) -> anyh
     let before = memory()?;
     let dir = Arc::new(DataDir::open(filled, 1)?);
     let began = Stopwatch::now();
-    let (db, loaded, deferred_check) = StateDb::open_and_check_later(&dir, &BlockingExecutor::Threads, 0)?;
+    let (db, loaded, deferred_check) =
+        StateDb::open_and_check_later(&dir, &BlockingExecutor::Threads, 0)?;
     println!("loaded after a crash in {}", began.took());
     let grown = memory()?.rss - before.rss;
     let known = loaded.state.jobs.len();
@@ -89,7 +90,9 @@ fn measure(filled: &Path, scratch: &Path, queued: u64, filled_now: bool) -> anyh
     ensure!(known as u64 == queued, "{known} jobs are in memory, of {queued}");
 
     let began = Stopwatch::now();
-    deferred_check.context("expected a deferred integrity check after an unclean shutdown")?.run()?;
+    deferred_check
+        .context("expected a deferred integrity check after an unclean shutdown")?
+        .run()?;
     println!("deferred integrity check took {}", began.took());
 
     let began = Stopwatch::now();

@@ -17,8 +17,8 @@ use clap::Parser;
 use common::{
     Harness,
     lab::{self, Lab, LabSize, Start, Witness},
-    load::closed_loop,
     latency::ms,
+    load::closed_loop,
     stall::Stall,
     table, wait_until,
 };
@@ -197,7 +197,8 @@ impl RetryingClients {
         let stop = CancellationToken::new();
         for client in 0..RETRYING_CLIENTS {
             let stop = stop.clone();
-            let (connection, witness, accepted) = (lab.client()?, witness.clone(), accepted.clone());
+            let (connection, witness, accepted) =
+                (lab.client()?, witness.clone(), accepted.clone());
             tasks.spawn(async move {
                 for number in (0_u64..).take_while(|_| !stop.is_cancelled()) {
                     let name = format!("retrying-{client}-{number}");
@@ -231,7 +232,8 @@ impl RetryingClients {
         while let Some(ended) = self.tasks.join_next().await {
             ended.context("a client panicked")??;
         }
-        let accepted = std::mem::take(&mut *self.accepted.lock().unwrap_or_else(PoisonError::into_inner));
+        let accepted =
+            std::mem::take(&mut *self.accepted.lock().unwrap_or_else(PoisonError::into_inner));
         let mut times: Vec<Instant> =
             accepted.iter().map(|(.., at)| *at).filter(|at| *at >= since).collect();
         times.push(Instant::now());

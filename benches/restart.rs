@@ -200,7 +200,8 @@ async fn fill_all(lab: &Lab, jobs: Jobs) -> anyhow::Result<()> {
 /// Purges the log, which lacks the added jobs, so that new members must start from a snapshot.
 fn purge(dir: &DataDir, applied: &Applied) -> anyhow::Result<()> {
     let upto = applied.position.context("nothing was applied yet")?;
-    let (log, _) = LogDb::open(&dir.log(), 1 << 20, &BlockingExecutor::Threads, Arc::new(|_: &_| ()))?;
+    let (log, _) =
+        LogDb::open(&dir.log(), 1 << 20, &BlockingExecutor::Threads, Arc::new(|_: &_| ()))?;
     let (done, purged) = mpsc::channel();
     log.purge(upto, Box::new(move |result| drop(done.send(result))));
     purged.recv().context("the log was not purged")??;

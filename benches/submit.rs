@@ -15,9 +15,9 @@ use common::{
     Harness,
     etcd::{Etcd, EtcdClient},
     lab::{self, Lab, LabSize},
+    latency::{Latencies, ms, ratio},
     load::{Load, closed_loop},
     process::Memory,
-    latency::{Latencies, ms, ratio},
     stall::Stall,
     table::{self, ResultTable},
 };

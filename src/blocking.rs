@@ -72,7 +72,9 @@ impl BlockingExecutor {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
         match self {
-            BlockingExecutor::Threads => tokio::task::spawn_blocking(work).await.map_err(io::Error::other),
+            BlockingExecutor::Threads => {
+                tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
+            }
             BlockingExecutor::Turns(delay) => {
                 tokio::time::sleep(delay()).await;
                 Ok(work())
@@ -287,6 +289,10 @@ impl<R> fmt::Debug for Mailbox<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Mailbox").finish_non_exhaustive()
     }
+}
+
+deprecated_aliases! {
+    Actor as Clerk, BlockingExecutor as Hands, Mailbox as Desk, PeriodicTask as Repeated
 }
 
 #[cfg(test)]

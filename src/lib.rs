@@ -1,10 +1,13 @@
 //! DRIGS: a lightweight, highly available scheduler for GPU work.
 //!
-//! The rooms, in reading order. What DRIGS *knows* is one value, [`state::State`], changed only by commands that every
-//! controller applies in log order. What it *decides* is pure: [`scheduler`] and the two `reconcile` modules. Everything
-//! else carries things. `docs/ARCHITECTURE.md` is the map.
+//! The replicated state is one value, [`state::State`], changed only by commands that every controller applies in log order.
+//! Decisions are pure functions in [`scheduler`] and the two `reconcile` modules; the other modules do the I/O around them.
+//! `docs/ARCHITECTURE.md` describes the design.
 
-// The core: no I/O, no clock, no dice, no async. Clippy's lists are in clippy.toml.
+#[macro_use]
+mod compat;
+
+// The pure core: no I/O, clock, randomness or async. clippy.toml lists the disallowed calls.
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod model;
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -14,11 +17,11 @@ pub mod scheduler;
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod state;
 
-// The shells.
+// Modules that do I/O.
+pub mod blocking;
 pub mod cli;
 pub mod controller;
 mod doctor;
-pub mod blocking;
 pub mod raft;
 pub mod rest;
 pub mod role;
@@ -27,3 +30,5 @@ pub mod spec;
 pub mod store;
 pub mod telemetry;
 pub mod worker;
+
+deprecated_aliases! { blocking as hands }

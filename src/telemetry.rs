@@ -64,6 +64,8 @@ impl<W: Write> Write for SanitizingWriter<W> {
     }
 }
 
+deprecated_aliases! { print_stderr as say, sanitize as tame }
+
 #[cfg(test)]
 mod tests {
     use std::sync::{Arc, Mutex};

@@ -109,7 +109,8 @@ impl Lab {
 
     /// Returns an HTTP client. `number` selects the controller, round-robin.
     pub async fn rest_client(&self, number: usize) -> anyhow::Result<RestClient> {
-        let controller = self.controllers.values().cycle().nth(number % self.controllers.len().max(1));
+        let controller =
+            self.controllers.values().cycle().nth(number % self.controllers.len().max(1));
         let argv = controller.context("there are no controllers")?.argv();
         RestClient::connect(flag_value(argv, "--http")?, &self.token).await
     }
@@ -263,7 +264,12 @@ struct Starting {
 }
 
 impl Starting {
-    fn begin(dir: &Path, scratch: &Path, size: LabSize, flags: &[&str]) -> anyhow::Result<Starting> {
+    fn begin(
+        dir: &Path,
+        scratch: &Path,
+        size: LabSize,
+        flags: &[&str],
+    ) -> anyhow::Result<Starting> {
         let log = scratch.join("start.log");
         let output = fs::File::create(&log).context("cannot write the lab's log")?;
         let child = Command::new(PROGRAM)

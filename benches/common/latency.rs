@@ -44,7 +44,9 @@ impl Latencies {
 
     /// Returns the ratios to `other`, in the order of [`Self::HEADINGS`].
     pub fn ratios(&self, other: &Latencies) -> [String; 5] {
-        let compare = |value: Duration, baseline: Duration| ratio(value.as_secs_f64(), baseline.as_secs_f64());
+        let compare = |value: Duration, baseline: Duration| {
+            ratio(value.as_secs_f64(), baseline.as_secs_f64())
+        };
         [
             String::new(),
             compare(self.min(), other.min()),

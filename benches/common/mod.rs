@@ -5,10 +5,10 @@
 pub mod etcd;
 pub mod fill;
 pub mod lab;
+pub mod latency;
 pub mod load;
 pub mod process;
 pub mod rest;
-pub mod latency;
 pub mod stall;
 pub mod table;
 

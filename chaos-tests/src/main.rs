@@ -3,8 +3,8 @@
 use std::{ffi::OsString, process::ExitCode};
 
 use chaos_tests::{
-    harness::{self, RunArgs},
     check::{self, CheckArgs},
+    harness::{self, RunArgs},
 };
 use clap::Parser;
 

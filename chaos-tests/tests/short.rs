@@ -7,7 +7,9 @@ use std::{
     process::Command,
 };
 
-use chaos_tests::history::{Answer, Committed, End, Outcome, Record, WitnessEvent, WitnessRecord, HistoryEvent};
+use chaos_tests::history::{
+    Answer, Committed, End, HistoryEvent, Outcome, Record, WitnessEvent, WitnessRecord,
+};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -20,7 +22,8 @@ fn run(dir: &Path, flags: &[&str]) -> String {
         .args(flags)
         .output()
         .expect("the program starts");
-    let printed = [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+    let printed =
+        [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
     assert!(output.status.success(), "{}\n{}", printed[0], printed[1]);
     printed.concat()
 }

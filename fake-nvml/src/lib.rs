@@ -251,7 +251,11 @@ pub extern "C" fn nvmlErrorString(_code: nvmlReturn_t) -> *const c_char {
     c"simulated error".as_ptr()
 }
 
-fn find(state: &State, out: *mut nvmlDevice_t, matches: impl Fn(usize, &Gpu) -> bool) -> NvmlResult {
+fn find(
+    state: &State,
+    out: *mut nvmlDevice_t,
+    matches: impl Fn(usize, &Gpu) -> bool,
+) -> NvmlResult {
     let mut all = state.gpus.iter().enumerate();
     let (index, gpu) = all.find(|(index, gpu)| matches(*index, gpu)).ok_or(NOT_FOUND)?;
     if gpu.lost { Err(LOST) } else { put(out, handle(index, 0)) }

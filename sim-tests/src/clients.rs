@@ -21,11 +21,11 @@ use drigs::{
 };
 use tokio::time::sleep;
 
-use crate::rng::Rng;
 use crate::journal::Journal;
 use crate::network::{HostId, Network};
 use crate::oracle::Oracle;
 use crate::planted::PlantedBug;
+use crate::rng::Rng;
 
 /// State shared by all clients.
 #[derive(Clone)]
@@ -185,7 +185,9 @@ impl SimulatedClient {
             // The job was already cancelled.
             ErrorKind::Conflict => {}
             ErrorKind::Invalid | ErrorKind::NotFound | ErrorKind::Denied | ErrorKind::Internal => {
-                self.shared.journal.report_violation(format!("{operation} failed unexpectedly: {error}"));
+                self.shared
+                    .journal
+                    .report_violation(format!("{operation} failed unexpectedly: {error}"));
             }
         }
     }

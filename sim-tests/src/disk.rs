@@ -12,8 +12,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::rng::Rng;
 use crate::planted::PlantedBug;
+use crate::rng::Rng;
 use crate::sweep::{Case, Failure, Operation};
 
 pub type Errno = i32;
@@ -247,7 +247,8 @@ impl Disks {
             Some(Failure::Error) => Err(libc::EIO),
             Some(Failure::NoSpace) => Err(libc::ENOSPC),
             Some(Failure::CrashBefore) => Err(libc::EIO),
-            Some(Failure::Short | Failure::Torn | Failure::SyncFails | Failure::CrashAfter) | None => Ok(()),
+            Some(Failure::Short | Failure::Torn | Failure::SyncFails | Failure::CrashAfter)
+            | None => Ok(()),
         }
     }
 
@@ -296,7 +297,8 @@ impl Disks {
         let is_directory = location.name.is_none();
         let known = disk.inodes.get(&inode).copied().filter(|_| existed && !is_directory);
         let file = known.unwrap_or_else(|| disk.new_file(inode));
-        let open = OpenFile { location: location.clone(), file, is_directory, pending_error: false };
+        let open =
+            OpenFile { location: location.clone(), file, is_directory, pending_error: false };
         self.open.insert(fd, open);
         let Some(name) = &location.name else { return };
         if !existed {
@@ -317,7 +319,9 @@ impl Disks {
 
     /// Returns how many of `length` bytes may be read, or the injected error.
     pub fn may_read(&mut self, fd: i32, length: usize) -> Result<usize, Errno> {
-        let Some(node) = self.open.get(&fd).map(|open| open.location.node) else { return Ok(length) };
+        let Some(node) = self.open.get(&fd).map(|open| open.location.node) else {
+            return Ok(length);
+        };
         let failure = self.count_call(node, Operation::Read);
         self.check_fault(node, Fault::ReadFails)?;
         match failure {
@@ -329,7 +333,9 @@ impl Disks {
 
     /// Returns how many of `length` bytes may be written, or the injected error.
     pub fn may_write(&mut self, fd: i32, length: usize) -> Result<usize, Errno> {
-        let Some(node) = self.open.get(&fd).map(|open| open.location.node) else { return Ok(length) };
+        let Some(node) = self.open.get(&fd).map(|open| open.location.node) else {
+            return Ok(length);
+        };
         let failure = self.count_call(node, Operation::Write);
         if self.disks[&node].fault == Some(Fault::Full) {
             *self.event_counts.entry("full disk").or_default() += 1;
@@ -509,8 +515,12 @@ impl Disk {
 
     /// Returns the disk's contents after a power cut, and the number of changes that may be lost.
     fn survivors(&mut self, rng: &mut Rng) -> (Image, usize) {
-        let survival =
-            rng.pick(&[Survival::Nothing, Survival::InOrder, Survival::AnyWrites, Survival::AnySectors]);
+        let survival = rng.pick(&[
+            Survival::Nothing,
+            Survival::InOrder,
+            Survival::AnyWrites,
+            Survival::AnySectors,
+        ]);
         let kept = rng.below(self.pending.len() as u64 + 1) as usize;
         let mut lost = self.pending.len() - kept;
         let mut names = std::mem::take(&mut self.durable);

@@ -13,8 +13,8 @@ use std::{
 
 use libc::{clockid_t, mode_t, off_t, size_t, ssize_t, timespec};
 
-use crate::rng::Rng;
 use crate::disk::{Disks, Errno};
+use crate::rng::Rng;
 
 thread_local! {
     static RNG: RefCell<Option<Rng>> = const { RefCell::new(None) };
@@ -308,7 +308,9 @@ pub unsafe extern "C" fn symlink(target: *const c_char, path: *const c_char) -> 
     // SAFETY: the caller meets the libc contract.
     let (points_to, name) = unsafe { (text(target), text(path)) };
     let location = name.and_then(|name| try_with_disks(|disks| disks.resolve(name)).flatten());
-    if let Some(Err(errno)) = location.as_ref().and_then(|it| try_with_disks(|disks| disks.may_change(it))) {
+    if let Some(Err(errno)) =
+        location.as_ref().and_then(|it| try_with_disks(|disks| disks.may_change(it)))
+    {
         return fail_with(errno);
     }
     // SAFETY: the caller's arguments are passed on unchanged.
@@ -324,7 +326,10 @@ pub unsafe extern "C" fn symlink(target: *const c_char, path: *const c_char) -> 
 type DiskPaths = (crate::disk::DiskPath, Option<crate::disk::DiskPath>);
 
 /// Performs a rename or an unlink and records it in the disk model.
-fn intercept_dir_change(raw: impl FnOnce() -> c_int, locations: impl FnOnce(&Disks) -> Option<DiskPaths>) -> c_int {
+fn intercept_dir_change(
+    raw: impl FnOnce() -> c_int,
+    locations: impl FnOnce(&Disks) -> Option<DiskPaths>,
+) -> c_int {
     let locations = try_with_disks(|disks| locations(disks)).flatten();
     if let Some((location, _)) = &locations
         && let Some(Err(errno)) = try_with_disks(|disks| disks.may_change(location))
@@ -349,7 +354,9 @@ fn intercept_write(
     raw: impl FnOnce(size_t) -> i64,
 ) -> ssize_t {
     let length = match try_with_disks(|disks| disks.may_write(descriptor, length)) {
-        Some(Err(errno)) if try_with_disks(|disks| disks.hides_failed_writes(errno)) == Some(true) => {
+        Some(Err(errno))
+            if try_with_disks(|disks| disks.hides_failed_writes(errno)) == Some(true) =>
+        {
             return length as ssize_t;
         }
         Some(Err(errno)) => return fail_with(errno) as ssize_t,

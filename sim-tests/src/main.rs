@@ -3,7 +3,7 @@
 //!
 //! `simulation run 17 --story` prints the trace of seed 17; `simulation many 1 1000` runs a thousand seeds.
 
-mod rng;
+mod clients;
 mod disk;
 mod interposed;
 mod journal;
@@ -11,8 +11,8 @@ mod nemesis;
 mod network;
 mod node;
 mod oracle;
-mod clients;
 mod planted;
+mod rng;
 mod runner;
 mod sweep;
 mod wire;
@@ -93,7 +93,8 @@ fn main() -> ExitCode {
     match Arguments::parse().what {
         Command::Run { seed, plant, story } => runner::run(seed, plant, story),
         Command::Many { first, last, plant, at_once, twice, until_failure } => {
-            let many = runner::SeedRange { first, last, plant, parallel: at_once, twice, until_failure };
+            let many =
+                runner::SeedRange { first, last, plant, parallel: at_once, twice, until_failure };
             many.run()
         }
         Command::Plants { seeds, only } => runner::find_planted_bugs(seeds, &only),

@@ -4,12 +4,12 @@ use std::sync::atomic::Ordering;
 
 use drigs::raft::NodeId;
 
-use crate::rng::Rng;
 use crate::disk::Fault;
 use crate::interposed;
 use crate::network::Latency;
 use crate::node::Node;
-use crate::world::{NORMAL_LATENCY, SECOND, ProcessState, World};
+use crate::rng::Rng;
+use crate::world::{NORMAL_LATENCY, ProcessState, SECOND, World};
 
 pub struct Nemesis {
     rng: Rng,
@@ -83,8 +83,7 @@ impl Nemesis {
 
     fn apply_due_repairs(&mut self, world: &mut World) {
         let now = world.now;
-        let (due, rest) =
-            std::mem::take(&mut self.repairs).into_iter().partition(|it| it.0 <= now);
+        let (due, rest) = std::mem::take(&mut self.repairs).into_iter().partition(|it| it.0 <= now);
         self.repairs = rest;
         let due: Vec<(u64, Repair)> = due;
         for (_, repair) in due {

@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use drigs::rpc::connector::{Simulated, GrpcChannel};
+use drigs::rpc::connector::{GrpcChannel, Simulated};
 use futures::future::BoxFuture;
 use http_body::Frame;
 use tokio::{
@@ -26,8 +26,8 @@ use tonic::Status;
 use self::call::Call;
 pub use self::call::serve;
 use self::tamper::{CallContext, Tamper};
-use crate::rng::Rng;
 use crate::planted::PlantedBug;
+use crate::rng::Rng;
 
 /// Identifies a controller or a client on the network.
 pub type HostId = u64;
@@ -424,7 +424,9 @@ impl Inner {
             Ok(bytes) => bytes,
             Err(other) => return Unit::Frame(other),
         };
-        let Some((forward, response)) = tamper.rewrite_frame(&mut call.context, direction, &bytes, cut) else {
+        let Some((forward, response)) =
+            tamper.rewrite_frame(&mut call.context, direction, &bytes, cut)
+        else {
             return Unit::Frame(Frame::data(bytes));
         };
         if let Some(response) = response {

@@ -11,8 +11,8 @@ use std::{
 };
 
 use drigs::{
-    controller::{ControllerServices, lease::Lease},
     blocking::BlockingExecutor,
+    controller::{ControllerServices, lease::Lease},
     model::{Millis, Timestamp},
     raft::{Clock, Config, NodeId, Raft},
     rpc::connector::Connector,
@@ -23,10 +23,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::rng::Rng;
 use crate::journal::Journal;
 use crate::network::{Network, serve};
 use crate::planted::PlantedBug;
+use crate::rng::Rng;
 
 pub const TOKEN: &str = "one token for all";
 /// Unix time at which the simulation starts, in milliseconds.
@@ -98,7 +98,15 @@ impl Node {
         let (now, clock_rate) = (params.now, params.clock_rate);
         let start_instant = runtime.block_on(async { Instant::now() });
         runtime.spawn(run_controller(params, shared.clone(), stop.clone(), disk_latency.clone()));
-        Node { runtime: Some(runtime), started_at: now, start_instant, clock_rate, shared, stop, disk_latency }
+        Node {
+            runtime: Some(runtime),
+            started_at: now,
+            start_instant,
+            clock_rate,
+            shared,
+            stop,
+            disk_latency,
+        }
     }
 
     /// Runs the controller up to `until`. After a pause its clock jumps, as it does after SIGSTOP and SIGCONT.
@@ -203,7 +211,8 @@ async fn run_controller(
     let stopping = CancellationToken::new();
     let lease = Lease { length: settings.lease };
     let token = Some(String::from(TOKEN));
-    let controller = ControllerServices::start(raft.clone(), clock, lease, token, 0, connector, &stopping);
+    let controller =
+        ControllerServices::start(raft.clone(), clock, lease, token, 0, connector, &stopping);
     let routes = controller.services.into_routes();
     loop {
         tokio::select! {
@@ -245,7 +254,10 @@ fn clock(params: &StartParams) -> Clock {
 }
 
 /// Returns a function that draws the duration of each blocking operation.
-fn blocking_durations(rng: Rng, disk_latency: Arc<AtomicU64>) -> Arc<dyn Fn() -> Duration + Send + Sync> {
+fn blocking_durations(
+    rng: Rng,
+    disk_latency: Arc<AtomicU64>,
+) -> Arc<dyn Fn() -> Duration + Send + Sync> {
     let rng = Mutex::new(rng);
     Arc::new(move || {
         let mut rng = rng.lock().unwrap_or_else(PoisonError::into_inner);

@@ -58,7 +58,8 @@ impl Oracle {
         known.newest = known.newest.max(job.0);
         drop(known);
         if let Some(before) = before.filter(|before| *before != job) {
-            self.journal.report_violation(format!("{name} was acknowledged as {before} and as {job}"));
+            self.journal
+                .report_violation(format!("{name} was acknowledged as {before} and as {job}"));
         }
     }
 
@@ -100,7 +101,8 @@ impl Oracle {
                 id
             });
             if leader != id {
-                self.journal.report_violation(format!("{leader} and {id} both lead in term {term}"));
+                self.journal
+                    .report_violation(format!("{leader} and {id} both lead in term {term}"));
             }
         }
         let applied = *raft.applied().borrow();
@@ -154,7 +156,8 @@ impl Oracle {
                         violations.push(format!("{id} has {job}, `{name}`, which nobody submitted"))
                     }
                     Some(sent) if row.submitted_at < earliest(*sent) => {
-                        violations.push(format!("{id} has `{name}` as submitted before it was sent"));
+                        violations
+                            .push(format!("{id} has `{name}` as submitted before it was sent"));
                     }
                     Some(_) => {}
                 }
@@ -165,7 +168,8 @@ impl Oracle {
             for (name, job) in &known.acknowledged {
                 if names.get(name.as_str()) != Some(job) {
                     let found = names.get(name.as_str());
-                    violations.push(format!("{id} lost `{name}`, acknowledged as {job}: {found:?}"));
+                    violations
+                        .push(format!("{id} lost `{name}`, acknowledged as {job}: {found:?}"));
                 }
             }
             for name in &known.promised {
@@ -186,7 +190,8 @@ impl Oracle {
         let (other, expected) = known.members.get_or_insert((id, members.clone())).clone();
         drop(known);
         if expected != members {
-            violations.push(format!("{other} has the members {expected:?}, and {id} has {members:?}"));
+            violations
+                .push(format!("{other} has the members {expected:?}, and {id} has {members:?}"));
         }
         for violation in violations {
             self.journal.report_violation(violation);

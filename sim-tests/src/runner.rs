@@ -32,7 +32,8 @@ pub fn run(seed: u64, plant: Option<PlantedBug>, verbose: bool) -> ExitCode {
     event_counts.extend(interposed::with_disks(|disks| std::mem::take(&mut disks.event_counts)));
     let hash = world.journal.hash();
     let (now, sent) = (world.now / 1_000_000, world.network.sent());
-    let event_counts: Vec<String> = event_counts.iter().map(|(event, count)| format!("{event}={count}")).collect();
+    let event_counts: Vec<String> =
+        event_counts.iter().map(|(event, count)| format!("{event}={count}")).collect();
     let verdict = match &outcome {
         Ok(()) => String::from("ok"),
         Err(reason) => format!("FAILED {}", reason.replace('\n', " ")),
@@ -214,7 +215,8 @@ impl Totals {
         if let Some((_, rest)) = line.split_once(" events ") {
             let event_counts = rest.split(" : ").next().unwrap_or_default();
             for (event, count) in event_counts.split(',').filter_map(|part| part.split_once('=')) {
-                *self.event_counts.entry(event.to_owned()).or_default() += count.parse::<u64>().unwrap_or(0);
+                *self.event_counts.entry(event.to_owned()).or_default() +=
+                    count.parse::<u64>().unwrap_or(0);
             }
         }
         let passed = line.ends_with(" : ok");

@@ -124,7 +124,8 @@ impl Sweep {
         let count = chosen.len();
         for (number, operation) in chosen {
             let wanted = |harm: &&Failure| self.harm.is_empty() || self.harm.contains(harm);
-            let applicable = Failure::value_variants().iter().filter(|harm| harm.applies_to(*operation));
+            let applicable =
+                Failure::value_variants().iter().filter(|harm| harm.applies_to(*operation));
             let applicable = applicable.filter(wanted);
             cases.extend(applicable.map(|harm| (number as u64 + 1, *harm)));
         }
@@ -140,7 +141,8 @@ impl Sweep {
                             eprintln!("{number} of {} cases: at call {call}", cases.len());
                         }
                         let line = self.run_case(*call, Some(*harm));
-                        let outcome = line.rsplit_once(" : ok, ").map_or("violation", |(_, outcome)| outcome);
+                        let outcome =
+                            line.rsplit_once(" : ok, ").map_or("violation", |(_, outcome)| outcome);
                         if outcome == "violation" {
                             println!("call {call} {}: {line}", harm.name());
                             if self.until_failure {

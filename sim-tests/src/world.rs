@@ -16,16 +16,16 @@ use tokio::{
     time::Instant,
 };
 
-use crate::rng::Rng;
+use crate::clients::Clients;
 use crate::disk::Disks;
 use crate::interposed;
 use crate::journal::Journal;
 use crate::nemesis::Nemesis;
-use crate::network::{Network, Latency};
-use crate::node::{StartParams, EPOCH_MS, Node, Settings};
+use crate::network::{Latency, Network};
+use crate::node::{EPOCH_MS, Node, Settings, StartParams};
 use crate::oracle::Oracle;
-use crate::clients::Clients;
 use crate::planted::PlantedBug;
+use crate::rng::Rng;
 use crate::sweep::{Case, SWEPT_NODE};
 
 pub struct World {
@@ -206,7 +206,8 @@ impl World {
         self.clients.stopping.store(true, Ordering::SeqCst);
         // If the only controller cannot start, the clients will never finish.
         let finished = |world: &World| {
-            world.has_converged() || (world.machines.len() == 1 && world.machines[&SWEPT_NODE].cannot_start())
+            world.has_converged()
+                || (world.machines.len() == 1 && world.machines[&SWEPT_NODE].cannot_start())
         };
         self.run_until(begin + 60 * SECOND, finished)?;
         if !finished(self) {
@@ -214,7 +215,11 @@ impl World {
         }
         self.check_final_state()?;
         let outcome = interposed::with_disks(|disks| disks.sweep_outcome());
-        Ok(String::from(if self.machines[&SWEPT_NODE].cannot_start() { "refused" } else { outcome }))
+        Ok(String::from(if self.machines[&SWEPT_NODE].cannot_start() {
+            "refused"
+        } else {
+            outcome
+        }))
     }
 
     /// Requests a graceful shutdown of a running controller, which must finish within ten seconds.
@@ -324,7 +329,8 @@ impl World {
             return self.kill(id, true, false, SECOND / 4);
         }
         let late = matches!(machine.state, ProcessState::Stopping(deadline) if deadline < until);
-        let Some(reason) = node.exit_reason().or_else(|| late.then(|| String::from("shutdown timed out")))
+        let Some(reason) =
+            node.exit_reason().or_else(|| late.then(|| String::from("shutdown timed out")))
         else {
             return;
         };
@@ -350,7 +356,8 @@ impl World {
         machine.starts += 1;
         machine.state = ProcessState::Running;
         machine.may_exit = interposed::with_disks(|disks| disks.is_faulty(id));
-        if machine.starts > 1 && machine.feature_level < FEATURE_LEVEL && self.versions.percent(50) {
+        if machine.starts > 1 && machine.feature_level < FEATURE_LEVEL && self.versions.percent(50)
+        {
             machine.feature_level = FEATURE_LEVEL;
             self.journal.count("upgrade");
         }
@@ -406,10 +413,11 @@ impl World {
         if self.clients.busy.load(Ordering::SeqCst) > 0 || !self.has_leader() {
             return false;
         }
-        let mut applied = self.machines.values().filter(|machine| !machine.cannot_start()).map(|machine| {
-            let status = machine.inspect(|raft| raft.status())?;
-            (status.applied == status.last_log).then_some((status.applied, status.state_hash))
-        });
+        let mut applied =
+            self.machines.values().filter(|machine| !machine.cannot_start()).map(|machine| {
+                let status = machine.inspect(|raft| raft.status())?;
+                (status.applied == status.last_log).then_some((status.applied, status.state_hash))
+            });
         let first = applied.next().flatten();
         first.is_some() && applied.all(|other| other == first)
     }

@@ -7,7 +7,8 @@ fn simulation(args: &[&str]) -> (bool, String) {
         .args(args)
         .output()
         .expect("the program starts");
-    let printed = [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+    let printed =
+        [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
     (output.status.success(), printed.concat())
 }
 

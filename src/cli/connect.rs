@@ -12,9 +12,9 @@ use crate::rpc::{
     account::current_user,
     api::Consistency,
     client::{Client, ClientConfig},
+    connector::Connector,
     secret::{self, Secret},
     tls::{self, Tls},
-    connector::Connector,
 };
 use crate::spec::parse_error;
 

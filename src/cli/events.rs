@@ -48,7 +48,8 @@ const POLL_PAUSE: Duration = Duration::from_millis(100);
 
 pub async fn run(args: EventsArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
     let screen = &session.screen;
-    let since = args.since.as_deref().map(|it| spec::past_time(it, screen.now(), &screen.time_zone));
+    let since =
+        args.since.as_deref().map(|it| spec::past_time(it, screen.now(), &screen.time_zone));
     let since = since.transpose().map_err(|fault| Failure::usage(format!("--since: {fault}")))?;
     let filter = EventFilter {
         since,
@@ -115,8 +116,9 @@ fn lines(events: &[EventView], screen: &Screen<'_>) -> String {
     // Only dates of another year are wider, and later events are never older.
     let width =
         events.iter().map(|event| screen.time(event.happened_at).len()).fold(12, usize::max);
-    let line =
-        |time: &str, event: &str, message: &str| format!("{time:<width$}  {event:<16}  {message}\n");
+    let line = |time: &str, event: &str, message: &str| {
+        format!("{time:<width$}  {event:<16}  {message}\n")
+    };
     let mut text = if screen.header { line("TIME", "EVENT", "WHAT") } else { String::new() };
     for event in events {
         let message = event.text.lines().next().unwrap_or_default();

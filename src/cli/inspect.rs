@@ -150,7 +150,8 @@ fn unenforced_gpus(detail: &JobDetail, gpus: &[GpuView]) -> String {
     if !detail.spec.request.gpus.sharing || detail.job.status.is_final() {
         return String::new();
     }
-    let is_allocated = |gpu: &&GpuView| detail.task_list.iter().any(|task| task.gpus.contains(&gpu.uuid));
+    let is_allocated =
+        |gpu: &&GpuView| detail.task_list.iter().any(|task| task.gpus.contains(&gpu.uuid));
     let unenforced = gpus.iter().filter(|gpu| gpu.vram_guard.as_deref() == Some("UNENFORCED"));
     let unenforced = unenforced.filter(is_allocated).map(|gpu| {
         let reason = gpu.reason.as_deref().unwrap_or_default();

@@ -2,7 +2,6 @@
 
 pub mod lab;
 
-mod job_actions;
 mod cluster;
 mod completions;
 mod connect;
@@ -12,6 +11,7 @@ mod explain;
 mod failure;
 mod gpus;
 mod inspect;
+mod job_actions;
 mod jobs;
 mod logs;
 mod queues;

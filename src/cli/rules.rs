@@ -7,7 +7,7 @@ use crate::cli::{
     failure::{Failure, code},
     screen::{Cell, Table},
 };
-use crate::model::{Reservation, Millis, Policy, RuleChange, Rules, UserName, WorkerId, counted};
+use crate::model::{Millis, Policy, Reservation, RuleChange, Rules, UserName, WorkerId, counted};
 use crate::rpc::api::Api;
 use crate::spec;
 

@@ -65,7 +65,8 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_, impl Api>) -> Result
             "shell needs a terminal; in scripts, use `drigs submit --wait -- COMMAND`",
         ));
     }
-    let to_failure = |error: io::Error| Failure::new(code::FAILED, format!("cannot listen: {error}"));
+    let to_failure =
+        |error: io::Error| Failure::new(code::FAILED, format!("cannot listen: {error}"));
     let host = local_address(&session.api).await?;
     let listener = TcpListener::bind((host, 0)).await.map_err(to_failure)?;
     let port = listener.local_addr().map_err(to_failure)?.port();
@@ -116,7 +117,8 @@ async fn submit_job(
     if spec.files.is_some() || spec.array.is_some() || spec.container.is_some() {
         return Err(Failure::usage("shell does not support --files, --array or --container"));
     }
-    let files = spec::pack_texts(&[("drigs-shell.py", REMOTE_SCRIPT), ("drigs-shell.json", config)]);
+    let files =
+        spec::pack_texts(&[("drigs-shell.py", REMOTE_SCRIPT), ("drigs-shell.json", config)]);
     spec.files = Some(Box::new(files.map_err(|error| Failure::new(code::FAILED, error))?));
     // Replace the default job name, which is that of the helper script.
     if spec.name.starts_with("python3") || spec.name.starts_with("drigs-shell") {
@@ -146,7 +148,8 @@ async fn local_address(api: &impl Api) -> Result<IpAddr, Failure> {
         for address in addresses.filter(SocketAddr::is_ipv4) {
             // Connecting a UDP socket only looks up the route; no packet is sent.
             let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0));
-            let local = socket.and_then(|socket| socket.connect(address).and_then(|()| socket.local_addr()));
+            let local = socket
+                .and_then(|socket| socket.connect(address).and_then(|()| socket.local_addr()));
             if let Ok(local) = local {
                 return Ok(local.ip());
             }

@@ -103,7 +103,8 @@ pub async fn run(args: SubmitArgs, session: &mut Session<'_, impl Api>) -> Resul
         dry_run: args.dry_run,
         user_is_meant: args.user.is_some(),
     };
-    let submitted = session.api.submit(request).await.map_err(|error| with_retry_hint(error, &key))?;
+    let submitted =
+        session.api.submit(request).await.map_err(|error| with_retry_hint(error, &key))?;
     for warning in &submitted.warnings {
         session.screen.note(format!("drigs: warning: {warning}"));
     }
@@ -198,7 +199,8 @@ fn read_source(
         "-" => ("stdin", read_text("stdin", &mut std::io::stdin())?),
         file => (file, read_named(file)?),
     };
-    let is_script = spec::strip_bom(&text).starts_with("#!") || has_extension(file, &["sh", "bash"]);
+    let is_script =
+        spec::strip_bom(&text).starts_with("#!") || has_extension(file, &["sh", "bash"]);
     if is_script && !is_spec_file(file) {
         let mut script = spec::read_script(name, &text, args, environment)?;
         script.draft.env.insert(submit_context::SCRIPT.to_owned(), context::script_path(file));

@@ -14,7 +14,7 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use self::app::{App, Details, Snapshot, Action};
+use self::app::{Action, App, Details, Snapshot};
 use crate::cli::{
     Session, explain,
     failure::{Failure, code},
@@ -44,7 +44,8 @@ pub async fn run(args: TopArgs, session: &mut Session<'_, impl Api>) -> Result<(
             "top needs a terminal; in scripts, use `drigs status` or `drigs jobs`",
         ));
     }
-    let to_failure = |error: io::Error| Failure::new(code::FAILED, format!("terminal error: {error}"));
+    let to_failure =
+        |error: io::Error| Failure::new(code::FAILED, format!("terminal error: {error}"));
     let mut sigterm = signal(SignalKind::terminate()).map_err(to_failure)?;
     // `try_init` installs a panic hook that restores the terminal.
     let mut terminal = ratatui::try_init().map_err(to_failure)?;

@@ -126,10 +126,8 @@ fn notes<A>(report: &UsageReport, session: &mut Session<'_, A>) {
         more => format!("; {more} more not shown, use -n to show more"),
     };
     let start_note = if known.is_some() { ", when accounting began" } else { "" };
-    screen.note(format!(
-        "(since {since}{start_note}, until {}{more})",
-        screen.time(report.until_at)
-    ));
+    screen
+        .note(format!("(since {since}{start_note}, until {}{more})", screen.time(report.until_at)));
     if !report.unheard.is_empty() {
         let ids: Vec<String> = report.unheard.iter().map(u64::to_string).collect();
         let ids = ids.join(", ");

@@ -71,12 +71,10 @@ async fn poll(
         let poll_timeout = left().map_or(POLL_TIMEOUT, |left| left.min(POLL_TIMEOUT));
         let call = session.api.wait(ids.to_vec(), poll_timeout);
         let reply = match deadline {
-            Some(deadline) => {
-                timeout_at(deadline + REPLY_GRACE, call).await.unwrap_or_else(|_| {
-                    let message = "timed out: no controller responded";
-                    Err(ApiError::new(ErrorKind::Unavailable, message))
-                })
-            }
+            Some(deadline) => timeout_at(deadline + REPLY_GRACE, call).await.unwrap_or_else(|_| {
+                let message = "timed out: no controller responded";
+                Err(ApiError::new(ErrorKind::Unavailable, message))
+            }),
             None => call.await,
         };
         let expired = left().is_some_and(|left| left.is_zero());

@@ -61,13 +61,18 @@ impl Admission {
     /// `calls` limits the requests per second for each token and uid; 0 disables the limit.
     pub fn new(raft: Raft, clock: Clock, auth: Authentication, calls: u32) -> Self {
         let calls_by_uid = RateLimiter::per_second(calls);
-        let (failures, calls) = (RateLimiter::per_second(FAILURES_PER_SECOND), RateLimiter::per_second(calls));
+        let (failures, calls) =
+            (RateLimiter::per_second(FAILURES_PER_SECOND), RateLimiter::per_second(calls));
         Admission { raft, clock, auth, failures, calls, calls_by_uid }
     }
 
     /// # Errors
     /// `Denied` if the token is missing, invalid or expired. `Overloaded` if the caller is rate-limited.
-    pub async fn identify(&self, credential: Option<&str>, peer: Peer) -> Result<Identity, ApiError> {
+    pub async fn identify(
+        &self,
+        credential: Option<&str>,
+        peer: Peer,
+    ) -> Result<Identity, ApiError> {
         let identity = match self.identify_without_token(peer) {
             // A valid token overrides the uid. An invalid token, such as one for another cluster, is ignored.
             Some(fallback) => match credential {
@@ -94,7 +99,11 @@ impl Admission {
             Authentication::Secret(_) => None,
             Authentication::Disabled => Some(Identity::Cluster),
             Authentication::LocalUsers { role, .. } => peer.uid.map(|uid| {
-                if is_root_or_self(uid) { Identity::Cluster } else { Identity::LocalUser { uid, role } }
+                if is_root_or_self(uid) {
+                    Identity::Cluster
+                } else {
+                    Identity::LocalUser { uid, role }
+                }
             }),
         }
     }
@@ -117,7 +126,9 @@ impl Admission {
             return Ok(Identity::Cluster);
         }
         let found = match TokenName::of(credential) {
-            Some(_) => tokio::time::timeout(REPLICATION_TIMEOUT, self.wait_for_token(credential)).await.ok(),
+            Some(_) => tokio::time::timeout(REPLICATION_TIMEOUT, self.wait_for_token(credential))
+                .await
+                .ok(),
             None => None,
         };
         found.unwrap_or_else(|| Err(auth::invalid_token()))
@@ -230,7 +241,11 @@ impl Admit for ClientAdmission {
 }
 
 impl AdmitWorker for Admission {
-    fn admit_worker(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<WorkerPrincipal> {
+    fn admit_worker(
+        &self,
+        credential: Option<&str>,
+        from: Option<IpAddr>,
+    ) -> Answer<WorkerPrincipal> {
         self.admit_worker_peer(credential, from.into())
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::controller::local::LocalApi;
-use crate::model::{ClusterEvent, Timestamp, EventKind};
+use crate::model::{ClusterEvent, EventKind, Timestamp};
 use crate::raft::NodeId;
 use crate::rpc::{
     api::{Consistency, EventCursor, EventFilter, EventPage, EventView, TargetRef},

@@ -261,8 +261,12 @@ mod tests {
     async fn a_request_that_never_ends_loses_its_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let http =
-            HttpListener { listener, tls: None, look_up_uids: false, timeout: Duration::from_millis(300) };
+        let http = HttpListener {
+            listener,
+            tls: None,
+            look_up_uids: false,
+            timeout: Duration::from_millis(300),
+        };
         let router = Router::new().route("/", get(|| async { "here" }));
         let serving = tokio::spawn(axum::serve(http, router).into_future());
 
@@ -273,7 +277,10 @@ mod tests {
         assert!(!read_to_close(&mut partial).await.contains("here"));
         let mut complete = TcpStream::connect(address).await.unwrap();
         complete.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
-        assert!(read_to_close(&mut complete).await.ends_with("here"), "a complete request gets a response");
+        assert!(
+            read_to_close(&mut complete).await.ends_with("here"),
+            "a complete request gets a response"
+        );
         serving.abort();
     }
 }

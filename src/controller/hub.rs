@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use crate::controller::{leader::Term, log_broker::LogBroker, meter::Meter, reconcile};
 use crate::model::{
-    GpuUsage, AssignmentStamp, Assignments, Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
+    AssignmentStamp, Assignments, GpuUsage, Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
     lineage::{Relation, relation},
 };
 use crate::raft::Raft;
@@ -272,7 +272,12 @@ pub struct Hub {
 }
 
 impl server::Hub for Hub {
-    fn session(&self, inbound: Inbound, peer: Option<SocketAddr>, principal: WorkerPrincipal) -> Outbound {
+    fn session(
+        &self,
+        inbound: Inbound,
+        peer: Option<SocketAddr>,
+        principal: WorkerPrincipal,
+    ) -> Outbound {
         let (sender, receiver) = mpsc::channel(OUTBOUND_CAPACITY);
         let peer = peer.map_or_else(|| String::from("unknown"), |peer| peer.to_string());
         // The task exits when the stream closes, the term ends or the receiver is dropped.

@@ -159,7 +159,8 @@ pub async fn run(
     terms: watch::Sender<Option<Arc<Term>>>,
     shutdown: CancellationToken,
 ) {
-    let _watched = match watchdog::start(raft.clone(), terms.subscribe(), watchdog::CHECK_INTERVAL) {
+    let _watched = match watchdog::start(raft.clone(), terms.subscribe(), watchdog::CHECK_INTERVAL)
+    {
         Ok(watched) => watched,
         Err(error) => {
             return raft.give_up(format!("cannot start the leader watchdog thread: {error}"));
@@ -252,7 +253,9 @@ async fn lead(
     terms.send_replace(None);
     match end {
         LoopExit::Deposed => info!(term = number, "no longer the leader"),
-        LoopExit::ClockJumped => info!(term = number, "cluster time jumped forward; resetting worker leases"),
+        LoopExit::ClockJumped => {
+            info!(term = number, "cluster time jumped forward; resetting worker leases")
+        }
     }
     end
 }

@@ -7,7 +7,7 @@ use std::{
 
 use uuid::Uuid;
 
-use crate::model::{Bytes, Isolation, GpuUsage, GpuUuid, LostAfter, Millis, Timestamp, WorkerId};
+use crate::model::{Bytes, GpuUsage, GpuUuid, Isolation, LostAfter, Millis, Timestamp, WorkerId};
 use crate::scheduler::MeasuredVram;
 
 /// The lease length and the timeouts derived from it. The invariant `quorum_part + worker_part < length` ensures that an old
@@ -163,7 +163,8 @@ impl Leases {
         let unreported = before.iter().flat_map(|before| before.iter());
         let unreported = unreported.filter(|old| usage.iter().all(|new| new.gpu != old.gpu));
         let unreported = unreported.map(|old| (&old.gpu, MeasuredVram::default()));
-        for (gpu, vram) in usage.iter().map(|usage| (&usage.gpu, measured(usage))).chain(unreported) {
+        for (gpu, vram) in usage.iter().map(|usage| (&usage.gpu, measured(usage))).chain(unreported)
+        {
             if self.vram.get(gpu).copied().unwrap_or_default() == vram {
                 continue;
             }
@@ -198,7 +199,9 @@ impl Leases {
 
     /// Whether `worker` reported to this leader within a lease.
     pub fn is_in_touch(&self, worker: WorkerId, now: Timestamp) -> bool {
-        self.last_report.get(&worker).is_some_and(|last_report| now.since(*last_report) <= self.lease.length)
+        self.last_report
+            .get(&worker)
+            .is_some_and(|last_report| now.since(*last_report) <= self.lease.length)
     }
 
     /// Whether `worker` has not reported for a full lease.

@@ -18,7 +18,7 @@ use crate::controller::{
     spans, views,
 };
 use crate::model::{
-    Reservation, Explanation, Job, JobId, Millis, Queue, QueueName, RuleChange, Rules, SpecError,
+    Explanation, Job, JobId, Millis, Queue, QueueName, Reservation, RuleChange, Rules, SpecError,
     TaskId, TaskState, TokenChange, UserName, Worker, WorkerId, check_queue, check_token,
     check_user, submit_context,
 };

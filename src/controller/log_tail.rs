@@ -12,7 +12,9 @@ pub fn to_chunk(tail: &Tail, attempt: AttemptId, request: &LogRequest, reason: &
     let from = usize::try_from(request.from).unwrap_or(usize::MAX);
     let is_other = request.rank.is_some() && tail.rank.is_some() && tail.rank != request.rank;
     let text = match tail.rank.filter(|_| is_other) {
-        Some(rank) => format!("drigs: {reason}; only the last lines of rank {rank} are available\n"),
+        Some(rank) => {
+            format!("drigs: {reason}; only the last lines of rank {rank} are available\n")
+        }
         None if tail.is_whole() => last_lines(tail.text.get(from..).unwrap_or_default(), request),
         None if request.from >= tail.of.0 => String::new(),
         None => format!(

@@ -10,22 +10,22 @@ mod admission;
 mod authentication;
 mod config;
 mod events;
-mod router;
 mod http;
 mod hub;
 mod leader;
 mod local;
 mod log_broker;
+mod log_tail;
 mod meter;
 mod metrics;
 mod offline;
 mod output;
 mod port;
-mod log_tail;
+mod rate_limiter;
+mod router;
 mod services;
 mod snapshots;
 mod spans;
-mod rate_limiter;
 mod upgrade;
 mod usage;
 mod views;
@@ -52,7 +52,7 @@ use self::{
     rate_limiter::RateLimiter,
 };
 use crate::raft::{self, Clock, Raft};
-use crate::rpc::{account::current_user, peer::Peer, server, connector::Connector};
+use crate::rpc::{account::current_user, connector::Connector, peer::Peer, server};
 use crate::telemetry::traces;
 
 /// How long a leader that shuts down waits for another to take over.
@@ -84,7 +84,15 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let stopping = CancellationToken::new();
     let (connector, tls) = (Connector::from(config.tls.clone()), config.tls.clone());
     let (lease, calls) = (config.lease, config.calls_per_second);
-    let started = ControllerServices::start_with(raft.clone(), clock, lease, authentication, calls, connector, &stopping);
+    let started = ControllerServices::start_with(
+        raft.clone(),
+        clock,
+        lease,
+        authentication,
+        calls,
+        connector,
+        &stopping,
+    );
     let services = started.services;
     let serving = tokio::spawn(server::serve(
         listener,
@@ -105,7 +113,8 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
         .with_graceful_shutdown(stopping.clone().cancelled_owned());
     let web = tokio::spawn(web.into_future());
     let (leading, upgrading) = (started.leading, started.upgrading);
-    let counting = tokio::spawn(count_leader_changes(raft.clone(), started.metrics, stopping.clone()));
+    let counting =
+        tokio::spawn(count_leader_changes(raft.clone(), started.metrics, stopping.clone()));
     let snapshots = tokio::spawn(snapshots::run(
         raft.clone(),
         config.data_dir.join("snapshots"),
@@ -202,3 +211,5 @@ async fn count_leader_changes(raft: Raft, metrics: Arc<Metrics>, stopping: Cance
         }
     }
 }
+
+deprecated_aliases! { ControllerServices as Seat }

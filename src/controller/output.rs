@@ -9,8 +9,8 @@ use crate::controller::{
     log_tail,
 };
 use crate::model::{
-    Attempt, AttemptId, EndReason, ClusterEvent, Part, PartStatus, Task, TaskId, TaskStatus, EventKind,
-    WorkerId, WorkerName,
+    Attempt, AttemptId, ClusterEvent, EndReason, EventKind, Part, PartStatus, Task, TaskId,
+    TaskStatus, WorkerId, WorkerName,
 };
 use crate::rpc::{
     api::{ApiError, ErrorKind, LogChunk, LogRequest, LogStream, TargetRef},
@@ -68,12 +68,15 @@ impl LocalApi {
         let part = part_with_output(request.task, latest, request)?;
         let ending = part.ending();
         let opened = self.open_logs_on(part.slice.worker, request).await.map(|opened| opened.1);
-        if let Some(start_error) = ending.and_then(|ending| log_tail::start_error(attempt, ending)) {
+        if let Some(start_error) = ending.and_then(|ending| log_tail::start_error(attempt, ending))
+        {
             let printed = match opened {
                 Ok(output) => non_empty(output).await,
                 Err(_) => None,
             };
-            return Ok(printed.unwrap_or_else(|| single_chunk(log_tail::to_chunk(&start_error, attempt, request, ""))));
+            return Ok(printed.unwrap_or_else(|| {
+                single_chunk(log_tail::to_chunk(&start_error, attempt, request, ""))
+            }));
         }
         opened.or_else(|error| {
             let error = match error.kind {
@@ -181,8 +184,10 @@ impl LocalApi {
         let is_start = |it: &ClusterEvent| matches!(&it.what, EventKind::Started { attempt: id, .. } if *id == attempt);
         let found = self.raft.events().read(None, 1, is_start);
         let ran_on = found.happenings.first().map_or(&[][..], |(_, it)| it.what.workers());
-        let is_unreachable = |name: &&WorkerName| !without.iter().any(|id| self.name_of(*id) == **name);
-        let unreachable: Vec<&str> = ran_on.iter().filter(is_unreachable).map(WorkerName::as_str).collect();
+        let is_unreachable =
+            |name: &&WorkerName| !without.iter().any(|id| self.name_of(*id) == **name);
+        let unreachable: Vec<&str> =
+            ran_on.iter().filter(is_unreachable).map(WorkerName::as_str).collect();
         if !unreachable.is_empty() {
             // Not `Unavailable`: clients should not retry, because the task has moved or finished.
             return not_found(format!(

@@ -41,9 +41,10 @@ impl<K: Ord + Clone> RateLimiter<K> {
         if callers.len() >= MAX_CALLERS && !callers.contains_key(&caller) {
             callers.retain(|_, until| *until > now);
             // If the table is still full, evict the caller that has used the least quota.
-            let all = callers.iter().min_by_key(|(_, until)| **until).map(|(it, _)| it.clone());
-            if let Some(all) = all.filter(|_| callers.len() >= MAX_CALLERS) {
-                callers.remove(&all);
+            let lightest =
+                callers.iter().min_by_key(|(_, until)| **until).map(|(it, _)| it.clone());
+            if let Some(lightest) = lightest.filter(|_| callers.len() >= MAX_CALLERS) {
+                callers.remove(&lightest);
             }
         }
         let until = callers.entry(caller).or_insert(now);

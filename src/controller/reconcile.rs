@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::controller::lease::{Lease, Leases};
 use crate::model::{
-    Attempt, AttemptId, AttemptReport, Backend, LostAfter, Master, Assignment, PartStatus, Phase,
+    Assignment, Attempt, AttemptId, AttemptReport, Backend, LostAfter, Master, PartStatus, Phase,
     Timestamp, Worker, WorkerId, submit_context,
 };
 use crate::scheduler::{Planner, View};
@@ -210,6 +210,8 @@ fn retire_jobs(state: &State, keep: usize, commands: &mut Vec<Command>) {
         commands.push(Command::RetireJobs { jobs });
     }
 }
+
+deprecated_aliases! { settle_command as settlement, vacate_command as vacancy }
 
 #[cfg(test)]
 mod tests {

@@ -6,18 +6,18 @@ use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
 use crate::controller::{
-    admission::{Admission, PeerAdmission, ClientAdmission},
+    admission::{Admission, ClientAdmission, PeerAdmission},
     authentication::Authentication,
-    router::Router,
     hub::{Hub, Sessions},
     leader::{self, SharedPlanner},
     lease::Lease,
     local::LocalApi,
     metrics::Metrics,
+    router::Router,
     upgrade,
 };
 use crate::raft::{Clock, Raft};
-use crate::rpc::{audit::AuditLog, server::Services, connector::Connector};
+use crate::rpc::{audit::AuditLog, connector::Connector, server::Services};
 
 #[derive(Debug)]
 pub struct ControllerServices {
@@ -44,7 +44,15 @@ impl ControllerServices {
         stopping: &CancellationToken,
     ) -> ControllerServices {
         let authentication = token.map_or(Authentication::Disabled, Authentication::Secret);
-        ControllerServices::start_with(raft, clock, lease, authentication, calls, connector, stopping)
+        ControllerServices::start_with(
+            raft,
+            clock,
+            lease,
+            authentication,
+            calls,
+            connector,
+            stopping,
+        )
     }
 
     /// Like [`Self::start`], with any authentication mode.
@@ -75,7 +83,11 @@ impl ControllerServices {
         };
         let router = Arc::new(Router::new(local.clone(), authentication.secret(), connector));
         let admission = Admission::new(raft.clone(), clock.clone(), authentication.clone(), calls);
-        let clients = Arc::new(ClientAdmission { admission: admission.clone(), router: router.clone(), audit });
+        let clients = Arc::new(ClientAdmission {
+            admission: admission.clone(),
+            router: router.clone(),
+            audit,
+        });
         let peers = PeerAdmission { admission: admission.clone(), local: Arc::new(local.clone()) };
         let services = Services::new(authentication.uses_uids())
             .api(clients.clone(), Arc::new(peers))

@@ -66,7 +66,12 @@ pub fn record_attempts(raft: &Raft, outcomes: &[Outcome]) {
         let job = attempt.task.job;
         let fields =
             vec![("job", job.to_string()), ("attempt", attempt.to_string()), ("workers", workers)];
-        traces.record(JobTrace::new(raft, job).span(name, system_time(from), system_time(to), fields));
+        traces.record(JobTrace::new(raft, job).span(
+            name,
+            system_time(from),
+            system_time(to),
+            fields,
+        ));
     }
 }
 

@@ -4,8 +4,8 @@ use std::{io, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 
-use crate::controller::leader::Term;
 use crate::blocking::PeriodicTask;
+use crate::controller::leader::Term;
 use crate::raft::Raft;
 
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);

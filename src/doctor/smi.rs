@@ -156,9 +156,8 @@ mod tests {
 
     #[test]
     fn a_value_between_two_readings_is_no_mismatch() {
-        let differs = |nvml: &[Option<f64>], smi| {
-            difference("", nvml.iter().copied(), smi, 5.0).is_some()
-        };
+        let differs =
+            |nvml: &[Option<f64>], smi| difference("", nvml.iter().copied(), smi, 5.0).is_some();
         let falling = [Some(900.0), Some(100.0)];
         assert_eq!(
             ["94", "95", "500", "905", "906"].map(|it| differs(&falling, it)),

@@ -111,7 +111,10 @@ impl JobSpec {
             }
             if word.len() > Self::MAX_WORD {
                 let size = Bytes(word.len() as u64);
-                return invalid("command", format!("argument {index} is {size}; the limit is 128K"));
+                return invalid(
+                    "command",
+                    format!("argument {index} is {size}; the limit is 128K"),
+                );
             }
         }
         Ok(())

@@ -76,7 +76,9 @@ impl EventKind {
     pub fn job(&self) -> Option<JobId> {
         match self {
             EventKind::Submitted { job, .. } | EventKind::Finished { job, .. } => Some(*job),
-            EventKind::Started { attempt, .. } | EventKind::Ended { attempt, .. } => Some(attempt.task.job),
+            EventKind::Started { attempt, .. } | EventKind::Ended { attempt, .. } => {
+                Some(attempt.task.job)
+            }
             EventKind::Led { .. } => None,
             EventKind::Other(note) => note.job,
         }

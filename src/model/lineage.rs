@@ -90,6 +90,8 @@ fn parse(id: &str) -> ParsedId<'_> {
     recovered().unwrap_or(ParsedId { root: id, generation: 1, tags: Vec::new() })
 }
 
+deprecated_aliases! { Relation as Kinship, relation as kinship }
+
 #[cfg(test)]
 mod tests {
     use super::*;

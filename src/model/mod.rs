@@ -1,20 +1,21 @@
 //! The data types that all other modules share. No I/O.
 
 mod allocation;
+mod assignment;
 mod attempt;
 mod check;
+mod cluster_event;
 mod explanation;
 mod files;
 mod gpu;
 mod gpu_set;
-mod cluster_event;
 mod id;
 mod index_set;
 mod job;
 mod key;
 pub mod lineage;
-mod assignment;
 mod policy;
+mod queue;
 mod rules;
 mod spec;
 mod state_set;
@@ -24,19 +25,21 @@ mod token;
 pub mod topology;
 mod unit;
 mod usage;
-mod queue;
 mod worker;
 
 pub use self::allocation::{GpuGrant, Placement, Slice};
+pub use self::assignment::{
+    Assignment, AssignmentStamp, Assignments, AttemptReport, Master, Phase,
+};
 pub use self::attempt::{
     Attempt, EndReason, Ending, Part, PartStatus, StopReason, Tail, Task, TaskState, TaskStatus,
 };
 pub use self::check::{SpecError, check_queue, check_token, check_user};
+pub use self::cluster_event::{ClusterEvent, EventKind, Note};
 pub use self::explanation::{Explanation, WaitReason};
 pub use self::files::Files;
 pub use self::gpu::{ComputeCapability, Gpu, GpuHealth, GpuUsage, VramGuard};
 pub use self::gpu_set::GpuSet;
-pub use self::cluster_event::{ClusterEvent, Note, EventKind};
 pub use self::id::{
     AttemptId, Epoch, GpuUuid, JobId, ParseIdError, QueueName, TaskId, TokenName, UserName,
     WorkerId, WorkerName,
@@ -44,8 +47,8 @@ pub use self::id::{
 pub use self::index_set::{IndexSet, ParseIndexSetError};
 pub use self::job::{FirstFailure, GpuFaults, Hold, Job};
 pub use self::key::IdempotencyKey;
-pub use self::assignment::{AttemptReport, Master, Assignment, AssignmentStamp, Assignments, Phase};
 pub use self::policy::{ParsePolicyError, PlacementRule, Policy, QueueOrder};
+pub use self::queue::Queue;
 pub use self::rules::{Reservation, RuleChange, Rules, UserRule};
 pub use self::spec::{
     Array, Backend, Checkpoint, Container, Dependency, DependencyKind, Distribution, GpuRequest,
@@ -55,8 +58,12 @@ pub use self::state_set::StateSet;
 pub use self::token::{Grant, Role, Token, TokenChange, TokenHash};
 pub use self::unit::{Bytes, MilliCpus, Millis, ParseUnitError, Timestamp, counted};
 pub use self::usage::{Account, Usage, UsageBy, quarter_from, quarter_of, quarters};
-pub use self::queue::Queue;
 pub use self::worker::{Isolation, Link, Mode, Worker};
 
 #[cfg(test)]
 mod tests;
+
+deprecated_aliases! {
+    Assignment as Order, AssignmentStamp as OrderStamp, Assignments as Orders,
+    ClusterEvent as Happening, EventKind as What, Isolation as Confinement, Reservation as Booking
+}

@@ -180,7 +180,8 @@ impl FromStr for QueueOrder {
     type Err = ParsePolicyError;
 
     fn from_str(text: &str) -> Result<Self, ParsePolicyError> {
-        let found = QueueOrder::ALL.into_iter().find(|it| normalize(it.as_str()) == normalize(text));
+        let found =
+            QueueOrder::ALL.into_iter().find(|it| normalize(it.as_str()) == normalize(text));
         let names = QueueOrder::ALL.map(QueueOrder::as_str).join(", ");
         let expected = format!("an order ({names})");
         found.ok_or_else(|| ParsePolicyError { text: text.to_owned(), expected })
@@ -191,7 +192,8 @@ impl FromStr for PlacementRule {
     type Err = ParsePolicyError;
 
     fn from_str(text: &str) -> Result<Self, ParsePolicyError> {
-        let found = PlacementRule::ALL.into_iter().find(|it| normalize(it.as_str()) == normalize(text));
+        let found =
+            PlacementRule::ALL.into_iter().find(|it| normalize(it.as_str()) == normalize(text));
         // DRIGS 0.1 calls `spread` worst-fit.
         let found = found.or((normalize(text) == "worstfit").then_some(PlacementRule::Spread));
         let names = PlacementRule::ALL.map(PlacementRule::as_str).join(", ");

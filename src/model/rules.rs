@@ -65,7 +65,11 @@ impl Rules {
     }
 
     /// Finds an overlapping reservation that excludes one of this reservation's users. Also returns that user.
-    pub fn find_conflict(&self, name: &str, booking: &Reservation) -> Option<(&str, &Reservation, UserName)> {
+    pub fn find_conflict(
+        &self,
+        name: &str,
+        booking: &Reservation,
+    ) -> Option<(&str, &Reservation, UserName)> {
         let overlaps = |other: &Reservation| {
             other.from < booking.until
                 && booking.from < other.until

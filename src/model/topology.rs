@@ -109,7 +109,10 @@ impl FromStr for Topology {
                 .collect::<Result<_, _>>()?;
             if row.len() != line {
                 let found = row.len();
-                return invalid(line, format!("expected {line} links for GPU{line}, found {found}"));
+                return invalid(
+                    line,
+                    format!("expected {line} links for GPU{line}, found {found}"),
+                );
             }
             rows.push(row);
         }

@@ -81,8 +81,11 @@ impl Millis {
             text: text.to_owned(),
             expected: "a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)",
         };
-        let parsed =
-            if text.contains([':', '-']) { parse_clock(text) } else { parse_suffixed(text, default_unit) };
+        let parsed = if text.contains([':', '-']) {
+            parse_clock(text)
+        } else {
+            parse_suffixed(text, default_unit)
+        };
         let millis = parsed.ok_or_else(error)?;
         if millis > 10.0 * 366.0 * 86_400_000.0 {
             return Err(error());

@@ -93,9 +93,9 @@ impl Bootstrap {
         if self.id != lowest {
             return match self.dir.cluster_id() {
                 Some(_) => Step::Joined,
-                None => Step::Wait(format!(
-                    "controller {lowest} has not bootstrapped the cluster yet"
-                )),
+                None => {
+                    Step::Wait(format!("controller {lowest} has not bootstrapped the cluster yet"))
+                }
             };
         }
         let errors = answers.iter().filter_map(|(id, answer)| {

@@ -7,7 +7,7 @@ use std::{
 
 use tokio::sync::watch;
 
-use crate::model::{ClusterEvent, Note, Timestamp, EventKind};
+use crate::model::{ClusterEvent, EventKind, Note, Timestamp};
 use crate::raft::{NodeId, types::Membership};
 
 /// Position of an event: the index of its log entry, and its number within that entry.
@@ -169,7 +169,11 @@ impl Rings {
 }
 
 /// Returns the events that describe a change of the controller membership.
-pub fn membership_events(before: &Membership, after: &Membership, now: Timestamp) -> Vec<ClusterEvent> {
+pub fn membership_events(
+    before: &Membership,
+    after: &Membership,
+    now: Timestamp,
+) -> Vec<ClusterEvent> {
     // During joint consensus, the first configuration holds the old voters.
     let voters =
         |members: &Membership| members.get_joint_config().first().cloned().unwrap_or_default();
@@ -189,8 +193,11 @@ pub fn membership_events(before: &Membership, after: &Membership, now: Timestamp
         let voters: Vec<String> = voters(after).iter().map(u64::to_string).collect();
         texts.push(format!("voting controllers: {}", voters.join(", ")));
     }
-    let event =
-        |text| ClusterEvent { at: now, user: None, what: EventKind::Other(Note::new("MEMBERS", text)) };
+    let event = |text| ClusterEvent {
+        at: now,
+        user: None,
+        what: EventKind::Other(Note::new("MEMBERS", text)),
+    };
     texts.into_iter().map(event).collect()
 }
 
@@ -206,7 +213,11 @@ mod tests {
     }
 
     fn other(at: u64) -> ClusterEvent {
-        ClusterEvent { at: Timestamp(at), user: None, what: EventKind::Other(Note::new("QUEUE", "")) }
+        ClusterEvent {
+            at: Timestamp(at),
+            user: None,
+            what: EventKind::Other(Note::new("QUEUE", "")),
+        }
     }
 
     fn times(page: &EventBatch) -> Vec<u64> {

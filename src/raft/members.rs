@@ -1,8 +1,8 @@
 //! Membership changes and leadership transfer.
 
+mod address_check;
 mod successor;
 mod unfinished;
-mod address_check;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use tokio::{
     time::{Instant, sleep, timeout, timeout_at},
 };
 
-pub(super) use self::{unfinished::finish_changes, address_check::AddressCheck};
+pub(super) use self::{address_check::AddressCheck, unfinished::finish_changes};
 use crate::raft::{
     MemberError, NodeId, NotLeader, Raft,
     proposer::{RETRY_DELAY, is_transient},

@@ -1,26 +1,26 @@
 //! Raft replication. Commands proposed on the leader are applied in the same order on every controller, and survive the loss of
 //! any minority. openraft's types do not leave this module.
 
-mod peer_monitor;
 mod backups;
-mod event_buffer;
-mod clock;
-mod config;
-mod eviction;
-mod error;
-mod failure_detector;
-mod removal_notifier;
 mod bootstrap;
+mod clock;
+mod compaction;
+mod config;
+mod error;
+mod event_buffer;
+mod eviction;
+mod failure_detector;
 mod history;
+mod identity_check;
 mod leadership;
 mod log_storage;
-mod compaction;
 mod members;
 mod network;
 pub mod offline;
+mod peer_monitor;
 mod proposer;
+mod removal_notifier;
 mod replica;
-mod identity_check;
 mod state_machine;
 mod status;
 mod types;
@@ -47,10 +47,10 @@ use tokio::{
     time::Instant,
 };
 
-pub use self::event_buffer::EventBuffer;
 pub use self::clock::{Clock, Steady};
 pub use self::config::Config;
 pub use self::error::{Fatal, MemberError, NotLeader, OpenError, ProposeError};
+pub use self::event_buffer::EventBuffer;
 pub use self::history::History;
 pub use self::leadership::{Fence, Leadership};
 pub use self::proposer::Written;
@@ -232,7 +232,8 @@ impl Raft {
 
     /// Whether this leader has been without a quorum for so long that another leader may exist.
     pub fn lacks_quorum(&self) -> bool {
-        self.quorum_age().is_some_and(|age| age > members::UNREACHABLE_AFTER * self.inner.election_max)
+        self.quorum_age()
+            .is_some_and(|age| age > members::UNREACHABLE_AFTER * self.inner.election_max)
     }
 
     /// Returns the leader's ID, unless this follower has lost contact with the leader or this leader has lost its quorum.
@@ -241,7 +242,8 @@ impl Raft {
         if now.is_me {
             return now.leader.filter(|_| !self.lacks_quorum());
         }
-        let last_contact = self.inner.core.with_raft_state(|state| state.vote_last_modified()).await;
+        let last_contact =
+            self.inner.core.with_raft_state(|state| state.vote_last_modified()).await;
         let silence = last_contact.ok().flatten().map(|at| at.elapsed());
         let max_silence = members::UNREACHABLE_AFTER * self.inner.election_max;
         now.leader.filter(|_| silence.is_some_and(|silence| silence < max_silence))
@@ -276,7 +278,8 @@ impl Raft {
         if status.members.is_empty() {
             status.members = self.inner.initial_members();
         }
-        let mut view = ClusterView { waits_for: self.bootstrap_blocker(), ..ClusterView::from(status) };
+        let mut view =
+            ClusterView { waits_for: self.bootstrap_blocker(), ..ClusterView::from(status) };
         let (own, others): (Vec<_>, Vec<_>) =
             view.members.iter_mut().partition(|member| member.id == self.inner.id);
         own.into_iter().for_each(|member| member.reachable = Some(true));
@@ -361,3 +364,5 @@ impl std::fmt::Debug for Raft {
 
 #[cfg(test)]
 mod tests;
+
+deprecated_aliases! { EventBuffer as Chronicle }

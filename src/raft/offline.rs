@@ -235,8 +235,12 @@ struct Log {
 
 impl Log {
     fn open(dir: &DataDir) -> anyhow::Result<Log> {
-        let (db, contents) =
-            LogDb::open(&dir.log(), TAIL_BYTES, &BlockingExecutor::Threads, Arc::new(|_: &Error| ()))?;
+        let (db, contents) = LogDb::open(
+            &dir.log(),
+            TAIL_BYTES,
+            &BlockingExecutor::Threads,
+            Arc::new(|_: &Error| ()),
+        )?;
         let entries: Result<Vec<Entry>, _> = contents.tail.iter().map(wire::from_record).collect();
         let entries = entries.map_err(|error| anyhow::anyhow!("the log is damaged: {error}"))?;
         Ok(Log { db, contents, entries })

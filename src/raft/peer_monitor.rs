@@ -27,7 +27,8 @@ pub(super) async fn run(replica: Weak<Replica>) {
         let members: BTreeSet<NodeId> =
             metrics.membership_config.membership().nodes().map(|(id, _)| *id).collect();
         let reached = |id: &NodeId| raft.is_reachable(&metrics, *id);
-        let unreachable: BTreeSet<NodeId> = members.iter().copied().filter(|id| !reached(id)).collect();
+        let unreachable: BTreeSet<NodeId> =
+            members.iter().copied().filter(|id| !reached(id)).collect();
         for controller in unreachable.difference(before) {
             let reason = raft.inner.network.failures.get(*controller);
             let reason = reason.unwrap_or_else(|| String::from("no response"));

@@ -20,17 +20,17 @@ use tokio_util::sync::CancellationToken;
 use crate::blocking::BlockingExecutor;
 use crate::raft::{
     Config, History, Leadership, Member, NodeId, OpenError, Status,
-    eviction::{Evictor, Eviction},
-    error::Fatal,
-    failure_detector::FailureDetector,
     bootstrap::Bootstrap,
+    error::Fatal,
+    eviction::{Eviction, Evictor},
+    failure_detector::FailureDetector,
+    identity_check::{self, IdentityCheck},
     leadership,
     log_storage::LogStorage,
     network::{Acknowledged, AddressBook, Claims, Failures, Identity, Network, PeerService},
     proposer::Proposer,
-    identity_check::{self, IdentityCheck},
     state_machine::{Shared, StateMachine},
-    status::{matched, hex_hash, voters},
+    status::{hex_hash, matched, voters},
     types::{Core, Membership, Metrics},
     watchdog::{self, Alarm, Watched},
 };
@@ -359,7 +359,8 @@ async fn start(
         };
         tokio::spawn(bootstrap.run());
     } else {
-        let detector = FailureDetector::new(config.node_id, core.clone(), network.connector.clone());
+        let detector =
+            FailureDetector::new(config.node_id, core.clone(), network.connector.clone());
         // The task fails only if the Raft core has stopped, so its result is ignored.
         tokio::spawn(async move { detector.campaign_at_start().await });
     }
@@ -445,7 +446,12 @@ pub(super) fn others(own: NodeId, members: &Membership) -> BTreeMap<NodeId, Stri
     others.map(|(id, node)| (*id, node.addr.clone())).collect()
 }
 
-async fn run_deferred_check(check: store::Check, after: Duration, executor: BlockingExecutor, alarm: Alarm) {
+async fn run_deferred_check(
+    check: store::Check,
+    after: Duration,
+    executor: BlockingExecutor,
+    alarm: Alarm,
+) {
     tokio::time::sleep(after).await;
     // The outer error occurs only when the process is exiting.
     if let Ok(Err(error)) = executor.blocking(move || check.run()).await {

@@ -20,7 +20,7 @@ use openraft::{
 };
 use tokio::sync::oneshot;
 
-use crate::blocking::{Actor, Mailbox, BlockingExecutor};
+use crate::blocking::{Actor, BlockingExecutor, Mailbox};
 use crate::raft::{
     Fatal, NodeId,
     event_buffer::{self, EventBuffer},
@@ -117,12 +117,11 @@ impl StateMachine {
             max_level,
             fatal,
         };
-        let mailbox = executor.spawn_actor("apply", BACKLOG, applier).map_err(|error| store::Error::Io {
-            doing: "start a thread for",
-            path: dir.state(),
-            fault: error,
+        let mailbox = executor.spawn_actor("apply", BACKLOG, applier).map_err(|error| {
+            store::Error::Io { doing: "start a thread for", path: dir.state(), fault: error }
         })?;
-        let state_machine = StateMachine { mailbox, shared, snapshots, dir, executor: executor.clone() };
+        let state_machine =
+            StateMachine { mailbox, shared, snapshots, dir, executor: executor.clone() };
         Ok((state_machine, history, deferred))
     }
 
@@ -339,7 +338,11 @@ impl Applier {
                 self.applied.addresses_ever = before.addresses_ever;
                 self.applied.addresses_ever.extend(addresses(membership));
                 let now = self.shared.state().counters.now;
-                events = event_buffer::membership_events(before.membership.membership(), membership, now);
+                events = event_buffer::membership_events(
+                    before.membership.membership(),
+                    membership,
+                    now,
+                );
                 let stored = StoredMembership::new(Some(entry.log_id), membership.clone());
                 self.applied.membership = wire::encode_stored_membership(&stored);
                 self.applied.members_ever.extend(membership.nodes().map(|(id, _)| *id));

@@ -218,7 +218,11 @@ mod tests {
         for (committed, applied, checks) in
             [(0, 0, 0), (5, 0, 1), (9, 0, 2), (9, 3, 0), (9, 3, 1), (9, 9, 0), (9, 9, 0), (9, 2, 0)]
         {
-            assert_eq!(detector.stalled_checks(committed, applied), checks, "{applied} of {committed}");
+            assert_eq!(
+                detector.stalled_checks(committed, applied),
+                checks,
+                "{applied} of {committed}"
+            );
         }
     }
 }

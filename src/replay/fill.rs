@@ -107,7 +107,8 @@ fn arrivals(trace: &Trace, percent: u64, seed: u64) -> Vec<&Job> {
     let largest = gpus.map(|gpu| gpu.memory).max().unwrap_or_default();
     // If no job requests a GPU, the limit is never reached, so submit each job only once.
     let uses_gpus = trace.jobs.iter().any(|job| requested(job, largest) > 0);
-    let repeats = std::iter::from_fn(|| uses_gpus.then(|| &trace.jobs[rng.below(trace.jobs.len())]));
+    let repeats =
+        std::iter::from_fn(|| uses_gpus.then(|| &trace.jobs[rng.below(trace.jobs.len())]));
     let max = trace.gpus() * 10 * percent;
     let mut sum = 0;
     let fits = |job: &&Job| {

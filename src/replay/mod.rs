@@ -11,7 +11,7 @@ mod report;
 mod trace;
 
 pub use self::driver::{Replay, Run, Sample, replay};
-pub use self::fill::{Rng, Filled, fill};
+pub use self::fill::{Filled, Rng, fill};
 pub use self::plot::plot;
 pub use self::read::{Format, ReadError, read};
 pub use self::report::{Point, Report, Spread, WaitBySize, report};
@@ -19,3 +19,5 @@ pub use self::trace::{Job, Machine, Model, ParseClusterError, Trace};
 
 #[cfg(test)]
 mod tests;
+
+deprecated_aliases! { Rng as Dice }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use expect_test::{Expect, expect};
 
-use super::{Rng, Filled, Trace, driver::Driver, fill, plot, read, replay, report};
+use super::{Filled, Rng, Trace, driver::Driver, fill, plot, read, replay, report};
 use crate::{
     model::{AttemptId, Millis, Policy, Timestamp},
     state::Command,

@@ -17,8 +17,8 @@ use utoipa::{
 
 use super::{
     Problem,
-    extract::{Caller, Whole, said},
     etag::with_etag,
+    extract::{Caller, Whole, said},
     responses::{Job, Worker},
 };
 use crate::model::{self, Timestamp, UserName};

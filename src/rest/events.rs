@@ -18,7 +18,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     Problem, Site,
-    extract::{Params, Caller},
+    extract::{Caller, Params},
     logs::{broken, wants_events},
     usage::parse_time,
 };

@@ -11,8 +11,8 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     Problem, Site,
-    extract::{Params, Caller},
     etag::with_etag,
+    extract::{Caller, Params},
     responses::{Device, Worker},
 };
 use crate::model::Timestamp;

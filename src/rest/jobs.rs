@@ -14,8 +14,8 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     Problem, Site,
-    extract::{Params, Caller, Target, whole},
     etag::with_etag,
+    extract::{Caller, Params, Target, whole},
     responses::{Details, Job, Task},
 };
 use crate::model::{Explanation, JobId, StateSet, TaskState};

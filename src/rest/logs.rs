@@ -22,7 +22,7 @@ use utoipa::IntoParams;
 
 use super::{
     Problem, Site,
-    extract::{Params, Caller, Target},
+    extract::{Caller, Params, Target},
 };
 use crate::model::{Role, TaskId, TaskState};
 use crate::rpc::{

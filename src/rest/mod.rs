@@ -1,17 +1,17 @@
 //! The HTTP API, served by every controller. It includes the routes of DRIGS 0.1. `/openapi.json` is generated from the handlers
 //! and their doc comments.
 
-mod extract;
 mod cluster;
 mod dashboard;
+mod etag;
 mod events;
+mod extract;
 mod fleet;
-mod legacy_agents;
 mod job_file;
 mod jobs;
+mod legacy_agents;
 mod logs;
 mod parameters;
-mod etag;
 mod problem;
 mod responses;
 mod submission;
@@ -185,7 +185,8 @@ fn api_routes() -> (Router<Site>, utoipa::openapi::OpenApi) {
 
 /// Middleware that limits concurrent requests and adds browser security headers.
 async fn limit_and_secure(State(site): State<Site>, request: Request, next: Next) -> Response {
-    let permit = tokio::time::timeout(PERMIT_TIMEOUT, site.semaphore(request.uri().path()).acquire()).await;
+    let permit =
+        tokio::time::timeout(PERMIT_TIMEOUT, site.semaphore(request.uri().path()).acquire()).await;
     let mut response = match permit {
         Ok(Ok(_permit)) => next.run(request).await,
         Ok(Err(_)) | Err(_) => {

@@ -12,7 +12,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     Problem, Site,
-    extract::{Params, Caller},
+    extract::{Caller, Params},
     job_file::JobFile,
 };
 use crate::model::{IdempotencyKey, JobSpec, TaskState, Timestamp, UserName, check_user, text};

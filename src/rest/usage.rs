@@ -8,7 +8,7 @@ use utoipa::IntoParams;
 
 use super::{
     Problem,
-    extract::{Params, Caller},
+    extract::{Caller, Params},
 };
 use crate::model::{Timestamp, UsageBy};
 use crate::rpc::{

@@ -12,7 +12,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Problem, Pulse, Site, extract::Caller, change_payload, logs::broken};
+use super::{Problem, Pulse, Site, change_payload, extract::Caller, logs::broken};
 use crate::model::Role;
 use crate::rpc::api::{Consistency, ErrorKind};
 

@@ -37,7 +37,11 @@ pub trait Admit: Send + Sync + 'static {
 /// Authenticates each worker connection.
 pub trait AdmitWorker: Send + Sync + 'static {
     /// Returns the worker that the holder of `credential` may act for.
-    fn admit_worker(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<WorkerPrincipal>;
+    fn admit_worker(
+        &self,
+        credential: Option<&str>,
+        from: Option<IpAddr>,
+    ) -> Answer<WorkerPrincipal>;
 
     /// Like [`AdmitWorker::admit_worker`], with everything that the listener knows about the caller. Listeners call this method.
     fn admit_worker_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<WorkerPrincipal> {
@@ -438,3 +442,5 @@ impl Api for Access {
         Box::pin(async move { Ok(while_valid(opening.await?, pass)) })
     }
 }
+
+deprecated_aliases! { CredentialCheck as Pass, WorkerPrincipal as Voice }

@@ -20,6 +20,8 @@ pub(crate) fn account_name(uid: u32) -> String {
     user.ok().flatten().map_or_else(|| format!("uid-{uid}"), |user| user.name)
 }
 
+deprecated_aliases! { current_user as present_user }
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::model::{
-    AttemptId, Bytes, ComputeCapability, Isolation, Explanation, Grant, IdempotencyKey, JobId,
+    AttemptId, Bytes, ComputeCapability, Explanation, Grant, IdempotencyKey, Isolation, JobId,
     JobSpec, MilliCpus, ParseIdError, Queue, Role, RuleChange, Rules, StateSet, TaskId, TaskState,
     Timestamp, TokenChange, TokenName, Usage, UsageBy, UserName, WaitReason,
 };

@@ -150,3 +150,5 @@ impl fmt::Debug for AuditLog {
         f.write_str("AuditBook(…)")
     }
 }
+
+deprecated_aliases! { AuditLog as AuditBook, AuditRecord as Audited }

@@ -35,8 +35,8 @@ mod tests {
 
     #[test]
     fn token_errors_give_the_remedy_for_each_transport() {
-        let messages =
-            [invalid_token(), missing_token()].map(|it| format!("{}\n{}\n", it.message, reword_for_http(&it.message)));
+        let messages = [invalid_token(), missing_token()]
+            .map(|it| format!("{}\n{}\n", it.message, reword_for_http(&it.message)));
         expect![[r#"
             invalid token: check --token-file or DRIGS_TOKEN
             invalid token: check the header `Authorization: Bearer TOKEN`

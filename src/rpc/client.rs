@@ -1,9 +1,9 @@
 //! The gRPC client. It uses any controller that responds, and fails over to the others until the deadline.
 
-mod sender;
 mod log_reader;
-mod route;
 mod retry;
+mod route;
+mod sender;
 
 use std::{
     fmt,
@@ -17,10 +17,10 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use self::{
-    sender::Sender,
     log_reader::LogReader,
-    route::{Route, Stub},
     retry::Retries,
+    route::{Route, Stub},
+    sender::Sender,
 };
 use crate::model::{Explanation, JobId, Queue, RuleChange, Rules, TokenChange};
 use crate::rpc::{
@@ -31,10 +31,10 @@ use crate::rpc::{
         TaskFilter, TaskPage, TokenView, UsageFilter, UsageReport, WaitAnswer, WorkerAction,
         WorkerView,
     },
+    connector::Connector,
     convert::{self, Malformed},
     proto,
     transport::{self, MESSAGE_LIMIT},
-    connector::Connector,
 };
 
 #[derive(Clone)]
@@ -85,7 +85,11 @@ impl Client {
         Client::with(config, connector, true)
     }
 
-    fn with(config: ClientConfig, connector: Connector, forwarding: bool) -> Result<Client, ApiError> {
+    fn with(
+        config: ClientConfig,
+        connector: Connector,
+        forwarding: bool,
+    ) -> Result<Client, ApiError> {
         let ClientConfig { controllers, token, deadline } = config;
         let bearer = token.as_deref().map(transport::bearer).transpose()?;
         let route = Route::new(controllers, connector)?;

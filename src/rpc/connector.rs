@@ -25,7 +25,8 @@ pub enum Connector {
 }
 
 /// A gRPC channel that connects on its first call.
-pub type GrpcChannel = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, TransportError>;
+pub type GrpcChannel =
+    BoxCloneSyncService<http::Request<Body>, http::Response<Body>, TransportError>;
 
 /// A transport failure of a gRPC call.
 #[derive(Debug, thiserror::Error)]
@@ -47,8 +48,12 @@ pub trait Simulated: Send + Sync {
 impl Connector {
     pub fn open(&self, endpoint: &Endpoint) -> GrpcChannel {
         match self {
-            Connector::Tcp => boxed(endpoint.connect_with_connector_lazy(service_fn(connect_plain))),
-            Connector::Encrypted(tls) => boxed(endpoint.connect_with_connector_lazy(tls_dialer(tls))),
+            Connector::Tcp => {
+                boxed(endpoint.connect_with_connector_lazy(service_fn(connect_plain)))
+            }
+            Connector::Encrypted(tls) => {
+                boxed(endpoint.connect_with_connector_lazy(tls_dialer(tls)))
+            }
             Connector::Simulated(network) => {
                 let address = endpoint.uri().authority().map_or("", |authority| authority.as_str());
                 network.open(address)
@@ -62,8 +67,12 @@ impl Connector {
     /// The connection fails, or the server has no controller certificate.
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<GrpcChannel, transport::Error> {
         match self {
-            Connector::Tcp => endpoint.connect_with_connector(service_fn(connect_plain)).await.map(boxed),
-            Connector::Encrypted(tls) => endpoint.connect_with_connector(tls_dialer(tls)).await.map(boxed),
+            Connector::Tcp => {
+                endpoint.connect_with_connector(service_fn(connect_plain)).await.map(boxed)
+            }
+            Connector::Encrypted(tls) => {
+                endpoint.connect_with_connector(tls_dialer(tls)).await.map(boxed)
+            }
             Connector::Simulated(_) => Ok(self.open(endpoint)),
         }
     }
@@ -129,3 +138,5 @@ impl fmt::Debug for Connector {
         })
     }
 }
+
+deprecated_aliases! { Connector as Ways, GrpcChannel as Way, TransportError as NoAnswer }

@@ -18,11 +18,11 @@ use uuid::Uuid;
 use crate::model::TokenHash;
 use crate::rpc::{
     api::{ApiError, ErrorKind, LogChunk},
+    connector::{Connector, GrpcChannel, Simulated},
     convert::{self, Decoder, Failure},
     proto::{self, log_upload},
     session::{ControllerMessage, WorkerMessage},
     transport::{self, MESSAGE_LIMIT, until_error},
-    connector::{Simulated, GrpcChannel, Connector},
 };
 
 /// A connection to one controller. Clones share it.
@@ -89,8 +89,13 @@ impl HubClient {
         Ok(HubClient::with_channel(network.open(address), address, bearer))
     }
 
-    fn with_channel(channel: GrpcChannel, address: &str, bearer: Option<MetadataValue<Ascii>>) -> HubClient {
-        let stub = proto::hub_client::HubClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT);
+    fn with_channel(
+        channel: GrpcChannel,
+        address: &str,
+        bearer: Option<MetadataValue<Ascii>>,
+    ) -> HubClient {
+        let stub =
+            proto::hub_client::HubClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT);
         HubClient { address: address.to_owned(), bearer, stub }
     }
 
@@ -126,7 +131,12 @@ impl HubClient {
     ///
     /// # Errors
     /// `Denied` if the join token is invalid, expired or used up. `Unavailable` if the connection broke.
-    pub async fn enrol(&self, join_token: &str, worker: Uuid, worker_token: &str) -> Result<(), ApiError> {
+    pub async fn enrol(
+        &self,
+        join_token: &str,
+        worker: Uuid,
+        worker_token: &str,
+    ) -> Result<(), ApiError> {
         let mut call = Request::new(convert::write_enrolment(worker, &TokenHash::of(worker_token)));
         call.metadata_mut().insert("authorization", transport::bearer(join_token)?);
         let enrolled = self.stub.clone().enrol(call).await;

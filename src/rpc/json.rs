@@ -71,6 +71,8 @@ fn cores(thousandths: u64) -> Number {
     }
 }
 
+deprecated_aliases! { to_value as shown }
+
 #[cfg(test)]
 mod tests {
     use expect_test::expect;

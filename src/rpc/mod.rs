@@ -14,9 +14,9 @@ pub mod stamps;
 pub mod tls;
 
 pub mod client;
+pub mod connector;
 pub mod hub_client;
 pub mod server;
-pub mod connector;
 
 pub(crate) mod auth;
 pub(crate) mod convert;
@@ -35,3 +35,5 @@ pub(crate) mod proto {
 
 #[cfg(test)]
 mod tests;
+
+deprecated_aliases! { connector as ways }

@@ -82,7 +82,11 @@ impl<const GLOBAL: bool> FromArgMatches for Secret<GLOBAL> {
     }
 }
 
-fn choose_source(Flags { token, token_file }: Flags, token_is_flag: bool, file_is_flag: bool) -> Source {
+fn choose_source(
+    Flags { token, token_file }: Flags,
+    token_is_flag: bool,
+    file_is_flag: bool,
+) -> Source {
     let token = token.map(|token| token.trim().to_owned());
     if token_is_flag && token.as_ref().is_some_and(String::is_empty) {
         return Source::Invalid("--token is empty: omit the flag or pass a token");
@@ -129,7 +133,10 @@ mod tests {
             token: (token != ("", false)).then(|| token.0.to_owned()),
             token_file: (!file.0.is_empty()).then(|| PathBuf::from(file.0)),
         };
-        assert_eq!(format!("{:?}", Secret::<false>(choose_source(flags, token.1, file.1))), expected);
+        assert_eq!(
+            format!("{:?}", Secret::<false>(choose_source(flags, token.1, file.1))),
+            expected
+        );
     }
 
     #[test]

@@ -48,7 +48,12 @@ use crate::rpc::{
 pub trait Hub: Send + Sync + 'static {
     /// Runs one worker session, which ends when either side drops its stream. A broken connection or a malformed message gives a
     /// final error on `inbound`.
-    fn session(&self, inbound: Inbound, peer: Option<SocketAddr>, principal: WorkerPrincipal) -> Outbound;
+    fn session(
+        &self,
+        inbound: Inbound,
+        peer: Option<SocketAddr>,
+        principal: WorkerPrincipal,
+    ) -> Outbound;
 
     /// Receives the output that `OpenLog` requested. The worker sends chunks only as fast as they are polled, and stops when this
     /// call returns or drops the stream.

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::model::{
-    AttemptReport, Isolation, Epoch, Gpu, GpuUsage, LostAfter, Millis, Assignments, WorkerId,
+    Assignments, AttemptReport, Epoch, Gpu, GpuUsage, Isolation, LostAfter, Millis, WorkerId,
 };
 use crate::rpc::api::LogRequest;
 /// A worker's registration, as stored in the Raft log.

@@ -29,7 +29,9 @@ impl Stamps {
             if !self.within_line {
                 let known = chunk.times.partition_point(|printed| printed.from <= offset);
                 let printed = chunk.times.get(known.saturating_sub(1));
-                text.extend(printed.map(|it| format_time(it.at, zone)).unwrap_or_default().into_bytes());
+                text.extend(
+                    printed.map(|it| format_time(it.at, zone)).unwrap_or_default().into_bytes(),
+                );
             }
             text.extend_from_slice(line);
             offset += line.len() as u64;

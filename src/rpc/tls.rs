@@ -230,7 +230,9 @@ pub fn address(text: &str, encrypted: bool) -> anyhow::Result<String> {
 
 /// Whether a chain that was already verified against the CA belongs to a controller.
 pub(super) fn is_controller_chain(chain: Option<&[CertificateDer<'_>]>) -> bool {
-    let identity = chain.and_then(<[_]>::first).and_then(|identity| ParsedCertificate::try_from(identity).ok());
+    let identity = chain
+        .and_then(<[_]>::first)
+        .and_then(|identity| ParsedCertificate::try_from(identity).ok());
     identity.is_some_and(|identity| verify_server_name(&identity, &CONTROLLER_NAME).is_ok())
 }
 
@@ -262,7 +264,10 @@ impl Configs {
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain.clone(), secret.clone_key())?;
         let http = server()?.with_no_client_auth().with_single_cert(chain, secret)?;
-        let servers = (Arc::new(server_with_alpn(grpc, b"h2")), Arc::new(server_with_alpn(http, b"http/1.1")));
+        let servers = (
+            Arc::new(server_with_alpn(grpc, b"h2")),
+            Arc::new(server_with_alpn(http, b"http/1.1")),
+        );
         Ok(Configs { client: Arc::new(client), server: Some(servers) })
     }
 }
@@ -311,3 +316,5 @@ impl fmt::Debug for Tls {
         f.debug_struct("Tls").field("ca", &self.0.ca).finish_non_exhaustive()
     }
 }
+
+deprecated_aliases! { ephemeral_acceptor as passing }

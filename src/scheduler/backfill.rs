@@ -11,8 +11,8 @@ use crate::{
     model::{GpuSet, JobId, Request, Timestamp},
     scheduler::{
         Reserved,
+        capacity::{Capacity, Resources},
         fleet::Slot,
-        capacity::{Resources, Capacity},
     },
 };
 
@@ -60,7 +60,8 @@ impl Reservation {
 
     /// Whether the reserved job still fits if `resources` are also allocated on the worker.
     pub fn permits(&self, slot: Slot, resources: &Resources) -> bool {
-        let Some(StartEstimate { future, request, eligible, .. }) = self.estimates.get(&slot) else {
+        let Some(StartEstimate { future, request, eligible, .. }) = self.estimates.get(&slot)
+        else {
             return true;
         };
         let mut future = future.clone();

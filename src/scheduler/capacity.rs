@@ -93,7 +93,8 @@ impl Capacity {
 
     /// Returns a worker's full capacity, including quarantined GPUs.
     pub fn full(id: WorkerId, worker: &Worker) -> Capacity {
-        let gpu = |gpu: &Gpu| GpuCapacity { free: gpu.memory, total: gpu.memory, ..GpuCapacity::NONE };
+        let gpu =
+            |gpu: &Gpu| GpuCapacity { free: gpu.memory, total: gpu.memory, ..GpuCapacity::NONE };
         let (cpus, memory) = (worker.cpus, worker.memory);
         let (epoch, gpus) = (worker.epoch, worker.gpus.iter().map(gpu).collect());
         Capacity { id, epoch, cpus, memory, gpus, total_cpus: cpus, total_memory: memory }
@@ -101,8 +102,11 @@ impl Capacity {
 
     /// Returns the worker's capacity without any jobs or foreign processes. Quarantined GPUs stay excluded.
     pub fn idle(&self) -> Capacity {
-        let gpus =
-            self.gpus.iter().map(|it| GpuCapacity { free: it.total, total: it.total, ..GpuCapacity::NONE });
+        let gpus = self.gpus.iter().map(|it| GpuCapacity {
+            free: it.total,
+            total: it.total,
+            ..GpuCapacity::NONE
+        });
         let (cpus, memory) = (self.total_cpus, self.total_memory);
         Capacity { cpus, memory, gpus: gpus.collect(), ..*self }
     }
@@ -111,7 +115,11 @@ impl Capacity {
     pub fn without_jobs(&self) -> Capacity {
         let mut capacity = self.idle();
         for (gpu, now) in capacity.gpus.iter_mut().zip(&self.gpus) {
-            *gpu = GpuCapacity { free: now.total - now.reserved - now.others, allocated: Bytes(0), ..*now };
+            *gpu = GpuCapacity {
+                free: now.total - now.reserved - now.others,
+                allocated: Bytes(0),
+                ..*now
+            };
         }
         capacity
     }
@@ -205,7 +213,9 @@ impl GpuCapacity {
                 let needed = declared.min(self.total);
                 (needed - alone).0 <= needed.0 / 100 * Self::SHORTFALL_PERCENT
             }
-            (None, Some(declared)) => !self.is_allocated() && self.free.0 > 0 && declared <= self.free,
+            (None, Some(declared)) => {
+                !self.is_allocated() && self.free.0 > 0 && declared <= self.free
+            }
             (None, None) => self.is_idle(),
         }
     }

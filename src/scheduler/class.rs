@@ -30,7 +30,8 @@ pub(super) struct ClassId(u64);
 impl ClassId {
     pub fn new(spec: &JobSpec) -> Self {
         let mut hasher = DefaultHasher::new();
-        (&spec.request, spec.layout, spec.backend, containerized(spec), &spec.labels).hash(&mut hasher);
+        (&spec.request, spec.layout, spec.backend, containerized(spec), &spec.labels)
+            .hash(&mut hasher);
         ClassId(hasher.finish())
     }
 

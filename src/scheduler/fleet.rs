@@ -9,10 +9,10 @@ use crate::{
     model::{Gpu, GpuUuid, WorkerId, topology::Topology},
     scheduler::{
         MeasuredVram, View,
+        capacity::{Allocation, Capacity, Resources, allocations},
         fragmentation::{Forecast, WorkerType},
         gang::is_constrained,
         rings::Rings,
-        capacity::{Allocation, Resources, Capacity, allocations},
     },
     state::State,
 };
@@ -169,7 +169,8 @@ impl Fleet {
             self.last_view.unhealthy.symmetric_difference(&unhealthy).copied().collect();
         stale.extend(self.last_view.connected.symmetric_difference(&view.in_touch));
         if self.last_view.vram != view.vram {
-            let differs = |gpu: &Gpu| self.last_view.vram.get(&gpu.uuid) != view.vram.get(&gpu.uuid);
+            let differs =
+                |gpu: &Gpu| self.last_view.vram.get(&gpu.uuid) != view.vram.get(&gpu.uuid);
             let workers = state.workers.iter();
             let changed = workers.filter(|(_, worker)| worker.gpus.iter().any(differs));
             stale.extend(changed.map(|(id, _)| *id));

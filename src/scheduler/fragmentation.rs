@@ -17,9 +17,9 @@ use std::{
 use crate::{
     model::{Bytes, Gpu, GpuSet, Request, Worker},
     scheduler::{
+        capacity::{Capacity, Resources, eligible_gpus},
         class::JobClass,
         fleet::Fleet,
-        capacity::{Resources, Capacity, eligible_gpus},
     },
     state::State,
 };
@@ -88,7 +88,8 @@ impl Forecast {
                 placed.push(Vec::new());
             }
             let runs = fleet.allocations(state, slot).iter();
-            placed[worker_type].extend(runs.map(|held| (held.attempt, Demand::from_resources(&held.resources))));
+            placed[worker_type]
+                .extend(runs.map(|held| (held.attempt, Demand::from_resources(&held.resources))));
         }
         let latest = state.jobs.iter().rev().map(|(_, job)| job);
         let latest: Vec<_> = latest.take(ROLLOUTS * ROLLOUT_LEN).collect();
@@ -125,7 +126,8 @@ impl Forecast {
         after.allocate(resources);
         let after = FreeResources::new(&after);
         let free = after.free_gpu();
-        self.waste(worker_type, after) + free / PACKING_DIVISOR - self.waste(worker_type, FreeResources::new(capacity))
+        self.waste(worker_type, after) + free / PACKING_DIVISOR
+            - self.waste(worker_type, FreeResources::new(capacity))
     }
 
     /// Returns the GPU capacity that is still free after filling the worker, summed over all rollouts.
@@ -206,7 +208,9 @@ impl FreeResources {
     /// Allocates, in order, every request that fits, until no GPU capacity is free.
     fn fill(&mut self, arrivals: &[Demand]) {
         for demand in arrivals {
-            if self.try_allocate(demand) && demand.gpus > 0 && self.gpus.iter().all(|(left, _)| *left == 0)
+            if self.try_allocate(demand)
+                && demand.gpus > 0
+                && self.gpus.iter().all(|(left, _)| *left == 0)
             {
                 return;
             }

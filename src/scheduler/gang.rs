@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use crate::{
     model::{Bytes, GpuSet, MilliCpus, Request, Worker},
     scheduler::{
+        capacity::{Capacity, Resources},
         fleet::{Fleet, Slot},
-        capacity::{Resources, Capacity},
     },
     state::State,
 };
@@ -84,7 +84,8 @@ pub(super) fn spread_gpus(
         let mut found = Vec::new();
         for (slot, capacity, usable) in capacities {
             let counts = (1..=usable.len().min(missing)).rev();
-            let Some(gpus) = counts.into_iter().find(|gpus| fits_scaled(&capacity, request, *gpus)) else {
+            let Some(gpus) = counts.into_iter().find(|gpus| fits_scaled(&capacity, request, *gpus))
+            else {
                 continue;
             };
             let Request { cpus, memory, .. } = scale_request(request, gpus);

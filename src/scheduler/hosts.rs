@@ -9,11 +9,11 @@ use std::{
 use crate::{
     model::{GpuSet, JobSpec, Layout},
     scheduler::{
-        class::{JobClass, ClassId},
-        fleet::{Change, Fleet, Cursor, Slot},
-        gang::{spread_gpus, select_gang},
-        capacity::{Resources, Capacity, eligible_gpus},
-        placement::{Scorer, Score},
+        capacity::{Capacity, Resources, eligible_gpus},
+        class::{ClassId, JobClass},
+        fleet::{Change, Cursor, Fleet, Slot},
+        gang::{select_gang, spread_gpus},
+        placement::{Score, Scorer},
     },
     state::State,
 };
@@ -128,7 +128,9 @@ impl Hosts {
     fn rank(&mut self, scorer: &Scorer, fleet: &Fleet, slot: Slot) {
         let node = fleet.node(slot);
         let Some(eligible) = self.eligible[slot] else { return };
-        if self.ranked[slot] == Some(node.version) || !node.capacity.fits(&self.class.request, eligible) {
+        if self.ranked[slot] == Some(node.version)
+            || !node.capacity.fits(&self.class.request, eligible)
+        {
             return;
         }
         let usable = node.capacity.usable(&self.class.request, eligible);
@@ -188,8 +190,10 @@ impl Hosts {
         }
         let request = &self.class.request;
         let nodes = self.class.nodes();
-        let feasible_hosts: Vec<_> =
-            self.feasible_hosts(fleet).map(|slot| (slot, Resources::without_gpus(request))).collect();
+        let feasible_hosts: Vec<_> = self
+            .feasible_hosts(fleet)
+            .map(|slot| (slot, Resources::without_gpus(request)))
+            .collect();
         let feasible = match nodes {
             1 => !feasible_hosts.is_empty() || self.spread(state, fleet, Capacity::idle).is_some(),
             _ => select_gang(state, fleet, feasible_hosts, nodes).is_some(),
@@ -206,8 +210,9 @@ impl Hosts {
         fleet: &Fleet,
         project: fn(&Capacity) -> Capacity,
     ) -> Option<Vec<(Slot, Resources)>> {
-        let capacities =
-            fleet.schedulable().filter_map(|(slot, capacity)| Some((slot, project(capacity), self.eligible(slot)?)));
+        let capacities = fleet
+            .schedulable()
+            .filter_map(|(slot, capacity)| Some((slot, project(capacity), self.eligible(slot)?)));
         let may_spread = self.class.layout == Layout::Anywhere;
         if may_spread { spread_gpus(state, &self.class.request, capacities) } else { None }
     }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use crate::{
     model::{Bytes, QueueName, Request, UserName},
     scheduler::{
-        fleet::{Fleet, Cursor, Slot},
-        subqueue::{Subqueues, Owner},
-        capacity::{Allocation, Resources, Capacity},
+        capacity::{Allocation, Capacity, Resources},
+        fleet::{Cursor, Fleet, Slot},
+        subqueue::{Owner, Subqueues},
     },
     state::State,
 };
@@ -74,7 +74,13 @@ impl Ledger {
     }
 
     /// Charges a placement of the current round to `owner`.
-    pub fn charge(&mut self, subqueues: &Subqueues, owner: Owner, resources: &Resources, capacity: &Capacity) {
+    pub fn charge(
+        &mut self,
+        subqueues: &Subqueues,
+        owner: Owner,
+        resources: &Resources,
+        capacity: &Capacity,
+    ) {
         let amounts = Amounts::new(resources, capacity);
         self.planned.push((owner, amounts));
         self.adjust(subqueues, owner, amounts, true);
@@ -103,7 +109,8 @@ impl Ledger {
             (held.gpus, total.gpus),
             (held.vram, total.vram),
         ];
-        let shares = shares.map(|(held, total)| (u128::from(held) << 32) / u128::from(total.max(1)));
+        let shares =
+            shares.map(|(held, total)| (u128::from(held) << 32) / u128::from(total.max(1)));
         let largest = shares.into_iter().max().unwrap_or(0) / u128::from(weight.max(1));
         u64::try_from(largest).unwrap_or(u64::MAX)
     }

@@ -5,6 +5,8 @@
 //! worker. A [`Planner`] caches both between rounds, so the cost of a round depends on what changed. `backfill` keeps the first
 //! job that does not fit from starving.
 
+mod backfill;
+mod capacity;
 mod class;
 mod explain;
 mod fleet;
@@ -12,19 +14,17 @@ mod fragmentation;
 mod gang;
 mod hosts;
 mod ledger;
-mod subqueue;
 mod order;
-mod runtime_estimator;
+mod placement;
 mod planner;
 mod preemption;
 mod prefetch;
 mod reason;
-mod backfill;
 mod rings;
-mod capacity;
 mod round;
-mod placement;
+mod runtime_estimator;
 mod scattered;
+mod subqueue;
 mod time_window;
 
 use std::{

@@ -31,7 +31,12 @@ pub(super) type Utility = f64;
 /// hours. The credit is linear in age, so the current time cancels out when two jobs are compared.
 const AGE_CREDIT_RATE: u64 = 1000 / 16;
 
-pub(super) fn rank(state: &State, estimator: Option<&RuntimeEstimator>, id: JobId, job: &Job) -> Rank {
+pub(super) fn rank(
+    state: &State,
+    estimator: Option<&RuntimeEstimator>,
+    id: JobId,
+    job: &Job,
+) -> Rank {
     let policy = state.policy();
     let priority = i64::from(job.spec.priority);
     match (policy.order, policy.ageing) {

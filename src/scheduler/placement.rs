@@ -5,9 +5,9 @@ use std::cmp::Reverse;
 use crate::{
     model::{Bytes, GpuSet, PlacementRule, Request},
     scheduler::{
+        capacity::{Allocation, Capacity, Resources},
         fleet::Node,
         fragmentation::Forecast,
-        capacity::{Allocation, Resources, Capacity},
     },
 };
 
@@ -74,7 +74,8 @@ impl Scorer {
 
     /// Whether the GPU topology matters for the request. Shared GPUs are for small jobs, which are packed instead.
     fn uses_topology(&self, request: &Request) -> bool {
-        let requested = self.placement == PlacementRule::TopologyAware || request.gpus.topology_aware;
+        let requested =
+            self.placement == PlacementRule::TopologyAware || request.gpus.topology_aware;
         requested && request.gpus.count > 0 && request.gpu_share().is_none()
     }
 }

@@ -9,11 +9,11 @@ use crate::{
         fleet::{Change, Fleet},
         hosts::ClassCache,
         ledger::Ledger,
-        subqueue::Subqueues,
-        runtime_estimator::RuntimeEstimator,
-        reason::Reasons,
-        round::{Waits, Round},
         placement::Scorer,
+        reason::Reasons,
+        round::{Round, Waits},
+        runtime_estimator::RuntimeEstimator,
+        subqueue::Subqueues,
     },
     state::{Bookmark, State, Touched},
 };
@@ -99,9 +99,13 @@ impl Planner {
                     unreconciled = self.subqueues.unreconciled();
                 }
                 Touched::Room(id) => self.fleet.reload(state, view, id, Change::Capacity),
-                Touched::Job(id) => {
-                    self.subqueues.reload(state, &mut self.classes, self.estimator.as_ref(), id, view.now)
-                }
+                Touched::Job(id) => self.subqueues.reload(
+                    state,
+                    &mut self.classes,
+                    self.estimator.as_ref(),
+                    id,
+                    view.now,
+                ),
             }
         }
         for id in unreconciled.into_iter().chain(self.subqueues.due(view.now)) {

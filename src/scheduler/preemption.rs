@@ -15,13 +15,13 @@ use std::{
 use crate::{
     model::{AttemptId, GpuSet, Job, Layout, Millis, QueueOrder, Request, TaskId},
     scheduler::{
+        backfill::{Reservation, estimate_start},
+        capacity::{Allocation, Capacity, Resources},
         class::ClassId,
         fleet::Slot,
-        subqueue::{Subqueue, Position},
         order::{SortKey, Utility, rank, rank_by_service},
-        backfill::{Reservation, estimate_start},
-        capacity::{Allocation, Resources, Capacity},
         round::Round,
+        subqueue::{Position, Subqueue},
     },
 };
 
@@ -50,7 +50,12 @@ struct VictimSet {
 
 impl Round<'_> {
     /// Reserves capacity for a job from stopping attempts, preempting more if needed. Returns whether the job has a reservation.
-    pub(super) fn try_preempt(&mut self, subqueue: &Subqueue, position: Position, job: &Job) -> bool {
+    pub(super) fn try_preempt(
+        &mut self,
+        subqueue: &Subqueue,
+        position: Position,
+        job: &Job,
+    ) -> bool {
         if self.has_reservation(position.1) {
             return true;
         }
@@ -100,7 +105,12 @@ impl Round<'_> {
 
     /// Returns the workers on which the job fits once the stopping attempts have ended. Preempted jobs have first claim to their
     /// leftover capacity over jobs that are scheduled after them.
-    fn fit_after_stops(&mut self, subqueue: &Subqueue, position: Position, job: &Job) -> Option<Vec<(Slot, Request)>> {
+    fn fit_after_stops(
+        &mut self,
+        subqueue: &Subqueue,
+        position: Position,
+        job: &Job,
+    ) -> Option<Vec<(Slot, Request)>> {
         if self.stopping.is_empty() || self.is_behind_victim(subqueue, position) {
             return None;
         }
@@ -127,7 +137,12 @@ impl Round<'_> {
     }
 
     /// Selects victims so that the job fits, and adds them to the plan. Returns the workers on which the job will run.
-    fn select_victims(&mut self, subqueue: &Subqueue, position: Position, job: &Job) -> Option<Vec<(Slot, Request)>> {
+    fn select_victims(
+        &mut self,
+        subqueue: &Subqueue,
+        position: Position,
+        job: &Job,
+    ) -> Option<Vec<(Slot, Request)>> {
         let is_behind = self.is_behind_victim(subqueue, position);
         if self.must_spread(subqueue) {
             // The gain of a preemption can be computed only for a fixed number of nodes.
@@ -135,7 +150,8 @@ impl Round<'_> {
             return may_preempt.then(|| self.fit_spread(subqueue, position, job, true)).flatten();
         }
         let (class, window) = (self.classes.class(subqueue.class).clone(), self.window(subqueue));
-        let may_start = |slot: &Slot| window.may_start(self.fleet.capacity(*slot).id, self.view.now);
+        let may_start =
+            |slot: &Slot| window.may_start(self.fleet.capacity(*slot).id, self.view.now);
         let feasible_hosts = self.classes.hosts(subqueue.class).feasible_hosts(self.fleet);
         let feasible_hosts: Vec<Slot> = feasible_hosts.filter(may_start).collect();
         let victim_set = |slot| self.victim_set(subqueue, position, job, &class.request, slot);
@@ -150,8 +166,7 @@ impl Round<'_> {
         };
         let sets = candidates.windows(class.nodes()).take(MAX_VICTIM_SETS);
         let gains = sets.map(|it| (self.gain(subqueue, position, it, &followers), it));
-        let (gain, sets) =
-            gains.reduce(|best, next| if next.0 > best.0 { next } else { best })?;
+        let (gain, sets) = gains.reduce(|best, next| if next.0 > best.0 { next } else { best })?;
         if gain <= 0.0 {
             return None;
         }
@@ -197,8 +212,9 @@ impl Round<'_> {
         slot: Slot,
     ) -> Option<VictimSet> {
         let eligible = self.classes.hosts(subqueue.class).eligible(slot)?;
-        let victim_cost =
-            |held: &Allocation| Some((self.victim_cost(subqueue, position, job, held)?, held.attempt, held.resources));
+        let victim_cost = |held: &Allocation| {
+            Some((self.victim_cost(subqueue, position, job, held)?, held.attempt, held.resources))
+        };
         let mut victims: Vec<(Utility, AttemptId, Resources)> =
             self.fleet.allocations(self.state, slot).iter().filter_map(victim_cost).collect();
         victims.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
@@ -240,7 +256,8 @@ impl Round<'_> {
         if self.uses_utility() {
             let preemptible_at = attempt.started_at.unwrap_or(now) + MIN_RUN_TIME;
             if preemptible_at > now {
-                self.next_preemptible.set(self.next_preemptible.get().into_iter().chain([preemptible_at]).min());
+                self.next_preemptible
+                    .set(self.next_preemptible.get().into_iter().chain([preemptible_at]).min());
                 return None;
             }
             let attained = Millis(task.served.0 + ran.0);
@@ -277,7 +294,8 @@ impl Round<'_> {
             return 1.0 / (1.0 + cost);
         }
         let capacity = |slot| (slot, self.future_capacity(slot));
-        let mut capacities: BTreeMap<Slot, Capacity> = sets.iter().map(|it| capacity(it.slot)).collect();
+        let mut capacities: BTreeMap<Slot, Capacity> =
+            sets.iter().map(|it| capacity(it.slot)).collect();
         let victims: BTreeMap<AttemptId, Utility> =
             sets.iter().flat_map(|set| &set.victims).copied().collect();
         let mut gain = 0.0;
@@ -288,7 +306,8 @@ impl Round<'_> {
             for slot in attempt.parts.iter().filter_map(|it| self.fleet.slot(it.slice.worker)) {
                 let capacity = capacities.entry(slot).or_insert_with(|| self.future_capacity(slot));
                 let runs = self.fleet.allocations(self.state, slot).iter();
-                runs.filter(|it| it.attempt == victim).for_each(|it| capacity.release(&it.resources));
+                runs.filter(|it| it.attempt == victim)
+                    .for_each(|it| capacity.release(&it.resources));
             }
         }
         for (subqueue, position) in std::iter::once(&(*subqueue, position)).chain(followers) {
@@ -324,7 +343,9 @@ impl Round<'_> {
         let runs = self.fleet.allocations(self.state, slot).iter();
         let stopping = runs.filter(|it| self.stopping.contains(&it.attempt));
         stopping.for_each(|it| capacity.release(&it.resources));
-        for (request, eligible) in self.reserved.iter().filter_map(|reservation| reservation.request_on(slot)) {
+        for (request, eligible) in
+            self.reserved.iter().filter_map(|reservation| reservation.request_on(slot))
+        {
             if capacity.fits(request, eligible) {
                 capacity.allocate(&first_fit(&capacity, request, eligible));
             }
@@ -381,6 +402,7 @@ impl Round<'_> {
 
 /// Returns the request's resources on the first usable GPUs, for estimates in which only the GPU count matters.
 fn first_fit(capacity: &Capacity, request: &Request, eligible: GpuSet) -> Resources {
-    let gpus = capacity.usable(request, eligible).iter().take(request.gpus.count as usize).collect();
+    let gpus =
+        capacity.usable(request, eligible).iter().take(request.gpus.count as usize).collect();
     Resources { gpus, share: request.gpu_share(), ..Resources::without_gpus(request) }
 }

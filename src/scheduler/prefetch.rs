@@ -6,7 +6,9 @@
 
 use crate::{
     model::{Attempt, AttemptId, Job, JobId, Millis, Placement, TaskId, WorkerId},
-    scheduler::{class::ClassId, fleet::Slot, subqueue::max_running, capacity::Resources, round::Round},
+    scheduler::{
+        capacity::Resources, class::ClassId, fleet::Slot, round::Round, subqueue::max_running,
+    },
     state::{MAX_PREFETCHED, State},
 };
 
@@ -37,7 +39,8 @@ impl Round<'_> {
         let Some(depth) = self.depth(id, job) else { return };
         let mut left =
             max_running(job).map_or(usize::MAX, |max| max.saturating_sub(self.running(id)));
-        let feasible_hosts: Vec<Slot> = self.classes.hosts(class_id).feasible_hosts(self.fleet).collect();
+        let feasible_hosts: Vec<Slot> =
+            self.classes.hosts(class_id).feasible_hosts(self.fleet).collect();
         for slot in feasible_hosts {
             if self.is_wanted_by_others(slot, class_id) {
                 continue;

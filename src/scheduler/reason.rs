@@ -6,8 +6,8 @@ use crate::{
     model::{Job, JobId, QueueOrder, TaskState, Timestamp, WaitReason},
     scheduler::{
         Reserved, View,
-        subqueue::{Subqueue, Subqueues, Position, WaitState},
         round::Waits,
+        subqueue::{Position, Subqueue, Subqueues, WaitState},
     },
     state::State,
 };
@@ -54,12 +54,13 @@ impl Reasons<'_> {
             let (queue, _) = self.subqueues.owner(subqueue.owner);
             self.state.queues.get(queue).map_or(0, |row| row.priority)
         };
-        let before =
-            |(subqueue, jobs): (Subqueue, &BTreeSet<Position>)| match priority(&subqueue).cmp(&priority(&own)) {
-                Ordering::Greater => jobs.len(),
-                Ordering::Equal => jobs.range(..(rank, id)).count(),
-                Ordering::Less => 0,
-            };
+        let before = |(subqueue, jobs): (Subqueue, &BTreeSet<Position>)| match priority(&subqueue)
+            .cmp(&priority(&own))
+        {
+            Ordering::Greater => jobs.len(),
+            Ordering::Equal => jobs.range(..(rank, id)).count(),
+            Ordering::Less => 0,
+        };
         Some(self.subqueues.iter().map(before).sum::<usize>() as u64)
     }
 

@@ -346,7 +346,8 @@ mod tests {
             let topology = Topology::from_nvidia_smi(&text).unwrap();
             let rings = Rings::new(&topology);
             let sets = 0..1 << topology.gpus();
-            let speeds: Vec<u32> = sets.clone().map(|set| brute_force_speed(&topology, set)).collect();
+            let speeds: Vec<u32> =
+                sets.clone().map(|set| brute_force_speed(&topology, set)).collect();
             for free in sets.clone() {
                 let mut best = vec![0; free.count_ones() as usize + 1];
                 for set in sets.clone().filter(|set| set & !free == 0) {

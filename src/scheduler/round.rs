@@ -15,20 +15,20 @@ use crate::{
     },
     scheduler::{
         Plan, View,
+        backfill::{Reservation, StartEstimate, estimate_start, sort},
+        capacity::{Capacity, Deadline, Resources},
         class::ClassId,
         explain::infeasible_class as infeasible,
         fleet::{Fleet, Slot},
-        gang::{spread_gpus, network, scale_request, select_gang},
+        gang::{network, scale_request, select_gang, spread_gpus},
         hosts::{ClassCache, Hosts},
         ledger::{Amounts, Ledger, total_gpus},
-        subqueue::{Subqueue, Subqueues, Owner, Position, WaitState, max_running},
         order::SortKey,
-        runtime_estimator::RuntimeEstimator,
+        placement::{self, Scorer},
         planner::Planner,
         preemption::SearchScope,
-        backfill::{StartEstimate, Reservation, estimate_start, sort},
-        capacity::{Deadline, Resources, Capacity},
-        placement::{self, Scorer},
+        runtime_estimator::RuntimeEstimator,
+        subqueue::{Owner, Position, Subqueue, Subqueues, WaitState, max_running},
         time_window::TimeWindow,
     },
     state::State,
@@ -110,8 +110,17 @@ enum Progress {
 
 impl<'a> Round<'a> {
     pub fn new(planner: &'a mut Planner, state: &'a State, view: &'a View, budget: usize) -> Self {
-        let Planner { subqueues, fleet, classes, ledger, policy, estimator, scorer, preemptors, .. } =
-            planner;
+        let Planner {
+            subqueues,
+            fleet,
+            classes,
+            ledger,
+            policy,
+            estimator,
+            scorer,
+            preemptors,
+            ..
+        } = planner;
         let mut plan = Plan { next_change: subqueues.next_change(), ..Plan::default() };
         plan.waiting.clone_from(subqueues.blocked());
         let mut round = Round {
@@ -152,8 +161,7 @@ impl<'a> Round<'a> {
         }
         for id in self.state.stopping() {
             let Some(attempt) = self.state.live_attempt(id) else { continue };
-            let key =
-                self.requeued_key(id).filter(|_| attempt.stop == Some(StopReason::Preempted));
+            let key = self.requeued_key(id).filter(|_| attempt.stop == Some(StopReason::Preempted));
             let Some(key) = key else { continue };
             self.victim_keys.insert(key);
             let left = attempt.parts.iter().filter(|part| !part.is_live());
@@ -169,9 +177,12 @@ impl<'a> Round<'a> {
         let done = self.schedule_preemptors();
         // Number of jobs already handled in each subqueue.
         let mut passed: BTreeMap<Subqueue, usize> = BTreeMap::new();
-        let heads = self.subqueues.iter().filter_map(|(subqueue, jobs)| Some((subqueue, *jobs.first()?)));
+        let heads =
+            self.subqueues.iter().filter_map(|(subqueue, jobs)| Some((subqueue, *jobs.first()?)));
         let heads: Vec<_> = heads.collect();
-        let heap = heads.into_iter().map(|(subqueue, position)| Reverse((self.sort_key(&subqueue, position), subqueue)));
+        let heap = heads
+            .into_iter()
+            .map(|(subqueue, position)| Reverse((self.sort_key(&subqueue, position), subqueue)));
         let mut heap: BinaryHeap<_> = heap.collect();
         while let Some(Reverse((key, subqueue))) = heap.pop() {
             if self.is_budget_spent() {
@@ -190,9 +201,12 @@ impl<'a> Round<'a> {
                 false => self.schedule(&subqueue, key.position, job),
             };
             match progress {
-                Progress::Again => heap.push(Reverse((self.sort_key(&subqueue, key.position), subqueue))),
+                Progress::Again => {
+                    heap.push(Reverse((self.sort_key(&subqueue, key.position), subqueue)))
+                }
                 Progress::Blocked(reason) => {
-                    let left = self.subqueues.len(&subqueue) - passed.remove(&subqueue).unwrap_or(0);
+                    let left =
+                        self.subqueues.len(&subqueue) - passed.remove(&subqueue).unwrap_or(0);
                     *self.plan.waiting.entry(reason).or_default() += left;
                     self.waits.subqueues.insert(subqueue, (key.position, reason));
                 }
@@ -203,7 +217,9 @@ impl<'a> Round<'a> {
                         self.waits.jobs.insert(id, reason);
                     }
                     let next = self.subqueues.after(&subqueue, key.position);
-                    heap.extend(next.map(|next| Reverse((self.sort_key(&subqueue, next), subqueue))));
+                    heap.extend(
+                        next.map(|next| Reverse((self.sort_key(&subqueue, next), subqueue))),
+                    );
                 }
             }
         }
@@ -405,7 +421,12 @@ impl<'a> Round<'a> {
         let mut slices = Vec::with_capacity(offers.len());
         for (slot, resources) in &offers {
             if let Some(ledger) = &mut self.ledger {
-                ledger.charge(self.subqueues, subqueue.owner, resources, self.fleet.capacity(*slot));
+                ledger.charge(
+                    self.subqueues,
+                    subqueue.owner,
+                    resources,
+                    self.fleet.capacity(*slot),
+                );
             }
             self.allocate(*slot, resources, end);
             let id = self.fleet.capacity(*slot).id;
@@ -480,7 +501,9 @@ impl<'a> Round<'a> {
         let reservation = self.reservation.as_ref().filter(|_| !ignores_backfill);
         // The worker must be available for the whole time limit, and no reserved job may be delayed.
         let is_allowed = |slot: Slot, resources: &Resources| {
-            let harmless = |reserved: &Reservation| reserved.starts_after(until) || reserved.permits(slot, resources);
+            let harmless = |reserved: &Reservation| {
+                reserved.starts_after(until) || reserved.permits(slot, resources)
+            };
             window.may_start(fleet.capacity(slot).id, now)
                 && vacated.get(&slot).is_none_or(|victim| key < *victim)
                 && reservation.into_iter().chain(reserved).all(harmless)
@@ -504,9 +527,11 @@ impl<'a> Round<'a> {
         });
         let found = match (nodes, class.layout) {
             (1, Layout::Anywhere) if found.is_empty() => {
-                let capacities = fleet.schedulable().filter(|(_, capacity)| !is_avoided(capacity.id));
-                let capacities = capacities
-                    .filter_map(|(slot, capacity)| Some((slot, capacity.clone(), hosts.eligible(slot)?)));
+                let capacities =
+                    fleet.schedulable().filter(|(_, capacity)| !is_avoided(capacity.id));
+                let capacities = capacities.filter_map(|(slot, capacity)| {
+                    Some((slot, capacity.clone(), hosts.eligible(slot)?))
+                });
                 let parts = spread_gpus(state, request, capacities);
                 parts.filter(|it| it.iter().all(|(slot, resources)| is_allowed(*slot, resources)))
             }
@@ -526,7 +551,9 @@ impl<'a> Round<'a> {
         let avoid = candidate.avoid?;
         self.hosts(candidate.subqueue.class);
         let hosts = self.classes.hosts(candidate.subqueue.class);
-        let others = hosts.feasible_hosts(self.fleet).filter(|it| !avoid.contains(&self.fleet.capacity(*it).id));
+        let others = hosts
+            .feasible_hosts(self.fleet)
+            .filter(|it| !avoid.contains(&self.fleet.capacity(*it).id));
         (others.count() >= hosts.class.nodes()).then_some(avoid)
     }
 
@@ -590,7 +617,8 @@ impl<'a> Round<'a> {
             hosts.feasible_hosts(self.fleet).map(|slot| (slot, class.request.clone())).collect();
         let is_spread = parts.is_empty();
         if is_spread {
-            let spread = hosts.spread(self.state, self.fleet, Capacity::without_jobs).into_iter().flatten();
+            let spread =
+                hosts.spread(self.state, self.fleet, Capacity::without_jobs).into_iter().flatten();
             let scale = |resources: Resources| scale_request(&class.request, resources.gpus.len());
             parts.extend(spread.map(|(slot, resources)| (slot, scale(resources))));
         }
@@ -604,7 +632,8 @@ impl<'a> Round<'a> {
             let eligible =
                 self.classes.hosts(candidate.subqueue.class).eligible(slot).unwrap_or_default();
             let capacity = self.fleet.capacity(slot);
-            let estimate = estimate_start(&request, eligible, slot, capacity, self.held_on(slot), now);
+            let estimate =
+                estimate_start(&request, eligible, slot, capacity, self.held_on(slot), now);
             estimates.extend(estimate.filter(|it| window.may_start(id, it.at.unwrap_or(now))));
         }
         sort(&mut estimates);
@@ -630,7 +659,9 @@ impl<'a> Round<'a> {
     pub fn next_jobs(&self, position: Position, max: usize) -> Vec<(Subqueue, Position)> {
         let behind = |(subqueue, jobs): (Subqueue, &BTreeSet<Position>)| {
             let behind = jobs.range((Bound::Excluded(position), Bound::Unbounded)).take(max);
-            behind.map(|position| (self.sort_key(&subqueue, *position), subqueue)).collect::<Vec<_>>()
+            behind
+                .map(|position| (self.sort_key(&subqueue, *position), subqueue))
+                .collect::<Vec<_>>()
         };
         let mut next: Vec<(SortKey, Subqueue)> = self.subqueues.iter().flat_map(behind).collect();
         next.sort_unstable();
@@ -638,7 +669,11 @@ impl<'a> Round<'a> {
     }
 
     /// Selects the first `nodes` workers that are in one network.
-    fn first_in_one_network(&self, estimates: Vec<StartEstimate>, nodes: usize) -> Option<Vec<StartEstimate>> {
+    fn first_in_one_network(
+        &self,
+        estimates: Vec<StartEstimate>,
+        nodes: usize,
+    ) -> Option<Vec<StartEstimate>> {
         let mut networks: BTreeMap<&str, Vec<StartEstimate>> = BTreeMap::new();
         for estimate in estimates {
             let worker = self.state.workers.get(&self.fleet.capacity(estimate.slot).id)?;

@@ -76,7 +76,8 @@ impl RuntimeEstimator {
         let mut sweeps = sweeps(state);
         for job in state.jobs.values() {
             let tasks = job.ended();
-            let Some(run_time) = job.served.0.checked_div(tasks).filter(|run_time| *run_time > 0) else {
+            let Some(run_time) = job.served.0.checked_div(tasks).filter(|run_time| *run_time > 0)
+            else {
                 continue;
             };
             for levels in [&mut all, &mut by_size[size_class(job)]] {
@@ -101,11 +102,14 @@ impl RuntimeEstimator {
                 add_sample(levels, Millis(task.served.0 + ran.0), false);
             }
         }
-        let for_size =
-            |size: usize| array::from_fn(|level| expected(&by_size[size], &all, GLOBAL_WEIGHT, level));
+        let for_size = |size: usize| {
+            array::from_fn(|level| expected(&by_size[size], &all, GLOBAL_WEIGHT, level))
+        };
         let sweeps = sweeps.into_iter().map(|((user, size), sweeps)| {
             let mut baseline = [Level::default(); LEVELS];
-            blend(&by_size[size], &all, GLOBAL_WEIGHT, 0).zip(&mut baseline).for_each(|(it, to)| *to = it);
+            blend(&by_size[size], &all, GLOBAL_WEIGHT, 0)
+                .zip(&mut baseline)
+                .for_each(|(it, to)| *to = it);
             let stats = sweeps.into_iter().filter_map(|Sweep { first, last, stats }| {
                 let own = stats.levels?;
                 let for_level = |level| expected(&own, &baseline, SIZE_WEIGHT, level);

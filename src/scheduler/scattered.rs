@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     model::{AttemptId, GpuSet, Job, Request},
     scheduler::{
+        capacity::{Capacity, Resources},
         fleet::Slot,
-        gang::{spread_gpus, scale_request},
-        subqueue::{Subqueue, Position},
+        gang::{scale_request, spread_gpus},
         order::Utility,
-        capacity::{Resources, Capacity},
         round::Round,
+        subqueue::{Position, Subqueue},
     },
 };
 
@@ -32,8 +32,8 @@ impl Round<'_> {
         let mut stopped = Vec::new();
         if found.is_none() && may_preempt {
             let victims = self.cheapest(subqueue, position, job, &capacities);
-            let max_gpus =
-                victims.iter().map(|(_, _, gpus)| gpus).sum::<usize>() + free(&request, &capacities);
+            let max_gpus = victims.iter().map(|(_, _, gpus)| gpus).sum::<usize>()
+                + free(&request, &capacities);
             let mut victims =
                 victims.into_iter().filter(|_| max_gpus >= request.gpus.count as usize);
             while found.is_none() {
@@ -56,20 +56,27 @@ impl Round<'_> {
             }
         }
         self.preempt(needed);
-        let part = |(slot, resources): (Slot, Resources)| (slot, scale_request(&request, resources.gpus.len()));
+        let part = |(slot, resources): (Slot, Resources)| {
+            (slot, scale_request(&request, resources.gpus.len()))
+        };
         Some(found?.into_iter().map(part).collect())
     }
 
     fn future_capacities(&self, subqueue: &Subqueue) -> Capacities {
         let (hosts, window) = (self.classes.hosts(subqueue.class), self.window(subqueue));
-        let open = self.fleet.schedulable().filter(|(_, capacity)| window.may_start(capacity.id, self.view.now));
+        let open = self
+            .fleet
+            .schedulable()
+            .filter(|(_, capacity)| window.may_start(capacity.id, self.view.now));
         let eligible =
             |(slot, _)| Some((slot, (self.future_capacity(slot), hosts.eligible(slot)?)));
         open.filter_map(eligible).collect()
     }
 
     fn spread(&self, request: &Request, capacities: &Capacities) -> Option<Vec<(Slot, Resources)>> {
-        let capacities = capacities.iter().map(|(slot, (capacity, eligible))| (*slot, capacity.clone(), *eligible));
+        let capacities = capacities
+            .iter()
+            .map(|(slot, (capacity, eligible))| (*slot, capacity.clone(), *eligible));
         spread_gpus(self.state, request, capacities)
     }
 
@@ -83,8 +90,9 @@ impl Round<'_> {
     ) -> Vec<(Utility, AttemptId, usize)> {
         let mut costs: BTreeMap<AttemptId, (Utility, usize)> = BTreeMap::new();
         for held in capacities.keys().flat_map(|slot| self.fleet.allocations(self.state, *slot)) {
-            let Some(cost) =
-                self.victim_cost(subqueue, position, job, held).filter(|_| !held.resources.gpus.is_empty())
+            let Some(cost) = self
+                .victim_cost(subqueue, position, job, held)
+                .filter(|_| !held.resources.gpus.is_empty())
             else {
                 continue;
             };
@@ -98,7 +106,12 @@ impl Round<'_> {
     }
 
     /// Applies `change` (release or allocate) to `capacities` for every allocation of `victim`.
-    fn adjust(&self, capacities: &mut Capacities, victim: AttemptId, change: fn(&mut Capacity, &Resources)) {
+    fn adjust(
+        &self,
+        capacities: &mut Capacities,
+        victim: AttemptId,
+        change: fn(&mut Capacity, &Resources),
+    ) {
         for (slot, (capacity, _)) in capacities {
             let held = self.fleet.allocations(self.state, *slot).iter();
             held.filter(|it| it.attempt == victim).for_each(|it| change(capacity, &it.resources));

@@ -104,8 +104,9 @@ impl Subqueues {
         if !self.blocked.contains_key(&WaitReason::Recovering) {
             return Vec::new();
         }
-        let unreconciled =
-            |wait_state: &WaitState| matches!(wait_state, WaitState::Blocked(WaitReason::Recovering, _));
+        let unreconciled = |wait_state: &WaitState| {
+            matches!(wait_state, WaitState::Blocked(WaitReason::Recovering, _))
+        };
         self.jobs.iter().filter(|(_, it)| unreconciled(it)).map(|(id, _)| *id).collect()
     }
 
@@ -212,7 +213,12 @@ fn first_retry(state: &State, id: JobId) -> Option<Timestamp> {
 }
 
 /// Returns the reason, if any, that blocks all of the job's waiting tasks regardless of free capacity.
-pub(super) fn blocking_reason(state: &State, id: JobId, job: &Job, now: Timestamp) -> Option<WaitReason> {
+pub(super) fn blocking_reason(
+    state: &State,
+    id: JobId,
+    job: &Job,
+    now: Timestamp,
+) -> Option<WaitReason> {
     if state.is_in_doubt(id) {
         return Some(WaitReason::Recovering);
     }

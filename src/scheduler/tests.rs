@@ -2,14 +2,14 @@
 //! and apply it), `explain 1`, `reasons`, `infeasible 1`, `disconnect a`, `reconnect a`, `unhealthy a REASON`, and `foreign-use a
 //! 0 20G` or `jobs-use a 0 20G` (set the measured VRAM usage of worker a's GPU 0).
 
+mod backfill;
+mod caching;
 mod explaining;
 mod fairness;
 mod gangs;
 mod liveness;
 mod placing;
 mod policies;
-mod caching;
-mod backfill;
 mod prefetch;
 mod vram;
 

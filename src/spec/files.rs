@@ -61,7 +61,8 @@ pub fn pack_texts(texts: &[(&str, &str)]) -> Result<Files, String> {
         header.set_mode(0o600);
         archive.append_data(&mut header, name, text.as_bytes()).map_err(archive_error)?;
     }
-    let packed = archive.into_inner().and_then(|archive| zstd::encode_all(&archive[..], ZSTD_LEVEL));
+    let packed =
+        archive.into_inner().and_then(|archive| zstd::encode_all(&archive[..], ZSTD_LEVEL));
     Ok(Files::new(packed.map_err(archive_error)?.into()))
 }
 

@@ -22,7 +22,7 @@ pub use self::files::pack_texts;
 pub use self::flags::{SpecFlags, one_line_error};
 pub use self::node::parse_error;
 pub use self::script::read_script;
-pub use self::value::{Begin, begin, past_time, priority, seconds, nonzero_seconds};
+pub use self::value::{Begin, begin, nonzero_seconds, past_time, priority, seconds};
 pub use self::written::to_job_file;
 
 /// An error in a submission, with its location.
@@ -83,3 +83,9 @@ fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&
 
 #[cfg(test)]
 mod tests;
+
+deprecated_aliases! {
+    InputError as Fault, Span as Place, SubmitContext as Surroundings,
+    nonzero_seconds as some_seconds, one_line_error as condensed, past_time as moment,
+    strip_bom as unmarked, to_job_file as written
+}

@@ -2,13 +2,13 @@
 
 mod apply;
 mod command;
-mod indexes;
 mod digest;
 mod event;
 mod feed;
+mod indexes;
 mod invariants;
-mod query;
 mod projection;
+mod query;
 mod table;
 mod usage;
 
@@ -18,12 +18,12 @@ use serde::{Deserialize, Serialize};
 
 pub use self::apply::{MAX_PREFETCHED, Outcome};
 pub use self::command::{Batch, Command, RegisterWorker, SubmitJob, Target};
-use self::indexes::Indexes;
-pub use self::indexes::Free;
 pub use self::digest::Digest;
 pub use self::event::{Event, Rejection};
 use self::feed::Feed;
 pub use self::feed::{Bookmark, Touched};
+pub use self::indexes::Free;
+use self::indexes::Indexes;
 pub use self::query::TaskCounts;
 pub use self::table::{Change, Table};
 use self::usage::NewUsage;
@@ -211,3 +211,5 @@ impl PartialEq for State {
 pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
+
+deprecated_aliases! { MAX_PREFETCHED as MOST_PREFETCHED }

@@ -2,8 +2,8 @@
 //! decision depends on them.
 
 use crate::model::{
-    Attempt, AttemptId, Ending, Gpu, GpuHealth, Grant, ClusterEvent, JobId, Note, RuleChange,
-    TokenChange, EventKind, Worker, WorkerId, WorkerName, counted,
+    Attempt, AttemptId, ClusterEvent, Ending, EventKind, Gpu, GpuHealth, Grant, JobId, Note,
+    RuleChange, TokenChange, Worker, WorkerId, WorkerName, counted,
 };
 use crate::state::{Command, Event, Outcome, State, Target};
 

@@ -2,15 +2,15 @@
 
 mod any_command;
 mod attempts;
+mod cluster_events;
 mod dependencies;
 mod gangs;
 mod generations;
 mod jobs;
 mod lifecycle;
 mod memory;
-mod scale;
 mod prefetch;
+mod scale;
 mod tokens;
-mod cluster_events;
 mod usage;
 mod workers;

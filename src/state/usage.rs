@@ -160,7 +160,10 @@ impl Groups {
 
 /// Returns each slice of `attempt` with its allocation period. Slices without GPUs may have been prefetched, so they count from
 /// the attempt's start.
-fn allocations(attempt: &Attempt, now: Timestamp) -> impl Iterator<Item = (&Slice, Timestamp, Timestamp)> {
+fn allocations(
+    attempt: &Attempt,
+    now: Timestamp,
+) -> impl Iterator<Item = (&Slice, Timestamp, Timestamp)> {
     attempt.parts.iter().map(move |part| {
         let end = match &part.status {
             PartStatus::Ended(ending) => ending.at,

@@ -20,9 +20,9 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use crate::store::{
-    Error, Position, Snapshot, disk, load,
-    chunk::{ChunkReader, ChunkWriter, CHUNK_BYTES},
-    sqlite,
+    Error, Position, Snapshot,
+    chunk::{CHUNK_BYTES, ChunkReader, ChunkWriter},
+    disk, load, sqlite,
     state_db::STATE,
 };
 

@@ -73,3 +73,5 @@ impl ChunkWriter {
         self.file.sync_all()
     }
 }
+
+deprecated_aliases! { CHUNK_BYTES as PIECE, ChunkReader as Cutter, ChunkWriter as Joiner }

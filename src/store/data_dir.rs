@@ -335,9 +335,11 @@ fn names(path: &Path) -> Result<Vec<String>, Error> {
 /// Fails unless the directory is empty or holds only the files of an interrupted restore.
 fn check_empty(path: &Path) -> Result<(), Error> {
     let identity = read_identity(&path.join(IDENTITY))?;
-    let interrupted = identity.is_some_and(|it| it.dismissed.as_deref() == Some(UNFINISHED_RESTORE));
-    let is_free =
-        |name: &String| name == LOST_AND_FOUND || name == LOCK || (interrupted && is_restore_file(name));
+    let interrupted =
+        identity.is_some_and(|it| it.dismissed.as_deref() == Some(UNFINISHED_RESTORE));
+    let is_free = |name: &String| {
+        name == LOST_AND_FOUND || name == LOCK || (interrupted && is_restore_file(name))
+    };
     match names(path)?.iter().all(is_free) {
         true => Ok(()),
         false => Err(Error::NotEmpty { path: path.to_owned() }),
@@ -351,7 +353,8 @@ fn is_restore_file(name: &str) -> bool {
 
 /// Removes the files that a restore created, `node.json` last.
 fn clear(path: &Path) -> Result<(), Error> {
-    let mut own: Vec<String> = names(path)?.into_iter().filter(|name| is_restore_file(name)).collect();
+    let mut own: Vec<String> =
+        names(path)?.into_iter().filter(|name| is_restore_file(name)).collect();
     own.sort_by_key(|name| name == IDENTITY);
     own.iter()
         .map(|name| path.join(name))

@@ -11,7 +11,11 @@ use crate::state::{Counters, FEATURE_LEVEL, State, Table};
 use crate::store::{Applied, Error, Loaded, Position, body::Body, sqlite};
 
 /// Loads all rows that are not archived.
-pub(super) fn load(connection: &Connection, path: &Path, executor: &BlockingExecutor) -> Result<Loaded, Error> {
+pub(super) fn load(
+    connection: &Connection,
+    path: &Path,
+    executor: &BlockingExecutor,
+) -> Result<Loaded, Error> {
     let applied = applied(connection, path)?;
     if applied.position.is_none() {
         return Ok(Loaded { state: State::default(), applied });
@@ -24,9 +28,11 @@ pub(super) fn load(connection: &Connection, path: &Path, executor: &BlockingExec
         let reader = sqlite::open_reader(path)?;
         let loader = Loader { connection: &reader, path };
         let mut keys = Table::default();
-        loader.read(&mut keys, "SELECT body, key FROM idempotency_keys WHERE archived = 0", |row| {
-            Ok(IdempotencyKey::from(row.get_ref(1)?.as_str()?))
-        })?;
+        loader.read(
+            &mut keys,
+            "SELECT body, key FROM idempotency_keys WHERE archived = 0",
+            |row| Ok(IdempotencyKey::from(row.get_ref(1)?.as_str()?)),
+        )?;
         Ok(keys)
     };
     let rest = || {

@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
 
-use crate::blocking::{Actor, Mailbox, BlockingExecutor};
+use crate::blocking::{Actor, BlockingExecutor, Mailbox};
 use crate::store::{
     Error, LogSize,
     checkpoint::Checkpointer,
@@ -128,8 +128,9 @@ impl LogDb {
             failed,
             checkpointer,
         };
-        let writer =
-            executor.spawn_actor("log", BACKLOG, writer).map_err(Error::io("start a thread for", path))?;
+        let writer = executor
+            .spawn_actor("log", BACKLOG, writer)
+            .map_err(Error::io("start a thread for", path))?;
         let shared = Shared { path: path.to_owned(), inode: inode(path), writer, reader };
         Ok((LogDb { shared: Arc::new(shared) }, contents))
     }

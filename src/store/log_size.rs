@@ -115,7 +115,11 @@ mod tests {
         let cut = size.followed_by(300 << 10).unwrap();
         assert!((630..700).contains(&cut), "{cut}");
         size.truncate_from(500);
-        assert!((500 << 10..=(500 << 10) + BUCKET_BYTES).contains(&size.bytes()), "{}", size.bytes());
+        assert!(
+            (500 << 10..=(500 << 10) + BUCKET_BYTES).contains(&size.bytes()),
+            "{}",
+            size.bytes()
+        );
         assert_eq!(size.bytes_after(499), 0);
     }
 }

@@ -5,8 +5,8 @@ pub mod chunk;
 
 mod body;
 mod checkpoint;
-mod disk;
 mod data_dir;
+mod disk;
 mod error;
 mod history;
 mod load;
@@ -37,3 +37,7 @@ pub(crate) fn break_log(log: &std::path::Path) {
 
 #[cfg(test)]
 mod tests;
+
+deprecated_aliases! {
+    add_local_usage as add_to_own, chunk as piece, read_local_usage as sums_of_own
+}

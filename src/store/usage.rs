@@ -171,8 +171,10 @@ mod tests {
             limit: 10,
         };
         assert_eq!(read_local_usage(&path, &query).unwrap(), UsageSums::default());
-        let first = [(account(900, "ann", "a"), allocated(1)), (account(900, "bob", "a"), allocated(2))];
-        let second = [(account(900, "ann", "a"), allocated(4)), (account(1800, "ann", "b"), allocated(8))];
+        let first =
+            [(account(900, "ann", "a"), allocated(1)), (account(900, "bob", "a"), allocated(2))];
+        let second =
+            [(account(900, "ann", "a"), allocated(4)), (account(1800, "ann", "b"), allocated(8))];
         for usage in [first, second] {
             add_local_usage(&path, &usage.into()).unwrap();
         }

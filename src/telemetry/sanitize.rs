@@ -44,6 +44,8 @@ fn colour(text: &str) -> &str {
     }
 }
 
+deprecated_aliases! { sanitize as tame, sanitize_with_colours as tame_but_colours }
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -82,3 +82,5 @@ impl Traces {
         let _ = self.0.shutdown();
     }
 }
+
+deprecated_aliases! { init as tell }

@@ -125,7 +125,8 @@ impl Accounts {
             (RunAs::User(name), _) => name.clone(),
             (RunAs::SameName, Some(user)) => user.to_string(),
             (RunAs::SameName, None) => {
-                let reason = "the controllers are too old to send the job's submitter; upgrade them";
+                let reason =
+                    "the controllers are too old to send the job's submitter; upgrade them";
                 return Err(Refusal::NotNow(reason.to_owned()));
             }
         };

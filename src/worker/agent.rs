@@ -4,11 +4,11 @@
 mod cleaning;
 mod entry;
 mod health;
-mod termination;
 mod session_end;
 mod startup;
 mod tails;
 mod tenants;
+mod termination;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -30,14 +30,14 @@ use uuid::Uuid;
 use self::{
     entry::Entry,
     health::Unwell,
-    termination::{Leaving, Notices},
     session_end::Over,
-    startup::{find_cgroups, ensure_idle, restore_limits},
+    startup::{ensure_idle, find_cgroups, restore_limits},
     tails::TailLimiter,
+    termination::{Leaving, Notices},
 };
 use crate::model::{
-    AttemptId, AttemptReport, Backend, EndReason, Ending, LostAfter, Millis, Assignment, AssignmentStamp,
-    Assignments, Phase, StopReason,
+    Assignment, AssignmentStamp, Assignments, AttemptId, AttemptReport, Backend, EndReason, Ending,
+    LostAfter, Millis, Phase, StopReason,
     lineage::{Relation, relation},
 };
 use crate::rpc::{
@@ -58,9 +58,9 @@ use crate::worker::{
         docker,
         gang::{Gang, obstacle},
     },
-    gpu::{Gpus, GpuSnapshot, ReportedGpus},
+    gpu::{GpuSnapshot, Gpus, ReportedGpus},
     identity::Identity,
-    link::{Joined, Link, ControllerPicker},
+    link::{ControllerPicker, Joined, Link},
     logs,
     reconcile::{self, Action, Capacity, StopCause},
     supervisor::{Event, Events, Supervisor},
@@ -521,7 +521,8 @@ impl Agent {
     /// How long a report may wait for others to share its way: nothing here depends on the answer as long as tasks wait
     /// for their turn, and a log entry costs the same for one end as for twenty.
     fn timeout(&self) -> Duration {
-        let waits = |order: &Assignment| order.prefetched && !self.attempts.contains_key(&order.attempt);
+        let waits =
+            |order: &Assignment| order.prefetched && !self.attempts.contains_key(&order.attempt);
         if self.orders.iter().any(waits) { COALESCED } else { Duration::ZERO }
     }
 

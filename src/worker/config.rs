@@ -12,9 +12,9 @@ use clap::{ArgAction, Args, Subcommand, builder::BoolishValueParser};
 
 use crate::model::{Bytes, MilliCpus, Millis, Timestamp, WorkerName, topology::Topology};
 use crate::rpc::{
+    connector::Connector,
     secret::Secret,
     tls::{self, Tls},
-    connector::Connector,
 };
 use crate::telemetry::LogFormat;
 use crate::worker::{

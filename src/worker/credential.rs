@@ -14,8 +14,8 @@ use uuid::Uuid;
 use crate::model::TokenName;
 use crate::rpc::{
     api::{self, ApiError},
-    hub_client::{HubClient, Session},
     connector::Connector,
+    hub_client::{HubClient, Session},
 };
 
 #[derive(Clone)]
@@ -38,7 +38,8 @@ impl Credential {
         configured: Option<String>,
         connector: Connector,
     ) -> anyhow::Result<Credential> {
-        let has_join_token = configured.as_deref().is_some_and(|configured| TokenName::of(configured).is_some());
+        let has_join_token =
+            configured.as_deref().is_some_and(|configured| TokenName::of(configured).is_some());
         let path = dir.join(FILE);
         let own = match fs::read_to_string(&path) {
             Ok(text) => Some(text.trim().to_owned()).filter(|text| !text.is_empty()),
@@ -104,7 +105,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let worker = Uuid::from_u128(7);
         let load = |configured: Option<&str>| {
-            Credential::load(dir.path(), worker, configured.map(str::to_owned), Connector::Tcp).unwrap().own
+            Credential::load(dir.path(), worker, configured.map(str::to_owned), Connector::Tcp)
+                .unwrap()
+                .own
         };
         assert_eq!(load(None), None);
         assert_eq!(load(Some("open sesame")), None, "the cluster secret needs no per-worker token");

@@ -11,7 +11,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::model::{Epoch, AssignmentStamp};
+use crate::model::{AssignmentStamp, Epoch};
 
 /// The contents of `worker.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -138,6 +138,8 @@ impl Identity {
         write().with_context(|| format!("cannot write {}", path.display()))
     }
 }
+
+deprecated_aliases! { IdentityConflict as Unclear }
 
 #[cfg(test)]
 mod tests {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::{AttemptId, Bytes, MilliCpus, Assignment, StopReason};
+use crate::model::{Assignment, AttemptId, Bytes, MilliCpus, StopReason};
 
 /// The state of an attempt on this worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,11 @@ pub fn reconcile(
     actions
 }
 
-fn action_for(order: &Assignment, local: Option<&Local>, free: &mut FreeCapacity) -> Option<Action> {
+fn action_for(
+    order: &Assignment,
+    local: Option<&Local>,
+    free: &mut FreeCapacity,
+) -> Option<Action> {
     match (local, order.stop) {
         (None, _) if order.begun => Some(Action::Account(order.attempt)),
         (None, Some(reason)) => Some(Action::Decline(order.attempt, reason)),

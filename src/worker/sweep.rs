@@ -18,8 +18,8 @@ use crate::{
         attempt_dir::{DataDir, Exit, Prepared},
         clock::wall_clock,
         gpu::nvml::{self, ForeignProcess},
-        process::{Process, Stat},
         orphans::{self, NONCE, Proof},
+        process::{Process, Stat},
     },
 };
 
@@ -44,7 +44,9 @@ pub async fn run(data_dir: &Path, dry_run: bool) -> anyhow::Result<()> {
     for ForeignProcess { gpu, holder } in &foreign {
         let memory = holder.memory.map_or("VRAM".into(), |it| Bytes(it).to_string());
         let process = describe(holder.pid.cast_signed());
-        print(format_args!("{process} uses {memory} of {gpu}, and belongs to no job on this worker"));
+        print(format_args!(
+            "{process} uses {memory} of {gpu}, and belongs to no job on this worker"
+        ));
     }
     let dir = DataDir::at(data_dir);
     let leftovers = tokio::task::spawn_blocking(move || find(&dir)).await?;

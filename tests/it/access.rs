@@ -14,9 +14,9 @@ use drigs::rpc::{
         MemberAction, SubmitRequest, TargetRef, TaskFilter, WorkerAction, new_key,
     },
     client::{Client, ClientConfig},
+    connector::Connector,
     hub_client::{HubClient, Session},
     session::{ControllerMessage, Hello, RegisterWorker, WorkerMessage},
-    connector::Connector,
 };
 use expect_test::expect;
 use futures::StreamExt as _;
@@ -58,7 +58,11 @@ impl Fixture {
         let held = || JobSpec { held: true, ..shell("held", "true") };
         let finished = lab.submit_as("bob", shell("over", "echo secret"));
         lab.wait_for_state(finished, TaskState::Completed);
-        Fixture { own: lab.submit_as("ann", held()), others: lab.submit_as("bob", held()), finished }
+        Fixture {
+            own: lab.submit_as("ann", held()),
+            others: lab.submit_as("bob", held()),
+            finished,
+        }
     }
 
     /// Makes every API call. Returns the allowed calls, the denied calls and the first denial message.
@@ -91,8 +95,13 @@ impl Fixture {
             times: false,
         };
         let filter = JobFilter { limit: 10, ..JobFilter::default() };
-        let tasks =
-            TaskFilter { job: self.finished, index: None, states: Vec::new(), limit: 10, after: None };
+        let tasks = TaskFilter {
+            job: self.finished,
+            index: None,
+            states: Vec::new(),
+            limit: 10,
+            after: None,
+        };
         let submission = SubmitRequest {
             spec: JobSpec { held: true, ..shell("new", "true") },
             user: UserName::from("bob"),
@@ -203,13 +212,17 @@ fn every_call_is_denied_without_a_valid_token() {
     let forged = format!("{}zzzz", &good[..good.len() - 4]);
     assert_all_denied(&client(&lab, &forged), wrong);
 
-    let short_lived = client(&lab, &token(&lab, "--user ann --role admin --name brief --expires 1ms"));
+    let short_lived =
+        client(&lab, &token(&lab, "--user ann --role admin --name brief --expires 1ms"));
     let expired = "the token `brief` has expired: ask an admin for another";
     wait_until("the token has expired", || lab.wait(short_lived.cluster()).is_err());
     assert_all_denied(&short_lived, expired);
 
     let joining_worker = client(&lab, &token(&lab, "--role worker --name rack"));
-    assert_all_denied(&joining_worker, "the token `rack` is for workers; it lets nobody ask for anything");
+    assert_all_denied(
+        &joining_worker,
+        "the token `rack` is for workers; it lets nobody ask for anything",
+    );
 
     // Only controllers may mark a call as forwarded.
     let forwarding = Client::forwarding(Connector::Tcp, config(&lab, &good));

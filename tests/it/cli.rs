@@ -434,7 +434,8 @@ fn a_lab_is_started_once_and_stopped_by_name() {
     let unknown = lab.drigs(&["lab", "start", "controller-7", "--dir", &lab_dir]);
     assert!(text(&unknown).contains("it has worker-1, controller-1"), "{}", text(&unknown));
     assert!(
-        lab.run_ok(&["lab", "start", "controller-1", "--dir", &lab_dir]).starts_with("controller-1 ")
+        lab.run_ok(&["lab", "start", "controller-1", "--dir", &lab_dir])
+            .starts_with("controller-1 ")
     );
     assert!(lab.run_ok(&["lab", "start", "--dir", &lab_dir]).starts_with("worker-1 runs again"));
     lab.run_ok(&["lab", "status", "--dir", &lab_dir]);

@@ -358,7 +358,11 @@ fn an_isolated_leader_reports_no_quorum_and_exits_on_sigterm() {
             "{command:?}: {message}"
         );
         assert_eq!(message.lines().count(), 1, "{command:?}: {message}");
-        assert!(began.elapsed() < Duration::from_secs(14), "{command:?} took {:?}", began.elapsed());
+        assert!(
+            began.elapsed() < Duration::from_secs(14),
+            "{command:?} took {:?}",
+            began.elapsed()
+        );
     }
     let stale = lab.drigs(&["-H", &address, "--stale", "jobs"]);
     assert!(stale.status.success(), "stale reads still work");

@@ -467,13 +467,15 @@ fn a_leftover_process_that_holds_vram_is_killed() {
     let lab = lab_with_gpus("simulated:1xT4");
     let driver = Driver::for_worker(&lab, "worker-1");
     let nonce_file = lab.dir.path().join("word");
-    let job =
-        lab.submit(shell("over", &format!("echo $DRIGS_ATTEMPT_NONCE > '{}'", nonce_file.display())));
+    let job = lab
+        .submit(shell("over", &format!("echo $DRIGS_ATTEMPT_NONCE > '{}'", nonce_file.display())));
     lab.wait_for_state(job, TaskState::Completed);
     let script = format!("{}; while :; do sleep 1; done", driver.allocate(Bytes::from_gib(10)));
     let mut leftover = Command::new("sh");
     leftover.args(["-c", &script]).env("NVIDIA_VISIBLE_DEVICES", gpus(&lab)[0].uuid.as_str());
-    leftover.env("DRIGS_ATTEMPT_ID", format!("{job}.0.1")).env("DRIGS_ATTEMPT_NONCE", &lines(&nonce_file)[0]);
+    leftover
+        .env("DRIGS_ATTEMPT_ID", format!("{job}.0.1"))
+        .env("DRIGS_ATTEMPT_NONCE", &lines(&nonce_file)[0]);
     let mut leftover = leftover.spawn().unwrap();
     let began = Instant::now();
     let next = lab.submit(with_gpu("next", "true"));
@@ -500,7 +502,10 @@ fn unattributed_vram_is_not_free_and_explain_shows_it() {
     wait_for_scheduling(&lab);
     assert_eq!(state(&lab, pair), TaskState::Queued);
     let explanation = lab.run_ok(&["explain", &pair.to_string()]);
-    assert!(explanation.contains("14G of gpu-1 on worker-1 is in use by others than jobs"), "{explanation}");
+    assert!(
+        explanation.contains("14G of gpu-1 on worker-1 is in use by others than jobs"),
+        "{explanation}"
+    );
     leak(Bytes(0));
     lab.wait_for_state(pair, TaskState::Completed);
 }

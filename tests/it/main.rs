@@ -21,20 +21,20 @@ mod membership;
 mod mount;
 mod notebook;
 mod output;
-mod third_party;
-mod worker_settings;
 mod policies;
 mod programs;
-mod startup_errors;
 mod release;
 mod rest;
 mod restarts;
 mod simulation;
+mod startup_errors;
 mod supervision;
 mod tasks;
+mod third_party;
 mod tidy;
 mod tls;
 mod traces;
+mod worker_settings;
 
 /// Reports that the current test cannot run on this machine. Fails the test if `DRIGS_TEST_NO_SKIP` is set, as in CI.
 fn skip(reason: &str) {

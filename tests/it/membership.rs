@@ -90,7 +90,9 @@ fn workers_find_the_controllers_that_took_over() {
         let identity = std::fs::read_to_string(identity).expect("worker.json is readable");
         ["controller-4", "controller-5"].iter().all(|name| identity.contains(&lab.address(name)))
     };
-    wait_until("both workers know the new controllers", || knows_new_members("worker-1") && knows_new_members("worker-2"));
+    wait_until("both workers know the new controllers", || {
+        knows_new_members("worker-1") && knows_new_members("worker-2")
+    });
     assert_eq!(voters(&lab), [2, 4, 5], "this call also updates the client's member list");
     lab.kill("worker-1");
     lab.kill("controller-2");

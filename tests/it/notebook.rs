@@ -72,8 +72,17 @@ fn a_notebook_worker_joins_and_its_successor_takes_over_the_job() {
     let port_variable = format!("PORT={port}");
     let serve = script("serve.sh").display().to_string();
     let gateway = "GATEWAY=me@gateway.example.com";
-    let message =
-        lab.run_ok(&["submit", "-e", gateway, "-e", &server, "-e", &port_variable, &serve, "model"]);
+    let message = lab.run_ok(&[
+        "submit",
+        "-e",
+        gateway,
+        "-e",
+        &server,
+        "-e",
+        &port_variable,
+        &serve,
+        "model",
+    ]);
     let job = message.split_whitespace().find_map(|word| word.trim_end_matches('.').parse().ok());
     let job = job.unwrap_or_else(|| panic!("{message}"));
 

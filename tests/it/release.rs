@@ -1,5 +1,6 @@
 //! Compatibility with released versions. `tests/releases/README.md` describes the fixtures.
 
+#[allow(deprecated)]
 #[path = "../releases/3716d08/clients/rust_client.rs"]
 mod rust_client;
 

@@ -362,11 +362,7 @@ fn every_route_needs_a_token() {
                 });
                 assert_eq!(reply.status, 401, "{method} {path}: {}", reply.body);
                 let hint = "the header `Authorization: Bearer TOKEN`";
-                assert!(
-                    reply.body.contains(hint) && !reply.body.contains("--"),
-                    "{}",
-                    reply.body
-                );
+                assert!(reply.body.contains(hint) && !reply.body.contains("--"), "{}", reply.body);
                 assert_eq!(reply.header("www-authenticate"), "Bearer");
                 assert!(!reply.body.contains(&lab.token));
             }
@@ -454,7 +450,8 @@ fn revoking_a_token_closes_its_streams() {
     lab.run_ok(&["token", "revoke", "ann"]);
     let why = "the token `ann` was revoked: ask an admin for another";
     for listener in &mut listeners {
-        listener.read_until(|received| received.contains(&format!("event: broken\ndata: {why}\n\n")));
+        listener
+            .read_until(|received| received.contains(&format!("event: broken\ndata: {why}\n\n")));
     }
     let error = lab.wait(output.next()).expect("a final item").expect_err("the token is revoked");
     assert_eq!(error.kind, ErrorKind::Denied, "{error}");
@@ -473,15 +470,17 @@ fn event_streams_deliver_log_lines_and_leader_changes() {
         "-c",
         "echo one; printf 'a\\rb\\n'; echo two",
     ]);
-    let lines = read_events(&lab, 1, &format!("/v1/jobs/{}/logs?follow=true", job.trim()), |received| {
-        received.contains("event: end")
-    });
+    let lines =
+        read_events(&lab, 1, &format!("/v1/jobs/{}/logs?follow=true", job.trim()), |received| {
+            received.contains("event: end")
+        });
     let data = lines.lines().filter_map(|line| line.strip_prefix("data: ")).collect::<Vec<_>>();
     assert_eq!(data, ["one", "b", "two"]);
 
     let leader = lab.leader();
     let witness = (1..=3).find(|id| *id != leader).expect("a follower exists");
-    let first = read_events(&lab, witness, "/v1/watch", |received| received.contains("\"leader\":"));
+    let first =
+        read_events(&lab, witness, "/v1/watch", |received| received.contains("\"leader\":"));
     assert!(first.contains(&format!("\"leader\":{leader}")), "{first}");
     lab.kill(&format!("controller-{leader}"));
     read_events(&lab, witness, "/v1/watch", |received| {

@@ -4,17 +4,17 @@
 //! `DRIGS_SEEDS=1..1000` runs more seeds. `DRIGS_SEED=17` runs one and prints its trace (with `--nocapture`).
 
 mod agent;
+mod clients;
 mod clock;
 mod cluster;
-mod rng;
+mod faults;
 mod hub;
 mod machine;
-mod oracle;
-mod clients;
-mod planted;
-mod store;
-mod faults;
 mod messages;
+mod oracle;
+mod planted;
+mod rng;
+mod store;
 mod world;
 
 use std::{collections::BTreeMap, env, ops::Range, panic::catch_unwind};
@@ -86,14 +86,16 @@ fn nothing_is_lost_or_run_twice_and_every_job_finishes() {
     for seed in seeds.clone() {
         match outcome(seed, None) {
             Ok(once) => {
-                once.into_iter().for_each(|(what, count)| *coverage.entry(what).or_default() += count);
+                once.into_iter()
+                    .for_each(|(what, count)| *coverage.entry(what).or_default() += count);
             }
             Err(why) => failed.push(format!("{}\n    {why}", replay_command(seed))),
         }
     }
     assert!(failed.is_empty(), "{} of {seeds:?} fail\n{}", failed.len(), failed.join("\n"));
     println!("{coverage:#?}");
-    let missing: Vec<_> = REQUIRED_COVERAGE.iter().filter(|what| !coverage.contains_key(**what)).collect();
+    let missing: Vec<_> =
+        REQUIRED_COVERAGE.iter().filter(|what| !coverage.contains_key(**what)).collect();
     assert!(seeds.end - seeds.start < 100 || missing.is_empty(), "not covered: {missing:?}");
 }
 

@@ -194,8 +194,13 @@ fn a_data_directory_belongs_to_one_process_one_node_and_one_cluster() {
     check(&run_to_exit(&controller("1", free, &dir)), 1, &["in use", &pid]);
     // A second worker on a worker's directory.
     let worker_dir = lab.lab_dir().join("worker-1");
-    let output =
-        run_to_exit(&["worker", "--join", "127.0.0.1:1", "--data-dir", worker_dir.to_str().unwrap()]);
+    let output = run_to_exit(&[
+        "worker",
+        "--join",
+        "127.0.0.1:1",
+        "--data-dir",
+        worker_dir.to_str().unwrap(),
+    ]);
     check(&output, 1, &["another worker already uses"]);
 
     // A controller on the directory of another id.
@@ -495,7 +500,8 @@ fn find(dir: &Path, part: &str) -> std::path::PathBuf {
 fn a_new_worker_takes_over_no_jobs_of_another() {
     let mut lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
     let pid_file = lab.dir.path().join("pid");
-    let job = lab.submit(shell("long", &format!("echo $$ > {}; exec sleep 1000", pid_file.display())));
+    let job =
+        lab.submit(shell("long", &format!("echo $$ > {}; exec sleep 1000", pid_file.display())));
     lab.wait_for_state(job, TaskState::Running);
     wait_until("the job has written its pid", || {
         fs::read_to_string(&pid_file).is_ok_and(|it| it.ends_with('\n'))

@@ -64,7 +64,8 @@ fn the_published_client_works_while_the_leader_dies() {
     std::fs::write(lab.dir.path().join("job.yaml"), spec).unwrap();
 
     let mut transcript = run_client(&lab, &client, follower, "submit job.yaml");
-    transcript += &run_client(&lab, &client, follower, "submit job.yaml --name second --priority 5");
+    transcript +=
+        &run_client(&lab, &client, follower, "submit job.yaml --name second --priority 5");
     lab.wait_for_state(JobId(1), TaskState::Running);
     lab.kill(&format!("controller-{leader}"));
     for words in ["jobs", "jobs --status running", "workers", "gpus", "diagnose 1", "diagnose 2"] {
@@ -146,7 +147,9 @@ fn a_legacy_agent_is_listed_and_gets_no_jobs() {
         .stderr(Stdio::null())
         .spawn()
         .expect("the program starts");
-    wait_until("the agent is listed", || run_client(&lab, &client, 1, "workers").contains("kaggle-1"));
+    wait_until("the agent is listed", || {
+        run_client(&lab, &client, 1, "workers").contains("kaggle-1")
+    });
     assert!(run_client(&lab, &client, 1, "workers").contains("UNAVAILABLE"));
     lab.run_ok(&["submit", "--", "true"]);
     assert!(lab.run_ok(&["explain", "1"]).contains("no worker"));

@@ -52,14 +52,16 @@ fn modules_import_only_their_allowed_layers() {
         let module = source.module();
         let Some((_, allowed)) = ALLOWED_IMPORTS.iter().find(|(name, _)| *name == module) else {
             if !matches!(module, "lib" | "bin") {
-                violations.push(format!("{}: {module} is missing from ALLOWED_IMPORTS", source.path));
+                violations
+                    .push(format!("{}: {module} is missing from ALLOWED_IMPORTS", source.path));
             }
             continue;
         };
         for (line, named) in crate_paths(&source.code()) {
             let is_module = ALLOWED_IMPORTS.iter().any(|(name, _)| *name == named);
             if is_module && named != module && !allowed.contains(&named.as_str()) {
-                violations.push(format!("{}:{line}: {module} must not import {named}", source.path));
+                violations
+                    .push(format!("{}:{line}: {module} must not import {named}", source.path));
             }
         }
     }
@@ -73,7 +75,8 @@ fn library_types_stay_in_their_modules() {
         for (word, modules) in ONLY_IN {
             for (line, text) in (1..).zip(source.code().lines()) {
                 if has_word(text, word) && !modules.contains(&source.module()) {
-                    violations.push(format!("{}:{line}: only {modules:?} may use {word}", source.path));
+                    violations
+                        .push(format!("{}:{line}: only {modules:?} may use {word}", source.path));
                 }
             }
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Facts, Violation, Minimums,
+    Facts, Minimums, Violation,
     model::{Attempt, AttemptId, Part, Stop, TaskId},
 };
 use crate::history::{Micros, WitnessEvent, WitnessRecord};
@@ -58,12 +58,14 @@ pub fn exclusion(facts: &Facts, _: &Minimums) -> Vec<Violation> {
         let mut once: BTreeMap<(u64, &str), &Process> = BTreeMap::new();
         for process in &processes {
             if process.starts != 1 {
-                let message = format!("a process of job {} recorded {} starts", task.job, process.starts);
+                let message =
+                    format!("a process of job {} recorded {} starts", task.job, process.starts);
                 violations.push(Violation::new(NAME, message).with(process.show()));
             }
             if let Some(other) = once.insert((process.attempt.number, process.worker), process) {
                 let message = format!("{:?} was started twice", process.attempt);
-                violations.push(Violation::new(NAME, message).with(other.show()).with(process.show()));
+                violations
+                    .push(Violation::new(NAME, message).with(other.show()).with(process.show()));
             }
         }
         for (number, one) in processes.iter().enumerate() {
@@ -76,7 +78,8 @@ pub fn exclusion(facts: &Facts, _: &Minimums) -> Vec<Violation> {
                 if early.attempt.number < late.attempt.number && early.last.at >= late.first.at {
                     let message =
                         format!("two attempts of task {} of job {} overlap", task.index, task.job);
-                    violations.push(Violation::new(NAME, message).with(early.show()).with(late.show()));
+                    violations
+                        .push(Violation::new(NAME, message).with(early.show()).with(late.show()));
                 }
             }
         }
@@ -99,16 +102,21 @@ pub fn fencing(facts: &Facts, _: &Minimums) -> Vec<Violation> {
         };
         let earliest = facts.bounds.earliest(attempt.placed);
         if process.first.at < earliest {
-            let message = format!("{:?} ran before entry {} placed it", process.attempt, attempt.placed);
+            let message =
+                format!("{:?} ran before entry {} placed it", process.attempt, attempt.placed);
             violations.push(
-                Violation::new(NAME, message).with(process.show()).with(format!("not before {earliest}")),
+                Violation::new(NAME, message)
+                    .with(process.show())
+                    .with(format!("not before {earliest}")),
             );
         }
         let Some(end) = &part.end else { continue };
         let latest = facts.bounds.latest(end.index);
         if process.last.at > latest {
-            let message =
-                format!("{:?} kept running after entry {} had ended it", process.attempt, end.index);
+            let message = format!(
+                "{:?} kept running after entry {} had ended it",
+                process.attempt, end.index
+            );
             let shown = format!("committed by {latest}: {end:?}");
             violations.push(Violation::new(NAME, message).with(process.show()).with(shown));
         }
@@ -160,7 +168,9 @@ pub fn gpus(facts: &Facts, _: &Minimums) -> Vec<Violation> {
             let used: u64 = open.iter().map(|other| other.2).sum();
             if !open.is_empty() && used + span.2 > size {
                 let message = format!("{gpu} of {worker} was overcommitted");
-                violations.push(Violation::new(NAME, message).with(open[0].3.clone()).with(span.3.clone()));
+                violations.push(
+                    Violation::new(NAME, message).with(open[0].3.clone()).with(span.3.clone()),
+                );
             }
             open.push(span);
         }
@@ -181,12 +191,15 @@ pub fn running_work(facts: &Facts, _: &Minimums) -> Vec<Violation> {
     for (id, attempt) in &facts.model.attempts {
         for part in &attempt.parts {
             let processes = by_part.get(&(*id, part.worker.as_str()));
-            let has_lost_after = facts.model.jobs.get(&id.task.job).is_some_and(|job| job.has_lost_after);
+            let has_lost_after =
+                facts.model.jobs.get(&id.task.job).is_some_and(|job| job.has_lost_after);
             let processes = processes.map_or(&[][..], Vec::as_slice);
             if let Err(reason) = check_cause(facts, attempt, part, has_lost_after, processes) {
-                let violation = Violation::new(NAME, format!("{id:?} on {}: {reason}", part.worker));
+                let violation =
+                    Violation::new(NAME, format!("{id:?} on {}: {reason}", part.worker));
                 let shown = processes.iter().map(|process| process.show());
-                violations.push(shown.fold(violation.with(format!("{:?}", part.end)), Violation::with));
+                violations
+                    .push(shown.fold(violation.with(format!("{:?}", part.end)), Violation::with));
             }
         }
     }
@@ -206,9 +219,10 @@ fn check_cause(
         records().any(|record| matches!(record.says, WitnessEvent::Stop { code: own } if i64::from(own) == code))
     };
     let hit = |nemeses: &[&str]| was_hit(facts, Some(&part.worker), end.index, nemeses);
-    let was_lost = hit(&ENDS_WORK)
-        || has_lost_after && was_hit(facts, None, end.index, &ENDS_CONTACT);
-    let was_signalled = records().any(|record| matches!(record.says, WitnessEvent::Signalled { .. }));
+    let was_lost =
+        hit(&ENDS_WORK) || has_lost_after && was_hit(facts, None, end.index, &ENDS_CONTACT);
+    let was_signalled =
+        records().any(|record| matches!(record.says, WitnessEvent::Signalled { .. }));
     if was_signalled && end.stop.is_none() && !was_lost {
         return Err(String::from("the attempt got SIGTERM although no stop was requested"));
     }

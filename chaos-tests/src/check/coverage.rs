@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 
-use super::{Facts, Violation, Run};
-use crate::history::{Answer, Op, HistoryEvent};
+use super::{Facts, Run, Violation};
+use crate::history::{Answer, HistoryEvent, Op};
 
 const NAME: &str = "coverage";
 
@@ -27,10 +27,12 @@ pub fn check(facts: &Facts, minimum: &Minimums) -> Vec<Violation> {
     let mut violations = ops(facts.run, minimum);
     let mut observed: BTreeMap<&str, bool> = BTreeMap::new();
     for injection in &facts.injections {
-        let is_observed = injection.evidence.as_ref().is_some_and(|evidence| !evidence.trim().is_empty());
+        let is_observed =
+            injection.evidence.as_ref().is_some_and(|evidence| !evidence.trim().is_empty());
         *observed.entry(&injection.nemesis).or_default() |= is_observed;
         if injection.healed.is_none() {
-            let message = format!("fault {}, {}, was never healed", injection.fault, injection.nemesis);
+            let message =
+                format!("fault {}, {}, was never healed", injection.fault, injection.nemesis);
             violations.push(Violation::new(NAME, message).with(format!("{injection:?}")));
         }
         if facts.run.all_healed().is_some_and(|all| injection.healed.is_some_and(|at| at > all)) {
@@ -70,7 +72,8 @@ pub fn check(facts: &Facts, minimum: &Minimums) -> Vec<Violation> {
     let terms: BTreeSet<u64> =
         facts.log.values().map(|entry| entry.term).filter(|term| *term > 0).collect();
     if targets_leader && terms.len() < 2 {
-        violations.push(Violation::new(NAME, "the leader was targeted, but leadership never changed"));
+        violations
+            .push(Violation::new(NAME, "the leader was targeted, but leadership never changed"));
     }
     violations
 }
@@ -85,10 +88,14 @@ fn ops(run: &Run, minimum: &Minimums) -> Vec<Violation> {
         ("hold", minimum.acts),
         ("release", minimum.acts),
     ];
-    let few = |(name, minimum): &(&str, u64)| counts.get(name).copied().unwrap_or_default() < *minimum;
+    let few =
+        |(name, minimum): &(&str, u64)| counts.get(name).copied().unwrap_or_default() < *minimum;
     let violation = |(name, minimum): (&str, u64)| {
         let count = counts.get(name).copied().unwrap_or_default();
-        Violation::new(NAME, format!("only {count} {name} calls succeeded; the minimum is {minimum}"))
+        Violation::new(
+            NAME,
+            format!("only {count} {name} calls succeeded; the minimum is {minimum}"),
+        )
     };
     expected.into_iter().filter(few).map(violation).collect()
 }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use super::{Facts, Violation, Minimums, model::Command, record::Call};
+use super::{Facts, Minimums, Violation, model::Command, record::Call};
 use crate::history::{Answer, JobSeen, Micros, Op, Outcome};
 
 const NAME: &str = "linearizable";
@@ -39,7 +39,8 @@ pub fn check(facts: &Facts, _: &Minimums) -> Vec<Violation> {
         events.sort_by_key(|event| (event.invoked, event.call.id));
         let Some(reason) = search(&events) else { continue };
         let violation = Violation::new(NAME, format!("job {job}: {reason}"));
-        violations.push(events.iter().map(|event| event.call.show()).fold(violation, Violation::with));
+        violations
+            .push(events.iter().map(|event| event.call.show()).fold(violation, Violation::with));
     }
     violations
 }

@@ -1,6 +1,6 @@
 //! Checks that all jobs and calls finish in time once the faults are healed.
 
-use super::{Facts, Violation, Minimums};
+use super::{Facts, Minimums, Violation};
 use crate::history::Micros;
 
 const NAME: &str = "liveness";
@@ -11,9 +11,12 @@ const FINAL_STATES: [&str; 3] = ["COMPLETED", "FAILED", "CANCELLED"];
 pub fn check(facts: &Facts, _: &Minimums) -> Vec<Violation> {
     let mut violations = Vec::new();
     for job in &facts.run.end.jobs {
-        if job.tasks.keys().any(|phase| !FINAL_STATES.contains(&phase.as_str())) || job.tasks.is_empty() {
+        if job.tasks.keys().any(|phase| !FINAL_STATES.contains(&phase.as_str()))
+            || job.tasks.is_empty()
+        {
             violations.push(
-                Violation::new(NAME, format!("job {} never ended", job.job)).with(format!("{job:?}")),
+                Violation::new(NAME, format!("job {} never ended", job.job))
+                    .with(format!("{job:?}")),
             );
         }
     }

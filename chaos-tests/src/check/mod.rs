@@ -2,8 +2,8 @@
 
 mod attempts;
 mod coverage;
-mod liveness;
 mod linearizable;
+mod liveness;
 mod model;
 mod real_time;
 mod record;
@@ -100,7 +100,8 @@ pub fn report(run: &Run, dir: &Path, violations: &[Violation]) -> String {
     let mut text = String::new();
     let _ = writeln!(text, "{}", coverage::summary(run));
     for (name, _) in CHECKERS {
-        let found: Vec<&Violation> = violations.iter().filter(|violation| violation.checker == name).collect();
+        let found: Vec<&Violation> =
+            violations.iter().filter(|violation| violation.checker == name).collect();
         if found.is_empty() {
             let _ = writeln!(text, "{name:13} holds");
             continue;
@@ -151,7 +152,8 @@ impl Facts<'_> {
                 Ok(batch) => drop(batches.insert(*index, batch)),
                 Err(error) => {
                     let message = format!("the model cannot parse entry {index}: {error}");
-                    parse_errors.push(Violation::new("replay", message).with(entry.payload.to_string()));
+                    parse_errors
+                        .push(Violation::new("replay", message).with(entry.payload.to_string()));
                 }
             }
         }
@@ -161,6 +163,16 @@ impl Facts<'_> {
             outcomes.insert(*index, model.apply(*index, batch));
         }
         let bounds = Bounds::new(run, &calls, &batches);
-        Facts { run, log, injections: run.injections(), calls, batches, model, outcomes, bounds, parse_errors }
+        Facts {
+            run,
+            log,
+            injections: run.injections(),
+            calls,
+            batches,
+            model,
+            outcomes,
+            bounds,
+            parse_errors,
+        }
     }
 }

@@ -365,7 +365,9 @@ impl Model {
                 continue;
             }
             match task.status {
-                Status::New | Status::Retrying { .. } => task.status = Status::Finished("CANCELLED"),
+                Status::New | Status::Retrying { .. } => {
+                    task.status = Status::Finished("CANCELLED")
+                }
                 Status::Active => {
                     let task_id = TaskId { job: target.job(), index: *index };
                     active.push(AttemptId { task: task_id, number: task.attempts });

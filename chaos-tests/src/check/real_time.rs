@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Facts, Violation, Minimums, record::Call};
+use super::{Facts, Minimums, Violation, record::Call};
 use crate::history::{Micros, Node, Position};
 
 const NAME: &str = "real time";

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::model::{Batch, Command};
 use crate::history::{
-    Committed, End, Micros, Node, Op, Outcome, Position, Record, WitnessRecord, HistoryEvent,
+    Committed, End, HistoryEvent, Micros, Node, Op, Outcome, Position, Record, WitnessRecord,
 };
 
 /// The contents of a run's record files.

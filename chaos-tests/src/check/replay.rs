@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Facts, Violation, Minimums,
+    Facts, Minimums, Violation,
     model::{Command, Model},
     record::Call,
 };
@@ -50,7 +50,9 @@ fn reads(facts: &Facts) -> Vec<Violation> {
     let mut model = Model::default();
     let mut batches = facts.batches.iter().peekable();
     for (index, calls) in by_index {
-        while let Some((entry_index, batch)) = batches.next_if(|(entry_index, _)| **entry_index <= index) {
+        while let Some((entry_index, batch)) =
+            batches.next_if(|(entry_index, _)| **entry_index <= index)
+        {
             model.apply(*entry_index, batch);
         }
         for (call, answer) in calls {
@@ -61,14 +63,16 @@ fn reads(facts: &Facts) -> Vec<Violation> {
                 Answer::Missing => None,
                 Answer::Submitted { .. } | Answer::Acted => {
                     violations.push(
-                        Violation::new(NAME, "a read got the response to a write").with(call.show()),
+                        Violation::new(NAME, "a read got the response to a write")
+                            .with(call.show()),
                     );
                     continue;
                 }
             };
             if got != expected {
-                let message =
-                    format!("a read at entry {index} differs from the model, which has {expected:?}");
+                let message = format!(
+                    "a read at entry {index} differs from the model, which has {expected:?}"
+                );
                 violations.push(Violation::new(NAME, message).with(call.show()));
             }
         }
@@ -88,8 +92,10 @@ fn commands(facts: &Facts) -> Vec<Violation> {
         let Some((_, at, answer)) = call.done() else { continue };
         if let Err(reason) = took_effect(facts, call, at, answer) {
             let entry = facts.log.get(&at.index).map(|entry| entry.payload.to_string());
-            let violation =
-                Violation::new(NAME, format!("entry {} does not match the response: {reason}", at.index));
+            let violation = Violation::new(
+                NAME,
+                format!("entry {} does not match the response: {reason}", at.index),
+            );
             violations.push(violation.with(call.show()).with(entry.unwrap_or_default()));
         }
     }
@@ -164,7 +170,9 @@ fn end(facts: &Facts) -> Vec<Violation> {
             let violation =
                 Violation::new(NAME, format!("the final state of job {id} differs from the log"));
             violations.push(
-                violation.with(format!("the log: {expected:?}")).with(format!("the cluster: {got:?}")),
+                violation
+                    .with(format!("the log: {expected:?}"))
+                    .with(format!("the cluster: {got:?}")),
             );
         }
     }

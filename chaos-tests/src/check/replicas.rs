@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Facts, Violation, Minimums};
-use crate::history::{Committed, Node, HistoryEvent};
+use super::{Facts, Minimums, Violation};
+use crate::history::{Committed, HistoryEvent, Node};
 
 const NAME: &str = "replicas";
 
@@ -54,7 +54,8 @@ fn leaders(facts: &Facts) -> Vec<Violation> {
         }
         let evidence = format!("{record:?}");
         if role == "LEADER" && *leaders.entry(*term).or_insert(*node) != *node {
-            let message = format!("controllers {} and {node} both led in term {term}", leaders[term]);
+            let message =
+                format!("controllers {} and {node} both led in term {term}", leaders[term]);
             violations.push(Violation::new(NAME, message).with(evidence.clone()));
         }
         let before = terms.insert(*node, *term).unwrap_or_default();
@@ -74,14 +75,16 @@ fn logs(facts: &Facts) -> Vec<Violation> {
             if pair[1].index != pair[0].index + 1 || pair[1].term < pair[0].term {
                 let message =
                     format!("the log of controller {node} is out of order at {}", pair[1].index);
-                violations.push(Violation::new(NAME, message).with(show(&pair[0])).with(show(&pair[1])));
+                violations
+                    .push(Violation::new(NAME, message).with(show(&pair[0])).with(show(&pair[1])));
             }
         }
         for entry in log {
             let (by, known) = first.entry(entry.index).or_insert((*node, entry));
             // Equal entries usually share their memory, so compare pointers first.
             if !std::ptr::eq(*known, entry.as_ref()) && *known != entry.as_ref() {
-                let message = format!("controllers {by} and {node} differ in entry {}", entry.index);
+                let message =
+                    format!("controllers {by} and {node} differ in entry {}", entry.index);
                 violations.push(Violation::new(NAME, message).with(show(known)).with(show(entry)));
             }
         }
@@ -89,8 +92,10 @@ fn logs(facts: &Facts) -> Vec<Violation> {
     let mut expected = 0;
     for index in first.keys() {
         if *index > expected + 1 {
-            violations
-                .push(Violation::new(NAME, format!("no replica has the entries {expected} to {index}")));
+            violations.push(Violation::new(
+                NAME,
+                format!("no replica has the entries {expected} to {index}"),
+            ));
         }
         expected = *index;
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Facts, Violation, Minimums, model::Command};
+use super::{Facts, Minimums, Violation, model::Command};
 use crate::history::{Answer, Op};
 
 pub fn durable(facts: &Facts, _: &Minimums) -> Vec<Violation> {
@@ -46,7 +46,8 @@ pub fn idempotent(facts: &Facts, _: &Minimums) -> Vec<Violation> {
         let Some((_, _, Answer::Submitted { job })) = call.done() else { continue };
         let (first, by) = answers.entry(key).or_insert_with(|| (*job, call.show()));
         if first != job {
-            let violation = Violation::new(NAME, format!("{key} created both job {first} and job {job}"));
+            let violation =
+                Violation::new(NAME, format!("{key} created both job {first} and job {job}"));
             violations.push(violation.with(by.clone()).with(call.show()));
         }
         if *keys.entry(*job).or_insert(key) != key {

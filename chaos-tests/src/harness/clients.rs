@@ -27,7 +27,7 @@ use super::{
     witness::{self, Behavior},
     world::World,
 };
-use crate::history::{Answer, JobSeen, Op, Outcome, Position, HistoryEvent};
+use crate::history::{Answer, HistoryEvent, JobSeen, Op, Outcome, Position};
 
 /// Rate and mix of the clients' requests.
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +68,12 @@ const LONG_JOB_MS: (u64, u64) = (3000, 14_000);
 impl ClientTask {
     /// # Errors
     /// Fails if a controller address is invalid.
-    pub fn new(world: Arc<World>, number: u32, seed: u64, workload: Workload) -> anyhow::Result<Self> {
+    pub fn new(
+        world: Arc<World>,
+        number: u32,
+        seed: u64,
+        workload: Workload,
+    ) -> anyhow::Result<Self> {
         let hosts = world.cluster.controllers();
         let controllers = hosts.map(|host| Ok((host, world.cluster.client(&[host], DEADLINE)?)));
         Ok(ClientTask {
@@ -90,7 +95,8 @@ impl ClientTask {
                 .workload
                 .submissions
                 .is_none_or(|max| self.world.acknowledged.load(Ordering::Relaxed) < max);
-            let submits = drawn < self.workload.submit_percent && wants_more && !self.world.is_backlogged();
+            let submits =
+                drawn < self.workload.submit_percent && wants_more && !self.world.is_backlogged();
             match step {
                 _ if submits => self.submit().await,
                 0..15 => self.read(false).await,

@@ -110,7 +110,10 @@ impl Cluster {
                 (Some(injector), Some(library)) => injector.env(library, &data_dir),
                 (Some(_) | None, _) => Vec::new(),
             };
-            (host, Member { id, data_dir, process: None, env, exit_expected: false, is_other: false })
+            (
+                host,
+                Member { id, data_dir, process: None, env, exit_expected: false, is_other: false },
+            )
         };
         let token = uuid::Uuid::new_v4().simple().to_string();
         fs::write(paths.dir.join("token"), &token).context("cannot write the token")?;
@@ -277,7 +280,8 @@ impl Cluster {
 
     /// Treats an exit of the host's process as expected, until [`Cluster::recover`].
     pub fn expect_exit(&self, host: Host) {
-        self.members().get_mut(&host).expect("the host belongs to this cluster").exit_expected = true;
+        self.members().get_mut(&host).expect("the host belongs to this cluster").exit_expected =
+            true;
     }
 
     /// Restarts the host's process if needed, and treats an exit as unexpected again.
@@ -286,7 +290,8 @@ impl Cluster {
     /// Fails if the process cannot be started.
     pub fn recover(&self, host: Host) -> anyhow::Result<()> {
         self.ensure_running(host)?;
-        self.members().get_mut(&host).expect("the host belongs to this cluster").exit_expected = false;
+        self.members().get_mut(&host).expect("the host belongs to this cluster").exit_expected =
+            false;
         Ok(())
     }
 

@@ -23,7 +23,7 @@ use super::{
     process::{describe, find_by_args},
     world::World,
 };
-use crate::history::{Committed, End, JobSeen, Replica, HistoryEvent};
+use crate::history::{Committed, End, HistoryEvent, JobSeen, Replica};
 
 /// Time allowed for the processes of finished jobs to exit.
 const JOB_EXIT_TIMEOUT: Duration = Duration::from_secs(15);

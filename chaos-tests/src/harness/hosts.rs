@@ -53,13 +53,19 @@ const INTERFACE: &str = "tun0";
 impl Hosts {
     /// # Errors
     /// Fails if another run uses the prefix, or the namespaces cannot be created.
-    pub fn create(mode: NetworkMode, prefix: &str, all: &[Host], seed: u64) -> anyhow::Result<Hosts> {
+    pub fn create(
+        mode: NetworkMode,
+        prefix: &str,
+        all: &[Host],
+        seed: u64,
+    ) -> anyhow::Result<Hosts> {
         let lock = match mode {
             NetworkMode::Namespaces => Some(lock(prefix)?),
             NetworkMode::Loopback => None,
         };
         // A random subnet of 127/8 makes a collision with another run unlikely.
-        let subnet = u32::from(u16::from_ne_bytes(uuid::Uuid::new_v4().as_bytes()[..2].try_into()?));
+        let subnet =
+            u32::from(u16::from_ne_bytes(uuid::Uuid::new_v4().as_bytes()[..2].try_into()?));
         let address = |host: Host| match mode {
             NetworkMode::Namespaces => Ipv4Addr::new(10, 77, 0, host.number()),
             NetworkMode::Loopback => {

@@ -13,7 +13,7 @@ use std::{
 use anyhow::Context as _;
 
 use super::stats::Stats;
-use crate::history::{Micros, Record, HistoryEvent};
+use crate::history::{HistoryEvent, Micros, Record};
 
 /// The start of a run on the monotonic clock, which all processes on the machine share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

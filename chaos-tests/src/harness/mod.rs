@@ -2,7 +2,6 @@
 
 mod clients;
 mod cluster;
-mod tmpfs;
 mod finish;
 mod hosts;
 mod inject;
@@ -12,8 +11,9 @@ mod network;
 mod options;
 mod process;
 mod schedule;
-mod summary;
 mod stats;
+mod summary;
+mod tmpfs;
 pub mod witness;
 mod world;
 
@@ -33,14 +33,14 @@ use tokio::{
 pub use self::options::RunArgs;
 use self::{
     clients::ClientTask,
-    cluster::{Cluster, Paths, ClusterConfig},
-    tmpfs::Tmpfs,
-    hosts::{NetworkMode, Host, Hosts},
+    cluster::{Cluster, ClusterConfig, Paths},
+    hosts::{Host, Hosts, NetworkMode},
     journal::Journal,
     nemesis::{Lane, Nemesis},
     options::Until,
     schedule::Schedule,
     summary::Summary,
+    tmpfs::Tmpfs,
     world::World,
 };
 use crate::history::HistoryEvent;
@@ -129,7 +129,8 @@ impl Harness {
         let watch = tokio::spawn(world.clone().watch(WATCH_EVERY));
         let mut clients = JoinSet::new();
         for number in 1..=self.args.clients() {
-            let client = ClientTask::new(world.clone(), number, self.args.seed, self.args.workload())?;
+            let client =
+                ClientTask::new(world.clone(), number, self.args.seed, self.args.workload())?;
             clients.spawn(client.run());
         }
         let mut lanes = JoinSet::new();

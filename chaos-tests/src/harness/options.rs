@@ -76,7 +76,12 @@ impl RunArgs {
         // With a submission target, keep most jobs small, because this machine must run them all.
         let (heavy, submits) = if self.submissions.is_some() { (0.02, 80) } else { (0.5, 55) };
         let pause = Duration::from_millis(self.pause);
-        Workload { pause, submissions: self.submissions, heavy_fraction: heavy, submit_percent: submits }
+        Workload {
+            pause,
+            submissions: self.submissions,
+            heavy_fraction: heavy,
+            submit_percent: submits,
+        }
     }
 
     pub fn clients(&self) -> u32 {

@@ -48,7 +48,8 @@ impl Iterator for Schedule {
     /// Returns `None` if a round has no nemesis.
     fn next(&mut self) -> Option<PlannedFault> {
         if self.round.is_empty() {
-            let of_round = |nemesis: &&Nemesis| self.rounds.is_multiple_of(nemesis.round_interval());
+            let of_round =
+                |nemesis: &&Nemesis| self.rounds.is_multiple_of(nemesis.round_interval());
             self.round = self.nemeses.iter().filter(of_round).copied().collect();
             self.rounds += 1;
             self.round.shuffle(&mut self.rng);

@@ -7,7 +7,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::history::{Micros, Op, Outcome, Record, HistoryEvent};
+use crate::history::{HistoryEvent, Micros, Op, Outcome, Record};
 
 /// Running statistics. Memory is limited to pending calls, active faults and one number per past fault.
 #[derive(Default)]

@@ -71,7 +71,8 @@ impl World {
     ) -> anyhow::Result<World> {
         let controllers: Vec<Host> = cluster.controllers().collect();
         let api = cluster.client(&controllers, Duration::from_secs(20))?;
-        let direct = controllers.iter().map(|host| Ok((*host, cluster.direct(*host, DIRECT_TIMEOUT)?)));
+        let direct =
+            controllers.iter().map(|host| Ok((*host, cluster.direct(*host, DIRECT_TIMEOUT)?)));
         Ok(World {
             direct: direct.collect::<anyhow::Result<_>>()?,
             journal,

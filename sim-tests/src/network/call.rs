@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use drigs::rpc::connector::{TransportError, GrpcChannel};
+use drigs::rpc::connector::{GrpcChannel, TransportError};
 use futures::future::BoxFuture;
 use http_body::{Body as _, Frame};
 use http_body_util::BodyExt as _;
@@ -19,7 +19,7 @@ use tokio::{
 use tonic::{Status, body::Body};
 use tower::{Service, util::BoxCloneSyncService};
 
-use crate::network::{IncomingCall, Direction, Network, Interface, Unit};
+use crate::network::{Direction, IncomingCall, Interface, Network, Unit};
 
 type Frames = mpsc::UnboundedReceiver<Result<Frame<Bytes>, Status>>;
 
@@ -40,7 +40,14 @@ impl Call {
         head: oneshot::Receiver<Result<http::response::Parts, Status>>,
         response: Frames,
     ) -> Call {
-        Call { network, id, head: Some(head), response: Some(response), sending: None, finished: false }
+        Call {
+            network,
+            id,
+            head: Some(head),
+            response: Some(response),
+            sending: None,
+            finished: false,
+        }
     }
 }
 

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::Direction;
-use crate::rng::Rng;
 use crate::planted::PlantedBug;
+use crate::rng::Rng;
 use crate::wire::{
     self, AppendRequest, AppendResponse, Blank, LogEntry, LogId, ProbeResponse, SnapshotPiece,
     Submission, Submitted, Vote, VoteRequest, VoteResponse,
@@ -139,7 +139,10 @@ impl Tamper {
             }
             ("Probe", Direction::ToClient) if self.plant == PlantedBug::LevelOverstated => {
                 let response = ProbeResponse::decode(message.clone()).ok()?;
-                Some(replace_with(&ProbeResponse { feature_level: response.feature_level + 1, ..response }))
+                Some(replace_with(&ProbeResponse {
+                    feature_level: response.feature_level + 1,
+                    ..response
+                }))
             }
             ("ListJobs", Direction::ToClient) if self.plant == PlantedBug::OldAnswerServed => {
                 let old = self.read.take().filter(|_| self.rng.one_in(5));
@@ -149,7 +152,9 @@ impl Tamper {
             ("Submit", Direction::ToServer) => {
                 let mut submission = Submission::decode(message.clone()).ok()?;
                 match self.plant {
-                    PlantedBug::KeysIgnored => submission.key = self.rng.below(u64::MAX).to_string(),
+                    PlantedBug::KeysIgnored => {
+                        submission.key = self.rng.below(u64::MAX).to_string()
+                    }
                     PlantedBug::KeysCutShort => submission.key.truncate("job-1-1".len()),
                     _ => return None,
                 }

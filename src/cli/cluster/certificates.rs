@@ -58,7 +58,9 @@ pub fn init(args: &InitArgs, session: &mut Session<'_, impl Api>) -> Result<(), 
     let result = json!({ "ca": format!("{path}/ca.pem"), "hosts": hosts });
     session.screen.show(&result, |_| {
         let line = |host: &String| {
-            format!("--tls-cert {path}/{host}.pem --tls-key {path}/{host}.key --tls-ca {path}/ca.pem\n")
+            format!(
+                "--tls-cert {path}/{host}.pem --tls-key {path}/{host}.key --tls-ca {path}/ca.pem\n"
+            )
         };
         hosts.iter().map(line).collect()
     })
@@ -105,7 +107,11 @@ fn issue_certificate(
 }
 
 /// Returns certificate parameters valid for `days`, backdated by one day to allow for clock skew.
-fn base_params(names: Vec<String>, now: Timestamp, days: u64) -> Result<CertificateParams, rcgen::Error> {
+fn base_params(
+    names: Vec<String>,
+    now: Timestamp,
+    days: u64,
+) -> Result<CertificateParams, rcgen::Error> {
     let day = Millis::from_hours(24);
     let date = |at: Timestamp| {
         let instant = jiff::Timestamp::from_millisecond(at.0 as i64).unwrap_or_default();

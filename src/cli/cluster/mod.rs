@@ -232,8 +232,7 @@ fn quorum_warning(cluster: &ClusterView) -> Option<String> {
     let (all, down) =
         (voters().count(), voters().filter(|member| member.reachable == Some(false)).count());
     let up = all - down;
-    (down > 0 && 2 * up <= all)
-        .then(|| format!(" (no quorum: {up} of {all} voters reachable)"))
+    (down > 0 && 2 * up <= all).then(|| format!(" (no quorum: {up} of {all} voters reachable)"))
 }
 
 /// Formats a member's role, with the replication progress of a learner.

@@ -49,7 +49,10 @@ pub async fn is_superseded(
     !view.status.is_final() && (awaits_retry(&view) || is_later)
 }
 
-async fn fetch_task(task: TaskId, session: &Session<'_, impl Api>) -> Result<Option<TaskView>, Failure> {
+async fn fetch_task(
+    task: TaskId,
+    session: &Session<'_, impl Api>,
+) -> Result<Option<TaskView>, Failure> {
     let TaskId { job, index } = task;
     let filter = TaskFilter { job, index: Some(index), states: Vec::new(), limit: 1, after: None };
     let page = session.api.tasks(filter, session.consistency).await?;

@@ -1,8 +1,8 @@
 //! Output formatting for stdout and stderr.
 
 mod csv;
-mod time;
 mod table;
+mod time;
 
 use std::{fmt, io::Write};
 

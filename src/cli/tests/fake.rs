@@ -9,8 +9,8 @@ use std::{
 use futures::{FutureExt as _, StreamExt as _, future, stream};
 
 use crate::model::{
-    AttemptId, Bytes, ComputeCapability, Isolation, EndReason, Explanation, Grant, JobId,
-    JobSpec, MilliCpus, Millis, Queue, Role, RuleChange, Rules, TaskState, Timestamp, TokenChange,
+    AttemptId, Bytes, ComputeCapability, EndReason, Explanation, Grant, Isolation, JobId, JobSpec,
+    MilliCpus, Millis, Queue, Role, RuleChange, Rules, TaskState, Timestamp, TokenChange,
     TokenName, Usage, UserName, WaitReason,
 };
 use crate::rpc::api::{

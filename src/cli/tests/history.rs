@@ -2,7 +2,7 @@
 
 use expect_test::expect;
 
-use super::{check_calls, check};
+use super::{check, check_calls};
 
 #[test]
 fn usage_reports() {

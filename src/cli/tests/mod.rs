@@ -40,7 +40,8 @@ fn run_on(fake: &Fake, line: &str) -> String {
     let (api, user) = (fake.clone(), UserName::from("ada"));
     let consistency = Consistency::Linearizable;
     let connect_to = |_| Ok(fake.peer());
-    let session = Session { api, connect_to: &connect_to, screen, user, consistency, offline: &FakeFiles };
+    let session =
+        Session { api, connect_to: &connect_to, screen, user, consistency, offline: &FakeFiles };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let result = runtime.block_on(dispatch(arguments.command, session));
     let mut text = String::from_utf8(out).unwrap();

@@ -37,7 +37,8 @@ fn screen_of_height(fake: &Fake, keys: &str, height: u16) -> String {
     let (api, user) = (fake.clone(), UserName::from("ada"));
     let connect_to = |_| Ok(fake.peer());
     let consistency = Consistency::Linearizable;
-    let session = Session { api, connect_to: &connect_to, screen, user, consistency, offline: &FakeFiles };
+    let session =
+        Session { api, connect_to: &connect_to, screen, user, consistency, offline: &FakeFiles };
     let mut terminal = Terminal::new(TestBackend::new(100, height)).unwrap();
     let press = |letter| {
         let key = match letter {

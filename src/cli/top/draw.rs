@@ -33,11 +33,14 @@ pub fn draw(frame: &mut Frame<'_>, app: &mut App, screen: &Screen<'_>) {
     };
     frame.render_widget(summary(snapshot, app.error.as_deref(), screen), head);
     match &app.mode {
-        Mode::Details(job, details) => frame.render_widget(details_pane(*job, details.as_ref(), body), body),
+        Mode::Details(job, details) => {
+            frame.render_widget(details_pane(*job, details.as_ref(), body), body)
+        }
         Mode::List | Mode::Filter | Mode::Cancel(_) => {
             let workers = worker_rows(snapshot);
             let job_rows = u16::try_from(app.jobs().len().max(1) + 1).unwrap_or(u16::MAX);
-            let max = (body.height * WORKER_PANE_PERCENT / 100).max(body.height.saturating_sub(job_rows));
+            let max =
+                (body.height * WORKER_PANE_PERCENT / 100).max(body.height.saturating_sub(job_rows));
             let height = (workers.len() as u16).saturating_add(1).min(max.max(3));
             let parts = Layout::vertical([Constraint::Length(height), Constraint::Min(0)]);
             let [above, below] = parts.areas(body);
@@ -122,7 +125,11 @@ fn worker_cells(worker: &WorkerView) -> [Cell<'static>; 2] {
     [Cell::from(worker.name.clone().bold()), Cell::from(worker.status.clone().fg(colour))]
 }
 
-fn gpu_cells(gpu: &GpuView, owners: &BTreeMap<JobId, UserName>, reason: &str) -> [Cell<'static>; 5] {
+fn gpu_cells(
+    gpu: &GpuView,
+    owners: &BTreeMap<JobId, UserName>,
+    reason: &str,
+) -> [Cell<'static>; 5] {
     let total = gpu.total_memory_bytes;
     // Fall back to the allocated VRAM if the driver does not report usage.
     let used = gpu.used_memory_bytes.unwrap_or(total - gpu.available_memory_bytes);
@@ -171,11 +178,8 @@ fn draw_workers(frame: &mut Frame<'_>, app: &mut App, workers: Vec<Row<'static>>
         Constraint::Fill(1),
     ];
     let keys = if app.focus == Focus::Workers { "↑↓" } else { "tab, then ↑↓" };
-    let hint = format!(
-        "{hidden} more of {} rows ({} above); {keys} to scroll",
-        workers.len(),
-        app.scroll
-    );
+    let hint =
+        format!("{hidden} more of {} rows ({} above); {keys} to scroll", workers.len(), app.scroll);
     frame.render_widget(Line::from(hint.yellow()), footer);
     let names = ["WORKER", "STATE", "GPU", "VRAM", "BUSY", "HEALTH", "HELD BY"];
     let rows = workers.into_iter().skip(app.scroll);

@@ -32,7 +32,8 @@ pub async fn run(
         let filter = JobFilter { finished: true, limit: PAGE, before, ..JobFilter::default() };
         let page = session.api.jobs(filter, session.consistency).await?;
         // Job IDs increase with submission time, so all later pages are older.
-        let is_last_page = page.next.is_none() || page.jobs.iter().any(|job| job.submitted_at < since);
+        let is_last_page =
+            page.next.is_none() || page.jobs.iter().any(|job| job.submitted_at < since);
         let ran = page
             .jobs
             .into_iter()

@@ -94,7 +94,8 @@ impl Raft {
 
     async fn step_down(&self, metrics: &Metrics) -> Result<NodeId, MemberError> {
         let to = self.successor(metrics).await?;
-        let (handed_over, ()) = tokio::join!(self.hand_over(Some(to)), self.poll_new_leader(metrics, to));
+        let (handed_over, ()) =
+            tokio::join!(self.hand_over(Some(to)), self.poll_new_leader(metrics, to));
         handed_over.map(|()| to)
     }
 

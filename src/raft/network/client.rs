@@ -40,13 +40,13 @@ use crate::raft::{
     wire,
 };
 use crate::rpc::{
+    connector::{Connector, GrpcChannel},
     convert::{Malformed, root_cause},
     proto::{
         AppendRequest, JoinRequest, ProbeRequest, ProbeResponse, SnapshotPiece,
         peer_client::PeerClient,
         snapshot_piece::{End, Piece},
     },
-    connector::{GrpcChannel, Connector},
 };
 use crate::store::{self, DataDir, chunk::ChunkReader};
 
@@ -369,7 +369,8 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let request = with_timeout(option.soft_ttl(), self.request(wire::encode_vote_request(&request)));
+        let request =
+            with_timeout(option.soft_ttl(), self.request(wire::encode_vote_request(&request)));
         let answer = self.client.request_vote(request).await;
         let answer = answer.map_err(|status| self.failed(status))?.into_inner();
         self.record_clock(answer.clock_ms);
@@ -381,7 +382,8 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let request = with_timeout(option.soft_ttl(), self.request(wire::encode_vote_request(&request)));
+        let request =
+            with_timeout(option.soft_ttl(), self.request(wire::encode_vote_request(&request)));
         let answer = self.client.request_pre_vote(request).await;
         let answer = answer.map_err(|status| self.failed(status))?.into_inner();
         self.record_clock(answer.clock_ms);
@@ -407,7 +409,8 @@ impl RaftNetworkV2<Types> for Peer {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         self.refresh_address();
-        let request = with_timeout(option.soft_ttl(), self.request(wire::encode_hand_over(&request)));
+        let request =
+            with_timeout(option.soft_ttl(), self.request(wire::encode_hand_over(&request)));
         let answer = self.client.hand_over(request).await;
         let answer = answer.map_err(|status| self.failed(status))?.into_inner();
         match answer.refusal {

@@ -74,7 +74,10 @@ impl Identity {
 }
 
 /// Returns how the caller's cluster is related to cluster `own`, and the caller's cluster ID.
-fn kinship<'a>(metadata: &'a MetadataMap, own: Option<&str>) -> Result<(Relation, &'a str), Status> {
+fn kinship<'a>(
+    metadata: &'a MetadataMap,
+    own: Option<&str>,
+) -> Result<(Relation, &'a str), Status> {
     let own = own.ok_or_else(|| {
         Status::failed_precondition("this controller has not joined a cluster yet")
     })?;

@@ -10,7 +10,7 @@ use crate::blocking::BlockingExecutor;
 use crate::model::lineage::Relation;
 use crate::raft::{
     Clock, NodeId,
-    eviction::{Evictor, Eviction, refuse_superseded, refuse_removed},
+    eviction::{Eviction, Evictor, refuse_removed, refuse_superseded},
     failure_detector::FailureDetector,
     log_storage::LogStorage,
     network::{Claims, Identity, Network, incarnation, kinship, sender},
@@ -194,8 +194,8 @@ impl Peer for PeerService {
             }
             _ => {}
         }
-        let sender_not_found =
-            request.get_ref().look_for_sender && self.cannot_reach(sender(request.metadata())).await;
+        let sender_not_found = request.get_ref().look_for_sender
+            && self.cannot_reach(sender(request.metadata())).await;
         let shared = self.state_machine.shared();
         let stored = shared.stored().clone();
         let compared = shared.hash_after(request.get_ref().compared);
@@ -273,7 +273,8 @@ impl Peer for PeerService {
                 }
             })
             .map(move |request| {
-                let request = request.ok().filter(|request| this.has_acknowledged(request.acknowledged));
+                let request =
+                    request.ok().filter(|request| this.has_acknowledged(request.acknowledged));
                 wire::decode_append(request?).ok()
             })
             .take_while(|request| std::future::ready(request.is_some()))

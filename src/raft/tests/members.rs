@@ -172,8 +172,10 @@ async fn replication_errors_are_recorded() {
     let failures = cluster.raft(leader).inner.network.failures.clone();
     cluster.tune = |config| config.token = Some(String::from("another"));
     cluster.start(stopped).await;
-    let error_contains = |what: &str| failures.get(stopped).is_some_and(|reason| reason.contains(what));
-    eventually("the token is rejected", || error_contains("does not present this cluster's token")).await;
+    let error_contains =
+        |what: &str| failures.get(stopped).is_some_and(|reason| reason.contains(what));
+    eventually("the token is rejected", || error_contains("does not present this cluster's token"))
+        .await;
 }
 
 /// Simulates a leader that failed after the first of the two entries of a membership change.

@@ -288,7 +288,8 @@ async fn unknown_command_stops_the_replica() {
     });
     let log = cluster.path(1).join("log.db");
     let (log, _) =
-        LogDb::open(&log, 1 << 20, &BlockingExecutor::Threads, std::sync::Arc::new(|_: &_| ())).unwrap();
+        LogDb::open(&log, 1 << 20, &BlockingExecutor::Threads, std::sync::Arc::new(|_: &_| ()))
+            .unwrap();
     log.append(records.collect(), Box::new(|written| written.unwrap()));
     log.close();
 

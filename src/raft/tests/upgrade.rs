@@ -96,7 +96,11 @@ async fn newer_snapshot_or_state_stops_an_old_replica() {
     let last_index = cluster.raft(OLDEST).status().last_log.unwrap();
     cluster.stop(OLDEST).await;
     raise(&cluster).await;
-    while cluster.nodes.values().any(|it| it.raft.status().purged.is_none_or(|at| at <= last_index + 5)) {
+    while cluster
+        .nodes
+        .values()
+        .any(|it| it.raft.status().purged.is_none_or(|at| at <= last_index + 5))
+    {
         cluster.submit(50).await;
     }
     cluster.start(OLDEST).await;

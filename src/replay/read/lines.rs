@@ -368,7 +368,9 @@ impl<'de> Deserialize<'de> for Duration {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         parse(from, |text| match text.parse::<f64>() {
             Ok(_) => Err(format!("the duration `{text}` needs a unit, such as \"{text}s\"")),
-            Err(_) => Millis::parse(text, Millis(0)).map(Duration).map_err(|error| error.to_string()),
+            Err(_) => {
+                Millis::parse(text, Millis(0)).map(Duration).map_err(|error| error.to_string())
+            }
         })
     }
 }

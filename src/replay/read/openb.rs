@@ -117,11 +117,14 @@ impl Trace {
     /// Labels each machine with the trace's `gpu_spec` lists that contain its GPU model.
     pub(in crate::replay) fn label_models(&mut self) {
         let labels = self.jobs.iter().flat_map(|job| job.spec.labels.keys());
-        let lists: BTreeSet<&str> = labels.filter_map(|label| label.strip_prefix(LABEL_PREFIX)).collect();
+        let lists: BTreeSet<&str> =
+            labels.filter_map(|label| label.strip_prefix(LABEL_PREFIX)).collect();
         for machine in &mut self.machines {
             let Some(model) = machine.gpus.first().map(|gpu| gpu.name.as_str()) else { continue };
             let matching = lists.iter().filter(|list| list.split('|').any(|name| name == model));
-            machine.labels.extend(matching.map(|list| (format!("{LABEL_PREFIX}{list}"), String::new())));
+            machine
+                .labels
+                .extend(matching.map(|list| (format!("{LABEL_PREFIX}{list}"), String::new())));
         }
     }
 }

@@ -9,9 +9,9 @@ use tonic::Streaming;
 use crate::rpc::{
     api::{ApiError, LogChunk, LogRequest, LogStream},
     client::{
-        sender::{self, Sender},
+        retry::{Retries, TryError},
         route::{Connection, Stub},
-        retry::{TryError, Retries},
+        sender::{self, Sender},
     },
     proto,
 };
@@ -83,7 +83,9 @@ impl LogReader {
                         Some(chunk) => return Some(Ok(chunk)),
                         None => continue,
                     },
-                    Err(error) => return Some(Err(sender::malformed_response(&self.connection, &error))),
+                    Err(error) => {
+                        return Some(Err(sender::malformed_response(&self.connection, &error)));
+                    }
                 },
                 Ok(None) => return None,
                 Err(status) => self.sender.classify(&self.connection, &status),

@@ -60,7 +60,9 @@ const MIN_TRY_TIME: Duration = Duration::from_millis(50);
 impl TryError {
     pub(super) fn answered(connection: &Connection, error: ApiError) -> TryError {
         match error.kind {
-            ErrorKind::Unavailable => TryError::unavailable(connection, error.message, Contact::Answered),
+            ErrorKind::Unavailable => {
+                TryError::unavailable(connection, error.message, Contact::Answered)
+            }
             ErrorKind::Overloaded => TryError::Overloaded(error),
             ErrorKind::Invalid
             | ErrorKind::NotFound
@@ -114,7 +116,11 @@ impl Deadline {
 
 impl Retries {
     pub(super) fn new(deadline: Duration) -> Self {
-        Retries { end: Deadline(Instant::now() + deadline), backoff: INITIAL_BACKOFF, tried: Vec::new() }
+        Retries {
+            end: Deadline(Instant::now() + deadline),
+            backoff: INITIAL_BACKOFF,
+            tried: Vec::new(),
+        }
     }
 
     pub(super) fn end(&self) -> Deadline {
@@ -146,7 +152,8 @@ impl Retries {
     pub(super) fn record(&mut self, latest: FailedTry) {
         match self.tried.iter_mut().find(|known| known.address == latest.address) {
             // The controller's earlier error is more informative than a timeout.
-            Some(last) if latest.contact == Contact::TimedOut && last.contact == Contact::Answered => {}
+            Some(last)
+                if latest.contact == Contact::TimedOut && last.contact == Contact::Answered => {}
             Some(last) => *last = latest,
             None => self.tried.push(latest),
         }

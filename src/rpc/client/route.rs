@@ -12,11 +12,11 @@ use tokio::time::Instant;
 
 use crate::rpc::{
     api::{ApiError, ErrorKind},
-    client::retry::{Contact, TryError, FailedTry},
+    client::retry::{Contact, FailedTry, TryError},
+    connector::{Connector, GrpcChannel},
     dns::{self, LookupError},
     proto::controller_client::ControllerClient,
     transport::{self, MESSAGE_LIMIT},
-    connector::{GrpcChannel, Connector},
 };
 
 pub(super) type Stub = ControllerClient<GrpcChannel>;
@@ -103,7 +103,10 @@ impl Route {
 
     /// Returns the current connection, or the next one to try. It connects on first use.
     /// `skipped` is called for each name that is passed over because it did not resolve.
-    pub(super) async fn connection(&self, skipped: impl FnMut(FailedTry)) -> Result<Connection, TryError> {
+    pub(super) async fn connection(
+        &self,
+        skipped: impl FnMut(FailedTry),
+    ) -> Result<Connection, TryError> {
         if let Some(connection) = &*self.lock() {
             return Ok(connection.clone());
         }
@@ -144,7 +147,11 @@ impl Route {
 }
 
 impl Search {
-    async fn next(&mut self, members: &str, skipped: impl FnMut(FailedTry)) -> Result<Connection, TryError> {
+    async fn next(
+        &mut self,
+        members: &str,
+        skipped: impl FnMut(FailedTry),
+    ) -> Result<Connection, TryError> {
         if self.addresses.is_empty() {
             self.resolve_next(members, skipped).await?;
         }
@@ -153,7 +160,8 @@ impl Search {
         let endpoint = transport::endpoint(&address.to_string()).map_err(TryError::Final)?;
         self.opened += 1;
         self.last_response = Arc::default();
-        let stub = Stub::new(self.connector.open(&endpoint)).max_decoding_message_size(MESSAGE_LIMIT);
+        let stub =
+            Stub::new(self.connector.open(&endpoint)).max_decoding_message_size(MESSAGE_LIMIT);
         Ok(Connection {
             number: self.opened,
             address: label(&self.name, address),

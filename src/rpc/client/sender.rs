@@ -17,12 +17,12 @@ use crate::model::JobId;
 use crate::rpc::{
     api::{ApiError, Consistency, ErrorKind, StatusView, WaitAnswer},
     client::{
+        retry::{Deadline, Retries, TryError},
         route::{Connection, Route, Stub},
-        retry::{Deadline, TryError, Retries},
     },
     convert::{self, Failure, Malformed},
     proto,
-    transport::{MEMBERS_HEADER, FORWARDED_HEADER},
+    transport::{FORWARDED_HEADER, MEMBERS_HEADER},
 };
 
 /// What all clones of a client share.
@@ -261,7 +261,10 @@ impl Sender {
                 Err(_) if line.responded_within(limit) && !end.left().is_zero() => {}
                 Err(_) => {
                     self.route.abandon(line);
-                    return Err(TryError::timed_out(line, format!("no response within {limit:.1?}")));
+                    return Err(TryError::timed_out(
+                        line,
+                        format!("no response within {limit:.1?}"),
+                    ));
                 }
             }
         }

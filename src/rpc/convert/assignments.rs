@@ -7,7 +7,9 @@ use std::{
     sync::Arc,
 };
 
-use crate::model::{AttemptId, JobId, JobSpec, Master, Assignment, AssignmentStamp, Assignments, UserName};
+use crate::model::{
+    Assignment, AssignmentStamp, Assignments, AttemptId, JobId, JobSpec, Master, UserName,
+};
 use crate::rpc::{
     convert::{Malformed, optional, required, session},
     proto::{self, controller_message::Kind},
@@ -62,7 +64,8 @@ impl Encoder {
         let mut previous = std::mem::take(&mut self.sent);
         let mut wire = Vec::with_capacity(orders.orders.len());
         for order in orders.orders {
-            let cached = previous.remove(&order.attempt).filter(|sent| same_body(&sent.order, &order));
+            let cached =
+                previous.remove(&order.attempt).filter(|sent| same_body(&sent.order, &order));
             let (spec, body) = match cached {
                 Some(sent) => (sent.spec, None),
                 None => {

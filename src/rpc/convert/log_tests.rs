@@ -6,10 +6,10 @@ use uuid::Uuid;
 
 use super::{decode_batch, encode_commands, join_commands};
 use crate::model::{
-    Array, AttemptId, Backend, Reservation, Bytes, Checkpoint, ComputeCapability, Container,
-    Dependency, DependencyKind, Distribution, EndReason, Ending, Epoch, Files, Gpu, GpuGrant,
-    GpuHealth, GpuRequest, GpuUuid, Grant, IdempotencyKey, JobId, JobSpec, Launcher, Layout,
-    LostAfter, MilliCpus, Millis, Notice, Placement, Policy, Pull, Queue, QueueName, Request,
+    Array, AttemptId, Backend, Bytes, Checkpoint, ComputeCapability, Container, Dependency,
+    DependencyKind, Distribution, EndReason, Ending, Epoch, Files, Gpu, GpuGrant, GpuHealth,
+    GpuRequest, GpuUuid, Grant, IdempotencyKey, JobId, JobSpec, Launcher, Layout, LostAfter,
+    MilliCpus, Millis, Notice, Placement, Policy, Pull, Queue, QueueName, Request, Reservation,
     Retry, RetryCause, Role, RuleChange, Slice, Stop, Tail, TaskId, Timestamp, TokenChange,
     TokenHash, UserName, UserRule, WorkerId, WorkerName,
 };

@@ -1,6 +1,7 @@
 //! Protobuf ⇄ model. Out of the model nothing can fail; into it every field is checked, because bytes may come from
 //! anyone and from any version.
 
+mod assignments;
 mod attempt;
 mod cluster;
 mod events;
@@ -9,7 +10,6 @@ mod fleet;
 mod job_request;
 mod job_view;
 mod log;
-mod assignments;
 mod rules;
 mod session;
 mod spec;
@@ -17,9 +17,9 @@ mod tokens;
 mod usage;
 mod worker;
 
+pub(crate) use self::assignments::{Decoder, Encoder};
 pub(crate) use self::failure::{Failure, from_status, root_cause, to_status, too_large};
 pub(crate) use self::log::{decode_batch, encode_commands, join_commands};
-pub(crate) use self::assignments::{Decoder, Encoder};
 pub(crate) use self::session::{upload_in, upload_out};
 pub(crate) use self::tokens::{read_enrolment, write_enrolment};
 

@@ -1,7 +1,7 @@
 //! What operators lay down for the whole cluster.
 
 use crate::model::{
-    Reservation, Millis, Policy, RuleChange, Rules, Timestamp, UserName, UserRule, WorkerId,
+    Millis, Policy, Reservation, RuleChange, Rules, Timestamp, UserName, UserRule, WorkerId,
 };
 use crate::rpc::{
     convert::{Malformed, required, same_variants},

@@ -17,7 +17,7 @@ use crate::rpc::{
     convert::{self, Malformed},
     proto::{self, controller_server::Controller},
     server::connection::Caller,
-    transport::{MEMBERS_HEADER, FORWARDED_HEADER},
+    transport::{FORWARDED_HEADER, MEMBERS_HEADER},
 };
 
 pub(super) struct ApiService {

@@ -23,7 +23,7 @@ use tracing::warn;
 
 use crate::rpc::{
     peer::Peer,
-    server::maybe_tls::{Trust, MaybeTlsStream},
+    server::maybe_tls::{MaybeTlsStream, Trust},
     tls::Tls,
 };
 
@@ -121,7 +121,11 @@ impl Connection {
     }
 
     fn check_aborted(&self) -> io::Result<()> {
-        if self.abort.is_cancelled() { Err(io::ErrorKind::ConnectionAborted.into()) } else { Ok(()) }
+        if self.abort.is_cancelled() {
+            Err(io::ErrorKind::ConnectionAborted.into())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -224,7 +228,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (closed, abort) = (CancellationToken::new(), CancellationToken::new());
-        let accepted = accept(listener, None, false, timeout, std::future::pending(), closed, abort);
+        let accepted =
+            accept(listener, None, false, timeout, std::future::pending(), closed, abort);
         tokio::pin!(accepted);
         let mut buffer = [0; PREFACE_BYTES];
 

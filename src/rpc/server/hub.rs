@@ -62,10 +62,13 @@ impl proto::hub_server::Hub for HubService {
             let error = Malformed::Missing("log_upload.stream");
             return Err(convert::to_status(&error.into()));
         };
-        let chunks = messages
-            .map(|message| message.map_err(|status| api_error(&status)).and_then(convert::upload_in));
+        let chunks = messages.map(|message| {
+            message.map_err(|status| api_error(&status)).and_then(convert::upload_in)
+        });
         let result = self.hub.log_upload(stream, until_error(chunks).boxed(), principal).await;
-        result.map(|()| Response::new(proto::Nothing {})).map_err(|error| convert::to_status(&error))
+        result
+            .map(|()| Response::new(proto::Nothing {}))
+            .map_err(|error| convert::to_status(&error))
     }
 
     async fn enrol(

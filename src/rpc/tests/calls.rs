@@ -19,11 +19,11 @@ use crate::rpc::{
         WorkerAction,
     },
     client::{Client, ClientConfig},
+    connector::Connector,
     convert::{Failure, from_status},
     proto::{self, controller_client::ControllerClient},
     server::Services,
     transport::bearer,
-    connector::Connector,
 };
 
 const NOW: Consistency = Consistency::Linearizable;
@@ -302,7 +302,8 @@ async fn wait_polls_until_done_or_timeout() {
 #[tokio::test]
 async fn forwarded_calls_are_not_forwarded_again() {
     let (router, local) = (Arc::new(Fake::default()), Arc::new(Fake::default()));
-    let (outer, inner) = (Arc::new(ClientAdmission(router.clone())), Arc::new(ClientAdmission(local.clone())));
+    let (outer, inner) =
+        (Arc::new(ClientAdmission(router.clone())), Arc::new(ClientAdmission(local.clone())));
     let services = Services::default().api(outer, inner);
     let server = start(super::fake::any_port().await, services).await;
     let config = ClientConfig {

@@ -9,13 +9,13 @@ use std::{
 use uuid::Uuid;
 
 use crate::model::{
-    Array, AttemptId, Backend, Reservation, Bytes, Checkpoint, ComputeCapability, Isolation,
-    Container, Dependency, DependencyKind, Distribution, EndReason, Ending, Epoch, Explanation,
-    Files, Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUsage, GpuUuid, Grant, IdempotencyKey, JobId,
-    JobSpec, Launcher, Layout, LostAfter, Master, MilliCpus, Millis, Notice, Assignment, AssignmentStamp,
-    Assignments, Policy, Pull, Queue, QueueName, Request, Retry, RetryCause, Role, Rules, Slice, Stop,
-    Tail, TaskId, TaskState, Timestamp, TokenChange, TokenHash, TokenName, Usage, UsageBy,
-    UserName, UserRule, VramGuard, WaitReason, WorkerId, WorkerName,
+    Array, Assignment, AssignmentStamp, Assignments, AttemptId, Backend, Bytes, Checkpoint,
+    ComputeCapability, Container, Dependency, DependencyKind, Distribution, EndReason, Ending,
+    Epoch, Explanation, Files, Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUsage, GpuUuid, Grant,
+    IdempotencyKey, Isolation, JobId, JobSpec, Launcher, Layout, LostAfter, Master, MilliCpus,
+    Millis, Notice, Policy, Pull, Queue, QueueName, Request, Reservation, Retry, RetryCause, Role,
+    Rules, Slice, Stop, Tail, TaskId, TaskState, Timestamp, TokenChange, TokenHash, TokenName,
+    Usage, UsageBy, UserName, UserRule, VramGuard, WaitReason, WorkerId, WorkerName,
 };
 use crate::rpc::api::{
     Acted, ClusterView, EndingView, EventCursor, EventFilter, EventPage, EventView, GpuView,

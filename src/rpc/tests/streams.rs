@@ -15,12 +15,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use uuid::Uuid;
 
 use super::{
-    fake::{Fake, WorkerAdmission, TOKEN, any_port, client, client_within, dead_address, run, start},
+    fake::{
+        Fake, TOKEN, WorkerAdmission, any_port, client, client_within, dead_address, run, start,
+    },
     samples,
 };
 use crate::model::{
-    AttemptReport, Epoch, LostAfter, Millis, AssignmentStamp, Assignments, Phase, TokenHash, TokenName,
-    WorkerId,
+    AssignmentStamp, Assignments, AttemptReport, Epoch, LostAfter, Millis, Phase, TokenHash,
+    TokenName, WorkerId,
 };
 use crate::rpc::{
     access::WorkerPrincipal,
@@ -130,7 +132,8 @@ async fn start_hub() -> HubServer {
     let (sessions, sessions_out) = mpsc::unbounded_channel();
     let (uploads, uploads_out) = mpsc::unbounded_channel();
     let hub = Arc::new(FakeHub { sessions, uploads });
-    let server = start(any_port().await, Services::default().hub(hub, Arc::new(WorkerAdmission))).await;
+    let server =
+        start(any_port().await, Services::default().hub(hub, Arc::new(WorkerAdmission))).await;
     HubServer { sessions: sessions_out, uploads: uploads_out, server }
 }
 

@@ -16,9 +16,9 @@ use super::{
 use crate::rpc::{
     api::{Api, ApiError, ErrorKind},
     client::{Client, ClientConfig},
-    server::{Services, serve, maybe_tls::MaybeTlsStream},
-    tls::{CONTROLLER, Tls},
     connector::Connector,
+    server::{Services, maybe_tls::MaybeTlsStream, serve},
+    tls::{CONTROLLER, Tls},
 };
 
 /// Writes a new CA, a controller certificate (`own`) and a certificate for another name (`other`).

@@ -56,7 +56,11 @@ fn describe_attempt(state: &State, view: &View, id: AttemptId, attempt: &Attempt
     let running = reachable.iter().any(|part| part.status == PartStatus::Running);
     let mut line = match (attempt.started_at, attempt.prefetched) {
         (Some(at), _) if running => {
-            format!("{id} is running on {}, started {}", names.join(", "), relative_time(at, view.now))
+            format!(
+                "{id} is running on {}, started {}",
+                names.join(", "),
+                relative_time(at, view.now)
+            )
         }
         (_, true) => {
             format!("{id} is queued on {} until an earlier task finishes", names.join(", "))
@@ -68,7 +72,8 @@ fn describe_attempt(state: &State, view: &View, id: AttemptId, attempt: &Attempt
         ),
     };
     let job = state.jobs.get(&id.task.job);
-    let end = job.and_then(|job| Deadline::new(&job.spec, attempt.started_at, None).until(view.now));
+    let end =
+        job.and_then(|job| Deadline::new(&job.spec, attempt.started_at, None).until(view.now));
     if let Some(end) = end.filter(|_| running) {
         line += &format!(", reaches its time limit {}", expected_time(end, view.now));
     }
@@ -105,7 +110,10 @@ fn describe_lost(state: &State, view: &View, id: AttemptId, part: &Part) -> Stri
         LostAfter::After(length) => {
             // The worker counts `lost_after` from its last contact with a leader.
             let at = last_heartbeat.max(view.leading_since) + length + view.lease;
-            format!("will otherwise be marked lost {} (lost_after {length})", expected_time(at, view.now))
+            format!(
+                "will otherwise be marked lost {} (lost_after {length})",
+                expected_time(at, view.now)
+            )
         }
     };
     let is_stopped = state.live_attempt(id).is_some_and(|attempt| attempt.stop.is_some());
@@ -134,8 +142,9 @@ pub(super) fn describe_recovering(state: &State, view: &View, id: JobId) -> Opti
     let count = state.tasks_of(id).filter(|(_, task)| lost(task)).count() as u64;
     let soonest = state.requeued_of(id).filter_map(|task| super::waiting::not_before(state, task));
     let soonest = soonest.filter(|at| *at > view.now).min();
-    let restart = soonest
-        .map_or(String::new(), |at| format!("; the first can restart {}", relative_time(at, view.now)));
+    let restart = soonest.map_or(String::new(), |at| {
+        format!("; the first can restart {}", relative_time(at, view.now))
+    });
     (count > 0)
         .then(|| format!("{} requeued after a cluster failure{restart}", counted(count, "task")))
 }

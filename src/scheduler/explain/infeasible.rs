@@ -8,10 +8,10 @@ use crate::{
         Bytes, Gpu, GpuRequest, JobSpec, Layout, MilliCpus, Request, UserName, Worker, counted,
     },
     scheduler::{
-        class::JobClass,
-        gang::{spread_gpus, network},
-        ledger::total_gpus,
         capacity::{Capacity, eligible_gpus},
+        class::JobClass,
+        gang::{network, spread_gpus},
+        ledger::total_gpus,
     },
     state::State,
 };
@@ -40,7 +40,8 @@ pub fn beyond_quota(state: &State, user: &UserName, spec: &JobSpec) -> Option<St
 
 pub(in crate::scheduler) fn infeasible_class(state: &State, class: &JobClass) -> Option<String> {
     let nodes = class.nodes();
-    let suitable: Vec<&Worker> = state.workers.values().filter(|it| class.could_run_on(it)).collect();
+    let suitable: Vec<&Worker> =
+        state.workers.values().filter(|it| class.could_run_on(it)).collect();
     if state.workers.is_empty()
         || max_per_network(&suitable, |_| 1) >= nodes
         || fits_spread(state, class)

@@ -3,8 +3,8 @@
 mod active;
 mod infeasible;
 mod obstacle;
-mod waiting;
 mod unavailable_gpus;
+mod waiting;
 
 use self::active::{describe_active, describe_recovering};
 pub(super) use self::infeasible::infeasible_class;

@@ -4,8 +4,8 @@ use crate::{
     model::{Layout, Link, Mode, Request, Worker, WorkerId, counted},
     scheduler::{
         View,
-        class::JobClass,
         capacity::{Capacity, eligible_gpus},
+        class::JobClass,
     },
     state::State,
 };
@@ -94,14 +94,18 @@ fn missing(capacity: &Capacity, worker: &Worker, class: &JobClass) -> Vec<String
     let wanted = request.gpus.count as usize;
     let free = eligible_gpus(class, worker).map_or(0, |gpus| capacity.usable(request, gpus).len());
     let quarantined = worker.gpus.iter().filter(|gpu| !gpu.is_healthy()).count();
-    let quarantined = if quarantined > 0 { format!(", {quarantined} quarantined") } else { String::new() };
+    let quarantined =
+        if quarantined > 0 { format!(", {quarantined} quarantined") } else { String::new() };
     if class.layout == Layout::Anywhere {
         missing.push(format!("{} free{quarantined}", counted(free, "GPU")));
     } else if free < wanted {
         missing.push(format!("insufficient GPUs ({wanted} requested, {free} free{quarantined})"));
     }
     if request.cpus > capacity.cpus {
-        missing.push(format!("insufficient CPUs ({} requested, {} free)", request.cpus, capacity.cpus));
+        missing.push(format!(
+            "insufficient CPUs ({} requested, {} free)",
+            request.cpus, capacity.cpus
+        ));
     }
     if request.memory > capacity.memory {
         missing.push(format!(
@@ -143,7 +147,9 @@ fn line(state: &State, obstacle: &Obstacle, workers: &[WorkerId]) -> String {
         names.push(String::from("…"));
     }
     let reason = match obstacle {
-        Obstacle::Busy(text) | Obstacle::Unavailable(text) | Obstacle::Ineligible(text) => text.as_str(),
+        Obstacle::Busy(text) | Obstacle::Unavailable(text) | Obstacle::Ineligible(text) => {
+            text.as_str()
+        }
         Obstacle::Available => "resources available",
     };
     format!("{} ({}): {reason}", counted(workers.len(), "worker"), names.join(", "))

@@ -7,8 +7,8 @@ use crate::{
     model::{Bytes, GpuHealth, Layout, WorkerId, counted},
     scheduler::{
         View,
+        capacity::{Capacity, GpuCapacity, eligible_gpus},
         class::JobClass,
-        capacity::{GpuCapacity, Capacity, eligible_gpus},
     },
     state::State,
 };
@@ -34,10 +34,9 @@ pub(super) fn unavailable_gpus(
 
 /// Returns one line per cause on this worker, with the number of GPUs that the line covers.
 fn on_worker(state: &State, view: &View, class: &JobClass, id: WorkerId) -> Vec<(String, u64)> {
-    let found = state
-        .workers
-        .get(&id)
-        .and_then(|worker| Some((worker, Capacity::new(state, view, id)?, eligible_gpus(class, worker)?)));
+    let found = state.workers.get(&id).and_then(|worker| {
+        Some((worker, Capacity::new(state, view, id)?, eligible_gpus(class, worker)?))
+    });
     let Some((worker, capacity, eligible)) = found else { return Vec::new() };
     let request = &class.request;
     let has_enough = capacity.usable(request, eligible).len() >= request.gpus.count as usize;
@@ -50,7 +49,9 @@ fn on_worker(state: &State, view: &View, class: &JobClass, id: WorkerId) -> Vec<
     for index in eligible.iter() {
         let (gpu, vram) = (&worker.gpus[index], &capacity.gpus[index]);
         match &gpu.health {
-            GpuHealth::Quarantined { reason } => quarantined.entry(reason).or_default().push(gpu.index),
+            GpuHealth::Quarantined { reason } => {
+                quarantined.entry(reason).or_default().push(gpu.index)
+            }
             GpuHealth::Healthy if vram.can_allocate(request) => {}
             GpuHealth::Healthy if vram.as_allocated().can_allocate(request) => {
                 lines.push((describe_excess(vram, &format!("gpu-{} on {name}", gpu.index)), 1));

@@ -1,23 +1,25 @@
 //! Explains why a job's tasks have not been placed yet.
 
 use super::{
-    latest_time,
+    expected_time,
     infeasible::infeasible,
+    latest_time,
     obstacle::{Obstacle, grouped, obstacle},
-    expected_time, relative_time,
+    relative_time,
     unavailable_gpus::unavailable_gpus,
     worker_name,
 };
 use crate::{
     model::{
-        Reservation, Job, JobId, Layout, TaskId, TaskStatus, Timestamp, WaitReason, WorkerId, counted,
+        Job, JobId, Layout, Reservation, TaskId, TaskStatus, Timestamp, WaitReason, WorkerId,
+        counted,
     },
     scheduler::{
         Reasons,
-        class::JobClass,
-        gang::scale_request,
         backfill::{estimate_start, sort},
         capacity::{Allocation, Capacity, allocations, eligible_gpus},
+        class::JobClass,
+        gang::scale_request,
         time_window::TimeWindow,
     },
     state::State,
@@ -111,7 +113,8 @@ impl Waiting<'_> {
                 let held = allocations(state, *id).into_iter();
                 let held = held.map(|it| (it.deadline.until(now), it.resources)).collect();
                 let capacity = Capacity::new(state, view, *id)?;
-                let mut found = estimate_start(&class.request, eligible, slot, &capacity, held, now)?;
+                let mut found =
+                    estimate_start(&class.request, eligible, slot, &capacity, held, now)?;
                 // A worker that is reserved for other users becomes available when the reservation ends.
                 let ends =
                     self.reservations().filter(|it| it.1.workers.contains(id)).map(|it| it.1.until);
@@ -166,11 +169,16 @@ impl Waiting<'_> {
     fn quota(&self) -> Vec<String> {
         let state = self.reasons.state;
         let (queue, user) = (&self.job.spec.queue, &self.job.user);
-        let requested = u64::from(self.job.spec.request.gpus.count) * u64::from(self.job.spec.nodes());
+        let requested =
+            u64::from(self.job.spec.request.gpus.count) * u64::from(self.job.spec.nodes());
         let queue_quota = state.queues.get(queue).and_then(|row| row.max_gpus);
         let user_quota = state.rules().users.get(user).and_then(|rule| rule.max_gpus);
         let limits = [
-            (format!("queue `{queue}`"), queue_quota, self.gpus_held(|job| job.spec.queue == *queue)),
+            (
+                format!("queue `{queue}`"),
+                queue_quota,
+                self.gpus_held(|job| job.spec.queue == *queue),
+            ),
             (format!("user `{user}`"), user_quota, self.gpus_held(|job| job.user == *user)),
         ];
         let exceeded = limits.into_iter().filter_map(|(owner, max, held)| {
@@ -302,7 +310,12 @@ impl Waiting<'_> {
         let obstacles = self.worker_obstacles();
         let mut lines = grouped(state, &obstacles);
         let full = obstacles.iter().filter(|(_, obstacle)| matches!(obstacle, Obstacle::Busy(_)));
-        lines.extend(unavailable_gpus(state, view, &self.per_worker_class(), full.map(|(id, _)| *id)));
+        lines.extend(unavailable_gpus(
+            state,
+            view,
+            &self.per_worker_class(),
+            full.map(|(id, _)| *id),
+        ));
         lines
     }
 

@@ -111,7 +111,10 @@ fn no_prefetch_on_a_worker_that_an_earlier_job_needs() {
     assert_eq!(prefetched(&fixture), 0);
     fixture.run("cancel 4");
     fixture.run("job gpu prio 9 gpus 1");
-    assert!(prefetched(&fixture) > 0, "a job that cannot use this worker must not stop prefetching");
+    assert!(
+        prefetched(&fixture) > 0,
+        "a job that cannot use this worker must not stop prefetching"
+    );
 }
 
 #[test]

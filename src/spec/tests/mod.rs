@@ -6,8 +6,8 @@ use serde_json::Value;
 use crate::model::{JobSpec, Layout, Timestamp};
 use crate::rpc::json;
 use crate::spec::{
-    Draft, InputError, Span, SpecFlags, SubmitContext, past_time, read_file, read_request, read_script,
-    to_job_file,
+    Draft, InputError, Span, SpecFlags, SubmitContext, past_time, read_file, read_request,
+    read_script, to_job_file,
 };
 
 fn context() -> SubmitContext {

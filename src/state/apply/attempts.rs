@@ -11,8 +11,8 @@ use crate::state::{
     Event, Rejection, State,
     apply::{Outcome, gpu_faults, vram::Demand},
     command::{
-        ATTEMPTS_FROM_ONE, OOM_CAUSES, GANGS, FAILURE_RESET, GPU_FAULT_LIMIT, MACHINE_FAULT_FIRST, RULES,
-        LOG_TAILS, WORKER_TIMES,
+        ATTEMPTS_FROM_ONE, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT, LOG_TAILS, MACHINE_FAULT_FIRST,
+        OOM_CAUSES, RULES, WORKER_TIMES,
     },
 };
 
@@ -479,7 +479,8 @@ fn next_retry(
             task.cluster_failures = 0;
         }
         task.cluster_failures += 1;
-        task.avoid = attempt.parts.iter().filter(is_worker_fault).map(|it| it.slice.worker).collect();
+        task.avoid =
+            attempt.parts.iter().filter(is_worker_fault).map(|it| it.slice.worker).collect();
         let tries = task.cluster_failures;
         return (tries <= MAX_CLUSTER_FAILURES).then(|| now + backoff(tries - 1, 10_000, 600_000));
     }

@@ -77,7 +77,12 @@ impl State {
     }
 
     /// Applies `command` once per key. A repeat does nothing; another command under the same key is rejected.
-    pub(super) fn apply_once(&mut self, key: IdempotencyKey, job: JobId, command: Command) -> Outcome {
+    pub(super) fn apply_once(
+        &mut self,
+        key: IdempotencyKey,
+        job: JobId,
+        command: Command,
+    ) -> Outcome {
         let digest = Digest::of(&command);
         if let Some(first) = self.keys.get(&key) {
             return match first.digest == digest {

@@ -83,7 +83,10 @@ impl World {
             }
             Line::Show => show_state(&self.state),
             Line::Usage => show::usage(&self.stored.usage),
-            Line::ClusterEvents => std::mem::take(&mut self.stored.cluster_events).iter().map(show::cluster_events).collect(),
+            Line::ClusterEvents => std::mem::take(&mut self.stored.cluster_events)
+                .iter()
+                .map(show::cluster_events)
+                .collect(),
         }
     }
 

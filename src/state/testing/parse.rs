@@ -10,11 +10,11 @@ use uuid::Uuid;
 use super::World;
 use crate::{
     model::{
-        Array, AttemptId, Backend, Reservation, Bytes, Dependency, DependencyKind, Distribution,
-        EndReason, Ending, Epoch, Gpu, GpuGrant, GpuHealth, GpuUuid, Grant, IdempotencyKey, JobId,
-        JobSpec, Launcher, Layout, LostAfter, MilliCpus, Millis, Placement, Policy, Queue,
-        QueueName, RetryCause, Role, RuleChange, Slice, TaskId, Timestamp, TokenChange, TokenHash,
-        TokenName, UserName, UserRule, WorkerId, WorkerName,
+        Array, AttemptId, Backend, Bytes, Dependency, DependencyKind, Distribution, EndReason,
+        Ending, Epoch, Gpu, GpuGrant, GpuHealth, GpuUuid, Grant, IdempotencyKey, JobId, JobSpec,
+        Launcher, Layout, LostAfter, MilliCpus, Millis, Placement, Policy, Queue, QueueName,
+        Reservation, RetryCause, Role, RuleChange, Slice, TaskId, Timestamp, TokenChange,
+        TokenHash, TokenName, UserName, UserRule, WorkerId, WorkerName,
     },
     state::{Command, RegisterWorker, State, SubmitJob, Target},
 };
@@ -435,8 +435,12 @@ fn booking(words: &mut Words, state: &State) -> RuleChange {
     let name = words.next().to_owned();
     let id = |name: &str| state.worker_named(name).expect("a worker").0;
     let workers = words.next().split(',').map(id).collect();
-    let mut booking =
-        Reservation { workers, users: BTreeSet::new(), from: Timestamp(0), until: Timestamp(u64::MAX) };
+    let mut booking = Reservation {
+        workers,
+        users: BTreeSet::new(),
+        from: Timestamp(0),
+        until: Timestamp(u64::MAX),
+    };
     while words.rest.peek().is_some() {
         match words.next() {
             "for" => booking.users = words.next().split(',').map(UserName::from).collect(),

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, fmt::Write as _};
 
 use crate::{
     model::{
-        Account, Attempt, Ending, GpuHealth, ClusterEvent, Job, JobId, Link, Mode, Part, PartStatus,
-        Slice, Task, TaskId, TaskStatus, Timestamp, Usage, Worker, WorkerId,
+        Account, Attempt, ClusterEvent, Ending, GpuHealth, Job, JobId, Link, Mode, Part,
+        PartStatus, Slice, Task, TaskId, TaskStatus, Timestamp, Usage, Worker, WorkerId,
     },
     state::{Event, State},
 };
@@ -40,7 +40,9 @@ pub(super) fn event(event: &Event, state: &State) -> String {
         Event::AttemptPlaced(attempt) => format!("{attempt} placed"),
         Event::AttemptPromoted(attempt) => format!("{attempt} has its turn"),
         Event::AttemptStarted(attempt) => format!("{attempt} started"),
-        Event::AttemptEnded(attempt, ending) => format!("{attempt} ended: {}", show_outcome(ending)),
+        Event::AttemptEnded(attempt, ending) => {
+            format!("{attempt} ended: {}", show_outcome(ending))
+        }
         Event::AttemptStopping(attempt) => format!("{attempt} must stop"),
         Event::WorkerRegistered(id) => format!("worker {} registered", name(id)),
         Event::WorkerSilent(id) => format!("worker {} is silent", name(id)),

@@ -111,7 +111,8 @@ fn write_error_stops_the_writer() {
     let (sender, failures) = mpsc::channel();
     let sender = Mutex::new(sender);
     let failed = move |error: &Error| sender.lock().unwrap().send(error.to_string()).unwrap();
-    let (log, _) = LogDb::open(&path, 1 << 20, &BlockingExecutor::Threads, Arc::new(failed)).unwrap();
+    let (log, _) =
+        LogDb::open(&path, 1 << 20, &BlockingExecutor::Threads, Arc::new(failed)).unwrap();
     durably(|done| log.append(records(0..5, 1), done)).unwrap();
     // Make inserts fail, as they do on a full disk.
     rusqlite::Connection::open(&path)
@@ -135,7 +136,8 @@ fn checkpoint_error_stops_the_writer() {
     let (sender, failures) = mpsc::channel();
     let sender = Mutex::new(sender);
     let failed = move |error: &Error| sender.lock().unwrap().send(error.to_string()).unwrap();
-    let (log, _) = LogDb::open(&path, 1 << 20, &BlockingExecutor::Threads, Arc::new(failed)).unwrap();
+    let (log, _) =
+        LogDb::open(&path, 1 << 20, &BlockingExecutor::Threads, Arc::new(failed)).unwrap();
     let deadline = Instant::now() + Duration::from_secs(30);
     let mut next = 0;
     let error = loop {

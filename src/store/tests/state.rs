@@ -169,7 +169,8 @@ fn deferred_check_stays_pending_across_restarts() {
     drop(replica);
     let open = || {
         let dir = Arc::new(DataDir::open(temp_dir.path(), 1).unwrap());
-        let (db, _, deferred) = StateDb::open_and_check_later(&dir, &BlockingExecutor::Threads, 0).unwrap();
+        let (db, _, deferred) =
+            StateDb::open_and_check_later(&dir, &BlockingExecutor::Threads, 0).unwrap();
         (dir, db, deferred)
     };
     for _ in 0..2 {

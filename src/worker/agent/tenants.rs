@@ -4,7 +4,7 @@ use tracing::warn;
 
 use super::{Agent, Entry};
 use crate::{
-    model::{AttemptId, EndReason, Ending, Millis, Assignment},
+    model::{Assignment, AttemptId, EndReason, Ending, Millis},
     worker::{
         attempt_dir::{Exit, Intent},
         clock::BootTime,

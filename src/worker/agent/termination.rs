@@ -9,7 +9,7 @@ use tokio::{
 use tracing::warn;
 
 use super::Agent;
-use crate::model::{AttemptId, Millis, Assignment, StopReason};
+use crate::model::{Assignment, AttemptId, Millis, StopReason};
 use crate::worker::{
     clock::{BootTime, wall_clock},
     config::Config,

@@ -450,3 +450,5 @@ fn read_complete<T: DeserializeOwned>(path: &Path) -> Option<T> {
 
 #[cfg(test)]
 mod tests;
+
+deprecated_aliases! { JobFiles as Brought }

@@ -11,8 +11,8 @@ use crate::{
     model::{AttemptId, Millis},
     worker::{
         clock::{BootTime, wall_clock},
-        process::Process,
         orphans,
+        process::Process,
     },
 };
 

@@ -100,7 +100,9 @@ impl Group {
         let processes = OpenOptions::new().write(true).open(self.path.join("cgroup.procs"));
         let processes = processes.map_err(|error| self.with_path(&error))?;
         Ok(match self.kind {
-            Kind::Unified => CgroupHandle::Unified { directory: File::open(&self.path)?, processes },
+            Kind::Unified => {
+                CgroupHandle::Unified { directory: File::open(&self.path)?, processes }
+            }
             Kind::Freezer | Kind::Limits => CgroupHandle::Other(processes),
         })
     }

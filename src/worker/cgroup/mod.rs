@@ -84,7 +84,9 @@ impl Groups {
     /// Detects the usable cgroups for the worker with this data directory. Without `limits`, they are used only to track and kill
     /// processes. Blocks for some milliseconds.
     pub fn find(data: &Path, limits: bool) -> Groups {
-        let parents = candidate_parents().into_iter().map(|parent| if limits { parent } else { parent.bare() });
+        let parents = candidate_parents()
+            .into_iter()
+            .map(|parent| if limits { parent } else { parent.bare() });
         let groups = Groups::among(parents, data);
         let Isolation { memory, cpus, how } = groups.confinement();
         let device_filter = groups.support().device_filter.err();
@@ -103,7 +105,8 @@ impl Groups {
     /// Like [`find`](Self::find), but tests only the given parent cgroups, in order of preference.
     pub fn among(parents: impl IntoIterator<Item = ParentCgroup>, data: &Path) -> Groups {
         let mut groups = Groups::default();
-        let (v1_devices, parents): (Vec<_>, Vec<_>) = parents.into_iter().partition(|it| it.devices);
+        let (v1_devices, parents): (Vec<_>, Vec<_>) =
+            parents.into_iter().partition(|it| it.devices);
         for parent in parents {
             if !groups.needs(&parent) {
                 continue;
@@ -171,7 +174,8 @@ impl Groups {
             Some(Kind::Unified) => String::from("control groups"),
             Some(Kind::Freezer | Kind::Limits) => String::from("control groups, version 1"),
             None => {
-                let reason = self.problems.first().map(|reason| format!(" ({reason})")).unwrap_or_default();
+                let reason =
+                    self.problems.first().map(|reason| format!(" ({reason})")).unwrap_or_default();
                 format!("process tree; cgroups are unavailable{reason}")
             }
         };
@@ -325,3 +329,5 @@ fn verify_kill(group: &Group, child: &mut Child) -> io::Result<()> {
     }
     Ok(())
 }
+
+deprecated_aliases! { CgroupHandle as Door, ParentCgroup as Place, candidate_parents as places }

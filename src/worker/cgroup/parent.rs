@@ -107,7 +107,8 @@ pub fn find(mounts: &str, own: &str, is_delegated: &dyn Fn(&Path) -> bool) -> Ve
     // With cgroup v1, systemd marks delegation only in the hierarchy that it uses to track processes.
     let is_marked = |group: &Hierarchy| {
         let mut tracking = hierarchies.iter().filter(|it| it.tracks_processes());
-        tracking.any(|it| it.relative_path() == group.relative_path() && it.is_delegated(is_delegated))
+        tracking
+            .any(|it| it.relative_path() == group.relative_path() && it.is_delegated(is_delegated))
     };
     let v1 = ["freezer", "memory", "cpu", "devices"].into_iter().filter_map(|controller| {
         let it = v1.iter().find(|it| it.controllers.iter().any(|it| it == controller))?;
@@ -149,7 +150,8 @@ impl Hierarchy {
             matches.then_some(path)
         })?;
         let below = Path::new(path).strip_prefix(root).ok()?;
-        let own = if below == Path::new("") { mount_point.clone() } else { mount_point.join(below) };
+        let own =
+            if below == Path::new("") { mount_point.clone() } else { mount_point.join(below) };
         Some(Hierarchy { controllers, mount_point, own })
     }
 
@@ -163,7 +165,9 @@ impl Hierarchy {
 
     /// Whether this process's cgroup is the root, which has no manager above it, or it or its parent is delegated.
     fn is_delegated(&self, is_delegated: &dyn Fn(&Path) -> bool) -> bool {
-        self.own == self.mount_point || is_delegated(&self.own) || self.service(is_delegated).is_some()
+        self.own == self.mount_point
+            || is_delegated(&self.own)
+            || self.service(is_delegated).is_some()
     }
 
     fn service(&self, is_delegated: &dyn Fn(&Path) -> bool) -> Option<&Path> {
@@ -175,7 +179,8 @@ impl Hierarchy {
     fn unified(&self, is_delegated: &dyn Fn(&Path) -> bool) -> Vec<ParentCgroup> {
         let own = (self.own.as_path(), self.is_delegated(is_delegated));
         let mut parents = Vec::new();
-        for (dir, is_ours) in self.service(is_delegated).map(|dir| (dir, true)).into_iter().chain([own])
+        for (dir, is_ours) in
+            self.service(is_delegated).map(|dir| (dir, true)).into_iter().chain([own])
         {
             let read = |file: &str| fs::read_to_string(dir.join(file));
             let controllers = read("cgroup.controllers").unwrap_or_default();
@@ -191,7 +196,11 @@ impl Hierarchy {
                 is_ours,
             };
             if is_free && (has("memory") || has("cpu")) {
-                parents.push(ParentCgroup { memory: has("memory"), cpus: has("cpu"), ..bare.clone() });
+                parents.push(ParentCgroup {
+                    memory: has("memory"),
+                    cpus: has("cpu"),
+                    ..bare.clone()
+                });
             }
             parents.push(bare);
         }
@@ -222,7 +231,8 @@ mod tests {
         let mut text = String::new();
         for parent in find(&mounts, own, &is_delegated) {
             let dir = parent.dir.strip_prefix(root.path()).unwrap().display();
-            let features = [(parent.can_kill(), "finds"), (parent.memory, "memory"), (parent.cpus, "cpus")];
+            let features =
+                [(parent.can_kill(), "finds"), (parent.memory, "memory"), (parent.cpus, "cpus")];
             let features: Vec<&str> = features.iter().filter(|it| it.0).map(|it| it.1).collect();
             let whose = if parent.is_ours { "" } else { ", not ours" };
             text.push_str(&format!("{dir}: {}{whose}\n", features.join(" ")));

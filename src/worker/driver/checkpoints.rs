@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path};
 use serde::{Deserialize, Serialize};
 
 use super::env_var;
-use crate::model::{Millis, Notice, Assignment};
+use crate::model::{Assignment, Millis, Notice};
 
 /// A job's checkpoint settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -301,7 +301,8 @@ impl GpuAccess {
     fn find(client: &[String]) -> GpuAccess {
         let args = ["info", "--format={{range .CDISpecDirs}}{{.}}\n{{end}}"];
         let is_cdi_spec = |path: &PathBuf| {
-            fs::read_to_string(path).is_ok_and(|text| text.contains(CDI_KIND) && text.contains("GPU-"))
+            fs::read_to_string(path)
+                .is_ok_and(|text| text.contains(CDI_KIND) && text.contains("GPU-"))
         };
         let has_cdi_spec = || {
             // This query fails on Docker versions without CDI.
@@ -418,8 +419,11 @@ mod tests {
             shm_size: Some(Bytes::from_gib(1)),
             ulimits: BTreeMap::from([("memlock".to_owned(), -1)]),
         };
-        let docker =
-            Docker { client: vec!["/usr/bin/docker".to_owned()], gpus: GpuAccess::Hook, ..docker() };
+        let docker = Docker {
+            client: vec!["/usr/bin/docker".to_owned()],
+            gpus: GpuAccess::Hook,
+            ..docker()
+        };
         let launch = docker.wrap(
             Launch { nonce: "0123456789abcdef".to_owned(), ..native::launch(&work) },
             &work,

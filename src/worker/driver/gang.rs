@@ -10,7 +10,7 @@ use std::{
 
 use super::env_var;
 use crate::{
-    model::{AttemptId, Backend, EndReason, Ending, Launcher, Master, Assignment},
+    model::{Assignment, AttemptId, Backend, EndReason, Ending, Launcher, Master},
     worker::{
         attempt_dir::{Portion, Rank},
         clock::wall_clock,
@@ -261,7 +261,8 @@ mod tests {
     fn a_master_on_another_machines_loopback_is_out_of_reach() {
         let at = |master: &str, own: &str| {
             let master = Master { address: master.to_owned(), port: 20_001 };
-            Gang { master, own_address: own.parse().ok(), ..gang(Start::Ranks) }.is_master_unreachable()
+            Gang { master, own_address: own.parse().ok(), ..gang(Start::Ranks) }
+                .is_master_unreachable()
         };
         assert!(at("127.0.0.1", "10.0.0.8"));
         assert!(!at("127.0.0.1", "127.0.0.1") && !at("10.0.0.7", "10.0.0.8"));

@@ -111,7 +111,11 @@ mod tests {
                 ..GpuSnapshot::default()
             };
             let granted: Vec<String> = granted.split_whitespace().map(String::from).collect();
-            assert_eq!(GpuIds::Index.indices(&granted, &snapshot, visible), expected, "{granted:?}");
+            assert_eq!(
+                GpuIds::Index.indices(&granted, &snapshot, visible),
+                expected,
+                "{granted:?}"
+            );
             assert_eq!(GpuIds::Uuid.indices(&granted, &snapshot, visible), None);
         }
     }

@@ -5,7 +5,7 @@ mod container;
 use std::{collections::BTreeMap, env};
 
 pub use self::container::launch_in_container;
-use super::{Work, checkpoints::Checkpoints, gang::Gang, gpu_env, env_var};
+use super::{Work, checkpoints::Checkpoints, env_var, gang::Gang, gpu_env};
 use crate::{
     model::{
         GpuUuid, TaskId,
@@ -13,7 +13,7 @@ use crate::{
     },
     worker::{
         account::Account,
-        attempt_dir::{JobFiles, Held, Hooks, Launch},
+        attempt_dir::{Held, Hooks, JobFiles, Launch},
         orphans::NONCE,
     },
 };
@@ -235,7 +235,8 @@ mod tests {
     };
 
     fn check(work: &Work, inherited: &[(&str, &str)], expected: Expect) {
-        let inherited = inherited.iter().map(|variable| env_var((variable.0, variable.1.to_owned())));
+        let inherited =
+            inherited.iter().map(|variable| env_var((variable.0, variable.1.to_owned())));
         let launch = launch_with(work, inherited, "n0nce".to_owned());
         let mut text = format!("in {}\n", launch.working_dir);
         for (name, value) in &launch.env {

@@ -3,8 +3,8 @@
 
 use super::{
     GpuSnapshot,
-    guard::Tenant,
     fault_history::{Fault, FaultHistory},
+    guard::Tenant,
 };
 use crate::{
     model::{AttemptId, EndReason, Ending, Millis},
@@ -60,7 +60,11 @@ impl PendingFailures {
     }
 
     /// Removes and returns the deferred outcomes whose cause can now be determined, or whose wait has timed out.
-    pub fn diagnose(&mut self, snapshot: &GpuSnapshot, history: &FaultHistory) -> Vec<(AttemptId, Ending)> {
+    pub fn diagnose(
+        &mut self,
+        snapshot: &GpuSnapshot,
+        history: &FaultHistory,
+    ) -> Vec<(AttemptId, Ending)> {
         let now = BootTime::now();
         let is_ready = |failure: &mut Failure| {
             let waited = now.since(failure.since);
@@ -85,8 +89,8 @@ impl Failure {
         let crashed = matches!(outcome.reason, EndReason::Exit | EndReason::Signal);
         let past = conditions.fault.filter(|_| crashed);
         let fault = Fault::current(&tenant, snapshot).next().or(past);
-        let is_starved =
-            conditions.is_starved || snapshot.readings.iter().any(|reading| tenant.is_starved(reading));
+        let is_starved = conditions.is_starved
+            || snapshot.readings.iter().any(|reading| tenant.is_starved(reading));
         if let Some(fault) = fault {
             outcome.reason = EndReason::GpuFault;
             outcome.message = Some(fault.to_string());

@@ -89,7 +89,10 @@ impl AttemptHistory {
 
 impl Fault {
     /// Returns the current faults of an attempt's GPUs.
-    pub fn current<'a>(tenant: &'a Tenant, snapshot: &'a GpuSnapshot) -> impl Iterator<Item = Fault> + 'a {
+    pub fn current<'a>(
+        tenant: &'a Tenant,
+        snapshot: &'a GpuSnapshot,
+    ) -> impl Iterator<Item = Fault> + 'a {
         tenant.gpus.iter().filter_map(|grant| {
             let Some(gpu) = snapshot.gpus.iter().find(|gpu| gpu.uuid == grant.gpu) else {
                 let (gpu, reason) = (grant.gpu.to_string(), REMOVED.to_owned());
@@ -125,9 +128,11 @@ mod tests {
         let conditions = |allocations: &str, poll: &str| {
             let mut history = FaultHistory::default();
             let readings = vec![reading("a", poll)];
-            let snapshot = GpuSnapshot { readings, looked_at: BootTime(1), ..GpuSnapshot::default() };
+            let snapshot =
+                GpuSnapshot { readings, looked_at: BootTime(1), ..GpuSnapshot::default() };
             history.record(&tenants(allocations), &snapshot);
-            let Conditions { is_starved, is_full, .. } = history.conditions("1.0.1".parse().unwrap());
+            let Conditions { is_starved, is_full, .. } =
+                history.conditions("1.0.1".parse().unwrap());
             format!("{poll}: starved {is_starved}, full {is_full}\n")
         };
         let shown = [

@@ -126,7 +126,12 @@ impl Guard {
 
 impl Violations {
     /// Judges a job that uses a GPU that it was not given, which is possible without a container or device filter.
-    fn check_other_gpus(&mut self, mode: Mode, tenant: &Tenant, readings: &[Reading]) -> Option<Verdict> {
+    fn check_other_gpus(
+        &mut self,
+        mode: Mode,
+        tenant: &Tenant,
+        readings: &[Reading],
+    ) -> Option<Verdict> {
         let others = readings.iter().filter(|reading| !tenant.is_on(reading));
         let (used, gpu) = others.map(|reading| (tenant.uses(reading), &reading.gpu)).max()?;
         if mode == Mode::Enforce && used > MAX_STRAY_VRAM {
@@ -357,7 +362,8 @@ mod tests {
     #[test]
     fn report_38_39_shares_are_not_enforced_without_per_process_usage() {
         check("1:8G", "1:20G 1:?\n1:20G 1:?\n1:20G 1:?\n1:20G 1:?\n1:20G 1:?", expect![[""]]);
-        let unenforced_reason = |mode, poll| Guard::new(mode).unenforced_reason(&reading("a", poll));
+        let unenforced_reason =
+            |mode, poll| Guard::new(mode).unenforced_reason(&reading("a", poll));
         assert_eq!(unenforced_reason(Mode::Enforce, "1:?"), Some("unknown usage"));
         assert_eq!(unenforced_reason(Mode::Enforce, "1:1G"), None);
     }

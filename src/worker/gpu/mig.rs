@@ -5,7 +5,10 @@ use super::GpuSnapshot;
 use crate::model::{AttemptId, GpuHealth, GpuUuid};
 
 /// Quarantines the slices of repartitioned cards that are still in use. `held` lists the GPUs of all live attempts.
-pub fn quarantine_repartitioned<'a>(snapshot: &mut GpuSnapshot, held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>) {
+pub fn quarantine_repartitioned<'a>(
+    snapshot: &mut GpuSnapshot,
+    held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>,
+) {
     for (attempt, old) in held {
         if !snapshot.is_removed(old) {
             continue;

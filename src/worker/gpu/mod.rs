@@ -1,13 +1,13 @@
 //! Discovers and monitors the worker's GPUs.
 
-mod mig;
-mod fake;
-pub mod guard;
-pub mod nvml;
-mod fault_history;
-mod simulated;
 mod failures;
+mod fake;
+mod fault_history;
+pub mod guard;
+mod mig;
+pub mod nvml;
 mod reported;
+mod simulated;
 mod unclaimed;
 
 use std::{collections::BTreeMap, path::Path, str::FromStr, sync::Arc, time::Duration};
@@ -22,12 +22,12 @@ use uuid::Uuid;
 
 pub use self::reported::ReportedGpus;
 use self::{
+    failures::PendingFailures,
     fake::Fake,
+    fault_history::FaultHistory,
     guard::{Guard, Mode, Reading, Tenant, User, Verdict},
     nvml::Owner,
-    fault_history::FaultHistory,
     simulated::Simulated,
-    failures::PendingFailures,
     unclaimed::Unclaimed,
 };
 use crate::{
@@ -144,7 +144,8 @@ impl Gpus {
     }
 
     fn fixed(gpus: Vec<Gpu>) -> Gpus {
-        let (_, snapshot) = watch::channel(GpuSnapshot { gpus, order_is_certain: true, ..GpuSnapshot::default() });
+        let (_, snapshot) =
+            watch::channel(GpuSnapshot { gpus, order_is_certain: true, ..GpuSnapshot::default() });
         Gpus {
             snapshot,
             poll_now: Arc::default(),
@@ -246,3 +247,5 @@ impl FromStr for Inventory {
         }
     }
 }
+
+deprecated_aliases! { GpuSnapshot as Sight, ReportedGpus as Told }

@@ -143,7 +143,8 @@ impl Zygote {
                     Ok(Disconnect::Retired) => return wait_for_shims(),
                     Ok(Disconnect::Closed) | Err(_) => idle_since = Instant::now(),
                 }
-            } else if (idle_since.elapsed() > IDLE_TIMEOUT || !self.is_reachable()) && !has_shims() {
+            } else if (idle_since.elapsed() > IDLE_TIMEOUT || !self.is_reachable()) && !has_shims()
+            {
                 return Ok(());
             }
         }

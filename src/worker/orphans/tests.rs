@@ -45,8 +45,14 @@ struct Machine {
 
 impl Machine {
     fn new(seed: u64) -> Machine {
-        let init =
-            SimProcess { start: 0, parent: 0, zombie: false, attempt: None, nonce: None, group: None };
+        let init = SimProcess {
+            start: 0,
+            parent: 0,
+            zombie: false,
+            attempt: None,
+            nonce: None,
+            group: None,
+        };
         let mut rng = StdRng::seed_from_u64(seed);
         let mut machine = Machine {
             has_groups: rng.random(),
@@ -120,7 +126,10 @@ impl Machine {
     }
 
     fn exit(&mut self, pid: i32) {
-        self.living.values_mut().filter(|entry| entry.parent == pid).for_each(|entry| entry.parent = INIT);
+        self.living
+            .values_mut()
+            .filter(|entry| entry.parent == pid)
+            .for_each(|entry| entry.parent = INIT);
         let is_reaped = self.rng.random();
         let entry = self.living.get_mut(&pid).expect("the process exists");
         (entry.zombie, entry.nonce) = (true, None);
@@ -155,7 +164,9 @@ impl Machine {
     /// Whether the evidence currently visible at this pid points to the finished attempt.
     fn is_proved(&mut self, process: Process) -> bool {
         let seen = self.read(process.pid);
-        let is_marked = |(_, entry): (Process, SimProcess)| [entry.nonce, entry.group].contains(&Some(FINISHED));
+        let is_marked = |(_, entry): (Process, SimProcess)| {
+            [entry.nonce, entry.group].contains(&Some(FINISHED))
+        };
         self.known.contains(&process) || seen.is_some_and(is_marked)
     }
 }

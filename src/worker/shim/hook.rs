@@ -45,7 +45,9 @@ impl HookError {
     /// Returns the exit record of an attempt that this error prevented from starting.
     pub fn into_exit(self) -> Exit {
         match self {
-            HookError::Failed(message) => Exit::at_once(Ended::WorkerFailed { message }, wall_clock()),
+            HookError::Failed(message) => {
+                Exit::at_once(Ended::WorkerFailed { message }, wall_clock())
+            }
             HookError::Cancelled(stopped) => {
                 Exit { stopped: Some(stopped), ..Exit::at_once(Ended::NeverStarted, wall_clock()) }
             }
@@ -125,7 +127,9 @@ fn run(
     match (stopped, status) {
         (Some(stopped), _) => Err(HookError::Cancelled(stopped)),
         (None, WaitStatus::Exited(0)) => Ok(()),
-        (None, _) if timed_out => Err(failed(&format!("took longer than {}", launch.hooks.patience))),
+        (None, _) if timed_out => {
+            Err(failed(&format!("took longer than {}", launch.hooks.patience)))
+        }
         (None, WaitStatus::Exited(code)) => Err(failed(&format!("failed with exit code {code}"))),
         (None, WaitStatus::Signaled(signal)) => {
             Err(failed(&format!("was killed by signal {signal}")))

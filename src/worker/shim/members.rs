@@ -148,7 +148,9 @@ impl Members {
 
     /// Whether a main process printed that `port` is already in use.
     pub fn saw_port_conflict(&self, port: &str) -> bool {
-        self.all.iter().any(|member| member.recent_output().is_ok_and(|text| is_port_conflict(&text, port)))
+        self.all
+            .iter()
+            .any(|member| member.recent_output().is_ok_and(|text| is_port_conflict(&text, port)))
     }
 
     /// Searches the outputs for a known cause of failure.

@@ -329,7 +329,11 @@ impl Shim {
         exit.ranks = self.members.rank_ends();
         exit.port_taken = exit.ended != Ended::Exit(0)
             && exit.ran_for < RENDEZVOUS_WINDOW
-            && self.launch.env.get("MASTER_PORT").is_some_and(|port| self.members.saw_port_conflict(port));
+            && self
+                .launch
+                .env
+                .get("MASTER_PORT")
+                .is_some_and(|port| self.members.saw_port_conflict(port));
         if exit.stopped.is_none() {
             self.find_cause(&mut exit);
         }
@@ -388,7 +392,10 @@ impl Shim {
         }
         let began = BootTime::now();
         while let Err(error) = container.remove(REMOVE_TIMEOUT) {
-            print_stderr(format_args!("cannot remove the container of {}: {error}", self.launch.attempt));
+            print_stderr(format_args!(
+                "cannot remove the container of {}: {error}",
+                self.launch.attempt
+            ));
             self.blame_docker();
             // During a shutdown the daemon does not come back, and systemd waits for this process.
             self.wait_for_signal(Duration::ZERO);
@@ -490,7 +497,8 @@ impl Shim {
 
     fn notice_at(&self) -> Option<BootTime> {
         let notice = self.launch.checkpoints.as_ref()?.notice?;
-        let limit = self.launch.time_limit.filter(|_| !self.notified && self.escalation.is_none())?;
+        let limit =
+            self.launch.time_limit.filter(|_| !self.notified && self.escalation.is_none())?;
         Some(self.started + Millis(limit.0.saturating_sub(notice.before.0)))
     }
 

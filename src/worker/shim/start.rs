@@ -89,7 +89,8 @@ pub fn start(
     let (forked, is_inside) = fork(proof, &cgroups);
     match forked.map_err(StartError::from)? {
         Fork::Child => {
-            let outside = cgroups.iter().filter(|cgroup| !is_inside || cgroup.directory().is_none());
+            let outside =
+                cgroups.iter().filter(|cgroup| !is_inside || cgroup.directory().is_none());
             let prepared = join_cgroups(outside)
                 .and_then(|()| prepare(launch, &dev_null, output))
                 .and_then(|()| become_user(launch.account.as_ref()))

@@ -22,8 +22,8 @@ use crate::{
     worker::{
         attempt_dir::{AttemptDir, DataDir, Ended, Exit, Launch, Prepared, Status},
         launcher::{Client, Launcher, Reply},
-        process::Process,
         orphans::{self, Proof},
+        process::Process,
     },
 };
 

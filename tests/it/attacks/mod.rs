@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use self::{
     slow::IdleConnections,
-    surface::{Identity, Caller},
+    surface::{Caller, Identity},
     workers::{Victim, Worker},
 };
 use crate::access::token;
@@ -188,7 +188,8 @@ fn hashes(lab: &Lab) -> Vec<(u64, String)> {
 fn every_unauthorized_or_malformed_request_is_rejected() {
     let lab = Lab::start(&["--workers", "1", "--gpus", "simulated:1xT4"]);
     let fixture = Fixture::new(&lab);
-    let (before, pids) = (visible_state(&lab), [1, 2, 3].map(|id| lab.pid(&format!("controller-{id}"))));
+    let (before, pids) =
+        (visible_state(&lab), [1, 2, 3].map(|id| lab.pid(&format!("controller-{id}"))));
     let idle = lab.wait(IdleConnections::open(fixture.http, fixture.grpc.parse().unwrap()));
 
     let mut attacks = lab.wait(surface::attacks(&fixture));
@@ -201,7 +202,12 @@ fn every_unauthorized_or_malformed_request_is_rejected() {
     });
     let accepted = stream::iter(outcomes).buffer_unordered(CONCURRENCY);
     let accepted: Vec<String> = lab.wait(accepted.filter_map(std::future::ready).collect());
-    assert!(accepted.is_empty(), "{} of {count} got through:\n{}", accepted.len(), accepted.concat());
+    assert!(
+        accepted.is_empty(),
+        "{} of {count} got through:\n{}",
+        accepted.len(),
+        accepted.concat()
+    );
 
     let forger = lab.wait(workers::forging_session(&fixture));
     for words in ["workers", "workers -o wide", "gpus", "jobs -a", "inspect w2", "inspect w3"] {

@@ -130,7 +130,8 @@ pub fn attacks(fixture: &Fixture) -> Vec<Attack> {
     let mut attacks = Vec::new();
     for path in TRAVERSALS {
         let request = fixture.request("GET", path, "", "");
-        attacks.push(send(fixture, path, request, |it| matches!(it.statuses[..], [400 | 404 | 405])));
+        attacks
+            .push(send(fixture, path, request, |it| matches!(it.statuses[..], [400 | 404 | 405])));
     }
     for (field, text) in
         ["user", "queue", "name"].iter().flat_map(|it| INJECTIONS.map(|text| (it, text)))

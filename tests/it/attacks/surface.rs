@@ -86,7 +86,8 @@ pub async fn attacks(fixture: &Fixture) -> Vec<Attack> {
 
     let mut attacks = Vec::new();
     for row in &rows {
-        for caller in fixture.callers.iter().filter(|caller| !row.required.allows(caller.identity)) {
+        for caller in fixture.callers.iter().filter(|caller| !row.required.allows(caller.identity))
+        {
             attacks.push(match row.is_route() {
                 true => route(fixture, row, caller),
                 false => call(fixture, row, caller),

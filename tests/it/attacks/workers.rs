@@ -151,14 +151,25 @@ pub fn attacks(fixture: &Fixture) -> Vec<Attack> {
             }
         })
     });
-    hellos.into_iter().chain(streams).chain([stale_epoch(fixture), report_before_hello(fixture)]).collect()
+    hellos
+        .into_iter()
+        .chain(streams)
+        .chain([stale_epoch(fixture), report_before_hello(fixture)])
+        .collect()
 }
 
-async fn refused(worker: &Worker, leader: &str, hello: Hello, expected: &str) -> Result<(), String> {
+async fn refused(
+    worker: &Worker,
+    leader: &str,
+    hello: Hello,
+    expected: &str,
+) -> Result<(), String> {
     let mut session = worker.session(leader).await.map_err(describe)?;
     let _ = session.outbound.send(WorkerMessage::Hello(Box::new(hello))).await;
     match tokio::time::timeout(TIMEOUT, session.inbound.next()).await {
-        Ok(Some(Ok(ControllerMessage::Refused { reason, .. }))) if reason.contains(expected) => Ok(()),
+        Ok(Some(Ok(ControllerMessage::Refused { reason, .. }))) if reason.contains(expected) => {
+            Ok(())
+        }
         other => Err(format!("{other:?}")),
     }
 }

@@ -13,7 +13,11 @@ fn assert_rejected(user: &User, arguments: &[&str], code: i32, words: &[&str]) {
     let shown: Vec<String> = arguments.iter().map(|word| word.chars().take(60).collect()).collect();
     assert_eq!(output.status.code(), Some(code), "{shown:?}: {message}");
     assert!(output.stdout.is_empty(), "{shown:?} writes to stdout: {message}");
-    assert_eq!(message.trim_end().lines().count(), 1, "{shown:?} says more than a line:\n{message}");
+    assert_eq!(
+        message.trim_end().lines().count(),
+        1,
+        "{shown:?} says more than a line:\n{message}"
+    );
     assert!(message.starts_with("drigs: ") && message.len() < 500, "{shown:?}: {message}");
     for word in words {
         assert!(message.contains(word), "{shown:?}: `{word}` is missing in: {message}");

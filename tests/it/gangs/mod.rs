@@ -77,7 +77,8 @@ fn records(file: &Path) -> Vec<RankRecord> {
 /// Returns the number of ranks that joined each attempt, and asserts that every attempt had its own port.
 fn attempts(file: &Path) -> Vec<(String, usize)> {
     let all = records(file);
-    let each: BTreeSet<(&String, u16)> = all.iter().map(|record| (&record.attempt, record.port)).collect();
+    let each: BTreeSet<(&String, u16)> =
+        all.iter().map(|record| (&record.attempt, record.port)).collect();
     let ports: BTreeSet<u16> = each.iter().map(|(_, port)| *port).collect();
     assert_eq!(ports.len(), each.len(), "{all:?}");
     let count = |attempt: &String| all.iter().filter(|record| record.attempt == *attempt).count();
@@ -193,5 +194,8 @@ fn a_gang_without_output_times_out() {
     let job = lab.submit(spec);
     lab.wait_for_state(job, TaskState::Failed);
     let details = lab.run_ok(&["inspect", &job.to_string()]);
-    assert!(details.contains("TIMEOUT") && details.contains("nothing was printed for 2s"), "{details}");
+    assert!(
+        details.contains("TIMEOUT") && details.contains("nothing was printed for 2s"),
+        "{details}"
+    );
 }

@@ -3,7 +3,7 @@
 use drigs::model::{Bytes, TaskState};
 use serde_json::json;
 
-use super::{Driver, gpus, lab_with_gpus, wait_for_scheduling, sharing, state, with_gpu};
+use super::{Driver, gpus, lab_with_gpus, sharing, state, wait_for_scheduling, with_gpu};
 use crate::lab::wait_until;
 
 #[test]
@@ -26,7 +26,8 @@ fn a_desktop_does_not_block_a_gpu_but_a_game_or_a_foreign_computation_does() {
     let occupy = |mib, graphics: bool| {
         let memory = Bytes::from_mib(mib);
         let process = json!({ "pid": std::process::id(), "memory": memory, "graphics": graphics });
-        Driver::for_worker(&lab, "worker-1").change(|it| it["gpus"][0]["processes"] = json!([process]));
+        Driver::for_worker(&lab, "worker-1")
+            .change(|it| it["gpus"][0]["processes"] = json!([process]));
         wait_until("the process is seen", || gpus(&lab)[0].foreign_memory_bytes == Some(memory));
     };
     occupy(12_000, true);
@@ -44,7 +45,8 @@ fn a_desktop_does_not_block_a_gpu_but_a_game_or_a_foreign_computation_does() {
 #[test]
 fn vram_that_the_driver_reserves_is_not_shared_out() {
     let lab = lab_with_gpus("simulated:1xT4");
-    Driver::for_worker(&lab, "worker-1").change(|state| state["gpus"][0]["reserved"] = json!(450 << 20));
+    Driver::for_worker(&lab, "worker-1")
+        .change(|state| state["gpus"][0]["reserved"] = json!(450 << 20));
     wait_until("the reservation is seen", || {
         gpus(&lab)[0].available_memory_bytes == Bytes::from_mib(14_910)
     });

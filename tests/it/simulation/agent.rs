@@ -4,15 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use drigs::model::{
-    AttemptId, AttemptReport, EndReason, Ending, GpuHealth, Millis, Assignment, Assignments, Phase,
+    Assignment, Assignments, AttemptId, AttemptReport, EndReason, Ending, GpuHealth, Millis, Phase,
     StopReason, Timestamp,
 };
 use drigs::worker::reconcile::{Action, Capacity, Local, StopCause, reconcile};
 
 use super::machine::Process;
-use super::planted::Plant;
 use super::messages::{Down, Up};
-use super::world::{SimEvent, MINUTE, SECOND, Time, World};
+use super::planted::Plant;
+use super::world::{MINUTE, SECOND, SimEvent, Time, World};
 
 pub struct Agent {
     pub incarnation: u64,
@@ -346,7 +346,8 @@ impl World {
 
     /// Draws an attempt's outcome and run time from the parameters in the job's environment.
     fn plan_of(&mut self, order: &Assignment) -> (Ending, Time) {
-        let env_number = |key: &str| order.spec.env.get(key).and_then(|value| value.parse::<u64>().ok());
+        let env_number =
+            |key: &str| order.spec.env.get(key).and_then(|value| value.parse::<u64>().ok());
         let usual = env_number("USUAL_MS").unwrap_or(1000);
         let length = self.rng.between(1, usual);
         let fails = self.rng.percent(env_number("FAILS_PERCENT").unwrap_or(0));

@@ -10,7 +10,7 @@ use drigs::model::{
 use drigs::state::{Command, Event, Outcome, SubmitJob, Target};
 
 use super::cluster::Origin;
-use super::world::{SimEvent, MINUTE, SECOND, World};
+use super::world::{MINUTE, SECOND, SimEvent, World};
 
 #[derive(Default)]
 pub struct Clients {
@@ -88,7 +88,8 @@ impl World {
     }
 
     pub fn clients_are_done(&self) -> bool {
-        let waits = |request: &ClientRequest| !request.answered && request.tries < request.max_tries;
+        let waits =
+            |request: &ClientRequest| !request.answered && request.tries < request.max_tries;
         !self.clients.requests.iter().any(waits)
     }
 

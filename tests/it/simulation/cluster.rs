@@ -10,11 +10,11 @@ use drigs::scheduler::{Planner, View};
 use drigs::state::{Batch, Command, Outcome, State};
 
 use super::clock::Clock;
-use super::rng::Rng;
-use super::planted::Plant;
-use super::store::Store;
 use super::messages::Down;
-use super::world::{HOUR, SimEvent, SECOND, Time, World};
+use super::planted::Plant;
+use super::rng::Rng;
+use super::store::Store;
+use super::world::{HOUR, SECOND, SimEvent, Time, World};
 
 #[derive(Default)]
 pub struct Log {

@@ -4,7 +4,7 @@ use drigs::model::{LostAfter, Millis};
 
 use super::cluster::Controller;
 use super::planted::Plant;
-use super::world::{Partition, HOUR, SimEvent, MINUTE, SECOND, Time, World};
+use super::world::{HOUR, MINUTE, Partition, SECOND, SimEvent, Time, World};
 
 impl World {
     pub fn inject_fault(&mut self) {
@@ -18,7 +18,12 @@ impl World {
             0..4 => self.fail_leader(),
             4 => self.fail_follower(),
             5..8 => {
-                let cut = self.rng.pick(&[Partition::All, Partition::All, Partition::Up, Partition::Down]);
+                let cut = self.rng.pick(&[
+                    Partition::All,
+                    Partition::All,
+                    Partition::Up,
+                    Partition::Down,
+                ]);
                 self.partition_machine(machine, cut);
             }
             8..11 => self.crash_agent(machine),

@@ -1,12 +1,12 @@
 //! The controller side of worker sessions.
 
 use drigs::controller::reconcile;
-use drigs::model::{AttemptReport, AssignmentStamp, Assignments, Phase};
+use drigs::model::{AssignmentStamp, Assignments, AttemptReport, Phase};
 use drigs::state::{Command, Event, Outcome};
 
 use super::cluster::{Origin, Session};
-use super::planted::Plant;
 use super::messages::{Down, Up};
+use super::planted::Plant;
 use super::world::World;
 
 impl World {

@@ -4,17 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use drigs::model::{
-    AttemptId, AttemptReport, Backend, Bytes, EndReason, Ending, Epoch, Gpu, GpuHealth, LostAfter,
-    MilliCpus, Millis, AssignmentStamp, Phase, Slice, Timestamp,
+    AssignmentStamp, AttemptId, AttemptReport, Backend, Bytes, EndReason, Ending, Epoch, Gpu,
+    GpuHealth, LostAfter, MilliCpus, Millis, Phase, Slice, Timestamp,
 };
 use drigs::state::RegisterWorker;
 use uuid::Uuid;
 
 use super::agent::Agent;
 use super::clock::Clock;
-use super::rng::Rng;
 use super::planted::Plant;
-use super::world::{Partition, SimEvent, MINUTE, SECOND, Time, World};
+use super::rng::Rng;
+use super::world::{MINUTE, Partition, SECOND, SimEvent, Time, World};
 
 pub struct Machine {
     pub number: usize,
@@ -227,7 +227,13 @@ impl World {
     }
 
     /// Signals an attempt's processes, and kills them after the grace period.
-    pub fn stop(&mut self, number: usize, attempt: AttemptId, reason: EndReason, max_grace: Millis) {
+    pub fn stop(
+        &mut self,
+        number: usize,
+        attempt: AttemptId,
+        reason: EndReason,
+        max_grace: Millis,
+    ) {
         let now = self.now;
         let ignores_signal = self.rng.percent(40);
         let quick = self.rng.between(1, 500);

@@ -1,6 +1,6 @@
 //! Messages between workers and controllers: those of `rpc::session` without the informational fields.
 
-use drigs::model::{AttemptReport, Gpu, Assignments};
+use drigs::model::{Assignments, AttemptReport, Gpu};
 use drigs::state::RegisterWorker;
 
 #[derive(Clone, Debug)]

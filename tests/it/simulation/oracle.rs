@@ -63,7 +63,13 @@ struct JobAccount {
 }
 
 impl Oracle {
-    pub fn ended(&mut self, attempt: AttemptId, machine: usize, ending: Option<Ending>, how: EndKind) {
+    pub fn ended(
+        &mut self,
+        attempt: AttemptId,
+        machine: usize,
+        ending: Option<Ending>,
+        how: EndKind,
+    ) {
         let ran = self.ran.entry((attempt, machine)).or_insert(Execution {
             started: false,
             live: false,
@@ -169,7 +175,12 @@ impl World {
             .collect()
     }
 
-    fn check_command(&mut self, command: &Command, affected_parts: &[(AttemptId, usize)], events: &[Event]) {
+    fn check_command(
+        &mut self,
+        command: &Command,
+        affected_parts: &[(AttemptId, usize)],
+        events: &[Event],
+    ) {
         if let Command::RegisterWorker(registration) = command {
             self.check_registration(registration.uuid, events);
         }

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use drigs::controller::lease::Lease;
 use drigs::model::Millis;
 
-use super::cluster::{Controller, Log};
-use super::rng::Rng;
-use super::machine::Machine;
-use super::oracle::Oracle;
 use super::clients::Clients;
-use super::planted::Plant;
+use super::cluster::{Controller, Log};
+use super::machine::Machine;
 use super::messages::{Down, Up};
+use super::oracle::Oracle;
+use super::planted::Plant;
+use super::rng::Rng;
 
 /// Milliseconds of true time since the start of the run.
 pub type Time = u64;
@@ -170,7 +170,9 @@ impl World {
             SimEvent::ReportDue(machine, incarnation) => self.report_due(machine, incarnation),
             SimEvent::ProcessDue(machine) => self.update_processes(machine),
             SimEvent::SendRequest(request) => self.send_request(request),
-            SimEvent::DeliverRequest(request, controller) => self.deliver_request(request, controller),
+            SimEvent::DeliverRequest(request, controller) => {
+                self.deliver_request(request, controller)
+            }
             SimEvent::NewRequest => self.generate_request(),
             SimEvent::Fault => self.inject_fault(),
             SimEvent::Heal(machine) => self.heal(machine),

@@ -194,7 +194,8 @@ async fn cgroups_of_finished_attempts_are_swept() {
     agent.supervisor.forget(vec![attempt(1)]).await.unwrap();
     cgroups.groups.sweep(agent.supervisor.dir());
     assert!(!finished.groups[0].path.exists());
-    let living: Vec<Process> = members(&running).into_iter().filter_map(Process::with_pid).collect();
+    let living: Vec<Process> =
+        members(&running).into_iter().filter_map(Process::with_pid).collect();
     assert_eq!(living.len(), 1);
     agent.stop(2, intent(100)).await;
     agent.ended(2).await;
@@ -203,7 +204,8 @@ async fn cgroups_of_finished_attempts_are_swept() {
 /// Denies GPU 0 and GPU 12 to a job through the cgroup hierarchies that `is_used` selects.
 async fn check_device_filter(is_used: fn(&ParentCgroup) -> bool) {
     let [root, nodes] = [(); 2].map(|()| TempDir::new().unwrap());
-    let groups = Groups::among(cgroup::candidate_parents().into_iter().filter(is_used), root.path());
+    let groups =
+        Groups::among(cgroup::candidate_parents().into_iter().filter(is_used), root.path());
     let cgroups = TestCgroups { groups, root: root.path().to_owned() };
     let probe = cgroups
         .groups

@@ -116,7 +116,10 @@ fn a_start_without_space_for_its_claim_is_voided() {
     assert_eq!(attempt.claim(&empty_claim).unwrap_err().kind(), ErrorKind::StorageFull);
     assert!(attempt.void(&boot_id).unwrap());
     assert!(matches!(attempt.status(&boot_id).unwrap(), Status::Void));
-    assert!(!matches!(attempt.claim(&empty_claim), Ok(Some(_))), "a late shim cannot claim the attempt");
+    assert!(
+        !matches!(attempt.claim(&empty_claim), Ok(Some(_))),
+        "a late shim cannot claim the attempt"
+    );
     attempt.conclude(Ended::NeverStarted, Vec::new()).unwrap();
     assert!(matches!(attempt.status(&boot_id).unwrap(), Status::Ended(_)));
 }

@@ -1,12 +1,12 @@
 //! Real processes under the real launcher and shims.
 
-mod settings;
 mod cgroups;
 mod crashes;
 mod full_disk;
 mod jobs;
 mod notice;
 mod ranks;
+mod settings;
 mod shutdown;
 
 use std::{

@@ -11,7 +11,7 @@ use drigs::{
     model::{EndReason, Files, Millis},
     worker::{
         account::Account,
-        attempt_dir::{JobFiles, Ended, Hooks, Launch, StopCause},
+        attempt_dir::{Ended, Hooks, JobFiles, Launch, StopCause},
         driver::checkpoints::Checkpoints,
     },
 };
@@ -236,8 +236,10 @@ async fn uploaded_files_belong_to_the_jobs_user() {
     };
     let script =
         "cat project/word; echo new > project/word; mkdir $PWD/out; ls .. || cat ../launch.json";
-    let launches =
-        [with_files(1, script), with_files(2, "while [ ! -e go ]; do sleep 0.01; done; cat project/word")];
+    let launches = [
+        with_files(1, script),
+        with_files(2, "while [ ! -e go ]; do sleep 0.01; done; cat project/word"),
+    ];
     let files = Path::new(&launches[1].working_dir).to_owned();
     agent.supervisor.start(launches.into()).await.unwrap();
     assert!(matches!(agent.ended(1).await.ended, Ended::Exit(1)), "{}", agent.output(1));

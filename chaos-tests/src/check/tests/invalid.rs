@@ -1,7 +1,7 @@
 //! Invalid histories. Each case has the checker that must detect it, a name, and a change to the valid sample.
 
 use super::{Change, sample::*};
-use crate::history::{Answer, Op, Outcome, Record, WitnessEvent, HistoryEvent};
+use crate::history::{Answer, HistoryEvent, Op, Outcome, Record, WitnessEvent};
 
 #[rustfmt::skip]
 pub const ALL: &[(&str, &str, Change)] = &[

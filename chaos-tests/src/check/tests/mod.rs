@@ -1,10 +1,10 @@
 //! Tests the checkers: each invalid history must fail the intended checker, and unusual but valid ones must pass.
 
 mod invalid;
-mod unusual;
 mod sample;
+mod unusual;
 
-use super::{Violation, Minimums, Run, check_all};
+use super::{Minimums, Run, Violation, check_all};
 
 const MINIMUMS: Minimums = Minimums { submissions: 6, reads: 2, acts: 1 };
 

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use crate::{
     check::Run,
     history::{
-        Answer, Committed, JobSeen, Micros, Node, Op, Outcome, Position, Record, Replica, WitnessEvent,
-        WitnessRecord, HistoryEvent,
+        Answer, Committed, HistoryEvent, JobSeen, Micros, Node, Op, Outcome, Position, Record,
+        Replica, WitnessEvent, WitnessRecord,
     },
 };
 
@@ -157,7 +157,8 @@ pub fn call(
     answer: Answer,
 ) {
     let at = Position { index, term: term(index), node };
-    run.history.push(Record { at: span.0, what: HistoryEvent::Invoke { call: id, client: 1, node, op } });
+    run.history
+        .push(Record { at: span.0, what: HistoryEvent::Invoke { call: id, client: 1, node, op } });
     let outcome = Outcome::Done { at, answer };
     run.history.push(Record { at: span.1, what: HistoryEvent::Return { call: id, outcome } });
 }
@@ -204,7 +205,8 @@ fn add_faults(run: &mut Run) {
         (1, "kill-leader", "leader, controller 1", 13, 14),
     ];
     for (fault, nemesis, target, from, to) in injections {
-        let what = HistoryEvent::Fault { fault, nemesis: nemesis.to_owned(), target: target.to_owned() };
+        let what =
+            HistoryEvent::Fault { fault, nemesis: nemesis.to_owned(), target: target.to_owned() };
         run.history.push(Record { at: time(from) + 50_000, what });
         let what = HistoryEvent::Met { fault, evidence: String::from("observed") };
         run.history.push(Record { at: time(from) + 60_000, what });
@@ -225,9 +227,21 @@ fn add_process(
     let gpus = if gpu.is_empty() { Vec::new() } else { vec![gpu.to_owned()] };
     let pid = 1000 + run.witnesses.len() as u32;
     let (begins, ends) = (time(from) + 20_000, time(to) - 20_000);
-    for (at, says) in [(begins, WitnessEvent::Start), (ends - 10_000, WitnessEvent::Beat), (ends, says)] {
+    for (at, says) in
+        [(begins, WitnessEvent::Start), (ends - 10_000, WitnessEvent::Beat), (ends, says)]
+    {
         let (worker, gpus) = (worker.to_owned(), gpus.clone());
-        run.witnesses.push(WitnessRecord { at, job, task, attempt, rank: 0, worker, pid, gpus, says });
+        run.witnesses.push(WitnessRecord {
+            at,
+            job,
+            task,
+            attempt,
+            rank: 0,
+            worker,
+            pid,
+            gpus,
+            says,
+        });
     }
 }
 

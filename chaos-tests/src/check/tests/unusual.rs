@@ -1,7 +1,7 @@
 //! Unusual but valid histories, which no checker may reject.
 
 use super::{Change, invalid::replace_fault, sample::*};
-use crate::history::{Answer, Op, Outcome, Record, WitnessEvent, HistoryEvent};
+use crate::history::{Answer, HistoryEvent, Op, Outcome, Record, WitnessEvent};
 
 #[rustfmt::skip]
 pub const ALL: &[(&str, Change)] = &[

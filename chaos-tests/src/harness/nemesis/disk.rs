@@ -6,12 +6,12 @@ use anyhow::{Context as _, ensure};
 use rand::RngExt as _;
 use rustix::io::Errno;
 
-use super::{Role, Injection};
+use super::{Injection, Role};
 use crate::harness::{
-    tmpfs,
     hosts::Host,
     inject::{Call, Failure},
     process::{describe, log_since},
+    tmpfs,
 };
 
 /// Time allowed for a controller to hit a disk fault. It writes continuously under load.
@@ -83,8 +83,7 @@ pub async fn failing(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let before = injector.counters()?.failed;
     let log = cluster.log(victim);
     let log_offset = std::fs::metadata(&log).map_or(0, |file| file.len());
-    let snapshot_failed =
-        || failure.once && log_since(&log, log_offset).contains(SNAPSHOT_FAILED);
+    let snapshot_failed = || failure.once && log_since(&log, log_offset).contains(SNAPSHOT_FAILED);
     cluster.expect_exit(victim);
     injector.fail(failure)?;
     let deadline = Instant::now() + DETECTION_TIMEOUT;
@@ -97,7 +96,9 @@ pub async fn failing(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let failed = injector.counters()?.failed - before;
     let survived = ended.is_err() && snapshot_failed();
     match &ended {
-        Ok(Some(status)) => injection.observed(format!("{failed} calls failed; {}", describe(*status))),
+        Ok(Some(status)) => {
+            injection.observed(format!("{failed} calls failed; {}", describe(*status)))
+        }
         Err(_) if survived => injection.observed(String::from("a snapshot was abandoned")),
         Ok(None) | Err(_) => {}
     }

@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail};
 use drigs::rpc::api::{Api as _, MemberAction};
 use serde::Deserialize;
 
-use super::{Role, Injection};
+use super::{Injection, Role};
 use crate::{harness::finish::write_log, history::HistoryEvent};
 
 /// The recorded fields of `drigs cluster backup -o json`.
@@ -29,7 +29,8 @@ pub async fn replace(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let cluster = &injection.world.cluster;
     let old = cluster.id(victim);
     let new = cluster.controllers().map(|host| cluster.id(host)).max().unwrap_or_default() + 1;
-    injection.begin(&format!("{} loses its data", injection.describe_with_role(Role::Follower, victim)));
+    injection
+        .begin(&format!("{} loses its data", injection.describe_with_role(Role::Follower, victim)));
     cluster.expect_exit(victim);
     let gone = cluster.kill(victim).await?;
     // Export its log first: the other members may have started from a snapshot.
@@ -41,7 +42,9 @@ pub async fn replace(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     cluster.recover(victim)?;
     change(injection, MemberAction::Add { id: new, address: cluster.address(victim) }).await?;
     change(injection, MemberAction::Promote { id: new }).await?;
-    injection.observed(format!("{gone} with all its data; controller {new} is a member instead of {old}"));
+    injection.observed(format!(
+        "{gone} with all its data; controller {new} is a member instead of {old}"
+    ));
     injection.healed();
     Ok(())
 }

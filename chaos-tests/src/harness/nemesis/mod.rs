@@ -2,18 +2,18 @@
 
 mod clock;
 mod disk;
-mod workers;
 mod members;
 mod network;
 mod probe;
 mod process;
+mod workers;
 
 use std::time::Duration;
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::{
-    hosts::{NetworkMode, Host},
+    hosts::{Host, NetworkMode},
     schedule::PlannedFault,
     world::World,
 };
@@ -300,7 +300,11 @@ enum Role {
 impl Injection<'_> {
     fn begin(&self, target: &str) {
         let (fault, nemesis) = (self.fault, self.nemesis.name());
-        self.world.journal.record(HistoryEvent::Fault { fault, nemesis, target: target.to_owned() });
+        self.world.journal.record(HistoryEvent::Fault {
+            fault,
+            nemesis,
+            target: target.to_owned(),
+        });
     }
 
     fn observed(&self, evidence: String) {

@@ -4,11 +4,11 @@ use std::{collections::BTreeSet, net::Ipv4Addr, time::Duration};
 
 use rand::RngExt as _;
 
-use super::{Role, Injection};
+use super::{Injection, Role};
 use crate::harness::{
     cluster::PORT,
     hosts::Host,
-    network::{RuleGuard, Effect, Rule},
+    network::{Effect, Rule, RuleGuard},
 };
 
 /// Isolates the leader from all other hosts.
@@ -23,8 +23,11 @@ pub async fn partition_leader(injection: &mut Injection<'_>) -> anyhow::Result<(
 pub async fn partition_pair(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let leader = injection.find(Role::Leader).await?;
     let follower = injection.follower_of(leader);
-    let target = format!("leader, {}, | {}", injection.describe(leader), injection.describe(follower));
-    injection.inject_network_fault(&target, both_ways(&[leader], &[follower], None), Effect::Drop).await
+    let target =
+        format!("leader, {}, | {}", injection.describe(leader), injection.describe(follower));
+    injection
+        .inject_network_fault(&target, both_ways(&[leader], &[follower], None), Effect::Drop)
+        .await
 }
 
 /// Splits the followers, workers and clients into two groups that only the leader can both reach.
@@ -53,7 +56,11 @@ pub async fn one_way(injection: &mut Injection<'_>) -> anyhow::Result<()> {
         (format!("{name} reaches nobody"), (vec![leader], others))
     };
     injection
-        .inject_network_fault(&target, vec![PacketFilter { from: pair.0, to: pair.1, port: None }], Effect::Drop)
+        .inject_network_fault(
+            &target,
+            vec![PacketFilter { from: pair.0, to: pair.1, port: None }],
+            Effect::Drop,
+        )
         .await
 }
 
@@ -68,9 +75,14 @@ pub async fn port_only(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     } else {
         let mut known = peers;
         known.push(leader);
-        (format!("the port of {name} is blocked for workers and clients"), injection.all_but(&known))
+        (
+            format!("the port of {name} is blocked for workers and clients"),
+            injection.all_but(&known),
+        )
     };
-    injection.inject_network_fault(&target, both_ways(&[leader], &blocked, Some(PORT)), Effect::Drop).await
+    injection
+        .inject_network_fault(&target, both_ways(&[leader], &blocked, Some(PORT)), Effect::Drop)
+        .await
 }
 
 /// Silently drops the leader's existing connections, as when a NAT loses its state. New connections work.
@@ -78,7 +90,9 @@ pub async fn half_open(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let leader = injection.find(Role::Leader).await?;
     let others = injection.all_but(&[leader]);
     let target = format!("connections of the leader, {}", injection.describe(leader));
-    injection.inject_network_fault(&target, both_ways(&[leader], &others, None), Effect::DropExisting).await
+    injection
+        .inject_network_fault(&target, both_ways(&[leader], &others, None), Effect::DropExisting)
+        .await
 }
 
 pub async fn delay(injection: &mut Injection<'_>) -> anyhow::Result<()> {

@@ -7,7 +7,7 @@ use drigs::{model::TaskState, rpc::api::TaskView};
 use rand::RngExt as _;
 use rustix::process::Signal;
 
-use super::{Role, Injection, probe::ProbeJob};
+use super::{Injection, Role, probe::ProbeJob};
 use crate::harness::{
     cluster::EXIT_TIMEOUT,
     hosts::Host,

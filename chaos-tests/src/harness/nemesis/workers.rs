@@ -13,14 +13,14 @@ use rustix::process::Signal;
 use super::{
     Injection,
     network::both_ways,
-    probe::{Running, ProbeJob},
+    probe::{ProbeJob, Running},
     process::wait_until_stopped,
 };
 use crate::harness::{
     cluster::launcher_args,
     hosts::NetworkMode,
     network::Effect,
-    process::{describe, log_since, is_running, send, find_by_args},
+    process::{describe, find_by_args, is_running, log_since, send},
 };
 
 /// The `lost_after` of the job that `zombie-worker` moves to another worker.
@@ -94,7 +94,8 @@ pub async fn kill_shim(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let job = injection.submit_probe(probe).await?;
     let running = injection.wait_until_running(job, 0).await?;
     let Running { worker, attempt, shim, main } = running;
-    injection.begin(&format!("the shim of {job}'s attempt {attempt} on {}", injection.describe(worker)));
+    injection
+        .begin(&format!("the shim of {job}'s attempt {attempt} on {}", injection.describe(worker)));
     send(shim, Signal::KILL)?;
     injection.wait_until_gone(shim).await?;
     let took = injection.wait_until_gone(main).await?.as_millis();
@@ -199,7 +200,9 @@ pub async fn clone(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let mut process = world.hosts.on(elsewhere, || program.start())?;
     let ended = process.wait(CLONE_TIMEOUT).await;
     let printed = log_since(&program.log, 0);
-    if let (Ok(status), Some(line)) = (&ended, printed.lines().find(|line| line.contains(CLONE_ERROR))) {
+    if let (Ok(status), Some(line)) =
+        (&ended, printed.lines().find(|line| line.contains(CLONE_ERROR)))
+    {
         injection.observed(format!("{}: {line}", describe(*status)));
     }
     drop(process);

@@ -4,5 +4,5 @@ mod packet;
 mod rules;
 mod switch;
 
-pub use self::rules::{RuleGuard, Effect, Rule, Rules};
+pub use self::rules::{Effect, Rule, RuleGuard, Rules};
 pub use self::switch::start;

@@ -220,7 +220,8 @@ mod tests {
         let now = Instant::now();
         let deliveries: Vec<Delivery> =
             (0..1000).map(|_| rules.decide(packet(from, to, false), &mut direction, now)).collect();
-        let copies: Vec<Instant> = deliveries.into_iter().flat_map(|delivery| delivery.copies).collect();
+        let copies: Vec<Instant> =
+            deliveries.into_iter().flat_map(|delivery| delivery.copies).collect();
         let latest = copies.iter().max().map_or(Duration::ZERO, |at| *at - now);
         (copies.len(), latest)
     }

@@ -4,7 +4,9 @@ use proptest::prelude::*;
 use prost::Message;
 
 use super::{Decoder, Encoder};
-use crate::model::{JobId, JobSpec, MilliCpus, Assignment, AssignmentStamp, Assignments, StopReason};
+use crate::model::{
+    Assignment, AssignmentStamp, Assignments, JobId, JobSpec, MilliCpus, StopReason,
+};
 use crate::rpc::{
     convert::Malformed,
     proto,

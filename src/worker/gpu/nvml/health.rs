@@ -113,8 +113,10 @@ impl HealthTracker {
             let known = self.known.iter().position(|known| known.gpu.uuid.as_str() == part.uuid);
             let old = known.map(|known| self.known.swap_remove(known));
             let cooldown = next_cooldown(card, old.as_ref(), now);
-            let active = cooldown.as_ref().filter(|cooldown| cooldown.needs_reset || cooldown.until > now);
-            let reason = card.sick.clone().or_else(|| active.map(|cooldown| cooldown.reason.clone()));
+            let active =
+                cooldown.as_ref().filter(|cooldown| cooldown.needs_reset || cooldown.until > now);
+            let reason =
+                card.sick.clone().or_else(|| active.map(|cooldown| cooldown.reason.clone()));
             let gpu = Gpu {
                 uuid: GpuUuid::from(part.uuid.as_str()),
                 index: 0,

@@ -9,7 +9,7 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    helper::{Driver, Request, DriverError},
+    helper::{Driver, DriverError, Request},
     reader::Card,
 };
 

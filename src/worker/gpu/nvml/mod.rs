@@ -1,15 +1,15 @@
 //! Monitors NVIDIA GPUs. One task polls NVML every second through a killable helper process and publishes the result, so no other
 //! code waits for the driver.
 
+mod health;
 mod helper;
+mod hung_cards;
 mod leaks;
 mod links;
 mod owner;
 mod raw;
 mod reader;
-mod hung_cards;
 pub(crate) mod snapshot;
-mod health;
 mod xid;
 
 use std::{
@@ -27,18 +27,18 @@ use tokio::{
 };
 use tracing::{info, warn};
 
+use self::{
+    health::{HealthTracker, Poll},
+    helper::{Driver, DriverError, REPLY_TIMEOUT, Request},
+    hung_cards::HungCards,
+    leaks::Leaks,
+    owner::Owners,
+    reader::{Card, Part, Unavailable},
+};
 pub use self::{
     helper::run_if_asked,
     owner::{Owner, Trace},
     raw::Holder,
-};
-use self::{
-    helper::{REPLY_TIMEOUT, Driver, Request, DriverError},
-    leaks::Leaks,
-    owner::Owners,
-    reader::{Card, Part, Unavailable},
-    hung_cards::HungCards,
-    health::{Poll, HealthTracker},
 };
 use super::{
     GpuSnapshot, fake,
@@ -114,7 +114,9 @@ impl Watcher {
         loop {
             let pause = match self.poll().await {
                 Ok(()) => POLL_INTERVAL,
-                Err(DriverError::Unavailable(Unavailable::Absent(reason))) if self.tracker.is_empty() => {
+                Err(DriverError::Unavailable(Unavailable::Absent(reason)))
+                    if self.tracker.is_empty() =>
+                {
                     info!(reason = reason, "no NVIDIA driver found; running without GPUs");
                     self.sender.send_replace(GpuSnapshot::default());
                     return;
@@ -185,7 +187,11 @@ impl Watcher {
     }
 
     /// Reads one card. The inner error concerns only that card; the outer error may concern the whole driver.
-    async fn card(&mut self, index: u32, after_timeout: bool) -> Result<Result<Card, String>, DriverError> {
+    async fn card(
+        &mut self,
+        index: u32,
+        after_timeout: bool,
+    ) -> Result<Result<Card, String>, DriverError> {
         if self.hung.contains(index) {
             return Ok(Err(DRIVER_TIMEOUT.to_owned()));
         }
@@ -196,7 +202,11 @@ impl Watcher {
             Err(DriverError::Timeout) => {
                 let is_alone = after_timeout || self.hung.hangs_alone(index);
                 self.hung.add(index);
-                if is_alone { Ok(Err(DRIVER_TIMEOUT.to_owned())) } else { Err(DriverError::Timeout) }
+                if is_alone {
+                    Ok(Err(DRIVER_TIMEOUT.to_owned()))
+                } else {
+                    Err(DriverError::Timeout)
+                }
             }
             Err(error @ DriverError::Unavailable(_)) => Err(error),
         }
@@ -348,7 +358,8 @@ pub async fn foreign_processes(data_dir: &Path) -> Vec<ForeignProcess> {
         for part in parts {
             let holders = part.holders.unwrap_or_default().into_iter();
             let foreign = holders.filter(|holder| owners.lookup(holder.pid) == Owner::Stranger);
-            processes.extend(foreign.map(|holder| ForeignProcess { gpu: part.uuid.clone(), holder }));
+            processes
+                .extend(foreign.map(|holder| ForeignProcess { gpu: part.uuid.clone(), holder }));
         }
     }
     processes
@@ -406,3 +417,7 @@ impl HealthFile {
 
 #[cfg(test)]
 mod tests;
+
+deprecated_aliases! {
+    DRIVER_TIMEOUT as SILENT, ForeignProcess as Stranger, foreign_processes as strangers
+}

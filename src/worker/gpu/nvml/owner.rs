@@ -3,8 +3,9 @@
 use std::fs;
 
 use crate::worker::{
+    orphans,
     process::{Process, Stat},
-    shim, orphans,
+    shim,
 };
 
 /// Looks up the owners of GPU processes in `/proc`.

@@ -166,9 +166,9 @@ impl Cards for Reader {
         for number in 0..MAX_NVLINKS {
             let link = device.link_wrapper_for(number);
             match link.is_active() {
-                Ok(true) => {
-                    links.nvlinks.extend(link.remote_pci_info().map(|it| kernel_address(&it.bus_id)))
-                }
+                Ok(true) => links
+                    .nvlinks
+                    .extend(link.remote_pci_info().map(|it| kernel_address(&it.bus_id))),
                 Ok(false) => {}
                 Err(_) => break,
             }

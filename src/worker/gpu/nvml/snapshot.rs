@@ -3,7 +3,7 @@
 pub use super::reader::{Card, Part, Unavailable};
 use super::{
     DRIVER_TIMEOUT,
-    helper::{Driver, Request, DriverError},
+    helper::{Driver, DriverError, Request},
 };
 
 /// Returns each card, or why that card cannot be read, in NVML's order. Every call to the driver has a timeout.

@@ -178,7 +178,11 @@ fn report_8_9_10_only_identified_processes_count_as_foreign() {
     );
     assert_eq!(Owners::new(true).lookup(gone), Owner::Nobody);
     let in_container = Owners { knows_pids: false };
-    assert_eq!(in_container.lookup(own), Owner::Unknown, "host pids cannot be resolved in a container");
+    assert_eq!(
+        in_container.lookup(own),
+        Owner::Unknown,
+        "host pids cannot be resolved in a container"
+    );
 }
 
 #[test]
