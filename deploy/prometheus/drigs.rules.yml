@@ -1,5 +1,5 @@
-# Controllers tell the same numbers of the cluster, each from its own copy. `drigs:leader:` is the leader's word: what one that
-# was cut off still believes does not count.
+# Every controller reports cluster metrics from its own replica. The `drigs:leader:` series use only the leader's values,
+# because a partitioned follower reports stale ones. README.md explains the `alias` label.
 groups:
   - name: drigs
     rules:
@@ -19,34 +19,34 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: No controller leads
-          description: Jobs run on, but nothing new is accepted or started. `drigs cluster status` shows who is out of reach.
+          summary: The cluster has no leader
+          description: Running jobs continue, but no job is accepted or started. Run `drigs cluster status` to find unreachable controllers.
       - alert: DrigsControllerDown
         expr: up{job="drigs"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: Controller {{ $labels.instance }} does not answer
-          description: The others go on. Its own log says why it ended, in one line.
+          summary: Controller {{ $labels.instance }} is down
+          description: The cluster keeps working while a majority of controllers is up. Check this controller's log for the cause.
       - alert: DrigsControllerStandsStill
         expr: changes(drigs_raft_applied_index[5m]) == 0 and on () max(changes(drigs_raft_applied_index[5m])) > 0
         for: 5m
-        labels: {severity: warning}
+        labels: {severity: warning, alias: DrigsControllerStalled}
         annotations:
-          summary: Controller {{ $labels.instance }} no longer follows the others
-          description: The log goes on without it. Look at its own log and at the network to it.
+          summary: Controller {{ $labels.instance }} has stopped applying the Raft log
+          description: Other controllers are making progress. Check this controller's log and network connection.
       - alert: DrigsLeadersChange
         expr: max(increase(drigs_raft_leader_changes_total[30m])) > 5
-        labels: {severity: warning}
+        labels: {severity: warning, alias: DrigsFrequentLeaderChanges}
         annotations:
-          summary: The leader changed {{ $value | humanize }} times in half an hour
-          description: The network between controllers, or a disk, is slow now and then. A longer `--election-max` lets a leader be silent for longer.
+          summary: The leader changed {{ $value | humanize }} times in 30 minutes
+          description: Check the controllers for network or disk latency spikes. Raise `--election-max` to tolerate longer pauses.
       - alert: DrigsDecidesSlowly
         expr: histogram_quantile(0.99, sum by (le) (rate(drigs_scheduling_latency_seconds_bucket[5m]))) > 1
         for: 10m
-        labels: {severity: warning}
+        labels: {severity: warning, alias: DrigsHighSchedulingLatency}
         annotations:
-          summary: The leader takes {{ $value | humanizeDuration }} to decide who starts next
+          summary: The 99th percentile of scheduling latency is {{ $value | humanizeDuration }}
 
   - name: drigs-work
     rules:
@@ -55,27 +55,27 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: No worker takes work
-          description: "`drigs workers` says why, for each."
+          summary: No worker is ready
+          description: "Run `drigs workers` to see the state of each worker."
       - alert: DrigsWorkerOutOfTouch
         expr: drigs:leader:recovering_jobs > 0
         for: 10m
-        labels: {severity: warning}
+        labels: {severity: warning, alias: DrigsWorkerUnreachable}
         annotations:
-          summary: "{{ $value }} tasks are on workers that are out of touch"
-          description: They run elsewhere once it is certain that they ended. If a machine is off for good, `drigs worker forget NAME` settles it at once.
+          summary: "{{ $value }} tasks are on unreachable workers"
+          description: The tasks are requeued once they have certainly stopped. If a machine is permanently down, `drigs worker forget NAME` requeues them now.
       - alert: DrigsQueueStandsStill
         expr: drigs:leader:queued_jobs > 0 and drigs:leader:running_jobs == 0
         for: 15m
-        labels: {severity: warning}
+        labels: {severity: warning, alias: DrigsQueueStalled}
         annotations:
-          summary: "{{ $value }} tasks wait, and none runs"
-          description: "`drigs explain ID` says what would end the wait."
+          summary: "{{ $value }} tasks are queued and none is running"
+          description: "Run `drigs explain ID` to see why a job is waiting."
       - alert: DrigsMostTasksFail
         expr: max(increase(drigs_failed_jobs_total[1h])) > 10 and max(increase(drigs_failed_jobs_total[1h])) > max(increase(drigs_completed_jobs_total[1h]))
-        labels: {severity: warning}
+        labels: {severity: warning, alias: DrigsHighTaskFailureRate}
         annotations:
-          summary: "{{ $value | humanize }} tasks failed within an hour, more than completed"
+          summary: "{{ $value | humanize }} tasks failed in the last hour, more than completed"
 
   - name: drigs-gpus
     rules:
@@ -84,16 +84,16 @@ groups:
         for: 2h
         labels: {severity: info}
         annotations:
-          summary: A job has {{ $labels.device_id }} of {{ $labels.worker_id }} and has not used it for two hours
+          summary: GPU {{ $labels.device_id }} on {{ $labels.worker_id }} has been allocated but idle for two hours
       - alert: DrigsGpuHot
         expr: max by (worker_id, device_id) (drigs_gpu_temperature_celsius) > 90
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.device_id }} of {{ $labels.worker_id }} is at {{ $value }} °C"
+          summary: "GPU {{ $labels.device_id }} on {{ $labels.worker_id }} is at {{ $value }} °C"
       - alert: DrigsGpuUsedByStrangers
         expr: max by (worker_id, device_id) (drigs_gpu_memory_foreign_bytes) > 1e9
         for: 30m
-        labels: {severity: info}
+        labels: {severity: info, alias: DrigsGpuForeignProcesses}
         annotations:
-          summary: Processes that DRIGS did not start use {{ $value | humanize1024 }}B of {{ $labels.device_id }} of {{ $labels.worker_id }}
+          summary: Processes that DRIGS did not start use {{ $value | humanize1024 }}B of GPU {{ $labels.device_id }} on {{ $labels.worker_id }}

@@ -15,10 +15,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: No controller leads
-              description: Jobs run on, but nothing new is accepted or started. `drigs cluster status` shows who is out of reach.
+              summary: The cluster has no leader
+              description: Running jobs continue, but no job is accepted or started. Run `drigs cluster status` to find unreachable controllers.
 
-  - name: only the leader is believed
+  - name: only the leader's values count
     interval: 1m
     input_series:
       - {series: 'drigs_raft_is_leader{instance="ctl1"}', values: "1x10"}
@@ -32,9 +32,9 @@ tests:
         alertname: DrigsNoWorkers
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: No worker takes work, description: "`drigs workers` says why, for each."}
+            exp_annotations: {summary: No worker is ready, description: "Run `drigs workers` to see the state of each worker."}
 
-  - name: one controller stands still while the others go on
+  - name: one controller stalls while the others make progress
     interval: 1m
     input_series:
       - {series: 'drigs_raft_applied_index{instance="ctl1"}', values: "0+9x30"}
@@ -44,12 +44,12 @@ tests:
       - eval_time: 20m
         alertname: DrigsControllerStandsStill
         exp_alerts:
-          - exp_labels: {severity: warning, instance: ctl2}
+          - exp_labels: {severity: warning, instance: ctl2, alias: DrigsControllerStalled}
             exp_annotations:
-              summary: Controller ctl2 no longer follows the others
-              description: The log goes on without it. Look at its own log and at the network to it.
+              summary: Controller ctl2 has stopped applying the Raft log
+              description: Other controllers are making progress. Check this controller's log and network connection.
 
-  - name: a GPU that is held and does nothing, across a change of leaders
+  - name: an allocated GPU stays idle across a leader change
     interval: 1m
     input_series:
       - {series: 'drigs_gpu_utilization_percent{instance="ctl1", worker_id="w1", device_id="gpu-0"}', values: "0x80 _x80"}
@@ -62,4 +62,14 @@ tests:
         alertname: DrigsGpuIdle
         exp_alerts:
           - exp_labels: {severity: info, worker_id: w1, device_id: gpu-0}
-            exp_annotations: {summary: A job has gpu-0 of w1 and has not used it for two hours}
+            exp_annotations: {summary: GPU gpu-0 on w1 has been allocated but idle for two hours}
+
+  - name: an alert with an alias fires once and carries both names
+    interval: 1m
+    input_series:
+      - {series: 'drigs_gpu_memory_foreign_bytes{instance="ctl1", worker_id="w1", device_id="gpu-0"}', values: "2e9x40"}
+      - {series: 'drigs_raft_is_leader{instance="ctl1"}', values: "1x40"}
+    promql_expr_test:
+      - expr: count by (alertname, alias) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="DrigsGpuUsedByStrangers", alias="DrigsGpuForeignProcesses"}', value: 1}]

@@ -1,4 +1,4 @@
-# What Prometheus needs for DRIGS: every controller is asked, because whoever leads today may be down tomorrow.
+# Example Prometheus configuration for DRIGS. Scrape every controller, because any of them can be the leader.
 rule_files: [drigs.rules.yml]
 
 scrape_configs:
