@@ -258,7 +258,7 @@ mod tests {
 
     use super::*;
 
-    const OPERATIONS: &str = include_str!("../docs/OPERATIONS.md");
+    const DAEMONS: &str = include_str!("../docs/DAEMONS.md");
 
     #[track_caller]
     fn check<A: Args>(role: &str) {
@@ -271,8 +271,8 @@ mod tests {
             let known = flag.get_env().and_then(|name| name.to_str());
             assert_eq!(known, Some(variable.as_str()), "{role} --{long}");
             let row = format!("| `--{long}` | `{variable}` |");
-            let row = OPERATIONS.lines().find(|line| line.starts_with(&row));
-            let row = row.unwrap_or_else(|| panic!("no row for --{long} in OPERATIONS.md"));
+            let row = DAEMONS.lines().find(|line| line.starts_with(&row));
+            let row = row.unwrap_or_else(|| panic!("no row for --{long} in DAEMONS.md"));
             assert!(row.contains(role), "the row of --{long} does not name the {role}");
         }
     }
