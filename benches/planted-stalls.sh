@@ -9,7 +9,7 @@ check_demo() {
     scratch=$(mktemp -d)
     while read -r line; do
         echo "$line"
-        if [[ $line == *"killed with SIGKILL"* ]]; then
+        if [[ $line == *"with SIGKILL"* ]]; then
             # The stall begins after the failover and outlasts the demo's load.
             sleep 1
             mapfile -t controllers < <(jq '.controllers[]' "$scratch/lab/pids.json")
