@@ -10,7 +10,7 @@ use common::{
     lab::{self, Lab, LabSize},
     process::Memory,
     table::{self, ResultTable},
-    wait_until,
+    wait::wait_until,
 };
 use drigs::{
     model::{Array, IndexSet, JobSpec},

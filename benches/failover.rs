@@ -19,7 +19,7 @@ use common::{
     latency::Latencies,
     stall::Stall,
     table::{self, ResultTable},
-    wait_until,
+    wait::wait_until,
 };
 use drigs::{
     model::{JobId, JobSpec, MilliCpus, Request, TaskState},

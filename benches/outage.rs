@@ -20,7 +20,8 @@ use common::{
     latency::ms,
     load::closed_loop,
     stall::Stall,
-    table, wait_until,
+    table,
+    wait::wait_until,
 };
 use drigs::{
     model::{JobId, JobSpec, TaskState},

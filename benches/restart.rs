@@ -21,7 +21,8 @@ use common::{
     lab::{self, Lab, LabSize},
     latency::ms,
     stall::Stall,
-    table, wait_until,
+    table,
+    wait::wait_until,
 };
 use drigs::{
     blocking::BlockingExecutor,

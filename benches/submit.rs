@@ -245,7 +245,7 @@ async fn occupy(client: &Client) -> anyhow::Result<()> {
         ..JobSpec::default()
     };
     let job = lab::submit(client, spec).await?;
-    common::wait_until("the occupant runs", Duration::from_secs(30), async || {
+    common::wait::wait_until("the occupant runs", Duration::from_secs(30), async || {
         let task = lab::only_task(client, job).await;
         task.is_ok_and(|task| task.status == TaskState::Running)
     })

@@ -25,7 +25,7 @@ use tonic_prost::ProstCodec;
 
 use super::{
     process::{Member, Memory},
-    wait_until,
+    wait::wait_until,
 };
 
 const MEMBERS: u64 = 3;

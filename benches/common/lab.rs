@@ -26,7 +26,7 @@ use tempfile::TempDir;
 use super::{
     process::{Member, Memory},
     rest::RestClient,
-    wait_until,
+    wait::wait_until,
 };
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_drigs");

@@ -11,13 +11,13 @@ pub mod process;
 pub mod rest;
 pub mod stall;
 pub mod table;
+pub mod wait;
 
 use std::{
     future::Future,
     path::{Path, PathBuf},
     pin::pin,
     process::ExitCode,
-    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, bail};
@@ -86,20 +86,4 @@ async fn until_interrupted(
         _ = int.recv() => bail!("interrupted"),
         _ = term.recv() => bail!("terminated"),
     }
-}
-
-/// Polls a condition until it holds, or fails after `within`.
-pub async fn wait_until(
-    what: &str,
-    within: Duration,
-    mut condition: impl AsyncFnMut() -> bool,
-) -> anyhow::Result<()> {
-    let deadline = Instant::now() + within;
-    while !condition().await {
-        if Instant::now() > deadline {
-            bail!("timed out after {} s waiting until {what}", within.as_secs());
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    Ok(())
 }

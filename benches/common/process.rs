@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::wait_until;
+use super::wait::wait_until;
 
 /// Time allowed for a process to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);

@@ -16,11 +16,11 @@ use drigs::{
             TargetRef,
         },
         client::{Client, ClientConfig},
-        connector::Connector,
     },
 };
 use tokio::time::sleep;
 
+use crate::grpc;
 use crate::journal::Journal;
 use crate::network::{HostId, Network};
 use crate::oracle::Oracle;
@@ -57,7 +57,7 @@ impl Clients {
         for last in (1..controllers.len()).rev() {
             controllers.swap(last, rng.below(last as u64 + 1) as usize);
         }
-        let connector = Connector::Simulated(self.network.interface(FIRST_HOST + number));
+        let connector = grpc::connector(&self.network, FIRST_HOST + number);
         let config = ClientConfig {
             controllers,
             token: Some(String::from(crate::node::TOKEN)),

@@ -5,6 +5,7 @@
 
 mod clients;
 mod disk;
+mod grpc;
 mod interposed;
 mod journal;
 mod nemesis;
@@ -29,7 +30,7 @@ use self::sweep::{Case, Failure, Sweep};
 #[command(about)]
 struct Arguments {
     #[command(subcommand)]
-    what: Command,
+    command: Command,
 }
 
 #[derive(Subcommand)]
@@ -90,7 +91,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    match Arguments::parse().what {
+    match Arguments::parse().command {
         Command::Run { seed, plant, story } => runner::run(seed, plant, story),
         Command::Many { first, last, plant, at_once, twice, until_failure } => {
             let many =

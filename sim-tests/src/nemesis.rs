@@ -11,7 +11,20 @@ use crate::node::Node;
 use crate::rng::Rng;
 use crate::world::{NORMAL_LATENCY, ProcessState, SECOND, World};
 
-pub struct Nemesis {
+/// Injects faults for 5 to 25 simulated seconds, then repairs them all.
+pub fn inject_faults(world: &mut World) -> Result<(), String> {
+    let end = world.now + world.rng.between(5, 25) * SECOND;
+    let mut nemesis = Nemesis::new(world);
+    while world.now < end {
+        world.step()?;
+        nemesis.step(world);
+    }
+    world.journal.trace("fault injection ends");
+    nemesis.repair_all(world);
+    Ok(())
+}
+
+struct Nemesis {
     rng: Rng,
     next: u64,
     /// Scheduled repairs, each with its due time.
@@ -28,13 +41,13 @@ enum Repair {
 }
 
 impl Nemesis {
-    pub fn new(world: &mut World) -> Nemesis {
+    fn new(world: &mut World) -> Nemesis {
         let mut rng = world.rng.split(77);
         let interval = rng.pick(&[SECOND / 2, SECOND, 3 * SECOND]);
         Nemesis { next: world.now + interval, rng, repairs: Vec::new(), interval }
     }
 
-    pub fn step(&mut self, world: &mut World) {
+    fn step(&mut self, world: &mut World) {
         self.apply_due_repairs(world);
         if world.now < self.next {
             return;
@@ -62,7 +75,7 @@ impl Nemesis {
     }
 
     /// Repairs all faults, and brings back every paused or dead controller within a second.
-    pub fn repair_all(&mut self, world: &mut World) {
+    fn repair_all(&mut self, world: &mut World) {
         world.network.heal_all();
         world.network.set_latency(NORMAL_LATENCY);
         let now = world.now;

@@ -4,7 +4,6 @@
 //! order, but calls can overtake each other. As with TCP, data held up by a partition is delivered when the partition heals,
 //! unless a keep-alive closed the connection first. Both ends run the real gRPC code.
 
-mod call;
 mod tamper;
 
 use std::{
@@ -14,7 +13,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use drigs::rpc::connector::{GrpcChannel, Simulated};
 use futures::future::BoxFuture;
 use http_body::Frame;
 use tokio::{
@@ -23,30 +21,26 @@ use tokio::{
 };
 use tonic::Status;
 
-use self::call::Call;
-pub use self::call::serve;
 use self::tamper::{CallContext, Tamper};
 use crate::planted::PlantedBug;
 use crate::rng::Rng;
+use crate::wire::Direction;
 
 /// Identifies a controller or a client on the network.
 pub type HostId = u64;
+/// The receiving end of a request or response body.
+pub type Frames = mpsc::UnboundedReceiver<Result<Frame<Bytes>, Status>>;
+/// The receiving end of a response's headers.
+pub type Headers = oneshot::Receiver<Result<http::response::Parts, Status>>;
 
 #[derive(Clone)]
 pub struct Network {
     inner: Arc<Mutex<Inner>>,
 }
 
-/// One host's interface to the network.
-#[derive(Clone)]
-pub struct Interface {
-    network: Network,
-    from: HostId,
-}
-
 /// A request delivered to a server.
 pub struct IncomingCall {
-    pub request: http::Request<tonic::body::Body>,
+    pub request: http::Request<Frames>,
     pub call: u64,
 }
 
@@ -106,13 +100,7 @@ struct Packet {
     unit: Unit,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Direction {
-    ToServer = 0,
-    ToClient = 1,
-}
-
-enum Unit {
+pub enum Unit {
     Open(Box<http::request::Parts>),
     Head(Box<http::response::Parts>),
     Frame(Frame<Bytes>),
@@ -146,13 +134,12 @@ impl Network {
         Network { inner: Arc::new(Mutex::new(inner)) }
     }
 
-    pub fn interface(&self, from: HostId) -> Arc<Interface> {
-        self.lock().hosts.entry(from).or_insert(Host {
+    pub fn add_host(&self, host: HostId) {
+        self.lock().hosts.entry(host).or_insert(Host {
             arrivals: None,
             refuses: true,
             dead: false,
         });
-        Arc::new(Interface { network: self.clone(), from })
     }
 
     /// Makes `host` listen at `address` and returns its incoming requests.
@@ -257,7 +244,7 @@ impl Network {
                     return;
                 };
                 drop(inner);
-                let request = http::Request::from_parts(*parts, call::body(body, None));
+                let request = http::Request::from_parts(*parts, body);
                 // A dying host accepts nothing; `disconnect` resets its calls.
                 let _ = arrivals.send(IncomingCall { request, call: id });
             }
@@ -346,7 +333,27 @@ impl Network {
         }
     }
 
-    fn begin(&self, from: HostId, address: &str) -> Result<Call, Status> {
+    /// Resolves to whether `address` refuses connections from `from`. Never resolves across a partition.
+    pub fn is_refused(&self, from: HostId, address: &str) -> BoxFuture<'static, bool> {
+        let inner = self.lock();
+        let host = inner.addresses.get(address).copied();
+        let cut =
+            |host| inner.cuts.contains_key(&(from, host)) || inner.cuts.contains_key(&(host, from));
+        let unreachable = host.is_none_or(cut);
+        let refused = host
+            .and_then(|host| inner.hosts.get(&host))
+            .is_some_and(|host| host.arrivals.is_none() && host.refuses);
+        Box::pin(async move {
+            if unreachable {
+                return std::future::pending().await;
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            refused
+        })
+    }
+
+    /// Opens a call, and returns its id and the receivers for its response.
+    pub fn begin(&self, from: HostId, address: &str) -> Result<(u64, Headers, Frames), Status> {
         let mut inner = self.lock();
         let Some(server) = inner.addresses.get(address).copied() else {
             return Err(Status::unavailable(format!("no host has the address {address}")));
@@ -369,14 +376,14 @@ impl Network {
                 context: CallContext::default(),
             },
         );
-        Ok(Call::new(self.clone(), id, head_rx, response_rx))
+        Ok((id, head_rx, response_rx))
     }
 
-    fn send(&self, call: u64, direction: Direction, unit: Unit) {
+    pub fn send(&self, call: u64, direction: Direction, unit: Unit) {
         self.lock().send(call, direction, unit);
     }
 
-    fn set_handler(&self, call: u64, handler: AbortHandle) {
+    pub fn set_handler(&self, call: u64, handler: AbortHandle) {
         if let Some(call) = self.lock().calls.get_mut(&call) {
             call.handler = Some(handler);
         }
@@ -489,31 +496,5 @@ impl Exchange {
         if let Some(response) = self.response.take() {
             let _ = response.send(Err(status));
         }
-    }
-}
-
-impl Simulated for Interface {
-    fn open(&self, address: &str) -> GrpcChannel {
-        call::channel(self.clone(), address)
-    }
-
-    fn is_refused(&self, address: &str) -> BoxFuture<'static, bool> {
-        let inner = self.network.lock();
-        let host = inner.addresses.get(address).copied();
-        let cut = |host| {
-            inner.cuts.contains_key(&(self.from, host))
-                || inner.cuts.contains_key(&(host, self.from))
-        };
-        let unreachable = host.is_none_or(cut);
-        let refused = host
-            .and_then(|host| inner.hosts.get(&host))
-            .is_some_and(|host| host.arrivals.is_none() && host.refuses);
-        Box::pin(async move {
-            if unreachable {
-                return std::future::pending().await;
-            }
-            tokio::time::sleep(Duration::from_millis(1)).await;
-            refused
-        })
     }
 }

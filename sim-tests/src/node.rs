@@ -15,7 +15,6 @@ use drigs::{
     controller::{ControllerServices, lease::Lease},
     model::{Millis, Timestamp},
     raft::{Clock, Config, NodeId, Raft},
-    rpc::connector::Connector,
 };
 use tokio::{
     runtime::{Builder, Runtime},
@@ -23,8 +22,9 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+use crate::grpc;
 use crate::journal::Journal;
-use crate::network::{Network, serve};
+use crate::network::Network;
 use crate::planted::PlantedBug;
 use crate::rng::Rng;
 
@@ -172,7 +172,7 @@ async fn run_controller(
     let (network, journal, id) = (params.network.clone(), params.journal.clone(), params.id);
     let mut arrivals = network.listen(id, &params.address);
     let clock = clock(&params);
-    let connector = Connector::Simulated(network.interface(id));
+    let connector = grpc::connector(&network, id);
     let end = {
         let (shared, journal) = (shared.clone(), journal.clone());
         move |reason: String| {
@@ -219,7 +219,7 @@ async fn run_controller(
             biased;
             () = stop.cancelled() => break,
             arrival = arrivals.recv() => match arrival {
-                Some(arrival) => serve(&network, arrival, routes.clone()),
+                Some(arrival) => grpc::serve(&network, arrival, routes.clone()),
                 None => return,
             }
         }

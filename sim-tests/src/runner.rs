@@ -16,6 +16,7 @@ use std::{
 use clap::ValueEnum as _;
 
 use crate::interposed;
+use crate::nemesis;
 use crate::planted::PlantedBug;
 use crate::sweep::Case;
 use crate::world::World;
@@ -26,7 +27,7 @@ pub fn run(seed: u64, plant: Option<PlantedBug>, verbose: bool) -> ExitCode {
     start_watchdog(format!("seed {seed}"));
     let root = root();
     let mut world = World::new(seed, plant, verbose, &root);
-    let outcome = world.run();
+    let outcome = world.run(nemesis::inject_faults);
     let mut event_counts = world.journal.event_counts();
     event_counts.extend(world.network.event_counts());
     event_counts.extend(interposed::with_disks(|disks| std::mem::take(&mut disks.event_counts)));

@@ -5,6 +5,12 @@ use std::collections::HashMap;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message;
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    ToServer = 0,
+    ToClient = 1,
+}
+
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct LogId {
     #[prost(uint64, tag = "1")]

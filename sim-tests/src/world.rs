@@ -20,7 +20,6 @@ use crate::clients::Clients;
 use crate::disk::Disks;
 use crate::interposed;
 use crate::journal::Journal;
-use crate::nemesis::Nemesis;
 use crate::network::{Latency, Network};
 use crate::node::{EPOCH_MS, Node, Settings, StartParams};
 use crate::oracle::Oracle;
@@ -167,8 +166,11 @@ impl World {
         }
     }
 
-    /// Runs the whole simulation. The error describes the first violation.
-    pub fn run(&mut self) -> Result<(), String> {
+    /// Starts the cluster, runs `inject_faults` under load, and checks the result. The error describes the first violation.
+    pub fn run(
+        &mut self,
+        inject_faults: fn(&mut World) -> Result<(), String>,
+    ) -> Result<(), String> {
         let ids: Vec<NodeId> = self.machines.keys().copied().collect();
         ids.iter().for_each(|id| self.start(*id));
         self.run_until(40 * SECOND, World::has_leader)?;
@@ -176,14 +178,8 @@ impl World {
             return Err(String::from("the new cluster elected no leader in time"));
         }
         self.spawn_clients();
-        let fault_duration = self.rng.between(5, 25) * SECOND;
-        let mut nemesis = Nemesis::new(self);
-        let end = self.now + fault_duration;
-        while self.now < end {
-            self.step()?;
-            nemesis.step(self);
-        }
-        self.heal_and_converge(nemesis)?;
+        inject_faults(self)?;
+        self.converge()?;
         self.check_final_state()
     }
 
@@ -236,9 +232,7 @@ impl World {
         }
     }
 
-    fn heal_and_converge(&mut self, mut nemesis: Nemesis) -> Result<(), String> {
-        self.journal.trace("fault injection ends");
-        nemesis.repair_all(self);
+    fn converge(&mut self) -> Result<(), String> {
         self.clients.stopping.store(true, Ordering::SeqCst);
         let deadline = self.now + 90 * SECOND;
         self.run_until(deadline, World::has_converged)?;

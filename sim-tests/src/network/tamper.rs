@@ -3,12 +3,11 @@
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::Direction;
 use crate::planted::PlantedBug;
 use crate::rng::Rng;
 use crate::wire::{
-    self, AppendRequest, AppendResponse, Blank, LogEntry, LogId, ProbeResponse, SnapshotPiece,
-    Submission, Submitted, Vote, VoteRequest, VoteResponse,
+    self, AppendRequest, AppendResponse, Blank, Direction, LogEntry, LogId, ProbeResponse,
+    SnapshotPiece, Submission, Submitted, Vote, VoteRequest, VoteResponse,
 };
 
 pub(super) struct Tamper {

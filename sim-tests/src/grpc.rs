@@ -3,52 +3,54 @@
 use std::{
     pin::Pin,
     str::FromStr as _,
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
 use bytes::Bytes;
-use drigs::rpc::connector::{GrpcChannel, TransportError};
+use drigs::rpc::connector::{Connector, GrpcChannel, Simulated, TransportError};
 use futures::future::BoxFuture;
 use http_body::{Body as _, Frame};
 use http_body_util::BodyExt as _;
-use tokio::{
-    sync::{mpsc, oneshot},
-    task::AbortHandle,
-};
+use tokio::task::AbortHandle;
 use tonic::{Status, body::Body};
 use tower::{Service, util::BoxCloneSyncService};
 
-use crate::network::{Direction, IncomingCall, Interface, Network, Unit};
+use crate::network::{Frames, Headers, HostId, IncomingCall, Network, Unit};
+use crate::wire::Direction;
 
-type Frames = mpsc::UnboundedReceiver<Result<Frame<Bytes>, Status>>;
+/// One host's interface to the network.
+#[derive(Clone)]
+struct Interface {
+    network: Network,
+    from: HostId,
+}
+
+/// Adds host `from` to the network, and returns the connector through which it makes calls.
+pub fn connector(network: &Network, from: HostId) -> Connector {
+    network.add_host(from);
+    Connector::Simulated(Arc::new(Interface { network: network.clone(), from }))
+}
+
+impl Simulated for Interface {
+    fn open(&self, address: &str) -> GrpcChannel {
+        BoxCloneSyncService::new(Channel { interface: self.clone(), address: address.to_owned() })
+    }
+
+    fn is_refused(&self, address: &str) -> BoxFuture<'static, bool> {
+        self.network.is_refused(self.from, address)
+    }
+}
 
 /// The client's handle on a call. Dropping it before the response is complete cancels the call.
-pub(super) struct Call {
+struct Call {
     network: Network,
     id: u64,
-    head: Option<oneshot::Receiver<Result<http::response::Parts, Status>>>,
+    head: Option<Headers>,
     response: Option<Frames>,
     sending: Option<AbortHandle>,
     finished: bool,
-}
-
-impl Call {
-    pub(super) fn new(
-        network: Network,
-        id: u64,
-        head: oneshot::Receiver<Result<http::response::Parts, Status>>,
-        response: Frames,
-    ) -> Call {
-        Call {
-            network,
-            id,
-            head: Some(head),
-            response: Some(response),
-            sending: None,
-            finished: false,
-        }
-    }
 }
 
 impl Drop for Call {
@@ -70,10 +72,7 @@ struct Incoming {
     call: Option<Call>,
 }
 
-pub(super) fn body(
-    frames: mpsc::UnboundedReceiver<Result<Frame<Bytes>, Status>>,
-    call: Option<Call>,
-) -> Body {
+fn body(frames: Frames, call: Option<Call>) -> Body {
     Body::new(Incoming { frames, call })
 }
 
@@ -91,10 +90,6 @@ impl http_body::Body for Incoming {
         }
         polled
     }
-}
-
-pub(super) fn channel(interface: Interface, address: &str) -> GrpcChannel {
-    BoxCloneSyncService::new(Channel { interface, address: address.to_owned() })
 }
 
 #[derive(Clone)]
@@ -135,7 +130,15 @@ async fn send_request(
     request: http::Request<Body>,
 ) -> Result<http::Response<Body>, TransportError> {
     let Interface { network, from } = interface;
-    let mut call = network.begin(from, address)?;
+    let (id, head, response) = network.begin(from, address)?;
+    let mut call = Call {
+        network: network.clone(),
+        id,
+        head: Some(head),
+        response: Some(response),
+        sending: None,
+        finished: false,
+    };
     let (parts, body) = request.into_parts();
     network.send(call.id, Direction::ToServer, Unit::Open(Box::new(parts)));
     let sending = tokio::spawn(send_body(network, call.id, Direction::ToServer, body));
@@ -172,6 +175,7 @@ where
     S::Future: Send,
 {
     let IncomingCall { request, call } = arrival;
+    let request = request.map(|frames| body(frames, None));
     let limit = grpc_timeout(&request);
     let server_network = network.clone();
     let handler = tokio::spawn(async move {
