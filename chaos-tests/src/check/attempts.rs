@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Facts, Minimums, Violation,
+    facts::{Facts, Minimums, Violation},
     model::{Attempt, AttemptId, Part, Stop, TaskId},
 };
 use crate::history::{Micros, WitnessEvent, WitnessRecord};

@@ -2,26 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clap::Args;
-
-use super::{Facts, Run, Violation};
+use super::{
+    facts::{Facts, Minimums, Violation},
+    record::Run,
+};
 use crate::history::{Answer, HistoryEvent, Op};
 
 const NAME: &str = "coverage";
-
-/// The minimum load for a valid run.
-#[derive(Args, Clone, Copy, Debug)]
-pub struct Minimums {
-    /// Minimum number of acknowledged submissions
-    #[arg(long, default_value_t = 20, value_name = "N")]
-    pub submissions: u64,
-    /// Minimum number of successful reads, both linearizable and stale
-    #[arg(long, default_value_t = 5, value_name = "N")]
-    pub reads: u64,
-    /// Minimum number each of acknowledged cancellations, holds and releases
-    #[arg(long, default_value_t = 1, value_name = "N")]
-    pub acts: u64,
-}
 
 pub fn check(facts: &Facts, minimum: &Minimums) -> Vec<Violation> {
     let mut violations = ops(facts.run, minimum);

@@ -5,7 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use super::{Facts, Minimums, Violation, model::Command, record::Call};
+use super::{
+    facts::{Facts, Minimums, Violation},
+    model::Command,
+    record::Call,
+};
 use crate::history::{Answer, JobSeen, Micros, Op, Outcome};
 
 const NAME: &str = "linearizable";

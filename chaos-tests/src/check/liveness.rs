@@ -1,6 +1,6 @@
 //! Checks that all jobs and calls finish in time once the faults are healed.
 
-use super::{Facts, Minimums, Violation};
+use super::facts::{Facts, Minimums, Violation};
 use crate::history::Micros;
 
 const NAME: &str = "liveness";
@@ -34,7 +34,7 @@ pub fn check(facts: &Facts, _: &Minimums) -> Vec<Violation> {
                 .with(format!("{last:?}")),
         );
     }
-    let is_served = |call: &super::Call| {
+    let is_served = |call: &super::record::Call| {
         call.invoked > healed
             && !call.is_stale_read()
             && call.done().is_some_and(|(at, ..)| at < healed + DEADLINE)

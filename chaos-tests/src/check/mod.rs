@@ -2,6 +2,7 @@
 
 mod attempts;
 mod coverage;
+mod facts;
 mod linearizable;
 mod liveness;
 mod model;
@@ -14,7 +15,6 @@ mod submissions;
 mod tests;
 
 use std::{
-    collections::BTreeMap,
     fmt::Write as _,
     path::{Path, PathBuf},
     process::ExitCode,
@@ -22,12 +22,11 @@ use std::{
 
 use clap::Args;
 
-pub use self::{coverage::Minimums, record::Run};
-use self::{
-    model::{Batch, CommandResult, Model},
-    record::{Bounds, Call, Injection},
+use self::facts::Facts;
+pub use self::{
+    facts::{Minimums, Violation},
+    record::Run,
 };
-use crate::history::Committed;
 
 /// Check the record of a run
 #[derive(Args, Clone, Debug)]
@@ -35,32 +34,7 @@ pub struct CheckArgs {
     /// Directory that holds the record
     pub dir: PathBuf,
     #[command(flatten)]
-    pub least: Minimums,
-}
-
-/// A broken guarantee.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Violation {
-    pub checker: &'static str,
-    pub message: String,
-    /// The lines of the record that show the violation.
-    pub evidence: Vec<String>,
-}
-
-/// The record and the data derived from it, shared by all checkers.
-struct Facts<'a> {
-    run: &'a Run,
-    log: BTreeMap<u64, &'a Committed>,
-    calls: Vec<Call>,
-    injections: Vec<Injection>,
-    batches: BTreeMap<u64, Batch>,
-    /// The reference model after replaying the whole log.
-    model: Model,
-    /// The result of each command, by log index.
-    outcomes: BTreeMap<u64, Vec<CommandResult>>,
-    bounds: Bounds,
-    /// One violation for each entry that the model cannot parse.
-    parse_errors: Vec<Violation>,
+    pub minimums: Minimums,
 }
 
 type Checker = fn(&Facts, &Minimums) -> Vec<Violation>;
@@ -86,7 +60,7 @@ const MAX_SHOWN: usize = 5;
 /// Fails if the record cannot be read.
 pub fn run(args: &CheckArgs) -> anyhow::Result<ExitCode> {
     let run = Run::load(&args.dir)?;
-    let violations = check_all(&run, &args.least);
+    let violations = check_all(&run, &args.minimums);
     print!("{}", report(&run, &args.dir, &violations));
     Ok(if violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -125,54 +99,4 @@ pub fn report(run: &Run, dir: &Path, violations: &[Violation]) -> String {
         );
     }
     text
-}
-
-impl Violation {
-    fn new(checker: &'static str, message: impl Into<String>) -> Violation {
-        Violation { checker, message: message.into(), evidence: Vec::new() }
-    }
-
-    fn with(mut self, line: impl Into<String>) -> Violation {
-        self.evidence.push(line.into());
-        self
-    }
-}
-
-impl Facts<'_> {
-    fn new(run: &Run) -> Facts<'_> {
-        let calls = run.calls();
-        let mut batches = BTreeMap::new();
-        let mut parse_errors = Vec::new();
-        let log = run.log();
-        for (index, entry) in &log {
-            if entry.payload.is_null() {
-                continue;
-            }
-            match serde_json::from_value::<Batch>(entry.payload.clone()) {
-                Ok(batch) => drop(batches.insert(*index, batch)),
-                Err(error) => {
-                    let message = format!("the model cannot parse entry {index}: {error}");
-                    parse_errors
-                        .push(Violation::new("replay", message).with(entry.payload.to_string()));
-                }
-            }
-        }
-        let mut model = Model::default();
-        let mut outcomes = BTreeMap::new();
-        for (index, batch) in &batches {
-            outcomes.insert(*index, model.apply(*index, batch));
-        }
-        let bounds = Bounds::new(run, &calls, &batches);
-        Facts {
-            run,
-            log,
-            injections: run.injections(),
-            calls,
-            batches,
-            model,
-            outcomes,
-            bounds,
-            parse_errors,
-        }
-    }
 }

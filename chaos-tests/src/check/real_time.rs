@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{Facts, Minimums, Violation, record::Call};
+use super::{
+    facts::{Facts, Minimums, Violation},
+    record::Call,
+};
 use crate::history::{Micros, Node, Position};
 
 const NAME: &str = "real time";

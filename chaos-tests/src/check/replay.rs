@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Facts, Minimums, Violation,
+    facts::{Facts, Minimums, Violation},
     model::{Command, Model},
     record::Call,
 };

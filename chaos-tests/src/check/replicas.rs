@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Facts, Minimums, Violation};
+use super::facts::{Facts, Minimums, Violation};
 use crate::history::{Committed, HistoryEvent, Node};
 
 const NAME: &str = "replicas";

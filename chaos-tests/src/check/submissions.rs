@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Facts, Minimums, Violation, model::Command};
+use super::{
+    facts::{Facts, Minimums, Violation},
+    model::Command,
+};
 use crate::history::{Answer, Op};
 
 pub fn durable(facts: &Facts, _: &Minimums) -> Vec<Violation> {

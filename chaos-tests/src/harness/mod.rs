@@ -1,5 +1,6 @@
 //! Runs a cluster of real processes under load, injects faults, and records what clients and jobs observe.
 
+mod catalog;
 mod clients;
 mod cluster;
 mod finish;
@@ -32,11 +33,11 @@ use tokio::{
 
 pub use self::options::RunArgs;
 use self::{
+    catalog::{Lane, Nemesis},
     clients::ClientTask,
     cluster::{Cluster, ClusterConfig, Paths},
     hosts::{Host, Hosts, NetworkMode},
     journal::Journal,
-    nemesis::{Lane, Nemesis},
     options::Until,
     schedule::Schedule,
     summary::Summary,

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use clap::Args;
 
-use super::{clients::Workload, hosts::NetworkMode, nemesis::Nemesis};
+use super::{catalog::Nemesis, clients::Workload, hosts::NetworkMode};
 
 /// Inject faults into a cluster of real processes and record the history
 #[derive(Args, Clone, Debug)]
@@ -92,7 +92,7 @@ impl RunArgs {
         if self.loopback { NetworkMode::Loopback } else { NetworkMode::detect() }
     }
 
-    /// Returns the nemeses to run.
+    /// Returns the nemeses to run. Without `--nemeses`, unsupported ones are reported as skipped.
     ///
     /// # Errors
     /// Fails if a requested nemesis is not supported here.
@@ -100,6 +100,14 @@ impl RunArgs {
         let has_preload = self.preload().is_some();
         let is_supported = |nemesis: &Nemesis| nemesis.is_supported(mode, has_preload);
         let wanted = if self.nemeses.is_empty() {
+            if !has_preload {
+                test_support::skip("needs the preload library: disk and clock faults");
+            }
+            if mode == NetworkMode::Loopback && !self.loopback {
+                let is_root = rustix::process::geteuid().is_root();
+                let missing = if is_root { "`ip` and /dev/net/tun" } else { "root" };
+                test_support::skip(&format!("needs {missing}: network and full-disk faults"));
+            }
             Nemesis::ALL.iter().copied().filter(is_supported).collect()
         } else {
             self.nemeses.clone()

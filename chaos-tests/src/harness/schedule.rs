@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
-use super::nemesis::{Lane, Nemesis};
+use super::catalog::{Lane, Nemesis};
 
 /// One scheduled fault.
 #[derive(Clone, Debug, PartialEq)]

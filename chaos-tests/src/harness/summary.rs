@@ -6,8 +6,8 @@ use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    RunArgs,
-    nemesis::Nemesis,
+    catalog::Nemesis,
+    options::RunArgs,
     stats::{FaultsView, Ops},
     world::World,
 };

@@ -2,7 +2,7 @@
 
 use rand::RngExt as _;
 
-use super::Injection;
+use super::injection::Injection;
 
 /// The longest jump, in seconds.
 const MAX_JUMP_SECS: i64 = 3600;

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use rand::RngExt as _;
 use rustix::io::Errno;
 
-use super::{Injection, Role};
+use super::injection::{Injection, Role};
 use crate::harness::{
     hosts::Host,
     inject::{Call, Failure},

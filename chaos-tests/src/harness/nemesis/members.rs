@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail};
 use drigs::rpc::api::{Api as _, MemberAction};
 use serde::Deserialize;
 
-use super::{Injection, Role};
+use super::injection::{Injection, Role};
 use crate::{harness::finish::write_log, history::HistoryEvent};
 
 /// The recorded fields of `drigs cluster backup -o json`.

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::Ipv4Addr, time::Duration};
 
 use rand::RngExt as _;
 
-use super::{Injection, Role};
+use super::injection::{Injection, Role};
 use crate::harness::{
     cluster::PORT,
     hosts::Host,
@@ -14,9 +14,10 @@ use crate::harness::{
 /// Isolates the leader from all other hosts.
 pub async fn partition_leader(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let leader = injection.find(Role::Leader).await?;
-    let others = injection.all_but(&[leader]);
+    let others = all_but(injection, &[leader]);
     let target = format!("leader, {}, | all others", injection.describe(leader));
-    injection.inject_network_fault(&target, both_ways(&[leader], &others, None), Effect::Drop).await
+    inject_network_fault(injection, &target, both_ways(&[leader], &others, None), Effect::Drop)
+        .await
 }
 
 /// Cuts the link between the leader and one follower. All other links work.
@@ -25,8 +26,7 @@ pub async fn partition_pair(injection: &mut Injection<'_>) -> anyhow::Result<()>
     let follower = injection.follower_of(leader);
     let target =
         format!("leader, {}, | {}", injection.describe(leader), injection.describe(follower));
-    injection
-        .inject_network_fault(&target, both_ways(&[leader], &[follower], None), Effect::Drop)
+    inject_network_fault(injection, &target, both_ways(&[leader], &[follower], None), Effect::Drop)
         .await
 }
 
@@ -42,26 +42,26 @@ pub async fn bridge(injection: &mut Injection<'_>) -> anyhow::Result<()> {
         if number % 2 == 0 { one.push(host) } else { other.push(host) }
     }
     let target = format!("two halves with the leader, {}, in both", injection.describe(leader));
-    injection.inject_network_fault(&target, both_ways(&one, &other, None), Effect::Drop).await
+    inject_network_fault(injection, &target, both_ways(&one, &other, None), Effect::Drop).await
 }
 
 /// Drops all packets to the leader, or all packets from it.
 pub async fn one_way(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let leader = injection.find(Role::Leader).await?;
-    let others = injection.all_but(&[leader]);
+    let others = all_but(injection, &[leader]);
     let name = format!("the leader, {},", injection.describe(leader));
     let (target, pair) = if injection.rng.random_bool(0.5) {
         (format!("{name} receives nothing"), (others, vec![leader]))
     } else {
         (format!("{name} reaches nobody"), (vec![leader], others))
     };
-    injection
-        .inject_network_fault(
-            &target,
-            vec![PacketFilter { from: pair.0, to: pair.1, port: None }],
-            Effect::Drop,
-        )
-        .await
+    inject_network_fault(
+        injection,
+        &target,
+        vec![PacketFilter { from: pair.0, to: pair.1, port: None }],
+        Effect::Drop,
+    )
+    .await
 }
 
 /// Blocks the leader's gRPC port for its peers only, or for workers and clients only.
@@ -77,37 +77,45 @@ pub async fn port_only(injection: &mut Injection<'_>) -> anyhow::Result<()> {
         known.push(leader);
         (
             format!("the port of {name} is blocked for workers and clients"),
-            injection.all_but(&known),
+            all_but(injection, &known),
         )
     };
-    injection
-        .inject_network_fault(&target, both_ways(&[leader], &blocked, Some(PORT)), Effect::Drop)
-        .await
+    inject_network_fault(
+        injection,
+        &target,
+        both_ways(&[leader], &blocked, Some(PORT)),
+        Effect::Drop,
+    )
+    .await
 }
 
 /// Silently drops the leader's existing connections, as when a NAT loses its state. New connections work.
 pub async fn half_open(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let leader = injection.find(Role::Leader).await?;
-    let others = injection.all_but(&[leader]);
+    let others = all_but(injection, &[leader]);
     let target = format!("connections of the leader, {}", injection.describe(leader));
-    injection
-        .inject_network_fault(&target, both_ways(&[leader], &others, None), Effect::DropExisting)
-        .await
+    inject_network_fault(
+        injection,
+        &target,
+        both_ways(&[leader], &others, None),
+        Effect::DropExisting,
+    )
+    .await
 }
 
 pub async fn delay(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let min = Duration::from_millis(injection.rng.random_range(1..=30));
     let max = min + Duration::from_millis(injection.rng.random_range(1..=60));
-    let all = injection.all_but(&[]);
+    let all = all_but(injection, &[]);
     let target = format!("all hosts, {min:?} to {max:?} each way");
-    injection.inject_network_fault(&target, among(&all), Effect::Delay { min, max }).await
+    inject_network_fault(injection, &target, among(&all), Effect::Delay { min, max }).await
 }
 
 pub async fn loss(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let chance = injection.rng.random_range(0.01..0.15);
-    let all = injection.all_but(&[]);
+    let all = all_but(injection, &[]);
     let target = format!("all hosts, {:.0} %", chance * 100.0);
-    injection.inject_network_fault(&target, among(&all), Effect::Lose(chance)).await
+    inject_network_fault(injection, &target, among(&all), Effect::Lose(chance)).await
 }
 
 /// Delays some packets so that others overtake them.
@@ -127,8 +135,8 @@ fn random_delay(injection: &mut Injection<'_>) -> Duration {
 }
 
 async fn affect_all_hosts(injection: &mut Injection<'_>, effect: Effect) -> anyhow::Result<()> {
-    let all = injection.all_but(&[]);
-    injection.inject_network_fault(&format!("all hosts: {effect:?}"), among(&all), effect).await
+    let all = all_but(injection, &[]);
+    inject_network_fault(injection, &format!("all hosts: {effect:?}"), among(&all), effect).await
 }
 
 /// Selects packets by source, destination and port.
@@ -147,39 +155,41 @@ fn among(all: &[Host]) -> Vec<PacketFilter> {
     vec![PacketFilter { from: all.into(), to: all.into(), port: None }]
 }
 
-impl Injection<'_> {
-    pub fn all_but(&self, without: &[Host]) -> Vec<Host> {
-        self.world.hosts.all().filter(|host| !without.contains(host)).collect()
-    }
+pub fn all_but(injection: &Injection<'_>, without: &[Host]) -> Vec<Host> {
+    injection.world.hosts.all().filter(|host| !without.contains(host)).collect()
+}
 
-    pub async fn inject_network_fault(
-        &mut self,
-        target: &str,
-        filters: Vec<PacketFilter>,
-        effect: Effect,
-    ) -> anyhow::Result<()> {
-        self.begin(target);
-        let rules = self.add_rules(&filters, &effect);
-        self.wait().await;
-        if rules.hits() > 0 {
-            self.observed(format!("{} packets", rules.hits()));
-        }
-        drop(rules);
-        self.healed();
-        Ok(())
+pub async fn inject_network_fault(
+    injection: &Injection<'_>,
+    target: &str,
+    filters: Vec<PacketFilter>,
+    effect: Effect,
+) -> anyhow::Result<()> {
+    injection.begin(target);
+    let rules = add_rules(injection, &filters, &effect);
+    injection.wait().await;
+    if rules.hits() > 0 {
+        injection.observed(format!("{} packets", rules.hits()));
     }
+    drop(rules);
+    injection.healed();
+    Ok(())
+}
 
-    pub fn add_rules(&self, filters: &[PacketFilter], effect: &Effect) -> RuleGuard {
-        let hosts = &self.world.hosts;
-        let addresses = |group: &[Host]| -> BTreeSet<Ipv4Addr> {
-            group.iter().map(|host| hosts.address(*host)).collect()
-        };
-        let rule = |it: &PacketFilter| Rule {
-            from: addresses(&it.from),
-            to: addresses(&it.to),
-            port: it.port,
-            effect: effect.clone(),
-        };
-        hosts.rules.add(filters.iter().map(rule).collect::<Vec<_>>())
-    }
+pub fn add_rules(
+    injection: &Injection<'_>,
+    filters: &[PacketFilter],
+    effect: &Effect,
+) -> RuleGuard {
+    let hosts = &injection.world.hosts;
+    let addresses = |group: &[Host]| -> BTreeSet<Ipv4Addr> {
+        group.iter().map(|host| hosts.address(*host)).collect()
+    };
+    let rule = |it: &PacketFilter| Rule {
+        from: addresses(&it.from),
+        to: addresses(&it.to),
+        port: it.port,
+        effect: effect.clone(),
+    };
+    hosts.rules.add(filters.iter().map(rule).collect::<Vec<_>>())
 }

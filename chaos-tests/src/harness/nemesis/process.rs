@@ -7,7 +7,10 @@ use drigs::{model::TaskState, rpc::api::TaskView};
 use rand::RngExt as _;
 use rustix::process::Signal;
 
-use super::{Injection, Role, probe::ProbeJob};
+use super::{
+    injection::{Injection, Role},
+    probe::{self, ProbeJob},
+};
 use crate::harness::{
     cluster::EXIT_TIMEOUT,
     hosts::Host,
@@ -62,15 +65,16 @@ pub async fn outage(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let workers = injection.world.worker_faults.lock().await;
     let millis = u64::try_from(injection.duration.as_millis())? + OUTAGE_MARGIN_MS;
     let tasks = 3;
-    let job = injection.submit_probe(ProbeJob { millis, tasks, gpus: 0, lost_after: None }).await?;
+    let job = probe::submit_probe(injection, ProbeJob { millis, tasks, gpus: 0, lost_after: None })
+        .await?;
     let mut attempts = Vec::new();
     for index in 0..tasks {
-        attempts.push(injection.wait_until_running(job, index).await?);
+        attempts.push(probe::wait_until_running(injection, job, index).await?);
     }
     kill_all(injection).await?;
     for (index, before) in (0..).zip(attempts) {
         let is_finished = |task: &TaskView| task.status.is_final() || task.attempt > before.attempt;
-        let task = injection.wait_for_task(job, index, "finished", is_finished).await?;
+        let task = probe::wait_for_task(injection, job, index, "finished", is_finished).await?;
         ensure!(
             task.status == TaskState::Completed && task.attempt == before.attempt,
             "a running task did not survive the outage: {task:?}"
@@ -85,7 +89,7 @@ pub async fn restart(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let role = if injection.rng.random_bool(0.6) { Role::Leader } else { Role::Follower };
     let victim = injection.find(role).await?;
     injection.begin(&injection.describe_with_role(role, victim));
-    let description = injection.restart(victim).await?;
+    let description = restart_gracefully(injection, victim).await?;
     injection.observed(description);
     injection.healed();
     Ok(())
@@ -95,37 +99,35 @@ pub async fn restart(injection: &mut Injection<'_>) -> anyhow::Result<()> {
 pub async fn upgrade(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let role = if injection.rng.random_bool(0.5) { Role::Leader } else { Role::Follower };
     let victim = injection.find(role).await?;
-    injection.swap_build(victim).await
+    swap_build(injection, victim).await
 }
 
-impl Injection<'_> {
-    /// Sends SIGTERM, requires a clean exit, and restarts the process. Returns a description of the exit.
-    async fn restart(&self, victim: Host) -> anyhow::Result<String> {
-        let cluster = &self.world.cluster;
-        cluster.expect_exit(victim);
-        let signalled_at = Instant::now();
-        cluster.signal(victim, Signal::TERM)?;
-        let ended = cluster.wait_for_exit(victim, EXIT_TIMEOUT).await?;
-        let took = signalled_at.elapsed().as_millis();
-        let description = ended
-            .map_or_else(String::new, |status| format!("{} after {took} ms", describe(status)));
-        cluster.recover(victim)?;
-        let is_clean = ended.is_some_and(|status| status.success());
-        ensure!(is_clean, "{} did not shut down cleanly: {description}", self.describe(victim));
-        Ok(description)
-    }
+/// Sends SIGTERM, requires a clean exit, and restarts the process. Returns a description of the exit.
+async fn restart_gracefully(injection: &Injection<'_>, victim: Host) -> anyhow::Result<String> {
+    let cluster = &injection.world.cluster;
+    cluster.expect_exit(victim);
+    let signalled_at = Instant::now();
+    cluster.signal(victim, Signal::TERM)?;
+    let ended = cluster.wait_for_exit(victim, EXIT_TIMEOUT).await?;
+    let took = signalled_at.elapsed().as_millis();
+    let description =
+        ended.map_or_else(String::new, |status| format!("{} after {took} ms", describe(status)));
+    cluster.recover(victim)?;
+    let is_clean = ended.is_some_and(|status| status.success());
+    ensure!(is_clean, "{} did not shut down cleanly: {description}", injection.describe(victim));
+    Ok(description)
+}
 
-    pub async fn swap_build(&self, victim: Host) -> anyhow::Result<()> {
-        let cluster = &self.world.cluster;
-        let is_other = cluster.swap_build(victim);
-        let build = if is_other { "the other build" } else { "the first build" };
-        self.begin(&format!("{} switches to {build}", self.describe(victim)));
-        let description = self.restart(victim).await?;
-        let pid = cluster.pid(victim).unwrap_or_default();
-        self.observed(format!("{description}; pid {pid} is {}", program_of(pid)));
-        self.healed();
-        Ok(())
-    }
+pub async fn swap_build(injection: &Injection<'_>, victim: Host) -> anyhow::Result<()> {
+    let cluster = &injection.world.cluster;
+    let is_other = cluster.swap_build(victim);
+    let build = if is_other { "the other build" } else { "the first build" };
+    injection.begin(&format!("{} switches to {build}", injection.describe(victim)));
+    let description = restart_gracefully(injection, victim).await?;
+    let pid = cluster.pid(victim).unwrap_or_default();
+    injection.observed(format!("{description}; pid {pid} is {}", program_of(pid)));
+    injection.healed();
+    Ok(())
 }
 
 /// Returns the path of a process's executable.

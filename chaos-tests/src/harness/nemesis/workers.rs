@@ -11,10 +11,10 @@ use rand::RngExt as _;
 use rustix::process::Signal;
 
 use super::{
-    Injection,
-    network::both_ways,
-    probe::{ProbeJob, Running},
-    process::wait_until_stopped,
+    injection::Injection,
+    network::{self, both_ways},
+    probe::{self, ProbeJob, Running},
+    process::{self, wait_until_stopped},
 };
 use crate::harness::{
     cluster::launcher_args,
@@ -83,30 +83,36 @@ pub async fn stop(injection: &mut Injection<'_>) -> anyhow::Result<()> {
 /// Partitions a worker for long enough that some of its jobs must stop.
 pub async fn partition(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let victim = injection.worker();
-    let others = injection.all_but(&[victim]);
+    let others = network::all_but(injection, &[victim]);
     let target = format!("{} | all others", injection.describe(victim));
-    injection.inject_network_fault(&target, both_ways(&[victim], &others, None), Effect::Drop).await
+    network::inject_network_fault(
+        injection,
+        &target,
+        both_ways(&[victim], &others, None),
+        Effect::Drop,
+    )
+    .await
 }
 
 /// Kills one shim. Its attempt must end exactly once, and the job's processes must exit.
 pub async fn kill_shim(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let probe = ProbeJob { millis: 300_000, tasks: 1, gpus: 0, lost_after: None };
-    let job = injection.submit_probe(probe).await?;
-    let running = injection.wait_until_running(job, 0).await?;
+    let job = probe::submit_probe(injection, probe).await?;
+    let running = probe::wait_until_running(injection, job, 0).await?;
     let Running { worker, attempt, shim, main } = running;
     injection
         .begin(&format!("the shim of {job}'s attempt {attempt} on {}", injection.describe(worker)));
     send(shim, Signal::KILL)?;
-    injection.wait_until_gone(shim).await?;
-    let took = injection.wait_until_gone(main).await?.as_millis();
+    probe::wait_until_gone(shim).await?;
+    let took = probe::wait_until_gone(main).await?.as_millis();
     let is_finished = |task: &TaskView| task.attempt > attempt || task.status == TaskState::Failed;
-    let task = injection.wait_for_task(job, 0, "finished", is_finished).await?;
+    let task = probe::wait_for_task(injection, job, 0, "finished", is_finished).await?;
     let next = if task.attempt > attempt { "a new attempt" } else { "no new attempt" };
     injection.observed(format!(
         "shim {shim} is gone, and pid {main} of its job {took} ms later; {next} follows"
     ));
     injection.healed();
-    injection.cancel_probe(job).await
+    probe::cancel_probe(injection, job).await
 }
 
 /// Disconnects a worker until its task is rescheduled elsewhere. The worker must have stopped the old attempt by then, and must
@@ -114,8 +120,8 @@ pub async fn kill_shim(injection: &mut Injection<'_>) -> anyhow::Result<()> {
 pub async fn zombie(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let lost_after = Some(ZOMBIE_LOST_AFTER);
     let probe = ProbeJob { millis: 300_000, tasks: 2, gpus: 1, lost_after };
-    let job = injection.submit_probe(probe).await?;
-    let before = injection.wait_until_running(job, 0).await?;
+    let job = probe::submit_probe(injection, probe).await?;
+    let before = probe::wait_until_running(injection, job, 0).await?;
     let victim = before.worker;
     let world = injection.world;
     let cluster = &world.cluster;
@@ -123,8 +129,8 @@ pub async fn zombie(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let how = if by_network { "cut off" } else { "stopped" };
     injection.begin(&format!("{} is {how} until {job} runs elsewhere", injection.describe(victim)));
     let rules = if by_network {
-        let others = injection.all_but(&[victim]);
-        Some(injection.add_rules(&both_ways(&[victim], &others, None), &Effect::Drop))
+        let others = network::all_but(injection, &[victim]);
+        Some(network::add_rules(injection, &both_ways(&[victim], &others, None), &Effect::Drop))
     } else {
         cluster.signal(victim, Signal::STOP)?;
         None
@@ -134,7 +140,7 @@ pub async fn zombie(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     drop(rules);
     cluster.signal(victim, Signal::CONT)?;
     if rescheduled.is_err() {
-        injection.cancel_probe(job).await?;
+        probe::cancel_probe(injection, job).await?;
     }
     let after = rescheduled?;
     injection.observed(format!(
@@ -147,8 +153,8 @@ pub async fn zombie(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     injection.wait().await;
     injection.healed();
     let attempt = format!("{}.0.{}", job.0, before.attempt);
-    injection.wait_until_archived(victim, &attempt).await?;
-    injection.cancel_probe(job).await
+    probe::wait_until_archived(injection, victim, &attempt).await?;
+    probe::cancel_probe(injection, job).await
 }
 
 /// Waits until the first task of `job` runs elsewhere; by then its earlier attempt must be gone.
@@ -161,14 +167,14 @@ async fn wait_for_reschedule(
         task.attempt > before.attempt
             && matches!(task.status, TaskState::Scheduled | TaskState::Running)
     };
-    let task = injection.wait_for_task(job, 0, "rescheduled", is_next).await?;
+    let task = probe::wait_for_task(injection, job, 0, "rescheduled", is_next).await?;
     ensure!(
         !is_running(before.main),
         "{job} was placed again ({task:?}) while pid {} of its attempt {} was still alive",
         before.main,
         before.attempt
     );
-    let after = injection.wait_until_running(job, 0).await?;
+    let after = probe::wait_until_running(injection, job, 0).await?;
     ensure!(
         after.worker != before.worker,
         "the new attempt runs on the disconnected worker: {after:?}"
@@ -179,7 +185,7 @@ async fn wait_for_reschedule(
 /// Restarts a worker with the other executable while its jobs keep running.
 pub async fn upgrade(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let victim = injection.worker();
-    injection.swap_build(victim).await
+    process::swap_build(injection, victim).await
 }
 
 /// Starts a second worker from a copy of a running worker's data directory. The copy must be rejected.
