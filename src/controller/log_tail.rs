@@ -66,7 +66,7 @@ mod tests {
         let text = String::from("begun\nstep 1\nstep 2\n 10%\r 99%\nTraceback:\n\n  line 7\nNo!\n");
         let tail = Tail { text, of: Bytes(5000), rank: None };
         expect![[r#"
-            it printed last (`drigs logs 12.3` shows all of it):
+            last lines of output (`drigs logs 12.3` shows all):
               step 2
                99%
               Traceback:
@@ -115,18 +115,18 @@ mod tests {
             two
             --
             --
-            drigs: w7 is gone; this is the end of it
+            drigs: w7 is gone; showing the last stored lines
             one
             two
             --
-            drigs: w7 is gone; this is the end of it
+            drigs: w7 is gone; showing the last stored lines
             two
             --
             --
-            drigs: w7 is gone; this is the end of it
+            drigs: w7 is gone; showing the last stored lines
             two
             --
-            drigs: w7 is gone; only the end of what rank 3 printed is left
+            drigs: w7 is gone; only the last lines of rank 3 are available
         "#]]
         .assert_eq(&shown.join("--\n"));
     }

@@ -296,16 +296,16 @@ async fn a_failed_job_is_explained_by_its_last_lines() {
     }
     expect![[r#"
         1
-        it is over: EXIT (exit code 3)
-        it printed last (`drigs logs 1` shows all of it):
+        finished: EXIT (exit code 3)
+        last lines of output (`drigs logs 1` shows all):
           begun
           no data
         2
-        it is over: EXIT (exit code 3)
-        `drigs logs 2` shows what it printed
+        finished: EXIT (exit code 3)
+        `drigs logs 2` shows the output
         3
-        it is over: task 3.0 was the first to fail: EXIT (exit code 3); `drigs inspect 3` shows how each task ended
-        it printed last (`drigs logs 3` shows all of it):
+        finished: task 3.0 was the first to fail: EXIT (exit code 3); `drigs inspect 3` shows how each task ended
+        last lines of output (`drigs logs 3` shows all):
           begun
           no data
     "#]]

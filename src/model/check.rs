@@ -546,23 +546,21 @@ mod tests {
         check(|spec| spec.name.clear(), expect!["name: the job's name is empty"]);
         check(
             |spec| spec.name = "a\nb".into(),
-            expect!["name: the job's name has a line break in it"],
+            expect!["name: the job's name contains a line break"],
         );
         check(
             |spec| spec.name = "a\0b".into(),
-            expect!["name: the job's name has a NUL byte in it"],
+            expect!["name: the job's name contains a NUL byte"],
         );
         check(
             |spec| spec.name = "n".repeat(201),
-            expect!["name: the job's name is 201 bytes long; at most 200"],
+            expect!["name: the job's name is 201 bytes long; the limit is 200"],
         );
         check(
             |spec| spec.queue = "a b".into(),
-            expect![[
-                r#"queue: the name `a b` has ' ' in it; letters, digits, `-`, `_` and `.` are fine"#
-            ]],
+            expect!["queue: the name `a b` contains ' '; use letters, digits, `-`, `_` and `.`"],
         );
-        check(|spec| spec.command.clear(), expect!["command: is empty"]);
+        check(|spec| spec.command.clear(), expect!["command: the command is empty"]);
         check(
             |spec| spec.command = vec![" ".into()],
             expect!["command: the program's name is empty"],
@@ -573,7 +571,7 @@ mod tests {
         );
         check(
             |spec| spec.command.push("\0".into()),
-            expect!["command: argument 1 has a NUL byte in it"],
+            expect!["command: argument 1 contains a NUL byte"],
         );
         check(
             |spec| spec.command.push("x".repeat(128 << 10)),
@@ -593,56 +591,62 @@ mod tests {
             check(|spec| drop(spec.env.insert(name.into(), value.into())), expected);
         };
         with("A", "", expect!["fine"]);
-        with("", "1", expect!["env: a variable has no name"]);
-        with("A=B", "1", expect![[r#"env: the name "A=B" has '=' in it"#]]);
-        with("A\0", "1", expect![[r#"env: the name "A\0" has '\0' in it"#]]);
-        with("A", "1\n2", expect!["env: the value of `A` has a line break in it"]);
-        with("A", "1\0", expect!["env: the value of `A` has a NUL byte in it"]);
+        with("", "1", expect!["env: an environment variable has no name"]);
+        with("A=B", "1", expect![[r#"env: variable name "A=B" cannot contain '='"#]]);
+        with("A\0", "1", expect![[r#"env: variable name "A\0" cannot contain '\0'"#]]);
+        with("A", "1\n2", expect!["env: the value of `A` contains a line break"]);
+        with("A", "1\0", expect!["env: the value of `A` contains a NUL byte"]);
     }
 
     #[test]
     fn quantities() {
         check(
             |spec| spec.request.cpus = MilliCpus(0),
-            expect!["cpus: must be more than 0 (fractions such as 0.5 are fine)"],
+            expect!["cpus: must be greater than 0; fractions such as 0.5 are allowed"],
         );
         check(
             |spec| spec.request.cpus = MilliCpus::from_cores(1_000_000),
-            expect!["cpus: is 1000000; at most 100000"],
+            expect!["cpus: 1000000 exceeds the limit of 100000"],
         );
         check(
             |spec| spec.request.memory = Bytes(1 << 60),
-            expect!["memory: is 1048576T; at most 1024T"],
+            expect!["memory: 1048576T exceeds the limit of 1024T"],
         );
-        check(|spec| spec.request.gpus.count = 5000, expect!["gpus: is 5000; at most 1024"]);
+        check(
+            |spec| spec.request.gpus.count = 5000,
+            expect!["gpus: 5000 exceeds the limit of 1024"],
+        );
         check(
             |spec| spec.request.gpus.memory = Some(Bytes(1)),
-            expect!["gpu_memory: is asked for, but `gpus` is 0"],
+            expect!["gpu_memory: GPU memory is requested, but `gpus` is 0"],
         );
         check(
             |spec| {
                 spec.request.gpus.count = 1;
                 spec.request.gpus.sharing = true;
             },
-            expect!["gpu_sharing: needs `gpu_memory`, which says how much of the GPU is taken"],
+            expect!["gpu_sharing: requires `gpu_memory` (--gpu-mem), the size of the share"],
         );
         check(|spec| spec.layout = Layout::Nodes(0), expect!["nodes: must be at least 1"]);
-        check(|spec| spec.priority = 1_000_001, expect!["priority: is 1000001; at most 1000000"]);
+        check(
+            |spec| spec.priority = 1_000_001,
+            expect!["priority: 1000001 exceeds the limit of 1000000"],
+        );
         check(
             |spec| spec.time_limit = Some(Millis(0)),
             expect!["time_limit: must be longer than 0"],
         );
         check(
             |spec| spec.retry = Retry { max: 101, ..Retry::default() },
-            expect!["retry: is 101; at most 100"],
+            expect!["retry: 101 exceeds the limit of 100"],
         );
         check(
             |spec| spec.retry.on = [RetryCause::ExitCode(0)].into(),
-            expect!["retry: exit code 0 is not one of 1 to 255"],
+            expect!["retry: exit code 0 is not in 1-255"],
         );
         check(
             |spec| spec.stop = Stop { signal: 99, ..Stop::default() },
-            expect!["signal: 99 is not one of 1 to 64"],
+            expect!["signal: signal 99 is not in 1-64"],
         );
     }
 
@@ -662,18 +666,18 @@ mod tests {
         };
         with(Some(61), (10, 60), "/saved", expect!["fine"]);
         with(None, (10, 60), "saved", expect!["checkpoint_dir: `saved` is not an absolute path"]);
-        with(None, (0, 60), "/saved", expect!["checkpoint_signal: 0 is not one of 1 to 64"]);
+        with(None, (0, 60), "/saved", expect!["checkpoint_signal: signal 0 is not in 1-64"]);
         with(
             None,
             (10, 0),
             "/saved",
-            expect!["checkpoint_signal: must come some time before the end"],
+            expect!["checkpoint_signal: the lead time must be longer than 0"],
         );
         with(
             Some(60),
             (10, 60),
             "/saved",
-            expect!["checkpoint_signal: comes 1m before the end, but the time limit is 1m"],
+            expect!["checkpoint_signal: lead time 1m must be shorter than the time limit of 1m"],
         );
     }
 
@@ -682,10 +686,10 @@ mod tests {
         let array = |spec: &mut JobSpec, indices, max_running| {
             spec.array = Some(Box::new(Array { indices, max_running }));
         };
-        check(|spec| array(spec, IndexSet::new(), None), expect!["array: has no task in it"]);
+        check(|spec| array(spec, IndexSet::new(), None), expect!["array: the array has no tasks"]);
         check(
             |spec| array(spec, IndexSet::from_range(0, 1_000_000), None),
-            expect!["array: has 1000001 tasks; at most 1000000"],
+            expect!["array: 1000001 tasks exceed the limit of 1000000"],
         );
         check(
             |spec| array(spec, (0..1_000).map(|index| 2 * index).collect(), None),
@@ -719,7 +723,7 @@ mod tests {
     fn containers_and_paths() {
         check(
             |spec| spec.backend = Backend::Docker,
-            expect!["container: the docker backend needs an image, but none is named"],
+            expect!["container: the docker backend requires a container image"],
         );
         let container = |image: &str, volumes: &[(&str, &str)]| {
             let volumes: BTreeMap<String, String> =
@@ -732,7 +736,7 @@ mod tests {
         );
         check(
             |spec| spec.container = container("--privileged", &[]),
-            expect![[r#"container: "--privileged" is a flag, and not an image"#]],
+            expect![[r#"container: image name "--privileged" starts with `-`"#]],
         );
         check(
             |spec| spec.container = container("cuda:12", &[("data", "/data")]),

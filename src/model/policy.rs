@@ -257,7 +257,7 @@ mod tests {
         check("FIRST_FIT", &expect!["priority first-fit"]);
         check("WORST_FIT", &expect!["priority spread"]);
         check("FIFOScheduler", &expect!["fifo best-fit"]);
-        check("fifo drf", &expect!["`fifo drf` is not one policy: it names two orders"]);
+        check("fifo drf", &expect!["`fifo drf` is not a valid policy: it contains two orders"]);
         check(
             "quickest",
             &expect![

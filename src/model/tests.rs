@@ -28,10 +28,10 @@ fn parses_durations() {
             1-12 = 129600000 ms, shown 1d12h
             2-04:00 = 187200000 ms, shown 2d4h
             0 = 0 ms, shown 0s
-            `-5` is not a length of time (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)
-            `4x` is not a length of time (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)
-            `1e9d` is not a length of time (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)
-            `99999999999d` is not a length of time (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)
+            `-5` is not a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)
+            `4x` is not a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)
+            `1e9d` is not a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)
+            `99999999999d` is not a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)
         "#]],
     );
 }

@@ -319,44 +319,45 @@ mod tests {
     fn reports_invalid_matrices() {
         check(
             "",
-            expect!["line 1: no GPU in this text; all that `nvidia-smi topo -m` prints is needed"],
+            expect!["line 1: no GPU matrix found; provide the full output of `nvidia-smi topo -m`"],
         );
         check(
             "GPU0 X NV1\nGPU1 NV1 X",
-            expect!["line 1: a row without a header; `GPU0 GPU1 …` belongs above it"],
+            expect!["line 1: the header line `GPU0 GPU1 …` is missing"],
         );
+        check("GPU0 GPU1\nGPU0 X NV1", expect!["line 1: GPU1 has a column but no row"]);
         check(
-            "GPU0 GPU1\nGPU0 X NV1",
-            expect!["line 1: GPU1 has a column but no row; it needs both"],
+            "GPU0 GPU1\nGPU0 X\nGPU1 NV1 X",
+            expect!["line 2: expected 2 links for GPU0, found 1"],
         );
-        check("GPU0 GPU1\nGPU0 X\nGPU1 NV1 X", expect!["line 2: 1 instead of 2 links for GPU0"]);
         check(
             "GPU0 GPU1\nGPU0 X NV1\nGPU1 NV1 X\nGPU2 NV1 NV1 X",
-            expect!["line 4: a row for GPU2, which has no column; it needs both"],
+            expect!["line 4: GPU2 has a row but no column"],
         );
         check(
             "GPU0 GPU1 GPU2\nGPU0 X NV1 NV1\nGPU2 NV1 NV1 X",
-            expect!["line 3: a row for GPU2; that of GPU1 belongs here"],
+            expect!["line 3: expected the row of GPU1, found GPU2"],
         );
-        check(
-            "GPU0 GPU1\nGPU0 X NV1\nGPU0 X NV1",
-            expect!["line 3: a second row for GPU0; each GPU has one"],
-        );
+        check("GPU0 GPU1\nGPU0 X NV1\nGPU0 X NV1", expect!["line 3: duplicate row for GPU0"]);
         check(
             "GPU0 GPU1\nGPU0 X NV1\nGPU1 NV2 X",
-            expect!["line 3: GPU1 to GPU0 is NV2, but NV1 the other way"],
+            expect!["line 3: GPU1 to GPU0 is NV2, but the reverse is NV1"],
         );
         check(
             "GPU0 GPU1\nGPU0 X X\nGPU1 X X",
-            expect!["line 2: GPU0 to GPU1 is X; X is for a GPU and itself"],
+            expect!["line 2: GPU0 to GPU1 is X; X must mark exactly the diagonal"],
         );
         check(
             "GPU0 GPU1\nGPU0 X NV0\nGPU1 NV0 X",
-            expect!["line 2: `NV0` is no link; NV1, NV2, …, PIX, PXB, PHB, NODE, SYS are"],
+            expect![
+                "line 2: unknown link type `NV0`; expected NV1, NV2, …, PIX, PXB, PHB, NODE or SYS"
+            ],
         );
         check(
             "GPU0 GPU1 CPU Affinity\nGPU0 X 0-7",
-            expect!["line 2: `0-7` is no link; NV1, NV2, …, PIX, PXB, PHB, NODE, SYS are"],
+            expect![
+                "line 2: unknown link type `0-7`; expected NV1, NV2, …, PIX, PXB, PHB, NODE or SYS"
+            ],
         );
     }
 
@@ -370,10 +371,10 @@ mod tests {
         assert_eq!(serde_json::from_str::<Topology>(&json).unwrap(), topology);
 
         let error = serde_json::from_str::<Topology>(r#""NV2\nSYS""#).unwrap_err();
-        expect!["line 2: 1 instead of 2 links for GPU2"].assert_eq(&error.to_string());
+        expect!["line 2: expected 2 links for GPU2, found 1"].assert_eq(&error.to_string());
         let many: Vec<String> = (1..65).map(|gpu| ["PHB"].repeat(gpu).join(" ")).collect();
         assert_eq!(many[..63].join("\n").parse::<Topology>().unwrap().gpus(), 64);
-        expect!["line 65: 65 GPUs; at most 64 can be handled"]
+        expect!["line 65: 65 GPUs exceed the limit of 64"]
             .assert_eq(&many.join("\n").parse::<Topology>().unwrap_err().to_string());
     }
 

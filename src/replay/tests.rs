@@ -229,26 +229,26 @@ fn json_lines() {
     check_read(
         r#"{"submitted_at":"2026-01-31T12:00:00Z","run_time":90}"#,
         expect![[r#"
-        line 1: invalid type: integer `90`, expected a length of time (such as "90m"), or a list of them
-    "#]],
+            line 1: invalid type: integer `90`, expected a duration (such as "90m") or a list of durations
+        "#]],
     );
     check_read(
         r#"{"submitted_at":"2026-01-31T12:00:00Z","run_time":"90"}"#,
         expect![[r#"
-        line 1: `90` is not a length of time: say its unit (such as "90s")
-    "#]],
+            line 1: the duration `90` needs a unit, such as "90s"
+        "#]],
     );
     check_read(
         r#"{"submitted_at":"2026-01-31T12:00:00Z"}"#,
         expect![[r#"
-        line 1: `run_time` is missing: how long it ran (such as "90m")
-    "#]],
+            line 1: `run_time` is missing; expected a duration such as "90m"
+        "#]],
     );
     check_read(
         r#"{"submitted_at":"2026-01-31T12:00:00Z","run_time":"1h","gpus":3,"nodes":2}"#,
         expect![[r#"
-        line 1: 3 GPUs do not divide over 2 nodes; `gpus` counts all
-    "#]],
+            line 1: 3 GPUs cannot be split evenly over 2 nodes; `gpus` is the total for the job
+        "#]],
     );
     check_read(
         r#"{"machine":"a","cpus":"many","memory":0}"#,
@@ -279,8 +279,8 @@ fn openb() {
     check_read(
         &format!("{pods}{rows}c,1,1,1,1460,,LS,Running,0,1,0"),
         expect![[r#"
-        line 4: gpu_milli `1460` is not from 1 to 1000; several GPUs are said by num_gpu
-    "#]],
+            line 4: gpu_milli `1460` must be from 1 to 1000; use num_gpu for several GPUs
+        "#]],
     );
     check_read(
         &format!("{pods}c,1,1,one,1000,,LS,Running,0,1,0"),
@@ -297,8 +297,8 @@ fn openb() {
     check_read(
         &format!("{pods}c,1,1,1,1000,,LS,Running,5,4,"),
         expect![[r#"
-        line 2: deletion_time 4 lies before 5, its start
-    "#]],
+            line 2: deletion_time 4 is before the start time 5
+        "#]],
     );
     check_read(
         "name,num_gpu,gpu_milli\na,1,1000",
@@ -355,8 +355,8 @@ fn standard_workload_format() {
     check_read(
         &format!("{header}{job}3 60 5"),
         expect![[r#"
-        line 4: 3 fields; a job has 18, with -1 for what is not known
-    "#]],
+            line 4: found 3 fields; expected 18, with -1 for unknown values
+        "#]],
     );
     check_read(
         &job.replace("3600", "1h"),
@@ -383,7 +383,7 @@ fn unknown_formats_are_rejected() {
     let cluster =
         |text| Trace::cluster(text).map(|machines| machines.len()).map_err(|it| it.to_string());
     assert_eq!(cluster("8x4xRTX 3090"), Ok(8));
-    expect!["`8xV100` is not machines x GPUs x model (such as 8x8xV100; at most 100000 and 128)"]
+    expect!["invalid cluster `8xV100`; expected MACHINESxGPUSxMODEL, such as 8x8xV100, with at most 100000 machines of 128 GPUs"]
         .assert_eq(&cluster("8xV100").unwrap_err());
 }
 

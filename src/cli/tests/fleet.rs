@@ -25,7 +25,7 @@ fn worker_and_gpu_commands() {
         expect![[r#"
             Worker        w2 (gpu-box-2)
             State         DRAINING
-            Because       new driver on monday
+            Reason        new driver on monday
             Address       10.0.0.5
             Version       0.2.0
             CPUs          1.5 of 64 in use
@@ -34,7 +34,7 @@ fn worker_and_gpu_commands() {
             Running       1 task
             Labels        zone=a
             Enforces      cpus
-            Finds jobs by control groups
+            Job tracking  control groups
             Registered    Jan 30 08:13 (1d3h ago)
         "#]],
     );
@@ -159,17 +159,17 @@ fn cluster_policy_and_queue_commands() {
     check(
         "status",
         expect![[r#"
-        Cluster      c-1, version 0.2.0
-        Controllers  2 of 3 reachable, 2 leads
-        Workers      2 of 3 ready
-        CPUs         1.5 of 64 in use
-        Memory       0B of 0B in use
-        GPUs         1 of 8 in use
-        Waiting      0 tasks, and 0 held or blocked
-        Running      0 tasks, 0 starting, 0 recovering
-        Over         0 completed, 0 failed, 0 cancelled
-        Submitted    16 jobs so far
-    "#]],
+            Cluster      c-1, version 0.2.0
+            Controllers  2 of 3 reachable, leader is 2
+            Workers      2 of 3 ready
+            CPUs         1.5 of 64 in use
+            Memory       0B of 0B in use
+            GPUs         1 of 8 in use
+            Waiting      0 tasks, and 0 held or blocked
+            Running      0 tasks, 0 starting, 0 recovering
+            Finished     0 completed, 0 failed, 0 cancelled
+            Submitted    16 jobs so far
+        "#]],
     );
     check(
         "status -o json",
@@ -205,7 +205,7 @@ fn cluster_policy_and_queue_commands() {
     check(
         "cluster status",
         expect![[r#"
-            Cluster c-1: controller 2 leads in term 7, feature level 1 (says controller 1)
+            Cluster c-1: controller 2 is the leader in term 7, feature level 1 (reported by controller 1)
 
             ID  ADDRESS        ROLE    REACHABLE  APPLIED  LAG  STATE HASH  VERSION  LEVEL
              1  10.0.0.1:7070  VOTER   yes            100    0  5f3759df00  0.2.0        2
@@ -215,7 +215,7 @@ fn cluster_policy_and_queue_commands() {
     );
     let forming = Fake { is_forming: true, ..Fake::default() };
     expect![[r#"
-        Not in a cluster yet, waiting: controller 2 at 10.0.0.2:7070 does not answer (says controller 1)
+        Not in a cluster yet, waiting: controller 2 at 10.0.0.2:7070 does not answer (reported by controller 1)
 
         ID  ADDRESS        ROLE   REACHABLE  APPLIED  LAG  STATE HASH  VERSION  LEVEL
          1  10.0.0.1:7070  VOTER  yes              -    -  -           -            -
@@ -226,22 +226,22 @@ fn cluster_policy_and_queue_commands() {
     check_calls(
         "cluster add 4 10.0.0.4:7070",
         expect![[r#"
-        ! added controller 4 at 10.0.0.4:7070: it votes
-        ? member Add { id: 4, address: "10.0.0.4:7070" }
-        ? cluster
-        ? member Promote { id: 4 }
-    "#]],
+            ! added controller 4 at 10.0.0.4:7070 as a voter
+            ? member Add { id: 4, address: "10.0.0.4:7070" }
+            ? cluster
+            ? member Promote { id: 4 }
+        "#]],
     );
     check_calls(
         "cluster replace 3 4=10.0.0.4:7070",
         expect![[r#"
-        ! added controller 4 at 10.0.0.4:7070: it votes
-        ! removed controller 3
-        ? cluster
-        ? member Add { id: 4, address: "10.0.0.4:7070" }
-        ? cluster
-        ? member Replace { old: 3, new: 4 }
-    "#]],
+            ! added controller 4 at 10.0.0.4:7070 as a voter
+            ! removed controller 3
+            ? cluster
+            ? member Add { id: 4, address: "10.0.0.4:7070" }
+            ? cluster
+            ? member Replace { old: 3, new: 4 }
+        "#]],
     );
     check_calls(
         "cluster replace 9 8=10.0.0.8:7070",
@@ -254,23 +254,23 @@ fn cluster_policy_and_queue_commands() {
     check_calls(
         "cluster replace 3 3=10.0.0.4:7070",
         expect![[r#"
-        ! drigs: the new controller needs a number of its own, other than 3; for the same controller at another address there is `drigs cluster move`
-        exit 2
-        ? cluster
-    "#]],
+            ! drigs: the new controller needs an ID other than 3; to change a controller's address, use `drigs cluster move`
+            exit 2
+            ? cluster
+        "#]],
     );
     check_calls(
         "cluster replace 3 10.0.0.4",
         expect![[r#"
-            usage: NEW: `10.0.0.4` is not NUMBER=HOST:PORT, such as 4=ctl4:7070
+            usage: NEW: `10.0.0.4` is not ID=HOST:PORT, such as 4=ctl4:7070
         "#]],
     );
     check_calls(
         "cluster move 3 10.0.0.9:7070",
         expect![[r#"
-        ! controller 3 is at 10.0.0.9:7070 from now on
-        ? member Move { id: 3, address: "10.0.0.9:7070" }
-    "#]],
+            ! changed the address of controller 3 to 10.0.0.9:7070
+            ? member Move { id: 3, address: "10.0.0.9:7070" }
+        "#]],
     );
     check_calls(
         "cluster remove 1",
@@ -282,16 +282,16 @@ fn cluster_policy_and_queue_commands() {
     check_calls(
         "cluster transfer-leader",
         expect![[r#"
-        ! leadership was handed over
-        ? member TransferLeader { to: None }
-    "#]],
+            ! leadership transferred
+            ? member TransferLeader { to: None }
+        "#]],
     );
     check_calls(
         "cluster transfer-leader 3",
         expect![[r#"
-        ! controller 3 leads
-        ? member TransferLeader { to: Some(3) }
-    "#]],
+            ! controller 3 is now the leader
+            ? member TransferLeader { to: Some(3) }
+        "#]],
     );
     check(
         "policy set --ageing 10m",
@@ -318,7 +318,7 @@ fn cluster_policy_and_queue_commands() {
               "done": "changed",
               "user": "ann"
             }
-            ! changed the quota of ann: at most 4 GPUs together (what runs is not stopped), weight 1
+            ! changed the quota of ann: at most 4 GPUs (running jobs continue), weight 1
         "#]],
     );
     check(
@@ -348,7 +348,7 @@ fn cluster_policy_and_queue_commands() {
     check(
         "queue-set night --users all,ann",
         expect![[r#"
-            usage: --users: `all` means everybody, so it goes with no other name
+            usage: --users: `all` cannot be combined with user names
         "#]],
     );
     check(
@@ -393,111 +393,111 @@ fn backup_restore_and_recover() {
     check(
         "cluster inspect-backup b.drigs",
         expect![[r#"
-            Backup       b.drigs, 4096 bytes, sound
+            Backup       b.drigs, 4096 bytes, verified
             Cluster      c-1
             Taken        11:00:00 (1h ago) by controller 2, version 0.2.0
             State        entry 100 of term 7, hash 5f3759df00, feature level 1
-            Jobs         16 submitted; 3 tasks had a place on 2 workers
+            Jobs         16 submitted; 3 tasks running on 2 workers
         "#]],
     );
     check(
         "cluster backup --data-dir /d b.drigs",
         expect![[r#"
-            Backup       b.drigs, 4096 bytes, sound
+            Backup       b.drigs, 4096 bytes, verified
             Cluster      c-1
             Taken        11:00:00 (1h ago) by controller 2, version 0.2.0
             State        entry 100 of term 7, hash 5f3759df00, feature level 1
-            Jobs         16 submitted; 3 tasks had a place on 2 workers
-            Not in it    5 entries of the log that this controller had not applied: start it and back it up again to have all
+            Jobs         16 submitted; 3 tasks running on 2 workers
+            Missing      5 log entries that this controller had not applied; start it and repeat the backup
         "#]],
     );
     check(
         "cluster backup --data-dir /d -",
         expect![[r#"
-            ! drigs: with --data-dir the backup goes to a file, so that it can be read back: name one
+            ! drigs: --data-dir needs an output file, because a backup on stdout cannot be verified
             exit 2
         "#]],
     );
     check_calls(
         "cluster backup -",
         expect![[r#"
-            a backup! the backup is complete; `drigs cluster inspect-backup FILE` checks it where it lies
+            a backup! backup complete; verify the saved file with `drigs cluster inspect-backup FILE`
             ? backup
         "#]],
     );
     check(
         "cluster restore b.drigs --data-dir /d --id 1 --peers 1=a:7070,2=b:7070",
         expect![[r#"
-            Restored cluster c-2 (a new one) in /d, from b.drigs of 11:00:00.
+            Restored new cluster c-2 in /d from b.drigs, taken 11:00:00.
 
-            It can not know what happened since:
-            - What had a place on a worker (3 tasks) is RECOVERING until that worker connects and says how it stands,
-              or `drigs worker forget NAME` says that it is gone. Nothing of it is given up by time.
-            - Jobs that waited then may have run since. None of them starts before every worker of that time (2) has
-              connected or was forgotten; what is over by then runs again all the same.
-            - Jobs submitted since are not in it. What workers still run of them is stopped when they connect.
-            - Workers of cluster c-1 are refused: it may live. If it is gone for good, restore with --adopt-workers.
+            Changes made after the backup are lost:
+            - Work that was running (3 tasks) stays RECOVERING, without a timeout, until its worker reconnects
+              or you run `drigs worker forget NAME`.
+            - Jobs that were waiting may have run since. They start only after every worker in the backup (2) has
+              reconnected or been forgotten. Jobs that finished in the meantime run again.
+            - Jobs submitted after the backup are unknown. Workers stop them on reconnecting.
+            - Workers of cluster c-1 are rejected, because it may still be running. If it is permanently gone, restore with --adopt-workers.
 
             Next:
               drigs-controller --id 1 --peers 1=a:7070 --data-dir /d …
-              drigs cluster add NUMBER HOST:7070      for each further controller, started with an empty directory
+              drigs cluster add ID HOST:7070      for each additional controller, started with an empty data directory
         "#]],
     );
     check(
         "cluster restore b.drigs --data-dir /d --id 3 --peers 1=a:7070",
         expect![[r#"
-            ! drigs: --peers 1=a:7070 does not say where controller 3 listens: write 3=HOST:PORT
+            ! drigs: --peers 1=a:7070 has no address for controller 3; add 3=HOST:PORT
             exit 2
         "#]],
     );
     check(
         "cluster recover --data-dir /d --confirm c-9",
         expect![[r#"
-            ! Controller 1 (10.0.0.1:7070) of cluster c-1 is to become its only one. Left behind: 2 at 10.0.0.2:7070.
+            ! Controller 1 (10.0.0.1:7070) will become the only member of cluster c-1. Controllers to remove: 2 at 10.0.0.2:7070.
             ! Its log ends with entry 100 of term 7, written 11:59:00 (1m ago).
             ! 
-            ! It can not know:
-            ! - What the others acknowledged after that entry. It is lost: jobs, cancellations, ends of tasks.
-            ! - Whether its last 2 entries were ever acknowledged. They are kept, as if they had been.
-            ! - Whether the others really are gone. While they live and reach each other, they go on without this one;
-            !   recover only when they never come back with what they know.
-            ! drigs: nothing was done: `c-9` is not the id of this cluster, c-1
+            ! Risks:
+            ! - Changes committed after that entry will be lost: submissions, cancellations and task results.
+            ! - The last 2 log entries may not have been committed. They will be treated as committed.
+            ! - If the other controllers are still running and connected, they will continue as a separate cluster.
+            !   Recover only if they and their data are permanently lost.
+            ! drigs: recovery aborted: `c-9` does not match the cluster ID c-1
             exit 2
         "#]],
     );
     check(
         "cluster recover --data-dir /sure --confirm c-9",
         expect![[r#"
-        ! Controller 1 (10.0.0.1:7070) of cluster c-1 is to become its only one. Left behind: 2 at 10.0.0.2:7070.
-        ! Its log ends with entry 100 of term 7, written 11:59:00 (1m ago).
-        ! 
-        ! It can not know:
-        ! - What the others acknowledged after that entry. It is lost: jobs, cancellations, ends of tasks.
-        ! - Whether the others really are gone. While they live and reach each other, they go on without this one;
-        !   recover only when they never come back with what they know.
-        ! drigs: nothing was done: `c-9` is not the id of this cluster, c-1
-        exit 2
-    "#]],
+            ! Controller 1 (10.0.0.1:7070) will become the only member of cluster c-1. Controllers to remove: 2 at 10.0.0.2:7070.
+            ! Its log ends with entry 100 of term 7, written 11:59:00 (1m ago).
+            ! 
+            ! Risks:
+            ! - Changes committed after that entry will be lost: submissions, cancellations and task results.
+            ! - If the other controllers are still running and connected, they will continue as a separate cluster.
+            !   Recover only if they and their data are permanently lost.
+            ! drigs: recovery aborted: `c-9` does not match the cluster ID c-1
+            exit 2
+        "#]],
     );
     check(
         "cluster recover --data-dir /d --yes",
         expect![[r#"
-            Controller 1 is the only one of cluster c-1-g2, generation 2.
-            The others are refused from now on, and end as soon as they hear of it.
-            What runs on workers goes on. What a worker had is not given up by time until it has connected, and jobs of before
-            start only once every worker of before has connected, or `drigs worker forget NAME` says that it is gone.
+            Controller 1 is now the only member of cluster c-1-g2, generation 2.
+            The removed controllers will be rejected, and will shut down when they learn of the recovery.
+            Running jobs continue, and do not time out before their worker reconnects. Jobs that were already waiting
+            start only after every worker has reconnected or been removed with `drigs worker forget NAME`.
 
             Next:
               drigs-controller --id 1 --peers 1=10.0.0.1:7070 --data-dir /d …
-              drigs cluster add NUMBER HOST:7070      for each further one: an empty directory, a number never used
-            ! Controller 1 (10.0.0.1:7070) of cluster c-1 is to become its only one. Left behind: 2 at 10.0.0.2:7070.
+              drigs cluster add ID HOST:7070      for each additional controller, with an empty data directory and an unused ID
+            ! Controller 1 (10.0.0.1:7070) will become the only member of cluster c-1. Controllers to remove: 2 at 10.0.0.2:7070.
             ! Its log ends with entry 100 of term 7, written 11:59:00 (1m ago).
             ! 
-            ! It can not know:
-            ! - What the others acknowledged after that entry. It is lost: jobs, cancellations, ends of tasks.
-            ! - Whether its last 2 entries were ever acknowledged. They are kept, as if they had been.
-            ! - Whether the others really are gone. While they live and reach each other, they go on without this one;
-            !   recover only when they never come back with what they know.
+            ! Risks:
+            ! - Changes committed after that entry will be lost: submissions, cancellations and task results.
+            ! - The last 2 log entries may not have been committed. They will be treated as committed.
+            ! - If the other controllers are still running and connected, they will continue as a separate cluster.
+            !   Recover only if they and their data are permanently lost.
         "#]],
     );
 }
@@ -574,23 +574,23 @@ fn tokens() {
     check(
         "token create --role viewer",
         expect![[r#"
-        ! drigs: whose token is it? --user NAME, beside --role viewer
-        exit 2
-    "#]],
+            ! drigs: --role viewer requires --user NAME
+            exit 2
+        "#]],
     );
     check(
         "token create --role worker --user ann",
         expect![[r#"
-        ! drigs: --user: a worker's token is nobody's; leave it out
-        exit 2
-    "#]],
+            ! drigs: --user cannot be used with --role worker
+            exit 2
+        "#]],
     );
     check(
         "token create --user ann --uses 2",
         expect![[r#"
-        ! drigs: --uses is for --role worker
-        exit 2
-    "#]],
+            ! drigs: --uses requires --role worker
+            exit 2
+        "#]],
     );
     check_calls(
         "token list --output json",

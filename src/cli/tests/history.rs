@@ -9,36 +9,36 @@ fn usage_reports() {
     check(
         "usage",
         expect![[r#"
-        USER   GPU HOURS  USED  MEASURED  WASTED  WAITED  CPU HOURS  ATTEMPTS
-        ada        123.4  68.6       83%    12.3   246.8      493.6      1234
-        bob         2.10  1.17       83%    0.21    4.20       8.40        21
-        eve         0.00     -         -    0.00    0.00       0.00         0
-        (all)      125.5  69.7       83%    12.6   251.0      502.0      1255
-        ! (since Jan 30 11:00, when counting began, until 12:00:00)
-    "#]],
+            USER   GPU HOURS  USED  MEASURED  WASTED  WAITED  CPU HOURS  ATTEMPTS
+            ada        123.4  68.6       83%    12.3   246.8      493.6      1234
+            bob         2.10  1.17       83%    0.21    4.20       8.40        21
+            eve         0.00     -         -    0.00    0.00       0.00         0
+            (all)      125.5  69.7       83%    12.6   251.0      502.0      1255
+            ! (since Jan 30 11:00, when accounting began, until 12:00:00)
+        "#]],
     );
     check_calls(
         "usage --by name --since 7d --until 2026-01-31 -u ada -n 3",
         expect![[r#"
-        NAME   GPU HOURS  USED  MEASURED  WASTED  WAITED  CPU HOURS  ATTEMPTS
-        ada        123.4  68.6       83%    12.3   246.8      493.6      1234
-        bob         2.10  1.17       83%    0.21    4.20       8.40        21
-        eve         0.00     -         -    0.00    0.00       0.00         0
-        (all)      125.5  69.7       83%    12.6   251.0      502.0      1255
-        ! (since Jan 30 11:00, when counting began, until 00:00:00; 1 more with less, -n raises the limit)
-        ! (what controller 1 measured while it led is missing in USED)
-        ? UsageFilter { since: Timestamp(1769256000000), until: Some(Timestamp(1769817600000)), by: Name, user: Some("ada"), limit: 3 }
-    "#]],
+            NAME   GPU HOURS  USED  MEASURED  WASTED  WAITED  CPU HOURS  ATTEMPTS
+            ada        123.4  68.6       83%    12.3   246.8      493.6      1234
+            bob         2.10  1.17       83%    0.21    4.20       8.40        21
+            eve         0.00     -         -    0.00    0.00       0.00         0
+            (all)      125.5  69.7       83%    12.6   251.0      502.0      1255
+            ! (since Jan 30 11:00, when accounting began, until 00:00:00; 1 more not shown, use -n to show more)
+            ! (USED lacks measurements from unreachable controller 1)
+            ? UsageFilter { since: Timestamp(1769256000000), until: Some(Timestamp(1769817600000)), by: Name, user: Some("ada"), limit: 3 }
+        "#]],
     );
     check(
         "usage -o csv",
         expect![[r#"
-        name,attempts,cpu_hours,gpu_hours_asked,gpu_hours_measured,gpu_hours_used,gpu_hours_waited,gpu_hours_wasted
-        ada,1234,493.6,123.4,102.8333,68.5556,246.8,12.34
-        bob,21,8.4,2.1,1.75,1.1667,4.2,0.21
-        eve,0,0.0,0.0,0.0,0.0,0.0,0.0
-        ! (since Jan 30 11:00, when counting began, until 12:00:00)
-    "#]],
+            name,attempts,cpu_hours,gpu_hours_asked,gpu_hours_measured,gpu_hours_used,gpu_hours_waited,gpu_hours_wasted
+            ada,1234,493.6,123.4,102.8333,68.5556,246.8,12.34
+            bob,21,8.4,2.1,1.75,1.1667,4.2,0.21
+            eve,0,0.0,0.0,0.0,0.0,0.0,0.0
+            ! (since Jan 30 11:00, when accounting began, until 12:00:00)
+        "#]],
     );
     check(
         "usage --by queue -o json",
@@ -99,20 +99,20 @@ fn usage_reports() {
         "usage --until 2d",
         expect![[r#"
             USER  GPU HOURS  USED  MEASURED  WASTED  WAITED  CPU HOURS  ATTEMPTS
-            ! (nothing is known of that time: counting began Jan 30 11:00)
+            ! (no data for this period: accounting began Jan 30 11:00)
         "#]],
     );
     check(
         "usage --until soon",
         expect![[r#"
-            ! drigs: --until: `soon` is no length of time (30d), time of day (09:00) or day (2026-01-31)
+            ! drigs: --until: `soon` is not a duration (30d), time of day (09:00) or date (2026-01-31)
             exit 2
         "#]],
     );
     check(
         "usage --until 40d",
         expect![[r#"
-            ! drigs: that time ends before it begins: see --since and --until
+            ! drigs: --until must be later than --since
             exit 2
         "#]],
     );
@@ -141,11 +141,11 @@ fn event_listings() {
     check(
         "events",
         expect![[r#"
-        TIME          EVENT             WHAT
-        Jan 30 11:00  WORKER_SILENT     gpu-box-1
-        11:58:59      ENDED             14.3.1 on gpu-box-1: EXIT (exit code 3); it runs again
-        ! (of what was before Jan 30 08:13, some may be forgotten)
-    "#]],
+            TIME          EVENT             WHAT
+            Jan 30 11:00  WORKER_SILENT     gpu-box-1
+            11:58:59      ENDED             14.3.1 on gpu-box-1: EXIT (exit code 3); it runs again
+            ! (events before Jan 30 08:13 may no longer be available)
+        "#]],
     );
     check_calls(
         "events --since 1d --job 14 --worker gpu-box-1 -u ada -n 5 -o json",
@@ -178,16 +178,16 @@ fn event_listings() {
     check(
         "events -o csv",
         expect![[r#"
-        job_id,by,event,happened_at,text,user,workers
-        ,,WORKER_SILENT,2026-01-30T11:00:00.000Z,gpu-box-1,,[]
-        14,,ENDED,2026-01-31T11:58:59.000Z,14.3.1 on gpu-box-1: EXIT (exit code 3); it runs again,ada,"[""gpu-box-1""]"
-        ! (of what was before Jan 30 08:13, some may be forgotten)
-    "#]],
+            job_id,by,event,happened_at,text,user,workers
+            ,,WORKER_SILENT,2026-01-30T11:00:00.000Z,gpu-box-1,,[]
+            14,,ENDED,2026-01-31T11:58:59.000Z,14.3.1 on gpu-box-1: EXIT (exit code 3); it runs again,ada,"[""gpu-box-1""]"
+            ! (events before Jan 30 08:13 may no longer be available)
+        "#]],
     );
     check(
         "events --since later",
         expect![[r#"
-            ! drigs: --since: `later` is no length of time (30d), time of day (09:00) or day (2026-01-31)
+            ! drigs: --since: `later` is not a duration (30d), time of day (09:00) or date (2026-01-31)
             exit 2
         "#]],
     );
@@ -209,7 +209,7 @@ fn usage_export_writes_a_trace() {
     check(
         "usage --export - --since yesterdayish",
         expect![[r#"
-            ! drigs: --since: `yesterdayish` is no length of time (30d), time of day (09:00) or day (2026-01-31)
+            ! drigs: --since: `yesterdayish` is not a duration (30d), time of day (09:00) or date (2026-01-31)
             exit 2
         "#]],
     );

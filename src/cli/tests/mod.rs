@@ -82,18 +82,18 @@ fn job_listings() {
     check(
         "jobs",
         expect![[r#"
-        ID  NAME              USER  QUEUE    STATE    TASKS  GPUS  TIME  REASON/WORKER
-        16  held              ada   default  PENDING      -     0     -  HELD
-        15  a-very-long-nam…  ada   default  QUEUED       -    16     -  RESOURCES
-        ! (2 shown, there are more: -n raises the limit)
-    "#]],
+            ID  NAME              USER  QUEUE    STATE    TASKS  GPUS  TIME  REASON/WORKER
+            16  held              ada   default  PENDING      -     0     -  HELD
+            15  a-very-long-nam…  ada   default  QUEUED       -    16     -  RESOURCES
+            ! (showing the newest 2 jobs; use -n to show more)
+        "#]],
     );
     check(
         "jobs -a --no-header",
         expect![[r#"
             16  held                       ada   default  PENDING  -   0  -  HELD
             15  a-very-long-name-of-a-jo…  ada   default  QUEUED   -  16  -  RESOURCES
-            ! (2 shown, there are more: -n raises the limit)
+            ! (showing the newest 2 jobs; use -n to show more)
         "#]],
     );
     check(
@@ -102,85 +102,85 @@ fn job_listings() {
             ID  NAME                                           USER  QUEUE    STATE    TASKS  GPUS  TIME  REASON/WORKER  PRIORITY  NODES  CPUS  MEMORY  LIMIT  SUBMITTED
             16  held                                           ada   default  PENDING      -     0     -  HELD                  0      1     1       -      -  10:00:00
             15  a-very-long-name-of-a-job-that-somebody-chose  ada   default  QUEUED       -    16     -  RESOURCES             5      2   1.5     64G     4h  10:00:00
-            ! (2 shown, there are more: -n raises the limit)
+            ! (showing the newest 2 jobs; use -n to show more)
         "#]],
     );
     check(
         "jobs -o json -n 1",
         expect![[r#"
-        [
-          {
-            "completed_at": null,
-            "cpus": 1,
-            "ended": null,
-            "gpus": 0,
-            "gpus_per_node": 0,
-            "is_array": false,
-            "job_id": 16,
-            "memory": 0,
-            "name": "held",
-            "nodes": 1,
-            "priority": 0,
-            "queue": "default",
-            "reason": "HELD",
-            "started_at": null,
-            "status": "PENDING",
-            "submitted_at": "2026-01-31T10:00:00.000Z",
-            "tasks": {
-              "cancelled": 0,
-              "completed": 0,
-              "failed": 0,
-              "pending": 0,
-              "queued": 0,
-              "recovering": 0,
-              "running": 0,
-              "scheduled": 0
-            },
-            "time_limit_ms": null,
-            "user": "ada",
-            "workers": []
-          },
-          {
-            "completed_at": null,
-            "cpus": 1.5,
-            "ended": null,
-            "gpus": 16,
-            "gpus_per_node": 8,
-            "is_array": false,
-            "job_id": 15,
-            "memory": 68719476736,
-            "name": "a-very-long-name-of-a-job-that-somebody-chose",
-            "nodes": 2,
-            "priority": 5,
-            "queue": "default",
-            "reason": "RESOURCES",
-            "started_at": null,
-            "status": "QUEUED",
-            "submitted_at": "2026-01-31T10:00:00.000Z",
-            "tasks": {
-              "cancelled": 0,
-              "completed": 0,
-              "failed": 0,
-              "pending": 0,
-              "queued": 0,
-              "recovering": 0,
-              "running": 0,
-              "scheduled": 0
-            },
-            "time_limit_ms": 14400000,
-            "user": "ada",
-            "workers": []
-          }
-        ]
-        ! (2 shown, there are more: -n raises the limit)
-    "#]],
+            [
+              {
+                "completed_at": null,
+                "cpus": 1,
+                "ended": null,
+                "gpus": 0,
+                "gpus_per_node": 0,
+                "is_array": false,
+                "job_id": 16,
+                "memory": 0,
+                "name": "held",
+                "nodes": 1,
+                "priority": 0,
+                "queue": "default",
+                "reason": "HELD",
+                "started_at": null,
+                "status": "PENDING",
+                "submitted_at": "2026-01-31T10:00:00.000Z",
+                "tasks": {
+                  "cancelled": 0,
+                  "completed": 0,
+                  "failed": 0,
+                  "pending": 0,
+                  "queued": 0,
+                  "recovering": 0,
+                  "running": 0,
+                  "scheduled": 0
+                },
+                "time_limit_ms": null,
+                "user": "ada",
+                "workers": []
+              },
+              {
+                "completed_at": null,
+                "cpus": 1.5,
+                "ended": null,
+                "gpus": 16,
+                "gpus_per_node": 8,
+                "is_array": false,
+                "job_id": 15,
+                "memory": 68719476736,
+                "name": "a-very-long-name-of-a-job-that-somebody-chose",
+                "nodes": 2,
+                "priority": 5,
+                "queue": "default",
+                "reason": "RESOURCES",
+                "started_at": null,
+                "status": "QUEUED",
+                "submitted_at": "2026-01-31T10:00:00.000Z",
+                "tasks": {
+                  "cancelled": 0,
+                  "completed": 0,
+                  "failed": 0,
+                  "pending": 0,
+                  "queued": 0,
+                  "recovering": 0,
+                  "running": 0,
+                  "scheduled": 0
+                },
+                "time_limit_ms": 14400000,
+                "user": "ada",
+                "workers": []
+              }
+            ]
+            ! (showing the newest 2 jobs; use -n to show more)
+        "#]],
     );
     check_calls(
         "jobs 3 4 -s R,pd -u eve -p night --name x -n 5 --no-header",
         expect![[r#"
             16  held                       ada   default  PENDING  -   0  -  HELD
             15  a-very-long-name-of-a-jo…  ada   default  QUEUED   -  16  -  RESOURCES
-            ! (2 shown, there are more: -n raises the limit)
+            ! (showing the newest 2 jobs; use -n to show more)
             ? jobs JobFilter { ids: [JobId(3), JobId(4)], states: [Running, Pending], user: Some("eve"), queue: Some("night"), name: Some("x"), finished: false, limit: 5, before: None } Linearizable
         "#]],
     );
@@ -210,12 +210,12 @@ fn inspect_and_explain() {
         "inspect 15",
         expect![[r#"
             Job          15 (a-very-long-name-of-a-job-that-somebody-chose)
-            State        QUEUED (RESOURCES; `drigs explain 15` says more)
+            State        QUEUED (RESOURCES; see `drigs explain 15`)
             User         ada
             Queue        default, priority 5
             Command      python train.py --name 'a b'
-            Needs        1 CPU, 8 GPUs
-            Limits       4h of time
+            Resources    1 CPU, 8 GPUs
+            Limits       time limit 4h
             Waits for    3
             Submitted    10:00:00 (2h ago)
             Environment  HF_HOME
@@ -229,7 +229,7 @@ fn inspect_and_explain() {
             User         ada
             Queue        default, priority 0
             Command      python train.py --name 'a b'
-            Needs        1 CPU, 1 GPU
+            Resources    1 CPU, 1 GPU
             Array        0-99, 4 at a time: 4 running, 93 queued, 2 completed, 1 failed
             Waits for    3
             Submitted    10:00:00 (2h ago)
@@ -248,7 +248,7 @@ fn inspect_and_explain() {
             User         ada
             Queue        default, priority 0
             Command      python train.py --name 'a b'
-            Needs        1 CPU
+            Resources    1 CPU
             Waits for    3
             Submitted    10:00:00 (2h ago)
             Started      11:58:20 (1m40s ago)
@@ -393,12 +393,12 @@ fn inspect_and_explain() {
     check(
         "explain 15",
         expect![[r#"
-        job 15 is QUEUED (RESOURCES)
-          It needs 8 GPUs on each of 2 workers.
-          3 of 3 workers have too few free GPUs: job 14 holds 4 of gpu-box-1.
-          2 jobs are served before it.
-          By known time limits it starts at 12:10:00 (in 10m).
-    "#]],
+            job 15 is QUEUED (RESOURCES)
+              It needs 8 GPUs on each of 2 workers.
+              3 of 3 workers have too few free GPUs: job 14 holds 4 of gpu-box-1.
+              2 jobs are ahead of it in the queue.
+              Estimated start, based on time limits: 12:10:00 (in 10m).
+        "#]],
     );
     check(
         "explain 2",
@@ -456,15 +456,15 @@ fn submissions() {
     check_calls(
         "submit --dry-run --export NONE -C /data -a 0-9 -G 101 -- true",
         expect![[r#"
-        this would be taken: 10 tasks in queue default
-        Name         true
-        Command      true
-        Resources    1 CPU, 101 GPUs
-        Directory    /data
-        Variables    none
-        ! drigs: warning: no worker has 101 GPUs
-        ? submit ["true"] as ada dry
-    "#]],
+            dry run: would submit 10 tasks to queue default
+            Name         true
+            Command      true
+            Resources    1 CPU, 101 GPUs
+            Directory    /data
+            Variables    none
+            ! drigs: warning: no worker has 101 GPUs
+            ? submit ["true"] as ada dry
+        "#]],
     );
     check_calls(
         "submit --wait -- sh -c 'exit 3'",
@@ -486,8 +486,8 @@ fn submissions() {
     check(
         "submit --key '' -- true",
         expect![[r#"
-        usage: --key: a key is 1 to 200 characters, without line breaks
-    "#]],
+            usage: --key: must be 1 to 200 characters, without line breaks
+        "#]],
     );
     check(
         "submit no-such-program",
@@ -504,7 +504,7 @@ fn submissions() {
     "#]],
     );
     expect![[r#"
-        ! drigs: the cluster says Unavailable; to ask again without submitting twice, add --key k1
+        ! drigs: the cluster says Unavailable; to retry without submitting twice, add --key k1
         exit 4
     "#]]
     .assert_eq(&run_on(&Fake::failing([ErrorKind::Unavailable]), "submit --key k1 -- true"));
@@ -593,9 +593,9 @@ fn wait_exits_with_the_job_exit_code() {
     check(
         "wait 14 --timeout 0",
         expect![[r#"
-        ! drigs: the time is up: job 14 is RUNNING
-        exit 1
-    "#]],
+            ! drigs: timed out: job 14 is RUNNING
+            exit 1
+        "#]],
     );
 }
 
@@ -607,7 +607,7 @@ fn logs_resume_and_follow_retries() {
             epoch 1
             epoch 2
             ! (14.0 is the first of 100 tasks; `drigs logs 14.N` shows task N, `drigs logs --all 14` all of them)
-            ! (2K before this were dropped to keep within the limit)
+            ! (log size limit: 2K of earlier output was dropped)
             ? job 14
             ? logs LogRequest { task: TaskId { job: JobId(14), index: 0 }, attempt: None, node: 0, rank: None, follow: false, tail: None, from: 0, times: false }
             ? tasks 14 Some(0)
@@ -619,7 +619,7 @@ fn logs_resume_and_follow_retries() {
         expect![[r#"
             epoch 1
             epoch 2
-            ! (the stream broke; going on as soon as it can)
+            ! (the stream broke; reconnecting)
             ? tasks 14 Some(3)
             ? logs LogRequest { task: TaskId { job: JobId(14), index: 3 }, attempt: None, node: 1, rank: None, follow: true, tail: Some(5), from: 0, times: false }
             ? tasks 14 Some(3)
@@ -650,11 +650,11 @@ fn logs_resume_and_follow_retries() {
         epoch 2
         epoch 1
         epoch 2
-        ! (2K before this were dropped to keep within the limit)
-        ! (the stream broke; going on as soon as it can)
-        ! 14.3 failed with exit code 1; its attempt 3 follows
-        ! (2K before this were dropped to keep within the limit)
-        ! (the stream broke; going on as soon as it can)
+        ! (log size limit: 2K of earlier output was dropped)
+        ! (the stream broke; reconnecting)
+        ! 14.3 failed with exit code 1; waiting for attempt 3
+        ! (log size limit: 2K of earlier output was dropped)
+        ! (the stream broke; reconnecting)
     "#]]
     .assert_eq(&run_on(&fake, "logs -f 14.3"));
     check(
@@ -728,9 +728,9 @@ fn job_actions() {
     check(
         "cancel 3 -u eve",
         expect![[r#"
-        ! drigs: cancel: name jobs, or say which ones by a filter, not both
-        exit 2
-    "#]],
+            ! drigs: cancel: specify job IDs or filters, not both
+            exit 2
+        "#]],
     );
     check(
         "cancel -s failed",

@@ -80,7 +80,7 @@ fn shows_workers_gpus_and_jobs() {
     check(
         "",
         expect![[r#"
-            "DRIGS  controller 2 leads  2 of 3 controllers  2 of 3 workers  12:00:00                             "
+            "DRIGS  leader: controller 2  2 of 3 controllers  2 of 3 workers  12:00:00                           "
             "GPUs ██░░░░░░░░ 1/8  CPUs █░░░░░░░░░ 1.5/64  tasks: 0 running, 0 waiting                            "
             "WORKER               STATE    GPU    VRAM                   BUSY HEALTH      HELD BY                "
             "gpu-box-1            READY    gpu-0  █████████░ 70G/80G     97%  ok          14.3.1                 "
@@ -95,7 +95,7 @@ fn shows_workers_gpus_and_jobs() {
             "                                                                                                    "
             "                                                                                                    "
             "                                                                                                    "
-            "↑↓ select  enter explain  c cancel  / filter  s sorted newest first  tab machines  q quit  + older  "
+            "↑↓ select  enter explain  c cancel  / filter  s sorted newest first  tab workers  q quit  + older   "
         "#]],
     );
 }
@@ -105,28 +105,28 @@ fn enter_opens_job_details() {
     check(
         "j\n",
         expect![[r#"
-        "DRIGS  controller 2 leads  2 of 3 controllers  2 of 3 workers  12:00:00                             "
-        "GPUs ██░░░░░░░░ 1/8  CPUs █░░░░░░░░░ 1.5/64  tasks: 0 running, 0 waiting                            "
-        "────────────────────────────────────────────────────────────────────────────────────────────────────"
-        "job 15 is QUEUED (RESOURCES)                                                                        "
-        "  It needs 8 GPUs on each of 2 workers.                                                             "
-        "  3 of 3 workers have too few free GPUs: job 14 holds 4 of gpu-box-1.                               "
-        "  2 jobs are served before it.                                                                      "
-        "  By known time limits it starts at 12:10:00 (in 10m).                                              "
-        "                                                                                                    "
-        "epoch 1                                                                                             "
-        "                                                                                                    "
-        "                                                                                                    "
-        "                                                                                                    "
-        "                                                                                                    "
-        "                                                                                                    "
-        "esc back  c cancel  q quit                                                                          "
-    "#]],
+            "DRIGS  leader: controller 2  2 of 3 controllers  2 of 3 workers  12:00:00                           "
+            "GPUs ██░░░░░░░░ 1/8  CPUs █░░░░░░░░░ 1.5/64  tasks: 0 running, 0 waiting                            "
+            "────────────────────────────────────────────────────────────────────────────────────────────────────"
+            "job 15 is QUEUED (RESOURCES)                                                                        "
+            "  It needs 8 GPUs on each of 2 workers.                                                             "
+            "  3 of 3 workers have too few free GPUs: job 14 holds 4 of gpu-box-1.                               "
+            "  2 jobs are ahead of it in the queue.                                                              "
+            "  Estimated start, based on time limits: 12:10:00 (in 10m).                                         "
+            "                                                                                                    "
+            "epoch 1                                                                                             "
+            "                                                                                                    "
+            "                                                                                                    "
+            "                                                                                                    "
+            "                                                                                                    "
+            "                                                                                                    "
+            "esc back  c cancel  q quit                                                                          "
+        "#]],
     );
     check(
         "j\n⎋",
         expect![[r#"
-            "DRIGS  controller 2 leads  2 of 3 controllers  2 of 3 workers  12:00:00                             "
+            "DRIGS  leader: controller 2  2 of 3 controllers  2 of 3 workers  12:00:00                           "
             "GPUs ██░░░░░░░░ 1/8  CPUs █░░░░░░░░░ 1.5/64  tasks: 0 running, 0 waiting                            "
             "WORKER               STATE    GPU    VRAM                   BUSY HEALTH      HELD BY                "
             "gpu-box-1            READY    gpu-0  █████████░ 70G/80G     97%  ok          14.3.1                 "
@@ -141,7 +141,7 @@ fn enter_opens_job_details() {
             "                                                                                                    "
             "                                                                                                    "
             "                                                                                                    "
-            "↑↓ select  enter explain  c cancel  / filter  s sorted newest first  tab machines  q quit  + older  "
+            "↑↓ select  enter explain  c cancel  / filter  s sorted newest first  tab workers  q quit  + older   "
         "#]],
     );
 }
@@ -151,7 +151,7 @@ fn cancel_needs_confirmation() {
     check(
         "c",
         expect![[r#"
-            "DRIGS  controller 2 leads  2 of 3 controllers  2 of 3 workers  12:00:00                             "
+            "DRIGS  leader: controller 2  2 of 3 controllers  2 of 3 workers  12:00:00                           "
             "GPUs ██░░░░░░░░ 1/8  CPUs █░░░░░░░░░ 1.5/64  tasks: 0 running, 0 waiting                            "
             "WORKER               STATE    GPU    VRAM                   BUSY HEALTH      HELD BY                "
             "gpu-box-1            READY    gpu-0  █████████░ 70G/80G     97%  ok          14.3.1                 "
@@ -172,7 +172,7 @@ fn cancel_needs_confirmation() {
     check(
         "cn",
         expect![[r#"
-            "DRIGS  controller 2 leads  2 of 3 controllers  2 of 3 workers  12:00:00                             "
+            "DRIGS  leader: controller 2  2 of 3 controllers  2 of 3 workers  12:00:00                           "
             "GPUs ██░░░░░░░░ 1/8  CPUs █░░░░░░░░░ 1.5/64  tasks: 0 running, 0 waiting                            "
             "WORKER               STATE    GPU    VRAM                   BUSY HEALTH      HELD BY                "
             "gpu-box-1            READY    gpu-0  █████████░ 70G/80G     97%  ok          14.3.1                 "
@@ -187,13 +187,13 @@ fn cancel_needs_confirmation() {
             "                                                                                                    "
             "                                                                                                    "
             "                                                                                                    "
-            "job 16 goes on                                                                                      "
+            "job 16 was not cancelled                                                                            "
         "#]],
     );
     check(
         "↓cy",
         expect![[r#"
-            "DRIGS  controller 2 leads  2 of 3 controllers  2 of 3 workers  12:00:00                             "
+            "DRIGS  leader: controller 2  2 of 3 controllers  2 of 3 workers  12:00:00                           "
             "GPUs ██░░░░░░░░ 1/8  CPUs █░░░░░░░░░ 1.5/64  tasks: 0 running, 0 waiting                            "
             "WORKER               STATE    GPU    VRAM                   BUSY HEALTH      HELD BY                "
             "gpu-box-1            READY    gpu-0  █████████░ 70G/80G     97%  ok          14.3.1                 "
@@ -219,7 +219,7 @@ fn filtered_and_sorted() {
     check(
         "/HELD",
         expect![[r#"
-            "DRIGS  controller 2 leads  2 of 3 controllers  2 of 3 workers  12:00:00                             "
+            "DRIGS  leader: controller 2  2 of 3 controllers  2 of 3 workers  12:00:00                           "
             "GPUs ██░░░░░░░░ 1/8  CPUs █░░░░░░░░░ 1.5/64  tasks: 0 running, 0 waiting                            "
             "WORKER               STATE    GPU    VRAM                   BUSY HEALTH      HELD BY                "
             "gpu-box-1            READY    gpu-0  █████████░ 70G/80G     97%  ok          14.3.1                 "
@@ -240,7 +240,7 @@ fn filtered_and_sorted() {
     check(
         "/held\nsss",
         expect![[r#"
-            "DRIGS  controller 2 leads  2 of 3 controllers  2 of 3 workers  12:00:00                             "
+            "DRIGS  leader: controller 2  2 of 3 controllers  2 of 3 workers  12:00:00                           "
             "GPUs ██░░░░░░░░ 1/8  CPUs █░░░░░░░░░ 1.5/64  tasks: 0 running, 0 waiting                            "
             "WORKER               STATE    GPU    VRAM                   BUSY HEALTH      HELD BY                "
             "gpu-box-1            READY    gpu-0  █████████░ 70G/80G     97%  ok          14.3.1                 "
@@ -306,7 +306,7 @@ fn keeps_running_during_a_leader_change() {
     "#]].assert_eq(&screen_after(&fake, "j"));
     let fake = Fake::failing([ErrorKind::Denied]);
     expect![[r#"
-        "asking the cluster …                                                                                "
+        "connecting …                                                                                        "
         "                                                                                                    "
         "                                                                                                    "
         "                                                                                                    "

@@ -22,17 +22,17 @@ fn holds_dependencies_and_begin_times() {
         expect![[r#"
             NO, no job 1; `drigs jobs -a` lists them
             1: PENDING HELD
-              held by ann 5m ago; `drigs release 1` lets it go
+              held by ann 5m ago; run `drigs release 1` to release the job
             2: PENDING DEPENDENCY
-              waits for job 1 (afterany), which is PENDING
+              waiting for job 1 (afterany), which is PENDING
             3: PENDING BEGIN_TIME, not before 14:30:00
-              its begin time is in 2h25m
+              waiting for the begin time, in 2h25m
             3.0: PENDING BEGIN_TIME, not before 14:30:00
-              its begin time is in 2h25m
+              waiting for the begin time, in 2h25m
             NO, job 3 has no task 1
             job 3 held
             3: PENDING HELD
-              held by ann 0s ago; `drigs release 3` lets it go
+              held by ann 0s ago; run `drigs release 3` to release the job
         "#]],
     );
 }
@@ -70,31 +70,31 @@ fn insufficient_resources() {
             2.0 -> a gpu 1
             1.0.1 started
             3: QUEUED STARTING, 1 ahead
-              it has its turn: the leader places it in its next round
+              the job will be placed in the next scheduling round
             4: QUEUED PRIORITY, 2 ahead
-              there is room, but jobs before it in line take it
-              1 worker (a): 0 GPUs free of 2 asked
-              1 worker (c): 1 GPU free of 2 asked (1 sick)
+              the free resources go to jobs ahead in the queue
+              1 worker (a): insufficient GPUs (2 requested, 0 free)
+              1 worker (c): insufficient GPUs (2 requested, 1 free, 1 quarantined)
               1 worker (e): drained (new disk)
-              1 worker (f): silent for 10m
-              1 worker (d): 0 GPUs of 2 asked (10G)
-              1 worker (b): has room
+              1 worker (f): unreachable for 10m
+              1 worker (d): no GPUs with 10G of VRAM
+              1 worker (b): resources available
               gpu-0 on c is quarantined: Xid 79
             5: QUEUED NO_WORKERS
               1 worker (e): drained (new disk)
-              1 worker (f): silent for 10m
-              4 workers (a, b, c, d): 8G memory of 9G asked
+              1 worker (f): unreachable for 10m
+              4 workers (a, b, c, d): only 8G of memory installed, 9G requested
             4.0.1 placed
             3: QUEUED RESOURCES, 1 ahead, not before 12:40:00
-              2 workers (a, b): 0 GPUs free of 2 asked
-              1 worker (c): 1 GPU free of 2 asked (1 sick)
+              2 workers (a, b): insufficient GPUs (2 requested, 0 free)
+              1 worker (c): insufficient GPUs (2 requested, 1 free, 1 quarantined)
               1 worker (e): drained (new disk)
-              1 worker (f): silent for 10m
-              1 worker (d): 0 GPUs of 2 asked (10G)
+              1 worker (f): unreachable for 10m
+              1 worker (d): no GPUs with 10G of VRAM
               gpu-0 on c is quarantined: Xid 79
-              4.0.1 holds 2 GPUs, 1 CPU on b; ends in 30m at the latest
-              1.0.1 holds 1 GPU, 1 CPU on a; ends in 50m at the latest
-              2.0.1 holds 1 GPU, 1 CPU on a; no time limit
+              4.0.1 is using 2 GPUs, 1 CPU on b; ends in 30m at the latest
+              1.0.1 is using 1 GPU, 1 CPU on a; ends in 50m at the latest
+              2.0.1 is using 1 GPU, 1 CPU on a; no time limit
         "#]],
     );
 }
@@ -118,17 +118,17 @@ fn jobs_ahead_in_the_queue() {
             1.0 -> a
             1.0.1 started
             3: QUEUED RESERVED, 1 ahead
-              room on a is kept for job 2, which is before it in line and starts in 1h at the latest
-              1 worker (a): has room
+              resources on a are reserved for job 2, which is ahead in the queue and starts in 1h at the latest
+              1 worker (a): resources available
             2: QUEUED RESOURCES, not before 13:00:00
-              1 worker (a): 4 CPUs free of 8 asked
-              1.0.1 holds 4 CPUs on a; ends in 1h at the latest
+              1 worker (a): insufficient CPUs (8 requested, 4 free)
+              1.0.1 is using 4 CPUs on a; ends in 1h at the latest
             job 2 is over: CANCELLED
             3: QUEUED PRIORITY, 1 ahead
-              there is room, but jobs before it in line take it
-              1 worker (a): has room
+              the free resources go to jobs ahead in the queue
+              1 worker (a): resources available
             4: QUEUED STARTING
-              it has its turn: the leader places it in its next round
+              the job will be placed in the next scheduling round
         "#]],
     );
 }
@@ -150,13 +150,13 @@ fn overdue_time_limits() {
             1.0 -> a
             1.0.1 started
             1: RUNNING
-              1.0.1 runs on a, started 1h ago, ends by its time limit any moment now
+              1.0.1 is running on a, started 1h ago, reaches its time limit any moment now
             2: QUEUED RESOURCES
-              1 worker (a): 4 CPUs free of 8 asked
-              1.0.1 holds 4 CPUs on a; ends any moment now
+              1 worker (a): insufficient CPUs (8 requested, 4 free)
+              1.0.1 is using 4 CPUs on a; ends any moment now
             3: QUEUED RESERVED, 1 ahead
-              room on a is kept for job 2, which is before it in line and starts any moment now
-              1 worker (a): has room
+              resources on a are reserved for job 2, which is ahead in the queue and starts any moment now
+              1 worker (a): resources available
         "#]],
     );
 }
@@ -206,17 +206,17 @@ fn infeasible_requests() {
             8 gpunodes: INFEASIBLE
             9 fine: NO_WORKERS
             2: QUEUED INFEASIBLE
-              no worker could ever run it: asks for 64 CPUs, the largest worker has 16
-            no worker could ever run it: asks for 3 GPUs (8G), the largest worker has 2 of them
-            no worker could ever run it: asks for 40G of one GPU's memory, the largest t4 GPU has 16G
-            no worker could ever run it: each thing is somewhere, but no one worker has all of it
-            no worker could ever run it: none that would do carries rack=1
-            it asks for 3 nodes, and only 2 workers could ever run one of them
-            it asks for 2 nodes, and only 1 worker could ever run one of them
+              no worker can run this job: 64 CPUs requested, but the largest worker has 16
+            no worker can run this job: 3 GPUs with 8G of VRAM requested, but the largest worker has 2
+            no worker can run this job: 40G of VRAM requested, but the largest t4 GPU has 16G
+            no worker can run this job: no single worker has all of the requested CPUs, memory and GPUs
+            no worker can run this job: no eligible worker is labelled rack=1
+            3 nodes requested, but the cluster has only 2 suitable workers
+            2 nodes requested, but the cluster has only 1 suitable worker
             feasible
             9: QUEUED NO_WORKERS, 8 ahead
               1 worker (b): drained (x)
-              1 worker (a): no docker jobs
+              1 worker (a): docker jobs not supported
             worker a drains
             worker a is silent
             1: QUEUED NO_WORKERS
@@ -234,11 +234,11 @@ fn infeasible_requests() {
          job here
          explain 3",
         expect![[r#"
-            no worker could ever run it: none runs docker jobs
+            no worker can run this job: no worker supports docker jobs
             2: QUEUED INFEASIBLE
-              no worker could ever run it: none that would do carries rack=1
+              no worker can run this job: no eligible worker is labelled rack=1
             3: QUEUED NO_WORKERS, 2 ahead
-              1 worker (a): no connection to the leader
+              1 worker (a): not connected to the leader
         "#]],
     );
 }
@@ -261,12 +261,12 @@ fn limits_of_queues_and_arrays() {
             1 wait: QUOTA
             1 wait: MAX_RUNNING
             2: QUEUED QUOTA
-              queue `night` holds 2 of the 3 GPUs it may hold together; this needs 2
+              queue `night` is using 2 of its quota of 3 GPUs; this job needs 2 more
             3: SCHEDULED MAX_RUNNING
-              10 tasks: 2 about to start, 8 queued
-              its array runs 2 tasks, as many as it may at one time
-              3.0.1 has had its place on a for 0s and starts in a moment
-              3.1.1 has had its place on a for 0s and starts in a moment
+              10 tasks: 2 starting, 8 queued
+              the array is at its limit of 2 running tasks
+              3.0.1 is starting on a, scheduled 0s ago
+              3.1.1 is starting on a, scheduled 0s ago
         "#]],
     );
 }
@@ -306,9 +306,9 @@ fn retries_and_lost_attempts() {
             1.0.1 ended: EXIT 3
             task 1.0 waits again
             1: QUEUED BACKOFF, not before 12:00:00.500
-              1.0 failed (EXIT) and is tried again in 500ms
+              1.0 failed (EXIT) and will be retried in 500ms
             1.0: QUEUED BACKOFF, not before 12:00:00.500
-              1.0 failed (EXIT) and is tried again in 500ms
+              1.0 failed (EXIT) and will be retried in 500ms
             2.0.1 placed
             2.0.1 started
             2.1.1 placed
@@ -318,19 +318,19 @@ fn retries_and_lost_attempts() {
             worker b is silent
             2: RUNNING PRIORITY, 1 ahead
               4 tasks: 1 running, 1 recovering, 2 queued
-              there is room, but jobs before it in line take it
-              1 worker (b): silent for 5m
-              1 worker (a): has room
-              2.0.1 runs on a, started 5m ago
-              2.1.1 may still run on b, which has been silent for 5m20s: it goes on when the worker returns; it is given up in 5m20s (lost_after 10m), or at once by `drigs worker forget b`
+              the free resources go to jobs ahead in the queue
+              1 worker (b): unreachable for 5m
+              1 worker (a): resources available
+              2.0.1 is running on a, started 5m ago
+              2.1.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects, and will otherwise be marked lost in 5m20s (lost_after 10m). To mark it lost now, run `drigs worker forget b`
             2.1: RECOVERING RECOVERING
-              2.1.1 may still run on b, which has been silent for 5m20s: it goes on when the worker returns; it is given up in 5m20s (lost_after 10m), or at once by `drigs worker forget b`
+              2.1.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects, and will otherwise be marked lost in 5m20s (lost_after 10m). To mark it lost now, run `drigs worker forget b`
             2.2: QUEUED PRIORITY, 1 ahead
-              there is room, but jobs before it in line take it
-              1 worker (b): silent for 5m
-              1 worker (a): has room
+              the free resources go to jobs ahead in the queue
+              1 worker (b): unreachable for 5m
+              1 worker (a): resources available
             3: RECOVERING RECOVERING
-              3.0.1 may still run on b, which has been silent for 5m20s: it goes on when the worker returns; it is never given up by itself (lost_after keep), but at once by `drigs worker forget b`
+              3.0.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects, and is never marked lost automatically (lost_after keep). To mark it lost now, run `drigs worker forget b`
             1 flaky: STARTING
             2 sweep: PRIORITY
             3 keep: RECOVERING
@@ -338,19 +338,19 @@ fn retries_and_lost_attempts() {
             task 2.1 waits again
             2: RUNNING PRIORITY, 1 ahead
               4 tasks: 1 running, 1 recovering, 2 queued
-              there is room, but jobs before it in line take it
-              1 worker (b): silent for 11m
-              1 worker (a): has room
-              1 task ended through no fault of the job and will run again
-              2.0.1 runs on a, started 11m ago
+              the free resources go to jobs ahead in the queue
+              1 worker (b): unreachable for 11m
+              1 worker (a): resources available
+              1 task requeued after a cluster failure
+              2.0.1 is running on a, started 11m ago
             2.0.1 ended: NODE_LOST
             task 2.0 waits again
             2: RECOVERING PRIORITY, 1 ahead
               4 tasks: 2 recovering, 2 queued
-              there is room, but jobs before it in line take it
-              1 worker (b): silent for 11m
-              1 worker (a): has room
-              2 tasks ended through no fault of the job and will run again
+              the free resources go to jobs ahead in the queue
+              1 worker (b): unreachable for 11m
+              1 worker (a): resources available
+              2 tasks requeued after a cluster failure
         "#]],
     );
 }
@@ -389,38 +389,38 @@ fn running_starting_and_finished_tasks() {
             2.1.1 placed
             2.2.1 placed
             1: RUNNING
-              1.0.1 runs on a, b, started 1m ago, ends by its time limit in 59m
+              1.0.1 is running on a, b, started 1m ago, reaches its time limit in 59m
             2: SCHEDULED RESOURCES, not before 13:00:00
-              10 tasks: 3 about to start, 7 queued
-              2 workers (a, b): 0 CPUs free of 1 asked
-              1.0.1 holds 1 CPU on a; ends in 59m at the latest
-              1.0.1 holds 1 CPU on b; ends in 59m at the latest
-              2.0.1 holds 1 CPU on a; no time limit
-              2.1.1 holds 1 CPU on b; no time limit
-              2.0.1 has had its place on a for 1m and starts in a moment
-              2.1.1 has had its place on b for 1m and starts in a moment
-              2.2.1 waits on a for one before it to end
+              10 tasks: 3 starting, 7 queued
+              2 workers (a, b): insufficient CPUs (1 requested, 0 free)
+              1.0.1 is using 1 CPU on a; ends in 59m at the latest
+              1.0.1 is using 1 CPU on b; ends in 59m at the latest
+              2.0.1 is using 1 CPU on a; no time limit
+              2.1.1 is using 1 CPU on b; no time limit
+              2.0.1 is starting on a, scheduled 1m ago
+              2.1.1 is starting on b, scheduled 1m ago
+              2.2.1 is queued on a until an earlier task finishes
             2.2: SCHEDULED STARTING
-              2.2.1 waits on a for one before it to end
+              2.2.1 is queued on a until an earlier task finishes
             1.0.1 must stop
             1: RUNNING
-              1.0.1 runs on a, b, started 1m ago, ends by its time limit in 59m; it was cancelled and is being stopped
+              1.0.1 is running on a, b, started 1m ago, reaches its time limit in 59m; stopping (cancelled)
             2.2.1 has its turn
             1.0.1 ended: USER
             task 1.0 is over: USER
             job 1 is over: CANCELLED
             1: CANCELLED USER
-              it is over; `drigs inspect` shows how it ended
+              finished; run `drigs inspect` for details
             1.0: CANCELLED USER
-              it is over; `drigs inspect` shows how it ended
+              finished; run `drigs inspect` for details
             2.0.1 ended: SUCCESS
             task 2.0 is over: SUCCESS
             2.1.1 ended: EXIT 3
             task 2.1 is over: EXIT 3
             2.0: COMPLETED SUCCESS
-              it is over; `drigs inspect` shows how it ended
+              finished; run `drigs inspect` for details
             2.1: FAILED EXIT
-              it is over: EXIT (exit code 3)
+              finished: EXIT (exit code 3)
             1 gang: -
             2 sweep: PRIORITY
         "#]],

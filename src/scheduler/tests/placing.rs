@@ -212,13 +212,13 @@ fn a_tainted_worker_accepts_only_jobs_with_the_label() {
             1 wait: PRIORITY
             1 wait: INFEASIBLE
             4: QUEUED PRIORITY, 3 ahead
-              there is room, but jobs before it in line take it
-              1 worker (a): only for jobs labelled taint=interactive
-              1 worker (b): has room
+              the free resources go to jobs ahead in the queue
+              1 worker (a): requires the job label taint=interactive
+              1 worker (b): resources available
             worker b drains
             4: QUEUED NO_WORKERS, 3 ahead
               1 worker (b): drained (x)
-              1 worker (a): only for jobs labelled taint=interactive
+              1 worker (a): requires the job label taint=interactive
         "#]],
     );
     check(
@@ -226,7 +226,7 @@ fn a_tainted_worker_accepts_only_jobs_with_the_label() {
          job other
          infeasible 1",
         expect![[r#"
-            no worker could ever run it: all that would do are kept for others, such as jobs labelled taint=interactive
+            no worker can run this job: all matching workers are tainted; add a job label such as taint=interactive
         "#]],
     );
 }

@@ -135,7 +135,7 @@ fn user_gpu_quota_is_enforced() {
             4.0 -> a gpu 2 gpu 3
             1 wait: QUOTA
             2: QUEUED QUOTA
-              user `ann` holds 2 of the 2 GPUs it may hold together; this needs 2
+              user `ann` is using 2 of its quota of 2 GPUs; this job needs 2 more
         "#]],
     );
 }
@@ -185,7 +185,7 @@ fn report_49_gangs_only_form_where_workers_reach_each_other() {
             1.0 -> b + c ranks 1..2
             1 wait: INFEASIBLE
             2: QUEUED INFEASIBLE
-              it asks for 3 nodes, and no 3 workers that could run one of them reach each other (label `network`)
+              3 nodes requested, but no 3 suitable workers share a network (label `network`)
         "#]],
     );
 }
@@ -230,7 +230,7 @@ fn nodes_any_spreads_gpus_over_workers() {
             2.0 -> b gpu 0 gpu 1 gpu 2 gpu 3 ranks 0..4 + a gpu 1 ranks 4..5
             1 wait: INFEASIBLE
             3: QUEUED INFEASIBLE
-              no worker could ever run it: asks for 7 GPUs, workers that reach each other have 6 of them
+              no worker can run this job: 7 GPUs requested, but the largest network of workers has 6
             1.0.1 ended: SUCCESS
             task 1.0 is over: SUCCESS
             job 1 is over: COMPLETED
@@ -314,9 +314,9 @@ fn no_preemption_if_the_victim_would_be_scheduled_first() {
             2.0.1 started
             1 wait: RESOURCES
             3: QUEUED RESOURCES
-              1 worker (a): 0 GPUs free of 2 asked
-              1.0.1 holds 1 GPU, 1 CPU on a; no time limit
-              2.0.1 holds 1 GPU, 1 CPU on a; no time limit
+              1 worker (a): insufficient GPUs (2 requested, 0 free)
+              1.0.1 is using 1 GPU, 1 CPU on a; no time limit
+              2.0.1 is using 1 GPU, 1 CPU on a; no time limit
             preempt 1.0.1
             preempt 2.0.1
             1 wait: RESOURCES
@@ -344,10 +344,10 @@ fn quota_is_reported_behind_an_equivalent_job() {
             1.0 -> a gpu 0 gpu 1
             1.0.1 started
             2: QUEUED RESOURCES, not before 13:00:00
-              1 worker (a): 0 GPUs free of 2 asked
-              1.0.1 holds 2 GPUs, 1 CPU on a; ends in 1h at the latest
+              1 worker (a): insufficient GPUs (2 requested, 0 free)
+              1.0.1 is using 2 GPUs, 1 CPU on a; ends in 1h at the latest
             3: QUEUED QUOTA, 1 ahead
-              user `bob` holds 0 of the 1 GPU it may hold together; this needs 2
+              user `bob` is using 0 of its quota of 1 GPU; this job needs 2 more
         "#]],
     );
 }
@@ -393,11 +393,11 @@ fn higher_priority_preempts_lower_priority() {
             2 wait: RESOURCES
             a reserved for 5 until 12:02:30
             5: QUEUED RESOURCES, not before 12:02:30
-              1 worker (a): 0 GPUs free of 2 asked
-              2.0.1 holds 1 GPU, 1 CPU on a; ends in 30s at the latest
-              3.0.1 holds 1 GPU, 1 CPU on a; ends in 30s at the latest
-              1.0.1 holds 1 GPU, 1 CPU on a; no time limit
-              4.0.1 holds 1 GPU, 1 CPU on a; no time limit
+              1 worker (a): insufficient GPUs (2 requested, 0 free)
+              2.0.1 is using 1 GPU, 1 CPU on a; ends in 30s at the latest
+              3.0.1 is using 1 GPU, 1 CPU on a; ends in 30s at the latest
+              1.0.1 is using 1 GPU, 1 CPU on a; no time limit
+              4.0.1 is using 1 GPU, 1 CPU on a; no time limit
             3.0.1 ended: SIGNAL 15
             task 3.0 waits again
             1 wait: RESOURCES
@@ -575,11 +575,11 @@ fn no_preemption_on_workers_that_the_job_cannot_use() {
             2.0 -> b
             2 wait: RESOURCES
             3: QUEUED RESOURCES
-              b: reserved for others (demo: ends in 2h)
-              a leaves in 30m, and this may run for 1h
-              2 workers (a, b): 0 CPUs free of 2 asked
-              1.0.1 holds 2 CPUs on a; ends in 10m at the latest
-              2.0.1 holds 2 CPUs on b; no time limit
+              b: reserved for other users (demo: ends in 2h)
+              a shuts down in 30m, but the job's time limit is 1h
+              2 workers (a, b): insufficient CPUs (2 requested, 0 free)
+              1.0.1 is using 2 CPUs on a; ends in 10m at the latest
+              2.0.1 is using 2 CPUs on b; no time limit
         "#]],
     );
 }
@@ -596,9 +596,9 @@ fn no_backfill_reservation_on_a_worker_that_shuts_down() {
             2.0 -> notebook gpu 0
             1 wait: RESERVED
             1: QUEUED RESOURCES
-              notebook leaves in 5m, and this may run for 1h
-              1 worker (notebook): 7 GPUs free of 8 asked
-              2.0.1 holds 1 GPU, 1 CPU on notebook; ends in 10s at the latest
+              notebook shuts down in 5m, but the job's time limit is 1h
+              1 worker (notebook): insufficient GPUs (8 requested, 7 free)
+              2.0.1 is using 1 GPU, 1 CPU on notebook; ends in 10s at the latest
         "#]],
     );
 }
@@ -710,12 +710,12 @@ fn nodes_any_preempts_on_several_workers() {
             3.0 -> c gpu 0 gpu 1
             4.0 -> c gpu 2 gpu 3
             5: QUEUED RESOURCES
-              it needs 6 GPUs of workers that reach each other
+              the job needs 6 free GPUs on workers in the same network
               3 workers (a, b, c): 0 GPUs free
-              1.0.1 holds 4 GPUs, 1 CPU on a; no time limit
-              2.0.1 holds 4 GPUs, 1 CPU on b; no time limit
-              3.0.1 holds 2 GPUs, 1 CPU on c; no time limit
-              4.0.1 holds 2 GPUs, 1 CPU on c; no time limit
+              1.0.1 is using 4 GPUs, 1 CPU on a; no time limit
+              2.0.1 is using 4 GPUs, 1 CPU on b; no time limit
+              3.0.1 is using 2 GPUs, 1 CPU on c; no time limit
+              4.0.1 is using 2 GPUs, 1 CPU on c; no time limit
             preempt 1.0.1
             preempt 3.0.1
             1 wait: RESOURCES

@@ -270,7 +270,7 @@ fn tasks_prefetched_on_an_unhealthy_worker_are_recalled() {
             recall 1.1.1
             1 wait: NO_WORKERS
             1.2: QUEUED NO_WORKERS
-              1 worker (a): starts nothing for now: its disk is full
+              1 worker (a): not accepting jobs: its disk is full
         "#]],
     );
 }

@@ -92,33 +92,33 @@ fn explain_lists_unavailable_gpus_with_the_cause() {
         expect![[r#"
             GPUs of b updated
             2: QUEUED RESOURCES, 1 ahead
-              it needs 2 workers with room at one time
-              1 worker (b): 0 GPUs free of 2 asked (2 sick)
-              1 worker (a): 1 GPU free of 2 asked
-              1 worker (c): has room
-              15G of gpu-1 on a is in use by others than jobs; --gpu-mem 1G would fit
+              the job needs free resources on 2 workers at the same time
+              1 worker (b): insufficient GPUs (2 requested, 0 free, 2 quarantined)
+              1 worker (a): insufficient GPUs (2 requested, 1 free)
+              1 worker (c): resources available
+              foreign processes use 15G of gpu-1 on a; --gpu-mem 1G would fit
               2 GPUs on b are quarantined: Xid 79
             3: QUEUED NO_WORKERS, 2 ahead
-              1 worker (b): 0 GPUs free (2 sick)
+              1 worker (b): 0 GPUs free, 2 quarantined
               1 worker (a): 1 GPU free
               1 worker (c): 2 GPUs free
-              15G of gpu-1 on a is in use by others than jobs; --gpu-mem 1G would fit
+              foreign processes use 15G of gpu-1 on a; --gpu-mem 1G would fit
               2 GPUs on b are quarantined: Xid 79
             1.0.1 placed
             4: QUEUED RESOURCES, 2 ahead
-              1 worker (c): 0 GPUs free of 2 asked
-              1 worker (b): 0 GPUs free of 2 asked (2 sick)
-              1 worker (a): 1 GPU free of 2 asked
-              15G of gpu-1 on a is in use by others than jobs; --gpu-mem 1G would fit
+              1 worker (c): insufficient GPUs (2 requested, 0 free)
+              1 worker (b): insufficient GPUs (2 requested, 0 free, 2 quarantined)
+              1 worker (a): insufficient GPUs (2 requested, 1 free)
+              foreign processes use 15G of gpu-1 on a; --gpu-mem 1G would fit
               2 GPUs on b are quarantined: Xid 79
-              1.0.1 holds 2 GPUs, 1 CPU on c; no time limit
+              1.0.1 is using 2 GPUs, 1 CPU on c; no time limit
             5: QUEUED RESOURCES, 3 ahead
-              1 worker (c): 0 GPUs free of 2 asked
-              1 worker (b): 0 GPUs free of 2 asked (2 sick)
-              1 worker (a): 1 GPU free of 2 asked
-              15G of gpu-1 on a is in use by others than jobs; --gpu-mem 1G would fit
+              1 worker (c): insufficient GPUs (2 requested, 0 free)
+              1 worker (b): insufficient GPUs (2 requested, 0 free, 2 quarantined)
+              1 worker (a): insufficient GPUs (2 requested, 1 free)
+              foreign processes use 15G of gpu-1 on a; --gpu-mem 1G would fit
               2 GPUs on b are quarantined: Xid 79
-              1.0.1 holds 2 GPUs, 1 CPU on c; no time limit
+              1.0.1 is using 2 GPUs, 1 CPU on c; no time limit
         "#]],
     );
     check(
@@ -128,8 +128,8 @@ fn explain_lists_unavailable_gpus_with_the_cause() {
          explain 1",
         expect![[r#"
             1: QUEUED RESOURCES
-              1 worker (a): 0 GPUs free of 1 asked
-              12G of gpu-0 on a is still in use, although no job has it
+              1 worker (a): insufficient GPUs (1 requested, 0 free)
+              12G of gpu-0 on a is still in use, although the GPU is not allocated
         "#]],
     );
     check(
@@ -142,9 +142,9 @@ fn explain_lists_unavailable_gpus_with_the_cause() {
         expect![[r#"
             1.0 -> a gpu 0 (8G)
             2: QUEUED RESOURCES
-              1 worker (a): 0 GPUs free of 1 asked
-              jobs use 1G more of gpu-0 on a than they were given
-              1.0.1 holds 1 GPU, 1 CPU on a; no time limit
+              1 worker (a): insufficient GPUs (1 requested, 0 free)
+              jobs exceed their VRAM shares of gpu-0 on a by 1G
+              1.0.1 is using 1 GPU, 1 CPU on a; no time limit
         "#]],
     );
     let quarantined: String =
@@ -152,23 +152,23 @@ fn explain_lists_unavailable_gpus_with_the_cause() {
     check(
         &(quarantined + "job pair gpus 2\nexplain 1"),
         expect![[r#"
-        GPUs of w0 updated
-        GPUs of w1 updated
-        GPUs of w2 updated
-        GPUs of w3 updated
-        GPUs of w4 updated
-        GPUs of w5 updated
-        GPUs of w6 updated
-        GPUs of w7 updated
-        1: QUEUED NO_WORKERS
-          8 workers (w0, w1, w2, w3, …): 1 GPU free of 2 asked (1 sick)
-          gpu-0 on w0 is quarantined: Xid 79
-          gpu-0 on w1 is quarantined: Xid 79
-          gpu-0 on w2 is quarantined: Xid 79
-          gpu-0 on w3 is quarantined: Xid 79
-          gpu-0 on w4 is quarantined: Xid 79
-          and 3 more GPUs, sick or with memory in use
-    "#]],
+            GPUs of w0 updated
+            GPUs of w1 updated
+            GPUs of w2 updated
+            GPUs of w3 updated
+            GPUs of w4 updated
+            GPUs of w5 updated
+            GPUs of w6 updated
+            GPUs of w7 updated
+            1: QUEUED NO_WORKERS
+              8 workers (w0, w1, w2, w3, …): insufficient GPUs (2 requested, 1 free, 1 quarantined)
+              gpu-0 on w0 is quarantined: Xid 79
+              gpu-0 on w1 is quarantined: Xid 79
+              gpu-0 on w2 is quarantined: Xid 79
+              gpu-0 on w3 is quarantined: Xid 79
+              gpu-0 on w4 is quarantined: Xid 79
+              and 3 more GPUs, quarantined or with VRAM in use
+        "#]],
     );
 }
 

@@ -48,8 +48,8 @@ fn job_file_errors_have_locations() {
     );
     file("resources: 5", expect!["job.yaml:1:12: a number where a table of keys belongs"]);
     file("name: [a]", expect!["job.yaml:1:7: a list where a single value belongs"]);
-    file("name: {a: b}", expect!["job.yaml:1:7: a table of keys where a single value belongs"]);
-    file("gpu_sharing: maybe", expect!["job.yaml:1:14: a text where true or false belongs"]);
+    file("name: {a: b}", expect!["job.yaml:1:7: a mapping where a single value belongs"]);
+    file("gpu_sharing: maybe", expect!["job.yaml:1:14: a string where true or false belongs"]);
     file(
         "execution: {entrypoint: ls, env: [A]}",
         expect!["job.yaml:1:34: a list where a table of names and values belongs"],
@@ -60,22 +60,22 @@ fn job_file_errors_have_locations() {
     );
     file(
         "execution: {entrypoint: ls, env: {A: \"1\\n2\"}}",
-        expect!["job.yaml:1:34: the value of `A` has a line break in it"],
+        expect!["job.yaml:1:34: the value of `A` contains a line break"],
     );
     file(
         "execution: {entrypoint: ls, env: {A: \"\\0\"}}",
-        expect!["job.yaml:1:34: the value of `A` has a NUL byte in it"],
+        expect!["job.yaml:1:34: the value of `A` contains a NUL byte"],
     );
     file(
         "execution: {entrypoint: \"ls 'x\"}",
         expect!["job.yaml:1:25: a quotation mark is never closed"],
     );
-    file("execution: {entrypoint: []}", expect!["job.yaml:1:25: is empty"]);
-    file("execution: {entrypoint: ''}", expect!["job.yaml:1:25: is empty"]);
+    file("execution: {entrypoint: []}", expect!["job.yaml:1:25: the command is empty"]);
+    file("execution: {entrypoint: ''}", expect!["job.yaml:1:25: the command is empty"]);
     file("execution: {entrypoint: ls}\nname: ''", expect!["job.yaml:2:7: the job's name is empty"]);
     file(
         "execution: {entrypoint: ls}\narray: 0-1000000",
-        expect!["job.yaml:2:8: has 1000001 tasks; at most 1000000"],
+        expect!["job.yaml:2:8: 1000001 tasks exceed the limit of 1000000"],
     );
     file(
         "execution: {entrypoint: ls}\ndepends_on:\n - 12\n - afterok:x",
@@ -87,7 +87,7 @@ fn job_file_errors_have_locations() {
     );
     file(
         "execution: {entrypoint: ls, backend: docker}",
-        expect!["job.yaml:1:38: the docker backend needs an image, but none is named"],
+        expect!["job.yaml:1:38: the docker backend requires a container image"],
     );
     file(
         "execution: {entrypoint: ls}\nretry: {max: 2, on: [never]}",
@@ -178,12 +178,12 @@ fn scripts() {
             request.gpus.model = "a100"
             request.memory = 8589934592
             time_limit = "86400s"
-            ! bin/job.sh:7: `--output` is ignored: `drigs logs` shows what the job writes
+            ! bin/job.sh:7: `--output` is ignored: use `drigs logs` to read the job's output
             ! bin/job.sh:8: `-n` is ignored: the script runs once on each node
-            ! bin/job.sh:8: `--mail-type` is ignored: no mail is sent
-            ! bin/job.sh:8: `--foo=bar` is not supported, and ignored
-            ! bin/job.sh:8: `--baz` is not supported, and ignored
-            ! bin/job.sh:8: `--requeue` is ignored: an attempt that the cluster lost is always tried again
+            ! bin/job.sh:8: `--mail-type` is ignored: DRIGS does not send email
+            ! bin/job.sh:8: unsupported option `--foo=bar` is ignored
+            ! bin/job.sh:8: unsupported option `--baz` is ignored
+            ! bin/job.sh:8: `--requeue` is ignored: tasks are always requeued after a node failure
         "##]],
     );
     script(
@@ -209,29 +209,29 @@ fn scripts() {
             layout = {"nodes":2}
             name = "job.sh"
             ! bin/job.sh:2: `--ntasks-per-node` is ignored: the script runs once on each node
-            ! bin/job.sh:4: `SLURM_JOBID` is not set: `$SLURM_JOB_ID` is the same
-            ! bin/job.sh:7: `scontrol` is a command of Slurm's: `$MASTER_ADDR` is the first node, and `drigs requeue` runs a job again
+            ! bin/job.sh:4: `SLURM_JOBID` is not set: use `$SLURM_JOB_ID`
+            ! bin/job.sh:7: `scontrol` is a Slurm command: `$MASTER_ADDR` is the first node, and `drigs requeue` runs a job again
             ! bin/job.sh:7: `SLURM_JOB_NODELIST` is not set: `$MASTER_ADDR` is the first node
-            ! bin/job.sh:8: `srun` is a command of Slurm's: leave it out: the script runs once on each node, and once for each GPU with `#DRIGS --backend distributed`
-            ! bin/job.sh:8: `SLURM_WHATEVER` is not set: docs/TASKS.md lists what a job is told
+            ! bin/job.sh:8: `srun` is a Slurm command: remove it; the script runs once on each node, and once for each GPU with `#DRIGS --backend distributed`
+            ! bin/job.sh:8: `SLURM_WHATEVER` is not set: docs/TASKS.md lists the job variables
         "##]],
     );
     script(
         "#!/bin/sh\n#SBATCH -w gpu-box-1\n#SBATCH --nodelist=a[1-3]\nls\n",
         expect![[r##"
-        command = ["/bin/sh","-c","#!/bin/sh\n#SBATCH -w gpu-box-1\n#SBATCH --nodelist=a[1-3]\nls\n","job.sh","a b","--lr=1"]
-        env.SLURM_CPUS_ON_NODE = "1"
-        env.SLURM_CPUS_PER_TASK = "1"
-        env.SLURM_GPUS_ON_NODE = "0"
-        env.SLURM_JOB_NAME = "job.sh"
-        env.SLURM_JOB_NUM_NODES = "1"
-        env.SLURM_JOB_PARTITION = "default"
-        env.SLURM_NNODES = "1"
-        env.SLURM_SUBMIT_DIR = "/home/ada"
-        labels.worker = "gpu-box-1"
-        name = "job.sh"
-        ! bin/job.sh:3: `--nodelist` is ignored: only one worker can be named
-    "##]],
+            command = ["/bin/sh","-c","#!/bin/sh\n#SBATCH -w gpu-box-1\n#SBATCH --nodelist=a[1-3]\nls\n","job.sh","a b","--lr=1"]
+            env.SLURM_CPUS_ON_NODE = "1"
+            env.SLURM_CPUS_PER_TASK = "1"
+            env.SLURM_GPUS_ON_NODE = "0"
+            env.SLURM_JOB_NAME = "job.sh"
+            env.SLURM_JOB_NUM_NODES = "1"
+            env.SLURM_JOB_PARTITION = "default"
+            env.SLURM_NNODES = "1"
+            env.SLURM_SUBMIT_DIR = "/home/ada"
+            labels.worker = "gpu-box-1"
+            name = "job.sh"
+            ! bin/job.sh:3: `--nodelist` is ignored: only a single node name is supported
+        "##]],
     );
     script(
         "#!/bin/sh\n\n#DRIGS --gpuz 2\nls",
@@ -251,10 +251,7 @@ fn scripts() {
             "bin/job.sh:2: --gpus: 3 GPUs do not divide over 2 nodes; say how many each gives (gpus per node)"
         ],
     );
-    script(
-        "#!/bin/sh\n#DRIGS -J 'x\nls",
-        expect!["bin/job.sh:2: a quotation mark is never closed"],
-    );
+    script("#!/bin/sh\n#DRIGS -J 'x\nls", expect!["bin/job.sh:2: unclosed quote"]);
     script("#!/bin/sh\n#DRIGS ls\nls", expect!["bin/job.sh:2: unexpected argument 'ls' found"]);
     script(
         "#!/bin/sh\n#SBATCH -t soon\nls",

@@ -249,7 +249,7 @@ fn flags_for_resources() {
         "-G -2",
         expect!["line: --gpus: `-2` is not a GPU request (such as 2, a100:2 or A100:80GB:2)"],
     );
-    flags("-G 4000", expect!["--gpus: is 4000; at most 1024"]);
+    flags("-G 4000", expect!["--gpus: 4000 exceeds the limit of 1024"]);
     flags("-N 0", expect!["--nodes: must be at least 1"]);
     flags(
         "-N 2 -G 3",
@@ -271,9 +271,9 @@ fn flags_for_resources() {
     );
     flags(
         "-G 1 --gpu-sharing",
-        expect!["--gpu-sharing: needs `gpu_memory`, which says how much of the GPU is taken"],
+        expect!["--gpu-sharing: requires `gpu_memory` (--gpu-mem), the size of the share"],
     );
-    flags("-G 0 --gpu-mem 1G", expect!["--gpu-mem: is asked for, but `gpus` is 0"]);
+    flags("-G 0 --gpu-mem 1G", expect!["--gpu-mem: GPU memory is requested, but `gpus` is 0"]);
     flags(
         "--mem 9999999T",
         expect!["line: --mem: `9999999T` is not an amount of memory (such as 512M, 16GB or 1.5T)"],
@@ -346,7 +346,10 @@ fn flags_for_the_job() {
         name = "true"
     "#]],
     );
-    flags("-d afterok", expect!["line: --dependency: `afterok` names no job (such as afterok:12)"]);
+    flags(
+        "-d afterok",
+        expect!["line: --dependency: `afterok` needs a job id (such as afterok:12)"],
+    );
     flags(
         "-d singleton",
         expect![
@@ -359,17 +362,14 @@ fn flags_for_the_job() {
             "line: --dependency: `12+5` in `afterok:12+5` is not a job id (a number such as 12)"
         ],
     );
-    flags(
-        "-d afterok:12,afterok:12",
-        expect!["--dependency: names job 12 twice; one condition each"],
-    );
-    flags("-a 1-3%0", expect!["--array: lets 0 tasks run at a time; at least 1"]);
+    flags("-d afterok:12,afterok:12", expect!["--dependency: job 12 is listed twice"]);
+    flags("-a 1-3%0", expect!["--array: the concurrency limit after `%` must be at least 1"]);
     flags(
         "-a 0-9%x",
         expect!["line: --array: `0-9%x` is not an array of tasks (such as 0-99, 1,5,9 or 0-99%4)"],
     );
     flags("-l zone", expect!["line: --label: `zone` is not NAME=VALUE"]);
-    flags("-J 'a\nb'", expect!["--job-name: the job's name has a line break in it"]);
+    flags("-J 'a\nb'", expect!["--job-name: the job's name contains a line break"]);
     flags(
         "-p 'a b'",
         expect![
@@ -421,7 +421,7 @@ fn flags_for_running_and_ending() {
     );
     flags(
         "--container cuda --ulimit mem-lock=1",
-        expect!["--ulimit: `mem-lock=1` is no limit such as memlock=-1 or nofile=65536"],
+        expect!["--ulimit: invalid ulimit `mem-lock=1`; examples: memlock=-1, nofile=65536"],
     );
     flags(
         "-t 90 --retry 3 --retry-on failure,oom,exit:75 --signal USR1 --grace 30s",
@@ -464,12 +464,12 @@ fn flags_for_running_and_ending() {
     );
     flags("-e NOT_SET", expect!["--env: `NOT_SET` is not set here; give it a value (NOT_SET=…)"]);
     flags("-e =1", expect!["--env: `=1` has no name before its `=`"]);
-    flags("-e 'A B=1'", expect![[r#"--env: the name "A B" has ' ' in it"#]]);
+    flags("-e 'A B=1'", expect![[r#"--env: variable name "A B" cannot contain ' '"#]]);
     flags("--export ALL,NONE", expect!["--export: ALL and NONE conflict; use only one"]);
-    flags("--retry 1000", expect!["--retry: is 1000; at most 100"]);
+    flags("--retry 1000", expect!["--retry: 1000 exceeds the limit of 100"]);
     flags(
         "--retry-on exit:0",
-        expect!["line: --retry-on: `0` in `exit:0` is not an exit code of 1 to 255"],
+        expect!["line: --retry-on: `0` in `exit:0` is not an exit code from 1 to 255"],
     );
     flags(
         "--retry-on never",
@@ -663,12 +663,12 @@ fn distributed_jobs() {
     );
     flags(
         "-G 2 --backend distributed --container cuda --launcher drigs",
-        expect!["--launcher: must be `torchrun` for ranks in a container"],
+        expect!["--launcher: must be `torchrun` for a distributed job in a container"],
     );
-    flags("-N 4 --ranks 2", expect!["--ranks: is 2, but there is one on each node at least, so 4"]);
+    flags("-N 4 --ranks 2", expect!["--ranks: must be at least 4 (one rank per node), not 2"]);
     flags(
         "-N any -G 4 --ranks 2",
-        expect!["--ranks: is 2, but with nodes `any` there is one for each GPU, so 4"],
+        expect!["--ranks: must be 4, not 2: with `nodes: any` there is one rank per GPU"],
     );
     flags(
         "--launcher slurm",
@@ -676,7 +676,7 @@ fn distributed_jobs() {
     );
     flags(
         "--backend native --stall-after 5m",
-        expect!["--stall-after: is for the backend `distributed`"],
+        expect!["--stall-after: requires the `distributed` backend"],
     );
     file(
         "execution: {entrypoint: ls}\nnodes: 2\ndistribution: {launcher: torchrun, stall_after: 10m}",
@@ -732,10 +732,10 @@ fn parses_past_times() {
         14:00: 2026-01-31T12:00:00Z
         14:01: 2026-01-30T12:01:00Z
         23:59:30: 2026-01-30T21:59:30Z
-        25:00: `25:00` is no length of time (30d), time of day (09:00) or day (2026-01-31)
-        09:60: `09:60` is no length of time (30d), time of day (09:00) or day (2026-01-31)
+        25:00: `25:00` is not a duration (30d), time of day (09:00) or date (2026-01-31)
+        09:60: `09:60` is not a duration (30d), time of day (09:00) or date (2026-01-31)
         1-02:00: 2026-01-30T10:00:00Z
-        12: `12` is no length of time (30d), time of day (09:00) or day (2026-01-31)
+        12: `12` is not a duration (30d), time of day (09:00) or date (2026-01-31)
         2026-01-31: 2026-01-30T22:00:00Z
     "#]]
     .assert_eq(&output);

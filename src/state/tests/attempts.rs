@@ -79,24 +79,24 @@ fn a_placement_that_no_longer_fits_is_refused() {
             place 1.1 on a: NO, task 1.1 is not waiting for a placement
             place 1.0: NO, task 1.0 is not waiting for a placement
             place 1.0 on w9: NO, no worker w9; `drigs workers` lists them
-            place 1.0 on b epoch 1: NO, worker w2 is in a newer life than this speaks of
-            place 1.0 on a cpus 5: NO, the room planned for task 1.0 on worker w1 is taken
-            place 1.0 on a mem 9G: NO, the room planned for task 1.0 on worker w1 is taken
-            place 1.0 on a cpus 2 on a cpus 1: NO, the room planned for task 1.0 on worker w1 is taken
+            place 1.0 on b epoch 1: NO, the request is for a stale epoch of worker w2
+            place 1.0 on a cpus 5: NO, worker w1 does not have enough free resources for task 1.0
+            place 1.0 on a mem 9G: NO, worker w1 does not have enough free resources for task 1.0
+            place 1.0 on a cpus 2 on a cpus 1: NO, worker w1 does not have enough free resources for task 1.0
             place 3.0 on a: NO, task 3.0 is not waiting for a placement
             place 4.0 on a: NO, task 4.0 is not waiting for a placement
             1.0.1 placed
             place 1.0 on a gpu 1: NO, task 1.0 is not waiting for a placement
-            place 2.0 on a gpu 0: NO, the room planned for task 2.0 on worker w1 is taken
-            place 2.0 on a gpu 1,1: NO, the room planned for task 2.0 on worker w1 is taken
-            place 2.0 on a gpu 1 share 0B: NO, the room planned for task 2.0 on worker w1 is taken
+            place 2.0 on a gpu 0: NO, worker w1 does not have enough free resources for task 2.0
+            place 2.0 on a gpu 1,1: NO, worker w1 does not have enough free resources for task 2.0
+            place 2.0 on a gpu 1 share 0B: NO, worker w1 does not have enough free resources for task 2.0
             GPUs of a updated
-            place 2.0 on a gpu 1: NO, the room planned for task 2.0 on worker w1 is taken
+            place 2.0 on a gpu 1: NO, worker w1 does not have enough free resources for task 2.0
             worker b drains
-            place 2.0 on b: NO, worker w2 takes no new work
+            place 2.0 on b: NO, worker w2 is not accepting new tasks
             worker b resumed
             worker b is silent
-            place 2.0 on b: NO, worker w2 takes no new work
+            place 2.0 on b: NO, worker w2 is not accepting new tasks
             worker b is back
             2.0.1 placed
             4.0.1 placed
@@ -122,7 +122,7 @@ fn report_34_no_job_gets_a_gpu_twice() {
          place 1.0 on a gpu 0,0
          place 1.0 on a gpu 0,1",
         expect![[r#"
-            place 1.0 on a gpu 0,0: NO, the room planned for task 1.0 on worker w1 is taken
+            place 1.0 on a gpu 0,0: NO, worker w1 does not have enough free resources for task 1.0
             1.0.1 placed
         "#]],
     );
@@ -148,18 +148,18 @@ fn shares_of_a_gpu_add_up_to_its_memory() {
         expect![[r#"
             1.0.1 placed
             1.1.1 placed
-            place 1.2 on a gpu 0 share 30G: NO, the room planned for task 1.2 on worker w1 is taken
-            place 2.0 on a gpu 0: NO, the room planned for task 2.0 on worker w1 is taken
+            place 1.2 on a gpu 0 share 30G: NO, worker w1 does not have enough free resources for task 1.2
+            place 2.0 on a gpu 0: NO, worker w1 does not have enough free resources for task 2.0
             1.2.1 placed
             1.0.1 ended: SUCCESS
             task 1.0 is over: SUCCESS
             1.1.1 ended: SUCCESS
             task 1.1 is over: SUCCESS
-            place 2.0 on a gpu 0: NO, the room planned for task 2.0 on worker w1 is taken
+            place 2.0 on a gpu 0: NO, worker w1 does not have enough free resources for task 2.0
             1.2.1 ended: SUCCESS
             task 1.2 is over: SUCCESS
             2.0.1 placed
-            place 1.3 on a gpu 0 share 1G: NO, the room planned for task 1.3 on worker w1 is taken
+            place 1.3 on a gpu 0 share 1G: NO, worker w1 does not have enough free resources for task 1.3
         "#]],
     );
 }
@@ -178,7 +178,7 @@ fn an_array_respects_its_concurrency_limit() {
         expect![[r#"
             1.0.1 placed
             1.1.1 placed
-            place 1.2 on a: NO, job 1 already runs as many tasks as it may
+            place 1.2 on a: NO, job array 1 is at its concurrency limit
             1.0.1 ended: SUCCESS
             task 1.0 is over: SUCCESS
             1.2.1 placed
@@ -211,21 +211,21 @@ fn stale_reports_are_rejected() {
          end 1.0.2 on b ok",
         expect![[r#"
             1.0.1 placed
-            start 1.0.2 on a: NO, attempt 1.0.2 is over or was replaced
+            start 1.0.2 on a: NO, attempt 1.0.2 has ended or was replaced
             start 1.0.1 on b: NO, attempt 1.0.1 has no part on worker w2
-            start 1.0.1 on a epoch 2: NO, worker w1 is in a newer life than this speaks of
+            start 1.0.1 on a epoch 2: NO, the request is for a stale epoch of worker w1
             end 1.0.1 on b ok: NO, attempt 1.0.1 has no part on worker w2
             1.0.1 ended: EXIT 1
             task 1.0 waits again
-            end 1.0.1 on a ok: NO, attempt 1.0.1 is over or was replaced
-            start 1.0.1 on a: NO, attempt 1.0.1 is over or was replaced
+            end 1.0.1 on a ok: NO, attempt 1.0.1 has ended or was replaced
+            start 1.0.1 on a: NO, attempt 1.0.1 has ended or was replaced
             1.0.2 placed
-            end 1.0.1 on a ok: NO, attempt 1.0.1 is over or was replaced
+            end 1.0.1 on a ok: NO, attempt 1.0.1 has ended or was replaced
             1.0.2 started
             1.0.2 ended: SUCCESS
             task 1.0 is over: SUCCESS
             job 1 is over: COMPLETED
-            end 1.0.2 on b ok: NO, attempt 1.0.2 is over or was replaced
+            end 1.0.2 on b ok: NO, attempt 1.0.2 has ended or was replaced
         "#]],
     );
 }

@@ -37,7 +37,7 @@ fn job_events() {
             12:00:00 HOLD of ann: job 1 by ann
             12:00:00 RELEASE of ann: job 1
             12:00:00 STARTED of ann: 1.0.1 on a
-            12:00:00 ENDED of ann: 1.0.1 on a: EXIT (exit code 3); it runs again
+            12:00:00 ENDED of ann: 1.0.1 on a: EXIT (exit code 3); will be retried
             12:00:00 CANCEL of ann: job 1 by ann
             12:00:00 ENDED of ann: 1.0.2 on a: USER (signal 15)
             12:00:00 CANCELLED of ann: job 1
@@ -81,7 +81,7 @@ fn worker_and_gpu_events() {
             12:00:00 WORKER_DRAINING: a: new fans
             12:00:00 WORKER_RESUMED: a
             12:00:00 WORKER_SILENT: a
-            12:00:00 WORKER_BACK: a: its machine started anew
+            12:00:00 WORKER_BACK: a: the machine rebooted
             12:00:00 WORKER_SILENT: a
             12:00:00 WORKER_FORGOTTEN: a
         "#]],

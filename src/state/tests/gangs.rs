@@ -35,7 +35,7 @@ fn a_gang_is_placed_whole_or_not_at_all() {
          show",
         expect![[r#"
             2.0.1 placed
-            place 1.0 on a on b: NO, the room planned for task 1.0 on worker w2 is taken
+            place 1.0 on a on b: NO, worker w2 does not have enough free resources for task 1.0
             job 1 gang: QUEUED, queued 0
             job 2 small: SCHEDULED
             task 2.0: SCHEDULED as 1 on b
@@ -105,7 +105,7 @@ fn a_gang_ends_when_all_of_it_has_ended() {
             start 1.0.1 on c: nothing
             end 1.0.1 on a ok: nothing
             2.0.1 placed
-            end 1.0.1 on a ok: NO, attempt 1.0.1 is over or was replaced
+            end 1.0.1 on a ok: NO, attempt 1.0.1 has ended or was replaced
             end 1.0.1 on b ok: nothing
             job 1 gang: RUNNING
             job 2 small: SCHEDULED
@@ -293,7 +293,7 @@ fn two_lost_workers_are_given_up_one_by_one() {
             worker a is silent
             worker c is silent
             1.0.1 must stop
-            giveup 1.0.1 on b: NO, worker w2 is in touch: nothing of it is given up
+            giveup 1.0.1 on b: NO, worker w2 is connected, so its attempts cannot be marked as lost
             giveup 1.0.1 on a: NO, attempt 1.0.1 has no part on worker w1
             giveup 1.0.1 on c: nothing
             worker w1 forgotten

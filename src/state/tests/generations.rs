@@ -39,12 +39,12 @@ fn nothing_that_may_still_run_is_run_twice() {
             task 1.0: RECOVERING as 1 on a running
             worker a w1 e1: 7/8 CPUs, 16G/16G memory estranged silent since 12:00:00
             worker b w2 e1: 8/8 CPUs, 16G/16G memory estranged silent since 12:00:00
-            giveup 1.0.1: NO, worker w1 was not heard since the cluster was recovered or restored: nothing of it is given up by itself
-            place 2.0 on c: NO, job 2 may run already, on a worker that was not heard since the cluster was recovered or restored
+            giveup 1.0.1: NO, worker w1 has not reconnected since the cluster was recovered or restored, so its attempts cannot time out
+            place 2.0 on c: NO, job 2 may already be running on a worker that has not reconnected since the cluster was recovered or restored
             1000001.0.1002 placed
-            place 2.0 on c: NO, job 2 may run already, on a worker that was not heard since the cluster was recovered or restored
+            place 2.0 on c: NO, job 2 may already be running on a worker that has not reconnected since the cluster was recovered or restored
             a settled
-            place 2.0 on c: NO, job 2 may run already, on a worker that was not heard since the cluster was recovered or restored
+            place 2.0 on c: NO, job 2 may already be running on a worker that has not reconnected since the cluster was recovered or restored
             worker w2 forgotten
             2.0.1002 placed
             job 1 runs: RUNNING
@@ -148,9 +148,9 @@ fn no_job_depends_on_one_that_was_lost() {
             feature level 3
             a new generation
             a new generation
-            job b after ok 2: NO, no job 2 to depend on
-            job c after any 1000000: NO, no job 1000000 to depend on
-            job d after notok 1000002: NO, no job 1000002 to depend on
+            job b after ok 2: NO, cannot depend on job 2: no such job
+            job c after any 1000000: NO, cannot depend on job 1000000: no such job
+            job d after notok 1000002: NO, cannot depend on job 1000002: no such job
             job 1 one: QUEUED, queued 0
             job 1000001 two: QUEUED, queued 0
             job 2000001 three: QUEUED, queued 0

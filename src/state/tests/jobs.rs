@@ -18,8 +18,8 @@ fn submission_is_idempotent() {
          job one key k
          show",
         expect![[r#"
-            job other key k: NO, the idempotency key `k` was already used, for another submission (job 1)
-            job one key k user bob: NO, the idempotency key `k` was already used, for another submission (job 1)
+            job other key k: NO, the idempotency key `k` was already used for a different request (job 1)
+            job one key k user bob: NO, the idempotency key `k` was already used for a different request (job 1)
             job 1 one: QUEUED, queued 0
             job 2 two: QUEUED, queued 0
             job 3 one: QUEUED, queued 0
@@ -41,10 +41,10 @@ fn keys_are_per_user_and_ignore_the_begin_time() {
          job two key own user bob
          show",
         expect![[r#"
-            job early key k begin 1h: NO, the idempotency key `k` was already used, for another submission (job 1)
+            job early key k begin 1h: NO, the idempotency key `k` was already used for a different request (job 1)
             feature level 7
-            job early key k user bob: NO, the idempotency key `k` was already used, for another submission (job 1)
-            job two key own user bob: NO, the idempotency key `own` was already used, for another submission (job 3)
+            job early key k user bob: NO, the idempotency key `k` was already used for a different request (job 1)
+            job two key own user bob: NO, the idempotency key `own` was already used for a different request (job 3)
             job 1 early: QUEUED, queued 0
             job 2 one: QUEUED, queued 0
             job 3 one: QUEUED, queued 0
@@ -67,10 +67,10 @@ fn submission_checks_queue_and_dependencies() {
         expect![[r#"
             feature level 7
             job one queue night: NO, queue `night` is closed to new jobs
-            job one queue lab user eve: NO, queue `lab` does not take jobs of eve; `drigs queues -o wide` says whose
+            job one queue lab user eve: NO, user eve cannot submit to queue `lab`; see `drigs queues -o wide`
             job one queue day: NO, no queue `day`; `drigs queues` lists them
-            job one after ok 1: NO, no job 1 to depend on
-            job one after any 0: NO, no job 0 to depend on
+            job one after ok 1: NO, cannot depend on job 1: no such job
+            job one after any 0: NO, cannot depend on job 0: no such job
         "#]],
     );
 }
@@ -227,7 +227,7 @@ fn job_actions_are_idempotent() {
             task 1.0 is over: SUCCESS
             job 1 is over: COMPLETED
             requeue 1 key r: nothing
-            cancel 1 key r: NO, the idempotency key `r` was already used, for another submission (job 1)
+            cancel 1 key r: NO, the idempotency key `r` was already used for a different request (job 1)
             tasks 1.0 are queued again
             job 1 is over: CANCELLED
             cancel 1 key c: nothing
@@ -256,8 +256,8 @@ fn requeue_is_rejected_during_cancellation() {
             1.0.1 placed
             1.1.1 placed
             1.0.1 must stop
-            requeue 1: NO, task 1.0 is being cancelled; once it is over it can be requeued
-            requeue 1.0: NO, task 1.0 is being cancelled; once it is over it can be requeued
+            requeue 1: NO, task 1.0 is being cancelled; requeue it after it has stopped
+            requeue 1.0: NO, task 1.0 is being cancelled; requeue it after it has stopped
             1.1.1 must stop
             1.0.1 ended: EXIT 1
             task 1.0 is over: USER 1
@@ -293,7 +293,7 @@ fn requeue_never_reuses_attempt_numbers() {
          place 1.0 on a
          show",
         expect![[r#"
-            requeue 1: NO, 1 is not over and not running: there is nothing to run again
+            requeue 1: NO, job 1 has no finished or running tasks to requeue
             requeue 9: NO, no job 9; `drigs jobs -a` lists them
             requeue 1.9: NO, job 1 has no task 9
             1.0.1 placed
@@ -394,9 +394,9 @@ fn the_feature_level_only_rises() {
          level 2
          level 2",
         expect![[r#"
-            level 1: NO, feature level 1 is not above the present one
+            level 1: NO, feature level 1 is not above the current level
             feature level 2
-            level 2: NO, feature level 2 is not above the present one
+            level 2: NO, feature level 2 is not above the current level
         "#]],
     );
 }

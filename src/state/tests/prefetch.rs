@@ -31,7 +31,7 @@ fn a_prefetched_task_is_promoted_when_another_ends() {
             task 1.2: SCHEDULED as 1 on a in its turn
             task 1.3: SCHEDULED as 1 on a in its turn
             worker a w1 e1: 0/2 CPUs, 16G/16G memory
-            start 1.3.1: NO, the room planned for task 1.3 on worker w1 is taken
+            start 1.3.1: NO, worker w1 does not have enough free resources for task 1.3
             1.1.1 ended: SUCCESS
             task 1.1 is over: SUCCESS
             1.3.1 has its turn
@@ -78,7 +78,7 @@ fn prefetch_requires_a_guaranteed_start() {
         expect![[r#"
             1.0.1 placed
             1.1.1 placed
-            place 4.0 on b prefetch: NO, the room planned for task 4.0 on worker w2 is taken
+            place 4.0 on b prefetch: NO, worker w2 does not have enough free resources for task 4.0
             1.2.1 placed
             job 1 sweep: SCHEDULED, queued 3-9
             job 2 other: QUEUED, queued 0-9
@@ -89,22 +89,22 @@ fn prefetch_requires_a_guaranteed_start() {
             task 1.2: SCHEDULED as 1 on a
             worker a w1 e1: 0/2 CPUs, 8G/8G memory, gpu 0 16G/16G
             worker b w2 e1: 1/2 CPUs, 16G/16G memory
-            place 2.0 on a prefetch: NO, the room planned for task 2.0 on worker w1 is taken
-            place 1.3 on a cpus 2 prefetch: NO, the room planned for task 1.3 on worker w1 is taken
-            place 1.3 on a mem 1G prefetch: NO, the room planned for task 1.3 on worker w1 is taken
+            place 2.0 on a prefetch: NO, worker w1 does not have enough free resources for task 2.0
+            place 1.3 on a cpus 2 prefetch: NO, worker w1 does not have enough free resources for task 1.3
+            place 1.3 on a mem 1G prefetch: NO, worker w1 does not have enough free resources for task 1.3
             1.3.1 placed
             2.1.1 placed
-            place 2.2 on a prefetch: NO, the room planned for task 2.2 on worker w1 is taken
+            place 2.2 on a prefetch: NO, worker w1 does not have enough free resources for task 2.2
             2.2.1 placed
-            place 1.4 on b prefetch: NO, the room planned for task 1.4 on worker w2 is taken
-            place 1.4 on a on b prefetch: NO, the room planned for task 1.4 on worker w1 is taken
+            place 1.4 on b prefetch: NO, worker w2 does not have enough free resources for task 1.4
+            place 1.4 on a on b prefetch: NO, worker w1 does not have enough free resources for task 1.4
             1.0.1 ended: SUCCESS
             task 1.0 is over: SUCCESS
             1.3.1 has its turn
             1.2.1 ended: SUCCESS
             task 1.2 is over: SUCCESS
             3.0.1 placed
-            place 3.1 on a gpu 0 prefetch: NO, the room planned for task 3.1 on worker w1 is taken
+            place 3.1 on a gpu 0 prefetch: NO, worker w1 does not have enough free resources for task 3.1
             job 1 sweep: SCHEDULED, queued 4-9, completed 0,2
             job 2 other: SCHEDULED, queued 0,3-9
             job 3 gpu: SCHEDULED, queued 1-9
@@ -163,8 +163,8 @@ fn a_prefetched_task_can_be_recalled() {
             1.0.1 placed
             1.1.1 placed
             1.2.1 placed
-            recall 1.0.1: NO, attempt 1.0.1 is over or was replaced
-            recall 1.1.2: NO, attempt 1.1.2 is over or was replaced
+            recall 1.0.1: NO, attempt 1.0.1 has ended or was replaced
+            recall 1.1.2: NO, attempt 1.1.2 has ended or was replaced
             1.1.1 must stop
             recall 1.1.1: nothing
             job 1 sweep: SCHEDULED, queued 3-9
@@ -239,7 +239,7 @@ fn a_worker_prefetches_at_most_256_tasks() {
     }
     let printed = world.run("place 1.257 on a prefetch");
     expect![[r#"
-        place 1.257 on a prefetch: NO, the room planned for task 1.257 on worker w1 is taken
+        place 1.257 on a prefetch: NO, worker w1 does not have enough free resources for task 1.257
     "#]]
     .assert_eq(&printed);
 }

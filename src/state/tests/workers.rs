@@ -32,8 +32,8 @@ fn an_unreachable_worker_keeps_its_attempts_until_timeout() {
         expect![[r#"
             1.0.1 placed
             2.0.1 placed
-            giveup 1.0.1: NO, worker w1 is in touch: nothing of it is given up
-            silence a epoch 2: NO, worker w1 is in a newer life than this speaks of
+            giveup 1.0.1: NO, worker w1 is connected, so its attempts cannot be marked as lost
+            silence a epoch 2: NO, the request is for a stale epoch of worker w1
             worker a is silent
             silence a: nothing
             job 1 one: RECOVERING
@@ -43,14 +43,14 @@ fn an_unreachable_worker_keeps_its_attempts_until_timeout() {
             worker a w1 e1: 6/8 CPUs, 16G/16G memory silent since 12:00:00
             worker a is back
             back a: nothing
-            giveup 1.0.1: NO, worker w1 is in touch: nothing of it is given up
+            giveup 1.0.1: NO, worker w1 is connected, so its attempts cannot be marked as lost
             worker a is silent
-            giveup 1.0.2: NO, attempt 1.0.2 is over or was replaced
+            giveup 1.0.2: NO, attempt 1.0.2 has ended or was replaced
             1.0.1 ended: NODE_LOST (its worker was out of touch for too long)
             task 1.0 waits again
-            giveup 1.0.1: NO, attempt 1.0.1 is over or was replaced
+            giveup 1.0.1: NO, attempt 1.0.1 has ended or was replaced
             worker a is back
-            end 1.0.1 on a ok: NO, attempt 1.0.1 is over or was replaced
+            end 1.0.1 on a ok: NO, attempt 1.0.1 has ended or was replaced
             2.0.1 ended: SUCCESS
             task 2.0 is over: SUCCESS
             job 2 is over: COMPLETED
@@ -87,14 +87,14 @@ fn a_new_epoch_ends_old_attempts() {
             job 1 one: RUNNING
             task 1.0: RUNNING as 1 on a running
             worker a w1 e3: 15/16 CPUs, 16G/16G memory
-            worker a epoch 2: NO, worker w1 is in a newer life than this speaks of
+            worker a epoch 2: NO, the request is for a stale epoch of worker w1
             job 1 one: RECOVERING
             task 1.0: RECOVERING, 0 own failures, 1 others, avoids a
             worker a w1 e4: 8/8 CPUs, 16G/16G memory
-            end 1.0.1 on a epoch 3 ok: NO, attempt 1.0.1 is over or was replaced
-            silence a epoch 3: NO, worker w1 is in a newer life than this speaks of
-            back a epoch 3: NO, worker w1 is in a newer life than this speaks of
-            gpus a 1xT4:16G epoch 3: NO, worker w1 is in a newer life than this speaks of
+            end 1.0.1 on a epoch 3 ok: NO, attempt 1.0.1 has ended or was replaced
+            silence a epoch 3: NO, the request is for a stale epoch of worker w1
+            back a epoch 3: NO, the request is for a stale epoch of worker w1
+            gpus a 1xT4:16G epoch 3: NO, the request is for a stale epoch of worker w1
             worker a drains
             job 1 one: RECOVERING
             task 1.0: RECOVERING, 0 own failures, 1 others, avoids a
@@ -117,10 +117,10 @@ fn a_name_stays_reserved_while_attempts_may_run() {
          worker b uuid 2
          show",
         expect![[r#"
-            worker a uuid 2: NO, another worker is called `a`; choose another --name; or, if its machine is gone and nothing runs there any more, `drigs worker forget a`
+            worker a uuid 2: NO, the worker name `a` is already in use; choose another --name, or run `drigs worker forget a` if that machine and its jobs are gone
             1.0.1 placed
             worker a is silent
-            worker a uuid 2: NO, another worker is called `a`; choose another --name; or, if its machine is gone and nothing runs there any more, `drigs worker forget a`
+            worker a uuid 2: NO, the worker name `a` is already in use; choose another --name, or run `drigs worker forget a` if that machine and its jobs are gone
             1.0.1 ended: NODE_LOST (its worker was out of touch for too long)
             task 1.0 waits again
             job 1 one: RECOVERING
@@ -138,7 +138,7 @@ fn one_uuid_is_one_worker() {
          worker b uuid 1 epoch 2
          show",
         expect![[r#"
-            worker b uuid 1 epoch 1: NO, worker w1 is in a newer life than this speaks of
+            worker b uuid 1 epoch 1: NO, the request is for a stale epoch of worker w1
             worker b w1 e2: 8/8 CPUs, 16G/16G memory
         "#]],
     );
@@ -215,7 +215,7 @@ fn a_worker_can_register_with_less_capacity() {
             job 2 two: QUEUED, queued 0
             task 1.0: SCHEDULED as 1 on a gpu GPU-a-T4-1
             worker a w1 e1: 0/4 CPUs, 0B/8G memory, gpu 0 16G/16G
-            place 2.0 on a: NO, the room planned for task 2.0 on worker w1 is taken
+            place 2.0 on a: NO, worker w1 does not have enough free resources for task 2.0
             1.0.1 ended: SUCCESS
             task 1.0 is over: SUCCESS
             job 1 is over: COMPLETED
@@ -248,7 +248,7 @@ fn only_a_worker_that_is_gone_is_forgotten() {
          show",
         expect![[r#"
             1.0.1 placed
-            forget a: NO, worker w1 is connected; only one that is gone can be forgotten
+            forget a: NO, worker w1 is connected; only an unreachable worker can be forgotten
             worker a is silent
             1.0.1 ended: NODE_LOST (an operator forgot its worker)
             task 1.0 waits again
@@ -286,7 +286,7 @@ fn a_draining_worker_finishes_its_tasks() {
         expect![[r#"
             1.0.1 placed
             worker a drains
-            place 1.1 on a: NO, worker w1 takes no new work
+            place 1.1 on a: NO, worker w1 is not accepting new tasks
             1.0.1 started
             GPUs of a updated
             job 1 one: RUNNING, queued 1

@@ -321,16 +321,16 @@ mod tests {
             "1:8G",
             "1:7G\n1:7.9G\n1:8.4G\n1:8.4G\n1:8.4G\n1:8.4G",
             expect![[r#"
-            2. 1.0.1 Warn("this job uses 7.9G of VRAM on a, where it has 8G; beyond 8.5G it is ended")
-        "#]],
+                2. 1.0.1 Warn("this job uses 7.9G of VRAM on a, and its share is 8G; the job will be stopped above 8.5G")
+            "#]],
         );
         check(
             "1:8G",
             "1:9G\n1:9G\n1:9G\n1:8G\n1:9G\n1:9G\n1:9G\n1:9G",
             expect![[r#"
-            1. 1.0.1 Warn("this job uses 9G of VRAM on a, where it has 8G; beyond 8.5G it is ended")
-            8. 1.0.1 End("it used 9G of VRAM on a, where it had 8G")
-        "#]],
+                1. 1.0.1 Warn("this job uses 9G of VRAM on a, and its share is 8G; the job will be stopped above 8.5G")
+                8. 1.0.1 End("the job used 9G of VRAM on a, exceeding its share of 8G")
+            "#]],
         );
     }
 
@@ -340,10 +340,10 @@ mod tests {
             "1:8G 2:30G",
             "1:9G 2:29G\n1:9G 2:30G\n1:12G 2:20G",
             expect![[r#"
-            1. 1.0.1 Warn("this job uses 9G of VRAM on a, where it has 8G; beyond 8.5G it is ended")
-            1. 2.0.1 Warn("this job uses 29G of VRAM on a, where it has 30G; beyond 31.5G it is ended")
-            3. 1.0.1 End("it used 12G of VRAM on a, where it had 8G")
-        "#]],
+                1. 1.0.1 Warn("this job uses 9G of VRAM on a, and its share is 8G; the job will be stopped above 8.5G")
+                1. 2.0.1 Warn("this job uses 29G of VRAM on a, and its share is 30G; the job will be stopped above 31.5G")
+                3. 1.0.1 End("the job used 12G of VRAM on a, exceeding its share of 8G")
+            "#]],
         );
     }
 
@@ -353,9 +353,9 @@ mod tests {
             "1:8G 2:8G",
             "1:5G 1:5G 2:5G\n1:5G 1:5G\n1:5G 1:5G\n1:5G 1:5G",
             expect![[r#"
-            1. 1.0.1 Warn("this job uses 10G of VRAM on a, where it has 8G; beyond 8.5G it is ended")
-            4. 1.0.1 End("it used 10G of VRAM on a, where it had 8G")
-        "#]],
+                1. 1.0.1 Warn("this job uses 10G of VRAM on a, and its share is 8G; the job will be stopped above 8.5G")
+                4. 1.0.1 End("the job used 10G of VRAM on a, exceeding its share of 8G")
+            "#]],
         );
     }
 
@@ -377,8 +377,8 @@ mod tests {
             "1:8G",
             polls,
             expect![[r#"
-            1. 1.0.1 Warn("this job uses 12G of VRAM on a, where it has 8G; more may be missing to others")
-        "#]],
+                1. 1.0.1 Warn("this job uses 12G of VRAM on a, and its share is 8G; using more may leave other jobs without VRAM")
+            "#]],
         );
         check_as(Mode::Off, "1:8G", polls, expect![[""]]);
     }
@@ -417,7 +417,7 @@ mod tests {
                         number: 1,
                     },
                     Warn(
-                        "this job uses 2G of VRAM on b, which it was not given; CUDA_VISIBLE_DEVICES names those that it was",
+                        "this job uses 2G of VRAM on b, which it was not given; use only the GPUs in CUDA_VISIBLE_DEVICES",
                     ),
                 ),
             ]

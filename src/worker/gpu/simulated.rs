@@ -193,14 +193,14 @@ mod tests {
         check(
             "0xT4",
             expect![[r#"
-            0 of T4 is out of range: 1 to 64
-        "#]],
+                cannot simulate 0 T4 GPUs; the count must be 1 to 64
+            "#]],
         );
         check(
             "2xFoo",
             expect![[r#"
-            no known GPU `Foo`: write its VRAM behind it (Foo-24GB), or one of P100, V100, T4, RTX2080TI, RTX3090, A10, A40, A100, RTX4090, L4, L40S, H100, H200, B200
-        "#]],
+                unknown GPU model `Foo`; append its VRAM (Foo-24GB), or use one of P100, V100, T4, RTX2080TI, RTX3090, A10, A40, A100, RTX4090, L4, L40S, H100, H200, B200
+            "#]],
         );
         check(
             "2xFoo-lots",

@@ -194,7 +194,7 @@ fn report_11_12_13_a_lost_gpu_hides_no_other() {
     machine.set(json!({ "gpus": lost }));
     machine.check(expect![[r#"
         0 a 40G: healthy; used 0B
-        1 b 40G: it has fallen off the bus
+        1 b 40G: the GPU has fallen off the bus
         2 c 40G: healthy; used 0B
     "#]]);
     let fault = json!({ "nvmlDeviceGetTemperature": { "gpus": [2], "code": 15 } });
@@ -202,14 +202,14 @@ fn report_11_12_13_a_lost_gpu_hides_no_other() {
     machine.check(expect![[r#"
         0 a 40G: healthy; used 0B
         1 b 40G: healthy; used 0B
-        2 c 40G: it has fallen off the bus
+        2 c 40G: the GPU has fallen off the bus
     "#]]);
     let mut fewer = gpus("a c");
     fewer[1]["bus"] = "0000:03:00.0".into();
     machine.set(json!({ "gpus": fewer }));
     machine.check(expect![[r#"
         0 a 40G: healthy; used 0B
-        1 b 40G: the NVIDIA driver does not list it any more
+        1 b 40G: the NVIDIA driver no longer lists the GPU
         2 c 40G: healthy; used 0B
     "#]]);
     machine.set(json!({ "gpus": gpus("a b c") }));
@@ -240,11 +240,11 @@ fn report_14_15_only_hardware_xids_cause_a_timed_quarantine() {
     ];
     expect![[r#"
         0 a 40G: healthy; used 0B
-        0 a 40G: its memory has an error that was not contained (XID 95); used 0B
-        0 a 40G: its memory has an error that was not contained (XID 95); used 0B
+        0 a 40G: uncontained memory error (XID 95); used 0B
+        0 a 40G: uncontained memory error (XID 95); used 0B
         0 a 40G: healthy; used 0B
-        0 a 40G: it has fallen off the bus (XID 79); used 0B
-        0 a 40G: it has fallen off the bus (XID 79); used 0B
+        0 a 40G: the GPU has fallen off the bus (XID 79); used 0B
+        0 a 40G: the GPU has fallen off the bus (XID 79); used 0B
         0 a 40G: healthy; used 0B
     "#]]
     .assert_eq(&shown.concat());
@@ -269,7 +269,7 @@ fn report_16_30_health_survives_an_agent_restart_but_not_a_reboot() {
     );
     machine.tracker = HealthFile::new(dir, "this boot").read();
     machine.check(expect![[r#"
-        0 a 40G: it has fallen off the bus (XID 79); used 0B
+        0 a 40G: the GPU has fallen off the bus (XID 79); used 0B
     "#]]);
 }
 
@@ -280,7 +280,7 @@ fn report_20_a_driver_version_mismatch_is_reported() {
     let error = Reader::open(Some(&library(&dir, &[]))).err().unwrap();
     expect![[r#"
         Broken(
-            "the NVIDIA driver was upgraded, and the old one is still loaded: restart the machine",
+            "the NVIDIA driver was upgraded, but the old version is still loaded; reboot the machine",
         )
     "#]]
     .assert_debug_eq(&error);
@@ -337,7 +337,7 @@ fn report_58_inaccessible_gpus_are_reported_and_the_others_offered() {
     Machine::new(json!({ "gpus": gpus("a b c d"), "faults": fault })).check(expect![[r#"
         0 a 40G: healthy; used 0B
         1 b 40G: healthy; used 0B
-        GPU 2 can not be used: this user may not use it; GPU 3 can not be used: this user may not use it
+        GPU 2 is unavailable: no permission to access the GPU; GPU 3 is unavailable: no permission to access the GPU
     "#]]);
 }
 
@@ -351,9 +351,9 @@ fn memory_faults_cause_a_quarantine() {
         gpu("counting", "ecc_errors", 7.into()),
     ] }));
     machine.check(expect![[r#"
-        0 failed 40G: rows of its memory could not be replaced: it is worn out; used 0B
-        1 pending 40G: rows of its memory wait to be replaced: it needs a reset; used 0B
-        2 retiring 40G: pages of its memory wait to be retired: it needs a reset; used 0B
+        0 failed 40G: memory row remapping failed; replace the GPU; used 0B
+        1 pending 40G: memory row remapping is pending; reset the GPU; used 0B
+        2 retiring 40G: memory page retirement is pending; reset the GPU; used 0B
         3 counting 40G: healthy; used 0B
     "#]]);
     let mut reset = gpus("failed pending retiring counting");
@@ -363,7 +363,7 @@ fn memory_faults_cause_a_quarantine() {
         0 failed 40G: healthy; used 0B
         1 pending 40G: healthy; used 0B
         2 retiring 40G: healthy; used 0B
-        3 counting 40G: its memory has an error that can not be corrected; used 0B
+        3 counting 40G: uncorrectable ECC error; used 0B
     "#]]);
 }
 
