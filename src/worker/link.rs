@@ -13,13 +13,13 @@ use crate::rpc::{
 use crate::worker::{credential::Credential, machine::address_towards};
 
 /// One attempt to register with a controller.
-pub struct Link {
-    address: String,
+pub struct Link<'a> {
+    pub address: &'a str,
     /// The addresses of all known controllers.
-    members: Vec<String>,
-    credential: Credential,
-    own_address: Option<IpAddr>,
-    hello: Hello,
+    pub members: &'a [String],
+    pub credential: &'a Credential,
+    pub own_address: Option<IpAddr>,
+    pub hello: Hello,
 }
 
 /// A session that the leader has accepted, and its connection.
@@ -28,9 +28,10 @@ pub struct Joined {
     pub hub: HubClient,
     /// The address that this worker advertises to other workers.
     pub own_address: IpAddr,
+    pub welcome: Welcome,
 }
 
-/// The reason why a registration failed.
+/// The reason why a session ended or could not be opened.
 pub enum SessionEnd {
     /// The controller is not the leader. Contains the leader's address, if known.
     Redirect(Option<String>),
@@ -39,6 +40,9 @@ pub enum SessionEnd {
         retry: bool,
     },
     Failed(String),
+    /// The worker's GPUs or backends have changed, so it must register again.
+    Outdated,
+    Shutdown,
 }
 
 /// Chooses the next controller to connect to, and the delay before connecting.
@@ -60,62 +64,40 @@ const MIN_BACKOFF: Duration = Duration::from_millis(10);
 /// Maximum reconnect delay. Well below the full lease that a new leader waits for its workers.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-impl Link {
-    pub fn new(
-        address: String,
-        members: Vec<String>,
-        credential: Credential,
-        own_address: Option<IpAddr>,
-        hello: Hello,
-    ) -> Self {
-        Link { address, members, credential, own_address, hello }
+impl Link<'_> {
+    pub async fn dial(self) -> Result<Joined, SessionEnd> {
+        let timed_out = format!("registration with {} timed out", self.address);
+        let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.join()).await;
+        result.unwrap_or(Err(SessionEnd::Failed(timed_out)))
     }
 
-    pub async fn dial(self) -> Result<(Joined, Welcome), SessionEnd> {
-        let address = self.address.clone();
-        match tokio::time::timeout(HANDSHAKE_TIMEOUT, self.join()).await {
-            Ok(joined) => joined,
-            Err(_) => Err(SessionEnd::Failed(format!("registration with {address} timed out"))),
+    async fn join(self) -> Result<Joined, SessionEnd> {
+        let Link { address, members, credential, own_address, mut hello } = self;
+        let failed = SessionEnd::Failed;
+        if dns::resolve(address, LOOKUP_TIMEOUT).await == Err(LookupError::Pending) {
+            return Err(failed(format!("the DNS lookup of {address} is still pending")));
         }
-    }
-
-    async fn join(mut self) -> Result<(Joined, Welcome), SessionEnd> {
-        let failed = |error: &dyn std::fmt::Display| SessionEnd::Failed(error.to_string());
-        if dns::resolve(&self.address, LOOKUP_TIMEOUT).await == Err(LookupError::Pending) {
-            return Err(SessionEnd::Failed(format!(
-                "the DNS lookup of {} is still pending",
-                self.address
-            )));
-        }
-        let opened = self.credential.open(&self.address).await;
-        let (hub, mut stream) = opened.map_err(|error| failed(&error))?;
-        let own_address = match self.own_address {
+        let opened = credential.open(address).await;
+        let (hub, mut stream) = opened.map_err(|error| failed(error.to_string()))?;
+        let all: Vec<_> = [address].into_iter().chain(members.iter().map(String::as_str)).collect();
+        let own_address = match own_address {
             Some(address) => address,
-            None => {
-                let all = [&self.address].into_iter().chain(&self.members);
-                address_towards(&all.map(String::as_str).collect::<Vec<_>>()).await
-            }
+            None => address_towards(&all).await,
         };
-        self.hello.registration.address = own_address.to_string();
-        let hello = WorkerMessage::Hello(Box::new(self.hello));
+        hello.registration.address = own_address.to_string();
         // A follower sends a redirect and closes the stream without reading, so read the reply even if the send fails.
-        let _ = stream.outbound.send(hello).await;
-        match stream.inbound.next().await {
-            Some(Ok(ControllerMessage::Welcome(welcome))) => {
-                Ok((Joined { stream, hub, own_address }, welcome))
-            }
-            Some(Ok(ControllerMessage::Redirect { leader })) => Err(SessionEnd::Redirect(leader)),
-            Some(Ok(ControllerMessage::Refused { reason, retry })) => {
+        let _ = stream.outbound.send(WorkerMessage::Hello(Box::new(hello))).await;
+        let reply = stream.inbound.next().await;
+        let reply = reply.ok_or_else(|| failed(format!("{address} closed the session")))?;
+        match reply.map_err(|error| failed(error.to_string()))? {
+            ControllerMessage::Welcome(welcome) => Ok(Joined { stream, hub, own_address, welcome }),
+            ControllerMessage::Redirect { leader } => Err(SessionEnd::Redirect(leader)),
+            ControllerMessage::Refused { reason, retry } => {
                 Err(SessionEnd::Refused { reason, retry })
             }
-            Some(Ok(ControllerMessage::Orders { .. } | ControllerMessage::OpenLog { .. })) => {
-                Err(SessionEnd::Failed(format!(
-                    "{} sent a request before accepting the registration",
-                    self.address
-                )))
+            ControllerMessage::Orders { .. } | ControllerMessage::OpenLog { .. } => {
+                Err(failed(format!("{address} sent a request before accepting the registration")))
             }
-            Some(Err(error)) => Err(failed(&error)),
-            None => Err(SessionEnd::Failed(format!("{} closed the session", self.address))),
         }
     }
 }

@@ -1,63 +1,46 @@
-//! Whether this worker can start anything.
+//! Pauses job starts after a failure that the worker caused, so that a broken worker does not fail one job after another.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::{Agent, find_cgroups};
 use crate::model::AttemptId;
 
-/// A worker that starts nothing for now: what would come of it is that all jobs fail here one after the other.
-#[derive(Clone, Debug)]
-pub(super) struct Unwell {
-    /// `None` once what it lacked seems to be there again; the next start will tell.
-    until: Option<Instant>,
-    pause: Duration,
-    pub(super) why: String,
+#[derive(Default)]
+pub struct Health {
+    /// While the worker is unhealthy: the reason, and the time of the next probe.
+    problem: Option<(String, Instant)>,
+    backoff: Duration,
 }
 
-/// How long no attempt is started after one that failed for want of something of the worker's own, from the first time …
-const FIRST_REST: Duration = Duration::from_secs(1);
-/// … to the last.
-const LONGEST_REST: Duration = Duration::from_secs(30);
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-impl Agent {
-    /// A start that failed for want of something of the worker's own. The others of the same round fail for the same.
-    pub(super) fn fail(&mut self, attempt: AttemptId, message: &str) {
-        if self.resting().is_none() {
+impl Health {
+    pub fn problem(&self) -> Option<&str> {
+        self.problem.as_ref().map(|(reason, _)| reason.as_str())
+    }
+
+    /// Marks the worker unhealthy. Further failures before the next probe share the cause, and do not extend the backoff.
+    pub fn start_failed(&mut self, attempt: AttemptId, message: &str) {
+        if self.problem.is_none() {
             warn!(%attempt, message, "cannot start attempts; marking the worker unhealthy");
-            self.rest(message.to_owned());
+            self.back_off(message.to_owned());
         }
     }
 
-    fn rest(&mut self, why: String) {
-        let before = self.unwell.as_ref().map_or(FIRST_REST / 2, |unwell| unwell.pause);
-        let pause = (before * 2).min(LONGEST_REST);
-        self.unwell = Some(Unwell { until: Some(Instant::now() + pause), pause, why });
+    pub fn back_off(&mut self, reason: String) {
+        self.backoff = (self.backoff * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
+        self.problem = Some((reason, Instant::now() + self.backoff));
     }
 
-    pub(super) fn resting(&self) -> Option<&Unwell> {
-        self.unwell.as_ref().filter(|unwell| unwell.until.is_some())
+    pub fn is_probe_due(&self) -> bool {
+        self.problem.as_ref().is_some_and(|(_, at)| Instant::now() >= *at)
     }
 
-    /// Work comes again once there is room, and not only to find out.
-    pub(super) async fn look_at_its_health(&mut self) {
-        let now = Instant::now();
-        if self.resting().is_none_or(|unwell| unwell.until.is_some_and(|until| now < until)) {
-            return;
-        }
-        match self.supervisor.probe().await {
-            Ok(()) => {
-                // Somebody may have removed what it had.
-                self.groups = find_cgroups(&self.supervisor, self.config.limits).await;
-                self.unwell.iter_mut().for_each(|unwell| unwell.until = None);
-            }
-            Err(why) => {
-                self.rest(why);
-                // It may be its own old output that fills the disk.
-                self.prune();
-            }
-        }
+    /// Allows starts again. Keeps the backoff, because only a successful start proves that the problem is gone.
+    pub fn probe_succeeded(&mut self) {
+        self.problem = None;
     }
 }

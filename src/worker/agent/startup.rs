@@ -5,20 +5,16 @@ use std::{path::PathBuf, sync::Arc};
 use tracing::warn;
 
 use crate::worker::{
-    attempt_dir::{Found, FoundState},
+    attempt_dir::{DataDir, Found, FoundState},
     cgroup::{Group, Groups},
     identity,
     orphans::{self, Proof},
-    supervisor::Supervisor,
 };
 
 /// Ensures that a worker with a new identity starts on an idle machine. Kills the jobs of a deleted data directory, whose worker
 /// cannot return. Fails if running jobs still have records in `root`, because they may belong to another live worker.
 pub async fn ensure_idle(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
-    let is_live = |found: &&Found| {
-        matches!(found.state, FoundState::Running { .. } | FoundState::SupervisorLost { .. })
-    };
-    let live = found.iter().filter(is_live).count();
+    let live = found.iter().filter(|found| found.is_live()).count();
     if live > 0 {
         return Err(identity::IdentityConflict::Orphans(root.display().to_string(), live).into());
     }
@@ -38,8 +34,8 @@ pub async fn ensure_idle(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub async fn find_cgroups(supervisor: &Supervisor, limits: bool) -> Arc<Groups> {
-    let root = supervisor.dir().root().to_owned();
+pub async fn find_cgroups(dir: &DataDir, limits: bool) -> Arc<Groups> {
+    let root = dir.root().to_owned();
     let found = tokio::task::spawn_blocking(move || Groups::find(&root, limits)).await;
     Arc::new(found.unwrap_or_default())
 }

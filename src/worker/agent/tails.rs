@@ -1,7 +1,6 @@
 //! Rate-limits log tails. An attempt's last lines of output enter the Raft log with its result, so most tails are dropped when
 //! thousands of tasks finish at once.
 
-use super::Agent;
 use crate::{
     model::{EndReason, Ending, Millis},
     worker::clock::BootTime,
@@ -39,14 +38,6 @@ impl Bucket {
             self.0 = full_at;
         }
         is_granted
-    }
-}
-
-impl Agent {
-    /// Of what has ended before this agent began.
-    pub(super) fn spare_tails(&mut self) {
-        let endings = self.attempts.values_mut().filter_map(|entry| entry.outcome.as_mut());
-        endings.for_each(|outcome| self.tails.apply(outcome, BootTime::now()));
     }
 }
 

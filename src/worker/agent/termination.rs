@@ -1,61 +1,51 @@
-//! A machine that ends soon: what runs here is given back while there is time.
+//! Detects that the machine is about to terminate, and fits the stopping of jobs into the remaining time.
 
-use std::{fs, io, path::PathBuf, time::Duration};
+use std::{fs, io, ops::Range, path::PathBuf, time::Duration};
 
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     time::{Interval, MissedTickBehavior, interval},
 };
-use tracing::warn;
 
-use super::Agent;
-use crate::model::{Assignment, AttemptId, Millis, StopReason};
-use crate::worker::{
-    clock::{BootTime, wall_clock},
-    config::Config,
-    reconcile::StopCause,
-};
+use crate::model::Millis;
+use crate::worker::clock::{BootTime, wall_clock};
+use crate::worker::config::Config;
 
-/// Where a machine's end is announced.
-#[derive(Debug)]
-pub(super) struct Notices {
+/// Watches for a termination notice from SIGUSR1, `--notice-file` or `--lifetime`.
+pub struct Termination {
     signal: Signal,
     file: Option<PathBuf>,
     poll: Interval,
-    /// What is left after a notice that does not say.
+    /// The time left after a notice that specifies none.
     default_notice: Millis,
-    /// As the worker has announced it itself.
+    /// The end of `--lifetime`.
     end: Option<BootTime>,
-}
-
-/// Since when a machine is known to end, and when it does.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Leaving {
-    since: BootTime,
-    until: BootTime,
+    /// The period from the most urgent notice so far to its deadline.
+    period: Option<Range<BootTime>>,
 }
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// For the controllers to hear how the last attempt ended.
+/// Time reserved for reporting the last result before the machine terminates.
 const FINAL_REPORT_MARGIN: Millis = Millis::from_secs(5);
-/// For what is on its way here to come, and to be turned away.
+/// An idle worker keeps running for this long after a notice, to reject assignments that are already in flight.
 const LINGER: Millis = Millis::from_secs(10);
 
-impl Notices {
-    pub fn open(config: &Config) -> io::Result<Notices> {
+impl Termination {
+    pub fn open(config: &Config) -> io::Result<Termination> {
         let mut poll = interval(POLL_INTERVAL);
         poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Ok(Notices {
+        Ok(Termination {
             signal: signal(SignalKind::user_defined1())?,
             file: config.notice_file.clone(),
             poll,
             default_notice: config.notice,
             end: config.leaves_at.map(|at| BootTime::now() + at.since(wall_clock())),
+            period: None,
         })
     }
 
-    /// Waits for one, and says how much time is left. May be dropped and called again.
-    pub async fn next(&mut self) -> Millis {
+    /// Waits for a termination notice, and returns the time left. Cancel safe.
+    pub async fn next_notice(&mut self) -> Millis {
         loop {
             tokio::select! {
                 Some(()) = self.signal.recv() => return self.default_notice,
@@ -66,7 +56,7 @@ impl Notices {
         }
     }
 
-    /// Each is told once.
+    /// Checks the notice file and the lifetime. Each produces at most one notice.
     fn find(&mut self) -> Option<Millis> {
         if let Some(file) = self.file.take_if(|file| file.exists()) {
             let text = fs::read_to_string(file).unwrap_or_default();
@@ -76,73 +66,36 @@ impl Notices {
         let now = BootTime::now();
         self.end.take_if(|end| end.since(now) <= self.default_notice).map(|end| end.since(now))
     }
-}
 
-impl Agent {
-    /// Stops all that runs here, with a notice, without waiting for the controllers: they may be out of reach.
-    pub(super) async fn leave(&mut self, left: Millis) {
+    /// Sets the deadline to `left` from now. Returns `false` if the known deadline is at least as early.
+    pub fn announce(&mut self, left: Millis) -> bool {
         let now = BootTime::now();
-        let until = now + left;
-        if self.leaving.is_some_and(|known| known.until <= until) {
-            return;
+        let is_earlier = self.period.as_ref().is_none_or(|known| now + left < known.end);
+        if is_earlier {
+            self.period = Some(now..now + left);
         }
-        warn!(%left, "termination notice received; stopping all jobs so that they can be requeued");
-        self.leaving = Some(Leaving { since: now, until });
-        self.dirty = true;
-        let live = self.attempts.iter().filter(|(_, entry)| entry.outcome.is_none());
-        for attempt in live.map(|(attempt, _)| *attempt).collect::<Vec<_>>() {
-            self.stop(attempt, StopCause::Ordered(StopReason::Preempted)).await;
-        }
+        is_earlier
     }
 
-    /// What is to stop for another reason than before is told so: one that makes room and is cancelled then needs no checkpoint.
-    pub(super) fn renew_stops(&mut self, orders: &[Assignment]) {
-        for order in orders.iter().filter(|order| order.stop.is_some()) {
-            let before = self.orders.iter().find(|before| before.attempt == order.attempt);
-            let is_new = before.is_some_and(|before| before.stop != order.stop);
-            if let Some(entry) = self.attempts.get_mut(&order.attempt).filter(|_| is_new) {
-                entry.stopping = false;
-            }
-        }
+    pub fn is_announced(&self) -> bool {
+        self.period.is_some()
     }
 
-    /// Whether the time is over, or all is given back.
-    pub(super) fn has_left(&self) -> bool {
+    /// Whether the worker should exit, because the deadline has passed or no attempt is left.
+    pub fn is_complete(&self, is_idle: bool) -> bool {
+        let Some(period) = &self.period else { return false };
         let now = BootTime::now();
-        let is_idle = |it: Leaving| self.attempts.is_empty() && now.since(it.since) >= LINGER;
-        self.leaving.is_some_and(|leaving| now >= leaving.until || is_idle(leaving))
+        now >= period.end || (is_idle && now.since(period.start) >= LINGER)
     }
 
-    /// Why nothing is started here for now.
-    pub(super) fn obstacle(&self) -> Option<String> {
-        match self.leaving {
-            Some(_) => Some(String::from("the machine is about to terminate")),
-            None => self.resting().map(|unwell| unwell.why.clone()),
-        }
-    }
-
-    /// How long an attempt is given from the signal that asks for a checkpoint to the one that stops it, and from there to
-    /// SIGKILL.
-    pub(super) fn time_to_stop(&self, attempt: AttemptId, cause: StopCause) -> (Millis, Millis) {
-        let goes_on = match cause {
-            StopCause::Ordered(reason) => reason == StopReason::Preempted,
-            StopCause::NotOurs => return (Millis(0), Millis(0)),
-        };
-        let Ok(prepared) = self.supervisor.dir().attempt(attempt).prepared() else {
-            return (Millis(0), Millis(0));
-        };
-        let notice = prepared.launch.checkpoints.and_then(|it| it.notice).filter(|_| goes_on);
-        let notice = notice.map_or(Millis(0), |notice| notice.before);
-        match self.leaving {
-            Some(Leaving { until, .. }) => {
-                fit(until.since(BootTime::now()), notice, prepared.launch.grace)
-            }
-            None => (notice, prepared.launch.grace),
-        }
+    /// Returns a job's checkpoint notice and grace period, shortened to end before the deadline if there is one.
+    pub fn fit(&self, notice: Millis, grace: Millis) -> (Millis, Millis) {
+        let Some(period) = &self.period else { return (notice, grace) };
+        fit(period.end.since(BootTime::now()), notice, grace)
     }
 }
 
-/// Less of both where there is not enough time, and most of it for the checkpoint.
+/// Shortens `notice` and `grace` to fit into `left`, giving most of the time to the checkpoint.
 fn fit(left: Millis, notice: Millis, grace: Millis) -> (Millis, Millis) {
     let left = left - FINAL_REPORT_MARGIN.min(Millis(left.0 / 5));
     let max_grace = if notice > Millis(0) { Millis(left.0 / 4) } else { left };

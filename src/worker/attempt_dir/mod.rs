@@ -40,6 +40,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use serde::{Serialize, de::DeserializeOwned};
 
+pub(crate) use self::record::outcome_now;
 pub use self::{
     files::JobFiles,
     record::{

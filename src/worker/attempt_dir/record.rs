@@ -16,7 +16,7 @@ use crate::{
     worker::{
         account::Account,
         cgroup::Group,
-        clock::BootTime,
+        clock::{BootTime, wall_clock},
         driver::{checkpoints::Checkpoints, docker::Contained},
         process::Process,
         symptom::{Finding, Symptom},
@@ -239,6 +239,11 @@ pub enum Tree {
     Draining(Vec<i32>),
     /// The listed processes survived repeated SIGKILLs for a minute.
     Unkillable(Vec<i32>),
+}
+
+/// Returns an outcome at the current time, for an attempt that has no exit record.
+pub(crate) fn outcome_now(reason: EndReason, message: &str) -> Ending {
+    Ending { message: Some(message.to_owned()), ..Ending::new(reason, wall_clock()) }
 }
 
 impl Intent {

@@ -49,6 +49,13 @@ pub struct Found {
     pub state: FoundState,
 }
 
+impl Found {
+    /// Whether the attempt may still have processes.
+    pub fn is_live(&self) -> bool {
+        matches!(self.state, FoundState::Running { .. } | FoundState::SupervisorLost { .. })
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FoundState {
     /// The attempt has not started, and cannot start from this directory.

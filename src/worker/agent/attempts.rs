@@ -1,0 +1,192 @@
+//! The agent's in-memory table of assignments and local attempts.
+
+use std::collections::BTreeMap;
+
+use super::tails::TailLimiter;
+use crate::model::{Assignment, AttemptId, AttemptReport, EndReason, Ending, Epoch, Phase};
+use crate::worker::{
+    attempt_dir::{Found, FoundState, Held, Launch, outcome_now},
+    clock::BootTime,
+    gpu::guard::Tenant,
+    process::Process,
+    reconcile::{Action, Capacity, Local, reconcile},
+};
+
+#[derive(Default)]
+pub struct Attempts {
+    /// The worker's state has changed since the last report, or a heartbeat is due.
+    pub needs_report: bool,
+    entries: BTreeMap<AttemptId, Entry>,
+    assignments: Vec<Assignment>,
+    /// Whether `assignments` arrived in the current session.
+    is_current: bool,
+    tails: TailLimiter,
+}
+
+#[derive(Default)]
+struct Entry {
+    held: Held,
+    /// Random marker in the environment of the attempt's processes.
+    nonce: String,
+    shim: Option<Process>,
+    running: bool,
+    stopping: bool,
+    outcome: Option<Ending>,
+}
+
+impl Attempts {
+    /// Rebuilds the table after an agent restart. An attempt without a complete launch record gets the current `epoch`: the
+    /// controllers have finished all attempts of earlier epochs, and would ignore its result otherwise.
+    pub fn adopt(found: &[Found], epoch: Epoch) -> Attempts {
+        let mut attempts = Attempts::default();
+        for Found { attempt, launch, state } in found {
+            let entry = launch.as_ref().map_or_else(|| Entry::empty(epoch), Entry::new);
+            let entry = attempts.entries.entry(*attempt).or_insert(entry);
+            match state {
+                FoundState::Running { shim, main } => {
+                    (entry.shim, entry.running) = (Some(*shim), main.is_some());
+                }
+                FoundState::SupervisorLost { .. } => {}
+                FoundState::Ended(exit) => attempts.finish(*attempt, exit.to_ending()),
+                FoundState::NeverStarted => {
+                    let message = "the worker restarted before the attempt started";
+                    attempts.finish(*attempt, outcome_now(EndReason::NodeLost, message));
+                }
+            }
+        }
+        attempts
+    }
+
+    /// Marks the assignments as outdated, and drops them if they came from another cluster or generation.
+    pub fn begin_session(&mut self, is_new_cluster: bool) {
+        if is_new_cluster {
+            self.assignments.clear();
+        }
+        self.is_current = false;
+        self.needs_report = true;
+    }
+
+    pub fn assign(&mut self, assignments: Vec<Assignment>) {
+        // Repeat a stop whose reason has changed: a preempted job that is then cancelled needs no time for a checkpoint.
+        for new in assignments.iter().filter(|new| new.stop.is_some()) {
+            if self.assignment(new.attempt).is_some_and(|old| old.stop != new.stop) {
+                self.set_stopping(new.attempt, false);
+            }
+        }
+        self.assignments = assignments;
+        // The leader may be waiting to learn that this worker is reconciled.
+        self.needs_report |= !self.is_current;
+        self.is_current = true;
+    }
+
+    pub fn assignment(&self, attempt: AttemptId) -> Option<&Assignment> {
+        self.assignments.iter().find(|assignment| assignment.attempt == attempt)
+    }
+
+    /// Returns the assignments that have not been started.
+    pub fn waiting(&self) -> impl Iterator<Item = &Assignment> {
+        self.assignments.iter().filter(|it| !self.entries.contains_key(&it.attempt))
+    }
+
+    /// Returns the unfinished attempts and their resources.
+    pub fn live(&self) -> impl Iterator<Item = (AttemptId, &Held)> {
+        self.entries.iter().filter(|(_, it)| it.outcome.is_none()).map(|(id, it)| (*id, &it.held))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Whether this session's assignments have arrived and include every live attempt.
+    pub fn is_reconciled(&self) -> bool {
+        self.is_current && self.live().all(|(id, _)| self.assignment(id).is_some())
+    }
+
+    pub fn plan(&self, capacity: Capacity) -> Vec<Action> {
+        let local = |Entry { held, stopping, outcome, .. }: &Entry| match outcome {
+            Some(_) => Local::Ended,
+            None => Local::Live { cpus: held.cpus, memory: held.memory, stopping: *stopping },
+        };
+        let local = self.entries.iter().map(|(id, entry)| (*id, local(entry))).collect();
+        reconcile(&self.assignments, &local, capacity)
+    }
+
+    /// Returns the live, assigned attempts with the GPUs that they were granted.
+    pub fn tenants(&self) -> Vec<Tenant> {
+        self.assignments.iter().filter_map(|assignment| self.tenant(assignment)).collect()
+    }
+
+    pub fn tenant(&self, Assignment { attempt, slice, .. }: &Assignment) -> Option<Tenant> {
+        let entry = self.entries.get(attempt).filter(|entry| entry.outcome.is_none())?;
+        let gpus = slice.gpus.clone();
+        Some(Tenant { attempt: *attempt, gpus, nonce: entry.nonce.clone(), shim: entry.shim })
+    }
+
+    pub fn reports(&self) -> impl Iterator<Item = AttemptReport> + '_ {
+        self.entries.iter().filter_map(|(attempt, entry)| {
+            let running = entry.running.then_some(Phase::Running);
+            let phase = entry.outcome.clone().map(Phase::Ended).or(running)?;
+            Some(AttemptReport { attempt: *attempt, epoch: entry.held.epoch, phase })
+        })
+    }
+
+    pub fn insert(&mut self, launch: &Launch) {
+        self.entries.insert(launch.attempt, Entry::new(launch));
+    }
+
+    pub fn set_running(&mut self, attempt: AttemptId, shim: Process) {
+        self.entries.entry(attempt).and_modify(|it| (it.running, it.shim) = (true, Some(shim)));
+    }
+
+    /// Whether the attempt is known and has no stop in progress.
+    pub fn can_stop(&self, attempt: AttemptId) -> bool {
+        self.entries.get(&attempt).is_some_and(|entry| !entry.stopping)
+    }
+
+    pub fn set_stopping(&mut self, attempt: AttemptId, stopping: bool) {
+        self.entries.entry(attempt).and_modify(|entry| entry.stopping = stopping);
+    }
+
+    pub fn finish(&mut self, attempt: AttemptId, mut outcome: Ending) {
+        if let Some(entry) = self.entries.get_mut(&attempt) {
+            self.tails.apply(&mut outcome, BootTime::now());
+            entry.outcome = Some(outcome);
+            self.needs_report = true;
+        }
+    }
+
+    /// Records the outcome of an assignment without starting it.
+    pub fn skip(&mut self, attempt: AttemptId, outcome: Ending) {
+        let Some(epoch) = self.assignment(attempt).map(|it| it.slice.epoch) else { return };
+        self.entries.insert(attempt, Entry { outcome: Some(outcome), ..Entry::empty(epoch) });
+        self.needs_report = true;
+    }
+
+    pub fn remove(&mut self, attempts: &[AttemptId]) {
+        self.entries.retain(|attempt, _| !attempts.contains(attempt));
+    }
+}
+
+impl Entry {
+    fn new(launch: &Launch) -> Entry {
+        Entry { held: launch.held.clone(), nonce: launch.nonce.clone(), ..Entry::default() }
+    }
+
+    fn empty(epoch: Epoch) -> Entry {
+        Entry { held: Held { epoch, ..Held::default() }, ..Entry::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_incomplete_record_is_reported_under_the_current_epoch() {
+        let attempt = "12.0.1".parse().unwrap();
+        let found = Found { attempt, launch: None, state: FoundState::NeverStarted };
+        let report = Attempts::adopt(&[found], Epoch(3)).reports().next().unwrap();
+        assert_eq!(report.epoch, Epoch(3));
+        assert!(matches!(report.phase, Phase::Ended(it) if it.reason == EndReason::NodeLost));
+    }
+}

@@ -1,0 +1,67 @@
+//! Tracks which cluster and leader the worker follows, and persists both in its identity file.
+
+use std::path::PathBuf;
+
+use tracing::warn;
+
+use crate::model::AssignmentStamp;
+use crate::model::lineage::{Relation, relation};
+use crate::worker::identity::Identity;
+
+pub struct Membership {
+    data_dir: PathBuf,
+    identity: Identity,
+}
+
+impl Membership {
+    pub fn new(data_dir: PathBuf, identity: Identity) -> Self {
+        Membership { data_dir, identity }
+    }
+
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// Saves `cluster` as the worker's cluster, and returns whether that is a change. Rejects older and conflicting generations.
+    pub fn join(&mut self, cluster: &str) -> anyhow::Result<bool> {
+        let mut identity = Identity { cluster_id: Some(cluster.into()), ..self.identity.clone() };
+        match self.identity.cluster_id.as_deref().map(|own| relation(own, cluster)) {
+            Some(Relation::Same) => return Ok(false),
+            None | Some(Relation::Newer) => {}
+            Some(Relation::Older | Relation::Rival) => anyhow::bail!(
+                "cluster {cluster} is an older or conflicting generation of this worker's cluster"
+            ),
+            // An operator has declared the previous cluster gone, and the new cluster's terms are unrelated.
+            Some(Relation::Stranger) => identity.stamp = AssignmentStamp::default(),
+        }
+        identity.save(&self.data_dir)?;
+        if self.identity.cluster_id.is_some() {
+            warn!(cluster, "worker switched to a different cluster or cluster generation");
+        }
+        self.identity = identity;
+        Ok(true)
+    }
+
+    /// Updates the controller addresses. If they cannot be saved, this process still uses them.
+    pub fn set_controllers(&mut self, controllers: Vec<String>) {
+        if controllers != self.identity.controllers {
+            self.identity.controllers = controllers;
+            if let Err(error) = self.identity.save(&self.data_dir) {
+                warn!(%error, "cannot save the controller addresses");
+            }
+        }
+    }
+
+    /// Records the stamp of new assignments, or returns `false` if they are stale. Writes to disk only when the term changes.
+    pub fn accept(&mut self, stamp: AssignmentStamp) -> anyhow::Result<bool> {
+        if stamp < self.identity.stamp {
+            return Ok(false);
+        }
+        if stamp.term != self.identity.stamp.term {
+            let stamp = AssignmentStamp { index: 0, ..stamp };
+            Identity { stamp, ..self.identity.clone() }.save(&self.data_dir)?;
+        }
+        self.identity.stamp = stamp;
+        Ok(true)
+    }
+}

@@ -1,0 +1,353 @@
+//! Starts and stops the worker's attempts according to its assignments and local events. Does not talk to the controllers.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use futures::FutureExt;
+use tokio::task::{spawn_blocking, unconstrained};
+use tracing::{error, info, warn};
+
+use super::{
+    attempts::Attempts, cleanup::Cleaner, health::Health, launch::LaunchBuilder, startup,
+    termination::Termination,
+};
+use crate::model::{AttemptId, EndReason, LostAfter, Millis, StopReason};
+use crate::rpc::session::Report;
+use crate::worker::{
+    attempt_dir::{DataDir, Ended, Found, Intent, Launch, outcome_now},
+    cgroup,
+    clock::BootTime,
+    config::Config,
+    contact::Contact,
+    driver::docker,
+    gpu::{GpuSnapshot, Gpus, ReportedGpus, guard::Verdict},
+    identity::Identity,
+    logind,
+    reconcile::{Action, Capacity, StopCause},
+    supervisor::{Event, Events, Supervisor},
+};
+
+pub struct Runner {
+    pub attempts: Attempts,
+    pub builder: LaunchBuilder,
+    pub events: Events,
+    pub gpus: Gpus,
+    pub termination: Termination,
+    config: Arc<Config>,
+    supervisor: Supervisor,
+    contact: Contact,
+    health: Health,
+    cleaner: Cleaner,
+}
+
+/// Maximum grace period of a job that exceeds its VRAM share, because other jobs need that memory.
+const EVICTION_GRACE: Millis = Millis::from_secs(5);
+
+impl Runner {
+    /// Detects the machine's GPUs, Docker and cgroups, and adopts the attempts that were `found` on disk.
+    pub async fn open(
+        config: &Arc<Config>,
+        Identity { uuid, boot_id, epoch, .. }: &Identity,
+        supervisor: Supervisor,
+        events: Events,
+        found: &[Found],
+    ) -> anyhow::Result<Runner> {
+        let dir = supervisor.dir();
+        let contact = Contact::open(dir, boot_id).context("cannot write the contact file")?;
+        let gpus = Gpus::open(&config.gpus, config.vram_guard, dir.root(), *uuid, boot_id).await?;
+        info!(name = %config.name, %uuid, %epoch, found = found.len(), "worker starting");
+        let docker = docker::Monitor::start(config.gpus.is_real()).await;
+        let termination = Termination::open(config).context("cannot listen for signals")?;
+        let builder = LaunchBuilder::new(config.clone(), dir.clone(), docker).await;
+        startup::restore_limits(found);
+        let run_as = config.run_as.clone();
+        spawn_blocking(move || logind::warn_about_remove_ipc(&run_as)).await?;
+        Ok(Runner {
+            attempts: Attempts::adopt(found, *epoch),
+            builder,
+            events,
+            gpus,
+            termination,
+            config: config.clone(),
+            supervisor,
+            contact,
+            health: Health::default(),
+            cleaner: Cleaner::default(),
+        })
+    }
+
+    /// Shuts down without stopping any job. Removes the worker's cgroups if no job needs them.
+    pub async fn close(self) {
+        if self.attempts.live().next().is_none() {
+            cgroup::clear(self.dir().root());
+        }
+        self.supervisor.close().await;
+    }
+
+    pub fn dir(&self) -> &DataDir {
+        self.supervisor.dir()
+    }
+
+    /// Handles local events until `work` completes. Used between sessions, so it starts no attempts.
+    pub async fn run_during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        tokio::pin!(work);
+        loop {
+            tokio::select! {
+                done = &mut work => return done,
+                Some(event) = self.events.next() => self.on_event(event),
+                () = self.gpus.changed() => self.guard_vram().await,
+                left = self.termination.next_notice() => self.vacate(left).await,
+            }
+        }
+    }
+
+    /// Builds the next report, and marks the current state as reported.
+    pub fn take_report(&mut self, number: u64, reported: &mut ReportedGpus) -> Report {
+        self.attempts.needs_report = false;
+        let snapshot = self.offered_gpus();
+        Report {
+            number,
+            attempts: self.attempts.reports().collect(),
+            gpus: reported.update(&snapshot.gpus),
+            settled: self.attempts.is_reconciled(),
+            unwell: self.start_blocker(),
+            leaving: self.termination.is_announced(),
+            usage: self.gpus.usage(),
+            gpu_trouble: snapshot.trouble,
+            confinement: Some(self.builder.groups.confinement()),
+        }
+    }
+
+    /// Returns the schedulable GPUs. A repartitioned card is withheld while an attempt still uses its earlier layout.
+    pub fn offered_gpus(&self) -> GpuSnapshot {
+        let live = self.attempts.live();
+        self.gpus.offer(live.flat_map(|(id, held)| held.gpus.iter().map(move |gpu| (id, gpu))))
+    }
+
+    /// Returns the reason, if any, why this worker currently starts no attempts.
+    fn start_blocker(&self) -> Option<String> {
+        let terminating =
+            self.termination.is_announced().then_some("the machine is about to terminate");
+        terminating.or(self.health.problem()).map(str::to_owned)
+    }
+
+    pub fn has_terminated(&self) -> bool {
+        self.termination.is_complete(self.attempts.is_empty())
+    }
+
+    pub fn record_contact(&mut self, sent: BootTime) {
+        if let Err(error) = self.contact.record(sent) {
+            warn!(%error, "cannot write the contact file");
+        }
+    }
+
+    pub fn prune(&mut self) {
+        self.cleaner.prune(self.supervisor.dir(), &self.builder.groups, self.config.retention);
+    }
+
+    pub async fn on_heartbeat(&mut self) {
+        self.attempts.needs_report = true;
+        // Probe the disk, so that no job has to fail to show that it is still full.
+        if self.health.is_probe_due() {
+            match self.supervisor.probe().await {
+                Ok(()) => {
+                    // The failure may have been caused by deleted cgroups.
+                    self.builder.groups =
+                        startup::find_cgroups(self.dir(), self.config.limits).await;
+                    self.health.probe_succeeded();
+                }
+                Err(reason) => {
+                    self.health.back_off(reason);
+                    // Old job output may be filling the disk.
+                    self.prune();
+                }
+            }
+        }
+        self.collect_gpu_outcomes().await;
+        self.start_waiting().await;
+    }
+
+    pub fn on_event(&mut self, event: Event) {
+        match event {
+            Event::Started { attempt, shim, .. } => {
+                self.attempts.set_running(attempt, shim);
+                self.health = Health::default();
+            }
+            Event::Ended { attempt, exit } => {
+                if let Ended::WorkerFailed { message } = &exit.ended {
+                    self.health.start_failed(attempt, message);
+                    self.builder.docker.recheck();
+                }
+                let assignment = self.attempts.assignment(attempt);
+                let outcome = match assignment.and_then(|it| self.attempts.tenant(it)) {
+                    Some(tenant) => self.gpus.release(tenant, &exit),
+                    None => Some(exit.to_ending()),
+                };
+                if let Some(outcome) = outcome {
+                    self.attempts.finish(attempt, outcome);
+                }
+            }
+            Event::ShimLost { attempt } => warn!(%attempt, "the attempt's shim process was killed"),
+        }
+        self.attempts.needs_report = true;
+    }
+
+    /// Finishes the failed attempts whose outcome was withheld until a GPU reading showed the cause.
+    pub async fn collect_gpu_outcomes(&mut self) {
+        let outcomes = self.gpus.take_outcomes();
+        if !outcomes.is_empty() {
+            outcomes.into_iter().for_each(|(id, outcome)| self.attempts.finish(id, outcome));
+            self.start_waiting().await;
+        }
+    }
+
+    /// Handles all queued events, then starts the waiting attempts that now fit.
+    pub async fn start_waiting(&mut self) {
+        while let Some(Some(event)) = unconstrained(self.events.next()).now_or_never() {
+            self.on_event(event);
+        }
+        if self.attempts.waiting().next().is_some() {
+            self.reconcile().await;
+        }
+    }
+
+    /// Starts, stops and archives attempts to match the assignments.
+    pub async fn reconcile(&mut self) {
+        let capacity = Capacity { cpus: self.config.cpus, memory: self.config.memory };
+        let (mut launches, mut committed) = (Vec::new(), Vec::new());
+        let blocker = self.start_blocker();
+        for action in self.attempts.plan(capacity) {
+            match action {
+                Action::Start(id) => match &blocker {
+                    None => launches.extend(self.prepare(id).await),
+                    // The attempt was placed before the controllers knew of the problem. The task can restart elsewhere at once.
+                    Some(why) => self.attempts.skip(id, outcome_now(EndReason::NodeLost, why)),
+                },
+                Action::Stop(id, cause) => self.stop(id, cause).await,
+                Action::Decline(id, reason) => {
+                    let message = "the attempt was stopped before it started";
+                    self.attempts.skip(id, outcome_now(end_reason(reason), message));
+                }
+                Action::Account(id) => {
+                    let message = "the worker has no record of the attempt";
+                    let stored = self.dir().find(id).and_then(|dir| dir.exit());
+                    let lost = || outcome_now(EndReason::NodeLost, message);
+                    self.attempts.skip(id, stored.map_or_else(lost, |exit| exit.to_ending()));
+                }
+                Action::Forget(id) => committed.push(id),
+            }
+        }
+        if !launches.is_empty()
+            && let Err(error) = self.supervisor.start(launches).await
+        {
+            error!(%error, "cannot pass new attempts to the supervisor");
+        }
+        if !committed.is_empty() {
+            self.archive(committed);
+        }
+    }
+
+    async fn prepare(&mut self, attempt: AttemptId) -> Option<Launch> {
+        let assignment = self.attempts.assignment(attempt)?;
+        // After a delayed message or a long wait, the lost-contact limit may have passed, and the task may be running elsewhere.
+        let silence = BootTime::now().since(self.contact.last());
+        if matches!(assignment.lost_after, LostAfter::After(limit) if silence >= limit) {
+            return None;
+        }
+        let built = self.builder.build(assignment, &self.gpus, &mut self.health).await;
+        let launch = built.map_err(|outcome| self.attempts.skip(attempt, outcome)).ok()?;
+        self.attempts.insert(&launch);
+        Some(launch)
+    }
+
+    /// Archives attempts in the background. If that fails, the next agent process finds and reports them again.
+    fn archive(&mut self, attempts: Vec<AttemptId>) {
+        self.attempts.remove(&attempts);
+        let forget = self.supervisor.forget(attempts.clone());
+        let groups = self.builder.groups.clone();
+        tokio::spawn(async move {
+            if let Err(error) = forget.await {
+                warn!(%error, "cannot archive the directories of finished attempts");
+            }
+            spawn_blocking(move || groups.remove(&attempts));
+        });
+    }
+
+    /// Handles a termination notice by preempting all attempts. Does not wait for the controllers, which may be unreachable.
+    pub async fn vacate(&mut self, left: Millis) {
+        if self.termination.announce(left) {
+            warn!(%left, "termination notice received; stopping all jobs so that they can be requeued");
+            self.attempts.needs_report = true;
+            for attempt in self.attempts.live().map(|(id, _)| id).collect::<Vec<_>>() {
+                self.stop(attempt, StopCause::Ordered(StopReason::Preempted)).await;
+            }
+        }
+    }
+
+    async fn stop(&mut self, attempt: AttemptId, cause: StopCause) {
+        let is_preempted = cause == StopCause::Ordered(StopReason::Preempted);
+        let (reason, by) = match cause {
+            StopCause::Ordered(_) if is_preempted && self.termination.is_announced() => {
+                (EndReason::Preempted, "the worker, because its machine is about to terminate")
+            }
+            StopCause::Ordered(reason) => (end_reason(reason), "the controllers"),
+            StopCause::NotOurs => (EndReason::NodeLost, "the worker, which lost the assignment"),
+        };
+        let mut intent = Intent { reason, by: by.to_owned(), notice: Millis(0), grace: Millis(0) };
+        // An unassigned attempt is killed at once, and only a preempted one gets time for a checkpoint.
+        if cause != StopCause::NotOurs
+            && let Ok(launch) = self.dir().attempt(attempt).prepared().map(|it| it.launch)
+        {
+            let notice = launch.checkpoints.and_then(|it| it.notice).filter(|_| is_preempted);
+            let notice = notice.map_or(Millis(0), |notice| notice.before);
+            (intent.notice, intent.grace) = self.termination.fit(notice, launch.grace);
+        }
+        self.send_stop(attempt, intent).await;
+    }
+
+    async fn send_stop(&mut self, attempt: AttemptId, intent: Intent) {
+        self.attempts.set_stopping(attempt, true);
+        info!(%attempt, reason = %intent.reason, by = intent.by, "stopping attempt");
+        if let Err(error) = self.supervisor.stop(attempt, intent).await {
+            warn!(%attempt, %error, "cannot stop the attempt; retrying with the next assignments");
+            self.attempts.set_stopping(attempt, false);
+        }
+    }
+
+    /// Enforces VRAM shares after a GPU reading, with or without a leader.
+    pub async fn guard_vram(&mut self) {
+        let tenants = self.attempts.tenants();
+        let has_leak = self.gpus.has_leftovers(&tenants);
+        self.cleaner.on_gpu_reading(self.supervisor.dir(), &self.builder.groups, has_leak);
+        for (attempt, verdict) in self.gpus.guard(&tenants, self.attempts.is_reconciled()) {
+            match verdict {
+                Verdict::Warn(text) => {
+                    warn!(%attempt, text);
+                    self.append_notice(attempt, &text);
+                }
+                Verdict::End(by) if self.attempts.can_stop(attempt) => {
+                    self.append_notice(attempt, &format!("stopping this job: {by}"));
+                    let grace = self.attempts.assignment(attempt).map(|it| it.spec.stop.grace);
+                    let grace = grace.unwrap_or(Millis(0)).min(EVICTION_GRACE);
+                    let reason = EndReason::VramLimit;
+                    self.send_stop(attempt, Intent { reason, by, notice: Millis(0), grace }).await;
+                }
+                Verdict::End(_) => {}
+            }
+        }
+    }
+
+    fn append_notice(&self, attempt: AttemptId, text: &str) {
+        if let Err(error) = self.dir().attempt(attempt).append_notice(text) {
+            warn!(%attempt, %error, "cannot append a notice to the job's output");
+        }
+    }
+}
+
+fn end_reason(reason: StopReason) -> EndReason {
+    match reason {
+        StopReason::User => EndReason::User,
+        StopReason::Preempted | StopReason::Requeue => EndReason::Preempted,
+        StopReason::GangFailed => EndReason::GangFailed,
+    }
+}
