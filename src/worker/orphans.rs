@@ -11,13 +11,15 @@ use std::{
 use rustix::process::{Signal, geteuid};
 
 use crate::worker::{
-    attempt_dir::{AttemptDir, Prepared},
+    attempt_dir::Prepared,
     cgroup::Group,
     process::{Process, Stat, descendants},
-    shim,
+    shim::pipe,
 };
 
 pub const NONCE: &str = "DRIGS_ATTEMPT_NONCE";
+/// The shim's process name, as `ps` shows it.
+pub const SHIM_NAME: &std::ffi::CStr = c"drigs-shim";
 
 const TERM_GRACE: Duration = Duration::from_secs(2);
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,7 +59,7 @@ pub fn shims_of(root: &Path) -> Vec<Process> {
         let dir = process.proc_dir();
         let name = fs::read(dir.join("comm")).unwrap_or_default();
         let args = fs::read(dir.join("cmdline")).unwrap_or_default();
-        name.trim_ascii_end() == shim::NAME.to_bytes()
+        name.trim_ascii_end() == SHIM_NAME.to_bytes()
             && args.split(|byte| *byte == 0).any(|arg| arg == root.as_os_str().as_bytes())
     };
     let all = Stat::read_all().into_iter().filter(|stat| !stat.zombie).map(|stat| stat.process);
@@ -73,10 +75,9 @@ pub struct ByOutput {
     pub writers: Vec<Process>,
 }
 
-pub fn by_output(attempt: &AttemptDir) -> ByOutput {
-    let outputs = attempt.outputs().into_iter().filter_map(|path| path.canonicalize().ok());
-    let outputs: Vec<PathBuf> =
-        outputs.flat_map(|path| [shim::pipe::proc_link(&path), path]).collect();
+pub fn by_output(outputs: &[PathBuf]) -> ByOutput {
+    let outputs = outputs.iter().filter_map(|path| path.canonicalize().ok());
+    let outputs: Vec<PathBuf> = outputs.flat_map(|path| [pipe::proc_link(&path), path]).collect();
     let all = Stat::read_all();
     let alive = all.iter().filter(|stat| !stat.zombie).map(|stat| stat.process);
     let mut found = ByOutput::default();
@@ -94,7 +95,7 @@ fn is_shim_of(process: Process, outputs: &[PathBuf]) -> bool {
     let dir = process.proc_dir();
     let name = fs::read(dir.join("comm")).unwrap_or_default();
     let mut open = fs::read_dir(dir.join("fd")).into_iter().flatten().flatten();
-    name.trim_ascii_end() == shim::NAME.to_bytes()
+    name.trim_ascii_end() == SHIM_NAME.to_bytes()
         && open.any(|entry| is_link_to(entry.path(), outputs))
 }
 

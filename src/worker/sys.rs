@@ -260,6 +260,15 @@ pub fn reap() -> Reaped {
     }
 }
 
+/// Formats an I/O error without the `(os error 2)` suffix.
+pub fn error_text(error: &io::Error) -> String {
+    let text = error.to_string();
+    match text.split_once(" (os error") {
+        Some((text, _)) => text.to_lowercase(),
+        None => text,
+    }
+}
+
 fn read_status(status: i32) -> WaitStatus {
     if libc::WIFSIGNALED(status) {
         WaitStatus::Signaled(libc::WTERMSIG(status))

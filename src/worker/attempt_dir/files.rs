@@ -8,6 +8,8 @@ use std::{
 
 use crate::{model::Files, worker::account::Account};
 
+pub const FILES: &str = "files";
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobFiles {
     pub files: Files,

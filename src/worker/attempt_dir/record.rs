@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{FILES, files::JobFiles};
+use super::files::{FILES, JobFiles};
 use crate::{
     model::{
         AttemptId, Bytes, EndReason, Ending, Epoch, GpuUuid, MilliCpus, Millis, Tail, Timestamp,

@@ -1,13 +1,12 @@
-use std::collections::BTreeMap;
+use std::fs::{self, File, Permissions};
+use std::{collections::BTreeMap, os::unix::fs::PermissionsExt};
 
 use expect_test::expect;
 use tempfile::TempDir;
 
 use super::*;
-use crate::{
-    model::{EndReason, JobId, Millis, TaskId, Timestamp},
-    worker::symptom,
-};
+use crate::model::{AttemptId, EndReason, JobId, Millis, TaskId, Timestamp};
+use crate::worker::{clock::BootTime, process::Process, symptom};
 
 const BOOT: &str = "this-boot";
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path};
 
 use serde::{Deserialize, Serialize};
 
-use super::env_var;
+use super::env::env_var;
 use crate::model::{Assignment, Millis, Notice};
 
 /// A job's checkpoint settings.

@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-use super::env_var;
+use super::env::env_var;
 use crate::{
     model::{Assignment, AttemptId, Backend, EndReason, Ending, Launcher, Master},
     worker::{

@@ -1,6 +1,6 @@
 //! The environment variables that tell a job which GPUs it has.
 
-use super::{Work, env_var};
+use super::{Work, env::env_var};
 use crate::{
     model::GpuUuid,
     worker::gpu::{GpuSnapshot, guard},

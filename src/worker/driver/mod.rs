@@ -2,6 +2,7 @@
 
 pub mod checkpoints;
 pub mod docker;
+pub(super) mod env;
 pub mod gang;
 pub mod gpu_env;
 pub mod native;
@@ -64,8 +65,4 @@ pub struct Limits {
 
 impl Limits {
     pub const DEFAULT_LOG: Bytes = Bytes::from_mib(64);
-}
-
-fn env_var((name, value): (&str, String)) -> (String, String) {
-    (name.to_owned(), value)
 }

@@ -4,8 +4,10 @@ mod container;
 
 use std::{collections::BTreeMap, env};
 
-pub use self::container::launch_in_container;
-use super::{Work, checkpoints::Checkpoints, env_var, gang::Gang, gpu_env};
+use self::container::is_host_only_proxy;
+pub use super::env::is_inherited;
+use super::env::{LIBRARY_PATH, env_var, is_proxy};
+use super::{Work, checkpoints::Checkpoints, gang::Gang, gpu_env};
 use crate::{
     model::{
         GpuUuid, TaskId,
@@ -18,16 +20,6 @@ use crate::{
     },
 };
 
-/// The agent's environment variables that jobs inherit, in addition to `LC_*`. The allowlist keeps out secrets, loader settings
-/// (`LD_PRELOAD`, `PYTHONHOME`) and the variables of an outer scheduler (`CUDA_*`, `NCCL_*`, `SLURM_*`, `RANK`, …).
-const INHERITED: [&str; 11] =
-    ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "TZ", "TERM", "TMPDIR", LIBRARY_PATH, MPS];
-/// Hosted notebooks provide the GPU driver through this variable.
-const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
-/// Proxy variables, which jobs inherit from the agent in lower or upper case.
-const PROXIES: [&str; 5] = ["http_proxy", "https_proxy", "ftp_proxy", "all_proxy", "no_proxy"];
-/// The variable that locates an NVIDIA Multi-Process Service started by the administrator.
-const MPS: &str = "CUDA_MPS_PIPE_DIRECTORY";
 /// The umask of hooks, and of jobs whose client sent none.
 pub const DEFAULT_UMASK: u32 = 0o022;
 
@@ -35,6 +27,13 @@ pub const DEFAULT_UMASK: u32 = 0o022;
 pub fn launch(work: &Work) -> Launch {
     let nonce = uuid::Uuid::new_v4().simple().to_string();
     launch_with(work, env::vars_os().filter_map(to_utf8), nonce)
+}
+
+/// Like [`launch`], for a job that runs in a container.
+pub fn launch_in_container(work: &Work) -> Launch {
+    let mut launch = launch(&container::adapt(work));
+    launch.env.retain(|name, url| work.env.contains_key(name) || !is_host_only_proxy(name, url));
+    launch
 }
 
 fn to_utf8((name, value): (std::ffi::OsString, std::ffi::OsString)) -> Option<(String, String)> {
@@ -121,15 +120,6 @@ fn environment(
     env.extend(work.checkpoints.iter().flat_map(Checkpoints::env));
     env.extend(work.gang.iter().flat_map(Gang::env));
     env
-}
-
-/// Whether jobs inherit the variable `name` from the agent by default.
-pub fn is_inherited(name: &str) -> bool {
-    INHERITED.contains(&name) || name.starts_with("LC_")
-}
-
-fn is_proxy(name: &str) -> bool {
-    PROXIES.iter().any(|proxy| proxy.eq_ignore_ascii_case(name))
 }
 
 fn identity(work: &Work, nonce: &str) -> [(String, String); 7] {

@@ -4,7 +4,7 @@
 //! The protocol is line-based. The reply to `start 12.0.1` is `12.0.1 PID` or `12.0.1 error ERRNO`. After an upgrade, `retire`
 //! makes the launcher exit once its shims have exited.
 
-mod client;
+pub(super) mod client;
 
 use std::{
     env,
@@ -27,7 +27,6 @@ use rustix::{
     process::{Signal, WaitOptions, chdir, getuid, setsid, umask, wait},
 };
 
-pub(super) use self::client::{Client, Launcher, Reply};
 use crate::{
     model::AttemptId,
     telemetry::print_stderr,
@@ -41,8 +40,6 @@ use crate::{
 
 const ARGUMENT: &str = "__launcher";
 const SOCKET: &str = "launcher.sock";
-/// The signals that the launcher ignores. Ignoring SIGCHLD makes the kernel reap exited shims.
-pub(super) const IGNORED: [Signal; 3] = [Signal::HUP, Signal::PIPE, Signal::CHILD];
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -91,7 +88,7 @@ fn run(dir: &Path) -> io::Result<()> {
     sys::close_from(3);
     sys::unblock_signals();
     sys::reset_all_signals();
-    IGNORED.into_iter().for_each(sys::ignore_signal);
+    shim::LAUNCHER_IGNORES.into_iter().for_each(sys::ignore_signal);
     umask(Mode::from_bits_truncate(0o077));
     rustix::thread::set_name(c"drigs-launcher")?;
     protect_from_the_oom_killer();

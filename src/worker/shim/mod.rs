@@ -16,7 +16,6 @@ pub mod times;
 mod tree;
 
 use std::{
-    ffi::CStr,
     fs::File,
     io,
     os::{
@@ -34,9 +33,11 @@ use rustix::{
 use self::{
     members::Members,
     oom_kills::OomKills,
+    output::CHECK_INTERVAL,
     start::StartError,
     stop::{Escalation, StopStep},
 };
+pub use super::orphans::SHIM_NAME as NAME;
 use crate::{
     model::{AttemptId, LostAfter, Millis, Timestamp},
     telemetry::print_stderr,
@@ -48,15 +49,12 @@ use crate::{
         cgroup::Group,
         clock::{BootTime, wall_clock},
         contact::last_contact,
-        launcher,
         process::Process,
         symptom::{Finding, Symptom},
         sys::{self, Reaped, SingleThreaded, Usage},
     },
 };
 
-/// The shim's process name, as `ps` shows it.
-pub const NAME: &CStr = c"drigs-shim";
 /// Maximum grace period after lost contact, because the task may be about to restart on another worker.
 const LOST_CONTACT_GRACE: Millis = LostAfter::GRACE;
 /// Delay between a rank's failure and stopping the other ranks. The rank at fault may exit later than the peers that noticed.
@@ -81,8 +79,8 @@ const MIN_OOM_VICTIM: u64 = 64 << 20;
 const KILL: i32 = Signal::KILL.as_raw();
 /// The exit code with which a shell reports SIGKILL.
 const KILLED: i32 = SIGNAL_BASE + KILL;
-/// The longest time between two checks of the limits.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The signals that the launcher ignores. Ignoring SIGCHLD makes the kernel reap exited shims.
+pub(super) const LAUNCHER_IGNORES: [Signal; 3] = [Signal::HUP, Signal::PIPE, Signal::CHILD];
 const AGENT_SOCKET: &str = "agent.sock";
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
@@ -175,7 +173,7 @@ fn cancellation(
 /// session creates a scheduling group, which dominates the start time and takes many milliseconds under load.
 fn detach() -> io::Result<()> {
     sys::block_signals();
-    for signal in launcher::IGNORED {
+    for signal in LAUNCHER_IGNORES {
         sys::reset_signal(signal);
     }
     sys::close_from(3);

@@ -17,7 +17,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{CHECK_INTERVAL, pipe, times::Times};
+use super::{pipe, times::Times};
 use crate::{
     model::Bytes,
     worker::{
@@ -26,6 +26,8 @@ use crate::{
     },
 };
 
+/// The longest time between two checks of a job's limits.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Extension of the file that holds the number of bytes removed by truncation.
 const DROPPED: &str = "dropped";
 /// Extension of the file with the beginning of an output that exceeded its limit.

@@ -27,9 +27,9 @@ use crate::worker::{
     attempt_dir::{Ended, Exit, Launch},
     cgroup::{CgroupHandle, Group},
     clock::wall_clock,
-    driver::checkpoints::Checkpoints,
+    driver::{checkpoints::Checkpoints, env::SHELL_PATH},
     process::Process,
-    sys::{self, Fork, SingleThreaded},
+    sys::{self, Fork, SingleThreaded, error_text},
 };
 
 /// Maximum wait for `exec`, which a hung file system can delay. Afterwards, supervision begins without the result of the start.
@@ -38,7 +38,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_OPEN_FILES: u64 = 65_536;
 /// Timeout for removing the copies of a job's script.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
-pub const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
 /// The job's main process.
 #[derive(Debug)]
@@ -229,15 +228,6 @@ fn explain_dir(denied: Errno, launch: &Launch) -> String {
         "this worker cannot enter `{preferred}`, where the job was submitted ({why}), so it runs in `{dir}`: \
          use `--files .` to upload a copy, or `--chdir DIR` to choose another directory"
     )
-}
-
-/// Formats an I/O error without the `(os error 2)` suffix.
-pub fn error_text(error: &io::Error) -> String {
-    let text = error.to_string();
-    match text.split_once(" (os error") {
-        Some((text, _)) => text.to_lowercase(),
-        None => text,
-    }
 }
 
 /// The arguments of `exec`.

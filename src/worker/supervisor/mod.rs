@@ -22,6 +22,7 @@ use tokio::{
     task::{JoinHandle, spawn_blocking},
 };
 
+pub use self::watcher::Event;
 use self::watcher::{Command, Watcher};
 use crate::{
     model::AttemptId,
@@ -31,8 +32,8 @@ use crate::{
             scan,
         },
         clock::{boot_id, wall_clock},
-        launcher::Launcher,
-        process::{Process, Stat},
+        launcher::client::Launcher,
+        process::Stat,
     },
 };
 
@@ -52,24 +53,6 @@ pub struct Supervisor {
 /// State changes of attempts, each delivered once per agent process. A short attempt may produce only `Ended`.
 #[derive(Debug)]
 pub struct Events(mpsc::UnboundedReceiver<Event>);
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
-    Started {
-        attempt: AttemptId,
-        shim: Process,
-        main: Process,
-    },
-    /// All of the attempt's processes have exited or are unkillable.
-    Ended {
-        attempt: AttemptId,
-        exit: Exit,
-    },
-    /// The attempt's shim was killed. The remaining processes are being killed, and `Ended` follows.
-    ShimLost {
-        attempt: AttemptId,
-    },
-}
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

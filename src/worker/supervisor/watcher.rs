@@ -16,12 +16,11 @@ use tokio::{
 };
 use tracing::{error, info, warn};
 
-use super::Event;
 use crate::{
     model::AttemptId,
     worker::{
         attempt_dir::{AttemptDir, DataDir, Ended, Exit, Launch, Prepared, Status},
-        launcher::{Client, Launcher, Reply},
+        launcher::client::{Client, Launcher, Reply},
         orphans::{self, Proof},
         process::Process,
     },
@@ -42,6 +41,24 @@ const MAX_LAUNCHER_FAILURES: u32 = 3;
 const CONTAINER_TIMEOUT: Duration = Duration::from_secs(20);
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    Started {
+        attempt: AttemptId,
+        shim: Process,
+        main: Process,
+    },
+    /// All of the attempt's processes have exited or are unkillable.
+    Ended {
+        attempt: AttemptId,
+        exit: Exit,
+    },
+    /// The attempt's shim was killed. The remaining processes are being killed, and `Ended` follows.
+    ShimLost {
+        attempt: AttemptId,
+    },
+}
 
 #[derive(Debug)]
 pub enum Command {
@@ -402,7 +419,7 @@ fn cleanup(dir: &AttemptDir, main: Option<Process>) -> io::Result<Exit> {
     let prepared = dir.prepared().inspect_err(|error| {
         warn!(path = %dir.path().display(), %error, "cannot read launch.json");
     });
-    let alive = orphans::by_output(dir);
+    let alive = orphans::by_output(&dir.outputs());
     // The shim may still be alive if only its claim file was lost.
     orphans::kill_shims(&alive.shims);
     let mut known: Vec<Process> = main.into_iter().chain(alive.shims).collect();

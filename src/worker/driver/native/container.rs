@@ -1,12 +1,8 @@
 //! Adapts the submit context to a job that runs in a container, where the host's paths mean nothing.
 
-use super::{is_inherited, is_proxy, launch};
 use crate::model::submit_context::{self, SCRIPT, SUBMIT_DIR, Variables, script::ScriptCommand};
-use crate::worker::{
-    attempt_dir::Launch,
-    driver::{Work, docker::affects_client},
-    shim::script::original_path,
-};
+use crate::worker::driver::env::{affects_client, is_inherited, is_proxy};
+use crate::worker::{driver::Work, shim::script::original_path};
 
 /// `sh -c THIS NAME TEXT ORIGINAL INTERPRETER OPTION ARG…` runs ORIGINAL if the container has it with the same text, and
 /// otherwise a copy in a temporary directory. Minimal images have no `/tmp`, but every container has its own `/dev/shm`.
@@ -22,8 +18,8 @@ exec "$_interpreter" ${_option:+"$_option"} "$_file" "$@""#;
 const HOST_SOFTWARE: [&str; 7] =
     ["BASH_", "CONDA_", "CUDA_HOME", "CUDA_PATH", "PYTHONHOME", "PYTHONPATH", "VIRTUAL_ENV"];
 
-/// Like [`launch`], with the command and the variables for the inside of a container.
-pub fn launch_in_container(work: &Work) -> Launch {
+/// Returns `work` with the command and the variables for the inside of a container.
+pub fn adapt(work: &Work) -> Work {
     let is_portable = |name: &str| {
         !is_inherited(name)
             && !affects_client(name)
@@ -32,15 +28,11 @@ pub fn launch_in_container(work: &Work) -> Launch {
     let captured = submit_context::captured(&work.env).filter(|(name, _)| is_portable(name));
     let env: Variables = captured.chain(submit_context::explicit(&work.env)).collect();
     let argv = script_command(work).unwrap_or_else(|| work.argv.clone());
-    let mut launch = launch(&Work { env, argv, ..work.clone() });
-    launch
-        .env
-        .retain(|name, value| work.env.contains_key(name) || !is_host_only_proxy(name, value));
-    launch
+    Work { env, argv, ..work.clone() }
 }
 
 /// A container cannot reach the host's loopback, and `ps` would show a proxy's password in Docker's arguments.
-fn is_host_only_proxy(name: &str, url: &str) -> bool {
+pub fn is_host_only_proxy(name: &str, url: &str) -> bool {
     let host = url.split_once("://").map_or(url, |(_, host)| host);
     let is_loopback = ["localhost", "127.", "[::1]"].iter().any(|it| host.starts_with(it));
     is_proxy(name) && !name.eq_ignore_ascii_case("no_proxy") && (is_loopback || url.contains('@'))
@@ -72,7 +64,8 @@ mod tests {
     use std::{fs, process::Command};
 
     use super::*;
-    use crate::worker::driver::{env_var, native::testing::work};
+    use crate::worker::driver::env::env_var;
+    use crate::worker::driver::native::{launch_in_container, testing::work};
 
     fn variables(pairs: &[(&str, &str)]) -> Variables {
         pairs.iter().map(|(name, value)| env_var((name, (*value).to_owned()))).collect()

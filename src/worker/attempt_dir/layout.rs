@@ -1,0 +1,519 @@
+//! Reads and writes the files in the data directory and in each attempt's directory.
+
+use std::{
+    fs::{self, DirBuilder, File, OpenOptions, Permissions},
+    io::{self, ErrorKind, Write},
+    os::{
+        fd::AsRawFd,
+        unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt},
+    },
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, ensure};
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::files::{self, FILES, JobFiles};
+use super::{Claim, Ended, Exit, Intent, Launch, Prepared, Tree};
+use crate::model::{AttemptId, Millis};
+use crate::worker::clock::{BootTime, wall_clock};
+use crate::worker::{orphans, process::Process};
+
+const OUTPUT: &str = "output";
+const PROBE_BYTES: usize = 1 << 18;
+/// A start takes milliseconds, so `/proc` is searched for an unclaimed attempt's processes only after this long.
+const CLAIM_DELAY: Millis = Millis::from_secs(5);
+
+#[derive(Clone, Debug)]
+pub struct DataDir {
+    root: PathBuf,
+}
+
+/// The directory of one attempt.
+#[derive(Clone, Debug)]
+pub struct AttemptDir {
+    path: PathBuf,
+}
+
+/// A record that has been written, but not yet synced to disk.
+#[derive(Debug)]
+pub struct Unsynced {
+    file: File,
+    directory: File,
+}
+
+/// A short path to a Unix socket, for a directory whose real path may exceed the length limit of socket addresses.
+#[derive(Debug)]
+pub struct SocketPath {
+    _directory: File,
+    path: PathBuf,
+}
+
+/// An attempt's state according to its directory and the process table.
+#[derive(Clone, Debug)]
+pub enum Status {
+    /// No shim has claimed the attempt, but a start may be in progress.
+    Unclaimed,
+    /// The agent has claimed the attempt, so it can never start.
+    Void,
+    /// The shim is alive. `main` is `None` until the job has started.
+    Running {
+        shim: Process,
+        main: Option<Process>,
+    },
+    /// The shim died without recording a final result.
+    SupervisorLost {
+        main: Option<Process>,
+    },
+    /// The attempt belongs to an earlier boot of the machine.
+    Rebooted,
+    Ended(Exit),
+}
+
+impl DataDir {
+    /// Refers to an existing data directory without checking it.
+    pub fn at(root: impl Into<PathBuf>) -> Self {
+        DataDir { root: root.into() }
+    }
+
+    /// Whether `root` is a worker's data directory.
+    ///
+    /// # Errors
+    /// The directory cannot be accessed.
+    pub fn exists(root: &Path) -> io::Result<bool> {
+        Ok(root.join("attempts").try_exists()? || root.join("worker.json").try_exists()?)
+    }
+
+    /// Checks a path given to an operator command, whose working directory may differ from the worker's.
+    ///
+    /// # Errors
+    /// `root` is inaccessible, or is not a worker's data directory.
+    pub fn must_exist(root: &Path) -> anyhow::Result<()> {
+        let path = root.display();
+        let exists = DataDir::exists(root).with_context(|| format!("cannot access {path}"))?;
+        ensure!(exists, "{path} is not a worker's data directory; check --data-dir");
+        Ok(())
+    }
+
+    /// Creates the data directory and its subdirectories, private to the current user.
+    ///
+    /// # Errors
+    /// Creation fails, or `root` contains unrelated files, in which case it is left unchanged.
+    pub fn create(root: &Path) -> io::Result<Self> {
+        if !is_empty(root)? && !DataDir::exists(root)? {
+            return Err(io::Error::other(
+                "the directory is not empty, and not a worker's data directory",
+            ));
+        }
+        let mut builder = DirBuilder::new();
+        // Jobs of other users must traverse the parent directories. `root` stays empty until its mode is restricted.
+        let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+        let missing: Vec<&Path> = root.ancestors().take_while(is_missing).collect();
+        builder.recursive(true).mode(0o711).create(root)?;
+        // The umask may have removed the search permission.
+        missing.into_iter().try_for_each(files::allow_traversal)?;
+        builder.mode(0o700);
+        let dir = DataDir { root: root.canonicalize()? };
+        // Keep the search permission that running jobs of other users need to reach their files.
+        let attempts = fs::metadata(dir.attempts());
+        let search_bits = attempts.map_or(0, |attempts| attempts.permissions().mode() & 0o011);
+        fs::set_permissions(root, Permissions::from_mode(0o700 | search_bits))?;
+        builder.create(dir.attempts())?;
+        builder.create(dir.finished())?;
+        Ok(dir)
+    }
+
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
+    pub fn attempts(&self) -> PathBuf {
+        self.root.join("attempts")
+    }
+
+    pub fn finished(&self) -> PathBuf {
+        self.root.join("finished")
+    }
+
+    pub fn attempt(&self, attempt: AttemptId) -> AttemptDir {
+        AttemptDir { path: self.attempts().join(attempt.to_string()) }
+    }
+
+    /// Returns the directory of an active or archived attempt, or `None` if there is none.
+    pub fn find(&self, attempt: AttemptId) -> Option<AttemptDir> {
+        let parents = [self.attempts(), self.finished()];
+        let mut paths = parents.iter().map(|parent| parent.join(attempt.to_string()));
+        paths.find(|path| path.is_dir()).map(|path| AttemptDir { path })
+    }
+
+    /// Archives an attempt whose result is committed, by moving it to `finished/`. The output stays until it is pruned.
+    ///
+    /// # Errors
+    /// The directory cannot be moved. A missing directory is not an error.
+    pub fn settle(&self, attempt: AttemptId) -> io::Result<()> {
+        let (from, to) = (self.attempt(attempt).path, self.finished().join(attempt.to_string()));
+        match fs::rename(&from, &to) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
+                fs::remove_dir_all(&to)?;
+                fs::rename(&from, &to)
+            }
+            other => other,
+        }
+    }
+
+    /// Checks for free disk space by writing more than one attempt needs, so that the next start does not fill the disk again.
+    ///
+    /// # Errors
+    /// The test file cannot be written or removed.
+    pub fn probe(&self) -> io::Result<()> {
+        let path = self.attempts().join("probe");
+        let written = File::create(&path).and_then(|mut file| file.write_all(&[0; PROBE_BYTES]));
+        let removed = fs::remove_file(&path);
+        written.and(removed)
+    }
+
+    /// # Errors
+    /// The directory cannot be opened.
+    pub fn socket(&self, name: &str) -> io::Result<SocketPath> {
+        let directory = File::open(&self.root)?;
+        let path = PathBuf::from(format!("/proc/self/fd/{}/{name}", directory.as_raw_fd()));
+        Ok(SocketPath { _directory: directory, path })
+    }
+}
+
+/// Whether `root` is missing, or empty except for `lost+found`.
+fn is_empty(root: &Path) -> io::Result<bool> {
+    let mut entries = match fs::read_dir(root) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
+        entries => entries?,
+    };
+    Ok(entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")))
+}
+
+impl Unsynced {
+    /// # Errors
+    /// `fsync` fails.
+    pub fn sync(self) -> io::Result<()> {
+        self.file.sync_all()?;
+        self.directory.sync_all()
+    }
+}
+
+impl AsRef<Path> for SocketPath {
+    fn as_ref(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl AttemptDir {
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub fn output(&self) -> PathBuf {
+        self.path.join(OUTPUT)
+    }
+
+    /// Returns the output file of one rank of a distributed job, or of a single-process job if `rank` is `None`.
+    pub fn output_of(&self, rank: Option<u32>) -> PathBuf {
+        rank.map_or_else(|| self.output(), |rank| self.path.join(format!("{OUTPUT}-{rank}")))
+    }
+
+    /// Returns the working directory of a job submitted with `--files`.
+    pub fn files(&self) -> PathBuf {
+        self.path.join(FILES)
+    }
+
+    /// Returns the output files of all of the attempt's processes.
+    pub fn outputs(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(&self.path).into_iter().flatten().flatten();
+        let is_output = |path: &PathBuf| {
+            let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+            name.starts_with(OUTPUT.as_bytes()) && path.extension().is_none()
+        };
+        entries.map(|entry| entry.path()).filter(is_output).collect()
+    }
+
+    /// Appends a `drigs: ` notice to the job's output.
+    ///
+    /// # Errors
+    /// The output file is missing or cannot be written.
+    pub fn append_notice(&self, text: &str) -> io::Result<()> {
+        let output = self.outputs().into_iter().min().ok_or(ErrorKind::NotFound)?;
+        let mut file = OpenOptions::new().append(true).open(output)?;
+        file.write_all(format!("drigs: {text}\n").as_bytes())
+    }
+
+    /// Creates the attempt's directory and launch record. Returns `false`, and changes nothing, if the directory exists.
+    ///
+    /// # Errors
+    /// The directory or its files cannot be written.
+    pub fn create(&self, launch: Launch, boot_id: &str) -> io::Result<bool> {
+        match DirBuilder::new().mode(0o700).create(&self.path) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(false),
+            other => other?,
+        }
+        let job_files = launch.files.clone();
+        let prepared =
+            Prepared { boot_id: boot_id.to_owned(), prepared_at: BootTime::now(), launch };
+        // Write the launch record last: an attempt without one counts as never started.
+        let unpacked = job_files.map_or(Ok(()), |job_files| self.unpack(&job_files));
+        let written = unpacked
+            .and_then(|()| new_file(&self.path.join("launch.json")))
+            .and_then(|mut file| file.write_all(&to_json(&prepared)));
+        match written {
+            Ok(()) => Ok(true),
+            Err(error) => {
+                fs::remove_dir_all(&self.path)?;
+                Err(error)
+            }
+        }
+    }
+
+    fn unpack(&self, job_files: &JobFiles) -> io::Result<()> {
+        let Some(packed) = &job_files.files.packed else { return Ok(()) };
+        files::unpack(packed, &self.files())?;
+        let Some(owner) = &job_files.owner else { return Ok(()) };
+        files::chown_recursive(&self.files(), owner)?;
+        // The job must traverse the attempt's directory, `attempts/` and the data directory.
+        self.path.ancestors().take(3).try_for_each(files::allow_traversal)
+    }
+
+    /// # Errors
+    /// `launch.json` is unreadable or incomplete, so no shim can start the attempt from it.
+    pub fn prepared(&self) -> io::Result<Prepared> {
+        Ok(serde_json::from_slice(&fs::read(self.path.join("launch.json"))?)?)
+    }
+
+    /// Claims the attempt exclusively and returns the open claim file, or `None` if the attempt was already claimed.
+    ///
+    /// # Errors
+    /// The claim cannot be written.
+    pub fn claim(&self, claim: &Claim) -> io::Result<Option<File>> {
+        let temp = self.path.join(format!("shim.json.{}", std::process::id()));
+        let mut file = new_file(&temp)?;
+        let linked = write_line(&mut file, claim)
+            .and_then(|()| fs::hard_link(&temp, self.path.join("shim.json")));
+        fs::remove_file(&temp)?;
+        match linked {
+            Ok(()) => Ok(Some(file)),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the attempt's claim, and the job's main process if it has started.
+    ///
+    /// # Errors
+    /// The claim cannot be read; [`ErrorKind::InvalidData`] if it is corrupt.
+    pub fn claimed(&self) -> io::Result<Option<(Claim, Option<Process>)>> {
+        let text = match fs::read_to_string(self.path.join("shim.json")) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            other => other?,
+        };
+        let mut lines = text.lines();
+        let first = lines.next().unwrap_or_default();
+        let voided = |prepared: Prepared| Claim { boot_id: prepared.boot_id, shim: None };
+        let claim = serde_json::from_str(first)
+            .or_else(|error| serde_json::from_str(first).map(voided).map_err(|_| error))
+            .map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
+        let main = lines.find_map(|line| serde_json::from_str(line).ok());
+        Ok(Some((claim, main)))
+    }
+
+    /// Records a stop request. On a full disk the request is appended to the claim file, as in [`Self::publish_exit`].
+    ///
+    /// # Errors
+    /// The request cannot be written.
+    pub fn write_intent(&self, intent: &Intent) -> io::Result<()> {
+        match self.replace("intent.json", intent) {
+            Err(error) if is_full(&error) => self.append_to_claim(intent).map(drop),
+            written => written.map(drop),
+        }
+    }
+
+    /// Reads the stop request. If there are two, the one with the shorter timeout is the newer one and wins.
+    pub fn intent(&self) -> Option<Intent> {
+        let file: Option<Intent> = read_complete(&self.path.join("intent.json"));
+        [file, self.read_from_claim()].into_iter().flatten().min_by_key(Intent::timeout)
+    }
+
+    /// Writes the exit record durably. The rename precedes the sync, so that common file systems need only one journal commit.
+    ///
+    /// # Errors
+    /// The record cannot be written or synced.
+    pub fn write_exit(&self, exit: &Exit) -> io::Result<()> {
+        self.publish_exit(exit)?.sync()
+    }
+
+    /// Makes the exit record visible to readers; it is durable only after [`Unsynced::sync`]. On a full disk, a final record is
+    /// appended to the claim file, whose allocated block has space for it.
+    ///
+    /// # Errors
+    /// The record cannot be written.
+    pub fn publish_exit(&self, exit: &Exit) -> io::Result<Unsynced> {
+        let directory = File::open(&self.path)?;
+        let file = match self.replace("exit.json", exit) {
+            Err(error) if is_full(&error) && exit.is_final() => {
+                self.append_to_claim(&Exit { tail: None, ..exit.clone() })?
+            }
+            written => written?,
+        };
+        Ok(Unsynced { file, directory })
+    }
+
+    pub(super) fn append_to_claim(&self, record: &impl Serialize) -> io::Result<File> {
+        let mut claim = OpenOptions::new().append(true).open(self.path.join("shim.json"))?;
+        // Start with a newline, in case the previous line was truncated.
+        claim.write_all(&[b"\n", to_json(record).as_slice(), b"\n"].concat())?;
+        Ok(claim)
+    }
+
+    /// Returns the last record of type `T` in the claim file. Record types are distinguished by their fields.
+    fn read_from_claim<T: DeserializeOwned>(&self) -> Option<T> {
+        let claim = fs::read_to_string(self.path.join("shim.json")).ok()?;
+        claim.lines().rev().find_map(|line| serde_json::from_str(line).ok())
+    }
+
+    /// Reads the exit record. A record truncated by a power failure counts as missing.
+    pub fn exit(&self) -> Option<Exit> {
+        let written: Option<Exit> = read_complete(&self.path.join("exit.json"));
+        if written.as_ref().is_some_and(Exit::is_final) {
+            return written;
+        }
+        self.read_from_claim().or(written)
+    }
+
+    /// Returns the attempt's state. An attempt with a corrupt claim may have run, so it is never started again.
+    ///
+    /// # Errors
+    /// The claim exists but cannot be read.
+    pub fn status(&self, boot_id: &str) -> io::Result<Status> {
+        if let Some(exit) = self.exit().filter(Exit::is_final) {
+            return Ok(Status::Ended(exit));
+        }
+        let (claim, main) = match self.claimed() {
+            Ok(Some(claimed)) => claimed,
+            Ok(None) => return Ok(self.unclaimed(boot_id)),
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                return Ok(Status::SupervisorLost { main: None });
+            }
+            Err(error) => return Err(with_path(&self.path, &error)),
+        };
+        if claim.boot_id != boot_id {
+            return Ok(Status::Rebooted);
+        }
+        let Some(shim) = claim.shim else { return Ok(Status::Void) };
+        if shim.is_alive() {
+            return Ok(Status::Running { shim, main });
+        }
+        // The shim may have written its result and exited since the first check.
+        Ok(match self.exit().filter(Exit::is_final) {
+            Some(exit) => Status::Ended(exit),
+            None => Status::SupervisorLost { main },
+        })
+    }
+
+    /// Returns the state of an attempt without a claim. Such an attempt has no processes, unless its claim was deleted.
+    fn unclaimed(&self, boot_id: &str) -> Status {
+        let Ok(prepared) = self.prepared() else { return Status::Unclaimed };
+        if prepared.boot_id != boot_id {
+            return Status::Rebooted;
+        }
+        let age = BootTime::now().since(prepared.prepared_at);
+        match age > CLAIM_DELAY && orphans::any(&prepared) {
+            true => Status::SupervisorLost { main: None },
+            false => Status::Unclaimed,
+        }
+    }
+
+    /// Claims the attempt so that it can never start. Returns `false` if it was already claimed.
+    ///
+    /// # Errors
+    /// The claim cannot be written.
+    pub fn void(&self, boot_id: &str) -> io::Result<bool> {
+        let claim = Claim { boot_id: boot_id.to_owned(), shim: None };
+        match self.claim(&claim) {
+            Err(error) if is_full(&error) => self.void_on_full_disk(),
+            claimed => Ok(claimed?.is_some()),
+        }
+    }
+
+    /// Voids the attempt by hard-linking `launch.json` as the claim, which needs no disk space.
+    fn void_on_full_disk(&self) -> io::Result<bool> {
+        match fs::hard_link(self.path.join("launch.json"), self.path.join("shim.json")) {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Writes the final exit record in place of the shim, keeping any exit status that the shim recorded.
+    ///
+    /// # Errors
+    /// The record cannot be written.
+    pub fn conclude(&self, ended: Ended, survivors: Vec<i32>) -> io::Result<Exit> {
+        let mut exit = self.exit().unwrap_or_else(|| Exit::at_once(ended, wall_clock()));
+        exit.tree = if survivors.is_empty() { Tree::Empty } else { Tree::Unkillable(survivors) };
+        self.write_exit(&exit)?;
+        Ok(exit)
+    }
+
+    fn replace(&self, name: &str, value: &impl Serialize) -> io::Result<File> {
+        let temp = self.path.join(format!("{name}.{}", std::process::id()));
+        let write = || {
+            let mut file = create_private(&temp)?;
+            file.write_all(&to_json(value))?;
+            fs::rename(&temp, self.path.join(name))?;
+            Ok(file)
+        };
+        write().inspect_err(|_| {
+            // Free the space of the partial file.
+            let _ = fs::remove_file(&temp);
+        })
+    }
+}
+
+/// Whether `error` means that the disk or the quota is full.
+pub fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}
+
+/// Appends a JSON line with a single write, so that readers never see part of it.
+///
+/// # Errors
+/// The write fails.
+pub fn write_line(file: &mut File, value: &impl Serialize) -> io::Result<()> {
+    let mut line = to_json(value);
+    line.push(b'\n');
+    file.write_all(&line)
+}
+
+/// Creates or truncates a file with mode 0600, because other users may be able to traverse its directory.
+///
+/// # Errors
+/// The file cannot be created.
+pub fn create_private(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
+}
+
+pub(super) fn with_path(path: &Path, error: &io::Error) -> io::Error {
+    match error.get_ref() {
+        // The error already includes a path.
+        Some(_) => io::Error::new(error.kind(), error.to_string()),
+        None => io::Error::new(error.kind(), format!("{}: {error}", path.display())),
+    }
+}
+
+fn new_file(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
+}
+
+fn to_json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("attempt records have only string keys")
+}
+
+fn read_complete<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
+}

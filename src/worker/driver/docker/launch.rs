@@ -1,0 +1,439 @@
+//! Detects Docker's capabilities, and builds the `docker run` command for a job.
+
+use std::{
+    env, fs, io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use nix::unistd::{Uid, User};
+use rustix::process::{getegid, geteuid};
+use tracing::{info, warn};
+
+use super::container::{COMMAND_TIMEOUT, Contained, daemon_version, run};
+use crate::model::{Bytes, Container, Pull};
+use crate::worker::driver::{Work, checkpoints::RESTORE, env::affects_client, native};
+use crate::worker::{attempt_dir::Launch, tool::on_path};
+
+/// A usable Docker installation on this machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Docker {
+    /// The path of the Docker client, followed by its global options.
+    client: Vec<String>,
+    gpus: GpuAccess,
+    /// The name of the agent's own user.
+    agent_user: String,
+    /// A rootless daemon cannot raise a container's limits above its own.
+    is_rootless: bool,
+}
+
+/// The mechanism that passes GPUs to containers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum GpuAccess {
+    /// The worker has no real GPUs to pass.
+    None,
+    /// `--gpus`, which uses the NVIDIA Container Toolkit's hook.
+    Hook,
+    /// `--device` with CDI specs (<https://github.com/cncf-tags/container-device-interface>).
+    Cdi,
+}
+
+/// `HOME` in a container. The image has no account, and so no home directory, for the job's uid.
+const HOME: &str = "/home/drigs-job";
+/// `HOME` is in memory, so downloaded models go to the container's disk instead.
+const CACHE: &str = "/tmp/.cache";
+const INFINIBAND_DEVICES: &str = "/dev/infiniband";
+const CPU_SHARES_PER_CORE: u64 = 1024;
+const LABEL: &str = "drigs.attempt";
+/// Probes run in the background, so they can wait for a daemon on a busy machine.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Default size of `/dev/shm`. Docker's 64 MiB is too small for PyTorch data loaders, and only used pages take memory.
+const SHARED_MEMORY: Bytes = Bytes::from_gib(8);
+/// The NVIDIA runtime hook. Docker supports `--gpus` only if it finds this program at startup.
+const HOOK: &str = "nvidia-container-runtime-hook";
+const CDI_KIND: &str = "nvidia.com/gpu";
+
+impl Docker {
+    /// Returns `None` if Docker is not installed or its daemon does not answer.
+    pub fn find(has_gpus: bool) -> Option<Docker> {
+        Docker::connect(has_gpus)?.ok()
+    }
+
+    /// As [`Docker::probe`], and removes stopped job containers that are more than an hour old.
+    pub(super) fn connect(has_gpus: bool) -> Option<io::Result<Docker>> {
+        let (docker, version) = match Docker::probe(has_gpus)? {
+            Ok(found) => found,
+            Err(error) => return Some(Err(error)),
+        };
+        // The age filter protects newly created containers, which count as stopped until they start.
+        let (ours, old) = (format!("label={LABEL}"), "until=1h");
+        let prune = ["container", "prune", "--force", "--filter", &ours, "--filter", old];
+        if let Err(error) = run(&docker.client, &prune, COMMAND_TIMEOUT) {
+            warn!(%error, "cannot remove old containers");
+        }
+        info!(program = docker.client[0], version, gpus = ?docker.gpus, "Docker is available");
+        Some(Ok(docker))
+    }
+
+    /// Connects to the daemon without changing anything, and also returns the daemon's version.
+    /// Returns `None` if there is no `docker` in `PATH`.
+    pub(crate) fn probe(has_gpus: bool) -> Option<io::Result<(Docker, String)>> {
+        let mut client = vec![on_path("docker")?.to_str()?.to_owned()];
+        // The client runs with the job's environment, so pass the agent's daemon address as a flag.
+        client.extend(env::var("DOCKER_HOST").map(|host| format!("--host={host}")));
+        Some(daemon_version(&client, PROBE_TIMEOUT).map(|version| {
+            let gpus = if has_gpus { GpuAccess::find(&client) } else { GpuAccess::None };
+            let security = run(&client, &["info", "--format={{.SecurityOptions}}"], PROBE_TIMEOUT);
+            let is_rootless = security.is_ok_and(|options| options.contains("rootless"));
+            let user = User::from_uid(Uid::effective()).ok().flatten();
+            let agent_user = user.map_or_else(|| String::from("drigs"), |user| user.name);
+            (Docker { client, gpus, agent_user, is_rootless }, version)
+        }))
+    }
+
+    /// Whether the machine has GPUs that Docker cannot pass to containers.
+    pub(crate) fn lacks_gpu_toolkit(&self) -> bool {
+        self.gpus == GpuAccess::Hook && on_path(HOOK).is_none()
+    }
+
+    /// Returns the launch record that runs `work` in `container`.
+    pub fn launch(&self, work: &Work, container: &Container) -> Launch {
+        self.wrap(native::launch_in_container(work), work, container)
+    }
+
+    fn wrap(&self, launch: Launch, work: &Work, container: &Container) -> Launch {
+        let name = format!("drigs-{}-{:.8}", launch.attempt, launch.nonce);
+        let mut args = self.client.clone();
+        args.extend(["run", "--init"].map(String::from));
+        let mut flag = |name: &str, value: String| args.push(format!("--{name}={value}"));
+        flag("name", name.clone());
+        flag("label", format!("{LABEL}={}", launch.attempt));
+        // A weight and no quota, as for native jobs: idle cores are free to use. The bounds are the kernel's.
+        flag(
+            "cpu-shares",
+            (work.cpus.0 * CPU_SHARES_PER_CORE / 1000).clamp(2, 262_144).to_string(),
+        );
+        if work.memory > Bytes(0) {
+            flag("memory", work.memory.0.to_string());
+            // The sum of memory and swap: no swap, as for native jobs.
+            flag("memory-swap", work.memory.0.to_string());
+        }
+        // Older Docker versions lack `--pull`, so omit the flag for the default policy.
+        if container.pull != Pull::Missing {
+            flag("pull", container.pull.as_str().to_owned());
+        }
+        flag("shm-size", container.shm_size.unwrap_or(SHARED_MEMORY).0.to_string());
+        for (name, limit) in &container.ulimits {
+            flag("ulimit", format!("{name}={limit}"));
+        }
+        let own = (geteuid().as_raw(), getegid().as_raw());
+        let (user, group) = work.account.as_ref().map_or(own, |it| (it.uid, it.gid));
+        if user != 0 {
+            flag("user", format!("{user}:{group}"));
+            // An image may contain a passwordless `su`, and a volume may expose host files.
+            flag("security-opt", String::from("no-new-privileges"));
+        }
+        for group in work.account.iter().flat_map(|account| &account.groups) {
+            flag("group-add", group.to_string());
+        }
+        if let Some(dir) = &work.working_dir {
+            flag("workdir", dir.clone());
+            if work.files.is_some() {
+                flag("volume", format!("{dir}:{dir}"));
+            }
+        }
+        // Ranks rendezvous at the host's address.
+        if work.gang.is_some() {
+            flag("network", String::from("host"));
+        }
+        match self.gpus {
+            GpuAccess::Hook if !work.gpus.is_empty() => {
+                flag("gpus", format!("\"device={}\"", work.gpus.join(",")));
+            }
+            GpuAccess::Cdi => {
+                work.gpus.iter().for_each(|gpu| flag("device", format!("{CDI_KIND}={gpu}")));
+            }
+            GpuAccess::None | GpuAccess::Hook => {}
+        }
+        for (outside, inside) in &container.volumes {
+            flag("volume", format!("{outside}:{inside}"));
+        }
+        let passed = launch
+            .env
+            .iter()
+            .filter(|(name, _)| work.env.contains_key(*name) || !native::is_inherited(name));
+        for (name, value) in passed {
+            match affects_client(name) {
+                true => flag("env", format!("{name}={value}")),
+                // Pass only the name, because all users can read command lines.
+                false => flag("env", name.clone()),
+            }
+        }
+        let checkpoints = launch.checkpoints.map(|it| it.within(&container.volumes));
+        if checkpoints.is_some() {
+            RESTORE.iter().for_each(|name| flag("env", (*name).to_owned()));
+        }
+        args.extend(self.login_flags(work, container, (user, group)));
+        args.extend(self.infiniband_flags(Path::new(INFINIBAND_DEVICES), container));
+        args.push(container.image.clone());
+        args.extend(launch.argv);
+        let others = launch.env.into_iter().filter(|(name, _)| !affects_client(name));
+        let own = ["HOME", "PATH"].map(|name| Some((name.to_owned(), env::var(name).ok()?)));
+        Launch {
+            argv: args,
+            env: others.chain(own.into_iter().flatten()).collect(),
+            working_dir: String::from("/"),
+            preferred_dir: None,
+            // The Docker client needs the agent's privileges.
+            account: None,
+            container: Some(Contained { client: self.client.clone(), name }),
+            checkpoints,
+            ..launch
+        }
+    }
+
+    /// Flags for the user name and a writable home directory. The job's own variables take precedence.
+    fn login_flags(
+        &self,
+        work: &Work,
+        container: &Container,
+        (uid, gid): (u32, u32),
+    ) -> Vec<String> {
+        let name = work.account.as_ref().map_or(&self.agent_user, |account| &account.name);
+        let mut variables = vec![("USER", name.as_str()), ("LOGNAME", name.as_str())];
+        let mut flags = Vec::new();
+        // Root's containers run as the image's own user, who has a home directory.
+        if uid != 0 && !work.env.contains_key("HOME") {
+            variables.push(("HOME", HOME));
+            let mut targets = container.volumes.values().filter_map(|it| it.split(':').next());
+            if !targets.any(|target| Path::new(target) == Path::new(HOME)) {
+                // `exec`, because Triton and `pip install --user` put libraries there.
+                flags.push(format!("--tmpfs={HOME}:exec,uid={uid},gid={gid}"));
+                variables.push(("XDG_CACHE_HOME", CACHE));
+            }
+        }
+        variables.retain(|(name, _)| !work.env.contains_key(*name));
+        flags.extend(variables.iter().map(|(name, value)| format!("--env={name}={value}")));
+        flags
+    }
+
+    /// Flags that pass the RDMA devices in `dir`. Without the devices, NCCL silently falls back to TCP.
+    fn infiniband_flags(&self, dir: &Path, container: &Container) -> Vec<String> {
+        let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        let devices = paths.filter(|path| !path.is_dir());
+        let mut flags: Vec<_> =
+            devices.map(|path| format!("--device={}", path.display())).collect();
+        flags.sort();
+        // RDMA buffers are locked memory.
+        if !flags.is_empty() && !self.is_rootless && !container.ulimits.contains_key("memlock") {
+            flags.push(String::from("--ulimit=memlock=-1"));
+        }
+        flags
+    }
+}
+
+impl GpuAccess {
+    /// Prefers the NVIDIA hook, because CDI specs may be older than the driver. With neither, Docker reports an error for each
+    /// job.
+    fn find(client: &[String]) -> GpuAccess {
+        let args = ["info", "--format={{range .CDISpecDirs}}{{.}}\n{{end}}"];
+        let is_cdi_spec = |path: &PathBuf| {
+            fs::read_to_string(path)
+                .is_ok_and(|text| text.contains(CDI_KIND) && text.contains("GPU-"))
+        };
+        let has_cdi_spec = || {
+            // This query fails on Docker versions without CDI.
+            let dirs = run(client, &args, PROBE_TIMEOUT).unwrap_or_default();
+            let files = dirs.lines().filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten();
+            files.map(|file| file.path()).any(|path| is_cdi_spec(&path))
+        };
+        match on_path(HOOK).is_none() && has_cdi_spec() {
+            true => GpuAccess::Cdi,
+            false => GpuAccess::Hook,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use expect_test::expect;
+
+    use super::*;
+    use crate::{
+        model::{Files, Master},
+        worker::driver::{
+            gang::{Gang, Start},
+            native::testing::{account, work},
+        },
+    };
+
+    fn docker() -> Docker {
+        let (client, agent_user) = (vec!["docker".to_owned()], "drigs".to_owned());
+        Docker { client, gpus: GpuAccess::None, agent_user, is_rootless: false }
+    }
+
+    #[test]
+    fn a_container_runs_as_the_jobs_account() {
+        let files = Some(Files::new(bytes::Bytes::new()));
+        let work = Work { account: Some(account()), files, ..work() };
+        let container = Container { image: "busybox".to_owned(), ..Container::default() };
+        let docker = docker();
+        let launch = docker.wrap(native::launch(&work), &work, &container);
+        let is_user_flag = |arg: &&String| arg.contains("-user=") || arg.contains("-group-add=");
+        let args: Vec<&String> = launch.argv.iter().filter(is_user_flag).collect();
+        assert_eq!(args, ["--user=1001:1001", "--group-add=1001", "--group-add=44"]);
+        assert!(launch.argv.contains(&"--security-opt=no-new-privileges".to_owned()));
+        assert_eq!(launch.account, None, "the Docker client keeps the agent's privileges");
+        assert_eq!(launch.files.unwrap().owner, work.account);
+    }
+
+    #[test]
+    fn a_container_gets_what_the_job_asked_for_and_no_secret_on_its_command_line() {
+        let work = Work {
+            env: [("API_KEY", "secret"), ("LD_PRELOAD", "/tmp/eve.so"), ("PATH", "/opt/bin")]
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .into(),
+            gpus: vec!["GPU-a".to_owned(), "GPU-b".to_owned()],
+            working_dir: Some("/workspace".to_owned()),
+            ..work()
+        };
+        let container = Container {
+            image: "pytorch/pytorch:2.4".to_owned(),
+            volumes: BTreeMap::from([("/data".to_owned(), "/mnt".to_owned())]),
+            pull: Pull::Always,
+            shm_size: Some(Bytes::from_gib(1)),
+            ulimits: BTreeMap::from([("memlock".to_owned(), -1)]),
+            ..Container::default()
+        };
+        let docker = Docker {
+            client: vec!["/usr/bin/docker".to_owned()],
+            gpus: GpuAccess::Hook,
+            ..docker()
+        };
+        let launch = docker.wrap(
+            Launch { nonce: "0123456789abcdef".to_owned(), ..native::launch(&work) },
+            &work,
+            &container,
+        );
+        let args: Vec<&str> = launch
+            .argv
+            .iter()
+            .map(String::as_str)
+            .filter(|arg| {
+                let host_specific = [
+                    "--user",
+                    "--security-opt",
+                    "--env=LC_",
+                    "--tmpfs",
+                    "--env=HOME",
+                    "--env=XDG_",
+                    "--device",
+                ];
+                !host_specific.iter().any(|it| arg.starts_with(it))
+            })
+            .collect();
+        expect![[r#"
+            /usr/bin/docker
+            run
+            --init
+            --name=drigs-12.3.1-01234567
+            --label=drigs.attempt=12.3.1
+            --cpu-shares=2560
+            --memory=1073741824
+            --memory-swap=1073741824
+            --pull=always
+            --shm-size=1073741824
+            --ulimit=memlock=-1
+            --workdir=/workspace
+            --gpus="device=GPU-a,GPU-b"
+            --volume=/data:/mnt
+            --env=API_KEY
+            --env=CUDA_DEVICE_ORDER
+            --env=CUDA_VISIBLE_DEVICES
+            --env=DRIGS_ALLOCATION_ID
+            --env=DRIGS_ATTEMPT
+            --env=DRIGS_ATTEMPT_ID
+            --env=DRIGS_ATTEMPT_NONCE
+            --env=DRIGS_JOB_ID
+            --env=DRIGS_TASK_ID
+            --env=DRIGS_WORKER_ID
+            --env=LD_PRELOAD=/tmp/eve.so
+            --env=NVIDIA_VISIBLE_DEVICES
+            --env=OMP_NUM_THREADS
+            --env=PATH=/opt/bin
+            --env=PYTHONUNBUFFERED
+            --env=USER=drigs
+            --env=LOGNAME=drigs
+            pytorch/pytorch:2.4
+            python
+            train.py"#]]
+        .assert_eq(&args.join("\n"));
+        assert_eq!(launch.env["API_KEY"], "secret");
+        // The Docker client runs with the agent's privileges.
+        assert_eq!(launch.env.get("PATH"), env::var("PATH").ok().as_ref());
+        assert!(!launch.env.contains_key("LD_PRELOAD"));
+
+        let docker = Docker { gpus: GpuAccess::Cdi, ..docker };
+        let launch = docker.wrap(native::launch(&work), &work, &container);
+        let devices: Vec<&String> =
+            launch.argv.iter().filter(|arg| arg.starts_with("--device=nvidia")).collect();
+        assert_eq!(devices, ["--device=nvidia.com/gpu=GPU-a", "--device=nvidia.com/gpu=GPU-b"]);
+    }
+
+    /// NVIDIA/nccl#331: peers were told an address that only containers of one machine can reach.
+    #[test]
+    fn report_50_ranks_in_containers_have_their_machines_network() {
+        let gang = Gang {
+            attempt: work().attempt,
+            start: Start::Once,
+            node: 0,
+            nodes: 2,
+            first_rank: 0,
+            ranks: 1,
+            world_size: 2,
+            master: Master { address: "10.0.0.7".to_owned(), port: 20_001 },
+            retries: 0,
+            own_address: None,
+            interface: None,
+        };
+        let container = Container { image: "busybox".to_owned(), ..Container::default() };
+        let docker = docker();
+        let has_network = |work: &Work| {
+            let launch = docker.wrap(native::launch(work), work, &container);
+            launch.argv.contains(&"--network=host".to_owned())
+        };
+        assert!(!has_network(&work()) && has_network(&Work { gang: Some(gang), ..work() }));
+    }
+
+    #[test]
+    fn a_container_gets_a_user_name_and_a_home_unless_the_job_has_its_own() {
+        let flags = |env: &[&str], target: &str| {
+            let env = env.iter().map(|name| ((*name).to_owned(), "own".to_owned())).collect();
+            let work = Work { account: Some(account()), env, ..work() };
+            let volumes = [("/data".to_owned(), target.to_owned())].into();
+            let container = Container { volumes, ..Container::default() };
+            docker().login_flags(&work, &container, (1001, 44)).join(" ")
+        };
+        expect!["--tmpfs=/home/drigs-job:exec,uid=1001,gid=44 --env=USER=ann --env=LOGNAME=ann --env=HOME=/home/drigs-job --env=XDG_CACHE_HOME=/tmp/.cache"]
+            .assert_eq(&flags(&[], "/data"));
+        assert_eq!(flags(&["HOME", "USER"], "/data"), "--env=LOGNAME=ann");
+        assert_eq!(flags(&["LOGNAME", "USER"], HOME), "--env=HOME=/home/drigs-job");
+    }
+
+    #[test]
+    fn infiniband_devices_come_with_unlimited_locked_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let (dir, plain) = (dir.path(), Container::default());
+        fs::create_dir(dir.join("by-path")).unwrap();
+        assert!(docker().infiniband_flags(dir, &plain).is_empty());
+        fs::write(dir.join("uverbs0"), "").unwrap();
+        let device = format!("--device={}/uverbs0", dir.display());
+        assert_eq!(docker().infiniband_flags(dir, &plain), [&*device, "--ulimit=memlock=-1"]);
+        let rootless = Docker { is_rootless: true, ..docker() };
+        assert_eq!(rootless.infiniband_flags(dir, &plain), [&*device]);
+        let limited = Container { ulimits: [("memlock".to_owned(), 4096)].into(), ..plain };
+        assert_eq!(docker().infiniband_flags(dir, &limited), [&*device]);
+    }
+}

@@ -1,0 +1,64 @@
+//! Classifies the environment variables that jobs may receive.
+
+/// The search path of a job that has no `PATH`.
+pub const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
+/// The agent's environment variables that jobs inherit, in addition to `LC_*`. The allowlist keeps out secrets, loader settings
+/// (`LD_PRELOAD`, `PYTHONHOME`) and the variables of an outer scheduler (`CUDA_*`, `NCCL_*`, `SLURM_*`, `RANK`, …).
+const INHERITED: [&str; 11] =
+    ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "TZ", "TERM", "TMPDIR", LIBRARY_PATH, MPS];
+/// Hosted notebooks provide the GPU driver through this variable.
+pub const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
+/// Proxy variables, which jobs inherit from the agent in lower or upper case.
+const PROXIES: [&str; 5] = ["http_proxy", "https_proxy", "ftp_proxy", "all_proxy", "no_proxy"];
+/// The variable that locates an NVIDIA Multi-Process Service started by the administrator.
+const MPS: &str = "CUDA_MPS_PIPE_DIRECTORY";
+/// Prefixes of environment variables that affect the Docker client or its dynamic loader. The client has the agent's privileges,
+/// so a job must not set these variables for it.
+const CLIENT_VARIABLES: [&str; 28] = [
+    "BUILDKIT_",
+    "BUILDX_",
+    "DOCKER_",
+    "GCONV_PATH",
+    "GETCONF_DIR",
+    "GLIBC_",
+    "GOCOVERDIR",
+    "GODEBUG",
+    "GOGC",
+    "GOMAXPROCS",
+    "GOMEMLIMIT",
+    "GOTRACEBACK",
+    "HOME",
+    "HOSTALIASES",
+    "LD_",
+    "LOCALDOMAIN",
+    "LOCPATH",
+    "MALLOC_",
+    "NIS_PATH",
+    "NLSPATH",
+    "OTEL_",
+    "PATH",
+    "RESOLV_",
+    "RES_OPTIONS",
+    "SSH_",
+    "SSL_CERT_",
+    "TMPDIR",
+    "XDG_",
+];
+
+/// Whether jobs inherit the variable `name` from the agent by default.
+pub fn is_inherited(name: &str) -> bool {
+    INHERITED.contains(&name) || name.starts_with("LC_")
+}
+
+pub fn is_proxy(name: &str) -> bool {
+    PROXIES.iter().any(|proxy| proxy.eq_ignore_ascii_case(name))
+}
+
+pub fn affects_client(name: &str) -> bool {
+    CLIENT_VARIABLES.iter().any(|prefix| name.starts_with(prefix))
+        || name.to_ascii_uppercase().ends_with("_PROXY")
+}
+
+pub fn env_var((name, value): (&str, String)) -> (String, String) {
+    (name.to_owned(), value)
+}
