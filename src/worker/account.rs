@@ -83,8 +83,6 @@ impl RunAs {
 }
 
 impl Account {
-    /// # Errors
-    /// The user database lookup fails.
     pub fn find(name: &str) -> io::Result<Option<Account>> {
         let Some(user) = User::from_name(name)? else { return Ok(None) };
         let groups = getgrouplist(&CString::new(name)?, user.gid)?;

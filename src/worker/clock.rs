@@ -45,9 +45,6 @@ impl Add<Millis> for BootTime {
 }
 
 /// Returns the kernel's boot id. Pids and boot times are comparable only under the same boot id.
-///
-/// # Errors
-/// `/proc` is not mounted.
 pub fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }

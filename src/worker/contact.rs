@@ -21,9 +21,6 @@ pub struct Contact {
 
 impl Contact {
     /// Opens the contact file, keeping a time recorded during this boot: an agent restart does not count as contact.
-    ///
-    /// # Errors
-    /// The file cannot be read or written.
     pub fn open(dir: &DataDir, boot_id: &str) -> io::Result<Contact> {
         let last = last_contact(dir, boot_id).unwrap_or_default();
         let path = dir.root().join(FILE);

@@ -1,10 +1,8 @@
 //! The worker's credential: either the cluster secret, or a per-worker token registered with a join token.
 
 use std::{
-    fmt,
-    fs::{self, OpenOptions},
+    fmt, fs,
     io::{ErrorKind, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
     path::Path,
 };
 
@@ -80,8 +78,7 @@ impl Credential {
 
 fn write(path: &Path, own: &str) -> std::io::Result<()> {
     let temp = path.with_extension("new");
-    let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp)?;
+    let mut file = super::attempt_dir::create_private(&temp)?;
     file.write_all(own.as_bytes())?;
     file.sync_all()?;
     fs::rename(&temp, path)

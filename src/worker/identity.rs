@@ -117,9 +117,6 @@ impl Identity {
     }
 
     /// Saves the identity atomically. Swaps the file with a preallocated spare, so that saving works on a full disk.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub fn save(&self, dir: &Path) -> anyhow::Result<()> {
         let (temp, path) = (dir.join(SPARE), dir.join(FILE));
         let write = || {

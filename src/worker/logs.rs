@@ -50,11 +50,10 @@ fn chunks(
     dir: DataDir,
     request: LogRequest,
 ) -> impl Stream<Item = Result<LogChunk, ApiError>> + Send + 'static {
-    let start = Start { dir, request };
-    futures::stream::try_unfold(Progress::New(start), |progress| async move {
+    futures::stream::try_unfold(Progress::New(dir, request), |progress| async move {
         // The first chunk is sent even if it is empty, so that the client gets a prompt reply for a quiet job.
         let (mut position, is_first) = match progress {
-            Progress::New(start) => (blocking(move || start.find()).await??, true),
+            Progress::New(dir, request) => (blocking(move || locate(dir, &request)).await??, true),
             Progress::At(position) => (position, false),
             Progress::Done => return Ok(None),
         };
@@ -86,7 +85,7 @@ impl Position {
         loop {
             let dir = self.dir.find(self.attempt).ok_or_else(|| not_found(self.attempt.task))?;
             let chunk = output::read_with_head(&dir, self.rank, self.offset, CHUNK_BYTES)
-                .map_err(|error| internal(&error))?;
+                .map_err(internal)?;
             let end = chunk.offset + chunk.bytes.len() as u64;
             let times = match self.times {
                 true => {
@@ -108,43 +107,31 @@ impl Position {
 }
 
 enum Progress {
-    New(Start),
+    New(DataDir, LogRequest),
     At(Position),
     Done,
 }
 
-struct Start {
-    dir: DataDir,
-    request: LogRequest,
-}
-
-impl Start {
-    fn find(self) -> Result<Position, ApiError> {
-        let task = self.request.task;
-        let number = match self.request.attempt {
-            Some(number) => Some(number),
-            None => latest(&self.dir, task).map_err(|error| internal(&error))?,
-        };
-        let attempt = number.map(|number| AttemptId { task, number });
-        let found = attempt.and_then(|attempt| Some((attempt, self.dir.find(attempt)?)));
-        let Some((attempt, dir)) = found.filter(|(_, dir)| self.has_requested_part(dir)) else {
-            return Err(not_found(task));
-        };
-        let LogRequest { rank, from, tail, follow, times, .. } = self.request;
-        // Ranks started by an external launcher share one output file.
-        let rank = rank.filter(|_| !dir.output().exists());
-        let offset = match (from, tail) {
-            (0, Some(lines)) => tail_offset(&dir, rank, lines).map_err(|error| internal(&error))?,
-            (from, _) => from,
-        };
-        Ok(Position { dir: self.dir, attempt, rank, offset, follow, times })
-    }
-
-    /// Whether this worker ran the requested node or rank. For an earlier attempt, the controllers query all workers.
-    fn has_requested_part(&self, dir: &AttemptDir) -> bool {
+fn locate(data: DataDir, request: &LogRequest) -> Result<Position, ApiError> {
+    let LogRequest { task, node, rank, from, tail, follow, times, .. } = *request;
+    let number = match request.attempt {
+        Some(number) => number,
+        None => latest(&data, task).map_err(internal)?.ok_or_else(|| not_found(task))?,
+    };
+    let attempt = AttemptId { task, number };
+    // For an earlier attempt the controllers query all workers, so check that this one ran the requested node or rank.
+    let has_part = |dir: &AttemptDir| {
         let portion = dir.prepared().ok().and_then(|prepared| prepared.launch.portion);
-        portion.is_none_or(|portion| portion.has(self.request.node, self.request.rank))
-    }
+        portion.is_none_or(|portion| portion.has(node, rank))
+    };
+    let dir = data.find(attempt).filter(has_part).ok_or_else(|| not_found(task))?;
+    // Ranks started by an external launcher share one output file.
+    let rank = rank.filter(|_| !dir.output().exists());
+    let offset = match (from, tail) {
+        (0, Some(lines)) => tail_offset(&dir, rank, lines).map_err(internal)?,
+        (from, _) => from,
+    };
+    Ok(Position { dir: data, attempt, rank, offset, follow, times })
 }
 
 /// Returns the highest attempt number of `task` on this worker.
@@ -190,7 +177,7 @@ fn tail_offset(dir: &AttemptDir, rank: Option<u32>, lines: u64) -> io::Result<u6
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| internal(&error))
+    tokio::task::spawn_blocking(work).await.map_err(internal)
 }
 
 fn not_found(task: TaskId) -> ApiError {
@@ -200,7 +187,7 @@ fn not_found(task: TaskId) -> ApiError {
     )
 }
 
-fn internal(error: &dyn std::fmt::Display) -> ApiError {
+fn internal(error: impl std::fmt::Display) -> ApiError {
     ApiError::new(ErrorKind::Internal, format!("cannot read the job's output: {error}"))
 }
 

@@ -32,8 +32,6 @@ pub struct Stat {
 }
 
 impl Process {
-    /// # Errors
-    /// `/proc` is not mounted.
     pub fn current() -> io::Result<Process> {
         let own = Process::with_pid(std::process::id().cast_signed());
         own.ok_or_else(|| io::Error::other("cannot read /proc"))

@@ -27,22 +27,16 @@ pub async fn stop_all(data_dir: &Path) -> anyhow::Result<()> {
         .await
         .with_context(|| format!("cannot use the data directory {}", data_dir.display()))?;
     let mut live = BTreeSet::new();
-    for found in &found {
-        match found.state {
-            FoundState::Running { .. } => {
-                let by = String::from("`drigs worker stop-all`");
-                let reason = EndReason::NodeLost;
-                let intent = Intent { reason, by, notice: Millis(0), grace: GRACE };
-                if let Err(error) = supervisor.stop(found.attempt, intent).await {
-                    let path = supervisor.dir().attempt(found.attempt).path().display().to_string();
-                    warn!(path, %error, "cannot stop this attempt; continuing with the others");
-                }
-                live.insert(found.attempt);
+    for found in found.iter().filter(|found| found.is_live()) {
+        live.insert(found.attempt);
+        if matches!(found.state, FoundState::Running { .. }) {
+            let by = String::from("`drigs worker stop-all`");
+            let reason = EndReason::NodeLost;
+            let intent = Intent { reason, by, notice: Millis(0), grace: GRACE };
+            if let Err(error) = supervisor.stop(found.attempt, intent).await {
+                let path = supervisor.dir().attempt(found.attempt).path().display().to_string();
+                warn!(path, %error, "cannot stop this attempt; continuing with the others");
             }
-            FoundState::SupervisorLost { .. } => {
-                live.insert(found.attempt);
-            }
-            FoundState::NeverStarted | FoundState::Ended(_) => {}
         }
     }
     info!(live = live.len(), "stopping all attempts");

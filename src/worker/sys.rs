@@ -2,7 +2,6 @@
 #![expect(unsafe_code, reason = "every function here is one system call, made safe")]
 
 use std::{
-    convert::Infallible,
     ffi::{CStr, CString},
     io, mem,
     os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd},
@@ -116,14 +115,14 @@ pub fn exit_now(code: i32) -> ! {
 }
 
 /// Calls `execve(2)`. Returns only on failure.
-pub fn exec(program: &CStr, argv: &[CString], env: &[CString]) -> io::Result<Infallible> {
+pub fn exec(program: &CStr, argv: &[CString], env: &[CString]) -> io::Error {
     let pointers = |strings: &[CString]| -> Vec<*const libc::c_char> {
         strings.iter().map(|string| string.as_ptr()).chain([ptr::null()]).collect()
     };
     let (argv, env) = (pointers(argv), pointers(env));
     // SAFETY: both arrays end in a null pointer and outlive the call, as do the strings they point to.
     unsafe { libc::execve(program.as_ptr(), argv.as_ptr(), env.as_ptr()) };
-    Err(io::Error::last_os_error())
+    io::Error::last_os_error()
 }
 
 /// Closes all descriptors from `first` upwards. Call it only in a new process, when no value in use owns any of them.
@@ -267,6 +266,11 @@ pub fn error_text(error: &io::Error) -> String {
         Some((text, _)) => text.to_lowercase(),
         None => text,
     }
+}
+
+/// Adjusts how likely the OOM killer is to choose this process. Best effort, because lowering the score needs privileges.
+pub fn set_oom_score(adjustment: i16) {
+    let _ = std::fs::write("/proc/self/oom_score_adj", adjustment.to_string());
 }
 
 fn read_status(status: i32) -> WaitStatus {

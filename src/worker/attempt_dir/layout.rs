@@ -77,9 +77,6 @@ impl DataDir {
     }
 
     /// Whether `root` is a worker's data directory.
-    ///
-    /// # Errors
-    /// The directory cannot be accessed.
     pub fn exists(root: &Path) -> io::Result<bool> {
         Ok(root.join("attempts").try_exists()? || root.join("worker.json").try_exists()?)
     }
@@ -163,9 +160,6 @@ impl DataDir {
     }
 
     /// Checks for free disk space by writing more than one attempt needs, so that the next start does not fill the disk again.
-    ///
-    /// # Errors
-    /// The test file cannot be written or removed.
     pub fn probe(&self) -> io::Result<()> {
         let path = self.attempts().join("probe");
         let written = File::create(&path).and_then(|mut file| file.write_all(&[0; PROBE_BYTES]));
@@ -173,8 +167,6 @@ impl DataDir {
         written.and(removed)
     }
 
-    /// # Errors
-    /// The directory cannot be opened.
     pub fn socket(&self, name: &str) -> io::Result<SocketPath> {
         let directory = File::open(&self.root)?;
         let path = PathBuf::from(format!("/proc/self/fd/{}/{name}", directory.as_raw_fd()));
@@ -192,8 +184,6 @@ fn is_empty(root: &Path) -> io::Result<bool> {
 }
 
 impl Unsynced {
-    /// # Errors
-    /// `fsync` fails.
     pub fn sync(self) -> io::Result<()> {
         self.file.sync_all()?;
         self.directory.sync_all()
@@ -236,9 +226,6 @@ impl AttemptDir {
     }
 
     /// Appends a `drigs: ` notice to the job's output.
-    ///
-    /// # Errors
-    /// The output file is missing or cannot be written.
     pub fn append_notice(&self, text: &str) -> io::Result<()> {
         let output = self.outputs().into_iter().min().ok_or(ErrorKind::NotFound)?;
         let mut file = OpenOptions::new().append(true).open(output)?;
@@ -246,9 +233,6 @@ impl AttemptDir {
     }
 
     /// Creates the attempt's directory and launch record. Returns `false`, and changes nothing, if the directory exists.
-    ///
-    /// # Errors
-    /// The directory or its files cannot be written.
     pub fn create(&self, launch: Launch, boot_id: &str) -> io::Result<bool> {
         match DirBuilder::new().mode(0o700).create(&self.path) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(false),
@@ -287,9 +271,6 @@ impl AttemptDir {
     }
 
     /// Claims the attempt exclusively and returns the open claim file, or `None` if the attempt was already claimed.
-    ///
-    /// # Errors
-    /// The claim cannot be written.
     pub fn claim(&self, claim: &Claim) -> io::Result<Option<File>> {
         let temp = self.path.join(format!("shim.json.{}", std::process::id()));
         let mut file = new_file(&temp)?;
@@ -323,9 +304,6 @@ impl AttemptDir {
     }
 
     /// Records a stop request. On a full disk the request is appended to the claim file, as in [`Self::publish_exit`].
-    ///
-    /// # Errors
-    /// The request cannot be written.
     pub fn write_intent(&self, intent: &Intent) -> io::Result<()> {
         match self.replace("intent.json", intent) {
             Err(error) if is_full(&error) => self.append_to_claim(intent).map(drop),
@@ -340,18 +318,12 @@ impl AttemptDir {
     }
 
     /// Writes the exit record durably. The rename precedes the sync, so that common file systems need only one journal commit.
-    ///
-    /// # Errors
-    /// The record cannot be written or synced.
     pub fn write_exit(&self, exit: &Exit) -> io::Result<()> {
         self.publish_exit(exit)?.sync()
     }
 
     /// Makes the exit record visible to readers; it is durable only after [`Unsynced::sync`]. On a full disk, a final record is
     /// appended to the claim file, whose allocated block has space for it.
-    ///
-    /// # Errors
-    /// The record cannot be written.
     pub fn publish_exit(&self, exit: &Exit) -> io::Result<Unsynced> {
         let directory = File::open(&self.path)?;
         let file = match self.replace("exit.json", exit) {
@@ -429,9 +401,6 @@ impl AttemptDir {
     }
 
     /// Claims the attempt so that it can never start. Returns `false` if it was already claimed.
-    ///
-    /// # Errors
-    /// The claim cannot be written.
     pub fn void(&self, boot_id: &str) -> io::Result<bool> {
         let claim = Claim { boot_id: boot_id.to_owned(), shim: None };
         match self.claim(&claim) {
@@ -450,9 +419,6 @@ impl AttemptDir {
     }
 
     /// Writes the final exit record in place of the shim, keeping any exit status that the shim recorded.
-    ///
-    /// # Errors
-    /// The record cannot be written.
     pub fn conclude(&self, ended: Ended, survivors: Vec<i32>) -> io::Result<Exit> {
         let mut exit = self.exit().unwrap_or_else(|| Exit::at_once(ended, wall_clock()));
         exit.tree = if survivors.is_empty() { Tree::Empty } else { Tree::Unkillable(survivors) };
@@ -481,9 +447,6 @@ pub fn is_full(error: &io::Error) -> bool {
 }
 
 /// Appends a JSON line with a single write, so that readers never see part of it.
-///
-/// # Errors
-/// The write fails.
 pub fn write_line(file: &mut File, value: &impl Serialize) -> io::Result<()> {
     let mut line = to_json(value);
     line.push(b'\n');
@@ -491,9 +454,6 @@ pub fn write_line(file: &mut File, value: &impl Serialize) -> io::Result<()> {
 }
 
 /// Creates or truncates a file with mode 0600, because other users may be able to traverse its directory.
-///
-/// # Errors
-/// The file cannot be created.
 pub fn create_private(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }

@@ -140,7 +140,7 @@ pub struct Intent {
     /// Human-readable origin of the stop request.
     pub by: String,
     /// Time between the checkpoint signal and the stop signal. If zero, no checkpoint signal is sent.
-    #[serde(default, skip_serializing_if = "is_none")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub notice: Millis,
     /// Time between the stop signal and SIGKILL.
     pub grace: Millis,
@@ -253,7 +253,7 @@ impl Intent {
     }
 }
 
-fn is_none(length: &Millis) -> bool {
+fn is_zero(length: &Millis) -> bool {
     *length == Millis(0)
 }
 
@@ -320,28 +320,21 @@ impl Exit {
         let mut outcome = Ending::new(self.reason(), self.ended_at);
         outcome.ran_for = Some(self.ran_for).filter(|it| it.0 > 0);
         outcome.tail = self.tail.clone();
-        match &self.ended {
+        outcome.message = match &self.ended {
             Ended::Exit(code) => {
                 outcome.exit_code = Some(*code);
-                outcome.message = self.explanation();
+                self.explanation()
             }
             Ended::Signal(signal) => {
                 outcome.signal = Some(*signal);
-                outcome.message = self.explanation();
+                self.explanation()
             }
-            Ended::StartFailed { message, .. } | Ended::WorkerFailed { message } => {
-                outcome.message = Some(message.clone())
-            }
-            Ended::NeverStarted => outcome.message = Some("stopped before it started".to_owned()),
-            Ended::Stuck => {
-                outcome.message =
-                    Some("the job is blocked in the kernel and cannot be killed".to_owned());
-            }
-            Ended::SupervisorLost => {
-                outcome.message = Some("the process that supervised the job was killed".to_owned());
-            }
-            Ended::Rebooted => outcome.message = Some("the machine was restarted".to_owned()),
-        }
+            Ended::StartFailed { .. } | Ended::WorkerFailed { .. } => Some(self.ended.to_string()),
+            Ended::NeverStarted => Some("stopped before it started".into()),
+            Ended::Stuck => Some("the job is blocked in the kernel and cannot be killed".into()),
+            Ended::SupervisorLost => Some("the process that supervised the job was killed".into()),
+            Ended::Rebooted => Some("the machine was restarted".into()),
+        };
         if let Some(error) = &self.epilog {
             let before = outcome.message.map(|message| format!("{message}; ")).unwrap_or_default();
             outcome.message = Some(format!("{before}{error}"));
@@ -455,22 +448,15 @@ impl fmt::Debug for Launch {
 
 /// Serializes ids as strings (`12.0.1`) instead of structs.
 mod as_text {
-    use std::{fmt::Display, str::FromStr};
-
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
-    pub fn serialize<S: Serializer>(
-        value: &impl Display,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(value)
+    use crate::model::AttemptId;
+
+    pub fn serialize<S: Serializer>(id: &AttemptId, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(id)
     }
 
-    pub fn deserialize<'de, D, T>(deserializer: D) -> Result<T, D::Error>
-    where
-        D: Deserializer<'de>,
-        T: FromStr<Err: Display>,
-    {
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<AttemptId, D::Error> {
         String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
     }
 }

@@ -31,9 +31,6 @@ const RESERVE_DIVISOR: u64 = 20;
 const MAX_RESERVED_BYTES: u64 = 1 << 30;
 
 /// Removes finished attempts that exceed `retention`, and more if disk space is low. Returns the number removed.
-///
-/// # Errors
-/// `finished/` cannot be read, or an attempt cannot be removed.
 pub fn prune(dir: &DataDir, retention: &Retention) -> io::Result<usize> {
     let mut archived = fs::read_dir(dir.finished())?
         .map(|entry| Archived::read(entry?.path()))

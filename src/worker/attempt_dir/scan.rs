@@ -37,9 +37,6 @@ pub enum FoundState {
 }
 
 /// Returns all attempts that are not archived. Voids the unclaimed ones, so no start is in progress afterwards.
-///
-/// # Errors
-/// The data directory cannot be read or written.
 pub fn scan(dir: &DataDir, boot_id: &str) -> io::Result<Vec<Found>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir.attempts())? {

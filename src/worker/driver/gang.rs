@@ -12,8 +12,7 @@ use super::env::env_var;
 use crate::{
     model::{Assignment, AttemptId, Backend, EndReason, Ending, Launcher, Master},
     worker::{
-        attempt_dir::{Portion, Rank},
-        clock::wall_clock,
+        attempt_dir::{Portion, Rank, outcome_now},
         machine::interface_with,
     },
 };
@@ -188,9 +187,7 @@ pub fn split_launcher(argv: &[String]) -> (&[String], &[String]) {
 
 /// Returns the failure to report if the attempt's ranks cannot start on this worker.
 pub fn obstacle(order: &Assignment, gang: Option<&Gang>) -> Option<Ending> {
-    let end = |reason, message: String| {
-        Some(Ending { message: Some(message), ..Ending::new(reason, wall_clock()) })
-    };
+    let end = |reason, message: String| Some(outcome_now(reason, &message));
     let spec = &order.spec;
     match gang {
         _ if spec.backend != Backend::Distributed => None,
@@ -218,11 +215,11 @@ pub fn obstacle(order: &Assignment, gang: Option<&Gang>) -> Option<Ending> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::model::{JobId, TaskId};
 
-    fn gang(start: Start) -> Gang {
+    pub fn gang(start: Start) -> Gang {
         Gang {
             attempt: AttemptId { task: TaskId { job: JobId(12), index: 0 }, number: 2 },
             start,

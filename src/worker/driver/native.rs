@@ -220,8 +220,8 @@ mod tests {
         *,
     };
     use crate::{
-        model::{Bytes, Master, MilliCpus},
-        worker::driver::gang::Start,
+        model::{Bytes, MilliCpus},
+        worker::driver::gang::{Start, tests::gang},
     };
 
     fn check(work: &Work, inherited: &[(&str, &str)], expected: Expect) {
@@ -379,16 +379,11 @@ mod tests {
     fn ranks_get_the_torchrun_variables() {
         let gang = Gang {
             attempt: work().attempt,
-            start: Start::Ranks,
-            node: 1,
-            nodes: 2,
             first_rank: 4,
             ranks: 4,
             world_size: 8,
-            master: Master { address: "10.0.0.7".to_owned(), port: 20_001 },
-            retries: 3,
-            own_address: None,
             interface: Some("eth1".to_owned()),
+            ..gang(Start::Ranks)
         };
         check(
             &Work { cpus: MilliCpus(8000), gang: Some(gang), ..work() },

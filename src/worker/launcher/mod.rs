@@ -9,7 +9,7 @@ pub(super) mod client;
 use std::{
     env,
     ffi::OsStr,
-    fs::{self, OpenOptions},
+    fs,
     io::{self, BufRead, BufReader, BufWriter, Write},
     os::{
         fd::AsFd,
@@ -91,7 +91,8 @@ fn run(dir: &Path) -> io::Result<()> {
     shim::LAUNCHER_IGNORES.into_iter().for_each(sys::ignore_signal);
     umask(Mode::from_bits_truncate(0o077));
     rustix::thread::set_name(c"drigs-launcher")?;
-    protect_from_the_oom_killer();
+    // The OOM killer should choose a job before the launcher or a shim.
+    sys::set_oom_score(-900);
 
     let listener = listen()?;
     let zygote = Zygote {
@@ -116,13 +117,6 @@ fn listen() -> io::Result<UnixListener> {
     fs::set_permissions(&temp, fs::Permissions::from_mode(0o600))?;
     fs::rename(temp, SOCKET)?;
     Ok(listener)
-}
-
-/// Makes the OOM killer prefer jobs to the launcher and its shims. Best effort, because it needs privileges.
-fn protect_from_the_oom_killer() {
-    if let Ok(mut file) = OpenOptions::new().write(true).open("/proc/self/oom_score_adj") {
-        let _ = file.write_all(b"-900");
-    }
 }
 
 impl Zygote {

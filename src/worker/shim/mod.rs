@@ -113,9 +113,6 @@ struct Shim {
 }
 
 /// Supervises one attempt until it finishes. Call it in a new child of the launcher, inside the data directory.
-///
-/// # Errors
-/// The claim or the result cannot be written.
 pub fn run(
     proof: &SingleThreaded,
     data: DataDir,
@@ -552,9 +549,9 @@ impl Shim {
         let step = self.escalation.as_mut()?.advance(now)?;
         self.members.signalled = true;
         match step {
-            StopStep::AskMain => self.members.signal(signal),
-            StopStep::AskTree if self.members.any_alive() => tree::signal_all(signal),
-            StopStep::AskTree => {
+            StopStep::SignalMain => self.members.signal(signal),
+            StopStep::SignalTree if self.members.any_alive() => tree::signal_all(signal),
+            StopStep::SignalTree => {
                 if self.stopped.is_none() && self.members.result() == Some(Ended::Exit(0)) {
                     let _ = self.dir.append_notice(BACKGROUND_NOTICE);
                 }

@@ -79,8 +79,6 @@ pub struct Output {
 }
 
 impl Output {
-    /// # Errors
-    /// The file or the pipe cannot be created.
     pub fn create(attempt: &AttemptDir, rank: Option<u32>, limit: u64) -> io::Result<Output> {
         let file = OpenOptions::new()
             .read(true)
@@ -243,9 +241,6 @@ pub fn read(attempt: &AttemptDir, offset: u64, max: usize) -> io::Result<Chunk> 
 }
 
 /// Like [`read`], for one rank of a distributed job.
-///
-/// # Errors
-/// As for [`read`].
 pub fn read_of(
     attempt: &AttemptDir,
     rank: Option<u32>,
@@ -266,9 +261,6 @@ pub fn read_of(
 
 /// Like [`read_of`], but returns the saved head for offsets within it, and a line that says how much is omitted after it.
 /// That line occupies the last offsets of the gap, so readers can resume as usual.
-///
-/// # Errors
-/// As for [`read`].
 pub fn read_with_head(
     attempt: &AttemptDir,
     rank: Option<u32>,

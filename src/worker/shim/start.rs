@@ -1,10 +1,10 @@
 //! Forks and executes the process that a [`Launch`] describes.
 
 use std::{
-    ffi::{CStr, CString},
-    fs::{File, OpenOptions},
+    ffi::CString,
+    fs::File,
     io::{self, ErrorKind, PipeReader, PipeWriter, Read, Write},
-    os::{fd::AsFd, unix::ffi::OsStrExt},
+    os::fd::AsFd,
     path::Path,
     time::Duration,
 };
@@ -76,22 +76,19 @@ pub fn start(
 ) -> Result<Main, StartError> {
     // Reject an invalid command before forking.
     Program::new(launch)?;
-    let (error_pipe, report) = io::pipe().map_err(StartError::from)?;
-    let dev_null = File::open("/dev/null").map_err(StartError::from)?;
+    let (error_pipe, report) = io::pipe()?;
+    let dev_null = File::open("/dev/null")?;
     let shim = getpid();
-    let cgroups: Vec<CgroupHandle> = launch
-        .groups
-        .iter()
-        .map(Group::open)
-        .collect::<Result<_, _>>()
-        .map_err(StartError::group)?;
+    let cgroups: io::Result<Vec<_>> = launch.groups.iter().map(Group::open).collect();
+    let cgroups = cgroups.map_err(StartError::group)?;
     let (forked, is_inside) = fork(proof, &cgroups);
-    match forked.map_err(StartError::from)? {
+    match forked? {
         Fork::Child => {
-            let outside =
-                cgroups.iter().filter(|cgroup| !is_inside || cgroup.directory().is_none());
-            let prepared = join_cgroups(outside)
-                .and_then(|()| prepare(launch, &dev_null, output))
+            let prepared = cgroups
+                .iter()
+                .filter(|cgroup| !is_inside || cgroup.directory().is_none())
+                .try_for_each(|cgroup| cgroup.enter().map_err(|error| (Step::Cgroup, error)))
+                .and_then(|()| prepare(launch, &dev_null, output).map_err(|it| (Step::Prepare, it)))
                 .and_then(|()| become_user(launch.account.as_ref()))
                 .and_then(|()| die_with(shim));
             if prepared.is_ok() {
@@ -246,17 +243,11 @@ impl Program {
             vec![c_string("the command", command)?]
         } else {
             let paths = search_path(launch).split(':').map(|dir| Path::new(dir).join(command));
-            paths
-                .map(|path| {
-                    CString::new(path.as_os_str().as_bytes()).map_err(|_| nul("the command"))
-                })
-                .collect::<Result<_, _>>()?
+            let paths = paths.map(|path| c_string("the command", &path.to_string_lossy()));
+            paths.collect::<Result<_, _>>()?
         };
-        let argv = launch
-            .argv
-            .iter()
-            .map(|word| c_string("an argument", word))
-            .collect::<Result<_, _>>()?;
+        let argv = launch.argv.iter().map(|word| c_string("an argument", word));
+        let argv = argv.collect::<Result<_, _>>()?;
         let env = launch.env.iter().map(|(name, value)| c_string(name, &format!("{name}={value}")));
         Ok(Program { candidates, argv, env: env.collect::<Result<_, _>>()? })
     }
@@ -266,7 +257,7 @@ impl Program {
         let mut denied = None;
         let mut last = io::Error::from_raw_os_error(libc::ENOENT);
         for candidate in &self.candidates {
-            last = exec(candidate, self);
+            last = sys::exec(candidate, &self.argv, &self.env);
             match last.kind() {
                 ErrorKind::NotFound | ErrorKind::NotADirectory => {}
                 ErrorKind::PermissionDenied => denied = Some(last.raw_os_error()),
@@ -277,23 +268,12 @@ impl Program {
     }
 }
 
-fn exec(path: &CStr, program: &Program) -> io::Error {
-    match sys::exec(path, &program.argv, &program.env) {
-        Ok(never) => match never {},
-        Err(error) => error,
-    }
-}
-
 fn search_path(launch: &Launch) -> &str {
     launch.env.get("PATH").map_or(SHELL_PATH, String::as_str)
 }
 
 fn c_string(what: &str, text: &str) -> Result<CString, StartError> {
-    CString::new(text).map_err(|_| nul(what))
-}
-
-fn nul(what: &str) -> StartError {
-    StartError::new(format!("{what} contains a NUL character"))
+    CString::new(text).map_err(|_| StartError::new(format!("{what} contains a NUL character")))
 }
 
 /// Reaps a child that is about to exit, so that the shim leaves no zombie behind.
@@ -380,17 +360,10 @@ pub fn remove_script_copies(proof: &SingleThreaded, launch: &Launch) {
 /// A failed setup step in the forked child, and its error.
 type StepError = (Step, io::Error);
 
-fn join_cgroups<'a>(mut groups: impl Iterator<Item = &'a CgroupHandle>) -> Result<(), StepError> {
-    groups.try_for_each(CgroupHandle::enter).map_err(|error| (Step::Cgroup, error))
-}
-
-fn prepare(launch: &Launch, dev_null: &File, output: &File) -> Result<(), StepError> {
-    prepare_process(launch, dev_null, output).map_err(|error| (Step::Prepare, error))
-}
-
-fn prepare_process(launch: &Launch, dev_null: &File, output: &File) -> io::Result<()> {
+fn prepare(launch: &Launch, dev_null: &File, output: &File) -> io::Result<()> {
     setpgid(None, None)?;
-    raise_oom_score();
+    // The OOM killer should choose the job before its shim.
+    sys::set_oom_score(500);
     set_limits();
     sys::duplicate_onto(dev_null.as_fd(), 0)?;
     sys::duplicate_onto(output.as_fd(), 1)?;
@@ -421,13 +394,6 @@ fn die_with(shim: Pid) -> Result<(), StepError> {
     match getppid() == Some(shim) {
         true => Ok(()),
         false => Err((Step::Prepare, io::Error::other("the shim has died"))),
-    }
-}
-
-/// Makes the OOM killer prefer the job to its shim. Best effort.
-fn raise_oom_score() {
-    if let Ok(mut file) = OpenOptions::new().write(true).open("/proc/self/oom_score_adj") {
-        let _ = file.write_all(b"500");
     }
 }
 

@@ -20,9 +20,9 @@ pub struct Escalation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopStep {
     /// Send the stop signal to the main process group.
-    AskMain,
+    SignalMain,
     /// Send the stop signal to all of the job's processes.
-    AskTree,
+    SignalTree,
     KillTree,
     GiveUp,
 }
@@ -76,9 +76,9 @@ impl Escalation {
         if self.signal_tree_at.is_some_and(|at| now >= at) {
             self.signal_main_at = None;
             self.signal_tree_at = None;
-            return Some(StopStep::AskTree);
+            return Some(StopStep::SignalTree);
         }
-        self.signal_main_at.take_if(|at| now >= *at).map(|_| StopStep::AskMain)
+        self.signal_main_at.take_if(|at| now >= *at).map(|_| StopStep::SignalMain)
     }
 
     /// Returns the time of the next step.
@@ -90,150 +90,64 @@ impl Escalation {
 
 #[cfg(test)]
 mod tests {
-    use expect_test::{Expect, expect};
-
     use super::*;
 
-    fn check(grace: u64, events: &str, expected: Expect) {
-        check_with_notice(0, grace, events, expected);
+    enum Event {
+        Shorten { grace: u64 },
+        MainEnded,
     }
 
-    /// Simulates ten seconds of escalation. Each line of `events` is `TIME hurry GRACE` or `TIME main-ended`.
-    fn check_with_notice(notice: u64, grace: u64, events: &str, expected: Expect) {
+    /// Simulates ten seconds. Expects exactly the `signals`, and then a SIGKILL every second from `first_kill` on.
+    #[track_caller]
+    fn check(notice: u64, grace: u64, events: &[(u64, Event)], signals: &str, first_kill: u64) {
         let mut escalation = Escalation::new(BootTime(0), Millis(notice), Millis(grace));
-        let mut events = events.lines().map(Event::parse).peekable();
-        let mut log = String::new();
+        let mut events = events.iter().peekable();
+        let mut log = Vec::new();
         let mut now = BootTime(0);
         while now.0 <= 10_000 {
-            while let Some(event) = events.next_if(|event| event.at <= now) {
-                match event.hurry {
-                    Some(grace) => escalation.shorten(now, Millis(0), grace),
-                    None => escalation.main_ended(now),
+            while let Some((_, event)) = events.next_if(|(at, _)| *at <= now.0) {
+                match event {
+                    Event::Shorten { grace } => escalation.shorten(now, Millis(0), Millis(*grace)),
+                    Event::MainEnded => escalation.main_ended(now),
                 }
             }
             while let Some(step) = escalation.advance(now) {
-                log.push_str(&format!("{} {step:?}\n", now.0));
+                log.push(format!("{} {step:?}", now.0));
             }
-            now = events.peek().map_or(escalation.due(), |event| event.at.min(escalation.due()));
+            now = escalation.due().min(BootTime(events.peek().map_or(u64::MAX, |(at, _)| *at)));
         }
-        expected.assert_eq(&log);
-    }
-
-    struct Event {
-        at: BootTime,
-        hurry: Option<Millis>,
-    }
-
-    impl Event {
-        fn parse(line: &str) -> Event {
-            let words: Vec<&str> = line.split(' ').collect();
-            let hurry = (words[1] == "hurry").then(|| Millis(words[2].parse().unwrap()));
-            Event { at: BootTime(words[0].parse().unwrap()), hurry }
-        }
+        let kills = (first_kill..=10_000).step_by(1000).map(|at| format!("{at} KillTree"));
+        let expected = signals.split_terminator(", ").map(str::to_owned).chain(kills);
+        assert_eq!(log, expected.collect::<Vec<_>>());
     }
 
     #[test]
     fn signals_the_main_process_then_the_tree_then_kills() {
-        check(
-            8000,
-            "",
-            expect![[r#"
-            0 AskMain
-            4000 AskTree
-            8000 KillTree
-            9000 KillTree
-            10000 KillTree
-        "#]],
-        );
+        check(0, 8000, &[], "0 SignalMain, 4000 SignalTree", 8000);
     }
 
     #[test]
     fn a_checkpoint_notice_delays_all_steps() {
-        check_with_notice(
-            3000,
-            4000,
-            "",
-            expect![[r#"
-            3000 AskMain
-            5000 AskTree
-            7000 KillTree
-            8000 KillTree
-            9000 KillTree
-            10000 KillTree
-        "#]],
-        );
-        check_with_notice(
-            8000,
-            4000,
-            "1000 hurry 4000",
-            expect![[r#"
-            1000 AskMain
-            3000 AskTree
-            5000 KillTree
-            6000 KillTree
-            7000 KillTree
-            8000 KillTree
-            9000 KillTree
-            10000 KillTree
-        "#]],
-        );
+        check(3000, 4000, &[], "3000 SignalMain, 5000 SignalTree", 7000);
+        let events = [(1000, Event::Shorten { grace: 4000 })];
+        check(8000, 4000, &events, "1000 SignalMain, 3000 SignalTree", 5000);
     }
 
     #[test]
     fn no_grace_kills_at_once() {
-        check(
-            0,
-            "",
-            expect![[r#"
-            0 KillTree
-            1000 KillTree
-            2000 KillTree
-            3000 KillTree
-            4000 KillTree
-            5000 KillTree
-            6000 KillTree
-            7000 KillTree
-            8000 KillTree
-            9000 KillTree
-            10000 KillTree
-        "#]],
-        );
+        check(0, 0, &[], "", 0);
     }
 
     #[test]
     fn later_requests_can_only_shorten_the_grace_period() {
-        check(
-            60_000,
-            "1000 hurry 4000\n2000 hurry 50000",
-            expect![[r#"
-            0 AskMain
-            3000 AskTree
-            5000 KillTree
-            6000 KillTree
-            7000 KillTree
-            8000 KillTree
-            9000 KillTree
-            10000 KillTree
-        "#]],
-        );
+        let events =
+            [(1000, Event::Shorten { grace: 4000 }), (2000, Event::Shorten { grace: 50_000 })];
+        check(0, 60_000, &events, "0 SignalMain, 3000 SignalTree", 5000);
     }
 
     #[test]
     fn leftovers_are_signalled_at_once_and_killed_soon() {
-        check(
-            60_000,
-            "3000 main-ended",
-            expect![[r#"
-            0 AskMain
-            3000 AskTree
-            5000 KillTree
-            6000 KillTree
-            7000 KillTree
-            8000 KillTree
-            9000 KillTree
-            10000 KillTree
-        "#]],
-        );
+        check(0, 60_000, &[(3000, Event::MainEnded)], "0 SignalMain, 3000 SignalTree", 5000);
     }
 
     #[test]

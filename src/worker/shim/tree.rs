@@ -17,7 +17,8 @@ pub fn alive() -> Vec<Process> {
 pub fn signal_all(signal: Signal) {
     for process in alive() {
         let _ = process.signal(signal);
-        resume(process);
+        // A suspended process cannot handle the signal.
+        let _ = process.signal(Signal::CONT);
     }
 }
 
@@ -57,9 +58,4 @@ pub fn signal_group(main: Process, signal: Signal) {
     let Some(group) = Pid::from_raw(main.pid) else { return };
     let _ = kill_process_group(group, signal);
     let _ = kill_process_group(group, Signal::CONT);
-}
-
-/// Sends SIGCONT, because a suspended process cannot handle signals.
-fn resume(process: Process) {
-    let _ = process.signal(Signal::CONT);
 }

@@ -78,9 +78,6 @@ impl Supervisor {
     }
 
     /// Like [`open`](Self::open), but runs `program` as the launcher.
-    ///
-    /// # Errors
-    /// As for `open`.
     pub async fn open_with(
         root: &Path,
         program: &Path,
@@ -98,10 +95,7 @@ impl Supervisor {
 
         let (events, event_rx) = mpsc::unbounded_channel();
         let (commands, command_rx) = mpsc::channel(COMMAND_CAPACITY);
-        let live = found.iter().filter_map(|found| match found.state {
-            FoundState::Running { .. } | FoundState::SupervisorLost { .. } => Some(found.attempt),
-            FoundState::NeverStarted | FoundState::Ended(_) => None,
-        });
+        let live = found.iter().filter(|found| found.is_live()).map(|found| found.attempt);
         let watcher = Watcher::new(dir.clone(), boot_id.clone(), launcher, events, live.collect());
         let watcher = tokio::spawn(watcher.run(command_rx, socket));
         let supervisor = Supervisor { dir, boot_id, commands, watcher, _lock: lock };

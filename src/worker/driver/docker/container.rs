@@ -22,9 +22,6 @@ pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Contained {
     /// Kills and removes the container. A missing container is not an error.
-    ///
-    /// # Errors
-    /// Docker fails or times out.
     pub fn remove(&self, timeout: Duration) -> io::Result<()> {
         run(&self.client, &["rm", "--force", "--volumes", &self.name], timeout).map(drop)
     }

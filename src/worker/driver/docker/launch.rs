@@ -261,13 +261,9 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
-    use crate::{
-        model::{Files, Master},
-        worker::driver::{
-            gang::{Gang, Start},
-            native::testing::{account, work},
-        },
-    };
+    use crate::model::Files;
+    use crate::worker::driver::gang::{Start, tests::gang};
+    use crate::worker::driver::native::testing::{account, work};
 
     fn docker() -> Docker {
         let (client, agent_user) = (vec!["docker".to_owned()], "drigs".to_owned());
@@ -385,19 +381,7 @@ mod tests {
     /// NVIDIA/nccl#331: peers were told an address that only containers of one machine can reach.
     #[test]
     fn report_50_ranks_in_containers_have_their_machines_network() {
-        let gang = Gang {
-            attempt: work().attempt,
-            start: Start::Once,
-            node: 0,
-            nodes: 2,
-            first_rank: 0,
-            ranks: 1,
-            world_size: 2,
-            master: Master { address: "10.0.0.7".to_owned(), port: 20_001 },
-            retries: 0,
-            own_address: None,
-            interface: None,
-        };
+        let gang = gang(Start::Once);
         let container = Container { image: "busybox".to_owned(), ..Container::default() };
         let docker = docker();
         let has_network = |work: &Work| {
