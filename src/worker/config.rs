@@ -26,6 +26,12 @@ use crate::worker::{
     machine,
 };
 
+const DATA_DIR: &str = "drigs-data/worker";
+const RESOURCES: &str = "Resources";
+const JOBS: &str = "Running jobs";
+const OUTPUT: &str = "Job output";
+const SPOT: &str = "Spot and ephemeral machines";
+
 /// Flags of `drigs-worker`.
 #[derive(Args, Clone, Debug)]
 pub struct WorkerArgs {
@@ -35,7 +41,7 @@ pub struct WorkerArgs {
     #[arg(long, env = "DRIGS_JOIN", value_name = "LIST")]
     pub join: Option<String>,
     /// Directory for the worker's identity, job state and job output. Each worker needs its own
-    #[arg(long, env = "DRIGS_DATA_DIR", default_value = "drigs-data/worker")]
+    #[arg(long, env = "DRIGS_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     pub data_dir: PathBuf,
     /// Worker name [default: the host name]
     #[arg(long, env = "DRIGS_NAME")]
@@ -50,68 +56,69 @@ pub struct WorkerArgs {
     #[arg(long, env = "DRIGS_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
     /// CPU cores available to jobs [default: all]
-    #[arg(long, env = "DRIGS_CPUS")]
+    #[arg(long, env = "DRIGS_CPUS", value_name = "N", help_heading = RESOURCES)]
     pub cpus: Option<u32>,
     /// Memory available to jobs, such as 60G [default: all]
-    #[arg(long, env = "DRIGS_MEMORY")]
+    #[arg(long, env = "DRIGS_MEMORY", value_name = "SIZE", help_heading = RESOURCES)]
     pub memory: Option<String>,
     /// GPU source: auto (detect with the NVIDIA driver), none, simulated:SPEC (such as simulated:2xT4 or simulated:8xA100-80GB),
     /// or fake-nvml:SPEC (simulated GPUs behind a mock NVML library, for testing)
-    #[arg(long, env = "DRIGS_GPUS", default_value = "auto")]
+    #[arg(long, env = "DRIGS_GPUS", default_value = "auto", value_name = "SOURCE", help_heading = RESOURCES)]
     pub gpus: String,
     /// How CUDA_VISIBLE_DEVICES identifies a job's GPUs
-    #[arg(long, env = "DRIGS_GPU_IDS", value_enum, default_value_t)]
+    #[arg(long, env = "DRIGS_GPU_IDS", value_enum, default_value_t, value_name = "MODE", help_heading = RESOURCES)]
     pub gpu_ids: GpuIds,
     /// Action to take when a job exceeds its VRAM share or uses a GPU that is not allocated to it
-    #[arg(long, env = "DRIGS_VRAM_GUARD", value_enum, default_value_t)]
+    #[arg(long, env = "DRIGS_VRAM_GUARD", value_enum, default_value_t, value_name = "MODE", help_heading = JOBS)]
     pub vram_guard: guard::Mode,
     /// Worker label that jobs can select; repeatable or comma-separated: zone=a,disk=nvme
-    #[arg(long = "label", env = "DRIGS_LABEL", value_name = "KEY=VALUE", value_delimiter = ',')]
+    #[arg(long = "label", env = "DRIGS_LABEL", value_name = "KEY=VALUE", value_delimiter = ',', help_heading = RESOURCES)]
     pub labels: Vec<String>,
     /// GPU topology: a file with the output of `nvidia-smi topo -m`
-    #[arg(long, env = "DRIGS_TOPOLOGY", value_name = "FILE")]
+    #[arg(long, env = "DRIGS_TOPOLOGY", value_name = "FILE", help_heading = RESOURCES)]
     pub topology: Option<PathBuf>,
     /// Time until this machine terminates. Jobs that may run longer are not scheduled on it
-    #[arg(long, env = "DRIGS_LIFETIME", value_name = "TIME")]
+    #[arg(long, env = "DRIGS_LIFETIME", value_name = "TIME", help_heading = SPOT)]
     pub lifetime: Option<String>,
     /// Time available to stop and requeue jobs after a termination notice (SIGUSR1 or --notice-file), or before --lifetime
     /// expires
-    #[arg(long, env = "DRIGS_NOTICE", value_name = "TIME", default_value = "2m")]
+    #[arg(long, env = "DRIGS_NOTICE", value_name = "TIME", default_value = "2m",
+          visible_alias = "termination-grace", help_heading = SPOT)]
     pub notice: String,
     /// File whose creation signals that the machine is about to terminate. It may contain the time left, such as 30s
-    #[arg(long, env = "DRIGS_NOTICE_FILE", value_name = "FILE")]
+    #[arg(long, env = "DRIGS_NOTICE_FILE", value_name = "FILE", visible_alias = "termination-file", help_heading = SPOT)]
     pub notice_file: Option<PathBuf>,
     /// Mark the machine as temporary, like a spot instance: its jobs are requeued two minutes after it becomes unreachable
-    #[arg(long, env = "DRIGS_EPHEMERAL", value_parser = BoolishValueParser::new())]
+    #[arg(long, env = "DRIGS_EPHEMERAL", value_parser = BoolishValueParser::new(), help_heading = SPOT)]
     pub ephemeral: bool,
     /// Maximum output stored per attempt
-    #[arg(long, env = "DRIGS_LOG_LIMIT", default_value = "64M")]
+    #[arg(long, env = "DRIGS_LOG_LIMIT", default_value = "64M", value_name = "SIZE", help_heading = OUTPUT)]
     pub log_limit: String,
     /// Maximum time to keep the output of finished jobs
-    #[arg(long, env = "DRIGS_KEEP_OUTPUT", value_name = "TIME", default_value = "7d")]
+    #[arg(long, env = "DRIGS_KEEP_OUTPUT", value_name = "TIME", default_value = "7d", help_heading = OUTPUT)]
     pub keep_output: String,
     /// Maximum total size of finished jobs' output; the newest is kept
-    #[arg(long, env = "DRIGS_KEEP_OUTPUT_SIZE", value_name = "SIZE", default_value = "10G")]
+    #[arg(long, env = "DRIGS_KEEP_OUTPUT_SIZE", value_name = "SIZE", default_value = "10G", help_heading = OUTPUT)]
     pub keep_output_size: String,
     /// Enforce the memory and CPU requests of jobs with cgroups, where available
     #[arg(long, env = "DRIGS_LIMITS", default_value_t = true, action = ArgAction::Set, value_name = "BOOL",
-          value_parser = BoolishValueParser::new())]
+          value_parser = BoolishValueParser::new(), visible_alias = "enforce-limits", help_heading = JOBS)]
     pub limits: bool,
     /// Account that jobs run as: same-name (the local user with the submitter's name), agent (the worker's own user), or a user
     /// name [default: same-name if the worker runs as root, otherwise agent]
-    #[arg(long, env = "DRIGS_RUN_AS", value_name = "USER")]
+    #[arg(long, env = "DRIGS_RUN_AS", value_name = "USER", help_heading = JOBS)]
     pub run_as: Option<String>,
     /// Program to run as the worker's user before each job. The job starts only if the program succeeds
-    #[arg(long, env = "DRIGS_PROLOG", value_name = "FILE")]
+    #[arg(long, env = "DRIGS_PROLOG", value_name = "FILE", help_heading = JOBS)]
     pub prolog: Option<PathBuf>,
     /// Program to run as the worker's user after each job, regardless of the job's result
-    #[arg(long, env = "DRIGS_EPILOG", value_name = "FILE")]
+    #[arg(long, env = "DRIGS_EPILOG", value_name = "FILE", help_heading = JOBS)]
     pub epilog: Option<PathBuf>,
     /// Timeout for the prolog and for the epilog
-    #[arg(long, env = "DRIGS_HOOK_TIMEOUT", value_name = "TIME", default_value = "1m")]
+    #[arg(long, env = "DRIGS_HOOK_TIMEOUT", value_name = "TIME", default_value = "1m", help_heading = JOBS)]
     pub hook_timeout: String,
     /// Log format
-    #[arg(long, env = "DRIGS_LOG_FORMAT", value_enum, default_value_t)]
+    #[arg(long, env = "DRIGS_LOG_FORMAT", value_enum, default_value_t, value_name = "FORMAT")]
     pub log_format: LogFormat,
 }
 
@@ -120,12 +127,13 @@ pub struct WorkerArgs {
 pub enum WorkerAction {
     /// Stop all jobs that run from a data directory. Stop the worker first
     StopAll {
-        #[arg(long, env = "DRIGS_DATA_DIR", default_value = "drigs-data/worker")]
+        #[arg(long, env = "DRIGS_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
         data_dir: PathBuf,
     },
     /// Kill leftover processes of finished jobs, and list foreign GPU processes. Safe while the worker runs
+    #[command(visible_alias = "cleanup")]
     Sweep {
-        #[arg(long, env = "DRIGS_DATA_DIR", default_value = "drigs-data/worker")]
+        #[arg(long, env = "DRIGS_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
         data_dir: PathBuf,
         /// List the processes without killing them
         #[arg(long)]
@@ -276,4 +284,21 @@ fn check_name(flag: &str, name: &str) -> anyhow::Result<()> {
         "{flag} {name:?} is not a valid name: use 1 to {MAX_NAME_BYTES} letters, digits, '-', '_' or '.'"
     );
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Command, FromArgMatches};
+
+    use super::*;
+
+    #[test]
+    fn aliases_are_accepted() {
+        let line = "worker --termination-grace 9s --termination-file f --enforce-limits no cleanup";
+        let command = WorkerArgs::augment_args(Command::new("worker"));
+        let matches = command.try_get_matches_from(line.split(' ')).unwrap();
+        let args = WorkerArgs::from_arg_matches(&matches).unwrap();
+        assert_eq!((&*args.notice, args.notice_file, args.limits), ("9s", Some("f".into()), false));
+        assert!(matches!(args.action, Some(WorkerAction::Sweep { .. })));
+    }
 }
