@@ -135,10 +135,10 @@ impl Agent {
                     }
                     picker.redirect(leader);
                 }
-                SessionEnd::Failed(why) => {
-                    if logged.get(&controller) != Some(&why) {
-                        warn!(controller, why, "no session with a controller; retrying");
-                        logged.insert(controller, why);
+                SessionEnd::Failed(reason) => {
+                    if logged.get(&controller) != Some(&reason) {
+                        warn!(controller, reason, "no session with a controller; retrying");
+                        logged.insert(controller, reason);
                     }
                     picker.failed();
                 }

@@ -127,12 +127,14 @@ pub struct WorkerArgs {
 pub enum WorkerAction {
     /// Stop all jobs that run from a data directory. Stop the worker first
     StopAll {
+        /// The worker's data directory
         #[arg(long, env = "DRIGS_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
         data_dir: PathBuf,
     },
     /// Kill leftover processes of finished jobs, and list foreign GPU processes. Safe while the worker runs
     #[command(visible_alias = "cleanup")]
     Sweep {
+        /// The worker's data directory
         #[arg(long, env = "DRIGS_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
         data_dir: PathBuf,
         /// List the processes without killing them

@@ -55,7 +55,7 @@ impl Runner {
         let dir = supervisor.dir();
         let contact = Contact::open(dir, boot_id).context("cannot write the contact file")?;
         let gpus = Gpus::open(&config.gpus, config.vram_guard, dir.root(), *uuid, boot_id).await?;
-        info!(name = %config.name, %uuid, %epoch, found = found.len(), "worker starting");
+        info!(name = %config.name, %uuid, %epoch, attempts = found.len(), "worker starting");
         let docker = docker::Monitor::start(config.gpus.is_real()).await;
         let termination = Termination::open(config).context("cannot listen for signals")?;
         let builder = LaunchBuilder::new(config.clone(), dir.clone(), docker).await;

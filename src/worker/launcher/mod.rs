@@ -24,7 +24,7 @@ use std::{
 
 use rustix::{
     fs::Mode,
-    process::{Signal, WaitOptions, chdir, getuid, setsid, umask, wait},
+    process::{WaitOptions, chdir, getuid, setsid, umask, wait},
 };
 
 use crate::{

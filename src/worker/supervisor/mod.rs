@@ -28,8 +28,7 @@ use crate::{
     model::AttemptId,
     worker::{
         attempt_dir::{
-            DataDir, Ended, Exit, Found, FoundState, Intent, Launch, Status, StopCause, Stopped,
-            scan,
+            DataDir, Ended, Exit, Found, Intent, Launch, Status, StopCause, Stopped, scan,
         },
         clock::{boot_id, wall_clock},
         launcher::client::Launcher,

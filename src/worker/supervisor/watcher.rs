@@ -379,7 +379,7 @@ impl Watcher {
 
     fn finish(&mut self, attempt: AttemptId, exit: Exit) {
         if self.attempts.remove(&attempt).is_some() {
-            info!(%attempt, ended = ?exit.ended, tree = ?exit.tree, "attempt ended");
+            info!(%attempt, outcome = ?exit.ended, processes = ?exit.tree, "attempt ended");
             self.emit(Event::Ended { attempt, exit });
         }
     }
