@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Bytes, Millis, ParseIdError, Slice, Timestamp, WorkerId};
+use crate::model::{Bytes, Millis, ParseIdError, Slice, Timestamp, WorkerId, is_default};
 
 /// A task that has been placed at least once. Other tasks are stored as index ranges in their [`Job`](crate::model::Job).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,10 +18,10 @@ pub struct Task {
     /// Workers whose faults ended an attempt of this task. The scheduler prefers other workers.
     pub avoid: BTreeSet<WorkerId>,
     /// Number of times the task was preempted.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub preemptions: u32,
     /// Total run time of the task's preempted attempts.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub served: Millis,
     pub status: TaskStatus,
 }
@@ -101,38 +101,38 @@ pub struct Tail {
     pub rank: Option<u32>,
 }
 
-/// The reason why a part, an attempt or a task ended. [`Ending`] records the exit code and signal separately.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum EndReason {
-    /// The process exited with code 0.
-    Success,
-    /// The process exited with a non-zero code.
-    Exit,
-    /// The process was killed by a signal that DRIGS did not send.
-    Signal,
-    /// The task reached its time limit.
-    Timeout,
-    /// The kernel reported an out-of-memory kill.
-    OutOfMemoryHost,
-    OutOfMemoryGpu,
-    VramLimit,
-    GpuFault,
-    /// The worker was unreachable for too long, rebooted, or was removed with `drigs worker forget`.
-    NodeLost,
-    Preempted,
-    /// The command could not be started, for example because the program or directory does not exist.
-    StartFailed,
-    /// The attempt's supervisor process died.
-    SupervisorLost,
-    /// The rendezvous port of a distributed job was in use.
-    Rendezvous,
-    /// Another part of the same gang failed.
-    GangFailed,
-    /// A user cancelled the task.
-    User,
-    /// A dependency of the job can no longer be satisfied.
-    DependencyFailed,
+named_enum! {
+    /// The reason why a part, an attempt or a task ended. [`Ending`] records the exit code and signal separately.
+    pub enum EndReason {
+        /// The process exited with code 0.
+        Success = "SUCCESS",
+        /// The process exited with a non-zero code.
+        Exit = "EXIT",
+        /// The process was killed by a signal that DRIGS did not send.
+        Signal = "SIGNAL",
+        /// The task reached its time limit.
+        Timeout = "TIMEOUT",
+        /// The kernel reported an out-of-memory kill.
+        OutOfMemoryHost = "OUT_OF_MEMORY_HOST",
+        OutOfMemoryGpu = "OUT_OF_MEMORY_GPU",
+        VramLimit = "VRAM_LIMIT",
+        GpuFault = "GPU_FAULT",
+        /// The worker was unreachable for too long, rebooted, or was removed with `drigs worker forget`.
+        NodeLost = "NODE_LOST",
+        Preempted = "PREEMPTED",
+        /// The command could not be started, for example because the program or directory does not exist.
+        StartFailed = "START_FAILED",
+        /// The attempt's supervisor process died.
+        SupervisorLost = "SUPERVISOR_LOST",
+        /// The rendezvous port of a distributed job was in use.
+        Rendezvous = "RENDEZVOUS",
+        /// Another part of the same gang failed.
+        GangFailed = "GANG_FAILED",
+        /// A user cancelled the task.
+        User = "USER",
+        /// A dependency of the job can no longer be satisfied.
+        DependencyFailed = "DEPENDENCY_FAILED",
+    }
 }
 
 /// The reason why the controller is stopping an attempt.
@@ -147,25 +147,21 @@ pub enum StopReason {
     GangFailed,
 }
 
-/// The user-visible state of a task or job. The names match DRIGS 0.1.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum TaskState {
-    /// The job is held, or is waiting for a dependency or its begin time.
-    Pending,
-    Queued,
-    /// The task has an allocation but has not started.
-    Scheduled,
-    Running,
-    /// The task's worker is unreachable, or the attempt was lost and will be retried.
-    Recovering,
-    Completed,
-    Failed,
-    Cancelled,
-}
-
-fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
-    *number == T::default()
+named_enum! {
+    /// The user-visible state of a task or job. The names match DRIGS 0.1.
+    pub enum TaskState {
+        /// The job is held, or is waiting for a dependency or its begin time.
+        Pending = "PENDING",
+        Queued = "QUEUED",
+        /// The task has an allocation but has not started.
+        Scheduled = "SCHEDULED",
+        Running = "RUNNING",
+        /// The task's worker is unreachable, or the attempt was lost and will be retried.
+        Recovering = "RECOVERING",
+        Completed = "COMPLETED",
+        Failed = "FAILED",
+        Cancelled = "CANCELLED",
+    }
 }
 
 impl Task {
@@ -278,43 +274,9 @@ impl EndReason {
             | EndReason::DependencyFailed => TaskState::Failed,
         }
     }
-
-    pub fn as_str(self) -> &'static str {
-        match self {
-            EndReason::Success => "SUCCESS",
-            EndReason::Exit => "EXIT",
-            EndReason::Signal => "SIGNAL",
-            EndReason::Timeout => "TIMEOUT",
-            EndReason::OutOfMemoryHost => "OUT_OF_MEMORY_HOST",
-            EndReason::OutOfMemoryGpu => "OUT_OF_MEMORY_GPU",
-            EndReason::VramLimit => "VRAM_LIMIT",
-            EndReason::GpuFault => "GPU_FAULT",
-            EndReason::NodeLost => "NODE_LOST",
-            EndReason::Preempted => "PREEMPTED",
-            EndReason::StartFailed => "START_FAILED",
-            EndReason::SupervisorLost => "SUPERVISOR_LOST",
-            EndReason::Rendezvous => "RENDEZVOUS",
-            EndReason::GangFailed => "GANG_FAILED",
-            EndReason::User => "USER",
-            EndReason::DependencyFailed => "DEPENDENCY_FAILED",
-        }
-    }
 }
 
 impl TaskState {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            TaskState::Pending => "PENDING",
-            TaskState::Queued => "QUEUED",
-            TaskState::Scheduled => "SCHEDULED",
-            TaskState::Running => "RUNNING",
-            TaskState::Recovering => "RECOVERING",
-            TaskState::Completed => "COMPLETED",
-            TaskState::Failed => "FAILED",
-            TaskState::Cancelled => "CANCELLED",
-        }
-    }
-
     pub fn is_final(self) -> bool {
         match self {
             TaskState::Completed | TaskState::Failed | TaskState::Cancelled => true,
@@ -340,12 +302,6 @@ impl fmt::Display for Ending {
     }
 }
 
-impl fmt::Display for EndReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
-    }
-}
-
 /// Parses a state's name or its Slurm abbreviation.
 impl FromStr for TaskState {
     type Err = ParseIdError;
@@ -365,11 +321,5 @@ impl FromStr for TaskState {
                 expected: "a state: pending, queued, scheduled, running, recovering, completed, failed or cancelled",
             }),
         }
-    }
-}
-
-impl fmt::Display for TaskState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
     }
 }

@@ -270,19 +270,8 @@ impl JobSpec {
     fn check_retry_and_stop(&self) -> Check {
         at_most("retry", self.retry.max, Self::MAX_RETRIES)?;
         for cause in &self.retry.on {
-            match cause {
-                RetryCause::ExitCode(code) if !(1..=255).contains(code) => {
-                    return invalid("retry", format!("exit code {code} is not in 1-255"));
-                }
-                RetryCause::ExitCode(_)
-                | RetryCause::Failure
-                | RetryCause::Signal
-                | RetryCause::OutOfMemory
-                | RetryCause::Timeout
-                | RetryCause::StartFailed
-                | RetryCause::OutOfMemoryHost
-                | RetryCause::OutOfMemoryGpu
-                | RetryCause::VramLimit => {}
+            if let RetryCause::ExitCode(code @ (..=0 | 256..)) = cause {
+                return invalid("retry", format!("exit code {code} is not in 1-255"));
             }
         }
         match self.retry.vram_percent {
@@ -575,9 +564,9 @@ mod tests {
         );
         check(
             |spec| spec.command.push("x".repeat(128 << 10)),
-            expect![
-                "command: argument 1 is 128K long; no program can be started with one over 128K"
-            ],
+            expect![[
+                r#"command: argument 1 is 128K long; no program can be started with one over 128K"#
+            ]],
         );
         check(
             |spec| spec.command.extend((0..20).map(|_| "x".repeat(100 << 10))),
@@ -697,9 +686,9 @@ mod tests {
         );
         check(
             |spec| array(spec, "0-999999:2".parse().unwrap(), None),
-            expect![
-                "array: its indices are 500000 separate ranges; at most 1000 (0-9 is one, 0-9:2 is five)"
-            ],
+            expect![[
+                r#"array: its indices are 500000 separate ranges; at most 1000 (0-9 is one, 0-9:2 is five)"#
+            ]],
         );
         check(
             |spec| array(spec, IndexSet::from_range(0, 9), Some(0)),

@@ -1,7 +1,5 @@
 //! Explanations of why a job or task is waiting.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use crate::model::{EndReason, TaskState, Timestamp};
@@ -25,57 +23,31 @@ pub struct Explanation {
     pub earliest_start: Option<Timestamp>,
 }
 
-/// The reason why a task is not running.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum WaitReason {
-    Held,
-    Dependency,
-    BeginTime,
-    /// Starting the task would exceed a GPU quota.
-    Quota,
-    /// The job array is at its concurrency limit.
-    MaxRunning,
-    /// The task is waiting for its retry delay.
-    Backoff,
-    /// The requested resources are in use.
-    Resources,
-    /// Other jobs are ahead in the queue.
-    Priority,
-    /// The free resources are reserved for a job that has waited longer.
-    Reserved,
-    /// No worker in the cluster can satisfy the request, even when idle.
-    Infeasible,
-    /// No worker is accepting jobs.
-    NoWorkers,
-    /// The task's worker is unreachable, and the task may still be running there.
-    Recovering,
-    /// The task has an allocation and is about to start.
-    Starting,
-}
-
-impl WaitReason {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            WaitReason::Held => "HELD",
-            WaitReason::Dependency => "DEPENDENCY",
-            WaitReason::BeginTime => "BEGIN_TIME",
-            WaitReason::Quota => "QUOTA",
-            WaitReason::MaxRunning => "MAX_RUNNING",
-            WaitReason::Backoff => "BACKOFF",
-            WaitReason::Resources => "RESOURCES",
-            WaitReason::Priority => "PRIORITY",
-            WaitReason::Reserved => "RESERVED",
-            WaitReason::Infeasible => "INFEASIBLE",
-            WaitReason::NoWorkers => "NO_WORKERS",
-            WaitReason::Recovering => "RECOVERING",
-            WaitReason::Starting => "STARTING",
-        }
-    }
-}
-
-impl fmt::Display for WaitReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
+named_enum! {
+    /// The reason why a task is not running.
+    pub enum WaitReason {
+        Held = "HELD",
+        Dependency = "DEPENDENCY",
+        BeginTime = "BEGIN_TIME",
+        /// Starting the task would exceed a GPU quota.
+        Quota = "QUOTA",
+        /// The job array is at its concurrency limit.
+        MaxRunning = "MAX_RUNNING",
+        /// The task is waiting for its retry delay.
+        Backoff = "BACKOFF",
+        /// The requested resources are in use.
+        Resources = "RESOURCES",
+        /// Other jobs are ahead in the queue.
+        Priority = "PRIORITY",
+        /// The free resources are reserved for a job that has waited longer.
+        Reserved = "RESERVED",
+        /// No worker in the cluster can satisfy the request, even when idle.
+        Infeasible = "INFEASIBLE",
+        /// No worker is accepting jobs.
+        NoWorkers = "NO_WORKERS",
+        /// The task's worker is unreachable, and the task may still be running there.
+        Recovering = "RECOVERING",
+        /// The task has an allocation and is about to start.
+        Starting = "STARTING",
     }
 }

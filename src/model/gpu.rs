@@ -109,16 +109,4 @@ impl FromStr for ComputeCapability {
     }
 }
 
-impl TryFrom<String> for ComputeCapability {
-    type Error = ParseUnitError;
-
-    fn try_from(text: String) -> Result<Self, ParseUnitError> {
-        text.parse()
-    }
-}
-
-impl From<ComputeCapability> for String {
-    fn from(capability: ComputeCapability) -> String {
-        capability.to_string()
-    }
-}
+string_conversions!(ComputeCapability);

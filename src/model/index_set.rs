@@ -76,18 +76,9 @@ impl IndexSet {
 
     /// Removes `index` and returns whether it was present.
     pub fn remove(&mut self, index: u32) -> bool {
-        let Some((first, last)) = self.ranges.up_to(index) else { return false };
-        if last < index {
-            return false;
-        }
-        self.ranges.remove(first);
-        if first < index {
-            self.ranges.insert(first, index - 1);
-        }
-        if index < last {
-            self.ranges.insert(index + 1, last);
-        }
-        true
+        let was_present = self.contains(index);
+        self.remove_range(index, index);
+        was_present
     }
 
     /// Removes all indices in `first..=last`.
@@ -195,10 +186,8 @@ fn insert_part(set: &mut IndexSet, part: &str) -> Option<()> {
         Some((range, step)) => (range, step.parse::<u32>().ok().filter(|step| *step > 0)?),
         None => (part, 1),
     };
-    let (first, last) = match range.split_once('-') {
-        Some((first, last)) => (first.parse().ok()?, last.parse().ok()?),
-        None => (range.parse().ok()?, range.parse().ok()?),
-    };
+    let (first, last) = range.split_once('-').unwrap_or((range, range));
+    let (first, last): (u32, u32) = (first.parse().ok()?, last.parse().ok()?);
     if first > last {
         return None;
     }
@@ -213,16 +202,4 @@ fn insert_part(set: &mut IndexSet, part: &str) -> Option<()> {
     Some(())
 }
 
-impl TryFrom<String> for IndexSet {
-    type Error = ParseIndexSetError;
-
-    fn try_from(text: String) -> Result<Self, ParseIndexSetError> {
-        text.parse()
-    }
-}
-
-impl From<IndexSet> for String {
-    fn from(set: IndexSet) -> String {
-        set.to_string()
-    }
-}
+string_conversions!(IndexSet);

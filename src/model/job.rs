@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{
     DependencyKind, Ending, GpuUuid, IndexSet, JobId, JobSpec, Millis, Timestamp, UserName,
+    is_default,
 };
 
 /// A job's row. Unstarted and finished tasks are stored here as index ranges, so a large array stays small; only the other tasks
@@ -32,7 +33,7 @@ pub struct Job {
     /// Attempts of the tasks in `queued` are numbered from `attempt_base + 1`.
     pub attempt_base: u32,
     /// Total run time of the job's finished tasks.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub served: Millis,
     /// The first task that failed permanently, as reported by `drigs wait`.
     pub first_failure: Option<Box<FirstFailure>>,
@@ -68,11 +69,30 @@ pub struct FirstFailure {
     pub ending: Ending,
 }
 
-fn is_zero(length: &Millis) -> bool {
-    length.0 == 0
-}
-
 impl Job {
+    /// Returns the row of a job that was just submitted.
+    pub fn new(spec: JobSpec, user: UserName, now: Timestamp) -> Job {
+        Job {
+            hold: spec.held.then(|| Hold { by: user.clone(), at: now }),
+            queued: spec.indices(),
+            waits_for: spec.dependencies.iter().map(|it| (it.job, it.kind)).collect(),
+            spec: Arc::new(spec),
+            user,
+            submitted_at: now,
+            completed: IndexSet::new(),
+            failed: IndexSet::new(),
+            cancelled: IndexSet::new(),
+            started_at: None,
+            finished_at: None,
+            highest_attempt: 0,
+            attempt_base: 0,
+            served: Millis(0),
+            first_failure: None,
+            latest_end: None,
+            gpu_faults: None,
+        }
+    }
+
     pub fn is_finished(&self) -> bool {
         self.finished_at.is_some()
     }

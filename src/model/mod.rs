@@ -1,5 +1,8 @@
 //! The data types that all other modules share. No I/O.
 
+#[macro_use]
+mod encoding;
+
 mod allocation;
 mod assignment;
 mod attempt;
@@ -36,6 +39,7 @@ pub use self::attempt::{
 };
 pub use self::check::{SpecError, check_queue, check_token, check_user};
 pub use self::cluster_event::{ClusterEvent, EventKind, Note};
+pub(crate) use self::encoding::is_default;
 pub use self::explanation::{Explanation, WaitReason};
 pub use self::files::Files;
 pub use self::gpu::{ComputeCapability, Gpu, GpuHealth, GpuUsage, VramGuard};
@@ -50,6 +54,7 @@ pub use self::key::IdempotencyKey;
 pub use self::policy::{ParsePolicyError, PlacementRule, Policy, QueueOrder};
 pub use self::queue::Queue;
 pub use self::rules::{Reservation, RuleChange, Rules, UserRule};
+pub(crate) use self::spec::ShortSpec;
 pub use self::spec::{
     Array, Backend, Checkpoint, Container, Dependency, DependencyKind, Distribution, GpuRequest,
     JobSpec, Launcher, Layout, LostAfter, Notice, Pull, Request, Retry, RetryCause, Stop,

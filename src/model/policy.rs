@@ -16,45 +16,43 @@ pub struct Policy {
     pub preemptions: u32,
 }
 
-/// The order in which waiting jobs are scheduled. Queue priority always takes precedence.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-#[serde(rename_all = "kebab-case")]
-pub enum QueueOrder {
-    /// Jobs are scheduled in submission order.
-    Fifo,
-    #[default]
-    Priority,
-    /// Dominant resource fairness: the queue, and then the user, with the smallest dominant share goes first.
-    Drf,
-    /// Shortest remaining service first, estimated from time limits.
-    Srsf,
-    /// Least attained service first, for jobs with unknown run times.
-    Las,
+named_enum! {
+    /// The order in which waiting jobs are scheduled. Queue priority always takes precedence.
+    #[derive(Default)]
+    pub enum QueueOrder {
+        /// Jobs are scheduled in submission order.
+        Fifo = "fifo",
+        #[default]
+        Priority = "priority",
+        /// Dominant resource fairness: the queue, and then the user, with the smallest dominant share goes first.
+        Drf = "drf",
+        /// Shortest remaining service first, estimated from time limits.
+        Srsf = "srsf",
+        /// Least attained service first, for jobs with unknown run times.
+        Las = "las",
+    }
 }
 
-/// The rule for choosing among the workers and GPUs that can fit a task.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-#[serde(rename_all = "kebab-case")]
-pub enum PlacementRule {
-    /// Prefers the worker that registered first.
-    FirstFit,
-    /// Prefers the worker with the least capacity left after the placement.
-    #[default]
-    BestFit,
-    /// Prefers the most loaded worker, to keep other workers empty.
-    BinPack,
-    /// Prefers the least loaded worker.
-    Spread,
-    /// Prefers the best fit by measured free VRAM.
-    MemoryAware,
-    /// Prefers the best-connected GPUs. Ties go to the set that leaves the best-connected GPUs free.
-    TopologyAware,
-    /// Prefers the placement whose leftover capacity is most usable for typical requests.
-    Fragmentation,
+named_enum! {
+    /// The rule for choosing among the workers and GPUs that can fit a task.
+    #[derive(Default)]
+    pub enum PlacementRule {
+        /// Prefers the worker that registered first.
+        FirstFit = "first-fit",
+        /// Prefers the worker with the least capacity left after the placement.
+        #[default]
+        BestFit = "best-fit",
+        /// Prefers the most loaded worker, to keep other workers empty.
+        BinPack = "bin-pack",
+        /// Prefers the least loaded worker.
+        Spread = "spread",
+        /// Prefers the best fit by measured free VRAM.
+        MemoryAware = "memory-aware",
+        /// Prefers the best-connected GPUs. Ties go to the set that leaves the best-connected GPUs free.
+        TopologyAware = "topology-aware",
+        /// Prefers the placement whose leftover capacity is most usable for typical requests.
+        Fragmentation = "fragmentation",
+    }
 }
 
 /// An error from parsing a scheduling policy.
@@ -72,50 +70,6 @@ impl Default for Policy {
             placement: PlacementRule::default(),
             ageing: None,
             preemptions: 3,
-        }
-    }
-}
-
-impl QueueOrder {
-    pub const ALL: [QueueOrder; 5] = [
-        QueueOrder::Fifo,
-        QueueOrder::Priority,
-        QueueOrder::Drf,
-        QueueOrder::Srsf,
-        QueueOrder::Las,
-    ];
-
-    pub fn as_str(self) -> &'static str {
-        match self {
-            QueueOrder::Fifo => "fifo",
-            QueueOrder::Priority => "priority",
-            QueueOrder::Drf => "drf",
-            QueueOrder::Srsf => "srsf",
-            QueueOrder::Las => "las",
-        }
-    }
-}
-
-impl PlacementRule {
-    pub const ALL: [PlacementRule; 7] = [
-        PlacementRule::FirstFit,
-        PlacementRule::BestFit,
-        PlacementRule::BinPack,
-        PlacementRule::Spread,
-        PlacementRule::MemoryAware,
-        PlacementRule::TopologyAware,
-        PlacementRule::Fragmentation,
-    ];
-
-    pub fn as_str(self) -> &'static str {
-        match self {
-            PlacementRule::FirstFit => "first-fit",
-            PlacementRule::BestFit => "best-fit",
-            PlacementRule::BinPack => "bin-pack",
-            PlacementRule::Spread => "spread",
-            PlacementRule::MemoryAware => "memory-aware",
-            PlacementRule::TopologyAware => "topology-aware",
-            PlacementRule::Fragmentation => "fragmentation",
         }
     }
 }
@@ -211,18 +165,6 @@ impl fmt::Display for Policy {
     }
 }
 
-impl fmt::Display for QueueOrder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
-    }
-}
-
-impl fmt::Display for PlacementRule {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use expect_test::{Expect, expect};
@@ -260,9 +202,9 @@ mod tests {
         check("fifo drf", &expect!["`fifo drf` is not a valid policy: it contains two orders"]);
         check(
             "quickest",
-            &expect![
-                "`quickest` is not an order (fifo, priority, drf, srsf, las) or a placement (first-fit, best-fit, bin-pack, spread, memory-aware, topology-aware, fragmentation)"
-            ],
+            &expect![[
+                r#"`quickest` is not an order (fifo, priority, drf, srsf, las) or a placement (first-fit, best-fit, bin-pack, spread, memory-aware, topology-aware, fragmentation)"#
+            ]],
         );
     }
 }

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::UserName;
+use crate::model::{UserName, is_default};
 
 /// A job queue with its own limits, weight and priority, like a Slurm partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,7 +14,7 @@ pub struct Queue {
     /// Maximum number of GPUs allocated to the queue's tasks.
     pub max_gpus: Option<u32>,
     /// Number of GPUs guaranteed to the queue. Other queues can borrow them, and the queue reclaims them from preemptible jobs.
-    #[serde(default, skip_serializing_if = "is_none")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub guaranteed_gpus: u32,
     /// Whether the queue accepts new jobs. Closing a queue does not affect its existing jobs.
     pub open: bool,
@@ -40,8 +40,4 @@ impl Queue {
     pub fn is_for(&self, user: &UserName) -> bool {
         self.users.is_empty() || self.users.contains(user)
     }
-}
-
-fn is_none(count: &u32) -> bool {
-    *count == 0
 }

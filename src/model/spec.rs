@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{
     Bytes, ComputeCapability, Files, Gpu, IndexSet, JobId, MilliCpus, Millis, QueueName, Timestamp,
+    is_default,
 };
 
 /// A complete job specification. Rarely used fields are boxed, because millions of specs can be in memory.
@@ -46,6 +47,56 @@ pub struct JobSpec {
     pub files: Option<Box<Files>>,
 }
 
+/// The stored form of a [`JobSpec`] from feature level 2, which omits default values. Field order is part of the state hash.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "JobSpec")]
+pub(crate) struct ShortSpec {
+    name: String,
+    #[serde(default, skip_serializing_if = "is_default")]
+    queue: QueueName,
+    #[serde(default, skip_serializing_if = "is_default")]
+    priority: u32,
+    #[serde(default, skip_serializing_if = "is_default")]
+    request: Request,
+    #[serde(default, skip_serializing_if = "is_default")]
+    layout: Layout,
+    #[serde(default, skip_serializing_if = "is_default")]
+    backend: Backend,
+    command: Vec<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    env: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    working_dir: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    container: Option<Box<Container>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    distribution: Option<Box<Distribution>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    checkpoint: Option<Box<Checkpoint>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    time_limit: Option<Millis>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    retry: Retry,
+    #[serde(default, skip_serializing_if = "is_default")]
+    stop: Stop,
+    #[serde(default, skip_serializing_if = "is_default")]
+    array: Option<Box<Array>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    dependencies: Vec<Dependency>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    begin: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    lost_after: Option<LostAfter>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    held: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    labels: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    preemptible: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    files: Option<Box<Files>>,
+}
+
 /// The resources that a job requests per node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Hash)]
 pub struct Request {
@@ -69,10 +120,13 @@ pub struct GpuRequest {
 }
 
 /// The distribution of an attempt over workers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Hash)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Hash, Default,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum Layout {
     /// The attempt runs on one worker.
+    #[default]
     Single,
     /// The attempt runs on exactly this many workers, each of which provides the full request.
     Nodes(u32),
@@ -80,9 +134,12 @@ pub enum Layout {
     Anywhere,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Hash)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Hash, Default,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum Backend {
+    #[default]
     Native,
     Docker,
     Distributed,
@@ -103,14 +160,15 @@ pub struct Container {
     pub ulimits: BTreeMap<String, i64>,
 }
 
-/// The image pull policy.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Pull {
-    #[default]
-    Missing,
-    Always,
-    Never,
+named_enum! {
+    /// The image pull policy.
+    #[derive(Default)]
+    pub enum Pull {
+        #[default]
+        Missing = "missing",
+        Always = "always",
+        Never = "never",
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,14 +185,15 @@ pub struct Distribution {
     pub stall_after: Option<Millis>,
 }
 
-/// The program that starts the ranks of a distributed job.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Launcher {
-    #[default]
-    Drigs,
-    /// One `torchrun` on each node.
-    Torchrun,
+named_enum! {
+    /// The program that starts the ranks of a distributed job.
+    #[derive(Default)]
+    pub enum Launcher {
+        #[default]
+        Drigs = "drigs",
+        /// One `torchrun` on each node.
+        Torchrun = "torchrun",
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -205,15 +264,15 @@ pub struct Dependency {
     pub job: JobId,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum DependencyKind {
-    /// All tasks of the other job succeeded.
-    AfterOk,
-    /// The other job finished, with any outcome.
-    AfterAny,
-    /// At least one task of the other job failed or was cancelled.
-    AfterNotOk,
+named_enum! {
+    pub enum DependencyKind {
+        /// All tasks of the other job succeeded.
+        AfterOk = "afterok",
+        /// The other job finished, with any outcome.
+        AfterAny = "afterany",
+        /// At least one task of the other job failed or was cancelled.
+        AfterNotOk = "afternotok",
+    }
 }
 
 /// How long an attempt keeps running while its worker cannot reach a leader.
@@ -305,6 +364,26 @@ impl Default for Request {
     }
 }
 
+impl Default for Distribution {
+    fn default() -> Self {
+        Distribution {
+            mode: String::from("ddp"),
+            world_size: 1,
+            master_addr: None,
+            master_port: None,
+            launcher: Launcher::default(),
+            stall_after: None,
+        }
+    }
+}
+
+/// The default checkpoint interval is that of DRIGS 0.1.
+impl Default for Checkpoint {
+    fn default() -> Self {
+        Checkpoint { interval: Millis::from_secs(300), dir: None, notice: None }
+    }
+}
+
 impl Default for Stop {
     fn default() -> Self {
         Stop { signal: JobSpec::SIGTERM, grace: JobSpec::DEFAULT_GRACE }
@@ -364,42 +443,9 @@ fn contains_ignoring_case(text: &str, part: &str) -> bool {
     part.is_empty() || text.windows(part.len()).any(|window| window.eq_ignore_ascii_case(part))
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
-
 impl Container {
     /// Whether a pull policy, `/dev/shm` size or ulimit is set.
     pub fn is_tuned(&self) -> bool {
         self.pull != Pull::default() || self.shm_size.is_some() || !self.ulimits.is_empty()
-    }
-}
-
-impl Pull {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Pull::Missing => "missing",
-            Pull::Always => "always",
-            Pull::Never => "never",
-        }
-    }
-}
-
-impl Launcher {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Launcher::Drigs => "drigs",
-            Launcher::Torchrun => "torchrun",
-        }
-    }
-}
-
-impl DependencyKind {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            DependencyKind::AfterOk => "afterok",
-            DependencyKind::AfterAny => "afterany",
-            DependencyKind::AfterNotOk => "afternotok",
-        }
     }
 }

@@ -6,17 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{ParseIdError, TaskState};
 
-const ALL: [TaskState; 8] = [
-    TaskState::Pending,
-    TaskState::Queued,
-    TaskState::Scheduled,
-    TaskState::Running,
-    TaskState::Recovering,
-    TaskState::Completed,
-    TaskState::Failed,
-    TaskState::Cancelled,
-];
-
+const ALL: [TaskState; 8] = TaskState::ALL;
 /// The states of a task that has not started.
 const WAITING: [TaskState; 3] = [TaskState::Pending, TaskState::Queued, TaskState::Scheduled];
 

@@ -7,15 +7,15 @@ use uuid::Uuid;
 
 use crate::model::{Millis, ParseIdError, Timestamp, TokenName, UserName};
 
-/// A user's role. Each role includes the permissions of the roles before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// A viewer has read-only access.
-    Viewer,
-    /// A user can submit jobs and manage their own jobs.
-    User,
-    Admin,
+named_enum! {
+    /// A user's role. Each role includes the permissions of the roles before it.
+    pub enum Role {
+        /// A viewer has read-only access.
+        Viewer = "viewer",
+        /// A user can submit jobs and manage their own jobs.
+        User = "user",
+        Admin = "admin",
+    }
 }
 
 /// The identity and permissions that a token grants.
@@ -127,30 +127,12 @@ impl<'de> Deserialize<'de> for TokenHash {
     }
 }
 
-impl Role {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Role::Viewer => "viewer",
-            Role::User => "user",
-            Role::Admin => "admin",
-        }
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
 impl FromStr for Role {
     type Err = ParseIdError;
 
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
-        let all = [Role::Viewer, Role::User, Role::Admin];
         let expected = "a role (viewer, user or admin)";
-        let unknown = || ParseIdError { text: text.to_owned(), expected };
-        all.into_iter().find(|role| role.as_str() == text).ok_or_else(unknown)
+        Role::from_name(text).ok_or_else(|| ParseIdError { text: text.to_owned(), expected })
     }
 }
 

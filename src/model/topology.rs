@@ -121,19 +121,7 @@ impl FromStr for Topology {
     }
 }
 
-impl TryFrom<String> for Topology {
-    type Error = ParseTopologyError;
-
-    fn try_from(text: String) -> Result<Self, ParseTopologyError> {
-        text.parse()
-    }
-}
-
-impl From<Topology> for String {
-    fn from(topology: Topology) -> String {
-        topology.to_string()
-    }
-}
+string_conversions!(Topology);
 
 impl fmt::Display for Link {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -288,7 +276,10 @@ mod tests {
     #[track_caller]
     fn check(text: &str, expected: Expect) {
         expected.assert_eq(&match Topology::from_nvidia_smi(text) {
-            Ok(topology) => topology.to_string(),
+            Ok(topology) => {
+                assert_eq!(topology.to_string().parse().as_ref(), Ok(&topology));
+                topology.to_string()
+            }
             Err(error) => error.to_string(),
         });
     }
@@ -366,6 +357,7 @@ mod tests {
         let topology: Topology = "NV2\nSYS PIX".parse().unwrap();
         assert_eq!((topology.link(0, 2), topology.link(2, 0)), (Some(Link::Sys), Some(Link::Sys)));
         assert_eq!((topology.link(1, 1), topology.link(0, 3)), (None, None));
+        assert!(topology.links().map(|link| link.to_string()).eq(["NV2", "SYS", "PIX"]));
         let json = serde_json::to_string(&topology).unwrap();
         expect![[r#""NV2\nSYS PIX""#]].assert_eq(&json);
         assert_eq!(serde_json::from_str::<Topology>(&json).unwrap(), topology);
@@ -382,7 +374,7 @@ mod tests {
     fn published_matrices_are_read() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/data/topo");
         let Ok(files) = fs::read_dir(&folder) else {
-            return eprintln!("skipped: {} is absent", folder.display());
+            return test_support::skip("needs the public GPU topologies");
         };
         let summary = files.map(|file| {
             let file = file.unwrap().path();

@@ -5,7 +5,7 @@ use uuid::Uuid;
 
 use crate::model::{
     Backend, Bytes, Epoch, Gpu, GpuUuid, LostAfter, MilliCpus, Millis, Timestamp, WorkerName,
-    topology::Topology,
+    is_default, topology::Topology,
 };
 
 /// A registered worker in the replicated state.
@@ -38,12 +38,8 @@ pub struct Worker {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub estranged: bool,
     /// The longest lease under which any leader assigned the worker's current attempts. Zero before feature level 3.
-    #[serde(default, skip_serializing_if = "no_lease")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub lease: Millis,
-}
-
-fn no_lease(lease: &Millis) -> bool {
-    lease.0 == 0
 }
 
 /// The resource isolation that a worker reports for its jobs.

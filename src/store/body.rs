@@ -8,9 +8,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::model::{
-    Array, Backend, Checkpoint, Container, Dependency, DependencyKind, Distribution, Files,
-    FirstFailure, GpuFaults, Hold, IndexSet, Job, JobId, JobSpec, Layout, LostAfter, Millis, Queue,
-    QueueName, Request, Retry, Stop, Task, Timestamp, Token, UserName, Worker,
+    DependencyKind, FirstFailure, GpuFaults, Hold, IndexSet, Job, JobId, JobSpec, Millis, Queue,
+    Task, Timestamp, Token, UserName, Worker, is_default,
 };
 use crate::state::KeyUse;
 
@@ -126,62 +125,12 @@ struct ShortJob {
     gpu_faults: Option<Box<GpuFaults>>,
 }
 
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "JobSpec")]
-struct ShortSpec {
-    name: String,
-    #[serde(default, skip_serializing_if = "is_default")]
-    queue: QueueName,
-    #[serde(default, skip_serializing_if = "is_default")]
-    priority: u32,
-    #[serde(default, skip_serializing_if = "is_default")]
-    request: Request,
-    #[serde(default = "single", skip_serializing_if = "is_single")]
-    layout: Layout,
-    #[serde(default = "native", skip_serializing_if = "is_native")]
-    backend: Backend,
-    command: Vec<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    env: BTreeMap<String, String>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    working_dir: Option<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    container: Option<Box<Container>>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    distribution: Option<Box<Distribution>>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    checkpoint: Option<Box<Checkpoint>>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    time_limit: Option<Millis>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    retry: Retry,
-    #[serde(default, skip_serializing_if = "is_default")]
-    stop: Stop,
-    #[serde(default, skip_serializing_if = "is_default")]
-    array: Option<Box<Array>>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    dependencies: Vec<Dependency>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    begin: Option<Timestamp>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    lost_after: Option<LostAfter>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    held: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
-    labels: BTreeMap<String, String>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    preemptible: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
-    files: Option<Box<Files>>,
-}
-
 mod shared_spec {
     use std::sync::Arc;
 
     use serde::{Deserializer, Serializer};
 
-    use super::ShortSpec;
-    use crate::model::JobSpec;
+    use crate::model::{JobSpec, ShortSpec};
 
     pub fn serialize<S: Serializer>(spec: &JobSpec, to: S) -> Result<S::Ok, S::Error> {
         ShortSpec::serialize(spec, to)
@@ -192,33 +141,15 @@ mod shared_spec {
     }
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
-
-fn single() -> Layout {
-    Layout::Single
-}
-
-fn is_single(layout: &Layout) -> bool {
-    *layout == single()
-}
-
-fn native() -> Backend {
-    Backend::Native
-}
-
-fn is_native(backend: &Backend) -> bool {
-    *backend == native()
-}
-
 #[cfg(test)]
 mod tests {
     use expect_test::{Expect, expect};
 
     use super::*;
     use crate::model::{
-        Bytes, ComputeCapability, EndReason, Ending, GpuRequest, Launcher, MilliCpus, RetryCause,
+        Array, Backend, Bytes, Checkpoint, ComputeCapability, Container, Dependency, Distribution,
+        EndReason, Ending, GpuRequest, Launcher, Layout, LostAfter, MilliCpus, QueueName, Request,
+        Retry, RetryCause, Stop,
     };
 
     /// Asserts that `job` round-trips in the full and compact encodings, which must never change. Snapshots show one field per
@@ -233,25 +164,7 @@ mod tests {
     }
 
     fn job(spec: JobSpec) -> Job {
-        Job {
-            queued: spec.indices(),
-            spec: Arc::new(spec),
-            user: UserName::from("ann"),
-            submitted_at: Timestamp(1_700_000_000_000),
-            hold: None,
-            waits_for: BTreeMap::new(),
-            completed: IndexSet::new(),
-            failed: IndexSet::new(),
-            cancelled: IndexSet::new(),
-            started_at: None,
-            finished_at: None,
-            highest_attempt: 0,
-            attempt_base: 0,
-            served: Millis(0),
-            first_failure: None,
-            latest_end: None,
-            gpu_faults: None,
-        }
+        Job::new(spec, UserName::from("ann"), Timestamp(1_700_000_000_000))
     }
 
     #[test]
