@@ -188,60 +188,51 @@ impl RegisterWorker {
 impl Command {
     /// Returns the minimum feature level at which the command can be proposed.
     pub fn level(&self) -> u32 {
-        if let Command::Once { command, .. } = self {
-            return command.level();
+        match self {
+            Command::Once { command, .. } => command.level(),
+            Command::SubmitJob(submission) => spec_level(&submission.spec),
+            Command::CancelInStates { .. } => CANCEL_BY_STATE,
+            Command::VacateWorker { .. } => CHECKPOINT_SIGNALS,
+            Command::ChangeTokens(_) => TOKENS,
+            Command::PutQueue { queue, .. } if !queue.users.is_empty() => RESTRICTED_QUEUES,
+            Command::PutQueue { queue, .. } if queue.guaranteed_gpus > 0 => RULES,
+            Command::RegisterWorker(it) if it.topology.is_some() || it.leaves_at.is_some() => RULES,
+            Command::PreemptAttempt { .. } | Command::ChangeRules(_) => RULES,
+            _ => 1,
         }
-        if matches!(self, Command::CancelInStates { .. }) {
-            return CANCEL_BY_STATE;
-        }
-        if let Command::SubmitJob(submission) = self {
-            let JobSpec { retry, checkpoint, files, container, .. } = &submission.spec;
-            if container.as_ref().is_some_and(|it| it.is_tuned()) {
-                return CONTAINER_OPTIONS;
-            }
-            let is_new = |cause: &RetryCause| match cause {
-                RetryCause::OutOfMemoryHost
-                | RetryCause::OutOfMemoryGpu
-                | RetryCause::VramLimit => true,
-                RetryCause::Failure
-                | RetryCause::ExitCode(_)
-                | RetryCause::Signal
-                | RetryCause::OutOfMemory
-                | RetryCause::Timeout
-                | RetryCause::StartFailed => false,
-            };
-            if retry.vram_percent.is_some() || retry.on.iter().any(is_new) {
-                return OOM_CAUSES;
-            }
-            if files.is_some() || checkpoint.as_ref().is_some_and(|it| it.notice.is_some()) {
-                return CHECKPOINT_SIGNALS;
-            }
-        }
-        if let Command::SubmitJob(submission) = self
-            && let Some(it) = &submission.spec.distribution
-            && (it.launcher != Launcher::Drigs || it.stall_after.is_some())
-        {
-            return GANGS;
-        }
-        if matches!(self, Command::VacateWorker { .. }) {
-            return CHECKPOINT_SIGNALS;
-        }
-        if matches!(self, Command::ChangeTokens(_)) {
-            return TOKENS;
-        }
-        if matches!(self, Command::PutQueue { queue, .. } if !queue.users.is_empty()) {
-            return RESTRICTED_QUEUES;
-        }
-        let is_new = match self {
-            Command::PreemptAttempt { .. } | Command::ChangeRules(_) => true,
-            Command::SubmitJob(submission) => submission.spec.preemptible,
-            Command::PutQueue { queue, .. } => queue.guaranteed_gpus > 0,
-            Command::RegisterWorker(it) => it.topology.is_some() || it.leaves_at.is_some(),
-            _ => false,
-        };
-        if is_new { RULES } else { 1 }
     }
 }
+
+/// Returns the feature level that a job needs. Every new job field needs a row here, or older replicas would drop it and diverge.
+fn spec_level(spec: &JobSpec) -> u32 {
+    let oom_causes =
+        [RetryCause::OutOfMemoryHost, RetryCause::OutOfMemoryGpu, RetryCause::VramLimit];
+    let features = [
+        (RULES, spec.preemptible),
+        (GANGS, spec.launcher() != Launcher::Drigs),
+        (GANGS, spec.distribution.as_ref().is_some_and(|it| it.stall_after.is_some())),
+        (CHECKPOINT_SIGNALS, spec.files.is_some()),
+        (CHECKPOINT_SIGNALS, spec.checkpoint.as_ref().is_some_and(|it| it.notice.is_some())),
+        (OOM_CAUSES, spec.retry.vram_percent.is_some()),
+        (OOM_CAUSES, oom_causes.iter().any(|cause| spec.retry.on.contains(cause))),
+        (CONTAINER_OPTIONS, spec.container.as_ref().is_some_and(|it| it.is_tuned())),
+    ];
+    features.into_iter().filter_map(|(level, is_used)| is_used.then_some(level)).max().unwrap_or(1)
+}
+
+/// The highest feature level that this build supports. Each level adds:
+///
+/// - 2: job rows omit default values.
+/// - 3: rules, preemption, guaranteed GPUs, GPU topology, per-worker leases and idempotent job actions. Skipped job ids are
+///   recorded, an exit implies a start, and dependency failures name the dependency.
+/// - 4: `torchrun` and stall detection. A gang reports its most informative failure; a busy rendezvous port costs no retry.
+/// - 5: blameless failures, retries with more VRAM, checkpoint signals and file uploads. A worker shutdown costs no retry.
+/// - 6: user and worker tokens.
+/// - 7: restricted queues, log tails, container limits and per-user idempotency keys. New jobs number their attempts from 1 after
+///   a restore or recovery, and only consecutive cluster failures count.
+/// - 8: requeue restores dependencies; run times come from workers; tasks can be cancelled by state; a job fails at its second
+///   GPU fault; a fault of one machine decides how a gang ends.
+pub const FEATURE_LEVEL: u32 = 8;
 
 /// First feature level with policies, quotas, reservations and preemption.
 pub(super) const RULES: u32 = 3;

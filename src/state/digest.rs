@@ -1,5 +1,16 @@
 use serde::{Deserialize, Serialize};
 
+use crate::model::{JobId, Timestamp};
+
+/// The request for which an idempotency key was first used.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyUse {
+    pub job: JobId,
+    pub at: Timestamp,
+    /// The request's hash, to detect reuse of the key for a different request.
+    pub digest: Digest,
+}
+
 /// The hash of a request made under an idempotency key. Equal on all replicas, because requests contain only ordered maps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "&str")]
@@ -35,7 +46,7 @@ impl TryFrom<&str> for Digest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{JobId, JobSpec, UserName};
+    use crate::model::{JobSpec, UserName};
     use crate::state::{Command, Target};
     use expect_test::expect;
 

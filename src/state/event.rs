@@ -5,6 +5,9 @@ use crate::model::{
     TaskState, TokenName, UserName, WorkerId, WorkerName,
 };
 
+/// The result of applying one command.
+pub type Outcome = Result<Vec<Event>, Rejection>;
+
 /// An effect of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {

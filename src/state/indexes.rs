@@ -9,7 +9,7 @@ use crate::model::{
     AttemptId, Bytes, GpuUuid, IdempotencyKey, Job, JobId, MilliCpus, Slice, Task, TaskId,
     TaskStatus, Timestamp, Worker, WorkerId, WorkerName,
 };
-use crate::state::State;
+use crate::state::{KeyUse, Table};
 
 /// The allocated resources of one worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -67,22 +67,26 @@ pub(super) struct Indexes {
 }
 
 impl Indexes {
-    pub fn build(state: &State) -> Indexes {
+    pub fn build(
+        workers: &Table<WorkerId, Worker>,
+        jobs: &Table<JobId, Job>,
+        tasks: &Table<TaskId, Task>,
+        keys: &Table<IdempotencyKey, KeyUse, KeyUse>,
+    ) -> Indexes {
         let mut indexes = Indexes::default();
-        for (id, worker) in state.workers.iter() {
+        for (id, worker) in workers.iter() {
             indexes.add_worker(*id, worker);
         }
-        for (id, task) in state.tasks.iter() {
+        for (id, task) in tasks.iter() {
             indexes.add_task(*id, task);
         }
         // There can be millions of jobs and keys. Collecting sorted input is much faster than inserting one at a time.
-        let waiting = state.jobs.iter().filter(|(_, job)| !job.queued.is_empty());
+        let waiting = jobs.iter().filter(|(_, job)| !job.queued.is_empty());
         indexes.pending = waiting.map(|(id, _)| *id).collect();
-        for (id, job) in state.jobs.iter() {
+        for (id, job) in jobs.iter() {
             indexes.add_job(*id, job);
         }
-        let mut ages: Vec<_> =
-            state.keys.iter().map(|(key, usage)| (usage.at, key.clone())).collect();
+        let mut ages: Vec<_> = keys.iter().map(|(key, usage)| (usage.at, key.clone())).collect();
         ages.sort_unstable();
         indexes.key_ages = ages.into();
         indexes.pending.extend(indexes.requeued.iter().map(|task| task.job));

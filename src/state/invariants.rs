@@ -9,7 +9,8 @@ impl State {
     /// # Panics
     /// An invariant is violated, which means that `apply` has a bug.
     pub fn check_invariants(&self) {
-        assert_eq!(self.indexes, Indexes::build(self), "an index does not match the rows");
+        let rebuilt = Indexes::build(&self.workers, &self.jobs, &self.tasks, &self.keys);
+        assert_eq!(self.indexes, rebuilt, "an index does not match the rows");
         self.check_every_task_has_one_state();
         self.check_allocations();
         self.check_prefetch_queues();

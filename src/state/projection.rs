@@ -16,7 +16,14 @@ struct Before {
 impl State {
     /// Applies `command` and buffers its cluster events until [`State::take_changes`].
     pub(super) fn apply_and_emit(&mut self, command: Command) -> Outcome {
-        let before = self.before(&command);
+        let worker = match &command {
+            Command::RegisterWorker(it) => {
+                self.worker_of(it.uuid).map(|(_, worker)| worker.clone())
+            }
+            Command::UpdateGpus { worker, .. } => self.workers.get(worker).cloned(),
+            _ => None,
+        };
+        let before = Before { jobs_submitted: self.counters.jobs_submitted, worker };
         let begin = self.new_events.len();
         if let Some(note) = self.request_event(&command) {
             let job = note.job;
@@ -65,16 +72,6 @@ impl State {
     fn name_of(&self, worker: WorkerId) -> WorkerName {
         let row = self.workers.get(&worker);
         row.map_or_else(|| WorkerName::new(worker.to_string()), |row| row.name.clone())
-    }
-
-    fn before(&self, command: &Command) -> Before {
-        let mut worker = None;
-        if let Command::RegisterWorker(it) = command {
-            worker = self.worker_of(it.uuid).map(|(_, worker)| worker.clone());
-        } else if let Command::UpdateGpus { worker: id, .. } = command {
-            worker = self.workers.get(id).cloned();
-        }
-        Before { jobs_submitted: self.counters.jobs_submitted, worker }
     }
 
     /// Returns the cluster event that records a user's or operator's request, if `command` has one.

@@ -238,10 +238,7 @@ impl State {
             cancelled: job.cancelled.len(),
             ..TaskCounts::default()
         };
-        match self.is_eligible(job, now) {
-            true => counts.queued = job.queued.len(),
-            false => counts.pending = job.queued.len(),
-        }
+        *counts.count_mut(self.unstarted_state(job, now)) = job.queued.len();
         for (id, task) in self.tasks_of(id) {
             *counts.count_mut(self.state_of(*id, task)) += 1;
         }

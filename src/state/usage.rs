@@ -5,12 +5,9 @@ use std::collections::BTreeMap;
 
 use crate::model::{
     Account, Attempt, AttemptId, Bytes, Dependency, Ending, GpuGrant, GpuUsage, Job, JobId, Millis,
-    PartStatus, Slice, Task, TaskStatus, Timestamp, Usage, WorkerId, quarter_of, quarters,
+    Slice, Task, TaskStatus, Timestamp, Usage, WorkerId, quarter_of, quarters,
 };
 use crate::state::State;
-
-/// Usage that has not been written to the store yet.
-pub(super) type NewUsage = BTreeMap<Account, Usage>;
 
 impl State {
     /// Records the usage of a finished attempt. `wasted` means that the attempt was lost or will be retried.
@@ -136,8 +133,7 @@ impl State {
 
     /// Returns the grant's size in thousandths of a GPU, in proportion to its VRAM.
     fn part_of_gpu(&self, worker: WorkerId, grant: &GpuGrant) -> u64 {
-        let gpus = self.workers.get(&worker).map_or(&[][..], |worker| &worker.gpus);
-        let gpu = gpus.iter().find(|gpu| gpu.uuid == grant.gpu);
+        let gpu = self.workers.get(&worker).and_then(|worker| worker.gpu(&grant.gpu));
         match (grant.share, gpu) {
             (Some(share), Some(gpu)) => (share.0 / (gpu.memory.0 / 1000).max(1)).min(1000),
             (None, _) | (_, None) => 1000,
@@ -165,10 +161,7 @@ fn allocations(
     now: Timestamp,
 ) -> impl Iterator<Item = (&Slice, Timestamp, Timestamp)> {
     attempt.parts.iter().map(move |part| {
-        let end = match &part.status {
-            PartStatus::Ended(ending) => ending.at,
-            PartStatus::Assigned | PartStatus::Running => now,
-        };
+        let end = part.ending().map_or(now, |ending| ending.at);
         let from = match part.slice.gpus.is_empty() {
             true => attempt.started_at.unwrap_or(end),
             false => attempt.placed_at,

@@ -8,8 +8,8 @@ use crate::model::{
     Worker, WorkerId,
 };
 use crate::state::{
-    Event, Rejection, State,
-    apply::{Outcome, gpu_faults, vram::Demand},
+    Event, Outcome, Rejection, State,
+    apply::{gpu_faults, vram::Demand},
     command::{
         ATTEMPTS_FROM_ONE, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT, LOG_TAILS, MACHINE_FAULT_FIRST,
         OOM_CAUSES, RULES, WORKER_TIMES,
@@ -354,7 +354,8 @@ impl State {
                     ending.append_message("no GPU has more VRAM than it had");
                 }
                 self.put_task(id.task, task);
-                self.end_task(id.task, Some(attempt), ending, events);
+                self.record_task_end(id.task, Some(attempt), ending, events);
+                self.finish_if_done(id.task.job, events);
             }
         }
         self.fail_blocked_tasks(id.task.job, events);

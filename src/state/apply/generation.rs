@@ -7,7 +7,7 @@
 //! - New jobs and attempts get numbers that the lost log entries cannot have used.
 
 use crate::model::{Epoch, JobId, Link, Worker, WorkerId};
-use crate::state::{Event, Rejection, State, apply::Outcome};
+use crate::state::{Event, Outcome, Rejection, State};
 
 /// Job ids of a new generation start after a multiple of this number.
 const JOBS_SKIPPED: u64 = 1_000_000;

@@ -11,8 +11,7 @@ use crate::model::{
     Task, TaskId, TaskState, TaskStatus, UserName,
 };
 use crate::state::{
-    Command, Digest, Event, KeyUse, Rejection, State, SubmitJob, Target, Touched,
-    apply::Outcome,
+    Command, Digest, Event, KeyUse, Outcome, Rejection, State, SubmitJob, Target, Touched,
     command::{PER_USER_KEYS, REQUEUE_DEPENDENCIES, RULES, WORKER_TIMES},
 };
 
@@ -45,25 +44,7 @@ impl State {
         self.counters.jobs_submitted += 1;
         let id = JobId(self.counters.jobs_submitted);
         self.put_key(own_key, KeyUse { job: id, at: now, digest });
-        let job = Job {
-            hold: spec.held.then(|| Hold { by: user.clone(), at: now }),
-            queued: spec.indices(),
-            waits_for: spec.dependencies.iter().map(|it| (it.job, it.kind)).collect(),
-            spec: Arc::new(spec),
-            user,
-            submitted_at: now,
-            completed: IndexSet::new(),
-            failed: IndexSet::new(),
-            cancelled: IndexSet::new(),
-            started_at: None,
-            finished_at: None,
-            highest_attempt: 0,
-            attempt_base: 0,
-            served: Millis(0),
-            first_failure: None,
-            latest_end: None,
-            gpu_faults: None,
-        };
+        let job = Job::new(spec, user, now);
         let awaited: Vec<JobId> = job.waits_for.keys().copied().collect();
         self.put_job(id, job);
         let mut events = vec![Event::JobSubmitted(id)];
@@ -98,10 +79,7 @@ impl State {
 
     pub(super) fn cancel_tasks(&mut self, target: Target, states: StateSet) -> Outcome {
         let id = target.job();
-        let job = self.job(id)?;
-        if job.is_finished() {
-            return Err(Rejection::JobFinished(id));
-        }
+        let job = self.unfinished_job(id)?;
         let targets = self.targets(target)?;
         let mut events = Vec::new();
         let never_started = match states.contains(self.unstarted_state(job, self.now())) {
@@ -120,12 +98,17 @@ impl State {
         Ok(events)
     }
 
+    fn unfinished_job(&self, id: JobId) -> Result<&Job, Rejection> {
+        Some(self.job(id)?).filter(|job| !job.is_finished()).ok_or(Rejection::JobFinished(id))
+    }
+
     fn cancel_started(&mut self, id: TaskId, events: &mut Vec<Event>) {
         let task = self.tasks.get(&id).expect("listed by the caller");
         match &task.status {
             TaskStatus::Queued { .. } => {
                 let ending = Ending::new(EndReason::User, self.now());
-                self.end_task(id, None, ending, events);
+                self.record_task_end(id, None, ending, events);
+                self.finish_if_done(id.job, events);
             }
             TaskStatus::Active(_) => self.stop_attempt(id, StopReason::User, events),
             TaskStatus::Ended { .. } => unreachable!("ended tasks are not in memory"),
@@ -145,29 +128,20 @@ impl State {
     }
 
     pub(super) fn hold_job(&mut self, id: JobId, by: UserName) -> Outcome {
-        let job = self.job(id)?;
-        if job.is_finished() {
-            return Err(Rejection::JobFinished(id));
-        }
+        let job = self.unfinished_job(id)?;
         let hold = Some(Hold { by, at: self.now() });
         self.put_job(id, Job { hold, ..job.clone() });
         Ok(vec![Event::JobHeld(id)])
     }
 
     pub(super) fn release_job(&mut self, id: JobId) -> Outcome {
-        let job = self.job(id)?;
-        if job.is_finished() {
-            return Err(Rejection::JobFinished(id));
-        }
+        let job = self.unfinished_job(id)?;
         self.put_job(id, Job { hold: None, ..job.clone() });
         Ok(vec![Event::JobReleased(id)])
     }
 
     pub(super) fn set_priority(&mut self, id: JobId, priority: u32) -> Outcome {
-        let job = self.job(id)?;
-        if job.is_finished() {
-            return Err(Rejection::JobFinished(id));
-        }
+        let job = self.unfinished_job(id)?;
         let spec = Arc::new(JobSpec { priority, ..(*job.spec).clone() });
         self.put_job(id, Job { spec, ..job.clone() });
         Ok(vec![Event::PriorityChanged(id)])
@@ -294,19 +268,8 @@ impl State {
         self.put_job(id, job);
     }
 
-    /// Records the end of a task that has a row, and finishes the job if this was its last task.
-    pub(super) fn end_task(
-        &mut self,
-        id: TaskId,
-        attempt: Option<Attempt>,
-        ending: Ending,
-        events: &mut Vec<Event>,
-    ) {
-        self.record_task_end(id, attempt, ending, events);
-        self.finish_if_done(id.job, events);
-    }
-
-    fn record_task_end(
+    /// Records the end of a task that has a row. The caller finishes the job.
+    pub(super) fn record_task_end(
         &mut self,
         id: TaskId,
         attempt: Option<Attempt>,
@@ -318,7 +281,7 @@ impl State {
         let status = TaskStatus::Ended { attempt, ending: ending.clone() };
         self.put_task(id, Task { status, ..task });
         let mut job = self.jobs.get(&id.job).expect("a task's job is in memory").clone();
-        self.record_ending(&mut job, id.index, &ending);
+        self.record_ending(&mut job, &IndexSet::from_range(id.index, id.index), &ending);
         let end = (self.counters.feature_level >= WORKER_TIMES).then_some(ending.at);
         job.latest_end = job.latest_end.max(end);
         if self.counters.feature_level >= RULES {
@@ -331,7 +294,9 @@ impl State {
 
     /// Ends tasks that never had an attempt. The cost depends on the number of ranges, not of tasks.
     fn end_never_started(&mut self, id: JobId, indices: &IndexSet, ending: Ending) {
-        let Some(first) = indices.first() else { return };
+        if indices.is_empty() {
+            return;
+        }
         let mut job = self.jobs.get(&id).expect("looked up by the caller").clone();
         for (first, last) in indices.ranges() {
             job.queued.remove_range(first, last);
@@ -339,43 +304,28 @@ impl State {
         if self.counters.feature_level >= WORKER_TIMES {
             job.latest_end = Some(self.now());
         }
-        match ending.reason {
-            EndReason::User => {
-                job.cancelled.extend(indices);
-                self.counters.tasks_cancelled += indices.len();
-            }
-            _ => {
-                job.failed.extend(indices);
-                self.counters.tasks_failed += indices.len();
-                let failure = FirstFailure { index: first, ending };
-                job.first_failure.get_or_insert(Box::new(failure));
-            }
-        }
+        self.record_ending(&mut job, indices, &ending);
         self.put_job(id, job);
     }
 
-    fn record_ending(&mut self, job: &mut Job, index: u32, ending: &Ending) {
-        match ending.reason.final_state() {
-            TaskState::Completed => {
-                job.completed.insert(index);
-                self.counters.tasks_completed += 1;
-            }
-            TaskState::Cancelled => {
-                job.cancelled.insert(index);
-                self.counters.tasks_cancelled += 1;
-            }
+    fn record_ending(&mut self, job: &mut Job, indices: &IndexSet, ending: &Ending) {
+        let (set, total) = match ending.reason.final_state() {
+            TaskState::Completed => (&mut job.completed, &mut self.counters.tasks_completed),
+            TaskState::Cancelled => (&mut job.cancelled, &mut self.counters.tasks_cancelled),
             _ => {
-                job.failed.insert(index);
-                self.counters.tasks_failed += 1;
-                let failure = FirstFailure { index, ending: ending.clone() };
-                job.first_failure.get_or_insert(Box::new(failure));
+                let failure = |index| Box::new(FirstFailure { index, ending: ending.clone() });
+                job.first_failure =
+                    job.first_failure.take().or_else(|| indices.first().map(failure));
+                (&mut job.failed, &mut self.counters.tasks_failed)
             }
-        }
+        };
+        set.extend(indices);
+        *total += indices.len();
     }
 
     /// Finishes the job if all its tasks have ended, then resolves its dependents. Iterates instead of recursing, because
     /// dependency chains can be long.
-    fn finish_if_done(&mut self, id: JobId, events: &mut Vec<Event>) {
+    pub(super) fn finish_if_done(&mut self, id: JobId, events: &mut Vec<Event>) {
         let mut finished = VecDeque::new();
         finished.extend(self.close_job(id, events).then_some(id));
         while let Some(id) = finished.pop_front() {

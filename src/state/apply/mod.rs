@@ -14,10 +14,7 @@ use crate::model::{
     IdempotencyKey, Job, JobId, Millis, StateSet, Task, TaskId, TaskStatus, Timestamp, Worker,
     WorkerId,
 };
-use crate::state::{Batch, Command, Event, KeyUse, Rejection, State, Touched};
-
-/// The result of applying one command.
-pub type Outcome = Result<Vec<Event>, Rejection>;
+use crate::state::{Batch, Command, KeyUse, Outcome, Rejection, State, Touched};
 
 /// Retention time of idempotency keys.
 const KEY_TTL: Millis = Millis::from_hours(24);

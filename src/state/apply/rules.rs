@@ -1,7 +1,7 @@
 //! Commands that change the policy, user quotas and reservations.
 
 use crate::model::RuleChange;
-use crate::state::{Event, Rejection, State, apply::Outcome};
+use crate::state::{Event, Outcome, Rejection, State};
 
 impl State {
     pub(super) fn change_rules(&mut self, change: RuleChange) -> Outcome {

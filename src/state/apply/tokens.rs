@@ -3,7 +3,7 @@
 use uuid::Uuid;
 
 use crate::model::{Grant, Millis, Timestamp, Token, TokenChange, TokenHash, TokenName};
-use crate::state::{Event, Rejection, State, apply::Outcome};
+use crate::state::{Event, Outcome, Rejection, State};
 
 /// Maximum number of tokens. Each join creates one, so the holder of a join token could otherwise exhaust memory.
 const MAX_TOKENS: usize = 100_000;

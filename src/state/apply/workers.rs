@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::model::{Epoch, Gpu, Link, Millis, Mode, Worker, WorkerId};
-use crate::state::{Event, RegisterWorker, Rejection, State, apply::Outcome};
+use crate::state::{Event, Outcome, RegisterWorker, Rejection, State};
 
 impl State {
     pub(super) fn register_worker(&mut self, registration: RegisterWorker) -> Outcome {

@@ -70,7 +70,7 @@ impl Default for World {
 impl World {
     /// Runs one script line and returns its output. Accepted setup commands print nothing.
     pub fn run(&mut self, line: &str) -> String {
-        match parse::line(line, self) {
+        match parse::line(line, &self.state, self.now) {
             Line::Command { command, is_setup } => match self.apply(*command) {
                 Ok(_) if is_setup => String::new(),
                 Ok(events) if events.is_empty() => format!("{line}: nothing\n"),
@@ -154,7 +154,6 @@ fn overload(state: &State, id: WorkerId) -> (MilliCpus, u64) {
 #[derive(Debug, Default)]
 struct Stored {
     rows: Option<State>,
-    history: usize,
     usage: BTreeMap<Account, Usage>,
     cluster_events: Vec<ClusterEvent>,
 }
@@ -162,8 +161,8 @@ struct Stored {
 impl Stored {
     fn write(&mut self, state: &State, changes: Changes) {
         let rows = self.rows.get_or_insert_with(State::empty);
-        self.history += write(&mut rows.jobs, &state.jobs, changes.jobs);
-        self.history += write(&mut rows.tasks, &state.tasks, changes.tasks);
+        write(&mut rows.jobs, &state.jobs, changes.jobs);
+        write(&mut rows.tasks, &state.tasks, changes.tasks);
         write(&mut rows.workers, &state.workers, changes.workers);
         write(&mut rows.queues, &state.queues, changes.queues);
         write(&mut rows.keys, &state.keys, changes.keys);
@@ -183,18 +182,13 @@ fn write<K: Ord + Clone, V: Clone, S: Borrow<V> + From<V>>(
     stored: &mut Table<K, V, S>,
     table: &Table<K, V, S>,
     changes: BTreeMap<K, Change<V>>,
-) -> usize {
-    let mut archived = 0;
+) {
     for (key, change) in changes {
         match change {
             Change::Put => {
                 stored.insert(key.clone(), table.get(&key).expect("a written row exists").clone());
             }
-            Change::Archive(_) | Change::Delete => {
-                archived += usize::from(matches!(change, Change::Archive(_)));
-                stored.delete(&key);
-            }
+            Change::Archive(_) | Change::Delete => stored.delete(&key),
         }
     }
-    archived
 }

@@ -7,14 +7,13 @@ use std::{
 
 use uuid::Uuid;
 
-use super::World;
 use crate::{
     model::{
         Array, AttemptId, Backend, Bytes, Dependency, DependencyKind, Distribution, EndReason,
         Ending, Epoch, Gpu, GpuGrant, GpuHealth, GpuUuid, Grant, IdempotencyKey, JobId, JobSpec,
-        Launcher, Layout, LostAfter, MilliCpus, Millis, Placement, Policy, Queue, QueueName,
-        Reservation, RetryCause, Role, RuleChange, Slice, TaskId, Timestamp, TokenChange,
-        TokenHash, TokenName, UserName, UserRule, WorkerId, WorkerName,
+        Layout, LostAfter, MilliCpus, Millis, Placement, Policy, Queue, QueueName, Reservation,
+        RetryCause, Role, RuleChange, Slice, TaskId, Timestamp, TokenChange, TokenHash, TokenName,
+        UserName, UserRule, WorkerId, WorkerName,
     },
     state::{Command, RegisterWorker, State, SubmitJob, Target},
 };
@@ -74,22 +73,18 @@ impl<'a> Words<'a> {
     }
 }
 
-pub(super) fn line(line: &str, world: &World) -> Line {
-    let state = &world.state;
+pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
     let mut words = Words { line, rest: line.split_whitespace().peekable() };
     let verb = words.next();
     if let Some(length) = verb.strip_prefix('+') {
-        return Line::Time(world.now + Millis::parse(length, Millis(1000)).expect("a time"));
+        return Line::Time(now + Millis::parse(length, Millis(1000)).expect("a time"));
     }
     let is_setup = matches!(verb, "worker" | "job" | "queue" | "policy" | "user" | "book");
     let command = match verb {
         "show" => return Line::Show,
         "usage" => return Line::Usage,
         "told" => return Line::ClusterEvents,
-        "at" => {
-            let clock = Millis::parse(words.next(), Millis(1000)).expect("a time of day");
-            return Line::Time(Timestamp(clock.0));
-        }
+        "at" => return Line::Time(Timestamp(words.millis().0)),
         "worker" => worker(&mut words, state),
         "job" => job(&mut words, state),
         "queue" => queue(&mut words),
@@ -313,10 +308,7 @@ fn job_option(spec: &mut JobSpec, word: &str, words: &mut Words) {
             spec.distribution = Some(Box::new(Distribution {
                 mode: String::from("torchrun"),
                 world_size: words.parse(),
-                master_addr: None,
-                master_port: None,
-                launcher: Launcher::default(),
-                stall_after: None,
+                ..Distribution::default()
             }));
         }
         "docker" => spec.backend = Backend::Docker,
@@ -332,12 +324,8 @@ fn job_option(spec: &mut JobSpec, word: &str, words: &mut Words) {
         "lost" if words.take("keep") => spec.lost_after = Some(LostAfter::Keep),
         "lost" => spec.lost_after = Some(LostAfter::After(words.millis())),
         "after" => {
-            let kind = match words.next() {
-                "ok" => DependencyKind::AfterOk,
-                "any" => DependencyKind::AfterAny,
-                "notok" => DependencyKind::AfterNotOk,
-                kind => panic!("unknown dependency type `{kind}`"),
-            };
+            let kind = DependencyKind::from_name(&format!("after{}", words.next()))
+                .expect("ok, any or notok");
             spec.dependencies.push(Dependency { kind, job: words.parse() });
         }
         word => panic!("unknown job option `{word}`"),
@@ -525,8 +513,7 @@ fn ending(words: &mut Words) -> Ending {
         "exit" => Ending { exit_code: Some(words.parse()), ..ending(EndReason::Exit) },
         "signal" => Ending { signal: Some(words.parse()), ..ending(EndReason::Signal) },
         word => {
-            let reason = serde_json::from_str(&format!("\"{word}\""));
-            let reason = reason.unwrap_or_else(|_| panic!("unknown end reason `{word}`"));
+            let reason = EndReason::from_name(word).expect("an end reason");
             Ending { blameless: words.take("blameless"), ..ending(reason) }
         }
     }

@@ -210,19 +210,14 @@ fn show_worker(state: &State, id: WorkerId, worker: &Worker) -> String {
             GpuHealth::Quarantined { reason } => write!(text, ", gpu {place} sick ({reason})"),
         };
     }
-    text += &mode(&worker.mode);
+    if let Mode::Draining { reason, .. } = &worker.mode {
+        let _ = write!(text, " draining ({reason})");
+    }
     if worker.estranged {
         text += " estranged";
     }
     match worker.link {
         Link::Connected => text,
         Link::Silent { since } => format!("{text} silent since {}", clock(since)),
-    }
-}
-
-fn mode(mode: &Mode) -> String {
-    match mode {
-        Mode::Active => String::new(),
-        Mode::Draining { reason, .. } => format!(" draining ({reason})"),
     }
 }

@@ -1,0 +1,158 @@
+//! The replicated state and its pending changes.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{
+    Account, ClusterEvent, IdempotencyKey, IndexSet, Job, JobId, Queue, QueueName, Rules, Task,
+    TaskId, Timestamp, Token, TokenName, Usage, Worker, WorkerId, is_default,
+};
+use crate::state::{Change, KeyUse, Table, feed::Feed, indexes::Indexes};
+
+/// The replicated cluster state. Changed only by [`State::apply`].
+#[derive(Clone, Debug)]
+pub struct State {
+    pub jobs: Table<JobId, Job>,
+    /// Tasks between their first start and their end.
+    pub tasks: Table<TaskId, Task>,
+    pub workers: Table<WorkerId, Worker>,
+    pub queues: Table<QueueName, Queue>,
+    pub keys: Table<IdempotencyKey, KeyUse, KeyUse>,
+    /// Access tokens, in addition to the cluster secret.
+    pub tokens: Table<TokenName, Token>,
+    pub counters: Counters,
+    pub(super) indexes: Indexes,
+    /// Counts changes to each worker's assignments since this replica started, so that sessions need not compare them. Not
+    /// replicated.
+    pub(super) assignment_versions: BTreeMap<WorkerId, u64>,
+    pub(super) feed: Feed,
+    /// Usage that has not been written to the store yet.
+    pub(super) new_usage: BTreeMap<Account, Usage>,
+    pub(super) new_events: Vec<ClusterEvent>,
+}
+
+/// Cluster-wide counters, settings and the state's clock.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counters {
+    /// The id of the most recently submitted job.
+    pub jobs_submitted: u64,
+    pub workers_registered: u64,
+    /// Total number of successful tasks. Exported as a metric, like the failed and cancelled totals.
+    pub tasks_completed: u64,
+    pub tasks_failed: u64,
+    pub tasks_cancelled: u64,
+    /// The state's clock: the latest timestamp of any applied batch.
+    pub now: Timestamp,
+    /// The cluster's feature level, which limits the commands that can be proposed.
+    pub feature_level: u32,
+    /// Successful jobs that were evicted from memory. Needed to resolve later dependencies on them.
+    pub retired_ok: IndexSet,
+    /// Jobs up to this id may be running on unreconciled workers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub doubtful_jobs: u64,
+    /// Attempts up to this number were placed before the cluster was recovered or restored; later ones have higher
+    /// numbers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub doubtful_attempts: u32,
+    /// The id of the cluster whose backup was restored, if that cluster's workers are adopted automatically.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adopted_cluster: Option<String>,
+    /// Job ids that were skipped after a recovery or restore.
+    #[serde(default, skip_serializing_if = "IndexSet::is_empty")]
+    pub skipped_jobs: IndexSet,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rules: Rules,
+}
+
+impl Counters {
+    /// Returns the total number of jobs ever submitted.
+    pub fn jobs_taken(&self) -> u64 {
+        self.jobs_submitted.saturating_sub(self.skipped_jobs.len())
+    }
+}
+
+/// All changes since the last call of [`State::take_changes`].
+#[derive(Debug, Default)]
+pub struct Changes {
+    pub jobs: BTreeMap<JobId, Change<Job>>,
+    pub tasks: BTreeMap<TaskId, Change<Task>>,
+    pub workers: BTreeMap<WorkerId, Change<Worker>>,
+    pub queues: BTreeMap<QueueName, Change<Queue>>,
+    pub keys: BTreeMap<IdempotencyKey, Change<KeyUse>>,
+    pub tokens: BTreeMap<TokenName, Change<Token>>,
+    /// New usage, to be added to the stored totals.
+    pub usage: BTreeMap<Account, Usage>,
+    /// New cluster events for `drigs events`.
+    pub told: Vec<ClusterEvent>,
+}
+
+/// The feature level of every new cluster, in any version. A replica that replays the log must change levels at the same entries.
+const FIRST_LEVEL: u32 = 1;
+
+impl State {
+    pub fn take_changes(&mut self) -> Changes {
+        Changes {
+            jobs: self.jobs.take_changes(),
+            tasks: self.tasks.take_changes(),
+            workers: self.workers.take_changes(),
+            queues: self.queues.take_changes(),
+            keys: self.keys.take_changes(),
+            tokens: self.tokens.take_changes(),
+            usage: std::mem::take(&mut self.new_usage),
+            told: std::mem::take(&mut self.new_events),
+        }
+    }
+
+    /// Whether the cluster is still at the first feature level and has never had a job or a worker.
+    pub fn is_new_cluster(&self) -> bool {
+        let Counters { feature_level, jobs_submitted, workers_registered, .. } = self.counters;
+        feature_level == FIRST_LEVEL && jobs_submitted == 0 && workers_registered == 0
+    }
+
+    /// Rebuilds the indexes after the tables were loaded from the store.
+    pub fn rebuild(&mut self) {
+        self.indexes = Indexes::build(&self.workers, &self.jobs, &self.tasks, &self.keys);
+        self.feed = Feed::default();
+    }
+
+    /// Returns a state without any rows, for loading from the store.
+    pub fn empty() -> Self {
+        State {
+            jobs: Table::default(),
+            tasks: Table::default(),
+            workers: Table::default(),
+            queues: Table::default(),
+            keys: Table::default(),
+            tokens: Table::default(),
+            counters: Counters { feature_level: FIRST_LEVEL, ..Counters::default() },
+            indexes: Indexes::default(),
+            assignment_versions: BTreeMap::new(),
+            feed: Feed::default(),
+            new_usage: BTreeMap::new(),
+            new_events: Vec::new(),
+        }
+    }
+}
+
+/// Compares only the replicated data, because the indexes are derived from it.
+impl PartialEq for State {
+    fn eq(&self, other: &Self) -> bool {
+        self.jobs == other.jobs
+            && self.tasks == other.tasks
+            && self.workers == other.workers
+            && self.queues == other.queues
+            && self.keys == other.keys
+            && self.tokens == other.tokens
+            && self.counters == other.counters
+    }
+}
+
+/// The state of a new cluster, which contains only the default queue.
+impl Default for State {
+    fn default() -> Self {
+        let mut state = State::empty();
+        state.queues.insert(QueueName::default(), Queue::default());
+        state
+    }
+}
