@@ -1,6 +1,6 @@
 //! Parses YAML or JSON into a tree whose nodes record their line and column.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use serde::{
     Deserialize, Deserializer,
@@ -8,8 +8,8 @@ use serde::{
 };
 use serde_saphyr::{Location, Spanned};
 
-use crate::model::{Bytes, text::normalize};
-use crate::spec::{InputError, MAX_TEXT, Span};
+use crate::model::{Bytes, JobSpec, text::normalize};
+use crate::spec::{InputError, Span};
 
 #[derive(Clone, Debug)]
 pub struct Node {
@@ -28,6 +28,8 @@ pub enum Value {
     Table(Vec<(String, Span, Node)>),
 }
 
+/// Maximum size of a job file or script, in bytes.
+pub const MAX_TEXT: usize = JobSpec::MAX_SIZE;
 /// Maximum nesting depth of a job file. Controllers parse untrusted files, and each level uses stack space.
 const MAX_DEPTH: usize = 16;
 /// Maximum number of parser events from YAML aliases, which could otherwise expand to exhaust memory.
@@ -101,17 +103,73 @@ fn span(file: &str, location: Location) -> Span {
     Span::new(format!("{file}:{}:{}", location.line(), location.column()))
 }
 
-impl Value {
-    /// Describes the value's type for error messages.
-    pub fn kind(&self) -> &'static str {
-        match self {
+impl Node {
+    /// Returns a scalar's text as it was written.
+    pub fn text(&self) -> Result<String, InputError> {
+        match &self.value {
+            Value::Text(text) | Value::Number(text) | Value::Boolean(_, text) => Ok(text.clone()),
+            Value::Null | Value::List(_) | Value::Table(_) => Err(self.expected("a single value")),
+        }
+    }
+
+    pub fn parse<T>(&self, parse: fn(&str) -> Result<T, String>) -> Result<T, InputError> {
+        parse(self.text()?.trim()).map_err(|message| self.span.error(message))
+    }
+
+    /// Parses a scalar, or each item of a list, and joins the resulting collections.
+    pub fn parse_all<C, T>(&self, parse: fn(&str) -> Result<C, String>) -> Result<C, InputError>
+    where
+        C: IntoIterator<Item = T> + FromIterator<T>,
+    {
+        let parts: Result<Vec<C>, _> = self.items().iter().map(|item| item.parse(parse)).collect();
+        Ok(parts?.into_iter().flatten().collect())
+    }
+
+    pub fn boolean(&self) -> Result<bool, InputError> {
+        match &self.value {
+            Value::Boolean(value, _) => Ok(*value),
+            Value::Text(text) if text.eq_ignore_ascii_case("true") => Ok(true),
+            Value::Text(text) if text.eq_ignore_ascii_case("false") => Ok(false),
+            _ => Err(self.expected("true or false")),
+        }
+    }
+
+    /// Returns a list's items. Any other node counts as a list of one.
+    pub fn items(&self) -> &[Node] {
+        if let Value::List(items) = &self.value { items } else { std::slice::from_ref(self) }
+    }
+
+    pub fn texts(&self) -> Result<Vec<String>, InputError> {
+        let Value::List(items) = &self.value else { return Err(self.expected("a list")) };
+        items.iter().map(Node::text).collect()
+    }
+
+    pub fn entries(&self) -> Result<&[(String, Span, Node)], InputError> {
+        let Value::Table(entries) = &self.value else { return Err(self.expected("a mapping")) };
+        Ok(entries)
+    }
+
+    /// Returns a mapping from user-defined names to strings.
+    pub fn pairs(&self) -> Result<BTreeMap<String, String>, InputError> {
+        let pair = |(name, _, node): &(String, Span, Node)| match node.value {
+            Value::Null => {
+                Err(node.span.error(format!("`{name}` has no value; write \"\" for an empty one")))
+            }
+            _ => Ok((name.clone(), node.text()?)),
+        };
+        self.entries()?.iter().map(pair).collect()
+    }
+
+    fn expected(&self, expected: &str) -> InputError {
+        let found = match self.value {
             Value::Null => "null",
             Value::Boolean(..) => "a boolean",
             Value::Number(_) => "a number",
             Value::Text(_) => "a string",
             Value::List(_) => "a list",
             Value::Table(_) => "a mapping",
-        }
+        };
+        self.span.error(format!("expected {expected}, found {found}"))
     }
 }
 

@@ -1,15 +1,16 @@
 //! Parses job scripts with `#DRIGS` or `#SBATCH` directives. The script is stored in the job, so it needs no shared file system
 //! and later edits have no effect.
 
-mod sbatch;
-mod slurm;
-
-pub use self::slurm::Slurm;
 use crate::model::{
     Bytes, JobSpec,
     submit_context::script::{ScriptCommand, normalize},
 };
-use crate::spec::{Draft, InputError, MAX_TEXT, Span, SpecFlags, flags::Environment};
+use crate::spec::{
+    Draft, InputError, MAX_TEXT, Span, SpecFlags,
+    builder::Environment,
+    sbatch,
+    slurm::{self, Slurm},
+};
 
 /// A parsed job script, with warnings for the user.
 #[derive(Clone, Debug)]

@@ -6,11 +6,11 @@ use jiff::{civil, tz::TimeZone};
 
 use crate::model::{
     Array, Backend, Bytes, ComputeCapability, Dependency, DependencyKind, IndexSet, JobId, JobSpec,
-    Launcher, LostAfter, MilliCpus, Millis, Notice, Pull, RetryCause, Timestamp,
+    Launcher, Layout, LostAfter, MilliCpus, Millis, Notice, Pull, RetryCause, Timestamp,
     text::whole_number,
 };
 
-type Parsed<T> = Result<T, String>;
+pub type Parsed<T> = Result<T, String>;
 
 /// A GPU request as `MODEL:VRAM:COUNT`, where each part is optional: `2`, `a100:2`, `A100:80GB:2`, `24GB`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,8 +27,36 @@ pub enum Nodes {
     Any,
 }
 
+impl From<Nodes> for Layout {
+    fn from(nodes: Nodes) -> Layout {
+        match nodes {
+            Nodes::Count(1) => Layout::Single,
+            Nodes::Count(count) => Layout::Nodes(count),
+            Nodes::Any => Layout::Anywhere,
+        }
+    }
+}
+
 /// The `lost_after` that `on_disconnect: stop` sets. Equals the default lease.
 const ONE_LEASE: Millis = Millis::from_secs(20);
+
+pub fn text(text: &str) -> Parsed<String> {
+    Ok(text.to_owned())
+}
+
+/// Parses the implicit value that clap gives a flag without an argument.
+pub fn switch(text: &str) -> Parsed<bool> {
+    Ok(text == "true")
+}
+
+pub fn port(text: &str) -> Parsed<u16> {
+    number_in(text, "a port", 1, u16::MAX.into()).map(|port| port as u16)
+}
+
+fn number_in(text: &str, noun: &str, min: u32, max: u32) -> Parsed<u32> {
+    let number = whole_number(text).filter(|number| (min..=max).contains(number));
+    number.ok_or_else(|| format!("`{text}` is not {noun} ({min} to {max})"))
+}
 
 pub fn count(text: &str) -> Parsed<u32> {
     whole_number(text).ok_or_else(|| format!("`{text}` is not a whole number of 0 or more"))
@@ -131,10 +159,7 @@ pub fn nodes(text: &str) -> Parsed<Nodes> {
 }
 
 pub fn priority(text: &str) -> Parsed<u32> {
-    match whole_number::<u32>(text) {
-        Some(priority) if priority <= JobSpec::MAX_PRIORITY => Ok(priority),
-        _ => Err(format!("`{text}` is not a priority (0 to {})", JobSpec::MAX_PRIORITY)),
-    }
+    number_in(text, "a priority", 0, JobSpec::MAX_PRIORITY)
 }
 
 /// Parses array indices such as `0-99`, `1,5,9` or `0-100:10`, with an optional concurrency limit such as `%4`.
@@ -144,10 +169,7 @@ pub fn array(text: &str) -> Parsed<Array> {
         None => (text, None),
     };
     let error = || format!("`{text}` is not an array of tasks (such as 0-99, 1,5,9 or 0-99%4)");
-    let max_running = match max {
-        Some(max) => Some(max.parse().map_err(|_| error())?),
-        None => None,
-    };
+    let max_running = max.map(str::parse).transpose().map_err(|_| error())?;
     let indices: IndexSet = indices.parse().map_err(|_| error())?;
     if indices.is_empty() {
         return Err(error());
@@ -165,34 +187,21 @@ pub fn dependencies(text: &str) -> Parsed<Vec<Dependency>> {
 }
 
 fn dependency(part: &str) -> Parsed<Vec<Dependency>> {
-    let mut words = part.trim().split(':').peekable();
-    let first = words.peek().copied().unwrap_or_default();
-    let kind = match first {
-        "afterok" => DependencyKind::AfterOk,
-        "afterany" => DependencyKind::AfterAny,
-        "afternotok" => DependencyKind::AfterNotOk,
-        _ if first.parse::<JobId>().is_ok() => {
-            return words.map(|id| job(part, DependencyKind::AfterOk, id)).collect();
-        }
-        _ => {
-            return Err(format!(
-                "`{part}` is not a dependency (such as afterok:12:13, afterany:14 or afternotok:15)"
-            ));
+    let words: Vec<&str> = part.trim().split(':').collect();
+    let (kind, ids) = match (DependencyKind::from_name(words[0]), &words[1..]) {
+        (Some(kind), []) => return Err(format!("`{part}` needs a job id (such as {kind}:12)")),
+        (Some(kind), ids) => (kind, ids),
+        (None, _) if words[0].parse::<JobId>().is_ok() => (DependencyKind::AfterOk, &words[..]),
+        (None, _) => {
+            let examples = "afterok:12:13, afterany:14 or afternotok:15";
+            return Err(format!("`{part}` is not a dependency (such as {examples})"));
         }
     };
-    words.next();
-    let jobs: Vec<Dependency> = words.map(|id| job(part, kind, id)).collect::<Parsed<_>>()?;
-    match jobs.is_empty() {
-        true => Err(format!("`{part}` needs a job id (such as {first}:12)")),
-        false => Ok(jobs),
-    }
-}
-
-fn job(part: &str, kind: DependencyKind, id: &str) -> Parsed<Dependency> {
-    match id.parse() {
+    let parse = |id: &&str| match id.parse() {
         Ok(job) => Ok(Dependency { kind, job }),
         Err(_) => Err(format!("`{id}` in `{part}` is not a job id (a number such as 12)")),
-    }
+    };
+    ids.iter().map(parse).collect()
 }
 
 /// Parses a factor such as `1.5` into a percentage.
@@ -208,7 +217,7 @@ pub fn retry_causes(text: &str) -> Parsed<BTreeSet<RetryCause>> {
     text.split(',').map(|word| retry_cause(word.trim())).collect()
 }
 
-pub fn retry_cause(word: &str) -> Parsed<RetryCause> {
+fn retry_cause(word: &str) -> Parsed<RetryCause> {
     if let Some(code) = word.strip_prefix("exit:") {
         return match code.parse() {
             Ok(code) if (1..=255).contains(&code) => Ok(RetryCause::ExitCode(code)),
@@ -278,16 +287,12 @@ pub fn on_disconnect(text: &str) -> Parsed<LostAfter> {
 }
 
 pub fn world_size(text: &str) -> Parsed<u32> {
-    match whole_number::<u32>(text) {
-        Some(size) if (1..=65_536).contains(&size) => Ok(size),
-        _ => Err(format!("`{text}` is not a world size (1 to 65536)")),
-    }
+    number_in(text, "a world size", 1, 65_536)
 }
 
 pub fn launcher(text: &str) -> Parsed<Launcher> {
-    let all = [Launcher::Drigs, Launcher::Torchrun];
-    let named = all.into_iter().find(|launcher| launcher.as_str().eq_ignore_ascii_case(text));
-    named.ok_or_else(|| format!("`{text}` is not a launcher: drigs or torchrun"))
+    Launcher::from_name(&text.to_ascii_lowercase())
+        .ok_or_else(|| format!("`{text}` is not a launcher: drigs or torchrun"))
 }
 
 pub fn backend(text: &str) -> Parsed<Backend> {
@@ -319,9 +324,8 @@ pub fn volume(text: &str) -> Parsed<(String, String)> {
 }
 
 pub fn pull(text: &str) -> Parsed<Pull> {
-    let all = [Pull::Missing, Pull::Always, Pull::Never];
-    let named = all.into_iter().find(|pull| pull.as_str().eq_ignore_ascii_case(text));
-    named.ok_or_else(|| format!("`{text}` is not a pull policy: missing, always or never"))
+    Pull::from_name(&text.to_ascii_lowercase())
+        .ok_or_else(|| format!("`{text}` is not a pull policy: missing, always or never"))
 }
 
 /// Parses a ulimit in Docker's `NAME=LIMIT` format.

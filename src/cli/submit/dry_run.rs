@@ -1,16 +1,21 @@
 //! Output of `drigs submit --dry-run`.
 
-use std::{borrow::Cow, fmt::Write as _};
+use std::{borrow::Cow, collections::BTreeMap, fmt::Write as _};
 
 use serde::Serialize;
 
 use crate::cli::inspect::resources;
 use crate::model::{
-    JobSpec,
+    JobSpec, counted,
     submit_context::{self, CONDA_PREFIX, SUBMIT_DIR, VIRTUAL_ENV},
 };
 use crate::rpc::api::Submitted;
-use crate::spec::shell_entrypoint;
+use crate::spec::{changed_keys, shell_entrypoint};
+
+/// The job file keys that have their own rows. `execution.env` must stay here, because its values can be secret.
+const SUMMARIZED: &str = "name queue nodes time_limit execution.entrypoint execution.env execution.working_dir \
+    runtime.container_image resources.cpus resources.memory_bytes resources.gpus resources.gpu resources.gpu_memory_bytes \
+    resources.gpu_sharing resources.min_compute_capability";
 
 /// The controller's response and the resolved job. Omits the values of environment variables.
 #[derive(Serialize)]
@@ -23,6 +28,8 @@ pub struct DryRun<'a> {
     directory: Option<&'a String>,
     python_environment: Option<&'a String>,
     variables: Vec<&'a str>,
+    /// All other non-default settings, by job file key.
+    options: BTreeMap<&'static str, serde_json::Value>,
     #[serde(skip)]
     spec: &'a JobSpec,
 }
@@ -31,6 +38,8 @@ impl<'a> DryRun<'a> {
     pub fn new(spec: &'a JobSpec, submitted: &'a Submitted) -> Self {
         let on_host = |name| spec.env.get(name).filter(|_| !spec.uses_container());
         let submit_dir = on_host(SUBMIT_DIR).filter(|_| spec.files.is_none());
+        let mut options = changed_keys(spec);
+        options.retain(|key, _| !SUMMARIZED.split(' ').any(|shown| shown == *key));
         DryRun {
             submitted,
             command: submit_context::display_command(spec),
@@ -38,6 +47,7 @@ impl<'a> DryRun<'a> {
             directory: spec.working_dir.as_ref().or(submit_dir),
             python_environment: on_host(VIRTUAL_ENV).or(on_host(CONDA_PREFIX)),
             variables: submit_context::variable_names(spec),
+            options,
             spec,
         }
     }
@@ -55,6 +65,8 @@ impl<'a> DryRun<'a> {
         };
         let variables =
             if self.variables.is_empty() { String::from("none") } else { self.variables.join(" ") };
+        let options: Vec<_> =
+            self.options.iter().map(|(key, value)| format!("{key}: {value}")).collect();
         let rows = [
             ("Name", Some(spec.name.clone())),
             ("Command", Some(command)),
@@ -66,8 +78,9 @@ impl<'a> DryRun<'a> {
             ("Directory", Some(directory)),
             ("Python env", self.python_environment.cloned()),
             ("Variables", Some(variables)),
+            ("Options", (!options.is_empty()).then(|| options.join("\n"))),
         ];
-        let tasks = super::tasks(self.submitted);
+        let tasks = counted(self.submitted.tasks, "task");
         let mut text = format!("dry run: would submit {tasks} to queue {}\n", spec.queue);
         for (label, value) in rows {
             if let Some(value) = value {

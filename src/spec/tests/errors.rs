@@ -19,10 +19,8 @@ fn job_file_errors_have_locations() {
         expect!["job.yaml:1:13: unknown key `queue` here; it belongs at the top"],
     );
     file(
-        "colour: red",
-        expect![
-            "job.yaml:1:1: unknown key `colour`; known here: name, queue, priority, resources, execution, distribution, runtime, checkpoint, nodes, gpus_per_node, gpu, gpu_sharing, labels, time_limit, retry, stop, array, depends_on, begin, hold, files, preemptible, on_disconnect, lost_after"
-        ],
+        "stop: {colour: red}",
+        expect!["job.yaml:1:8: unknown key `colour`; valid keys: grace, signal"],
     );
     file(
         "resources: {gpus: two}",
@@ -38,21 +36,21 @@ fn job_file_errors_have_locations() {
     );
     file(
         "resources: {memory: 5 apples}",
-        expect![
-            "job.yaml:1:21: `5 apples` is not an amount of memory (such as 512M, 16GB or 1.5T)"
-        ],
+        expect![[
+            r#"job.yaml:1:21: `5 apples` is not an amount of memory (such as 512M, 16GB or 1.5T)"#
+        ]],
     );
     file(
         "resources: {memory: 1G, memory_bytes: 5}",
-        expect!["job.yaml:1:25: `memory_bytes` says again what `memory` says; keep one"],
+        expect!["job.yaml:1:25: `memory_bytes` conflicts with `memory`; keep one"],
     );
-    file("resources: 5", expect!["job.yaml:1:12: a number where a table of keys belongs"]);
-    file("name: [a]", expect!["job.yaml:1:7: a list where a single value belongs"]);
-    file("name: {a: b}", expect!["job.yaml:1:7: a mapping where a single value belongs"]);
-    file("gpu_sharing: maybe", expect!["job.yaml:1:14: a string where true or false belongs"]);
+    file("resources: 5", expect!["job.yaml:1:12: expected a mapping, found a number"]);
+    file("name: [a]", expect!["job.yaml:1:7: expected a single value, found a list"]);
+    file("name: {a: b}", expect!["job.yaml:1:7: expected a single value, found a mapping"]);
+    file("gpu_sharing: maybe", expect!["job.yaml:1:14: expected true or false, found a string"]);
     file(
         "execution: {entrypoint: ls, env: [A]}",
-        expect!["job.yaml:1:34: a list where a table of names and values belongs"],
+        expect!["job.yaml:1:34: expected a mapping, found a list"],
     );
     file(
         "execution: {entrypoint: ls, env: {A: }}",
@@ -66,10 +64,7 @@ fn job_file_errors_have_locations() {
         "execution: {entrypoint: ls, env: {A: \"\\0\"}}",
         expect!["job.yaml:1:34: the value of `A` contains a NUL byte"],
     );
-    file(
-        "execution: {entrypoint: \"ls 'x\"}",
-        expect!["job.yaml:1:25: a quotation mark is never closed"],
-    );
+    file("execution: {entrypoint: \"ls 'x\"}", expect!["job.yaml:1:25: unclosed quote"]);
     file("execution: {entrypoint: []}", expect!["job.yaml:1:25: the command is empty"]);
     file("execution: {entrypoint: ''}", expect!["job.yaml:1:25: the command is empty"]);
     file("execution: {entrypoint: ls}\nname: ''", expect!["job.yaml:2:7: the job's name is empty"]);
@@ -91,9 +86,9 @@ fn job_file_errors_have_locations() {
     );
     file(
         "execution: {entrypoint: ls}\nretry: {max: 2, on: [never]}",
-        expect![
-            "job.yaml:2:22: `never` is not a cause to retry: failure, signal, oom, host-oom, vram-oom, vram-limit, timeout, start-failed or exit:CODE"
-        ],
+        expect![[
+            r#"job.yaml:2:22: `never` is not a retry condition: failure, signal, oom, host-oom, vram-oom, vram-limit, timeout, start-failed or exit:CODE"#
+        ]],
     );
     file(
         "distribution: {master_port: 70000}",
@@ -101,12 +96,12 @@ fn job_file_errors_have_locations() {
     );
     file(
         "name: x",
-        expect![
-            "job.yaml: nothing to run: give the command after `--`, a script, or a file with `execution.entrypoint`"
-        ],
+        expect![[
+            r#"job.yaml: nothing to run: give the command after `--`, a script, or a file with `execution.entrypoint`"#
+        ]],
     );
-    file("", expect!["job.yaml: is empty; a job needs at least `execution.entrypoint`"]);
-    file("- a", expect!["job.yaml:1:1: a list where a table of keys belongs"]);
+    file("", expect!["job.yaml: is empty; a job needs `execution.entrypoint`"]);
+    file("- a", expect!["job.yaml:1:1: expected a mapping, found a list"]);
     file("name: x\nname: y", expect!["job.yaml:2:1: duplicate mapping key: name"]);
     file("name: 'x", expect!["job.yaml:1:7: unclosed quote"]);
     file("a: b: c", expect!["job.yaml:1:5: mapping values are not allowed in this context"]);
@@ -235,29 +230,29 @@ fn scripts() {
     );
     script(
         "#!/bin/sh\n\n#DRIGS --gpuz 2\nls",
-        expect![
-            "bin/job.sh:3: unexpected argument '--gpuz' found; a similar argument exists: '--gpus'"
-        ],
+        expect![[
+            r#"bin/job.sh:3: unexpected argument '--gpuz' found; a similar argument exists: '--gpus'"#
+        ]],
     );
     script(
         "#!/bin/sh\n#DRIGS --mem 3x\nls",
-        expect![
-            "bin/job.sh:2: --mem: `3x` is not an amount of memory (such as 512M, 16GB or 1.5T)"
-        ],
+        expect![[
+            r#"bin/job.sh:2: --mem: `3x` is not an amount of memory (such as 512M, 16GB or 1.5T)"#
+        ]],
     );
     script(
         "#!/bin/sh\n#DRIGS -N 2 -G 3\nls",
-        expect![
-            "bin/job.sh:2: --gpus: 3 GPUs do not divide over 2 nodes; say how many each gives (gpus per node)"
-        ],
+        expect![[
+            r#"bin/job.sh:2: --gpus: 3 GPUs do not divide over 2 nodes; set the GPUs per node"#
+        ]],
     );
     script("#!/bin/sh\n#DRIGS -J 'x\nls", expect!["bin/job.sh:2: unclosed quote"]);
     script("#!/bin/sh\n#DRIGS ls\nls", expect!["bin/job.sh:2: unexpected argument 'ls' found"]);
     script(
         "#!/bin/sh\n#SBATCH -t soon\nls",
-        expect![
-            "bin/job.sh:2: --time: `soon` is not a length of time (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)"
-        ],
+        expect![[
+            r#"bin/job.sh:2: --time: `soon` is not a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)"#
+        ]],
     );
     script(
         &format!("#!/bin/sh\n{}", "x".repeat(200_000)),

@@ -253,21 +253,19 @@ fn flags_for_resources() {
     flags("-N 0", expect!["--nodes: must be at least 1"]);
     flags(
         "-N 2 -G 3",
-        expect![
-            "--gpus: 3 GPUs do not divide over 2 nodes; say how many each gives (gpus per node)"
-        ],
+        expect![[r#"--gpus: 3 GPUs do not divide over 2 nodes; set the GPUs per node"#]],
     );
     flags(
         "-N 2 -G 6 --gpus-per-node 2",
-        expect![
-            "--gpus-per-node: 2 on each of 2 nodes is not the 6 asked for in all; leave one out"
-        ],
+        expect![[
+            r#"--gpus-per-node: 2 on each of 2 nodes is not the 6 asked for in all; leave one out"#
+        ]],
     );
     flags(
         "-N any --gpus-per-node 2",
-        expect![
-            "--gpus-per-node: does not go with nodes `any`, which takes GPUs wherever they are; say how many in all"
-        ],
+        expect![[
+            r#"--gpus-per-node: does not go with nodes `any`, which takes GPUs wherever they are; say how many in all"#
+        ]],
     );
     flags(
         "-G 1 --gpu-sharing",
@@ -335,9 +333,9 @@ fn flags_for_the_job() {
     );
     flags(
         "--begin 'next week'",
-        expect![
-            "line: --begin: `next week` is not a time (such as now+1h, 16:00, 2026-01-31T16:00 or 2026-01-31T16:00Z)"
-        ],
+        expect![[
+            r#"line: --begin: `next week` is not a time (such as now+1h, 16:00, 2026-01-31T16:00 or 2026-01-31T16:00Z)"#
+        ]],
     );
     flags(
         "-d 12",
@@ -352,15 +350,15 @@ fn flags_for_the_job() {
     );
     flags(
         "-d singleton",
-        expect![
-            "line: --dependency: `singleton` is not a dependency (such as afterok:12:13, afterany:14 or afternotok:15)"
-        ],
+        expect![[
+            r#"line: --dependency: `singleton` is not a dependency (such as afterok:12:13, afterany:14 or afternotok:15)"#
+        ]],
     );
     flags(
         "-d afterok:12+5",
-        expect![
-            "line: --dependency: `12+5` in `afterok:12+5` is not a job id (a number such as 12)"
-        ],
+        expect![[
+            r#"line: --dependency: `12+5` in `afterok:12+5` is not a job id (a number such as 12)"#
+        ]],
     );
     flags("-d afterok:12,afterok:12", expect!["--dependency: job 12 is listed twice"]);
     flags("-a 1-3%0", expect!["--array: the concurrency limit after `%` must be at least 1"]);
@@ -372,9 +370,9 @@ fn flags_for_the_job() {
     flags("-J 'a\nb'", expect!["--job-name: the job's name contains a line break"]);
     flags(
         "-p 'a b'",
-        expect![
-            "--queue: the name `a b` has ' ' in it; letters, digits, `-`, `_` and `.` are fine"
-        ],
+        expect![[
+            r#"--queue: the name `a b` has ' ' in it; letters, digits, `-`, `_` and `.` are fine"#
+        ]],
     );
 }
 
@@ -414,7 +412,7 @@ fn flags_for_running_and_ending() {
         name = "true"
     "#]],
     );
-    flags("--shm-size 1G", expect!["--shm-size: is for containers, but no image is named"]);
+    flags("--shm-size 1G", expect!["--shm-size: requires a container image"]);
     flags(
         "--container cuda --ulimit memlock",
         expect!["line: --ulimit: `memlock` is not NAME=LIMIT, such as memlock=-1"],
@@ -456,16 +454,16 @@ fn flags_for_running_and_ending() {
         name = "true"
     "#]],
     );
-    flags("--volume /data:/data", expect!["--volume: is for containers, but no image is named"]);
+    flags("--volume /data:/data", expect!["--volume: requires a container image"]);
     flags("--volume data", expect!["line: --volume: `data` is not HOST-PATH:CONTAINER-PATH"]);
     flags(
         "--container cuda --volume data:/data",
         expect!["--volume: `data` is not an absolute path"],
     );
     flags("-e NOT_SET", expect!["--env: `NOT_SET` is not set here; give it a value (NOT_SET=…)"]);
-    flags("-e =1", expect!["--env: `=1` has no name before its `=`"]);
+    flags("-e =1", expect!["line: --env: `=1` has no name before its `=`"]);
     flags("-e 'A B=1'", expect![[r#"--env: variable name "A B" cannot contain ' '"#]]);
-    flags("--export ALL,NONE", expect!["--export: ALL and NONE conflict; use only one"]);
+    flags("--export ALL,NONE", expect!["line: --export: ALL and NONE conflict; use only one"]);
     flags("--retry 1000", expect!["--retry: 1000 exceeds the limit of 100"]);
     flags(
         "--retry-on exit:0",
@@ -473,15 +471,15 @@ fn flags_for_running_and_ending() {
     );
     flags(
         "--retry-on never",
-        expect![
-            "line: --retry-on: `never` is not a cause to retry: failure, signal, oom, host-oom, vram-oom, vram-limit, timeout, start-failed or exit:CODE"
-        ],
+        expect![[
+            r#"line: --retry-on: `never` is not a retry condition: failure, signal, oom, host-oom, vram-oom, vram-limit, timeout, start-failed or exit:CODE"#
+        ]],
     );
     flags(
         "--retry-on signal",
-        expect![
-            "--retry-on: says when to try again, but nothing says how often: add `--retry 3`, or `max: 3`"
-        ],
+        expect![[
+            r#"--retry-on: says when to try again, but nothing says how often: add `--retry 3`, or `max: 3`"#
+        ]],
     );
     flags("-t 0", expect!["--time: must be longer than 0"]);
     flags("--lost-after 0", expect!["--lost-after: must be at least 1s"]);
@@ -739,4 +737,14 @@ fn parses_past_times() {
         2026-01-31: 2026-01-30T22:00:00Z
     "#]]
     .assert_eq(&output);
+}
+
+#[test]
+fn changed_keys_lists_only_non_default_settings() {
+    let text =
+        "name: job\nexecution: {entrypoint: 'true'}\npriority: 0\nstop: {grace: 1m}\nretry: 2";
+    let remote = SubmitContext { directory: None, ..context() };
+    let spec = read_file("job.yaml", text).unwrap().finish(&remote).unwrap();
+    let changed = serde_json::to_string(&super::changed_keys(&spec)).unwrap();
+    assert_eq!(changed, r#"{"retry.max":2,"stop.grace":"60s"}"#);
 }

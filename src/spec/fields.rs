@@ -1,0 +1,397 @@
+//! The table of job fields. Each entry declares a [`Draft`] member and, through [`Builder`] calls:
+//!
+//! - `flag`: its flag for `drigs submit`, `drigs shell` and `#DRIGS` lines;
+//! - `key`: its job file key and OpenAPI type;
+//! - `write`: that key's value in a written job file and in `--dry-run`;
+//! - `apply`: where it goes in the [`JobSpec`]. [`Draft::finish`] resolves the fields that depend on each other.
+//!
+//! The doc comment is the flag's help and the key's OpenAPI description. A new field also goes into `model/spec.rs`, the proto and
+//! `rpc/convert/spec.rs`, and needs a feature level in `state/command.rs`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::LazyLock,
+};
+
+use clap::ArgAction;
+use serde_json::json;
+
+use crate::model::{
+    Array, Backend, Bytes, ComputeCapability, Container, Dependency, JobSpec, Launcher, LostAfter,
+    MilliCpus, Millis, Notice, Pull, QueueName, RetryCause, submit_context::Export,
+};
+use crate::spec::{
+    InputError, Span,
+    builder::{Builder, Environment, Field, Kind, Merge, job_fields},
+    entrypoint::Entrypoint,
+    format,
+    node::{Node, Value},
+    slurm::Slurm,
+    value::{self, Begin, Gpus, Nodes, Parsed},
+};
+
+// Headings in `--help`.
+const JOB: &str = "Job";
+const RESOURCES: &str = "Resources";
+const EXECUTION: &str = "Execution";
+const CONTAINER: &str = "Container";
+const LIMITS: &str = "Time limits and failure handling";
+
+job_fields! {
+    /// The job settings from one source. Unset fields fall back to the next source, and finally to the defaults.
+    struct Draft in |draft| draft => {
+        /// Job name. Defaults to the name of the script or program.
+        name: Option<String> => flag(JOB, "-J --job-name --name NAME", value::text)
+            .node_key("name", Kind::Text, Node::text)
+            .write(|spec| json!(spec.name))
+            .apply(|spec, name| spec.name = name);
+        /// Queue (partition) to submit the job to.
+        queue: Option<String> => flag(JOB, "-p --queue --partition QUEUE", value::text)
+            .node_key("queue", Kind::Text, Node::text)
+            .write(|spec| json!(spec.queue))
+            .apply(|spec, name| spec.queue = QueueName::new(name));
+        /// Job priority from 0 to 1000000; higher runs first.
+        priority: Option<u32> => flag(JOB, "--priority N", value::priority)
+            .key("priority", Kind::CountUpTo(JobSpec::MAX_PRIORITY), value::priority)
+            .write(|spec| json!(spec.priority))
+            .apply(|spec, priority| spec.priority = priority);
+        /// Job array indices: 0-99, 1,5,9 or 0-99%4 (four at a time). Each task gets its index in DRIGS_TASK_ID.
+        array: Option<Array> => flag(JOB, "-a --array INDICES", value::array)
+            .clap(|arg| arg.allow_hyphen_values(true))
+            .key("array", Kind::Text, value::array)
+            .write(|spec| json!(spec.array.as_deref().map(format::array)))
+            .apply(|spec, array| spec.array = Some(Box::new(array)));
+        /// Jobs to wait for, with afterok, afterany or afternotok: afterok:12:13,afterany:14.
+        dependencies: Option<Vec<Dependency>> => named("depends_on")
+            .flag(JOB, "-d --dependency LIST", value::dependencies)
+            .node_key("depends_on", Kind::TextList, |node| node.parse_all(value::dependencies))
+            .write(|spec| spec.dependencies.iter().map(|it| format!("{}:{}", it.kind.as_str(), it.job)).collect())
+            .apply(|spec, jobs| spec.dependencies = jobs);
+        /// Earliest start time: now+1h, 16:00 or 2026-01-31T16:00.
+        begin: Option<Begin> => flag(JOB, "--begin TIME", value::begin)
+            .key("begin", Kind::Text, value::begin)
+            .write(|spec| json!(spec.begin.map(format::timestamp)));
+        /// Hold the job until `drigs release`.
+        held: Option<bool> => flag(JOB, "--hold", value::switch)
+            .node_key("hold", Kind::Bool, Node::boolean)
+            .write(|spec| json!(spec.held))
+            .apply(|spec, held| spec.held = held);
+        /// Allow the job to be preempted and requeued.
+        preemptible: Option<bool> => flag(JOB, "--preemptible", value::switch)
+            .node_key("preemptible", Kind::Bool, Node::boolean)
+            .write(|spec| json!(spec.preemptible))
+            .apply(|spec, allowed| spec.preemptible = allowed);
+        /// Run only on workers with these labels; `worker=NAME` selects one worker.
+        labels: BTreeMap<String, String> => repeated_flag(JOB, "-l --label KEY=VALUE", value::pair)
+            .custom_key("labels", Kind::TextMap, |draft, node| node.pairs().map(|labels| draft.labels = labels))
+            .write(|spec| json!(spec.labels))
+            .apply(|spec, label| spec.labels.extend([label]));
+
+        /// CPUs per node; fractions are allowed.
+        cpus: Option<MilliCpus> => flag(RESOURCES, "-c --cpus-per-task --cpus N", value::cpus)
+            .key("resources.cpus", Kind::Number, value::cpus)
+            .write(|spec| format::cpus(spec.request.cpus))
+            .apply(|spec, cpus| spec.request.cpus = cpus);
+        /// Memory per node.
+        memory: Option<Bytes> => key("resources.memory", Kind::Text, value::memory_in_file)
+            .key("resources.memory_bytes", Kind::ByteCount, value::bytes)
+            .write(|spec| json!(spec.request.memory))
+            .help("Memory per node: 512M, 16GB (default unit: MiB)")
+            .flag(RESOURCES, "--mem SIZE", value::memory)
+            .apply(|spec, size| spec.request.memory = size);
+        /// Total number of GPUs across all nodes.
+        gpus: Option<u32> => key("resources.gpus", Kind::Count, value::count)
+            .write(|spec| json!(total_gpus(spec)))
+            .help("Total GPUs, with optional model and VRAM: 2, a100:2, A100:80GB:2")
+            .custom_flag(RESOURCES, "-G --gpus GPUS", |draft, text, _| value::gpus(text).map(|gpus| set_gpus(draft, gpus)));
+        /// Number of GPUs per node.
+        gpus_per_node: Option<u32> => key("gpus_per_node", Kind::Count, value::count)
+            .key("resources.gpus_per_node", Kind::Count, value::count)
+            .help("GPUs per node, with optional model and VRAM: 4, a100:4")
+            .custom_flag(RESOURCES, "--gpus-per-node GPUS", set_gpus_per_node);
+        /// Part of the GPU model's name.
+        gpu_model: Option<String> => named("gpu")
+            .help("GPU request as `MODEL:VRAM:COUNT`, where each part is optional: `a100:80GB:2`.")
+            .custom_key("gpu", Kind::Text, read_gpu)
+            .custom_key("resources.gpu", Kind::Text, read_gpu)
+            .write(|spec| json!(spec.request.gpus.model.as_ref().map(|model| format!("{model}:{}", total_gpus(spec)))))
+            .apply(|spec, model| spec.request.gpus.model = Some(model));
+        /// Minimum VRAM per GPU; with GPU sharing, the VRAM to allocate.
+        gpu_memory: Option<Bytes> => flag(RESOURCES, "--gpu-mem SIZE", value::memory)
+            .key("resources.gpu_memory", Kind::Text, value::memory_in_file)
+            .key("resources.gpu_memory_bytes", Kind::ByteCount, value::bytes)
+            .write(|spec| json!(spec.request.gpus.memory.unwrap_or_default()))
+            .apply(|spec, size| spec.request.gpus.memory = (size != Bytes(0)).then_some(size));
+        /// Share the GPU with other jobs.
+        gpu_sharing: Option<bool> => flag(RESOURCES, "--gpu-sharing", value::switch)
+            .node_key("gpu_sharing", Kind::Bool, Node::boolean)
+            .node_key("resources.gpu_sharing", Kind::Bool, Node::boolean)
+            .write(|spec| json!(spec.request.gpus.sharing))
+            .apply(|spec, sharing| spec.request.gpus.sharing = sharing);
+        /// Minimum CUDA compute capability, such as 8.0 for an A100.
+        min_compute_capability: Option<ComputeCapability> =>
+            flag(RESOURCES, "--min-compute-capability VERSION", value::compute_capability)
+            .key("resources.min_compute_capability", Kind::Text, value::compute_capability)
+            .write(|spec| json!(spec.request.gpus.min_compute_capability))
+            .apply(|spec, version| spec.request.gpus.min_compute_capability = Some(version));
+        /// Prefer GPUs with fast interconnects such as NVLink.
+        topology_aware: Option<bool> => flag(RESOURCES, "--topology-aware", value::switch)
+            .node_key("resources.topology_aware", Kind::Bool, Node::boolean)
+            .write(|spec| json!(spec.request.gpus.topology_aware))
+            .apply(|spec, enabled| spec.request.gpus.topology_aware = enabled);
+        /// Number of nodes, or `any` to use free GPUs on any number of nodes.
+        nodes: Option<Nodes> => flag(RESOURCES, "-N --nodes N", value::nodes)
+            .key("nodes", Kind::Named("Nodes"), value::nodes)
+            .write(format::nodes)
+            .apply(|spec, nodes| spec.layout = nodes.into());
+
+        /// The program and its arguments. A list runs as it is. A string with shell syntax (`&&`, `|`, `>`, `$NAME`, several
+        /// lines) runs in a shell that stops at the first failure.
+        command: Option<Vec<String>> => custom_key("execution.entrypoint", Kind::Named("Entrypoint"), read_entrypoint)
+            .write(|spec| json!(spec.command));
+        /// Arguments appended to the command.
+        args: Option<Vec<String>> => node_key("execution.args", Kind::TextList, Node::texts)
+            .write(|_| json!([]));
+        /// Environment variables of the job.
+        env: BTreeMap<String, String> =>
+            custom_key("execution.env", Kind::TextMap, |draft, node| node.pairs().map(|env| draft.env = env))
+            .write(|spec| json!(spec.env))
+            .help("Set an environment variable; NAME alone copies its current value")
+            .custom_flag(EXECUTION, "-e --env NAME[=VALUE]", set_variable)
+            .clap(|arg| arg.action(ArgAction::Append))
+            .apply(|spec, variable| spec.env.extend([variable]));
+        /// Variables to pass: ALL, NONE, or a list such as ALL,HF_HOME=/data. Defaults to the active venv or conda environment.
+        export: Option<Export> => custom_flag(EXECUTION, "--export LIST", set_export);
+        /// Working directory. Defaults to the current directory, if it exists on the worker.
+        working_dir: Option<String> => flag(EXECUTION, "-C --chdir DIR", value::text)
+            .help("Working directory, as an absolute path.")
+            .node_key("execution.working_dir", Kind::Text, Node::text)
+            .write(|spec| json!(spec.working_dir));
+        /// Upload a file or directory, such as `.`, and run the job in a copy (repeatable).
+        files: Vec<String> => repeated_flag(EXECUTION, "--files PATH", value::text)
+            .help("Files and directories to upload. Only supported by `drigs submit`.")
+            .custom_key("files", Kind::TextList, |draft, node| {
+                node.items().iter().try_for_each(|item| item.text().map(|path| draft.files.push(path)))
+            });
+        /// Execution backend: native, docker or distributed.
+        backend: Option<Backend> => flag(EXECUTION, "--backend NAME", value::backend)
+            .key("execution.backend", Kind::Text, value::backend)
+            .write(|spec| json!(format::backend(spec.backend)));
+
+        /// Time limit: 90s, 30m, 4h, 2d or 1:30:00 (default unit: minutes).
+        time_limit: Option<Millis> => flag(LIMITS, "-t --time TIME", value::time_limit)
+            .clap(|arg| arg.allow_hyphen_values(true))
+            .key("time_limit", Kind::Text, value::time_limit)
+            .write(|spec| json!(spec.time_limit.map(format::duration)))
+            .apply(|spec, limit| spec.time_limit = Some(limit));
+        /// Maximum number of retries per task.
+        retry_max: Option<u32> => named("retry")
+            .flag(LIMITS, "--retry N", value::count)
+            .key("retry", Kind::Count, value::count)
+            .key("retry.max", Kind::CountUpTo(JobSpec::MAX_RETRIES), value::count)
+            .write(|spec| json!(spec.retry.max))
+            .apply(|spec, max| spec.retry.max = max);
+        /// Retry only after: failure, signal, oom (host-oom or vram-oom), vram-limit, timeout, start-failed, exit:75.
+        retry_on: Option<BTreeSet<RetryCause>> => flag(LIMITS, "--retry-on CAUSES", value::retry_causes)
+            .node_key("retry.on", Kind::TextList, |node| node.parse_all(value::retry_causes))
+            .write(|spec| format::retry_causes(&spec.retry))
+            .apply(|spec, causes| spec.retry.on = causes);
+        /// The VRAM for a retry, in percent of the failed attempt's VRAM.
+        retry_vram: Option<u32> => named("retry_gpu_memory")
+            .help("Multiply the VRAM request by this factor, such as 1.5, after running out of VRAM (up to the largest GPU).")
+            .flag(LIMITS, "--retry-gpu-mem FACTOR", value::factor)
+            .key("retry.gpu_memory_factor", Kind::Number, value::factor)
+            .write(|spec| json!(spec.retry.vram_percent.map(|percent| f64::from(percent) / 100.0)))
+            .apply(|spec, percent| spec.retry.vram_percent = Some(percent));
+        /// Stop signal, by name or number. Defaults to TERM.
+        signal: Option<i32> => flag(LIMITS, "--signal SIGNAL", value::signal)
+            .key("stop.signal", Kind::Text, value::signal)
+            .write(|spec| json!(spec.stop.signal.to_string()))
+            .apply(|spec, signal| spec.stop.signal = signal);
+        /// Grace period between the stop signal and SIGKILL. Defaults to 30s.
+        grace: Option<Millis> => flag(LIMITS, "--grace TIME", value::seconds)
+            .key("stop.grace", Kind::Text, value::seconds)
+            .write(|spec| json!(format::duration(spec.stop.grace)))
+            .apply(|spec, grace| spec.stop.grace = grace);
+        /// How long a task keeps running while its worker cannot reach a controller: 5m, or `keep` for no limit.
+        lost_after: Option<LostAfter> => flag(LIMITS, "--lost-after TIME", value::lost_after)
+            .key("lost_after", Kind::Text, value::lost_after)
+            .write(|spec| json!(spec.lost_after.map(format::lost_after)))
+            .help("When the worker cannot reach a controller, `stop` the task after 20s or `keep` it running.")
+            .flag(LIMITS, "--on-disconnect ACTION", value::on_disconnect)
+            .clap(|arg| arg.conflicts_with("--lost-after"))
+            .key("on_disconnect", Kind::Text, value::on_disconnect)
+            .apply(|spec, limit| spec.lost_after = Some(limit));
+
+        distribution: DistributionDraft;
+        container: ContainerDraft;
+        checkpoint: CheckpointDraft;
+        /// Slurm settings, if the job is a script with `#SBATCH` lines.
+        slurm: Option<Slurm>;
+        /// The flag or line that set each field, by the field's name in validation errors.
+        places: BTreeMap<&'static str, Span>;
+    }
+
+    // DRIGS 0.1 writes a plain job as `{mode: single, world_size: 1}`, which would be wrong for a job on several nodes.
+    struct DistributionDraft in |draft| &mut draft.distribution => {
+        /// Distribution mode: `single` or `ddp`.
+        mode: Option<String> => node_key("distribution.mode", Kind::Text, Node::text)
+            .write_some(|spec| match &spec.distribution {
+                Some(distribution) => Some(json!(distribution.mode)),
+                None => (spec.nodes() == 1).then(|| json!("single")),
+            });
+        /// Total number of processes of a distributed job. Defaults to one per GPU.
+        world_size: Option<u32> => flag(EXECUTION, "--ranks N", value::world_size)
+            .key("distribution.world_size", Kind::Count, value::world_size)
+            .write_some(|spec| match &spec.distribution {
+                Some(distribution) => Some(json!(distribution.world_size)),
+                None => (spec.nodes() == 1).then(|| json!(1)),
+            });
+        /// Rendezvous address. Defaults to the worker of rank 0.
+        master_addr: Option<String> => node_key("distribution.master_addr", Kind::Text, Node::text)
+            .write_some(|spec| Some(json!(spec.distribution.as_ref()?.master_addr)))
+            .apply(|spec, address| spec.distribution.get_or_insert_default().master_addr = Some(address));
+        /// Rendezvous port. Chosen per attempt by default.
+        master_port: Option<u16> => key("distribution.master_port", Kind::Count, value::port)
+            .write_some(|spec| Some(json!(spec.distribution.as_ref()?.master_port)))
+            .apply(|spec, port| spec.distribution.get_or_insert_default().master_port = Some(port));
+        /// Launcher for the ranks of a distributed job: drigs or torchrun.
+        launcher: Option<Launcher> => flag(EXECUTION, "--launcher NAME", value::launcher)
+            .key("distribution.launcher", Kind::Text, value::launcher)
+            .write_some(|spec| Some(json!(spec.distribution.as_ref()?.launcher)));
+        /// Stop a distributed job if no rank writes output for this long.
+        stall_after: Option<Millis> => flag(LIMITS, "--stall-after TIME", value::time_limit)
+            .clap(|arg| arg.allow_hyphen_values(true))
+            .key("distribution.stall_after", Kind::Text, value::time_limit)
+            .write_some(|spec| Some(json!(spec.distribution.as_ref()?.stall_after.map(format::duration))))
+            .apply(|spec, timeout| spec.distribution.get_or_insert_default().stall_after = Some(timeout));
+    }
+
+    struct ContainerDraft in |draft| &mut draft.container => {
+        /// Container image to run the job in.
+        image: Option<String> => named("container")
+            .flag(CONTAINER, "--container IMAGE", value::text)
+            .node_key("runtime.container", Kind::Text, Node::text)
+            .node_key("runtime.container.image", Kind::Text, Node::text)
+            .node_key("runtime.container_image", Kind::Text, Node::text)
+            .write(|spec| json!(spec.container.as_ref().map(|container| &container.image)))
+            .apply(|spec, image| spec.container.get_or_insert_default().image = image);
+        /// Bind mounts, from a path on the worker to a path in the container.
+        volumes: BTreeMap<String, String> => repeated_flag(CONTAINER, "--volume HOST:CONTAINER", value::volume)
+            .custom_key("runtime.volumes", Kind::TextMap, |draft, node| node.pairs().map(|all| draft.container.volumes = all))
+            .write(|spec| spec.container.as_ref().map_or(json!({}), |container| json!(container.volumes)))
+            .apply(|spec, volume| spec.container.get_or_insert_default().volumes.extend([volume]));
+        /// Image pull policy: missing, always or never.
+        pull: Option<Pull> => flag(CONTAINER, "--pull WHEN", value::pull)
+            .key("runtime.pull", Kind::Text, value::pull)
+            .write_some(|spec| Some(json!(tuned_container(spec)?.pull)))
+            .apply(|spec, policy| spec.container.get_or_insert_default().pull = policy);
+        /// Size of /dev/shm in the container.
+        shm_size: Option<Bytes> => flag(CONTAINER, "--shm-size SIZE", value::memory)
+            .key("runtime.shm_size", Kind::Text, value::memory_in_file)
+            .write_some(|spec| Some(json!(tuned_container(spec)?.shm_size)))
+            .apply(|spec, size| spec.container.get_or_insert_default().shm_size = Some(size));
+        /// Container ulimits by their Docker names, such as memlock; -1 is unlimited.
+        ulimits: BTreeMap<String, i64> => repeated_flag(CONTAINER, "--ulimit NAME=LIMIT", value::ulimit)
+            .custom_key("runtime.ulimits", Kind::IntegerMap, read_ulimits)
+            .write_some(|spec| Some(json!(tuned_container(spec)?.ulimits)))
+            .apply(|spec, limit| spec.container.get_or_insert_default().ulimits.extend([limit]));
+    }
+
+    struct CheckpointDraft in |draft| &mut draft.checkpoint => {
+        /// Whether the job uses checkpoints. Defaults to true if another checkpoint option is set.
+        enabled: Option<bool> => node_key("checkpoint.enabled", Kind::Bool, Node::boolean)
+            .write(|spec| json!(spec.checkpoint.is_some()));
+        /// Time between checkpoints. Defaults to 300 seconds.
+        interval: Option<Millis> => named("checkpoint")
+            .key("checkpoint.interval", Kind::Text, value::seconds)
+            .write(|spec| json!(format::checkpoint_seconds(spec).err()))
+            .key("checkpoint.interval_seconds", Kind::Count, value::seconds)
+            .write(|spec| json!(format::checkpoint_seconds(spec).ok()))
+            .apply(|spec, interval| spec.checkpoint.get_or_insert_default().interval = interval);
+        /// Checkpoint directory. The next attempt gets the newest checkpoint in DRIGS_RESTORE_CHECKPOINT.
+        dir: Option<String> => named("checkpoint_dir")
+            .flag(LIMITS, "--checkpoint-dir DIR", value::text)
+            .node_key("checkpoint.checkpoint_dir", Kind::Text, Node::text)
+            .write(|spec| json!(spec.checkpoint.as_ref().and_then(|it| it.dir.as_ref())));
+        /// Signal that requests a checkpoint before the time limit or a preemption, with its lead time: USR1@2m.
+        notice: Option<Notice> => named("checkpoint_signal")
+            .flag(LIMITS, "--checkpoint-signal SIGNAL[@TIME]", value::checkpoint_signal)
+            .key("checkpoint.signal", Kind::Text, value::checkpoint_signal)
+            .write(|spec| json!(spec.checkpoint.as_ref().and_then(|it| it.notice).map(format::checkpoint_signal)))
+            .apply(|spec, signal| spec.checkpoint.get_or_insert_default().notice = Some(signal));
+    }
+}
+
+fn total_gpus(spec: &JobSpec) -> u32 {
+    spec.request.gpus.count.saturating_mul(spec.nodes())
+}
+
+fn tuned_container(spec: &JobSpec) -> Option<&Container> {
+    spec.container.as_deref().filter(|container| container.is_tuned())
+}
+
+fn set_gpus(draft: &mut Draft, gpus: Gpus) {
+    draft.gpus = gpus.count.or(draft.gpus);
+    draft.gpu_memory = gpus.memory.or(draft.gpu_memory);
+    draft.gpu_model = gpus.model.or(draft.gpu_model.take());
+}
+
+/// Applies `--gpus-per-node`. A model or VRAM size from `--gpus` takes precedence.
+fn set_gpus_per_node(draft: &mut Draft, text: &str, _: Environment<'_>) -> Parsed<()> {
+    let gpus = value::gpus(text)?;
+    draft.gpus_per_node = gpus.count;
+    draft.gpu_memory = draft.gpu_memory.or(gpus.memory);
+    draft.gpu_model = draft.gpu_model.take().or(gpus.model);
+    Ok(())
+}
+
+/// Sets a variable from `NAME=VALUE`, or copies `NAME` from the submitter's environment.
+fn set_variable(draft: &mut Draft, text: &str, environment: Environment<'_>) -> Parsed<()> {
+    let unset = || format!("`{text}` is not set here; give it a value ({text}=…)");
+    let (name, value) = match text.contains('=') {
+        true => value::pair(text)?,
+        false => (text.to_owned(), environment(text).ok_or_else(unset)?),
+    };
+    draft.env.insert(name, value);
+    Ok(())
+}
+
+fn set_export(draft: &mut Draft, list: &str, environment: Environment<'_>) -> Parsed<()> {
+    list.split(',').map(str::trim).try_for_each(|word| {
+        let mode = match word.to_ascii_uppercase().as_str() {
+            "ALL" => Export::All,
+            "NONE" => Export::None,
+            _ => return set_variable(draft, word, environment),
+        };
+        match draft.export.replace(mode).is_some_and(|earlier| earlier != mode) {
+            true => Err(String::from("ALL and NONE conflict; use only one")),
+            false => Ok(()),
+        }
+    })
+}
+
+fn read_gpu(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
+    node.parse(value::gpus).map(|gpus| set_gpus(draft, gpus))
+}
+
+/// Reads `entrypoint`, after `args`. A list is the exact command; [`Entrypoint`] interprets a string.
+fn read_entrypoint(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
+    if let Value::List(_) = node.value {
+        return node.texts().map(|words| draft.command = Some(words));
+    }
+    let text = node.text()?.replace("\r\n", "\n");
+    let entrypoint = Entrypoint::new(&text);
+    draft.name = draft.name.take().or_else(|| entrypoint.job_name());
+    let command = entrypoint.command(draft.args.as_ref().is_some_and(|args| !args.is_empty()));
+    draft.command = Some(command.ok_or_else(|| node.span.error("unclosed quote"))?);
+    Ok(())
+}
+
+fn read_ulimits(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
+    for (name, limit) in node.pairs()? {
+        let limit = value::ulimit(&format!("{name}={limit}"));
+        draft.container.ulimits.extend([limit.map_err(|message| node.span.error(message))?]);
+    }
+    Ok(())
+}
