@@ -127,7 +127,7 @@ fn normalize(word: &str) -> String {
 fn all_names() -> String {
     let orders = QueueOrder::ALL.map(QueueOrder::as_str).join(", ");
     let rules = PlacementRule::ALL.map(PlacementRule::as_str).join(", ");
-    format!("an order ({orders}) or a placement ({rules})")
+    format!("a queue order ({orders}) or a placement rule ({rules})")
 }
 
 impl FromStr for QueueOrder {
@@ -137,7 +137,7 @@ impl FromStr for QueueOrder {
         let found =
             QueueOrder::ALL.into_iter().find(|it| normalize(it.as_str()) == normalize(text));
         let names = QueueOrder::ALL.map(QueueOrder::as_str).join(", ");
-        let expected = format!("an order ({names})");
+        let expected = format!("a queue order ({names})");
         found.ok_or_else(|| ParsePolicyError { text: text.to_owned(), expected })
     }
 }
@@ -151,7 +151,7 @@ impl FromStr for PlacementRule {
         // DRIGS 0.1 calls `spread` worst-fit.
         let found = found.or((normalize(text) == "worstfit").then_some(PlacementRule::Spread));
         let names = PlacementRule::ALL.map(PlacementRule::as_str).join(", ");
-        let expected = format!("a placement ({names})");
+        let expected = format!("a placement rule ({names})");
         found.ok_or_else(|| ParsePolicyError { text: text.to_owned(), expected })
     }
 }
@@ -203,7 +203,7 @@ mod tests {
         check(
             "quickest",
             &expect![[
-                r#"`quickest` is not an order (fifo, priority, drf, srsf, las) or a placement (first-fit, best-fit, bin-pack, spread, memory-aware, topology-aware, fragmentation)"#
+                r#"`quickest` is not a queue order (fifo, priority, drf, srsf, las) or a placement rule (first-fit, best-fit, bin-pack, spread, memory-aware, topology-aware, fragmentation)"#
             ]],
         );
     }

@@ -125,7 +125,7 @@ fn usage_reports() {
     check(
         "usage --by",
         expect![[r#"
-            usage: --by: say one of user, queue, name
+            usage: --by: expected one of user, queue, name
         "#]],
     );
     check(
