@@ -187,7 +187,7 @@ fn each_role_allows_exactly_its_calls() {
         lab.wait(client(&lab, &token(&lab, flags)).submit(request)).map_err(|error| error.message)
     };
     assert!(submitted("--user ann --name ann-again").is_ok());
-    let others = "queue `lab` does not take jobs of bob; `drigs queues -o wide` says whose";
+    let others = "user bob cannot submit to queue `lab`; see `drigs queues -o wide`";
     assert_eq!(submitted("--user bob --name bob"), Err(others.to_owned()));
 
     // With a user token, the job belongs to the token's user, whichever user the request names.
@@ -206,7 +206,7 @@ fn every_call_is_denied_without_a_valid_token() {
         let expected = format!("may: \nmay not: {}\n{message}\n", all.join(", "));
         assert_eq!(fixture.try_all_calls(&lab, api), expected);
     };
-    let wrong = "the token is not this cluster's: check --token-file or DRIGS_TOKEN";
+    let wrong = "invalid token: check --token-file or DRIGS_TOKEN";
 
     let good = token(&lab, "--user ann --role admin --name ann");
     let forged = format!("{}zzzz", &good[..good.len() - 4]);
@@ -221,7 +221,7 @@ fn every_call_is_denied_without_a_valid_token() {
     let joining_worker = client(&lab, &token(&lab, "--role worker --name rack"));
     assert_all_denied(
         &joining_worker,
-        "the token `rack` is for workers; it lets nobody ask for anything",
+        "token `rack` is a worker token and cannot call the client API; use a user token",
     );
 
     // Only controllers may mark a call as forwarded.
@@ -294,27 +294,33 @@ fn a_worker_token_is_valid_only_for_its_own_worker() {
 
     // Enrolment needs a join token, and each new worker consumes one of its uses.
     let ann = token(&lab, "--user ann --role admin --name ann");
-    let user_token_error = "the token `ann` is a person's: workers join with one of `drigs token create --role worker`";
+    let user_token_error = "token `ann` is a user token; workers need a join token from `drigs token create --role worker`";
     assert_eq!(enrol(&ann, 0), Err(denied(user_token_error)));
     assert_eq!(reply(&ann, 0), Err(denied(user_token_error)));
-    let exhausted = "the token `rack` lets nobody in any more: ask for another";
+    let exhausted = "join token `rack` is invalid, expired or used up; ask an admin for a new one";
     let results = [0, 0, 1, 2].map(|worker| enrol(&join_token, worker));
     assert_eq!(results, [Ok(()), Ok(()), Ok(()), Err(denied(exhausted))]);
-    let wrong = "the token is not this cluster's: check --token-file or DRIGS_TOKEN";
+    let wrong = "invalid token: check --token-file or DRIGS_TOKEN";
     assert_eq!(reply(&own[2], 2), Err(denied(wrong)));
 
     let (mut session, welcome) = greeted(&own[0], 0).unwrap();
     assert_eq!(welcome, "welcome");
-    let other = format!("this token is not that of worker {}: each needs its own", workers[1]);
+    let other = format!(
+        "this token does not belong to worker {}; each worker needs its own token",
+        workers[1]
+    );
     assert_eq!(reply(&own[0], 1), Ok(other));
-    let joining = format!("this token is not that of worker {}: each needs its own", workers[0]);
+    let joining = format!(
+        "this token does not belong to worker {}; each worker needs its own token",
+        workers[0]
+    );
     assert_eq!(reply(&join_token, 0), Ok(joining));
 
     // A worker token allows no client call.
     let name = TokenName::of_worker(workers[0]);
     let answers = fixture.try_all_calls(&lab, &client(&lab, &own[0]));
     assert!(answers.starts_with("may: \n"), "{answers}");
-    assert!(answers.contains(&format!("the token `{name}` is for workers")), "{answers}");
+    assert!(answers.contains(&format!("token `{name}` is a worker token")), "{answers}");
 
     lab.run_ok(&["token", "revoke", name.as_str()]);
     while lab.wait(session.inbound.next()).is_some() {}
@@ -323,7 +329,7 @@ fn a_worker_token_is_valid_only_for_its_own_worker() {
 
 #[test]
 fn a_joined_worker_no_longer_needs_its_join_token() {
-    let mut lab = Lab::start(&["--workers", "1", "--controllers", "3"]);
+    let mut lab = Lab::start(&["--lease", "4s", "--workers", "1", "--controllers", "3"]);
     let (dir, file) = (lab.lab_dir().join("joined"), lab.lab_dir().join("invitation"));
     fs::write(&file, token(&lab, "--role worker --name rack --uses 1")).unwrap();
     let path = |path: &Path| path.to_str().unwrap().to_owned();

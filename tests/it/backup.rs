@@ -23,7 +23,7 @@ fn any_running_controller_can_be_backed_up() {
             made.contains("\"jobs_submitted\": 5")
         });
         let shown = lab.run_ok(&["cluster", "inspect-backup", &file]);
-        assert!(shown.contains("sound") && shown.contains(&cluster), "{shown}");
+        assert!(shown.contains("verified") && shown.contains(&cluster), "{shown}");
         assert!(shown.contains(&format!("by controller {id}")), "{shown}");
         assert!(!fs::exists(format!("{file}.part")).unwrap());
     }
@@ -39,7 +39,7 @@ fn any_running_controller_can_be_backed_up() {
     fs::write(&file, &bytes).unwrap();
     let damaged = lab.drigs(&["cluster", "verify", &file.display().to_string()]);
     assert_eq!(damaged.status.code(), Some(1));
-    assert!(text(&damaged).contains("is not a sound backup"), "{}", text(&damaged));
+    assert!(text(&damaged).contains("is not a valid backup"), "{}", text(&damaged));
 
     // An offline backup requires a stopped controller.
     let dir = lab.lab_dir().join("controller-2").display().to_string();
@@ -48,7 +48,7 @@ fn any_running_controller_can_be_backed_up() {
     assert!(!busy.status.success() && text(&busy).contains("in use"), "{}", text(&busy));
     lab.kill("controller-2");
     let made = lab.run_ok(&["cluster", "backup", "--data-dir", &dir, &file]);
-    assert!(made.contains("sound"), "{made}");
+    assert!(made.contains("verified"), "{made}");
     lab.restart("controller-2");
 }
 
@@ -115,7 +115,10 @@ fn a_restored_cluster_does_not_duplicate_running_jobs() {
     let arguments =
         ["cluster", "restore", &backup, "--data-dir", &dir, "--id", "1", "--peers", &peers];
     let message = lab.run_ok(&[&arguments[..], &["--adopt-workers"]].concat());
-    assert!(message.contains("can not know") && message.contains("RECOVERING"), "{message}");
+    assert!(
+        message.contains("after the backup are lost") && message.contains("RECOVERING"),
+        "{message}"
+    );
     let again = lab.drigs(&arguments);
     assert!(text(&again).contains("is not empty"), "{}", text(&again));
 

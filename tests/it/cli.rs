@@ -140,7 +140,7 @@ fn a_job_is_submitted_inspected_followed_and_awaited() {
     assert!(inspected.contains("tour") && inspected.contains("worker-"), "{inspected}");
     let explained = user.stdout(&["explain", &job]);
     assert!(explained.starts_with(&format!("job {job} is RUNNING\n")), "{explained}");
-    assert!(explained.contains("runs on worker-"), "{explained}");
+    assert!(explained.contains("is running on worker-"), "{explained}");
     assert!(user.stdout(&["status"]).contains("2 of 2 ready"));
 
     fs::write(&go, "").expect("the file is writable");
@@ -324,13 +324,14 @@ fn script_directives_and_job_files_set_options() {
 
 #[test]
 fn workers_can_be_drained_resumed_and_forgotten() {
-    let user = User::new();
+    // Use a separate cluster: concurrent tests count the shared one's workers.
+    let lab = Arc::new(Lab::start(&["--controllers", "1", "--workers", "1", "--lease", "4s"]));
+    let user = User { lab, dir: tempfile::tempdir().unwrap() };
     let status = |name: &str| {
         let all = user.json(&["workers"]);
         let all = all.as_array().expect("a list").clone();
         all.into_iter().find(|row| row["name"] == name).map(|row| row["status"].clone())
     };
-    // Use an extra worker, so that concurrent tests are not affected.
     let dir = user.path("extra");
     let token = user.write("token", &user.lab.token);
     let start = || {
@@ -408,7 +409,10 @@ fn help_completions_and_the_lab() {
         // Each shell checks the syntax of its completion script.
         match Command::new(shell).args(["-n", &file]).output() {
             Ok(output) => assert!(output.status.success(), "{shell}: {}", text(&output)),
-            Err(_) => assert_ne!(shell, "bash", "bash is needed to check its completions"),
+            Err(_) => {
+                assert_ne!(shell, "bash", "bash is needed to check its completions");
+                test_support::skip(&format!("needs {shell}: its completions were not checked"));
+            }
         }
     }
     let lab_dir = user.lab.lab_dir().display().to_string();
@@ -426,24 +430,23 @@ fn a_lab_is_started_once_and_stopped_by_name() {
     lab.kill("worker-1");
     let status = lab.drigs(&["lab", "status", "--dir", &lab_dir]);
     assert_eq!(status.status.code(), Some(1));
-    let hint =
-        format!("controller-1: gone; `drigs lab start --dir {lab_dir}` starts what is gone again");
+    let hint = format!("controller-1; restart with `drigs lab start --dir {lab_dir}`");
     assert!(text(&status).contains(&hint), "{}", text(&status));
     let living = lab.drigs(&["lab", "start", "controller-2", "--dir", &lab_dir]);
-    assert!(text(&living).contains("controller-2 runs already"), "{}", text(&living));
+    assert!(text(&living).contains("controller-2 is already running"), "{}", text(&living));
     let unknown = lab.drigs(&["lab", "start", "controller-7", "--dir", &lab_dir]);
-    assert!(text(&unknown).contains("it has worker-1, controller-1"), "{}", text(&unknown));
+    assert!(text(&unknown).contains("choose from worker-1, controller-1"), "{}", text(&unknown));
     assert!(
         lab.run_ok(&["lab", "start", "controller-1", "--dir", &lab_dir])
-            .starts_with("controller-1 ")
+            .starts_with("Restarted controller-1 ")
     );
-    assert!(lab.run_ok(&["lab", "start", "--dir", &lab_dir]).starts_with("worker-1 runs again"));
+    assert!(lab.run_ok(&["lab", "start", "--dir", &lab_dir]).starts_with("Restarted worker-1"));
     lab.run_ok(&["lab", "status", "--dir", &lab_dir]);
     let pids: Vec<u32> =
         ["controller-1", "controller-2", "controller-3", "worker-1"].map(|it| lab.pid(it)).into();
     let second = lab.drigs(&["lab", "--detach", "--dir", &lab_dir]);
     assert_eq!(second.status.code(), Some(1));
-    for word in ["a lab runs in", "already", "drigs lab stop --dir"] {
+    for word in ["a lab is already running in", "drigs lab stop --dir"] {
         assert!(text(&second).contains(word), "`{word}` is missing in: {}", text(&second));
     }
     assert!(pids.iter().all(|pid| crate::lab::alive(*pid)), "the first lab keeps running");
@@ -454,5 +457,5 @@ fn a_lab_is_started_once_and_stopped_by_name() {
     assert!(pids.iter().all(|pid| !crate::lab::alive(*pid)), "nothing is left");
     let again = lab.drigs(&["lab", "status", "--dir", &lab_dir]);
     assert_eq!(again.status.code(), Some(1));
-    assert!(text(&again).contains("no lab runs in"), "{}", text(&again));
+    assert!(text(&again).contains("no lab is running in"), "{}", text(&again));
 }

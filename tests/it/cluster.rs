@@ -224,11 +224,11 @@ fn an_unreachable_peer_is_logged_once() {
         log.lines().filter(line).count()
     };
     signal(lab.pid(&format!("controller-{unreachable}")), "STOP");
-    wait_until("the outage is logged", || count(&log(), "out of reach") > 0);
+    wait_until("the outage is logged", || count(&log(), "a controller is unreachable") > 0);
     signal(lab.pid(&format!("controller-{unreachable}")), "CONT");
-    wait_until("the recovery is logged", || count(&log(), "in reach again") > 0);
+    wait_until("the recovery is logged", || count(&log(), "is reachable again") > 0);
     let log = log();
-    assert_eq!(count(&log, "out of reach"), 1);
+    assert_eq!(count(&log, "a controller is unreachable"), 1);
     let lines = log.lines().count() - before;
     assert!(lines < 30, "retries flood the log: {log}");
 }
@@ -345,12 +345,14 @@ fn an_isolated_leader_reports_no_quorum_and_exits_on_sigterm() {
     let leader = format!("controller-{leader}");
     let address = address_of(&lab, &leader);
     let all = lab.controllers.clone();
-    for (command, controllers) in
-        [(&["jobs"][..], &address), (&["submit", "--", "true"], &address), (&["jobs"], &all)]
-    {
-        let began = Instant::now();
+    let cases =
+        [(&["jobs"][..], &address), (&["submit", "--", "true"], &address), (&["jobs"], &all)];
+    let clients = cases.map(|(command, controllers)| {
         let words = [&["-H", controllers.as_str(), "--deadline", "12s"], command].concat();
-        let output = lab.drigs(&words);
+        (command, lab.spawn_cli(&words), Instant::now())
+    });
+    for (command, client, began) in clients {
+        let output = client.wait_with_output().unwrap();
         let message = crate::lab::text(&output);
         assert_eq!(output.status.code(), Some(4), "{command:?}: {message}");
         assert!(
@@ -421,8 +423,15 @@ fn a_restarted_leader_serves_earlier_events() {
     assert!(events.contains("SUBMITTED         job 1 (before) of "), "{events}");
 }
 
+/// The early election is best effort: after a split vote, Raft waits for its election timeout. So a few clusters are tried.
+/// Without the early election, none of them could succeed.
 #[test]
 fn a_leader_whose_process_is_gone_is_not_waited_for() {
+    assert!((0..4).any(|_| fails_over_early()), "no early election succeeded");
+}
+
+/// Kills the leader of a new cluster, and returns whether another takes over before the election timeout.
+fn fails_over_early() -> bool {
     // The election timeout is longer than every deadline in this test.
     let env = [("DRIGS_ELECTION_MIN", "5m"), ("DRIGS_ELECTION_MAX", "10m")];
     let mut lab = Lab::start_with(&["--workers", "0", "--lease", "1h"], &env);
@@ -434,8 +443,17 @@ fn a_leader_whose_process_is_gone_is_not_waited_for() {
     let gone = lab.leader();
     lab.kill(&format!("controller-{gone}"));
     let held = JobSpec { held: true, ..shell("after", "true") };
-    lab.submit(held);
-    assert_ne!(lab.leader(), gone);
+    let submitted = lab.try_submit(held);
+    let logs: String = (1..=3).map(|id| lab.log(&format!("controller-{id}"))).collect();
+    assert!(
+        logs.contains("the leader refuses connections"),
+        "no follower detected the exit:\n{logs}"
+    );
+    match &submitted {
+        Ok(_) => assert_ne!(lab.leader(), gone),
+        Err(error) => println!("the early election failed: {error}\n{logs}"),
+    }
+    submitted.is_ok()
 }
 
 #[test]
@@ -448,7 +466,7 @@ fn the_last_controller_reports_its_view_and_the_missing_quorum() {
 
     others.iter().for_each(|id| lab.kill(&format!("controller-{id}")));
     wait_until("the leader has lost its quorum", || {
-        run(&lab, &["cluster", "status"]).contains("(no quorum: 1 of 3 voters answer)")
+        run(&lab, &["cluster", "status"]).contains("(no quorum: 1 of 3 voters reachable)")
     });
     wait_until("clients see the lost quorum", || run(&lab, &submit).contains("(no quorum: "));
 

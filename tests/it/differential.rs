@@ -59,7 +59,7 @@ fn programs_behave_the_same_by_hand_and_as_jobs() {
         .arg(lab.dir.path().join("venv"))
         .status();
     if !venv.is_ok_and(|status| status.success()) {
-        return crate::skip("python3 with the venv module is missing");
+        return test_support::skip("needs python3 with the venv module");
     }
     let differences: Vec<String> = thread::scope(|scope| {
         let start = |number| {

@@ -28,15 +28,17 @@ struct Daemon {
 impl Daemon {
     /// Reports a skipped test and returns `None` if dockerd cannot run.
     fn start() -> Option<Daemon> {
-        if !rustix::process::geteuid().is_root() || !Path::new("/bin/busybox").exists() {
-            crate::skip(
-                "a Docker daemon needs root and busybox (apt-get install docker.io busybox-static)",
-            );
+        if !rustix::process::geteuid().is_root() {
+            test_support::skip("needs root");
+            return None;
+        }
+        if !Path::new("/bin/busybox").exists() {
+            test_support::skip("needs busybox: apt-get install busybox-static");
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
         let Ok(process) = spawn_dockerd(dir.path()) else {
-            crate::skip("there is no dockerd here (apt-get install docker.io busybox-static)");
+            test_support::skip("needs dockerd: apt-get install docker.io");
             return None;
         };
         let mut daemon = Daemon { dir, process };
@@ -45,9 +47,9 @@ impl Daemon {
         });
         if daemon.docker(&["version"]).is_none() {
             let log = fs::read_to_string(daemon.dir.path().join("log")).unwrap_or_default();
-            crate::skip(&format!(
+            test_support::skip(&format!(
                 "dockerd cannot run here: {}",
-                log.lines().last().unwrap_or("it ended")
+                log.lines().last().unwrap_or("no output")
             ));
             return None;
         }
@@ -249,7 +251,9 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
     assert_eq!(lab.task(job, 0).ended.unwrap().reason, "OUT_OF_MEMORY_HOST");
     let job = submit_limited("busybox tail /dev/zero; exit 0");
     lab.wait_for_state(job, TaskState::Completed);
-    assert!(lab.task(job, 0).ended.unwrap().message.unwrap().contains("for want of memory"));
+    assert!(
+        lab.task(job, 0).ended.unwrap().message.unwrap().contains("OOM killer killed a process")
+    );
 }
 
 #[test]

@@ -31,5 +31,9 @@ fn a_job_runs_in_a_copy_of_its_uploaded_files() {
     assert_eq!(fs::read_to_string(project.join("word")).expect("the entry exists"), "edited\n");
 
     let again = lab.drigs(&["requeue", &id]);
-    assert!(text(&again).contains("went with its end; submit it again"), "{}", text(&again));
+    assert!(
+        text(&again).contains("were deleted when it finished; submit the job again"),
+        "{}",
+        text(&again)
+    );
 }

@@ -120,7 +120,7 @@ fn report_17_a_driver_that_hangs_stops_no_heartbeat_and_no_job_and_gets_no_new_o
 
     driver.fault("nvmlDeviceGetMemoryInfo_v2", json!({ "hang_ms": FOREVER_MS }));
     wait_until("no GPU is offered", || gpus(&lab).iter().all(|gpu| gpu.state == "QUARANTINED"));
-    assert_eq!(gpus(&lab)[0].reason.as_deref(), Some("the NVIDIA driver does not answer"));
+    assert_eq!(gpus(&lab)[0].reason.as_deref(), Some("the NVIDIA driver is not responding"));
     let waiting = lab.submit(with_gpu("waiting", "true"));
     wait_for_scheduling(&lab);
     assert_eq!(state(&lab, waiting), TaskState::Queued);
@@ -141,7 +141,7 @@ fn report_18_20_21_an_agent_that_starts_without_its_driver_keeps_jobs_and_gpus()
     let held = gpus(&lab);
     let upgraded = json!({ "code": 18 });
     for (fault, reason) in
-        [(upgraded, "restart the machine"), (json!({ "hang_ms": FOREVER_MS }), "driver")]
+        [(upgraded, "reboot the machine"), (json!({ "hang_ms": FOREVER_MS }), "driver")]
     {
         lab.kill("worker-1");
         driver.fault("nvmlInit_v2", fault);
@@ -176,7 +176,7 @@ fn report_13_a_job_whose_gpu_is_lost_is_not_to_blame() {
     assert_ne!(task.gpus, lost);
     assert_eq!(task.ended.unwrap().reason, "EXIT");
     let log = lab.log("worker-1");
-    assert!(log.contains("it has fallen off the bus"), "{log}");
+    assert!(log.contains("the GPU has fallen off the bus"), "{log}");
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn report_19_35_36_gpus_that_come_while_the_worker_runs_are_offered_and_one_that
         || gpus(&lab).into_iter().filter(|gpu| gpu.state == "HEALTHY").map(|gpu| gpu.uuid);
     wait_until("the responsive GPUs are offered", || offered().eq(["MIG-a", "GPU-b"]));
     wait_until("the hung GPU is reported", || {
-        lab.worker("worker-1").reason.is_some_and(|reason| reason.contains("GPU 2 can not be used"))
+        lab.worker("worker-1").reason.is_some_and(|reason| reason.contains("GPU 2 is unavailable"))
     });
     let spec = with_gpu(
         "slice",
@@ -246,7 +246,7 @@ fn a_gpu_repartitioned_under_a_job_is_withheld_until_the_job_ends() {
         wait_until("the GPU inventory has changed", || {
             gpus(&lab).iter().all(|gpu| !held.contains(&gpu.uuid))
         });
-        let why = format!("changed while {first}.0.1 ran on it");
+        let why = format!("changed while {first}.0.1 was running");
         let is_withheld = |gpu: &GpuView| gpu.reason.as_ref().is_some_and(|it| it.contains(&why));
         let shown = gpus(&lab);
         assert!(shown.iter().all(is_withheld), "{shown:?}");
@@ -271,7 +271,7 @@ fn report_23_24_26_sweep_kills_leftovers_and_leaked_vram_quarantines() {
     let path = dir.display().to_string();
     let sweep =
         |more: &[&str]| lab.run_ok(&[&["worker", "sweep", "--data-dir", &path], more].concat());
-    assert!(sweep(&[]).contains("nothing is left of jobs that are over"));
+    assert!(sweep(&[]).contains("no leftover job processes"));
     let sleeper = |nonce: &str| {
         let mut command = Command::new("sleep");
         command.arg("600").env("DRIGS_ATTEMPT_ID", &attempt).env("DRIGS_ATTEMPT_NONCE", nonce);
@@ -283,9 +283,9 @@ fn report_23_24_26_sweep_kills_leftovers_and_leaked_vram_quarantines() {
     fs::write(driver.dir.join("procs").join(std::process::id().to_string()), "0 1073741824")
         .unwrap();
 
-    let named = format!("{attempt} is over, and has left sleep (pid {})", leftover.id());
+    let named = format!("{attempt} finished but has left sleep (pid {})", leftover.id());
     wait_until("the sweep lists the leftover process", || sweep(&["--dry-run"]).contains(&named));
-    assert!(sweep(&["--dry-run"]).contains("has 1G of GPU-"), "the foreign process is listed");
+    assert!(sweep(&["--dry-run"]).contains("uses 1G of GPU-"), "the foreign process is listed");
     assert!(leftover.try_wait().unwrap().is_none(), "a dry run kills nothing");
     let gone = leftover.id();
     // The test is the parent of the process and must reap it.
@@ -301,7 +301,7 @@ fn report_23_24_26_sweep_kills_leftovers_and_leaked_vram_quarantines() {
         state["gpus"][1]["processes"] = json!([ghost]);
     });
     wait_until("the GPU is quarantined", || gpus(&lab)[1].state == "QUARANTINED");
-    assert!(gpus(&lab)[1].reason.as_ref().unwrap().contains("no process has it"));
+    assert!(gpus(&lab)[1].reason.as_ref().unwrap().contains("VRAM leak"));
     driver.change(|state| state["gpus"][1]["processes"] = json!([]));
     wait_until("the GPU is healthy again", || gpus(&lab)[1].state == "HEALTHY");
 }
@@ -318,8 +318,8 @@ fn only_the_job_that_exceeds_its_vram_share_is_killed() {
     let ended = lab.task(greedy, 0).ended.unwrap();
     assert_eq!(ended.reason, "VRAM_LIMIT");
     let (log, why) = (lab.run_ok(&["logs", &greedy.to_string()]), ended.message.unwrap());
-    assert!(why.starts_with("it used 12G of VRAM on GPU-"), "{why}");
-    assert!(log.contains(&format!("drigs: this job is ended: {why}")), "{log}");
+    assert!(why.starts_with("the job used 12G of VRAM on GPU-"), "{why}");
+    assert!(log.contains(&format!("drigs: stopping this job: {why}")), "{log}");
     assert_eq!((state(&lab, compliant), lab.task(compliant, 0).attempt), (TaskState::Running, 1));
 }
 
@@ -340,7 +340,10 @@ fn report_38_39_shares_are_unenforced_without_per_process_vram() {
     let job = lab.submit(sharing("greedy", Bytes::from_gib(4), &run));
     lab.wait_for_state(job, TaskState::Running);
     let shown = lab.run_ok(&["inspect", &job.to_string()]);
-    assert!(shown.contains("UNENFORCED on worker-1 gpu-0: nobody is held to a share"), "{shown}");
+    assert!(
+        shown.contains("UNENFORCED on worker-1 gpu-0: VRAM shares are not enforced"),
+        "{shown}"
+    );
     wait_until("the job's VRAM use is seen", || {
         gpus(&lab)[0].used_memory_bytes >= Some(Bytes::from_gib(12))
     });
@@ -401,8 +404,7 @@ fn report_25_42_a_gpu_in_which_a_killed_process_hangs_gets_no_work() {
     let frozen = Path::new("/sys/fs/cgroup/freezer").join(format!("drigs-{}", std::process::id()));
     let put = |file: &str, text: &str| fs::write(frozen.join(file), text);
     if fs::create_dir(&frozen).and_then(|()| put("freezer.state", "THAWED")).is_err() {
-        crate::skip("this needs root, and version 1 of cgroups");
-        return;
+        return test_support::skip("needs cgroup v1");
     }
     let lab = lab();
     let driver = Driver::for_worker(&lab, "worker-1");
@@ -412,7 +414,7 @@ fn report_25_42_a_gpu_in_which_a_killed_process_hangs_gets_no_work() {
     put("freezer.state", "FROZEN").unwrap();
     hung.kill().unwrap();
     wait_until("the GPU is quarantined", || gpus(&lab)[0].state == "QUARANTINED");
-    assert!(gpus(&lab)[0].reason.as_ref().unwrap().contains("does not end"));
+    assert!(gpus(&lab)[0].reason.as_ref().unwrap().contains("does not exit"));
     put("freezer.state", "THAWED").unwrap();
     hung.wait().unwrap();
     wait_until("the GPU is healthy again", || gpus(&lab)[0].state == "HEALTHY");
@@ -503,7 +505,7 @@ fn unattributed_vram_is_not_free_and_explain_shows_it() {
     assert_eq!(state(&lab, pair), TaskState::Queued);
     let explanation = lab.run_ok(&["explain", &pair.to_string()]);
     assert!(
-        explanation.contains("14G of gpu-1 on worker-1 is in use by others than jobs"),
+        explanation.contains("foreign processes use 14G of gpu-1 on worker-1"),
         "{explanation}"
     );
     leak(Bytes(0));

@@ -27,6 +27,7 @@ mod release;
 mod rest;
 mod restarts;
 mod simulation;
+mod skips;
 mod startup_errors;
 mod supervision;
 mod tasks;
@@ -35,14 +36,3 @@ mod tidy;
 mod tls;
 mod traces;
 mod worker_settings;
-
-/// Reports that the current test cannot run on this machine. Fails the test if `DRIGS_TEST_NO_SKIP` is set, as in CI.
-fn skip(reason: &str) {
-    use std::io::Write as _;
-
-    let thread = std::thread::current();
-    let message = format!("SKIPPED {}: {reason}", thread.name().unwrap_or("a test"));
-    assert!(std::env::var_os("DRIGS_TEST_NO_SKIP").is_none(), "{message}");
-    // The test harness captures `eprintln!`, but not direct writes.
-    writeln!(std::io::stderr(), "{message}").expect("stderr is writable");
-}

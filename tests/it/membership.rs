@@ -52,7 +52,7 @@ fn the_leader_is_replaced_without_client_errors() {
     let replaced = replacing.wait_with_output().expect("a child process");
     assert!(replaced.status.success(), "{}", text(&replaced));
     let message = text(&replaced);
-    assert!(message.contains("it votes") && message.contains("removed controller"), "{message}");
+    assert!(message.contains("as a voter") && message.contains("removed controller"), "{message}");
 
     let mut expected: Vec<u64> = (1..=4).filter(|id| *id != old).collect();
     expected.sort_unstable();
@@ -72,7 +72,7 @@ fn the_leader_is_replaced_without_client_errors() {
     );
 
     let again = lab.drigs(&["cluster", "add", &old.to_string(), &lab.address(&name)]);
-    assert!(!again.status.success() && text(&again).contains("numbers are not used again"));
+    assert!(!again.status.success() && text(&again).contains("IDs cannot be reused"));
 }
 
 /// All controllers in `--join` disappear in turn, and an agent restarts, so it must have persisted the new addresses.
@@ -120,7 +120,7 @@ fn unsafe_membership_changes_are_rejected_in_one_line() {
         assert!(message.contains(why) && message.lines().count() == 1, "{message}");
     };
     refused(&["cluster", "remove", "2"], "no majority");
-    refused(&["cluster", "add", "4", "127.0.0.1:1"], "can not be let in");
+    refused(&["cluster", "add", "4", "127.0.0.1:1"], "cannot add controller");
     refused(&["cluster", "remove", "9"], "there is no controller 9");
     lab.run_ok(&["cluster", "remove", "3"]);
     assert_eq!(voters(&lab), [1, 2]);

@@ -18,7 +18,7 @@ impl Mount {
             .arg(path)
             .status();
         if !mounted.is_ok_and(|status| status.success()) {
-            eprintln!("skipped: nothing can be mounted here");
+            test_support::skip("needs root: cannot mount a tmpfs");
             return None;
         }
         Some(Mount(path.to_owned()))

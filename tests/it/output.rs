@@ -54,7 +54,7 @@ fn every_attempt_is_read_and_followed_wherever_it_ran() {
     assert_eq!(
         text(&followed),
         format!(
-            "attempt 1\nattempt 2\n{}.0 failed with exit code 1; its attempt 2 follows\n",
+            "attempt 1\nattempt 2\n{}.0 failed with exit code 1; waiting for attempt 2\n",
             job.id
         )
     );
@@ -62,7 +62,7 @@ fn every_attempt_is_read_and_followed_wherever_it_ran() {
     assert_eq!(lab.run_ok(&["logs", &job.id]), "attempt 2\n");
 
     lab.kill(&job.first_worker);
-    let why = format!("{}.0.1 ran on {}, which does not answer now", job.id, job.first_worker);
+    let why = format!("{}.0.1 ran on {}, which is unreachable", job.id, job.first_worker);
     wait_until("the error names the unreachable worker", || {
         let refused = lab.drigs(&["--deadline", "1s", "logs", "--attempt", "1", &job.id]);
         !refused.status.success() && text(&refused).contains(&why)

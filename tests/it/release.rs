@@ -18,6 +18,8 @@ use tempfile::TempDir;
 
 use crate::lab::{DRIGS, Lab, free_address, text, wait_until};
 
+/// The feature level of release 3716d08.
+const RELEASED_LEVEL: u32 = 7;
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const SMALL_LAB: &[&str] = &["--controllers", "1", "--workers", "1"];
 
@@ -44,8 +46,11 @@ fn run_client(lab: &Lab, interpreter: &str, program: &str) -> String {
 }
 
 #[test]
-fn frozen_clients_work_at_every_feature_level() {
-    for level in 1..=FEATURE_LEVEL {
+fn frozen_clients_work_across_feature_levels() {
+    let is_selected = |level: &_| {
+        test_support::is_extended() || [1, RELEASED_LEVEL, FEATURE_LEVEL].contains(level)
+    };
+    for level in (1..=FEATURE_LEVEL).filter(is_selected) {
         println!("feature level {level}");
         let lab = Lab::start_with(SMALL_LAB, &[("DRIGS_MAX_FEATURE_LEVEL", &level.to_string())]);
         assert_eq!(lab.wait(lab.client.cluster()).unwrap().feature_level, level);

@@ -329,7 +329,7 @@ fn roles_apply_to_http_requests() {
     assert_eq!(status, 201, "{job}");
     let (status, refused) = call(&user, "POST", "/v1/jobs?user=bob", &new);
     assert_eq!(status, 403);
-    let why = "is ann's: to submit jobs for bob needs the role admin";
+    let why = "ann: the role admin is required to submit jobs for bob";
     assert!(refused["detail"].as_str().is_some_and(|detail| detail.ends_with(why)), "{refused}");
     let own = job["job_id"].as_str().expect("an id");
     assert_eq!(call(&user, "GET", &format!("/v1/jobs/{own}"), "").1["user"], "ann");

@@ -10,14 +10,13 @@ use crate::{
     lab::{Lab, lines, shell, wait_until},
 };
 
-/// `DRIGS_KILLS=100` takes a minute or two.
-const KILLS: u64 = 25;
 const JOBS_PER_KILL: u64 = 3;
 
-/// `DRIGS_SEED` selects the timing of the kills.
+/// `DRIGS_KILLS` sets the number of kills, and `DRIGS_SEED` their timing.
 #[test]
 fn repeated_agent_kills_neither_lose_nor_repeat_jobs() {
-    let kills = env_number("DRIGS_KILLS").unwrap_or(KILLS);
+    let kills =
+        env_number("DRIGS_KILLS").unwrap_or(if test_support::is_extended() { 25 } else { 10 });
     let seed = env_number("DRIGS_SEED").unwrap_or(1);
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);

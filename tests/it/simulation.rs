@@ -70,9 +70,21 @@ const REQUIRED_COVERAGE: &[&str] = &[
 ];
 
 const SEEDS: Range<u64> = 1..101;
-const OUTAGES: Range<u64> = 1..61;
+/// Unless the run is extended, the sweep stops after this seed as soon as `REQUIRED_COVERAGE` is reached.
+const MIN_SEEDS: u64 = 25;
 /// Each planted fault must be detected within these seeds.
 const SEEDS_PER_FAULT: Range<u64> = 1..201;
+/// Seeds to try first, for faults that few seeds expose. An outdated entry only costs time; the test prints the current seeds.
+const KNOWN_SEEDS: &[(Plant, u64)] = &[
+    (Plant::ContactCountedFromReceipt, 9),
+    (Plant::ContactRenewedWithoutAnswer, 25),
+    (Plant::ContactForgottenByShims, 63),
+    (Plant::WorkerClockStandsStill, 13),
+    (Plant::LateStartCountsFromItsStart, 35),
+    (Plant::StopsAreNotPassedOn, 6),
+    (Plant::DeposedLeaderActsOn, 86),
+    (Plant::LeasesAreNotRecorded, 8),
+];
 
 #[test]
 fn nothing_is_lost_or_run_twice_and_every_job_finishes() {
@@ -80,6 +92,7 @@ fn nothing_is_lost_or_run_twice_and_every_job_finishes() {
         let coverage = run(seed, None, true);
         return println!("{coverage:#?}");
     }
+    let stops_early = seeds().is_none() && !test_support::is_extended();
     let seeds = seeds().unwrap_or(SEEDS);
     let mut coverage: BTreeMap<&str, u64> = BTreeMap::new();
     let mut failed = Vec::new();
@@ -90,6 +103,10 @@ fn nothing_is_lost_or_run_twice_and_every_job_finishes() {
                     .for_each(|(what, count)| *coverage.entry(what).or_default() += count);
             }
             Err(why) => failed.push(format!("{}\n    {why}", replay_command(seed))),
+        }
+        let is_covered = REQUIRED_COVERAGE.iter().all(|what| coverage.contains_key(what));
+        if stops_early && seed >= MIN_SEEDS && is_covered {
+            break;
         }
     }
     assert!(failed.is_empty(), "{} of {seeds:?} fail\n{}", failed.len(), failed.join("\n"));
@@ -104,7 +121,8 @@ fn nothing_is_lost_or_run_twice_and_every_job_finishes() {
 #[test]
 fn an_hour_without_controllers_ends_no_attempt() {
     let mut survivors = 0;
-    for seed in OUTAGES {
+    let (seeds, min_survivors) = if test_support::is_extended() { (60, 25) } else { (12, 5) };
+    for seed in 1..=seeds {
         let mut world = World::new(seed, None, false);
         let busy = world.rng.between(1, 10) * MINUTE;
         world.run_until(busy);
@@ -113,7 +131,7 @@ fn an_hour_without_controllers_ends_no_attempt() {
         survivors += world.outage(HOUR);
         run_to_completion(world);
     }
-    assert!(survivors >= 25, "only {survivors} attempts ran");
+    assert!(survivors >= min_survivors, "only {survivors} attempts ran");
     println!("{survivors} attempts ran on for an hour without controllers");
 }
 
@@ -123,8 +141,9 @@ fn planted_faults_are_found() {
     let more = seeds();
     let rare = if more.is_some() { Plant::RARE } else { &[] };
     for plant in Plant::ALL.iter().chain(rare) {
-        let fails = |seed| outcome(seed, Some(*plant)).err().map(|why| (seed, why));
-        match more.clone().unwrap_or(SEEDS_PER_FAULT).find_map(fails) {
+        let fails = |seed| outcome(seed, Some(*plant)).err().map(|reason| (seed, reason));
+        let known = KNOWN_SEEDS.iter().filter(|it| more.is_none() && it.0 == *plant).map(|it| it.1);
+        match known.chain(more.clone().unwrap_or(SEEDS_PER_FAULT)).find_map(fails) {
             Some((seed, why)) => println!("{plant:?}: found at seed {seed}: {why}"),
             None => missed.push(plant),
         }

@@ -86,7 +86,7 @@ fn wrong_flags_are_named() {
         (&["--id", "9", "--peers", "1=a:7070"], &["--id 9 is not among"]),
         (&["--listen", "0.0.0.0:0"], &["reachable from other machines", "--token-file"]),
         (&["--lease", "10ms"], &["--lease 10ms is out of range"]),
-        (&["--election-max", "100ms"], &["timings do not fit"]),
+        (&["--election-max", "100ms"], &["invalid Raft timings"]),
         (&["--token-file", "/does/not/exist"], &["/does/not/exist"]),
         (&["--token", " "], &["--token is empty"]),
         (&["--token", "a", "--token-file", "b"], &["--token and --token-file"]),
@@ -102,17 +102,17 @@ fn wrong_flags_are_named() {
     let cases: &[(&[&str], &[&str])] = &[
         (&["--gpus", "two"], &["--gpus", "simulated:2xT4"]),
         (&["--gpus", "simulated:0xT4"], &["out of range"]),
-        (&["--name", "a b"], &["--name", "is not a name"]),
+        (&["--name", "a b"], &["--name", "is not a valid name"]),
         (&["--label", "rack"], &["not KEY=VALUE"]),
         (&["--memory", "lots"], &["--memory", "amount of memory"]),
-        (&["--memory", "0"], &["--memory 0B is too little: at least 1M"]),
-        (&["--log-limit", "0"], &["--log-limit 0B is too little: at least 1M"]),
+        (&["--memory", "0"], &["--memory 0B is too small; the minimum is 1M"]),
+        (&["--log-limit", "0"], &["--log-limit 0B is too small; the minimum is 1M"]),
         (&["--cpus", "0"], &["--cpus 0 is out of range"]),
-        (&["--run-as", "no-such"], &["--run-as: there is no user `no-such` here"]),
+        (&["--run-as", "no-such"], &["--run-as: user `no-such` does not exist on this machine"]),
         (&["--prolog", "/no/such"], &["--prolog: /no/such"]),
-        (&["--epilog", "/"], &["--epilog: / is no file"]),
+        (&["--epilog", "/"], &["--epilog: / is not a file"]),
         (&["--hook-timeout", "soon"], &["--hook-timeout"]),
-        (&["--join", ","], &["--join names no controller"]),
+        (&["--join", ","], &["--join is empty"]),
     ];
     for (flags, expected) in cases {
         let mut arguments = vec!["worker", "--data-dir", dir];
@@ -121,7 +121,7 @@ fn wrong_flags_are_named() {
     }
     let cases: &[(&[&str], &[&str])] = &[
         (&["--user", ""], &["--user", "the user's name is empty"]),
-        (&["--user", "a\nb"], &["--user", "the user's name has a"]),
+        (&["--user", "a\nb"], &["--user", "the user's name contains a"]),
         (&["--key", ""], &["--key"]),
     ];
     for (flags, expected) in cases {
@@ -144,7 +144,7 @@ fn standalone_programs_report_usage_errors_in_one_line() {
 
 #[test]
 fn the_connection_error_lists_the_addresses_tried() {
-    let output = run_to_exit(&["-H", "127.0.0.1:1", "jobs"]);
+    let output = run_to_exit(&["-H", "127.0.0.1:1", "--deadline", "1s", "jobs"]);
     check(&output, 4, &["127.0.0.1:1", "DRIGS_CONTROLLERS"]);
 }
 
@@ -162,19 +162,19 @@ fn a_forming_cluster_names_its_missing_members() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let ask = || run_to_exit(&["-H", &address, "jobs"]);
+    let ask = || run_to_exit(&["-H", &address, "--deadline", "2s", "jobs"]);
     let deadline = Instant::now() + DEADLINE;
     let output = loop {
         let output = ask();
-        if text(&output).contains("waiting") || Instant::now() > deadline {
+        if text(&output).contains("cannot contact") || Instant::now() > deadline {
             break output;
         }
     };
     let status = run_to_exit(&["-H", &address, "cluster", "status"]);
     waiting.kill().unwrap();
     waiting.wait().unwrap();
-    let awaited = "ot in a cluster yet, waiting: controller 2 at 127.0.0.1:1 does not";
-    check(&output, 4, &[awaited]);
+    let awaited = "cannot contact controller 2 at 127.0.0.1:1";
+    check(&output, 4, &["has not joined a cluster yet", awaited]);
     let printed = text(&status);
     let is_unreachable = |line: &str| line.contains(" 127.0.0.1:1 ") && line.contains(" no ");
     assert!(printed.contains(awaited) && printed.lines().any(is_unreachable), "{printed}");
@@ -265,7 +265,7 @@ fn move_identity(from: &Path, to: &Path) {
 
 #[test]
 fn a_second_agent_with_the_same_identity_is_rejected() {
-    let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
+    let mut lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
     let copy = lab.dir.path().join("copy");
     fs::create_dir(&copy).unwrap();
     let original = lab.lab_dir().join("worker-1");
@@ -276,7 +276,18 @@ fn a_second_agent_with_the_same_identity_is_rejected() {
     check(&run_to_exit(&agent), 78, &["copied from another data directory", "worker.json"]);
     // The copy is marked as moved while the original still runs.
     move_identity(&original, &copy);
-    check(&run_to_exit(&agent), 1, &["already connected", "worker.json"]);
+    if test_support::is_extended() {
+        // The agent retries for 45 s before it exits.
+        check(&run_to_exit(&agent), 1, &["already connected", "worker.json"]);
+    } else {
+        lab.change_command("worker-1", "copy", &[("--data-dir", copy.to_str().unwrap())]);
+        lab.restart("copy");
+        wait_until("the copy is rejected", || {
+            lab.log("copy")
+                .lines()
+                .any(|line| line.contains("already connected") && line.contains("worker.json"))
+        });
+    }
     let job = lab.submit(shell("after", "true"));
     lab.wait_for_state(job, TaskState::Completed);
 }
@@ -321,8 +332,7 @@ fn mark_as_moved(dir: &Path) {
 #[test]
 fn a_controller_exits_on_a_full_disk_and_recovers_with_free_space() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: mounting a small filesystem takes root");
-        return;
+        return test_support::skip("needs root");
     }
     let mut lab = Lab::start(&["--workers", "1", "--cpus", "2"]);
     let victim = format!("controller-{}", lab.leader());
@@ -357,8 +367,7 @@ fn a_controller_exits_on_a_full_disk_and_recovers_with_free_space() {
 #[test]
 fn jobs_avoid_a_worker_while_its_disk_is_full() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: mounting a small filesystem takes root");
-        return;
+        return test_support::skip("needs root");
     }
     let mut lab = Lab::start(&["--workers", "2", "--cpus", "2"]);
     let Some(mount) = move_worker_onto_tmpfs(&mut lab, "worker-1") else { return };
@@ -376,8 +385,7 @@ fn jobs_avoid_a_worker_while_its_disk_is_full() {
     let printed = text(&lab.drigs(&["worker", "drain", "worker-2"]));
     let waits = lab.submit(shell("waits", "true"));
     wait_until("explain shows the worker's problem", || {
-        text(&lab.drigs(&["explain", &waits.to_string()]))
-            .contains("starts nothing for now: cannot")
+        text(&lab.drigs(&["explain", &waits.to_string()])).contains("not accepting jobs: cannot")
     });
     let resumed = lab.drigs(&["worker", "resume", "worker-2"]);
     assert!(resumed.status.success(), "{printed}\n{}", text(&resumed));

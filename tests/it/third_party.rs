@@ -17,7 +17,7 @@ fn tool(name: &str) -> Option<PathBuf> {
     let tools = tools.unwrap_or_else(|| PathBuf::from("target/test-tools"));
     let program = tools.join("bin").join(name);
     if !program.exists() {
-        eprintln!("skipped: {} is missing; `.ci/run` says how it is installed", program.display());
+        test_support::skip(&format!("needs {}: .ci/run installs it", program.display()));
         return None;
     }
     std::path::absolute(program).ok()
@@ -165,11 +165,12 @@ fn the_http_api_conforms_to_its_openapi_description() {
     lab.wait_for_state(JobId(1), TaskState::Completed);
     let url = format!("http://{}/openapi.json", lab.flag("controller-1", "--http"));
     let config = std::path::absolute("tests/schemathesis.toml").expect("there is a directory");
+    let examples = if test_support::is_extended() { "30" } else { "10" };
     let output = Command::new(schemathesis)
         .arg("--config-file")
         .arg(config)
         .args(["run", &url, "--header", &format!("X-API-Key: {}", lab.token)])
-        .args(["--seed", "1", "--max-examples", "30", "--request-timeout", "30", "--no-color"])
+        .args(["--seed", "1", "--max-examples", examples, "--request-timeout", "30", "--no-color"])
         .current_dir(lab.dir.path())
         .stdin(Stdio::null())
         .output()

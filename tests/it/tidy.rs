@@ -5,27 +5,39 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Each top-level module of `src/` and the modules that it may import. Tests are exempt.
+/// Each top-level module of `src/` and the modules that it may import. Tests and deprecated aliases are exempt.
 const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("model", &[]),
     ("state", &["model"]),
     ("scheduler", &["model", "state"]),
     ("replay", &["model", "state", "scheduler"]),
-    ("hands", &[]),
+    ("blocking", &[]),
     ("spec", &["model"]),
-    ("rpc", &["model", "state"]),
-    ("store", &["model", "state", "hands"]),
-    ("raft", &["model", "state", "hands", "rpc", "store"]),
-    ("rest", &["model", "spec", "rpc"]),
+    ("api", &["model", "state"]),
+    ("rpc", &["model", "state", "api"]),
+    ("store", &["model", "state", "blocking"]),
+    ("raft", &["model", "state", "blocking", "api", "rpc", "store"]),
+    ("rest", &["model", "spec", "api", "rpc"]),
     (
         "controller",
-        &["model", "state", "scheduler", "hands", "rpc", "store", "raft", "rest", "telemetry"],
+        &[
+            "model",
+            "state",
+            "scheduler",
+            "blocking",
+            "api",
+            "rpc",
+            "store",
+            "raft",
+            "rest",
+            "telemetry",
+        ],
     ),
-    ("worker", &["model", "rpc", "telemetry"]),
-    ("doctor", &["model", "rpc", "worker"]),
-    ("cli", &["doctor", "model", "spec", "replay", "rpc", "telemetry"]),
+    ("worker", &["model", "api", "rpc", "telemetry"]),
+    ("doctor", &["model", "api", "rpc", "worker"]),
+    ("cli", &["doctor", "model", "spec", "replay", "api", "rpc", "telemetry"]),
     ("telemetry", &[]),
-    ("role", &["controller", "worker", "rpc", "model", "telemetry"]),
+    ("role", &["controller", "worker", "api", "rpc", "model", "telemetry"]),
 ];
 
 /// Paths that only some modules may use. Raft peers exchange generated messages, so `raft` may use `proto`.
@@ -51,13 +63,13 @@ fn modules_import_only_their_allowed_layers() {
     for source in sources("src").iter().filter(|source| !source.is_test()) {
         let module = source.module();
         let Some((_, allowed)) = ALLOWED_IMPORTS.iter().find(|(name, _)| *name == module) else {
-            if !matches!(module, "lib" | "bin") {
+            if !matches!(module, "lib" | "bin" | "compat") {
                 violations
                     .push(format!("{}: {module} is missing from ALLOWED_IMPORTS", source.path));
             }
             continue;
         };
-        for (line, named) in crate_paths(&source.code()) {
+        for (line, named) in crate_paths(&without_aliases(source.code())) {
             let is_module = ALLOWED_IMPORTS.iter().any(|(name, _)| *name == named);
             if is_module && named != module && !allowed.contains(&named.as_str()) {
                 violations
@@ -107,6 +119,9 @@ fn no_file_is_unfinished_or_too_long() {
         concat!("FIX", "ME"),
         concat!("TO", "DO"),
         concat!("#[ign", "ore"),
+        // The test harness hides these; use `test_support::skip`.
+        concat!("println!(\"", "skipped"),
+        concat!("println!(\"", "SKIPPED"),
     ];
     let mut violations = Vec::new();
     for source in ["src", "tests", "benches", "chaos-tests"].iter().flat_map(|dir| sources(dir)) {
@@ -153,6 +168,16 @@ impl Source {
         let lines = self.text[..end].lines();
         lines.map(|line| line.split("//").next().unwrap_or_default()).collect::<Vec<_>>().join("\n")
     }
+}
+
+/// Removes every `deprecated_aliases! { … }` and keeps the line numbers. A released path may point into any layer.
+fn without_aliases(mut code: String) -> String {
+    while let Some(start) = code.find("deprecated_aliases! {") {
+        let end = start + code[start..].find('}').expect("a closing brace");
+        let newlines: String = code[start..end].matches('\n').collect();
+        code.replace_range(start..=end, &newlines);
+    }
+    code
 }
 
 /// Every `crate::name`, also within `crate::{…}`, with its line.

@@ -40,8 +40,7 @@ impl Drop for CustomWorker {
 #[test]
 fn jobs_run_as_their_submitter_but_not_as_root() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("SKIPPED: only root can run jobs as others");
-        return;
+        return test_support::skip("needs root");
     }
     let custom = CustomWorker::start(&[("--run-as", "same-name")]);
     let lab = &custom.lab;
@@ -51,7 +50,7 @@ fn jobs_run_as_their_submitter_but_not_as_root() {
     assert_eq!(lab.run_ok(&["logs", &job.to_string()]), "daemon\n/usr/sbin\ndaemon daemon\n");
 
     for (user, why) in [
-        ("root", "owned runs no jobs as `root`"),
+        ("root", "owned does not run jobs as `root`"),
         ("no-such-user", "owned has no user `no-such-user`"),
     ] {
         let job = lab.submit_as(user, whoami());
@@ -93,5 +92,5 @@ fn inspect_shows_a_workers_isolation() {
         lab.worker("owned").confinement.is_some()
     });
     let shown = lab.run_ok(&["inspect", "owned"]);
-    assert!(shown.contains("Enforces") && shown.contains("Finds jobs by"), "{shown}");
+    assert!(shown.contains("Enforces") && shown.contains("Job tracking"), "{shown}");
 }

@@ -251,6 +251,7 @@ fn smuggled(fixture: &Fixture) -> Vec<Attack> {
 
 fn malformed(fixture: &Fixture) -> Vec<Attack> {
     let is_refused: Expected = |it| matches!(it.statuses[..], [] | [400 | 404 | 405 | 414 | 431]);
+    let target = &fixture.grpc;
     let long = "a".repeat(600_000);
     let many = "X-Eve: a\r\n".repeat(5000);
     let forms = [
@@ -259,15 +260,10 @@ fn malformed(fixture: &Fixture) -> Vec<Attack> {
             String::from("EVE /v1/jobs HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"),
         ),
         ("TRACE", String::from("TRACE / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")),
-        (
-            "CONNECT",
-            String::from("CONNECT 127.0.0.1:22 HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"),
-        ),
+        ("CONNECT", format!("CONNECT {target} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")),
         (
             "another host's page",
-            String::from(
-                "GET http://127.0.0.1:22/ssh HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n",
-            ),
+            format!("GET http://{target}/ssh HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n",),
         ),
         ("HTTP/0.9", String::from("GET /v1/jobs\r\n\r\n")),
         ("HTTP/2", String::from("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")),

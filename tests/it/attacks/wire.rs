@@ -2,7 +2,10 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    sync::atomic::{AtomicU32, Ordering},
+    sync::{
+        OnceLock,
+        atomic::{AtomicU32, Ordering},
+    },
     time::Duration,
 };
 
@@ -68,8 +71,9 @@ pub async fn send_raw(to: SocketAddr, request: &[u8]) -> Reply {
 
 /// Returns the protobuf descriptors that `build.rs` wrote.
 pub fn descriptors() -> DescriptorPool {
+    static POOL: OnceLock<DescriptorPool> = OnceLock::new();
     let bytes = include_bytes!(concat!(env!("OUT_DIR"), "/calls.bin"));
-    DescriptorPool::decode(&bytes[..]).expect("valid descriptors")
+    POOL.get_or_init(|| DescriptorPool::decode(&bytes[..]).expect("valid descriptors")).clone()
 }
 
 impl Call {

@@ -62,7 +62,7 @@ type Forge = fn(&mut Hello, &Victim);
 
 /// Invalid registrations: a description, a part of the expected error, and the change to a valid hello.
 const INVALID_HELLOS: [(&str, &str, Forge); 24] = [
-    ("another's identity", "this token is not that of worker", |it, victim| {
+    ("another's identity", "this token does not belong to worker", |it, victim| {
         it.registration.uuid = victim.uuid;
     }),
     ("another's name", "worker-1", |it, _| it.registration.name = WorkerName::from("worker-1")),
@@ -146,7 +146,11 @@ pub fn attacks(fixture: &Fixture) -> Vec<Attack> {
             let forged =
                 stream::iter([Err(ApiError::new(drigs::rpc::api::ErrorKind::Internal, "eve"))]);
             match hub.upload_log(stream, forged).await {
-                Err(error) if error.message.contains("nobody reads") => Ok(()),
+                Err(error)
+                    if error.message.contains("the reader of this log stream has disconnected") =>
+                {
+                    Ok(())
+                }
                 other => Err(format!("{other:?}")),
             }
         })
@@ -201,7 +205,7 @@ fn stale_epoch(fixture: &Fixture) -> Attack {
         }
         let mut earlier = later;
         earlier.registration.epoch = Epoch(1);
-        refused(&worker, &leader, earlier, "newer life").await
+        refused(&worker, &leader, earlier, "stale epoch").await
     })
 }
 

@@ -30,13 +30,13 @@ fn invalid_flags_are_rejected() {
     let cases: &[(&[&str], &[&str])] = &[
         (&["--cpus", "-1", "--", "true"], &["--cpus-per-task: `-1`"]),
         (&["-c", "0", "--", "true"], &["--cpus-per-task", "more than 0"]),
-        (&["-c", "1e8", "--", "true"], &["--cpus-per-task", "at most 100000"]),
+        (&["-c", "1e8", "--", "true"], &["--cpus-per-task", "the limit of 100000"]),
         (&["--mem", "lots", "--", "true"], &["--mem: `lots`", "16GB"]),
         (&["--mem", "16XB", "--", "true"], &["--mem: `16XB`", "16GB"]),
         (&["-G", "-2", "--", "true"], &["--gpus: `-2`", "a100:2"]),
-        (&["-G", "5000", "--", "true"], &["--gpus", "at most 1024"]),
+        (&["-G", "5000", "--", "true"], &["--gpus", "the limit of 1024"]),
         (&["-G", "1.5", "--", "true"], &["--gpus", "`1.5`", "whole"]),
-        (&["-G", "99999999999", "--", "true"], &["--gpus", "at most 1024"]),
+        (&["-G", "99999999999", "--", "true"], &["--gpus", "up to 1024"]),
         (&["--deadline", "0", "--", "true"], &["--deadline", "longer than 0"]),
         (&["-t", "soon", "--", "true"], &["--time: `soon`", "30m"]),
         (&["-t", "0", "--", "true"], &["--time", "longer than 0"]),
@@ -47,8 +47,8 @@ fn invalid_flags_are_rejected() {
         (&["-e", "A=1\n2", "--", "true"], &["--env", "`A`", "line break"]),
         (&["-a", "5-1", "--", "true"], &["--array: `5-1`", "0-99"]),
         (&["-a", "", "--", "true"], &["--array", "0-99"]),
-        (&["-a", "0-1000000", "--", "true"], &["--array", "1000001", "at most 1000000"]),
-        (&["-a", "0-999999:2", "--", "true"], &["--array", "500000", "at most 1000 "]),
+        (&["-a", "0-1000000", "--", "true"], &["--array", "1000001", "the limit of 1000000"]),
+        (&["-a", "0-999999:2", "--", "true"], &["--array", "500000", "the limit is 1000 "]),
         (&["-a", "0-9%0", "--", "true"], &["--array", "at least 1"]),
         (&["-d", "afterok:7,afterany:7", "--", "true"], &["--dependency", "job 7 twice"]),
         (&["-d", "afterwards:7", "--", "true"], &["--dependency", "afterok:12"]),
@@ -73,7 +73,11 @@ fn invalid_job_files_are_rejected() {
         ("torn.yaml", String::from("name: [\n"), &["torn.yaml:1"]),
         ("nul.yaml", String::from("execution: {entrypoint: \"a\\0b\"}\n"), &["NUL"]),
         ("flag.sh", String::from("#!/bin/sh\n#DRIGS --gpuss 1\n"), &["flag.sh:2", "--gpuss"]),
-        ("steps.yaml", format!("{entry}array: 0-999999:2\n"), &["steps.yaml:2", "at most 1000 "]),
+        (
+            "steps.yaml",
+            format!("{entry}array: 0-999999:2\n"),
+            &["steps.yaml:2", "the limit is 1000 "],
+        ),
     ];
     for (name, content, words) in cases {
         user.write(name, &content);

@@ -27,7 +27,7 @@ fn python() -> Option<&'static str> {
 /// Returns a training job that writes to `checkpoint`, or `None` without PyTorch.
 fn training(lab: &Lab, epochs: &str, checkpoint: &Path) -> Option<JobSpec> {
     let Some(python) = python() else {
-        eprintln!("SKIPPED: no python3 here has PyTorch (apt-get install python3-torch)");
+        test_support::skip("needs PyTorch: apt-get install python3-torch");
         return None;
     };
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/train.py");

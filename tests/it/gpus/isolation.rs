@@ -57,7 +57,7 @@ fn a_device_filter_denies_other_gpus_and_indices_start_at_zero() {
     let probe = cgroup::probe().device_filter.and_then(|()| device_probe(&driver.dir, &[0, 1, 2]));
     let script = match probe {
         Ok(script) => script + PRINT_IDS,
-        Err(why) => return crate::skip(&why),
+        Err(why) => return test_support::skip(&format!("needs a cgroup device filter: {why}")),
     };
     // Minor numbers need not follow the PCI order.
     driver.change(|state| {

@@ -40,7 +40,7 @@ fn bars_of_all_ranks_are_live_on_the_command_line_and_over_http() {
             .is_ok_and(|it| it.status.success())
     };
     let Some(python) = pythons.iter().find(|python| has_tqdm(python)) else {
-        return crate::skip("tqdm is missing: pip install tqdm");
+        return test_support::skip("needs tqdm: pip install tqdm");
     };
     let lab = Lab::start(&["--workers", "1"]);
     let gate = lab.dir.path().join("continue");

@@ -36,7 +36,7 @@ impl Namespace {
         let flags = ["--net", "--mount", "--pid", "--fork", "--mount-proc"];
         let probe = Command::new("unshare").args(flags).args(["ip", "link"]).output();
         if !probe.is_ok_and(|output| output.status.success()) {
-            crate::skip("needs root, `unshare` and `ip` to create namespaces");
+            test_support::skip("needs root: cannot create namespaces with `unshare` and `ip`");
             return None;
         }
         let dir = tempfile::tempdir().unwrap();

@@ -79,7 +79,7 @@ fn the_users_master_port_holds() {
 #[test]
 fn a_root_worker_with_a_strict_umask_runs_jobs_of_other_users() {
     if !rustix::process::geteuid().is_root() {
-        return crate::skip("only root can run jobs as other users");
+        return test_support::skip("needs root");
     }
     let project = Project::new();
     project.write("note", "hello\n");

@@ -33,7 +33,11 @@ impl TestCgroups {
         let places = cgroup::candidate_parents().into_iter().filter(|place| place.kind == kind);
         let groups = Groups::among(places, root);
         if groups.confine(shell(1, "")).groups.is_empty() {
-            crate::skip(&format!("no control groups of the kind {kind:?} here"));
+            test_support::skip(if kind == Kind::Unified {
+                "needs cgroup v2"
+            } else {
+                "needs cgroup v1"
+            });
             return None;
         }
         Some(TestCgroups { groups, root: root.to_owned() })
@@ -112,9 +116,9 @@ async fn report_57_without_usable_control_groups_jobs_run_all_the_same() {
     };
     let places = [
         // A plain writable directory, like the tmpfs above the hierarchies of a hybrid host.
-        (place(plain.path(), true), "is no control group"),
+        (place(plain.path(), true), "not a cgroup filesystem"),
         (place(Path::new("/proc"), true), "(/proc: "),
-        (place(Path::new("/sys/fs/cgroup"), false), "not the worker's own"),
+        (place(Path::new("/sys/fs/cgroup"), false), "not delegated to the worker"),
     ];
     for (place, why) in places.clone() {
         let isolation = Groups::among([place], root.path()).confinement();
@@ -140,31 +144,79 @@ async fn a_worker_without_its_control_group_starts_nothing_and_says_why() {
     let Ended::WorkerFailed { message } = agent.run(job).await.ended else {
         panic!("the job must not start")
     };
-    assert!(message.contains("control group"), "{message}");
+    assert!(message.contains("cgroup /"), "{message}");
+}
+
+/// A cgroup v1 memory group for one test, for machines that delegate no memory controller to the test process.
+struct MemoryParent(PathBuf);
+
+impl MemoryParent {
+    fn create() -> Option<MemoryParent> {
+        let dir =
+            PathBuf::from(format!("/sys/fs/cgroup/memory/drigs-test-{}", uuid::Uuid::new_v4()));
+        fs::create_dir(&dir).ok().map(|()| MemoryParent(dir))
+    }
+
+    fn cgroup(&self) -> ParentCgroup {
+        ParentCgroup {
+            dir: self.0.clone(),
+            kind: Kind::Limits,
+            memory: true,
+            cpus: false,
+            devices: false,
+            is_ours: true,
+        }
+    }
+}
+
+impl Drop for MemoryParent {
+    fn drop(&mut self) {
+        // A cgroup's files cannot be deleted, so `remove_dir_all` does not work.
+        fn remove(dir: &Path) {
+            fs::read_dir(dir)
+                .into_iter()
+                .flatten()
+                .flatten()
+                .for_each(|entry| remove(&entry.path()));
+            let _ = fs::remove_dir(dir);
+        }
+        remove(&self.0);
+    }
 }
 
 #[tokio::test]
-async fn a_job_is_limited_to_its_request() {
+async fn a_job_is_limited_to_its_memory_request() {
+    let _guard = super::OOM_COUNTER.lock().await;
     let root = TempDir::new().unwrap();
-    let groups = Groups::find(root.path(), true);
-    let cgroups = TestCgroups { groups, root: root.path().to_owned() };
+    let fallback = MemoryParent::create();
+    let parents =
+        cgroup::candidate_parents().into_iter().chain(fallback.as_ref().map(MemoryParent::cgroup));
+    let cgroups =
+        TestCgroups { groups: Groups::among(parents, root.path()), root: root.path().to_owned() };
+    if !cgroups.groups.confinement().memory {
+        return test_support::skip("needs cgroup limits: no usable memory controller");
+    }
     let mut agent = Agent::open(root.path()).await;
-    let held = Held { cpus: MilliCpus(3000), memory: Bytes::from_mib(64), ..Held::default() };
+    let held = Held { cpus: MilliCpus(1000), memory: Bytes::from_mib(64), ..Held::default() };
     // Allocates 1 GiB.
     let greedy = "exec python3 -c 'print(len(bytearray(1 << 30)))'";
-    let job = cgroups.groups.confine(Launch { held: held.clone(), ..shell(1, greedy) });
-    let exit = agent.run(job.clone()).await;
-    match cgroups.groups.confinement().memory {
-        true => {
-            assert_eq!(exit.ended, Ended::Signal(9), "{}", agent.output(1));
-            assert!(exit.oom_killed, "the cgroup reports the OOM kill");
-        }
-        false => eprintln!("SKIPPED: memory is not limited here: {:?}", cgroups.groups),
-    }
+    let exit = agent.run(cgroups.groups.confine(Launch { held, ..shell(1, greedy) })).await;
+    assert_eq!(exit.ended, Ended::Signal(9), "{}", agent.output(1));
+    assert!(exit.oom_killed, "the cgroup reports the OOM kill");
+}
+
+#[tokio::test]
+async fn a_jobs_cpu_weight_follows_its_request() {
+    let root = TempDir::new().unwrap();
+    let cgroups =
+        TestCgroups { groups: Groups::find(root.path(), true), root: root.path().to_owned() };
     if !cgroups.groups.confinement().cpus {
-        eprintln!("SKIPPED: nor are CPUs shared out");
-        return;
+        return test_support::skip("needs cgroup limits: no usable cpu controller");
     }
+    let mut agent = Agent::open(root.path()).await;
+    let held = Held { cpus: MilliCpus(3000), ..Held::default() };
+    let job = cgroups.groups.confine(Launch { held, ..shell(1, "true") });
+    assert_eq!(agent.run(job.clone()).await.ended, Ended::Exit(0));
     let set = |file: &str| {
         let mut files = job.groups.iter().map(|group| group.path.join(file));
         files.find_map(|file| fs::read_to_string(file).ok())
@@ -202,7 +254,10 @@ async fn cgroups_of_finished_attempts_are_swept() {
 }
 
 /// Denies GPU 0 and GPU 12 to a job through the cgroup hierarchies that `is_used` selects.
-async fn check_device_filter(is_used: fn(&ParentCgroup) -> bool) {
+async fn check_device_filter(version: &str, is_used: fn(&ParentCgroup) -> bool) {
+    if !cgroup::candidate_parents().iter().any(is_used) {
+        return test_support::skip(&format!("needs cgroup {version}"));
+    }
     let [root, nodes] = [(); 2].map(|()| TempDir::new().unwrap());
     let groups =
         Groups::among(cgroup::candidate_parents().into_iter().filter(is_used), root.path());
@@ -214,7 +269,7 @@ async fn check_device_filter(is_used: fn(&ParentCgroup) -> bool) {
         .and_then(|()| device_probe(nodes.path(), &[0, 1, 12, 255]));
     let script = match probe {
         Ok(script) => script,
-        Err(why) => return crate::skip(&why),
+        Err(why) => return test_support::skip(&format!("needs a cgroup device filter: {why}")),
     };
     let mut agent = Agent::open(root.path()).await;
     assert!(cgroups.groups.restrict_gpus(attempt(1), &[1]));
@@ -235,18 +290,18 @@ async fn check_device_filter(is_used: fn(&ParentCgroup) -> bool) {
 
 #[tokio::test]
 async fn cgroup_v1_denies_other_gpus() {
-    check_device_filter(|place| place.devices).await;
+    check_device_filter("v1", |parent| parent.devices).await;
 }
 
 #[tokio::test]
 async fn cgroup_v2_denies_other_gpus() {
-    check_device_filter(|place| place.kind == Kind::Unified).await;
+    check_device_filter("v2", |parent| parent.kind == Kind::Unified).await;
 }
 
 #[test]
 fn a_restarted_agent_restores_the_limits_of_running_jobs() {
     if !cgroup::probe().confinement.cpus {
-        return crate::skip("no cgroup with the cpu controller here");
+        return test_support::skip("needs cgroup limits: no usable cpu controller");
     }
     let mut lab = Lab::start_with(&["--workers", "1"], &[("DRIGS_LIMITS", "true")]);
     let job = lab.submit(crate::lab::shell("long", "exec sleep 600"));

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use super::{Agent, WORKER, attempt, intent, kill, processes_of, shell, wait_until};
 
-/// When set, the test binary is an agent: see [`agent_process`].
+/// When set, the test binary is an agent: see [`run_agent`].
 const AGENT_DIR: &str = "DRIGS_TEST_AGENT_DIR";
 /// The launches for that agent, as JSON lines.
 const AGENT_LAUNCHES: &str = "DRIGS_TEST_AGENT_LAUNCHES";
@@ -243,12 +243,13 @@ async fn a_killed_shim_takes_its_job_along_and_is_reported() {
     assert_eq!(agent.dir(1).exit(), Some(exit));
 }
 
-/// Not a test by itself: an agent in a process of its own, to be killed. It starts what `launches` lists and waits.
-#[tokio::test]
-async fn agent_process() {
-    let Some(root) = env::var_os(AGENT_DIR).map(PathBuf::from) else { return };
+/// The test that a child process runs to reach [`run_agent`].
+const AGENT_HOST_TEST: &str = "supervision::crashes::report_29_a_stop_reaches_the_whole_tree_of_a_job_that_an_earlier_agent_started";
+
+/// The body of a child process from [`spawn_agent`]: starts the launches and supervises them until it is killed.
+async fn run_agent(root: &Path) {
     let launches = env::var(AGENT_LAUNCHES).unwrap();
-    let mut agent = Agent::open(&root).await;
+    let mut agent = Agent::open(root).await;
     let launches: Vec<Launch> =
         launches.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     agent.supervisor.start(launches).await.unwrap();
@@ -259,7 +260,7 @@ fn spawn_agent(root: &Path, launches: &[Launch]) -> Child {
     let lines: Vec<String> =
         launches.iter().map(|launch| serde_json::to_string(launch).unwrap()).collect();
     Command::new(env::current_exe().unwrap())
-        .args(["--exact", "supervision::disasters::agent_process"])
+        .args(["--exact", AGENT_HOST_TEST])
         .env(AGENT_DIR, root)
         .env(AGENT_LAUNCHES, lines.join("\n"))
         .stdout(Stdio::null())
@@ -270,6 +271,9 @@ fn spawn_agent(root: &Path, launches: &[Launch]) -> Child {
 /// hashicorp/nomad#5593: processes could not be stopped after an agent restart.
 #[tokio::test]
 async fn report_29_a_stop_reaches_the_whole_tree_of_a_job_that_an_earlier_agent_started() {
+    if let Some(root) = env::var_os(AGENT_DIR) {
+        return run_agent(Path::new(&root)).await;
+    }
     let root = TempDir::new().unwrap();
     let job = shell(1, "trap '' TERM; (setsid sleep 1000 &) ; env -i sleep 1000 & sleep 1000");
     let mut process = spawn_agent(root.path(), std::slice::from_ref(&job));

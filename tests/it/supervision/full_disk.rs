@@ -16,7 +16,7 @@ use crate::mount::Mount;
 
 fn small_disk(root: &TempDir) -> Option<Mount> {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: mounting a small filesystem takes root");
+        test_support::skip("needs root");
         return None;
     }
     Mount::tmpfs(root.path(), "4m")

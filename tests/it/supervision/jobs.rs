@@ -43,7 +43,7 @@ async fn a_missing_submit_directory_is_reported_in_the_output() {
     let mut agent = Agent::open(root.path()).await;
     let away = |launch| Launch { preferred_dir: Some("/no/where".to_owned()), ..launch };
     let why = "this worker cannot enter `/no/where`, where the job was submitted (no such file or directory), \
-        so it runs in `/`: `--files .` brings a copy along, `--chdir DIR` names another directory";
+        so it runs in `/`: use `--files .` to upload a copy, or `--chdir DIR` to choose another directory";
 
     assert_eq!(agent.run(away(shell(1, "pwd; pwd >&2"))).await.ended, Ended::Exit(0));
     assert_eq!(agent.output(1), format!("drigs: {why}\n/\n/\n"));
@@ -308,12 +308,12 @@ async fn a_flood_of_output_is_kept_to_the_limit() {
 /// The job gets its own memory cgroup, so that it cannot exhaust the machine.
 #[tokio::test]
 async fn report_51_a_job_that_the_kernel_killed_for_its_memory_says_so() {
+    let _guard = super::OOM_COUNTER.lock().await;
     let cgroup =
         Path::new("/sys/fs/cgroup/memory").join(format!("drigs-test-{}", std::process::id()));
     let limit = || fs::write(cgroup.join("memory.limit_in_bytes"), "134217728");
     if fs::create_dir(&cgroup).and_then(|()| limit()).is_err() {
-        eprintln!("SKIPPED: this needs root, and version 1 of cgroups");
-        return;
+        return test_support::skip("needs cgroup v1");
     }
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;

@@ -31,6 +31,8 @@ use tokio::time::timeout;
 
 const WORKER: &str = env!("CARGO_BIN_EXE_drigs-worker");
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// Held by tests that cause or rule out an OOM kill: without a memory cgroup, the shim reads the machine-wide OOM counter.
+static OOM_COUNTER: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 fn attempt(job: u64) -> AttemptId {
     AttemptId { task: TaskId { job: JobId(job), index: 0 }, number: 1 }

@@ -26,12 +26,13 @@ async fn the_rank_that_failed_is_named_though_its_peer_ended_sooner() {
         .await;
     assert_eq!((&exit.ended, &exit.tree), (&Ended::Exit(5), &Tree::Empty));
     let message = exit.to_ending().message.unwrap();
-    assert_eq!(message, "rank 5 failed; of the others here, rank 4 ended with exit code 1");
+    assert_eq!(message, "rank 5 failed; on the same worker, rank 4 ended with exit code 1");
     assert_eq!((output_of(&agent, 4), output_of(&agent, 5)), ("4\n".into(), "5\n".into()));
 }
 
 #[tokio::test]
 async fn a_failed_rank_stops_the_other() {
+    let _guard = OOM_COUNTER.lock().await;
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
     let launch = two_ranks("if [ $RANK = 4 ]; then kill -9 $$; fi; sleep 1000");

@@ -76,7 +76,10 @@ async fn a_prolog_that_fails_is_the_workers_fault_and_the_job_does_not_start() {
     let slow = script(dir.path(), "slow", "trap '' TERM; sleep 1000; sleep 1000");
     assert_eq!(failure(2, slow, 300).await, "the prolog FILE took longer than 300ms");
     let gone = Some(String::from("/no/such"));
-    assert_eq!(failure(3, gone, 300).await, "the prolog FILE does not start: `FILE` was not found");
+    assert_eq!(
+        failure(3, gone, 300).await,
+        "the prolog FILE failed to start: `FILE` was not found"
+    );
 }
 
 #[tokio::test]
@@ -138,8 +141,7 @@ async fn an_epilog_runs_without_the_agent() {
 #[tokio::test]
 async fn a_job_runs_as_the_user_that_it_is_given() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("SKIPPED: only root can run jobs as others");
-        return;
+        return test_support::skip("needs root");
     }
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
@@ -169,8 +171,7 @@ async fn a_job_runs_as_the_user_that_it_is_given() {
 #[tokio::test]
 async fn the_checkpoint_directory_belongs_to_the_jobs_user() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("SKIPPED: only root can run jobs as others");
-        return;
+        return test_support::skip("needs root");
     }
     let [root, dir] = [(); 2].map(|()| TempDir::new().unwrap());
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o777)).unwrap();
@@ -218,8 +219,7 @@ fn open_to_others(dir: &Path) -> Vec<PathBuf> {
 #[tokio::test]
 async fn uploaded_files_belong_to_the_jobs_user() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("SKIPPED: only root can run jobs as others");
-        return;
+        return test_support::skip("needs root");
     }
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
