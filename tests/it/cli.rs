@@ -1,5 +1,6 @@
 //! The `drigs` command line against a real cluster.
 
+mod help;
 mod mistakes;
 
 use std::{

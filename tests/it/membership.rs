@@ -143,7 +143,7 @@ fn recovery_from_a_lost_majority_fences_the_old_members() {
     assert_eq!(refused.status.code(), Some(2), "{}", text(&refused));
     assert!(text(&refused).contains(&format!("--confirm {cluster}")), "{}", text(&refused));
     let message = lab.run_ok(&["cluster", "recover", "--data-dir", &dir, "--confirm", &cluster]);
-    assert!(message.contains("generation 2") && message.contains("can not know"), "{message}");
+    assert!(message.contains("generation 2") && message.contains("will be lost"), "{message}");
 
     lab.restart("controller-1");
     wait_until("controller 1 leads alone", || view(&lab).leader == Some(1) && voters(&lab) == [1]);

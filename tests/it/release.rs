@@ -3,6 +3,9 @@
 #[allow(deprecated)]
 #[path = "../releases/3716d08/clients/rust_client.rs"]
 mod rust_client;
+#[allow(deprecated)]
+#[path = "../releases/3716d08/surface.rs"]
+mod rust_surface;
 
 use std::{
     collections::BTreeSet,

@@ -286,6 +286,16 @@ fn errors_have_a_one_line_detail() {
 }
 
 #[test]
+fn a_workers_condition_is_the_standard_name_of_its_state() {
+    let mut lab = Lab::start(&["--workers", "1", "--controllers", "1", "--lease", "4s"]);
+    let worker = |lab: &Lab| call(lab, 1, "GET", "/v1/workers", "").json()[0].clone();
+    assert_eq!(worker(&lab)["condition"], "READY");
+    lab.kill("worker-1");
+    wait_until("the lease has expired", || worker(&lab)["state"] == "SILENT");
+    assert_eq!(worker(&lab)["condition"], "UNREACHABLE");
+}
+
+#[test]
 fn a_queue_update_keeps_omitted_fields() {
     let lab = Lab::start(&["--workers", "0", "--controllers", "1"]);
     let put = |body: &str| call(&lab, 1, "PUT", "/v1/queues/lab", body).json();
