@@ -22,8 +22,8 @@ use serde::{Deserialize, Serialize};
 use crate::store::{
     Error, Position, Snapshot,
     chunk::{CHUNK_BYTES, ChunkReader, ChunkWriter},
-    disk, load, sqlite,
-    state_db::STATE,
+    disk, load,
+    sqlite::{self, STATE},
 };
 
 /// Metadata at the start of a backup file. Fields may be added but never removed.
@@ -310,10 +310,8 @@ struct TempFile(PathBuf);
 
 impl Drop for TempFile {
     fn drop(&mut self) {
-        for suffix in ["", "-wal", "-shm", "-journal"] {
-            let mut name = self.0.as_os_str().to_owned();
-            name.push(suffix);
-            let _ = fs::remove_file(PathBuf::from(name));
+        for file in sqlite::with_side_files(&self.0) {
+            let _ = fs::remove_file(file);
         }
     }
 }

@@ -7,12 +7,12 @@ use std::{
     time::Duration,
 };
 
-use rusqlite::{Connection, ErrorCode, config::DbConfig};
+use rusqlite::{self, Connection, ErrorCode, config::DbConfig};
 
 use crate::blocking::{BlockingExecutor, PeriodicTask};
 use crate::store::{
     Error,
-    sqlite::{BUSY_TIMEOUT, Schema},
+    sqlite::{self, BUSY_TIMEOUT, Schema},
 };
 
 /// Runs passive WAL checkpoints on a separate connection until dropped. Stops at the first failure, because a retried fsync can
@@ -39,7 +39,7 @@ impl Checkpointer {
         pragmas: &str,
         executor: &BlockingExecutor,
     ) -> Result<Self, Error> {
-        let connection = super::sqlite::open(path, schema, pragmas)?;
+        let connection = sqlite::open(path, schema, pragmas)?;
         for each in [writer, &connection] {
             each.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
                 .map_err(Error::sqlite("open", path))?;
@@ -127,9 +127,8 @@ impl WalLimit {
     const COMMITS_PER_CHECK: u32 = 128;
 
     fn new(path: &Path) -> Self {
-        let mut wal = path.as_os_str().to_owned();
-        wal.push("-wal");
-        WalLimit { wal: PathBuf::from(wal), commits: 0, limit: Self::BASE_LIMIT }
+        let [_, wal, ..] = sqlite::with_side_files(path);
+        WalLimit { wal, commits: 0, limit: Self::BASE_LIMIT }
     }
 
     fn after_commit(&mut self, writer: &Connection) -> Result<(), rusqlite::Error> {

@@ -1,6 +1,11 @@
 //! Loads the in-memory state from database rows.
 
-use std::{borrow::Borrow, collections::BTreeMap, path::Path, sync::Arc};
+use std::{
+    borrow::Borrow,
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    sync::Arc,
+};
 
 use rusqlite::{Connection, OptionalExtension as _, types::FromSql};
 use serde::de::DeserializeOwned;
@@ -8,7 +13,29 @@ use serde::de::DeserializeOwned;
 use crate::blocking::BlockingExecutor;
 use crate::model::{IdempotencyKey, Job, JobId, QueueName, TaskId, TokenName, WorkerId};
 use crate::state::{Counters, FEATURE_LEVEL, State, Table};
-use crate::store::{Applied, Error, Loaded, Position, body::Body, sqlite};
+use crate::store::{Error, Position, body::Body, sqlite};
+
+/// The last applied log position, and the metadata that is committed atomically with the rows.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Applied {
+    pub position: Option<Position>,
+    /// The cluster membership, encoded by the `raft` module.
+    pub membership: Vec<u8>,
+    /// IDs of all current and former controllers. IDs are never reused.
+    pub members_ever: BTreeSet<u64>,
+    /// Last known address of each current or former controller.
+    pub addresses_ever: BTreeMap<u64, String>,
+    /// Running hash of all applied log entries and their row changes.
+    pub hash: [u8; 32],
+    pub cluster_id: Option<String>,
+}
+
+/// The state and log position loaded from the database.
+#[derive(Debug)]
+pub struct Loaded {
+    pub state: State,
+    pub applied: Applied,
+}
 
 /// Loads all rows that are not archived.
 pub(super) fn load(
@@ -52,9 +79,6 @@ pub(super) fn load(
         loader.read(queues, "SELECT body, name FROM queues WHERE archived = 0", |row| {
             Ok(QueueName::from(row.get_ref(1)?.as_str()?))
         })?;
-        if !loader.has_table("tokens")? {
-            return Ok(());
-        }
         loader.read(tokens, "SELECT body, name FROM tokens", |row| {
             Ok(TokenName::from(row.get_ref(1)?.as_str()?))
         })
@@ -153,19 +177,9 @@ impl Loader<'_> {
         Ok(read)
     }
 
-    /// Whether the table exists. Some tables are created on their first write.
-    fn has_table(&self, name: &str) -> Result<bool, Error> {
-        let select = "SELECT count(*) FROM sqlite_master WHERE name = ?1";
-        let tables = self.connection.query_row(select, [name], |row| row.get::<_, i64>(0));
-        Ok(tables.map_err(Error::sqlite("read", self.path))? > 0)
-    }
-
     /// Loads the uploaded file archives of `jobs`.
     fn load_files(&self, jobs: &mut [(JobId, Box<Job>)]) -> Result<(), Error> {
         let fault = Error::sqlite("read", self.path);
-        if !self.has_table("files")? {
-            return Ok(());
-        }
         let mut select =
             self.connection.prepare("SELECT job, packed FROM files").map_err(&fault)?;
         let read = |row: &rusqlite::Row<'_>| Ok((row.get::<_, i64>(0)? as u64, row.get(1)?));

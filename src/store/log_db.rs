@@ -19,7 +19,7 @@ use crate::blocking::{Actor, BlockingExecutor, Mailbox};
 use crate::store::{
     Error, LogSize,
     checkpoint::Checkpointer,
-    sqlite::{self, Schema},
+    sqlite::{self, LOG},
 };
 
 /// A Raft log entry in its stored form.
@@ -98,8 +98,6 @@ enum Write {
     Close,
 }
 
-const LOG: Schema =
-    Schema { application_id: 0x4452_4c47, migrations: &[include_str!("migrations/log_1.sql")] };
 const PRAGMAS: &str =
     "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA wal_autocheckpoint = 0;";
 /// Capacity of the log writer's request queue.

@@ -21,11 +21,12 @@ mod usage;
 pub use self::data_dir::{DataDir, Recovery};
 pub use self::error::Error;
 pub use self::history::{History, JobQuery, Progress, TaskQuery};
+pub use self::load::{Applied, Loaded};
 pub use self::log_db::{Done, LogContents, LogDb, LogHead, Position, Record, Vote};
 pub use self::log_size::LogSize;
 pub use self::rows::Rows;
 pub use self::snapshot::Snapshot;
-pub use self::state_db::{Applied, Check, Loaded, Snapshots, StateDb};
+pub use self::state_db::{Check, Snapshots, StateDb};
 pub use self::usage::{UsageQuery, UsageSums, add_local_usage, read_local_usage};
 
 /// Makes every later append to the log fail, to simulate a failing disk.

@@ -139,14 +139,7 @@ impl Rows {
         usage::add(connection, &self.usage)
     }
 
-    /// Writes token rows, creating the table on first use.
     fn write_tokens(&self, connection: &Connection) -> Result<(), rusqlite::Error> {
-        if self.tokens.is_empty() {
-            return Ok(());
-        }
-        connection.execute_batch(
-            "CREATE TABLE IF NOT EXISTS tokens (name TEXT PRIMARY KEY, body TEXT NOT NULL) WITHOUT ROWID",
-        )?;
         let mut replace = connection
             .prepare_cached("INSERT OR REPLACE INTO tokens (name, body) VALUES (?1, ?2)")?;
         let mut delete = connection.prepare_cached("DELETE FROM tokens WHERE name = ?1")?;
@@ -159,14 +152,7 @@ impl Rows {
         Ok(())
     }
 
-    /// Writes job file archives, creating the table on first use.
     fn write_files(&self, connection: &Connection) -> Result<(), rusqlite::Error> {
-        if self.files.is_empty() {
-            return Ok(());
-        }
-        connection.execute_batch(
-            "CREATE TABLE IF NOT EXISTS files (job INTEGER PRIMARY KEY, packed BLOB NOT NULL)",
-        )?;
         let mut keep = connection
             .prepare_cached("INSERT OR IGNORE INTO files (job, packed) VALUES (?1, ?2)")?;
         let mut delete = connection.prepare_cached("DELETE FROM files WHERE job = ?1")?;

@@ -11,11 +11,29 @@ use rusqlite::{Connection, OpenFlags};
 
 use crate::store::Error;
 
-/// The application ID and migrations of one kind of database. Migration `n` upgrades version `n` to `n + 1`.
+/// The application ID and migrations of one kind of database.
 pub(super) struct Schema {
-    pub application_id: i32,
-    pub migrations: &'static [&'static str],
+    application_id: i32,
+    /// Migration `n` raises `user_version` to `n + 1`. Older programs then reject the database, also in snapshots and backups.
+    versioned: &'static [&'static str],
+    /// Idempotent migrations that older programs can ignore, such as new tables. They run at every open and leave
+    /// `user_version` unchanged, so that snapshots pass in both directions during a rolling upgrade.
+    additive: &'static [&'static str],
 }
+
+pub(super) const LOG: Schema = Schema {
+    application_id: 0x4452_4c47,
+    versioned: &[include_str!("migrations/log_1.sql")],
+    additive: &[],
+};
+pub(super) const STATE: Schema = Schema {
+    application_id: 0x4452_5354,
+    versioned: &[include_str!("migrations/state_1.sql")],
+    additive: &[include_str!("migrations/state_tokens_files.sql"), USAGE_TABLE],
+};
+pub(super) const LOCAL_USAGE: Schema =
+    Schema { application_id: 0x4452_5355, versioned: &[USAGE_TABLE], additive: &[] };
+const USAGE_TABLE: &str = include_str!("migrations/usage_1.sql");
 
 /// SQLite busy timeout. The controller is the only writer, so a longer wait means that a stray process holds the lock.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -77,7 +95,7 @@ pub(super) fn has_schema(path: &Path) -> Result<bool, Error> {
 /// Fails unless the database has the expected application ID and a supported schema version.
 pub(super) fn check(connection: &Connection, path: &Path, schema: &Schema) -> Result<(), Error> {
     let (id, version) = (pragma(connection, path, "application_id")?, version(connection, path)?);
-    let known = schema.migrations.len() as i64;
+    let known = schema.versioned.len() as i64;
     if version > 0 && id != i64::from(schema.application_id) {
         return Err(Error::corrupt(path, "the file is not a DRIGS database"));
     }
@@ -100,9 +118,8 @@ pub(super) fn quick_check(connection: &Connection, path: &Path) -> Result<(), Er
 
 /// Syncs the database file and its WAL to disk.
 pub(super) fn sync_with_wal(path: &Path) -> Result<(), Error> {
-    let mut wal = path.as_os_str().to_owned();
-    wal.push("-wal");
-    for file in [Path::new(&wal), path] {
+    let [database, wal, ..] = with_side_files(path);
+    for file in [&wal, &database] {
         match File::open(file) {
             Ok(open) => open.sync_all().map_err(Error::io("sync", file))?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
@@ -119,14 +136,14 @@ pub(super) fn sync_dir(path: &Path) -> Result<(), Error> {
 fn migrate(connection: &mut Connection, path: &Path, schema: &Schema) -> Result<(), Error> {
     let fault = Error::sqlite("migrate", path);
     let from = version(connection, path)?;
-    for (step, migration) in schema.migrations.iter().enumerate().skip(from as usize) {
+    for (step, migration) in schema.versioned.iter().enumerate().skip(from as usize) {
         let transaction = connection.transaction().map_err(&fault)?;
         transaction.execute_batch(migration).map_err(&fault)?;
         transaction.pragma_update(None, "application_id", schema.application_id).map_err(&fault)?;
         transaction.pragma_update(None, "user_version", step as i64 + 1).map_err(&fault)?;
         transaction.commit().map_err(&fault)?;
     }
-    Ok(())
+    schema.additive.iter().try_for_each(|sql| connection.execute_batch(sql)).map_err(&fault)
 }
 
 fn version(connection: &Connection, path: &Path) -> Result<i64, Error> {

@@ -4,7 +4,6 @@
 //! date. Commits are not synced; `take_durable` syncs before the log is compacted.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     fs,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
@@ -14,36 +13,14 @@ use std::{
 use rusqlite::{Connection, params};
 
 use crate::blocking::BlockingExecutor;
-use crate::state::{Counters, State};
+use crate::state::Counters;
 use crate::store::{
     DataDir, Error, Position, Rows,
     checkpoint::Checkpointer,
-    load,
+    load::{self, Applied, Loaded},
     snapshot::Snapshot,
-    sqlite::{self, Schema},
+    sqlite::{self, STATE},
 };
-
-/// The last applied log position, and the metadata that is committed atomically with the rows.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Applied {
-    pub position: Option<Position>,
-    /// The cluster membership, encoded by the `raft` module.
-    pub membership: Vec<u8>,
-    /// IDs of all current and former controllers. IDs are never reused.
-    pub members_ever: BTreeSet<u64>,
-    /// Last known address of each current or former controller.
-    pub addresses_ever: BTreeMap<u64, String>,
-    /// Running hash of all applied log entries and their row changes.
-    pub hash: [u8; 32],
-    pub cluster_id: Option<String>,
-}
-
-/// The state and log position loaded from the database.
-#[derive(Debug)]
-pub struct Loaded {
-    pub state: State,
-    pub applied: Applied,
-}
 
 /// The write connection to the state database.
 #[derive(Debug)]
@@ -61,8 +38,6 @@ pub(super) struct StateFiles {
     current: Arc<Mutex<PathBuf>>,
 }
 
-pub(super) const STATE: Schema =
-    Schema { application_id: 0x4452_5354, migrations: &[include_str!("migrations/state_1.sql")] };
 const PRAGMAS: &str = "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; \
                        PRAGMA wal_autocheckpoint = 0; PRAGMA cache_size = -65536;";
 /// Databases of this size or larger get an integrity check only after an unclean shutdown.

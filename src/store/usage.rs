@@ -6,10 +6,7 @@ use std::{collections::BTreeMap, path::Path};
 use rusqlite::{Connection, Row, params};
 
 use crate::model::{Account, Millis, Timestamp, Usage, UsageBy};
-use crate::store::{
-    Error,
-    sqlite::{self, Schema},
-};
+use crate::store::{Error, sqlite};
 
 /// Time range, grouping and user filter of a usage report.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,27 +30,16 @@ pub struct UsageSums {
     pub total: Usage,
 }
 
-const TABLE: &str = "CREATE TABLE IF NOT EXISTS usage (\
-    quarter INTEGER NOT NULL, user TEXT NOT NULL, queue TEXT NOT NULL, name TEXT NOT NULL, \
-    attempts INTEGER NOT NULL, asked INTEGER NOT NULL, measured INTEGER NOT NULL, used INTEGER NOT NULL, \
-    wasted INTEGER NOT NULL, waited INTEGER NOT NULL, cpu INTEGER NOT NULL, \
-    PRIMARY KEY (quarter, user, queue, name)) WITHOUT ROWID";
 const SUMS: &str = "coalesce(sum(attempts), 0), coalesce(sum(asked), 0), coalesce(sum(measured), 0), \
     coalesce(sum(used), 0), coalesce(sum(wasted), 0), coalesce(sum(waited), 0), coalesce(sum(cpu), 0)";
 const FILTER: &str =
     "FROM usage WHERE quarter >= ?1 AND quarter < ?2 AND (?3 IS NULL OR user = ?3)";
-
-const LOCAL: Schema = Schema { application_id: 0x4452_5355, migrations: &[TABLE] };
 
 /// Adds `usage` to the stored totals.
 pub(super) fn add(
     connection: &Connection,
     usage: &BTreeMap<Account, Usage>,
 ) -> Result<(), rusqlite::Error> {
-    if usage.is_empty() {
-        return Ok(());
-    }
-    connection.execute_batch(TABLE)?;
     let mut add = connection.prepare_cached(
         "INSERT INTO usage VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11) \
          ON CONFLICT DO UPDATE SET attempts = attempts + excluded.attempts, \
@@ -84,10 +70,6 @@ pub(super) fn sums(
     connection: &Connection,
     query: &UsageQuery,
 ) -> Result<UsageSums, rusqlite::Error> {
-    let exists = "SELECT count(*) FROM sqlite_master WHERE name = 'usage'";
-    if connection.query_row(exists, [], |row| row.get::<_, i64>(0))? == 0 {
-        return Ok(UsageSums::default());
-    }
     let by = match query.by {
         UsageBy::User => "user",
         UsageBy::Queue => "queue",
@@ -131,7 +113,7 @@ fn usage(row: &Row<'_>) -> Result<Usage, rusqlite::Error> {
 /// Adds `usage` to the controller's local usage database, creating it if needed. The file may be deleted at any time.
 pub fn add_local_usage(path: &Path, usage: &BTreeMap<Account, Usage>) -> Result<(), Error> {
     let fault = Error::sqlite("write", path);
-    let mut connection = sqlite::open(path, &LOCAL, "PRAGMA synchronous = NORMAL")?;
+    let mut connection = sqlite::open(path, &sqlite::LOCAL_USAGE, "PRAGMA synchronous = NORMAL")?;
     let transaction = connection.transaction().map_err(&fault)?;
     add(&transaction, usage).map_err(&fault)?;
     transaction.commit().map_err(&fault)
@@ -139,7 +121,8 @@ pub fn add_local_usage(path: &Path, usage: &BTreeMap<Account, Usage>) -> Result<
 
 /// Queries the controller's local usage database. Returns empty totals if the file does not exist.
 pub fn read_local_usage(path: &Path, query: &UsageQuery) -> Result<UsageSums, Error> {
-    if !path.exists() {
+    // The first write creates the file before its table.
+    if !path.exists() || !sqlite::has_schema(path)? {
         return Ok(UsageSums::default());
     }
     sums(&sqlite::open_reader(path)?, query).map_err(Error::sqlite("read", path))
@@ -170,6 +153,8 @@ mod tests {
             user: None,
             limit: 10,
         };
+        assert_eq!(read_local_usage(&path, &query).unwrap(), UsageSums::default());
+        std::fs::write(&path, "").unwrap();
         assert_eq!(read_local_usage(&path, &query).unwrap(), UsageSums::default());
         let first =
             [(account(900, "ann", "a"), allocated(1)), (account(900, "bob", "a"), allocated(2))];

@@ -130,6 +130,33 @@ proptest! {
     }
 }
 
+/// Released controllers create three tables only on first use, and reject any schema version above 1.
+#[test]
+fn additive_migrations_keep_the_schema_version_and_the_state() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut replica = Replica::open(temp_dir.path());
+    replica.applied.hash = [7; 32];
+    replica.apply(&[]);
+    // Fails unless all three tables exist.
+    let downgrade = |path: &Path| {
+        let db = rusqlite::Connection::open(path).unwrap();
+        assert_eq!(db.pragma_query_value(None, "user_version", |row| row.get(0)), Ok(1));
+        db.execute_batch("DROP TABLE tokens; DROP TABLE files; DROP TABLE usage").unwrap();
+    };
+    let Replica { dir, mut db, state, applied } = replica;
+    let snapshot = dir.path().join("incoming-1.db");
+    db.snapshots().take().unwrap().write_to(&snapshot).unwrap();
+    downgrade(&snapshot);
+    let installed = db.install(&snapshot, None).unwrap();
+    assert!(installed.state == state && installed.applied == applied);
+    db.close().unwrap();
+    downgrade(&dir.state());
+    let (db, reopened) = StateDb::open(&dir, &BlockingExecutor::Threads).unwrap();
+    assert!(reopened.state == state && reopened.applied == applied);
+    db.close().unwrap();
+    downgrade(&dir.state());
+}
+
 /// A power failure can leave a journal without its database. A later database of that name must not pick it up.
 #[test]
 fn stale_database_files_are_removed() {
