@@ -15,7 +15,7 @@ use tokio::{
 use tracing::{Instrument, info, info_span, warn};
 use uuid::Uuid;
 
-use crate::controller::{leader::Term, log_broker::LogBroker, meter::Meter, reconcile};
+use crate::controller::{log_broker::LogBroker, meter::Meter, reconcile, term::Term};
 use crate::model::{
     AssignmentStamp, Assignments, GpuUsage, Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
     lineage::{Relation, relation},

@@ -26,6 +26,7 @@ mod router;
 mod services;
 mod snapshots;
 mod spans;
+mod term;
 mod upgrade;
 mod usage;
 mod views;

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::controller::leader::Term;
+use crate::controller::term::Term;
 use crate::raft::Raft;
 use crate::state::Command;
 

@@ -5,7 +5,7 @@ use std::{io, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
 use crate::blocking::PeriodicTask;
-use crate::controller::leader::Term;
+use crate::controller::term::Term;
 use crate::raft::Raft;
 
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,0 +1,145 @@
+//! The state that a controller holds only while it is the leader.
+
+use std::sync::{
+    Arc, Mutex, PoisonError,
+    atomic::{AtomicU64, Ordering},
+};
+
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use crate::controller::{
+    lease::{Lease, Leases},
+    spans,
+};
+use crate::model::{Millis, Timestamp, WorkerId};
+use crate::raft::{Fence, Raft, Steady};
+use crate::rpc::session::Report;
+use crate::state::{Command, Outcome};
+
+/// One period of leadership of this controller, starting when its barrier entry commits. Worker sessions end with it.
+#[derive(Debug)]
+pub struct Term {
+    pub number: u64,
+    raft: Raft,
+    fence: Fence,
+    /// Monotonic clock, so that a jump in cluster time cannot expire a lease.
+    clock: Steady,
+    leases: Mutex<Arc<Leases>>,
+    rounds: AtomicU64,
+    /// Cancelled when this controller stops leading.
+    pub ended: CancellationToken,
+}
+
+/// Guard that exempts a registering worker from lease expiry. See [`Term::joining`].
+#[derive(Debug)]
+pub struct JoinGuard<'a> {
+    term: &'a Term,
+    worker: Uuid,
+}
+
+impl Drop for JoinGuard<'_> {
+    fn drop(&mut self) {
+        self.term.change_leases(|leases| leases.end_to_join(self.worker));
+    }
+}
+
+impl Term {
+    pub fn new(
+        number: u64,
+        raft: Raft,
+        fence: Fence,
+        clock: Steady,
+        lease: Lease,
+        ended: CancellationToken,
+    ) -> Self {
+        let leases = Mutex::new(Arc::new(Leases::new(lease, clock.now())));
+        Term { number, raft, fence, clock, leases, rounds: AtomicU64::new(0), ended }
+    }
+
+    /// Proposes `commands`, fenced so that they cannot enter the log under a later leader. After an error, either all or none of
+    /// them are in the log.
+    pub async fn propose(&self, commands: Vec<Command>) -> anyhow::Result<Vec<Outcome>> {
+        let outcomes = self.raft.propose_fenced(self.fence.clone(), commands).await?;
+        spans::record_attempts(&self.raft, &outcomes);
+        Ok(outcomes)
+    }
+
+    pub fn now(&self) -> Timestamp {
+        self.clock.now()
+    }
+
+    /// Renews the lease of `worker`. Returns false, without renewing, if a quorum may have elected another leader.
+    pub fn renew(&self, worker: WorkerId) -> bool {
+        let now = self.clock.now();
+        self.change_leases(|leases| {
+            self.refresh_quorum(leases);
+            let may_act = leases.may_act(now);
+            if may_act {
+                leases.renew(worker, now);
+            }
+            may_act
+        })
+    }
+
+    /// Prevents `worker` from being marked unreachable while it registers, until the guard is dropped.
+    pub fn joining(&self, worker: Uuid) -> JoinGuard<'_> {
+        self.change_leases(|leases| leases.begin_to_join(worker));
+        JoinGuard { term: self, worker }
+    }
+
+    /// Records that `worker` disconnected. No task is placed on it until it reports again.
+    pub fn record_disconnect(&self, worker: WorkerId) {
+        self.change_leases(|leases| leases.record_disconnect(worker));
+    }
+
+    /// Records the health, GPU usage and isolation that `worker` reported.
+    pub fn record_health(&self, worker: WorkerId, report: &Report) {
+        self.change_leases(|leases| {
+            leases.record_health(worker, report.unwell.clone());
+            leases.record_gpus(worker, &report.usage, report.gpu_trouble.as_ref());
+            leases.record_isolation(worker, report.confinement.as_ref());
+        });
+    }
+
+    /// Whether this leader's quorum lease is valid, so that it may send assignments.
+    pub fn may_act(&self) -> bool {
+        let now = self.clock.now();
+        !self.ended.is_cancelled() && self.leases_now().may_act(now)
+    }
+
+    pub fn count_round(&self) {
+        self.rounds.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of iterations of the reconcile loop in this term.
+    pub fn rounds(&self) -> u64 {
+        self.rounds.load(Ordering::Relaxed)
+    }
+
+    /// Returns a snapshot of the leases. Returning a lock guard could deadlock, because callers read the state and the leases in
+    /// both orders.
+    pub fn leases(&self) -> Arc<Leases> {
+        self.leases.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns a snapshot of the leases that includes the latest quorum acknowledgement.
+    pub fn leases_now(&self) -> Arc<Leases> {
+        self.change_leases(|leases| self.refresh_quorum(leases));
+        self.leases()
+    }
+
+    /// Modifies the leases under their lock. `change` must not block.
+    fn change_leases<T>(&self, change: impl FnOnce(&mut Leases) -> T) -> T {
+        let mut leases = self.leases.lock().unwrap_or_else(PoisonError::into_inner);
+        change(Arc::make_mut(&mut leases))
+    }
+
+    fn refresh_quorum(&self, leases: &mut Leases) {
+        if let Some(age) = self.raft.quorum_age() {
+            let age = Millis(u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+            let now = self.clock.now();
+            leases.quorum_acknowledged(Timestamp(now.0.saturating_sub(age.0)));
+        }
+    }
+}
