@@ -30,20 +30,20 @@ use crate::worker::{
 #[derive(Args, Clone, Debug)]
 pub struct ServerArgs {
     /// Data directory of the controller and the worker
-    #[arg(long, env = "DRIGS_DATA_DIR", default_value = "drigs-data")]
+    #[arg(long, env = "DRIGS_DATA_DIR", value_name = "DIR", default_value = "drigs-data")]
     pub data_dir: PathBuf,
     /// gRPC listen address for clients and workers
-    #[arg(long, env = "DRIGS_LISTEN", default_value = "127.0.0.1:7070")]
+    #[arg(long, env = "DRIGS_LISTEN", value_name = "ADDRESS", default_value = "127.0.0.1:7070")]
     pub listen: SocketAddr,
     /// HTTP listen address for the dashboard, the /v1 API and /metrics
-    #[arg(long, env = "DRIGS_HTTP", default_value = "127.0.0.1:8000")]
+    #[arg(long, env = "DRIGS_HTTP", value_name = "ADDRESS", default_value = "127.0.0.1:8000")]
     pub http: SocketAddr,
     /// Host part of --http, for compatibility with DRIGS 0.1
     #[arg(long, hide = true, conflicts_with = "http")]
     pub host: Option<IpAddr>,
     #[arg(long, hide = true, conflicts_with = "http")]
     pub port: Option<u16>,
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Security")]
     pub secret: Secret,
     #[command(flatten)]
     pub tls: TlsArgs,
@@ -51,26 +51,33 @@ pub struct ServerArgs {
     #[arg(long, env = "DRIGS_INSECURE", value_parser = clap::builder::BoolishValueParser::new())]
     pub insecure: bool,
     /// CPU cores to offer to jobs [default: all]
-    #[arg(long, env = "DRIGS_CPUS")]
+    #[arg(long, env = "DRIGS_CPUS", help_heading = "Worker")]
     pub cpus: Option<u32>,
     /// Memory to offer to jobs, such as 60G [default: all]
-    #[arg(long, env = "DRIGS_MEMORY")]
+    #[arg(long, env = "DRIGS_MEMORY", help_heading = "Worker")]
     pub memory: Option<String>,
     /// GPUs to offer to jobs: auto (detect with the NVIDIA driver), none, or simulated:SPEC such as simulated:2xT4
-    #[arg(long, env = "DRIGS_GPUS", default_value = "auto")]
+    #[arg(long, env = "DRIGS_GPUS", help_heading = "Worker", default_value = "auto")]
     pub gpus: String,
     /// How CUDA_VISIBLE_DEVICES identifies a job's GPUs
-    #[arg(long, env = "DRIGS_GPU_IDS", value_enum, default_value_t)]
+    #[arg(long, env = "DRIGS_GPU_IDS", help_heading = "Worker", value_enum, default_value_t)]
     pub gpu_ids: GpuIds,
     /// Action to take when a job exceeds its VRAM share or uses a GPU that it was not allocated
-    #[arg(long, env = "DRIGS_VRAM_GUARD", value_enum, default_value_t)]
+    #[arg(long, env = "DRIGS_VRAM_GUARD", help_heading = "Worker", value_enum, default_value_t)]
     pub vram_guard: guard::Mode,
     /// User that jobs run as: same-name (the local account with the submitter's name), agent (the server's user), or a user name
     /// [default: same-name if the server runs as root, otherwise agent]
-    #[arg(long, env = "DRIGS_RUN_AS", value_name = "USER")]
+    #[arg(long, env = "DRIGS_RUN_AS", help_heading = "Worker", value_name = "USER")]
     pub run_as: Option<String>,
     /// Log format
-    #[arg(long, env = "DRIGS_LOG_FORMAT", value_enum, default_value_t)]
+    #[arg(
+        long,
+        env = "DRIGS_LOG_FORMAT",
+        help_heading = "Observability",
+        value_name = "FORMAT",
+        value_enum,
+        default_value_t
+    )]
     pub log_format: LogFormat,
 }
 
@@ -147,7 +154,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Runs a controller until SIGTERM or SIGINT.
 pub fn controller(args: ControllerArgs) -> ExitCode {
-    memory::grow_in_strides();
+    memory::tune_allocator();
     telemetry::init(args.log_format);
     let config = match args.check() {
         Ok(config) => config,
@@ -171,7 +178,7 @@ pub fn worker(args: WorkerArgs) -> ExitCode {
 
 /// Runs a controller and a worker in one process until SIGTERM or SIGINT.
 pub fn server(args: ServerArgs) -> ExitCode {
-    memory::grow_in_strides();
+    memory::tune_allocator();
     telemetry::init(args.log_format);
     let (controller, worker) = args.split();
     let checked = controller.check().and_then(|controller| Ok((controller, worker.check()?)));
@@ -284,6 +291,14 @@ mod tests {
         let (controller, _) =
             ServerArgs::from_arg_matches(&matches).expect("the flags are valid").split();
         assert_eq!(controller.http.to_string(), "127.0.0.2:8123");
+    }
+
+    #[test]
+    fn controller_accepts_flag_aliases() {
+        let command = ControllerArgs::augment_args(Command::new("controller"));
+        let matches = command.get_matches_from(["c", "--rate-limit=5", "--snapshot-interval=2s"]);
+        let args = ControllerArgs::from_arg_matches(&matches).unwrap();
+        assert_eq!((args.calls_per_second, args.snapshot_every), (5, Millis(2000)));
     }
 
     #[test]

@@ -25,15 +25,20 @@ pub struct ControllerArgs {
     #[arg(long, env = "DRIGS_PEERS")]
     pub peers: Option<String>,
     /// Directory for the Raft log and the cluster state
-    #[arg(long, env = "DRIGS_DATA_DIR", default_value = "drigs-data/controller")]
+    #[arg(
+        long,
+        env = "DRIGS_DATA_DIR",
+        value_name = "DIR",
+        default_value = "drigs-data/controller"
+    )]
     pub data_dir: PathBuf,
     /// gRPC listen address for clients, workers and other controllers
-    #[arg(long, env = "DRIGS_LISTEN", default_value = "127.0.0.1:7070")]
+    #[arg(long, env = "DRIGS_LISTEN", value_name = "ADDRESS", default_value = "127.0.0.1:7070")]
     pub listen: SocketAddr,
     /// HTTP listen address for the dashboard, the /v1 API and /metrics
-    #[arg(long, env = "DRIGS_HTTP", default_value = "127.0.0.1:8000")]
+    #[arg(long, env = "DRIGS_HTTP", value_name = "ADDRESS", default_value = "127.0.0.1:8000")]
     pub http: SocketAddr,
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Security")]
     pub secret: Secret,
     #[command(flatten)]
     pub tls: TlsArgs,
@@ -41,39 +46,61 @@ pub struct ControllerArgs {
     #[arg(long, env = "DRIGS_INSECURE", value_parser = clap::builder::BoolishValueParser::new())]
     pub insecure: bool,
     /// API rate limit per token, with bursts of ten times as many calls; 0 disables the limit. The cluster secret is exempt
-    #[arg(long, env = "DRIGS_CALLS_PER_SECOND", value_name = "N", default_value_t = CALLS_PER_SECOND)]
+    #[arg(long, env = "DRIGS_CALLS_PER_SECOND", visible_alias = "rate-limit", value_name = "N", default_value_t = CALLS_PER_SECOND)]
     pub calls_per_second: u32,
     /// Time without a heartbeat after which a worker is unreachable. Other lease timeouts derive from this value
-    #[arg(long, env = "DRIGS_LEASE", default_value = "20s", value_parser = parse_duration)]
+    #[arg(long, env = "DRIGS_LEASE", help_heading = "Timeouts", value_name = "TIME", default_value = "20s", value_parser = parse_duration)]
     pub lease: Millis,
     /// Interval between the leader's Raft heartbeats
-    #[arg(long, env = "DRIGS_HEARTBEAT", default_value = "60ms", value_parser = parse_duration)]
+    #[arg(long, env = "DRIGS_HEARTBEAT", value_name = "TIME", default_value = "60ms", value_parser = parse_duration)]
+    #[arg(help_heading = "Timeouts")]
     pub heartbeat: Millis,
     /// Minimum time without a leader heartbeat before a follower starts an election
-    #[arg(long, env = "DRIGS_ELECTION_MIN", default_value = "200ms", value_parser = parse_duration)]
+    #[arg(long, env = "DRIGS_ELECTION_MIN", value_name = "TIME", default_value = "200ms", value_parser = parse_duration)]
+    #[arg(help_heading = "Timeouts")]
     pub election_min: Millis,
     /// Maximum time without a leader heartbeat before a follower starts an election
-    #[arg(long, env = "DRIGS_ELECTION_MAX", default_value = "400ms", value_parser = parse_duration)]
+    #[arg(long, env = "DRIGS_ELECTION_MAX", value_name = "TIME", default_value = "400ms", value_parser = parse_duration)]
+    #[arg(help_heading = "Timeouts")]
     pub election_max: Millis,
-    /// Number of automatic state backups to keep in DATA_DIR/snapshots; 0 disables them
-    #[arg(long, env = "DRIGS_KEEP_SNAPSHOTS", value_name = "N", default_value_t = 3)]
+    /// Number of automatic state backups to keep in the data directory, under snapshots/; 0 disables them
+    #[arg(
+        long,
+        env = "DRIGS_KEEP_SNAPSHOTS",
+        help_heading = "Storage and upgrades",
+        value_name = "N",
+        default_value_t = 3
+    )]
     pub keep_snapshots: usize,
     /// Interval between automatic state backups
     #[arg(long, env = "DRIGS_SNAPSHOT_EVERY", value_name = "TIME", default_value = "1h", value_parser = parse_duration)]
+    #[arg(help_heading = "Storage and upgrades", visible_alias = "snapshot-interval")]
     pub snapshot_every: Millis,
     /// Never compact the Raft log, so that it can be inspected later. The log grows without limit
-    #[arg(long, env = "DRIGS_KEEP_LOG", value_parser = clap::builder::BoolishValueParser::new())]
+    #[arg(long, env = "DRIGS_KEEP_LOG", help_heading = "Storage and upgrades", value_parser = clap::builder::BoolishValueParser::new())]
     pub keep_log: bool,
     /// Highest feature level that the cluster may upgrade to. Set this to keep a rollback to an older version possible [default:
     /// the newest supported]
-    #[arg(long, env = "DRIGS_MAX_FEATURE_LEVEL", value_name = "N")]
+    #[arg(
+        long,
+        env = "DRIGS_MAX_FEATURE_LEVEL",
+        help_heading = "Storage and upgrades",
+        value_name = "N"
+    )]
     pub max_feature_level: Option<u32>,
     /// Export job traces to this OpenTelemetry collector (OTLP over gRPC), such as http://HOST:4317 [default:
     /// $OTEL_EXPORTER_OTLP_ENDPOINT, or disabled]
-    #[arg(long, env = "DRIGS_OTLP", value_name = "URL")]
+    #[arg(long, env = "DRIGS_OTLP", help_heading = "Observability", value_name = "URL")]
     pub otlp: Option<String>,
     /// Log format
-    #[arg(long, env = "DRIGS_LOG_FORMAT", value_enum, default_value_t)]
+    #[arg(
+        long,
+        env = "DRIGS_LOG_FORMAT",
+        help_heading = "Observability",
+        value_name = "FORMAT",
+        value_enum,
+        default_value_t
+    )]
     pub log_format: LogFormat,
 }
 

@@ -5,7 +5,7 @@
 /// By default, each extra thread has an arena that grows one page per system call, which takes two thirds of the time to load the
 /// state. A single arena grows in large steps, and per-thread caches limit contention.
 #[cfg(target_env = "gnu")]
-pub fn grow_in_strides() {
+pub fn tune_allocator() {
     const GROWTH_STEP: i32 = 16 << 20;
     let parameters = [
         (libc::M_ARENA_MAX, 1),
@@ -24,4 +24,4 @@ pub fn grow_in_strides() {
 }
 
 #[cfg(not(target_env = "gnu"))]
-pub fn grow_in_strides() {}
+pub fn tune_allocator() {}
