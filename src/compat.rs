@@ -36,6 +36,14 @@ macro_rules! deprecated_aliases {
     )*};
 }
 
+impl raft::Raft {
+    #[doc(hidden)]
+    #[deprecated = "use `controller::History::new`"]
+    pub fn history(&self) -> controller::History {
+        controller::History::new(self)
+    }
+}
+
 /// Defines each released method name as a call of the current method.
 macro_rules! deprecated_methods {
     ($(impl $type:ty { $(fn $old:ident($($arg:ident: $arg_type:ty),*) $(-> $result:ty)? = $new:ident;)* })*) => {$(
@@ -95,7 +103,7 @@ deprecated_methods! {
     impl raft::Raft {
         fn unfounded(self: &Self) -> Option<String> = bootstrap_blocker;
         fn hands(self: &Self) -> &BlockingExecutor = executor;
-        fn chronicle(self: &Self) -> &raft::EventBuffer = events;
+        fn chronicle(self: &Self) -> &store::EventBuffer = events;
     }
     impl rpc::access::WorkerPrincipal { fn speaks_for(self: &Self, worker: Uuid) -> bool = can_act_for; }
     impl rpc::client::Client {

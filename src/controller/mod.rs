@@ -10,6 +10,7 @@ mod admission;
 mod authentication;
 mod config;
 mod events;
+mod history;
 mod http;
 mod hub;
 mod leader;
@@ -43,6 +44,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 pub use self::config::{CALLS_PER_SECOND, Config, ControllerArgs};
+pub use self::history::History;
 pub use self::offline::Tools as OfflineTools;
 pub use self::services::ControllerServices;
 use self::{

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use tokio::{runtime::Handle, sync::mpsc, time::timeout};
 
-use crate::raft::{offline::origin, replica::Replica};
+use crate::raft::{Config, offline::origin, state_machine::StateMachine};
 use crate::store::backup;
 
 /// Number of backup chunks buffered for a slow client.
@@ -28,21 +28,33 @@ struct ChannelWriter {
     runtime: Handle,
 }
 
-impl Replica {
+/// Takes backups of a running replica, one at a time.
+#[derive(Clone)]
+pub struct Backups {
+    config: Arc<Config>,
+    state_machine: StateMachine,
+    lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Backups {
+    pub fn new(config: Arc<Config>, state_machine: StateMachine) -> Self {
+        Backups { config, state_machine, lock: Arc::default() }
+    }
+
     /// Starts streaming a backup. Returns `None` if another backup is in progress.
-    pub fn backup(self: &Arc<Self>) -> Option<mpsc::Receiver<io::Result<Bytes>>> {
-        let guard = self.backup_lock.clone().try_lock_owned().ok()?;
+    pub fn stream(&self) -> Option<mpsc::Receiver<io::Result<Bytes>>> {
+        let guard = self.lock.clone().try_lock_owned().ok()?;
         let (chunks, receiver) = mpsc::channel(BUFFERED_CHUNKS);
         let mut out = ChannelWriter {
             chunks: chunks.clone(),
             buffer: Vec::with_capacity(CHUNK_BYTES),
-            timeout: self.reader_timeout,
+            timeout: self.config.reader_patience,
             runtime: Handle::current(),
         };
-        let replica = self.clone();
+        let this = self.clone();
         let writing = tokio::task::spawn_blocking(move || {
             let _guard = guard;
-            replica.write_backup(&mut out)
+            this.write_backup(&mut out)
         });
         // The task exits when the backup completes, its error is delivered or the client disconnects.
         tokio::spawn(async move {
@@ -55,22 +67,18 @@ impl Replica {
 
     fn write_backup(&self, out: &mut ChannelWriter) -> anyhow::Result<()> {
         let snapshot = self.state_machine.snapshot()?;
-        snapshot.check_free_space(self.dir.path(), 1)?;
-        backup::write(snapshot, &self.state_machine.temp_path(), origin(self.id), out)?;
+        snapshot.check_free_space(&self.config.data_dir, 1)?;
+        backup::write(snapshot, &self.state_machine.temp_path(), origin(self.config.node_id), out)?;
         Ok(())
     }
 
-    pub async fn keep_backup(
-        self: &Arc<Self>,
-        dir: PathBuf,
-        keep: usize,
-    ) -> anyhow::Result<Option<PathBuf>> {
-        let _guard = self.backup_lock.lock().await;
-        let replica = self.clone();
-        self.executor.blocking(move || replica.keep_backup_now(&dir, keep)).await?
+    pub async fn save(&self, dir: PathBuf, keep: usize) -> anyhow::Result<Option<PathBuf>> {
+        let _guard = self.lock.lock().await;
+        let this = self.clone();
+        self.config.hands.blocking(move || this.save_blocking(&dir, keep)).await?
     }
 
-    fn keep_backup_now(&self, dir: &Path, keep: usize) -> anyhow::Result<Option<PathBuf>> {
+    fn save_blocking(&self, dir: &Path, keep: usize) -> anyhow::Result<Option<PathBuf>> {
         fs::create_dir_all(dir)?;
         backup::keep_newest(dir, keep)?;
         let snapshot = self.state_machine.snapshot()?;
@@ -82,7 +90,7 @@ impl Replica {
         }
         // Space is needed for the database copy and for the backup file.
         snapshot.check_free_space(dir, 2)?;
-        backup::save(snapshot, &target, origin(self.id))?;
+        backup::save(snapshot, &target, origin(self.config.node_id))?;
         backup::keep_newest(dir, keep)?;
         Ok(Some(target))
     }

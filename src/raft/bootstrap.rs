@@ -4,7 +4,7 @@
 //! empty, so a controller that lost its disk cannot start a second cluster. Each peer stores the cluster ID before the first log
 //! entry is written. A member without a cluster ID has therefore lost its data and must not vote under its old ID.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use futures::future::join_all;
 use openraft::BasicNode;
@@ -16,18 +16,17 @@ use uuid::Uuid;
 use crate::raft::{
     Fatal, NodeId,
     network::{Network, PeerError},
-    types::Core,
+    state_machine::Core,
+    watchdog::Alarm,
 };
 use crate::rpc::proto::ProbeResponse;
-use crate::store::DataDir;
 
 pub struct Bootstrap {
     pub id: NodeId,
     pub peers: BTreeMap<NodeId, String>,
-    pub dir: Arc<DataDir>,
     pub network: Network,
     pub core: Core,
-    pub fatal: Arc<dyn Fn(Fatal) + Send + Sync>,
+    pub alarm: Alarm,
     /// Publishes why bootstrap is waiting, or `None` once this controller belongs to a cluster.
     pub waits_for: watch::Sender<Option<String>>,
 }
@@ -54,7 +53,7 @@ impl Bootstrap {
             match self.next_step().await {
                 Step::Joined => break,
                 Step::Rejected(message) => {
-                    return (self.fatal)(Fatal { exit_code: Fatal::IDENTITY, message });
+                    return self.alarm.raise(Fatal { exit_code: Fatal::IDENTITY, message });
                 }
                 Step::Initialize => match self.initialize().await {
                     Ok(cluster_id) => {
@@ -91,7 +90,7 @@ impl Bootstrap {
         }
         let lowest = self.peers.keys().next().copied().unwrap_or(self.id);
         if self.id != lowest {
-            return match self.dir.cluster_id() {
+            return match self.network.dir.cluster_id() {
                 Some(_) => Step::Joined,
                 None => {
                     Step::Wait(format!("controller {lowest} has not bootstrapped the cluster yet"))
@@ -111,14 +110,14 @@ impl Bootstrap {
     fn step_for_existing_cluster(&self, existing: &ProbeResponse) -> Step {
         let ProbeResponse { cluster_id, voters, .. } = existing;
         let id = self.id;
-        if self.dir.cluster_id().is_some() {
+        if self.network.dir.cluster_id().is_some() {
             return Step::Joined;
         }
         if voters.contains(&id) || existing.sender_is_member {
             return Step::Rejected(format!(
                 "controller {id} is a member of cluster {cluster_id}, but the data directory {} is empty. If its data is elsewhere (another --data-dir, an unmounted disk), start it with that data. \
                  If the data is lost, ID {id} must not be used again: run `drigs cluster remove {id}`, start the controller with a new ID, then run `drigs cluster add`",
-                self.dir.path().display()
+                self.network.dir.path().display()
             ));
         }
         if existing.sender_removed {
@@ -147,8 +146,9 @@ impl Bootstrap {
     /// Stores the cluster ID locally, then on the peers, then writes the first log entry. In this order, a bootstrap that crashes
     /// resumes with the same ID.
     async fn initialize(&self) -> anyhow::Result<String> {
-        let cluster_id = self.dir.cluster_id().unwrap_or_else(|| Uuid::new_v4().to_string());
-        self.dir.join(&cluster_id)?;
+        let cluster_id =
+            self.network.dir.cluster_id().unwrap_or_else(|| Uuid::new_v4().to_string());
+        self.network.dir.join(&cluster_id)?;
         for (id, address) in self.peers.iter().filter(|(id, _)| **id != self.id) {
             self.network.peer(*id, address)?.join(&cluster_id, PEER_TIMEOUT).await?;
         }

@@ -24,8 +24,9 @@ use tracing::info;
 
 use crate::raft::{
     NodeId,
+    state_machine::Core,
     status::voters,
-    types::{Core, Instant, Metrics, Types},
+    types::{Instant, Metrics, Types},
 };
 use crate::rpc::connector::Connector;
 

@@ -5,22 +5,25 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Weak},
+    sync::Arc,
     time::Duration,
 };
 
-use futures::future::join_all;
 use rand::RngExt as _;
 use tracing::error;
 
 use crate::raft::{
-    NodeId, Raft, eviction::Eviction, members::AddressCheck, network::Network, replica::Replica,
-    state_machine::Shared, status::hex_hash,
+    NodeId,
+    address_check::AddressCheck,
+    eviction::Eviction,
+    network::Network,
+    peers::Peers,
+    state_machine::{Shared, addresses},
+    status::hex_hash,
 };
 use crate::rpc::proto::{ProbeRequest, ProbeResponse};
 use crate::state::FEATURE_LEVEL;
 
-#[derive(Clone)]
 pub struct IdentityCheck {
     pub network: Network,
     pub shared: Arc<Shared>,
@@ -49,33 +52,20 @@ impl IdentityCheck {
         };
         let answers = self.probe_all(compared).await;
         let reaches_self = answers.contains_key(&self.network.identity.id);
-        CheckResult { eviction: self.evaluate(compared, &own, &answers), reaches_self }
-    }
-
-    fn evaluate(
-        &self,
-        compared: u64,
-        own: &str,
-        answers: &BTreeMap<NodeId, ProbeResponse>,
-    ) -> Option<Eviction> {
         let eviction =
             answers.iter().find_map(|(id, found)| match *id == self.network.identity.id {
-                true => self.is_duplicate(own, found).then_some(Eviction::Duplicate),
-                false => Eviction::from_peer(own, &found.cluster_id, found.sender_removed),
+                true => self.is_duplicate(&own, found).then_some(Eviction::Duplicate),
+                false => Eviction::from_peer(&own, &found.cluster_id, found.sender_removed),
             });
-        eviction.or_else(|| self.compare_hashes(compared, own, answers))
+        let eviction = eviction.or_else(|| self.compare_hashes(compared, &own, &answers));
+        CheckResult { eviction, reaches_self }
     }
 
     async fn probe_all(&self, compared: u64) -> BTreeMap<NodeId, ProbeResponse> {
         let mut known = self.peers.clone();
-        let members = self.shared.stored().membership.membership().clone();
-        known.extend(members.nodes().map(|(id, node)| (*id, node.addr.clone())));
-        let probes = known.iter().map(async |(id, address)| {
-            let mut peer = self.network.peer(*id, address).ok()?;
-            let probe = ProbeRequest { compared, ..ProbeRequest::default() };
-            Some((*id, peer.probe_with(probe, PROBE_TIMEOUT).await.ok()?))
-        });
-        join_all(probes).await.into_iter().flatten().collect()
+        known.extend(addresses(self.shared.stored().membership.membership()));
+        let probe = ProbeRequest { compared, ..ProbeRequest::default() };
+        self.network.probe_all(Vec::from_iter(known), probe, PROBE_TIMEOUT).await
     }
 
     fn is_duplicate(&self, own: &str, found: &ProbeResponse) -> bool {
@@ -116,20 +106,19 @@ fn is_outvoted(own: &str, others: &[&str], voters: usize) -> bool {
 }
 
 /// Repeats the identity check, because a removed controller gets no Raft messages that would inform it.
-pub async fn repeat(replica: Weak<Replica>) {
+pub async fn repeat(check: IdentityCheck, peers: Peers) {
     let mut compared = 0;
     let mut address_check = AddressCheck::default();
     loop {
         let pause = rand::rng().random_range(INTERVAL_MS);
         tokio::time::sleep(Duration::from_millis(pause)).await;
-        let Some(replica) = replica.upgrade() else { return };
-        let result = replica.identity_check.run(compared).await;
+        let result = check.run(compared).await;
         if let Some(eviction) = result.eviction {
-            return replica.evict(&eviction);
+            return check.network.evictor.evict(&eviction);
         }
-        address_check.run(&Raft { inner: replica.clone() }, result.reaches_self).await;
+        address_check.run(&peers, &check.peers[&peers.id], result.reaches_self).await;
         // The peers will have applied this entry by the next check.
-        compared = replica.shared.stored().applied.map_or(0, |applied| applied.index);
+        compared = check.shared.stored().applied.map_or(0, |applied| applied.index);
     }
 }
 

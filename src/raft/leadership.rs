@@ -6,10 +6,10 @@ use openraft::{ServerState, async_runtime::WatchReceiver as _};
 use tokio::sync::watch;
 
 use crate::raft::{
-    Clock, NodeId,
-    network::AddressBook,
-    state_machine::Shared,
-    types::{Core, Metrics},
+    NodeId,
+    network::Network,
+    state_machine::{Core, Shared, addresses},
+    types::Metrics,
 };
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,12 +32,11 @@ pub struct Fence {
 /// Keeps the published leadership, the address book and the clock's voter set in sync with the Raft core.
 pub async fn follow(
     core: Core,
-    id: NodeId,
     publish: watch::Sender<Leadership>,
-    book: AddressBook,
-    clock: Clock,
+    network: Network,
     shared: Arc<Shared>,
 ) {
+    let id = network.identity.id;
     let mut metrics = core.metrics();
     let mut written = None;
     loop {
@@ -45,9 +44,9 @@ pub async fn follow(
         if written.as_ref() != Some(latest.membership_config.log_id()) {
             written = Some(*latest.membership_config.log_id());
             let members = latest.membership_config.membership();
-            book.update(members.nodes().map(|(id, node)| (*id, node.addr.clone())));
+            network.book.update(addresses(members));
             if members.voter_ids().next().is_some() {
-                clock.set_voters(id, members.voter_ids().collect());
+                network.clock.set_voters(id, members.voter_ids().collect());
             }
         }
         let now = leadership(&latest, id);

@@ -1,83 +1,57 @@
-//! Membership changes and leadership transfer.
-
-mod address_check;
-mod successor;
-mod unfinished;
+//! Membership changes.
+//!
+//! Changing the voters takes two log entries. Between them, commits need majorities of both the old and the new voters (section 6
+//! of the Raft paper). If the leader fails at that point, one further failure can stall a cluster of three.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
 use openraft::{
     BasicNode, ChangeMembers,
-    async_runtime::Instant as _,
     errors::{ChangeMembershipError, ClientWriteError, RaftError},
 };
 use tokio::{
-    sync::MutexGuard,
+    sync::{Mutex, MutexGuard},
     time::{Instant, sleep, timeout, timeout_at},
 };
+use tracing::{info, warn};
 
-pub(super) use self::{address_check::AddressCheck, unfinished::finish_changes};
 use crate::raft::{
-    MemberError, NodeId, NotLeader, Raft,
-    proposer::{RETRY_DELAY, is_transient},
+    MemberError, NodeId, NotLeader,
+    peers::Peers,
+    proposer::{Proposer, RETRY_DELAY, is_transient},
+    state_machine::Shared,
     status::{matched, voters},
     types::{Metrics, Types},
 };
 
-/// Time allowed for the target of a leadership transfer to become the leader.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum replication lag, in log entries, at which a learner may become a voter.
 const MAX_PROMOTION_LAG: u64 = 256;
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that a membership change waits for the previous one. Shorter than the client's timeout.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(4);
-/// A controller counts as unreachable after this many maximum election timeouts without contact.
-pub(super) const UNREACHABLE_AFTER: u32 = 3;
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Raft {
-    pub(super) async fn hand_over(&self, to: Option<NodeId>) -> Result<(), MemberError> {
-        let metrics = self.leader_metrics()?;
-        let to = match to {
-            Some(to) if to == self.inner.id => return Ok(()),
-            Some(to) if !voters(&metrics).contains(&to) => {
-                return Err(MemberError::Refused(format!("controller {to} is not a voter")));
-            }
-            Some(to) if !self.responds(&metrics, to).await => {
-                return Err(MemberError::Refused(format!(
-                    "cannot transfer leadership: controller {to} does not answer"
-                )));
-            }
-            Some(to) => to,
-            None => self.successor(&metrics).await?,
-        };
-        let mut leadership = self.leadership();
-        self.inner.core.trigger().transfer_leader(to).await.map_err(|_| MemberError::Shutdown)?;
-        let taken = leadership.wait_for(|now| !now.is_me && now.leader.is_some());
-        let taken = tokio::select! {
-            taken = timeout(TRANSFER_TIMEOUT, taken) => taken,
-            () = self.until_unreachable(&metrics, to) => {
-                return Err(MemberError::TimedOut(format!("controller {to} became unreachable during the leadership transfer")));
-            }
-        };
-        match taken {
-            Ok(Ok(now)) => match now.leader {
-                Some(other) if other != to => Err(MemberError::TimedOut(format!(
-                    "controller {other} became the leader instead of controller {to}"
-                ))),
-                Some(_) | None => Ok(()),
-            },
-            Ok(Err(_)) => Err(MemberError::Shutdown),
-            Err(_) => Err(MemberError::TimedOut(format!(
-                "leadership transfer to controller {to} timed out"
-            ))),
-        }
+/// Changes the membership of the cluster, one change at a time.
+pub struct Members {
+    peers: Peers,
+    shared: Arc<Shared>,
+    proposer: Proposer,
+    /// Time allowed for a membership change to commit.
+    timeout: Duration,
+    lock: Mutex<()>,
+}
+
+impl Members {
+    pub fn new(peers: Peers, shared: Arc<Shared>, proposer: Proposer, timeout: Duration) -> Self {
+        Members { peers, shared, proposer, timeout, lock: Mutex::new(()) }
     }
 
     /// Adds a controller as a learner, which replicates the log but does not vote.
-    pub(super) async fn let_in(&self, id: NodeId, address: String) -> Result<(), MemberError> {
+    pub async fn add_learner(&self, id: NodeId, address: String) -> Result<(), MemberError> {
         let (_guard, metrics) = self.begin_change().await?;
         let membership = metrics.membership_config.membership();
         let known = membership.get_node(&id).cloned();
@@ -90,7 +64,7 @@ impl Raft {
         if voters(&metrics).contains(&id) {
             return Ok(());
         }
-        if known.is_none() && self.inner.shared.was_removed(id) {
+        if known.is_none() && self.shared.was_removed(id) {
             return refuse(format!(
                 "controller {id} was removed, and IDs cannot be reused: start the new controller with an empty data directory and an ID above {}",
                 self.highest_id()
@@ -119,7 +93,7 @@ impl Raft {
     }
 
     /// Promotes a learner that has caught up to a voter.
-    pub(super) async fn give_vote(&self, id: NodeId) -> Result<(), MemberError> {
+    pub async fn promote(&self, id: NodeId) -> Result<(), MemberError> {
         let (_guard, metrics) = self.begin_change().await?;
         let mut voters = voters(&metrics);
         if voters.contains(&id) {
@@ -133,12 +107,12 @@ impl Raft {
 
     /// Replaces voter `old` with learner `new` in one change. The number of voters never grows, so a failure of `new` cannot cost
     /// the quorum.
-    pub(super) async fn put_in_place(&self, old: NodeId, new: NodeId) -> Result<(), MemberError> {
+    pub async fn replace(&self, old: NodeId, new: NodeId) -> Result<(), MemberError> {
         let (_guard, metrics) = self.begin_change().await?;
         let mut rest = voters(&metrics);
         let newcomer_votes = rest.contains(&new);
         if !rest.remove(&old) {
-            return match newcomer_votes && self.inner.shared.was_removed(old) {
+            return match newcomer_votes && self.shared.was_removed(old) {
                 true => Ok(()),
                 false => refuse(format!("controller {old} is not a voter")),
             };
@@ -149,7 +123,7 @@ impl Raft {
         rest.insert(new);
         let when = format!("with controller {new} replacing {old}");
         self.check_quorum(&metrics, &rest, &when).await?;
-        if old == self.inner.id {
+        if old == self.peers.id {
             return self.defer_to_next_leader().await;
         }
         self.change(ChangeMembers::ReplaceAllVoters(rest)).await
@@ -159,7 +133,7 @@ impl Raft {
         if metrics.membership_config.membership().get_node(&id).is_none() {
             return refuse(format!("there is no controller {id}; add it with `drigs cluster add`"));
         }
-        let replicated = matched(metrics, id).filter(|_| self.is_reachable(metrics, id));
+        let replicated = matched(metrics, id).filter(|_| self.peers.is_reachable(metrics, id));
         let Some(replicated) = replicated else {
             return refuse(format!("controller {id} is unreachable and cannot become a voter"));
         };
@@ -172,11 +146,11 @@ impl Raft {
         Ok(())
     }
 
-    pub(super) async fn take_out(&self, id: NodeId) -> Result<(), MemberError> {
+    pub async fn remove(&self, id: NodeId) -> Result<(), MemberError> {
         let (_guard, metrics) = self.begin_change().await?;
         if metrics.membership_config.membership().get_node(&id).is_none() {
             // A repeated removal succeeds, because the first reply may have been lost.
-            return match self.inner.shared.was_removed(id) {
+            return match self.shared.was_removed(id) {
                 true => Ok(()),
                 false => refuse(format!("there is no controller {id}")),
             };
@@ -191,7 +165,7 @@ impl Raft {
             ));
         }
         self.check_quorum(&metrics, &rest, &format!("without controller {id}")).await?;
-        if id == self.inner.id {
+        if id == self.peers.id {
             return self.defer_to_next_leader().await;
         }
         self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await
@@ -199,13 +173,13 @@ impl Raft {
 
     /// Transfers leadership and returns `NotLeader`, so that the next leader removes this controller.
     async fn defer_to_next_leader(&self) -> Result<(), MemberError> {
-        self.hand_over(None).await?;
-        let leader = self.leadership().borrow().leader;
+        self.peers.transfer_leadership(None).await?;
+        let leader = self.peers.leadership.borrow().leader;
         Err(NotLeader { leader }.into())
     }
 
     /// Changes the address of a controller that has moved with its data.
-    pub(super) async fn move_to(&self, id: NodeId, address: String) -> Result<(), MemberError> {
+    pub async fn set_address(&self, id: NodeId, address: String) -> Result<(), MemberError> {
         let (_guard, metrics) = self.begin_change().await?;
         let membership = metrics.membership_config.membership();
         let Some(known) = membership.get_node(&id) else {
@@ -225,14 +199,35 @@ impl Raft {
     /// Takes the membership lock and completes any change that an earlier leader left unfinished. Waits for the lock, because a
     /// client may send the same request through two controllers.
     async fn begin_change(&self) -> Result<(MutexGuard<'_, ()>, Metrics), MemberError> {
-        let guard = timeout(LOCK_TIMEOUT, self.inner.membership_lock.lock()).await;
+        let guard = timeout(LOCK_TIMEOUT, self.lock.lock()).await;
         let guard = guard.map_err(|_| MemberError::Busy)?;
-        let metrics = self.leader_metrics()?;
-        if !unfinished::is_joint(&metrics) {
+        let metrics = self.peers.leader_metrics()?;
+        if !is_joint(&metrics) {
             return Ok((guard, metrics));
         }
         self.finish_change().await?;
-        Ok((guard, self.leader_metrics()?))
+        Ok((guard, self.peers.leader_metrics()?))
+    }
+
+    /// Periodically completes any unfinished membership change while this controller is the leader.
+    pub async fn finish_changes(self: Arc<Self>) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if !self.peers.leader_metrics().is_ok_and(|metrics| is_joint(&metrics)) {
+                continue;
+            }
+            // A membership change in progress completes the unfinished one itself.
+            let Ok(_guard) = self.lock.try_lock() else { continue };
+            match self.finish_change().await {
+                Ok(()) => info!("completed a membership change that an earlier leader started"),
+                Err(error) => warn!(%error, "cannot complete an interrupted membership change"),
+            }
+        }
+    }
+
+    /// Leaves joint consensus. In openraft, adding an empty set of voters does this.
+    async fn finish_change(&self) -> Result<(), MemberError> {
+        self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
     }
 
     /// Fails unless a majority of `voters` reply to a probe. Heartbeats are not enough: they miss a recent crash, and a new
@@ -243,10 +238,7 @@ impl Raft {
         voters: &BTreeSet<NodeId>,
         when: &str,
     ) -> Result<(), MemberError> {
-        let probes =
-            voters.iter().map(async |id| *id == self.inner.id || self.responds(metrics, *id).await);
-        let answers = futures::future::join_all(probes).await;
-        let reachable = answers.into_iter().filter(|answers| *answers).count();
+        let reachable = self.peers.count_alive(metrics, voters).await;
         match reachable > voters.len() / 2 {
             true => Ok(()),
             false => refuse(format!(
@@ -257,33 +249,12 @@ impl Raft {
     }
 
     fn highest_id(&self) -> NodeId {
-        self.inner.shared.stored().members_ever.last().copied().unwrap_or(0)
-    }
-
-    /// Whether controller `id` has recently replied to this leader.
-    pub(super) fn is_reachable(&self, metrics: &Metrics, id: NodeId) -> bool {
-        let acks = metrics.heartbeat.as_ref().and_then(|acks| acks.get(&id).copied().flatten());
-        let max_silence = UNREACHABLE_AFTER * self.inner.election_max;
-        id == self.inner.id || acks.is_some_and(|at| at.into_inner().elapsed() < max_silence)
-    }
-
-    pub(super) fn leader_metrics(&self) -> Result<Metrics, MemberError> {
-        let leadership = self.leadership().borrow().clone();
-        match leadership.is_me {
-            true => Ok(self.metrics()),
-            false => Err(NotLeader { leader: leadership.leader }.into()),
-        }
-    }
-
-    pub(super) fn most_caught_up(&self, metrics: &Metrics) -> Option<NodeId> {
-        let matched = |id: &NodeId| matched(metrics, *id);
-        let others = voters(metrics).into_iter().filter(|id| *id != self.inner.id);
-        others.max_by_key(|id| (self.is_reachable(metrics, *id), matched(id)))
+        self.shared.stored().members_ever.last().copied().unwrap_or(0)
     }
 
     async fn invite(&self, id: NodeId, address: &str, is_member: bool) -> anyhow::Result<()> {
-        let cluster_id = self.cluster_id();
-        let mut peer = self.inner.network.peer(id, address)?;
+        let cluster_id = self.peers.network.dir.cluster_id().unwrap_or_default();
+        let mut peer = self.peers.network.peer(id, address)?;
         let found = peer.probe_with_retry(PEER_TIMEOUT).await?;
         let same_cluster = found.cluster_id == cluster_id;
         anyhow::ensure!(
@@ -300,7 +271,7 @@ impl Raft {
             found.empty || is_member,
             "the controller already has data: start it with an empty data directory"
         );
-        let level = self.read(|state| state.counters.feature_level);
+        let level = self.shared.state().counters.feature_level;
         // Versions that do not report a feature level support level 1.
         anyhow::ensure!(
             found.feature_level.max(1) >= level,
@@ -314,10 +285,10 @@ impl Raft {
 
     /// Verifies that controller `id`, with its data, is listening at `address`.
     async fn verify_address(&self, id: NodeId, address: &str) -> anyhow::Result<()> {
-        let mut peer = self.inner.network.peer(id, address)?;
+        let mut peer = self.peers.network.peer(id, address)?;
         let found = peer.probe_with_retry(PEER_TIMEOUT).await?;
         anyhow::ensure!(
-            found.cluster_id == self.cluster_id(),
+            found.cluster_id == self.peers.network.dir.cluster_id().unwrap_or_default(),
             "the controller at that address does not belong to this cluster"
         );
         anyhow::ensure!(!found.empty, "the controller at that address has an empty data directory");
@@ -325,12 +296,12 @@ impl Raft {
     }
 
     async fn change(&self, change: ChangeMembers<NodeId, BasicNode>) -> Result<(), MemberError> {
-        let deadline = Instant::now() + self.inner.timeout;
+        let deadline = Instant::now() + self.timeout;
         // Membership entries take the timestamp of the previous entry, so commit an empty batch first. If that fails, the change
         // proceeds anyway.
-        let _ = timeout_at(deadline, self.inner.proposer.propose(None, &[])).await;
+        let _ = timeout_at(deadline, self.proposer.propose(None, &[])).await;
         loop {
-            let changed = self.inner.core.change_membership(change.clone(), false);
+            let changed = self.peers.core.change_membership(change.clone(), false);
             let Ok(changed) = timeout_at(deadline, changed).await else {
                 return Err(MemberError::TimedOut(String::from(
                     "the membership change is not committed yet; check its progress with `drigs cluster status`",
@@ -347,6 +318,10 @@ impl Raft {
             }
         }
     }
+}
+
+fn is_joint(metrics: &Metrics) -> bool {
+    metrics.membership_config.membership().get_joint_config().len() > 1
 }
 
 fn refuse<T>(reason: String) -> Result<T, MemberError> {

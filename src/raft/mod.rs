@@ -1,16 +1,16 @@
 //! Raft replication. Commands proposed on the leader are applied in the same order on every controller, and survive the loss of
 //! any minority. openraft's types do not leave this module.
 
+mod address_check;
 mod backups;
 mod bootstrap;
 mod clock;
 mod compaction;
 mod config;
 mod error;
-mod event_buffer;
 mod eviction;
 mod failure_detector;
-mod history;
+mod handle;
 mod identity_check;
 mod leadership;
 mod log_storage;
@@ -18,6 +18,7 @@ mod members;
 mod network;
 pub mod offline;
 mod peer_monitor;
+mod peers;
 mod proposer;
 mod removal_notifier;
 mod replica;
@@ -28,341 +29,16 @@ mod upgrade;
 mod watchdog;
 mod wire;
 
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
-
-use bytes::Bytes;
-
-use openraft::{
-    async_runtime::{Instant as _, WatchReceiver as _},
-    errors::{LinearizableReadError, RaftError},
-    raft::ReadPolicy,
-};
-use tokio::{
-    sync::{mpsc, watch},
-    time::Instant,
-};
-
 pub use self::clock::{Clock, Steady};
 pub use self::config::Config;
 pub use self::error::{Fatal, MemberError, NotLeader, OpenError, ProposeError};
-pub use self::event_buffer::EventBuffer;
-pub use self::history::History;
+pub use self::handle::Raft;
 pub use self::leadership::{Fence, Leadership};
 pub use self::proposer::Written;
 pub use self::status::{Member, Role, Status};
-use self::{eviction::Eviction, replica::Replica, types::Metrics};
-use crate::blocking::BlockingExecutor;
-use crate::model::lineage::{Relation, relation};
-use crate::rpc::{
-    api::{ClusterView, MemberView, Position},
-    proto::peer_server::PeerServer,
-};
-use crate::state::{Command, Outcome, State};
-
-/// A controller's ID, chosen by the operator and never reused.
-pub type NodeId = u64;
-
-/// Handle of this controller's Raft replica. Clones share the replica.
-#[derive(Clone)]
-pub struct Raft {
-    inner: Arc<Replica>,
-}
-
-/// Timeout for fetching the status of another controller.
-const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
-/// Delay before a leader retries confirming its leadership for a linearizable read.
-const LINEARIZE_RETRY: Duration = Duration::from_millis(10);
-/// Maximum size of a gRPC message between controllers, in bytes. Larger than any batch.
-const MAX_MESSAGE: usize = 256 << 20;
-
-impl Raft {
-    /// Opens the data directory and starts the replica. A new cluster is bootstrapped in the background.
-    ///
-    /// # Errors
-    /// Fails if the settings are invalid, or the directory is damaged, locked or owned by another controller.
-    pub async fn open(config: Config) -> Result<Raft, OpenError> {
-        let limits = compaction::Limits::from_config(&config);
-        let inner = Replica::open(config).await?;
-        inner.spawn(members::finish_changes(Arc::downgrade(&inner)));
-        inner.spawn(peer_monitor::run(Arc::downgrade(&inner)));
-        inner.spawn(removal_notifier::run(Arc::downgrade(&inner)));
-        if let Some(limits) = limits {
-            inner.spawn(compaction::compact_by_size(Arc::downgrade(&inner), limits));
-            inner.spawn(compaction::transfer_when_too_long(Arc::downgrade(&inner), limits));
-        }
-        Ok(Raft { inner })
-    }
-
-    /// Exits the process with [`Fatal::CORE`], so that another controller can take over.
-    pub fn give_up(&self, reason: String) {
-        self.inner.alarm.raise(Fatal { exit_code: Fatal::CORE, message: reason });
-    }
-
-    /// Returns why this controller is still waiting to bootstrap or join a cluster, if it is.
-    pub fn bootstrap_blocker(&self) -> Option<String> {
-        self.inner.bootstrap_blocker.borrow().clone()
-    }
-
-    /// Returns the controller's data directory.
-    pub fn dir(&self) -> &Path {
-        self.inner.dir.path()
-    }
-
-    pub fn executor(&self) -> &BlockingExecutor {
-        &self.inner.executor
-    }
-
-    /// Returns the gRPC service for other controllers, to be mounted on this controller's server.
-    pub fn peer_service(&self) -> tonic::service::Routes {
-        let service = PeerServer::new(self.inner.peer_service())
-            .max_decoding_message_size(MAX_MESSAGE)
-            .max_encoding_message_size(MAX_MESSAGE);
-        tonic::service::Routes::new(service)
-    }
-
-    /// Calls `read` with the current state. Keep it short, because it blocks the applying of log entries.
-    pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
-        read(&self.inner.shared.state())
-    }
-
-    /// Like [`Raft::read`], and also returns the log position of the state that was read.
-    pub fn read_at<T>(&self, read: impl FnOnce(&State) -> T) -> (T, Position) {
-        let (value, at) = self.inner.shared.read(read);
-        let (index, term) = at.map_or((0, 0), |at| (at.index, at.leader_id.term));
-        (value, Position { index, term, node: self.inner.id })
-    }
-
-    /// Watches the index of the last applied and stored log entry. [`Raft::read`] reflects at least this entry.
-    pub fn applied(&self) -> watch::Receiver<u64> {
-        self.inner.shared.progress.watch_stored()
-    }
-
-    pub fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.inner.leadership.clone()
-    }
-
-    pub fn id(&self) -> NodeId {
-        self.inner.id
-    }
-
-    /// Returns the cluster ID, which is empty until this controller joins a cluster.
-    pub fn cluster_id(&self) -> String {
-        self.inner.dir.cluster_id().unwrap_or_default()
-    }
-
-    /// Whether this cluster was restored from a backup of cluster `other` and accepts its workers.
-    pub fn adopts(&self, other: &str) -> bool {
-        let adopted = self.read(|state| state.counters.adopted_cluster.clone());
-        adopted.is_some_and(|adopted| relation(&adopted, other) != Relation::Stranger)
-    }
-
-    /// Evicts this controller, because the cluster was recovered without it under the ID `newer`.
-    pub fn left_behind(&self, newer: &str) {
-        self.inner.evict(&Eviction::Superseded(newer.to_owned()));
-    }
-
-    /// Watches the addresses of all members, including this controller.
-    pub fn members(&self) -> watch::Receiver<BTreeMap<NodeId, String>> {
-        self.inner.network.book.watch()
-    }
-
-    /// Proposes `commands` and waits until they are committed and applied locally. After [`ProposeError::Unknown`], they may
-    /// still commit.
-    pub async fn propose(&self, commands: Vec<Command>) -> Result<Written, ProposeError> {
-        self.inner.proposer.propose(None, &commands).await
-    }
-
-    /// Waits until all in-flight proposals have a result. After a leadership transfer, the new leader must commit them first.
-    pub async fn settle(&self) {
-        self.inner.proposer.drain().await;
-    }
-
-    /// Closes the replication streams from the leader, which would otherwise block a graceful server shutdown.
-    pub fn leave(&self) {
-        self.inner.leaving.cancel();
-    }
-
-    /// Like [`Raft::propose`], but fails with `NotLeader` if the term of `fence` has ended.
-    pub async fn propose_fenced(
-        &self,
-        fence: Fence,
-        commands: Vec<Command>,
-    ) -> Result<Vec<Outcome>, ProposeError> {
-        let written = self.inner.proposer.propose(Some(fence), &commands).await?;
-        Ok(written.outcomes)
-    }
-
-    /// Waits until [`Raft::read`] reflects every write acknowledged before this call. Fails unless this controller can confirm in
-    /// time that it is the leader.
-    pub async fn linearize(&self) -> Result<(), NotLeader> {
-        let deadline = Instant::now() + self.inner.timeout;
-        loop {
-            let barrier = self.inner.core.ensure_linearizable(ReadPolicy::ReadIndex);
-            let leader = match tokio::time::timeout_at(deadline, barrier).await {
-                Ok(Ok(_)) => return Ok(()),
-                Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
-                    forward.leader_id
-                }
-                Ok(Err(_)) | Err(_) => None,
-            };
-            let leads = self.leadership().borrow().is_me;
-            if !leads || leader.is_some() || Instant::now() >= deadline {
-                return Err(NotLeader { leader });
-            }
-            tokio::time::sleep(LINEARIZE_RETRY).await;
-        }
-    }
-
-    /// Returns the time since a quorum last acknowledged this leader. `None` on a follower or before the first acknowledgement.
-    pub fn quorum_age(&self) -> Option<Duration> {
-        if !self.inner.leadership.borrow().is_me {
-            return None;
-        }
-        let metrics = self.metrics();
-        if status::voters(&metrics).iter().all(|id| *id == self.inner.id) {
-            return Some(Duration::ZERO);
-        }
-        metrics.last_quorum_acked.map(|at| at.into_inner().elapsed())
-    }
-
-    /// Whether this leader has been without a quorum for so long that another leader may exist.
-    pub fn lacks_quorum(&self) -> bool {
-        self.quorum_age()
-            .is_some_and(|age| age > members::UNREACHABLE_AFTER * self.inner.election_max)
-    }
-
-    /// Returns the leader's ID, unless this follower has lost contact with the leader or this leader has lost its quorum.
-    pub async fn living_leader(&self) -> Option<NodeId> {
-        let now = self.leadership().borrow().clone();
-        if now.is_me {
-            return now.leader.filter(|_| !self.lacks_quorum());
-        }
-        let last_contact =
-            self.inner.core.with_raft_state(|state| state.vote_last_modified()).await;
-        let silence = last_contact.ok().flatten().map(|at| at.elapsed());
-        let max_silence = members::UNREACHABLE_AFTER * self.inner.election_max;
-        now.leader.filter(|_| silence.is_some_and(|silence| silence < max_silence))
-    }
-
-    /// Returns the buffer of recent cluster events.
-    pub fn events(&self) -> &EventBuffer {
-        &self.inner.shared.events
-    }
-
-    pub fn history(&self) -> History {
-        self.inner.history.clone()
-    }
-
-    /// Transfers leadership to `to`, or to the most up-to-date voter, and waits for it to take over. Fails on a follower, if no
-    /// target is reachable, or on timeout.
-    pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<(), MemberError> {
-        self.hand_over(to).await
-    }
-
-    pub fn status(&self) -> Status {
-        self.inner.status(&self.metrics(), |metrics, id| self.is_reachable(metrics, id))
-    }
-
-    /// Returns [`Raft::status`] as an API view, completed by probing every other member.
-    pub async fn cluster_view(&self) -> ClusterView {
-        let mut status = self.status();
-        // Do not report a leader that has not been in contact recently.
-        if status.leader != Some(self.inner.id) {
-            status.leader = self.living_leader().await;
-        }
-        if status.members.is_empty() {
-            status.members = self.inner.initial_members();
-        }
-        let mut view =
-            ClusterView { waits_for: self.bootstrap_blocker(), ..ClusterView::from(status) };
-        let (own, others): (Vec<_>, Vec<_>) =
-            view.members.iter_mut().partition(|member| member.id == self.inner.id);
-        own.into_iter().for_each(|member| member.reachable = Some(true));
-        let probes = others.into_iter().map(|member| self.probe_member(member));
-        futures::future::join_all(probes).await;
-        view
-    }
-
-    async fn probe_member(&self, member: &mut MemberView) {
-        member.reachable = Some(false);
-        let Ok(mut peer) = self.inner.network.peer(member.id, &member.address) else { return };
-        let Ok(found) = peer.probe(STATUS_TIMEOUT).await else { return };
-        // A controller of another cluster, such as a restored one, may now use the member's address.
-        let own = self.cluster_id();
-        if !own.is_empty() && !found.cluster_id.is_empty() && found.cluster_id != own {
-            return;
-        }
-        member.reachable = Some(true);
-        member.version = Some(found.version);
-        // Versions that do not report a feature level support level 1.
-        member.feature_level = Some(found.feature_level.max(1));
-        // Older versions do not report a state hash.
-        if !found.state_hash.is_empty() {
-            member.applied = Some(found.applied);
-            member.state_hash = Some(found.state_hash);
-        }
-    }
-
-    /// Adds a controller as a learner, which replicates the log but does not vote. Fails on a follower, or if the new controller
-    /// is unreachable, has data or reuses an ID.
-    pub async fn add_learner(&self, id: NodeId, address: String) -> Result<(), MemberError> {
-        self.let_in(id, address).await
-    }
-
-    /// Promotes a learner to a voter. Fails on a follower, or if the learner has not caught up.
-    pub async fn promote(&self, id: NodeId) -> Result<(), MemberError> {
-        self.give_vote(id).await
-    }
-
-    /// Replaces voter `old` with the caught-up learner `new`. Removes `old` under the same rules as [`Raft::remove_member`].
-    pub async fn replace_member(&self, old: NodeId, new: NodeId) -> Result<(), MemberError> {
-        self.put_in_place(old, new).await
-    }
-
-    /// Changes a member's address. Fails on a follower, or if the member does not answer at the new address.
-    pub async fn move_member(&self, id: NodeId, address: String) -> Result<(), MemberError> {
-        self.move_to(id, address).await
-    }
-
-    /// Permanently removes a controller. Fails on a follower, or if the remaining voters would have no quorum. A leader that is
-    /// asked to remove itself transfers leadership and returns `NotLeader`, so that the caller retries.
-    pub async fn remove_member(&self, id: NodeId) -> Result<(), MemberError> {
-        self.take_out(id).await
-    }
-
-    /// Streams a backup of this replica's state, or returns `None` if another backup is in progress. A slow reader does not block
-    /// writes, and a stalled reader times out.
-    pub fn backup(&self) -> Option<mpsc::Receiver<std::io::Result<Bytes>>> {
-        self.inner.backup()
-    }
-
-    /// Saves a verified backup in `dir` and keeps the newest `keep` backups. Returns `None` if the state has not changed.
-    pub async fn keep_backup(&self, dir: PathBuf, keep: usize) -> anyhow::Result<Option<PathBuf>> {
-        self.inner.keep_backup(dir, keep).await
-    }
-
-    /// Stops the replica and closes its files. Fails if the shutdown was unclean or timed out.
-    pub async fn shutdown(&self) -> anyhow::Result<()> {
-        self.inner.shutdown().await
-    }
-
-    fn metrics(&self) -> Metrics {
-        self.inner.core.metrics().borrow_watched().clone()
-    }
-}
-
-impl std::fmt::Debug for Raft {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Raft").field("id", &self.inner.id).finish_non_exhaustive()
-    }
-}
+pub use self::types::NodeId;
 
 #[cfg(test)]
 mod tests;
 
-deprecated_aliases! { EventBuffer as Chronicle }
+deprecated_aliases! { crate::store::EventBuffer as Chronicle, crate::controller::History as History }

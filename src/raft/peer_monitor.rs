@@ -1,22 +1,20 @@
 //! Logs once when the leader loses contact with a controller, and once when contact returns.
 
-use std::{collections::BTreeSet, sync::Weak, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::raft::{NodeId, Raft, replica::Replica};
+use crate::raft::{NodeId, peers::Peers};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(replica: Weak<Replica>) {
+pub(super) async fn run(peers: Peers) {
     // `None` on a follower and during a leader's first interval, before peers have had time to reply.
     let mut known: Option<BTreeSet<NodeId>> = None;
     loop {
         sleep(CHECK_INTERVAL).await;
-        let Some(inner) = replica.upgrade() else { return };
-        let raft = Raft { inner };
-        let Ok(metrics) = raft.leader_metrics() else {
+        let Ok(metrics) = peers.leader_metrics() else {
             known = None;
             continue;
         };
@@ -26,11 +24,11 @@ pub(super) async fn run(replica: Weak<Replica>) {
         };
         let members: BTreeSet<NodeId> =
             metrics.membership_config.membership().nodes().map(|(id, _)| *id).collect();
-        let reached = |id: &NodeId| raft.is_reachable(&metrics, *id);
+        let reached = |id: &NodeId| peers.is_reachable(&metrics, *id);
         let unreachable: BTreeSet<NodeId> =
             members.iter().copied().filter(|id| !reached(id)).collect();
         for controller in unreachable.difference(before) {
-            let reason = raft.inner.network.failures.get(*controller);
+            let reason = peers.network.failures.get(*controller);
             let reason = reason.unwrap_or_else(|| String::from("no response"));
             warn!(controller, reason, "a controller is unreachable");
         }

@@ -16,7 +16,8 @@ use tokio::{
 use crate::model::Timestamp;
 use crate::raft::{
     Clock, Fence, ProposeError,
-    types::{Core, Encoded, LogId, Types},
+    state_machine::Core,
+    types::{Encoded, LogId, Types},
 };
 use crate::rpc::convert;
 use crate::state::{Command, Outcome};

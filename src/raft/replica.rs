@@ -14,66 +14,62 @@ use openraft::SnapshotPolicy;
 use tokio::{
     runtime::{Handle, Runtime},
     sync::watch,
+    task::JoinSet,
 };
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::BlockingExecutor;
 use crate::raft::{
-    Config, History, Leadership, Member, NodeId, OpenError, Status,
+    Config, Leadership, Member, NodeId, OpenError, Status,
+    backups::Backups,
     bootstrap::Bootstrap,
+    compaction,
     error::Fatal,
-    eviction::{Eviction, Evictor},
+    eviction::Evictor,
     failure_detector::FailureDetector,
     identity_check::{self, IdentityCheck},
     leadership,
     log_storage::LogStorage,
+    members::Members,
     network::{Acknowledged, AddressBook, Claims, Failures, Identity, Network, PeerService},
+    peer_monitor,
+    peers::Peers,
     proposer::Proposer,
-    state_machine::{Shared, StateMachine},
+    removal_notifier,
+    state_machine::{Core, Shared, StateMachine},
     status::{hex_hash, matched, voters},
-    types::{Core, Membership, Metrics},
     watchdog::{self, Alarm, Watched},
 };
-use crate::store::{self, DataDir};
+use crate::store::{self, DataDir, History};
 
 pub struct Replica {
     pub id: NodeId,
+    pub config: Arc<Config>,
     pub core: Core,
     pub dir: Arc<DataDir>,
     pub network: Network,
     pub shared: Arc<Shared>,
     pub history: History,
-    pub leadership: watch::Receiver<Leadership>,
     /// The reason why this controller is still waiting to bootstrap or join a cluster, if any.
     pub bootstrap_blocker: watch::Receiver<Option<String>>,
     pub proposer: Proposer,
-    pub timeout: Duration,
-    pub election_max: Duration,
-    /// Lock that serializes membership changes.
-    pub membership_lock: tokio::sync::Mutex<()>,
-    pub identity_check: IdentityCheck,
-    evictor: Evictor,
-    identity: Identity,
-    pub(super) log: LogStorage,
-    pub(super) state_machine: StateMachine,
-    pub(super) alarm: Alarm,
+    pub peers: Peers,
+    pub members: Arc<Members>,
+    pub backups: Backups,
+    pub alarm: Alarm,
     /// Cancelled at shutdown to close the replication streams from the leader.
     pub leaving: CancellationToken,
     closed: AtomicBool,
-    pub(super) executor: BlockingExecutor,
-    pub(super) feature_level: u32,
-    /// Lock that serializes backups, because each needs temporary disk space.
-    pub(super) backup_lock: Arc<tokio::sync::Mutex<()>>,
-    pub(super) reader_timeout: Duration,
+    log: LogStorage,
+    state_machine: StateMachine,
+    /// Periodic background tasks, which are aborted when the replica is dropped.
+    _tasks: JoinSet<()>,
     runtime: RaftRuntime,
 }
 
 /// Dedicated runtime of the Raft core, so that load elsewhere in the process cannot delay heartbeats.
-enum RaftRuntime {
-    Threads(Mutex<Option<Runtime>>),
-    /// In simulation, the core shares the caller's runtime.
-    Shared(Handle),
-}
+/// `None` once stopped, and in simulation, where the core shares the caller's runtime.
+struct RaftRuntime(Mutex<Option<Runtime>>);
 
 /// The storage components opened from the data directory.
 struct Opened {
@@ -85,12 +81,15 @@ struct Opened {
 }
 
 const THREADS: usize = 2;
+/// A controller counts as unreachable after this many maximum election timeouts without contact.
+const UNREACHABLE_AFTER: u32 = 3;
 /// Time allowed for closing the replica. State that is not flushed by then is rebuilt from the log at the next start.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Replica {
     pub async fn open(config: Config) -> Result<Arc<Replica>, OpenError> {
         config.check()?;
+        let config = Arc::new(config);
         let alarm = Alarm::new(config.on_fatal.clone());
         let (paths, alarm_handle) = (config.clone(), alarm.clone());
         let opened = config.hands.blocking(move || open_files(&paths, &alarm_handle)).await;
@@ -106,41 +105,26 @@ impl Replica {
             }
         }
         let opened = opened?;
-        let runtime = RaftRuntime::start(&config.hands)?;
-        let handle = runtime.handle();
+        let (runtime, handle) = RaftRuntime::start(&config.hands)?;
         let started = handle.spawn(start(config, opened, alarm, runtime)).await;
         started.map_err(|error| OpenError::Start(error.to_string()))?
     }
 
     pub fn peer_service(&self) -> PeerService {
         PeerService {
-            identity: self.identity.clone(),
             network: self.network.clone(),
-            dir: self.dir.clone(),
             log: self.log.clone(),
             state_machine: self.state_machine.clone(),
             core: self.core.clone(),
-            evictor: self.evictor.clone(),
             failure_detector: FailureDetector::new(
                 self.id,
                 self.core.clone(),
                 self.network.connector.clone(),
             ),
             claims: Claims::default(),
-            executor: self.executor.clone(),
-            feature_level: self.feature_level,
-            clock: self.network.clock.clone(),
+            feature_level: self.config.feature_level,
             leaving: self.leaving.clone(),
         }
-    }
-
-    /// Runs `task` on the Raft runtime until the replica is closed.
-    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.runtime.handle().spawn(task);
-    }
-
-    pub fn evict(&self, eviction: &Eviction) {
-        self.evictor.evict(eviction);
     }
 
     pub async fn shutdown(&self) -> anyhow::Result<()> {
@@ -160,16 +144,13 @@ impl Replica {
     async fn close(&self) -> anyhow::Result<()> {
         self.core.shutdown().await.context("cannot stop the Raft core cleanly")?;
         let log = self.log.clone();
-        self.executor.blocking(move || log.close()).await?;
+        self.config.hands.blocking(move || log.close()).await?;
         self.state_machine.close().await.context("cannot close the state database cleanly")
     }
 
-    pub fn status(
-        &self,
-        metrics: &Metrics,
-        reachable: impl Fn(&Metrics, NodeId) -> bool,
-    ) -> Status {
-        let leads = self.leadership.borrow().is_me;
+    pub fn status(&self) -> Status {
+        let metrics = &self.peers.metrics();
+        let leads = self.peers.leadership.borrow().is_me;
         let stored = self.shared.stored().clone();
         let voters = voters(metrics);
         let last = metrics.last_log_index;
@@ -181,7 +162,7 @@ impl Replica {
                 id: *id,
                 address: node.addr.clone(),
                 voter: voters.contains(id),
-                reachable: leads.then(|| reachable(metrics, *id)),
+                reachable: leads.then(|| self.peers.is_reachable(metrics, *id)),
                 matched,
                 lag: matched.map(|matched| last.unwrap_or(0).saturating_sub(matched)),
             }
@@ -194,7 +175,7 @@ impl Replica {
             leader: metrics.current_leader,
             last_log: last,
             last_log_term: self.log.last().max(stored.applied).map(|last| last.leader_id.term),
-            feature_levels: (self.shared.state().counters.feature_level, self.feature_level),
+            feature_levels: (self.shared.state().counters.feature_level, self.config.feature_level),
             log_bytes: self.log.size(|size| size.bytes()),
             applied: stored.applied.map(|applied| applied.index),
             snapshot: metrics.snapshot.map(|snapshot| snapshot.index),
@@ -214,7 +195,7 @@ impl Replica {
             matched: None,
             lag: None,
         };
-        self.identity_check.peers.iter().map(member).collect()
+        self.config.peers.iter().map(member).collect()
     }
 }
 
@@ -225,9 +206,9 @@ impl Drop for Replica {
 }
 
 impl RaftRuntime {
-    fn start(executor: &BlockingExecutor) -> Result<Self, OpenError> {
+    fn start(executor: &BlockingExecutor) -> Result<(Self, Handle), OpenError> {
         if let BlockingExecutor::Turns(_) = executor {
-            return Ok(RaftRuntime::Shared(Handle::current()));
+            return Ok((RaftRuntime(Mutex::default()), Handle::current()));
         }
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(THREADS)
@@ -235,23 +216,13 @@ impl RaftRuntime {
             .enable_all()
             .build()
             .map_err(|error| OpenError::Start(error.to_string()))?;
-        Ok(RaftRuntime::Threads(Mutex::new(Some(runtime))))
-    }
-
-    fn handle(&self) -> Handle {
-        match self {
-            RaftRuntime::Threads(runtime) => {
-                let runtime = runtime.lock().unwrap_or_else(PoisonError::into_inner);
-                runtime.as_ref().expect("the runtime outlives the replica").handle().clone()
-            }
-            RaftRuntime::Shared(runtime) => runtime.clone(),
-        }
+        let handle = runtime.handle().clone();
+        Ok((RaftRuntime(Mutex::new(Some(runtime))), handle))
     }
 
     /// Stops the runtime without blocking, so it is safe to call from an async task.
     fn stop(&self) {
-        let RaftRuntime::Threads(runtime) = self else { return };
-        if let Some(runtime) = runtime.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(runtime) = self.0.lock().unwrap_or_else(PoisonError::into_inner).take() {
             runtime.shutdown_background();
         }
     }
@@ -273,27 +244,25 @@ fn open_files(config: &Config, alarm: &Alarm) -> Result<Opened, OpenError> {
     let alarm_handle = alarm.clone();
     let fatal = Arc::new(move |fatal| alarm_handle.raise(fatal));
     let level = config.feature_level;
-    let (state_machine, store, deferred_check) =
+    let (state_machine, history, deferred_check) =
         StateMachine::open(dir.clone(), &config.hands, config.most_checked, level, fatal)?;
-    Ok(Opened { dir, log, state_machine, history: History { store }, deferred_check })
+    Ok(Opened { dir, log, state_machine, history, deferred_check })
 }
 
 async fn start(
-    config: Config,
+    config: Arc<Config>,
     opened: Opened,
     alarm: Alarm,
     runtime: RaftRuntime,
 ) -> Result<Arc<Replica>, OpenError> {
     let Opened { dir, log, state_machine, history, deferred_check } = opened;
-    let identity =
-        Identity { id: config.node_id, incarnation: rand::random(), token: config.token.clone() };
-    let evictor = Evictor { id: config.node_id, dir: dir.clone(), alarm: alarm.clone() };
-    let book = AddressBook::default();
+    let (id, shared) = (config.node_id, state_machine.shared().clone());
+    let evictor = Evictor { id, dir: dir.clone(), alarm: alarm.clone() };
     let network = Network {
-        identity: identity.clone(),
+        identity: Identity { id, incarnation: rand::random(), token: config.token.clone() },
         dir: dir.clone(),
         connect_timeout: config.ways.connect_timeout(config.election_min),
-        book: book.clone(),
+        book: AddressBook::default(),
         acknowledged: Acknowledged::default(),
         failures: Failures::default(),
         evictor: evictor.clone(),
@@ -301,30 +270,25 @@ async fn start(
         connector: config.ways.clone(),
         clock: config.clock.clone(),
     };
-    config.clock.catch_up(state_machine.shared().state().counters.now);
-    config.clock.set_voters(config.node_id, voters_at_start(&config.peers, state_machine.shared()));
+    config.clock.catch_up(shared.state().counters.now);
+    config.clock.set_voters(id, voters_at_start(&config.peers, &shared));
     let was_empty = log.is_empty();
     let identity_check = IdentityCheck {
         network: network.clone(),
-        shared: state_machine.shared().clone(),
+        shared: shared.clone(),
         peers: config.peers.clone(),
     };
     if !was_empty {
         // Check before starting Raft. Otherwise two controllers excluded by a recovery could elect a leader.
-        let applied = identity_check.shared.stored().applied.map_or(0, |applied| applied.index);
+        let applied = shared.stored().applied.map_or(0, |applied| applied.index);
         if let Some(eviction) = identity_check.run(applied).await.eviction {
             evictor.evict(&eviction);
             dir.close(false)?;
             return Err(OpenError::Start(evictor.describe(&eviction)));
         }
     }
-    let started = Core::new(
-        config.node_id,
-        Arc::new(core_config(&config)?),
-        network.clone(),
-        log.clone(),
-        state_machine.clone(),
-    );
+    let core_config = Arc::new(core_config(&config)?);
+    let started = Core::new(id, core_config, network.clone(), log.clone(), state_machine.clone());
     let core = match started.await {
         Ok(core) => core,
         Err(error) => {
@@ -335,77 +299,70 @@ async fn start(
         }
     };
     let (publish, leadership) = watch::channel(Leadership::default());
-    tokio::spawn(leadership::follow(
-        core.clone(),
-        config.node_id,
-        publish,
-        book,
-        config.clock.clone(),
-        state_machine.shared().clone(),
-    ));
+    tokio::spawn(leadership::follow(core.clone(), publish, network.clone(), shared.clone()));
     let (waits_for, bootstrap_blocker) = watch::channel(None);
     if was_empty {
         let bootstrap = Bootstrap {
-            id: config.node_id,
+            id,
             peers: config.peers.clone(),
-            dir: dir.clone(),
             network: network.clone(),
             core: core.clone(),
-            fatal: {
-                let alarm = alarm.clone();
-                Arc::new(move |fatal| alarm.raise(fatal))
-            },
+            alarm: alarm.clone(),
             waits_for,
         };
         tokio::spawn(bootstrap.run());
     } else {
-        let detector =
-            FailureDetector::new(config.node_id, core.clone(), network.connector.clone());
+        let detector = FailureDetector::new(id, core.clone(), network.connector.clone());
         // The task fails only if the Raft core has stopped, so its result is ignored.
         tokio::spawn(async move { detector.campaign_at_start().await });
     }
     let watched = Watched {
         core: core.clone(),
         log: log.clone(),
-        shared: state_machine.shared().clone(),
+        shared: shared.clone(),
         core_timeout: config.stuck_after,
         apply_timeout: config.applies_within,
     };
     watchdog::start(&config.hands, watched, alarm.clone())
         .map_err(|error| OpenError::Start(error.to_string()))?;
     if let Some(check) = deferred_check {
-        let executor = config.hands.clone();
-        tokio::spawn(run_deferred_check(check, config.check_after, executor, alarm.clone()));
+        tokio::spawn(run_deferred_check(check, config.clone(), alarm.clone()));
     }
-    let replica = Arc::new(Replica {
-        id: config.node_id,
-        proposer: Proposer::start(core.clone(), config.clock, config.patience),
+    let proposer = Proposer::start(core.clone(), config.clock.clone(), config.patience);
+    let max_silence = UNREACHABLE_AFTER * config.election_max;
+    let peers = Peers { id, core: core.clone(), network: network.clone(), leadership, max_silence };
+    let members =
+        Arc::new(Members::new(peers.clone(), shared.clone(), proposer.clone(), config.patience));
+    let mut tasks = JoinSet::new();
+    tasks.spawn(identity_check::repeat(identity_check, peers.clone()));
+    tasks.spawn(members.clone().finish_changes());
+    tasks.spawn(peer_monitor::run(peers.clone()));
+    tasks.spawn(removal_notifier::run(peers.clone(), shared.clone()));
+    if !config.keep_log {
+        tasks.spawn(compaction::compact_by_size(peers.clone(), log.clone(), config.clone()));
+        tasks.spawn(compaction::transfer_when_too_long(peers.clone(), log.clone(), config.clone()));
+    }
+    Ok(Arc::new(Replica {
+        id,
+        backups: Backups::new(config.clone(), state_machine.clone()),
+        config,
         core,
         dir,
         network,
-        shared: state_machine.shared().clone(),
+        shared,
         history,
-        leadership,
         bootstrap_blocker,
-        timeout: config.patience,
-        election_max: config.election_max,
-        membership_lock: tokio::sync::Mutex::new(()),
-        identity_check,
-        evictor,
-        identity,
-        log,
-        state_machine,
+        proposer,
+        peers,
+        members,
         alarm,
         leaving: CancellationToken::new(),
         closed: AtomicBool::new(false),
-        executor: config.hands,
-        feature_level: config.feature_level,
-        backup_lock: Arc::default(),
-        reader_timeout: config.reader_patience,
+        log,
+        state_machine,
+        _tasks: tasks,
         runtime,
-    });
-    tokio::spawn(identity_check::repeat(Arc::downgrade(&replica)));
-    Ok(replica)
+    }))
 }
 
 fn core_config(config: &Config) -> Result<openraft::Config, OpenError> {
@@ -441,20 +398,10 @@ fn voters_at_start(peers: &BTreeMap<NodeId, String>, shared: &Shared) -> BTreeSe
     if voters.is_empty() { peers.keys().copied().collect() } else { voters }
 }
 
-pub(super) fn others(own: NodeId, members: &Membership) -> BTreeMap<NodeId, String> {
-    let others = members.nodes().filter(|(id, _)| **id != own);
-    others.map(|(id, node)| (*id, node.addr.clone())).collect()
-}
-
-async fn run_deferred_check(
-    check: store::Check,
-    after: Duration,
-    executor: BlockingExecutor,
-    alarm: Alarm,
-) {
-    tokio::time::sleep(after).await;
+async fn run_deferred_check(check: store::Check, config: Arc<Config>, alarm: Alarm) {
+    tokio::time::sleep(config.check_after).await;
     // The outer error occurs only when the process is exiting.
-    if let Ok(Err(error)) = executor.blocking(move || check.run()).await {
+    if let Ok(Err(error)) = config.hands.blocking(move || check.run()).await {
         alarm.raise(Fatal { exit_code: Fatal::STORAGE, message: error.to_string() });
     }
 }

@@ -21,9 +21,9 @@ use openraft::{
 use tokio::sync::oneshot;
 
 use crate::blocking::{Actor, BlockingExecutor, Mailbox};
+use crate::model::{ClusterEvent, EventKind, Note, Timestamp};
 use crate::raft::{
     Fatal, NodeId,
-    event_buffer::{self, EventBuffer},
     types::{
         Encoded, Entry, LogId, Membership, Outcomes, Snapshot, SnapshotMeta, StoredMembership,
         Types,
@@ -32,7 +32,12 @@ use crate::raft::{
 };
 use crate::rpc::convert::{self, Malformed};
 use crate::state::State;
-use crate::store::{self, Applied, DataDir, Loaded, Progress, Rows, Snapshots, StateDb};
+use crate::store::{
+    self, Applied, DataDir, EventBuffer, Loaded, Progress, Rows, Snapshots, StateDb,
+};
+
+/// The openraft instance of a replica.
+pub type Core = openraft::Raft<Types, StateMachine>;
 
 /// openraft's state machine, which forwards entries to the `Applier` actor.
 #[derive(Clone, Debug)]
@@ -182,7 +187,7 @@ impl Shared {
     }
 
     /// Returns the last known addresses of removed controllers.
-    pub fn former_members(&self) -> BTreeMap<NodeId, String> {
+    pub fn former_members(&self) -> Vec<(NodeId, String)> {
         let stored = self.stored();
         let members = stored.membership.membership();
         // A restored cluster also holds addresses of the original cluster, whose controllers were never its members.
@@ -251,8 +256,37 @@ impl Stored {
     }
 }
 
-fn addresses(members: &Membership) -> impl Iterator<Item = (NodeId, String)> {
+pub fn addresses(members: &Membership) -> impl Iterator<Item = (NodeId, String)> {
     members.nodes().map(|(id, node)| (*id, node.addr.clone()))
+}
+
+/// Returns the events that describe a change of the controller membership.
+fn membership_events(before: &Membership, after: &Membership, now: Timestamp) -> Vec<ClusterEvent> {
+    // During joint consensus, the first configuration holds the old voters.
+    let voters =
+        |members: &Membership| members.get_joint_config().first().cloned().unwrap_or_default();
+    let mut texts = Vec::new();
+    for (id, node) in after.nodes() {
+        match before.get_node(id) {
+            None => texts.push(format!("controller {id} at {} was added", node.addr)),
+            Some(old) if old.addr != node.addr => {
+                texts.push(format!("controller {id} has moved to {}", node.addr));
+            }
+            Some(_) => {}
+        }
+    }
+    let removed = before.nodes().filter(|(id, _)| after.get_node(id).is_none());
+    texts.extend(removed.map(|(id, _)| format!("controller {id} was removed")));
+    if after.get_joint_config().len() == 1 && voters(before) != voters(after) {
+        let voters: Vec<String> = voters(after).iter().map(u64::to_string).collect();
+        texts.push(format!("voting controllers: {}", voters.join(", ")));
+    }
+    let event = |text| ClusterEvent {
+        at: now,
+        user: None,
+        what: EventKind::Other(Note::new("MEMBERS", text)),
+    };
+    texts.into_iter().map(event).collect()
 }
 
 struct Applier {
@@ -338,11 +372,7 @@ impl Applier {
                 self.applied.addresses_ever = before.addresses_ever;
                 self.applied.addresses_ever.extend(addresses(membership));
                 let now = self.shared.state().counters.now;
-                events = event_buffer::membership_events(
-                    before.membership.membership(),
-                    membership,
-                    now,
-                );
+                events = membership_events(before.membership.membership(), membership, now);
                 let stored = StoredMembership::new(Some(entry.log_id), membership.clone());
                 self.applied.membership = wire::encode_stored_membership(&stored);
                 self.applied.members_ever.extend(membership.nodes().map(|(id, _)| *id));

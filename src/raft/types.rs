@@ -5,8 +5,10 @@ use std::fmt;
 use bytes::Bytes;
 use openraft::type_config::alias;
 
-use crate::raft::{NodeId, state_machine::StateMachine};
 use crate::state::Outcome;
+
+/// A controller's ID, chosen by the operator and never reused.
+pub type NodeId = u64;
 
 openraft::declare_raft_types!(
     /// Each log entry carries one encoded [`Batch`](crate::state::Batch), and its response is the batch's outcomes.
@@ -29,7 +31,6 @@ pub struct Encoded(pub Bytes);
 #[derive(Debug, Default)]
 pub struct Outcomes(pub Vec<Outcome>);
 
-pub type Core = openraft::Raft<Types, StateMachine>;
 pub type CommittedLeader = alias::CommittedLeaderIdOf<Types>;
 pub type Entry = alias::EntryOf<Types>;
 pub type Instant = alias::InstantOf<Types>;

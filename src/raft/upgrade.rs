@@ -2,48 +2,20 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
-
-use crate::raft::{Fence, Raft, replica::others};
-use crate::state::{Command, State};
+use crate::raft::peers::Peers;
+use crate::rpc::proto::ProbeRequest;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of times that the leader of a new cluster probes the members before it serves at a lower feature level.
-const INITIAL_PROBES: u32 = 3;
 
-impl Raft {
-    /// Raises an unused cluster to the highest level that all members support. A new leader calls this before it serves.
-    ///
-    /// Gives up after a few rounds, so that one unreachable member cannot block the cluster.
-    pub async fn raise_level_of_new_cluster(&self, fence: &Fence) {
-        for _ in 0..INITIAL_PROBES {
-            if !self.read(State::is_new_cluster) {
-                return;
-            }
-            let Some(level) = self.next_feature_level().await else { continue };
-            let raise = vec![Command::RaiseFeatureLevel { level }];
-            if let Err(error) = self.propose_fenced(fence.clone(), raise).await {
-                tracing::warn!(level, %error, "cannot set the feature level of the new cluster");
-            }
-        }
+/// Probes the other members and returns the highest common level above `current`. This controller supports up to `own`.
+pub async fn next_level(peers: &Peers, current: u32, own: u32) -> Option<u32> {
+    if current >= own {
+        return None;
     }
-
-    /// Returns the feature level that the cluster can be raised to. `None` if no higher level is common or a member is
-    /// unreachable.
-    pub async fn next_feature_level(&self) -> Option<u32> {
-        let current = self.read(|state| state.counters.feature_level);
-        let own = self.inner.feature_level;
-        if current >= own {
-            return None;
-        }
-        let metrics = self.metrics();
-        let members = others(self.inner.id, metrics.membership_config.membership());
-        let probes = members.into_iter().map(|(id, address)| async move {
-            let mut peer = self.inner.network.peer(id, &address).ok()?;
-            Some(peer.probe(PROBE_TIMEOUT).await.ok()?.feature_level)
-        });
-        common_level(current, own, join_all(probes).await)
-    }
+    let others = peers.others(&peers.metrics());
+    let probe = ProbeRequest::default();
+    let replies = peers.network.probe_all(others.clone(), probe, PROBE_TIMEOUT).await;
+    common_level(current, own, others.iter().map(|(id, _)| Some(replies.get(id)?.feature_level)))
 }
 
 /// Returns the highest level that all members support, if above `current`. An unreachable member (`None`) may run any version.

@@ -17,8 +17,8 @@ use crate::blocking::BlockingExecutor;
 use crate::raft::{
     Fatal,
     log_storage::LogStorage,
-    state_machine::Shared,
-    types::{Core, Types},
+    state_machine::{Core, Shared},
+    types::Types,
 };
 
 /// Reports the first fatal error. Later errors, and errors during shutdown, are ignored.

@@ -1,4 +1,4 @@
-//! Persistent storage: one SQLite database for the Raft log and one for the state. All SQL is in this module.
+//! Storage: SQLite databases for the Raft log and the state, and a buffer of recent events. All SQL is in this module.
 
 pub mod backup;
 pub mod chunk;
@@ -8,6 +8,7 @@ mod checkpoint;
 mod data_dir;
 mod disk;
 mod error;
+mod event_buffer;
 mod history;
 mod load;
 mod log_db;
@@ -20,6 +21,7 @@ mod usage;
 
 pub use self::data_dir::{DataDir, Recovery};
 pub use self::error::Error;
+pub use self::event_buffer::EventBuffer;
 pub use self::history::{History, JobQuery, Progress, TaskQuery};
 pub use self::load::{Applied, Loaded};
 pub use self::log_db::{Done, LogContents, LogDb, LogHead, Position, Record, Vote};

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use futures::{Stream, StreamExt as _, stream};
+use futures::{Stream, StreamExt as _, future::join_all, stream};
 use openraft::{
     AnyError, BasicNode, OptionalSend,
     base::{BoxFuture, BoxStream},
@@ -95,7 +95,7 @@ pub enum PeerError {
 }
 
 /// Maximum size of a gRPC message between controllers, in bytes. A single batch can exceed the usual replication size.
-const MAX_MESSAGE: usize = 256 << 20;
+pub const MAX_MESSAGE: usize = 256 << 20;
 /// Initial backoff between attempts to reach a peer.
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_millis(250);
@@ -115,6 +115,20 @@ impl Network {
             tracked_address: None,
             failures: 0,
         })
+    }
+
+    /// Probes `targets` concurrently and returns the replies that arrive within `timeout`.
+    pub async fn probe_all(
+        &self,
+        targets: Vec<(NodeId, String)>,
+        probe: ProbeRequest,
+        timeout: Duration,
+    ) -> BTreeMap<NodeId, ProbeResponse> {
+        let probes = targets.into_iter().map(|(id, address)| async move {
+            let mut peer = self.peer(id, &address).ok()?;
+            Some((id, peer.probe_with(probe, timeout).await.ok()?))
+        });
+        join_all(probes).await.into_iter().flatten().collect()
     }
 
     fn connect(&self, endpoint: Endpoint) -> PeerClient<GrpcChannel> {
@@ -182,7 +196,7 @@ impl Peer {
     }
 
     /// Like [`Peer::probe`], with the options in `probe`.
-    pub async fn probe_with(
+    async fn probe_with(
         &mut self,
         probe: ProbeRequest,
         timeout: Duration,

@@ -1,22 +1,24 @@
 //! gRPC service for calls from other controllers.
 
-use std::{path::Path, pin::Pin, sync::Arc, time::Duration};
+use std::{path::Path, pin::Pin, time::Duration};
 
 use futures::{Stream, StreamExt as _};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::blocking::BlockingExecutor;
 use crate::model::lineage::Relation;
 use crate::raft::{
-    Clock, NodeId,
-    eviction::{Eviction, Evictor, refuse_removed, refuse_superseded},
+    NodeId,
+    eviction::{Eviction, refuse_removed, refuse_superseded},
     failure_detector::FailureDetector,
     log_storage::LogStorage,
-    network::{Claims, Identity, Network, incarnation, kinship, sender},
-    state_machine::StateMachine,
+    network::{
+        Claims, Network,
+        identity::{incarnation, relation, sender},
+    },
+    state_machine::{Core, StateMachine},
     status::hex_hash,
-    types::{Core, Snapshot},
+    types::Snapshot,
     wire,
 };
 use crate::rpc::{
@@ -27,22 +29,17 @@ use crate::rpc::{
         peer_server::Peer, snapshot_piece::Piece,
     },
 };
-use crate::store::{self, DataDir, chunk::ChunkWriter};
+use crate::store::{self, chunk::ChunkWriter};
 
 #[derive(Clone)]
 pub struct PeerService {
-    pub identity: Identity,
     pub network: Network,
-    pub dir: Arc<DataDir>,
     pub log: LogStorage,
     pub state_machine: StateMachine,
     pub core: Core,
-    pub evictor: Evictor,
     pub failure_detector: FailureDetector,
     pub claims: Claims,
-    pub executor: BlockingExecutor,
     pub feature_level: u32,
-    pub clock: Clock,
     pub leaving: CancellationToken,
 }
 
@@ -57,18 +54,18 @@ impl PeerService {
     /// Returns the request's message if the sender is authenticated, belongs to this cluster and was not removed.
     fn admit<T>(&self, request: Request<T>) -> Result<T, Status> {
         let metadata = request.metadata();
-        self.identity.check(metadata)?;
-        let own = self.dir.cluster_id();
-        let (kinship, peer_cluster) = kinship(metadata, own.as_deref())?;
+        self.network.identity.check(metadata)?;
+        let own = self.network.dir.cluster_id();
+        let (relation, peer_cluster) = relation(metadata, own.as_deref())?;
         let (sender, own) = (sender(metadata), own.unwrap_or_default());
-        match kinship {
+        match relation {
             Relation::Same if self.state_machine.shared().was_removed(sender) => {
                 return Err(refuse_removed(sender, &own));
             }
             Relation::Same => {}
             Relation::Older => return Err(refuse_superseded(sender, &own)),
             Relation::Newer => {
-                self.evictor.evict(&Eviction::Superseded(peer_cluster.to_owned()));
+                self.network.evictor.evict(&Eviction::Superseded(peer_cluster.to_owned()));
                 return Err(Status::unavailable(
                     "this controller predates a cluster recovery and is exiting",
                 ));
@@ -91,7 +88,7 @@ impl PeerService {
         &self,
         work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
     ) -> Result<T, Status> {
-        let done = self.executor.blocking(work).await;
+        let done = self.network.executor.blocking(work).await;
         Ok(done.map_err(|_| Status::unavailable("this controller is shutting down"))??)
     }
 
@@ -104,7 +101,7 @@ impl PeerService {
         let applied = self.state_machine.shared().stored().applied;
         let last = self.log.last().max(applied).map_or(0, |last| last.index);
         if last < acknowledged {
-            self.evictor.evict(&Eviction::LostEntries { acknowledged, last });
+            self.network.evictor.evict(&Eviction::LostEntries { acknowledged, last });
         }
         last >= acknowledged
     }
@@ -165,7 +162,7 @@ impl PeerService {
         self.receive(chunks, file).await?;
         let path = file.to_owned();
         let snapshot = self.blocking(move || Ok(store::Snapshot::received(path)?)).await?;
-        if snapshot.applied().cluster_id != self.dir.cluster_id() {
+        if snapshot.applied().cluster_id != self.network.dir.cluster_id() {
             return Err(Status::failed_precondition("the snapshot belongs to another cluster"));
         }
         if snapshot.applied().position.map(wire::from_position) != meta.last_log_id {
@@ -183,14 +180,14 @@ impl Peer for PeerService {
         &self,
         request: Request<ProbeRequest>,
     ) -> Result<Response<ProbeResponse>, Status> {
-        self.identity.check(request.metadata())?;
-        let own = self.dir.cluster_id();
-        match kinship(request.metadata(), own.as_deref()) {
+        self.network.identity.check(request.metadata())?;
+        let own = self.network.dir.cluster_id();
+        match relation(request.metadata(), own.as_deref()) {
             Ok((Relation::Newer, peer_cluster)) => {
-                self.evictor.evict(&Eviction::Superseded(peer_cluster.to_owned()));
+                self.network.evictor.evict(&Eviction::Superseded(peer_cluster.to_owned()));
             }
             Ok((Relation::Same, _)) if request.get_ref().receiver_was_removed => {
-                self.evictor.evict(&Eviction::Removed);
+                self.network.evictor.evict(&Eviction::Removed);
             }
             _ => {}
         }
@@ -200,8 +197,8 @@ impl Peer for PeerService {
         let stored = shared.stored().clone();
         let compared = shared.hash_after(request.get_ref().compared);
         Ok(Response::new(ProbeResponse {
-            id: self.identity.id,
-            cluster_id: self.dir.cluster_id().unwrap_or_default(),
+            id: self.network.identity.id,
+            cluster_id: self.network.dir.cluster_id().unwrap_or_default(),
             empty: self.is_empty(),
             voters: self.voters(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -210,21 +207,21 @@ impl Peer for PeerService {
             state_hash: hex_hash(&stored.hash),
             sender_removed: shared.was_removed(sender(request.metadata())),
             sender_is_member: shared.is_member(sender(request.metadata())),
-            incarnation: self.identity.incarnation,
+            incarnation: self.network.identity.incarnation,
             compared_hash: compared.as_ref().map(hex_hash).unwrap_or_default(),
-            clock_ms: self.clock.wall().0,
+            clock_ms: self.network.clock.wall().0,
             sender_not_found,
         }))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
-        self.identity.check(request.metadata())?;
+        self.network.identity.check(request.metadata())?;
         let JoinRequest { cluster_id } = request.into_inner();
-        if self.dir.cluster_id().as_deref() != Some(&cluster_id) && !self.is_empty() {
+        if self.network.dir.cluster_id().as_deref() != Some(&cluster_id) && !self.is_empty() {
             return Err(Status::failed_precondition("this controller already has data"));
         }
-        let dir = self.dir.clone();
-        let joined = self.executor.blocking(move || dir.join(&cluster_id)).await;
+        let dir = self.network.dir.clone();
+        let joined = self.network.executor.blocking(move || dir.join(&cluster_id)).await;
         joined
             .map_err(|_| Status::unavailable("this controller is shutting down"))?
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
@@ -244,7 +241,7 @@ impl Peer for PeerService {
             )));
         }
         let answer = self.core.vote(vote).await.map_err(stopped)?;
-        Ok(Response::new(wire::encode_vote_response(&answer, self.clock.wall())))
+        Ok(Response::new(wire::encode_vote_response(&answer, self.network.clock.wall())))
     }
 
     async fn request_pre_vote(
@@ -253,7 +250,7 @@ impl Peer for PeerService {
     ) -> Result<Response<VoteResponse>, Status> {
         let vote = wire::decode_vote_request(self.admit(request)?).map_err(invalid)?;
         let answer = self.core.pre_vote(vote).await.map_err(stopped)?;
-        Ok(Response::new(wire::encode_vote_response(&answer, self.clock.wall())))
+        Ok(Response::new(wire::encode_vote_response(&answer, self.network.clock.wall())))
     }
 
     type AppendStream = ResponseStream<AppendResponse>;

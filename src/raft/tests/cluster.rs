@@ -116,9 +116,7 @@ async fn state_survives_a_full_restart() {
     cluster.submit(30).await;
     cluster.converge().await;
     let before = cluster.raft(1).read(Clone::clone);
-    for id in 1..=3 {
-        cluster.stop(id).await;
-    }
+    cluster.stop_all().await;
     for id in 1..=3 {
         cluster.start(id).await;
         cluster.raft(id).read(|state| assert!(*state == before, "the state of {id} changed"));
@@ -218,9 +216,7 @@ async fn full_restart_skips_the_election_timeout() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
     cluster.converge().await;
-    for id in 1..=3 {
-        cluster.stop(id).await;
-    }
+    cluster.stop_all().await;
     cluster.tune = |config| {
         config.election_min = 2 * DEADLINE;
         config.election_max = 3 * DEADLINE;

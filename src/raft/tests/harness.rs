@@ -114,6 +114,14 @@ impl Cluster {
         self.try_start(id).await.unwrap();
     }
 
+    /// Starts controller `id` at a new address and returns that address.
+    pub async fn start_new(&mut self, id: NodeId) -> String {
+        let address = self.reserve(id);
+        self.peers.insert(id, address.clone());
+        self.start(id).await;
+        address
+    }
+
     pub async fn try_start(&mut self, id: NodeId) -> Result<(), OpenError> {
         let fatals = Arc::default();
         let raft = Raft::open(self.config(id, &fatals)).await?;
@@ -142,6 +150,12 @@ impl Cluster {
         let node = self.nodes.remove(&id).unwrap();
         node.stop.cancel();
         node.raft.shutdown().await.unwrap();
+    }
+
+    pub async fn stop_all(&mut self) {
+        while let Some(&id) = self.nodes.keys().next() {
+            self.stop(id).await;
+        }
     }
 
     pub fn raft(&self, id: NodeId) -> &Raft {
@@ -178,11 +192,16 @@ impl Cluster {
         }
     }
 
+    /// Waits for the first fatal error of controller `id`.
+    pub async fn await_fatal(&self, id: NodeId) -> Fatal {
+        let fatals = &self.nodes[&id].fatals;
+        eventually("a fatal error is reported", || !fatals.lock().unwrap().is_empty()).await;
+        fatals.lock().unwrap()[0].clone()
+    }
+
     /// Waits until controller `id` is evicted with a message that contains `reason`.
     pub async fn await_eviction(&self, id: NodeId, reason: &str) {
-        let fatals = self.nodes[&id].fatals.clone();
-        eventually("the controller is evicted", || !fatals.lock().unwrap().is_empty()).await;
-        let fatal = fatals.lock().unwrap()[0].clone();
+        let fatal = self.await_fatal(id).await;
         assert_eq!(fatal.exit_code, Fatal::IDENTITY);
         assert!(fatal.message.contains(reason), "{}", fatal.message);
     }

@@ -5,7 +5,7 @@ use std::{fs, path::Path, process::Command, time::Duration};
 use crate::blocking::BlockingExecutor;
 use crate::raft::{
     Config, Fatal, NodeId, OpenError, Raft, offline,
-    tests::harness::{Cluster, eventually, wipe},
+    tests::harness::{Cluster, wipe},
 };
 use crate::state::{self, FEATURE_LEVEL};
 use crate::store::{self, Applied, DataDir, Rows, StateDb};
@@ -90,9 +90,7 @@ async fn controller_that_lost_entries_is_evicted() {
 async fn wiped_learner_cannot_rejoin() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(5).await;
-    let address = cluster.reserve(4);
-    cluster.peers.insert(4, address.clone());
-    cluster.start(4).await;
+    let address = cluster.start_new(4).await;
     let leader = cluster.leader().await;
     cluster.raft(leader).add_learner(4, address.clone()).await.unwrap();
     cluster.converge().await;
@@ -132,9 +130,7 @@ async fn deleted_data_directory_is_fatal() {
     let cluster = Cluster::started(1).await;
     cluster.submit(1).await;
     wipe(&cluster.path(1));
-    let fatals = cluster.nodes[&1].fatals.clone();
-    eventually("the controller reports a fatal error", || !fatals.lock().unwrap().is_empty()).await;
-    let fatal = fatals.lock().unwrap()[0].clone();
+    let fatal = cluster.await_fatal(1).await;
     assert_eq!(fatal.exit_code, Fatal::STORAGE, "{}", fatal.message);
 }
 
@@ -144,15 +140,11 @@ async fn old_members_learn_of_a_recovery_without_its_survivor() {
     cluster.submit(3).await;
     cluster.converge().await;
     let old = cluster.raft(1).cluster_id();
-    for id in 1..=3 {
-        cluster.stop(id).await;
-    }
+    cluster.stop_all().await;
     offline::recover(&cluster.path(1), &old).unwrap();
     cluster.start(1).await;
     for id in [4, 5] {
-        let address = cluster.reserve(id);
-        cluster.peers.insert(id, address.clone());
-        cluster.start(id).await;
+        let address = cluster.start_new(id).await;
         cluster.add(id, &address).await;
     }
     let leader = cluster.leader().await;

@@ -9,7 +9,7 @@ use crate::blocking::BlockingExecutor;
 use crate::model::ClusterEvent;
 use crate::raft::{
     MemberError, OpenError,
-    members::AddressCheck,
+    address_check::AddressCheck,
     tests::harness::{Cluster, DEADLINE, eventually, wipe},
     types::{Entry, Membership},
     wire,
@@ -20,9 +20,7 @@ use crate::store::{self, LogDb};
 async fn a_controller_is_added_and_another_removed() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(10).await;
-    let address = cluster.reserve(4);
-    cluster.peers.insert(4, address.clone());
-    cluster.start(4).await;
+    let address = cluster.start_new(4).await;
     let leader = cluster.leader().await;
     let before = cluster.raft(leader).inner.network.clock.now();
     cluster.add(4, &address).await;
@@ -130,9 +128,7 @@ async fn unreachable_leader_steps_down() {
     cluster.converge().await;
     cluster.stop(2).await;
     cluster.stop(3).await;
-    let new = cluster.reserve(2);
-    cluster.peers.insert(2, new.clone());
-    cluster.start(2).await;
+    let new = cluster.start_new(2).await;
     assert_eq!(cluster.leader().await, 2, "only controller 2 can get two votes");
     cluster.start(3).await;
     eventually("controller 2 learns of a new leader", || {
@@ -156,7 +152,7 @@ async fn leader_behind_nat_keeps_leading() {
     let term = cluster.raft(leader).status().term;
     let mut check = AddressCheck::default();
     for _ in 0..5 {
-        check.run(cluster.raft(leader), false).await;
+        check.run(&cluster.raft(leader).inner.peers, &cluster.peers[&leader], false).await;
     }
     let now = cluster.raft(leader).status();
     assert_eq!((now.leader, now.term), (Some(leader), term), "the leader stepped down");
@@ -188,9 +184,7 @@ async fn a_change_that_a_leader_left_unfinished_is_finished_by_the_next() {
     let members = cluster.peers.iter().map(|(id, at)| (*id, BasicNode { addr: at.clone() }));
     let joint = vec![[1, 2, 3].into(), [1, 2].into()];
     let joint = Membership::new(joint, members.collect::<BTreeMap<_, _>>()).unwrap();
-    for id in 1..=3 {
-        cluster.stop(id).await;
-    }
+    cluster.stop_all().await;
     for id in 1..=3 {
         let path = cluster.path(id).join("log.db");
         let (log, contents) =
@@ -234,9 +228,7 @@ async fn probe_waits_for_a_starting_controller() {
 #[tokio::test]
 async fn concurrent_identical_changes_succeed() {
     let mut cluster = Cluster::started(1).await;
-    let address = cluster.reserve(2);
-    cluster.peers.insert(2, address.clone());
-    cluster.start(2).await;
+    let address = cluster.start_new(2).await;
     let raft = cluster.raft(1);
     let add = || raft.add_learner(2, address.clone());
     let (one, other) = tokio::join!(add(), add());
@@ -279,9 +271,7 @@ async fn quorum_survives_a_failed_replacement() {
     cluster.submit(3).await;
     let dead = cluster.follower().await;
     cluster.stop(dead).await;
-    let address = cluster.reserve(4);
-    cluster.peers.insert(4, address.clone());
-    cluster.start(4).await;
+    let address = cluster.start_new(4).await;
     let leader = cluster.leader().await;
     let early = cluster.raft(leader).replace_member(dead, 4).await.unwrap_err().to_string();
     assert!(early.contains("there is no controller 4"), "{early}");

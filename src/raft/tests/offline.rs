@@ -58,9 +58,7 @@ async fn restore_creates_a_new_cluster_with_the_same_jobs() {
     raft.read(|state| assert!(jobs.iter().all(|job| state.jobs.contains(job))));
     assert!(later[0].0 > 1_000_000, "job ID {} could collide with a lost job", later[0]);
 
-    let address = other.reserve(2);
-    other.peers.insert(2, address.clone());
-    other.start(2).await;
+    let address = other.start_new(2).await;
     other.add(2, &address).await;
     other.converge().await;
     other.stop(1).await;
@@ -195,9 +193,7 @@ async fn recovery_evicts_the_other_controllers() {
     assert_eq!(raft.status().members.len(), 1);
 
     for id in [4, 5] {
-        let address = cluster.reserve(id);
-        cluster.peers.insert(id, address.clone());
-        cluster.start(id).await;
+        let address = cluster.start_new(id).await;
         cluster.add(id, &address).await;
     }
     cluster.submit(5).await;
@@ -209,9 +205,7 @@ async fn superseded_controller_does_not_start() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
     let old = cluster.raft(1).cluster_id();
-    for id in 1..=3 {
-        cluster.stop(id).await;
-    }
+    cluster.stop_all().await;
     offline::recover(&cluster.path(1), &old).unwrap();
     cluster.start(1).await;
     cluster.leader().await;
@@ -294,9 +288,7 @@ async fn unknown_command_stops_the_replica() {
     log.close();
 
     cluster.start(1).await;
-    let fatals = cluster.nodes[&1].fatals.clone();
-    eventually("the replica stops", || !fatals.lock().unwrap().is_empty()).await;
-    let fatal = fatals.lock().unwrap()[0].clone();
+    let fatal = cluster.await_fatal(1).await;
     assert_eq!(fatal.exit_code, Fatal::IDENTITY, "{}", fatal.message);
     let entry = format!("log entry {} requires a newer DRIGS", survivor.last_index + 1);
     assert!(fatal.message.contains(&entry), "{}", fatal.message);

@@ -55,9 +55,7 @@ async fn the_log_is_purged_and_replicas_start_again() {
     purge_beyond(&cluster, 10).await;
     cluster.converge().await;
     let before = cluster.raft(1).read(Clone::clone);
-    for id in 1..=3 {
-        cluster.stop(id).await;
-    }
+    cluster.stop_all().await;
     for id in 1..=3 {
         cluster.start(id).await;
         cluster.raft(id).read(|state| assert!(*state == before));
@@ -126,9 +124,7 @@ async fn lagging_follower_receives_a_snapshot() {
 async fn new_member_receives_a_snapshot() {
     let mut cluster = Cluster::tuned(3, short_log).await;
     purge_beyond(&cluster, 10).await;
-    let address = cluster.reserve(4);
-    cluster.peers.insert(4, address.clone());
-    cluster.start(4).await;
+    let address = cluster.start_new(4).await;
     cluster.add(4, &address).await;
     cluster.converge().await;
 }
@@ -185,9 +181,7 @@ async fn integrity_check_of_a_large_state_is_deferred() {
         config.check_after = Duration::ZERO;
     };
     cluster.start(1).await;
-    let fatals = cluster.nodes[&1].fatals.clone();
-    eventually("the damage is found", || !fatals.lock().unwrap().is_empty()).await;
-    let fatal = fatals.lock().unwrap()[0].clone();
+    let fatal = cluster.await_fatal(1).await;
     assert_eq!(fatal.exit_code, Fatal::STORAGE);
     assert!(fatal.message.contains("state-1.db is damaged"), "{}", fatal.message);
     assert!(fatal.message.contains("drigs cluster replace"), "{}", fatal.message);
@@ -238,7 +232,6 @@ async fn stalled_state_machine_is_fatal() {
     cluster.leader().await;
     cluster.submit(1).await;
     let (raft, fatals) = (cluster.raft(1).clone(), cluster.nodes[&1].fatals.clone());
-    let reported = fatals.clone();
     let (hold, held) = oneshot::channel();
     // Holding the state's read lock blocks the applier.
     let reader = std::thread::spawn({
@@ -246,7 +239,7 @@ async fn stalled_state_machine_is_fatal() {
         move || {
             raft.read(|_| {
                 hold.send(()).unwrap();
-                while reported.lock().unwrap().is_empty() {
+                while fatals.lock().unwrap().is_empty() {
                     std::thread::sleep(Duration::from_millis(5));
                 }
             });
@@ -254,8 +247,7 @@ async fn stalled_state_machine_is_fatal() {
     });
     held.await.unwrap();
     let proposing = tokio::spawn(async move { raft.propose(vec![submission()]).await });
-    eventually("a fatal error is reported", || !fatals.lock().unwrap().is_empty()).await;
-    let fatal = fatals.lock().unwrap()[0].clone();
+    let fatal = cluster.await_fatal(1).await;
     assert_eq!(fatal.exit_code, Fatal::CORE);
     assert!(fatal.message.contains("nothing was applied after entry"), "{}", fatal.message);
     reader.join().unwrap();
@@ -270,10 +262,8 @@ async fn disk_failure_is_fatal() {
     crate::store::break_log(&cluster.path(1).join("log.db"));
     let proposed = cluster.raft(1).propose(vec![super::harness::submission()]).await;
     assert!(proposed.is_err());
-    let fatals = cluster.nodes[&1].fatals.clone();
-    eventually("a fatal error is reported", || !fatals.lock().unwrap().is_empty()).await;
-    let fatal = fatals.lock().unwrap()[0].clone();
+    let fatal = cluster.await_fatal(1).await;
     assert_eq!(fatal.exit_code, Fatal::STORAGE);
     assert!(fatal.message.contains("log.db"), "{}", fatal.message);
-    assert_eq!(fatals.lock().unwrap().len(), 1, "only the first fatal error is reported");
+    assert_eq!(cluster.nodes[&1].fatals.lock().unwrap().len(), 1, "only one error is reported");
 }

@@ -129,9 +129,7 @@ async fn old_controller_cannot_join_an_upgraded_cluster() {
     let mut cluster = Cluster::started(1).await;
     raise(&cluster).await;
     cluster.tune = |config| config.feature_level = 1;
-    let address = cluster.reserve(2);
-    cluster.peers.insert(2, address.clone());
-    cluster.start(2).await;
+    let address = cluster.start_new(2).await;
     eventually("controller 1 is the leader", || cluster.raft(1).leadership().borrow().is_me).await;
     let refused = cluster.raft(1).add_learner(2, address).await.unwrap_err();
     assert!(refused.to_string().contains("upgrade it first"), "{refused}");

@@ -8,7 +8,6 @@ use std::{
 use tokio::sync::watch;
 
 use crate::model::{ClusterEvent, EventKind, Note, Timestamp};
-use crate::raft::{NodeId, types::Membership};
 
 /// Position of an event: the index of its log entry, and its number within that entry.
 pub type EventCursor = (u64, u32);
@@ -31,12 +30,14 @@ struct Rings {
     /// Position of the latest applied log entry or event.
     end: EventCursor,
     term: u64,
-    leaders: BTreeMap<u64, NodeId>,
+    /// ID of the controller that led in each recent term.
+    leaders: BTreeMap<u64, u64>,
 }
 
 /// One page of events read from the buffer.
 #[derive(Debug)]
 pub struct EventBatch {
+    /// The matching events with their cursors, oldest first.
     pub happenings: Vec<(EventCursor, ClusterEvent)>,
     /// Cursor from which to read the next page.
     pub next: EventCursor,
@@ -87,7 +88,7 @@ impl EventBuffer {
         *rings = Rings { from, since: now, end: from, term, leaders, ..Rings::default() };
     }
 
-    pub fn note_leader(&self, term: u64, leader: NodeId) {
+    pub fn note_leader(&self, term: u64, leader: u64) {
         let leaders = &mut self.rings().leaders;
         leaders.insert(term, leader);
         if leaders.len() > MAX_LEADERS {
@@ -115,17 +116,12 @@ impl EventBuffer {
             }
         };
         let mut happenings = [wanted(&rings.jobs), wanted(&rings.rest)].concat();
-        happenings.sort_by_key(|(cursor, _)| *cursor);
+        happenings.sort_unstable_by_key(|(cursor, _)| *cursor);
         let mut next = end;
-        if happenings.len() > limit {
-            match after {
-                Some(_) => {
-                    happenings.truncate(limit);
-                    next = happenings.last().map_or(end, |(cursor, _)| *cursor);
-                }
-                None => _ = happenings.drain(..happenings.len() - limit),
-            }
-        } else if after.is_some() && happenings.len() == limit {
+        if after.is_none() {
+            happenings.drain(..happenings.len().saturating_sub(limit));
+        } else if happenings.len() >= limit {
+            happenings.truncate(limit);
             next = happenings.last().map_or(end, |(cursor, _)| *cursor);
         }
         for (_, event) in &mut happenings {
@@ -166,39 +162,6 @@ impl Rings {
         }
         ring.push_back((cursor, event));
     }
-}
-
-/// Returns the events that describe a change of the controller membership.
-pub fn membership_events(
-    before: &Membership,
-    after: &Membership,
-    now: Timestamp,
-) -> Vec<ClusterEvent> {
-    // During joint consensus, the first configuration holds the old voters.
-    let voters =
-        |members: &Membership| members.get_joint_config().first().cloned().unwrap_or_default();
-    let mut texts = Vec::new();
-    for (id, node) in after.nodes() {
-        match before.get_node(id) {
-            None => texts.push(format!("controller {id} at {} was added", node.addr)),
-            Some(old) if old.addr != node.addr => {
-                texts.push(format!("controller {id} has moved to {}", node.addr));
-            }
-            Some(_) => {}
-        }
-    }
-    let removed = before.nodes().filter(|(id, _)| after.get_node(id).is_none());
-    texts.extend(removed.map(|(id, _)| format!("controller {id} was removed")));
-    if after.get_joint_config().len() == 1 && voters(before) != voters(after) {
-        let voters: Vec<String> = voters(after).iter().map(u64::to_string).collect();
-        texts.push(format!("voting controllers: {}", voters.join(", ")));
-    }
-    let event = |text| ClusterEvent {
-        at: now,
-        user: None,
-        what: EventKind::Other(Note::new("MEMBERS", text)),
-    };
-    texts.into_iter().map(event).collect()
 }
 
 #[cfg(test)]

@@ -1,33 +1,30 @@
-//! What left memory, in the words of the API.
+//! Answers API queries for archived jobs, tasks and usage from the store.
 
 use crate::model::{Job, JobId, Task, TaskId};
+use crate::raft::Raft;
 use crate::rpc::api::{JobFilter, TaskFilter};
 use crate::store;
 
-/// Finished jobs and tasks, read from the store. Waits until the store has caught up with memory, so that nothing is in
-/// neither.
+/// Reads archived jobs and tasks. Each query waits for the store to catch up with memory, so that no row is missed in between.
 #[derive(Clone, Debug)]
 pub struct History {
-    pub(super) store: store::History,
+    store: store::History,
 }
 
 impl History {
-    /// # Errors
-    /// When the store can not be read.
+    pub fn new(raft: &Raft) -> Self {
+        History { store: raft.store().clone() }
+    }
+
     pub async fn job(&self, id: JobId) -> Result<Option<Job>, store::Error> {
         self.store.job(id).await
     }
 
-    /// # Errors
-    /// When the store can not be read.
     pub async fn task(&self, id: TaskId) -> Result<Option<Task>, store::Error> {
         self.store.task(id).await
     }
 
-    /// Newest first; one more than `filter.limit` when there are more.
-    ///
-    /// # Errors
-    /// When the store can not be read.
+    /// Returns matching jobs, newest first. One job beyond `filter.limit` indicates a further page.
     pub async fn jobs(&self, filter: JobFilter) -> Result<Vec<(JobId, Job)>, store::Error> {
         let query = store::JobQuery {
             ids: filter.ids,
@@ -41,10 +38,7 @@ impl History {
         self.store.jobs(query).await
     }
 
-    /// By index; one more than `filter.limit` when there are more.
-    ///
-    /// # Errors
-    /// When the store can not be read.
+    /// Returns matching tasks in index order. One task beyond `filter.limit` indicates a further page.
     pub async fn tasks(&self, filter: TaskFilter) -> Result<Vec<(TaskId, Task)>, store::Error> {
         let query = store::TaskQuery {
             job: filter.job,
@@ -56,10 +50,7 @@ impl History {
         self.store.tasks(query).await
     }
 
-    /// Who held how much, of all that ended.
-    ///
-    /// # Errors
-    /// When the store can not be read.
+    /// Returns the resource usage of finished attempts.
     pub async fn usage(&self, query: store::UsageQuery) -> Result<store::UsageSums, store::Error> {
         self.store.usage(query).await
     }
