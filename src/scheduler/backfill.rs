@@ -7,14 +7,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    model::{GpuSet, JobId, Request, Timestamp},
-    scheduler::{
-        Reserved,
-        capacity::{Capacity, Resources},
-        fleet::Slot,
-    },
+use super::{
+    Reserved,
+    capacity::{Capacity, Resources},
+    context::{Candidate, Context},
+    fleet::Slot,
+    gang::{Requests, network, part_requests},
 };
+use crate::model::{GpuSet, JobId, Request, Timestamp};
 
 /// Future capacity that the scheduler reserves for one waiting job.
 #[derive(Debug)]
@@ -28,16 +28,55 @@ pub(super) struct Reservation {
 /// The time at which one node of a job will fit on a worker, and the worker's free capacity at that time.
 #[derive(Clone, Debug)]
 pub(super) struct StartEstimate {
-    pub slot: Slot,
+    slot: Slot,
     pub at: Option<Timestamp>,
-    pub ends_awaited: usize,
+    ends_awaited: usize,
     future: Capacity,
     request: Request,
     eligible: GpuSet,
 }
 
 impl Reservation {
-    pub fn new(job: JobId, chosen: Vec<StartEstimate>) -> Self {
+    /// Reserves the workers of one network on which the job can start soonest.
+    pub fn backfill<'a>(cx: &mut Context<'a>, candidate: &Candidate<'a>) -> Option<Self> {
+        let (state, now) = (cx.state, cx.view.now);
+        let (avoid, window) = (cx.avoided(candidate), cx.window(candidate));
+        let (hosts, fleet) = cx.refresh_hosts(candidate.subqueue.class);
+        let (request, nodes) = (&hosts.class.request, hosts.class.nodes());
+        let mut parts: Requests = hosts.feasible(fleet).map(|it| (it, request.clone())).collect();
+        let is_spread = parts.is_empty();
+        if is_spread {
+            let spread = hosts.spread(state, fleet, &|it| Some(it.without_jobs()))?;
+            parts = part_requests(request, spread);
+        }
+        parts.retain(|(slot, _)| !avoid.contains(&fleet.capacity(*slot).id));
+        let mut estimates = estimate_parts(cx, candidate, parts);
+        estimates.retain(|it| window.may_start(it.future.id, it.at.unwrap_or(now)));
+        if is_spread {
+            return (!estimates.is_empty()).then(|| Self::new(candidate.id, estimates));
+        }
+        sort(&mut estimates);
+        let mut networks: BTreeMap<&str, Vec<StartEstimate>> = BTreeMap::new();
+        for estimate in estimates {
+            let worker = state.workers.get(&estimate.future.id)?;
+            // The network is irrelevant for a single-node job.
+            let network = if nodes == 1 { Some("") } else { network(worker) };
+            let Some(network) = network else { continue };
+            let group = networks.entry(network).or_default();
+            group.push(estimate);
+            if group.len() == nodes {
+                return Some(Self::new(candidate.id, std::mem::take(group)));
+            }
+        }
+        None
+    }
+
+    /// Reserves the given request on each worker.
+    pub fn on_workers(cx: &Context, candidate: &Candidate, parts: Requests) -> Self {
+        Self::new(candidate.id, estimate_parts(cx, candidate, parts))
+    }
+
+    fn new(job: JobId, chosen: Vec<StartEstimate>) -> Self {
         let at = chosen.iter().map(|it| it.at).collect::<Option<Vec<_>>>();
         let at = at.and_then(|times| times.into_iter().max());
         Reservation { job, at, estimates: chosen.into_iter().map(|it| (it.slot, it)).collect() }
@@ -54,25 +93,23 @@ impl Reservation {
     }
 
     /// Whether a task that ends at `until` finishes before the reserved job can start.
-    pub fn starts_after(&self, until: Option<Timestamp>) -> bool {
+    fn starts_after(&self, until: Option<Timestamp>) -> bool {
         matches!((self.at, until), (Some(at), Some(until)) if until <= at)
     }
 
-    /// Whether the reserved job still fits if `resources` are also allocated on the worker.
-    pub fn permits(&self, slot: Slot, resources: &Resources) -> bool {
-        let Some(StartEstimate { future, request, eligible, .. }) = self.estimates.get(&slot)
-        else {
-            return true;
-        };
-        let mut future = future.clone();
-        future.allocate(resources);
-        future.fits(request, *eligible)
+    /// Whether the reserved job can still start on time if a task uses `resources` on the worker until `until`.
+    pub fn permits(&self, slot: Slot, resources: &Resources, until: Option<Timestamp>) -> bool {
+        self.estimates.get(&slot).filter(|_| !self.starts_after(until)).is_none_or(|estimate| {
+            let mut future = estimate.future.clone();
+            future.allocate(resources);
+            future.fits(&estimate.request, estimate.eligible)
+        })
     }
 
-    /// Records that `resources` will still be allocated when the reserved job starts.
-    pub fn allocate(&mut self, slot: Slot, resources: &Resources) {
-        if let Some(estimate) = self.estimates.get_mut(&slot) {
-            estimate.future.allocate(resources);
+    /// Records that a task uses `resources` on the worker until `until`.
+    pub fn allocate(&mut self, slot: Slot, resources: &Resources, until: Option<Timestamp>) {
+        if !self.starts_after(until) {
+            self.estimates.entry(slot).and_modify(|it| it.future.allocate(resources));
         }
     }
 }
@@ -81,38 +118,37 @@ const NEVER: Timestamp = Timestamp(u64::MAX);
 
 /// Sorts start estimates, earliest first.
 pub(super) fn sort(estimates: &mut [StartEstimate]) {
-    estimates.sort_by_key(|it| (it.at.unwrap_or(NEVER), it.ends_awaited, it.slot));
+    estimates.sort_unstable_by_key(|it| (it.at.unwrap_or(NEVER), it.ends_awaited, it.slot));
+}
+
+fn estimate_parts(cx: &Context, candidate: &Candidate, parts: Requests) -> Vec<StartEstimate> {
+    let hosts = cx.classes.hosts(candidate.subqueue.class);
+    let estimate = |(slot, request)| {
+        let (gpus, capacity) = (hosts.eligible(slot).unwrap_or_default(), cx.fleet.capacity(slot));
+        estimate_start(request, gpus, slot, capacity, cx.held_on(slot), cx.view.now)
+    };
+    parts.into_iter().filter_map(estimate).collect()
 }
 
 /// Estimates when the request fits on a worker as the allocations in `held` end. Returns `None` if it never fits.
 pub(super) fn estimate_start(
-    request: &Request,
+    request: Request,
     eligible: GpuSet,
     slot: Slot,
     capacity: &Capacity,
     mut held: Vec<(Option<Timestamp>, Resources)>,
     now: Timestamp,
 ) -> Option<StartEstimate> {
-    if !capacity.fits_idle(request, eligible) {
+    if !capacity.fits_idle(&request, eligible) {
         return None;
     }
     held.sort_by_key(|(until, _)| until.unwrap_or(NEVER));
-    let found = |future, at, ends_awaited| StartEstimate {
-        slot,
-        at,
-        ends_awaited,
-        future,
-        request: request.clone(),
-        eligible,
-    };
-    let mut future = capacity.clone();
-    let mut at = Some(now);
-    for (ended, (until, resources)) in held.iter().enumerate() {
-        if future.fits(request, eligible) {
-            return Some(found(future, at, ended));
-        }
+    let (mut future, mut at, mut ends_awaited) = (capacity.clone(), Some(now), 0);
+    while !future.fits(&request, eligible) {
+        let (until, resources) = held.get(ends_awaited)?;
         future.release(resources);
         at = *until;
+        ends_awaited += 1;
     }
-    future.fits(request, eligible).then(|| found(future, at, held.len()))
+    Some(StartEstimate { slot, at, ends_awaited, future, request, eligible })
 }

@@ -22,7 +22,7 @@ pub(super) struct Capacity {
     pub total_memory: Bytes,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct GpuCapacity {
     /// VRAM that can still be allocated.
     pub free: Bytes,
@@ -73,7 +73,7 @@ impl Capacity {
         let worker = state.workers.get(&id)?;
         let free = state.free(id)?;
         let gpus = worker.gpus.iter().map(|gpu| {
-            let Some(left) = free.gpus.get(&gpu.uuid).copied() else { return GpuCapacity::NONE };
+            let Some(&left) = free.gpus.get(&gpu.uuid) else { return GpuCapacity::default() };
             let allocated = gpu.memory - left;
             let measured = view.vram.get(&gpu.uuid).copied().unwrap_or_default();
             let left = measured.left(gpu.memory, allocated);
@@ -93,8 +93,7 @@ impl Capacity {
 
     /// Returns a worker's full capacity, including quarantined GPUs.
     pub fn full(id: WorkerId, worker: &Worker) -> Capacity {
-        let gpu =
-            |gpu: &Gpu| GpuCapacity { free: gpu.memory, total: gpu.memory, ..GpuCapacity::NONE };
+        let gpu = |gpu: &Gpu| GpuCapacity::idle(gpu.memory);
         let (cpus, memory) = (worker.cpus, worker.memory);
         let (epoch, gpus) = (worker.epoch, worker.gpus.iter().map(gpu).collect());
         Capacity { id, epoch, cpus, memory, gpus, total_cpus: cpus, total_memory: memory }
@@ -102,24 +101,16 @@ impl Capacity {
 
     /// Returns the worker's capacity without any jobs or foreign processes. Quarantined GPUs stay excluded.
     pub fn idle(&self) -> Capacity {
-        let gpus = self.gpus.iter().map(|it| GpuCapacity {
-            free: it.total,
-            total: it.total,
-            ..GpuCapacity::NONE
-        });
-        let (cpus, memory) = (self.total_cpus, self.total_memory);
-        Capacity { cpus, memory, gpus: gpus.collect(), ..*self }
+        let gpus = self.gpus.iter().map(|it| GpuCapacity::idle(it.total)).collect();
+        Capacity { cpus: self.total_cpus, memory: self.total_memory, gpus, ..*self }
     }
 
     /// Returns the worker's capacity once all jobs have ended. VRAM of foreign processes stays in use.
     pub fn without_jobs(&self) -> Capacity {
         let mut capacity = self.idle();
         for (gpu, now) in capacity.gpus.iter_mut().zip(&self.gpus) {
-            *gpu = GpuCapacity {
-                free: now.total - now.reserved - now.others,
-                allocated: Bytes(0),
-                ..*now
-            };
+            let free = now.total - now.reserved - now.others;
+            *gpu = GpuCapacity { free, allocated: Bytes(0), ..*now };
         }
         capacity
     }
@@ -170,16 +161,12 @@ impl Capacity {
 }
 
 impl GpuCapacity {
-    const NONE: GpuCapacity = GpuCapacity {
-        free: Bytes(0),
-        total: Bytes(0),
-        allocated: Bytes(0),
-        others: Bytes(0),
-        desktop: Bytes(0),
-        reserved: Bytes(0),
-    };
-    /// How much of the VRAM that a job declared may be in use on a GPU that otherwise counts as whole.
+    /// Percentage of a job's requested VRAM that may be unavailable on an otherwise idle GPU.
     const SHORTFALL_PERCENT: u64 = 7;
+
+    fn idle(total: Bytes) -> Self {
+        GpuCapacity { free: total, total, ..Self::default() }
+    }
 
     /// Whether the GPU, or a share of it, is allocated to an attempt.
     pub fn is_allocated(&self) -> bool {
@@ -188,12 +175,8 @@ impl GpuCapacity {
 
     /// Returns the GPU's capacity if exactly the allocated VRAM were in use.
     pub fn as_allocated(&self) -> GpuCapacity {
-        GpuCapacity {
-            free: self.total - self.reserved - self.allocated,
-            others: Bytes(0),
-            desktop: Bytes(0),
-            ..*self
-        }
+        let free = self.total - self.reserved - self.allocated;
+        GpuCapacity { free, others: Bytes(0), desktop: Bytes(0), ..*self }
     }
 
     /// Whether no job holds the GPU, and almost nothing but the driver and a desktop session uses it.
@@ -222,9 +205,12 @@ impl GpuCapacity {
 }
 
 impl Resources {
+    pub fn new(request: &Request, gpus: GpuSet) -> Resources {
+        Resources { cpus: request.cpus, memory: request.memory, gpus, share: request.gpu_share() }
+    }
+
     pub fn without_gpus(request: &Request) -> Resources {
-        let (cpus, memory) = (request.cpus, request.memory);
-        Resources { cpus, memory, gpus: GpuSet::default(), share: None }
+        Resources { share: None, ..Resources::new(request, GpuSet::default()) }
     }
 
     /// Converts the resources to the [`Slice`] that a placement stores in the Raft log.
@@ -242,7 +228,7 @@ impl Resources {
         }
     }
 
-    fn new(slice: &Slice, worker: &Worker) -> Resources {
+    fn from_slice(slice: &Slice, worker: &Worker) -> Resources {
         let index = |grant: &GpuGrant| worker.gpus.iter().position(|gpu| gpu.uuid == grant.gpu);
         Resources {
             cpus: slice.cpus,
@@ -284,7 +270,7 @@ pub(super) fn allocations(state: &State, id: WorkerId) -> Vec<Allocation> {
             attempt: attempt_id,
             queue: job.spec.queue.clone(),
             user: job.user.clone(),
-            resources: Resources::new(&part.slice, worker),
+            resources: Resources::from_slice(&part.slice, worker),
             deadline: Deadline::new(&job.spec, attempt.started_at, attempt.stop),
             grace: job.spec.max_stop_time(),
         })

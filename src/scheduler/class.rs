@@ -11,6 +11,10 @@ use crate::model::{Backend, Bytes, Gpu, JobSpec, Layout, Request, Worker};
 const TAINT: &str = "taint";
 /// Implicit label of every worker. Its value is the worker's name.
 const WORKER: &str = "worker";
+/// Label that groups the workers that can connect to each other.
+pub(super) const NETWORK: &str = "network";
+/// Label that groups nearby workers, such as those on one switch.
+pub(super) const RACK: &str = "rack";
 
 /// A job's resource request and placement constraints. All tasks of one class fit on the same workers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,6 +69,11 @@ impl JobClass {
             Layout::Single | Layout::Anywhere => 1,
             Layout::Nodes(nodes) => nodes.max(1) as usize,
         }
+    }
+
+    /// Returns the number of GPUs that one attempt needs across all its nodes.
+    pub fn total_gpus(&self) -> u64 {
+        u64::from(self.request.gpus.count) * self.nodes() as u64
     }
 
     /// Whether the worker's backends, labels and taint allow this class, regardless of free resources.

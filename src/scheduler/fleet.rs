@@ -1,17 +1,16 @@
 //! The planner's cache of all workers, updated incrementally from the state's change log.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, OnceLock},
 };
 
 use crate::{
-    model::{Gpu, GpuUuid, WorkerId, topology::Topology},
+    model::{Gpu, WorkerId, topology::Topology},
     scheduler::{
-        MeasuredVram, View,
+        View,
         capacity::{Allocation, Capacity, Resources, allocations},
-        fragmentation::{Forecast, WorkerType},
-        gang::is_constrained,
+        class::{NETWORK, RACK},
         rings::Rings,
     },
     state::State,
@@ -19,20 +18,26 @@ use crate::{
 
 /// Index of a worker in the fleet. Workers are in registration order.
 pub(super) type Slot = usize;
+/// Index, in the fragmentation forecast, of a group of workers that have the same GPUs and labels.
+pub(super) type WorkerType = usize;
 
 #[derive(Debug, Default)]
 pub(super) struct Fleet {
     nodes: Vec<Node>,
     slots: BTreeMap<WorkerId, Slot>,
-    log: ChangeLog,
+    /// Ordered log of worker changes, from which other caches update themselves.
+    log: Vec<(Slot, Change)>,
+    /// Number of older entries that were removed from the log.
+    dropped: usize,
     /// Incremented when a worker's configuration or schedulability changes, but not when only its free capacity does.
     pub config_version: u64,
     /// Free capacity at the start of the round, for the workers on which this round placed tasks.
     round_start: BTreeMap<Slot, Capacity>,
-    last_view: LastView,
+    /// The view with which the workers were last loaded.
+    last_view: View,
     rings: BTreeMap<Topology, Arc<Rings>>,
-    /// Workers whose network, rack or ephemeral status affects multi-node placement; see [`gang`](super::gang).
-    pub constrained: BTreeSet<WorkerId>,
+    /// Whether any worker's network, rack or ephemeral status has affected multi-node placement; see [`gang`](super::gang).
+    pub has_network_constraints: bool,
 }
 
 /// The planner's cached data about one worker.
@@ -51,14 +56,6 @@ pub(super) struct Node {
     pub worker_type: Option<WorkerType>,
 }
 
-/// Ordered log of worker changes, from which other caches update themselves.
-#[derive(Clone, Debug, Default)]
-struct ChangeLog {
-    /// Number of older entries that were removed from the log.
-    dropped: usize,
-    slots: Vec<(Slot, Change)>,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     /// Only the worker's allocations changed; its free capacity is the same.
@@ -72,14 +69,6 @@ pub(super) enum Change {
 /// A reader's position in the log of worker changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cursor(usize);
-
-/// Worker connectivity, health and VRAM usage from the leader's previous view.
-#[derive(Debug, Default)]
-struct LastView {
-    connected: BTreeSet<WorkerId>,
-    unhealthy: BTreeSet<WorkerId>,
-    vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
-}
 
 impl Fleet {
     pub fn node(&self, slot: Slot) -> &Node {
@@ -112,9 +101,9 @@ impl Fleet {
     /// Returns the changes since `cursor` and advances it. Returns `None` if the log was trimmed past the cursor; the caller must
     /// then reload all workers.
     pub fn changes(&self, cursor: &mut Cursor) -> Option<&[(Slot, Change)]> {
-        let last = std::mem::replace(cursor, Cursor(self.log.dropped + self.log.slots.len()));
-        let unread = last.0.checked_sub(self.log.dropped)?;
-        Some(&self.log.slots[unread..])
+        let last = std::mem::replace(cursor, Cursor(self.dropped + self.log.len()));
+        let unread = last.0.checked_sub(self.dropped)?;
+        Some(&self.log[unread..])
     }
 
     /// Subtracts `resources` from a worker's free capacity until the end of this round.
@@ -131,46 +120,37 @@ impl Fleet {
         node.allocations.get_or_init(|| allocations(state, node.capacity.id))
     }
 
-    /// Builds a new fragmentation forecast and records each worker's type in it.
-    pub fn forecast(&mut self, state: &State) -> Forecast {
-        let forecast = Forecast::new(state, self);
-        for node in &mut self.nodes {
-            let worker = state.workers.get(&node.capacity.id);
-            node.worker_type = worker.and_then(|worker| forecast.worker_type(worker));
-        }
-        forecast
+    pub fn set_worker_types(&mut self, type_of: impl Fn(WorkerId) -> Option<WorkerType>) {
+        self.nodes.iter_mut().for_each(|node| node.worker_type = type_of(node.capacity.id));
     }
 
     fn log_change(&mut self, slot: Slot, change: Change) {
         self.nodes[slot].version += u32::from(change != Change::Allocations);
         self.config_version += u64::from(change == Change::Config);
-        self.log.slots.push((slot, change));
+        self.log.push((slot, change));
     }
+
     /// Reloads the workers that the last round placed tasks on, because that plan may not have been committed, and the workers
     /// whose entries in `view` changed.
     pub fn refresh(&mut self, state: &State, view: &View) {
         // Keep the newer half, so that a cache that is refreshed every round never needs a full reload.
-        if self.log.slots.len() > 4 * self.nodes.len() + 1024 {
-            let old = self.log.slots.len() / 2;
-            self.log.slots.drain(..old);
-            self.log.dropped += old;
+        if self.log.len() > 4 * self.nodes.len() + 1024 {
+            let old = self.log.len() / 2;
+            self.log.drain(..old);
+            self.dropped += old;
         }
         for slot in std::mem::take(&mut self.round_start).into_keys() {
             self.reload(state, view, self.nodes[slot].capacity.id, Change::Capacity);
         }
-        let is_unchanged = self.last_view.connected == view.in_touch
-            && self.last_view.unhealthy.iter().eq(view.unwell.keys())
-            && self.last_view.vram == view.vram;
-        if is_unchanged {
+        let last = &self.last_view;
+        if last.in_touch == view.in_touch && last.unwell == view.unwell && last.vram == view.vram {
             return;
         }
-        let unhealthy: BTreeSet<WorkerId> = view.unwell.keys().copied().collect();
-        let mut stale: BTreeSet<WorkerId> =
-            self.last_view.unhealthy.symmetric_difference(&unhealthy).copied().collect();
-        stale.extend(self.last_view.connected.symmetric_difference(&view.in_touch));
-        if self.last_view.vram != view.vram {
-            let differs =
-                |gpu: &Gpu| self.last_view.vram.get(&gpu.uuid) != view.vram.get(&gpu.uuid);
+        let mut stale = &last.in_touch ^ &view.in_touch;
+        let flipped = |id: &&WorkerId| last.unwell.contains_key(id) != view.unwell.contains_key(id);
+        stale.extend(last.unwell.keys().chain(view.unwell.keys()).filter(flipped));
+        if last.vram != view.vram {
+            let differs = |gpu: &Gpu| last.vram.get(&gpu.uuid) != view.vram.get(&gpu.uuid);
             let workers = state.workers.iter();
             let changed = workers.filter(|(_, worker)| worker.gpus.iter().any(differs));
             stale.extend(changed.map(|(id, _)| *id));
@@ -183,11 +163,7 @@ impl Fleet {
 
     /// Saves `view` as the baseline for the next refresh.
     pub fn save_view(&mut self, view: &View) {
-        self.last_view = LastView {
-            connected: view.in_touch.clone(),
-            unhealthy: view.unwell.keys().copied().collect(),
-            vram: view.vram.clone(),
-        };
+        self.last_view.clone_from(view);
     }
 
     /// Reloads one worker from the state. `change` says which part of the worker's data was modified.
@@ -203,8 +179,9 @@ impl Fleet {
         };
         let row = state.workers.get(&id).expect("a worker with capacity is registered");
         let schedulable = view.in_touch.contains(&id) && view.accepts_tasks(id, row);
-        if change == Change::Config && is_constrained(row) {
-            self.constrained.insert(id);
+        if change == Change::Config {
+            let has_label = [NETWORK, RACK].iter().any(|key| row.labels.contains_key(*key));
+            self.has_network_constraints |= row.ephemeral || has_label;
         }
         let rings = match (&row.topology, slot) {
             (None, _) => None,
@@ -237,11 +214,6 @@ impl Fleet {
 
     /// Returns the ring scores for a GPU topology. Workers with the same topology share one table.
     fn rings_of(&mut self, topology: &Topology) -> Arc<Rings> {
-        let cached = self.rings.get(topology).cloned();
-        cached.unwrap_or_else(|| {
-            let rings = Arc::new(Rings::new(topology));
-            self.rings.insert(topology.clone(), rings.clone());
-            rings
-        })
+        self.rings.entry(topology.clone()).or_insert_with(|| Arc::new(Rings::new(topology))).clone()
     }
 }

@@ -19,13 +19,10 @@ use crate::{
     scheduler::{
         capacity::{Capacity, Resources, eligible_gpus},
         class::JobClass,
-        fleet::Fleet,
+        fleet::{Fleet, WorkerType},
     },
     state::State,
 };
-
-/// Index in a [`Forecast`] of a group of workers that have the same GPUs and labels.
-pub(super) type WorkerType = usize;
 
 /// Number of rollouts per worker. Several are needed because the mix of requests on a worker is random.
 const ROLLOUTS: usize = 16;

@@ -3,27 +3,26 @@
 //! The ranks of a job connect to each other, so all its workers must be in one network: they have the same `network` label, or
 //! none. An ephemeral worker (such as a notebook behind NAT) without that label is in no network.
 
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use crate::{
     model::{Bytes, GpuSet, MilliCpus, Request, Worker},
     scheduler::{
         capacity::{Capacity, Resources},
+        class::{NETWORK, RACK},
         fleet::{Fleet, Slot},
     },
     state::State,
 };
 
-const NETWORK: &str = "network";
-/// Label that groups nearby workers, such as those on one switch.
-const RACK: &str = "rack";
+/// The resources that an attempt gets on each of its workers.
+pub(super) type Parts = Vec<(Slot, Resources)>;
+/// The resources that an attempt requests on each of its workers.
+pub(super) type Requests = Vec<(Slot, Request)>;
 
 /// Returns the worker's network, or `None` if the worker can run only single-node jobs.
 pub(super) fn network(worker: &Worker) -> Option<&str> {
-    match worker.labels.get(NETWORK) {
-        Some(network) => Some(network),
-        None => (!worker.ephemeral).then_some(""),
-    }
+    worker.labels.get(NETWORK).map(String::as_str).or((!worker.ephemeral).then_some(""))
 }
 
 /// Selects `nodes` workers in one network from `found`, which is sorted best first. Prefers a single rack, and the rack with the
@@ -31,10 +30,10 @@ pub(super) fn network(worker: &Worker) -> Option<&str> {
 pub(super) fn select_gang(
     state: &State,
     fleet: &Fleet,
-    found: Vec<(Slot, Resources)>,
+    found: Parts,
     nodes: usize,
-) -> Option<Vec<(Slot, Resources)>> {
-    let mut networks: BTreeMap<&str, Vec<(Slot, Resources)>> = BTreeMap::new();
+) -> Option<Parts> {
+    let mut networks: BTreeMap<&str, Parts> = BTreeMap::new();
     for (slot, resources) in found {
         if let Some(network) = state.workers.get(&fleet.capacity(slot).id).and_then(network) {
             networks.entry(network).or_default().push((slot, resources));
@@ -51,15 +50,10 @@ pub(super) fn select_gang(
     match enough.min_by_key(|(_, count)| **count).map(|(name, _)| *name) {
         Some(chosen) => found.retain(|(slot, _)| rack(*slot) == chosen),
         // Span as few racks as possible.
-        None => found.sort_by_key(|(slot, _)| std::cmp::Reverse(racks[&rack(*slot)])),
+        None => found.sort_by_key(|(slot, _)| Reverse(racks[&rack(*slot)])),
     }
     found.truncate(nodes);
     Some(found)
-}
-
-/// Whether the worker's network, rack or ephemeral status affects multi-node placement.
-pub(super) fn is_constrained(worker: &Worker) -> bool {
-    worker.ephemeral || worker.labels.contains_key(NETWORK) || worker.labels.contains_key(RACK)
 }
 
 /// Places a `--nodes any` request on as few workers of one network as possible. Each worker supplies CPUs and memory in
@@ -67,8 +61,8 @@ pub(super) fn is_constrained(worker: &Worker) -> bool {
 pub(super) fn spread_gpus(
     state: &State,
     request: &Request,
-    capacities: impl Iterator<Item = (Slot, Capacity, GpuSet)>,
-) -> Option<Vec<(Slot, Resources)>> {
+    capacities: Vec<(Slot, Capacity, GpuSet)>,
+) -> Option<Parts> {
     if request.gpus.count == 0 {
         return None;
     }
@@ -79,21 +73,15 @@ pub(super) fn spread_gpus(
         networks.entry(network).or_default().push((slot, capacity, usable));
     }
     networks.into_values().find_map(|mut capacities| {
-        capacities.sort_by_key(|(slot, _, usable)| (std::cmp::Reverse(usable.len()), *slot));
+        capacities.sort_unstable_by_key(|(slot, _, usable)| (Reverse(usable.len()), *slot));
         let mut missing = request.gpus.count as usize;
         let mut found = Vec::new();
         for (slot, capacity, usable) in capacities {
-            let counts = (1..=usable.len().min(missing)).rev();
-            let Some(gpus) = counts.into_iter().find(|gpus| fits_scaled(&capacity, request, *gpus))
-            else {
-                continue;
-            };
-            let Request { cpus, memory, .. } = scale_request(request, gpus);
-            let share = request.gpu_share();
-            found.push((
-                slot,
-                Resources { cpus, memory, gpus: usable.iter().take(gpus).collect(), share },
-            ));
+            let mut parts = (1..=usable.len().min(missing)).map(|it| scale_request(request, it));
+            let fits = |it: &Request| it.cpus <= capacity.cpus && it.memory <= capacity.memory;
+            let Some(part) = parts.rfind(fits) else { continue };
+            let gpus = part.gpus.count as usize;
+            found.push((slot, Resources::new(&part, usable.iter().take(gpus).collect())));
             missing -= gpus;
             if missing == 0 {
                 return Some(found);
@@ -103,9 +91,9 @@ pub(super) fn spread_gpus(
     })
 }
 
-fn fits_scaled(capacity: &Capacity, request: &Request, gpus: usize) -> bool {
-    let part = scale_request(request, gpus);
-    part.cpus <= capacity.cpus && part.memory <= capacity.memory
+/// Returns the share of a `--nodes any` request that each of its `parts` stands for.
+pub(super) fn part_requests(request: &Request, parts: Parts) -> Requests {
+    parts.into_iter().map(|(slot, it)| (slot, scale_request(request, it.gpus.len()))).collect()
 }
 
 /// Scales a request down to `gpus` of its GPUs, with a proportional share of its CPUs and memory.

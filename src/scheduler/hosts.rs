@@ -12,7 +12,7 @@ use crate::{
         capacity::{Capacity, Resources, eligible_gpus},
         class::{ClassId, JobClass},
         fleet::{Change, Cursor, Fleet, Slot},
-        gang::{select_gang, spread_gpus},
+        gang::{Parts, select_gang, spread_gpus},
         placement::{Score, Scorer},
     },
     state::State,
@@ -51,17 +51,8 @@ impl ClassCache {
         class_id
     }
 
-    /// Applies the fleet's changes to the candidates of a class, and returns them.
-    pub fn refresh(
-        &mut self,
-        class_id: ClassId,
-        scorer: &Scorer,
-        state: &State,
-        fleet: &Fleet,
-    ) -> &mut Hosts {
-        let hosts = self.0.get_mut(&class_id).expect("the job class is registered");
-        hosts.refresh(scorer, state, fleet);
-        hosts
+    pub fn hosts_mut(&mut self, class_id: ClassId) -> &mut Hosts {
+        self.0.get_mut(&class_id).expect("the job class is registered")
     }
 
     pub fn class(&self, class_id: ClassId) -> &Arc<JobClass> {
@@ -95,7 +86,8 @@ impl Hosts {
         }
     }
 
-    fn refresh(&mut self, scorer: &Scorer, state: &State, fleet: &Fleet) {
+    /// Applies the fleet's changes since the last refresh.
+    pub fn refresh(&mut self, scorer: &Scorer, state: &State, fleet: &Fleet) {
         let is_loaded = self.cursor.is_some();
         let changes = fleet.changes(self.cursor.get_or_insert_default());
         self.eligible.resize(fleet.len(), None);
@@ -126,43 +118,31 @@ impl Hosts {
     }
 
     fn rank(&mut self, scorer: &Scorer, fleet: &Fleet, slot: Slot) {
-        let node = fleet.node(slot);
+        let (node, request) = (fleet.node(slot), &self.class.request);
         let Some(eligible) = self.eligible[slot] else { return };
-        if self.ranked[slot] == Some(node.version)
-            || !node.capacity.fits(&self.class.request, eligible)
-        {
+        if self.ranked[slot] == Some(node.version) || !node.capacity.fits(request, eligible) {
             return;
         }
-        let usable = node.capacity.usable(&self.class.request, eligible);
-        let score = scorer.score(node, &self.class.request, usable);
+        let score = scorer.score(node, request, node.capacity.usable(request, eligible));
         self.ranked[slot] = Some(node.version);
         self.best.push(Reverse((score, slot, node.version)));
     }
 
     /// Calls `accept` with each worker that has enough free capacity and its matching GPUs, best first, until `accept` returns
-    /// true. Returns the number of calls.
-    pub fn offer(&mut self, fleet: &Fleet, mut accept: impl FnMut(Slot, GpuSet) -> bool) -> usize {
-        let mut offered = Vec::new();
-        while let Some(Reverse(entry)) = self.best.peek().copied() {
-            let (_, slot, version) = entry;
-            if fleet.node(slot).version != version {
-                self.best.pop();
-                continue;
-            }
+    /// true. Returns whether it did.
+    pub fn offer(&mut self, fleet: &Fleet, mut accept: impl FnMut(Slot, GpuSet) -> bool) -> bool {
+        let mut rejected = Vec::new();
+        let is_accepted = loop {
+            let Some(&Reverse((_, slot, version))) = self.best.peek() else { break false };
+            let is_current = fleet.node(slot).version == version;
             // Usually the first worker is accepted, which makes its entry stale, so skip popping and reinserting it.
-            let enough = accept(slot, self.eligible[slot].unwrap_or_default());
-            if enough && offered.is_empty() {
-                return 1;
+            if is_current && accept(slot, self.eligible[slot].unwrap_or_default()) {
+                break true;
             }
-            self.best.pop();
-            offered.push(Reverse(entry));
-            if enough {
-                break;
-            }
-        }
-        let count = offered.len();
-        self.best.extend(offered);
-        count
+            rejected.extend(self.best.pop().filter(|_| is_current));
+        };
+        self.best.extend(rejected);
+        is_accepted
     }
 
     /// Returns the worker's GPUs that match the class, or `None` if the worker is not eligible.
@@ -177,7 +157,7 @@ impl Hosts {
     }
 
     /// Returns the schedulable workers on which one node of this class would fit if they were idle.
-    pub fn feasible_hosts<'a>(&'a self, fleet: &'a Fleet) -> impl Iterator<Item = Slot> + 'a {
+    pub fn feasible<'a>(&'a self, fleet: &'a Fleet) -> impl Iterator<Item = Slot> + 'a {
         (0..fleet.len()).filter(|slot| self.could_run_on(fleet, *slot))
     }
 
@@ -188,32 +168,27 @@ impl Hosts {
         {
             return feasible;
         }
-        let request = &self.class.request;
-        let nodes = self.class.nodes();
-        let feasible_hosts: Vec<_> = self
-            .feasible_hosts(fleet)
-            .map(|slot| (slot, Resources::without_gpus(request)))
-            .collect();
-        let feasible = match nodes {
-            1 => !feasible_hosts.is_empty() || self.spread(state, fleet, Capacity::idle).is_some(),
-            _ => select_gang(state, fleet, feasible_hosts, nodes).is_some(),
+        let resources = Resources::without_gpus(&self.class.request);
+        let parts: Parts = self.feasible(fleet).map(|slot| (slot, resources)).collect();
+        let feasible = match self.class.nodes() {
+            1 => !parts.is_empty() || self.spread(state, fleet, &|it| Some(it.idle())).is_some(),
+            nodes => select_gang(state, fleet, parts, nodes).is_some(),
         };
         self.feasible = Some((fleet.config_version, feasible));
         feasible
     }
 
-    /// Spreads a `--nodes any` request over the workers, using `project` to derive each worker's capacity. Returns `None` for
-    /// other layouts, or if the request does not fit.
+    /// Spreads a `--nodes any` request over the workers for which `project` returns a capacity. Returns `None` for other layouts,
+    /// or if the request does not fit.
     pub fn spread(
         &self,
         state: &State,
         fleet: &Fleet,
-        project: fn(&Capacity) -> Capacity,
-    ) -> Option<Vec<(Slot, Resources)>> {
-        let capacities = fleet
-            .schedulable()
-            .filter_map(|(slot, capacity)| Some((slot, project(capacity), self.eligible(slot)?)));
-        let may_spread = self.class.layout == Layout::Anywhere;
-        if may_spread { spread_gpus(state, &self.class.request, capacities) } else { None }
+        project: &dyn Fn(&Capacity) -> Option<Capacity>,
+    ) -> Option<Parts> {
+        let workers = (self.class.layout == Layout::Anywhere).then(|| fleet.schedulable())?;
+        let hosts =
+            workers.filter_map(|(slot, it)| Some((slot, project(it)?, self.eligible(slot)?)));
+        spread_gpus(state, &self.class.request, hosts.collect())
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    model::{Bytes, QueueName, Request, UserName},
+    model::{Bytes, QueueName, UserName},
     scheduler::{
         capacity::{Allocation, Capacity, Resources},
         fleet::{Cursor, Fleet, Slot},
@@ -168,7 +168,9 @@ impl Amounts {
     }
 }
 
-/// Returns the number of GPUs that one attempt needs across all its nodes.
-pub(super) fn total_gpus(request: &Request, nodes: usize) -> u64 {
-    u64::from(request.gpus.count) * nodes as u64
+/// Returns the GPU quota of a queue and that of a user.
+pub(super) fn gpu_quotas(state: &State, queue: &QueueName, user: &UserName) -> [Option<u64>; 2] {
+    let queue_quota = state.queues.get(queue).and_then(|row| row.max_gpus);
+    let user_quota = state.rules().users.get(user).and_then(|rule| rule.max_gpus);
+    [queue_quota.map(u64::from), user_quota.map(u64::from)]
 }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use crate::{
     model::{Job, JobId, JobSpec, Millis, Policy, QueueOrder, TaskId, Timestamp},
-    scheduler::runtime_estimator::RuntimeEstimator,
+    scheduler::runtime_estimator::{RuntimeEstimator, size},
     state::State,
 };
 
@@ -79,16 +79,6 @@ impl Rank {
         let service = (self.0 - age_credit(now) as i64).max(second);
         size(spec) as f64 / service as f64
     }
-}
-
-/// Returns the size of a task in thousandths of a GPU. For a CPU-only job, eight cores count as one GPU, because they keep other
-/// jobs from using one.
-pub(super) fn size(spec: &JobSpec) -> u64 {
-    let per_node = match spec.request.gpus.count {
-        0 => spec.request.cpus.0 / 8,
-        gpus => u64::from(gpus) * 1000,
-    };
-    (per_node * u64::from(spec.nodes())).max(1)
 }
 
 fn age_credit(time: Timestamp) -> u64 {

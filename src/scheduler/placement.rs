@@ -36,8 +36,8 @@ impl Scorer {
         }
         match self.placement {
             PlacementRule::FirstFit => (0, 0),
-            PlacementRule::BinPack => (capacity.free_fraction(), 0),
-            PlacementRule::Spread => (-capacity.free_fraction(), 0),
+            PlacementRule::BinPack => (free_fraction(capacity), 0),
+            PlacementRule::Spread => (-free_fraction(capacity), 0),
             PlacementRule::Fragmentation => match self.forecast.as_ref().zip(node.worker_type) {
                 Some((forecast, kind)) => {
                     let resources = self.resources(node, Vec::new, request, usable);
@@ -69,7 +69,7 @@ impl Scorer {
             _ if usable.len() == wanted as usize => usable,
             _ => connected().unwrap_or_else(|| fullest(&node.capacity, wanted, usable)),
         };
-        Resources { cpus: request.cpus, memory: request.memory, gpus, share: request.gpu_share() }
+        Resources::new(request, gpus)
     }
 
     /// Whether the GPU topology matters for the request. Shared GPUs are for small jobs, which are packed instead.
@@ -101,21 +101,19 @@ fn best_fit(capacity: &Capacity, request: &Request, usable: GpuSet) -> Score {
 
 fn fullest(capacity: &Capacity, wanted: u32, usable: GpuSet) -> GpuSet {
     let mut indices: Vec<usize> = usable.iter().collect();
-    indices.sort_by_key(|index| {
+    indices.sort_unstable_by_key(|index| {
         (capacity.gpus[*index].free, Reverse(capacity.gpus[*index].is_allocated()), *index)
     });
     indices.into_iter().take(wanted as usize).collect()
 }
 
-impl Capacity {
-    /// Returns the sum of the worker's free CPU, memory and VRAM fractions in thousandths: 0 to 3000.
-    fn free_fraction(&self) -> i64 {
-        let left: u64 = self.gpus.iter().map(|gpu| gpu.free.0).sum();
-        let all: u64 = self.gpus.iter().map(|gpu| gpu.total.0).sum();
-        permille(self.cpus.0, self.total_cpus.0)
-            + permille(self.memory.0, self.total_memory.0)
-            + permille(left, all)
-    }
+/// Returns the sum of the worker's free CPU, memory and VRAM fractions in thousandths: 0 to 3000.
+fn free_fraction(capacity: &Capacity) -> i64 {
+    let left: u64 = capacity.gpus.iter().map(|gpu| gpu.free.0).sum();
+    let all: u64 = capacity.gpus.iter().map(|gpu| gpu.total.0).sum();
+    permille(capacity.cpus.0, capacity.total_cpus.0)
+        + permille(capacity.memory.0, capacity.total_memory.0)
+        + permille(left, all)
 }
 
 fn permille(part: u64, whole: u64) -> i64 {

@@ -1,17 +1,19 @@
 //! The scheduler's entry point, and the caches that it keeps between rounds.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     model::{JobId, PlacementRule, Policy, Queue, QueueOrder},
     scheduler::{
         Plan, View,
+        context::Context,
         fleet::{Change, Fleet},
+        fragmentation::Forecast,
         hosts::ClassCache,
         ledger::Ledger,
         placement::Scorer,
         reason::Reasons,
-        round::{Round, Waits},
+        round::{self, Waits},
         runtime_estimator::RuntimeEstimator,
         subqueue::Subqueues,
     },
@@ -23,18 +25,18 @@ use crate::{
 #[derive(Debug, Default)]
 pub struct Planner {
     bookmark: Option<Bookmark>,
-    pub(super) policy: Policy,
-    pub(super) subqueues: Subqueues,
+    policy: Policy,
+    subqueues: Subqueues,
     pub(super) fleet: Fleet,
-    pub(super) classes: ClassCache,
+    classes: ClassCache,
     /// Allocated resources per queue and user. Present only with fair sharing, quotas or guarantees.
-    pub(super) ledger: Option<Ledger>,
+    ledger: Option<Ledger>,
     /// Run-time estimates. Present only with the `srsf` and `las` orders.
-    pub(super) estimator: Option<RuntimeEstimator>,
-    pub(super) scorer: Scorer,
+    estimator: Option<RuntimeEstimator>,
+    scorer: Scorer,
     /// Jobs for which attempts were preempted. They are scheduled first until they are placed, so that no other job takes the
     /// freed capacity. This set is not replicated: a new leader uses the normal order.
-    pub(super) preemptors: BTreeSet<JobId>,
+    preemptors: BTreeSet<JobId>,
 }
 
 /// Placement budget of the dry run that computes waiting reasons. Jobs beyond it are far back in the queue.
@@ -56,18 +58,30 @@ impl Planner {
         self.refresh(state, view);
         let limited = |queue: &Queue| queue.max_gpus.is_some() || queue.guaranteed_gpus > 0;
         let limited = state.queues.values().any(limited) || !state.rules().users.is_empty();
-        match limited || self.policy.order == QueueOrder::Drf {
-            true => {
-                let ledger = self.ledger.get_or_insert_default();
-                ledger.refresh(state, &self.fleet, &mut self.subqueues);
-            }
-            false => self.ledger = None,
+        if limited || self.policy.order == QueueOrder::Drf {
+            self.ledger.get_or_insert_default().refresh(state, &self.fleet, &mut self.subqueues);
+        } else {
+            self.ledger = None;
         }
         self.update_forecast(state);
-        let mut round = Round::new(self, state, view, budget);
-        round.recall_stalled();
-        round.run();
-        round.finish()
+        let (waiting, next_change) =
+            (self.subqueues.blocked().clone(), self.subqueues.next_change());
+        round::run(Context {
+            state,
+            view,
+            budget,
+            subqueues: &self.subqueues,
+            fleet: &mut self.fleet,
+            classes: &mut self.classes,
+            ledger: self.ledger.as_mut(),
+            estimator: self.estimator.as_ref(),
+            scorer: &self.scorer,
+            preemptors: &mut self.preemptors,
+            plan: Plan { waiting, next_change, ..Plan::default() },
+            stopping: state.stopping().collect(),
+            planned: BTreeMap::new(),
+            placed: BTreeMap::new(),
+        })
     }
 
     /// Rebuilds the fragmentation forecast if it is stale, which invalidates all placement scores.
@@ -75,7 +89,8 @@ impl Planner {
         let forecast = &mut self.scorer.forecast;
         let is_stale = forecast.as_ref().is_none_or(|forecast| forecast.is_stale(state));
         if self.policy.placement == PlacementRule::Fragmentation && is_stale {
-            *forecast = Some(self.fleet.forecast(state));
+            let forecast = forecast.insert(Forecast::new(state, &self.fleet));
+            self.fleet.set_worker_types(|id| forecast.worker_type(state.workers.get(&id)?));
             self.classes.invalidate_scores();
         }
     }
@@ -99,17 +114,11 @@ impl Planner {
                     unreconciled = self.subqueues.unreconciled();
                 }
                 Touched::Room(id) => self.fleet.reload(state, view, id, Change::Capacity),
-                Touched::Job(id) => self.subqueues.reload(
-                    state,
-                    &mut self.classes,
-                    self.estimator.as_ref(),
-                    id,
-                    view.now,
-                ),
+                Touched::Job(id) => self.reload_job(state, view, id),
             }
         }
         for id in unreconciled.into_iter().chain(self.subqueues.due(view.now)) {
-            self.subqueues.reload(state, &mut self.classes, self.estimator.as_ref(), id, view.now);
+            self.reload_job(state, view, id);
         }
     }
 
@@ -127,8 +136,10 @@ impl Planner {
         for id in state.workers.keys() {
             self.fleet.reload(state, view, *id, Change::Config);
         }
-        for id in state.pending() {
-            self.subqueues.reload(state, &mut self.classes, self.estimator.as_ref(), id, view.now);
-        }
+        state.pending().for_each(|id| self.reload_job(state, view, id));
+    }
+
+    fn reload_job(&mut self, state: &State, view: &View, id: JobId) {
+        self.subqueues.reload(state, &mut self.classes, self.estimator.as_ref(), id, view.now);
     }
 }

@@ -8,21 +8,29 @@
 //! completions.
 
 use std::{
+    cell::{Cell, OnceCell},
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    ops::Bound,
 };
 
+use super::{
+    backfill::Reservation,
+    capacity::{Allocation, Capacity, Resources},
+    class::ClassId,
+    context::{Candidate, Context},
+    fleet::Slot,
+    gang::{Requests, part_requests, spread_gpus},
+    hosts::Hosts,
+    order::{SortKey, Utility, rank, rank_by_service},
+    subqueue::{Position, Subqueue},
+};
 use crate::{
-    model::{AttemptId, GpuSet, Job, Layout, Millis, QueueOrder, Request, TaskId},
-    scheduler::{
-        backfill::{Reservation, estimate_start},
-        capacity::{Allocation, Capacity, Resources},
-        class::ClassId,
-        fleet::Slot,
-        order::{SortKey, Utility, rank, rank_by_service},
-        round::Round,
-        subqueue::{Position, Subqueue},
+    model::{
+        AttemptId, GpuSet, Job, JobId, Layout, Millis, QueueOrder, Request, StopReason, TaskId,
+        Timestamp,
     },
+    state::State,
 };
 
 /// Factor by which a job's utility must exceed its victims', so that similar jobs do not preempt each other forever.
@@ -37,8 +45,35 @@ const MAX_VICTIM_SETS: usize = 8;
 /// Number of later jobs whose use of the leftover capacity counts towards the gain of a preemption.
 const LOOKAHEAD: usize = 16;
 
-/// The jobs to which a failed search for victims applies: a whole class, or one subqueue.
-pub(super) type SearchScope = (ClassId, Option<Subqueue>);
+/// The preemptions that are in progress during one scheduling round.
+#[derive(Default)]
+pub(super) struct Preemptions {
+    /// Reservations of the capacity that stopping attempts will free.
+    pub reserved: Vec<Reservation>,
+    /// The sort keys that preempted jobs will have once they are requeued.
+    victim_keys: BTreeSet<SortKey>,
+    /// Workers on which a preempted gang has already stopped, with the gang's sort key. Jobs behind the gang cannot use these
+    /// workers until its other parts have stopped.
+    pub vacated: BTreeMap<Slot, SortKey>,
+    /// Classes and subqueues for which the search for victims has failed in this round.
+    no_victims: BTreeSet<(ClassId, Option<Subqueue>)>,
+    /// The earliest time at which a recently started attempt becomes preemptible.
+    next_preemptible: Cell<Option<Timestamp>>,
+    /// The lowest (queue priority, job priority) among preemptible jobs.
+    min_priority: OnceCell<Option<(u32, u32)>>,
+}
+
+/// The search for the victims of one waiting job.
+struct Search<'a> {
+    cx: &'a Context<'a>,
+    preemptions: &'a Preemptions,
+    candidate: &'a Candidate<'a>,
+    hosts: &'a Hosts,
+}
+
+/// The job's request on each selected worker, and the attempts to preempt for it.
+type Selection = (Requests, BTreeSet<AttemptId>);
+type Capacities = BTreeMap<Slot, Capacity>;
 
 /// The attempts that must be preempted for a job to fit on one worker.
 struct VictimSet {
@@ -48,361 +83,342 @@ struct VictimSet {
     victims: Vec<(AttemptId, Utility)>,
 }
 
-impl Round<'_> {
+impl Preemptions {
+    /// Loads the preemptions from earlier rounds whose victims are still stopping.
+    pub fn new(cx: &Context) -> Self {
+        let mut preemptions = Preemptions::default();
+        for id in cx.stopping.iter().filter(|_| !cx.uses_utility()) {
+            let Some(attempt) = cx.state.live_attempt(*id) else { continue };
+            let key = requeued_key(cx, *id).filter(|_| attempt.stop == Some(StopReason::Preempted));
+            let Some(key) = key else { continue };
+            preemptions.victim_keys.insert(key);
+            let left = attempt.parts.iter().filter(|part| !part.is_live());
+            for slot in left.filter_map(|part| cx.fleet.slot(part.slice.worker)) {
+                let first = preemptions.vacated.entry(slot).or_insert(key);
+                *first = key.min(*first);
+            }
+        }
+        preemptions
+    }
+
+    /// Whether capacity of stopping attempts is reserved for the job.
+    pub fn has_reservation(&self, id: JobId) -> bool {
+        self.reserved.iter().any(|reserved| reserved.job == id)
+    }
+
     /// Reserves capacity for a job from stopping attempts, preempting more if needed. Returns whether the job has a reservation.
-    pub(super) fn try_preempt(
-        &mut self,
-        subqueue: &Subqueue,
-        position: Position,
-        job: &Job,
-    ) -> bool {
-        if self.has_reservation(position.1) {
+    pub fn reserve(&mut self, cx: &mut Context, candidate: &Candidate) -> bool {
+        if self.has_reservation(candidate.id) {
             return true;
         }
-        if self.policy.preemptions == 0
-            || self.no_victims.contains(&self.search_scope(subqueue))
-            || !self.may_preempt(job)
-        {
+        // With `srsf` and `las`, a failed search applies to the whole class, whose later jobs have less utility.
+        let class = candidate.subqueue.class;
+        let scope = (class, (!cx.uses_utility()).then_some(candidate.subqueue));
+        let is_disabled = cx.state.policy().preemptions == 0;
+        if is_disabled || self.no_victims.contains(&scope) || !self.may_preempt(cx, candidate.job) {
             return false;
         }
-        let found = self.fit_after_stops(subqueue, position, job);
-        let Some(found) = found.or_else(|| self.select_victims(subqueue, position, job)) else {
-            self.no_victims.insert(self.search_scope(subqueue));
-            self.wake_at(self.next_preemptible.get());
+        let search = Search { cx, preemptions: self, candidate, hosts: cx.classes.hosts(class) };
+        let Some((requests, victims)) = search.run() else {
+            self.no_victims.insert(scope);
+            cx.wake_at(self.next_preemptible.get());
             return false;
         };
-        let eligible = |slot| self.classes.hosts(subqueue.class).eligible(slot).unwrap_or_default();
-        let estimates = found.into_iter().filter_map(|(slot, request)| {
-            let (capacity, held) = (self.fleet.capacity(slot), self.held_on(slot));
-            estimate_start(&request, eligible(slot), slot, capacity, held, self.view.now)
-        });
-        let reservation = Reservation::new(position.1, estimates.collect());
-        self.reserved.push(reservation);
-        self.preemptors.insert(position.1);
+        self.victim_keys.extend(victims.iter().filter_map(|victim| requeued_key(cx, *victim)));
+        cx.plan.preemptions.extend(&victims);
+        cx.stopping.extend(victims);
+        cx.preemptors.insert(candidate.id);
+        self.reserved.push(Reservation::on_workers(cx, candidate, requests));
         true
     }
 
-    /// Returns the scope of a failed search for victims. With `srsf` and `las` it is the class, whose later jobs have less
-    /// utility.
-    fn search_scope(&self, subqueue: &Subqueue) -> SearchScope {
-        (subqueue.class, (!self.uses_utility()).then_some(*subqueue))
-    }
-
-    /// Whether the job could have any victim, or some attempt is already stopping. This fast check runs for every subqueue and is
-    /// usually false.
-    fn may_preempt(&self, job: &Job) -> bool {
-        let priority = |job: &Job| self.priority(job);
-        let lowest = || self.state.preemptible_jobs().map(priority).min();
-        let Some(lowest) = *self.min_priority.get_or_init(lowest) else {
-            return !self.stopping.is_empty();
+    /// Whether the job could have a victim, or an attempt is already stopping. A fast check for every subqueue, usually false.
+    fn may_preempt(&self, cx: &Context, job: &Job) -> bool {
+        let lowest = || cx.state.preemptible_jobs().map(|job| priority(cx.state, job)).min();
+        let has_victims = |lowest| {
+            cx.uses_utility()
+                || lowest < priority(cx.state, job)
+                || cx.state.queues.get(&job.spec.queue).is_some_and(|it| it.guaranteed_gpus > 0)
         };
-        let queue = self.state.queues.get(&job.spec.queue);
-        !self.stopping.is_empty()
-            || self.uses_utility()
-            || lowest < self.priority(job)
-            || queue.is_some_and(|queue| queue.guaranteed_gpus > 0)
+        !cx.stopping.is_empty() || self.min_priority.get_or_init(lowest).is_some_and(has_victims)
     }
+}
 
-    /// Returns the workers on which the job fits once the stopping attempts have ended. Preempted jobs have first claim to their
-    /// leftover capacity over jobs that are scheduled after them.
-    fn fit_after_stops(
-        &mut self,
-        subqueue: &Subqueue,
-        position: Position,
-        job: &Job,
-    ) -> Option<Vec<(Slot, Request)>> {
-        if self.stopping.is_empty() || self.is_behind_victim(subqueue, position) {
-            return None;
-        }
-        if self.must_spread(subqueue) {
-            return self.fit_spread(subqueue, position, job, false);
-        }
-        let hosts = self.classes.hosts(subqueue.class);
-        let window = self.window(subqueue);
+impl Search<'_> {
+    /// Selects the workers on which the job will run, using the capacity of stopping attempts before preempting others.
+    fn run(&self) -> Option<Selection> {
+        let Search { cx, hosts, candidate, .. } = *self;
         let (request, nodes) = (&hosts.class.request, hosts.class.nodes());
-        let fits = |slot: &Slot| {
-            let capacity = self.future_capacity(*slot);
-            let gpus = hosts.eligible(*slot).unwrap_or_default();
-            window.may_start(capacity.id, self.view.now) && capacity.fits(request, gpus)
-        };
-        let found = hosts.feasible_hosts(self.fleet).filter(fits).take(nodes);
-        let found: Vec<_> = found.map(|slot| (slot, request.clone())).collect();
-        (found.len() == nodes).then_some(found)
-    }
-
-    /// Whether the job uses `--nodes any` and fits on no single worker.
-    fn must_spread(&self, subqueue: &Subqueue) -> bool {
-        let hosts = self.classes.hosts(subqueue.class);
-        hosts.class.layout == Layout::Anywhere && hosts.feasible_hosts(self.fleet).next().is_none()
-    }
-
-    /// Selects victims so that the job fits, and adds them to the plan. Returns the workers on which the job will run.
-    fn select_victims(
-        &mut self,
-        subqueue: &Subqueue,
-        position: Position,
-        job: &Job,
-    ) -> Option<Vec<(Slot, Request)>> {
-        let is_behind = self.is_behind_victim(subqueue, position);
-        if self.must_spread(subqueue) {
+        // Capacity that preempted jobs left is not available to jobs behind them. `srsf` and `las` compare utilities instead.
+        let first_victim = self.preemptions.victim_keys.first().filter(|_| !cx.uses_utility());
+        let is_behind = first_victim.is_some_and(|key| *key < cx.priority_key(candidate));
+        let uses_stopping = !cx.stopping.is_empty() && !is_behind;
+        if hosts.class.layout == Layout::Anywhere && hosts.feasible(cx.fleet).next().is_none() {
             // The gain of a preemption can be computed only for a fixed number of nodes.
-            let may_preempt = !self.uses_utility() && !is_behind;
-            return may_preempt.then(|| self.fit_spread(subqueue, position, job, true)).flatten();
+            let may_preempt = !cx.uses_utility() && !is_behind;
+            return (uses_stopping || may_preempt).then(|| self.fit_spread(may_preempt))?;
         }
-        let (class, window) = (self.classes.class(subqueue.class).clone(), self.window(subqueue));
-        let may_start =
-            |slot: &Slot| window.may_start(self.fleet.capacity(*slot).id, self.view.now);
-        let feasible_hosts = self.classes.hosts(subqueue.class).feasible_hosts(self.fleet);
-        let feasible_hosts: Vec<Slot> = feasible_hosts.filter(may_start).collect();
-        let victim_set = |slot| self.victim_set(subqueue, position, job, &class.request, slot);
-        let candidates = feasible_hosts.into_iter().filter_map(victim_set);
-        // Capacity that preempted jobs left is not available to jobs behind them in the queue.
-        let mut candidates: Vec<VictimSet> =
-            candidates.filter(|it| !is_behind || !it.victims.is_empty()).collect();
-        candidates.sort_by(|a, b| a.cost.total_cmp(&b.cost).then(a.slot.cmp(&b.slot)));
-        let followers = match self.uses_utility() {
-            true => self.next_jobs(position, LOOKAHEAD),
-            false => Vec::new(),
-        };
-        let sets = candidates.windows(class.nodes()).take(MAX_VICTIM_SETS);
-        let gains = sets.map(|it| (self.gain(subqueue, position, it, &followers), it));
+        let slots = || hosts.feasible(cx.fleet).filter(|slot| self.may_start(*slot));
+        if uses_stopping {
+            let fits = |slot: &Slot| self.future_capacity(*slot).fits(request, self.gpus(*slot));
+            let found = slots().filter(fits).take(nodes);
+            let requests: Requests = found.map(|slot| (slot, request.clone())).collect();
+            if requests.len() == nodes {
+                return Some((requests, BTreeSet::new()));
+            }
+        }
+        let sets = slots().filter_map(|slot| self.victim_set(slot));
+        let mut sets: Vec<_> = sets.filter(|it| !is_behind || !it.victims.is_empty()).collect();
+        sets.sort_unstable_by(|a, b| a.cost.total_cmp(&b.cost).then(a.slot.cmp(&b.slot)));
+        let followers = if cx.uses_utility() { self.followers() } else { Vec::new() };
+        let gains =
+            sets.windows(nodes).take(MAX_VICTIM_SETS).map(|it| (self.gain(it, &followers), it));
         let (gain, sets) = gains.reduce(|best, next| if next.0 > best.0 { next } else { best })?;
-        if gain <= 0.0 {
-            return None;
-        }
-        let victims: BTreeSet<AttemptId> =
-            sets.iter().flat_map(|it| &it.victims).map(|victim| victim.0).collect();
-        let found = sets.iter().map(|set| (set.slot, class.request.clone())).collect();
-        self.preempt(victims);
-        Some(found)
+        let victims = sets.iter().flat_map(|set| &set.victims).map(|victim| victim.0);
+        let requests = sets.iter().map(|set| (set.slot, request.clone()));
+        (gain > 0.0).then(|| (requests.collect(), victims.collect()))
     }
 
-    pub(super) fn preempt(&mut self, victims: BTreeSet<AttemptId>) {
-        self.plan.preemptions.extend(victims.iter().copied());
-        for victim in &victims {
-            let key = self.requeued_key(*victim);
-            self.victim_keys.extend(key);
-        }
-        self.stopping.extend(victims);
+    fn may_start(&self, slot: Slot) -> bool {
+        self.cx.window(self.candidate).may_start(self.cx.fleet.capacity(slot).id, self.cx.view.now)
     }
 
-    /// Returns the sort key that a preempted attempt's job will have once it is requeued.
-    pub(super) fn requeued_key(&self, victim: AttemptId) -> Option<SortKey> {
-        let id = victim.task.job;
-        let job = self.state.jobs.get(&id)?;
-        let queue = self.state.queues.get(&job.spec.queue);
-        let position = (rank(self.state, self.estimator, id, job), id);
-        let queue_priority = Reverse(queue.map_or(0, |queue| queue.priority));
-        Some(SortKey { over_guarantee: true, queue_priority, shares: (0, 0), position })
+    /// Returns the worker's GPUs that match the job.
+    fn gpus(&self, slot: Slot) -> GpuSet {
+        self.hosts.eligible(slot).unwrap_or_default()
     }
 
-    /// Whether a preempted job will be scheduled before this one. Always false with `srsf` and `las`, which compare utilities.
-    fn is_behind_victim(&self, subqueue: &Subqueue, position: Position) -> bool {
-        let key = self.priority_key(subqueue, position);
-        !self.uses_utility() && self.victim_keys.first().is_some_and(|first| *first < key)
+    fn allocations(&self, slot: Slot) -> impl Iterator<Item = &Allocation> {
+        self.cx.fleet.allocations(self.cx.state, slot).iter()
     }
 
     /// Selects the cheapest victims on a worker until the request fits, then drops unnecessary victims, most expensive first.
-    fn victim_set(
-        &self,
-        subqueue: &Subqueue,
-        position: Position,
-        job: &Job,
-        request: &Request,
-        slot: Slot,
-    ) -> Option<VictimSet> {
-        let eligible = self.classes.hosts(subqueue.class).eligible(slot)?;
-        let victim_cost = |held: &Allocation| {
-            Some((self.victim_cost(subqueue, position, job, held)?, held.attempt, held.resources))
-        };
-        let mut victims: Vec<(Utility, AttemptId, Resources)> =
-            self.fleet.allocations(self.state, slot).iter().filter_map(victim_cost).collect();
-        victims.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
+    fn victim_set(&self, slot: Slot) -> Option<VictimSet> {
+        let (request, eligible) = (&self.hosts.class.request, self.gpus(slot));
+        let victims = self.allocations(slot).filter_map(|held| Some((self.cost(held)?, held)));
+        let mut victims: Vec<_> = victims.collect();
+        victims.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.attempt.cmp(&b.1.attempt)));
         let mut capacity = self.future_capacity(slot);
         let mut stopped = 0;
         while !capacity.fits(request, eligible) {
-            capacity.release(&victims.get(stopped)?.2);
+            capacity.release(&victims.get(stopped)?.1.resources);
             stopped += 1;
         }
         let mut needed = Vec::new();
-        for victim in victims[..stopped].iter().rev() {
+        for (cost, held) in victims[..stopped].iter().rev() {
             let mut without = capacity.clone();
-            without.allocate(&victim.2);
+            without.allocate(&held.resources);
             match without.fits(request, eligible) {
                 true => capacity = without,
-                false => needed.push(*victim),
+                false => needed.push((held.attempt, *cost)),
             }
         }
-        let cost = needed.iter().map(|victim| victim.0).sum();
-        Some(VictimSet { cost, slot, victims: needed.into_iter().map(|it| (it.1, it.0)).collect() })
+        Some(VictimSet { cost: needed.iter().map(|(_, cost)| cost).sum(), slot, victims: needed })
+    }
+
+    /// Spreads a `--nodes any` job over the capacity that stopping attempts free. With `may_preempt`, also selects victims.
+    fn fit_spread(&self, may_preempt: bool) -> Option<Selection> {
+        let request = &self.hosts.class.request;
+        let wanted = request.gpus.count as usize;
+        let slots = self.cx.fleet.schedulable().map(|(slot, _)| slot);
+        let slots = slots.filter(|it| self.may_start(*it) && self.hosts.eligible(*it).is_some());
+        let mut capacities: Capacities = slots.map(|it| (it, self.future_capacity(it))).collect();
+        let spread = |capacities: &Capacities| {
+            let workers = capacities.iter().map(|(slot, it)| (*slot, it.clone(), self.gpus(*slot)));
+            spread_gpus(self.cx.state, request, workers.collect())
+        };
+        let free_gpus = |capacities: &Capacities| -> usize {
+            capacities.iter().map(|(slot, it)| it.usable(request, self.gpus(*slot)).len()).sum()
+        };
+        let mut found = spread(&capacities);
+        let mut stopped = Vec::new();
+        if found.is_none() && may_preempt {
+            let victims = self.cheapest(&capacities);
+            let victim_gpus: usize = victims.iter().map(|(_, (_, gpus))| gpus).sum();
+            let is_possible = victim_gpus + free_gpus(&capacities) >= wanted;
+            let mut victims = is_possible.then_some(victims)?.into_iter();
+            while found.is_none() {
+                let (victim, _) = victims.next()?;
+                self.adjust(&mut capacities, victim, Capacity::release);
+                stopped.push(victim);
+                if free_gpus(&capacities) >= wanted {
+                    found = spread(&capacities);
+                }
+            }
+        }
+        // Drop the victims that turned out to be unnecessary.
+        let mut needed = BTreeSet::new();
+        for victim in stopped.into_iter().rev() {
+            let mut without = capacities.clone();
+            self.adjust(&mut without, victim, Capacity::allocate);
+            match spread(&without) {
+                Some(other) => (capacities, found) = (without, Some(other)),
+                None => drop(needed.insert(victim)),
+            }
+        }
+        Some((part_requests(request, found?), needed))
+    }
+
+    /// Returns the possible victims on these workers with their cost and GPU count, cheapest first.
+    fn cheapest(&self, capacities: &Capacities) -> Vec<(AttemptId, (Utility, usize))> {
+        let mut costs: BTreeMap<AttemptId, (Utility, usize)> = BTreeMap::new();
+        for held in capacities.keys().flat_map(|slot| self.allocations(*slot)) {
+            if let Some(cost) = self.cost(held).filter(|_| !held.resources.gpus.is_empty()) {
+                let (sum, gpus) = costs.entry(held.attempt).or_default();
+                (*sum, *gpus) = (*sum + cost, *gpus + held.resources.gpus.len());
+            }
+        }
+        let mut victims = Vec::from_iter(costs);
+        victims.sort_unstable_by(|(a, (x, _)), (b, (y, _))| x.total_cmp(y).then(a.cmp(b)));
+        victims
+    }
+
+    /// Applies `change` (release or allocate) to `workers` for every allocation of the attempt `id`.
+    fn adjust(
+        &self,
+        workers: &mut Capacities,
+        id: AttemptId,
+        change: fn(&mut Capacity, &Resources),
+    ) {
+        for (slot, capacity) in workers {
+            let held = self.allocations(*slot).filter(|it| it.attempt == id);
+            held.for_each(|it| change(capacity, &it.resources));
+        }
     }
 
     /// Returns the cost of preempting an allocation for the job, or `None` if that preemption is not allowed.
-    pub(super) fn victim_cost(
-        &self,
-        subqueue: &Subqueue,
-        position: Position,
-        job: &Job,
-        held: &Allocation,
-    ) -> Option<Utility> {
-        let other = self.state.jobs.get(&held.attempt.task.job)?;
-        let task = self.state.tasks.get(&held.attempt.task)?;
+    fn cost(&self, held: &Allocation) -> Option<Utility> {
+        let (cx, job) = (self.cx, self.candidate.job);
+        let (state, now) = (cx.state, cx.view.now);
+        let other = state.jobs.get(&held.attempt.task.job)?;
+        let task = state.tasks.get(&held.attempt.task)?;
         let attempt = task.attempt()?;
-        if !self.is_preemptible(other, held.attempt.task) || self.stopping.contains(&held.attempt) {
+        if !is_preemptible(state, other, held.attempt.task) || cx.stopping.contains(&held.attempt) {
             return None;
         }
-        let now = self.view.now;
         let ran = attempt.started_at.map_or(Millis(0), |at| now.since(at));
-        if self.uses_utility() {
+        if cx.uses_utility() {
             let preemptible_at = attempt.started_at.unwrap_or(now) + MIN_RUN_TIME;
             if preemptible_at > now {
-                self.next_preemptible
-                    .set(self.next_preemptible.get().into_iter().chain([preemptible_at]).min());
+                let next = &self.preemptions.next_preemptible;
+                next.set(next.get().into_iter().chain([preemptible_at]).min());
                 return None;
             }
             let attained = Millis(task.served.0 + ran.0);
-            let rank = rank_by_service(self.policy, self.estimator, other, attained);
+            let rank = rank_by_service(state.policy(), cx.estimator, other, attained);
+            let margin = if state.policy().order == QueueOrder::Las { LAS_MARGIN } else { MARGIN };
             // A multi-node attempt's cost is divided among its workers.
-            return Some(
-                self.margin() * rank.utility(&other.spec, now) / attempt.parts.len() as Utility,
-            );
+            return Some(margin * rank.utility(&other.spec, now) / attempt.parts.len() as Utility);
         }
+        // GPUs of another queue are protected within its guarantee, or the two queues would preempt each other forever.
+        let ledger = cx.ledger.as_ref().filter(|_| other.spec.queue != job.spec.queue);
+        let used = ledger.map_or(0, |ledger| ledger.queue_usage(&other.spec.queue).gpus);
+        let guarantee = state.queues.get(&other.spec.queue).map_or(0, |it| it.guaranteed_gpus);
+        let is_borrowed = used > u64::from(guarantee);
+        let is_protected = used > 0 && !is_borrowed;
         // A victim that is scheduled first after requeueing would retake the capacity and be preempted again.
-        let is_behind = || {
-            let then = self.requeued_key(held.attempt);
-            then.is_some_and(|then| self.priority_key(subqueue, position) < then)
-        };
-        let is_lower = self.priority(other) < self.priority(job)
-            && is_behind()
-            && !self.is_guaranteed(subqueue, other);
-        let is_allowed = is_lower || self.reclaims(subqueue, job, other);
+        let is_lower = priority(state, other) < priority(state, job)
+            && requeued_key(cx, held.attempt)
+                .is_some_and(|it| cx.priority_key(self.candidate) < it);
+        let reclaims = is_borrowed && cx.fits_guarantee(&self.candidate.subqueue);
+        let is_allowed = (is_lower && !is_protected) || reclaims;
         // The cost is the work lost since the attempt started.
         is_allowed.then_some((ran.0 + 1) as Utility * (held.resources.gpus.len() + 1) as Utility)
     }
 
-    /// Returns the benefit of a preemption minus its cost. Only a positive gain justifies preempting.
-    fn gain(
-        &self,
-        subqueue: &Subqueue,
-        position: Position,
-        sets: &[VictimSet],
-        followers: &[(Subqueue, Position)],
-    ) -> Utility {
-        let cost: Utility = sets.iter().map(|set| set.cost).sum();
-        if !self.uses_utility() {
-            // The job is entitled to preempt, so the cheapest victims are the best.
-            return 1.0 / (1.0 + cost);
+    /// Returns the next [`LOOKAHEAD`] jobs after this one, in scheduling order.
+    fn followers(&self) -> Vec<(Subqueue, Position)> {
+        let mut next = Vec::new();
+        for (subqueue, jobs) in self.cx.subqueues.iter() {
+            let later = jobs.range((Bound::Excluded(self.candidate.position), Bound::Unbounded));
+            let keys = later.take(LOOKAHEAD).map(|it| self.cx.sort_key(&subqueue, *it));
+            next.extend(keys.map(|key| (key, subqueue)));
         }
-        let capacity = |slot| (slot, self.future_capacity(slot));
-        let mut capacities: BTreeMap<Slot, Capacity> =
-            sets.iter().map(|it| capacity(it.slot)).collect();
-        let victims: BTreeMap<AttemptId, Utility> =
-            sets.iter().flat_map(|set| &set.victims).copied().collect();
+        next.sort_unstable();
+        next.into_iter().take(LOOKAHEAD).map(|(key, subqueue)| (subqueue, key.position)).collect()
+    }
+
+    /// Returns the benefit of a preemption minus its cost. Only a positive gain justifies preempting.
+    fn gain(&self, sets: &[VictimSet], followers: &[(Subqueue, Position)]) -> Utility {
+        let cx = self.cx;
+        if !cx.uses_utility() {
+            // The job is entitled to preempt, so the cheapest victims are the best.
+            return 1.0 / (1.0 + sets.iter().map(|set| set.cost).sum::<Utility>());
+        }
+        let (mut capacities, mut victims) = (Capacities::new(), BTreeMap::new());
+        for set in sets {
+            capacities.insert(set.slot, self.future_capacity(set.slot));
+            victims.extend(set.victims.iter().copied());
+        }
         let mut gain = 0.0;
         for (victim, part) in victims {
             // A victim frees all its workers, not only those that the job needs.
-            let Some(attempt) = self.state.live_attempt(victim) else { continue };
+            let Some(attempt) = cx.state.live_attempt(victim) else { continue };
             gain -= part * attempt.parts.len() as Utility;
-            for slot in attempt.parts.iter().filter_map(|it| self.fleet.slot(it.slice.worker)) {
+            for slot in attempt.parts.iter().filter_map(|it| cx.fleet.slot(it.slice.worker)) {
                 let capacity = capacities.entry(slot).or_insert_with(|| self.future_capacity(slot));
-                let runs = self.fleet.allocations(self.state, slot).iter();
-                runs.filter(|it| it.attempt == victim)
-                    .for_each(|it| capacity.release(&it.resources));
+                let held = self.allocations(slot).filter(|it| it.attempt == victim);
+                held.for_each(|it| capacity.release(&it.resources));
             }
         }
-        for (subqueue, position) in std::iter::once(&(*subqueue, position)).chain(followers) {
-            if self.try_allocate(&mut capacities, subqueue) {
-                let job = self.state.jobs.get(&position.1);
-                gain += job.map_or(0.0, |job| position.0.utility(&job.spec, self.view.now));
+        let first = [(self.candidate.subqueue, self.candidate.position)];
+        for (subqueue, (rank, id)) in first.iter().chain(followers) {
+            if try_allocate(&mut capacities, cx.classes.hosts(subqueue.class)) {
+                gain += cx.state.jobs.get(id).map_or(0.0, |it| rank.utility(&it.spec, cx.view.now));
             }
         }
         gain
     }
 
-    /// Subtracts one job of `subqueue` from `capacities` if it fits, and returns whether it did.
-    fn try_allocate(&self, capacities: &mut BTreeMap<Slot, Capacity>, subqueue: &Subqueue) -> bool {
-        let hosts = self.classes.hosts(subqueue.class);
-        let (request, nodes) = (&hosts.class.request, hosts.class.nodes());
-        let fitting = capacities.iter().filter_map(|(slot, capacity)| {
-            let gpus = hosts.eligible(*slot)?;
-            capacity.fits(request, gpus).then(|| (*slot, first_fit(capacity, request, gpus)))
-        });
-        let parts: Vec<(Slot, Resources)> = fitting.take(nodes).collect();
-        if parts.len() < nodes {
-            return false;
-        }
-        for (slot, resources) in parts {
-            capacities.entry(slot).and_modify(|capacity| capacity.allocate(&resources));
-        }
-        true
-    }
-
     /// Returns a worker's free capacity once stopping attempts have ended and the jobs that preempted them have started.
-    pub(super) fn future_capacity(&self, slot: Slot) -> Capacity {
-        let mut capacity = self.fleet.capacity(slot).clone();
-        let runs = self.fleet.allocations(self.state, slot).iter();
-        let stopping = runs.filter(|it| self.stopping.contains(&it.attempt));
+    fn future_capacity(&self, slot: Slot) -> Capacity {
+        let mut capacity = self.cx.fleet.capacity(slot).clone();
+        let stopping = self.allocations(slot).filter(|it| self.cx.stopping.contains(&it.attempt));
         stopping.for_each(|it| capacity.release(&it.resources));
-        for (request, eligible) in
-            self.reserved.iter().filter_map(|reservation| reservation.request_on(slot))
-        {
-            if capacity.fits(request, eligible) {
-                capacity.allocate(&first_fit(&capacity, request, eligible));
+        let reserved = self.preemptions.reserved.iter().filter_map(|it| it.request_on(slot));
+        for (request, eligible) in reserved {
+            if let Some(resources) = first_fit(&capacity, request, eligible) {
+                capacity.allocate(&resources);
             }
         }
         capacity
     }
+}
 
-    /// Whether a task may use capacity that backfill reserved. With `srsf` and `las`, a preemptible task cannot starve a waiting
-    /// job, whose utility grows with age until it can preempt the task.
-    pub(super) fn ignores_backfill(&self, job: &Job, task: TaskId) -> bool {
-        self.uses_utility() && self.is_preemptible(job, task)
+/// Subtracts one task of a class from `capacities` if it fits, and returns whether it did.
+fn try_allocate(capacities: &mut Capacities, hosts: &Hosts) -> bool {
+    let fitting = capacities.iter_mut().filter_map(|(slot, capacity)| {
+        Some((first_fit(capacity, &hosts.class.request, hosts.eligible(*slot)?)?, capacity))
+    });
+    let parts: Vec<_> = fitting.take(hosts.class.nodes()).collect();
+    let fits = parts.len() == hosts.class.nodes();
+    if fits {
+        parts.into_iter().for_each(|(resources, capacity)| capacity.allocate(&resources));
     }
-
-    fn is_preemptible(&self, job: &Job, task: TaskId) -> bool {
-        let stopped = self.state.tasks.get(&task).map_or(0, |task| task.preemptions);
-        job.spec.preemptible && stopped < self.policy.preemptions
-    }
-
-    pub(super) fn uses_utility(&self) -> bool {
-        matches!(self.policy.order, QueueOrder::Srsf | QueueOrder::Las)
-    }
-
-    fn margin(&self) -> Utility {
-        if self.policy.order == QueueOrder::Las { LAS_MARGIN } else { MARGIN }
-    }
-
-    fn priority(&self, job: &Job) -> (u32, u32) {
-        let queue = self.state.queues.get(&job.spec.queue);
-        (queue.map_or(0, |queue| queue.priority), job.spec.priority)
-    }
-
-    /// Whether `other` is in a different queue that is within its GPU guarantee. Such a job must not be preempted, or the two
-    /// queues would preempt each other forever.
-    fn is_guaranteed(&self, subqueue: &Subqueue, other: &Job) -> bool {
-        let Some(ledger) = &self.ledger else { return false };
-        let (queue, _) = self.subqueues.owner(subqueue.owner);
-        let guaranteed =
-            self.state.queues.get(&other.spec.queue).map_or(0, |row| row.guaranteed_gpus);
-        let held = ledger.queue_usage(&other.spec.queue).gpus;
-        *queue != other.spec.queue && (1..=u64::from(guaranteed)).contains(&held)
-    }
-
-    /// Whether the job's queue would reclaim guaranteed GPUs from a queue that exceeds its own guarantee.
-    fn reclaims(&self, subqueue: &Subqueue, job: &Job, other: &Job) -> bool {
-        let Some(ledger) = &self.ledger else { return false };
-        let requested = u64::from(job.spec.request.gpus.count) * u64::from(job.spec.nodes());
-        let ((queue, _), other_queue) = (self.subqueues.owner(subqueue.owner), &other.spec.queue);
-        let guaranteed = self.state.queues.get(other_queue).map_or(0, |row| row.guaranteed_gpus);
-        queue != other_queue
-            && self.fits_guarantee(queue, requested)
-            && ledger.queue_usage(other_queue).gpus > u64::from(guaranteed)
-    }
+    fits
 }
 
 /// Returns the request's resources on the first usable GPUs, for estimates in which only the GPU count matters.
-fn first_fit(capacity: &Capacity, request: &Request, eligible: GpuSet) -> Resources {
-    let gpus =
-        capacity.usable(request, eligible).iter().take(request.gpus.count as usize).collect();
-    Resources { gpus, share: request.gpu_share(), ..Resources::without_gpus(request) }
+fn first_fit(capacity: &Capacity, request: &Request, eligible: GpuSet) -> Option<Resources> {
+    let usable = capacity.fits(request, eligible).then(|| capacity.usable(request, eligible))?;
+    Some(Resources::new(request, usable.iter().take(request.gpus.count as usize).collect()))
+}
+
+/// Returns the sort key that a preempted attempt's job will have once it is requeued.
+fn requeued_key(cx: &Context, victim: AttemptId) -> Option<SortKey> {
+    let id = victim.task.job;
+    let job = cx.state.jobs.get(&id)?;
+    let position = (rank(cx.state, cx.estimator, id, job), id);
+    let queue_priority = Reverse(priority(cx.state, job).0);
+    Some(SortKey { over_guarantee: true, queue_priority, shares: (0, 0), position })
+}
+
+pub(super) fn is_preemptible(state: &State, job: &Job, task: TaskId) -> bool {
+    let preemptions = state.tasks.get(&task).map_or(0, |task| task.preemptions);
+    job.spec.preemptible && preemptions < state.policy().preemptions
+}
+
+/// Returns the priority of the job's queue, and that of the job.
+fn priority(state: &State, job: &Job) -> (u32, u32) {
+    (state.queues.get(&job.spec.queue).map_or(0, |queue| queue.priority), job.spec.priority)
 }

@@ -1,13 +1,13 @@
 //! Looks up the reason code of each waiting job.
 
-use std::{cmp::Ordering, collections::BTreeSet};
+use std::cmp::Ordering;
 
 use crate::{
-    model::{Job, JobId, QueueOrder, TaskState, Timestamp, WaitReason},
+    model::{JobId, QueueOrder, TaskState, Timestamp, WaitReason},
     scheduler::{
         Reserved, View,
         round::Waits,
-        subqueue::{Position, Subqueue, Subqueues, WaitState},
+        subqueue::{Subqueue, Subqueues, WaitState},
     },
     state::State,
 };
@@ -40,7 +40,7 @@ impl Reasons<'_> {
                 // A queued job without a reason had all its tasks placed in the dry run.
                 Some(reason.copied().unwrap_or(WaitReason::Starting))
             }
-            None => self.active_reason(id, job),
+            None => active_reason(self.state.counts(id, job, self.view.now).summary()),
         }
     }
 
@@ -54,28 +54,28 @@ impl Reasons<'_> {
             let (queue, _) = self.subqueues.owner(subqueue.owner);
             self.state.queues.get(queue).map_or(0, |row| row.priority)
         };
-        let before = |(subqueue, jobs): (Subqueue, &BTreeSet<Position>)| match priority(&subqueue)
-            .cmp(&priority(&own))
-        {
-            Ordering::Greater => jobs.len(),
-            Ordering::Equal => jobs.range(..(rank, id)).count(),
-            Ordering::Less => 0,
-        };
-        Some(self.subqueues.iter().map(before).sum::<usize>() as u64)
+        let own_priority = priority(&own);
+        let counts =
+            self.subqueues.iter().map(|(it, jobs)| match priority(&it).cmp(&own_priority) {
+                Ordering::Greater => jobs.len(),
+                Ordering::Equal => jobs.range(..(rank, id)).count(),
+                Ordering::Less => 0,
+            });
+        Some(counts.sum::<usize>() as u64)
     }
+}
 
-    fn active_reason(&self, id: JobId, job: &Job) -> Option<WaitReason> {
-        let counts = self.state.counts(id, job, self.view.now);
-        match counts.summary() {
-            TaskState::Recovering => Some(WaitReason::Recovering),
-            TaskState::Scheduled => Some(WaitReason::Starting),
-            TaskState::Pending
-            | TaskState::Queued
-            | TaskState::Running
-            | TaskState::Completed
-            | TaskState::Failed
-            | TaskState::Cancelled => None,
-        }
+/// Returns why a placed task in this state is not running.
+pub(super) fn active_reason(status: TaskState) -> Option<WaitReason> {
+    match status {
+        TaskState::Recovering => Some(WaitReason::Recovering),
+        TaskState::Scheduled => Some(WaitReason::Starting),
+        TaskState::Pending
+        | TaskState::Queued
+        | TaskState::Running
+        | TaskState::Completed
+        | TaskState::Failed
+        | TaskState::Cancelled => None,
     }
 }
 

@@ -334,31 +334,39 @@ mod tests {
         assert_eq!(choose(Bits::MAX, 0), Some(0));
     }
 
-    /// Compares the chosen GPUs with a brute-force search, for every free set and GPU count.
+    #[test]
+    fn chosen_ring_is_optimal_with_irregular_links() {
+        let links = "NV2\nPIX NV1\nNV1 SYS NV2\nSYS NV2 PHB NODE\nNV2 SYS SYS NV1 NV1";
+        check_optimal(&links.parse().unwrap());
+    }
+
     #[test]
     fn chosen_ring_is_optimal_on_published_topologies() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/data/topo");
         let Ok(files) = fs::read_dir(&folder) else {
-            return eprintln!("skipped: {} is absent", folder.display());
+            return test_support::skip("needs the public GPU topologies");
         };
         for file in files {
             let text = fs::read_to_string(file.unwrap().path()).unwrap();
-            let topology = Topology::from_nvidia_smi(&text).unwrap();
-            let rings = Rings::new(&topology);
-            let sets = 0..1 << topology.gpus();
-            let speeds: Vec<u32> =
-                sets.clone().map(|set| brute_force_speed(&topology, set)).collect();
-            for free in sets.clone() {
-                let mut best = vec![0; free.count_ones() as usize + 1];
-                for set in sets.clone().filter(|set| set & !free == 0) {
-                    let best = &mut best[set.count_ones() as usize];
-                    *best = speeds[set as usize].max(*best);
-                }
-                for (count, best) in (0..).zip(best) {
-                    let set = rings.choose(GpuSet(free), &[], count).unwrap().0;
-                    assert!(set & !free == 0 && set.count_ones() == count, "{set:b} of {free:b}");
-                    assert_eq!(speeds[set as usize], best, "{set:b} of {free:b} on\n{topology}");
-                }
+            check_optimal(&Topology::from_nvidia_smi(&text).unwrap());
+        }
+    }
+
+    /// Compares the chosen GPUs with a brute-force search, for every free set and GPU count.
+    fn check_optimal(topology: &Topology) {
+        let rings = Rings::new(topology);
+        let sets = 0..1 << topology.gpus();
+        let speeds: Vec<u32> = sets.clone().map(|set| brute_force_speed(topology, set)).collect();
+        for free in sets.clone() {
+            let mut best = vec![0; free.count_ones() as usize + 1];
+            for set in sets.clone().filter(|set| set & !free == 0) {
+                let best = &mut best[set.count_ones() as usize];
+                *best = speeds[set as usize].max(*best);
+            }
+            for (count, best) in (0..).zip(best) {
+                let set = rings.choose(GpuSet(free), &[], count).unwrap().0;
+                assert!(set & !free == 0 && set.count_ones() == count, "{set:b} of {free:b}");
+                assert_eq!(speeds[set as usize], best, "{set:b} of {free:b} on\n{topology}");
             }
         }
     }

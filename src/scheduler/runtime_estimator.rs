@@ -3,8 +3,7 @@
 use std::{array, collections::BTreeMap};
 
 use crate::{
-    model::{Job, Millis, Timestamp, UserName},
-    scheduler::order::size,
+    model::{Job, JobSpec, Millis, Timestamp, UserName},
     state::State,
 };
 
@@ -235,6 +234,16 @@ fn start_of(level: usize) -> Millis {
 fn end_of(level: usize) -> Millis {
     let doubled = FIRST_LEVEL.0 << (level / 2);
     Millis(if level.is_multiple_of(2) { doubled } else { doubled / 2 * 3 })
+}
+
+/// Returns the size of a task in thousandths of a GPU. For a CPU-only job, eight cores count as one GPU, because they keep other
+/// jobs from using one.
+pub(super) fn size(spec: &JobSpec) -> u64 {
+    let per_node = match spec.request.gpus.count {
+        0 => spec.request.cpus.0 / 8,
+        gpus => u64::from(gpus) * 1000,
+    };
+    (per_node * u64::from(spec.nodes())).max(1)
 }
 
 fn size_class(job: &Job) -> usize {

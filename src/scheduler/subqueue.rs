@@ -104,9 +104,7 @@ impl Subqueues {
         if !self.blocked.contains_key(&WaitReason::Recovering) {
             return Vec::new();
         }
-        let unreconciled = |wait_state: &WaitState| {
-            matches!(wait_state, WaitState::Blocked(WaitReason::Recovering, _))
-        };
+        let unreconciled = |it: &WaitState| *it == WaitState::Blocked(WaitReason::Recovering, None);
         self.jobs.iter().filter(|(_, it)| unreconciled(it)).map(|(id, _)| *id).collect()
     }
 
@@ -119,17 +117,17 @@ impl Subqueues {
         id: JobId,
         now: Timestamp,
     ) {
-        let job = state.jobs.get(&id);
-        let wait_state = job.and_then(|job| match blocked_until(state, id, job, now)? {
-            Some((reason, until)) => Some(WaitState::Blocked(reason, until)),
-            None => {
-                let subqueue = Subqueue {
-                    owner: self.intern_owner(&job.spec.queue, &job.user),
-                    class: classes.intern(&job.spec),
-                    limit: job.spec.time_limit,
-                };
-                Some(WaitState::Queued(subqueue, rank(state, estimator, id, job)))
+        let wait_state = state.jobs.get(&id).and_then(|job| {
+            let retry = retry_times(state, id).min();
+            if job.queued.is_empty() && retry.is_none() {
+                return None;
             }
+            blocked_state(state, id, job, retry, now).or_else(|| {
+                let owner = self.intern_owner(&job.spec.queue, &job.user);
+                let class = classes.intern(&job.spec);
+                let subqueue = Subqueue { owner, class, limit: job.spec.time_limit };
+                Some(WaitState::Queued(subqueue, rank(state, estimator, id, job)))
+            })
         });
         let old = match wait_state {
             Some(wait_state) => self.jobs.insert(id, wait_state),
@@ -181,61 +179,36 @@ impl Subqueues {
     }
 }
 
-/// Returns `None` if no task of the job is waiting. Otherwise returns why and until when the job is blocked, if it is.
-fn blocked_until(
+/// Returns why a job's waiting tasks cannot start regardless of free capacity. `retry` is the job's earliest retry time.
+fn blocked_state(
     state: &State,
     id: JobId,
     job: &Job,
+    retry: Option<Timestamp>,
     now: Timestamp,
-) -> Option<Option<(WaitReason, Option<Timestamp>)>> {
-    let retry = first_retry(state, id);
-    if job.queued.is_empty() && retry.is_none() {
-        return None;
-    }
-    if let Some(reason) = blocking_reason(state, id, job, now) {
-        let until = job.spec.begin.filter(|_| reason == WaitReason::BeginTime);
-        return Some(Some((reason, until)));
-    }
-    if is_at_max_running(state, id, job) {
-        return Some(Some((WaitReason::MaxRunning, None)));
-    }
-    let retry = retry.filter(|at| job.queued.is_empty() && *at > now);
-    Some(retry.map(|at| (WaitReason::Backoff, Some(at))))
+) -> Option<WaitState> {
+    let is_at_limit = || max_running(job).is_some_and(|max| state.active_of(id) as usize >= max);
+    let (reason, until) = match () {
+        () if state.is_in_doubt(id) => (WaitReason::Recovering, None),
+        () if job.hold.is_some() => (WaitReason::Held, None),
+        () if !job.waits_for.is_empty() => (WaitReason::Dependency, None),
+        () if job.spec.begin > Some(now) => (WaitReason::BeginTime, job.spec.begin),
+        () if is_at_limit() => (WaitReason::MaxRunning, None),
+        () if job.queued.is_empty() && retry > Some(now) => (WaitReason::Backoff, retry),
+        () => return None,
+    };
+    Some(WaitState::Blocked(reason, until))
 }
 
-/// Returns the earliest time at which a requeued task of the job may be retried.
-fn first_retry(state: &State, id: JobId) -> Option<Timestamp> {
-    let not_before = |task| match &state.tasks.get(&task)?.status {
+/// Returns the time at which each requeued task of the job may be retried.
+pub(super) fn retry_times(state: &State, id: JobId) -> impl Iterator<Item = Timestamp> {
+    state.requeued_of(id).filter_map(|task| match &state.tasks.get(&task)?.status {
         TaskStatus::Queued { not_before, .. } => Some(*not_before),
         TaskStatus::Active(_) | TaskStatus::Ended { .. } => None,
-    };
-    state.requeued_of(id).filter_map(not_before).min()
-}
-
-/// Returns the reason, if any, that blocks all of the job's waiting tasks regardless of free capacity.
-pub(super) fn blocking_reason(
-    state: &State,
-    id: JobId,
-    job: &Job,
-    now: Timestamp,
-) -> Option<WaitReason> {
-    if state.is_in_doubt(id) {
-        return Some(WaitReason::Recovering);
-    }
-    if job.hold.is_some() {
-        return Some(WaitReason::Held);
-    }
-    if !job.waits_for.is_empty() {
-        return Some(WaitReason::Dependency);
-    }
-    job.spec.begin.filter(|begin| *begin > now).map(|_| WaitReason::BeginTime)
+    })
 }
 
 /// Returns the array's limit on simultaneously running tasks.
 pub(super) fn max_running(job: &Job) -> Option<usize> {
     Some(job.spec.array.as_ref()?.max_running? as usize)
-}
-
-fn is_at_max_running(state: &State, id: JobId, job: &Job) -> bool {
-    max_running(job).is_some_and(|max| state.active_of(id) as usize >= max)
 }

@@ -29,13 +29,8 @@ use crate::{
 #[track_caller]
 fn check(script: &str, expected: Expect) {
     let mut fixture = Fixture::default();
-    let printed: String = script
-        .lines()
-        .map(str::trim)
-        .filter(|line| !line.is_empty())
-        .map(|line| fixture.run(line))
-        .collect();
-    expected.assert_eq(&printed);
+    let lines = script.lines().map(str::trim).filter(|line| !line.is_empty());
+    expected.assert_eq(&lines.map(|line| fixture.run(line)).collect::<String>());
 }
 
 #[derive(Default)]
@@ -61,38 +56,32 @@ impl Fixture {
                 let why = infeasible(&self.world.state, &job.spec);
                 why.unwrap_or_else(|| String::from("feasible")) + "\n"
             }
-            ["disconnect", name] => {
-                self.disconnected.push(self.world.state.worker_named(name).unwrap().0);
-                String::new()
-            }
-            ["reconnect", name] => {
-                let id = self.world.state.worker_named(name).unwrap().0;
-                self.disconnected.retain(|disconnected| *disconnected != id);
-                String::new()
-            }
-            [who @ ("foreign-use" | "jobs-use"), name, index, amount] => {
-                let (_, worker) = self.world.state.worker_named(name).unwrap();
+            _ => self.change_view(&words).map_or_else(|| self.world.run(line), |()| String::new()),
+        }
+    }
+
+    /// Runs a command that changes the leader's view of a worker. Returns `None` for any other command.
+    fn change_view(&mut self, words: &[&str]) -> Option<()> {
+        let (id, worker) = self.world.state.worker_named(words.get(1)?)?;
+        let bytes = |text| Bytes::parse(text, Bytes(1)).unwrap();
+        match *words {
+            ["disconnect", _] => self.disconnected.push(id),
+            ["reconnect", _] => self.disconnected.retain(|other| *other != id),
+            ["unhealthy", _, ref reason @ ..] => drop(self.unhealthy.insert(id, reason.join(" "))),
+            [who @ ("foreign-use" | "jobs-use"), _, index, amount] => {
                 let gpu = worker.gpus[index.parse::<usize>().unwrap()].uuid.clone();
                 let MeasuredVram { ours, others, .. } = self.vram.entry(gpu).or_default();
                 let used = if who == "foreign-use" { others } else { ours };
-                *used = Bytes::parse(amount, Bytes(1)).unwrap();
-                String::new()
+                *used = bytes(amount);
             }
-            ["overhead", name, "driver", reserved, "desktop", desktop] => {
-                let [reserved, desktop] =
-                    [reserved, desktop].map(|it| Bytes::parse(it, Bytes(1)).unwrap());
+            ["overhead", _, "driver", reserved, "desktop", desktop] => {
+                let (reserved, desktop) = (bytes(reserved), bytes(desktop));
                 let measured = MeasuredVram { ours: Bytes(0), others: desktop, desktop, reserved };
-                let (_, worker) = self.world.state.worker_named(name).unwrap();
                 self.vram.extend(worker.gpus.iter().map(|gpu| (gpu.uuid.clone(), measured)));
-                String::new()
             }
-            ["unhealthy", name, ref why @ ..] => {
-                let id = self.world.state.worker_named(name).unwrap().0;
-                self.unhealthy.insert(id, why.join(" "));
-                String::new()
-            }
-            _ => self.world.run(line),
+            _ => return None,
         }
+        Some(())
     }
 
     fn view(&self) -> View {
@@ -120,51 +109,27 @@ impl Fixture {
     fn apply_plan(&mut self) -> String {
         let plan = self.plan(1000);
         let text = self.show(&plan);
-        for attempt in plan.recalls {
-            self.world
-                .apply(Command::RecallAttempt { attempt })
-                .expect("the state accepts a planned recall");
-        }
-        for attempt in plan.preemptions {
-            self.world
-                .apply(Command::PreemptAttempt { attempt })
-                .expect("the state accepts a planned preemption");
-        }
-        for placement in plan.placements {
-            self.world
-                .apply(Command::PlaceTask(placement))
-                .expect("the state accepts a planned placement");
-        }
+        let mut apply = |command| drop(self.world.apply(command).expect("the plan is valid"));
+        plan.recalls.into_iter().for_each(|attempt| apply(Command::RecallAttempt { attempt }));
+        plan.preemptions.into_iter().for_each(|attempt| apply(Command::PreemptAttempt { attempt }));
+        plan.placements.into_iter().map(Command::PlaceTask).for_each(apply);
         text
     }
 
     fn show(&self, plan: &Plan) -> String {
         let mut text = String::new();
-        for recall in &plan.recalls {
-            let _ = writeln!(text, "recall {recall}");
-        }
-        for preempted in &plan.preemptions {
-            let _ = writeln!(text, "preempt {preempted}");
-        }
-        for placement in &plan.placements {
-            let _ = writeln!(text, "{}", self.show_placement(placement));
-        }
-        for (reason, count) in &plan.waiting {
-            let _ = writeln!(text, "{count} wait: {reason}");
-        }
+        text.extend(plan.recalls.iter().map(|attempt| format!("recall {attempt}\n")));
+        text.extend(plan.preemptions.iter().map(|attempt| format!("preempt {attempt}\n")));
+        text.extend(plan.placements.iter().map(|it| self.show_placement(it) + "\n"));
+        text.extend(plan.waiting.iter().map(|(reason, count)| format!("{count} wait: {reason}\n")));
         if let Some(reserved) = &plan.reserved {
             let name = |id: &WorkerId| self.world.state.workers.get(id).unwrap().name.to_string();
             let names: Vec<String> = reserved.workers.iter().map(name).collect();
             let at = reserved.at.map_or(String::from("some time"), clock);
             let _ = writeln!(text, "{} reserved for {} until {at}", names.join(" "), reserved.job);
         }
-        if let Some(at) = plan.next_change {
-            let _ = writeln!(text, "again at {}", clock(at));
-        }
-        match text.is_empty() {
-            true => String::from("nothing to do\n"),
-            false => text,
-        }
+        text.extend(plan.next_change.map(|at| format!("again at {}\n", clock(at))));
+        if text.is_empty() { String::from("nothing to do\n") } else { text }
     }
 
     fn show_placement(&self, placement: &Placement) -> String {
@@ -179,35 +144,18 @@ impl Fixture {
             Some((job, index)) => (job, Some(index.parse().unwrap())),
             None => (target, None),
         };
-        match explain(
-            &mut Planner::default(),
-            &self.world.state,
-            &self.view(),
-            job.parse().unwrap(),
-            index,
-        ) {
-            Err(rejection) => format!("NO, {rejection}\n"),
-            Ok(result) => {
-                let mut text = format!("{}: {}", result.target, result.state);
-                if let Some(reason) = result.reason {
-                    let _ = write!(text, " {reason}");
-                }
-                if let Some(ended) = result.ended {
-                    let _ = write!(text, " {ended}");
-                }
-                if let Some(ahead) = result.ahead.filter(|ahead| *ahead > 0) {
-                    let _ = write!(text, ", {ahead} ahead");
-                }
-                if let Some(start) = result.earliest_start {
-                    let _ = write!(text, ", not before {}", clock(start));
-                }
-                text.push('\n');
-                for line in result.lines {
-                    let _ = writeln!(text, "  {line}");
-                }
-                text
-            }
-        }
+        let (state, job) = (&self.world.state, job.parse().unwrap());
+        let result = match explain(&mut Planner::default(), state, &self.view(), job, index) {
+            Ok(result) => result,
+            Err(rejection) => return format!("NO, {rejection}\n"),
+        };
+        let mut text = format!("{}: {}", result.target, result.state);
+        text.extend(result.reason.map(|reason| format!(" {reason}")));
+        text.extend(result.ended.map(|ended| format!(" {ended}")));
+        text.extend(result.ahead.filter(|ahead| *ahead > 0).map(|it| format!(", {it} ahead")));
+        text.extend(result.earliest_start.map(|at| format!(", not before {}", clock(at))));
+        text.extend(result.lines.iter().map(|line| format!("\n  {line}")));
+        text + "\n"
     }
 
     fn reasons(&self) -> String {

@@ -1,16 +1,15 @@
 //! Checks that a worker stays available to a user for a job's whole time limit.
 
 use crate::{
-    model::{Millis, Timestamp, UserName, WorkerId},
+    model::{Job, Timestamp, WorkerId},
     state::State,
 };
 
-/// The user and time limit of a job, to be checked against advance reservations and worker shutdown times.
+/// A job whose user and time limit are checked against advance reservations and worker shutdown times.
 #[derive(Clone, Copy)]
 pub(super) struct TimeWindow<'a> {
     pub state: &'a State,
-    pub user: &'a UserName,
-    pub limit: Option<Millis>,
+    pub job: &'a Job,
     pub now: Timestamp,
 }
 
@@ -18,8 +17,8 @@ impl TimeWindow<'_> {
     /// Whether a job that starts at `at` ends before the worker is reserved for other users or shuts down. A job without a time
     /// limit may start on a worker that will shut down; otherwise ephemeral workers would never get such jobs.
     pub fn may_start(&self, worker: WorkerId, at: Timestamp) -> bool {
-        let until = self.limit.map(|limit| at + limit);
-        let reserved = self.state.rules().reserved_from(worker, self.user, self.now);
+        let until = self.job.spec.time_limit.map(|limit| at + limit);
+        let reserved = self.state.rules().reserved_from(worker, &self.job.user, self.now);
         let leaves_at = self.state.workers.get(&worker).and_then(|row| row.leaves_at);
         reserved.is_none_or(|(_, from)| until.is_some_and(|until| until <= from))
             && leaves_at.is_none_or(|leaves_at| until.unwrap_or(at) < leaves_at)

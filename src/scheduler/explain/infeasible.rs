@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 
 use super::obstacle::describe_gpus;
 use crate::{
-    model::{
-        Bytes, Gpu, GpuRequest, JobSpec, Layout, MilliCpus, Request, UserName, Worker, counted,
-    },
+    model::{Gpu, GpuRequest, JobSpec, Layout, Request, UserName, Worker, counted},
     scheduler::{
         capacity::{Capacity, eligible_gpus},
         class::JobClass,
         gang::{network, spread_gpus},
-        ledger::total_gpus,
+        ledger::gpu_quotas,
     },
     state::State,
 };
@@ -24,18 +22,14 @@ pub fn infeasible(state: &State, spec: &JobSpec) -> Option<String> {
 
 /// Returns a message if the job alone exceeds the GPU quota of its queue or user.
 pub fn beyond_quota(state: &State, user: &UserName, spec: &JobSpec) -> Option<String> {
-    let requested = total_gpus(&spec.request, spec.nodes() as usize);
-    let queue_quota = state.queues.get(&spec.queue).and_then(|row| row.max_gpus);
-    let user_quota = state.rules().users.get(user).and_then(|rule| rule.max_gpus);
-    let limits =
-        [(format!("queue `{}`", spec.queue), queue_quota), (format!("user `{user}`"), user_quota)];
-    let mut exceeded = limits.into_iter().filter_map(|(owner, max)| {
-        let max = u64::from(max?);
-        let gpus = counted(requested, "GPU");
-        (requested > max)
-            .then(|| format!("the job requests {gpus}, but the GPU quota of {owner} is {max}"))
-    });
-    exceeded.next()
+    let requested = JobClass::new(spec).total_gpus();
+    let (owner, max) = match gpu_quotas(state, &spec.queue, user) {
+        [Some(max), _] if requested > max => (format!("queue `{}`", spec.queue), max),
+        [_, Some(max)] if requested > max => (format!("user `{user}`"), max),
+        _ => return None,
+    };
+    let gpus = counted(requested, "GPU");
+    Some(format!("the job requests {gpus}, but the GPU quota of {owner} is {max}"))
 }
 
 pub(in crate::scheduler) fn infeasible_class(state: &State, class: &JobClass) -> Option<String> {
@@ -64,10 +58,11 @@ pub(in crate::scheduler) fn infeasible_class(state: &State, class: &JobClass) ->
 
 /// Whether the job may spread its GPUs over several workers (`--nodes any`) and one network has enough.
 fn fits_spread(state: &State, class: &JobClass) -> bool {
-    let capacities = (0..).zip(state.workers.iter()).filter_map(|(slot, (id, worker))| {
+    let workers = (0..).zip(state.workers.iter()).filter_map(|(slot, (id, worker))| {
         Some((slot, Capacity::full(*id, worker), eligible_gpus(class, worker)?))
     });
-    class.layout == Layout::Anywhere && spread_gpus(state, &class.request, capacities).is_some()
+    class.layout == Layout::Anywhere
+        && spread_gpus(state, &class.request, workers.collect()).is_some()
 }
 
 /// Returns the largest sum of `count` over the workers of one network. A worker without a network counts alone.
@@ -90,16 +85,14 @@ fn shortage(state: &State, class: &JobClass) -> String {
         return unmet_constraint(&all, class);
     }
     let request = &class.request;
-    let max_cpus = admitted.iter().map(|it| it.cpus).max().unwrap_or(MilliCpus(0));
-    let max_memory = admitted.iter().map(|it| it.memory).max().unwrap_or(Bytes(0));
+    let max_cpus = admitted.iter().map(|it| it.cpus).max().unwrap_or_default();
+    let max_memory = admitted.iter().map(|it| it.memory).max().unwrap_or_default();
     let max_gpus = admitted.iter().map(|it| class.matching_gpus(it).count()).max().unwrap_or(0);
     let gpus = describe_gpus(request.gpus.count as usize, request);
     let mut problems = Vec::new();
     if request.cpus > max_cpus {
-        problems.push(format!(
-            "{} requested, but the largest worker has {max_cpus}",
-            counted(request.cpus, "CPU")
-        ));
+        let cpus = counted(request.cpus, "CPU");
+        problems.push(format!("{cpus} requested, but the largest worker has {max_cpus}"));
     }
     if request.memory > max_memory {
         problems.push(format!(

@@ -1,21 +1,19 @@
 //! Builds the output of `drigs explain`: why a job or task is in its current state.
 
 mod active;
+mod format;
 mod infeasible;
 mod obstacle;
 mod unavailable_gpus;
 mod waiting;
 
-use self::active::{describe_active, describe_recovering};
+use self::active::Active;
 pub(super) use self::infeasible::infeasible_class;
 pub use self::infeasible::{beyond_quota, infeasible};
 use self::waiting::Waiting;
 use crate::{
-    model::{
-        EndReason, Explanation, FirstFailure, Job, JobId, TaskId, TaskState, TaskStatus, Timestamp,
-        WaitReason, WorkerId,
-    },
-    scheduler::{Planner, Reasons, View},
+    model::{EndReason, Explanation, Job, JobId, TaskId, TaskState, TaskStatus, WaitReason},
+    scheduler::{Planner, View, reason::active_reason},
     state::{Rejection, State, TaskCounts},
 };
 
@@ -31,142 +29,85 @@ pub fn explain(
     index: Option<u32>,
 ) -> Result<Explanation, Rejection> {
     let job = state.jobs.get(&id).ok_or(Rejection::UnknownJob(id))?;
-    match index {
-        None => Ok(explain_job(planner, state, view, id, job)),
-        Some(index) if job.spec.indices().contains(index) => {
-            Ok(explain_task(planner, state, view, TaskId { job: id, index }, job))
+    let row = index.and_then(|index| state.tasks.get(&TaskId { job: id, index }));
+    let counts = || state.counts(id, job, view.now);
+    let status = match (index, row) {
+        (None, _) => counts().summary(),
+        (Some(index), _) if !job.spec.indices().contains(index) => {
+            return Err(Rejection::UnknownTask(id, index));
         }
-        Some(index) => Err(Rejection::UnknownTask(id, index)),
-    }
-}
-
-fn explain_job(
-    planner: &mut Planner,
-    state: &State,
-    view: &View,
-    id: JobId,
-    job: &Job,
-) -> Explanation {
-    let counts = state.counts(id, job, view.now);
-    let status = counts.summary();
-    let mut result = empty_explanation(id.to_string(), status);
-    if job.is_finished() {
-        result.ended = end_reason(job, None, status);
-        result.lines = vec![describe_finished(job, None, status)];
-        return result;
-    }
-    if job.spec.tasks() > 1 {
-        result.lines.push(count_tasks(&counts));
-    }
-    let reasons = planner.reasons(state, view);
-    result.reason = reasons.of(id);
-    add_waiting_details(&mut result, &reasons, id, job);
-    result.lines.extend(describe_recovering(state, view, id));
-    result.lines.extend(describe_active(state, view, id, None));
-    result
-}
-
-fn explain_task(
-    planner: &mut Planner,
-    state: &State,
-    view: &View,
-    task: TaskId,
-    job: &Job,
-) -> Explanation {
-    let id = task.job;
-    let row = state.tasks.get(&task);
-    let eligible = state.is_eligible(job, view.now);
-    let status = match row {
-        Some(row) => state.task_state(row),
-        None if job.completed.contains(task.index) => TaskState::Completed,
-        None if job.cancelled.contains(task.index) => TaskState::Cancelled,
-        None if job.failed.contains(task.index) => TaskState::Failed,
-        None if eligible => TaskState::Queued,
-        None => TaskState::Pending,
+        (_, Some(row)) => state.task_state(row),
+        (Some(index), _) if job.completed.contains(index) => TaskState::Completed,
+        (Some(index), _) if job.cancelled.contains(index) => TaskState::Cancelled,
+        (Some(index), _) if job.failed.contains(index) => TaskState::Failed,
+        (Some(_), None) => state.unstarted_state(job, view.now),
     };
-    let mut result = empty_explanation(task.to_string(), status);
-    if status.is_final() {
-        result.ended = end_reason(job, Some(task.index), status);
-        result.lines = vec![describe_finished(job, Some(task.index), status)];
-        return result;
-    }
-    if row.is_some_and(|row| row.attempt().is_some()) {
-        result.reason = match status {
-            TaskState::Recovering => Some(WaitReason::Recovering),
-            TaskState::Scheduled => Some(WaitReason::Starting),
-            TaskState::Pending
-            | TaskState::Queued
-            | TaskState::Running
-            | TaskState::Completed
-            | TaskState::Failed
-            | TaskState::Cancelled => None,
-        };
-        result.lines = describe_active(state, view, id, Some(task.index));
-        return result;
-    }
-    let reasons = planner.reasons(state, view);
-    result.reason = reasons.of(id);
-    if let Some(TaskStatus::Queued { not_before, .. }) = row.map(|row| &row.status)
-        && *not_before > view.now
-        && eligible
-    {
-        result.reason = Some(WaitReason::Backoff);
-    }
-    add_waiting_details(&mut result, &reasons, id, job);
-    result
-}
-
-fn add_waiting_details(result: &mut Explanation, reasons: &Reasons, id: JobId, job: &Job) {
-    let Some(reason) = result.reason else { return };
-    let waits = !job.queued.is_empty() || reasons.state.requeued_of(id).next().is_some();
-    if !waits {
-        return;
-    }
-    let waiting = Waiting { reasons, id, job };
-    result.lines.extend(waiting.describe(reason));
-    result.ahead = waiting.ahead(reason);
-    result.earliest_start = waiting.earliest_start(reason);
-}
-
-fn empty_explanation(target: String, state: TaskState) -> Explanation {
-    Explanation {
-        target,
-        state,
+    let mut result = Explanation {
+        target: index.map_or(id.to_string(), |index| TaskId { job: id, index }.to_string()),
+        state: status,
         reason: None,
         ended: None,
         lines: Vec::new(),
         ahead: None,
         earliest_start: None,
+    };
+    let is_finished = if index.is_some() { status.is_final() } else { job.is_finished() };
+    if is_finished {
+        let (ended, line) = describe_finished(job, index, status);
+        return Ok(Explanation { ended, lines: vec![line], ..result });
     }
+    let active = Active { state, view, id, job };
+    if row.is_some_and(|row| row.attempt().is_some()) {
+        let lines = active.describe(index);
+        return Ok(Explanation { reason: active_reason(status), lines, ..result });
+    }
+    if index.is_none() && job.spec.tasks() > 1 {
+        result.lines.push(count_tasks(&counts()));
+    }
+    let reasons = planner.reasons(state, view);
+    result.reason = reasons.of(id);
+    if let Some(TaskStatus::Queued { not_before, .. }) = row.map(|row| &row.status)
+        && *not_before > view.now
+        && state.is_eligible(job, view.now)
+    {
+        result.reason = Some(WaitReason::Backoff);
+    }
+    let is_waiting = !job.queued.is_empty() || state.requeued_of(id).next().is_some();
+    if let Some(reason) = result.reason.filter(|_| is_waiting) {
+        let waiting = Waiting { state, now: view.now, reasons: &reasons, id, job };
+        result.lines.extend(waiting.describe(reason));
+        // An infeasible job would not start after the jobs ahead of it either.
+        result.ahead = reasons.ahead(id).filter(|_| reason != WaitReason::Infeasible);
+        result.earliest_start = waiting.earliest_start(reason);
+    }
+    if index.is_none() {
+        result.lines.extend(active.describe_recovering());
+        result.lines.extend(active.describe(None));
+    }
+    Ok(result)
 }
 
-/// Returns the end reason of a finished job or task, if known. Only a job's first failure is kept in memory.
-fn end_reason(job: &Job, index: Option<u32>, status: TaskState) -> Option<EndReason> {
-    match status {
+/// Returns the end reason of a finished job or task, if known, and a description. Only a job's first failure is kept in memory.
+fn describe_finished(
+    job: &Job,
+    index: Option<u32>,
+    status: TaskState,
+) -> (Option<EndReason>, String) {
+    let failure = job.first_failure.as_deref().filter(|_| status == TaskState::Failed);
+    let failure = failure.filter(|failure| index.is_none_or(|index| index == failure.index));
+    let reason = match status {
         TaskState::Completed => Some(EndReason::Success),
         TaskState::Cancelled => Some(EndReason::User),
-        TaskState::Failed => failure(job, index).map(|failure| failure.ending.reason),
-        TaskState::Pending
-        | TaskState::Queued
-        | TaskState::Scheduled
-        | TaskState::Running
-        | TaskState::Recovering => None,
-    }
-}
-
-fn failure(job: &Job, index: Option<u32>) -> Option<&FirstFailure> {
-    let first = job.first_failure.as_deref();
-    first.filter(|failure| index.is_none_or(|index| index == failure.index))
-}
-
-fn describe_finished(job: &Job, index: Option<u32>, status: TaskState) -> String {
-    match failure(job, index).filter(|_| status == TaskState::Failed) {
+        _ => failure.map(|failure| failure.ending.reason),
+    };
+    let line = match failure {
         Some(first) if index.is_none() && job.spec.tasks() > 1 => {
             format!("finished; task {} failed first: {}", first.index, first.ending)
         }
         Some(failure) => format!("finished: {}", failure.ending),
         None => String::from("finished; run `drigs inspect` for details"),
-    }
+    };
+    (reason, line)
 }
 
 fn count_tasks(counts: &TaskCounts) -> String {
@@ -183,30 +124,4 @@ fn count_tasks(counts: &TaskCounts) -> String {
     let groups = groups.iter().filter(|(count, _)| *count > 0);
     let groups: Vec<String> = groups.map(|(count, word)| format!("{count} {word}")).collect();
     format!("{} tasks: {}", counts.total(), groups.join(", "))
-}
-
-fn worker_name(state: &State, id: WorkerId) -> String {
-    state.workers.get(&id).map_or_else(|| id.to_string(), |worker| worker.name.to_string())
-}
-
-/// Formats a time relative to `now`: `5m ago` or `in 5m`.
-fn relative_time(at: Timestamp, now: Timestamp) -> String {
-    match at <= now {
-        true => format!("{} ago", now.since(at)),
-        false => format!("in {}", at.since(now)),
-    }
-}
-
-/// Formats the time of an expected event: `in 5m`, or `any moment now` if the event is overdue.
-fn expected_time(at: Timestamp, now: Timestamp) -> String {
-    match at <= now {
-        true => String::from("any moment now"),
-        false => relative_time(at, now),
-    }
-}
-
-/// Formats an upper bound on a time: `in 5m at the latest`.
-fn latest_time(at: Timestamp, now: Timestamp) -> String {
-    let latest = if at > now { " at the latest" } else { "" };
-    format!("{}{latest}", expected_time(at, now))
 }

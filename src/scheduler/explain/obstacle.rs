@@ -1,5 +1,8 @@
 //! Finds why each worker cannot run a task, and groups workers that have the same reason.
 
+use std::collections::BTreeMap;
+
+use super::format::names;
 use crate::{
     model::{Layout, Link, Mode, Request, Worker, WorkerId, counted},
     scheduler::{
@@ -53,7 +56,7 @@ pub(super) fn obstacle(state: &State, view: &View, id: WorkerId, class: &JobClas
 }
 
 fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String> {
-    let request = &class.request;
+    let request @ Request { cpus, memory, gpus, .. } = &class.request;
     if let Some(backend) = class.missing_backend(worker) {
         return Some(format!("{backend:?} jobs not supported").to_lowercase());
     }
@@ -63,34 +66,23 @@ fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String> {
     if let Some(taint) = class.taint(worker) {
         return Some(format!("requires the job label taint={taint}"));
     }
-    if class.could_run_on(worker) {
-        return None;
+    if *cpus > worker.cpus {
+        return Some(format!("only {} installed, {cpus} requested", counted(worker.cpus, "CPU")));
     }
-    if request.cpus > worker.cpus {
-        return Some(format!(
-            "only {} installed, {} requested",
-            counted(worker.cpus, "CPU"),
-            request.cpus
-        ));
+    if *memory > worker.memory {
+        return Some(format!("only {} of memory installed, {memory} requested", worker.memory));
     }
-    if request.memory > worker.memory {
-        return Some(format!(
-            "only {} of memory installed, {} requested",
-            worker.memory, request.memory
-        ));
+    match class.matching_gpus(worker).count() {
+        count if count >= gpus.count as usize => None,
+        0 => Some(describe_gpus(0, request)),
+        count => Some(format!("only {}, {} requested", describe_gpus(count, request), gpus.count)),
     }
-    Some(match class.matching_gpus(worker).count() {
-        0 => describe_gpus(0, request),
-        count => {
-            format!("only {}, {} requested", describe_gpus(count, request), request.gpus.count)
-        }
-    })
 }
 
 /// Lists the requested resources of which the worker has too little free.
 fn missing(capacity: &Capacity, worker: &Worker, class: &JobClass) -> Vec<String> {
     let mut missing = Vec::new();
-    let request = &class.request;
+    let request @ Request { cpus, memory, .. } = &class.request;
     let wanted = request.gpus.count as usize;
     let free = eligible_gpus(class, worker).map_or(0, |gpus| capacity.usable(request, gpus).len());
     let quarantined = worker.gpus.iter().filter(|gpu| !gpu.is_healthy()).count();
@@ -101,17 +93,11 @@ fn missing(capacity: &Capacity, worker: &Worker, class: &JobClass) -> Vec<String
     } else if free < wanted {
         missing.push(format!("insufficient GPUs ({wanted} requested, {free} free{quarantined})"));
     }
-    if request.cpus > capacity.cpus {
-        missing.push(format!(
-            "insufficient CPUs ({} requested, {} free)",
-            request.cpus, capacity.cpus
-        ));
+    if *cpus > capacity.cpus {
+        missing.push(format!("insufficient CPUs ({cpus} requested, {} free)", capacity.cpus));
     }
-    if request.memory > capacity.memory {
-        missing.push(format!(
-            "insufficient memory ({} requested, {} free)",
-            request.memory, capacity.memory
-        ));
+    if *memory > capacity.memory {
+        missing.push(format!("insufficient memory ({memory} requested, {} free)", capacity.memory));
     }
     missing
 }
@@ -129,28 +115,19 @@ pub(super) fn describe_gpus(count: usize, request: &Request) -> String {
 
 /// Returns one line per distinct reason, such as `3 workers (a, b, c): no H100 GPUs`.
 pub(super) fn grouped(state: &State, obstacles: &[(WorkerId, Obstacle)]) -> Vec<String> {
-    let mut groups: Vec<(&Obstacle, Vec<WorkerId>)> = Vec::new();
+    let mut groups: BTreeMap<&Obstacle, Vec<WorkerId>> = BTreeMap::new();
     for (worker, obstacle) in obstacles {
-        match groups.iter_mut().find(|(other, _)| *other == obstacle) {
-            Some((_, workers)) => workers.push(*worker),
-            None => groups.push((obstacle, vec![*worker])),
-        }
+        groups.entry(obstacle).or_default().push(*worker);
     }
-    groups.sort();
     groups.iter().map(|(obstacle, workers)| line(state, obstacle, workers)).collect()
 }
 
 fn line(state: &State, obstacle: &Obstacle, workers: &[WorkerId]) -> String {
-    let mut names: Vec<String> =
-        workers.iter().take(MAX_NAMES).map(|id| super::worker_name(state, *id)).collect();
-    if workers.len() > MAX_NAMES {
-        names.push(String::from("…"));
-    }
+    let names = names(state, workers.iter().take(MAX_NAMES));
+    let more = if workers.len() > MAX_NAMES { ", …" } else { "" };
     let reason = match obstacle {
-        Obstacle::Busy(text) | Obstacle::Unavailable(text) | Obstacle::Ineligible(text) => {
-            text.as_str()
-        }
+        Obstacle::Busy(text) | Obstacle::Unavailable(text) | Obstacle::Ineligible(text) => text,
         Obstacle::Available => "resources available",
     };
-    format!("{} ({}): {reason}", counted(workers.len(), "worker"), names.join(", "))
+    format!("{} ({names}{more}): {reason}", counted(workers.len(), "worker"))
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::worker_name;
+use super::format::MAX_LISTED;
 use crate::{
     model::{Bytes, GpuHealth, Layout, WorkerId, counted},
     scheduler::{
@@ -13,9 +13,6 @@ use crate::{
     state::State,
 };
 
-/// Maximum number of lines printed about unavailable GPUs.
-const MAX_LISTED: usize = 5;
-
 /// Describes the GPUs of `workers` that match `class` but are quarantined or have unallocated VRAM in use.
 pub(super) fn unavailable_gpus(
     state: &State,
@@ -25,7 +22,7 @@ pub(super) fn unavailable_gpus(
 ) -> Vec<String> {
     let mut causes = workers.flat_map(|id| on_worker(state, view, class, id));
     let mut lines: Vec<String> = causes.by_ref().take(MAX_LISTED).map(|(line, _)| line).collect();
-    let more: u64 = causes.map(|(_, gpus)| gpus).sum();
+    let more: usize = causes.map(|(_, gpus)| gpus).sum();
     if more > 0 {
         lines.push(format!("and {}, quarantined or with VRAM in use", counted(more, "more GPU")));
     }
@@ -33,7 +30,7 @@ pub(super) fn unavailable_gpus(
 }
 
 /// Returns one line per cause on this worker, with the number of GPUs that the line covers.
-fn on_worker(state: &State, view: &View, class: &JobClass, id: WorkerId) -> Vec<(String, u64)> {
+fn on_worker(state: &State, view: &View, class: &JobClass, id: WorkerId) -> Vec<(String, usize)> {
     let found = state.workers.get(&id).and_then(|worker| {
         Some((worker, Capacity::new(state, view, id)?, eligible_gpus(class, worker)?))
     });
@@ -43,7 +40,7 @@ fn on_worker(state: &State, view: &View, class: &JobClass, id: WorkerId) -> Vec<
     if has_enough && class.layout != Layout::Anywhere {
         return Vec::new();
     }
-    let name = worker_name(state, id);
+    let name = &worker.name;
     let mut quarantined: BTreeMap<&String, Vec<u32>> = BTreeMap::new();
     let mut lines = Vec::new();
     for index in eligible.iter() {
@@ -61,10 +58,7 @@ fn on_worker(state: &State, view: &View, class: &JobClass, id: WorkerId) -> Vec<
     }
     lines.extend(quarantined.into_iter().map(|(reason, gpus)| match gpus[..] {
         [gpu] => (format!("gpu-{gpu} on {name} is quarantined: {reason}"), 1),
-        _ => {
-            let count = gpus.len() as u64;
-            (format!("{count} GPUs on {name} are quarantined: {reason}"), count)
-        }
+        _ => (format!("{} GPUs on {name} are quarantined: {reason}", gpus.len()), gpus.len()),
     }));
     lines
 }

@@ -1,13 +1,10 @@
 //! Explains why a job's tasks have not been placed yet.
 
 use super::{
-    expected_time,
+    format::{MAX_LISTED, expected_time, latest_time, more, names, relative_time},
     infeasible::infeasible,
-    latest_time,
     obstacle::{Obstacle, grouped, obstacle},
-    relative_time,
     unavailable_gpus::unavailable_gpus,
-    worker_name,
 };
 use crate::{
     model::{
@@ -20,16 +17,17 @@ use crate::{
         capacity::{Allocation, Capacity, allocations, eligible_gpus},
         class::JobClass,
         gang::scale_request,
+        ledger::gpu_quotas,
+        subqueue::retry_times,
         time_window::TimeWindow,
     },
     state::State,
 };
 
-/// Maximum number of attempts, workers or dependencies listed individually.
-const MAX_LISTED: usize = 5;
-
 /// Builds the explanation for one job that has waiting tasks.
 pub(super) struct Waiting<'a> {
+    pub state: &'a State,
+    pub now: Timestamp,
     pub reasons: &'a Reasons<'a>,
     pub id: JobId,
     pub job: &'a Job,
@@ -37,8 +35,7 @@ pub(super) struct Waiting<'a> {
 
 impl Waiting<'_> {
     pub fn describe(&self, reason: WaitReason) -> Vec<String> {
-        let (state, now) = (self.reasons.state, self.reasons.view.now);
-        let id = self.id;
+        let Waiting { state, now, id, .. } = *self;
         match reason {
             WaitReason::Held => self.held(),
             WaitReason::Dependency => self.dependencies(),
@@ -53,15 +50,21 @@ impl Waiting<'_> {
             )],
             WaitReason::Backoff => self.backoff(),
             WaitReason::Infeasible => infeasible(state, &self.job.spec).into_iter().collect(),
-            WaitReason::NoWorkers => self.no_workers(),
-            WaitReason::Resources => self.resources(),
-            WaitReason::Priority => {
-                let mut lines =
-                    vec![String::from("the free resources go to jobs ahead in the queue")];
-                lines.extend(self.obstacles());
-                lines
+            WaitReason::NoWorkers if state.workers.is_empty() => {
+                vec![String::from("no worker has joined the cluster")]
             }
-            WaitReason::Reserved => self.reserved(),
+            WaitReason::NoWorkers => self.obstacles(),
+            WaitReason::Resources => {
+                [self.gang_needs(), self.time_conflicts(), self.obstacles(), self.holders()]
+                    .concat()
+            }
+            WaitReason::Priority => {
+                let summary = String::from("the free resources go to jobs ahead in the queue");
+                [vec![summary], self.obstacles()].concat()
+            }
+            WaitReason::Reserved => {
+                [self.backfill(), self.time_conflicts(), self.obstacles()].concat()
+            }
             WaitReason::Recovering => vec![self.unreconciled()],
             WaitReason::Starting => {
                 vec![String::from("the job will be placed in the next scheduling round")]
@@ -69,67 +72,43 @@ impl Waiting<'_> {
         }
     }
 
-    /// Returns the number of jobs that are scheduled before this one.
-    pub fn ahead(&self, reason: WaitReason) -> Option<u64> {
-        // An infeasible job would not start after the jobs ahead of it either.
-        match reason {
-            WaitReason::Infeasible => None,
-            _ => self.reasons.ahead(self.id),
-        }
-    }
-
     /// Estimates the job's earliest start time. Other queued jobs may delay the start further.
     pub fn earliest_start(&self, reason: WaitReason) -> Option<Timestamp> {
-        let (state, now) = (self.reasons.state, self.reasons.view.now);
         match reason {
             WaitReason::BeginTime => self.job.spec.begin,
-            WaitReason::Backoff => {
-                state.requeued_of(self.id).filter_map(|task| not_before(state, task)).min()
-            }
-            WaitReason::Resources | WaitReason::Priority | WaitReason::Reserved => {
-                self.first_fit().filter(|at| *at > now)
-            }
-            WaitReason::Held
-            | WaitReason::Dependency
-            | WaitReason::Quota
-            | WaitReason::MaxRunning
-            | WaitReason::Infeasible
-            | WaitReason::NoWorkers
-            | WaitReason::Recovering
-            | WaitReason::Starting => None,
+            WaitReason::Backoff => retry_times(self.state, self.id).min(),
+            _ => reason.needs_capacity().then(|| self.first_fit())?.filter(|at| *at > self.now),
         }
     }
 
     /// Returns when the job would fit if running jobs used their full time limits and no other job started.
     fn first_fit(&self) -> Option<Timestamp> {
-        let (state, view) = (self.reasons.state, self.reasons.view);
+        let (state, view) = (self.state, self.reasons.view);
         let class = JobClass::new(&self.job.spec);
         let (window, now) = (self.window(), view.now);
-        let mut estimates: Vec<_> = (0..)
-            .zip(&view.in_touch)
-            .filter_map(|(slot, id)| {
-                let worker = state.workers.get(id).filter(|row| view.accepts_tasks(*id, row))?;
-                let eligible = eligible_gpus(&class, worker)?;
-                let held = allocations(state, *id).into_iter();
-                let held = held.map(|it| (it.deadline.until(now), it.resources)).collect();
-                let capacity = Capacity::new(state, view, *id)?;
-                let mut found =
-                    estimate_start(&class.request, eligible, slot, &capacity, held, now)?;
-                // A worker that is reserved for other users becomes available when the reservation ends.
-                let ends =
-                    self.reservations().filter(|it| it.1.workers.contains(id)).map(|it| it.1.until);
-                let is_reserved = |at: &Timestamp| !window.may_start(*id, *at);
-                let open = ends.max().filter(|_| found.at.is_none_or(|at| is_reserved(&at)));
-                found.at = found.at.map(|at| open.map_or(at, |open| open.max(at)));
-                window.may_start(*id, found.at.unwrap_or(now)).then_some(found)
-            })
-            .collect();
+        let estimates = (0..).zip(&view.in_touch).filter_map(|(slot, id)| {
+            let worker = state.workers.get(id).filter(|row| view.accepts_tasks(*id, row))?;
+            let eligible = eligible_gpus(&class, worker)?;
+            let held = allocations(state, *id).into_iter();
+            let held = held.map(|it| (it.deadline.until(now), it.resources)).collect();
+            let capacity = Capacity::new(state, view, *id)?;
+            let mut found =
+                estimate_start(class.request.clone(), eligible, slot, &capacity, held, now)?;
+            // A worker that is reserved for other users becomes available when the reservation ends.
+            let ends =
+                self.reservations().filter(|it| it.1.workers.contains(id)).map(|it| it.1.until);
+            let is_reserved = |at: &Timestamp| !window.may_start(*id, *at);
+            let open = ends.max().filter(|_| found.at.is_none_or(|at| is_reserved(&at)));
+            found.at = found.at.map(|at| open.map_or(at, |open| open.max(at)));
+            window.may_start(*id, found.at.unwrap_or(now)).then_some(found)
+        });
+        let mut estimates: Vec<_> = estimates.collect();
         sort(&mut estimates);
         estimates.get(class.nodes() - 1)?.at
     }
 
     fn unreconciled(&self) -> String {
-        let workers = self.reasons.state.unreconciled();
+        let workers = self.state.unreconciled();
         let mut names: Vec<&str> = workers.map(|(_, worker)| worker.name.as_str()).collect();
         let more = names.len().saturating_sub(MAX_LISTED);
         names.truncate(MAX_LISTED);
@@ -143,56 +122,37 @@ impl Waiting<'_> {
 
     fn held(&self) -> Vec<String> {
         let Some(hold) = &self.job.hold else { return Vec::new() };
-        let since = relative_time(hold.at, self.reasons.view.now);
-        vec![format!(
-            "held by {} {since}; run `drigs release {}` to release the job",
-            hold.by, self.id
-        )]
+        let (id, since) = (self.id, relative_time(hold.at, self.now));
+        vec![format!("held by {} {since}; run `drigs release {id}` to release the job", hold.by)]
     }
 
     fn dependencies(&self) -> Vec<String> {
-        let state = self.reasons.state;
-        let line = |(on, kind): (&JobId, &crate::model::DependencyKind)| {
-            let status = state.jobs.get(on).map_or(String::from("no longer known"), |job| {
-                state.counts(*on, job, self.reasons.view.now).summary().to_string()
-            });
-            format!("waiting for job {on} ({}), which is {status}", kind.as_str())
-        };
-        let mut lines: Vec<String> = self.job.waits_for.iter().take(MAX_LISTED).map(line).collect();
-        let more = self.job.waits_for.len().saturating_sub(MAX_LISTED);
-        if more > 0 {
-            lines.push(format!("and {more} more in the dependency list"));
-        }
-        lines
+        let lines = self.job.waits_for.iter().take(MAX_LISTED).map(|(id, kind)| {
+            let counts = self.state.jobs.get(id).map(|job| self.state.counts(*id, job, self.now));
+            let status = counts.map_or("no longer known".into(), |it| it.summary().to_string());
+            format!("waiting for job {id} ({}), which is {status}", kind.as_str())
+        });
+        lines.chain(more(self.job.waits_for.len(), "in the dependency list")).collect()
     }
 
     fn quota(&self) -> Vec<String> {
-        let state = self.reasons.state;
         let (queue, user) = (&self.job.spec.queue, &self.job.user);
-        let requested =
-            u64::from(self.job.spec.request.gpus.count) * u64::from(self.job.spec.nodes());
-        let queue_quota = state.queues.get(queue).and_then(|row| row.max_gpus);
-        let user_quota = state.rules().users.get(user).and_then(|rule| rule.max_gpus);
-        let limits = [
-            (
-                format!("queue `{queue}`"),
-                queue_quota,
-                self.gpus_held(|job| job.spec.queue == *queue),
-            ),
-            (format!("user `{user}`"), user_quota, self.gpus_held(|job| job.user == *user)),
+        let requested = JobClass::new(&self.job.spec).total_gpus();
+        let owners = [
+            (format!("queue `{queue}`"), self.gpus_held(|job| job.spec.queue == *queue)),
+            (format!("user `{user}`"), self.gpus_held(|job| job.user == *user)),
         ];
-        let exceeded = limits.into_iter().filter_map(|(owner, max, held)| {
-            let max = u64::from(max?);
-            (held + requested > max).then(|| {
-                let gpus = counted(max, "GPU");
-                format!("{owner} is using {held} of its quota of {gpus}; this job needs {requested} more")
-            })
-        });
-        exceeded.collect()
+        let line = |((owner, held), max): ((String, u64), Option<u64>)| {
+            let gpus = counted(max.filter(|max| held + requested > *max)?, "GPU");
+            Some(format!(
+                "{owner} is using {held} of its quota of {gpus}; this job needs {requested} more"
+            ))
+        };
+        owners.into_iter().zip(gpu_quotas(self.state, queue, user)).filter_map(line).collect()
     }
 
     fn gpus_held(&self, by: impl Fn(&Job) -> bool) -> u64 {
-        let state = self.reasons.state;
+        let state = self.state;
         let tasks =
             state.active_tasks().filter(|(id, ..)| state.jobs.get(&id.job).is_some_and(&by));
         let parts = tasks.flat_map(|(_, _, attempt)| &attempt.parts).filter(|part| part.is_live());
@@ -200,7 +160,7 @@ impl Waiting<'_> {
     }
 
     fn backoff(&self) -> Vec<String> {
-        let (state, now) = (self.reasons.state, self.reasons.view.now);
+        let (state, now) = (self.state, self.now);
         let line = |task: TaskId| {
             let row = state.tasks.get(&task)?;
             let TaskStatus::Queued { not_before, last } = &row.status else { return None };
@@ -214,113 +174,71 @@ impl Waiting<'_> {
         state.requeued_of(self.id).filter_map(line).take(MAX_LISTED).collect()
     }
 
-    fn no_workers(&self) -> Vec<String> {
-        match self.reasons.state.workers.is_empty() {
-            true => vec![String::from("no worker has joined the cluster")],
-            false => self.obstacles(),
-        }
-    }
-
-    fn resources(&self) -> Vec<String> {
-        let mut lines = self.time_conflicts();
-        lines.extend(self.obstacles());
+    fn gang_needs(&self) -> Vec<String> {
         let nodes = JobClass::new(&self.job.spec).nodes();
         let gpus = self.job.spec.request.gpus.count;
         if nodes > 1 {
-            lines.insert(
-                0,
-                format!("the job needs free resources on {nodes} workers at the same time"),
-            );
+            vec![format!("the job needs free resources on {nodes} workers at the same time")]
         } else if self.job.spec.layout == Layout::Anywhere && gpus > 1 {
-            lines.insert(
-                0,
-                format!("the job needs {gpus} free GPUs on workers in the same network"),
-            );
+            vec![format!("the job needs {gpus} free GPUs on workers in the same network")]
+        } else {
+            Vec::new()
         }
-        lines.extend(self.holders());
-        lines
     }
 
     fn window(&self) -> TimeWindow<'_> {
-        let (state, now) = (self.reasons.state, self.reasons.view.now);
-        TimeWindow { state, user: &self.job.user, limit: self.job.spec.time_limit, now }
+        TimeWindow { state: self.state, job: self.job, now: self.now }
     }
 
     /// Returns the current and future advance reservations that exclude the job's user.
     fn reservations(&self) -> impl Iterator<Item = (&String, &Reservation)> {
-        let (reservations, now) = (&self.reasons.state.rules().bookings, self.reasons.view.now);
-        let user = &self.job.user;
-        reservations.iter().filter(move |(_, it)| it.until > now && !it.users.contains(user))
+        let reservations = self.state.rules().bookings.iter();
+        reservations.filter(|(_, it)| it.until > self.now && !it.users.contains(&self.job.user))
     }
 
     /// Describes workers that are reserved for other users, or that shut down before the job's time limit.
     fn time_conflicts(&self) -> Vec<String> {
-        let (state, now) = (self.reasons.state, self.reasons.view.now);
+        let (state, now) = (self.state, self.now);
         let describe = |(name, reservation): (&String, &Reservation)| {
-            let workers: Vec<String> =
-                reservation.workers.iter().map(|id| worker_name(state, *id)).collect();
+            let workers = names(state, &reservation.workers);
             let begin = match reservation.from > now {
                 true => format!("begins {}, ", relative_time(reservation.from, now)),
                 false => String::new(),
             };
-            let (workers, end) = (workers.join(", "), relative_time(reservation.until, now));
+            let end = relative_time(reservation.until, now);
             format!("{workers}: reserved for other users ({name}: {begin}ends {end})")
         };
-        let limit = self.job.spec.time_limit;
-        let window = self.window();
         let leaves = |(id, obstacle): (WorkerId, Obstacle)| {
             let worker = state.workers.get(&id)?;
             let is_eligible = matches!(obstacle, Obstacle::Available | Obstacle::Busy(_));
             let leaves_at = worker.leaves_at.filter(|at| *at > now && is_eligible)?;
-            let limit = limit.filter(|_| !window.may_start(id, now))?;
-            Some(format!(
-                "{} shuts down {}, but the job's time limit is {limit}",
-                worker.name,
-                relative_time(leaves_at, now)
-            ))
+            let limit = self.job.spec.time_limit.filter(|_| !self.window().may_start(id, now))?;
+            let at = relative_time(leaves_at, now);
+            Some(format!("{} shuts down {at}, but the job's time limit is {limit}", worker.name))
         };
         let leaving = self.worker_obstacles().into_iter().filter_map(leaves).take(MAX_LISTED);
         self.reservations().map(describe).chain(leaving).collect()
     }
 
-    fn reserved(&self) -> Vec<String> {
-        let state = self.reasons.state;
-        let Some(reserved) = &self.reasons.reserved else {
-            let mut lines = self.time_conflicts();
-            lines.extend(self.obstacles());
-            return lines;
-        };
-        let names: Vec<String> =
-            reserved.workers.iter().map(|id| worker_name(state, *id)).collect();
-        let until = reserved.at.map_or(String::new(), |at| {
-            format!(" and starts {}", latest_time(at, self.reasons.view.now))
-        });
-        let mut lines = vec![format!(
-            "resources on {} are reserved for job {}, which is ahead in the queue{until}",
-            names.join(", "),
-            reserved.job
-        )];
-        lines.extend(self.time_conflicts());
-        lines.extend(self.obstacles());
-        lines
+    fn backfill(&self) -> Vec<String> {
+        let Some(reserved) = &self.reasons.reserved else { return Vec::new() };
+        let (workers, job) = (names(self.state, &reserved.workers), reserved.job);
+        let start = reserved.at.map(|at| format!(" and starts {}", latest_time(at, self.now)));
+        let start = start.unwrap_or_default();
+        vec![format!(
+            "resources on {workers} are reserved for job {job}, which is ahead in the queue{start}"
+        )]
     }
 
     fn obstacles(&self) -> Vec<String> {
-        let (state, view) = (self.reasons.state, self.reasons.view);
-        let obstacles = self.worker_obstacles();
-        let mut lines = grouped(state, &obstacles);
-        let full = obstacles.iter().filter(|(_, obstacle)| matches!(obstacle, Obstacle::Busy(_)));
-        lines.extend(unavailable_gpus(
-            state,
-            view,
-            &self.per_worker_class(),
-            full.map(|(id, _)| *id),
-        ));
-        lines
+        let (obstacles, class) = (self.worker_obstacles(), self.per_worker_class());
+        let busy = obstacles.iter().filter(|(_, obstacle)| matches!(obstacle, Obstacle::Busy(_)));
+        let gpus = unavailable_gpus(self.state, self.reasons.view, &class, busy.map(|(id, _)| *id));
+        [grouped(self.state, &obstacles), gpus].concat()
     }
 
     fn worker_obstacles(&self) -> Vec<(WorkerId, Obstacle)> {
-        let (state, view, class) = (self.reasons.state, self.reasons.view, self.per_worker_class());
+        let (state, view, class) = (self.state, self.reasons.view, self.per_worker_class());
         state.workers.keys().map(|id| (*id, obstacle(state, view, *id, &class))).collect()
     }
 
@@ -336,7 +254,7 @@ impl Waiting<'_> {
 
     /// Lists the attempts that use the resources this job needs, earliest deadline first.
     fn holders(&self) -> Vec<String> {
-        let (state, now) = (self.reasons.state, self.reasons.view.now);
+        let (state, now) = (self.state, self.now);
         let wants_gpus = self.job.spec.request.gpus.count > 0;
         let workers = self.worker_obstacles().into_iter();
         let mut holders: Vec<(Timestamp, WorkerId, Allocation)> = workers
@@ -345,40 +263,21 @@ impl Waiting<'_> {
             .map(|(id, held)| (held.deadline.until(now).unwrap_or(Timestamp(u64::MAX)), id, held))
             .filter(|(.., held)| !wants_gpus || !held.resources.gpus.is_empty())
             .collect();
-        holders.sort_by_key(|(end, worker, held)| (*end, held.attempt, *worker));
-        let mut lines: Vec<String> =
-            holders.iter().take(MAX_LISTED).map(|holder| self.holder(holder)).collect();
-        if holders.len() > MAX_LISTED {
-            lines.push(format!(
-                "and {} more using resources that this job needs",
-                holders.len() - MAX_LISTED
-            ));
-        }
-        lines
+        holders.sort_unstable_by_key(|(end, worker, held)| (*end, held.attempt, *worker));
+        let lines = holders.iter().take(MAX_LISTED).map(|holder| self.holder(holder));
+        lines.chain(more(holders.len(), "using resources that this job needs")).collect()
     }
 
     fn holder(&self, (end, worker, held): &(Timestamp, WorkerId, Allocation)) -> String {
-        let (state, now) = (self.reasons.state, self.reasons.view.now);
         let gpus = match held.resources.gpus.len() {
             0 => String::new(),
             count => format!("{}, ", counted(count, "GPU")),
         };
         let end = match end.0 {
             u64::MAX => String::from("no time limit"),
-            _ => format!("ends {}", latest_time(*end, now)),
+            _ => format!("ends {}", latest_time(*end, self.now)),
         };
-        let worker = worker_name(state, *worker);
-        format!(
-            "{} is using {gpus}{} on {worker}; {end}",
-            held.attempt,
-            counted(held.resources.cpus, "CPU")
-        )
-    }
-}
-
-pub(super) fn not_before(state: &State, task: TaskId) -> Option<Timestamp> {
-    match &state.tasks.get(&task)?.status {
-        TaskStatus::Queued { not_before, .. } => Some(*not_before),
-        TaskStatus::Active(_) | TaskStatus::Ended { .. } => None,
+        let (cpus, worker) = (counted(held.resources.cpus, "CPU"), names(self.state, [worker]));
+        format!("{} is using {gpus}{cpus} on {worker}; {end}", held.attempt)
     }
 }

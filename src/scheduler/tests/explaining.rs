@@ -100,6 +100,26 @@ fn insufficient_resources() {
 }
 
 #[test]
+fn the_requested_gpu_model_is_named() {
+    check(
+        "worker a gpus 2xT4:16G
+         job train gpus 8 model H100
+         infeasible 1
+         worker b gpus 4xH100:80G
+         worker c gpus 8xH100:80G
+         disconnect c
+         explain 1",
+        expect![[r#"
+            no worker can run this job: the eligible workers have no H100 GPUs
+            1: QUEUED NO_WORKERS
+              1 worker (c): not connected to the leader
+              1 worker (a): no H100 GPUs
+              1 worker (b): only 4 H100 GPUs, 8 requested
+        "#]],
+    );
+}
+
+#[test]
 fn jobs_ahead_in_the_queue() {
     check(
         "worker a cpus 8

@@ -1,0 +1,157 @@
+//! The working state of a scheduling round, shared by placement, backfill, preemption and prefetching.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use super::{
+    Plan, View,
+    capacity::{Deadline, Resources},
+    class::ClassId,
+    fleet::{Fleet, Slot},
+    hosts::{ClassCache, Hosts},
+    ledger::{Amounts, Ledger, gpu_quotas},
+    order::SortKey,
+    placement::Scorer,
+    runtime_estimator::RuntimeEstimator,
+    subqueue::{Position, Subqueue, Subqueues},
+    time_window::TimeWindow,
+};
+use crate::{
+    model::{AttemptId, Job, JobId, Placement, QueueOrder, Timestamp, WorkerId},
+    state::State,
+};
+
+pub(super) struct Context<'a> {
+    pub state: &'a State,
+    pub view: &'a View,
+    pub budget: usize,
+    pub subqueues: &'a Subqueues,
+    pub fleet: &'a mut Fleet,
+    pub classes: &'a mut ClassCache,
+    pub ledger: Option<&'a mut Ledger>,
+    pub estimator: Option<&'a RuntimeEstimator>,
+    pub scorer: &'a Scorer,
+    pub preemptors: &'a mut BTreeSet<JobId>,
+    pub plan: Plan,
+    /// Attempts that are stopping, or that this round preempts.
+    pub stopping: BTreeSet<AttemptId>,
+    /// This round's placements on each worker, with their deadlines.
+    pub planned: BTreeMap<Slot, Vec<(Deadline, Resources)>>,
+    /// The task indices of each job that this round placed.
+    pub placed: BTreeMap<JobId, BTreeSet<u32>>,
+}
+
+/// A waiting job that the round is trying to place.
+#[derive(Clone, Copy)]
+pub(super) struct Candidate<'a> {
+    pub id: JobId,
+    pub job: &'a Job,
+    pub position: Position,
+    pub subqueue: Subqueue,
+    /// The workers on which the task being placed had a cluster failure.
+    pub avoid: Option<&'a BTreeSet<WorkerId>>,
+}
+
+impl<'a> Context<'a> {
+    pub fn candidate(&self, subqueue: Subqueue, position: Position) -> Option<Candidate<'a>> {
+        let (_, id) = position;
+        Some(Candidate { id, job: self.state.jobs.get(&id)?, position, subqueue, avoid: None })
+    }
+
+    pub fn sort_key(&self, subqueue: &Subqueue, position: Position) -> SortKey {
+        let (queue, user) = self.subqueues.owner(subqueue.owner);
+        let row = self.state.queues.get(queue);
+        let shares = match &self.ledger {
+            Some(ledger) if self.state.policy().order == QueueOrder::Drf => {
+                let weight = row.map_or(1, |row| row.weight);
+                let by_queue = ledger.dominant_share(ledger.queue_usage(queue), weight);
+                let weight = self.state.rules().users.get(user).map_or(1, |rule| rule.weight);
+                (by_queue, ledger.dominant_share(ledger.owner_usage(subqueue.owner), weight))
+            }
+            Some(_) | None => (0, 0),
+        };
+        let over_guarantee = !self.fits_guarantee(subqueue);
+        let queue_priority = Reverse(row.map_or(0, |row| row.priority));
+        SortKey { over_guarantee, queue_priority, shares, position }
+    }
+
+    /// Returns a job's sort key without the fair-share component.
+    pub fn priority_key(&self, candidate: &Candidate) -> SortKey {
+        SortKey { shares: (0, 0), ..self.sort_key(&candidate.subqueue, candidate.position) }
+    }
+
+    /// Whether jobs are compared by expected remaining service (`srsf` and `las`) instead of priority.
+    pub fn uses_utility(&self) -> bool {
+        self.estimator.is_some()
+    }
+
+    pub fn window(&self, candidate: &Candidate<'a>) -> TimeWindow<'a> {
+        TimeWindow { state: self.state, job: candidate.job, now: self.view.now }
+    }
+
+    /// Whether one more GPU task of `subqueue` stays within its queue's GPU guarantee.
+    pub fn fits_guarantee(&self, subqueue: &Subqueue) -> bool {
+        let Some(ledger) = &self.ledger else { return false };
+        let (queue, _) = self.subqueues.owner(subqueue.owner);
+        let gpus = self.classes.class(subqueue.class).total_gpus();
+        let guaranteed = self.state.queues.get(queue).map_or(0, |row| row.guaranteed_gpus);
+        gpus > 0 && ledger.queue_usage(queue).gpus + gpus <= u64::from(guaranteed)
+    }
+
+    pub fn is_over_quota(&self, subqueue: &Subqueue) -> bool {
+        let Some(ledger) = &self.ledger else { return false };
+        let (queue, user) = self.subqueues.owner(subqueue.owner);
+        let gpus = self.classes.class(subqueue.class).total_gpus();
+        let exceeds = |max: u64, held: Amounts| gpus > 0 && held.gpus + gpus > max;
+        let [queue_quota, user_quota] = gpu_quotas(self.state, queue, user);
+        queue_quota.is_some_and(|max| exceeds(max, ledger.queue_usage(queue)))
+            || user_quota.is_some_and(|max| exceeds(max, ledger.user_usage(user)))
+    }
+
+    /// Refreshes and returns the candidate workers of a class.
+    pub fn refresh_hosts(&mut self, class: ClassId) -> (&mut Hosts, &Fleet) {
+        let hosts = self.classes.hosts_mut(class);
+        hosts.refresh(self.scorer, self.state, self.fleet);
+        (hosts, self.fleet)
+    }
+
+    /// Returns the workers that the task must avoid: none if too few other workers could run it.
+    pub fn avoided(&mut self, candidate: &Candidate<'a>) -> &'a BTreeSet<WorkerId> {
+        static NONE: BTreeSet<WorkerId> = BTreeSet::new();
+        let Some(avoid) = candidate.avoid else { return &NONE };
+        let (hosts, fleet) = self.refresh_hosts(candidate.subqueue.class);
+        let others = hosts.feasible(fleet).filter(|it| !avoid.contains(&fleet.capacity(*it).id));
+        if others.count() >= hosts.class.nodes() { avoid } else { &NONE }
+    }
+
+    /// Returns a worker's allocations, including this round's placements, each with its deadline.
+    pub fn held_on(&self, slot: Slot) -> Vec<(Option<Timestamp>, Resources)> {
+        let now = self.view.now;
+        let planned = self.planned.get(&slot).into_iter().flatten();
+        let runs = self.fleet.allocations(self.state, slot).iter().map(|held| {
+            let leaves = self.stopping.contains(&held.attempt).then_some(Deadline::In(held.grace));
+            (leaves.unwrap_or(held.deadline).until(now), held.resources)
+        });
+        runs.chain(planned.map(|(end, resources)| (end.until(now), *resources))).collect()
+    }
+
+    /// Counts the job's active attempts, including those placed in this round.
+    pub fn running(&self, id: JobId) -> usize {
+        self.state.active_of(id) as usize + self.placed.get(&id).map_or(0, BTreeSet::len)
+    }
+
+    pub fn push(&mut self, placement: Placement) {
+        self.placed.entry(placement.task.job).or_default().insert(placement.task.index);
+        self.plan.placements.push(placement);
+    }
+
+    pub fn is_budget_spent(&self) -> bool {
+        self.plan.placements.len() >= self.budget
+    }
+
+    pub fn wake_at(&mut self, at: Option<Timestamp>) {
+        self.plan.next_change = self.plan.next_change.into_iter().chain(at).min();
+    }
+}
