@@ -82,7 +82,7 @@ fn has_nvidia_card() -> bool {
 
 fn card(index: usize, card: &Result<Card, String>) -> Check {
     match card {
-        Err(problem) | Ok(Card { sick: Some(problem), .. }) => Check::error(
+        Err(problem) | Ok(Card { fault: Some(problem), .. }) => Check::error(
             GPU,
             format!("GPU {index}: {problem}"),
             format!(

@@ -11,7 +11,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use super::{Group, Kind, PROBE, ParentCgroup, bpf, group};
+use super::{Group, Kind, ParentCgroup, bpf, group};
 use crate::model::{AttemptId, Bytes, MilliCpus};
 
 /// Major device number of `/dev/nvidia*`.
@@ -33,7 +33,7 @@ impl DeviceFilter {
     /// Tests that device filters work below `parent`, by denying `/dev/full` to a child process.
     pub fn probe(parent: ParentCgroup) -> io::Result<DeviceFilter> {
         let filter = DeviceFilter { parent, installed: Mutex::default() };
-        let group = filter.group(PROBE);
+        let group = filter.group(group::PROBE);
         let denied = deny(&group, DEV_FULL.0, &[DEV_FULL.1]).and_then(|()| denies_dev_full(&group));
         group::remove(&group.path)?;
         match denied? {

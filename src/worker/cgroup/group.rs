@@ -26,6 +26,8 @@ pub struct Group {
     pub has_device_filter: bool,
 }
 
+/// Name of the temporary cgroup with which a hierarchy is tested.
+pub const PROBE: &str = "probe";
 /// The swap limit files of cgroup v2 and v1. They exist only if the kernel accounts for swap.
 pub const SWAP_MAX: &str = "memory.swap.max";
 pub const MEMORY_AND_SWAP_LIMIT: &str = "memory.memsw.limit_in_bytes";

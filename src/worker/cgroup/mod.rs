@@ -28,13 +28,13 @@ use rustix::{
 };
 use tracing::{info, warn};
 
-use self::devices::DeviceFilter;
 pub use self::{
     bpf::drop_ambient_capabilities,
     devices::NVIDIA_MAJOR,
     group::{CgroupHandle, Group, Kind},
     parent::ParentCgroup,
 };
+use self::{devices::DeviceFilter, group::PROBE};
 use crate::{
     model::{AttemptId, Bytes, Isolation, MilliCpus},
     worker::{
@@ -50,7 +50,7 @@ pub struct Groups {
     /// The hierarchies that cannot be used, each with the reason.
     problems: Vec<String>,
     device_filter: Option<DeviceFilter>,
-    /// Why the preferred hierarchy supports no device filter.
+    /// The reason why the preferred hierarchy supports no device filter.
     device_filter_error: Option<String>,
 }
 
@@ -72,7 +72,6 @@ pub fn probe() -> Support {
     support
 }
 
-const PROBE: &str = "probe";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The `statfs(2)` filesystem types of cgroup v2 and v1.

@@ -5,7 +5,8 @@ use std::{
     mem,
 };
 
-use super::nvml::{Owner, Trace};
+use super::snapshot::{Owner, Trace};
+pub use super::snapshot::{Reading, User};
 use crate::{
     model::{AttemptId, Bytes, GpuGrant, GpuUuid},
     worker::process::Process,
@@ -21,29 +22,6 @@ pub enum Mode {
     Warn,
     /// Do not check VRAM usage
     Off,
-}
-
-/// One measurement of a GPU's VRAM usage.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reading {
-    pub gpu: GpuUuid,
-    pub total: Bytes,
-    pub used: Bytes,
-    pub free: Bytes,
-    pub users: Vec<User>,
-    /// See [`GpuUsage::desktop`](crate::model::GpuUsage::desktop).
-    pub desktop: Bytes,
-    /// VRAM in use that the driver attributes to no job or foreign process.
-    pub unclaimed: Bytes,
-    /// The reason why the per-process usage in `users` is unreliable, if it is.
-    pub blind: Option<&'static str>,
-}
-
-/// A process that uses VRAM.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct User {
-    pub owner: Owner,
-    pub memory: Option<Bytes>,
 }
 
 /// An attempt on this worker, with its allocated GPUs.
@@ -125,7 +103,7 @@ impl Guard {
 }
 
 impl Violations {
-    /// Judges a job that uses a GPU that it was not given, which is possible without a container or device filter.
+    /// Checks whether a job uses a GPU outside its allocation, which is possible without a container or device filter.
     fn check_other_gpus(
         &mut self,
         mode: Mode,
@@ -218,8 +196,7 @@ impl Tenant {
 
     /// Returns the VRAM that all of the attempt's processes use on this GPU.
     pub fn uses(&self, reading: &Reading) -> Bytes {
-        let own = reading.users.iter().filter(|user| self.has(user));
-        Bytes(own.filter_map(|user| user.memory).map(|memory| memory.0).sum())
+        reading.used_by(|user| self.has(user))
     }
 
     /// Whether other processes use so much of this GPU that the attempt cannot get its share. Without per-process usage, the
@@ -229,10 +206,7 @@ impl Tenant {
         let others = match reading.blind {
             Some(_) => reading.used,
             None => {
-                let living = reading.users.iter().filter(|user| user.owner != Owner::Nobody);
-                let others = living.filter(|user| !self.has(user));
-                let named = others.filter_map(|user| user.memory).map(|memory| memory.0).sum();
-                reading.unclaimed + Bytes(named)
+                reading.unclaimed + reading.used_by(|it| it.owner != Owner::Nobody && !self.has(it))
             }
         };
         // The scheduler allocates a GPU as a whole even if a desktop session uses it.

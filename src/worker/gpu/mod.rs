@@ -8,9 +8,10 @@ mod mig;
 pub mod nvml;
 mod reported;
 mod simulated;
+mod snapshot;
 mod unclaimed;
 
-use std::{collections::BTreeMap, path::Path, str::FromStr, sync::Arc, time::Duration};
+use std::{path::Path, str::FromStr, sync::Arc, time::Duration};
 
 use anyhow::bail;
 use tokio::{
@@ -20,7 +21,6 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
-pub use self::reported::ReportedGpus;
 use self::{
     failures::PendingFailures,
     fake::Fake,
@@ -30,9 +30,10 @@ use self::{
     simulated::Simulated,
     unclaimed::Unclaimed,
 };
+pub use self::{reported::ReportedGpus, snapshot::GpuSnapshot};
 use crate::{
-    model::{AttemptId, Ending, Gpu, GpuGrant, GpuUsage, GpuUuid, VramGuard, topology::Topology},
-    worker::{attempt_dir::Exit, clock::BootTime},
+    model::{AttemptId, Ending, Gpu, GpuGrant, GpuUsage, GpuUuid, VramGuard},
+    worker::attempt_dir::Exit,
 };
 
 /// The source of a worker's GPUs.
@@ -51,45 +52,6 @@ impl Inventory {
     /// Whether the GPUs are real devices that can be passed to a container.
     pub fn is_real(&self) -> bool {
         matches!(self, Inventory::Auto)
-    }
-}
-
-/// The inventory, health and usage of the worker's GPUs at one time.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GpuSnapshot {
-    pub gpus: Vec<Gpu>,
-    /// The links between the GPUs, in the order of `gpus`.
-    pub topology: Option<Topology>,
-    /// The UUID of the physical card of each GPU or MIG slice, including slices that were removed.
-    pub cards: BTreeMap<GpuUuid, String>,
-    /// The minor number of each GPU's `/dev/nvidiaN`, if that device node exists.
-    pub minors: BTreeMap<GpuUuid, u8>,
-    /// Whether [`Gpu::index`] is CUDA's index on this machine: every card answers, and none is in MIG mode.
-    pub order_is_certain: bool,
-    /// GPUs with leaked memory or a hung process, which are quarantined if the next readings confirm it.
-    pub suspected: Vec<GpuUuid>,
-    /// Usage of each GPU that responded to the last poll.
-    pub usage: Vec<GpuUsage>,
-    /// The processes that use each GPU listed in `usage`.
-    pub readings: Vec<Reading>,
-    /// A driver or card error because of which `gpus` may be incomplete.
-    pub trouble: Option<String>,
-    /// Start time of the poll that produced this snapshot.
-    pub looked_at: BootTime,
-}
-
-impl GpuSnapshot {
-    /// Returns the minor device numbers of `gpus`, or `None` if device nodes do not control access to them (WSL, simulation).
-    pub fn minors_of(&self, gpus: &[String]) -> Option<Vec<u8>> {
-        if self.minors.is_empty() {
-            return None;
-        }
-        gpus.iter().map(|gpu| self.minors.get(&GpuUuid::from(gpu.as_str())).copied()).collect()
-    }
-
-    /// Whether the GPU has disappeared because its card's MIG layout changed.
-    fn is_removed(&self, uuid: &GpuUuid) -> bool {
-        self.cards.contains_key(uuid) && self.gpus.iter().all(|gpu| gpu.uuid != *uuid)
     }
 }
 
@@ -132,15 +94,8 @@ impl Gpus {
         let watcher = AbortOnDropHandle::new(tokio::spawn(watcher.run(poll_now.clone())));
         // After a timeout, the snapshot still holds the GPUs from the worker's previous run.
         let _ = timeout(FIRST_POLL_TIMEOUT, snapshot.changed()).await;
-        Ok(Gpus {
-            snapshot,
-            poll_now,
-            guard: Guard::new(guard),
-            history: FaultHistory::default(),
-            failures: PendingFailures::default(),
-            unclaimed: Unclaimed::default(),
-            watcher: Some(watcher),
-        })
+        let guard = Guard::new(guard);
+        Ok(Gpus { snapshot, poll_now, guard, watcher: Some(watcher), ..Gpus::fixed(Vec::new()) })
     }
 
     fn fixed(gpus: Vec<Gpu>) -> Gpus {
@@ -229,6 +184,7 @@ impl Gpus {
         self.failures.defer(tenant, exit)
     }
 
+    /// Returns the outcomes that [`release`](Self::release) deferred and that are now known.
     pub fn take_outcomes(&mut self) -> Vec<(AttemptId, Ending)> {
         self.failures.diagnose(&self.now(), &self.history)
     }
@@ -243,7 +199,9 @@ impl FromStr for Inventory {
             Some(("fake-nvml", spec)) => Ok(Inventory::Fake(spec.parse()?)),
             None if text == "none" => Ok(Inventory::None),
             None if text == "auto" => Ok(Inventory::Auto),
-            _ => bail!("`{text}` is not auto, none or simulated:SPEC (such as simulated:2xT4)"),
+            _ => bail!(
+                "`{text}` is not auto, none, simulated:SPEC or fake-nvml:SPEC (such as simulated:2xT4)"
+            ),
         }
     }
 }

@@ -41,10 +41,8 @@ impl Unclaimed {
 
 impl Estimate {
     fn record(&mut self, tenants: &[Tenant], reading: &Reading) {
-        let foreign = reading.users.iter().filter(|user| user.owner == Owner::Stranger);
-        let foreign = foreign.filter_map(|user| user.memory);
-        let named = foreign.chain(tenants.iter().map(|tenant| tenant.uses(reading)));
-        let rest = reading.used - named.fold(Bytes(0), |sum, memory| sum + memory);
+        let foreign = reading.used_by(|user| user.owner == Owner::Stranger);
+        let rest = reading.used - tenants.iter().fold(foreign, |sum, it| sum + it.uses(reading));
         // If the driver lists no process of some attempt, the remainder may belong to that attempt.
         let mut own = tenants.iter().filter(|tenant| tenant.is_on(reading));
         if own.any(|tenant| tenant.uses(reading) == Bytes(0)) {

@@ -35,7 +35,8 @@ struct TrackedGpu {
     index: u32,
     links: Option<Links>,
     ecc_errors: Option<u64>,
-    rest: Option<Cooldown>,
+    #[serde(rename = "rest")]
+    cooldown: Option<Cooldown>,
 }
 
 /// A timed quarantine after a GPU error that may be transient. Each repeat doubles the duration.
@@ -113,10 +114,8 @@ impl HealthTracker {
             let known = self.known.iter().position(|known| known.gpu.uuid.as_str() == part.uuid);
             let old = known.map(|known| self.known.swap_remove(known));
             let cooldown = next_cooldown(card, old.as_ref(), now);
-            let active =
-                cooldown.as_ref().filter(|cooldown| cooldown.needs_reset || cooldown.until > now);
-            let reason =
-                card.sick.clone().or_else(|| active.map(|cooldown| cooldown.reason.clone()));
+            let active = cooldown.as_ref().filter(|it| it.needs_reset || it.until > now);
+            let reason = card.fault.clone().or_else(|| active.map(|it| it.reason.clone()));
             let gpu = Gpu {
                 uuid: GpuUuid::from(part.uuid.as_str()),
                 index: 0,
@@ -135,7 +134,7 @@ impl HealthTracker {
                 index,
                 links: old.and_then(|old| old.links),
                 ecc_errors: card.ecc_errors,
-                rest: cooldown,
+                cooldown,
             });
         }
         let order = |known: &TrackedGpu| (known.bus.clone(), known.place, known.gpu.uuid.clone());
@@ -198,7 +197,7 @@ impl TrackedGpu {
 }
 
 fn next_cooldown(card: &Card, old: Option<&TrackedGpu>, now: Timestamp) -> Option<Cooldown> {
-    let before = old.and_then(|old| old.rest.clone());
+    let before = old.and_then(|old| old.cooldown.clone());
     if before.as_ref().is_some_and(|cooldown| cooldown.needs_reset) {
         return before;
     }

@@ -22,6 +22,7 @@ use tokio::{
 use super::reader::{Cards, Reader, Unavailable};
 use crate::worker::sys;
 
+pub const DRIVER_TIMEOUT: &str = "the NVIDIA driver is not responding";
 const ARGUMENT: &str = "__nvml";
 /// Timeout for initializing the driver, which takes seconds per GPU without persistence mode.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,6 +47,16 @@ pub enum DriverError {
     /// The driver returned an error, or the helper crashed.
     Failed(String),
     Timeout,
+}
+
+impl DriverError {
+    pub fn message(&self) -> &str {
+        match self {
+            DriverError::Unavailable(Unavailable::Absent(text) | Unavailable::Broken(text))
+            | DriverError::Failed(text) => text,
+            DriverError::Timeout => DRIVER_TIMEOUT,
+        }
+    }
 }
 
 /// Runs the NVML helper and exits, if this process was started as the helper.

@@ -2,10 +2,7 @@
 
 use std::{collections::BTreeMap, fs};
 
-use super::{
-    owner::{Owner, Owners},
-    reader::Card,
-};
+use super::{Owner, owner::Owners, reader::Card};
 use crate::model::{Bytes, Gpu, GpuUuid};
 
 /// Leak detection state, by card UUID.

@@ -36,10 +36,10 @@ use self::{
     reader::{Card, Part, Unavailable},
 };
 pub use self::{
-    helper::run_if_asked,
-    owner::{Owner, Trace},
+    helper::{DRIVER_TIMEOUT, run_if_asked},
     raw::Holder,
 };
+pub use super::snapshot::{Owner, Trace};
 use super::{
     GpuSnapshot, fake,
     guard::{Reading, User},
@@ -72,7 +72,6 @@ pub struct Watcher {
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-pub const DRIVER_TIMEOUT: &str = "the NVIDIA driver is not responding";
 const NOT_POLLED: &str = "the NVIDIA driver has not responded since the worker started";
 
 /// Whether a quarantine reason means that the GPU itself failed. With other reasons, running jobs may be unaffected.
@@ -117,7 +116,7 @@ impl Watcher {
                 Err(DriverError::Unavailable(Unavailable::Absent(reason)))
                     if self.tracker.is_empty() =>
                 {
-                    info!(reason = reason, "no NVIDIA driver found; running without GPUs");
+                    info!(reason, "no NVIDIA driver found; running without GPUs");
                     self.sender.send_replace(GpuSnapshot::default());
                     return;
                 }
@@ -160,7 +159,7 @@ impl Watcher {
             let mut card = self.card(index, after_timeout).await?;
             if let Ok(card) = &mut card {
                 let leak = self.leaks.check(card, self.owners);
-                card.sick = card.sick.take().or(leak);
+                card.fault = card.fault.take().or(leak);
             }
             poll.record(&mut self.tracker, index, &card, clock::wall_clock());
             if after_timeout {
@@ -238,13 +237,9 @@ impl Watcher {
     }
 
     fn fail(&mut self, error: &DriverError) {
-        let reason = match error {
-            DriverError::Unavailable(Unavailable::Absent(reason) | Unavailable::Broken(reason))
-            | DriverError::Failed(reason) => reason,
-            DriverError::Timeout => DRIVER_TIMEOUT,
-        };
+        let reason = error.message();
         if self.error.as_deref() != Some(reason) {
-            warn!(reason = reason, "all GPUs are unavailable; retrying");
+            warn!(reason, "all GPUs are unavailable; retrying");
         }
         self.tracker.quarantine_all(reason);
         self.order_is_certain = false;
@@ -324,12 +319,11 @@ fn max_desktop_vram(total: Bytes) -> Bytes {
 }
 
 fn usage_of(card: &Card, part: &Part, reading: &Reading) -> GpuUsage {
-    let processes = reading.users.iter().filter(|user| user.owner == Owner::Stranger);
-    let foreign = processes.filter_map(|user| user.memory).map(|memory| memory.0).sum();
+    let foreign = reading.used_by(|user| user.owner == Owner::Stranger);
     GpuUsage {
         gpu: reading.gpu.clone(),
         used: reading.used,
-        foreign: Bytes(foreign).min(reading.used),
+        foreign: foreign.min(reading.used),
         desktop: reading.desktop,
         reserved: Bytes(part.reserved),
         utilization: card.utilization,
@@ -377,7 +371,8 @@ struct HealthFile {
 struct Record {
     /// The boot during which the record was written. A record from an earlier boot is ignored.
     boot_id: String,
-    ward: HealthTracker,
+    #[serde(rename = "ward")]
+    tracker: HealthTracker,
 }
 
 impl HealthFile {
@@ -390,25 +385,22 @@ impl HealthFile {
         let record = record.and_then(|bytes| serde_json::from_slice::<Record>(&bytes).ok());
         // The first poll rebuilds a missing or corrupt record.
         let record = record.filter(|record| record.boot_id == self.boot_id);
-        record.map(|record| record.ward).unwrap_or_default()
+        record.map(|record| record.tracker).unwrap_or_default()
     }
 
     fn write(&mut self, tracker: &HealthTracker) {
         if self.written.as_ref() == Some(tracker) {
             return;
         }
-        match self.try_write(tracker) {
-            Ok(()) => {}
-            // The next change retries the write. Until then, a restarted agent would read older data.
-            Err(error) => {
-                warn!(%error, path = %self.path.display(), "cannot save the GPU health record")
-            }
+        // The next change retries the write. Until then, a restarted agent would read older data.
+        if let Err(error) = self.try_write(tracker) {
+            warn!(%error, path = %self.path.display(), "cannot save the GPU health record");
         }
         self.written = Some(tracker.clone());
     }
 
     fn try_write(&self, tracker: &HealthTracker) -> io::Result<()> {
-        let record = Record { boot_id: self.boot_id.clone(), ward: tracker.clone() };
+        let record = Record { boot_id: self.boot_id.clone(), tracker: tracker.clone() };
         let temp = self.path.with_extension("json.new");
         create_private(&temp)?.write_all(&serde_json::to_vec(&record)?)?;
         fs::rename(temp, &self.path)

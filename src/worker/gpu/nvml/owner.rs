@@ -3,8 +3,9 @@
 use std::fs;
 
 use crate::worker::{
+    gpu::snapshot::{Owner, Trace},
     orphans,
-    process::{Process, Stat},
+    process::Stat,
     shim,
 };
 
@@ -13,24 +14,6 @@ use crate::worker::{
 pub struct Owners {
     /// Whether the driver's pids are valid in this process. The driver reports host pids, which differ inside a container.
     pub knows_pids: bool,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Owner {
-    Unknown,
-    /// The process no longer exists.
-    Nobody,
-    /// A foreign process: one that DRIGS did not start.
-    Stranger,
-    Job(Trace),
-}
-
-/// The evidence that links a process to its attempt.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Trace {
-    Nonce(String),
-    /// The process descends from this shim. Needed because a program can overwrite the nonce in its environment.
-    Shim(Process),
 }
 
 /// The host's initial pid namespace (`PROC_PID_INIT_INO`).

@@ -82,7 +82,7 @@ pub struct Card {
     /// Whether the driver says when this card needs a reset. Older drivers do not.
     pub reports_recovery_action: bool,
     /// The reason to quarantine the card, if any.
-    pub sick: Option<String>,
+    pub fault: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -197,7 +197,7 @@ impl Reader {
             ecc_errors: ecc.ok(),
             xids: Vec::new(),
             reports_recovery_action: action.is_some(),
-            sick: self
+            fault: self
                 .memory_fault(device)
                 .or(action.and_then(xid::recovery_reason))
                 .map(str::to_owned),

@@ -1,14 +1,12 @@
 //! One reading of all GPUs without a worker, for `drigs doctor` and `drigs status`.
 
+use super::helper::{Driver, DriverError, Request};
 pub use super::reader::{Card, Part, Unavailable};
-use super::{
-    DRIVER_TIMEOUT,
-    helper::{Driver, DriverError, Request},
-};
 
 /// Returns each card, or why that card cannot be read, in NVML's order. Every call to the driver has a timeout.
 pub async fn read_cards() -> Result<Vec<Result<Card, String>>, Unavailable> {
     let mut driver = Driver::new(None);
+    let describe = |error: DriverError| error.message().to_owned();
     let count: u32 = match driver.call(Request::Count).await {
         Ok(count) => count,
         Err(DriverError::Unavailable(unavailable)) => return Err(unavailable),
@@ -19,12 +17,4 @@ pub async fn read_cards() -> Result<Vec<Result<Card, String>>, Unavailable> {
         cards.push(driver.call(Request::Card(index)).await.map_err(describe));
     }
     Ok(cards)
-}
-
-fn describe(error: DriverError) -> String {
-    match error {
-        DriverError::Unavailable(Unavailable::Absent(message) | Unavailable::Broken(message))
-        | DriverError::Failed(message) => message,
-        DriverError::Timeout => DRIVER_TIMEOUT.to_owned(),
-    }
 }

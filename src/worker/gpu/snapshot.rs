@@ -1,0 +1,96 @@
+//! The result of polling the GPUs.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    model::{Bytes, Gpu, GpuUsage, GpuUuid, topology::Topology},
+    worker::{clock::BootTime, process::Process},
+};
+
+/// The inventory, health and usage of the worker's GPUs at one time.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GpuSnapshot {
+    pub gpus: Vec<Gpu>,
+    /// The links between the GPUs, in the order of `gpus`.
+    pub topology: Option<Topology>,
+    /// The UUID of the physical card of each GPU or MIG slice, including slices that were removed.
+    pub cards: BTreeMap<GpuUuid, String>,
+    /// The minor number of each GPU's `/dev/nvidiaN`, if that device node exists.
+    pub minors: BTreeMap<GpuUuid, u8>,
+    /// Whether [`Gpu::index`] is CUDA's index on this machine: every card answers, and none is in MIG mode.
+    pub order_is_certain: bool,
+    /// GPUs with leaked memory or a hung process, which are quarantined if the next readings confirm it.
+    pub suspected: Vec<GpuUuid>,
+    /// Usage of each GPU that responded to the last poll.
+    pub usage: Vec<GpuUsage>,
+    /// The processes that use each GPU listed in `usage`.
+    pub readings: Vec<Reading>,
+    /// A driver or card error because of which `gpus` may be incomplete.
+    pub trouble: Option<String>,
+    /// Start time of the poll that produced this snapshot.
+    pub looked_at: BootTime,
+}
+
+impl GpuSnapshot {
+    /// Returns the minor device numbers of `gpus`, or `None` if device nodes do not control access to them (WSL, simulation).
+    pub fn minors_of(&self, gpus: &[String]) -> Option<Vec<u8>> {
+        if self.minors.is_empty() {
+            return None;
+        }
+        gpus.iter().map(|gpu| self.minors.get(&GpuUuid::from(gpu.as_str())).copied()).collect()
+    }
+
+    /// Whether the GPU has disappeared because its card's MIG layout changed.
+    pub(super) fn is_removed(&self, uuid: &GpuUuid) -> bool {
+        self.cards.contains_key(uuid) && self.gpus.iter().all(|gpu| gpu.uuid != *uuid)
+    }
+}
+
+/// One measurement of a GPU's VRAM usage.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reading {
+    pub gpu: GpuUuid,
+    pub total: Bytes,
+    pub used: Bytes,
+    pub free: Bytes,
+    pub users: Vec<User>,
+    /// See [`GpuUsage::desktop`](crate::model::GpuUsage::desktop).
+    pub desktop: Bytes,
+    /// VRAM in use that the driver attributes to no job or foreign process.
+    pub unclaimed: Bytes,
+    /// The reason why the per-process usage in `users` is unreliable, if it is.
+    pub blind: Option<&'static str>,
+}
+
+impl Reading {
+    /// Returns the VRAM that the driver attributes to the selected processes.
+    pub(super) fn used_by(&self, select: impl Fn(&User) -> bool) -> Bytes {
+        let users = self.users.iter().filter(|user| select(user));
+        Bytes(users.filter_map(|user| user.memory).map(|memory| memory.0).sum())
+    }
+}
+
+/// A process that uses VRAM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct User {
+    pub owner: Owner,
+    pub memory: Option<Bytes>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Owner {
+    Unknown,
+    /// The process no longer exists.
+    Nobody,
+    /// A foreign process: one that DRIGS did not start.
+    Stranger,
+    Job(Trace),
+}
+
+/// The evidence that links a process to its attempt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Trace {
+    Nonce(String),
+    /// The process descends from this shim. Needed because a program can overwrite the nonce in its environment.
+    Shim(Process),
+}
