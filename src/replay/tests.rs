@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use expect_test::{Expect, expect};
+use test_support::skip;
 
 use super::{Filled, Rng, Trace, driver::Driver, fill, plot, read, replay, report};
 use crate::{
@@ -394,19 +395,37 @@ fn rng_sequence_is_stable() {
     expect!["[56, 74, 97, 44, 44, 76, 87, 52, 28, 79]"].assert_eq(&format!("{values:?}"));
 }
 
+#[test]
+fn a_muri_trace_is_backfilled() {
+    // The second job needs both machines. Only the fourth ends before that job can start, so only the fourth is backfilled.
+    let text = "num_gpu,submit_time,duration\n4,0,100\n8,1,50\n4,2,200\n4,3,90";
+    let mut trace = read(text).unwrap();
+    trace.machines = Trace::cluster("2x4xV100").unwrap();
+    trace.prepare(None);
+    let replayed = replay(&trace, Policy::default().with("fifo").unwrap(), Millis(0));
+    let starts: Vec<_> = replayed.runs.iter().map(|run| (run.job, run.started_at.0)).collect();
+    assert_eq!(starts, [(3, 3), (0, 0), (1, 100), (2, 150)]);
+    assert_eq!(report(&trace, &replayed).jct_ms.mean, Millis((90 + 100 + 149 + 348) / 4));
+}
+
+#[test]
+fn openb_pods_strand_gpu_capacity() {
+    let mut trace = read("cpu_milli,memory_mib,num_gpu,gpu_milli\n1000,1,1,400").unwrap();
+    let nodes = "sn,cpu_milli,memory_mib,gpu,model\na,8000,10,2,T4\nb,1000,10,2,T4";
+    trace.machines = read(nodes).unwrap().machines;
+    // 13 pods request 130% of the GPUs. Two fit on each GPU of `a`, but `b` has CPUs for only one.
+    let filled = fill(&trace, Policy::default().with("best-fit").unwrap(), 130, &[1])[0];
+    assert_eq!((filled.jobs, filled.dropped, filled.allocation()), (13, 8, 50.0));
+}
+
 /// Reads a public trace from the data directory next to the repository, if present.
 fn shared(name: &str) -> Option<String> {
-    let path = format!("../shared/data/{name}");
-    let text = std::fs::read_to_string(&path).ok();
-    if text.is_none() {
-        eprintln!("skipped: there is no {path}");
-    }
-    text
+    std::fs::read_to_string(format!("../shared/data/{name}")).ok()
 }
 
 #[test]
 fn muri_trace_matches_an_independent_replay() {
-    let Some(text) = shared("muri/trace3.csv") else { return };
+    let Some(text) = shared("muri/trace3.csv") else { return skip("needs the public traces") };
     let mut trace = read(&text).unwrap();
     trace.machines = Trace::cluster("8x8xV100").unwrap();
     trace.prepare(None);
@@ -419,8 +438,12 @@ fn muri_trace_matches_an_independent_replay() {
 
 #[test]
 fn openb_allocation_matches_published_results() {
-    let Some(pods) = shared("openb/openb_pod_list_default.csv") else { return };
-    let Some(nodes) = shared("openb/openb_node_list_gpu_node.csv") else { return };
+    let Some(pods) = shared("openb/openb_pod_list_default.csv") else {
+        return skip("needs the public traces");
+    };
+    let Some(nodes) = shared("openb/openb_node_list_gpu_node.csv") else {
+        return skip("needs the public traces");
+    };
     let mut trace = read(&pods).unwrap();
     trace.machines = read(&nodes).unwrap().machines;
     trace.prepare(None);

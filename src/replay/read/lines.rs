@@ -33,7 +33,7 @@ struct MachineLine {
     labels: BTreeMap<String, String>,
 }
 
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct GpuLine {
     model: String,
@@ -147,7 +147,7 @@ impl Machine {
                 compute_capability: gpu.compute_capability,
                 count: 1,
             };
-            match gpus.last_mut().filter(|last| GpuLine { count: 1, ..last.copy() } == line) {
+            match gpus.last_mut().filter(|last| GpuLine { count: 1, ..(*last).clone() } == line) {
                 Some(last) => last.count += 1,
                 None => gpus.push(line),
             }
@@ -240,12 +240,6 @@ impl JobLine {
             },
             divides: false,
         })
-    }
-}
-
-impl GpuLine {
-    fn copy(&self) -> GpuLine {
-        GpuLine { model: self.model.clone(), ..*self }
     }
 }
 

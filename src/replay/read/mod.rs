@@ -1,13 +1,14 @@
 //! Parsers for public trace formats and the DRIGS format. Errors give the line number and the expected value.
 
+mod error;
 mod lines;
 mod muri;
 mod openb;
 mod swf;
 mod table;
 
-use std::collections::BTreeSet;
-
+pub use self::error::ReadError;
+use self::error::{MAX_GPUS, MachineNames};
 use self::table::Table;
 use crate::model::text::normalize;
 use crate::replay::trace::Trace;
@@ -25,31 +26,6 @@ pub enum Format {
     Muri,
     /// The Standard Workload Format of the Parallel Workloads Archive.
     Swf,
-}
-
-/// The first parse error in a trace.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}: {message}")]
-pub struct ReadError {
-    pub line: u64,
-    pub message: String,
-}
-
-/// Maximum number of GPUs per machine in a trace.
-const MAX_GPUS: u64 = 128;
-
-/// The machine names seen so far in a trace, for detecting duplicates.
-#[derive(Default)]
-struct MachineNames(BTreeSet<String>);
-
-impl MachineNames {
-    fn insert(&mut self, name: &str) -> Result<(), String> {
-        match self.0.insert(name.to_owned()) {
-            true => Ok(()),
-            false if name.is_empty() => Err(String::from("several machines have no name")),
-            false => Err(format!("duplicate machine name `{name}`")),
-        }
-    }
 }
 
 /// A CSV format, the columns that identify it, and its reader.
@@ -114,11 +90,5 @@ fn unknown_format(text: &str) -> String {
         (_, None) => String::from(
             "unknown trace format; expected JSON lines from `drigs usage --export`, CSV with a header row, or SWF",
         ),
-    }
-}
-
-impl ReadError {
-    fn new(line: u64, message: impl Into<String>) -> Self {
-        ReadError { line, message: message.into() }
     }
 }
