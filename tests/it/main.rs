@@ -13,6 +13,7 @@ mod doctor;
 mod files;
 mod gangs;
 mod gpus;
+mod import_cycles;
 mod inputs;
 mod lab;
 mod lifecycle;
