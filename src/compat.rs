@@ -68,6 +68,14 @@ macro_rules! deprecated_constants {
     )*};
 }
 
+pub use crate::controller::audit as rpc_audit;
+
+/// The released `rpc::access`, which is now `rpc::admit` and `controller::access`.
+pub mod rpc_access {
+    pub use crate::controller::access::{Access, Caller, CredentialCheck as Pass};
+    pub use crate::rpc::admit::{Admit, AdmitWorker, WorkerPrincipal as Voice};
+}
+
 deprecated_constants! {
     impl model::Files { const MOST: Bytes = MAX_SIZE; }
     impl model::GpuSet { const MOST: usize = CAPACITY; }
@@ -105,7 +113,7 @@ deprecated_methods! {
         fn hands(self: &Self) -> &BlockingExecutor = executor;
         fn chronicle(self: &Self) -> &store::EventBuffer = events;
     }
-    impl rpc::access::WorkerPrincipal { fn speaks_for(self: &Self, worker: Uuid) -> bool = can_act_for; }
+    impl rpc::admit::WorkerPrincipal { fn speaks_for(self: &Self, worker: Uuid) -> bool = can_act_for; }
     impl rpc::client::Client {
         fn passing_on(connector: Connector, config: ClientConfig) -> Result<Self, ApiError> = forwarding;
         fn when_it_takes_long(self: &Self, callback: impl FnOnce(Duration) + Send + 'static) = on_slow_call;

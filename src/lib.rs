@@ -18,6 +18,7 @@ pub mod scheduler;
 pub mod state;
 
 // Modules that do I/O.
+pub mod api;
 pub mod blocking;
 pub mod cli;
 pub mod controller;

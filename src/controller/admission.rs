@@ -4,15 +4,18 @@ use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use crate::controller::authentication::Authentication;
-use crate::controller::rate_limiter::{Network, RateLimiter, network};
+use crate::api::{Answer, Api, ApiError, ErrorKind};
+use crate::controller::{
+    access::{Access, Caller},
+    audit::AuditLog,
+    authentication::Authentication,
+    rate_limiter::{Network, RateLimiter, network},
+};
 use crate::model::{Grant, Role, TokenHash, TokenName, UserName};
 use crate::raft::{Clock, Raft};
 use crate::rpc::{
-    access::{Access, Admit, AdmitWorker, Caller, WorkerPrincipal},
     account::{account_name, is_root_or_self},
-    api::{Answer, Api, ApiError, ErrorKind},
-    audit::AuditLog,
+    admit::{Admit, AdmitWorker, WorkerPrincipal},
     auth,
     peer::Peer,
 };

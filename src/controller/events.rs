@@ -4,18 +4,27 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::controller::local::LocalApi;
-use crate::model::{ClusterEvent, EventKind, Timestamp};
-use crate::raft::NodeId;
-use crate::rpc::{
-    api::{Consistency, EventCursor, EventFilter, EventPage, EventView, TargetRef},
-    audit::AuditRecord,
+use crate::api::{
+    Consistency, EventCursor, EventFilter, EventPage, EventView, MAX_PAGE_SIZE, TargetRef,
 };
+use crate::controller::{
+    audit::{AuditLog, AuditRecord},
+    replica::Replica,
+};
+use crate::model::{ClusterEvent, EventKind, Timestamp};
+use crate::raft::{NodeId, Raft};
 
 /// Maximum duration of one long poll.
 const MAX_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl LocalApi {
+/// The events that this controller knows.
+#[derive(Debug)]
+pub struct EventFeed {
+    pub raft: Raft,
+    pub audit: AuditLog,
+}
+
+impl EventFeed {
     /// Returns as soon as an event matches, or with an empty page at the filter's timeout.
     pub(super) async fn poll(
         &self,
@@ -46,27 +55,8 @@ impl LocalApi {
         }
     }
 
-    /// Describes who cancelled `target`, if the event is still buffered. The state does not record the user.
-    pub(super) fn who_cancelled(&self, target: TargetRef) -> Option<String> {
-        let job = target.job();
-        let job_prefix = format!("job {job} ");
-        let task_prefix = match target {
-            TargetRef::Job(_) => String::new(),
-            TargetRef::Task(task) => format!("task {task} "),
-        };
-        let is_cancel = |it: &ClusterEvent| match &it.what {
-            EventKind::Other(note) if note.event == "CANCEL" && note.job == Some(job) => {
-                note.text.starts_with(&job_prefix) || note.text.starts_with(&task_prefix)
-            }
-            _ => false,
-        };
-        let (_, last) = self.raft.events().read(None, 1, is_cancel).happenings.pop()?;
-        let ago = self.clock.now().since(last.at);
-        Some(format!("cancelled by {} {ago} ago", last.what.by()?))
-    }
-
     fn read(&self, filter: &EventFilter, consistency: Consistency) -> EventPage {
-        let (id, limit) = (self.raft.id(), filter.limit.clamp(1, 10_000) as usize);
+        let (id, limit) = (self.raft.id(), filter.limit.clamp(1, MAX_PAGE_SIZE) as usize);
         let after = filter.after.clone();
         // After a linearizable read, a cursor beyond the log must come from another history, such as before a restore.
         let applied = self.raft.read_at(|_| ()).1.index;
@@ -75,14 +65,14 @@ impl LocalApi {
         let position = after.as_ref().map(|after| if is_foreign { (0, 0) } else { after.log });
         let logged = match filter.own {
             true => None,
-            false => Some(self.raft.events().read(position, limit, |it| filter.matches_event(it))),
+            false => Some(self.raft.events().read(position, limit, |it| matches_event(filter, it))),
         };
         // If the cursor has no entry for this controller, skip its old records instead of delivering them late.
         let audit_cursor = |after: &EventCursor| after.own.get(&id).copied();
         let number =
             after.as_ref().map(|after| audit_cursor(after).unwrap_or_else(|| self.audit.latest()));
         let latest = self.audit.latest();
-        let records = self.audit.read(number, limit, |it| filter.matches_record(it));
+        let records = self.audit.read(number, limit, |it| matches_record(filter, it));
         let last = records.last().map_or(0, |it| it.number);
         let mut next = after.unwrap_or_default();
         // Advance the cursor past the records that did not match.
@@ -102,31 +92,50 @@ impl LocalApi {
     }
 }
 
-impl EventFilter {
-    fn matches_event(&self, event: &ClusterEvent) -> bool {
-        let ClusterEvent { at, user, what } = event;
-        let is = |wanted: &String, name: Option<&str>| name == Some(wanted.as_str());
-        self.since.is_none_or(|since| *at >= since)
-            && self.job.is_none_or(|job| what.job() == Some(job))
-            && !(self.no_jobs && what.job().is_some())
-            && self.worker.as_ref().is_none_or(|worker| {
-                what.workers().iter().any(|name| name.as_str() == worker.as_str())
-            })
-            && self.user.as_ref().is_none_or(|wanted| {
-                is(wanted, user.as_ref().map(|it| it.as_str()))
-                    || is(wanted, what.by().map(|it| it.as_str()))
-            })
-    }
+/// Describes who cancelled `target`, if the event is still buffered. The state does not record the user.
+pub(super) fn who_cancelled(replica: &Replica, target: TargetRef) -> Option<String> {
+    let job = target.job();
+    let job_prefix = format!("job {job} ");
+    let task_prefix = match target {
+        TargetRef::Job(_) => String::new(),
+        TargetRef::Task(task) => format!("task {task} "),
+    };
+    let is_cancel = |it: &ClusterEvent| match &it.what {
+        EventKind::Other(note) if note.event == "CANCEL" && note.job == Some(job) => {
+            note.text.starts_with(&job_prefix) || note.text.starts_with(&task_prefix)
+        }
+        _ => false,
+    };
+    let (_, last) = replica.raft.events().read(None, 1, is_cancel).happenings.pop()?;
+    let ago = replica.clock.now().since(last.at);
+    Some(format!("cancelled by {} {ago} ago", last.what.by()?))
+}
 
-    fn matches_record(&self, record: &AuditRecord) -> bool {
-        self.since.is_none_or(|since| record.at >= since)
-            && self.job.is_none_or(|job| record.job().map(TargetRef::job) == Some(job))
-            && !(self.no_jobs && record.job().is_some())
-            && self.worker.as_ref().is_none_or(|worker| record.on == *worker)
-            && self.user.as_ref().is_none_or(|wanted| {
-                record.user.as_ref().is_some_and(|user| user.as_str() == wanted)
-            })
-    }
+fn matches_event(filter: &EventFilter, event: &ClusterEvent) -> bool {
+    let ClusterEvent { at, user, what } = event;
+    let is = |wanted: &String, name: Option<&str>| name == Some(wanted.as_str());
+    filter.since.is_none_or(|since| *at >= since)
+        && filter.job.is_none_or(|job| what.job() == Some(job))
+        && !(filter.no_jobs && what.job().is_some())
+        && filter
+            .worker
+            .as_ref()
+            .is_none_or(|worker| what.workers().iter().any(|name| name.as_str() == worker.as_str()))
+        && filter.user.as_ref().is_none_or(|wanted| {
+            is(wanted, user.as_ref().map(|it| it.as_str()))
+                || is(wanted, what.by().map(|it| it.as_str()))
+        })
+}
+
+fn matches_record(filter: &EventFilter, record: &AuditRecord) -> bool {
+    filter.since.is_none_or(|since| record.at >= since)
+        && filter.job.is_none_or(|job| record.job().map(TargetRef::job) == Some(job))
+        && !(filter.no_jobs && record.job().is_some())
+        && filter.worker.as_ref().is_none_or(|worker| record.on == *worker)
+        && filter
+            .user
+            .as_ref()
+            .is_none_or(|wanted| record.user.as_ref().is_some_and(|user| user.as_str() == wanted))
 }
 
 /// Returns the event that tells a following client that it has missed events.

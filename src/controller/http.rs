@@ -26,29 +26,24 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
+use crate::api::{Answer, Api, ErrorKind};
 use crate::controller::{
     admission::ClientAdmission,
-    local::LocalApi,
     metrics,
     metrics::Metrics,
     rate_limiter::{Network, RateLimiter, network},
+    replica::Replica,
     views,
 };
 use crate::model::UserName;
 use crate::raft::Status;
 use crate::rest::{self, Entrance, Problem, Pulse};
-use crate::rpc::{
-    access::Admit,
-    api::{Answer, Api, ErrorKind},
-    peer::Peer,
-    server::maybe_tls::MaybeTlsStream,
-    tls::Tls,
-};
+use crate::rpc::{admit::Admit, peer::Peer, server::maybe_tls::MaybeTlsStream, tls::Tls};
 
 /// State shared by the HTTP handlers.
 #[derive(Clone, Debug)]
 pub struct HttpState {
-    pub local: LocalApi,
+    pub replica: Replica,
     pub clients: Arc<ClientAdmission>,
     pub metrics: Arc<Metrics>,
     /// Limits requests to the endpoints that need no token.
@@ -193,7 +188,7 @@ impl Connected<IncomingStream<'_, HttpListener>> for Peer {
 
 impl Entrance for HttpState {
     fn pulse(&self) -> BoxFuture<'static, Pulse> {
-        let raft = self.local.raft.clone();
+        let raft = self.replica.raft.clone();
         Box::pin(async move {
             let leader = raft.living_leader().await;
             let Status { id, term, applied, .. } = raft.status();
@@ -208,8 +203,8 @@ impl Entrance for HttpState {
 
 /// Returns 200 while this controller is in contact with a leader, or leads with a quorum; 503 otherwise.
 async fn health(State(app): State<HttpState>) -> impl IntoResponse {
-    let status = app.local.raft.status();
-    let leader = app.local.raft.living_leader().await;
+    let status = app.replica.raft.status();
+    let leader = app.replica.raft.living_leader().await;
     let (code, summary) = match leader {
         Some(_) => (StatusCode::OK, "ok"),
         None => (StatusCode::SERVICE_UNAVAILABLE, "no leader"),
@@ -229,13 +224,13 @@ async fn health(State(app): State<HttpState>) -> impl IntoResponse {
 }
 
 async fn render_metrics(State(app): State<HttpState>) -> impl IntoResponse {
-    let now = app.local.clock.now();
-    let leases = app.local.term().map(|term| term.leases());
+    let now = app.replica.clock.now();
+    let leases = app.replica.term().map(|term| term.leases());
     let (status, gpus) = app
-        .local
+        .replica
         .raft
         .read(|state| (views::status(state, now), views::gpus(state, leases.as_deref())));
-    let text = metrics::render(&app.metrics, &status, &gpus, &app.local.raft);
+    let text = metrics::render(&app.metrics, &status, &gpus, &app.replica.raft);
     ([(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text)
 }
 

@@ -15,16 +15,15 @@ use tokio::{
 use tracing::{Instrument, info, info_span, warn};
 use uuid::Uuid;
 
-use crate::controller::{log_broker::LogBroker, meter::Meter, reconcile, term::Term};
+use crate::api::{Answer, Api};
+use crate::controller::{audit::audit, log_broker::LogBroker, meter::Meter, reconcile, term::Term};
 use crate::model::{
     AssignmentStamp, Assignments, GpuUsage, Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
     lineage::{Relation, relation},
 };
 use crate::raft::Raft;
 use crate::rpc::{
-    access::WorkerPrincipal,
-    api::{Answer, Api},
-    audit::audit,
+    admit::WorkerPrincipal,
     server::{self, Inbound, LogUpload, Outbound},
     session::{ControllerMessage, Hello, RegisterWorker, Report, Welcome, WorkerMessage},
 };

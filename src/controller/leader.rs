@@ -9,7 +9,7 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-pub use crate::controller::term::Term;
+use crate::controller::term::Term;
 use crate::controller::{
     lease::Lease,
     metrics::Metrics,

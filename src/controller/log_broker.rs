@@ -11,8 +11,8 @@ use std::{
 use futures::{StreamExt, stream::BoxStream};
 use tokio::sync::mpsc;
 
+use crate::api::{ApiError, ErrorKind, LogChunk};
 use crate::model::WorkerId;
-use crate::rpc::api::{ApiError, ErrorKind, LogChunk};
 
 /// Matches the upload streams that workers open with the clients that requested them.
 #[derive(Debug, Default)]

@@ -1,8 +1,8 @@
 //! Formats the last lines of output that are stored with an attempt's outcome. They are served when the worker is gone or has
 //! deleted the output.
 
+use crate::api::{LogChunk, LogRequest, TargetRef};
 use crate::model::{AttemptId, Bytes, EndReason, Ending, Tail};
-use crate::rpc::api::{LogChunk, LogRequest, TargetRef};
 
 /// Number of output lines that `drigs explain` shows for a failure.
 const EXCERPT_LINES: usize = 5;
@@ -82,16 +82,7 @@ mod tests {
         let ranks = Tail { rank: Some(3), ..cut.clone() };
         let show = |tail: &Tail, rank, lines, from| {
             let task = "12.0".parse().unwrap();
-            let request = LogRequest {
-                task,
-                attempt: None,
-                node: 0,
-                rank,
-                follow: false,
-                tail: lines,
-                from,
-                times: false,
-            };
+            let request = LogRequest { rank, tail: lines, from, ..LogRequest::new(task) };
             let chunk = to_chunk(tail, AttemptId { task, number: 1 }, &request, "w7 is gone");
             String::from_utf8(chunk.bytes).unwrap()
         };

@@ -6,6 +6,9 @@ pub mod lease;
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod reconcile;
 
+pub mod access;
+pub mod audit;
+
 mod admission;
 mod authentication;
 mod config;
@@ -23,6 +26,7 @@ mod offline;
 mod output;
 mod port;
 mod rate_limiter;
+mod replica;
 mod router;
 mod services;
 mod snapshots;
@@ -105,7 +109,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
         DRAIN_TIMEOUT,
     ));
     let app = HttpState {
-        local: started.local,
+        replica: started.replica,
         clients: started.clients,
         metrics: started.metrics.clone(),
         limiter: RateLimiter::per_second(ANONYMOUS_CALLS_PER_SECOND),

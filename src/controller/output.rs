@@ -1,21 +1,17 @@
 //! Finds the worker that has a task's output, and streams the output from it.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream};
 
-use crate::controller::{
-    local::{LocalApi, store_error},
-    log_tail,
-};
+use crate::api::{ApiError, ErrorKind, LogChunk, LogRequest, LogStream, TargetRef};
+use crate::controller::{history::History, hub::Sessions, log_tail, replica::store_error};
 use crate::model::{
     Attempt, AttemptId, ClusterEvent, EndReason, EventKind, Part, PartStatus, Task, TaskId,
     TaskStatus, WorkerId, WorkerName,
 };
-use crate::rpc::{
-    api::{ApiError, ErrorKind, LogChunk, LogRequest, LogStream, TargetRef},
-    session::ControllerMessage,
-};
+use crate::raft::Raft;
+use crate::rpc::session::ControllerMessage;
 use crate::state::Rejection;
 
 /// Time allowed for a worker to open a requested log stream.
@@ -23,14 +19,20 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of workers that are searched concurrently for an output.
 const SEARCH_CONCURRENCY: usize = 32;
 
-impl LocalApi {
+#[derive(Debug)]
+pub struct OutputReader {
+    pub raft: Raft,
+    pub sessions: Arc<Sessions>,
+}
+
+impl OutputReader {
     /// Opens the output of the requested attempt, or else of the latest attempt that has any.
     pub(super) async fn open_logs(&self, request: LogRequest) -> Result<LogStream, ApiError> {
         let task = request.task;
         let in_memory = self.raft.read(|state| state.tasks.get(&task).cloned());
         let row = match in_memory {
             Some(row) => Some(row),
-            None => self.raft.history().task(task).await.map_err(store_error)?,
+            None => History::new(&self.raft).task(task).await.map_err(store_error)?,
         };
         let Some(row) = row else { return Err(self.unstarted_error(task).await) };
         let is_known = |number: &u32| (1..=row.attempts).contains(number);
@@ -117,27 +119,6 @@ impl LocalApi {
         best.map(|(_, output)| output).ok_or_else(|| self.search_error(attempt, &without))
     }
 
-    /// Returns lines for `drigs explain` with the stored end of a failed task's output, and the command that shows the rest.
-    pub(super) async fn failure_excerpt(
-        &self,
-        task: TaskId,
-        name: TargetRef,
-    ) -> Result<Vec<String>, ApiError> {
-        let row = self.raft.history().task(task).await.map_err(store_error)?;
-        let Some(TaskStatus::Ended { attempt: Some(attempt), ending }) = row.map(|it| it.status)
-        else {
-            return Ok(Vec::new());
-        };
-        let outcomes = attempt.parts.iter().filter_map(Part::ending);
-        let mut causes = outcomes.filter(|it| it.reason == ending.reason);
-        Ok(match causes.find_map(|it| it.tail.as_deref()) {
-            // The start error is already part of the explanation.
-            _ if ending.reason == EndReason::StartFailed => Vec::new(),
-            Some(tail) => log_tail::excerpt(tail, name),
-            None => vec![format!("`drigs logs {name}` shows the output")],
-        })
-    }
-
     /// Opens the output on `worker`. Returns the attempt number and the stream.
     async fn open_logs_on(
         &self,
@@ -210,7 +191,7 @@ impl LocalApi {
         let in_memory = self.raft.read(|state| state.jobs.get(&task.job).cloned());
         let job = match in_memory {
             Some(job) => Ok(Some(job)),
-            None => self.raft.history().job(task.job).await,
+            None => History::new(&self.raft).job(task.job).await,
         };
         let job = match job {
             Ok(Some(job)) => job,
@@ -234,6 +215,26 @@ impl LocalApi {
         let name = self.raft.read(|state| state.workers.get(&worker).map(|row| row.name.clone()));
         name.unwrap_or_else(|| WorkerName::new(worker.to_string()))
     }
+}
+
+/// Returns lines for `drigs explain` with the stored end of a failed task's output, and the command that shows the rest.
+pub(super) async fn failure_excerpt(
+    raft: &Raft,
+    task: TaskId,
+    name: TargetRef,
+) -> Result<Vec<String>, ApiError> {
+    let row = History::new(raft).task(task).await.map_err(store_error)?;
+    let Some(TaskStatus::Ended { attempt: Some(attempt), ending }) = row.map(|it| it.status) else {
+        return Ok(Vec::new());
+    };
+    let outcomes = attempt.parts.iter().filter_map(Part::ending);
+    let mut causes = outcomes.filter(|it| it.reason == ending.reason);
+    Ok(match causes.find_map(|it| it.tail.as_deref()) {
+        // The start error is already part of the explanation.
+        _ if ending.reason == EndReason::StartFailed => Vec::new(),
+        Some(tail) => log_tail::excerpt(tail, name),
+        None => vec![format!("`drigs logs {name}` shows the output")],
+    })
 }
 
 pub(super) fn last_attempt(row: &Task) -> Option<&Attempt> {

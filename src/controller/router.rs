@@ -1,5 +1,5 @@
-//! Any controller answers: what only the leader can say is asked of the leader, over and over until there is one or the
-//! client's patience ends. So a client sees a change of leaders as a slow answer, not as an error.
+//! Routes each client call to the controller that must handle it. A call for the leader is retried until there is one, so
+//! clients see a leader change as a slow response instead of an error.
 
 use std::{
     collections::BTreeMap,
@@ -11,413 +11,258 @@ use futures::future::join_all;
 use rand::RngExt;
 use tokio::{sync::watch, time::Instant};
 
-use crate::controller::{events, local::LocalApi, spans, usage};
-use crate::model::{Explanation, JobId, Queue, RuleChange, Rules, TokenChange};
-use crate::raft::{Leadership, NodeId};
+use crate::api::{
+    ActRequest, Answer, Api, ApiError, Call, CallKind, Consistency, ErrorKind, EventFilter,
+    EventPage, Handler, MAX_PAGE_SIZE, Reply, Routing, UsageFilter, UsageReport, new_key,
+};
+use crate::controller::{events, local::LocalApi, replica::unavailable, spans, usage};
+use crate::raft::{Leadership, NodeId, Raft};
 use crate::rpc::{
-    api::{
-        ActRequest, Acted, Answer, Api, ApiError, BackupStream, ClusterView, Consistency,
-        ErrorKind, EventFilter, EventPage, GpuView, JobDetail, JobFilter, JobPage, LogRequest,
-        LogStream, MemberAction, QueueView, StatusView, SubmitRequest, Submitted, TargetRef,
-        TaskFilter, TaskPage, TokenView, UsageFilter, UsageReport, WaitAnswer, WorkerAction,
-        WorkerView, new_key,
-    },
     client::{Client, ClientConfig},
     connector::Connector,
 };
 use crate::telemetry::traces::traces;
 
-/// What clients of this controller talk to.
+/// The API that this controller's clients see. It adds to [`Forwarder`] the few calls that need more than routing.
 #[derive(Clone, Debug)]
-pub struct Router {
-    local: LocalApi,
+pub struct Router(Arc<Forwarder>);
+
+/// Sends each call to where its declaration says.
+#[derive(Debug)]
+struct Forwarder {
+    local: Arc<LocalApi>,
+    raft: Raft,
     token: Option<String>,
     connector: Connector,
-    /// The leader last forwarded to, and the way there.
-    leader: Arc<Mutex<Option<(String, Client)>>>,
-    /// The ways to those that are asked for what only they know.
-    others: Arc<Mutex<BTreeMap<String, Client>>>,
+    /// Clients of the other controllers, by address and deadline.
+    clients: Mutex<BTreeMap<(String, Duration), Client>>,
 }
 
-/// How long a request may look for a leader. Less than a client waits for one controller, so that it hears why.
-const TIMEOUT: Duration = Duration::from_secs(3);
-/// The same once the last leader was not heard for a while: a client in a hurry shall hear why, too.
-const LITTLE_HOPE: Duration = Duration::from_millis(500);
-/// How long one forwarded try may take before the leader is looked for again.
-const TRY: Duration = Duration::from_secs(5);
-/// How long another controller may take to say what only it knows.
-const ASK_OTHERS: Duration = Duration::from_secs(1);
+/// Time allowed for finding a leader. It is shorter than a client's timeout for one controller, so the client learns the cause.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Replaces [`LEADER_TIMEOUT`] when no leader has been in contact lately, so that clients with short deadlines learn the cause too.
+const LEADERLESS_TIMEOUT: Duration = Duration::from_millis(500);
+/// Deadline of one forwarded try.
+const TRY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum timeout of a forwarded long poll, which must return before the leader is considered unresponsive.
+const MAX_FORWARDED_POLL: Duration = Duration::from_millis(2500);
+/// Deadline for reading another controller's unreplicated data.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Handler for Router {
+    fn handle(&self, call: Call) -> Answer<Reply> {
+        let this = self.clone();
+        match call {
+            Call::Submit { .. } => self.submit_traced(call),
+            Call::ActOnJob { request } => self.act_with_key(request),
+            Call::Wait { jobs, timeout } => {
+                self.0.handle(Call::Wait { jobs, timeout: timeout.min(MAX_FORWARDED_POLL) })
+            }
+            Call::GetUsage { filter, consistency: Consistency::Linearizable } => {
+                Box::pin(async move { this.gather_usage(filter).await.map(Reply::GetUsage) })
+            }
+            Call::GetEvents { filter, consistency: Consistency::Linearizable } => {
+                Box::pin(async move { this.gather_events(filter).await.map(Reply::GetEvents) })
+            }
+            call => self.0.handle(call),
+        }
+    }
+
+    fn member_addresses(&self) -> Vec<String> {
+        self.0.local.members()
+    }
+}
 
 impl Router {
-    pub fn new(local: LocalApi, token: Option<String>, connector: Connector) -> Self {
-        Router { local, token, connector, leader: Arc::default(), others: Arc::default() }
+    pub fn new(local: Arc<LocalApi>, token: Option<String>, connector: Connector) -> Self {
+        let raft = local.replica.raft.clone();
+        Router(Arc::new(Forwarder { local, raft, token, connector, clients: Mutex::default() }))
     }
 
-    /// Lets the leader answer. Everything asked through here may be asked twice: reads change nothing, submissions and
-    /// actions carry a key, and the rest sets what is already set.
-    fn ask<T, F>(&self, ask: F) -> Answer<T>
-    where
-        T: Send + 'static,
-        F: Fn(&dyn Api) -> Answer<T> + Send + Sync + 'static,
-    {
-        self.ask_patiently(Duration::ZERO, ask)
-    }
-
-    /// For what may be done twice if it is asked twice: waits for a leader, and lets it answer or not.
-    fn ask_once<T, F>(&self, ask: F) -> Answer<T>
-    where
-        T: Send + 'static,
-        F: Fn(&dyn Api) -> Answer<T> + Send + Sync + 'static,
-    {
-        let mut leadership = self.local.raft.leadership();
-        let asking = self.ask_leader(Duration::ZERO, false, ask);
+    fn submit_traced(&self, call: Call) -> Answer<Reply> {
+        let reply = self.0.handle(call);
+        let Some(traces) = traces() else { return reply };
+        let (raft, began) = (self.0.raft.clone(), SystemTime::now());
         Box::pin(async move {
-            let led = leadership.wait_for(|now| now.leader_address.is_some());
-            // Without one, `asking` says why.
-            let _ = tokio::time::timeout(TIMEOUT, led).await;
-            asking.await
+            let reply = reply.await?;
+            if let Reply::Submit(submitted) = &reply
+                && let Some(job) = submitted.job_id
+            {
+                spans::submitted(traces, &raft, job, began);
+            }
+            Ok(reply)
         })
     }
 
-    /// For what takes its time by nature: `more` is added to what the leader may take to answer.
-    fn ask_patiently<T, F>(&self, more: Duration, ask: F) -> Answer<T>
-    where
-        T: Send + 'static,
-        F: Fn(&dyn Api) -> Answer<T> + Send + Sync + 'static,
-    {
-        self.ask_leader(more, true, ask)
-    }
-
-    /// `again`: for as long as its patience lasts, it asks whoever leads then.
-    fn ask_leader<T, F>(&self, more: Duration, again: bool, ask: F) -> Answer<T>
-    where
-        T: Send + 'static,
-        F: Fn(&dyn Api) -> Answer<T> + Send + Sync + 'static,
-    {
-        let this = self.clone();
-        Box::pin(async move {
-            let began = Instant::now();
-            let deadline = began + TIMEOUT;
-            let mut leadership = this.local.raft.leadership();
-            loop {
-                let now = leadership.borrow_and_update().clone();
-                let answer = match (now.is_me, now.leader_address) {
-                    (true, _) => ask(&this.local).await,
-                    (false, Some(address)) => match this.client(&address) {
-                        Ok(client) => tokio::select! {
-                            answer = tokio::time::timeout_at(deadline + more, ask(&client)) => {
-                                answer.unwrap_or_else(|_| Err(ApiError::new(
-                                    ErrorKind::Unavailable,
-                                    format!("the leader at {address} does not answer"),
-                                )))
-                            }
-                            () = deposed(&mut leadership, &address) => Err(ApiError::new(
-                                ErrorKind::Unavailable,
-                                format!("{address} lost its leadership before it answered"),
-                            )),
-                        },
-                        Err(error) => Err(error),
-                    },
-                    (false, None) => Err(this.leaderless()),
-                };
-                let error = match answer {
-                    Err(error) if error.kind == ErrorKind::Unavailable => error,
-                    answer => return answer,
-                };
-                if !again {
-                    return Err(error);
-                }
-                let forlorn = this.local.raft.living_leader().await.is_none();
-                if forlorn && began.elapsed() >= LITTLE_HOPE {
-                    // One that leads and reaches nobody has said so already.
-                    let leads = this.local.raft.leadership().borrow().is_me;
-                    return Err(if leads { error } else { this.leaderless() });
-                }
-                if Instant::now() >= deadline {
-                    return Err(error);
-                }
-                let pause = Duration::from_millis(rand::rng().random_range(5..30));
-                // A change of leaders is worth another try at once; otherwise the pause is.
-                if let Ok(Err(_)) = tokio::time::timeout(pause, leadership.changed()).await {
-                    // The replica has ended: it will not hear of another leader.
-                    return Err(error);
-                }
-            }
-        })
-    }
-
-    /// What each controller but `known` says by itself, if it does so soon.
-    async fn ask_others<T>(
-        &self,
-        known: NodeId,
-        ask: impl Fn(&dyn Api) -> Answer<T>,
-    ) -> Vec<(NodeId, Result<T, ApiError>)> {
-        let members = self.local.raft.members().borrow().clone();
-        let asking = members.into_iter().filter(|(id, _)| *id != known).map(|(id, address)| {
-            let answer = match id == self.local.raft.id() {
-                true => Ok(ask(&self.local)),
-                false => self.other(&address).map(|client| ask(&client)),
-            };
-            async move {
-                match answer {
-                    Ok(answer) => (id, answer.await),
-                    Err(error) => (id, Err(error)),
-                }
-            }
-        });
-        join_all(asking).await
-    }
-
-    fn other(&self, address: &str) -> Result<Client, ApiError> {
-        let mut others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = others.get(address) {
-            return Ok(known.clone());
+    /// Gives a job action an idempotency key if the cluster supports keys, so that it can be retried.
+    fn act_with_key(&self, mut request: ActRequest) -> Answer<Reply> {
+        if self.0.local.replica.supports_action_keys() {
+            request.key.get_or_insert_with(new_key);
+        } else if request.key.is_some() {
+            // The local handler rejects the key.
+            return self.0.local.handle(Call::ActOnJob { request });
         }
-        let members = self.local.raft.members().borrow().clone();
-        others.retain(|known, _| members.values().any(|member| member == known));
-        let client = self.client_of(address, ASK_OTHERS)?;
-        others.insert(address.to_owned(), client.clone());
-        Ok(client)
+        self.0.handle(Call::ActOnJob { request })
     }
 
-    fn client_of(&self, address: &str, deadline: Duration) -> Result<Client, ApiError> {
-        let (controllers, token) = (vec![address.to_owned()], self.token.clone());
-        Client::forwarding(self.connector.clone(), ClientConfig { controllers, token, deadline })
-    }
-
-    fn leaderless(&self) -> ApiError {
-        let why = match self.local.raft.bootstrap_blocker() {
-            Some(why) => format!("this controller has not joined a cluster yet: {why}"),
-            None => {
-                String::from("no leader: a majority of the controllers cannot reach each other")
+    /// Adds to the leader's report the GPU utilization that each other controller measured while it was the leader.
+    async fn gather_usage(&self, filter: UsageFilter) -> Result<UsageReport, ApiError> {
+        let mut report = self.0.usage(filter.clone(), Consistency::Linearizable).await?;
+        let filter = UsageFilter { limit: MAX_PAGE_SIZE, ..filter };
+        let call = Call::GetUsage { filter, consistency: Consistency::Stale };
+        for (id, reply) in self.0.broadcast(&call, report.answered_by).await {
+            match reply {
+                Some(Reply::GetUsage(other)) => usage::add_others(&mut report, other),
+                _ => report.unheard.push(id),
             }
+        }
+        Ok(report)
+    }
+
+    /// Reads the log's events from the leader, or locally if there is none, and adds every controller's audit records.
+    async fn gather_events(&self, filter: EventFilter) -> Result<EventPage, ApiError> {
+        let poll =
+            EventFilter { patience: filter.patience.min(MAX_FORWARDED_POLL), ..filter.clone() };
+        let mut page = match self.0.events(poll, Consistency::Linearizable).await {
+            Err(error) if error.kind == ErrorKind::Unavailable => {
+                self.0.events(filter.clone(), Consistency::Stale).await?
+            }
+            result => result?,
         };
-        ApiError::new(ErrorKind::Unavailable, why)
+        let limit = filter.after.is_none().then_some(filter.limit as usize);
+        let filter = EventFilter { own: limit.is_none(), patience: Duration::ZERO, ..filter };
+        let call = Call::GetEvents { filter, consistency: Consistency::Stale };
+        let replies = self.0.broadcast(&call, page.answered_by).await.into_iter();
+        let others = replies.filter_map(|(id, reply)| match reply {
+            Some(Reply::GetEvents(other)) => Some((id, other)),
+            _ => None,
+        });
+        events::merge(&mut page, others.collect(), limit);
+        Ok(page)
     }
+}
 
-    fn client(&self, address: &str) -> Result<Client, ApiError> {
-        let mut known = self.leader.lock().unwrap_or_else(PoisonError::into_inner);
-        match &*known {
-            Some((leader, client)) if leader == address => Ok(client.clone()),
-            _ => {
-                let client = self.client_of(address, TRY)?;
-                *known = Some((address.to_owned(), client.clone()));
-                Ok(client)
-            }
+impl Handler for Arc<Forwarder> {
+    fn handle(&self, call: Call) -> Answer<Reply> {
+        let (this, info) = (self.clone(), call.info());
+        match info.routing {
+            Routing::Local => self.local.handle(call),
+            Routing::Leader => Box::pin(async move { this.forward(&call, info.idempotent).await }),
+            Routing::PreferLeader => Box::pin(async move {
+                if this.raft.living_leader().await.is_some() {
+                    match this.forward(&call, info.idempotent).await {
+                        Err(error) if error.kind == ErrorKind::Unavailable => {}
+                        result => return result,
+                    }
+                }
+                this.local.handle(call).await
+            }),
         }
     }
 }
 
-/// Waits until the leader is not the one at `address` any more. From one that was cut off no answer comes, nor an error
-/// soon.
+impl Forwarder {
+    /// Has the leader handle `call`. An idempotent call is retried across leader changes until [`LEADER_TIMEOUT`].
+    async fn forward(&self, call: &Call, idempotent: bool) -> Result<Reply, ApiError> {
+        let mut leadership = self.raft.leadership();
+        if !idempotent {
+            // There is only one try, so wait for a leader first. If none appears, the try reports that.
+            let elected = leadership.wait_for(|now| now.leader_address.is_some());
+            let _ = tokio::time::timeout(LEADER_TIMEOUT, elected).await;
+        }
+        let began = Instant::now();
+        let deadline = began + LEADER_TIMEOUT;
+        loop {
+            let error = match self.try_leader(call.clone(), &mut leadership, deadline).await {
+                Err(error) if idempotent && error.kind == ErrorKind::Unavailable => error,
+                result => return result,
+            };
+            if self.raft.living_leader().await.is_none() && began.elapsed() >= LEADERLESS_TIMEOUT {
+                // A leader without a quorum has already given the more precise error.
+                return Err(if leadership.borrow().is_me { error } else { self.no_leader() });
+            }
+            if Instant::now() >= deadline {
+                return Err(error);
+            }
+            let backoff = Duration::from_millis(rand::rng().random_range(5..30));
+            // A leader change ends the backoff early. The channel closes when this replica stops.
+            if let Ok(Err(_)) = tokio::time::timeout(backoff, leadership.changed()).await {
+                return Err(error);
+            }
+        }
+    }
+
+    async fn try_leader(
+        &self,
+        call: Call,
+        leadership: &mut watch::Receiver<Leadership>,
+        deadline: Instant,
+    ) -> Result<Reply, ApiError> {
+        let now = leadership.borrow_and_update().clone();
+        if now.is_me {
+            return self.local.handle(call).await;
+        }
+        let address = now.leader_address.ok_or_else(|| self.no_leader())?;
+        let deadline = match call.method().kind() {
+            CallKind::Unary => deadline,
+            CallKind::Slow | CallKind::LongPoll | CallKind::Stream => deadline + TRY_TIMEOUT,
+        };
+        let reply = self.client(&address, TRY_TIMEOUT)?.handle(call);
+        let message = tokio::select! {
+            result = tokio::time::timeout_at(deadline, reply) => match result {
+                Ok(result) => return result,
+                Err(_) => format!("the leader at {address} does not answer"),
+            },
+            () = deposed(leadership, &address) => format!("{address} lost its leadership before it answered"),
+        };
+        Err(unavailable(message))
+    }
+
+    /// Sends `call` to every controller but `except`. The reply of a controller that fails or is too slow is `None`.
+    async fn broadcast(&self, call: &Call, except: NodeId) -> Vec<(NodeId, Option<Reply>)> {
+        let mut members = self.raft.members().borrow().clone();
+        members.remove(&except);
+        let send = |(id, address): (NodeId, String)| async move {
+            let reply = match id == self.raft.id() {
+                true => Ok(self.local.handle(call.clone())),
+                false => self.client(&address, PEER_TIMEOUT).map(|it| it.handle(call.clone())),
+            };
+            (id, async { reply?.await }.await.ok())
+        };
+        join_all(members.into_iter().map(send)).await
+    }
+
+    fn client(&self, address: &str, deadline: Duration) -> Result<Client, ApiError> {
+        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = (address.to_owned(), deadline);
+        if let Some(client) = clients.get(&key) {
+            return Ok(client.clone());
+        }
+        // Keep only the current leader's connection, and the other connections only to current members.
+        let members = self.local.members();
+        let is_old_leader = |known: Duration| known == TRY_TIMEOUT && deadline == TRY_TIMEOUT;
+        clients.retain(|(address, known), _| members.contains(address) && !is_old_leader(*known));
+        let config =
+            ClientConfig { controllers: vec![key.0.clone()], token: self.token.clone(), deadline };
+        let client = Client::forwarding(self.connector.clone(), config)?;
+        Ok(clients.entry(key).or_insert(client).clone())
+    }
+
+    fn no_leader(&self) -> ApiError {
+        match self.raft.bootstrap_blocker() {
+            Some(cause) => {
+                unavailable(format!("this controller has not joined a cluster yet: {cause}"))
+            }
+            None => unavailable("no leader: a majority of the controllers cannot reach each other"),
+        }
+    }
+}
+
+/// Waits until the controller at `address` is no longer the leader. A partitioned leader sends neither a response nor an error.
 async fn deposed(leadership: &mut watch::Receiver<Leadership>, address: &str) {
     let other = |now: &Leadership| now.leader_address.as_deref() != Some(address);
     if leadership.wait_for(other).await.is_err() {
-        // This controller shuts down.
+        // This controller is shutting down.
         std::future::pending().await
-    }
-}
-
-impl Api for Router {
-    fn members(&self) -> Vec<String> {
-        self.local.members()
-    }
-
-    fn submit(&self, request: SubmitRequest) -> Answer<Submitted> {
-        let began = SystemTime::now();
-        let asking = self.ask(move |api| api.submit(request.clone()));
-        let Some(traces) = traces() else { return asking };
-        let raft = self.local.raft.clone();
-        Box::pin(async move {
-            let submitted = asking.await?;
-            if let Some(job) = submitted.job_id {
-                spans::submitted(traces, &raft, job, began);
-            }
-            Ok(submitted)
-        })
-    }
-
-    fn jobs(&self, filter: JobFilter, consistency: Consistency) -> Answer<JobPage> {
-        match consistency {
-            Consistency::Stale => self.local.jobs(filter, consistency),
-            Consistency::Linearizable => self.ask(move |api| api.jobs(filter.clone(), consistency)),
-        }
-    }
-
-    fn job(&self, id: JobId, consistency: Consistency) -> Answer<JobDetail> {
-        match consistency {
-            Consistency::Stale => self.local.job(id, consistency),
-            Consistency::Linearizable => self.ask(move |api| api.job(id, consistency)),
-        }
-    }
-
-    fn tasks(&self, filter: TaskFilter, consistency: Consistency) -> Answer<TaskPage> {
-        match consistency {
-            Consistency::Stale => self.local.tasks(filter, consistency),
-            Consistency::Linearizable => {
-                self.ask(move |api| api.tasks(filter.clone(), consistency))
-            }
-        }
-    }
-
-    fn explain(&self, target: TargetRef, consistency: Consistency) -> Answer<Explanation> {
-        match consistency {
-            Consistency::Stale => self.local.explain(target, consistency),
-            Consistency::Linearizable => self.ask(move |api| api.explain(target, consistency)),
-        }
-    }
-
-    fn act_once(&self, request: ActRequest) -> Answer<Acted> {
-        match (self.local.remembers_actions(), &request.key) {
-            (false, None) => self.ask_once(move |api| api.act_once(request.clone())),
-            // It says that it does not.
-            (false, Some(_)) => self.local.act_once(request),
-            (true, _) => {
-                let key = request.key.or_else(|| Some(new_key()));
-                let request = ActRequest { key, ..request };
-                self.ask(move |api| api.act_once(request.clone()))
-            }
-        }
-    }
-
-    fn wait(&self, jobs: Vec<JobId>, timeout: Duration) -> Answer<WaitAnswer> {
-        // The forwarded call must come back before this side takes the leader for dead.
-        let timeout = timeout.min(TRY / 2);
-        self.ask_patiently(TRY, move |api| api.wait(jobs.clone(), timeout))
-    }
-
-    fn logs(&self, request: LogRequest) -> Answer<LogStream> {
-        self.ask_patiently(TRY, move |api| api.logs(request.clone()))
-    }
-
-    fn workers(&self, consistency: Consistency) -> Answer<Vec<WorkerView>> {
-        match consistency {
-            Consistency::Stale => self.local.workers(consistency),
-            Consistency::Linearizable => self.ask(move |api| api.workers(consistency)),
-        }
-    }
-
-    fn act_on_worker(&self, worker: String, action: WorkerAction) -> Answer<()> {
-        self.ask(move |api| api.act_on_worker(worker.clone(), action.clone()))
-    }
-
-    fn gpus(&self, consistency: Consistency) -> Answer<Vec<GpuView>> {
-        match consistency {
-            Consistency::Stale => self.local.gpus(consistency),
-            Consistency::Linearizable => self.ask(move |api| api.gpus(consistency)),
-        }
-    }
-
-    fn queues(&self, consistency: Consistency) -> Answer<Vec<QueueView>> {
-        match consistency {
-            Consistency::Stale => self.local.queues(consistency),
-            Consistency::Linearizable => self.ask(move |api| api.queues(consistency)),
-        }
-    }
-
-    fn put_queue(&self, name: String, queue: Queue) -> Answer<()> {
-        self.ask(move |api| api.put_queue(name.clone(), queue.clone()))
-    }
-
-    fn rules(&self, consistency: Consistency) -> Answer<Rules> {
-        match consistency {
-            Consistency::Stale => self.local.rules(consistency),
-            Consistency::Linearizable => self.ask(move |api| api.rules(consistency)),
-        }
-    }
-
-    fn change_rules(&self, change: RuleChange) -> Answer<()> {
-        self.ask(move |api| api.change_rules(change.clone()))
-    }
-
-    fn tokens(&self, consistency: Consistency) -> Answer<Vec<TokenView>> {
-        match consistency {
-            Consistency::Stale => self.local.tokens(consistency),
-            Consistency::Linearizable => self.ask(move |api| api.tokens(consistency)),
-        }
-    }
-
-    fn change_tokens(&self, change: TokenChange) -> Answer<()> {
-        self.ask(move |api| api.change_tokens(change.clone()))
-    }
-
-    /// How busy GPUs were each controller knows only of the time in which it led.
-    fn usage(&self, filter: UsageFilter, consistency: Consistency) -> Answer<UsageReport> {
-        if consistency == Consistency::Stale {
-            return self.local.usage(filter, consistency);
-        }
-        let this = self.clone();
-        let all = UsageFilter { limit: 10_000, ..filter.clone() };
-        Box::pin(async move {
-            let asking = this.ask(move |api| api.usage(filter.clone(), consistency));
-            let mut report = asking.await?;
-            let own = |api: &dyn Api| api.usage(all.clone(), Consistency::Stale);
-            for (id, answer) in this.ask_others(report.answered_by, own).await {
-                match answer {
-                    Ok(other) => usage::add_others(&mut report, other),
-                    Err(_) => report.unheard.push(id),
-                }
-            }
-            Ok(report)
-        })
-    }
-
-    /// What the log tells, the leader knows first; without one, this controller says what it knows. Who was asked for what, each says
-    /// for itself.
-    fn events(&self, filter: EventFilter, consistency: Consistency) -> Answer<EventPage> {
-        if consistency == Consistency::Stale {
-            return self.local.events(filter, consistency);
-        }
-        let this = self.clone();
-        Box::pin(async move {
-            // The forwarded call must come back before this side takes the leader for dead.
-            let timeout = filter.patience.min(TRY / 2);
-            let asked = EventFilter { patience: timeout, ..filter.clone() };
-            let asking = this.ask_patiently(TRY, move |api| api.events(asked.clone(), consistency));
-            let mut page = match asking.await {
-                Err(error) if error.kind == ErrorKind::Unavailable => {
-                    this.local.events(filter.clone(), Consistency::Stale).await?
-                }
-                answer => answer?,
-            };
-            let is_first = filter.after.is_none();
-            let own = EventFilter { own: !is_first, patience: Duration::ZERO, ..filter.clone() };
-            let own = |api: &dyn Api| api.events(own.clone(), Consistency::Stale);
-            let others = this.ask_others(page.answered_by, own).await.into_iter();
-            let others = others.filter_map(|(id, answer)| Some((id, answer.ok()?))).collect();
-            let most = is_first.then_some(filter.limit as usize);
-            events::merge(&mut page, others, most);
-            Ok(page)
-        })
-    }
-
-    fn status(&self, consistency: Consistency) -> Answer<StatusView> {
-        match consistency {
-            Consistency::Stale => self.local.status(consistency),
-            Consistency::Linearizable => self.ask(move |api| api.status(consistency)),
-        }
-    }
-
-    /// The leader knows most; without one, this controller says what it knows.
-    fn cluster(&self) -> Answer<ClusterView> {
-        let this = self.clone();
-        Box::pin(async move {
-            if this.local.raft.living_leader().await.is_some() {
-                match this.ask(|api| api.cluster()).await {
-                    Err(error) if error.kind == ErrorKind::Unavailable => {}
-                    answer => return answer,
-                }
-            }
-            this.local.cluster().await
-        })
-    }
-
-    fn act_on_members(&self, action: MemberAction) -> Answer<()> {
-        self.ask_patiently(TRY, move |api| api.act_on_members(action.clone()))
-    }
-
-    /// Of this controller: any may be asked, and none is held up.
-    fn backup(&self) -> Answer<BackupStream> {
-        self.local.backup()
     }
 }

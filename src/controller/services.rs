@@ -7,17 +7,19 @@ use tokio_util::sync::CancellationToken;
 
 use crate::controller::{
     admission::{Admission, ClientAdmission, PeerAdmission},
+    audit::AuditLog,
     authentication::Authentication,
     hub::{Hub, Sessions},
     leader::{self, SharedPlanner},
     lease::Lease,
     local::LocalApi,
     metrics::Metrics,
+    replica::Replica,
     router::Router,
     upgrade,
 };
 use crate::raft::{Clock, Raft};
-use crate::rpc::{audit::AuditLog, connector::Connector, server::Services};
+use crate::rpc::{connector::Connector, server::Services};
 
 #[derive(Debug)]
 pub struct ControllerServices {
@@ -26,7 +28,7 @@ pub struct ControllerServices {
     /// The task that runs the leader loop whenever this controller leads.
     pub leading: JoinHandle<()>,
     pub upgrading: JoinHandle<()>,
-    pub(super) local: LocalApi,
+    pub(super) replica: Replica,
     pub(super) clients: Arc<ClientAdmission>,
     pub(super) metrics: Arc<Metrics>,
 }
@@ -73,14 +75,9 @@ impl ControllerServices {
             let clock = clock.clone();
             move || clock.now()
         });
-        let local = LocalApi {
-            raft: raft.clone(),
-            terms: terms.clone(),
-            sessions: sessions.clone(),
-            clock: clock.clone(),
-            planner: planner.clone(),
-            audit: audit.clone(),
-        };
+        let replica = Replica { raft: raft.clone(), terms: terms.clone(), clock: clock.clone() };
+        let local =
+            LocalApi::new(replica.clone(), sessions.clone(), planner.clone(), audit.clone());
         let router = Arc::new(Router::new(local.clone(), authentication.secret(), connector));
         let admission = Admission::new(raft.clone(), clock.clone(), authentication.clone(), calls);
         let clients = Arc::new(ClientAdmission {
@@ -88,7 +85,7 @@ impl ControllerServices {
             router: router.clone(),
             audit,
         });
-        let peers = PeerAdmission { admission: admission.clone(), local: Arc::new(local.clone()) };
+        let peers = PeerAdmission { admission: admission.clone(), local: Arc::new(local) };
         let services = Services::new(authentication.uses_uids())
             .api(clients.clone(), Arc::new(peers))
             .hub(Arc::new(Hub { sessions, router }), Arc::new(admission))
@@ -103,6 +100,6 @@ impl ControllerServices {
             stopping.clone(),
         ));
         let upgrading = tokio::spawn(upgrade::run(raft, terms, stopping.clone()));
-        ControllerServices { services, leading, upgrading, local, clients, metrics }
+        ControllerServices { services, leading, upgrading, replica, clients, metrics }
     }
 }

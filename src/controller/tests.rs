@@ -10,27 +10,30 @@ use std::{
 
 use expect_test::expect;
 use futures::StreamExt as _;
-use tokio::{sync::watch, time::Instant};
+use tokio::{sync::watch, task::JoinHandle, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use crate::controller::{hub::Sessions, leader, lease::Lease, local::LocalApi, watchdog};
+use crate::api::{
+    ActRequest, Api as _, Consistency, ErrorKind, EventCursor, EventFilter, JobAction, JobFilter,
+    LogRequest, SubmitRequest, TargetRef, WorkerAction,
+};
+use crate::controller::{
+    audit::AuditLog, hub::Sessions, leader, lease::Lease, local::LocalApi, replica::Replica,
+    term::Term, watchdog,
+};
 use crate::model::{
     AttemptId, Backend, Bytes, EndReason, Ending, Epoch, IdempotencyKey, JobId, JobSpec, MilliCpus,
     Millis, Placement, Queue, QueueName, Slice, Tail, TaskId, Timestamp, UserName, WorkerId,
     WorkerName,
 };
 use crate::raft::{self, Fatal, Raft};
-use crate::rpc::api::{
-    ActRequest, Api as _, Consistency, ErrorKind, EventCursor, EventFilter, JobAction, JobFilter,
-    LogRequest, SubmitRequest, TargetRef, WorkerAction,
-};
-use crate::rpc::audit::AuditLog;
 use crate::state::{Command, FEATURE_LEVEL, RegisterWorker, SubmitJob, Target};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
 struct TestNode {
-    local: LocalApi,
+    local: Arc<LocalApi>,
+    terms: watch::Sender<Option<Arc<Term>>>,
     _dir: tempfile::TempDir,
 }
 
@@ -53,15 +56,27 @@ impl TestNode {
             assert!(Instant::now() < deadline, "the controller did not become leader");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        let (_, terms) = watch::channel(None);
+        let (sender, terms) = watch::channel(None);
         let sessions = Sessions::new(raft.clone(), terms.clone());
         let audit = AuditLog::new(|| Timestamp(7));
-        let local = LocalApi { raft, terms, sessions, clock, planner: Default::default(), audit };
-        TestNode { local, _dir: dir }
+        let local = LocalApi::new(Replica { raft, terms, clock }, sessions, Arc::default(), audit);
+        TestNode { local, terms: sender, _dir: dir }
+    }
+
+    /// Starts the leader loop, and waits for its first term.
+    async fn lead(&self, lease: Lease, stopping: &CancellationToken) -> JoinHandle<()> {
+        let Replica { raft, mut terms, clock } = self.local.replica.clone();
+        let (planner, metrics) = Default::default();
+        let run =
+            leader::run(raft, lease, clock, planner, metrics, self.terms.clone(), stopping.clone());
+        let leading = tokio::spawn(run);
+        let led = tokio::time::timeout(DEADLINE, terms.wait_for(Option::is_some)).await;
+        assert!(led.expect("the controller becomes leader").is_ok());
+        leading
     }
 
     async fn run(&self, command: Command) {
-        for outcome in self.local.raft.propose(vec![command]).await.unwrap().outcomes {
+        for outcome in self.local.replica.raft.propose(vec![command]).await.unwrap().outcomes {
             outcome.unwrap();
         }
     }
@@ -97,7 +112,7 @@ impl TestNode {
     }
 
     async fn run_task(&self, job: JobId) {
-        self.end_task(job, Ending::new(EndReason::Success, self.local.clock.now())).await;
+        self.end_task(job, Ending::new(EndReason::Success, self.local.replica.clock.now())).await;
     }
 
     /// Registers a worker, places the job's only task on it, and ends the task.
@@ -116,7 +131,8 @@ impl TestNode {
         };
         let placement = Placement { task, slices: vec![slice], prefetch: false };
         self.run(Command::PlaceTask(placement)).await;
-        let number = self.local.raft.read(|state| state.jobs.get(&job).unwrap().highest_attempt);
+        let number =
+            self.local.replica.raft.read(|state| state.jobs.get(&job).unwrap().highest_attempt);
         let attempt = AttemptId { task, number };
         self.run(Command::EndPart { attempt, worker, epoch, ending }).await;
     }
@@ -202,14 +218,10 @@ async fn missing_output_gives_a_specific_error() {
     node.submit("cancelled").await;
     node.cancel(2).await;
     let log = |job, index, attempt, node| LogRequest {
-        task: TaskId { job: JobId(job), index },
         attempt,
         node,
-        rank: None,
         follow: true,
-        tail: None,
-        from: 0,
-        times: false,
+        ..LogRequest::new(TaskId { job: JobId(job), index })
     };
     for (request, kind, expected) in [
         (log(1, 77, None, 0), ErrorKind::NotFound, "job 1 has no task 77"),
@@ -228,18 +240,9 @@ async fn logs_of_a_requeued_task_name_the_unreachable_worker() {
     let node = TestNode::start().await;
     node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
     node.submit("one").await;
-    let ending = Ending::new(EndReason::Exit, node.local.clock.now());
+    let ending = Ending::new(EndReason::Exit, node.local.replica.clock.now());
     node.end_task(JobId(1), Ending { exit_code: Some(3), blameless: true, ..ending }).await;
-    let request = LogRequest {
-        task: TaskId { job: JobId(1), index: 0 },
-        attempt: None,
-        node: 0,
-        rank: None,
-        follow: false,
-        tail: None,
-        from: 0,
-        times: false,
-    };
+    let request = LogRequest::new(TaskId { job: JobId(1), index: 0 });
     for is_cancelled in [false, true] {
         if is_cancelled {
             node.cancel(1).await;
@@ -255,18 +258,9 @@ async fn logs_show_the_start_error() {
     let node = TestNode::start().await;
     node.submit("one").await;
     let expected = String::from("command `trian` was not found");
-    let ending = Ending::new(EndReason::StartFailed, node.local.clock.now());
+    let ending = Ending::new(EndReason::StartFailed, node.local.replica.clock.now());
     node.end_task(JobId(1), Ending { message: Some(expected), ..ending }).await;
-    let request = LogRequest {
-        task: TaskId { job: JobId(1), index: 0 },
-        attempt: None,
-        node: 0,
-        rank: None,
-        follow: false,
-        tail: None,
-        from: 0,
-        times: false,
-    };
+    let request = LogRequest::new(TaskId { job: JobId(1), index: 0 });
     let printed: Vec<_> = node.local.logs(request).await.unwrap().collect().await;
     let text = printed.into_iter().flat_map(|chunk| chunk.unwrap().bytes).collect();
     let expected = "drigs: task 1.0 could not be started: command `trian` was not found\n";
@@ -281,7 +275,7 @@ async fn a_failed_job_is_explained_by_its_last_lines() {
         node.submit(name).await;
     }
     let tail = Tail { text: String::from("begun\nno data\n"), of: Bytes(14), rank: None };
-    let ending = Ending::new(EndReason::Exit, node.local.clock.now());
+    let ending = Ending::new(EndReason::Exit, node.local.replica.clock.now());
     let ending = Ending { exit_code: Some(3), ..ending };
     let with_tail = Ending { tail: Some(Box::new(tail)), ..ending.clone() };
     node.end_task(JobId(1), with_tail.clone()).await;
@@ -350,7 +344,7 @@ async fn a_job_is_never_read_at_a_position_before_its_submission() {
         let spec = JobSpec { command: vec![String::from("true")], ..JobSpec::default() };
         let submission = SubmitJob { spec, user: UserName::from("ada"), key };
         let command = Command::SubmitJob(Box::new(submission));
-        let written = node.local.raft.propose(vec![command]).await.unwrap();
+        let written = node.local.replica.raft.propose(vec![command]).await.unwrap();
         let seen = reader.await.unwrap();
         assert!(seen.at.unwrap().index >= written.index, "job {number} at {:?}", seen.at);
         assert_eq!(seen.job.tasks.queued, 1, "job {number}");
@@ -378,21 +372,9 @@ async fn a_stuck_leader_loop_is_fatal() {
     let fatals: Arc<Mutex<Vec<Fatal>>> = Arc::default();
     let seen = fatals.clone();
     let node = TestNode::start_with(move |fatal| seen.lock().unwrap().push(fatal)).await;
-    let (raft, stopping) = (node.local.raft.clone(), CancellationToken::new());
-    let (lease, clock) = (Lease { length: Millis::from_secs(20) }, node.local.clock.clone());
-    let (sender, mut terms) = watch::channel(None);
-    let leading = leader::run(
-        raft.clone(),
-        lease,
-        clock,
-        Arc::default(),
-        Arc::default(),
-        sender,
-        stopping.clone(),
-    );
-    let leading = tokio::spawn(leading);
-    let led = tokio::time::timeout(DEADLINE, terms.wait_for(Option::is_some)).await;
-    assert!(led.expect("the controller becomes leader").is_ok());
+    let (raft, stopping) = (node.local.replica.raft.clone(), CancellationToken::new());
+    let leading = node.lead(Lease { length: Millis::from_secs(20) }, &stopping).await;
+    let terms = node.terms.subscribe();
 
     let _watched = watchdog::start(raft.clone(), terms, Duration::from_millis(10)).unwrap();
     let (reported, held) = (fatals.clone(), raft.clone());
@@ -412,7 +394,7 @@ async fn a_stuck_leader_loop_is_fatal() {
     }
     let fatal = fatals.lock().unwrap()[0].clone();
     assert_eq!(fatal.exit_code, Fatal::CORE);
-    assert!(fatal.message.contains("has not come round"), "{}", fatal.message);
+    assert!(fatal.message.contains("made no progress"), "{}", fatal.message);
     holding.join().unwrap();
     changing.await.unwrap().unwrap();
     stopping.cancel();
@@ -423,21 +405,10 @@ async fn a_stuck_leader_loop_is_fatal() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reading_leases_does_not_deadlock() {
     let node = TestNode::start().await;
-    let (raft, stopping) = (node.local.raft.clone(), CancellationToken::new());
-    let (lease, clock) = (Lease { length: Millis::from_secs(20) }, node.local.clock.clone());
-    let (sender, mut terms) = watch::channel(None);
-    let leading = leader::run(
-        raft.clone(),
-        lease,
-        clock,
-        Arc::default(),
-        Arc::default(),
-        sender,
-        stopping.clone(),
-    );
-    let leading = tokio::spawn(leading);
-    let led = tokio::time::timeout(DEADLINE, terms.wait_for(Option::is_some)).await;
-    let term = led.expect("the controller becomes leader").unwrap().clone().unwrap();
+    let (raft, stopping) = (node.local.replica.raft.clone(), CancellationToken::new());
+    let lease = Lease { length: Millis::from_secs(20) };
+    let leading = node.lead(lease, &stopping).await;
+    let term = node.local.replica.term().unwrap();
 
     let stop = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..3)
@@ -474,7 +445,7 @@ async fn a_requeued_job_shows_its_latest_start_time() {
     let failed = Ending { exit_code: Some(3), ..Ending::new(EndReason::Exit, Timestamp(0)) };
     node.end_task(JobId(1), failed.clone()).await;
     let ended_at = node.local.job(JobId(1), Consistency::Stale).await.unwrap().job.completed_at;
-    while Some(node.local.clock.now()) <= ended_at {
+    while Some(node.local.replica.clock.now()) <= ended_at {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     node.run(Command::RequeueTasks { target: Target::Job(JobId(1)) }).await;
@@ -493,23 +464,10 @@ async fn a_requeued_job_shows_its_latest_start_time() {
 
 #[tokio::test]
 async fn a_worker_cannot_be_forgotten_during_its_lease() {
-    let mut node = TestNode::start().await;
+    let node = TestNode::start().await;
     node.register_worker().await;
     let stopping = CancellationToken::new();
-    let (sender, terms) = watch::channel(None);
-    let leading = leader::run(
-        node.local.raft.clone(),
-        Lease { length: Millis::from_secs(3600) },
-        node.local.clock.clone(),
-        Arc::default(),
-        Arc::default(),
-        sender,
-        stopping.clone(),
-    );
-    let leading = tokio::spawn(leading);
-    node.local.terms = terms;
-    let led = tokio::time::timeout(DEADLINE, node.local.terms.wait_for(Option::is_some)).await;
-    assert!(led.expect("the controller becomes leader").is_ok());
+    let leading = node.lead(Lease { length: Millis::from_secs(3600) }, &stopping).await;
     let refused = node.local.act_on_worker(String::from("a"), WorkerAction::Forget).await;
     let refused = refused.unwrap_err();
     assert_eq!(refused.kind, ErrorKind::Conflict);

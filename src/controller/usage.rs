@@ -2,9 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::controller::local::{LocalApi, store_error};
+use crate::api::{ApiError, UsageFilter, UsageReport, UsageRow};
+use crate::controller::{
+    history::History,
+    meter::Meter,
+    replica::{Replica, store_error},
+};
 use crate::model::{Job, Usage, UsageBy, quarter_from, quarter_of};
-use crate::rpc::api::{ApiError, UsageFilter, UsageReport, UsageRow};
 use crate::store::UsageQuery;
 
 /// Maximum number of groups that are summed separately. The smallest groups beyond it count only towards the total.
@@ -12,54 +16,56 @@ const MAX_GROUPS: u32 = 10_000;
 /// An attempt that ends between reading memory and reading the store counts twice, so the read is tried up to this many times.
 const MAX_READS: usize = 3;
 
-impl LocalApi {
-    pub(super) async fn count_usage(&self, filter: UsageFilter) -> Result<UsageReport, ApiError> {
-        let now = self.clock.now();
-        let until = filter.until.map_or(now, |until| quarter_from(until).min(now));
-        let since = quarter_of(filter.since).min(until);
-        let by = filter.by;
-        let user = filter.user;
-        let query = UsageQuery { since, until: quarter_from(until), by, user, limit: MAX_GROUPS };
-        let mut reads = 0;
-        let (unfinished, mut sums) = loop {
-            reads += 1;
-            let (unfinished, seen) = self.raft.read_at(|state| {
-                state.usage_of_unfinished(since, until, |job| {
-                    let is_wanted = |user: &String| user == job.user.as_str();
-                    query.user.as_ref().is_none_or(is_wanted).then(|| key_of(job, by))
-                })
-            });
-            let sums = self.raft.history().usage(query.clone()).await.map_err(store_error)?;
-            let ((), at) = self.raft.read_at(|_| ());
-            if at == seen || reads == MAX_READS {
-                break (unfinished, sums);
-            }
-        };
-        for (name, usage) in unfinished {
-            sums.total += usage;
-            sums.count += u64::from(!sums.groups.contains_key(&name));
-            *sums.groups.entry(name).or_default() += usage;
+pub(super) async fn report(
+    replica: &Replica,
+    meter: &Meter,
+    filter: UsageFilter,
+) -> Result<UsageReport, ApiError> {
+    let now = replica.clock.now();
+    let until = filter.until.map_or(now, |until| quarter_from(until).min(now));
+    let since = quarter_of(filter.since).min(until);
+    let by = filter.by;
+    let user = filter.user;
+    let query = UsageQuery { since, until: quarter_from(until), by, user, limit: MAX_GROUPS };
+    let mut reads = 0;
+    let (unfinished, mut sums) = loop {
+        reads += 1;
+        let (unfinished, seen) = replica.raft.read_at(|state| {
+            state.usage_of_unfinished(since, until, |job| {
+                let is_wanted = |user: &String| user == job.user.as_str();
+                query.user.as_ref().is_none_or(is_wanted).then(|| key_of(job, by))
+            })
+        });
+        let sums = History::new(&replica.raft).usage(query.clone()).await.map_err(store_error)?;
+        let ((), at) = replica.raft.read_at(|_| ());
+        if at == seen || reads == MAX_READS {
+            break (unfinished, sums);
         }
-        let measured = self.sessions.meter.sums(query).await;
-        let mut rows: Vec<UsageRow> =
-            sums.groups.into_iter().map(|(name, usage)| UsageRow { name, usage }).collect();
-        let size = |row: &UsageRow| (row.usage.gpu_hours_asked, row.usage.cpu_hours);
-        rows.sort_by(|one, other| size(other).cmp(&size(one)).then(one.name.cmp(&other.name)));
-        rows.truncate(filter.limit as usize);
-        let mut report = UsageReport {
-            since_at: since,
-            until_at: until,
-            known_since_at: sums.known_since,
-            by,
-            more: sums.count.saturating_sub(rows.len() as u64),
-            rows,
-            total: sums.total,
-            answered_by: self.raft.id(),
-            unheard: Vec::new(),
-        };
-        add_measured(&mut report, &measured.groups, measured.total);
-        Ok(report)
+    };
+    for (name, usage) in unfinished {
+        sums.total += usage;
+        sums.count += u64::from(!sums.groups.contains_key(&name));
+        *sums.groups.entry(name).or_default() += usage;
     }
+    let measured = meter.sums(query).await;
+    let mut rows: Vec<UsageRow> =
+        sums.groups.into_iter().map(|(name, usage)| UsageRow { name, usage }).collect();
+    let size = |row: &UsageRow| (row.usage.gpu_hours_asked, row.usage.cpu_hours);
+    rows.sort_by(|one, other| size(other).cmp(&size(one)).then(one.name.cmp(&other.name)));
+    rows.truncate(filter.limit as usize);
+    let mut report = UsageReport {
+        since_at: since,
+        until_at: until,
+        known_since_at: sums.known_since,
+        by,
+        more: sums.count.saturating_sub(rows.len() as u64),
+        rows,
+        total: sums.total,
+        answered_by: replica.raft.id(),
+        unheard: Vec::new(),
+    };
+    add_measured(&mut report, &measured.groups, measured.total);
+    Ok(report)
 }
 
 fn key_of(job: &Job, by: UsageBy) -> &str {

@@ -5,14 +5,14 @@ use std::{
     sync::Arc,
 };
 
-use crate::controller::{hub::Sessions, leader::Term, lease::Leases, reconcile};
+use crate::api::{
+    EndingView, GpuView, JobView, QueueView, StatusView, TaskCountsView, TaskView, TokenView,
+    WorkerView,
+};
+use crate::controller::{hub::Sessions, lease::Leases, reconcile, term::Term};
 use crate::model::{
     Attempt, Bytes, Ending, Gpu, GpuHealth, GpuUsage, Job, JobId, Link, Millis, Mode, Task, TaskId,
     TaskState, TaskStatus, Timestamp, Token, TokenName, VramGuard, Worker, WorkerId,
-};
-use crate::rpc::api::{
-    EndingView, GpuView, JobView, QueueView, StatusView, TaskCountsView, TaskView, TokenView,
-    WorkerView,
 };
 use crate::scheduler::{MeasuredVram, Reasons, View};
 use crate::state::{State, TaskCounts};

@@ -11,9 +11,15 @@ pub struct Policy {
     pub order: QueueOrder,
     pub placement: PlacementRule,
     /// With [`QueueOrder::Priority`], the waiting time that earns a job one priority point. `None` disables ageing.
+    #[serde(serialize_with = "raw_millis")]
     pub ageing: Option<Millis>,
     /// Maximum number of preemptions per task. 0 disables preemption.
     pub preemptions: u32,
+}
+
+/// Serializes as a plain number even in user-facing JSON, which has the formatted duration in another field.
+fn raw_millis<S: serde::Serializer>(time: &Option<Millis>, to: S) -> Result<S::Ok, S::Error> {
+    time.map(|time| time.0).serialize(to)
 }
 
 named_enum! {

@@ -31,8 +31,15 @@ pub struct UserRule {
 pub struct Reservation {
     pub workers: BTreeSet<WorkerId>,
     pub users: BTreeSet<UserName>,
+    #[serde(serialize_with = "raw_millis")]
     pub from: Timestamp,
+    #[serde(serialize_with = "raw_millis")]
     pub until: Timestamp,
+}
+
+/// Serializes as a plain number even in user-facing JSON, which has the formatted time in another field.
+fn raw_millis<S: serde::Serializer>(time: &Timestamp, to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_u64(time.0)
 }
 
 /// A change to the policy, a user quota or a reservation.

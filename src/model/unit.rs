@@ -1,4 +1,6 @@
 //! Typed quantities (times, sizes and CPUs), with parsing and formatting.
+//!
+//! `api::json` formats [`Timestamp`], [`Millis`] and [`MilliCpus`] by their serde type names, so they must not be `transparent`.
 
 use std::{
     fmt,
@@ -12,14 +14,12 @@ use serde::{Deserialize, Serialize};
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-#[serde(transparent)]
 pub struct Timestamp(pub u64);
 
 /// A duration in milliseconds.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-#[serde(transparent)]
 pub struct Millis(pub u64);
 
 #[derive(
@@ -32,7 +32,6 @@ pub struct Bytes(pub u64);
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-#[serde(transparent)]
 pub struct MilliCpus(pub u64);
 
 /// An error from parsing a quantity, with the expected format.
@@ -59,6 +58,11 @@ impl Add<Millis> for Timestamp {
 }
 
 impl Millis {
+    /// Serializes as a plain number even in user-facing JSON.
+    pub(crate) fn serialize_raw<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_u64(self.0)
+    }
+
     pub const fn from_secs(seconds: u64) -> Self {
         Millis(seconds * 1000)
     }

@@ -25,6 +25,7 @@ pub struct Report {
     /// Mean wait time by job size.
     pub waits: Vec<WaitBySize>,
     /// Time from the first submission to the last completion.
+    #[serde(serialize_with = "Millis::serialize_raw")]
     pub makespan_ms: Millis,
     /// Mean percentage of GPUs allocated over the makespan, or of CPUs if the cluster has no GPUs.
     pub used: f64,
@@ -41,9 +42,13 @@ pub struct Report {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Spread {
+    #[serde(serialize_with = "Millis::serialize_raw")]
     pub mean: Millis,
+    #[serde(serialize_with = "Millis::serialize_raw")]
     pub p50: Millis,
+    #[serde(serialize_with = "Millis::serialize_raw")]
     pub p95: Millis,
+    #[serde(serialize_with = "Millis::serialize_raw")]
     pub p99: Millis,
 }
 
@@ -53,6 +58,7 @@ pub struct WaitBySize {
     /// The bucket's inclusive upper bound in GPUs per task (CPUs if the cluster has no GPUs). `None` for the last bucket.
     pub at_most: Option<u64>,
     pub tasks: u64,
+    #[serde(serialize_with = "Millis::serialize_raw")]
     pub mean_ms: Millis,
 }
 
@@ -60,6 +66,7 @@ pub struct WaitBySize {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Point {
     /// Start of the interval, relative to the first submission.
+    #[serde(serialize_with = "Millis::serialize_raw")]
     pub after_ms: Millis,
     pub used: f64,
     pub waiting: f64,

@@ -2,7 +2,7 @@
 
 use tonic::metadata::MetadataMap;
 
-use crate::rpc::api::{ApiError, ErrorKind};
+use crate::api::{ApiError, ErrorKind};
 
 const INVALID_HINT: &str = "check --token-file or DRIGS_TOKEN";
 const MISSING_HINT: &str = "pass --token-file or set DRIGS_TOKEN";

@@ -15,11 +15,11 @@ use tonic::{
 };
 use uuid::Uuid;
 
+use crate::api::{ApiError, ErrorKind, LogChunk};
 use crate::model::TokenHash;
 use crate::rpc::{
-    api::{ApiError, ErrorKind, LogChunk},
     connector::{Connector, GrpcChannel, Simulated},
-    convert::{self, Decoder, Failure},
+    convert::{self, Decoder, Failure, Wire},
     proto::{self, log_upload},
     session::{ControllerMessage, WorkerMessage},
     transport::{self, MESSAGE_LIMIT, until_error},
@@ -109,7 +109,7 @@ impl HubClient {
     /// `Denied` if the token is invalid, `Unavailable` if the connection broke.
     pub async fn session(&self) -> Result<Session, ApiError> {
         let (outbound, messages) = mpsc::channel::<WorkerMessage>(OUTBOUND_CAPACITY);
-        let messages = ReceiverStream::new(messages).map(proto::WorkerMessage::from);
+        let messages = ReceiverStream::new(messages).map(|message| message.to_proto());
         let mut stub = self.stub.clone();
         let opening = stub.session(self.request(messages));
         let opened = with_timeout(OPEN_TIMEOUT, &self.address, opening).await?;
@@ -137,7 +137,10 @@ impl HubClient {
         worker: Uuid,
         worker_token: &str,
     ) -> Result<(), ApiError> {
-        let mut call = Request::new(convert::write_enrolment(worker, &TokenHash::of(worker_token)));
+        let mut call = Request::new(Wire::<proto::EnrolRequest>::to_proto(&(
+            worker,
+            TokenHash::of(worker_token),
+        )));
         call.metadata_mut().insert("authorization", transport::bearer(join_token)?);
         let enrolled = self.stub.clone().enrol(call).await;
         enrolled.map(drop).map_err(|status| api_error(&self.address, &status))
@@ -154,7 +157,7 @@ impl HubClient {
         chunks: impl Stream<Item = Result<LogChunk, ApiError>> + Send + 'static,
     ) -> BoxFuture<'static, Result<(), ApiError>> {
         let first = proto::LogUpload { kind: Some(log_upload::Kind::Stream(stream)) };
-        let rest = until_error(chunks).map(convert::upload_out);
+        let rest = until_error(chunks).map(convert::encode_upload);
         let upload = self.request(stream::once(future::ready(first)).chain(rest));
         let (address, mut stub) = (self.address.clone(), self.stub.clone());
         Box::pin(async move {

@@ -1,16 +1,10 @@
-//! Words on the wire: generated code, its conversion to the nouns, and the client that follows the leader.
+//! The gRPC transport: generated messages and their conversions, clients, servers, TLS and name resolution.
 
-pub mod access;
 pub mod account;
-pub mod api;
-pub mod audit;
-pub mod json;
-pub mod offline;
-pub mod output;
+pub mod admit;
 pub mod peer;
 pub mod secret;
 pub mod session;
-pub mod stamps;
 pub mod tls;
 
 pub mod client;
@@ -19,11 +13,12 @@ pub mod hub_client;
 pub mod server;
 
 pub(crate) mod auth;
+mod codec;
 pub(crate) mod convert;
 pub(crate) mod dns;
 mod transport;
 
-/// Generated from `proto/`. Named only by this room and by those that carry it (raft, and the services).
+/// Code generated from `proto/`. Only `rpc` and `raft` may use it.
 pub(crate) mod proto {
     #![allow(
         missing_debug_implementations,
@@ -34,6 +29,10 @@ pub(crate) mod proto {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
-deprecated_aliases! { connector as ways }
+deprecated_aliases! {
+    connector as ways, crate::compat::rpc_access as access, crate::compat::rpc_audit as audit,
+    crate::api as api, crate::api::json as json, crate::api::offline as offline,
+    crate::api::output as output, crate::api::stamps as stamps,
+}

@@ -5,73 +5,28 @@ pub(crate) mod connection;
 mod hub;
 pub(crate) mod maybe_tls;
 
-use std::{
-    convert::Infallible,
-    future::Future,
-    io,
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use axum::{
     extract::Request as Call,
     middleware::{Next, from_fn},
-    response::{IntoResponse, Response},
+    response::Response,
 };
-use futures::stream::BoxStream;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
-use tonic::{
-    body::Body,
-    codegen::{Service, http},
-    server::NamedService,
-    service::Routes,
-    transport::Server,
-};
-use uuid::Uuid;
+use tonic::{service::Routes, transport::Server};
 
-use crate::model::{TokenHash, TokenName};
+pub use self::hub::{Hub, Inbound, LogUpload, Outbound};
+use self::{connection::Caller, hub::HubService, maybe_tls::Trust};
+use crate::api::{ApiError, ErrorKind};
 use crate::rpc::{
-    access::{Admit, AdmitWorker, WorkerPrincipal},
     account::is_root_or_self,
-    api::{Answer, ApiError, ErrorKind, LogChunk},
+    admit::{Admit, AdmitWorker},
     convert,
-    proto::{controller_server::ControllerServer, hub_server::HubServer},
-    server::{api::ApiService, connection::Caller, hub::HubService, maybe_tls::Trust},
-    session::{ControllerMessage, WorkerMessage},
+    proto::hub_server::HubServer,
     tls::Tls,
     transport::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MESSAGE_LIMIT},
 };
-
-/// Handles the streams that workers open to a controller.
-pub trait Hub: Send + Sync + 'static {
-    /// Runs one worker session, which ends when either side drops its stream. A broken connection or a malformed message gives a
-    /// final error on `inbound`.
-    fn session(
-        &self,
-        inbound: Inbound,
-        peer: Option<SocketAddr>,
-        principal: WorkerPrincipal,
-    ) -> Outbound;
-
-    /// Receives the output that `OpenLog` requested. The worker sends chunks only as fast as they are polled, and stops when this
-    /// call returns or drops the stream.
-    fn log_upload(&self, stream: u64, chunks: LogUpload, principal: WorkerPrincipal) -> Answer<()>;
-
-    /// Registers the hash of `worker`'s own token, in exchange for one use of a join token.
-    fn enrol(
-        &self,
-        by: TokenName,
-        worker: Uuid,
-        hash: TokenHash,
-        from: Option<IpAddr>,
-    ) -> Answer<()>;
-}
-
-pub type Inbound = BoxStream<'static, Result<WorkerMessage, ApiError>>;
-pub type Outbound = BoxStream<'static, ControllerMessage>;
-pub type LogUpload = BoxStream<'static, Result<LogChunk, ApiError>>;
 
 /// The gRPC services of one port: `Services::default().api(..).hub(..).merge(peer_service)`.
 #[derive(Clone, Debug, Default)]
@@ -97,10 +52,8 @@ impl Services {
     /// Adds the client API. `forwarded` handles calls that another controller has already authorized. They are never forwarded
     /// again, so two controllers that each believe the other leads cannot loop.
     pub fn api(self, clients: Arc<dyn Admit>, forwarded: Arc<dyn Admit>) -> Services {
-        let service = ControllerServer::new(ApiService::new(clients, forwarded))
-            .max_decoding_message_size(MESSAGE_LIMIT)
-            .max_encoding_message_size(MESSAGE_LIMIT);
-        self.mount(service)
+        let routes = api::mount(self.routes.into_axum_router(), clients, forwarded).into();
+        Services { routes, ..self }
     }
 
     /// Adds the worker hub.
@@ -108,20 +61,6 @@ impl Services {
         let service = HubServer::new(HubService::new(hub, admission))
             .max_decoding_message_size(MESSAGE_LIMIT)
             .max_encoding_message_size(MESSAGE_LIMIT);
-        self.mount(service)
-    }
-
-    fn mount<S>(self, service: S) -> Services
-    where
-        S: Service<http::Request<Body>, Error = Infallible>
-            + NamedService
-            + Clone
-            + Send
-            + Sync
-            + 'static,
-        S::Response: IntoResponse,
-        S::Future: Send + 'static,
-    {
         Services { routes: self.routes.add_service(service), ..self }
     }
 

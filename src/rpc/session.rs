@@ -3,10 +3,10 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::api::LogRequest;
 use crate::model::{
     Assignments, AttemptReport, Epoch, Gpu, GpuUsage, Isolation, LostAfter, Millis, WorkerId,
 };
-use crate::rpc::api::LogRequest;
 /// A worker's registration, as stored in the Raft log.
 pub use crate::state::RegisterWorker;
 

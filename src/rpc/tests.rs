@@ -3,6 +3,6 @@
 mod calls;
 mod failover;
 mod fake;
-pub(super) mod samples;
+pub(crate) mod samples;
 mod streams;
 mod tls;

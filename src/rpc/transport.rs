@@ -8,7 +8,7 @@ use tonic::{
     transport::Endpoint,
 };
 
-use crate::rpc::api::{ApiError, ErrorKind};
+use crate::api::{ApiError, ErrorKind};
 
 /// Maximum size of a gRPC message in bytes. The limit for a job spec is separate and much lower.
 pub(super) const MESSAGE_LIMIT: usize = 16 << 20;

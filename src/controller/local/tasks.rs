@@ -2,16 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use crate::api::{MAX_PAGE_SIZE, TaskFilter, TaskPage, TaskView};
 use crate::controller::views;
 use crate::model::{Job, Task, TaskId, TaskState, Timestamp};
-use crate::rpc::api::{TaskFilter, TaskPage, TaskView};
 use crate::state::State;
-
-const MAX_PAGE: u32 = 10_000;
 
 /// Returns the page of `job`'s tasks that `filter` selects. Finished tasks have only their state until [`add_details`] is called.
 pub(super) fn page(state: &State, job: &Job, filter: &TaskFilter, now: Timestamp) -> TaskPage {
-    let limit = filter.limit.clamp(1, MAX_PAGE) as usize;
+    let limit = filter.limit.clamp(1, MAX_PAGE_SIZE) as usize;
     let Some(first) = filter.after.map_or(Some(0), |after| after.checked_add(1)) else {
         return TaskPage::default();
     };

@@ -3,16 +3,16 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::StreamExt;
-use tokio::time::Instant;
-use tonic::Streaming;
+use tokio::time::{Instant, timeout};
 
+use super::{
+    retry::{Retries, TryError},
+    route::Connection,
+    sender::{Frames, Sender},
+};
+use crate::api::{Api as _, ApiError, Call, Consistency, LogChunk, LogRequest, LogStream};
 use crate::rpc::{
-    api::{ApiError, LogChunk, LogRequest, LogStream},
-    client::{
-        retry::{Retries, TryError},
-        route::{Connection, Stub},
-        sender::{self, Sender},
-    },
+    convert::{decode, malformed_response},
     proto,
 };
 
@@ -21,7 +21,7 @@ pub(super) struct LogReader {
     /// The request for reopening the stream: it selects the output that has not been received yet.
     resume: LogRequest,
     connection: Connection,
-    chunks: Streaming<proto::LogChunk>,
+    chunks: Frames,
     opened_at: Instant,
     /// Whether a chunk has arrived since the stream was opened.
     received: bool,
@@ -31,6 +31,7 @@ pub(super) struct LogReader {
 }
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl LogReader {
     /// # Errors
@@ -70,24 +71,24 @@ impl LogReader {
     async fn next(&mut self) -> Option<Result<LogChunk, ApiError>> {
         loop {
             let message = tokio::select! {
-                message = self.chunks.message() => message,
+                message = self.chunks.next() => message,
                 () = tokio::time::sleep_until(self.refresh_at) => {
-                    self.sender.refresh_members().await;
+                    // Any response carries the member list. A failed refresh is repeated later.
+                    let _ = timeout(REFRESH_TIMEOUT, self.sender.status(Consistency::Stale)).await;
                     self.refresh_at = Instant::now() + REFRESH_INTERVAL;
                     continue;
                 }
             };
-            let failure = match message {
-                Ok(Some(chunk)) => match LogChunk::try_from(chunk) {
+            let failure = match message? {
+                Ok(frame) => match decode::<proto::LogChunk, _>(frame) {
                     Ok(chunk) => match self.advance(chunk) {
                         Some(chunk) => return Some(Ok(chunk)),
                         None => continue,
                     },
                     Err(error) => {
-                        return Some(Err(sender::malformed_response(&self.connection, &error)));
+                        return Some(Err(malformed_response(&self.connection.address, &error)));
                     }
                 },
-                Ok(None) => return None,
                 Err(status) => self.sender.classify(&self.connection, &status),
             };
             if let Err(error) = self.reopen(failure).await {
@@ -137,8 +138,6 @@ async fn read(
     sender: &Sender,
     request: &LogRequest,
     retries: &mut Retries,
-) -> Result<(Connection, Streaming<proto::LogChunk>), ApiError> {
-    let question = proto::LogRequest::from(request.clone());
-    let method = |mut stub: Stub, it| async move { stub.read_log(it).await };
-    sender.call(&question, Duration::ZERO, retries, method).await
+) -> Result<(Connection, Frames), ApiError> {
+    sender.send(&sender.encode(Call::ReadLog { request: request.clone() })?, retries).await
 }

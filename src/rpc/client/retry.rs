@@ -5,10 +5,7 @@ use std::time::Duration;
 use rand::RngExt;
 use tokio::time::Instant;
 
-use crate::rpc::{
-    api::{ApiError, ErrorKind},
-    client::route::Connection,
-};
+use crate::api::{ApiError, ErrorKind};
 
 /// The failure of one try.
 #[derive(Debug)]
@@ -58,39 +55,6 @@ const MAX_BACKOFF: Duration = Duration::from_millis(200);
 const MIN_TRY_TIME: Duration = Duration::from_millis(50);
 
 impl TryError {
-    pub(super) fn answered(connection: &Connection, error: ApiError) -> TryError {
-        match error.kind {
-            ErrorKind::Unavailable => {
-                TryError::unavailable(connection, error.message, Contact::Answered)
-            }
-            ErrorKind::Overloaded => TryError::Overloaded(error),
-            ErrorKind::Invalid
-            | ErrorKind::NotFound
-            | ErrorKind::Conflict
-            | ErrorKind::Denied
-            | ErrorKind::Internal => TryError::Final(error),
-        }
-    }
-
-    pub(super) fn broken(connection: &Connection, reason: String) -> TryError {
-        TryError::unavailable(connection, reason, Contact::Unreachable)
-    }
-
-    pub(super) fn timed_out(connection: &Connection, reason: String) -> TryError {
-        TryError::unavailable(connection, reason, Contact::TimedOut)
-    }
-
-    fn unavailable(connection: &Connection, reason: String, contact: Contact) -> TryError {
-        TryError::Unavailable(FailedTry { address: connection.address.clone(), reason, contact })
-    }
-
-    pub(super) fn should_fail_over(&self) -> bool {
-        match self {
-            TryError::Unavailable(_) => true,
-            TryError::Final(_) | TryError::Overloaded(_) => false,
-        }
-    }
-
     /// Returns the error for a call that is not retried.
     pub(super) fn into_error(self) -> ApiError {
         match self {

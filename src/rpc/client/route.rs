@@ -10,16 +10,15 @@ use std::{
 
 use tokio::time::Instant;
 
+use crate::api::{ApiError, ErrorKind};
 use crate::rpc::{
-    api::{ApiError, ErrorKind},
     client::retry::{Contact, FailedTry, TryError},
     connector::{Connector, GrpcChannel},
     dns::{self, LookupError},
-    proto::controller_client::ControllerClient,
     transport::{self, MESSAGE_LIMIT},
 };
 
-pub(super) type Stub = ControllerClient<GrpcChannel>;
+pub(super) type Stub = tonic::client::Grpc<GrpcChannel>;
 
 /// A connection to one address of one controller.
 #[derive(Clone)]

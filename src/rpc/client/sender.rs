@@ -1,337 +1,275 @@
-//! One question, asked until somebody answers it.
+//! Sends one call, with failover, hedging and retries. Calls are encoded first, so this code is the same for all of them.
 
 use std::{
-    future::Future,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use futures::{StreamExt as _, stream::FuturesUnordered};
-use tokio::time::Instant;
+use bytes::Bytes;
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream, FuturesUnordered},
+};
 use tonic::{
     Request, Response, Status,
     metadata::{Ascii, MetadataValue},
 };
 
-use crate::model::JobId;
+use super::retry::{Contact, Deadline, FailedTry, Retries, TryError};
+use super::route::{Connection, Route, Stub};
+use crate::api::{Answer, ApiError, Call, CallKind, ErrorKind, Handler, Method, Reply};
 use crate::rpc::{
-    api::{ApiError, Consistency, ErrorKind, StatusView, WaitAnswer},
-    client::{
-        retry::{Deadline, Retries, TryError},
-        route::{Connection, Route, Stub},
-    },
-    convert::{self, Failure, Malformed},
-    proto,
-    transport::{FORWARDED_HEADER, MEMBERS_HEADER},
+    codec::{API_SERVICE, RawCodec},
+    convert::{self, Failure},
+    transport::{FORWARDED_HEADER, MEMBERS_HEADER, MESSAGE_LIMIT, until_error},
 };
 
-/// What all clones of a client share.
+/// The state that all clones of a client share.
 pub(super) struct Sender {
     pub(super) route: Route,
     pub(super) bearer: Option<MetadataValue<Ascii>>,
     pub(super) deadline: Duration,
+    /// Whether a controller uses this client to forward calls, which are then not retried here.
     pub(super) forwarding: bool,
-    /// Who wants to hear of the first call that takes long.
+    /// The callback for the first slow call.
     pub(super) listener: Mutex<Option<Listener>>,
 }
 
-/// Is told for how long the call goes on.
-pub(super) type Listener = Box<dyn FnOnce(Duration) + Send>;
+/// Receives the time that remains until a slow call's deadline.
+type Listener = Box<dyn FnOnce(Duration) + Send>;
 
-/// A server gives a call up only after its client has.
+/// The encoded messages of a response.
+pub(super) type Frames = BoxStream<'static, Result<Bytes, Status>>;
+
+/// An encoded call.
+pub(super) struct Outgoing {
+    method: Method,
+    body: Bytes,
+    idempotent: bool,
+    /// Time that the controller may take in addition to the client's deadline.
+    extra_time: Duration,
+}
+
+pub(super) const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
+/// Extra time for a [`CallKind::Slow`] call. A client with a shortened deadline does not get it.
+const SLOW_CALL_TIME: Duration = Duration::from_secs(4);
+/// Added to the timeout that is sent to the server, so that the client times out first.
 const SERVER_GRACE: Duration = Duration::from_millis(100);
-/// The trait's own limit.
-const LONGEST_WAIT: Duration = Duration::from_secs(60);
-/// When nothing at all was heard over a line for so long, while an answer is due, another controller is asked as well.
-const SECOND_OPINION: Duration = Duration::from_millis(400);
-/// The same when it refused, while one that was asked before it still thinks.
-const AFTER_REFUSAL: Duration = Duration::from_millis(50);
-const LOOK_AROUND: Duration = Duration::from_secs(1);
-/// A person who has heard nothing for so long wonders.
-const LONG: Duration = Duration::from_secs(2);
-/// A controller may answer a wait early; it is not asked again faster than this.
-const WAIT_PACE: Duration = Duration::from_millis(100);
+/// If a response is due and its connection is idle for this long, the call is also sent to the next controller.
+const HEDGE_DELAY: Duration = Duration::from_millis(400);
+/// The hedge delay when the latest try has failed and an earlier try is still pending.
+const HEDGE_DELAY_AFTER_FAILURE: Duration = Duration::from_millis(50);
+/// Time without a response after which the slow call listener runs.
+const NOTICE_DELAY: Duration = Duration::from_secs(2);
+
+impl Handler for Arc<Sender> {
+    fn handle(&self, call: Call) -> Answer<Reply> {
+        let (this, call) = (self.clone(), self.encode(call));
+        Box::pin(async move {
+            let call = call?;
+            let mut retries = Retries::new(this.deadline + call.extra_time);
+            let (connection, frames) = match call.idempotent {
+                true => this.send(&call, &mut retries).await?,
+                false => this.send_once(&call, retries.end()).await?,
+            };
+            let address = connection.address.clone();
+            let frames =
+                frames.map_err(move |status| this.classify(&connection, &status).into_error());
+            convert::decode_reply(call.method, until_error(frames).boxed(), address).await
+        })
+    }
+}
 
 impl Sender {
-    /// `patience` is how long a controller may think about it, beside the time that any call takes.
-    pub(super) async fn ask<Q, P, A, F>(
-        &self,
-        question: &Q,
-        timeout: Duration,
-        method: impl Fn(Stub, Request<Q>) -> F,
-    ) -> Result<A, ApiError>
-    where
-        Q: Clone,
-        A: TryFrom<P, Error = Malformed>,
-        F: Future<Output = Result<Response<P>, Status>>,
-    {
-        let mut tries = Retries::new(self.deadline + timeout);
-        let (line, answer) = self.call(question, timeout, &mut tries, method).await?;
-        A::try_from(answer).map_err(|error| malformed_response(&line, &error))
+    /// # Errors
+    /// The message is too large. The server would also reject it, but only after the upload.
+    pub(super) fn encode(&self, call: Call) -> Result<Outgoing, ApiError> {
+        let (method, info) = (call.method(), call.info());
+        let body = convert::encode_call(call);
+        if body.len() > MESSAGE_LIMIT {
+            let message = convert::too_large(body.len(), MESSAGE_LIMIT);
+            return Err(ApiError::new(ErrorKind::Invalid, message));
+        }
+        let is_slow = method.kind() == CallKind::Slow && self.deadline >= DEFAULT_DEADLINE;
+        let extra_time = if is_slow { SLOW_CALL_TIME } else { info.poll_timeout };
+        Ok(Outgoing { method, body, idempotent: info.idempotent, extra_time })
     }
 
-    /// For what may be done twice if it is asked twice.
-    pub(super) async fn ask_once<Q, P, A, F>(
+    /// Sends a call that is not safe to repeat.
+    async fn send_once(
         &self,
-        question: &Q,
-        method: impl Fn(Stub, Request<Q>) -> F,
-    ) -> Result<A, ApiError>
-    where
-        Q: Clone,
-        A: TryFrom<P, Error = Malformed>,
-        F: Future<Output = Result<Response<P>, Status>>,
-    {
-        let line = self.route.connection(drop).await.map_err(TryError::into_error)?;
-        let end = Retries::new(self.deadline).end();
-        let answer = self.answer_over(&line, question, Duration::ZERO, end, &method).await;
-        let answer = answer.map_err(|miss| match miss.into_error() {
-            error if error.kind == ErrorKind::Unavailable && !self.forwarding => {
-                let message =
-                    format!("{}; the request may or may not have been applied", error.message);
-                ApiError { message, ..error }
+        call: &Outgoing,
+        end: Deadline,
+    ) -> Result<(Connection, Frames), ApiError> {
+        let connection = self.route.connection(drop).await.map_err(TryError::into_error)?;
+        match self.try_on(&connection, call, end).await.map_err(TryError::into_error) {
+            Err(mut error) if error.kind == ErrorKind::Unavailable && !self.forwarding => {
+                error.message += "; the request may or may not have been applied";
+                Err(error)
             }
-            error => error,
-        })?;
-        A::try_from(answer).map_err(|error| malformed_response(&line, &error))
+            result => Ok((connection, result?)),
+        }
     }
 
-    /// The answer as it came, and over which line.
-    pub(super) async fn call<Q, P, F>(
+    /// Sends an idempotent call until a controller responds. Returns the response and the connection that it came on.
+    pub(super) async fn send(
         &self,
-        question: &Q,
-        timeout: Duration,
-        tries: &mut Retries,
-        method: impl Fn(Stub, Request<Q>) -> F,
-    ) -> Result<(Connection, P), ApiError>
-    where
-        Q: Clone,
-        F: Future<Output = Result<Response<P>, Status>>,
-    {
-        let end = tries.end();
-        let calling = self.call_until_answered(question, timeout, tries, method);
-        if self.listener().is_none() {
-            return calling.await;
+        call: &Outgoing,
+        retries: &mut Retries,
+    ) -> Result<(Connection, Frames), ApiError> {
+        let end = retries.end();
+        let sending = async {
+            loop {
+                match self.send_hedged(call, retries).await {
+                    Ok(response) => return Ok(response),
+                    Err(failure) if self.forwarding => return Err(failure.into_error()),
+                    Err(failure) => retries.back_off(failure).await?,
+                }
+            }
+        };
+        tokio::pin!(sending);
+        if self.listener().is_some() {
+            let delay = call.extra_time + NOTICE_DELAY;
+            if let Ok(result) = tokio::time::timeout(delay, &mut sending).await {
+                return result;
+            }
+            // No notice is needed if the call is about to fail.
+            if end.left() >= NOTICE_DELAY / 2
+                && let Some(listener) = self.listener().take()
+            {
+                listener(end.left());
+            }
         }
-        tokio::pin!(calling);
-        tokio::select! {
-            biased;
-            answer = &mut calling => return answer,
-            () = tokio::time::sleep(timeout + LONG) => {}
-        }
-        let left = end.left();
-        // Where it is about to end, that is soon said.
-        if left >= LONG / 2
-            && let Some(listener) = self.listener().take()
-        {
-            listener(left);
-        }
-        calling.await
+        sending.await
     }
 
     pub(super) fn listener(&self) -> MutexGuard<'_, Option<Listener>> {
         self.listener.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn call_until_answered<Q, P, F>(
+    /// Sends the call to one controller, and to the next one too whenever the latest stays idle. The first response wins.
+    /// A frozen controller still accepts connections and requests, so only its silence reveals it.
+    async fn send_hedged(
         &self,
-        question: &Q,
-        timeout: Duration,
-        tries: &mut Retries,
-        method: impl Fn(Stub, Request<Q>) -> F,
-    ) -> Result<(Connection, P), ApiError>
-    where
-        Q: Clone,
-        F: Future<Output = Result<Response<P>, Status>>,
-    {
+        call: &Outgoing,
+        retries: &mut Retries,
+    ) -> Result<(Connection, Frames), TryError> {
+        let end = retries.end();
+        let start = |connection: Connection| async move {
+            (self.try_on(&connection, call, end).await, connection)
+        };
+        let mut pending = FuturesUnordered::new();
         loop {
-            let miss = match self.call_once(question, timeout, tries, &method).await {
-                Ok(answer) => return Ok(answer),
-                Err(miss) => miss,
-            };
-            if self.forwarding {
-                return Err(miss.into_error());
-            }
-            tries.back_off(miss).await?;
-        }
-    }
-
-    /// A controller that stands still takes connections and questions, and only silence tells it from one that thinks.
-    /// So after a while of silence the next one is asked the same (whatever can be asked may be asked twice), and the
-    /// first answer counts.
-    async fn call_once<Q, P, F>(
-        &self,
-        question: &Q,
-        timeout: Duration,
-        tries: &mut Retries,
-        method: impl Fn(Stub, Request<Q>) -> F,
-    ) -> Result<(Connection, P), TryError>
-    where
-        Q: Clone,
-        F: Future<Output = Result<Response<P>, Status>>,
-    {
-        let mut asked = FuturesUnordered::new();
-        let mut latest = self.route.connection(|skipped| tries.record(skipped)).await?;
-        let mut refused = false;
-        let end = tries.end();
-        asked.push(self.call_over(latest.clone(), question, timeout, end, &method));
-        loop {
-            tokio::select! {
-                biased;
-                Some((line, answer)) = asked.next() => match answer {
-                    // Whoever is asked beside it may still answer, or say why nobody can.
-                    Err(TryError::Unavailable(tried)) if !asked.is_empty() => {
-                        refused |= line.is(&latest);
-                        tries.record(tried);
-                    }
-                    Err(miss) => return Err(miss),
-                    Ok(answer) => return Ok((line, answer)),
-                },
-                () = self.doubt(&latest, refused, timeout), if asked.len() < self.route.names() => {
-                    self.route.abandon(&latest);
-                    latest = self.route.connection(|skipped| tries.record(skipped)).await?;
-                    refused = false;
-                    asked.push(self.call_over(latest.clone(), question, timeout, end, &method));
+            let latest = self.route.connection(|skipped| retries.record(skipped)).await?;
+            let mut failed = false;
+            pending.push(start(latest.clone()));
+            loop {
+                let can_hedge = pending.len() < self.route.names();
+                tokio::select! {
+                    biased;
+                    Some((result, connection)) = pending.next() => match result {
+                        // Another pending try may still succeed, or give a better error.
+                        Err(TryError::Unavailable(tried)) if !pending.is_empty() => {
+                            failed |= connection.is(&latest);
+                            retries.record(tried);
+                        }
+                        result => return Ok((connection, result?)),
+                    },
+                    () = hedge_due(&latest, failed, call.extra_time), if can_hedge => break,
                 }
             }
+            self.route.abandon(&latest);
         }
     }
 
-    /// Returns when another controller should be asked beside the one on `line`.
-    async fn doubt(&self, line: &Connection, refused: bool, timeout: Duration) {
-        if refused {
-            return tokio::time::sleep(AFTER_REFUSAL).await;
-        }
-        tokio::time::sleep(timeout).await;
-        loop {
-            tokio::time::sleep(SECOND_OPINION).await;
-            // A busy one still answers others.
-            if !line.responded_within(SECOND_OPINION) {
-                return;
-            }
-        }
-    }
-
-    async fn call_over<Q, P, F>(
+    async fn try_on(
         &self,
-        line: Connection,
-        question: &Q,
-        timeout: Duration,
+        connection: &Connection,
+        call: &Outgoing,
         end: Deadline,
-        method: &impl Fn(Stub, Request<Q>) -> F,
-    ) -> (Connection, Result<P, TryError>)
-    where
-        Q: Clone,
-        F: Future<Output = Result<Response<P>, Status>>,
-    {
-        let answer = self.answer_over(&line, question, timeout, end, method).await;
-        (line, answer)
-    }
-
-    async fn answer_over<Q, P, F>(
-        &self,
-        line: &Connection,
-        question: &Q,
-        timeout: Duration,
-        end: Deadline,
-        method: &impl Fn(Stub, Request<Q>) -> F,
-    ) -> Result<P, TryError>
-    where
-        Q: Clone,
-        F: Future<Output = Result<Response<P>, Status>>,
-    {
-        let mut request = self.request(question.clone());
+    ) -> Result<Frames, TryError> {
+        let mut request = Request::new(call.body.clone());
         request.set_timeout(end.left() + SERVER_GRACE);
-        let calling = method(line.stub.clone(), request);
-        tokio::pin!(calling);
-        let limit = self.try_limit() + timeout;
-        loop {
-            let limit = limit.min(end.left());
-            match tokio::time::timeout(limit, &mut calling).await {
-                Ok(Ok(answer)) => {
-                    line.mark_response();
-                    if let (false, Some(members)) =
-                        (self.forwarding, answer.metadata().get(MEMBERS_HEADER))
-                    {
-                        self.route.set_members(members.to_str().unwrap_or_default());
-                    }
-                    return Ok(answer.into_inner());
-                }
-                Ok(Err(status)) => return Err(self.classify(line, &status)),
-                // It has much to do, and asking once more elsewhere would only make more of it.
-                Err(_) if line.responded_within(limit) && !end.left().is_zero() => {}
-                Err(_) => {
-                    self.route.abandon(line);
-                    return Err(TryError::timed_out(
-                        line,
-                        format!("no response within {limit:.1?}"),
-                    ));
-                }
-            }
-        }
-    }
-
-    fn request<Q>(&self, question: Q) -> Request<Q> {
-        let mut request = Request::new(question);
         if let Some(bearer) = &self.bearer {
             request.metadata_mut().insert("authorization", bearer.clone());
         }
         if self.forwarding {
             request.metadata_mut().insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
         }
-        request
-    }
-
-    /// A controller that hangs must not use up the whole deadline while another would answer.
-    fn try_limit(&self) -> Duration {
-        if self.forwarding { self.deadline } else { self.deadline / 3 }
-    }
-
-    /// What a failure over this line means.
-    pub(super) fn classify(&self, line: &Connection, status: &Status) -> TryError {
-        let miss = match convert::from_status(status) {
-            Failure::Answered(error) => {
-                line.mark_response();
-                TryError::answered(line, error)
-            }
-            Failure::Broken(reason) => TryError::broken(line, reason),
-        };
-        if miss.should_fail_over() {
-            self.route.abandon(line);
-        }
-        miss
-    }
-
-    /// For whoever follows something for long: hears from any controller where they all are.
-    pub(super) async fn refresh_members(&self) {
-        let method = |mut stub: Stub, it| async move { stub.get_status(it).await };
-        let question = proto::ListRequest::from(Consistency::Stale);
-        let asking = self.ask::<_, _, StatusView, _>(&question, Duration::ZERO, method);
-        // It will be asked again.
-        let _ = tokio::time::timeout(LOOK_AROUND, asking).await;
-    }
-
-    /// Asks again, perhaps another controller, until the jobs are over or `patience` ends.
-    pub(super) async fn wait(
-        &self,
-        jobs: Vec<JobId>,
-        timeout: Duration,
-    ) -> Result<WaitAnswer, ApiError> {
-        let end = Instant::now() + timeout.min(LONGEST_WAIT);
+        let mut calling = Box::pin(invoke(connection.stub.clone(), call.method, request));
+        // A hung controller must not use up the whole deadline while another one could respond.
+        let share = if self.forwarding { self.deadline } else { self.deadline / 3 };
         loop {
-            let asked = Instant::now();
-            let left = end.saturating_duration_since(asked);
-            let question = proto::WaitRequest::from((jobs.clone(), left));
-            let method = |mut stub: Stub, it| async move { stub.wait(it).await };
-            let answer: WaitAnswer = self.ask(&question, left, method).await?;
-            if answer.done || self.forwarding || Instant::now() >= end {
-                return Ok(answer);
+            let limit = end.left().min(share + call.extra_time);
+            match tokio::time::timeout(limit, &mut calling).await {
+                Ok(Ok(response)) => {
+                    connection.mark_response();
+                    let members = response.metadata().get(MEMBERS_HEADER);
+                    if let Some(members) = members.filter(|_| !self.forwarding) {
+                        self.route.set_members(members.to_str().unwrap_or_default());
+                    }
+                    return Ok(response.into_inner());
+                }
+                Ok(Err(status)) => return Err(self.classify(connection, &status)),
+                // The controller is busy but alive. Retrying elsewhere would only add load.
+                Err(_) if connection.responded_within(limit) && !end.left().is_zero() => {}
+                Err(_) => {
+                    let reason = format!("no response within {limit:.1?}");
+                    return Err(self.fail_over(connection, reason, Contact::TimedOut));
+                }
             }
-            tokio::time::sleep_until(end.min(asked + WAIT_PACE)).await;
         }
+    }
+
+    /// Decides whether a failed try can be retried, and abandons `connection` if another controller should be used.
+    pub(super) fn classify(&self, connection: &Connection, status: &Status) -> TryError {
+        let error = match convert::from_status(status) {
+            Failure::Answered(error) => error,
+            Failure::Broken(reason) => {
+                return self.fail_over(connection, reason, Contact::Unreachable);
+            }
+        };
+        connection.mark_response();
+        match error.kind {
+            ErrorKind::Unavailable => self.fail_over(connection, error.message, Contact::Answered),
+            ErrorKind::Overloaded => TryError::Overloaded(error),
+            ErrorKind::Invalid
+            | ErrorKind::NotFound
+            | ErrorKind::Conflict
+            | ErrorKind::Denied
+            | ErrorKind::Internal => TryError::Final(error),
+        }
+    }
+
+    fn fail_over(&self, connection: &Connection, reason: String, contact: Contact) -> TryError {
+        self.route.abandon(connection);
+        TryError::Unavailable(FailedTry { address: connection.address.clone(), reason, contact })
     }
 }
 
-pub(super) fn malformed_response(line: &Connection, error: &Malformed) -> ApiError {
-    let message = format!("malformed response from {}: {error}", line.address);
-    ApiError::new(ErrorKind::Internal, message)
+/// Makes the gRPC request. Returns when a stream has opened, or when a unary response is complete.
+async fn invoke(
+    mut stub: Stub,
+    method: Method,
+    request: Request<Bytes>,
+) -> Result<Response<Frames>, Status> {
+    stub.ready().await.map_err(|error| Status::unknown(error.to_string()))?;
+    let path = format!("/{API_SERVICE}/{}", method.name());
+    let path = path.try_into().expect("method names are valid in a path");
+    if method.kind() == CallKind::Stream {
+        return Ok(stub.server_streaming(request, path, RawCodec).await?.map(|it| it.boxed()));
+    }
+    Ok(stub.unary(request, path, RawCodec).await?.map(|frame| stream::iter([Ok(frame)]).boxed()))
+}
+
+/// Returns when the call should also be sent to the controller after the one on `connection`.
+async fn hedge_due(connection: &Connection, failed: bool, extra_time: Duration) {
+    if failed {
+        return tokio::time::sleep(HEDGE_DELAY_AFTER_FAILURE).await;
+    }
+    tokio::time::sleep(extra_time + HEDGE_DELAY).await;
+    // A busy controller still responds to other calls on the connection.
+    while connection.responded_within(HEDGE_DELAY) {
+        tokio::time::sleep(HEDGE_DELAY).await;
+    }
 }

@@ -8,10 +8,13 @@ use std::{
 };
 
 use crate::model::{
-    Assignment, AssignmentStamp, Assignments, AttemptId, JobId, JobSpec, Master, UserName,
+    Assignment, AssignmentStamp, Assignments, AttemptId, JobId, JobSpec, Master, Millis, UserName,
 };
 use crate::rpc::{
-    convert::{Malformed, optional, required, session},
+    convert::{
+        checks::is_set,
+        wire::{Malformed, Wire},
+    },
     proto::{self, controller_message::Kind},
     session::ControllerMessage,
 };
@@ -46,13 +49,13 @@ impl Encoder {
     /// Encodes `message` as one or more protobuf messages, which must be sent in order.
     pub(crate) fn encode(&mut self, message: ControllerMessage) -> Vec<proto::ControllerMessage> {
         let kind = match message {
-            ControllerMessage::Welcome(welcome) => Kind::Welcome(welcome.into()),
+            ControllerMessage::Welcome(welcome) => Kind::Welcome(welcome.to_proto()),
             ControllerMessage::Redirect { leader } => Kind::Redirect(proto::Redirect { leader }),
             ControllerMessage::Refused { reason, retry } => {
                 Kind::Refused(proto::Refused { reason, retry })
             }
             ControllerMessage::OpenLog { stream, request } => {
-                Kind::OpenLog((stream, request).into())
+                Kind::OpenLog((stream, request).to_proto())
             }
             ControllerMessage::Orders { answers, orders } => return self.orders(answers, orders),
         };
@@ -74,8 +77,8 @@ impl Encoder {
                 }
             };
             wire.push(proto::Order {
-                attempt: Some(order.attempt.into()),
-                stop: order.stop.map(|reason| proto::StopReason::from(reason).into()),
+                attempt: order.attempt.to_proto(),
+                stop: order.stop.to_proto(),
                 prefetched: order.prefetched,
                 body,
             });
@@ -103,11 +106,7 @@ impl Encoder {
         self.last_number += 1;
         let number = self.last_number;
         let user = order.user.as_ref().map(ToString::to_string);
-        messages.push(Kind::Spec(proto::SharedSpec {
-            number,
-            spec: Some((&*order.spec).into()),
-            user,
-        }));
+        messages.push(Kind::Spec(proto::SharedSpec { number, spec: order.spec.to_proto(), user }));
         self.specs.insert(job, (number, order.spec.clone()));
         number
     }
@@ -133,31 +132,18 @@ fn same_spec(one: &Arc<JobSpec>, other: &Arc<JobSpec>) -> bool {
 
 fn body(order: &Assignment, spec: u64) -> proto::OrderBody {
     proto::OrderBody {
-        slice: Some((&order.slice).into()),
+        slice: order.slice.to_proto(),
         spec,
-        lost_after: Some(order.lost_after.into()),
+        lost_after: order.lost_after.to_proto(),
         node: order.node,
         nodes: order.nodes,
         world_size: order.world_size,
         begun: order.begun,
-        master: order.master.as_ref().map(Into::into),
+        master: order.master.to_proto(),
     }
 }
 
-impl From<&Master> for proto::Master {
-    fn from(Master { address, port }: &Master) -> Self {
-        proto::Master { address: address.clone(), port: (*port).into() }
-    }
-}
-
-impl TryFrom<proto::Master> for Master {
-    type Error = Malformed;
-
-    fn try_from(proto::Master { address, port }: proto::Master) -> Result<Self, Malformed> {
-        let error = |_| Malformed::Invalid { field: "order.master.port", problem: "above 65535" };
-        Ok(Master { address, port: u16::try_from(port).map_err(error)? })
-    }
-}
+message!(Master <=> Master in "order.master." { address, port });
 
 impl Decoder {
     /// Decodes one message. Returns `None` for a spec, which later messages refer to.
@@ -169,17 +155,19 @@ impl Decoder {
         message: proto::ControllerMessage,
     ) -> Result<Option<ControllerMessage>, Malformed> {
         Ok(Some(match message.kind.ok_or(Malformed::Missing("controller_message.kind"))? {
-            Kind::Welcome(welcome) => ControllerMessage::Welcome(welcome.try_into()?),
+            Kind::Welcome(welcome) => {
+                ControllerMessage::Welcome(Wire::from_proto(welcome, "welcome")?)
+            }
             Kind::Redirect(proto::Redirect { leader }) => ControllerMessage::Redirect { leader },
             Kind::Refused(proto::Refused { reason, retry }) => {
                 ControllerMessage::Refused { reason, retry }
             }
             Kind::OpenLog(open) => {
-                let (stream, request) = open.try_into()?;
+                let (stream, request) = Wire::from_proto(open, "open_log")?;
                 ControllerMessage::OpenLog { stream, request }
             }
             Kind::Spec(proto::SharedSpec { number, spec, user }) => {
-                let spec: JobSpec = required(spec, "shared_spec.spec")?;
+                let spec: JobSpec = Wire::from_proto(spec, "shared_spec.spec")?;
                 self.specs.insert(number, (Arc::new(spec), user.map(UserName::new)));
                 return Ok(None);
             }
@@ -198,7 +186,9 @@ impl Decoder {
         let used: BTreeSet<u64> = self.received.values().map(|cached| cached.spec).collect();
         self.specs.retain(|number, _| used.contains(number));
         let stamp = AssignmentStamp { term: wire.term, index: wire.index };
-        let orders = Assignments { stamp, orders, lease: session::lease(wire.lease_ms)? };
+        // A lease of zero would stop every job at once.
+        let lease = is_set(Millis(wire.lease_ms), "lease_ms")?;
+        let orders = Assignments { stamp, orders, lease };
         Ok(ControllerMessage::Orders { answers: wire.answers, orders })
     }
 
@@ -207,8 +197,8 @@ impl Decoder {
         wire: proto::Order,
         previous: &mut BTreeMap<AttemptId, Cached>,
     ) -> Result<Cached, Malformed> {
-        let attempt = required(wire.attempt, "order.attempt")?;
-        let stop = wire.stop.map(proto::StopReason::decode).transpose()?;
+        let attempt = AttemptId::from_proto(wire.attempt, "order.attempt")?;
+        let stop = Wire::from_proto(wire.stop, "order.stop")?;
         let mut cached = match wire.body {
             Some(body) => self.with_body(attempt, body)?,
             None => previous.remove(&attempt).ok_or(Malformed::Missing("order.body"))?,
@@ -222,16 +212,16 @@ impl Decoder {
         let (spec, user) = self.specs.get(&body.spec).ok_or(Malformed::Missing("shared_spec"))?;
         let order = Assignment {
             attempt,
-            slice: required(body.slice, "order.slice")?,
+            slice: Wire::from_proto(body.slice, "order.slice")?,
             spec: spec.clone(),
-            lost_after: required(body.lost_after, "order.lost_after")?,
+            lost_after: Wire::from_proto(body.lost_after, "order.lost_after")?,
             stop: None,
             prefetched: false,
             node: body.node,
             nodes: body.nodes,
             world_size: body.world_size,
             begun: body.begun,
-            master: optional(body.master)?,
+            master: Wire::from_proto(body.master, "order.master")?,
             user: user.clone(),
         };
         Ok(Cached { order, spec: body.spec })

@@ -4,9 +4,9 @@ use std::{fmt, io};
 
 use tonic::{Code, Status, metadata::MetadataValue};
 
+use crate::api::{ApiError, ErrorKind, Position};
 use crate::rpc::{
-    api::{ApiError, ErrorKind, Position},
-    convert::Malformed,
+    convert::wire::{Malformed, Wire},
     proto,
 };
 
@@ -31,7 +31,7 @@ pub(crate) enum Failure {
 
 pub(crate) fn to_status(error: &ApiError) -> Status {
     let mut status = Status::new(code(error.kind), truncate(&error.message));
-    let kind = proto::ErrorKind::from(error.kind).as_str_name();
+    let kind = proto::ErrorKind::try_from(error.kind.to_proto()).unwrap_or_default().as_str_name();
     status.metadata_mut().insert(KIND_HEADER, MetadataValue::from_static(kind));
     if error.kind == ErrorKind::Overloaded {
         status.metadata_mut().insert(PUSHBACK_HEADER, MetadataValue::from_static(RETRY_DELAY_MS));
@@ -89,7 +89,7 @@ fn code(kind: ErrorKind) -> Code {
 
 fn marked_kind(status: &Status) -> Option<ErrorKind> {
     let name = status.metadata().get(KIND_HEADER)?.to_str().ok()?;
-    proto::ErrorKind::from_str_name(name)?.try_into().ok()
+    ErrorKind::from_proto(proto::ErrorKind::from_str_name(name)?.into(), KIND_HEADER).ok()
 }
 
 fn position(status: &Status) -> Option<Position> {
@@ -144,49 +144,5 @@ impl From<Malformed> for ApiError {
     }
 }
 
-impl From<ErrorKind> for proto::ErrorKind {
-    fn from(kind: ErrorKind) -> Self {
-        match kind {
-            ErrorKind::Invalid => Self::Invalid,
-            ErrorKind::NotFound => Self::NotFound,
-            ErrorKind::Conflict => Self::Conflict,
-            ErrorKind::Denied => Self::Denied,
-            ErrorKind::Unavailable => Self::Unavailable,
-            ErrorKind::Overloaded => Self::Overloaded,
-            ErrorKind::Internal => Self::Internal,
-        }
-    }
-}
-
-impl TryFrom<proto::ErrorKind> for ErrorKind {
-    type Error = Malformed;
-
-    fn try_from(kind: proto::ErrorKind) -> Result<Self, Malformed> {
-        match kind {
-            proto::ErrorKind::Unspecified => Err(Malformed::Missing("failure.kind")),
-            proto::ErrorKind::Invalid => Ok(Self::Invalid),
-            proto::ErrorKind::NotFound => Ok(Self::NotFound),
-            proto::ErrorKind::Conflict => Ok(Self::Conflict),
-            proto::ErrorKind::Denied => Ok(Self::Denied),
-            proto::ErrorKind::Unavailable => Ok(Self::Unavailable),
-            proto::ErrorKind::Overloaded => Ok(Self::Overloaded),
-            proto::ErrorKind::Internal => Ok(Self::Internal),
-        }
-    }
-}
-
-impl From<ApiError> for proto::Failure {
-    fn from(ApiError { kind, message, at: _ }: ApiError) -> Self {
-        proto::Failure { kind: proto::ErrorKind::from(kind).into(), message }
-    }
-}
-
-impl TryFrom<proto::Failure> for ApiError {
-    type Error = Malformed;
-
-    fn try_from(proto::Failure { kind, message }: proto::Failure) -> Result<Self, Malformed> {
-        let known = proto::ErrorKind::try_from(kind)
-            .map_err(|_| Malformed::UnknownValue { field: "failure.kind", value: kind })?;
-        Ok(ApiError::new(known.try_into()?, message))
-    }
-}
+enumeration!(ErrorKind { Invalid, NotFound, Conflict, Denied, Unavailable, Overloaded, Internal });
+message!(ApiError <=> Failure in "failure." { kind, message } with at = None);

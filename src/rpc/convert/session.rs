@@ -1,314 +1,143 @@
-//! What a worker and the leader say to each other; orders have a file of their own.
+//! Conversions of the messages in `worker.proto`, except assignments.
 
 use uuid::Uuid;
 
+use super::checks::{Checked, is_set, printable, valid_name, within};
+use super::wire::{Malformed, Wire};
+use crate::api::{ApiError, LogChunk, LogRequest};
 use crate::model::{
-    AttemptReport, Bytes, Ending, Epoch, Gpu, GpuHealth, GpuUsage, GpuUuid, MilliCpus, Millis,
-    Phase, VramGuard, WorkerId,
+    AttemptReport, Bytes, Ending, Gpu, GpuHealth, GpuUsage, MilliCpus, Phase, TokenHash, VramGuard,
 };
 use crate::rpc::{
-    api::{ApiError, LogChunk, LogRequest},
-    convert::{Malformed, all, check_name, required},
-    proto::{self, log_upload, worker_message::Kind},
+    proto::{self, log_upload},
     session::{Hello, Report, Welcome, WorkerMessage},
 };
 use crate::state::RegisterWorker;
 
-// Far above any machine: what exceeds them is a mistake, and would upset every sum it enters.
+// These limits are far above any real machine. A larger value is a bug, and would distort cluster totals.
 const MAX_CPUS: MilliCpus = MilliCpus::from_cores(1_000_000);
 const MAX_MEMORY: Bytes = Bytes(1 << 60);
 const MAX_GPUS: usize = 4096;
 const MAX_LABELS: usize = 1000;
-/// Reasons and messages are shown to people, and some are kept.
-const LONGEST_REASON: usize = 8192;
+/// Maximum length of a worker's reasons and messages, which are shown to users and may be stored.
+const MAX_REASON_BYTES: usize = 8192;
 
-impl From<WorkerMessage> for proto::WorkerMessage {
-    fn from(message: WorkerMessage) -> Self {
-        let kind = match message {
-            WorkerMessage::Hello(hello) => Kind::Hello((*hello).into()),
-            WorkerMessage::Report(report) => Kind::Report(report.into()),
-        };
-        proto::WorkerMessage { kind: Some(kind) }
+wrapper!(WorkerMessage => WorkerMessage.kind);
+oneof!(WorkerMessage <=> worker_message::Kind { Hello(hello), Report(report) });
+message!(Hello <=> Hello in "hello." {
+    registration where plausible_worker,
+    incarnation, cluster_id, owed,
+    clock: clock_ms,
+});
+message!(Report <=> Report {
+    number, attempts, settled, leaving, confinement,
+    gpus where plausible_update,
+    usage where one_per_gpu,
+    unwell where truncated,
+    gpu_trouble where truncated,
+});
+wrapper!(Vec<Gpu> => GpuSet.gpus);
+message!(GpuUsage <=> GpuUsage {
+    gpu, guard,
+    used: used_bytes,
+    foreign: foreign_bytes,
+    desktop: desktop_bytes,
+    reserved: reserved_bytes,
+    utilization: utilization_percent,
+    temperature: temperature_celsius,
+    power: power_watts,
+});
+convert!(
+    VramGuard,
+    proto::VramGuard,
+    |guard| match guard {
+        VramGuard::Enforced => proto::VramGuard { unenforced: None },
+        VramGuard::Unenforced { why } => proto::VramGuard { unenforced: Some(why.clone()) },
+    },
+    |guard, _| Ok(guard.unenforced.map_or(Self::Enforced, |why| Self::Unenforced { why }))
+);
+message!(AttemptReport <=> AttemptReport in "report." { attempt, epoch, phase: ended });
+convert!(
+    Phase,
+    Option<proto::Ending>,
+    |phase| match phase {
+        Phase::Running => None,
+        Phase::Ended(outcome) => outcome.to_proto(),
+    },
+    |outcome, field| {
+        let Some(outcome) = outcome else { return Ok(Phase::Running) };
+        let outcome = Ending::from_proto(outcome, field)?;
+        Ok(Phase::Ended(Ending { message: truncated(outcome.message, field)?, ..outcome }))
     }
-}
+);
 
-impl TryFrom<proto::WorkerMessage> for WorkerMessage {
-    type Error = Malformed;
+message!(Welcome <=> Welcome in "welcome." {
+    worker, epoch, cluster_id, term, controllers, lost_after,
+    // A lease of zero would stop every job at once.
+    lease: lease_ms where is_set,
+});
+message!((u64, LogRequest) <=> OpenLog { stream, request });
+message!((Uuid, TokenHash) <=> EnrolRequest { worker, hash });
 
-    fn try_from(message: proto::WorkerMessage) -> Result<Self, Malformed> {
-        Ok(match message.kind.ok_or(Malformed::Missing("worker_message.kind"))? {
-            Kind::Hello(hello) => WorkerMessage::Hello(Box::new(hello.try_into()?)),
-            Kind::Report(report) => WorkerMessage::Report(report.try_into()?),
-        })
-    }
-}
-
-impl From<Hello> for proto::Hello {
-    fn from(hello: Hello) -> Self {
-        proto::Hello {
-            registration: Some((&hello.registration).into()),
-            incarnation: bytes::Bytes::copy_from_slice(hello.incarnation.as_bytes()),
-            cluster_id: hello.cluster_id,
-            owed: hello.owed.into_iter().map(Into::into).collect(),
-            clock_ms: hello.clock,
-        }
-    }
-}
-
-impl TryFrom<proto::Hello> for Hello {
-    type Error = Malformed;
-
-    fn try_from(hello: proto::Hello) -> Result<Self, Malformed> {
-        let error = Malformed::Invalid { field: "hello.incarnation", problem: "not 16 bytes" };
-        let registration = required(hello.registration, "hello.registration")?;
-        Ok(Hello {
-            registration: plausible(registration)?,
-            incarnation: Uuid::from_slice(&hello.incarnation).map_err(|_| error)?,
-            cluster_id: hello.cluster_id,
-            owed: all(hello.owed)?,
-            clock: hello.clock_ms,
-        })
-    }
-}
-
-fn plausible(worker: RegisterWorker) -> Result<RegisterWorker, Malformed> {
-    let error = |field, problem| Err(Malformed::Invalid { field, problem });
-    if worker.name.as_str().is_empty() {
-        return Err(Malformed::Missing("registration.name"));
-    }
-    if worker.cpus > MAX_CPUS {
-        return error("registration.milli_cpus", "above a million cores");
-    }
-    if worker.memory > MAX_MEMORY {
-        return error("registration.memory_bytes", "above an exbibyte");
-    }
-    if worker.labels.len() > MAX_LABELS {
-        return error("registration.labels", "longer than 1000");
-    }
-    check_name("registration.name", worker.name.as_str())?;
-    check_name("registration.address", &worker.address)?;
-    check_name("registration.version", &worker.version)?;
+fn plausible_worker(worker: RegisterWorker, _: &'static str) -> Checked<RegisterWorker> {
+    valid_name(&worker.name, "registration.name")?;
+    within(..=MAX_CPUS, "above a million cores")(worker.cpus, "registration.milli_cpus")?;
+    within(..=MAX_MEMORY, "above an exbibyte")(worker.memory, "registration.memory_bytes")?;
+    within(..=MAX_LABELS, "longer than 1000")(worker.labels.len(), "registration.labels")?;
+    printable(&worker.address, "registration.address")?;
+    printable(&worker.version, "registration.version")?;
     for text in worker.labels.iter().flat_map(|(key, value)| [key, value]) {
-        check_name("registration.labels", text)?;
+        printable(text, "registration.labels")?;
     }
-    plausible_gpus(&worker.gpus)?;
-    Ok(worker)
+    check_gpus(&worker.gpus).map(|()| worker)
 }
 
-fn cut(mut reason: String) -> String {
-    let end = (0..=LONGEST_REASON).rev().find(|end| reason.is_char_boundary(*end));
-    reason.truncate(end.unwrap_or_default());
-    reason
+fn plausible_update(gpus: Option<Vec<Gpu>>, _: &'static str) -> Checked<Option<Vec<Gpu>>> {
+    check_gpus(gpus.as_deref().unwrap_or_default()).map(|()| gpus)
 }
 
-fn plausible_gpus(gpus: &[Gpu]) -> Result<(), Malformed> {
-    if gpus.len() > MAX_GPUS {
-        return Err(Malformed::Invalid { field: "gpus", problem: "longer than 4096" });
-    }
-    if gpus.iter().any(|gpu| gpu.memory > MAX_MEMORY) {
-        let problem = "above an exbibyte";
-        return Err(Malformed::Invalid { field: "gpus.memory_bytes", problem });
-    }
+fn one_per_gpu(usage: Vec<GpuUsage>, field: &'static str) -> Checked<Vec<GpuUsage>> {
+    within(..=MAX_GPUS, "longer than 4096")(usage.len(), field).map(|_| usage)
+}
+
+fn check_gpus(gpus: &[Gpu]) -> Checked<()> {
+    within(..=MAX_GPUS, "longer than 4096")(gpus.len(), "gpus")?;
     for gpu in gpus {
-        check_name("gpus.uuid", gpu.uuid.as_str())?;
-        check_name("gpus.model", &gpu.model)?;
-        if let GpuHealth::Quarantined { reason } = &gpu.health
-            && reason.len() > LONGEST_REASON
-        {
-            return Err(Malformed::Invalid {
-                field: "gpus.quarantined",
-                problem: "longer than 8K",
-            });
+        within(..=MAX_MEMORY, "above an exbibyte")(gpu.memory, "gpus.memory_bytes")?;
+        printable(gpu.uuid.as_str(), "gpus.uuid")?;
+        printable(&gpu.model, "gpus.model")?;
+        if let GpuHealth::Quarantined { reason } = &gpu.health {
+            within(..=MAX_REASON_BYTES, "longer than 8K")(reason.len(), "gpus.quarantined")?;
         }
     }
     Ok(())
 }
 
-impl From<Report> for proto::Report {
-    fn from(report: Report) -> Self {
-        let gpu_set =
-            |gpus: Vec<Gpu>| proto::GpuSet { gpus: gpus.iter().map(Into::into).collect() };
-        proto::Report {
-            number: report.number,
-            attempts: report.attempts.into_iter().map(Into::into).collect(),
-            gpus: report.gpus.map(gpu_set),
-            settled: report.settled,
-            unwell: report.unwell,
-            leaving: report.leaving,
-            usage: report.usage.into_iter().map(Into::into).collect(),
-            gpu_trouble: report.gpu_trouble,
-            confinement: report.confinement.map(Into::into),
-        }
+fn truncated(mut reason: Option<String>, _: &'static str) -> Checked<Option<String>> {
+    if let Some(text) = &mut reason {
+        let end = (0..=MAX_REASON_BYTES).rev().find(|end| text.is_char_boundary(*end));
+        text.truncate(end.unwrap_or_default());
     }
+    Ok(reason)
 }
 
-impl TryFrom<proto::Report> for Report {
-    type Error = Malformed;
-
-    fn try_from(report: proto::Report) -> Result<Self, Malformed> {
-        let gpus: Option<Vec<Gpu>> = report.gpus.map(|set| all(set.gpus)).transpose()?;
-        plausible_gpus(gpus.as_deref().unwrap_or_default())?;
-        if report.usage.len() > MAX_GPUS {
-            return Err(Malformed::Invalid { field: "usage", problem: "longer than 4096" });
-        }
-        Ok(Report {
-            number: report.number,
-            attempts: all(report.attempts)?,
-            gpus,
-            settled: report.settled,
-            unwell: report.unwell.map(cut),
-            leaving: report.leaving,
-            usage: report.usage.into_iter().map(Into::into).collect(),
-            gpu_trouble: report.gpu_trouble.map(cut),
-            confinement: report.confinement.map(Into::into),
-        })
-    }
-}
-
-impl From<GpuUsage> for proto::GpuUsage {
-    fn from(usage: GpuUsage) -> Self {
-        proto::GpuUsage {
-            gpu: usage.gpu.to_string(),
-            used_bytes: usage.used.0,
-            foreign_bytes: usage.foreign.0,
-            desktop_bytes: usage.desktop.0,
-            reserved_bytes: usage.reserved.0,
-            utilization_percent: usage.utilization,
-            temperature_celsius: usage.temperature,
-            power_watts: usage.power,
-            guard: usage.guard.map(Into::into),
-        }
-    }
-}
-
-impl From<proto::GpuUsage> for GpuUsage {
-    fn from(usage: proto::GpuUsage) -> Self {
-        GpuUsage {
-            gpu: GpuUuid::new(usage.gpu),
-            used: Bytes(usage.used_bytes),
-            foreign: Bytes(usage.foreign_bytes),
-            desktop: Bytes(usage.desktop_bytes),
-            reserved: Bytes(usage.reserved_bytes),
-            utilization: usage.utilization_percent,
-            temperature: usage.temperature_celsius,
-            power: usage.power_watts,
-            guard: usage.guard.map(Into::into),
-        }
-    }
-}
-
-impl From<VramGuard> for proto::VramGuard {
-    fn from(guard: VramGuard) -> Self {
-        let unenforced = match guard {
-            VramGuard::Enforced => None,
-            VramGuard::Unenforced { why } => Some(why),
-        };
-        proto::VramGuard { unenforced }
-    }
-}
-
-impl From<proto::VramGuard> for VramGuard {
-    fn from(proto::VramGuard { unenforced }: proto::VramGuard) -> Self {
-        unenforced.map_or(VramGuard::Enforced, |why| VramGuard::Unenforced { why })
-    }
-}
-
-impl From<AttemptReport> for proto::AttemptReport {
-    fn from(report: AttemptReport) -> Self {
-        let ended = match &report.phase {
-            Phase::Running => None,
-            Phase::Ended(ending) => Some(ending.into()),
-        };
-        proto::AttemptReport { attempt: Some(report.attempt.into()), epoch: report.epoch.0, ended }
-    }
-}
-
-impl TryFrom<proto::AttemptReport> for AttemptReport {
-    type Error = Malformed;
-
-    fn try_from(report: proto::AttemptReport) -> Result<Self, Malformed> {
-        let phase = match report.ended {
-            None => Phase::Running,
-            Some(ending) => {
-                let ending: Ending = ending.try_into()?;
-                Phase::Ended(Ending { message: ending.message.map(cut), ..ending })
-            }
-        };
-        Ok(AttemptReport {
-            attempt: required(report.attempt, "report.attempt")?,
-            epoch: Epoch(report.epoch),
-            phase,
-        })
-    }
-}
-
-impl From<Welcome> for proto::Welcome {
-    fn from(welcome: Welcome) -> Self {
-        proto::Welcome {
-            worker: welcome.worker.0,
-            epoch: welcome.epoch.0,
-            cluster_id: welcome.cluster_id,
-            term: welcome.term,
-            controllers: welcome.controllers,
-            lease_ms: welcome.lease.0,
-            lost_after: Some(welcome.lost_after.into()),
-        }
-    }
-}
-
-impl TryFrom<proto::Welcome> for Welcome {
-    type Error = Malformed;
-
-    fn try_from(welcome: proto::Welcome) -> Result<Self, Malformed> {
-        Ok(Welcome {
-            worker: WorkerId(welcome.worker),
-            epoch: Epoch(welcome.epoch),
-            cluster_id: welcome.cluster_id,
-            term: welcome.term,
-            controllers: welcome.controllers,
-            lease: lease(welcome.lease_ms)?,
-            lost_after: required(welcome.lost_after, "welcome.lost_after")?,
-        })
-    }
-}
-
-/// A lease of no length would end every job at once.
-pub(super) fn lease(millis: u64) -> Result<Millis, Malformed> {
-    if millis == 0 { Err(Malformed::Missing("lease_ms")) } else { Ok(Millis(millis)) }
-}
-
-impl From<(u64, LogRequest)> for proto::OpenLog {
-    fn from((stream, request): (u64, LogRequest)) -> Self {
-        proto::OpenLog { stream, request: Some(request.into()) }
-    }
-}
-
-impl TryFrom<proto::OpenLog> for (u64, LogRequest) {
-    type Error = Malformed;
-
-    fn try_from(open: proto::OpenLog) -> Result<Self, Malformed> {
-        Ok((open.stream, required(open.request, "open_log.request")?))
-    }
-}
-
-/// One message of a log stream, after the first.
-pub(crate) fn upload_out(chunk: Result<LogChunk, ApiError>) -> proto::LogUpload {
+/// Encodes one item of a log upload. The upload's first message, which has the stream id, is built separately.
+pub(crate) fn encode_upload(chunk: Result<LogChunk, ApiError>) -> proto::LogUpload {
     let kind = match chunk {
-        Ok(chunk) => log_upload::Kind::Chunk(chunk.into()),
-        Err(error) => log_upload::Kind::Failure(error.into()),
+        Ok(chunk) => log_upload::Kind::Chunk(chunk.to_proto()),
+        Err(error) => log_upload::Kind::Failure(error.to_proto()),
     };
     proto::LogUpload { kind: Some(kind) }
 }
 
 /// # Errors
-/// What the worker said instead of a chunk, or that it makes no sense.
-pub(crate) fn upload_in(message: proto::LogUpload) -> Result<LogChunk, ApiError> {
+/// The worker sent an error instead of a chunk, or the message is malformed.
+pub(crate) fn decode_upload(message: proto::LogUpload) -> Result<LogChunk, ApiError> {
     match message.kind.ok_or(Malformed::Missing("log_upload.kind"))? {
-        log_upload::Kind::Chunk(chunk) => Ok(chunk.try_into()?),
-        log_upload::Kind::Failure(failure) => Err(failure.try_into()?),
+        log_upload::Kind::Chunk(chunk) => Ok(Wire::from_proto(chunk, "chunk")?),
+        log_upload::Kind::Failure(failure) => Err(Wire::from_proto(failure, "failure")?),
         log_upload::Kind::Stream(_) => {
-            let problem = "named a second time";
-            Err(Malformed::Invalid { field: "log_upload.stream", problem }.into())
+            Err(Malformed::Invalid { field: "log_upload.stream", problem: "repeated" }.into())
         }
     }
 }

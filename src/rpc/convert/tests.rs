@@ -6,19 +6,23 @@ use expect_test::{Expect, expect};
 use proptest::prelude::*;
 use prost::Message;
 
-use super::{Encoder, Failure, Malformed, from_status, to_status};
+use super::{Encoder, Failure, Wire, from_status, to_status};
+use crate::api::{
+    ActRequest, ApiError, Consistency, ErrorKind, JobAction, JobDetail, JobFilter, LogChunk,
+    LogRequest, Position, SubmitRequest, TargetRef, WorkerAction,
+};
 use crate::model::{
     AttemptReport, Ending, Epoch, IdempotencyKey, JobId, Phase, TaskState, UserName,
 };
 use crate::rpc::{
-    api::{
-        ActRequest, ApiError, Consistency, ErrorKind, JobAction, JobDetail, JobFilter, LogChunk,
-        LogRequest, Position, SubmitRequest, TargetRef, WorkerAction,
-    },
     proto,
     session::{ControllerMessage, Report, WorkerMessage},
     tests::samples,
 };
+
+fn encode<P>(value: &impl Wire<P>) -> P {
+    value.to_proto()
+}
 
 fn golden(message: &impl Message, expected: &Expect) {
     let mut hex = String::new();
@@ -32,12 +36,12 @@ fn golden(message: &impl Message, expected: &Expect) {
 fn wire_bytes_are_stable() {
     let submit = SubmitRequest { spec: crate::model::JobSpec::default(), ..samples::submit() };
     golden(
-        &proto::SubmitRequest::from(submit),
+        &encode::<proto::SubmitRequest>(&submit),
         &expect![
             "0a2b0a036a6f62120764656661756c74220508e8071a002a020a0030013a047472756572007a06080f10b0ea011203616e6e1a036b2d31200128013001"
         ],
     );
-    let filter = proto::ListJobsRequest::from((samples::filter(), Consistency::Stale));
+    let filter = encode::<proto::ListJobsRequest>(&(samples::filter(), Consistency::Stale));
     golden(&filter, &expect!["0a020102120204071a03616e6e22056e696768742a0274723001383240634801"]);
     let act = ActRequest {
         target: TargetRef::Job(JobId(12)),
@@ -45,23 +49,23 @@ fn wire_bytes_are_stable() {
         by: UserName::from("ann"),
         key: None,
     };
-    golden(&proto::ActOnJobRequest::from(act.clone()), &expect!["0a02080c1203616e6e3805"]);
+    golden(&encode::<proto::ActOnJobRequest>(&act), &expect!["0a02080c1203616e6e3805"]);
     let keyed = ActRequest { key: Some(IdempotencyKey::from("k")), ..act };
-    golden(&proto::ActOnJobRequest::from(keyed), &expect!["1203616e6e3805a206016baa0602080c"]);
+    golden(&encode::<proto::ActOnJobRequest>(&keyed), &expect!["1203616e6e3805a206016baa0602080c"]);
     golden(
-        &proto::JobView::from(samples::job()),
+        &encode::<proto::JobView>(&samples::job()),
         &expect![
             "080c1205747261696e1a03616e6e22056e696768742802300a38074001480250035a100801100218032004280530063807400860c4136805700278038001018a01056770752d319201190a044558495410ffffffffffffffffff01180922046c6f7374980104"
         ],
     );
     golden(
-        &proto::WorkerView::from(samples::worker()),
+        &encode::<proto::WorkerView>(&samples::worker()),
         &expect![
             "0a02773112056770752d311a0831302e302e302e392208445241494e494e472a046469736b3205302e322e3038c03e40014802500358046005680672090a047a6f6e65120162780180010788010892011208011a0e636f6e74726f6c2067726f757073"
         ],
     );
     golden(
-        &proto::LogChunk::from(samples::chunk(300, "hi")),
+        &encode::<proto::LogChunk>(&samples::chunk(300, "hi")),
         &expect!["0a06080c1003180210ac021a026869"],
     );
     let ended = AttemptReport {
@@ -82,7 +86,7 @@ fn wire_bytes_are_stable() {
         confinement: None,
     };
     golden(
-        &proto::WorkerMessage::from(WorkerMessage::Report(report)),
+        &encode::<proto::WorkerMessage>(&WorkerMessage::Report(report)),
         &expect![
             "12270803121f0a06080c1003180210021a13080210fdffffffffffffffff0122026e6f284d1a002001"
         ],
@@ -107,9 +111,9 @@ fn wire_bytes_are_stable() {
 
 fn rejection<P, M>(message: P) -> String
 where
-    M: TryFrom<P, Error = Malformed>,
+    M: Wire<P>,
 {
-    match M::try_from(message) {
+    match M::from_proto(message, "message") {
         Ok(_) => panic!("the malformed message was accepted"),
         Err(error) => error.to_string(),
     }
@@ -117,7 +121,7 @@ where
 
 #[test]
 fn decode_errors_name_the_field() {
-    let submit = || proto::SubmitRequest::from(samples::submit());
+    let submit = || encode::<proto::SubmitRequest>(&samples::submit());
     let cases = [
         rejection::<_, SubmitRequest>(proto::SubmitRequest { spec: None, ..submit() }),
         rejection::<_, SubmitRequest>(proto::SubmitRequest { user: String::new(), ..submit() }),
@@ -158,16 +162,16 @@ fn decode_errors_name_the_field() {
         field `user` is missing
         field `key` is missing
         field `key` is longer than 256 bytes
-        field `state` has the value 99, which this version does not know
+        field `states` has the value 99, which this version does not know
         field `limit` is not within 1 to 10,000
         field `ids` is longer than 10,000 jobs
         field `action` is missing
         field `set_priority` is above 1,000,000
         field `worker` is missing
         field `task` is missing
-        field `chunk.offset` is beyond all sizes
+        field `chunk.offset` is too large
         field `job` is missing
-        field `worker_message.kind` is missing
+        field `WorkerMessage.kind` is missing
         field `report.attempt` is missing"#]]
     .assert_eq(&cases.join("\n"));
 }
@@ -177,10 +181,10 @@ proptest! {
     #[test]
     fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         if let Ok(message) = proto::SubmitRequest::decode(&bytes[..]) {
-            let _ = SubmitRequest::try_from(message);
+            let _ = SubmitRequest::from_proto(message, "message");
         }
         if let Ok(message) = proto::WorkerMessage::decode(&bytes[..]) {
-            let _ = WorkerMessage::try_from(message);
+            let _ = WorkerMessage::from_proto(message, "message");
         }
         if let Ok(message) = proto::ControllerMessage::decode(&bytes[..]) {
             let _ = super::Decoder::default().decode(message);
@@ -208,9 +212,9 @@ proptest! {
             before: before.map(JobId),
         };
         let request = (filter, Consistency::from(stale));
-        let bytes = proto::ListJobsRequest::from(request.clone()).encode_to_vec();
+        let bytes = encode::<proto::ListJobsRequest>(&request).encode_to_vec();
         let arrived = proto::ListJobsRequest::decode(&bytes[..]).unwrap();
-        prop_assert_eq!(<(JobFilter, Consistency)>::try_from(arrived).unwrap(), request);
+        prop_assert_eq!(<(JobFilter, Consistency)>::from_proto(arrived, "message").unwrap(), request);
     }
 
     #[test]

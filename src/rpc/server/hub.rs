@@ -1,19 +1,54 @@
 //! The gRPC service for workers, which delegates to a [`Hub`].
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 use futures::{StreamExt, stream, stream::BoxStream};
 use tonic::{Request, Response, Status, Streaming};
+use uuid::Uuid;
 
+use crate::api::{Answer, ApiError, ErrorKind, LogChunk};
+use crate::model::{TokenHash, TokenName};
 use crate::rpc::{
-    access::{AdmitWorker, WorkerPrincipal},
-    api::{ApiError, ErrorKind},
+    admit::{AdmitWorker, WorkerPrincipal},
     auth::credential,
-    convert::{self, Encoder, Failure, Malformed},
+    convert::{self, Encoder, Failure, Malformed, Wire},
     proto::{self, log_upload::Kind},
-    server::{Hub, connection::Caller},
+    server::connection::Caller,
+    session::{ControllerMessage, WorkerMessage},
     transport::until_error,
 };
+
+/// Handles the streams that workers open to a controller.
+pub trait Hub: Send + Sync + 'static {
+    /// Runs one worker session, which ends when either side drops its stream. A broken connection or a malformed message gives a
+    /// final error on `inbound`.
+    fn session(
+        &self,
+        inbound: Inbound,
+        peer: Option<SocketAddr>,
+        principal: WorkerPrincipal,
+    ) -> Outbound;
+
+    /// Receives the output that `OpenLog` requested. The worker sends chunks only as fast as they are polled, and stops when this
+    /// call returns or drops the stream.
+    fn log_upload(&self, stream: u64, chunks: LogUpload, principal: WorkerPrincipal) -> Answer<()>;
+
+    /// Registers the hash of `worker`'s own token, in exchange for one use of a join token.
+    fn enrol(
+        &self,
+        by: TokenName,
+        worker: Uuid,
+        hash: TokenHash,
+        from: Option<IpAddr>,
+    ) -> Answer<()>;
+}
+
+pub type Inbound = BoxStream<'static, Result<WorkerMessage, ApiError>>;
+pub type Outbound = BoxStream<'static, ControllerMessage>;
+pub type LogUpload = BoxStream<'static, Result<LogChunk, ApiError>>;
 
 pub(super) struct HubService {
     hub: Arc<dyn Hub>,
@@ -43,7 +78,7 @@ impl proto::hub_server::Hub for HubService {
         let (principal, peer) = (self.admit(&call).await?, address(&call));
         let inbound = call.into_inner().map(|message| {
             let message = message.map_err(|status| api_error(&status))?;
-            Ok(message.try_into()?)
+            Ok(WorkerMessage::from_proto(message, "message")?)
         });
         let outbound = self.hub.session(until_error(inbound).boxed(), peer, principal);
         let mut encoder = Encoder::default();
@@ -63,7 +98,7 @@ impl proto::hub_server::Hub for HubService {
             return Err(convert::to_status(&error.into()));
         };
         let chunks = messages.map(|message| {
-            message.map_err(|status| api_error(&status)).and_then(convert::upload_in)
+            message.map_err(|status| api_error(&status)).and_then(convert::decode_upload)
         });
         let result = self.hub.log_upload(stream, until_error(chunks).boxed(), principal).await;
         result
@@ -77,7 +112,7 @@ impl proto::hub_server::Hub for HubService {
     ) -> Result<Response<proto::Nothing>, Status> {
         let principal = self.admit(&call).await?;
         let from = address(&call).map(|address| address.ip());
-        let request = convert::read_enrolment(call.into_inner()).map_err(ApiError::from);
+        let request = Wire::from_proto(call.into_inner(), "request").map_err(ApiError::from);
         let enrolled = match (principal, request) {
             (WorkerPrincipal::Joining(by), Ok((worker, hash))) => {
                 self.hub.enrol(by, worker, hash, from).await

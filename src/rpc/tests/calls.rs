@@ -12,15 +12,15 @@ use super::{
     fake::{ClientAdmission, Fake, TOKEN, client, client_within, run, services, start},
     samples,
 };
+use crate::api::{
+    Api, ApiError, Call, CallKind, Consistency, ErrorKind, JobAction, JobFilter, MemberAction,
+    Method, Reply, TargetRef, WorkerAction,
+};
 use crate::model::{JobId, RuleChange, TaskId, UserName};
 use crate::rpc::{
-    api::{
-        Api, ApiError, Consistency, ErrorKind, JobAction, JobFilter, MemberAction, TargetRef,
-        WorkerAction,
-    },
     client::{Client, ClientConfig},
     connector::Connector,
-    convert::{Failure, from_status},
+    convert::{Failure, Wire as _, from_status},
     proto::{self, controller_client::ControllerClient},
     server::Services,
     transport::bearer,
@@ -260,13 +260,14 @@ async fn an_oversized_message_fails_only_its_own_call() {
     let mut large = samples::submit();
     large.spec.command.push("x".repeat(17 << 20));
     let error = api.submit(large.clone()).await.unwrap_err();
-    let length = proto::SubmitRequest::from(large.clone()).encoded_len();
+    let large: proto::SubmitRequest = large.to_proto();
+    let length = large.encoded_len();
     let message = format!("the message is {length} bytes; the limit is 16777216 bytes");
     assert_eq!(error, ApiError::new(ErrorKind::Invalid, message));
 
     let address = format!("http://{}", server.address);
     let mut raw_client = ControllerClient::connect(address).await.unwrap();
-    let mut request = tonic::Request::new(proto::SubmitRequest::from(large));
+    let mut request = tonic::Request::new(large);
     request.metadata_mut().insert("authorization", bearer(TOKEN).unwrap());
     let status = raw_client.submit(request).await.unwrap_err();
     assert_eq!(from_status(&status), Failure::Answered(error));
@@ -329,4 +330,42 @@ async fn overloaded_calls_are_retried() {
     assert!(fake.requests().len() > 2);
     *fake.refusal.lock().unwrap() = None;
     assert_eq!(api.submit(samples::submit()).await, Ok(samples::submitted()));
+}
+
+#[test]
+fn declarations_match_the_proto_service() {
+    let descriptors = include_bytes!(concat!(env!("OUT_DIR"), "/calls.bin"));
+    let pool = prost_reflect::DescriptorPool::decode(&descriptors[..]).unwrap();
+    let service = pool.get_service_by_name(crate::rpc::codec::API_SERVICE).unwrap();
+    let rpcs = service.methods().map(|rpc| (rpc.name().to_owned(), rpc.is_server_streaming()));
+    let calls = Method::ALL.iter().map(|it| (it.name().to_owned(), it.kind() == CallKind::Stream));
+    assert_eq!(Vec::from_iter(calls), Vec::from_iter(rpcs));
+}
+
+#[tokio::test]
+async fn a_generated_grpc_client_can_call_the_server() {
+    let server = run(Arc::new(Fake::default())).await;
+    let mut stub = ControllerClient::connect(format!("http://{}", server.address)).await.unwrap();
+    let mut request = tonic::Request::new(proto::Nothing {});
+    request.metadata_mut().insert("authorization", bearer(TOKEN).unwrap());
+    let expected: proto::ClusterView = samples::cluster().to_proto();
+    assert_eq!(stub.get_cluster(request).await.unwrap().into_inner(), expected);
+}
+
+#[tokio::test]
+async fn a_call_that_is_not_implemented_fails_as_unsupported() {
+    struct Empty;
+    impl Api for Empty {}
+    let error = Empty.dispatch(Call::GetCluster {}).await.map(drop).unwrap_err();
+    assert_eq!(error.message, "this API implementation does not support GetCluster");
+}
+
+#[tokio::test]
+async fn an_interrupted_stream_ends_with_the_error() {
+    let revoked = ApiError::new(ErrorKind::Denied, "revoked");
+    let endless = Reply::ReadLog(futures::stream::pending().boxed());
+    let Reply::ReadLog(chunks) = endless.interrupted_by(std::future::ready(revoked.clone())) else {
+        panic!("the reply changed its type")
+    };
+    assert_eq!(chunks.collect::<Vec<_>>().await, [Err(revoked)]);
 }

@@ -16,9 +16,9 @@ use super::{
     },
     samples,
 };
+use crate::api::{Acted, Api, ApiError, ErrorKind, JobAction, TargetRef};
 use crate::model::{JobId, UserName};
 use crate::rpc::{
-    api::{Acted, Api, ApiError, ErrorKind, JobAction, TargetRef},
     client::{Client, ClientConfig},
     connector::Connector,
 };

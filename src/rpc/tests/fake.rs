@@ -14,16 +14,16 @@ use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
 use super::samples;
+use crate::api::{
+    ActRequest, Acted, Answer, Api, ApiError, BackupStream, ClusterView, Consistency, ErrorKind,
+    EventFilter, EventPage, GpuView, JobDetail, JobFilter, JobPage, LogChunk, LogRequest,
+    LogStream, MemberAction, QueueView, StatusView, SubmitRequest, Submitted, TargetRef,
+    TaskFilter, TaskPage, TokenView, UsageFilter, UsageReport, WaitAnswer, WorkerAction,
+    WorkerView,
+};
 use crate::model::{Explanation, IdempotencyKey, JobId, Queue, RuleChange, Rules, TokenChange};
 use crate::rpc::{
-    access::{Admit, AdmitWorker, WorkerPrincipal},
-    api::{
-        ActRequest, Acted, Answer, Api, ApiError, BackupStream, ClusterView, Consistency,
-        ErrorKind, EventFilter, EventPage, GpuView, JobDetail, JobFilter, JobPage, LogChunk,
-        LogRequest, LogStream, MemberAction, QueueView, StatusView, SubmitRequest, Submitted,
-        TargetRef, TaskFilter, TaskPage, TokenView, UsageFilter, UsageReport, WaitAnswer,
-        WorkerAction, WorkerView,
-    },
+    admit::{Admit, AdmitWorker, WorkerPrincipal},
     auth,
     client::{Client, ClientConfig},
     server::{Services, serve},

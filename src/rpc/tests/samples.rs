@@ -8,6 +8,12 @@ use std::{
 
 use uuid::Uuid;
 
+use crate::api::{
+    Acted, ClusterView, EndingView, EventCursor, EventFilter, EventPage, EventView, GpuView,
+    JobDetail, JobFilter, JobPage, JobView, LogChunk, LogRequest, MemberView, Position, QueueView,
+    StatusView, SubmitRequest, Submitted, TaskCountsView, TaskFilter, TaskPage, TaskView,
+    TokenView, UsageFilter, UsageReport, UsageRow, WaitAnswer, WorkerView,
+};
 use crate::model::{
     Array, Assignment, AssignmentStamp, Assignments, AttemptId, Backend, Bytes, Checkpoint,
     ComputeCapability, Container, Dependency, DependencyKind, Distribution, EndReason, Ending,
@@ -16,12 +22,6 @@ use crate::model::{
     Millis, Notice, Policy, Pull, Queue, QueueName, Request, Reservation, Retry, RetryCause, Role,
     Rules, Slice, Stop, Tail, TaskId, TaskState, Timestamp, TokenChange, TokenHash, TokenName,
     Usage, UsageBy, UserName, UserRule, VramGuard, WaitReason, WorkerId, WorkerName,
-};
-use crate::rpc::api::{
-    Acted, ClusterView, EndingView, EventCursor, EventFilter, EventPage, EventView, GpuView,
-    JobDetail, JobFilter, JobPage, JobView, LogChunk, LogRequest, MemberView, Position, QueueView,
-    StatusView, SubmitRequest, Submitted, TaskCountsView, TaskFilter, TaskPage, TaskView,
-    TokenView, UsageFilter, UsageReport, UsageRow, WaitAnswer, WorkerView,
 };
 use crate::state::RegisterWorker;
 

@@ -20,13 +20,13 @@ use super::{
     },
     samples,
 };
+use crate::api::{Answer, Api, ApiError, ErrorKind, LogChunk};
 use crate::model::{
     AssignmentStamp, Assignments, AttemptReport, Epoch, LostAfter, Millis, Phase, TokenHash,
     TokenName, WorkerId,
 };
 use crate::rpc::{
-    access::WorkerPrincipal,
-    api::{Answer, Api, ApiError, ErrorKind, LogChunk},
+    admit::WorkerPrincipal,
     hub_client::HubClient,
     server::{Hub, Inbound, LogUpload, Outbound, Services},
     session::{ControllerMessage, Hello, Report, Welcome, WorkerMessage},

@@ -13,8 +13,8 @@ use super::{
     fake::{Fake, TOKEN, any_port, services},
     samples,
 };
+use crate::api::{Api, ApiError, ErrorKind};
 use crate::rpc::{
-    api::{Api, ApiError, ErrorKind},
     client::{Client, ClientConfig},
     connector::Connector,
     server::{Services, maybe_tls::MaybeTlsStream, serve},

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use jiff::tz::TimeZone;
 
 use super::terminal::TerminalLines;
-use crate::rpc::{api::LogChunk, stamps::Stamps};
+use crate::api::{LogChunk, stamps::Stamps};
 
 /// How much of an unfinished line is shown until the line is complete.
 const MAX_PREVIEW_BYTES: usize = 2048;

@@ -11,8 +11,8 @@ use std::{
 use tokio::sync::watch;
 use tracing::info;
 
+use crate::api::{ApiError, ErrorKind, JobAction, SubmitRequest, TargetRef};
 use crate::model::{Timestamp, UserName};
-use crate::rpc::api::{ApiError, ErrorKind, JobAction, TargetRef};
 
 /// A bounded buffer of recent audit records. Clones share the buffer.
 #[derive(Clone)]
@@ -47,7 +47,7 @@ const LOG_TARGET: &str = "audit";
 const MAX_RECORDS: usize = 4096;
 
 /// Actions whose author is already recorded in the Raft log.
-pub const SUBMIT: &str = "submit jobs";
+pub const SUBMIT: &str = SubmitRequest::ACTION;
 pub const CANCEL: &str = JobAction::Cancel.description();
 pub const HOLD: &str = JobAction::Hold.description();
 

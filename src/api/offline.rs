@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::ApiError;
 use crate::model::Timestamp;
-use crate::rpc::api::ApiError;
 
 /// Backup and recovery operations on local files. They need no running cluster, and each error is one line for the user.
 pub trait Offline: Sync {

@@ -11,8 +11,8 @@ use futures::{
 };
 
 pub use self::merger::{Merger, Redraws};
+use crate::api::{Api, ApiError, ErrorKind, LogChunk, LogRequest, LogStream};
 use crate::model::{Backend, JobSpec, Launcher};
-use crate::rpc::api::{Api, ApiError, ErrorKind, LogChunk, LogRequest, LogStream};
 
 /// The most outputs that are merged.
 pub const MAX_PARTS: u32 = 64;

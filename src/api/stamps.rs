@@ -2,8 +2,8 @@
 
 use jiff::tz::TimeZone;
 
+use crate::api::LogChunk;
 use crate::model::Timestamp;
-use crate::rpc::api::LogChunk;
 
 /// Adds timestamps to one output, tracking lines across chunks.
 #[derive(Debug)]

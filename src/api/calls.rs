@@ -1,0 +1,518 @@
+//! The declaration of every API call, followed by the request and response types of individual calls.
+
+use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
+
+use futures::{TryFutureExt as _, stream::BoxStream};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::declare::{Answer, CallInfo, CallKind, Consistency, Routing, interrupt};
+use super::error::{ApiError, ErrorKind, Position};
+use super::views::{
+    ClusterView, EventView, GpuView, JobDetail, JobView, LogChunk, QueueView, StatusView, TaskView,
+    TokenView, UsageReport, WorkerView,
+};
+use crate::model::{
+    Explanation, IdempotencyKey, JobId, JobSpec, ParseIdError, Queue,
+    Role::{self, Admin, User, Viewer},
+    RuleChange, Rules, StateSet, TaskId, TaskState, Timestamp, TokenChange, TokenName, UsageBy,
+    UserName,
+};
+use crate::state::Target;
+
+declare_calls! {
+    /// Submits a job. Repeating the request with the same key returns the same job.
+    Unary Submit: fn submit(request: SubmitRequest) -> Submitted {
+        CallInfo::write(User, SubmitRequest::ACTION, &request.spec.name)
+    }
+
+    Unary ListJobs: fn jobs(filter: JobFilter, consistency: Consistency) -> JobPage {
+        CallInfo::read(Viewer, "list jobs", consistency)
+    }
+
+    /// Returns a job with its spec. The submitter's environment is shown only to the job's owner and to admins.
+    Unary GetJob: fn job(id: JobId, consistency: Consistency) -> JobDetail {
+        CallInfo::read(Viewer, "inspect jobs", consistency)
+    }
+
+    Unary ListTasks: fn tasks(filter: TaskFilter, consistency: Consistency) -> TaskPage {
+        CallInfo::read(Viewer, "list tasks", consistency)
+    }
+
+    /// Explains why a job or task is waiting, or how it ended.
+    Unary Explain: fn explain(target: TargetRef, consistency: Consistency) -> Explanation {
+        CallInfo::read(Viewer, "explain jobs", consistency)
+    }
+
+    /// Cancels, holds, releases, requeues or reprioritizes a job, once per idempotency key.
+    Unary ActOnJob: fn act_once(request: ActRequest) -> Acted {
+        CallInfo {
+            owned_job: Some(request.target.job()),
+            idempotent: request.key.is_some(),
+            ..CallInfo::write(User, request.action.description(), request.target)
+        }
+    }
+
+    /// Returns when all the jobs have finished, or after `timeout` (at most a minute) with their current state.
+    LongPoll Wait: fn wait(jobs: Vec<JobId>, timeout: Duration) -> WaitAnswer {
+        let read = CallInfo::read(Viewer, "wait for jobs", &Consistency::Linearizable);
+        CallInfo { poll_timeout: *timeout, ..read }
+    }
+
+    /// Streams a task's output.
+    Stream ReadLog: fn logs(request: LogRequest) -> LogStream {
+        CallInfo::read(Viewer, "read logs", &Consistency::Linearizable)
+    }
+
+    Unary ListWorkers: fn workers(consistency: Consistency) -> Vec<WorkerView> {
+        CallInfo::read(Viewer, "list workers", consistency)
+    }
+
+    /// Drains, resumes or forgets a worker, given by name or by id (`w3`).
+    Unary ActOnWorker: fn act_on_worker(worker: String, action: WorkerAction) -> () {
+        let action = match action {
+            WorkerAction::Drain { .. } => "drain workers",
+            WorkerAction::Resume => "resume workers",
+            WorkerAction::Forget => "forget workers",
+        };
+        CallInfo { read_barrier: true, ..CallInfo::write(Admin, action, worker) }
+    }
+
+    Unary ListGpus: fn gpus(consistency: Consistency) -> Vec<GpuView> {
+        CallInfo::read(Viewer, "list GPUs", consistency)
+    }
+
+    Unary ListQueues: fn queues(consistency: Consistency) -> Vec<QueueView> {
+        CallInfo::read(Viewer, "list queues", consistency)
+    }
+
+    /// Creates or replaces a queue.
+    Unary PutQueue: fn put_queue(name: String, queue: Queue) -> () {
+        CallInfo::write(Admin, "change queues", name)
+    }
+
+    /// Returns the scheduling policy, the user quotas and the reservations.
+    Unary GetRules: fn rules(consistency: Consistency) -> Rules {
+        CallInfo::read(Viewer, "read the policy", consistency)
+    }
+
+    Unary ChangeRules: fn change_rules(change: RuleChange) -> () {
+        match change {
+            RuleChange::Policy(policy) => CallInfo::write(Admin, "change the policy", policy),
+            RuleChange::User { name, .. } => CallInfo::write(Admin, "change quotas", name),
+            RuleChange::Book { name, .. } | RuleChange::Unbook { name } => {
+                CallInfo::write(Admin, "change reservations", name)
+            }
+        }
+    }
+
+    Unary ListTokens: fn tokens(consistency: Consistency) -> Vec<TokenView> {
+        CallInfo::read(Admin, "list tokens", consistency)
+    }
+
+    Unary ChangeTokens: fn change_tokens(change: TokenChange) -> () {
+        match change {
+            TokenChange::Create { name, .. } => CallInfo::write(Admin, "create tokens", name),
+            TokenChange::Revoke { name } => CallInfo::write(Admin, "revoke tokens", name),
+            TokenChange::Enrol { worker, .. } => {
+                CallInfo::write(Admin, "enrol worker", TokenName::of_worker(*worker))
+            }
+        }
+    }
+
+    Unary GetUsage: fn usage(filter: UsageFilter, consistency: Consistency) -> UsageReport {
+        CallInfo::read(Viewer, "read usage", consistency)
+    }
+
+    /// Returns as soon as an event matches, or with an empty page at the filter's timeout.
+    LongPoll GetEvents: fn events(filter: EventFilter, consistency: Consistency) -> EventPage {
+        let read = CallInfo::read(Viewer, "list events", consistency);
+        CallInfo { poll_timeout: filter.patience, ..read }
+    }
+
+    Unary GetStatus: fn status(consistency: Consistency) -> StatusView {
+        CallInfo::read(Viewer, "read the status", consistency)
+    }
+
+    /// Returns the Raft membership. Works without a leader, but only the leader reports replication progress.
+    Unary GetCluster: fn cluster() -> ClusterView {
+        let read = CallInfo::read(Viewer, "list controllers", &Consistency::Stale);
+        CallInfo { routing: Routing::PreferLeader, ..read }
+    }
+
+    /// Changes the Raft membership, or transfers leadership.
+    Slow ActOnMembers: fn act_on_members(action: MemberAction) -> () {
+        let target = match action {
+            MemberAction::Add { id, address } => format!("add {id} at {address}"),
+            MemberAction::Promote { id } => format!("promote {id}"),
+            MemberAction::Move { id, address } => format!("move {id} to {address}"),
+            MemberAction::Remove { id } => format!("remove {id}"),
+            MemberAction::Replace { old, new } => format!("replace {old} by {new}"),
+            MemberAction::TransferLeader { .. } => String::from("transfer the leadership"),
+        };
+        CallInfo { read_barrier: true, ..CallInfo::write(Admin, "change the controllers", target) }
+    }
+
+    /// Streams a backup file of the receiving controller's applied state. The call is audited, because a backup contains
+    /// all cluster data. A broken stream cannot be resumed, because each controller produces a different file.
+    Stream Backup: fn backup() -> BackupStream {
+        CallInfo { routing: Routing::Local, ..CallInfo::write(Admin, "make backups", "") }
+    }
+}
+
+/// Handles all calls through one method. Every handler implements [`Api`].
+pub trait Handler: Send + Sync + 'static {
+    fn handle(&self, call: Call) -> Answer<Reply>;
+
+    /// Implements [`Api::members`].
+    fn member_addresses(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Implements [`Api::allows`].
+    fn check_role(&self, _needed: Role, _action: &str) -> Result<(), ApiError> {
+        Ok(())
+    }
+}
+
+pub type BackupStream = BoxStream<'static, Result<bytes::Bytes, ApiError>>;
+pub type LogStream = BoxStream<'static, Result<LogChunk, ApiError>>;
+
+/// Maximum number of rows in one response.
+pub const MAX_PAGE_SIZE: u32 = 10_000;
+/// Maximum timeout of a long poll. Callers repeat the call to wait longer.
+pub const MAX_LONG_POLL: Duration = Duration::from_secs(60);
+
+/// Returns a new random idempotency key.
+pub fn new_key() -> IdempotencyKey {
+    IdempotencyKey::new(Uuid::new_v4().to_string())
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SubmitRequest {
+    pub spec: JobSpec,
+    pub user: UserName,
+    pub key: IdempotencyKey,
+    /// Reject the job if no current worker could ever run it.
+    pub strict: bool,
+    /// Validate the job without submitting it.
+    pub dry_run: bool,
+    /// `user` was given explicitly. With another user's token, the request fails instead of using the token's owner.
+    pub user_is_meant: bool,
+}
+
+impl SubmitRequest {
+    /// The name of a submission in audit records and permission errors.
+    pub const ACTION: &str = "submit jobs";
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Submitted {
+    /// `None` for a dry run.
+    pub job_id: Option<JobId>,
+    pub tasks: u64,
+    /// Warnings for the submitter, such as that no worker could ever run the job.
+    pub warnings: Vec<String>,
+    /// The log position of the submission; `None` for a dry run.
+    #[serde(skip)]
+    pub at: Option<Position>,
+}
+
+/// Selects jobs. An unset field matches every job.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct JobFilter {
+    pub ids: Vec<JobId>,
+    /// Jobs that match one of these states; see [`JobView::matches_state`].
+    pub states: Vec<TaskState>,
+    pub user: Option<String>,
+    pub queue: Option<String>,
+    /// A substring of the job name.
+    pub name: Option<String>,
+    /// Include finished jobs. Filtering by id or by a final state always includes them.
+    pub finished: bool,
+    /// Maximum number of jobs, newest first; 1 to 10,000.
+    pub limit: u32,
+    /// Only jobs older than this one. Pass the `next` of the previous page.
+    pub before: Option<JobId>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct JobPage {
+    pub jobs: Vec<JobView>,
+    /// The cursor for the next page, if there is one.
+    pub next: Option<JobId>,
+}
+
+/// Selects tasks of one job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TaskFilter {
+    pub job: JobId,
+    pub index: Option<u32>,
+    pub states: Vec<TaskState>,
+    pub limit: u32,
+    /// Only tasks with a higher index.
+    pub after: Option<u32>,
+}
+
+impl TaskFilter {
+    /// Selects one task.
+    pub fn for_task(TaskId { job, index }: TaskId) -> TaskFilter {
+        TaskFilter { job, index: Some(index), states: Vec::new(), limit: 1, after: None }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskPage {
+    pub tasks: Vec<TaskView>,
+    pub next: Option<u32>,
+}
+
+/// A job or one of its tasks, written as `12`, `12.3` or `12_3`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TargetRef {
+    Job(JobId),
+    Task(TaskId),
+}
+
+impl FromStr for TargetRef {
+    type Err = ParseIdError;
+
+    fn from_str(text: &str) -> Result<TargetRef, ParseIdError> {
+        if text.contains(['.', '_']) {
+            return text.parse().map(TargetRef::Task);
+        }
+        let expected = "a job (such as 12) or a task (such as 12.3)";
+        let job = text.parse().map(TargetRef::Job);
+        job.map_err(|_| ParseIdError { text: text.to_owned(), expected })
+    }
+}
+
+impl fmt::Display for TargetRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            TargetRef::Job(job) => job.fmt(f),
+            TargetRef::Task(task) => task.fmt(f),
+        }
+    }
+}
+
+impl TargetRef {
+    pub fn job(self) -> JobId {
+        match self {
+            TargetRef::Job(job) => job,
+            TargetRef::Task(task) => task.job,
+        }
+    }
+}
+
+impl From<TargetRef> for Target {
+    fn from(target: TargetRef) -> Target {
+        match target {
+            TargetRef::Job(job) => Target::Job(job),
+            TargetRef::Task(task) => Target::Task(task),
+        }
+    }
+}
+
+/// An action that a user can take on a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobAction {
+    Cancel,
+    Hold,
+    Release,
+    Requeue,
+    SetPriority(u32),
+    /// Cancels only the tasks in these states. Needs feature level 8.
+    CancelInStates(StateSet),
+}
+
+impl JobAction {
+    /// The action's name in audit records and permission errors.
+    pub const fn description(self) -> &'static str {
+        match self {
+            JobAction::Cancel | JobAction::CancelInStates(_) => "cancel jobs",
+            JobAction::Hold => "hold jobs",
+            JobAction::Release => "release jobs",
+            JobAction::Requeue => "requeue jobs",
+            JobAction::SetPriority(_) => "update jobs",
+        }
+    }
+}
+
+/// A request to apply an action to a job or task.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ActRequest {
+    pub target: TargetRef,
+    pub action: JobAction,
+    pub by: UserName,
+    /// Idempotency key: the action is applied once per key. Without a key, as from older clients, every repeat is applied.
+    pub key: Option<IdempotencyKey>,
+}
+
+/// Confirms that a job action was applied, now or by an earlier request with the same key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Acted {
+    /// The log position of the action.
+    pub at: Option<Position>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WorkerAction {
+    Drain { reason: String },
+    Resume,
+    Forget,
+}
+
+/// Selects the period and grouping of a usage report.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UsageFilter {
+    /// Start of the period, rounded down to a quarter of an hour.
+    pub since: Timestamp,
+    /// End of the period, rounded up to a quarter of an hour. Defaults to now.
+    pub until: Option<Timestamp>,
+    pub by: UsageBy,
+    pub user: Option<String>,
+    /// Maximum number of rows, highest usage first; 1 to 10,000.
+    pub limit: u32,
+}
+
+/// Selects events. An unset field matches every event.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EventFilter {
+    pub since: Option<Timestamp>,
+    pub job: Option<JobId>,
+    /// A worker name.
+    pub worker: Option<String>,
+    /// The job's owner, or the user who caused the event.
+    pub user: Option<String>,
+    /// Exclude job events.
+    pub no_jobs: bool,
+    /// Only events after this cursor, which is the `next` of the previous page. Without a cursor, the latest events are returned.
+    pub after: Option<EventCursor>,
+    /// Maximum number of events; 1 to 10,000.
+    pub limit: u32,
+    /// Long-poll timeout: how long to wait for a matching event.
+    pub patience: Duration,
+    /// Return only the receiving controller's audit records, which are not replicated.
+    pub own: bool,
+}
+
+/// A position in the event stream: in the replicated log (`log`), and in each controller's audit log (`own`).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EventCursor {
+    /// The index of a log entry, and the number of the event within that entry.
+    pub log: (u64, u32),
+    pub own: BTreeMap<u64, u64>,
+}
+
+/// A page of events, oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct EventPage {
+    pub events: Vec<EventView>,
+    #[serde(skip)]
+    pub next: EventCursor,
+    /// Events before this time may have been discarded.
+    pub known_since_at: Timestamp,
+    pub answered_by: u64,
+}
+
+/// Formats the cursor like `70000.2/1:17/3:4`.
+impl fmt::Display for EventCursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.log.0, self.log.1)?;
+        self.own.iter().try_for_each(|(node, number)| write!(f, "/{node}:{number}"))
+    }
+}
+
+impl FromStr for EventCursor {
+    type Err = ParseIdError;
+
+    fn from_str(text: &str) -> Result<EventCursor, ParseIdError> {
+        let read = || {
+            let mut parts = text.split('/');
+            let (entry, number) = parts.next()?.split_once('.')?;
+            let own = parts.map(|part| {
+                let (node, number) = part.split_once(':')?;
+                Some((node.parse().ok()?, number.parse().ok()?))
+            });
+            let log = (entry.parse().ok()?, number.parse().ok()?);
+            Some(EventCursor { log, own: own.collect::<Option<_>>()? })
+        };
+        let expected = "an event cursor (such as 70000.2/1:17)";
+        read().ok_or_else(|| ParseIdError { text: text.to_owned(), expected })
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MemberAction {
+    /// Adds a learner, which receives the log but does not vote.
+    Add {
+        id: u64,
+        address: String,
+    },
+    /// Promotes a learner that has caught up to a voter.
+    Promote {
+        id: u64,
+    },
+    /// Changes the address of a controller.
+    Move {
+        id: u64,
+        address: String,
+    },
+    Remove {
+        id: u64,
+    },
+    /// Promotes the caught-up learner `new`, and removes `old` permanently.
+    Replace {
+        old: u64,
+        new: u64,
+    },
+    /// Transfers leadership to the given voter, or to the voter with the least lag.
+    TransferLeader {
+        to: Option<u64>,
+    },
+}
+
+/// Selects a range of a task's output.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogRequest {
+    pub task: TaskId,
+    /// The attempt number. Defaults to the latest attempt.
+    pub attempt: Option<u32>,
+    /// The index of the node in a multi-node job.
+    pub node: u32,
+    /// The rank in a distributed job. Overrides `node`.
+    pub rank: Option<u32>,
+    /// Keep streaming new output until the attempt finishes.
+    pub follow: bool,
+    /// Start this many lines before the end.
+    pub tail: Option<u64>,
+    /// Bytes to skip, to resume a broken stream.
+    pub from: u64,
+    /// Include the time at which each line was written.
+    pub times: bool,
+}
+
+impl LogRequest {
+    /// Selects all output so far of the first node of the task's latest attempt.
+    pub fn new(task: TaskId) -> LogRequest {
+        LogRequest {
+            task,
+            attempt: None,
+            node: 0,
+            rank: None,
+            follow: false,
+            tail: None,
+            from: 0,
+            times: false,
+        }
+    }
+}
+
+/// The response of [`Api::wait`]: the current state of the jobs.
+#[derive(Clone, Debug, PartialEq)]
+pub struct WaitAnswer {
+    pub jobs: Vec<JobView>,
+    /// Whether all the jobs have finished.
+    pub done: bool,
+}

@@ -1,0 +1,91 @@
+//! Errors of API calls.
+
+use serde::{Deserialize, Serialize};
+
+use crate::state::Rejection;
+
+/// The error of an API call.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct ApiError {
+    pub kind: ErrorKind,
+    /// One line for the user, with the cause and the remedy.
+    pub message: String,
+    /// The log position of the state that rejected the request, if the state machine rejected it.
+    pub at: Option<Position>,
+}
+
+/// The Raft log position and controller that a response was read from. Positions let a client order several responses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    pub index: u64,
+    pub term: u64,
+    pub node: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ErrorKind {
+    /// The request is invalid; retrying does not help.
+    Invalid,
+    NotFound,
+    /// The request conflicts with the current state, such as a finished job or a name in use.
+    Conflict,
+    Denied,
+    /// No leader was reached in time. Retrying is safe.
+    Unavailable,
+    /// The controller is overloaded or the caller is rate-limited. Retry after a delay.
+    Overloaded,
+    Internal,
+}
+
+impl From<Rejection> for ApiError {
+    fn from(rejection: Rejection) -> Self {
+        let kind = match &rejection {
+            Rejection::UnknownJob(_)
+            | Rejection::UnknownTask(..)
+            | Rejection::UnknownWorker(_)
+            | Rejection::UnknownBooking(_)
+            | Rejection::UnknownToken(_) => ErrorKind::NotFound,
+            Rejection::TokenSpent(_) | Rejection::QueueOfOthers { .. } => ErrorKind::Denied,
+            Rejection::UnknownQueue(_)
+            | Rejection::QueueClosed(_)
+            | Rejection::UnknownDependency(_)
+            | Rejection::BookingInThePast => ErrorKind::Invalid,
+            Rejection::KeyReused { .. }
+            | Rejection::JobFinished(_)
+            | Rejection::NothingToRequeue(_)
+            | Rejection::BeingCancelled(_)
+            | Rejection::DependencyNotSatisfied { .. }
+            | Rejection::StaleEpoch(_)
+            | Rejection::StaleAttempt(_)
+            | Rejection::NoSuchPart(..)
+            | Rejection::TaskNotQueued(_)
+            | Rejection::NoRoom { .. }
+            | Rejection::WorkerNotReady(_)
+            | Rejection::AtMaxRunning(_)
+            | Rejection::NameTaken(_)
+            | Rejection::WorkerConnected(_)
+            | Rejection::WorkerNotSilent(_)
+            | Rejection::GpuClaimed(_)
+            | Rejection::WorkerEstranged(_)
+            | Rejection::InDoubt(_)
+            | Rejection::NotPreemptible(_)
+            | Rejection::NoRoomForFiles { .. }
+            | Rejection::FilesGone(_)
+            | Rejection::TokenNameTaken(_)
+            | Rejection::TooManyTokens(_)
+            | Rejection::StaleFeatureLevel(_) => ErrorKind::Conflict,
+        };
+        ApiError::new(kind, rejection.to_string())
+    }
+}
+
+impl ApiError {
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        ApiError { kind, message: message.into(), at: None }
+    }
+
+    pub fn at(self, at: Position) -> Self {
+        ApiError { at: Some(at), ..self }
+    }
+}

@@ -1,0 +1,26 @@
+//! The client API, independent of any transport: its calls, their types, and how results are presented.
+//!
+//! `calls.rs` declares each call once. The client, the gRPC server, access control, audit and forwarding each have one
+//! generic path that follows the declaration's [`CallInfo`]. To add a call:
+//!
+//! 1. Add the RPC and its messages to `proto/drigs/v1/controller.proto`.
+//! 2. Declare the call, and any types of its own, in `src/api/calls.rs`.
+//! 3. Bind the call to its messages in `src/rpc/convert/calls.rs`.
+//! 4. Handle the call in `src/controller/local.rs`.
+
+#[macro_use]
+mod declare;
+
+mod calls;
+mod error;
+mod views;
+
+pub mod json;
+pub mod offline;
+pub mod output;
+pub mod stamps;
+
+pub use self::calls::*;
+pub use self::declare::{Answer, CallInfo, CallKind, Consistency, Routing};
+pub use self::error::{ApiError, ErrorKind, Position};
+pub use self::views::*;

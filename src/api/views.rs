@@ -1,0 +1,332 @@
+//! The objects that API responses describe: jobs, tasks, workers, GPUs, queues, tokens, usage, events and controllers.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::error::Position;
+use crate::model::{
+    AttemptId, Bytes, ComputeCapability, Grant, Isolation, JobId, JobSpec, MilliCpus, Queue,
+    TaskState, Timestamp, TokenName, Usage, UsageBy, UserName, WaitReason,
+};
+
+/// A summary of a job.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct JobView {
+    pub job_id: JobId,
+    pub name: String,
+    pub user: UserName,
+    pub queue: String,
+    pub status: TaskState,
+    /// The reason why the job is waiting.
+    pub reason: Option<WaitReason>,
+    pub priority: u32,
+    pub submitted_at: Timestamp,
+    pub started_at: Option<Timestamp>,
+    pub completed_at: Option<Timestamp>,
+    pub tasks: TaskCountsView,
+    /// CPUs per node.
+    pub cpus: MilliCpus,
+    pub memory: Bytes,
+    /// Total GPUs over all nodes, as in a job file.
+    pub gpus: u32,
+    pub gpus_per_node: u32,
+    pub nodes: u32,
+    pub is_array: bool,
+    /// Names of the workers that are running the job; only the first few for a large array.
+    pub workers: Vec<String>,
+    /// The outcome of the job's first failed task.
+    pub ended: Option<EndingView>,
+    pub time_limit_ms: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskCountsView {
+    pub pending: u64,
+    pub queued: u64,
+    pub scheduled: u64,
+    pub running: u64,
+    pub recovering: u64,
+    pub completed: u64,
+    pub failed: u64,
+    pub cancelled: u64,
+}
+
+impl JobView {
+    /// Whether the job has a task in `state`. `Completed` requires all tasks, because programs take that state for success.
+    pub fn matches_state(&self, state: TaskState) -> bool {
+        let count = match state {
+            TaskState::Pending => self.tasks.pending,
+            TaskState::Queued => self.tasks.queued,
+            TaskState::Scheduled => self.tasks.scheduled,
+            TaskState::Running => self.tasks.running,
+            TaskState::Recovering => self.tasks.recovering,
+            TaskState::Completed => return self.status == state,
+            TaskState::Failed => self.tasks.failed,
+            TaskState::Cancelled => self.tasks.cancelled,
+        };
+        count > 0
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndingView {
+    pub reason: String,
+    pub exit_code: Option<i32>,
+    pub signal: Option<i32>,
+    pub message: Option<String>,
+}
+
+/// A job with its spec and its first tasks.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct JobDetail {
+    #[serde(flatten)]
+    pub job: JobView,
+    pub spec: JobSpec,
+    pub waits_for: Vec<JobId>,
+    pub held_by: Option<UserName>,
+    /// The job's first tasks, by index.
+    pub task_list: Vec<TaskView>,
+    #[serde(skip)]
+    pub at: Option<Position>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskView {
+    pub task_id: String,
+    pub index: u32,
+    pub status: TaskState,
+    pub attempt: u32,
+    pub failures: u32,
+    pub worker_names: Vec<String>,
+    pub gpus: Vec<String>,
+    pub placed_at: Option<Timestamp>,
+    pub started_at: Option<Timestamp>,
+    pub ended_at: Option<Timestamp>,
+    pub stopping: bool,
+    pub ended: Option<EndingView>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct WorkerView {
+    pub worker_id: String,
+    pub name: String,
+    pub address: String,
+    /// READY, UNWELL (unhealthy: cannot start jobs), DRAINING (tasks are still running), DRAINED or SILENT (unreachable).
+    pub status: String,
+    /// The reason why the worker is not READY, and any warnings about it.
+    pub reason: Option<String>,
+    pub version: String,
+    pub cpus: MilliCpus,
+    pub cpus_used: MilliCpus,
+    pub memory: Bytes,
+    pub memory_used: Bytes,
+    pub gpus: u32,
+    pub gpus_used: u32,
+    pub running: u64,
+    pub labels: BTreeMap<String, String>,
+    pub ephemeral: bool,
+    pub registered_at: Timestamp,
+    /// Milliseconds since the leader received the worker's last heartbeat; `None` if unknown.
+    pub heard_ms_ago: Option<u64>,
+    /// The resource limits that the worker enforces on jobs; `None` if it has not reported them.
+    pub confinement: Option<Isolation>,
+}
+
+impl WorkerView {
+    /// Returns `status` in standard terms: UNREACHABLE for SILENT, and UNHEALTHY for UNWELL.
+    pub fn state(&self) -> &str {
+        worker_state(&self.status)
+    }
+}
+
+pub(super) fn worker_state(status: &str) -> &str {
+    match status {
+        "SILENT" => "UNREACHABLE",
+        "UNWELL" => "UNHEALTHY",
+        other => other,
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct GpuView {
+    pub worker: String,
+    pub device_id: String,
+    pub uuid: String,
+    pub model_name: String,
+    pub total_memory_bytes: Bytes,
+    /// VRAM that is neither allocated to a job nor used by foreign processes.
+    pub available_memory_bytes: Bytes,
+    pub compute_capability: Option<ComputeCapability>,
+    /// HEALTHY, QUARANTINED or OFFLINE (the GPU's worker is unreachable).
+    pub state: String,
+    pub reason: Option<String>,
+    /// The attempts that the GPU is allocated to.
+    pub held_by: Vec<String>,
+    /// VRAM in use according to the driver; `None` if there is no driver or it does not respond.
+    pub used_memory_bytes: Option<Bytes>,
+    /// VRAM used by processes that belong to no job.
+    pub foreign_memory_bytes: Option<Bytes>,
+    pub utilization_percent: Option<u32>,
+    pub temperature_celsius: Option<u32>,
+    pub power_watts: Option<u32>,
+    /// Whether VRAM shares are enforced on this GPU: ENFORCED, or UNENFORCED with the cause in `reason`.
+    pub vram_guard: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueView {
+    pub name: String,
+    #[serde(flatten)]
+    pub queue: Queue,
+    pub waiting_jobs: u64,
+    pub active_tasks: u64,
+}
+
+/// The metadata of an access token. The token's secret is not stored and cannot be shown.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenView {
+    pub name: TokenName,
+    #[serde(flatten)]
+    pub grant: Grant,
+    pub created_at: Timestamp,
+    pub expires_at: Option<Timestamp>,
+}
+
+/// Resource usage by user, queue or job name.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct UsageReport {
+    pub since_at: Timestamp,
+    pub until_at: Timestamp,
+    /// Attempts that ended before this time are not recorded. `None` if no finished attempt is recorded.
+    pub known_since_at: Option<Timestamp>,
+    pub by: UsageBy,
+    pub rows: Vec<UsageRow>,
+    /// The sum over all groups, including the `more` groups that are not in `rows`.
+    pub total: Usage,
+    pub more: u64,
+    pub answered_by: u64,
+    /// Unreachable controllers. The GPU utilization that they measured as leaders is missing from the report.
+    pub unheard: Vec<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct UsageRow {
+    /// The user, queue or job name.
+    pub name: String,
+    #[serde(flatten)]
+    pub usage: Usage,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventView {
+    pub happened_at: Timestamp,
+    /// The event type, such as SUBMITTED, STARTED, ENDED, COMPLETED, WORKER_SILENT, GPU_QUARANTINED or LEADER.
+    pub event: String,
+    pub job_id: Option<JobId>,
+    /// Names of the workers involved.
+    pub workers: Vec<String>,
+    /// The job's owner.
+    pub user: Option<UserName>,
+    /// The user who caused the event, if known.
+    pub by: Option<String>,
+    /// A one-line description.
+    pub text: String,
+}
+
+/// A summary of the cluster's capacity and load.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct StatusView {
+    pub cluster_id: String,
+    pub leader: Option<u64>,
+    pub version: String,
+    pub controllers: u32,
+    pub controllers_reachable: u32,
+    pub workers: u32,
+    pub workers_ready: u32,
+    pub cpus: MilliCpus,
+    pub cpus_used: MilliCpus,
+    pub memory: Bytes,
+    pub memory_used: Bytes,
+    pub gpus: u32,
+    pub gpus_used: u32,
+    pub jobs_submitted: u64,
+    pub tasks: TaskCountsView,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterView {
+    pub cluster_id: String,
+    /// The controller that answered.
+    pub answered_by: u64,
+    pub leader: Option<u64>,
+    pub term: u64,
+    /// The cluster generation: 2 or more after a recovery from quorum loss.
+    pub generation: u64,
+    /// The last log entry of the controller that answered.
+    pub last_log: Option<u64>,
+    /// The term of the entry `last_log`. Older versions do not report it.
+    pub last_log_term: Option<u64>,
+    /// The cluster's feature level. It rises when all members support a higher one.
+    pub feature_level: u32,
+    pub members: Vec<MemberView>,
+    /// The reason why the responding controller has not joined a cluster yet. `members` then lists its configured peers.
+    pub waits_for: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberView {
+    pub id: u64,
+    pub address: String,
+    /// LEADER, VOTER or LEARNER.
+    pub role: String,
+    /// Whether the member responded to a probe just now.
+    pub reachable: Option<bool>,
+    /// The last log entry known to be replicated to the member. Only the leader reports this field and `lag`.
+    pub matched: Option<u64>,
+    pub lag: Option<u64>,
+    pub applied: Option<u64>,
+    /// Hash of the state at `applied`.
+    pub state_hash: Option<String>,
+    pub version: Option<String>,
+    /// The highest feature level that the member supports.
+    pub feature_level: Option<u32>,
+}
+
+impl ClusterView {
+    /// Returns the best target for a leadership transfer: the reachable voter with the least lag.
+    pub fn successor(&self) -> Option<u64> {
+        let others = self.members.iter().filter(|member| {
+            member.role == "VOTER"
+                && member.reachable == Some(true)
+                && Some(member.id) != self.leader
+        });
+        others.min_by_key(|member| member.lag.unwrap_or(u64::MAX)).map(|member| member.id)
+    }
+}
+
+impl MemberView {
+    /// Whether the member is reachable and lags by fewer than `max_lag` log entries.
+    pub fn has_caught_up(&self, max_lag: u64) -> bool {
+        self.reachable == Some(true) && self.lag.is_some_and(|lag| lag < max_lag)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogChunk {
+    pub attempt: AttemptId,
+    /// The offset of `bytes` in the whole output.
+    pub offset: u64,
+    pub bytes: Vec<u8>,
+    /// Bytes before `offset` that were dropped to keep the output within its limit.
+    pub dropped: u64,
+    /// Timestamps in offset order, if they were requested.
+    pub times: Vec<Printed>,
+}
+
+/// The time at which output was written. Applies from offset `from` up to the next mark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Printed {
+    pub from: u64,
+    pub at: Timestamp,
+}

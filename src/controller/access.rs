@@ -1,0 +1,212 @@
+//! Authorization and audit. Every client call, over gRPC or HTTP, passes through [`Access`].
+
+use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
+
+use crate::api::{
+    Answer, Api, ApiError, Call, CallInfo, Consistency, ErrorKind, Handler, Reply, SubmitRequest,
+};
+use crate::controller::audit::{AuditLog, AuditRecord, audit};
+use crate::model::{Role, Timestamp, TokenName, UserName, submit_context};
+
+/// An authenticated client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Caller {
+    /// Full access: a holder of the cluster secret or, without a secret, root and the controller's own user.
+    Cluster,
+    /// The holder of a user token.
+    Person { token: TokenName, user: UserName, role: Role },
+    /// A user of the controller's machine who presented no token.
+    LocalUser { uid: u32, user: UserName, role: Role },
+}
+
+/// Checks that a caller's credential is still valid. A token can be revoked or expire while a stream is open.
+pub type CredentialCheck = Arc<dyn Fn() -> Result<(), ApiError> + Send + Sync>;
+
+/// Interval between credential checks on an open stream.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// An [`Api`] restricted to one caller. Writes every change to the audit log with the caller, address, action and target.
+#[derive(Clone)]
+pub struct Access {
+    api: Arc<dyn Api>,
+    caller: Caller,
+    from: Option<IpAddr>,
+    audit: AuditLog,
+    check: CredentialCheck,
+}
+
+impl Handler for Access {
+    fn handle(&self, call: Call) -> Answer<Reply> {
+        Box::pin(self.clone().serve(call))
+    }
+
+    fn member_addresses(&self) -> Vec<String> {
+        self.api.members()
+    }
+
+    fn check_role(&self, needed: Role, action: &str) -> Result<(), ApiError> {
+        (self.check)()?;
+        self.caller.require(needed, action)
+    }
+}
+
+impl Access {
+    pub fn new(
+        api: Arc<dyn Api>,
+        caller: Caller,
+        from: Option<IpAddr>,
+        audit: AuditLog,
+        check: CredentialCheck,
+    ) -> Self {
+        Access { api, caller, from, audit, check }
+    }
+
+    async fn serve(self, mut call: Call) -> Result<Reply, ApiError> {
+        let mut info = call.info();
+        let result = match self.authorize(&mut call, &info).await {
+            Ok(()) => {
+                // An authorized submission is audited by its job id, and a dry run is not audited.
+                if let Call::Submit { request } = &call {
+                    info.audit_target = (!request.dry_run).then(String::new);
+                }
+                self.api.dispatch(call).await
+            }
+            Err(error) => Err(error),
+        };
+        if let Some(target) = info.audit_target {
+            self.record(info.action, target, &result);
+        }
+        let mut reply = result?;
+        self.redact(&mut reply);
+        Ok(reply.interrupted_by(until_invalid(self.check)))
+    }
+
+    /// Checks the caller's role and job ownership, and replaces a claimed user name in `call` with the authenticated one.
+    async fn authorize(&self, call: &mut Call, info: &CallInfo) -> Result<(), ApiError> {
+        self.caller.require(info.role, info.action)?;
+        if let (Some(id), Some(user)) = (info.owned_job, self.caller.restricted_to()) {
+            let owner = self.api.job(id, Consistency::Linearizable).await?.job.user;
+            if owner != *user {
+                let (needed, action) = (Role::Admin, info.action);
+                return denied(format!(
+                    "job {id} belongs to {owner}: the role {needed} is required to {action} of other users"
+                ));
+            }
+        }
+        match (call, self.caller.user()) {
+            (Call::Submit { request }, _) => request.user = self.owner(request)?,
+            (Call::ActOnJob { request }, Some(user)) => request.by = user.clone(),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the owner of a new job. An admin, such as a service, may submit for other users.
+    fn owner(&self, request: &SubmitRequest) -> Result<UserName, ApiError> {
+        let user = self.caller.restricted_to().unwrap_or(&request.user);
+        if !request.user_is_meant || request.user == *user {
+            return Ok(user.clone());
+        }
+        let identity = match &self.caller {
+            Caller::Person { token, .. } => format!("token `{token}` belongs to {user}"),
+            Caller::LocalUser { .. } | Caller::Cluster => format!("you are the local user {user}"),
+        };
+        let (other, needed) = (&request.user, Role::Admin);
+        denied(format!("{identity}: the role {needed} is required to submit jobs for {other}"))
+    }
+
+    /// Removes the parts of `reply` that only admins or a job's owner may see.
+    fn redact(&self, reply: &mut Reply) {
+        let Some(user) = self.caller.restricted_to() else { return };
+        match reply {
+            // The only reply that contains a job spec, apart from backups, which are for admins.
+            Reply::GetJob(detail) if detail.job.user != *user => {
+                submit_context::redact(&mut detail.spec);
+            }
+            Reply::GetEvents(page) => {
+                page.events.retain(|event| !matches!(&*event.event, "ASKED" | "DENIED" | "TOKEN"));
+            }
+            _ => {}
+        }
+    }
+
+    fn record(&self, action: &'static str, target: String, result: &Result<Reply, ApiError>) {
+        let target = match result {
+            Ok(Reply::Submit(submitted)) => submitted.job_id.map_or(target, |id| id.to_string()),
+            _ => target,
+        };
+        audit(&self.caller, self.from, action, &target, result);
+        let record = AuditRecord {
+            number: 0,
+            at: Timestamp(0),
+            who: self.caller.to_string(),
+            user: self.caller.user().cloned(),
+            from: self.from,
+            what: action,
+            on: target,
+            denied: None,
+        };
+        self.audit.keep(record, result);
+    }
+}
+
+/// Resolves with the error once the credential is revoked or expires.
+async fn until_invalid(check: CredentialCheck) -> ApiError {
+    loop {
+        tokio::time::sleep(RECHECK_INTERVAL).await;
+        if let Err(error) = check() {
+            return error;
+        }
+    }
+}
+
+fn denied<T>(message: String) -> Result<T, ApiError> {
+    Err(ApiError::new(ErrorKind::Denied, message))
+}
+
+impl Caller {
+    fn user(&self) -> Option<&UserName> {
+        match self {
+            Caller::Cluster => None,
+            Caller::Person { user, .. } | Caller::LocalUser { user, .. } => Some(user),
+        }
+    }
+
+    /// Returns the only user for whom this caller may act, or `None` for an admin.
+    fn restricted_to(&self) -> Option<&UserName> {
+        match self {
+            Caller::Cluster => None,
+            Caller::Person { user, role, .. } | Caller::LocalUser { user, role, .. } => {
+                (*role < Role::Admin).then_some(user)
+            }
+        }
+    }
+
+    fn require(&self, needed: Role, action: &str) -> Result<(), ApiError> {
+        match self {
+            Caller::Person { token, role, .. } if *role < needed => denied(format!(
+                "the role {needed} is required to {action}, and token `{token}` has the role {role}"
+            )),
+            Caller::LocalUser { user, role, .. } if *role < needed => denied(format!(
+                "the role {needed} is required to {action}, and the local user {user} has the role {role}. Ask the server's owner for a token (`drigs token create --user {user} --role {needed}`) and set DRIGS_TOKEN"
+            )),
+            Caller::Person { .. } | Caller::LocalUser { .. } | Caller::Cluster => Ok(()),
+        }
+    }
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Caller::Cluster => f.write_str("cluster"),
+            Caller::Person { token, user, .. } => write!(f, "{user} ({token})"),
+            Caller::LocalUser { uid, user, .. } => write!(f, "{user} (uid {uid})"),
+        }
+    }
+}
+
+impl fmt::Debug for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Access").field("caller", &self.caller).finish_non_exhaustive()
+    }
+}

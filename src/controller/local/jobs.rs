@@ -1,0 +1,280 @@
+//! Queries about jobs. Unfinished and recently finished jobs are in memory; retired jobs are in the store.
+
+use std::{
+    sync::{MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use super::tasks;
+use crate::api::{
+    ApiError, JobDetail, JobFilter, JobPage, JobView, MAX_LONG_POLL, MAX_PAGE_SIZE, Position,
+    TargetRef, TaskFilter, TaskPage, WaitAnswer,
+};
+use crate::controller::{
+    events::who_cancelled,
+    history::History,
+    leader::SharedPlanner,
+    output::{failure_excerpt, last_attempt},
+    replica::{Replica, invalid, store_error, unavailable},
+    views,
+};
+use crate::model::{Explanation, Job, JobId, TaskId, TaskState};
+use crate::scheduler::{self, Planner};
+use crate::state::{Rejection, State};
+
+#[derive(Debug)]
+pub struct JobQueries {
+    pub replica: Replica,
+    pub planner: SharedPlanner,
+}
+
+/// The result of a job lookup.
+enum Found<T> {
+    InMemory(T),
+    /// The job has finished and was retired to the store.
+    Stored(Box<Job>),
+}
+
+/// Number of tasks that are included in a job's details.
+const TASKS_WITH_JOB: u32 = 20;
+
+impl JobQueries {
+    /// Locks the planner. Call this only while reading the state; see [`SharedPlanner`].
+    fn planner(&self) -> MutexGuard<'_, Planner> {
+        self.planner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub async fn list(&self, filter: JobFilter) -> Result<JobPage, ApiError> {
+        if !(1..=MAX_PAGE_SIZE).contains(&filter.limit) {
+            return Err(invalid(format!("limit {} is out of range: 1 to 10000", filter.limit)));
+        }
+        let limit = filter.limit as usize;
+        let now = self.replica.clock.now();
+        let term = self.replica.term();
+        let mut jobs = self.replica.raft.read(|state| {
+            let view = views::scheduler_view(state, term.as_deref(), now);
+            let mut planner = self.planner();
+            let reasons = planner.reasons(state, &view);
+            let newest = filter.before.map_or(u64::MAX, |id| id.0);
+            state
+                .jobs
+                .range(..JobId(newest))
+                .rev()
+                .filter(|(id, job)| may_match(&filter, **id, job))
+                .map(|(id, job)| (views::job(state, &reasons, *id, job), retried_task(*id, job)))
+                .filter(|(job, _)| {
+                    filter.states.is_empty()
+                        || filter.states.iter().any(|it| job.matches_state(*it))
+                })
+                .take(limit + 1)
+                .collect::<Vec<_>>()
+        });
+        // Jobs leave memory in the order in which they finish, so older ones may still be there when newer ones are not.
+        if wants_finished(&filter) {
+            let stored =
+                History::new(&self.replica.raft).jobs(filter.clone()).await.map_err(store_error)?;
+            let summary =
+                |(id, job): &(JobId, Job)| (views::finished_job(*id, job), retried_task(*id, job));
+            jobs.extend(stored.iter().map(summary));
+            jobs.sort_by_key(|(job, _)| std::cmp::Reverse(job.job_id));
+            jobs.dedup_by_key(|(job, _)| job.job_id);
+        }
+        let more = jobs.len() > limit;
+        jobs.truncate(limit);
+        for (job, task) in &mut jobs {
+            let Some(task) = task else { continue };
+            let row = History::new(&self.replica.raft).task(*task).await.map_err(store_error)?;
+            let attempt = row.as_ref().and_then(last_attempt);
+            job.started_at = attempt.and_then(|it| it.started_at).or(job.started_at);
+        }
+        let jobs: Vec<JobView> = jobs.into_iter().map(|(job, _)| job).collect();
+        let next = if more { jobs.last().map(|job| job.job_id) } else { None };
+        Ok(JobPage { jobs, next })
+    }
+
+    pub async fn describe(&self, id: JobId) -> Result<JobDetail, ApiError> {
+        let now = self.replica.clock.now();
+        let term = self.replica.term();
+        let lookup = |state: &State| {
+            let view = views::scheduler_view(state, term.as_deref(), now);
+            let job = state.jobs.get(&id)?;
+            let mut planner = self.planner();
+            Some((views::job(state, &planner.reasons(state, &view), id, job), job.clone()))
+        };
+        let (found, at) = self.find_job(id, lookup).await?;
+        let (mut summary, job) = match found {
+            Found::InMemory(found) => found,
+            Found::Stored(job) => (views::finished_job(id, &job), *job),
+        };
+        let filter = TaskFilter {
+            job: id,
+            index: None,
+            states: Vec::new(),
+            limit: TASKS_WITH_JOB,
+            after: None,
+        };
+        let task_list = self.list_tasks(filter).await?.tasks;
+        if let (Some(_), [task]) = (retried_task(id, &job), task_list.as_slice()) {
+            summary.started_at = task.started_at.or(summary.started_at);
+        }
+        Ok(JobDetail {
+            job: summary,
+            spec: job.spec.without_file_contents(),
+            waits_for: job.waits_for.keys().copied().collect(),
+            held_by: job.hold.as_ref().map(|hold| hold.by.clone()),
+            task_list,
+            at: Some(at),
+        })
+    }
+
+    /// Finds a job in memory with `lookup`, or else in the store. Also returns the log position of the read.
+    async fn find_job<T>(
+        &self,
+        id: JobId,
+        lookup: impl Fn(&State) -> Option<T>,
+    ) -> Result<(Found<T>, Position), ApiError> {
+        loop {
+            let (found, at) = self.replica.raft.read_at(&lookup);
+            if let Some(found) = found {
+                return Ok((Found::InMemory(found), at));
+            }
+            let stored = History::new(&self.replica.raft).job(id).await.map_err(store_error)?;
+            let stored = stored.ok_or_else(|| ApiError::from(Rejection::UnknownJob(id)).at(at))?;
+            // An unfinished job was submitted after the lookup in memory, so look there again.
+            if stored.is_finished() {
+                let ((), at) = self.replica.raft.read_at(|_| ());
+                return Ok((Found::Stored(Box::new(stored)), at));
+            }
+        }
+    }
+
+    pub async fn list_tasks(&self, filter: TaskFilter) -> Result<TaskPage, ApiError> {
+        let now = self.replica.clock.now();
+        let lookup =
+            |state: &State| Some(tasks::page(state, state.jobs.get(&filter.job)?, &filter, now));
+        let mut page = match self.find_job(filter.job, lookup).await?.0 {
+            Found::InMemory(page) => page,
+            Found::Stored(job) => {
+                self.replica.raft.read(|state| tasks::page(state, &job, &filter, now))
+            }
+        };
+        // Requeued tasks keep their old rows, so the rows of one page can take several reads.
+        let finished = page.tasks.iter().filter(|task| task.status.is_final());
+        let mut missing: Vec<u32> = finished.map(|task| task.index).collect();
+        while let Some(first) = missing.first() {
+            let query = TaskFilter { after: first.checked_sub(1), ..filter.clone() };
+            let stored =
+                History::new(&self.replica.raft).tasks(query).await.map_err(store_error)?;
+            self.replica.raft.read(|state| tasks::add_details(state, &mut page, &stored));
+            missing.retain(|index| stored.last().is_some_and(|(last, _)| *index > last.index));
+        }
+        Ok(page)
+    }
+
+    pub async fn explain(&self, target: TargetRef) -> Result<Explanation, ApiError> {
+        let now = self.replica.clock.now();
+        let term = self.replica.term();
+        let (job, index) = match target {
+            TargetRef::Job(job) => (job, None),
+            TargetRef::Task(task) => (task.job, Some(task.index)),
+        };
+        let lookup = |state: &State| {
+            let view = views::scheduler_view(state, term.as_deref(), now);
+            let failed = failed_task(job, state.jobs.get(&job)?, index);
+            let explanation = scheduler::explain(&mut self.planner(), state, &view, job, index);
+            Some((explanation, failed))
+        };
+        let (mut explanation, failed) = match self.find_job(job, lookup).await?.0 {
+            Found::InMemory((explanation, failed)) => (explanation?, failed),
+            Found::Stored(stored) => {
+                let explanation = Explanation {
+                    target: job.to_string(),
+                    state: views::finished_job(job, &stored).status,
+                    reason: None,
+                    ended: stored.first_failure.as_ref().map(|failure| failure.ending.reason),
+                    lines: vec![describe_outcome(job, &stored)],
+                    ahead: None,
+                    earliest_start: None,
+                };
+                (explanation, failed_task(job, &stored, None))
+            }
+        };
+        if let (TaskState::Failed, Some((task, name))) = (explanation.state, failed) {
+            // If the store cannot be read, the rest of the explanation is still useful.
+            let excerpt = failure_excerpt(&self.replica.raft, task, name).await;
+            explanation.lines.extend(excerpt.unwrap_or_default());
+        }
+        if explanation.state == TaskState::Cancelled {
+            explanation.lines.splice(..0, who_cancelled(&self.replica, target));
+        }
+        Ok(explanation)
+    }
+
+    pub async fn wait(&self, ids: Vec<JobId>, timeout: Duration) -> Result<WaitAnswer, ApiError> {
+        let deadline = Instant::now() + timeout.min(MAX_LONG_POLL);
+        let mut applied = self.replica.raft.applied();
+        loop {
+            applied.borrow_and_update();
+            let done = self.replica.raft.read(|state| {
+                ids.iter().all(|id| state.jobs.get(id).is_none_or(|job| job.is_finished()))
+            });
+            let changed = tokio::time::timeout_at(deadline, applied.changed());
+            if done || !matches!(changed.await, Ok(Ok(()))) {
+                let mut jobs = Vec::new();
+                for id in ids {
+                    jobs.push(self.describe(id).await?.job);
+                }
+                return Ok(WaitAnswer { jobs, done });
+            }
+            if self.replica.term().is_none() {
+                return Err(unavailable("the leader changed; retry the request"));
+            }
+        }
+    }
+}
+
+/// Returns the explanation of a retired job.
+fn describe_outcome(id: JobId, job: &Job) -> String {
+    match &job.first_failure {
+        None => format!(
+            "finished; `drigs inspect {id}` shows how each task ended, and `drigs logs {id}` shows the output"
+        ),
+        Some(first) => {
+            let task = TaskId { job: id, index: first.index };
+            format!(
+                "finished: task {task} was the first to fail: {}; `drigs inspect {id}` shows how each task ended",
+                first.ending
+            )
+        }
+    }
+}
+
+/// Returns the task of a finished single-task job that had several attempts. The task has the latest start time, while the job
+/// has only the first.
+fn retried_task(id: JobId, job: &Job) -> Option<TaskId> {
+    let was_retried = job.is_finished() && job.highest_attempt > 1 && job.spec.tasks() == 1;
+    let index = job.spec.indices().first().filter(|_| was_retried)?;
+    Some(TaskId { job: id, index })
+}
+
+/// Returns the task whose output may explain a failure, and the argument that `drigs logs` needs for it.
+fn failed_task(id: JobId, job: &Job, index: Option<u32>) -> Option<(TaskId, TargetRef)> {
+    let first = job.first_failure.as_ref().map(|failure| failure.index);
+    let task = TaskId { job: id, index: index.or(first)? };
+    let name = if job.spec.tasks() > 1 { TargetRef::Task(task) } else { TargetRef::Job(id) };
+    Some((task, name))
+}
+
+fn wants_finished(filter: &JobFilter) -> bool {
+    filter.finished || !filter.ids.is_empty() || filter.states.iter().any(|it| it.is_final())
+}
+
+fn may_match(filter: &JobFilter, id: JobId, job: &Job) -> bool {
+    (filter.ids.is_empty() || filter.ids.contains(&id))
+        && (wants_finished(filter) || !job.is_finished())
+        && filter.user.as_ref().is_none_or(|user| user == job.user.as_str())
+        && filter.queue.as_ref().is_none_or(|queue| queue == job.spec.queue.as_str())
+        && filter.name.as_ref().is_none_or(|name| job.spec.name.contains(name.as_str()))
+}

@@ -1,0 +1,57 @@
+//! The interfaces through which listeners authenticate clients and workers. The controller implements them.
+
+use std::{net::IpAddr, sync::Arc};
+
+use uuid::Uuid;
+
+use crate::api::{Answer, Api};
+use crate::model::TokenName;
+use crate::rpc::peer::Peer;
+
+/// Authenticates the caller of each client request.
+pub trait Admit: Send + Sync + 'static {
+    /// Returns the API as seen by the holder of `credential`; calls that the holder's role forbids fail with `Denied`. Rejecting
+    /// an invalid credential may take a moment.
+    fn admit(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Arc<dyn Api>>;
+
+    /// Like [`Admit::admit`], with everything that the listener knows about the caller. Listeners call this method.
+    fn admit_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Arc<dyn Api>> {
+        self.admit(credential, peer.address)
+    }
+}
+
+/// Authenticates each worker connection.
+pub trait AdmitWorker: Send + Sync + 'static {
+    /// Returns the worker that the holder of `credential` may act for.
+    fn admit_worker(
+        &self,
+        credential: Option<&str>,
+        from: Option<IpAddr>,
+    ) -> Answer<WorkerPrincipal>;
+
+    /// Like [`AdmitWorker::admit_worker`], with everything that the listener knows about the caller. Listeners call this method.
+    fn admit_worker_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<WorkerPrincipal> {
+        self.admit_worker(credential, peer.address)
+    }
+}
+
+/// The worker that an authenticated connection may act for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WorkerPrincipal {
+    /// Any worker: the caller holds the cluster secret.
+    Any,
+    Worker(Uuid),
+    /// No worker yet. The caller may exchange this join token for a worker token.
+    Joining(TokenName),
+}
+
+impl WorkerPrincipal {
+    /// Whether the connection may act for `worker`.
+    pub fn can_act_for(&self, worker: Uuid) -> bool {
+        match self {
+            WorkerPrincipal::Any => true,
+            WorkerPrincipal::Worker(own) => *own == worker,
+            WorkerPrincipal::Joining(_) => false,
+        }
+    }
+}
