@@ -45,7 +45,8 @@ pub fn reconcile(
     local: &BTreeMap<AttemptId, Local>,
     capacity: Capacity,
 ) -> Vec<Action> {
-    let assigned: BTreeSet<AttemptId> = assignments.iter().map(|order| order.attempt).collect();
+    let assigned: BTreeSet<AttemptId> =
+        assignments.iter().map(|assignment| assignment.attempt).collect();
     let mut actions: Vec<Action> = local
         .iter()
         .filter(|(attempt, _)| !assigned.contains(attempt))
@@ -56,23 +57,23 @@ pub fn reconcile(
         })
         .collect();
     let mut free = FreeCapacity::new(local, &assigned, capacity);
-    for order in assignments {
-        actions.extend(action_for(order, local.get(&order.attempt), &mut free));
+    for assignment in assignments {
+        actions.extend(action_for(assignment, local.get(&assignment.attempt), &mut free));
     }
     actions
 }
 
 fn action_for(
-    order: &Assignment,
+    assignment: &Assignment,
     local: Option<&Local>,
     free: &mut FreeCapacity,
 ) -> Option<Action> {
-    match (local, order.stop) {
-        (None, _) if order.begun => Some(Action::Account(order.attempt)),
-        (None, Some(reason)) => Some(Action::Decline(order.attempt, reason)),
-        (None, None) if free.reserve(order) => Some(Action::Start(order.attempt)),
+    match (local, assignment.stop) {
+        (None, _) if assignment.begun => Some(Action::Account(assignment.attempt)),
+        (None, Some(reason)) => Some(Action::Decline(assignment.attempt, reason)),
+        (None, None) if free.reserve(assignment) => Some(Action::Start(assignment.attempt)),
         (Some(Local::Live { stopping: false, .. }), Some(reason)) => {
-            Some(Action::Stop(order.attempt, StopCause::Ordered(reason)))
+            Some(Action::Stop(assignment.attempt, StopCause::Ordered(reason)))
         }
         (None, None) | (Some(Local::Live { .. } | Local::Ended), _) => None,
     }
@@ -108,16 +109,16 @@ impl FreeCapacity {
 
     /// Reserves capacity for an assignment, and returns whether it can start now. The controllers have already checked capacity
     /// for assignments that are not prefetched, so those wait only for unassigned attempts to exit.
-    fn reserve(&mut self, order: &Assignment) -> bool {
-        let slice = &order.slice;
+    fn reserve(&mut self, assignment: &Assignment) -> bool {
+        let slice = &assignment.slice;
         let fits = slice.cpus <= self.cpus && slice.memory <= self.memory;
-        let starts = match (order.prefetched, self.leftovers) {
+        let starts = match (assignment.prefetched, self.leftovers) {
             (true, _) => fits && !self.blocked,
             (false, true) => fits && slice.gpus.is_empty(),
             (false, false) => true,
         };
-        self.blocked |= order.prefetched && !starts;
-        if starts || !order.prefetched {
+        self.blocked |= assignment.prefetched && !starts;
+        if starts || !assignment.prefetched {
             self.cpus = self.cpus - slice.cpus;
             self.memory = self.memory - slice.memory;
         }

@@ -25,10 +25,10 @@ const LATEST: &str = "latest";
 const MAX_NAME_BYTES: u64 = 4096;
 
 impl Checkpoints {
-    pub fn of(order: &Assignment) -> Option<Checkpoints> {
-        let spec = order.spec.checkpoint.as_ref()?;
-        let task_dir = |dir: &String| match order.spec.array {
-            Some(_) => format!("{dir}/{}", order.attempt.task.index),
+    pub fn of(assignment: &Assignment) -> Option<Checkpoints> {
+        let spec = assignment.spec.checkpoint.as_ref()?;
+        let task_dir = |dir: &String| match assignment.spec.array {
+            Some(_) => format!("{dir}/{}", assignment.attempt.task.index),
             None => dir.clone(),
         };
         let dir = spec.dir.as_ref().map(task_dir);

@@ -53,22 +53,22 @@ const TORCHRUN: [&str; 3] = ["--max_restarts", "0", "--no_python"];
 
 impl Gang {
     /// Returns this worker's part of the assigned gang, or `None` for a single-process job.
-    pub fn of(order: &Assignment, own_address: Option<IpAddr>) -> Option<Gang> {
-        let spec = &order.spec;
+    pub fn of(assignment: &Assignment, own_address: Option<IpAddr>) -> Option<Gang> {
+        let spec = &assignment.spec;
         let start = match (spec.backend, spec.launcher()) {
             (Backend::Distributed, Launcher::Drigs) => Start::Ranks,
             (Backend::Distributed, Launcher::Torchrun) => Start::Torchrun,
             (Backend::Native | Backend::Docker, _) => Start::Once,
         };
         Some(Gang {
-            attempt: order.attempt,
+            attempt: assignment.attempt,
             start,
-            node: order.node,
-            nodes: order.nodes,
-            first_rank: order.slice.first_rank,
-            ranks: order.slice.ranks,
-            world_size: order.world_size,
-            master: order.master.clone()?,
+            node: assignment.node,
+            nodes: assignment.nodes,
+            first_rank: assignment.slice.first_rank,
+            ranks: assignment.slice.ranks,
+            world_size: assignment.world_size,
+            master: assignment.master.clone()?,
             retries: spec.retry.max,
             own_address,
             interface: own_address.and_then(interface_with),
@@ -186,9 +186,9 @@ pub fn split_launcher(argv: &[String]) -> (&[String], &[String]) {
 }
 
 /// Returns the failure to report if the attempt's ranks cannot start on this worker.
-pub fn obstacle(order: &Assignment, gang: Option<&Gang>) -> Option<Ending> {
+pub fn obstacle(assignment: &Assignment, gang: Option<&Gang>) -> Option<Ending> {
     let end = |reason, message: String| Some(outcome_now(reason, &message));
-    let spec = &order.spec;
+    let spec = &assignment.spec;
     match gang {
         _ if spec.backend != Backend::Distributed => None,
         // Older controllers accept this combination.
