@@ -216,7 +216,8 @@ fn run_until_signal<F>(program: &str, role: impl FnOnce(CancellationToken) -> F)
 where
     F: Future<Output = anyhow::Result<()>>,
 {
-    let outcome = runtime().and_then(|runtime| {
+    let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime");
+    let outcome = runtime.and_then(|runtime| {
         let outcome = runtime.block_on(async {
             let shutdown = CancellationToken::new();
             let signals = tokio::spawn(cancel_on_signal(shutdown.clone()));
@@ -238,13 +239,6 @@ where
             }
         }
     }
-}
-
-fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .context("cannot start the async runtime")
 }
 
 async fn cancel_on_signal(shutdown: CancellationToken) -> anyhow::Result<()> {

@@ -88,47 +88,36 @@ impl Sessions {
         self.live.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Runs one worker session. The error is the rejection or redirect to send to the worker.
     async fn serve(
         self: Arc<Self>,
         mut inbound: Inbound,
         peer: String,
         principal: WorkerPrincipal,
         outbound: mpsc::Sender<ControllerMessage>,
-    ) {
+    ) -> Result<(), ControllerMessage> {
         let Some(term) = self.terms.borrow().clone() else {
             let leader = self.raft.leadership().borrow().leader_address.clone();
-            let _ = outbound.send(ControllerMessage::Redirect { leader }).await;
-            return;
+            return Err(ControllerMessage::Redirect { leader });
         };
+        let refuse = |reason| Err(ControllerMessage::Refused { reason, retry: false });
         let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.next()).await;
         let hello = match first {
             Ok(Some(Ok(WorkerMessage::Hello(hello)))) => hello,
-            other => {
-                let reason = match other {
-                    Ok(Some(Err(error))) => error.message,
-                    _ => String::from("the first message of a worker session must be Hello"),
-                };
-                let _ = outbound.send(ControllerMessage::Refused { reason, retry: false }).await;
-                return;
+            Ok(Some(Err(error))) => return refuse(error.message),
+            _ => {
+                return refuse(String::from("the first message of a worker session must be Hello"));
             }
         };
         let uuid = hello.registration.uuid;
         if !principal.can_act_for(uuid) {
-            let reason = format!(
+            return refuse(format!(
                 "this token does not belong to worker {uuid}; each worker needs its own token"
-            );
-            let _ = outbound.send(ControllerMessage::Refused { reason, retry: false }).await;
-            return;
+            ));
         }
         let joining = term.joining(uuid);
         let clock = ClockOffset::between(Timestamp(hello.clock), term.now());
-        let welcome = match self.register(&term, &hello, clock).await {
-            Ok(welcome) => welcome,
-            Err(refusal) => {
-                let _ = outbound.send(refusal).await;
-                return;
-            }
-        };
+        let welcome = self.register(&term, &hello, clock).await?;
         let worker = welcome.worker;
         let session = Session {
             worker,
@@ -166,9 +155,10 @@ impl Sessions {
             connections.remove(&worker);
             term.record_disconnect(worker);
         }
+        Ok(())
     }
 
-    /// Registers the worker. The error is the rejection or redirect to send to it.
+    /// Commits the registration of a worker, preceded by its unreported results.
     async fn register(
         &self,
         term: &Term,
@@ -279,8 +269,13 @@ impl server::Hub for Hub {
     ) -> Outbound {
         let (sender, receiver) = mpsc::channel(OUTBOUND_CAPACITY);
         let peer = peer.map_or_else(|| String::from("unknown"), |peer| peer.to_string());
+        let serve = self.sessions.clone().serve(inbound, peer, principal, sender.clone());
         // The task exits when the stream closes, the term ends or the receiver is dropped.
-        tokio::spawn(self.sessions.clone().serve(inbound, peer, principal, sender));
+        tokio::spawn(async move {
+            if let Err(rejection) = serve.await {
+                let _ = sender.send(rejection).await;
+            }
+        });
         tokio_stream::wrappers::ReceiverStream::new(receiver).boxed()
     }
 

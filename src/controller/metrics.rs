@@ -11,7 +11,6 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use crate::model::Bytes;
 use crate::raft::Raft;
 use crate::rpc::api::{GpuView, StatusView};
 
@@ -27,12 +26,6 @@ pub struct Metrics {
 struct GpuLabels {
     worker_id: String,
     device_id: String,
-}
-
-impl GpuLabels {
-    fn new(gpu: &GpuView) -> Self {
-        GpuLabels { worker_id: gpu.worker.clone(), device_id: gpu.device_id.clone() }
-    }
 }
 
 impl Default for Metrics {
@@ -81,56 +74,30 @@ pub fn render(metrics: &Metrics, status: &StatusView, gpus: &[GpuView], raft: &R
     text
 }
 
+/// Registers the per-GPU gauges. A GPU without a driver reading has no sample.
 fn register_gpus(registry: &mut Registry, gpus: &[GpuView]) {
-    let total = Family::<GpuLabels, Gauge>::default();
-    let used = Family::<GpuLabels, Gauge>::default();
-    for gpu in gpus {
-        let labels = GpuLabels::new(gpu);
-        let free = gpu.available_memory_bytes.0;
-        total.get_or_create(&labels).set(gpu.total_memory_bytes.0 as i64);
-        used.get_or_create(&labels).set(gpu.total_memory_bytes.0.saturating_sub(free) as i64);
-    }
-    registry.register("gpu_memory_total_bytes", "VRAM of each GPU", total);
-    registry.register("gpu_memory_used_bytes", "VRAM allocated or in use on each GPU", used);
-    let bytes = |bytes: Option<Bytes>| bytes.map(|bytes| bytes.0);
-    register_gauge(
-        registry,
-        gpus,
-        "memory_measured_bytes",
-        "VRAM use measured by the driver",
-        |gpu| bytes(gpu.used_memory_bytes),
-    );
-    register_gauge(
-        registry,
-        gpus,
-        "memory_foreign_bytes",
-        "VRAM used by foreign processes",
-        |gpu| bytes(gpu.foreign_memory_bytes),
-    );
-    register_gauge(registry, gpus, "utilization_percent", "GPU utilization", |gpu| {
-        gpu.utilization_percent.map(u64::from)
+    let mut gauge = |name: &str, help: &str, value: fn(&GpuView) -> Option<u64>| {
+        let family = Family::<GpuLabels, Gauge>::default();
+        for (gpu, value) in gpus.iter().filter_map(|gpu| Some((gpu, value(gpu)?))) {
+            let labels =
+                GpuLabels { worker_id: gpu.worker.clone(), device_id: gpu.device_id.clone() };
+            family.get_or_create(&labels).set(value as i64);
+        }
+        registry.register(format!("gpu_{name}"), help, family);
+    };
+    gauge("memory_total_bytes", "VRAM of each GPU", |gpu| Some(gpu.total_memory_bytes.0));
+    gauge("memory_used_bytes", "VRAM allocated or in use on each GPU", |gpu| {
+        Some(gpu.total_memory_bytes.0.saturating_sub(gpu.available_memory_bytes.0))
     });
-    register_gauge(registry, gpus, "temperature_celsius", "GPU temperature", |gpu| {
-        gpu.temperature_celsius.map(u64::from)
+    gauge("memory_measured_bytes", "VRAM use measured by the driver", |gpu| {
+        Some(gpu.used_memory_bytes?.0)
     });
-    register_gauge(registry, gpus, "power_watts", "GPU power draw", |gpu| {
-        gpu.power_watts.map(u64::from)
+    gauge("memory_foreign_bytes", "VRAM used by foreign processes", |gpu| {
+        Some(gpu.foreign_memory_bytes?.0)
     });
-}
-
-/// Registers a per-GPU gauge for a driver reading. GPUs without a reading have no sample.
-fn register_gauge(
-    registry: &mut Registry,
-    gpus: &[GpuView],
-    name: &str,
-    help: &str,
-    value: impl Fn(&GpuView) -> Option<u64>,
-) {
-    let family = Family::<GpuLabels, Gauge>::default();
-    for (gpu, value) in gpus.iter().filter_map(|gpu| Some((gpu, value(gpu)?))) {
-        family.get_or_create(&GpuLabels::new(gpu)).set(value as i64);
-    }
-    registry.register(format!("gpu_{name}"), help, family);
+    gauge("utilization_percent", "GPU utilization", |gpu| gpu.utilization_percent.map(u64::from));
+    gauge("temperature_celsius", "GPU temperature", |gpu| gpu.temperature_celsius.map(u64::from));
+    gauge("power_watts", "GPU power draw", |gpu| gpu.power_watts.map(u64::from));
 }
 
 fn register_raft(registry: &mut Registry, raft: &Raft) {

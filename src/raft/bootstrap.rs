@@ -72,14 +72,9 @@ impl Bootstrap {
     }
 
     fn wait_for(&self, reason: String) {
-        self.waits_for.send_if_modified(|known| {
-            let changed = known.as_ref() != Some(&reason);
-            if changed {
-                info!("waiting to join a cluster: {reason}");
-                *known = Some(reason);
-            }
-            changed
-        });
+        if self.waits_for.send_replace(Some(reason.clone())).as_ref() != Some(&reason) {
+            info!("waiting to join a cluster: {reason}");
+        }
     }
 
     async fn next_step(&self) -> Step {
@@ -134,11 +129,8 @@ impl Bootstrap {
     async fn probe_all(&self) -> BTreeMap<NodeId, Result<ProbeResponse, PeerError>> {
         let others = self.peers.iter().filter(|(id, _)| **id != self.id);
         let probes = others.map(|(id, address)| async move {
-            let answer = match self.network.peer(*id, address) {
-                Ok(mut peer) => peer.probe(PEER_TIMEOUT).await,
-                Err(error) => Err(error),
-            };
-            (*id, answer)
+            let probe = async { self.network.peer(*id, address)?.probe(PEER_TIMEOUT).await };
+            (*id, probe.await)
         });
         join_all(probes).await.into_iter().collect()
     }

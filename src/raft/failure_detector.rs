@@ -70,11 +70,8 @@ impl FailureDetector {
     }
 
     async fn check_leader(&self, leader: NodeId) -> Result<(), CoreFatal<Types>> {
-        let address = {
-            let metrics = self.metrics();
-            let node = metrics.membership_config.membership().get_node(&leader).cloned();
-            node.map(|node| node.addr).unwrap_or_default()
-        };
+        let node = self.metrics().membership_config.membership().get_node(&leader).cloned();
+        let address = node.map(|node| node.addr).unwrap_or_default();
         if !is_refused(&self.connector, &address).await {
             return Ok(());
         }

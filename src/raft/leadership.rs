@@ -53,11 +53,7 @@ pub async fn follow(
         if let Some(leader) = now.leader {
             shared.events.note_leader(now.term, leader);
         }
-        publish.send_if_modified(|known| {
-            let changed = *known != now;
-            *known = now;
-            changed
-        });
+        publish.send_if_modified(|known| std::mem::replace(known, now) != *known);
         if metrics.changed().await.is_err() {
             return;
         }

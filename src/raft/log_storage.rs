@@ -107,13 +107,8 @@ impl LogStorage {
 
     async fn durably(&self, request: impl FnOnce(&LogDb, Done)) -> io::Result<()> {
         let (sender, done) = oneshot::channel();
-        request(
-            &self.db,
-            Box::new(move |result| {
-                // The receiver is dropped only if the Raft core has stopped.
-                let _ = sender.send(result);
-            }),
-        );
+        // The receiver is dropped only if the Raft core has stopped.
+        request(&self.db, Box::new(move |result| drop(sender.send(result))));
         done.await.map_err(|_| io::Error::other("the Raft log writer has stopped"))?
     }
 

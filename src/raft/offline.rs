@@ -48,7 +48,7 @@ pub fn backup(data_dir: &Path, target: &Path) -> anyhow::Result<BackupView> {
     let applied = loaded.applied.position.map_or(0, |applied| applied.index);
     let beyond = log.contents.last.map_or(0, |last| last.index.saturating_sub(applied));
     db.close()?;
-    log.close();
+    log.db.close();
     dir.close(true)?;
     let view = view(target, header)?;
     Ok(BackupView { entries_beyond: beyond, ..view })
@@ -84,7 +84,7 @@ pub fn read_log(
         }
     }
     db.close()?;
-    log.close();
+    log.db.close();
     dir.close(clean)?;
     Ok(())
 }
@@ -174,7 +174,7 @@ fn restore_into(
     log.wait(|db, done| db.purge(end, done))?;
     let adopted = adopt_workers.then(|| contents.cluster_id.clone());
     log.begin_generation(id, address, end, lineage::first_term_after(end.term), adopted)?;
-    log.close();
+    log.db.close();
     dir.end_restoration(&cluster_id)?;
     dir.close(true)?;
     Ok((cluster_id, header))
@@ -185,7 +185,7 @@ pub fn survey(data_dir: &Path) -> anyhow::Result<SurvivorView> {
     let dir = open_for_recovery(data_dir)?;
     let log = Log::open(&dir)?;
     let survivor = log.survey(&dir, node_id(data_dir)?);
-    log.close();
+    log.db.close();
     dir.close(false)?;
     survivor
 }
@@ -219,7 +219,7 @@ pub fn recover(data_dir: &Path, cluster_id: &str) -> anyhow::Result<RecoveredVie
     if !log.entries.iter().any(|entry| entry.log_id.leader_id.term >= recovery.term) {
         log.begin_generation(id, &survivor.address, end, recovery.term, None)?;
     }
-    log.close();
+    log.db.close();
     dir.end_recovery()?;
     dir.close(false)?;
     let generation = lineage::generation(&recovery.cluster_id);
@@ -246,10 +246,6 @@ impl Log {
         Ok(Log { db, contents, entries })
     }
 
-    fn close(&self) {
-        self.db.close();
-    }
-
     fn wait(&self, write: impl FnOnce(&LogDb, crate::store::Done)) -> anyhow::Result<()> {
         let (sender, done) = mpsc::channel();
         write(&self.db, Box::new(move |result| drop(sender.send(result))));
@@ -269,8 +265,8 @@ impl Log {
         };
         let old: Vec<&Entry> = self.entries.iter().filter(is_old).collect();
         let applied = loaded.applied.position;
-        let last = old.last().map(|entry| wire::position(entry.log_id)).or(applied);
-        let Some(last) = last.max_by_index(applied) else {
+        let last = old.last().map(|entry| wire::position(entry.log_id));
+        let Some(last) = latest(last, applied) else {
             anyhow::bail!("{path} is empty: there is nothing to recover from");
         };
         let stored = wire::decode_stored_membership(&loaded.applied.membership)
@@ -296,7 +292,7 @@ impl Log {
             last_index: last.index,
             last_term: last.term,
             last_written_at: old.iter().rev().find_map(|entry| written_at(entry)),
-            known_committed: self.contents.head.committed.max_by_index(applied).map(|it| it.index),
+            known_committed: latest(self.contents.head.committed, applied).map(|it| it.index),
             begun: begun.is_some(),
         })
     }
@@ -331,23 +327,13 @@ impl Log {
     }
 }
 
-trait Furthest {
-    fn max_by_index(self, other: Self) -> Self;
-}
-
-impl Furthest for Option<Position> {
-    fn max_by_index(self, other: Self) -> Self {
-        self.into_iter().chain(other).max_by_key(|position| position.index)
-    }
+fn latest(one: Option<Position>, other: Option<Position>) -> Option<Position> {
+    one.into_iter().chain(other).max_by_key(|position| position.index)
 }
 
 fn written_at(entry: &Entry) -> Option<Timestamp> {
-    match &entry.payload {
-        EntryPayload::Normal(Encoded(bytes)) => {
-            convert::decode_batch(bytes).ok().map(|batch| batch.at)
-        }
-        EntryPayload::Blank | EntryPayload::Membership(_) => None,
-    }
+    let EntryPayload::Normal(Encoded(bytes)) = &entry.payload else { return None };
+    convert::decode_batch(bytes).ok().map(|batch| batch.at)
 }
 
 fn node_id(data_dir: &Path) -> anyhow::Result<NodeId> {

@@ -88,6 +88,7 @@ impl Proposer {
 }
 
 /// Proposals with the same fencing token that become one log entry.
+#[derive(Default)]
 struct ProposalBatch {
     fence: Option<Fence>,
     proposals: Vec<Proposal>,
@@ -96,12 +97,6 @@ struct ProposalBatch {
 }
 
 impl ProposalBatch {
-    fn new(first: Proposal) -> Self {
-        let fence = first.fence.clone();
-        let (commands, bytes) = (first.commands, first.encoded.len());
-        ProposalBatch { fence, proposals: vec![first], commands, bytes }
-    }
-
     fn can_add(&self, next: &Proposal) -> bool {
         next.fence == self.fence
             && self.commands + next.commands <= MAX_BATCH_COMMANDS
@@ -144,15 +139,11 @@ async fn collect(
 ) {
     let mut held = None;
     loop {
-        let first = match held.take() {
-            Some(held) => held,
-            None => match inbox.recv().await {
-                Some(first) => first,
-                None => return,
-            },
-        };
+        let next = if held.is_some() { held.take() } else { inbox.recv().await };
+        let Some(first) = next else { return };
         let permit = in_flight.clone().acquire_owned().await.expect("the semaphore stays open");
-        let mut proposals = ProposalBatch::new(first);
+        let mut proposals = ProposalBatch { fence: first.fence.clone(), ..Default::default() };
+        proposals.push(first);
         while let Ok(next) = inbox.try_recv() {
             // Drop proposals whose caller has timed out, rather than commit them unobserved.
             if next.answer.is_closed() {

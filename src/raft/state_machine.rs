@@ -122,9 +122,9 @@ impl StateMachine {
             max_level,
             fatal,
         };
-        let mailbox = executor.spawn_actor("apply", BACKLOG, applier).map_err(|error| {
-            store::Error::Io { doing: "start a thread for", path: dir.state(), fault: error }
-        })?;
+        let mailbox = executor
+            .spawn_actor("apply", BACKLOG, applier)
+            .map_err(store::Error::io("start a thread for", &dir.state()))?;
         let state_machine =
             StateMachine { mailbox, shared, snapshots, dir, executor: executor.clone() };
         Ok((state_machine, history, deferred))
@@ -148,13 +148,6 @@ impl StateMachine {
     pub fn temp_path(&self) -> PathBuf {
         let number = self.shared.next_temp_file.fetch_add(1, Ordering::Relaxed);
         self.dir.path().join(format!("incoming-{number}.db"))
-    }
-
-    async fn blocking<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> Result<T, store::Error> + Send + 'static,
-    ) -> io::Result<T> {
-        Ok(self.executor.blocking(work).await??)
     }
 
     async fn call<T>(
@@ -303,7 +296,7 @@ struct Applier {
 impl Actor<Request> for Applier {
     fn serve(&mut self, request: Request, _: &mut dyn Iterator<Item = Request>) -> ControlFlow<()> {
         let Some(mut db) = self.db.take() else { return ControlFlow::Break(()) };
-        let succeeded = match request {
+        let flow = match request {
             Request::Apply(entries, answer) => {
                 let applied = self.apply(&mut db, &entries);
                 self.reply(answer, applied)
@@ -313,15 +306,12 @@ impl Actor<Request> for Applier {
                 self.reply(answer, installed)
             }
             Request::Close(answer) => {
-                self.reply(answer, db.close());
+                let _ = self.reply(answer, db.close());
                 return ControlFlow::Break(());
             }
         };
         self.db = Some(db);
-        match succeeded {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
-        }
+        flow
     }
 }
 
@@ -436,20 +426,19 @@ impl Applier {
         Ok(())
     }
 
-    /// Sends `result` and returns whether it is `Ok`. An error is first reported as fatal, because the Raft core would hide its
-    /// cause.
+    /// Sends `result`. An error stops the actor, and is first reported as fatal because the Raft core would hide its cause.
     fn reply<T>(
         &self,
         answer: oneshot::Sender<io::Result<T>>,
         result: Result<T, store::Error>,
-    ) -> bool {
+    ) -> ControlFlow<()> {
         if let Err(error) = &result {
             (self.fatal)(Fatal::from_store(error));
         }
-        let succeeded = result.is_ok();
+        let flow = if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
         // The receiver is dropped only if the Raft core has stopped.
         let _ = answer.send(result.map_err(io::Error::from));
-        succeeded
+        flow
     }
 }
 
@@ -479,13 +468,8 @@ impl RaftStateMachine<Types> for StateMachine {
     {
         let mut chunks = entries.ready_chunks(MAX_BATCH_ENTRIES);
         while let Some(chunk) = chunks.next().await {
-            let mut entries = Vec::with_capacity(chunk.len());
-            let mut waiting = Vec::with_capacity(chunk.len());
-            for item in chunk {
-                let (entry, responder) = item?;
-                entries.push(entry);
-                waiting.push(responder);
-            }
+            let (entries, waiting): (Vec<_>, Vec<_>) =
+                chunk.into_iter().collect::<io::Result<_>>()?;
             let outcomes = self.call(|answer| Request::Apply(entries, answer)).await?;
             for (responder, outcomes) in waiting.into_iter().zip(outcomes) {
                 if let Some(responder) = responder {
@@ -513,7 +497,7 @@ impl RaftStateMachine<Types> for StateMachine {
         }
         let file = self.temp_path();
         let target = file.clone();
-        self.blocking(move || snapshot.write_to(&target)).await?;
+        self.executor.blocking(move || snapshot.write_to(&target)).await??;
         self.call(|answer| Request::Install(file, answer)).await
     }
 
@@ -523,7 +507,7 @@ impl RaftStateMachine<Types> for StateMachine {
             return Ok(None);
         }
         let snapshots = self.snapshots.clone();
-        with_meta(self.blocking(move || snapshots.take()).await?).map(Some)
+        with_meta(self.executor.blocking(move || snapshots.take()).await??).map(Some)
     }
 }
 
@@ -533,7 +517,7 @@ impl RaftSnapshotBuilder<Types> for StateMachine {
     /// Syncs the state database, which allows the log before it to be purged.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let snapshots = self.snapshots.clone();
-        with_meta(self.blocking(move || snapshots.take_durable()).await?)
+        with_meta(self.executor.blocking(move || snapshots.take_durable()).await??)
     }
 }
 

@@ -24,11 +24,7 @@ use crate::raft::{
 /// Reports the first fatal error. Later errors, and errors during shutdown, are ignored.
 #[derive(Clone)]
 pub struct Alarm {
-    state: Arc<State>,
-}
-
-struct State {
-    silent: AtomicBool,
+    silent: Arc<AtomicBool>,
     on_fatal: Arc<dyn Fn(Fatal) + Send + Sync>,
 }
 
@@ -36,22 +32,22 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 impl Alarm {
     pub fn new(on_fatal: Arc<dyn Fn(Fatal) + Send + Sync>) -> Self {
-        Alarm { state: Arc::new(State { silent: AtomicBool::new(false), on_fatal }) }
+        Alarm { silent: Arc::default(), on_fatal }
     }
 
     pub fn raise(&self, fatal: Fatal) {
         if !self.silence() {
-            (self.state.on_fatal)(fatal);
+            (self.on_fatal)(fatal);
         }
     }
 
     /// Suppresses further fatal errors. Returns whether they were already suppressed.
     pub fn silence(&self) -> bool {
-        self.state.silent.swap(true, Ordering::SeqCst)
+        self.silent.swap(true, Ordering::SeqCst)
     }
 
     fn is_silent(&self) -> bool {
-        self.state.silent.load(Ordering::SeqCst)
+        self.silent.load(Ordering::SeqCst)
     }
 }
 

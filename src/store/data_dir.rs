@@ -35,7 +35,7 @@ pub struct DataDir {
 }
 
 /// Contents of `node.json`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Identity {
     format: u32,
     node_id: u64,
@@ -128,16 +128,7 @@ impl DataDir {
                         return Err(Error::corrupt(path, record));
                     }
                 }
-                let fresh = Identity {
-                    format: FORMAT,
-                    node_id,
-                    cluster_id: None,
-                    home: Some(inode(path)?),
-                    dismissed: None,
-                    recovering: None,
-                };
-                write_identity(path, &fresh)?;
-                fresh
+                create_identity(path, node_id, None)?
             }
         };
         if identity.node_id != node_id {
@@ -157,13 +148,17 @@ impl DataDir {
             }
         }
         let clean = fs::remove_file(path.join(CLEAN)).is_ok();
-        Ok(DataDir {
+        Ok(DataDir::new(path, identity, clean, lock))
+    }
+
+    fn new(path: &Path, identity: Identity, clean: bool, lock: File) -> Self {
+        DataDir {
             path: path.to_owned(),
             identity: Mutex::new(identity),
             clean,
             check_pending: AtomicBool::new(false),
             lock: Mutex::new(Some(lock)),
-        })
+        }
     }
 
     /// Prepares a directory for restoring a backup. It must be empty or hold only an interrupted restore. No controller can start
@@ -177,22 +172,8 @@ impl DataDir {
         // Another process may have filled the directory before the lock was taken.
         check_empty(path)?;
         clear(path)?;
-        let identity = Identity {
-            format: FORMAT,
-            node_id,
-            cluster_id: None,
-            dismissed: Some(UNFINISHED_RESTORE.to_owned()),
-            recovering: None,
-            home: Some(inode(path)?),
-        };
-        write_identity(path, &identity)?;
-        Ok(DataDir {
-            path: path.to_owned(),
-            identity: Mutex::new(identity),
-            clean: false,
-            check_pending: AtomicBool::new(false),
-            lock: Mutex::new(Some(lock)),
-        })
+        let identity = create_identity(path, node_id, Some(UNFINISHED_RESTORE.to_owned()))?;
+        Ok(DataDir::new(path, identity, false, lock))
     }
 
     /// Marks the restore as complete and binds the directory to `cluster_id`.
@@ -391,6 +372,13 @@ fn lock(path: &Path) -> Result<File, Error> {
         .and_then(|()| write!(lock, "{}", std::process::id()))
         .map_err(Error::io("write", &file))?;
     Ok(lock)
+}
+
+fn create_identity(dir: &Path, node_id: u64, dismissed: Option<String>) -> Result<Identity, Error> {
+    let home = Some(inode(dir)?);
+    let identity = Identity { format: FORMAT, node_id, home, dismissed, ..Identity::default() };
+    write_identity(dir, &identity)?;
+    Ok(identity)
 }
 
 fn read_identity(path: &Path) -> Result<Option<Identity>, Error> {

@@ -71,7 +71,7 @@ impl Error {
         Error::Corrupt { path: path.to_owned(), record }
     }
 
-    pub(super) fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |fault| Error::Io { doing, path, fault }
     }

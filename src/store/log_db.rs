@@ -69,11 +69,12 @@ pub struct LogContents {
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// Handle of the Raft log database. Clones share one writer.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct LogDb {
     shared: Arc<Shared>,
 }
 
+#[derive(Debug)]
 struct Shared {
     path: PathBuf,
     inode: Option<u64>,
@@ -121,7 +122,7 @@ impl LogDb {
             path: path.to_owned(),
             connection,
             head: contents.head,
-            hinted: false,
+            stored_head: contents.head,
             broken: false,
             failed,
             checkpointer,
@@ -206,18 +207,12 @@ fn inode(path: &Path) -> Option<u64> {
     fs::metadata(path).ok().map(|file| file.ino())
 }
 
-impl std::fmt::Debug for LogDb {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LogDb").field("path", &self.shared.path).finish_non_exhaustive()
-    }
-}
-
 struct Writer {
     path: PathBuf,
     connection: Connection,
     head: LogHead,
-    /// Whether the commit position in `head` has changed since it was last written.
-    hinted: bool,
+    /// The head as last written. `head` may hold a newer commit position.
+    stored_head: LogHead,
     /// Set after a write error. No further write is allowed, because a retried fsync can report success for lost data.
     broken: bool,
     failed: Arc<dyn Fn(&Error) + Send + Sync>,
@@ -236,7 +231,16 @@ impl Actor<Request> for Writer {
             waiting.push(done);
         }
         let closing = writes.iter().any(|write| matches!(write, Write::Close));
-        self.serve_all(writes, waiting, closing);
+        let written = self.write(writes, closing);
+        for done in waiting {
+            done(written.as_ref().copied().map_err(|error| io::Error::other(error.to_string())));
+        }
+        if let Err(error) = written
+            && !self.broken
+        {
+            self.broken = true;
+            (self.failed)(&error);
+        }
         match closing {
             true => ControlFlow::Break(()),
             false => ControlFlow::Continue(()),
@@ -245,57 +249,30 @@ impl Actor<Request> for Writer {
 }
 
 impl Writer {
-    fn serve_all(&mut self, writes: Vec<Write>, waiting: Vec<Done>, closing: bool) {
-        if self.broken {
-            for done in waiting {
-                done(Err(Error::Closed { path: self.path.clone() }.into()));
-            }
-            return;
-        }
-        let only_hints =
-            !closing && writes.iter().all(|write| matches!(write, Write::HintCommitted(_)));
-        if only_hints {
-            self.hinted |= self.record_hints(&writes);
-            return;
-        }
-        let hinted = std::mem::take(&mut self.hinted);
-        let written = self.write(writes, hinted).and_then(|()| match closing {
-            true => self.checkpointer.finish(&self.connection),
-            false => Ok(()),
-        });
-        for done in waiting {
-            done(written.as_ref().copied().map_err(|error| io::Error::other(error.to_string())));
-        }
-        if let Err(error) = written {
-            self.broken = true;
-            (self.failed)(&error);
-        }
-    }
-
-    /// Keeps the latest commit position for the next transaction. Returns whether it changed.
-    fn record_hints(&mut self, writes: &[Write]) -> bool {
-        let before = self.head;
-        for write in writes {
-            if let Write::HintCommitted(committed) = write {
-                self.head.committed = *committed;
-            }
-        }
-        before != self.head
-    }
-
     /// Applies `writes` in one transaction, which is durable on return.
-    fn write(&mut self, writes: Vec<Write>, hinted: bool) -> Result<(), Error> {
+    fn write(&mut self, writes: Vec<Write>, closing: bool) -> Result<(), Error> {
+        if self.broken {
+            return Err(Error::Closed { path: self.path.clone() });
+        }
+        // A commit position alone is not worth an fsync, so it waits for the next transaction.
+        if let [.., Write::HintCommitted(committed)] = writes[..]
+            && writes.iter().all(|write| matches!(write, Write::HintCommitted(_)))
+        {
+            self.head.committed = committed;
+            return Ok(());
+        }
         let fault = Error::sqlite("write", &self.path);
-        let before = self.head;
         let transaction = self.connection.transaction().map_err(&fault)?;
         for write in writes {
             apply(&transaction, write, &mut self.head).map_err(&fault)?;
         }
-        if hinted || self.head != before {
+        if self.head != self.stored_head {
             write_head(&transaction, &self.head).map_err(&fault)?;
         }
         transaction.commit().map_err(&fault)?;
-        self.checkpointer.after_commit(&self.connection)
+        self.stored_head = self.head;
+        self.checkpointer.after_commit(&self.connection)?;
+        if closing { self.checkpointer.finish(&self.connection) } else { Ok(()) }
     }
 }
 

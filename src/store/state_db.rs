@@ -61,7 +61,7 @@ impl StateDb {
         let path = files.current();
         let small = fs::metadata(&path).is_ok_and(|file| file.len() < QUICK_CHECK_BELOW);
         let check = small || !dir.was_closed();
-        StateDb::open_synced(files, check, executor)
+        StateDb::open_file(files, &path, check, executor)
     }
 
     /// Like [`StateDb::open`], but skips the integrity check above `max_bytes`. After an unclean shutdown it then returns a
@@ -76,22 +76,10 @@ impl StateDb {
         let large = fs::metadata(&path).is_ok_and(|file| file.len() > max_bytes);
         let deferred = (large && !dir.was_closed()).then(|| {
             dir.defer_check();
-            Check { dir: dir.clone(), files: files.clone(), path }
+            Check { dir: dir.clone(), files: files.clone(), path: path.clone() }
         });
-        let (db, loaded) = StateDb::open_synced(files, !large, executor)?;
+        let (db, loaded) = StateDb::open_file(files, &path, !large, executor)?;
         Ok((db, loaded, deferred))
-    }
-
-    fn open_synced(
-        files: StateFiles,
-        check: bool,
-        executor: &BlockingExecutor,
-    ) -> Result<(StateDb, Loaded), Error> {
-        let path = files.current();
-        let (db, loaded) = StateDb::open_file(files, &path, check, executor)?;
-        // A crashed process may have left writes only in the page cache, so sync before relying on them.
-        sqlite::sync_with_wal(&path)?;
-        Ok((db, loaded))
     }
 
     fn open_file(
@@ -106,6 +94,8 @@ impl StateDb {
         }
         let loaded = load::load(&connection, path, executor)?;
         let checkpointer = Checkpointer::start(&connection, path, &STATE, PRAGMAS, executor)?;
+        // A crashed process may have left writes only in the page cache, so sync before relying on them.
+        sqlite::sync_with_wal(path)?;
         let db = StateDb { connection, files, checkpointer, executor: executor.clone() };
         Ok((db, loaded))
     }
@@ -137,7 +127,6 @@ impl StateDb {
         sqlite::sync_dir(new.parent().expect("the path is in the data directory"))?;
         fs::rename(file, &new).map_err(Error::io("install", &new))?;
         let (db, loaded) = StateDb::open_file(self.files.clone(), &new, false, &self.executor)?;
-        sqlite::sync_with_wal(&new)?;
         self.files.switch_to(&new)?;
         *self = db;
         remove(&old);

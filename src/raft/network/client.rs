@@ -108,13 +108,12 @@ impl Network {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|_| {
             PeerError::Address(format!("`{address}` is not an address (such as host:7070)"))
         })?;
-        Ok(Peer {
-            id,
-            client: self.connect(endpoint),
-            network: self.clone(),
-            tracked_address: None,
-            failures: 0,
-        })
+        Ok(self.peer_at(id, endpoint, None))
+    }
+
+    fn peer_at(&self, id: NodeId, endpoint: Endpoint, tracked_address: Option<String>) -> Peer {
+        let client = self.connect(endpoint);
+        Peer { id, client, network: self.clone(), tracked_address, failures: 0 }
     }
 
     /// Probes `targets` concurrently and returns the replies that arrive within `timeout`.
@@ -146,12 +145,8 @@ impl Network {
 
 impl AddressBook {
     pub fn update(&self, addresses: impl Iterator<Item = (NodeId, String)>) {
-        let now = addresses.collect();
-        self.0.send_if_modified(|known| {
-            let changed = *known != now;
-            *known = now;
-            changed
-        });
+        let now: BTreeMap<_, _> = addresses.collect();
+        self.0.send_if_modified(|known| std::mem::replace(known, now) != *known);
     }
 
     pub fn watch(&self) -> watch::Receiver<BTreeMap<NodeId, String>> {
@@ -172,14 +167,7 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Peer {
-        let client = self.connect(endpoint(&node.addr));
-        Peer {
-            id: target,
-            client,
-            network: self.clone(),
-            tracked_address: Some(node.addr.clone()),
-            failures: 0,
-        }
+        self.peer_at(target, endpoint(&node.addr), Some(node.addr.clone()))
     }
 }
 
@@ -201,7 +189,7 @@ impl Peer {
         probe: ProbeRequest,
         timeout: Duration,
     ) -> Result<ProbeResponse, PeerError> {
-        let request = with_timeout(timeout, self.request(probe));
+        let request = self.timed_request(probe, timeout);
         let found = self.client.probe(request).await.map_err(PeerError::from_status)?.into_inner();
         self.record_clock(found.clock_ms);
         Ok(found)
@@ -226,7 +214,7 @@ impl Peer {
     /// Binds an empty peer to the cluster. Fails if the peer is unreachable, has data or belongs to another cluster.
     pub async fn join(&mut self, cluster_id: &str, timeout: Duration) -> Result<(), PeerError> {
         let join = JoinRequest { cluster_id: cluster_id.to_owned() };
-        let request = with_timeout(timeout, self.request(join));
+        let request = self.timed_request(join, timeout);
         self.client.join(request).await.map_err(PeerError::from_status)?;
         Ok(())
     }
@@ -252,6 +240,12 @@ impl Peer {
     fn request<T>(&self, message: T) -> Request<T> {
         let cluster_id = self.network.dir.cluster_id().unwrap_or_default();
         self.network.identity.request(message, self.id, &cluster_id)
+    }
+
+    fn timed_request<T>(&self, message: T, timeout: Duration) -> Request<T> {
+        let mut request = self.request(message);
+        request.set_timeout(timeout);
+        request
     }
 
     /// Sleeps after a failed request, with exponential backoff and jitter.
@@ -383,8 +377,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let request =
-            with_timeout(option.soft_ttl(), self.request(wire::encode_vote_request(&request)));
+        let request = self.timed_request(wire::encode_vote_request(&request), option.soft_ttl());
         let answer = self.client.request_vote(request).await;
         let answer = answer.map_err(|status| self.failed(status))?.into_inner();
         self.record_clock(answer.clock_ms);
@@ -396,8 +389,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let request =
-            with_timeout(option.soft_ttl(), self.request(wire::encode_vote_request(&request)));
+        let request = self.timed_request(wire::encode_vote_request(&request), option.soft_ttl());
         let answer = self.client.request_pre_vote(request).await;
         let answer = answer.map_err(|status| self.failed(status))?.into_inner();
         self.record_clock(answer.clock_ms);
@@ -423,8 +415,7 @@ impl RaftNetworkV2<Types> for Peer {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         self.refresh_address();
-        let request =
-            with_timeout(option.soft_ttl(), self.request(wire::encode_hand_over(&request)));
+        let request = self.timed_request(wire::encode_hand_over(&request), option.soft_ttl());
         let answer = self.client.hand_over(request).await;
         let answer = answer.map_err(|status| self.failed(status))?.into_inner();
         match answer.refusal {
@@ -473,11 +464,6 @@ async fn send_chunks(
 
 fn outgoing(dir: &DataDir, to: NodeId) -> PathBuf {
     dir.path().join(format!("incoming-for-{to}-{}.db", uuid::Uuid::new_v4()))
-}
-
-fn with_timeout<T>(timeout: Duration, mut request: Request<T>) -> Request<T> {
-    request.set_timeout(timeout);
-    request
 }
 
 fn failed(status: Status) -> RPCError<Types> {

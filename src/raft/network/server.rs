@@ -92,10 +92,6 @@ impl PeerService {
         Ok(done.map_err(|_| Status::unavailable("this controller is shutting down"))??)
     }
 
-    fn voters(&self) -> Vec<NodeId> {
-        self.core.voter_ids().collect()
-    }
-
     /// Whether the log still reaches the index that this controller acknowledged to the leader. If not, evicts this controller.
     fn has_acknowledged(&self, acknowledged: u64) -> bool {
         let applied = self.state_machine.shared().stored().applied;
@@ -135,12 +131,7 @@ impl PeerService {
                     return Err(Status::invalid_argument("duplicate snapshot header"));
                 }
                 Piece::Data(data) => {
-                    writer = self
-                        .blocking(move || {
-                            writer.add(&data)?;
-                            Ok(writer)
-                        })
-                        .await?;
+                    writer = self.blocking(move || writer.add(&data).map(|()| writer)).await?;
                 }
                 Piece::End(end) => {
                     return self.blocking(move || writer.finish(end.length, &end.hash)).await;
@@ -200,7 +191,7 @@ impl Peer for PeerService {
             id: self.network.identity.id,
             cluster_id: self.network.dir.cluster_id().unwrap_or_default(),
             empty: self.is_empty(),
-            voters: self.voters(),
+            voters: self.core.voter_ids().collect(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             feature_level: self.feature_level,
             applied: stored.applied.map_or(0, |applied| applied.index),

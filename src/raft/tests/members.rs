@@ -110,8 +110,8 @@ async fn a_member_moves_to_another_address() {
     let other = cluster.peers[&leader].clone();
     let refused = cluster.raft(leader).move_member(moves, other).await.unwrap_err();
     assert!(refused.to_string().contains("expects controller"), "{refused}");
-    let nobody = cluster.raft(leader).move_member(leader, String::from("127.0.0.1:1")).await;
-    assert!(nobody.unwrap_err().to_string().contains("is not at"), "the leader is checked too");
+    let result = cluster.raft(leader).move_member(leader, String::from("127.0.0.1:1")).await;
+    assert!(result.unwrap_err().to_string().contains("is not at"), "the leader is checked too");
     cluster.raft(leader).move_member(moves, new.clone()).await.unwrap();
     cluster.submit(5).await;
     cluster.converge().await;
@@ -289,8 +289,8 @@ async fn quorum_survives_a_failed_replacement() {
 #[tokio::test]
 async fn unreachable_or_foreign_controller_cannot_be_added() {
     let mut cluster = Cluster::started(1).await;
-    let nobody = cluster.reserve(7);
-    let answer = cluster.raft(1).add_learner(7, nobody).await.unwrap_err().to_string();
+    let unused = cluster.reserve(7);
+    let answer = cluster.raft(1).add_learner(7, unused).await.unwrap_err().to_string();
     assert!(answer.contains("no answer"), "{answer}");
     let answer = cluster.raft(1).add_learner(7, String::from("not an address")).await;
     assert!(answer.unwrap_err().to_string().contains("is not an address"));

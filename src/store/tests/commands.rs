@@ -32,7 +32,7 @@ fn command() -> impl Strategy<Value = Command> {
     let task = || (1u64..12, 0u32..4).prop_map(|(job, index)| TaskId { job: JobId(job), index });
     let attempt = || (task(), 1u32..3).prop_map(|(task, number)| AttemptId { task, number });
     let worker = || (1..=WORKERS).prop_map(WorkerId);
-    let by = || UserName::from("dice");
+    let by = || UserName::from("test");
     prop_oneof![
         6 => (0u32..4, 0u32..20).prop_map(|(last, key)| submit(last, key)),
         8 => (task(), worker(), any::<bool>()).prop_map(|(task, worker, prefetch)| place(task, worker, prefetch)),
@@ -48,7 +48,7 @@ fn command() -> impl Strategy<Value = Command> {
         1 => worker().prop_map(|worker| Command::SilenceWorker { worker, epoch: EPOCH }),
         1 => worker().prop_map(|worker| Command::ReconnectWorker { worker, epoch: EPOCH }),
         1 => attempt().prop_map(|attempt| Command::GiveUpAttempt { attempt, worker: WorkerId(1) }),
-        1 => worker().prop_map(|worker| Command::DrainWorker { worker, reason: "dice".to_owned() }),
+        1 => worker().prop_map(|worker| Command::DrainWorker { worker, reason: "test".to_owned() }),
         1 => worker().prop_map(|worker| Command::ResumeWorker { worker }),
         1 => worker().prop_map(|worker| Command::ForgetWorker { worker }),
         1 => (0u32..3).prop_map(put_queue),
@@ -61,7 +61,7 @@ fn submit(last: u32, key: u32) -> Command {
     let array = Array { indices: IndexSet::from_range(0, last), max_running: Some(3) };
     let spec = JobSpec { array: (last > 0).then_some(Box::new(array)), ..JobSpec::default() };
     let key = IdempotencyKey::new(format!("key {key}"));
-    Command::SubmitJob(Box::new(SubmitJob { spec, user: UserName::from("dice"), key }))
+    Command::SubmitJob(Box::new(SubmitJob { spec, user: UserName::from("test"), key }))
 }
 
 fn place(task: TaskId, worker: WorkerId, prefetch: bool) -> Command {

@@ -12,6 +12,12 @@ fn open(path: &Path) -> Result<(LogDb, LogContents), Error> {
     LogDb::open(path, 1 << 20, &BlockingExecutor::Threads, Arc::new(|_| ()))
 }
 
+fn open_with_failures(path: &Path) -> (LogDb, mpsc::Receiver<String>) {
+    let (sender, failures) = mpsc::channel();
+    let failed = Arc::new(move |error: &Error| sender.send(error.to_string()).unwrap());
+    (LogDb::open(path, 1 << 20, &BlockingExecutor::Threads, failed).unwrap().0, failures)
+}
+
 /// Submits one log write and waits for its result.
 fn durably(request: impl FnOnce(Done)) -> std::io::Result<()> {
     let (sender, answer) = mpsc::channel();
@@ -108,11 +114,7 @@ fn corruption_is_detected() {
 fn write_error_stops_the_writer() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("log.db");
-    let (sender, failures) = mpsc::channel();
-    let sender = Mutex::new(sender);
-    let failed = move |error: &Error| sender.lock().unwrap().send(error.to_string()).unwrap();
-    let (log, _) =
-        LogDb::open(&path, 1 << 20, &BlockingExecutor::Threads, Arc::new(failed)).unwrap();
+    let (log, failures) = open_with_failures(&path);
     durably(|done| log.append(records(0..5, 1), done)).unwrap();
     // Make inserts fail, as they do on a full disk.
     rusqlite::Connection::open(&path)
@@ -133,11 +135,7 @@ fn write_error_stops_the_writer() {
 fn checkpoint_error_stops_the_writer() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("log.db");
-    let (sender, failures) = mpsc::channel();
-    let sender = Mutex::new(sender);
-    let failed = move |error: &Error| sender.lock().unwrap().send(error.to_string()).unwrap();
-    let (log, _) =
-        LogDb::open(&path, 1 << 20, &BlockingExecutor::Threads, Arc::new(failed)).unwrap();
+    let (log, failures) = open_with_failures(&path);
     let deadline = Instant::now() + Duration::from_secs(30);
     let mut next = 0;
     let error = loop {

@@ -11,8 +11,10 @@ use proptest::prelude::*;
 
 use super::commands;
 use crate::blocking::BlockingExecutor;
-use crate::model::{JobId, TaskState};
-use crate::state::{Batch, State};
+use crate::model::{
+    Array, IdempotencyKey, IndexSet, JobId, JobSpec, TaskState, Timestamp, UserName,
+};
+use crate::state::{Batch, Command, State, SubmitJob, Target};
 use crate::store::{
     Applied, DataDir, Error, History, JobQuery, LogDb, Position, Progress, Rows, StateDb, TaskQuery,
 };
@@ -236,30 +238,25 @@ fn a_foreign_or_damaged_snapshot_is_not_installed() {
 
 #[tokio::test]
 async fn history_returns_archived_jobs() {
-    use crate::state::{Command, SubmitJob, Target};
     let temp_dir = tempfile::tempdir().unwrap();
     let mut replica = Replica::open(temp_dir.path());
     let progress = Progress::new(0);
     let history = History::new(&replica.db, progress.clone());
     let submit = |number: u64| {
-        let mut spec =
-            crate::model::JobSpec { name: format!("job {number}"), ..Default::default() };
-        spec.array = Some(Box::new(crate::model::Array {
-            indices: crate::model::IndexSet::from_range(0, 1),
-            max_running: None,
-        }));
-        let user =
-            crate::model::UserName::from(if number.is_multiple_of(2) { "ada" } else { "ben" });
-        let key = crate::model::IdempotencyKey::new(number.to_string());
+        let mut spec = JobSpec { name: format!("job {number}"), ..Default::default() };
+        spec.array =
+            Some(Box::new(Array { indices: IndexSet::from_range(0, 1), max_running: None }));
+        let user = UserName::from(if number.is_multiple_of(2) { "ada" } else { "ben" });
+        let key = IdempotencyKey::new(number.to_string());
         Command::SubmitJob(Box::new(SubmitJob { spec, user, key }))
     };
-    let by = crate::model::UserName::from("ada");
+    let by = UserName::from("ada");
     let mut all: Vec<Command> = (1..=6).map(submit).collect();
     all.extend(
         (1..=5).map(|id| Command::CancelTasks { target: Target::Job(JobId(id)), by: by.clone() }),
     );
     all.push(Command::RetireJobs { jobs: (1..=4).map(JobId).collect() });
-    let at = crate::model::Timestamp(1_700_000_000_000);
+    let at = Timestamp(1_700_000_000_000);
     replica.apply(&[Batch { at, commands: all }]);
 
     let ids = |found: Vec<(JobId, _)>| found.iter().map(|(id, _)| id.0).collect::<Vec<u64>>();
