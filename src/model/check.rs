@@ -644,7 +644,8 @@ mod tests {
         let with = |limit: Option<u64>, notice: (i32, u64), dir: &str, expected| {
             let notice = Notice { signal: notice.0, before: Millis::from_secs(notice.1) };
             let (interval, dir) = (Millis(1), Some(dir.to_owned()));
-            let checkpoint = Checkpoint { interval, dir, notice: Some(notice) };
+            let checkpoint =
+                Checkpoint { interval, dir, notice: Some(notice), ..Checkpoint::default() };
             check(
                 |spec| {
                     spec.time_limit = limit.map(Millis::from_secs);

@@ -249,12 +249,18 @@ mod tests {
             model: Some(text("a100")),
             min_compute_capability: "8.0".parse::<ComputeCapability>().ok(),
             topology_aware: true,
+            ..GpuRequest::default()
         };
         let spec = JobSpec {
             name: text("all"),
             queue: QueueName::from("night"),
             priority: 7,
-            request: Request { cpus: MilliCpus(500), memory: Bytes::from_gib(1), gpus },
+            request: Request {
+                cpus: MilliCpus(500),
+                memory: Bytes::from_gib(1),
+                gpus,
+                ..Request::default()
+            },
             layout: Layout::Nodes(2),
             backend: Backend::Docker,
             command: vec![text("train"), text("")],
@@ -271,20 +277,20 @@ mod tests {
                 master_addr: Some(text("host")),
                 master_port: Some(29_500),
                 launcher: Launcher::Drigs,
-                stall_after: None,
+                ..Distribution::default()
             })),
             checkpoint: Some(Box::new(Checkpoint {
                 interval: Millis(60_000),
                 dir: Some(text("/saved")),
-                notice: None,
+                ..Checkpoint::default()
             })),
             time_limit: Some(Millis(3_600_000)),
             retry: Retry {
                 max: 3,
                 on: [RetryCause::ExitCode(75), RetryCause::Signal].into(),
-                vram_percent: None,
+                ..Retry::default()
             },
-            stop: Stop { signal: 10, grace: Millis(1) },
+            stop: Stop { signal: 10, grace: Millis(1), ..Stop::default() },
             array: Some(Box::new(Array {
                 indices: "0-9,20".parse().unwrap(),
                 max_running: Some(3),
@@ -295,7 +301,7 @@ mod tests {
             held: true,
             labels: words(),
             preemptible: true,
-            files: None,
+            ..JobSpec::default()
         };
         let failure = FirstFailure {
             index: 1,

@@ -87,7 +87,8 @@ fn cancel_does_not_wait_for_a_pending_checkpoint() {
 
 fn with_checkpoints(spec: JobSpec) -> JobSpec {
     let notice = Some(Notice { signal: 10, before: Millis::from_secs(60) });
-    let checkpoint = Checkpoint { interval: Millis::from_secs(300), dir: None, notice };
+    let checkpoint =
+        Checkpoint { interval: Millis::from_secs(300), dir: None, notice, ..Checkpoint::default() };
     JobSpec { checkpoint: Some(Box::new(checkpoint)), ..spec }
 }
 

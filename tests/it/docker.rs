@@ -209,7 +209,7 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
         master_addr: None,
         master_port: None,
         launcher: Launcher::Torchrun,
-        stall_after: None,
+        ..Distribution::default()
     };
     let job = lab.submit(JobSpec {
         backend: Backend::Distributed,

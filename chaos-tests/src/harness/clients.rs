@@ -293,6 +293,7 @@ fn random_spec(
                 cpus: MilliCpus(250),
                 memory: Bytes::from_mib(64),
                 gpus: GpuRequest::default(),
+                ..Request::default()
             },
             ..JobSpec::default()
         };
@@ -326,6 +327,7 @@ fn random_spec(
             cpus: MilliCpus(250),
             memory: Bytes::from_mib(64),
             gpus: GpuRequest { count: gpus, ..GpuRequest::default() },
+            ..Request::default()
         },
         layout: if gang { Layout::Nodes(2) } else { Layout::Single },
         array,

@@ -229,7 +229,9 @@ impl JobLine {
                         model: self.gpu_model,
                         min_compute_capability: self.min_compute_capability,
                         topology_aware: self.topology_aware,
+                        ..GpuRequest::default()
                     },
+                    ..Request::default()
                 },
                 layout,
                 time_limit: self.time_limit.map(|limit| limit.0),

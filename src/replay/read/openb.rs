@@ -79,7 +79,7 @@ fn pod(row: &Row<'_>) -> Result<Job, ReadError> {
         run_times: run_time.into_iter().collect(),
         spec: JobSpec {
             name: row.text("name").to_owned(),
-            request: Request { cpus, memory, gpus },
+            request: Request { cpus, memory, gpus, ..Request::default() },
             labels: label.into_iter().collect(),
             ..JobSpec::default()
         },

@@ -91,6 +91,7 @@ fn job(line: u64, text: &str, start: u64) -> Result<Option<Job>, ReadError> {
                 cpus: MilliCpus::from_cores(processors as u64),
                 memory: Bytes(0),
                 gpus: GpuRequest::default(),
+                ..Request::default()
             },
             time_limit: limit.map(millis),
             ..JobSpec::default()

@@ -302,7 +302,8 @@ fn container_spec() -> JobSpec {
 
 fn with_notice() -> JobSpec {
     let notice = Some(Notice { signal: 10, before: Millis(120_000) });
-    let checkpoint = Checkpoint { interval: Millis(60_000), dir: None, notice };
+    let checkpoint =
+        Checkpoint { interval: Millis(60_000), dir: None, notice, ..Checkpoint::default() };
     JobSpec { checkpoint: Some(Box::new(checkpoint)), ..JobSpec::default() }
 }
 
@@ -322,7 +323,9 @@ fn full_spec() -> JobSpec {
                 model: Some("A100".to_owned()),
                 min_compute_capability: Some(ComputeCapability { major: 8, minor: 6 }),
                 topology_aware: true,
+                ..GpuRequest::default()
             },
+            ..Request::default()
         },
         layout: Layout::Nodes(2),
         backend: Backend::Distributed,
@@ -340,12 +343,12 @@ fn full_spec() -> JobSpec {
             master_addr: Some("10.0.0.1".to_owned()),
             master_port: Some(29500),
             launcher: Launcher::Drigs,
-            stall_after: None,
+            ..Distribution::default()
         })),
         checkpoint: Some(Box::new(Checkpoint {
             interval: Millis(60_000),
             dir: Some("/ckpt".to_owned()),
-            notice: None,
+            ..Checkpoint::default()
         })),
         time_limit: Some(Millis::from_hours(4)),
         retry: Retry {
@@ -359,9 +362,9 @@ fn full_spec() -> JobSpec {
                 RetryCause::StartFailed,
             ]
             .into(),
-            vram_percent: None,
+            ..Retry::default()
         },
-        stop: Stop { signal: 2, grace: Millis(5_000) },
+        stop: Stop { signal: 2, grace: Millis(5_000), ..Stop::default() },
         array: Some(Box::new(Array {
             indices: "0-99,200".parse().unwrap(),
             max_running: Some(10),
@@ -377,14 +380,13 @@ fn full_spec() -> JobSpec {
         lost_after: Some(LostAfter::After(Millis(120_000))),
         held: true,
         labels: map("zone", "a"),
-        preemptible: false,
-        files: None,
+        ..JobSpec::default()
     }
 }
 
 fn more_vram() -> Retry {
     let on = [RetryCause::OutOfMemoryHost, RetryCause::OutOfMemoryGpu, RetryCause::VramLimit];
-    Retry { max: 3, on: on.into(), vram_percent: Some(150) }
+    Retry { max: 3, on: on.into(), vram_percent: Some(150), ..Retry::default() }
 }
 
 fn torchrun() -> JobSpec {

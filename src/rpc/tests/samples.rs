@@ -71,7 +71,9 @@ pub fn spec() -> JobSpec {
                 model: Some("A100".into()),
                 min_compute_capability: Some(ComputeCapability { major: 8, minor: 6 }),
                 topology_aware: true,
+                ..GpuRequest::default()
             },
+            ..Request::default()
         },
         layout: Layout::Nodes(3),
         backend: Backend::Distributed,
@@ -84,6 +86,7 @@ pub fn spec() -> JobSpec {
             pull: Pull::Always,
             shm_size: Some(Bytes::from_gib(1)),
             ulimits: BTreeMap::from([("memlock".into(), -1)]),
+            ..Container::default()
         })),
         distribution: Some(Box::new(Distribution {
             mode: "ddp".into(),
@@ -92,19 +95,22 @@ pub fn spec() -> JobSpec {
             master_port: Some(29500),
             launcher: Launcher::Torchrun,
             stall_after: Some(Millis(600_000)),
+            ..Distribution::default()
         })),
         checkpoint: Some(Box::new(Checkpoint {
             interval: Millis::from_secs(60),
             dir: Some("/c".into()),
             notice: Some(Notice { signal: 10, before: Millis::from_secs(120) }),
+            ..Checkpoint::default()
         })),
         time_limit: Some(Millis::from_hours(4)),
         retry: Retry {
             max: 3,
             on: BTreeSet::from([RetryCause::ExitCode(75), RetryCause::VramLimit]),
             vram_percent: Some(150),
+            ..Retry::default()
         },
-        stop: Stop { signal: 10, grace: Millis::from_secs(5) },
+        stop: Stop { signal: 10, grace: Millis::from_secs(5), ..Stop::default() },
         array: Some(Box::new(Array { indices: "0-9,20".parse().unwrap(), max_running: Some(4) })),
         dependencies: vec![Dependency { kind: DependencyKind::AfterNotOk, job: JobId(3) }],
         begin: Some(Timestamp(9)),
@@ -113,6 +119,7 @@ pub fn spec() -> JobSpec {
         labels: map("zone", "b"),
         preemptible: true,
         files: Some(Box::new(Files::new(vec![7].into()))),
+        ..JobSpec::default()
     }
 }
 

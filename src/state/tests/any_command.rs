@@ -121,7 +121,7 @@ fn request() -> impl Strategy<Value = Request> {
     (cpus(), gib(), 0u32..3, prop::option::of(gib()), any::<bool>()).prop_map(
         |(cpus, memory, count, vram, sharing)| {
             let gpus = GpuRequest { count, memory: vram, sharing, ..GpuRequest::default() };
-            Request { cpus, memory, gpus }
+            Request { cpus, memory, gpus, ..Request::default() }
         },
     )
 }

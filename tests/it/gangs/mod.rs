@@ -54,7 +54,7 @@ fn distribution() -> Distribution {
         master_addr: None,
         master_port: None,
         launcher: Launcher::Drigs,
-        stall_after: None,
+        ..Distribution::default()
     }
 }
 

@@ -164,6 +164,7 @@ impl World {
             cpus: MilliCpus(self.rng.pick(&[500, 1000, 1000, 2000])),
             memory: Bytes::from_gib(self.rng.below(5)),
             gpus,
+            ..Request::default()
         };
         let layout = match array.is_none() && self.rng.one_in(5) {
             true => Layout::Nodes(self.rng.between(2, 3).min(self.machines.len() as u64) as u32),
@@ -224,7 +225,7 @@ impl World {
         if self.rng.one_in(2) {
             on.insert(self.rng.pick(&causes));
         }
-        Retry { max: self.rng.below(4) as u32, on, vram_percent: None }
+        Retry { max: self.rng.below(4) as u32, on, ..Retry::default() }
     }
 
     fn dependencies(&mut self) -> Vec<Dependency> {
@@ -263,7 +264,7 @@ impl World {
 
     /// Returns whether the remaining machines can run `spec`.
     fn is_feasible(&self, spec: &JobSpec) -> bool {
-        let Request { cpus, memory, gpus } = &spec.request;
+        let Request { cpus, memory, gpus, .. } = &spec.request;
         let able = self.machines.iter().filter(|machine| {
             !machine.lost
                 && machine.cpus >= *cpus

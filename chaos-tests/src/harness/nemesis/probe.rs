@@ -82,6 +82,7 @@ pub async fn submit_probe(injection: &mut Injection<'_>, probe: ProbeJob) -> any
             cpus: MilliCpus(250),
             memory: Bytes::from_mib(64),
             gpus: GpuRequest { count: probe.gpus, ..GpuRequest::default() },
+            ..Request::default()
         },
         array: (probe.tasks > 1).then(|| {
             let indices = IndexSet::from_range(0, probe.tasks - 1);
