@@ -108,7 +108,7 @@ impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             EventKind::Submitted { job, name, user, tasks } => {
-                write!(f, "job {job} ({name}) of {user}")?;
+                write!(f, "job {job} ({name}) by {user}")?;
                 if *tasks > 1 { write!(f, ", {tasks} tasks") } else { Ok(()) }
             }
             EventKind::Started { attempt, workers } => write!(f, "{attempt} on {}", Names(workers)),

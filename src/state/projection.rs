@@ -151,8 +151,10 @@ impl State {
                 self.emit_gpu_health(*id, before.worker.as_ref());
             }
             Event::GpusUpdated(id) => self.emit_gpu_health(*id, before.worker.as_ref()),
-            Event::WorkerSilent(id) => self.emit_worker_event(*id, "WORKER_SILENT", ""),
-            Event::WorkerBack(id) => self.emit_worker_event(*id, "WORKER_BACK", ""),
+            Event::WorkerSilent(id) => {
+                self.emit_worker_event(*id, "WORKER_SILENT", ": unreachable")
+            }
+            Event::WorkerBack(id) => self.emit_worker_event(*id, "WORKER_BACK", ": reconnected"),
             // Requests and attempt changes were already emitted. The other events are internal.
             Event::JobSubmitted(_)
             | Event::JobHeld(_)
@@ -193,7 +195,7 @@ impl State {
                 self.emit_worker_event(id, "WORKER_BACK", ": the machine rebooted");
             }
             Some(before) if !before.is_connected() => {
-                self.emit_worker_event(id, "WORKER_BACK", "");
+                self.emit_worker_event(id, "WORKER_BACK", ": reconnected");
             }
             Some(_) => {}
         }

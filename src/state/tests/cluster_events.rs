@@ -33,7 +33,7 @@ fn job_events() {
             job 1 is over: CANCELLED
             cancel 1: NO, job 1 is already finished
             12:00:00 WORKER_JOINED: a: 8 CPUs, 1 GPU
-            12:00:00 SUBMITTED of ann: job 1 (train) of ann
+            12:00:00 SUBMITTED of ann: job 1 (train) by ann
             12:00:00 HOLD of ann: job 1 by ann
             12:00:00 RELEASE of ann: job 1
             12:00:00 STARTED of ann: 1.0.1 on a
@@ -76,13 +76,13 @@ fn worker_and_gpu_events() {
             12:00:00 WORKER_JOINED: a: 8 CPUs, 2 GPUs
             12:00:00 GPU_QUARANTINED: gpu-1 of a: Xid 79
             12:00:00 GPU_RELEASED: gpu-1 of a
-            12:00:00 WORKER_SILENT: a
-            12:00:00 WORKER_BACK: a
+            12:00:00 WORKER_SILENT: a: unreachable
+            12:00:00 WORKER_BACK: a: reconnected
             12:00:00 WORKER_DRAINING: a: new fans
             12:00:00 WORKER_RESUMED: a
-            12:00:00 WORKER_SILENT: a
+            12:00:00 WORKER_SILENT: a: unreachable
             12:00:00 WORKER_BACK: a: the machine rebooted
-            12:00:00 WORKER_SILENT: a
+            12:00:00 WORKER_SILENT: a: unreachable
             12:00:00 WORKER_FORGOTTEN: a
         "#]],
     );
