@@ -420,7 +420,7 @@ fn a_restarted_leader_serves_earlier_events() {
         lab.leader() == follower
     });
     let events = lab.run_ok(&["events"]);
-    assert!(events.contains("SUBMITTED         job 1 (before) of "), "{events}");
+    assert!(events.contains("SUBMITTED         job 1 (before) by "), "{events}");
 }
 
 /// The early election is best effort: after a split vote, Raft waits for its election timeout. So a few clusters are tried.
