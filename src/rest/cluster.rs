@@ -8,7 +8,7 @@ use axum::{
     http::HeaderMap,
     response::Response,
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 use utoipa::{
     ToSchema,
@@ -18,7 +18,8 @@ use utoipa::{
 use super::{
     Problem,
     etag::with_etag,
-    extract::{Caller, Whole, said},
+    extract::Caller,
+    number::Integer,
     responses::{Job, Worker},
 };
 use crate::model::{self, Timestamp, UserName};
@@ -47,29 +48,34 @@ pub(super) struct Queue {
 #[serde(deny_unknown_fields)]
 pub(super) struct QueueChange {
     /// Queue priority; higher runs first.
-    #[serde(default, deserialize_with = "said")]
+    #[serde(default, deserialize_with = "present")]
     #[schema(minimum = 0, maximum = 1_000_000, value_type = u32)]
-    priority: Option<Whole>,
+    priority: Option<Integer>,
     /// Fair-share weight relative to other queues.
-    #[serde(default, deserialize_with = "said")]
+    #[serde(default, deserialize_with = "present")]
     #[schema(minimum = 1, maximum = 1_000_000, value_type = u32)]
-    weight: Option<Whole>,
+    weight: Option<Integer>,
     /// Maximum GPUs allocated to the queue at once; `null` for no limit.
-    #[serde(default, deserialize_with = "said")]
+    #[serde(default, deserialize_with = "present")]
     #[schema(minimum = 0, maximum = 1_000_000, value_type = Option<u32>)]
-    max_gpus: Option<Option<Whole>>,
+    max_gpus: Option<Option<Integer>>,
     /// GPUs guaranteed to the queue; other queues may borrow them while they are idle.
-    #[serde(default, deserialize_with = "said")]
+    #[serde(default, deserialize_with = "present")]
     #[schema(minimum = 0, maximum = 1_000_000, value_type = u32)]
-    guaranteed_gpus: Option<Whole>,
+    guaranteed_gpus: Option<Integer>,
     /// Whether the queue accepts new jobs.
-    #[serde(default, deserialize_with = "said")]
+    #[serde(default, deserialize_with = "present")]
     #[schema(value_type = bool)]
     open: Option<bool>,
     /// Users allowed to submit; an empty list allows everyone.
-    #[serde(default, deserialize_with = "said")]
+    #[serde(default, deserialize_with = "present")]
     #[schema(schema_with = names)]
     users: Option<BTreeSet<UserName>>,
+}
+
+/// Deserializes an optional field so that an explicit `null` differs from an omitted field.
+fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(from).map(Some)
 }
 
 impl QueueChange {

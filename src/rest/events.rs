@@ -17,14 +17,13 @@ use tokio::time::sleep;
 use utoipa::{IntoParams, ToSchema};
 
 use super::{
-    Problem, Site,
-    extract::{Caller, Params},
+    AppState, Problem,
+    extract::{Caller, Params, cursor, page_size, parse_time},
     logs::{broken, wants_events},
-    usage::parse_time,
 };
 use crate::model::{JobId, Role};
 use crate::rpc::{
-    api::{Api, ApiError, Consistency, ErrorKind, EventCursor, EventFilter, EventPage, EventView},
+    api::{Api, ApiError, Consistency, EventFilter, EventPage, EventView},
     json,
 };
 
@@ -55,7 +54,8 @@ pub(super) struct EventsQuery {
 /// A cluster event.
 #[derive(Debug, ToSchema)]
 #[expect(dead_code, reason = "only the OpenAPI schema of `EventView`")]
-pub(super) struct Happening {
+#[schema(as = Happening)]
+pub(super) struct ClusterEvent {
     #[schema(format = DateTime)]
     happened_at: String,
     /// Event type: SUBMITTED, STARTED, ENDED, COMPLETED, WORKER_SILENT (worker unreachable), GPU_QUARANTINED, LEADER, …
@@ -70,7 +70,6 @@ pub(super) struct Happening {
     text: String,
 }
 
-const MAX_LIMIT: u32 = 10_000;
 /// Timeout of one long poll for new events.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between polls, so that bursts of events arrive in batches.
@@ -79,20 +78,16 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// List or stream job, worker, GPU, controller and audit events, oldest first.
 #[utoipa::path(get, path = "/v1/events", tag = "cluster", params(EventsQuery),
-    responses((status = 200, content(([Happening] = "application/json"), (String = "text/event-stream")),
+    responses((status = 200, content(([ClusterEvent] = "application/json"), (String = "text/event-stream")),
         headers(("X-Next-Cursor" = String, description = "The `cursor` for later events")),
         description = "A list of events, or a continuous stream with `Accept: text/event-stream`"), Problem))]
 pub(super) async fn events(
-    State(site): State<Site>,
+    State(app): State<AppState>,
     Caller(api): Caller,
     Params(query): Params<EventsQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let limit = query.limit.unwrap_or(100);
-    if !(1..=MAX_LIMIT).contains(&limit) {
-        let detail = format!("`limit={limit}` is out of range: 1 to {MAX_LIMIT}");
-        return Err(Problem::new(ErrorKind::Invalid, detail));
-    }
+    let limit = page_size(query.limit)?;
     // A reconnecting browser sends its position in `Last-Event-ID`.
     let last = headers.get("last-event-id").and_then(|id| id.to_str().ok());
     let after = last.or(query.cursor.as_deref()).map(cursor).transpose()?;
@@ -107,7 +102,7 @@ pub(super) async fn events(
         ..EventFilter::default()
     };
     if wants_events(&headers) {
-        let permit = site.stream_permit()?;
+        let permit = app.stream_permit()?;
         let first = api.events(filter.clone(), Consistency::Linearizable).await?;
         let sse = follow(api, filter, first).map(move |event| {
             let _held = &permit;
@@ -123,14 +118,6 @@ pub(super) async fn events(
 }
 
 const NEXT: axum::http::HeaderName = axum::http::HeaderName::from_static("x-next-cursor");
-
-fn cursor(text: &str) -> Result<EventCursor, Problem> {
-    text.parse().map_err(|_| {
-        let detail =
-            format!("invalid `cursor={text}`; use the previous response's `X-Next-Cursor`");
-        Problem::new(ErrorKind::Invalid, detail)
-    })
-}
 
 /// Streams the first page and all later events, across leader changes. Ends with a `broken` event if the caller loses access.
 fn follow(

@@ -1,22 +1,21 @@
 //! Request extractors: the authenticated caller, the job in the path, and the query parameters.
 
-use std::{fmt, net::IpAddr, str::FromStr, sync::Arc};
+use std::{net::IpAddr, str::FromStr, sync::Arc};
 
 use axum::{
     extract::{ConnectInfo, FromRequestParts, Path, Query},
     http::{HeaderMap, header, request::Parts},
 };
-use serde::{
-    Deserialize, Deserializer,
-    de::{DeserializeOwned, Error as _},
-};
+use serde::de::DeserializeOwned;
 
-use super::{Origin, Problem, Site};
+use super::{AppState, Origin, Problem, responses::now};
+use crate::model::Timestamp;
 use crate::rpc::{
     api::{Api, ErrorKind, TargetRef},
     auth,
     peer::Peer,
 };
+use crate::spec;
 
 /// The API, restricted to the permissions of the request's token.
 pub struct Caller(pub Arc<dyn Api>);
@@ -32,17 +31,17 @@ pub struct Params<T>(pub T);
 /// The token header of DRIGS 0.1, accepted as an alternative to `Authorization: Bearer`.
 pub const KEY_HEADER: &str = "X-API-Key";
 
-impl FromRequestParts<Site> for Caller {
+impl FromRequestParts<AppState> for Caller {
     type Rejection = Problem;
 
-    async fn from_request_parts(parts: &mut Parts, site: &Site) -> Result<Caller, Problem> {
+    async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Caller, Problem> {
         let peer = peer(parts);
         let credential = credential(&parts.headers);
         if credential.is_none() && peer.cross_origin {
             let detail = "cross-origin requests need a token; send one, or connect to `localhost` or this machine's IP address";
             return Err(Problem::new(ErrorKind::Denied, detail));
         }
-        let admitting = site.entrance.admit_peer(credential, peer);
+        let admitting = app.entrance.admit_peer(credential, peer);
         admitting.await.map(Caller).map_err(|error| match error.kind {
             // Failed authentication is 401; 403 is for missing permissions.
             ErrorKind::Denied => Problem::unauthorized(auth::reword_for_http(&error.message)),
@@ -98,7 +97,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Target {
         let Path(text) = Path::<String>::from_request_parts(parts, state).await?;
         match TargetRef::from_str(&text) {
             Ok(target) => Ok(Target(target)),
-            Err(fault) => Err(Problem::new(ErrorKind::NotFound, fault.to_string())),
+            Err(error) => Err(Problem::new(ErrorKind::NotFound, error.to_string())),
         }
     }
 }
@@ -112,29 +111,22 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
     }
 }
 
-/// Deserializes a non-negative integer. Accepts `3.0`, because JSON has only one number type.
-pub fn whole<'de, D: Deserializer<'de>, N: TryFrom<u64>>(from: D) -> Result<N, D::Error> {
-    let number = serde_json::Number::deserialize(from)?.as_f64().unwrap_or(f64::NAN);
-    let whole = (number.fract() == 0.0 && (0.0..=9e15).contains(&number)).then_some(number as u64);
-    let fitting = whole.and_then(|whole| N::try_from(whole).ok());
-    fitting.ok_or_else(|| D::Error::custom(format!("{number} is not an integer in range")))
-}
-
-/// A `u32` that also deserializes from a JSON number such as `3.0`.
-#[derive(Clone, Copy, Debug, Deserialize)]
-pub struct Whole(#[serde(deserialize_with = "whole")] pub u32);
-
-/// Deserializes an optional field so that an explicit `null` differs from an omitted field.
-pub fn said<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    from: D,
-) -> Result<Option<T>, D::Error> {
-    T::deserialize(from).map(Some)
-}
-
-impl fmt::Debug for Caller {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Caller(…)")
+/// Validates the `limit` query parameter, which defaults to 100.
+pub fn page_size(limit: Option<u32>) -> Result<u32, Problem> {
+    match limit.unwrap_or(100) {
+        limit @ 1..=10_000 => Ok(limit),
+        limit => Err(Problem::invalid(format!("`limit={limit}` is out of range: 1 to 10000"))),
     }
+}
+
+pub fn cursor<T: FromStr>(text: &str) -> Result<T, Problem> {
+    let detail = || format!("invalid `cursor={text}`; use the previous response's `X-Next-Cursor`");
+    text.parse().map_err(|_| Problem::invalid(detail()))
+}
+
+pub fn parse_time(name: &str, text: &str) -> Result<Timestamp, Problem> {
+    spec::past_time(text, now(), &jiff::tz::TimeZone::UTC)
+        .map_err(|error| Problem::invalid(format!("{name}: {error}")))
 }
 
 #[cfg(test)]

@@ -1,36 +1,37 @@
-//! Routes for workers and GPUs.
+//! Routes for workers, GPUs and the legacy agents of DRIGS 0.1.
 
 use axum::{
     Json,
-    extract::{Path, State},
-    http::HeaderMap,
+    extract::{Path, State, rejection::JsonRejection},
+    http::{HeaderMap, StatusCode},
     response::Response,
 };
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::{
-    Problem, Site,
+    AppState, Problem,
     etag::with_etag,
     extract::{Caller, Params},
-    responses::{Device, Worker},
+    legacy_agents::{AgentAck, Registration},
+    responses::{Device, Worker, now},
 };
-use crate::model::Timestamp;
+use crate::model::Role;
 use crate::rpc::api::{Consistency, WorkerAction};
 
 /// List workers with their GPUs.
 #[utoipa::path(get, path = "/v1/workers", tag = "workers",
     responses((status = 200, body = [Worker]), Problem))]
 pub(super) async fn workers(
-    State(site): State<Site>,
+    State(app): State<AppState>,
     Caller(api): Caller,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let now = u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default();
+    let now = now();
     let views = api.workers(Consistency::Linearizable).await?;
     let gpus = api.gpus(Consistency::Linearizable).await?;
-    let worker = |view| Worker::new(view, &gpus, Timestamp(now));
-    let workers = views.into_iter().map(worker).chain(site.legacy_agents.workers());
+    let worker = |view| Worker::new(view, &gpus, now);
+    let workers = views.into_iter().map(worker).chain(app.legacy_agents.workers());
     Ok(with_etag(&headers, &workers.collect::<Vec<_>>()))
 }
 
@@ -50,7 +51,8 @@ pub(super) struct DrainQuery {
 }
 
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Told {
+#[schema(as = Told)]
+pub(super) struct WorkerResult {
     worker_id: String,
     message: String,
 }
@@ -58,12 +60,12 @@ pub(super) struct Told {
 /// Drain a worker: stop scheduling tasks on it. Running tasks continue.
 #[utoipa::path(post, path = "/v1/workers/{worker}/drain", tag = "workers",
     params(("worker" = String, Path, description = "Worker name or ID"), DrainQuery),
-    responses((status = 200, body = Told), Problem))]
+    responses((status = 200, body = WorkerResult), Problem))]
 pub(super) async fn drain(
     caller: Caller,
     Path(worker): Path<String>,
     Params(query): Params<DrainQuery>,
-) -> Result<Json<Told>, Problem> {
+) -> Result<Json<WorkerResult>, Problem> {
     let reason = query.reason.unwrap_or_else(|| String::from("drained over HTTP"));
     act(caller, worker, WorkerAction::Drain { reason }, "is draining").await
 }
@@ -71,22 +73,22 @@ pub(super) async fn drain(
 /// Resume scheduling tasks on a drained worker.
 #[utoipa::path(post, path = "/v1/workers/{worker}/resume", tag = "workers",
     params(("worker" = String, Path, description = "Worker name or ID")),
-    responses((status = 200, body = Told), Problem))]
+    responses((status = 200, body = WorkerResult), Problem))]
 pub(super) async fn resume(
     caller: Caller,
     Path(worker): Path<String>,
-) -> Result<Json<Told>, Problem> {
+) -> Result<Json<WorkerResult>, Problem> {
     act(caller, worker, WorkerAction::Resume, "was resumed").await
 }
 
 /// Remove a worker that is permanently gone, and reschedule its tasks immediately.
 #[utoipa::path(post, path = "/v1/workers/{worker}/forget", tag = "workers",
     params(("worker" = String, Path, description = "Worker name or ID")),
-    responses((status = 200, body = Told), Problem))]
+    responses((status = 200, body = WorkerResult), Problem))]
 pub(super) async fn forget(
     caller: Caller,
     Path(worker): Path<String>,
-) -> Result<Json<Told>, Problem> {
+) -> Result<Json<WorkerResult>, Problem> {
     act(caller, worker, WorkerAction::Forget, "was removed").await
 }
 
@@ -95,7 +97,52 @@ async fn act(
     worker: String,
     action: WorkerAction,
     what: &str,
-) -> Result<Json<Told>, Problem> {
+) -> Result<Json<WorkerResult>, Problem> {
     api.act_on_worker(worker.clone(), action).await?;
-    Ok(Json(Told { message: format!("{worker} {what}"), worker_id: worker }))
+    Ok(Json(WorkerResult { message: format!("{worker} {what}"), worker_id: worker }))
+}
+
+/// Names the legacy agent routes in permission errors.
+const ACTION: &str = "register legacy agents";
+
+/// Register a DRIGS 0.1 agent. It is listed as a worker but gets no jobs.
+#[utoipa::path(post, path = "/v1/workers/register", tag = "original agents", request_body = Registration,
+    responses((status = 201, body = AgentAck), Problem))]
+pub(super) async fn register(
+    State(app): State<AppState>,
+    Caller(api): Caller,
+    body: Result<Json<Registration>, JsonRejection>,
+) -> Result<(StatusCode, Json<AgentAck>), Problem> {
+    api.allows(Role::User, ACTION)?;
+    let Json(info) = body?;
+    Ok((StatusCode::CREATED, Json(app.legacy_agents.register(info)?)))
+}
+
+/// Record a heartbeat of a DRIGS 0.1 agent. An unknown agent is registered with only its ID.
+#[utoipa::path(post, path = "/v1/workers/{worker}/heartbeat", tag = "original agents",
+    params(
+        ("worker" = String, Path, description = "The agent's `worker_id`", max_length = 100, pattern = "^[ -~]+$"),
+        ("status" = Option<String>, Query, description = "The agent's own status; ignored"),
+    ),
+    responses((status = 200, body = AgentAck), Problem))]
+pub(super) async fn heartbeat(
+    State(app): State<AppState>,
+    Caller(api): Caller,
+    Path(worker_id): Path<String>,
+) -> Result<Json<AgentAck>, Problem> {
+    api.allows(Role::User, ACTION)?;
+    Ok(Json(app.legacy_agents.heartbeat(worker_id)?))
+}
+
+/// Deregister a DRIGS 0.1 agent.
+#[utoipa::path(post, path = "/v1/workers/{worker}/deregister", tag = "original agents",
+    params(("worker" = String, Path, description = "The agent's `worker_id`")),
+    responses((status = 200, body = AgentAck), Problem))]
+pub(super) async fn deregister(
+    State(app): State<AppState>,
+    Caller(api): Caller,
+    Path(worker_id): Path<String>,
+) -> Result<Json<AgentAck>, Problem> {
+    api.allows(Role::User, ACTION)?;
+    Ok(Json(app.legacy_agents.deregister(worker_id)))
 }

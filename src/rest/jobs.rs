@@ -13,9 +13,10 @@ use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
 
 use super::{
-    Problem, Site,
+    AppState, Problem,
     etag::with_etag,
-    extract::{Caller, Params, Target, whole},
+    extract::{Caller, Params, Target, cursor, page_size},
+    number::integer,
     responses::{Details, Job, Task},
 };
 use crate::model::{Explanation, JobId, StateSet, TaskState};
@@ -55,8 +56,6 @@ pub(super) struct ListQuery {
 
 /// Maximum number of concurrent job detail lookups per request.
 const CONCURRENCY: usize = 16;
-const PAGE: u32 = 100;
-const MAX_LIMIT: u32 = 10_000;
 /// Maximum `timeout` of a wait request, in seconds.
 const MAX_WAIT_SECS: u64 = 60;
 
@@ -73,11 +72,7 @@ pub(super) async fn list(
     Params(query): Params<ListQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let limit = query.limit.unwrap_or(PAGE);
-    if !(1..=MAX_LIMIT).contains(&limit) {
-        let detail = format!("`limit={limit}` is out of range: 1 to {MAX_LIMIT}");
-        return Err(Problem::new(ErrorKind::Invalid, detail));
-    }
+    let limit = page_size(query.limit)?;
     let filter = JobFilter {
         ids: Vec::new(),
         states: states(query.status.as_deref())?,
@@ -127,17 +122,8 @@ impl ListQuery {
 fn states(text: Option<&str>) -> Result<Vec<TaskState>, Problem> {
     let words = text.unwrap_or_default().split(',').map(str::trim).filter(|it| !it.is_empty());
     let sets: Result<Vec<StateSet>, _> = words.map(str::parse).collect();
-    let sets =
-        sets.map_err(|fault| Problem::new(ErrorKind::Invalid, format!("status: {fault}")))?;
+    let sets = sets.map_err(|error| Problem::invalid(format!("status: {error}")))?;
     Ok(sets.into_iter().flat_map(StateSet::iter).collect())
-}
-
-fn cursor(text: &str) -> Result<JobId, Problem> {
-    text.parse().map_err(|_| {
-        let detail =
-            format!("invalid `cursor={text}`; use the previous response's `X-Next-Cursor`");
-        Problem::new(ErrorKind::Invalid, detail)
-    })
 }
 
 async fn with_details(api: &Arc<dyn Api>, views: Vec<JobView>) -> Result<Vec<Job>, ApiError> {
@@ -180,7 +166,7 @@ async fn held_gpus(
     responses((status = 200, body = Details), Problem))]
 pub(super) async fn show(
     Caller(api): Caller,
-    target: Target,
+    Target(target): Target,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let job = details(&api, target.job()).await?;
@@ -191,12 +177,6 @@ async fn details(api: &Arc<dyn Api>, id: JobId) -> Result<Details, ApiError> {
     let detail = api.job(id, Consistency::Linearizable).await?;
     let gpus = held_gpus(api, [&detail.job].into_iter()).await?;
     Ok(Details::new(detail, &gpus))
-}
-
-impl Target {
-    fn job(self) -> JobId {
-        self.0.job()
-    }
 }
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -225,11 +205,7 @@ pub(super) async fn tasks(
     Target(target): Target,
     Params(query): Params<TasksQuery>,
 ) -> Result<Response, Problem> {
-    let limit = query.limit.unwrap_or(PAGE);
-    if !(1..=MAX_LIMIT).contains(&limit) {
-        let detail = format!("`limit={limit}` is out of range: 1 to {MAX_LIMIT}");
-        return Err(Problem::new(ErrorKind::Invalid, detail));
-    }
+    let limit = page_size(query.limit)?;
     let index = match target {
         TargetRef::Job(_) => None,
         TargetRef::Task(task) => Some(task.index),
@@ -347,13 +323,13 @@ pub(super) struct WaitQuery {
     responses((status = 200, body = Job), Problem))]
 pub(super) async fn wait(
     Caller(api): Caller,
-    target: Target,
+    Target(target): Target,
     Params(query): Params<WaitQuery>,
 ) -> Result<Json<Job>, Problem> {
     let timeout = query.timeout.unwrap_or(30);
     if !(1..=MAX_WAIT_SECS).contains(&timeout) {
         let detail = format!("`timeout={timeout}` is out of range: 1 to {MAX_WAIT_SECS} seconds");
-        return Err(Problem::new(ErrorKind::Invalid, detail));
+        return Err(Problem::invalid(detail));
     }
     let id = target.job();
     let reply = api.wait(vec![id], Duration::from_secs(timeout)).await?;
@@ -364,7 +340,8 @@ pub(super) async fn wait(
 
 /// The result of a job action.
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Done {
+#[schema(as = Done)]
+pub(super) struct ActionResult {
     job_id: String,
     /// Job state after the action. A cancelled job is reported as CANCELLED even while it is still stopping.
     status: String,
@@ -376,13 +353,13 @@ macro_rules! action {
         $(#[$doc])*
         #[utoipa::path(post, path = $path, tag = "jobs",
             params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3")),
-            responses((status = 200, body = Done), Problem))]
+            responses((status = 200, body = ActionResult), Problem))]
         pub(super) async fn $name(
-            site: axum::extract::State<Site>,
+            app: axum::extract::State<AppState>,
             caller: Caller,
             target: Target,
-        ) -> Result<Json<Done>, Problem> {
-            act(&site, caller, target, $action, $word).await
+        ) -> Result<Json<ActionResult>, Problem> {
+            act(&app, caller, target, $action, $word).await
         }
     };
 }
@@ -405,14 +382,14 @@ action!(
 );
 
 async fn act(
-    site: &Site,
+    app: &AppState,
     Caller(api): Caller,
     Target(target): Target,
     action: JobAction,
     word: &str,
-) -> Result<Json<Done>, Problem> {
+) -> Result<Json<ActionResult>, Problem> {
     // No key: the controller adds one at the feature levels that deduplicate actions.
-    let by = site.entrance.default_user();
+    let by = app.entrance.default_user();
     api.act_once(ActRequest { target, action, by, key: None }).await?;
     let job = api.job(target.job(), Consistency::Linearizable).await?.job;
     let status = match action {
@@ -423,7 +400,7 @@ async fn act(
         | JobAction::Requeue
         | JobAction::SetPriority(_) => job.status,
     };
-    Ok(Json(Done {
+    Ok(Json(ActionResult {
         job_id: target.to_string(),
         status: status.to_string(),
         message: format!("Job {target} is {word}."),
@@ -435,7 +412,7 @@ async fn act(
 #[serde(deny_unknown_fields)]
 pub(super) struct Change {
     /// Job priority; higher runs first.
-    #[serde(deserialize_with = "whole")]
+    #[serde(deserialize_with = "integer")]
     #[schema(minimum = 0, maximum = 1_000_000)]
     priority: u32,
 }
@@ -443,17 +420,17 @@ pub(super) struct Change {
 /// Change a job's priority.
 #[utoipa::path(patch, path = "/v1/jobs/{id}", tag = "jobs",
     params(("id" = String, Path, description = "Job ID")), request_body = Change,
-    responses((status = 200, body = Done), Problem))]
+    responses((status = 200, body = ActionResult), Problem))]
 pub(super) async fn change(
-    site: axum::extract::State<Site>,
+    app: axum::extract::State<AppState>,
     caller: Caller,
     target: Target,
     body: Result<Json<Change>, axum::extract::rejection::JsonRejection>,
-) -> Result<Json<Done>, Problem> {
+) -> Result<Json<ActionResult>, Problem> {
     let Json(Change { priority }) = body?;
     if priority > crate::model::JobSpec::MAX_PRIORITY {
         let detail = format!("priority {priority} is out of range: 0 to 1000000");
-        return Err(Problem::new(ErrorKind::Invalid, detail));
+        return Err(Problem::invalid(detail));
     }
-    act(&site, caller, target, JobAction::SetPriority(priority), "changed").await
+    act(&app, caller, target, JobAction::SetPriority(priority), "changed").await
 }

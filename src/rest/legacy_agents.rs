@@ -7,20 +7,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use axum::{
-    Json,
-    extract::{Path, State, rejection::JsonRejection},
-    http::StatusCode,
-};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{
-    Problem, Site,
-    extract::{Caller, whole},
-    responses::{Worker, timestamp},
+    Problem,
+    number::integer,
+    responses::{Worker, now, timestamp},
 };
-use crate::model::{Role, Timestamp};
+use crate::model::Timestamp;
 use crate::rpc::api::ErrorKind;
 
 /// The legacy agents that recently contacted this controller.
@@ -45,16 +40,17 @@ pub(super) struct Registration {
     #[serde(default)]
     #[schema(max_length = 100, pattern = "^[ -~]*$")]
     ip_address: String,
-    #[serde(default, deserialize_with = "whole")]
+    #[serde(default, deserialize_with = "integer")]
     #[schema(value_type = u64, maximum = 4_294_967_295_u64)]
     total_cpus: u32,
-    #[serde(default, deserialize_with = "whole")]
+    #[serde(default, deserialize_with = "integer")]
     #[schema(maximum = 9_000_000_000_000_000_u64)]
     total_memory_bytes: u64,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Noted {
+#[schema(as = Noted)]
+pub(super) struct AgentAck {
     status: &'static str,
     worker_id: String,
 }
@@ -63,7 +59,6 @@ pub(super) struct Noted {
 const HEARTBEAT_TTL: Duration = Duration::from_secs(60);
 const MAX_AGENTS: usize = 256;
 const MAX_NAME_LEN: usize = 100;
-const ACTION: &str = "register legacy agents";
 const REASON: &str =
     "DRIGS 0.1 agents cannot run jobs; start `drigs-worker --join` on this machine";
 
@@ -74,8 +69,8 @@ impl LegacyAgents {
         agents
     }
 
-    fn register(&self, info: Registration) -> Result<Noted, Problem> {
-        let invalid = |detail: String| Err(Problem::new(ErrorKind::Invalid, detail));
+    pub(super) fn register(&self, info: Registration) -> Result<AgentAck, Problem> {
+        let invalid = |detail: String| Err(Problem::invalid(detail));
         let id = info.worker_id.clone();
         let is_name = |text: &&String| {
             text.len() <= MAX_NAME_LEN && text.bytes().all(|byte| (b' '..=b'~').contains(&byte))
@@ -92,17 +87,24 @@ impl LegacyAgents {
         }
         let registered = agents.get(&id).map_or_else(now, |agent| agent.registered);
         agents.insert(id.clone(), LegacyAgent { info, registered, last_seen: Instant::now() });
-        Ok(Noted { status: "registered", worker_id: id })
+        Ok(AgentAck { status: "registered", worker_id: id })
+    }
+
+    pub(super) fn heartbeat(&self, worker_id: String) -> Result<AgentAck, Problem> {
+        let known = self.live().get(&worker_id).map(|agent| agent.info.clone());
+        let info = known.unwrap_or_else(|| Registration { worker_id, ..Registration::default() });
+        Ok(AgentAck { status: "acknowledged", ..self.register(info)? })
+    }
+
+    pub(super) fn deregister(&self, worker_id: String) -> AgentAck {
+        self.live().remove(&worker_id);
+        AgentAck { status: "deregistered", worker_id }
     }
 
     pub(super) fn workers(&self) -> Vec<Worker> {
         let agents = self.live();
         agents.values().map(LegacyAgent::to_worker).collect()
     }
-}
-
-fn now() -> Timestamp {
-    Timestamp(u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default())
 }
 
 impl LegacyAgent {
@@ -115,66 +117,15 @@ impl LegacyAgent {
             ip_address: self.info.ip_address.clone(),
             status: String::from("UNAVAILABLE"),
             state: String::from("REST_ONLY"),
+            condition: String::from("REST_ONLY"),
             reason: Some(REASON.to_owned()),
             version: String::from("0.1"),
             total_cpus: u64::from(self.info.total_cpus).max(1),
-            cpus_used: 0.0,
             total_memory_bytes: self.info.total_memory_bytes,
-            memory_used: 0,
-            gpus: 0,
-            gpus_used: 0,
-            running: 0,
-            labels: BTreeMap::new(),
             ephemeral: true,
             registered_at: timestamp(self.registered),
             last_heartbeat: timestamp(Timestamp(now().0.saturating_sub(age_ms))),
-            devices: Vec::new(),
+            ..Worker::default()
         }
     }
-}
-
-/// Register a DRIGS 0.1 agent. It is listed as a worker but gets no jobs.
-#[utoipa::path(post, path = "/v1/workers/register", tag = "original agents", request_body = Registration,
-    responses((status = 201, body = Noted), Problem))]
-pub(super) async fn register(
-    State(site): State<Site>,
-    Caller(api): Caller,
-    body: Result<Json<Registration>, JsonRejection>,
-) -> Result<(StatusCode, Json<Noted>), Problem> {
-    api.allows(Role::User, ACTION)?;
-    let Json(info) = body?;
-    Ok((StatusCode::CREATED, Json(site.legacy_agents.register(info)?)))
-}
-
-/// Record a heartbeat of a DRIGS 0.1 agent. An unknown agent is registered with only its ID.
-#[utoipa::path(post, path = "/v1/workers/{worker}/heartbeat", tag = "original agents",
-    params(
-        ("worker" = String, Path, description = "The agent's `worker_id`", max_length = 100, pattern = "^[ -~]+$"),
-        ("status" = Option<String>, Query, description = "The agent's own status; ignored"),
-    ),
-    responses((status = 200, body = Noted), Problem))]
-pub(super) async fn heartbeat(
-    State(site): State<Site>,
-    Caller(api): Caller,
-    Path(worker_id): Path<String>,
-) -> Result<Json<Noted>, Problem> {
-    api.allows(Role::User, ACTION)?;
-    let known = site.legacy_agents.live().get(&worker_id).map(|agent| agent.info.clone());
-    let info = known.unwrap_or_else(|| Registration { worker_id, ..Registration::default() });
-    let ack = site.legacy_agents.register(info)?;
-    Ok(Json(Noted { status: "acknowledged", ..ack }))
-}
-
-/// Deregister a DRIGS 0.1 agent.
-#[utoipa::path(post, path = "/v1/workers/{worker}/deregister", tag = "original agents",
-    params(("worker" = String, Path, description = "The agent's `worker_id`")),
-    responses((status = 200, body = Noted), Problem))]
-pub(super) async fn deregister(
-    State(site): State<Site>,
-    Caller(api): Caller,
-    Path(worker_id): Path<String>,
-) -> Result<Json<Noted>, Problem> {
-    api.allows(Role::User, ACTION)?;
-    site.legacy_agents.live().remove(&worker_id);
-    Ok(Json(Noted { status: "deregistered", worker_id }))
 }

@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use utoipa::IntoParams;
 
 use super::{
-    Problem, Site,
+    AppState, Problem,
     extract::{Caller, Params, Target},
 };
 use crate::model::{Role, TaskId, TaskState};
@@ -67,13 +67,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
     responses((status = 200, content((String = "text/plain"), (String = "text/event-stream")),
         description = "Plain text. With `Accept: text/event-stream`: one event per line, then an `end` event, or a `broken` event with the error"), Problem))]
 pub(super) async fn read(
-    State(site): State<Site>,
+    State(app): State<AppState>,
     Caller(api): Caller,
     Target(target): Target,
     Params(query): Params<LogsQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let permit = site.stream_permit()?;
+    let permit = app.stream_permit()?;
     let task = match target {
         TargetRef::Task(task) => task,
         TargetRef::Job(job) => {
@@ -157,12 +157,8 @@ async fn await_first_chunk(mut chunks: LogStream) -> Result<LogStream, ApiError>
     Ok(stream::iter(first.map(Ok)).chain(chunks).boxed())
 }
 
-async fn task_state(
-    api: &dyn Api,
-    TaskId { job, index }: TaskId,
-) -> Result<Option<TaskState>, ApiError> {
-    let filter = TaskFilter { job, index: Some(index), states: Vec::new(), limit: 1, after: None };
-    let page = api.tasks(filter, Consistency::Linearizable).await?;
+async fn task_state(api: &dyn Api, task: TaskId) -> Result<Option<TaskState>, ApiError> {
+    let page = api.tasks(TaskFilter::for_task(task), Consistency::Linearizable).await?;
     Ok(page.tasks.first().map(|task| task.status))
 }
 

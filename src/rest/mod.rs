@@ -11,14 +11,16 @@ mod job_file;
 mod jobs;
 mod legacy_agents;
 mod logs;
+mod number;
 mod parameters;
 mod problem;
 mod responses;
+mod state;
 mod submission;
 mod usage;
 mod watch;
 
-use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     Json, Router,
@@ -28,79 +30,22 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use futures::future::BoxFuture;
-use tokio::sync::Semaphore;
 use tower_http::compression::CompressionLayer;
 use utoipa::OpenApi;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
 use self::parameters::Parameters;
 pub use self::problem::Problem;
-use crate::model::{JobSpec, UserName};
-use crate::rpc::{
-    access::Admit,
-    api::{ErrorKind, StatusView},
-};
+pub use self::state::{AppState, Backend, Origin, RaftStatus};
+use crate::model::JobSpec;
+use crate::rpc::api::ErrorKind;
 
-/// A controller's local Raft status. `/v1/watch` notifies clients when it changes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pulse {
-    pub answered_by: u64,
-    pub leader: Option<u64>,
-    pub term: u64,
-    pub applied: Option<u64>,
-}
-
-/// Connection info for a server that knows only the address of a caller. A controller provides [`crate::rpc::peer::Peer`].
-#[derive(Clone, Copy, Debug)]
-pub struct Origin(pub IpAddr);
-
-/// The controller behind the HTTP API: authenticates callers and reports its Raft status.
-pub trait Entrance: Admit {
-    fn pulse(&self) -> BoxFuture<'static, Pulse>;
-    /// Returns the owner of jobs that are submitted without a user name.
-    fn default_user(&self) -> UserName;
-}
-
-#[derive(Clone)]
-pub struct Site {
-    pub entrance: Arc<dyn Entrance>,
-    legacy_agents: legacy_agents::LegacyAgents,
-    requests: Arc<Semaphore>,
-    watchers: Arc<Semaphore>,
-}
+deprecated_aliases! { AppState as Site, Backend as Entrance, RaftStatus as Pulse }
 
 /// Maximum request body size: a job file plus room for its JSON encoding.
 const MAX_BODY_BYTES: usize = 2 * JobSpec::MAX_SIZE;
-/// Maximum number of concurrent requests. Further requests wait briefly, then get status 429.
-const MAX_REQUESTS: usize = 512;
-/// Maximum number of long-lived requests: event streams, log streams and job waits.
-const MAX_WATCHERS: usize = 1024;
 /// Maximum time that a request waits for a concurrency permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
-
-impl Site {
-    pub fn new(entrance: Arc<dyn Entrance>) -> Site {
-        Site {
-            entrance,
-            legacy_agents: legacy_agents::LegacyAgents::default(),
-            requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
-            watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
-        }
-    }
-
-    /// Returns the concurrency limit for `path`. Job waits are cheap but long, so they must not use up the permits of other
-    /// requests.
-    fn semaphore(&self, path: &str) -> &Semaphore {
-        if path.ends_with("/wait") { &self.watchers } else { &self.requests }
-    }
-}
-
-impl fmt::Debug for Site {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Site").finish_non_exhaustive()
-    }
-}
 
 #[derive(OpenApi)]
 #[openapi(
@@ -131,7 +76,7 @@ impl utoipa::Modify for Credentials {
 }
 
 /// Returns all routes except health and metrics, which the controller adds.
-pub fn router(site: Site) -> Router {
+pub fn router(app: AppState) -> Router {
     let (router, description) = api_routes();
     let description = Arc::new(description);
     let known = Arc::new(Parameters::new(&description));
@@ -141,17 +86,17 @@ pub fn router(site: Site) -> Router {
     });
     router
         .route_layer(known_only)
-        .with_state(site.clone())
+        .with_state(app.clone())
         .route("/openapi.json", get(move || async move { Json(description.as_ref().clone()) }))
         .merge(dashboard::router())
         .fallback(not_found)
         .method_not_allowed_fallback(wrong_method)
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
-        .layer(middleware::from_fn_with_state(site, limit_and_secure))
+        .layer(middleware::from_fn_with_state(app, limit_and_secure))
         .layer(CompressionLayer::new())
 }
 
-fn api_routes() -> (Router<Site>, utoipa::openapi::OpenApi) {
+fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
     let router = OpenApiRouter::with_openapi(ApiDoc::openapi())
         .routes(routes!(jobs::list, submission::submit))
         .routes(routes!(jobs::show, jobs::change))
@@ -169,9 +114,9 @@ fn api_routes() -> (Router<Site>, utoipa::openapi::OpenApi) {
         .routes(routes!(fleet::resume))
         .routes(routes!(fleet::forget))
         .routes(routes!(fleet::gpus))
-        .routes(routes!(legacy_agents::register))
-        .routes(routes!(legacy_agents::heartbeat))
-        .routes(routes!(legacy_agents::deregister))
+        .routes(routes!(fleet::register))
+        .routes(routes!(fleet::heartbeat))
+        .routes(routes!(fleet::deregister))
         .routes(routes!(cluster::queues))
         .routes(routes!(cluster::put_queue))
         .routes(routes!(cluster::policy))
@@ -184,9 +129,9 @@ fn api_routes() -> (Router<Site>, utoipa::openapi::OpenApi) {
 }
 
 /// Middleware that limits concurrent requests and adds browser security headers.
-async fn limit_and_secure(State(site): State<Site>, request: Request, next: Next) -> Response {
+async fn limit_and_secure(State(app): State<AppState>, request: Request, next: Next) -> Response {
     let permit =
-        tokio::time::timeout(PERMIT_TIMEOUT, site.semaphore(request.uri().path()).acquire()).await;
+        tokio::time::timeout(PERMIT_TIMEOUT, app.semaphore(request.uri().path()).acquire()).await;
     let mut response = match permit {
         Ok(Ok(_permit)) => next.run(request).await,
         Ok(Err(_)) | Err(_) => {
@@ -212,16 +157,4 @@ async fn not_found(request: Request) -> Problem {
 async fn wrong_method(request: Request) -> Response {
     let (method, path) = (request.method(), request.uri().path());
     Problem::method(format!("{path} does not support {method}; see /openapi.json")).into_response()
-}
-
-/// Returns the payload of a `change` event: the Raft status and the cluster summary.
-fn change_payload(pulse: Pulse, status: &StatusView) -> serde_json::Value {
-    let mut payload = serde_json::json!({
-        "leader": pulse.leader,
-        "term": pulse.term,
-        "applied": pulse.applied,
-        "answered_by": pulse.answered_by,
-    });
-    payload["status"] = crate::rpc::json::to_value(status);
-    payload
 }

@@ -14,7 +14,6 @@ use utoipa::openapi::{
 };
 
 use super::Problem;
-use crate::rpc::api::ErrorKind;
 
 /// The query parameters of each route and method, taken from the OpenAPI document.
 #[derive(Debug, Default)]
@@ -54,7 +53,7 @@ impl Parameters {
             known => format!("valid parameters: {}", known.join(", ")),
         };
         let detail = format!("unknown parameter `{unknown}` for {method} {route}; {known}");
-        Err(Problem::new(ErrorKind::Invalid, detail))
+        Err(Problem::invalid(detail))
     }
 }
 

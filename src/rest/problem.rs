@@ -36,6 +36,10 @@ impl Problem {
         Problem::with(status_of(kind), detail)
     }
 
+    pub(super) fn invalid(detail: impl Into<String>) -> Problem {
+        Problem::with(StatusCode::BAD_REQUEST, detail)
+    }
+
     pub(super) fn method(detail: impl Into<String>) -> Problem {
         Problem::with(StatusCode::METHOD_NOT_ALLOWED, detail)
     }
@@ -71,24 +75,24 @@ impl From<ApiError> for Problem {
 impl From<QueryRejection> for Problem {
     fn from(rejection: QueryRejection) -> Problem {
         let text = rejection.body_text();
-        let fault = text.rsplit_once("query string: ").map_or(text.as_str(), |(_, fault)| fault);
-        let fault =
-            fault.replace("invalid digit found in string", "is not a whole number of 0 or more");
-        Problem::new(ErrorKind::Invalid, format!("invalid query string: {fault}"))
+        let error = text.rsplit_once("query string: ").map_or(text.as_str(), |(_, error)| error);
+        let error =
+            error.replace("invalid digit found in string", "is not a whole number of 0 or more");
+        Problem::invalid(format!("invalid query string: {error}"))
     }
 }
 
 impl From<PathRejection> for Problem {
     fn from(rejection: PathRejection) -> Problem {
-        Problem::new(ErrorKind::Invalid, rejection.body_text())
+        Problem::invalid(rejection.body_text())
     }
 }
 
 impl From<JsonRejection> for Problem {
     fn from(rejection: JsonRejection) -> Problem {
         let text = rejection.body_text();
-        let fault = text.strip_prefix("Failed to deserialize the JSON body into the target type: ");
-        Problem::with(rejection.status(), format!("body: {}", fault.unwrap_or(&text)))
+        let error = text.strip_prefix("Failed to deserialize the JSON body into the target type: ");
+        Problem::with(rejection.status(), format!("body: {}", error.unwrap_or(&text)))
     }
 }
 

@@ -128,7 +128,7 @@ pub struct Task {
 }
 
 /// A machine that runs jobs.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
 pub struct Worker {
     pub worker_id: String,
     pub name: String,
@@ -138,6 +138,8 @@ pub struct Worker {
     pub status: String,
     /// Worker state: READY, UNWELL (unhealthy), DRAINING, DRAINED, SILENT (unreachable), or REST_ONLY for a DRIGS 0.1 agent.
     pub state: String,
+    /// The same as `state`, but with UNHEALTHY for UNWELL and UNREACHABLE for SILENT.
+    pub condition: String,
     /// Reason why the worker is not READY.
     pub reason: Option<String>,
     pub version: String,
@@ -334,6 +336,7 @@ impl Worker {
             hostname: view.name.clone(),
             ip_address: ip.trim_matches(['[', ']']).to_owned(),
             status: health(&view.status).to_owned(),
+            condition: view.state().to_owned(),
             state: view.status,
             worker_id: view.worker_id,
             name: view.name,
@@ -399,4 +402,8 @@ pub fn timestamp(at: Timestamp) -> String {
 /// Converts millicores to cores, or milliseconds to seconds.
 fn from_milli(thousandths: u64) -> f64 {
     thousandths as f64 / 1000.0
+}
+
+pub fn now() -> Timestamp {
+    Timestamp(u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default())
 }

@@ -11,12 +11,13 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::{
-    Problem, Site,
+    AppState, Problem,
     extract::{Caller, Params},
     job_file::JobFile,
+    responses::now,
 };
-use crate::model::{IdempotencyKey, JobSpec, TaskState, Timestamp, UserName, check_user, text};
-use crate::rpc::api::{ErrorKind, SubmitRequest, new_key};
+use crate::model::{IdempotencyKey, JobSpec, TaskState, UserName, check_user, text};
+use crate::rpc::api::{SubmitRequest, new_key};
 use crate::spec::{self, SubmitContext};
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -68,7 +69,7 @@ const MAX_KEY_LEN: usize = 128;
     request_body(content((Submission = "application/json"), (String = "application/yaml"))),
     responses((status = 201, body = Accepted), (status = 200, body = Accepted, description = "A dry run"), Problem))]
 pub(super) async fn submit(
-    State(site): State<Site>,
+    State(app): State<AppState>,
     Caller(api): Caller,
     Params(query): Params<SubmitQuery>,
     headers: HeaderMap,
@@ -81,7 +82,7 @@ pub(super) async fn submit(
     let request = SubmitRequest {
         spec,
         user_is_meant: explicit.is_some(),
-        user: explicit.or(default).unwrap_or_else(|| site.entrance.default_user()),
+        user: explicit.or(default).unwrap_or_else(|| app.entrance.default_user()),
         key: key(&headers)?,
         strict: query.strict,
         dry_run: query.dry_run,
@@ -105,18 +106,17 @@ pub(super) async fn submit(
 }
 
 fn read(body: &[u8]) -> Result<JobSpec, Problem> {
-    let invalid = |detail: String| Problem::new(ErrorKind::Invalid, detail);
-    let text = text::decode(body).map_err(|error| invalid(format!("the body {error}")))?;
-    let now = u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default();
-    let env = SubmitContext { now: Timestamp(now), time_zone: TimeZone::UTC, directory: None };
-    let draft = spec::read_request("body", &text).map_err(|fault| invalid(fault.to_string()))?;
-    draft.finish(&env).map_err(|fault| invalid(fault.to_string()))
+    let text = text::decode(body).map_err(|error| Problem::invalid(format!("the body {error}")))?;
+    let env = SubmitContext { now: now(), time_zone: TimeZone::UTC, directory: None };
+    let draft =
+        spec::read_request("body", &text).map_err(|error| Problem::invalid(error.to_string()))?;
+    draft.finish(&env).map_err(|error| Problem::invalid(error.to_string()))
 }
 
 fn parse_user(user: &str) -> Result<UserName, Problem> {
     match check_user(user) {
         Ok(()) => Ok(UserName::new(user)),
-        Err(fault) => Err(Problem::new(ErrorKind::Invalid, format!("user: {}", fault.message))),
+        Err(error) => Err(Problem::invalid(format!("user: {}", error.message))),
     }
 }
 
@@ -125,6 +125,6 @@ fn key(headers: &HeaderMap) -> Result<IdempotencyKey, Problem> {
     let fits = |key: &&str| (1..=MAX_KEY_LEN).contains(&key.len());
     key.to_str().ok().filter(fits).map(IdempotencyKey::new).ok_or_else(|| {
         let detail = format!("Idempotency-Key must be 1 to {MAX_KEY_LEN} ASCII characters");
-        Problem::new(ErrorKind::Invalid, detail)
+        Problem::invalid(detail)
     })
 }

@@ -1,21 +1,19 @@
 //! `GET /v1/usage`: GPU and CPU accounting.
 
 use axum::Json;
-use jiff::tz::TimeZone;
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::IntoParams;
 
 use super::{
     Problem,
-    extract::{Caller, Params},
+    extract::{Caller, Params, page_size, parse_time},
 };
-use crate::model::{Timestamp, UsageBy};
+use crate::model::UsageBy;
 use crate::rpc::{
-    api::{Consistency, ErrorKind, UsageFilter},
+    api::{Consistency, UsageFilter},
     json,
 };
-use crate::spec;
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -37,7 +35,6 @@ pub(super) struct UsageQuery {
 }
 
 const DEFAULT_SINCE: &str = "30d";
-const MAX_LIMIT: u32 = 10_000;
 
 /// Report CPU hours and GPU hours: allocated, used (where measured), wasted and spent waiting.
 #[utoipa::path(get, path = "/v1/usage", tag = "cluster", params(UsageQuery),
@@ -46,26 +43,16 @@ pub(super) async fn usage(
     Caller(api): Caller,
     Params(query): Params<UsageQuery>,
 ) -> Result<Json<Value>, Problem> {
-    let invalid = |detail: String| Problem::new(ErrorKind::Invalid, detail);
-    let limit = query.limit.unwrap_or(100);
-    if !(1..=MAX_LIMIT).contains(&limit) {
-        return Err(invalid(format!("`limit={limit}` is out of range: 1 to {MAX_LIMIT}")));
-    }
+    let limit = page_size(query.limit)?;
     let by = match query.by.as_deref().unwrap_or("user") {
         "user" => UsageBy::User,
         "queue" => UsageBy::Queue,
         "name" => UsageBy::Name,
-        other => return Err(invalid(format!("`by={other}` is not user, queue or name"))),
+        other => return Err(Problem::invalid(format!("`by={other}` is not user, queue or name"))),
     };
     let since = parse_time("since", query.since.as_deref().unwrap_or(DEFAULT_SINCE))?;
     let until = query.until.as_deref().map(|text| parse_time("until", text)).transpose()?;
     let filter = UsageFilter { since, until, by, user: query.user, limit };
     let report = api.usage(filter, Consistency::Linearizable).await?;
     Ok(Json(json::to_value(&report)))
-}
-
-pub(super) fn parse_time(name: &str, text: &str) -> Result<Timestamp, Problem> {
-    let now = u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default();
-    spec::past_time(text, Timestamp(now), &TimeZone::UTC)
-        .map_err(|fault| Problem::new(ErrorKind::Invalid, format!("{name}: {fault}")))
 }

@@ -7,47 +7,35 @@ use axum::{
     response::sse::{Event, KeepAlive, Sse},
 };
 use futures::{Stream, stream};
-use tokio::{
-    sync::OwnedSemaphorePermit,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
-use super::{Problem, Pulse, Site, change_payload, extract::Caller, logs::broken};
+use super::{AppState, Problem, RaftStatus, extract::Caller, logs::broken};
 use crate::model::Role;
-use crate::rpc::api::{Consistency, ErrorKind};
+use crate::rpc::api::{Consistency, StatusView};
 
 /// Interval for checking for changes, and the minimum time between notifications.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time between notifications, for values that change without a log entry, such as utilization and reachability.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
 
-impl Site {
-    /// Acquires a permit for a streaming response, or fails if the limit is reached.
-    pub(super) fn stream_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        self.watchers.clone().try_acquire_owned().map_err(|_| {
-            Problem::new(ErrorKind::Overloaded, "too many open streams on this controller")
-        })
-    }
-}
-
 /// Stream server-sent `change` events with the leader and a cluster summary, at most two per second.
 #[utoipa::path(get, path = "/v1/watch", tag = "cluster",
     responses((status = 200, content_type = "text/event-stream", body = String), Problem))]
 pub(super) async fn watch(
-    State(site): State<Site>,
+    State(app): State<AppState>,
     Caller(api): Caller,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
-    let permit = site.stream_permit()?;
-    let begin = (site, api, permit, None::<(Pulse, Instant)>);
+    let permit = app.stream_permit()?;
+    let begin = (app, api, permit, None::<(RaftStatus, Instant)>);
     let changes = stream::unfold(Some(begin), |state| async {
-        let (site, api, permit, sent) = state?;
-        let mut pulse = site.entrance.pulse().await;
+        let (app, api, permit, sent) = state?;
+        let mut raft = app.entrance.pulse().await;
         let mut allowed = api.allows(Role::Viewer, "watch");
         while allowed.is_ok()
-            && sent.is_some_and(|(last, at)| last == pulse && at.elapsed() < MAX_INTERVAL)
+            && sent.is_some_and(|(last, at)| last == raft && at.elapsed() < MAX_INTERVAL)
         {
             sleep(POLL_INTERVAL).await;
-            pulse = site.entrance.pulse().await;
+            raft = app.entrance.pulse().await;
             allowed = api.allows(Role::Viewer, "watch");
         }
         if let Err(denied) = allowed {
@@ -55,13 +43,25 @@ pub(super) async fn watch(
         }
         let mut event = Event::default().event("change");
         if let Ok(status) = api.status(Consistency::Stale).await {
-            event = event.data(change_payload(pulse, &status).to_string());
+            event = event.data(change_payload(raft, &status).to_string());
         }
         // Limit the notification rate during continuous changes.
         if sent.is_some_and(|(_, at)| at.elapsed() < POLL_INTERVAL) {
             sleep(POLL_INTERVAL).await;
         }
-        Some((Ok(event), Some((site, api, permit, Some((pulse, Instant::now()))))))
+        Some((Ok(event), Some((app, api, permit, Some((raft, Instant::now()))))))
     });
     Ok(Sse::new(changes).keep_alive(KeepAlive::default()))
+}
+
+/// Returns the payload of a `change` event: the Raft status and the cluster summary.
+fn change_payload(raft: RaftStatus, status: &StatusView) -> serde_json::Value {
+    let mut payload = serde_json::json!({
+        "leader": raft.leader,
+        "term": raft.term,
+        "applied": raft.applied,
+        "answered_by": raft.answered_by,
+    });
+    payload["status"] = crate::rpc::json::to_value(status);
+    payload
 }

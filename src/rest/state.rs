@@ -1,0 +1,73 @@
+//! The state that all HTTP handlers share, and their interface to the controller.
+
+use std::{fmt, net::IpAddr, sync::Arc};
+
+use futures::future::BoxFuture;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::{Problem, legacy_agents::LegacyAgents};
+use crate::model::UserName;
+use crate::rpc::{access::Admit, api::ErrorKind};
+
+/// A controller's local Raft status. `/v1/watch` notifies clients when it changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RaftStatus {
+    pub answered_by: u64,
+    pub leader: Option<u64>,
+    pub term: u64,
+    pub applied: Option<u64>,
+}
+
+/// Connection info for a server that knows only the address of a caller. A controller provides [`crate::rpc::peer::Peer`].
+#[derive(Clone, Copy, Debug)]
+pub struct Origin(pub IpAddr);
+
+/// The controller behind the HTTP API: authenticates callers and reports its Raft status.
+pub trait Backend: Admit {
+    fn pulse(&self) -> BoxFuture<'static, RaftStatus>;
+    /// Returns the owner of jobs that are submitted without a user name.
+    fn default_user(&self) -> UserName;
+}
+
+#[derive(Clone)]
+pub struct AppState {
+    pub entrance: Arc<dyn Backend>,
+    pub(super) legacy_agents: LegacyAgents,
+    requests: Arc<Semaphore>,
+    watchers: Arc<Semaphore>,
+}
+
+/// Maximum number of concurrent requests. Further requests wait briefly, then get status 429.
+const MAX_REQUESTS: usize = 512;
+/// Maximum number of long-lived requests: event streams, log streams and job waits.
+const MAX_WATCHERS: usize = 1024;
+
+impl AppState {
+    pub fn new(entrance: Arc<dyn Backend>) -> AppState {
+        AppState {
+            entrance,
+            legacy_agents: LegacyAgents::default(),
+            requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
+            watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
+        }
+    }
+
+    /// Returns the concurrency limit for `path`. Job waits are cheap but long, so they must not use up the permits of other
+    /// requests.
+    pub(super) fn semaphore(&self, path: &str) -> &Semaphore {
+        if path.ends_with("/wait") { &self.watchers } else { &self.requests }
+    }
+
+    /// Acquires a permit for a streaming response, or fails if the limit is reached.
+    pub(super) fn stream_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
+        self.watchers.clone().try_acquire_owned().map_err(|_| {
+            Problem::new(ErrorKind::Overloaded, "too many open streams on this controller")
+        })
+    }
+}
+
+impl fmt::Debug for AppState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AppState").finish_non_exhaustive()
+    }
+}
