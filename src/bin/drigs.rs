@@ -7,8 +7,7 @@ use drigs::{
     cli::{self, lab::LabArgs},
     controller::{self, ControllerArgs},
     role::{self, ServerArgs},
-    worker,
-    worker::WorkerArgs,
+    worker::{self, WorkerArgs},
 };
 
 /// Subcommands that run a service instead of the client.
@@ -53,11 +52,11 @@ fn is_role(args: &[OsString], has_join_env: bool) -> bool {
 }
 
 fn is_agent(args: &[&str], has_join_env: bool) -> bool {
-    let is_verb = |arg: &&str| ["drain", "resume", "forget"].contains(arg);
+    let is_verb = |arg: &&str| ["drain", "resume", "forget", "remove"].contains(arg);
     let is_join = |arg: &&str| *arg == "--join" || arg.starts_with("--join=");
     let Some(first) = args.first() else { return true };
     match *first {
-        "stop-all" | "sweep" => true,
+        "stop-all" | "sweep" | "cleanup" => true,
         "-h" | "--help" => has_join_env,
         _ if args.iter().any(is_join) => true,
         _ => first.starts_with('-') && !args.iter().any(is_verb),
@@ -89,6 +88,7 @@ mod tests {
         check("drigs worker drain gpu-box-1", true, false);
         check("drigs worker --stale forget w3", true, false);
         check("drigs worker -o json resume w3", false, false);
+        check("drigs worker -o json remove w3", true, false);
         check("drigs worker dry w3", true, false);
         check("drigs worker --help", false, false);
     }

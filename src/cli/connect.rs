@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf, time::Duration};
 use clap::Args;
 use serde::Deserialize;
 
-use crate::cli::{failure::Failure, screen::Format};
+use crate::cli::{Failure, Format};
 use crate::model::text::{decode, normalize};
 use crate::model::{Millis, UserName};
 use crate::rpc::{
@@ -33,13 +33,13 @@ pub struct GlobalArgs {
     #[arg(short, long, global = true, value_enum, value_name = "FORMAT")]
     pub(super) output: Option<Format>,
     /// Omit column headers
-    #[arg(long, global = true)]
+    #[arg(long, global = true, alias = "no-headers")]
     pub(super) no_header: bool,
     /// Allow stale reads, which work without a leader
     #[arg(long, global = true)]
     stale: bool,
     /// Timeout for each request, including retries [default: 10s]
-    #[arg(long, global = true, value_name = "TIME", value_parser = crate::spec::nonzero_seconds)]
+    #[arg(long, global = true, value_name = "TIME", value_parser = crate::spec::nonzero_seconds, visible_alias = "request-timeout")]
     deadline: Option<Millis>,
 }
 

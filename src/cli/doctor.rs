@@ -2,13 +2,9 @@
 
 use clap::Args;
 
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-};
+use crate::cli::{Failure, Session, code};
 use crate::doctor::{self, Check, Cluster, Status};
 use crate::model::counted;
-use crate::rpc::api::Api;
 
 #[derive(Args, Clone, Debug)]
 pub struct DoctorArgs {
@@ -20,10 +16,10 @@ pub struct DoctorArgs {
     name: Option<String>,
 }
 
-pub async fn run(args: DoctorArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn run(args: DoctorArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let cluster = match args.local {
         true => Cluster::default(),
-        false => Cluster::query(&session.api, args.name).await,
+        false => Cluster::query(session.api, args.name).await,
     };
     let checks = doctor::run(cluster).await;
     let count = |status| checks.iter().filter(|check| check.status == status).count();

@@ -4,14 +4,10 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-    screen::{Format, Screen},
-};
+use crate::cli::{Failure, Format, Screen, Session, code};
 use crate::model::JobId;
 use crate::rpc::{
-    api::{Api, EventFilter, EventView},
+    api::{EventFilter, EventView},
     json,
 };
 use crate::spec;
@@ -46,11 +42,11 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between polls, so that bursts of events arrive in batches.
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 
-pub async fn run(args: EventsArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn run(args: EventsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let screen = &session.screen;
     let since =
         args.since.as_deref().map(|it| spec::past_time(it, screen.now(), &screen.time_zone));
-    let since = since.transpose().map_err(|fault| Failure::usage(format!("--since: {fault}")))?;
+    let since = since.transpose().map_err(|error| Failure::usage(format!("--since: {error}")))?;
     let filter = EventFilter {
         since,
         job: args.job,

@@ -4,9 +4,9 @@ use std::fmt::Write as _;
 
 use clap::Args;
 
-use crate::cli::{Session, failure::Failure, screen::Screen, watch::Watch};
+use crate::cli::{Failure, Screen, Session, Watch};
 use crate::model::Explanation;
-use crate::rpc::api::{Api, TargetRef};
+use crate::rpc::api::TargetRef;
 
 #[derive(Args, Clone, Debug)]
 pub struct ExplainArgs {
@@ -17,9 +17,9 @@ pub struct ExplainArgs {
     watch: Watch,
 }
 
-pub async fn run(args: ExplainArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn run(args: ExplainArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     args.watch
-        .run(session, async |session: &mut Session<'_, _>| {
+        .run(session, async |session| {
             let explanation = session.api.explain(args.target, session.consistency).await?;
             session.screen.show(&explanation, |screen| text(&explanation, screen))
         })

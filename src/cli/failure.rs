@@ -1,6 +1,6 @@
 //! Command errors and exit codes.
 
-use std::io;
+use std::{io, path::Path};
 
 use crate::rpc::api::{ApiError, ErrorKind};
 use crate::spec::InputError;
@@ -11,6 +11,8 @@ pub struct Failure {
     pub code: u8,
     /// Empty if the command has already printed the error.
     pub message: String,
+    /// The kind of API error, or `None` for a local error such as a failed write.
+    pub kind: Option<ErrorKind>,
 }
 
 /// Stable exit codes that scripts may rely on.
@@ -26,7 +28,19 @@ pub mod code {
 
 impl Failure {
     pub fn new(code: u8, message: impl Into<String>) -> Failure {
-        Failure { code, message: message.into() }
+        Failure { code, message: message.into(), kind: None }
+    }
+
+    pub fn failed(message: impl Into<String>) -> Failure {
+        Failure::new(code::FAILED, message)
+    }
+
+    pub fn not_found(message: impl Into<String>) -> Failure {
+        Failure::new(code::NOT_FOUND, message)
+    }
+
+    pub fn cannot_write(path: &Path, error: io::Error) -> Failure {
+        Failure::failed(format!("cannot write {}: {error}", path.display()))
     }
 
     pub fn usage(message: impl Into<String>) -> Failure {
@@ -52,13 +66,13 @@ impl From<ApiError> for Failure {
             ErrorKind::Unavailable => code::UNREACHABLE,
             ErrorKind::Conflict | ErrorKind::Overloaded | ErrorKind::Internal => code::FAILED,
         };
-        Failure::new(code, error.message)
+        Failure { code, message: error.message, kind: Some(error.kind) }
     }
 }
 
 impl From<InputError> for Failure {
-    fn from(fault: InputError) -> Failure {
-        Failure::usage(fault.to_string())
+    fn from(error: InputError) -> Failure {
+        Failure::usage(error.to_string())
     }
 }
 
@@ -67,7 +81,7 @@ impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
         match error.kind() {
             io::ErrorKind::BrokenPipe => Failure::quiet(0),
-            _ => Failure::new(code::FAILED, format!("cannot write output: {error}")),
+            _ => Failure::failed(format!("cannot write output: {error}")),
         }
     }
 }

@@ -2,13 +2,8 @@
 
 use clap::Args;
 
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-    screen::{Cell, Screen, Table},
-    watch::Watch,
-};
-use crate::rpc::api::{Api, GpuView};
+use crate::cli::{Cell, Failure, Screen, Session, Table, Watch};
+use crate::rpc::api::GpuView;
 
 #[derive(Args, Clone, Debug)]
 pub struct GpusArgs {
@@ -22,13 +17,13 @@ pub struct GpusArgs {
     watch: Watch,
 }
 
-pub async fn run(args: GpusArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn run(args: GpusArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let wanted = |gpu: &GpuView| {
         args.worker.as_ref().is_none_or(|worker| gpu.worker == *worker)
             && (!args.free || is_free(gpu))
     };
     args.watch
-        .run(session, async |session: &mut Session<'_, _>| {
+        .run(session, async |session| {
             let mut gpus = session.api.gpus(session.consistency).await?;
             if let Some(worker) = &args.worker
                 && !gpus.iter().any(|gpu| gpu.worker == *worker)
@@ -36,7 +31,7 @@ pub async fn run(args: GpusArgs, session: &mut Session<'_, impl Api>) -> Result<
                 must_exist(worker, session).await?;
             }
             gpus.retain(wanted);
-            session.screen.show(&gpus, |screen| table(&gpus, screen).draw(screen))
+            session.screen.show(&gpus, |screen| table(&gpus, screen))
         })
         .await
 }
@@ -48,54 +43,37 @@ fn is_free(gpu: &GpuView) -> bool {
 }
 
 /// Distinguishes an unknown worker from a worker without GPUs.
-async fn must_exist(name: &str, session: &Session<'_, impl Api>) -> Result<(), Failure> {
+async fn must_exist(name: &str, session: &Session<'_>) -> Result<(), Failure> {
     let workers = session.api.workers(session.consistency).await?;
     if workers.iter().any(|worker| worker.name == name) {
         return Ok(());
     }
     let names: Vec<&str> = workers.iter().map(|worker| worker.name.as_str()).collect();
     let message = format!("no worker `{name}`; known workers: {}", names.join(", "));
-    Err(Failure::new(code::NOT_FOUND, message))
+    Err(Failure::not_found(message))
 }
 
-fn table(gpus: &[GpuView], screen: &Screen<'_>) -> Table {
-    let narrow = ["~WORKER", "GPU", "~MODEL", ">FREE", ">MEMORY", ">USED", "STATE", "~HELD BY"];
-    let wide = [">FOREIGN", ">BUSY", ">TEMP", ">POWER", ">CC", "UUID", "REASON"];
-    let more = if screen.is_wide() { &wide[..] } else { &[] };
-    // Show the VRAM GUARD column only if some GPU's limits are not enforced.
-    let any_unenforced = gpus.iter().any(|gpu| gpu.vram_guard.as_deref() == Some("UNENFORCED"));
-    let guard = any_unenforced.then_some("VRAM GUARD");
-    let columns = narrow.into_iter().chain(guard).chain(more.iter().copied());
-    let mut table = Table::new(columns);
-    for gpu in gpus {
-        let mut cells: Vec<Cell> = vec![
-            (&gpu.worker).into(),
-            (&gpu.device_id).into(),
-            (&gpu.model_name).into(),
-            gpu.available_memory_bytes.into(),
-            gpu.total_memory_bytes.into(),
-            reading(gpu.used_memory_bytes, ""),
-            Cell::health(&gpu.state, "HEALTHY"),
-            gpu.held_by.join(",").into(),
-        ];
-        if any_unenforced {
-            cells.push(gpu.vram_guard.as_deref().unwrap_or_default().into());
-        }
-        if screen.is_wide() {
-            let capability = gpu.compute_capability.map(|it| it.to_string());
-            cells.extend([
-                reading(gpu.foreign_memory_bytes, ""),
-                reading(gpu.utilization_percent, "%"),
-                reading(gpu.temperature_celsius, "°C"),
-                reading(gpu.power_watts, "W"),
-                Cell::from(capability.unwrap_or_default()),
-                (&gpu.uuid).into(),
-                gpu.reason.as_deref().unwrap_or_default().into(),
-            ]);
-        }
-        table.row(cells);
-    }
-    table
+fn table(gpus: &[GpuView], screen: &Screen<'_>) -> String {
+    Table::new(gpus)
+        .column("~WORKER", |gpu| &gpu.worker)
+        .column("GPU", |gpu| &gpu.device_id)
+        .column("~MODEL", |gpu| &gpu.model_name)
+        .column(">FREE", |gpu| gpu.available_memory_bytes)
+        .column(">MEMORY", |gpu| gpu.total_memory_bytes)
+        .column(">USED", |gpu| Cell::optional(gpu.used_memory_bytes))
+        .column("STATE", |gpu| Cell::health(&gpu.state, "HEALTHY"))
+        .column("~HELD BY", |gpu| gpu.held_by.join(","))
+        .when(gpus.iter().any(|gpu| gpu.vram_guard.as_deref() == Some("UNENFORCED")))
+        .column("VRAM GUARD", |gpu| Cell::optional(gpu.vram_guard.as_ref()))
+        .when(screen.is_wide())
+        .column(">FOREIGN", |gpu| Cell::optional(gpu.foreign_memory_bytes))
+        .column(">BUSY", |gpu| reading(gpu.utilization_percent, "%"))
+        .column(">TEMP", |gpu| reading(gpu.temperature_celsius, "°C"))
+        .column(">POWER", |gpu| reading(gpu.power_watts, "W"))
+        .column(">CC", |gpu| Cell::optional(gpu.compute_capability))
+        .column("UUID", |gpu| &gpu.uuid)
+        .column("REASON", |gpu| Cell::optional(gpu.reason.as_ref()))
+        .draw(screen)
 }
 
 /// Formats a driver reading with its unit. The cell is empty if the driver reported none.

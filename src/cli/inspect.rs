@@ -1,20 +1,12 @@
 //! `drigs inspect ID`.
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, slice};
 
 use clap::Args;
 
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-    jobs,
-    screen::{Cell, Format, Screen, Table},
-    workers,
-};
-use crate::model::{Backend, JobSpec, Layout, LostAfter, Millis, counted, submit_context};
-use crate::rpc::api::{
-    Api, EndingView, GpuView, JobDetail, TargetRef, TaskFilter, TaskView, WorkerView,
-};
+use crate::cli::{Cell, Failure, Screen, Session, Table, jobs, workers};
+use crate::model::{Backend, JobSpec, Layout, LostAfter, counted, submit_context};
+use crate::rpc::api::{EndingView, GpuView, JobDetail, TargetRef, TaskView, WorkerView};
 use crate::spec::shell_entrypoint;
 
 #[derive(Args, Clone, Debug)]
@@ -37,20 +29,17 @@ fn subject(text: &str) -> Result<Subject, String> {
         Err(_) if text.starts_with(|first: char| first.is_ascii_alphabetic()) => {
             Ok(Subject::Worker(text.to_owned()))
         }
-        Err(fault) => Err(fault.to_string()),
+        Err(error) => Err(error.to_string()),
     }
 }
 
-pub async fn run(args: InspectArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     match args.subject {
         Subject::Worker(name) => {
             let workers = session.api.workers(session.consistency).await?;
             let found = workers.iter().find(|it| it.name == name || it.worker_id == name);
             let Some(found) = found else {
-                return Err(Failure::new(
-                    code::NOT_FOUND,
-                    format!("there is no job or worker `{name}`"),
-                ));
+                return Err(Failure::not_found(format!("there is no job or worker `{name}`")));
             };
             session.screen.show(found, |screen| worker(found, screen))
         }
@@ -60,35 +49,20 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_, impl Api>) -> Resu
             session.screen.show(&detail, |screen| job(&detail, &gpus, screen))
         }
         Subject::Jobs(TargetRef::Task(id)) => {
-            let filter = TaskFilter {
-                job: id.job,
-                index: Some(id.index),
-                states: Vec::new(),
-                limit: 1,
-                after: None,
+            let Some(task) = &session.task(id).await? else {
+                return Err(Failure::not_found(format!("job {} has no task {}", id.job, id.index)));
             };
-            let page = session.api.tasks(filter, session.consistency).await?;
-            let Some(task) = page.tasks.first() else {
-                return Err(Failure::new(
-                    code::NOT_FOUND,
-                    format!("job {} has no task {}", id.job, id.index),
-                ));
-            };
-            let gpus = gpus_of(&page.tasks, session).await?;
+            let gpus = gpus_of(slice::from_ref(task), session).await?;
             // Do not truncate the row of a single task.
             session.screen.width = None;
-            session.screen.show(task, |screen| tasks(&page.tasks, &gpus, screen))
+            session.screen.show(task, |screen| tasks(slice::from_ref(task), &gpus, screen))
         }
     }
 }
 
 /// Fetches the cluster's GPUs if the task table needs their names.
-async fn gpus_of(
-    tasks: &[TaskView],
-    session: &Session<'_, impl Api>,
-) -> Result<Vec<GpuView>, Failure> {
-    let is_table = matches!(session.screen.format, Format::Table | Format::Wide);
-    match is_table && tasks.iter().any(|task| !task.gpus.is_empty()) {
+async fn gpus_of(tasks: &[TaskView], session: &Session<'_>) -> Result<Vec<GpuView>, Failure> {
+    match session.screen.is_table() && tasks.iter().any(|task| !task.gpus.is_empty()) {
         true => Ok(session.api.gpus(session.consistency).await?),
         false => Ok(Vec::new()),
     }
@@ -115,7 +89,7 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
     line("Umask", context(submit_context::UMASK).unwrap_or_default());
     line("Resources", resources(spec));
     line("VRAM guard", unenforced_gpus(detail, gpus));
-    line("Labels", pairs(&spec.labels));
+    line("Labels", workers::labels(&spec.labels).join(" "));
     line("Array", array(detail));
     line("Limits", limits(spec));
     line("Depends on", dependencies(spec));
@@ -172,21 +146,21 @@ fn worker(worker: &WorkerView, screen: &Screen<'_>) -> String {
     };
     line("Worker", format!("{} ({})", worker.worker_id, worker.name));
     line("State", worker.status.clone());
-    line("Reason", joined(worker.reason.iter().flat_map(|reason| reason.lines())));
+    line("Reason", joined(workers::reason(worker).lines()));
     line("Address", worker.address.clone());
     line("Version", worker.version.clone());
     line("CPUs", used(&worker.cpus_used, &worker.cpus));
     line("Memory", used(&worker.memory_used, &worker.memory));
     line("GPUs", used(&worker.gpus_used, &worker.gpus));
     line("Running", counted(worker.running, "task"));
-    line("Labels", pairs(&worker.labels));
-    if let Some(confinement) = &worker.confinement {
-        let enforced = match workers::limits(confinement) {
+    line("Labels", workers::labels(&worker.labels).join(" "));
+    if let Some(isolation) = &worker.confinement {
+        let enforced = match workers::limits(isolation) {
             "nothing" => "nothing: jobs can exceed their memory and CPU requests".to_owned(),
             limits => limits.replace(',', ", "),
         };
         line("Enforces", enforced);
-        line("Job tracking", confinement.how.clone());
+        line("Job tracking", isolation.how.clone());
     }
     line("Registered", screen.time_and_age(worker.registered_at));
     text
@@ -284,25 +258,20 @@ fn limits(spec: &JobSpec) -> String {
 }
 
 fn tasks(tasks: &[TaskView], gpus: &[GpuView], screen: &Screen<'_>) -> String {
-    let mut table =
-        Table::new([">TASK", "STATE", ">ATTEMPT", "~WORKER", "STARTED", ">TIME", "~GPUS", "~END"]);
-    for task in tasks {
-        let time = task.started_at.map(|at| screen.elapsed(at, task.ended_at));
-        table.row([
-            (&task.task_id).into(),
-            Cell::state(task.status),
-            task.attempt.into(),
-            task.worker_names.join(",").into(),
-            task.started_at.map(|at| screen.time(at)).unwrap_or_default().into(),
-            time.as_ref().map(Millis::to_string).unwrap_or_default().into(),
-            match screen.is_wide() {
-                true => task.gpus.join(",").into(),
-                false => gpu_names(task, gpus).into(),
-            },
-            task.ended.as_ref().map(outcome).unwrap_or_default().into(),
-        ]);
-    }
-    table.draw(screen)
+    let run_time = |task: &TaskView| task.started_at.map(|at| screen.elapsed(at, task.ended_at));
+    Table::new(tasks)
+        .column(">TASK", |task| &task.task_id)
+        .column("STATE", |task| Cell::state(task.status))
+        .column(">ATTEMPT", |task| task.attempt)
+        .column("~WORKER", |task| task.worker_names.join(","))
+        .column("STARTED", |task| Cell::optional(task.started_at.map(|at| screen.time(at))))
+        .column(">TIME", |task| Cell::optional(run_time(task)))
+        .column(
+            "~GPUS",
+            |task| if screen.is_wide() { task.gpus.join(",") } else { gpu_names(task, gpus) },
+        )
+        .column("~END", |task| Cell::optional(task.ended.as_ref().map(outcome)))
+        .draw(screen)
 }
 
 /// Formats a task's GPUs as in `drigs gpus`, prefixed by the worker if there are several. A removed GPU is shown by its UUID
@@ -340,10 +309,6 @@ fn quoted(word: &str) -> String {
     let short: String = word.lines().next().unwrap_or_default().chars().take(60).collect();
     let cut = if short.len() < word.len() { format!("{short}…") } else { short };
     shlex::try_quote(&cut).map_or_else(|_| String::from("…"), std::borrow::Cow::into_owned)
-}
-
-fn pairs(labels: &std::collections::BTreeMap<String, String>) -> String {
-    labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" ")
 }
 
 fn joined<T: ToString>(items: impl Iterator<Item = T>) -> String {

@@ -3,11 +3,9 @@
 use clap::Args;
 use serde::Serialize;
 
-use crate::cli::{Session, failure::Failure};
+use crate::cli::{Failure, Session};
 use crate::model::{JobId, StateSet, TaskId, TaskState};
-use crate::rpc::api::{
-    Api, ApiError, ErrorKind, JobAction, JobFilter, JobView, TargetRef, TaskFilter,
-};
+use crate::rpc::api::{ApiError, ErrorKind, JobAction, JobFilter, JobView, TargetRef, TaskFilter};
 use crate::spec;
 
 #[derive(Args, Clone, Debug)]
@@ -57,7 +55,7 @@ pub struct UpdateArgs {
 /// Page size for listing the jobs or tasks that match a filter.
 const PAGE_SIZE: u32 = 1000;
 
-pub async fn cancel(args: CancelArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let by_filter = args.user.is_some()
         || args.name.is_some()
         || args.queue.is_some()
@@ -105,7 +103,7 @@ fn cancel_action(job: &JobView, states: StateSet) -> JobAction {
 async fn perform(
     target: TargetRef,
     action: JobAction,
-    session: &Session<'_, impl Api>,
+    session: &Session<'_>,
 ) -> Result<(), ApiError> {
     let act = |target, action| session.api.act(target, action, session.user.clone());
     let Err(error) = act(target, action).await else { return Ok(()) };
@@ -136,7 +134,7 @@ async fn perform(
 /// Returns all jobs that match `filter`, across all pages.
 async fn matching_jobs(
     mut filter: JobFilter,
-    session: &Session<'_, impl Api>,
+    session: &Session<'_>,
 ) -> Result<Vec<JobView>, Failure> {
     let mut jobs = Vec::new();
     loop {
@@ -149,22 +147,22 @@ async fn matching_jobs(
     }
 }
 
-pub async fn hold(args: JobTargets, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn hold(args: JobTargets, session: &mut Session<'_>) -> Result<(), Failure> {
     apply_to_all("held", args.targets, JobAction::Hold, session).await
 }
 
-pub async fn release(args: JobTargets, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn release(args: JobTargets, session: &mut Session<'_>) -> Result<(), Failure> {
     apply_to_all("released", args.targets, JobAction::Release, session).await
 }
 
-pub async fn requeue(args: Targets, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn requeue(args: Targets, session: &mut Session<'_>) -> Result<(), Failure> {
     // A job depends only on jobs with lower ids, which must be requeued first.
     let mut targets = args.targets;
     targets.sort_by_key(|target| target.job());
     apply_to_all("requeued", targets, JobAction::Requeue, session).await
 }
 
-pub async fn update(args: UpdateArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn update(args: UpdateArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let priority = args.priority.unwrap_or_default();
     let targets = args.ids.into_iter().map(TargetRef::Job).collect();
     apply_to_all("updated", targets, JobAction::SetPriority(priority), session).await
@@ -182,7 +180,7 @@ async fn apply_to_all(
     done: &str,
     targets: Vec<TargetRef>,
     action: JobAction,
-    session: &mut Session<'_, impl Api>,
+    session: &mut Session<'_>,
 ) -> Result<(), Failure> {
     perform_all(done, targets.into_iter().map(|target| (target, action)).collect(), session).await
 }
@@ -190,7 +188,7 @@ async fn apply_to_all(
 async fn perform_all(
     done: &str,
     actions: Vec<(TargetRef, JobAction)>,
-    session: &mut Session<'_, impl Api>,
+    session: &mut Session<'_>,
 ) -> Result<(), Failure> {
     let mut results = Vec::new();
     let mut failed: Option<Failure> = None;

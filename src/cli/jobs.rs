@@ -2,14 +2,9 @@
 
 use clap::Args;
 
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-    screen::{Cell, Screen, Table},
-    watch::Watch,
-};
+use crate::cli::{Cell, Failure, Screen, Session, Table, Watch};
 use crate::model::{JobId, Millis, StateSet, TaskState};
-use crate::rpc::api::{Api, EndingView, JobFilter, JobPage, JobView};
+use crate::rpc::api::{EndingView, JobFilter, JobPage, JobView};
 
 #[derive(Args, Clone, Debug)]
 pub struct JobsArgs {
@@ -38,7 +33,7 @@ pub struct JobsArgs {
     watch: Watch,
 }
 
-pub async fn run(args: JobsArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn run(args: JobsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let filter = JobFilter {
         ids: args.ids,
         states: args.states.into_iter().flat_map(StateSet::iter).collect(),
@@ -54,9 +49,9 @@ pub async fn run(args: JobsArgs, session: &mut Session<'_, impl Api>) -> Result<
         || filter.queue.is_some()
         || filter.name.is_some();
     args.watch
-        .run(session, async |session: &mut Session<'_, _>| {
+        .run(session, async |session| {
             let page = session.api.jobs(filter.clone(), session.consistency).await?;
-            session.screen.show(&page.jobs, |screen| table(&page.jobs, screen).draw(screen))?;
+            session.screen.show(&page.jobs, |screen| table(&page.jobs, screen))?;
             note_omissions(&page, session);
             if is_filtered { Ok(()) } else { check_all_found(&filter.ids, &page) }
         })
@@ -70,86 +65,39 @@ fn check_all_found(ids: &[JobId], page: &JobPage) -> Result<(), Failure> {
         ids.iter().filter(|id| !is_shown(id)).map(JobId::to_string).collect();
     match unknown.is_empty() || page.next.is_some() {
         true => Ok(()),
-        false => Err(Failure::new(
-            code::NOT_FOUND,
-            format!("no job {}; `drigs jobs -a` lists them", unknown.join(", ")),
-        )),
+        false => Err(Failure::not_found(format!(
+            "no job {}; `drigs jobs -a` lists them",
+            unknown.join(", ")
+        ))),
     }
 }
 
-fn note_omissions<A>(page: &JobPage, session: &mut Session<'_, A>) {
+fn note_omissions(page: &JobPage, session: &mut Session<'_>) {
     if page.next.is_some() {
         let shown = page.jobs.len();
         session.screen.note(format!("(showing the newest {shown} jobs; use -n to show more)"));
     }
 }
 
-pub fn table(jobs: &[JobView], screen: &Screen<'_>) -> Table {
-    if screen.is_wide() {
-        return wide_table(jobs, screen);
-    }
-    let mut table = Table::new([
-        ">ID",
-        "~NAME",
-        "~USER",
-        "~QUEUE",
-        "STATE",
-        ">TASKS",
-        ">GPUS",
-        ">TIME",
-        "~REASON/WORKER",
-    ]);
-    for job in jobs {
-        table.row(common(job, screen));
-    }
-    table
-}
-
-fn wide_table(jobs: &[JobView], screen: &Screen<'_>) -> Table {
-    let mut table = Table::new([
-        ">ID",
-        "~NAME",
-        "~USER",
-        "~QUEUE",
-        "STATE",
-        ">TASKS",
-        ">GPUS",
-        ">TIME",
-        "~REASON/WORKER",
-        ">PRIORITY",
-        ">NODES",
-        ">CPUS",
-        ">MEMORY",
-        ">LIMIT",
-        "SUBMITTED",
-    ]);
-    for job in jobs {
-        let limit = job.time_limit_ms.map(|limit| Millis(limit).to_string()).unwrap_or_default();
-        let more: [Cell; 6] = [
-            job.priority.into(),
-            job.nodes.into(),
-            job.cpus.into(),
-            (if job.memory.0 > 0 { job.memory.to_string() } else { String::new() }).into(),
-            limit.into(),
-            screen.time(job.submitted_at).into(),
-        ];
-        table.row(common(job, screen).into_iter().chain(more));
-    }
-    table
-}
-
-fn common(job: &JobView, screen: &Screen<'_>) -> [Cell; 9] {
-    [
-        job.job_id.into(),
-        (&job.name).into(),
-        (&job.user).into(),
-        (&job.queue).into(),
-        Cell::state(job.status),
-        tasks(job).into(),
-        job.gpus.into(),
-        run_time(job, screen).into(),
-        reason_or_worker(job).into(),
-    ]
+pub fn table(jobs: &[JobView], screen: &Screen<'_>) -> String {
+    Table::new(jobs)
+        .column(">ID", |job| job.job_id)
+        .column("~NAME", |job| &job.name)
+        .column("~USER", |job| &job.user)
+        .column("~QUEUE", |job| &job.queue)
+        .column("STATE", |job| Cell::state(job.status))
+        .column(">TASKS", tasks)
+        .column(">GPUS", |job| job.gpus)
+        .column(">TIME", |job| run_time(job, screen))
+        .column("~REASON/WORKER", reason_or_worker)
+        .when(screen.is_wide())
+        .column(">PRIORITY", |job| job.priority)
+        .column(">NODES", |job| job.nodes)
+        .column(">CPUS", |job| job.cpus)
+        .column(">MEMORY", |job| Cell::optional(Some(job.memory).filter(|it| it.0 > 0)))
+        .column(">LIMIT", |job| Cell::optional(job.time_limit_ms.map(Millis)))
+        .column("SUBMITTED", |job| screen.time(job.submitted_at))
+        .draw(screen)
 }
 
 /// Formats an array's task counts as `finished/total`. Empty for other jobs.

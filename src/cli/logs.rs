@@ -10,13 +10,10 @@ use std::time::Duration;
 use clap::Args;
 use futures::StreamExt as _;
 
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-};
+use crate::cli::{Failure, Session, code};
 use crate::model::{Bytes, JobSpec, TaskId};
 use crate::rpc::{
-    api::{Api, ApiError, ErrorKind, LogRequest, TargetRef},
+    api::{ErrorKind, LogRequest, TargetRef},
     output::{Part, parts},
     stamps::Stamps,
 };
@@ -52,9 +49,8 @@ pub struct LogsArgs {
 /// Maximum number of times that an interrupted log stream is resumed.
 const MAX_RESUMPTIONS: u32 = 20;
 const RESUME_AFTER: Duration = Duration::from_millis(500);
-const POLL: Duration = Duration::from_millis(500);
 
-pub async fn run(args: LogsArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn run(args: LogsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let follow = args.follow;
     let target = args.target;
     tokio::select! {
@@ -67,7 +63,7 @@ pub async fn run(args: LogsArgs, session: &mut Session<'_, impl Api>) -> Result<
     Err(Failure::quiet(code::INTERRUPTED))
 }
 
-async fn show(args: LogsArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+async fn show(args: LogsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let (task, spec) = task(&args, session).await?;
     let all = spec.as_ref().filter(|_| args.all && matches!(args.target, TargetRef::Job(_)));
     let parts = spec.as_ref().map(parts).filter(|(_, count)| *count > 1);
@@ -95,46 +91,27 @@ async fn show(args: LogsArgs, session: &mut Session<'_, impl Api>) -> Result<(),
         };
         match read(next, parts, session).await {
             Ok(seen) => shown = number.max(seen),
-            Err(StreamError { failure, kind: Some(_) })
+            Err(failure @ Failure { kind: Some(_), .. })
                 if attempts::is_superseded(task, Some(number), session).await =>
             {
                 session.screen.note(format!("({})", failure.message));
                 shown = number;
             }
-            Err(error) => return Err(error.failure),
+            Err(error) => return Err(error),
         }
     }
     if shown == 0 {
-        read(request, parts, session).await.map_err(|error| error.failure)?;
+        read(request, parts, session).await?;
     }
     Ok(())
-}
-
-/// An error that interrupts a log stream.
-struct StreamError {
-    failure: Failure,
-    /// The kind of API error, or `None` if writing to stdout failed.
-    kind: Option<ErrorKind>,
-}
-
-impl From<ApiError> for StreamError {
-    fn from(error: ApiError) -> StreamError {
-        StreamError { kind: Some(error.kind), failure: error.into() }
-    }
-}
-
-impl From<Failure> for StreamError {
-    fn from(failure: Failure) -> StreamError {
-        StreamError { failure, kind: None }
-    }
 }
 
 /// Prints the output of one attempt. Returns the attempt's number, or 0 if it is unknown.
 async fn read(
     mut request: LogRequest,
     parts: Option<(Part, u32)>,
-    session: &mut Session<'_, impl Api>,
-) -> Result<u32, StreamError> {
+    session: &mut Session<'_>,
+) -> Result<u32, Failure> {
     if let Some((part, count)) = parts {
         return ranks::show(request, part, count, session).await;
     }
@@ -155,7 +132,7 @@ async fn read(
             return Err(error);
         }
         if resumptions == 0 && request.follow {
-            let reason = &error.failure.message;
+            let reason = &error.message;
             session.screen.note(format!("({reason}; reconnecting)"));
         }
         resumptions += 1;
@@ -166,7 +143,7 @@ async fn read(
 /// Resolves the target to a task; a job means its first task. Also returns the job spec, unless a rank or node was selected.
 async fn task(
     args: &LogsArgs,
-    session: &mut Session<'_, impl Api>,
+    session: &mut Session<'_>,
 ) -> Result<(TaskId, Option<JobSpec>), Failure> {
     match args.target {
         TargetRef::Task(task) if args.rank.or(args.node).is_some() => Ok((task, None)),
@@ -194,8 +171,8 @@ async fn task(
 async fn stream(
     request: &mut LogRequest,
     stamps: &mut Stamps,
-    session: &mut Session<'_, impl Api>,
-) -> Result<(), StreamError> {
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
     let mut chunks = session.api.logs(request.clone()).await?;
     while let Some(chunk) = chunks.next().await.transpose()? {
         if chunk.dropped > 0 && request.from == 0 && request.tail.is_none() {

@@ -3,13 +3,13 @@
 pub mod lab;
 
 mod cluster;
-mod completions;
 mod connect;
 mod doctor;
 mod events;
 mod explain;
 mod failure;
 mod gpus;
+mod help;
 mod inspect;
 mod job_actions;
 mod jobs;
@@ -17,10 +17,12 @@ mod logs;
 mod queues;
 mod rules;
 mod screen;
+mod session;
 mod shell;
 mod simulate;
 mod status;
 mod submit;
+mod table;
 mod token;
 mod top;
 mod usage;
@@ -31,21 +33,22 @@ mod workers;
 use std::{
     ffi::OsString,
     io::{self, IsTerminal, Write as _},
+    path::PathBuf,
     process::ExitCode,
 };
 
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use self::{
     connect::GlobalArgs,
     failure::{Failure, code},
-    screen::Screen,
+    screen::{Format, Screen},
+    session::Session,
+    table::{Cell, Table},
+    watch::Watch,
 };
-use crate::model::{Timestamp, UserName};
-use crate::rpc::{
-    api::{Api, Consistency},
-    offline::Offline,
-};
+use crate::model::Timestamp;
+use crate::rpc::{api::Api, offline::Offline};
 use crate::spec;
 use crate::telemetry::sanitize::sanitize;
 
@@ -67,20 +70,14 @@ struct Arguments {
 }
 
 const EXAMPLES: &str = "\
-Programs (each has its own --help):
-  drigs lab          A whole cluster on this machine, to try things out
-  drigs server       One controller and one worker, for a single machine
-  drigs controller   A controller of a cluster
-  drigs worker --join HOST:PORT
-                     The agent of one machine
-
 Examples:
   drigs submit -G 1 -t 4h -- python train.py
   drigs submit job.yaml --wait
   drigs jobs --watch
-  drigs explain 12             why it waits, and what would end the wait
+  drigs explain 12
   drigs logs -f 12
-  drigs workers";
+
+Run `drigs help COMMAND` for details about a command.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
@@ -92,6 +89,7 @@ enum Command {
     #[command(visible_alias = "queue")]
     Jobs(jobs::JobsArgs),
     /// Show details of a job, task or worker
+    #[command(visible_alias = "describe")]
     Inspect(inspect::InspectArgs),
     /// Explain why a job is waiting or how it finished
     #[command(visible_alias = "diagnose")]
@@ -111,13 +109,14 @@ enum Command {
     /// Change the priority of unfinished jobs
     Update(job_actions::UpdateArgs),
     /// List workers
-    Workers(workers::WorkersArgs),
+    #[command(visible_alias = "nodes")]
+    Workers(Watch),
     /// Run, drain, resume or forget a worker
     Worker(workers::WorkerArgs),
     /// List GPUs and their allocations
     Gpus(gpus::GpusArgs),
     /// List queues
-    Queues(queues::QueuesArgs),
+    Queues(Watch),
     /// Create or update a queue
     QueueSet(queues::QueueSetArgs),
     /// Show or set the scheduling policy
@@ -133,7 +132,7 @@ enum Command {
     /// Show a live view of workers, GPUs and jobs
     Top(top::TopArgs),
     /// Show a cluster summary
-    Status(status::StatusArgs),
+    Status(Watch),
     /// Check this machine's setup and suggest fixes
     Doctor(doctor::DoctorArgs),
     /// List cluster events
@@ -145,35 +144,35 @@ enum Command {
     /// Manage controllers, certificates and backups
     Cluster(cluster::ClusterArgs),
     /// Print a shell completion script
-    Completions(completions::CompletionsArgs),
+    Completions { shell: clap_complete::Shell },
+    /// Show help for a command
+    Help { command: Vec<String> },
+    /// Write the man pages of all commands to a directory
+    #[command(hide = true)]
+    Man { dir: PathBuf },
 }
 
-/// The API client, output streams and settings that every command uses.
-struct Session<'a, A> {
-    api: A,
-    /// Creates a client for one controller address, which need not be a configured one.
-    connect_to: &'a dyn Fn(String) -> Result<A, Failure>,
-    screen: Screen<'a>,
-    user: UserName,
-    consistency: Consistency,
-    /// Operations on local backup files and data directories.
-    offline: &'a dyn Offline,
-}
-
-/// Runs the `drigs` client. The first argument is the program name. `roles` describes the service subcommands, such as `drigs
-/// lab`.
+/// Runs the `drigs` client. The first argument is the program name. `roles` has the service commands, such as `lab`.
 pub fn main(
     args: impl IntoIterator<Item = OsString>,
     offline: &dyn Offline,
     roles: &clap::Command,
 ) -> ExitCode {
-    let args = args.into_iter().collect();
-    let args = submit::separate_script_args(args, Arguments::command());
-    let arguments = match Arguments::try_parse_from(args) {
+    let client = || help::grouped(Arguments::command(), roles);
+    let tree = || help::all_commands(client(), roles.clone());
+    let args = submit::separate_script_args(args.into_iter().collect(), Arguments::command());
+    let matches = client().try_get_matches_from(args);
+    let arguments = match matches.and_then(|mut it| Arguments::from_arg_matches_mut(&mut it)) {
         Ok(arguments) => arguments,
         Err(error) => return report_usage("drigs", &error),
     };
-    match run(arguments, offline, roles) {
+    let result = match &arguments.command {
+        Command::Help { command } => help::print(tree(), command),
+        Command::Completions { shell } => help::print_completions(tree(), *shell),
+        Command::Man { dir } => help::write_man_pages(tree(), dir),
+        _ => run(arguments, offline),
+    };
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if !failure.message.is_empty() {
@@ -215,23 +214,20 @@ fn report_usage(program: &str, error: &clap::Error) -> ExitCode {
         let _ = error.print();
         return ExitCode::SUCCESS;
     }
-    use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand as Lost;
+    use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand as NoCommand;
     let _ = match error.kind() {
-        Lost => error.print(),
+        NoCommand => error.print(),
         _ => writeln!(io::stderr(), "{program}: {}", spec::one_line_error(error)),
     };
     ExitCode::from(code::USAGE)
 }
 
-fn run(arguments: Arguments, offline: &dyn Offline, roles: &clap::Command) -> Result<(), Failure> {
-    if let Command::Completions(args) = arguments.command {
-        return completions::run(&args, roles, &mut io::stdout());
-    }
+fn run(arguments: Arguments, offline: &dyn Offline) -> Result<(), Failure> {
     let connection = arguments.global.connect()?;
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| {
-            Failure::new(code::FAILED, format!("cannot start the runtime: {error}"))
-        })?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| Failure::failed(format!("cannot start the runtime: {error}")))?;
     let (mut out, mut err) = (io::stdout(), io::stderr());
     let on_terminal = out.is_terminal();
     let screen = Screen {
@@ -248,23 +244,22 @@ fn run(arguments: Arguments, offline: &dyn Offline, roles: &clap::Command) -> Re
     let consistency = connection.consistency;
     // No retry notices for scripts, which need only the final error, or for the full-screen `top`.
     let shows_retries = io::stderr().is_terminal() && !matches!(arguments.command, Command::Top(_));
-    let connect_to = |address| connection.client_for(address);
+    let connect_to = &|address| Ok(Box::new(connection.client_for(address)?) as Box<dyn Api>);
     // Create the client inside the runtime that owns its connections.
-    runtime.block_on(async {
-        let api = connection.client()?;
-        if shows_retries {
-            let controllers = connection.controllers();
-            api.on_slow_call(move |left| {
-                let _ = writeln!(io::stderr(), "{}", connect::retry_notice(&controllers, left));
-            });
-        }
-        let user = connection.user.clone();
-        let session = Session { api, connect_to: &connect_to, screen, user, consistency, offline };
-        dispatch(arguments.command, session).await
-    })
+    let _entered = runtime.enter();
+    let api = &connection.client()?;
+    if shows_retries {
+        let controllers = connection.controllers();
+        api.on_slow_call(move |left| {
+            let _ = writeln!(io::stderr(), "{}", connect::retry_notice(&controllers, left));
+        });
+    }
+    let user = connection.user.clone();
+    let session = Session { api, connect_to, screen, user, consistency, offline };
+    runtime.block_on(dispatch(arguments.command, session))
 }
 
-async fn dispatch(command: Command, mut session: Session<'_, impl Api>) -> Result<(), Failure> {
+async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Failure> {
     let session = &mut session;
     match command {
         Command::Submit(args) => submit::run(*args, session).await,
@@ -296,7 +291,9 @@ async fn dispatch(command: Command, mut session: Session<'_, impl Api>) -> Resul
         Command::Usage(args) => usage::run(args, session).await,
         Command::Events(args) => events::run(args, session).await,
         Command::Cluster(args) => cluster::run(args, session).await,
-        Command::Completions(_) => unreachable!("needs no session"),
+        Command::Completions { .. } | Command::Help { .. } | Command::Man { .. } => {
+            unreachable!("`main` handles the commands that need no session")
+        }
     }
 }
 

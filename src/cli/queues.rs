@@ -4,21 +4,10 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 
-use crate::cli::{
-    Session,
-    failure::Failure,
-    screen::{Cell, Screen, Table},
-    watch::Watch,
-};
+use crate::cli::{Cell, Failure, Screen, Session, Table, Watch};
 use crate::model::{Queue, UserName, check_user, counted};
-use crate::rpc::api::{Api, QueueView};
+use crate::rpc::api::QueueView;
 use crate::spec;
-
-#[derive(Args, Clone, Debug)]
-pub struct QueuesArgs {
-    #[command(flatten)]
-    watch: Watch,
-}
 
 #[derive(Args, Clone, Debug)]
 pub struct QueueSetArgs {
@@ -65,7 +54,7 @@ fn users(text: &str) -> Result<Users, String> {
                 Err(String::from("`all` cannot be combined with user names"))
             }
             Ok(()) => Ok(UserName::from(name)),
-            Err(fault) => Err(fault.message),
+            Err(error) => Err(error.message),
         })
         .collect::<Result<_, _>>()
         .map(Users)
@@ -79,49 +68,38 @@ pub(super) fn max_gpus(text: &str) -> Result<MaxGpus, String> {
     }
 }
 
-pub async fn list(args: QueuesArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
-    args.watch
-        .run(session, async |session: &mut Session<'_, _>| {
+pub async fn list(watch: Watch, session: &mut Session<'_>) -> Result<(), Failure> {
+    watch
+        .run(session, async |session| {
             let queues = session.api.queues(session.consistency).await?;
-            session.screen.show(&queues, |screen| table(&queues, screen).draw(screen))
+            session.screen.show(&queues, |screen| table(&queues, screen))
         })
         .await
 }
 
-fn table(queues: &[QueueView], screen: &Screen<'_>) -> Table {
-    let narrow = [
-        "~NAME",
-        "STATE",
-        ">PRIORITY",
-        ">WEIGHT",
-        ">MAX GPUS",
-        ">GUARANTEED",
-        ">WAITING",
-        ">ACTIVE",
-    ];
-    let more = screen.is_wide().then_some("USERS");
-    let mut table = Table::new(narrow.into_iter().chain(more));
-    for view in queues {
-        let queue = &view.queue;
-        let users = queue.users.iter().map(UserName::as_str).collect::<Vec<_>>().join(",");
-        let users = if users.is_empty() { String::from("all") } else { users };
-        let narrow = [
-            (&view.name).into(),
-            Cell::health(if queue.open { "OPEN" } else { "CLOSED" }, "OPEN"),
-            queue.priority.into(),
-            queue.weight.into(),
-            queue.max_gpus.map(|max| max.to_string()).unwrap_or_default().into(),
-            queue.guaranteed_gpus.into(),
-            view.waiting_jobs.into(),
-            view.active_tasks.into(),
-        ];
-        table.row(narrow.into_iter().chain(more.map(|_| users.into())));
-    }
-    table
+fn table(queues: &[QueueView], screen: &Screen<'_>) -> String {
+    Table::new(queues)
+        .column("~NAME", |it| &it.name)
+        .column("STATE", |it| Cell::health(if it.queue.open { "OPEN" } else { "CLOSED" }, "OPEN"))
+        .column(">PRIORITY", |it| it.queue.priority)
+        .column(">WEIGHT", |it| it.queue.weight)
+        .column(">MAX GPUS", |it| Cell::optional(it.queue.max_gpus))
+        .column(">GUARANTEED", |it| it.queue.guaranteed_gpus)
+        .column(">WAITING", |it| it.waiting_jobs)
+        .column(">ACTIVE", |it| it.active_tasks)
+        .when(screen.is_wide())
+        .column("USERS", |it| {
+            if it.queue.users.is_empty() { String::from("all") } else { user_list(&it.queue.users) }
+        })
+        .draw(screen)
+}
+
+pub fn user_list(users: &BTreeSet<UserName>) -> String {
+    users.iter().map(UserName::as_str).collect::<Vec<_>>().join(",")
 }
 
 /// Warns if the queues' guarantees add up to more GPUs than the cluster has.
-async fn warn_if_overcommitted(session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+async fn warn_if_overcommitted(session: &mut Session<'_>) -> Result<(), Failure> {
     let queues = session.api.queues(session.consistency).await?;
     let guaranteed: u64 = queues.iter().map(|view| u64::from(view.queue.guaranteed_gpus)).sum();
     let gpus = session.api.gpus(session.consistency).await?.len() as u64;
@@ -135,7 +113,7 @@ async fn warn_if_overcommitted(session: &mut Session<'_, impl Api>) -> Result<()
 }
 
 /// Creates or updates a queue. Settings without a flag keep their values.
-pub async fn set(args: QueueSetArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn set(args: QueueSetArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let existing = session.api.queues(session.consistency).await?;
     let existing = existing.into_iter().find(|view| view.name == args.name);
     let verb = if existing.is_some() { "changed" } else { "created" };

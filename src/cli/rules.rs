@@ -2,13 +2,8 @@
 
 use clap::{Args, Subcommand};
 
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-    screen::{Cell, Table},
-};
+use crate::cli::{Cell, Failure, Screen, Session, Table, queues};
 use crate::model::{Millis, Policy, Reservation, RuleChange, Rules, UserName, WorkerId, counted};
-use crate::rpc::api::Api;
 use crate::spec;
 
 #[derive(Args, Clone, Debug)]
@@ -30,7 +25,7 @@ struct PolicySet {
     #[arg(value_name = "POLICY")]
     words: Vec<String>,
     /// Waiting time that raises a job's priority by one; `none` disables ageing
-    #[arg(long, value_name = "TIME", value_parser = ageing)]
+    #[arg(long, value_name = "TIME", visible_alias = "aging", value_parser = ageing)]
     ageing: Option<Ageing>,
     /// Maximum number of times a task can be preempted; 0 disables preemption
     #[arg(long, value_name = "N")]
@@ -57,8 +52,8 @@ struct QuotaSet {
     /// User name
     user: String,
     /// Maximum GPUs allocated to the user at once; `none` for no limit
-    #[arg(long, value_name = "N", value_parser = crate::cli::queues::max_gpus)]
-    max_gpus: Option<crate::cli::queues::MaxGpus>,
+    #[arg(long, value_name = "N", value_parser = queues::max_gpus)]
+    max_gpus: Option<queues::MaxGpus>,
     /// Fair-share weight relative to other users
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000), allow_negative_numbers = true)]
     weight: Option<u32>,
@@ -75,10 +70,10 @@ pub struct ReserveArgs {
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     users: Vec<String>,
     /// Start time, such as now+1h, 16:00 or 2026-01-31T16:00 [default: now]
-    #[arg(long, value_name = "TIME", value_parser = spec::begin)]
+    #[arg(long, value_name = "TIME", visible_alias = "start", value_parser = spec::begin)]
     from: Option<spec::Begin>,
     /// Duration, such as 4h or 2d
-    #[arg(long = "for", value_name = "TIME", value_parser = length, required_unless_present = "cancel")]
+    #[arg(long = "for", visible_alias = "duration", value_name = "TIME", value_parser = length, required_unless_present = "cancel")]
     length: Option<Millis>,
     /// Cancel the reservation
     #[arg(long, conflicts_with_all = ["workers", "users", "from", "length"])]
@@ -99,10 +94,10 @@ fn ageing(text: &str) -> Result<Ageing, String> {
     }
 }
 
-pub async fn policy(args: PolicyArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn policy(args: PolicyArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let rules = session.api.rules(session.consistency).await?;
     let Some(PolicyAction::Set(set)) = args.action else {
-        return session.screen.show(&rules.policy, |screen| show_policy(rules.policy).draw(screen));
+        return session.screen.show(&rules.policy, |screen| policy_table(rules.policy, screen));
     };
     let text = set.words.join(" ");
     let policy = match set.words.is_empty() {
@@ -119,21 +114,19 @@ pub async fn policy(args: PolicyArgs, session: &mut Session<'_, impl Api>) -> Re
     session.screen.report(&policy)
 }
 
-fn show_policy(policy: Policy) -> Table {
-    let mut table = Table::new(["~ORDER", "PLACEMENT", ">AGEING", ">PREEMPTIONS"]);
-    table.row([
-        policy.order.as_str().into(),
-        policy.placement.as_str().into(),
-        policy.ageing.map_or(String::from("none"), |length| length.to_string()).into(),
-        policy.preemptions.into(),
-    ]);
-    table
+fn policy_table(policy: Policy, screen: &Screen<'_>) -> String {
+    Table::new(&[policy])
+        .column("~ORDER", |it| it.order.as_str())
+        .column("PLACEMENT", |it| it.placement.as_str())
+        .column(">AGEING", |it| it.ageing.map_or(Cell::from("none"), Cell::from))
+        .column(">PREEMPTIONS", |it| it.preemptions)
+        .draw(screen)
 }
 
-pub async fn quota(args: QuotaArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn quota(args: QuotaArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let rules = session.api.rules(session.consistency).await?;
     let Some(QuotaAction::Set(set)) = args.action else {
-        return session.screen.show(&rules.users, |screen| show_users(&rules).draw(screen));
+        return session.screen.show(&rules.users, |screen| quota_table(&rules, screen));
     };
     let name = UserName::new(set.user);
     let mut rule = rules.of_user(&name);
@@ -152,19 +145,15 @@ pub async fn quota(args: QuotaArgs, session: &mut Session<'_, impl Api>) -> Resu
     session.screen.report(&done)
 }
 
-fn show_users(rules: &Rules) -> Table {
-    let mut table = Table::new(["~USER", ">MAX GPUS", ">WEIGHT"]);
-    for (name, rule) in &rules.users {
-        let max = rule.max_gpus.map(|max| max.to_string()).unwrap_or_default();
-        table.row([name.as_str().into(), max.into(), rule.weight.into()]);
-    }
-    table
+fn quota_table(rules: &Rules, screen: &Screen<'_>) -> String {
+    Table::new(&Vec::from_iter(&rules.users))
+        .column("~USER", |(name, _)| name)
+        .column(">MAX GPUS", |(_, rule)| Cell::optional(rule.max_gpus))
+        .column(">WEIGHT", |(_, rule)| rule.weight)
+        .draw(screen)
 }
 
-pub async fn reserve(
-    args: ReserveArgs,
-    session: &mut Session<'_, impl Api>,
-) -> Result<(), Failure> {
+pub async fn reserve(args: ReserveArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let name = args.name;
     if args.cancel {
         session.api.change_rules(RuleChange::Unbook { name: name.clone() }).await?;
@@ -193,18 +182,18 @@ pub async fn reserve(
     session.screen.report(&serde_json::json!({ "reservation": name, "done": "reserved" }))
 }
 
-async fn worker_id(name: &str, session: &Session<'_, impl Api>) -> Result<WorkerId, Failure> {
+async fn worker_id(name: &str, session: &Session<'_>) -> Result<WorkerId, Failure> {
     let workers = session.api.workers(session.consistency).await?;
     let found = workers.iter().find(|worker| worker.name == name || worker.worker_id == name);
     let id = found.and_then(|worker| worker.worker_id.parse().ok());
     id.ok_or_else(|| {
         let names: Vec<&str> = workers.iter().map(|worker| worker.name.as_str()).collect();
         let message = format!("no worker `{name}`; known workers: {}", names.join(", "));
-        Failure::new(code::NOT_FOUND, message)
+        Failure::not_found(message)
     })
 }
 
-pub async fn reservations(session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn reservations(session: &mut Session<'_>) -> Result<(), Failure> {
     let rules = session.api.rules(session.consistency).await?;
     let workers = session.api.workers(session.consistency).await?;
     let name = |id: &WorkerId| {
@@ -212,18 +201,12 @@ pub async fn reservations(session: &mut Session<'_, impl Api>) -> Result<(), Fai
         known.map_or_else(|| id.to_string(), |worker| worker.name.clone())
     };
     session.screen.show(&rules.bookings, |screen| {
-        let mut table = Table::new(["~NAME", "WORKERS", "USERS", "FROM", "UNTIL"]);
-        for (label, booking) in &rules.bookings {
-            let names: Vec<String> = booking.workers.iter().map(name).collect();
-            let users: Vec<&str> = booking.users.iter().map(UserName::as_str).collect();
-            table.row([
-                label.as_str().into(),
-                names.join(",").into(),
-                users.join(",").into(),
-                Cell::from(screen.time(booking.from)),
-                Cell::from(screen.time(booking.until)),
-            ]);
-        }
-        table.draw(screen)
+        Table::new(&Vec::from_iter(&rules.bookings))
+            .column("~NAME", |(name, _)| name)
+            .column("WORKERS", |(_, it)| it.workers.iter().map(name).collect::<Vec<_>>().join(","))
+            .column("USERS", |(_, it)| queues::user_list(&it.users))
+            .column("FROM", |(_, it)| screen.time(it.from))
+            .column("UNTIL", |(_, it)| screen.time(it.until))
+            .draw(screen)
     })
 }

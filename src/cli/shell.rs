@@ -22,11 +22,7 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-    submit, wait,
-};
+use crate::cli::{Failure, Session, code, submit, wait};
 use crate::model::{IdempotencyKey, JobId, Millis, TaskState};
 use crate::rpc::{
     api::{Api, JobAction, SubmitRequest, TargetRef},
@@ -59,20 +55,18 @@ const EXIT_TIMEOUT: Millis = Millis::from_secs(30);
 /// Capacity of the channel that buffers keyboard input.
 const BACKLOG: usize = 64;
 
-pub async fn run(args: ShellArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     if !io::stdin().is_terminal() || session.screen.width.is_none() {
         return Err(Failure::usage(
             "shell needs a terminal; in scripts, use `drigs submit --wait -- COMMAND`",
         ));
     }
-    let to_failure =
-        |error: io::Error| Failure::new(code::FAILED, format!("cannot listen: {error}"));
-    let host = local_address(&session.api).await?;
+    let to_failure = |error: io::Error| Failure::failed(format!("cannot listen: {error}"));
+    let host = local_address(session.api).await?;
     let listener = TcpListener::bind((host, 0)).await.map_err(to_failure)?;
     let port = listener.local_addr().map_err(to_failure)?.port();
-    let (acceptor, certificate) = tls::ephemeral_acceptor().map_err(|error| {
-        Failure::new(code::FAILED, format!("cannot create a certificate: {error:#}"))
-    })?;
+    let (acceptor, certificate) = tls::ephemeral_acceptor()
+        .map_err(|error| Failure::failed(format!("cannot create a certificate: {error:#}")))?;
     let secret: [u8; SECRET_LEN] = rand::rng().random();
     let config = json!({
         "host": host,
@@ -110,7 +104,7 @@ fn hex(bytes: &[u8]) -> String {
 async fn submit_job(
     args: ShellArgs,
     config: &str,
-    session: &mut Session<'_, impl Api>,
+    session: &mut Session<'_>,
 ) -> Result<JobId, Failure> {
     let words = ["python3", "drigs-shell.py"].map(str::to_owned);
     let mut spec = submit::read_command(words.into(), args.spec, &session.screen)?;
@@ -119,7 +113,7 @@ async fn submit_job(
     }
     let files =
         spec::pack_texts(&[("drigs-shell.py", REMOTE_SCRIPT), ("drigs-shell.json", config)]);
-    spec.files = Some(Box::new(files.map_err(|error| Failure::new(code::FAILED, error))?));
+    spec.files = Some(Box::new(files.map_err(|error| Failure::failed(error))?));
     // Replace the default job name, which is that of the helper script.
     if spec.name.starts_with("python3") || spec.name.starts_with("drigs-shell") {
         spec.name = String::from("shell");
@@ -136,11 +130,11 @@ async fn submit_job(
     for warning in &submitted.warnings {
         session.screen.note(format!("drigs: warning: {warning}"));
     }
-    submitted.job_id.ok_or_else(|| Failure::new(code::FAILED, "the controller returned no job ID"))
+    submitted.job_id.ok_or_else(|| Failure::failed("the controller returned no job ID"))
 }
 
 /// Returns the local IP address on the route to the controllers, assuming that workers are on the same network.
-async fn local_address(api: &impl Api) -> Result<IpAddr, Failure> {
+async fn local_address(api: &dyn Api) -> Result<IpAddr, Failure> {
     let cluster = api.cluster().await?;
     let names: Vec<String> = cluster.members.into_iter().map(|member| member.address).collect();
     for start in 0..names.len() {
@@ -155,7 +149,7 @@ async fn local_address(api: &impl Api) -> Result<IpAddr, Failure> {
             }
         }
     }
-    Err(Failure::new(code::FAILED, "this machine has no IPv4 route to any controller"))
+    Err(Failure::failed("this machine has no IPv4 route to any controller"))
 }
 
 /// Returns the first connection that presents `secret`.
@@ -182,7 +176,7 @@ async fn accept(
 }
 
 /// Prints why the job is waiting. Returns an error if the job finishes without connecting.
-async fn monitor_job(id: JobId, session: &mut Session<'_, impl Api>) -> Failure {
+async fn monitor_job(id: JobId, session: &mut Session<'_>) -> Failure {
     let mut last_reason = None;
     loop {
         sleep(POLL_INTERVAL).await;
@@ -194,7 +188,7 @@ async fn monitor_job(id: JobId, session: &mut Session<'_, impl Api>) -> Failure 
             let message = format!(
                 "job {id} finished before connecting to this machine: {reason}; see `drigs logs {id}`"
             );
-            return Failure::new(code::FAILED, message);
+            return Failure::failed(message);
         }
         let waits = matches!(explained.state, TaskState::Queued | TaskState::Pending);
         let reason = explained.lines.first().cloned().filter(|_| waits);

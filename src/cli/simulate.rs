@@ -5,11 +5,7 @@ use std::{fs, io::Read as _, path::Path, path::PathBuf};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-    screen::{Cell, Screen, Table},
-};
+use crate::cli::{Failure, Screen, Session, Table};
 use crate::model::{Millis, PlacementRule, Policy, QueueOrder, counted, text::decode};
 use crate::replay::{self, Filled, Machine, Report, Trace, WaitBySize};
 use crate::spec;
@@ -20,25 +16,25 @@ pub struct SimulateArgs {
     /// Job trace: output of `drigs usage --export`, SWF, or CSV in openb or Muri format; - for stdin
     trace: PathBuf,
     /// File that lists the machines; overrides those in the trace
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Machines")]
     machines: Option<PathBuf>,
     /// Simulate identical machines: machine count, GPUs per machine and GPU model
-    #[arg(long, value_name = "8x8xV100", conflicts_with = "machines", value_parser = cluster)]
+    #[arg(long, value_name = "8x8xV100", conflicts_with = "machines", value_parser = cluster, help_heading = "Machines")]
     cluster: Option<Cluster>,
     /// Queue order: fifo, priority, drf, srsf or las
-    #[arg(long, value_name = "ORDER", value_parser = parsed::<QueueOrder>)]
+    #[arg(long, value_name = "ORDER", value_parser = parsed::<QueueOrder>, help_heading = "Policies")]
     order: Option<QueueOrder>,
     /// Placement rule, such as best-fit, bin-pack or spread
-    #[arg(long, value_name = "RULE", value_parser = parsed::<PlacementRule>)]
+    #[arg(long, value_name = "RULE", value_parser = parsed::<PlacementRule>, help_heading = "Policies")]
     placement: Option<PlacementRule>,
     /// Policies to compare, baseline first, such as fifo,drf,srsf+bin-pack [default: all queue orders]
-    #[arg(long, value_name = "POLICIES", value_delimiter = ',')]
+    #[arg(long, value_name = "POLICIES", value_delimiter = ',', help_heading = "Policies")]
     compare: Vec<String>,
     /// Make all jobs preemptible, up to N times per task [default: only jobs marked preemptible, with the default limit]
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", help_heading = "Policies")]
     preemptions: Option<u32>,
     /// Run time that a task loses at each preemption
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = spec::seconds)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = spec::seconds, help_heading = "Policies")]
     restart_cost: Millis,
     /// Multiply the job arrival rate by this factor
     #[arg(long, value_name = "X", value_parser = load)]
@@ -47,13 +43,13 @@ pub struct SimulateArgs {
     #[arg(long, value_name = "FILE.svg", conflicts_with = "protocol")]
     plot: Option<PathBuf>,
     /// Measure fragmentation instead: fill the machines with endless jobs and report the GPU allocation
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, help_heading = "Fragmentation test")]
     protocol: Option<Protocol>,
     /// With --protocol: add jobs until they request this percentage of all GPUs
-    #[arg(long, value_name = "PERCENT", default_value_t = 130, requires = "protocol", value_parser = clap::value_parser!(u64).range(1..=1000))]
+    #[arg(long, value_name = "PERCENT", default_value_t = 130, requires = "protocol", value_parser = clap::value_parser!(u64).range(1..=1000), help_heading = "Fragmentation test")]
     fill: u64,
     /// With --protocol: number of runs, each with a different random job order
-    #[arg(long, value_name = "N", default_value_t = 10, requires = "protocol", value_parser = clap::value_parser!(u64).range(1..=1000))]
+    #[arg(long, value_name = "N", default_value_t = 10, requires = "protocol", value_parser = clap::value_parser!(u64).range(1..=1000), help_heading = "Fragmentation test")]
     seeds: u64,
 }
 
@@ -104,7 +100,7 @@ fn load(text: &str) -> Result<f64, String> {
 }
 
 /// Runs the simulation locally, without contacting a cluster.
-pub fn run<A>(args: SimulateArgs, session: &mut Session<'_, A>) -> Result<(), Failure> {
+pub fn run(args: SimulateArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let policies = args.policies()?;
     let trace = args.trace()?;
     if let Some(plot) = &args.plot {
@@ -129,7 +125,7 @@ pub fn run<A>(args: SimulateArgs, session: &mut Session<'_, A>) -> Result<(), Fa
         report: replay::report(&trace, &replay::replay(&trace, *policy, args.restart_cost)),
     };
     let simulated: Vec<PolicyResult> = policies.iter().map(simulate).collect();
-    session.screen.show(&simulated, |screen| table(&simulated, screen).draw(screen))?;
+    session.screen.show(&simulated, |screen| table(&simulated, screen))?;
     let unit = if trace.gpus() > 0 { "GPU" } else { "CPU" };
     for note in notes(&simulated, unit) {
         session.screen.note(note);
@@ -137,9 +133,7 @@ pub fn run<A>(args: SimulateArgs, session: &mut Session<'_, A>) -> Result<(), Fa
     let Some(file) = &args.plot else { return Ok(()) };
     let curves: Vec<_> = simulated.iter().map(|it| (it.policy.clone(), &it.report)).collect();
     let svg = replay::plot(&args.trace.display().to_string(), &format!("{unit}s"), &curves);
-    fs::write(file, svg).map_err(|error| {
-        Failure::new(code::FAILED, format!("cannot write {}: {error}", file.display()))
-    })
+    fs::write(file, svg).map_err(|error| Failure::cannot_write(file, error))
 }
 
 impl SimulateArgs {
@@ -215,54 +209,30 @@ fn read(file: &Path) -> Result<Trace, Failure> {
     trace.map_err(|error| Failure::usage(format!("{name}:{}: {}", error.line, error.message)))
 }
 
-fn table(simulated: &[PolicyResult], screen: &Screen<'_>) -> Table {
-    let narrow = [
-        "POLICY", ">JCT", ">P95", ">WAIT", ">SMALL", ">MEDIUM", ">LARGE", ">USED", ">FAIR",
-        ">STOPPED",
-    ];
-    let wide = [
-        ">JCT P50",
-        ">JCT P99",
-        ">WAIT P50",
-        ">WAIT P95",
-        ">WAIT P99",
-        ">USED/WAITING",
-        ">MAKESPAN",
-        ">LONGEST QUEUE",
-        ">TASKS",
-        ">NEVER RAN",
-    ];
-    let more = if screen.is_wide() { &wide[..] } else { &[] };
-    let mut table = Table::new(narrow.into_iter().chain(more.iter().copied()));
-    for PolicyResult { policy, report } in simulated {
-        let narrow: [Cell; 10] = [
-            policy.into(),
-            report.jct_ms.mean.into(),
-            report.jct_ms.p95.into(),
-            report.wait_ms.mean.into(),
-            mean_wait(report, Some(1)).into(),
-            mean_wait(report, Some(8)).into(),
-            mean_wait(report, None).into(),
-            format!("{:.1}%", report.used).into(),
-            format!("{:.2}", report.fairness).into(),
-            report.preemptions.into(),
-        ];
-        let wide: [Cell; 10] = [
-            report.jct_ms.p50.into(),
-            report.jct_ms.p99.into(),
-            report.wait_ms.p50.into(),
-            report.wait_ms.p95.into(),
-            report.wait_ms.p99.into(),
-            format!("{:.1}%", report.used_while_waiting).into(),
-            report.makespan_ms.into(),
-            report.longest_queue.into(),
-            report.tasks.into(),
-            report.left.into(),
-        ];
-        let wide = wide.into_iter().filter(|_| screen.is_wide());
-        table.row(narrow.into_iter().chain(wide));
-    }
-    table
+fn table(results: &[PolicyResult], screen: &Screen<'_>) -> String {
+    Table::new(results)
+        .column("POLICY", |it| &it.policy)
+        .column(">JCT", |it| it.report.jct_ms.mean)
+        .column(">P95", |it| it.report.jct_ms.p95)
+        .column(">WAIT", |it| it.report.wait_ms.mean)
+        .column(">SMALL", |it| mean_wait(&it.report, Some(1)))
+        .column(">MEDIUM", |it| mean_wait(&it.report, Some(8)))
+        .column(">LARGE", |it| mean_wait(&it.report, None))
+        .column(">USED", |it| format!("{:.1}%", it.report.used))
+        .column(">FAIR", |it| format!("{:.2}", it.report.fairness))
+        .column(">STOPPED", |it| it.report.preemptions)
+        .when(screen.is_wide())
+        .column(">JCT P50", |it| it.report.jct_ms.p50)
+        .column(">JCT P99", |it| it.report.jct_ms.p99)
+        .column(">WAIT P50", |it| it.report.wait_ms.p50)
+        .column(">WAIT P95", |it| it.report.wait_ms.p95)
+        .column(">WAIT P99", |it| it.report.wait_ms.p99)
+        .column(">USED/WAITING", |it| format!("{:.1}%", it.report.used_while_waiting))
+        .column(">MAKESPAN", |it| it.report.makespan_ms)
+        .column(">LONGEST QUEUE", |it| it.report.longest_queue)
+        .column(">TASKS", |it| it.report.tasks)
+        .column(">NEVER RAN", |it| it.report.left)
+        .draw(screen)
 }
 
 fn mean_wait(report: &Report, at_most: Option<u64>) -> String {
@@ -307,11 +277,11 @@ fn notes(simulated: &[PolicyResult], unit: &str) -> Vec<String> {
     notes
 }
 
-fn fill<A>(
+fn fill(
     args: &SimulateArgs,
     trace: &Trace,
     policies: &[(String, Policy)],
-    session: &mut Session<'_, A>,
+    session: &mut Session<'_>,
 ) -> Result<(), Failure> {
     if trace.gpus() == 0 {
         return Err(Failure::usage("the machines have no GPUs to fill"));
@@ -324,16 +294,11 @@ fn fill<A>(
     };
     let packed: Vec<PackingResult> = policies.iter().map(pack).collect();
     session.screen.show(&packed, |screen| {
-        let mut table = Table::new(["POLICY", ">GPUS USED", "~BY SEED"]);
-        for row in &packed {
-            let seeds = row.seeds.iter().map(|it| format!("{:.2}", it.allocation()));
-            let seeds = seeds.collect::<Vec<_>>().join(" ");
-            table.row([
-                (&row.policy).into(),
-                format!("{:.2}%", row.allocation).into(),
-                seeds.into(),
-            ]);
-        }
-        table.draw(screen)
+        let percent = |run: &Filled| format!("{:.2}", run.allocation());
+        Table::new(&packed)
+            .column("POLICY", |it| &it.policy)
+            .column(">GPUS USED", |it| format!("{:.2}%", it.allocation))
+            .column("~BY SEED", |it| it.seeds.iter().map(percent).collect::<Vec<_>>().join(" "))
+            .draw(screen)
     })
 }

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use clap::Args;
-
-use crate::cli::{Session, failure::Failure, screen::Format, watch::Watch};
+use crate::cli::{Failure, Session, Watch};
 use crate::doctor::describe_gpus;
 use crate::model::counted;
-use crate::rpc::api::{Api, StatusView};
+use crate::rpc::api::{Api, StatusView, TaskCountsView};
 
 /// How long to wait for a controller that runs but has no leader.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -17,24 +15,16 @@ To try DRIGS with simulated GPUs:    drigs lab
 To use an existing cluster:          export DRIGS_CONTROLLERS=HOST:7070
 To check this machine:               drigs doctor --local";
 
-#[derive(Args, Clone, Debug)]
-pub struct StatusArgs {
-    #[command(flatten)]
-    watch: Watch,
-}
-
-pub async fn run(args: StatusArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
-    let result = args
-        .watch
-        .run(session, async |session: &mut Session<'_, _>| {
+pub async fn run(watch: Watch, session: &mut Session<'_>) -> Result<(), Failure> {
+    let result = watch
+        .run(session, async |session| {
             let status = session.api.status(session.consistency).await?;
             session.screen.show(&status, |_| text(&status))
         })
         .await;
-    let is_table = matches!(session.screen.format, Format::Table | Format::Wide);
-    if is_table
+    if session.screen.is_table()
         && result.as_ref().is_err_and(Failure::is_unreachable)
-        && !has_controller(&session.api).await
+        && !has_controller(session.api).await
     {
         let gpus = describe_gpus().await.join("\n             ");
         let text = format!("Cluster      not reachable\nLocal GPUs   {gpus}\n\n{HOW_TO_START}\n\n");
@@ -44,7 +34,7 @@ pub async fn run(args: StatusArgs, session: &mut Session<'_, impl Api>) -> Resul
     result
 }
 
-async fn has_controller(api: &impl Api) -> bool {
+async fn has_controller(api: &dyn Api) -> bool {
     matches!(tokio::time::timeout(PROBE_TIMEOUT, api.cluster()).await, Ok(Ok(_)))
 }
 
@@ -53,7 +43,7 @@ fn text(status: &StatusView) -> String {
         || String::from("no leader: nothing starts until one is elected"),
         |leader| format!("leader is {leader}"),
     );
-    let tasks = &status.tasks;
+    let TaskCountsView { scheduled, recovering, completed, failed, cancelled, .. } = status.tasks;
     let mut text = String::new();
     let mut line = |name: &str, value: String| text.push_str(&format!("{name:<12} {value}\n"));
     line("Cluster", format!("{}, version {}", status.cluster_id, status.version));
@@ -65,24 +55,11 @@ fn text(status: &StatusView) -> String {
     line("CPUs", format!("{} of {} in use", status.cpus_used, status.cpus));
     line("Memory", format!("{} of {} in use", status.memory_used, status.memory));
     line("GPUs", format!("{} of {} in use", status.gpus_used, status.gpus));
-    let waiting = counted(tasks.queued, "task");
-    line("Waiting", format!("{waiting}, and {} held or blocked", tasks.pending));
-    line(
-        "Running",
-        format!(
-            "{}, {} starting, {} recovering",
-            counted(tasks.running, "task"),
-            tasks.scheduled,
-            tasks.recovering
-        ),
-    );
-    line(
-        "Finished",
-        format!(
-            "{} completed, {} failed, {} cancelled",
-            tasks.completed, tasks.failed, tasks.cancelled
-        ),
-    );
+    let waiting = counted(status.tasks.queued, "task");
+    line("Waiting", format!("{waiting}, and {} held or blocked", status.tasks.pending));
+    let running = counted(status.tasks.running, "task");
+    line("Running", format!("{running}, {scheduled} starting, {recovering} recovering"));
+    line("Finished", format!("{completed} completed, {failed} failed, {cancelled} cancelled"));
     line("Submitted", format!("{} so far", counted(status.jobs_submitted, "job")));
     text
 }

@@ -4,17 +4,18 @@ mod context;
 mod dry_run;
 mod script_args;
 
-use std::{fs, io::Read as _, path::Path};
+use std::{fs, io::Read as _};
 
 use clap::Args;
 use uuid::Uuid;
 
-use crate::cli::{Session, failure::Failure, screen::Screen, wait};
+use crate::cli::{Failure, Screen, Session, wait};
 use crate::model::{IdempotencyKey, JobSpec, UserName, check_user, submit_context, text};
-use crate::rpc::api::{Api, ApiError, ErrorKind, SubmitRequest, Submitted};
+use crate::rpc::api::{ApiError, ErrorKind, SubmitRequest};
 use crate::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext};
 
 pub use self::script_args::separate_script_args;
+use self::script_args::{has_extension, is_spec_file};
 
 #[derive(Args, Clone, Debug)]
 #[command(
@@ -42,7 +43,7 @@ pub struct SubmitArgs {
     #[arg(long)]
     strict: bool,
     /// Idempotency key: repeating it within a day returns the same job [default: random]
-    #[arg(long, value_name = "KEY", value_parser = key)]
+    #[arg(long, value_name = "KEY", visible_alias = "idempotency-key", value_parser = key)]
     key: Option<String>,
     /// Submit as this user
     #[arg(short, long, value_name = "USER", value_parser = user)]
@@ -75,16 +76,7 @@ fn user(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-fn is_spec_file(name: &str) -> bool {
-    has_extension(name, &["yaml", "yml", "json"])
-}
-
-fn has_extension(name: &str, known: &[&str]) -> bool {
-    let extension = Path::new(name).extension().unwrap_or_default();
-    known.iter().any(|known| extension.eq_ignore_ascii_case(known))
-}
-
-pub async fn run(args: SubmitArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn run(args: SubmitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let env = submit_env(&session.screen);
     let environment = |name: &str| std::env::var(name).ok();
     let (spec, warnings) = read(&args, &env, &environment)?;
@@ -94,10 +86,7 @@ pub async fn run(args: SubmitArgs, session: &mut Session<'_, impl Api>) -> Resul
     let key = args.key.clone().unwrap_or_else(|| Uuid::new_v4().to_string());
     let request = SubmitRequest {
         spec: spec.clone(),
-        user: args
-            .user
-            .as_ref()
-            .map_or_else(|| session.user.clone(), |it| UserName::new(it.as_str())),
+        user: args.user.as_deref().map_or_else(|| session.user.clone(), UserName::from),
         key: IdempotencyKey::new(key.as_str()),
         strict: args.strict,
         dry_run: args.dry_run,
@@ -109,7 +98,7 @@ pub async fn run(args: SubmitArgs, session: &mut Session<'_, impl Api>) -> Resul
         session.screen.note(format!("drigs: warning: {warning}"));
     }
     let suffix =
-        if submitted.tasks > 1 { format!(", {}", tasks(&submitted)) } else { String::new() };
+        if submitted.tasks > 1 { format!(", {} tasks", submitted.tasks) } else { String::new() };
     let Some(id) = submitted.job_id else {
         let dry_run = dry_run::DryRun::new(&spec, &submitted);
         return session.screen.show(&dry_run, |_| dry_run.text());
@@ -126,13 +115,6 @@ pub async fn run(args: SubmitArgs, session: &mut Session<'_, impl Api>) -> Resul
         session.screen.note(wait::summary(job));
     }
     wait::exit_status(&finished)
-}
-
-fn tasks(submitted: &Submitted) -> String {
-    match submitted.tasks {
-        1 => String::from("one task"),
-        tasks => format!("{tasks} tasks"),
-    }
 }
 
 /// Adds the idempotency key to an `Unavailable` error. The job may have been accepted, and a retry with the same key is safe.

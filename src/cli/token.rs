@@ -3,13 +3,9 @@
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 
-use crate::cli::{
-    Session,
-    failure::Failure,
-    screen::{Cell, Table},
-};
-use crate::model::{Grant, Millis, Role, Timestamp, TokenChange, TokenHash, TokenName, UserName};
-use crate::rpc::api::{Api, TokenView};
+use crate::cli::{Failure, Screen, Session, Table};
+use crate::model::{Grant, Millis, Role, TokenChange, TokenHash, TokenName, UserName};
+use crate::rpc::api::TokenView;
 
 #[derive(Args, Clone, Debug)]
 pub struct TokenArgs {
@@ -40,7 +36,7 @@ struct CreateArgs {
     #[arg(long, value_enum, default_value_t = TokenRole::User)]
     role: TokenRole,
     /// Lifetime, such as 12h or 30d [default: unlimited; 1h for --role worker]
-    #[arg(long, value_name = "TIME", value_parser = lifetime)]
+    #[arg(long, value_name = "TIME", visible_alias = "ttl", value_parser = lifetime)]
     expires: Option<Millis>,
     /// Maximum number of workers that can join with the token [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -72,18 +68,12 @@ fn lifetime(text: &str) -> Result<Millis, String> {
     }
 }
 
-pub async fn run(args: TokenArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn run(args: TokenArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     match args.action {
         TokenAction::Create(args) => create(args, session).await,
         TokenAction::List => {
             let tokens = session.api.tokens(session.consistency).await?;
-            session.screen.show(&tokens, |screen| {
-                let mut table = Table::new(["~NAME", "ROLE", "USER", "CREATED", "EXPIRES"]);
-                tokens
-                    .iter()
-                    .for_each(|token| table.row(row(token, screen.now(), |at| screen.time(at))));
-                table.draw(screen)
-            })
+            session.screen.show(&tokens, |screen| table(&tokens, screen))
         }
         TokenAction::Revoke { names } => {
             for name in names {
@@ -97,7 +87,7 @@ pub async fn run(args: TokenArgs, session: &mut Session<'_, impl Api>) -> Result
 }
 
 /// Generates the token on the client, so that only its hash is sent and a retried request creates no second token.
-async fn create(args: CreateArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+async fn create(args: CreateArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let grant = grant(&args)?;
     let secret: [u8; 32] = rand::random();
     let name = args.name.unwrap_or_else(|| {
@@ -142,23 +132,22 @@ fn grant(args: &CreateArgs) -> Result<Grant, Failure> {
     }
 }
 
-fn row(token: &TokenView, now: Timestamp, time: impl Fn(Timestamp) -> String) -> [Cell; 5] {
-    let (role, user) = match &token.grant {
+fn table(tokens: &[TokenView], screen: &Screen<'_>) -> String {
+    let role_and_user = |token: &TokenView| match &token.grant {
         Grant::Person { user, role } => (role.to_string(), user.to_string()),
         Grant::Join { uses: None } => (String::from("join"), String::new()),
         Grant::Join { uses: Some(uses) } => (format!("join ({uses} left)"), String::new()),
         Grant::Worker { .. } => (String::from("worker"), String::new()),
     };
-    let expires = match token.expires_at {
-        None => String::from("never"),
-        Some(at) if at <= now => String::from("EXPIRED"),
-        Some(at) => time(at),
-    };
-    [
-        token.name.as_str().into(),
-        role.into(),
-        user.into(),
-        time(token.created_at).into(),
-        expires.into(),
-    ]
+    Table::new(tokens)
+        .column("~NAME", |token| token.name.as_str())
+        .column("ROLE", |token| role_and_user(token).0)
+        .column("USER", |token| role_and_user(token).1)
+        .column("CREATED", |token| screen.time(token.created_at))
+        .column("EXPIRES", |token| match token.expires_at {
+            None => String::from("never"),
+            Some(at) if at <= screen.now() => String::from("EXPIRED"),
+            Some(at) => screen.time(at),
+        })
+        .draw(screen)
 }

@@ -15,11 +15,7 @@ use tokio::{
 };
 
 use self::app::{Action, App, Details, Snapshot};
-use crate::cli::{
-    Session, explain,
-    failure::{Failure, code},
-    screen::Screen,
-};
+use crate::cli::{Failure, Screen, Session, code, explain};
 use crate::model::{JobId, TaskId, UserName};
 use crate::rpc::api::{
     Api, ApiError, Consistency, JobAction, JobDetail, JobFilter, LogRequest, TargetRef,
@@ -28,7 +24,7 @@ use crate::rpc::api::{
 #[derive(Args, Clone, Debug)]
 pub struct TopArgs {
     /// Refresh interval in seconds
-    #[arg(long, value_name = "SECONDS", default_value = "2", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(long, visible_alias = "interval", value_name = "SECONDS", default_value = "2", value_parser = clap::value_parser!(u64).range(1..=3600))]
     every: u64,
 }
 
@@ -38,14 +34,13 @@ const MAX_LINES: u64 = 200;
 /// Timeout for fetching a job's log tail from its worker.
 const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub async fn run(args: TopArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn run(args: TopArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     if session.screen.width.is_none() {
         return Err(Failure::usage(
             "top needs a terminal; in scripts, use `drigs status` or `drigs jobs`",
         ));
     }
-    let to_failure =
-        |error: io::Error| Failure::new(code::FAILED, format!("terminal error: {error}"));
+    let to_failure = |error: io::Error| Failure::failed(format!("terminal error: {error}"));
     let mut sigterm = signal(SignalKind::terminate()).map_err(to_failure)?;
     // `try_init` installs a panic hook that restores the terminal.
     let mut terminal = ratatui::try_init().map_err(to_failure)?;
@@ -65,16 +60,16 @@ pub async fn watch<B: Backend>(
     terminal: &mut Terminal<B>,
     mut keys: impl Stream<Item = io::Result<Event>> + Unpin,
     every: Duration,
-    session: &Session<'_, impl Api>,
+    session: &Session<'_>,
 ) -> Result<(), Failure> {
     let Session { api, screen, user, consistency, .. } = session;
-    let consistency = *consistency;
+    let (api, consistency) = (*api, *consistency);
     let mut app = App::default();
     let mut refresh = fetch_snapshot(api, consistency, Duration::ZERO);
     let mut pending: Option<LocalBoxFuture<'_, Reply>> = None;
     loop {
         let drawn = terminal.draw(|frame| draw::draw(frame, &mut app, screen));
-        drawn.map_err(|error| Failure::new(code::FAILED, format!("cannot draw: {error}")))?;
+        drawn.map_err(|error| Failure::failed(format!("cannot draw: {error}")))?;
         tokio::select! {
             biased;
             snapshot = &mut refresh => {
@@ -113,7 +108,7 @@ pub async fn watch<B: Backend>(
                 // Other events, such as a resize, need only the redraw at the top of the loop.
                 Some(Ok(_)) => {}
                 Some(Err(error)) => {
-                    return Err(Failure::new(code::FAILED, format!("cannot read input: {error}")));
+                    return Err(Failure::failed( format!("cannot read input: {error}")));
                 }
                 None => return Ok(()),
             },
@@ -129,7 +124,7 @@ enum Reply {
 
 /// Fetches a cluster snapshot after the delay `after`.
 fn fetch_snapshot(
-    api: &impl Api,
+    api: &dyn Api,
     consistency: Consistency,
     after: Duration,
 ) -> LocalBoxFuture<'_, Result<Snapshot, ApiError>> {
@@ -148,7 +143,7 @@ fn fetch_snapshot(
     })
 }
 
-fn cancel(api: &impl Api, job: JobId, user: UserName) -> LocalBoxFuture<'_, Reply> {
+fn cancel(api: &dyn Api, job: JobId, user: UserName) -> LocalBoxFuture<'_, Reply> {
     Box::pin(async move {
         match api.act(TargetRef::Job(job), JobAction::Cancel, user).await {
             Ok(_) => Reply::Message(format!("job {job} is being cancelled")),
@@ -159,7 +154,7 @@ fn cancel(api: &impl Api, job: JobId, user: UserName) -> LocalBoxFuture<'_, Repl
 
 /// Fetches a job's explanation and log tail.
 fn fetch_details<'a>(
-    api: &'a impl Api,
+    api: &'a dyn Api,
     screen: &'a Screen<'_>,
     consistency: Consistency,
     job: JobId,
@@ -177,19 +172,11 @@ fn fetch_details<'a>(
     })
 }
 
-async fn output(api: &impl Api, detail: &JobDetail) -> Result<String, ApiError> {
+async fn output(api: &dyn Api, detail: &JobDetail) -> Result<String, ApiError> {
     let first = detail.task_list.first().map(|task| task.index);
     let index = first.or_else(|| detail.spec.indices().first()).unwrap_or(0);
-    let request = LogRequest {
-        task: TaskId { job: detail.job.job_id, index },
-        attempt: None,
-        node: 0,
-        rank: None,
-        follow: false,
-        tail: Some(MAX_LINES),
-        from: 0,
-        times: false,
-    };
+    let task = TaskId { job: detail.job.job_id, index };
+    let request = LogRequest { tail: Some(MAX_LINES), ..LogRequest::new(task) };
     let deadline = Instant::now() + LOG_TIMEOUT;
     let Ok(chunks) = timeout_at(deadline, api.logs(request)).await else {
         return Ok(String::from("(timed out fetching the output from the worker)"));

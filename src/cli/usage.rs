@@ -6,13 +6,9 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 
-use crate::cli::{
-    Session,
-    failure::Failure,
-    screen::{Cell, Format, Screen, Table},
-};
-use crate::model::{Millis, Timestamp, Usage, UsageBy};
-use crate::rpc::api::{Api, UsageFilter, UsageReport};
+use crate::cli::{Cell, Failure, Format, Screen, Session, Table};
+use crate::model::{Millis, Timestamp, UsageBy};
+use crate::rpc::api::{UsageFilter, UsageReport};
 use crate::spec;
 
 #[derive(Args, Clone, Debug)]
@@ -46,11 +42,11 @@ enum GroupBy {
 
 const DEFAULT_PERIOD: Millis = Millis::from_hours(30 * 24);
 
-pub async fn run(args: UsageArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn run(args: UsageArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let (now, zone) = (session.screen.now(), session.screen.time_zone.clone());
     let parse_time = |flag: &str, text: &Option<String>| {
         let read = text.as_deref().map(|text| spec::past_time(text, now, &zone));
-        read.transpose().map_err(|fault| Failure::usage(format!("{flag}: {fault}")))
+        read.transpose().map_err(|error| Failure::usage(format!("{flag}: {error}")))
     };
     let since = parse_time("--since", &args.since)?;
     if let Some(target) = &args.export {
@@ -70,47 +66,38 @@ pub async fn run(args: UsageArgs, session: &mut Session<'_, impl Api>) -> Result
     match session.screen.format {
         // CSV omits the total, which would look like an ordinary row.
         Format::Csv => session.screen.show(&report.rows, |_| String::new())?,
-        _ => session.screen.show(&report, |screen| table(&report, screen).draw(screen))?,
+        _ => session.screen.show(&report, |screen| table(&report, screen))?,
     }
     notes(&report, session);
     Ok(())
 }
 
-fn table(report: &UsageReport, screen: &Screen<'_>) -> Table {
+fn table(report: &UsageReport, screen: &Screen<'_>) -> String {
     let by = match report.by {
         UsageBy::User => "~USER",
         UsageBy::Queue => "~QUEUE",
         UsageBy::Name => "~NAME",
     };
-    let columns =
-        [by, ">GPU HOURS", ">USED", ">MEASURED", ">WASTED", ">WAITED", ">CPU HOURS", ">ATTEMPTS"];
-    let mut table = Table::new(columns);
-    let mut row = |name: &str, usage: &Usage| {
-        let measured = usage.gpu_hours_measured;
-        let used = match measured {
-            Millis(0) => String::new(),
-            _ => hours(usage.gpu_hours_used),
-        };
-        table.row([
-            Cell::from(name),
-            hours(usage.gpu_hours_asked).into(),
-            used.into(),
-            percent(measured, usage.gpu_hours_asked).into(),
-            hours(usage.gpu_hours_wasted).into(),
-            hours(usage.gpu_hours_waited).into(),
-            hours(usage.cpu_hours).into(),
-            usage.attempts.into(),
-        ]);
-    };
-    report.rows.iter().for_each(|it| row(&it.name, &it.usage));
-    if screen.header && report.rows.len() as u64 + report.more > 1 {
-        row("(all)", &report.total);
+    let mut rows: Vec<_> = report.rows.iter().map(|row| (row.name.as_str(), &row.usage)).collect();
+    if screen.header && rows.len() as u64 + report.more > 1 {
+        rows.push(("(all)", &report.total));
     }
-    table
+    Table::new(&rows)
+        .column(by, |(name, _)| name)
+        .column(">GPU HOURS", |(_, it)| hours(it.gpu_hours_asked))
+        .column(">USED", |(_, it)| {
+            Cell::optional((it.gpu_hours_measured.0 > 0).then(|| hours(it.gpu_hours_used)))
+        })
+        .column(">MEASURED", |(_, it)| percent(it.gpu_hours_measured, it.gpu_hours_asked))
+        .column(">WASTED", |(_, it)| hours(it.gpu_hours_wasted))
+        .column(">WAITED", |(_, it)| hours(it.gpu_hours_waited))
+        .column(">CPU HOURS", |(_, it)| hours(it.cpu_hours))
+        .column(">ATTEMPTS", |(_, it)| it.attempts)
+        .draw(screen)
 }
 
 /// Prints the report's period and any gaps in its data to stderr.
-fn notes<A>(report: &UsageReport, session: &mut Session<'_, A>) {
+fn notes(report: &UsageReport, session: &mut Session<'_>) {
     let screen = &mut session.screen;
     if matches!(screen.format, Format::Json | Format::Yaml) {
         return;

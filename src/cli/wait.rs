@@ -5,13 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use tokio::time::{Instant, timeout_at};
 
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-    jobs,
-};
+use crate::cli::{Failure, Session, code, jobs};
 use crate::model::{JobId, Millis, TaskState};
-use crate::rpc::api::{Api, ApiError, ErrorKind, JobView};
+use crate::rpc::api::{ApiError, ErrorKind, JobView};
 use crate::spec;
 
 #[derive(Args, Clone, Debug)]
@@ -32,9 +28,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Extra time after `--timeout` for the response to the last long poll to arrive.
 const REPLY_GRACE: Duration = Duration::from_secs(1);
 
-pub async fn run(args: WaitArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn run(args: WaitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let finished = until_finished(&args.ids, args.timeout, session).await?;
-    session.screen.show(&finished, |screen| jobs::table(&finished, screen).draw(screen))?;
+    session.screen.show(&finished, |screen| jobs::table(&finished, screen))?;
     exit_status(&finished)
 }
 
@@ -45,7 +41,7 @@ pub async fn run(args: WaitArgs, session: &mut Session<'_, impl Api>) -> Result<
 pub async fn until_finished(
     ids: &[JobId],
     timeout: Option<Millis>,
-    session: &mut Session<'_, impl Api>,
+    session: &mut Session<'_>,
 ) -> Result<Vec<JobView>, Failure> {
     let names: Vec<String> = ids.iter().map(JobId::to_string).collect();
     let names = names.join(" ");
@@ -62,7 +58,7 @@ pub async fn until_finished(
 async fn poll(
     ids: &[JobId],
     timeout: Option<Millis>,
-    session: &mut Session<'_, impl Api>,
+    session: &mut Session<'_>,
 ) -> Result<Vec<JobView>, Failure> {
     let deadline = timeout.map(|timeout| Instant::now() + timeout.to_duration());
     let left = || deadline.map(|it| it.saturating_duration_since(Instant::now()));
@@ -104,7 +100,7 @@ fn timeout_error(jobs: &[JobView]) -> Failure {
     let unfinished = jobs.iter().filter(|job| !job.status.is_final());
     let unfinished: Vec<String> =
         unfinished.map(|job| format!("job {} is {}", job.job_id, job.status)).collect();
-    Failure::new(code::FAILED, format!("timed out: {}", unfinished.join(", ")))
+    Failure::failed(format!("timed out: {}", unfinished.join(", ")))
 }
 
 /// Fails with the first non-zero exit code among `jobs`.

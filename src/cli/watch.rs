@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-};
+use crate::cli::{Failure, Session, code};
 
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Watch {
@@ -23,13 +20,10 @@ fn interval(text: &str) -> Result<f64, String> {
 
 impl Watch {
     /// Runs `show` once, or repeatedly until Ctrl-C. While watching, an unreachable cluster is reported and retried.
-    ///
-    /// # Errors
-    /// `show` fails.
-    pub async fn run<A>(
+    pub async fn run(
         self,
-        session: &mut Session<'_, A>,
-        mut show: impl AsyncFnMut(&mut Session<'_, A>) -> Result<(), Failure>,
+        session: &mut Session<'_>,
+        mut show: impl AsyncFnMut(&mut Session<'_>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let Some(seconds) = self.watch else { return show(session).await };
         let repeat = async {

@@ -1,29 +1,19 @@
 //! `drigs workers`, and `drigs worker drain|resume|forget`.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, IsTerminal as _};
 
 use clap::{Args, Subcommand};
 
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-    screen::{Cell, Screen, Table},
-    watch::Watch,
-};
+use crate::cli::{Cell, Failure, Screen, Session, Table, Watch};
 use crate::model::{Isolation, Millis};
-use crate::rpc::api::{Api, WorkerAction, WorkerView};
-
-#[derive(Args, Clone, Debug)]
-pub struct WorkersArgs {
-    #[command(flatten)]
-    watch: Watch,
-}
+use crate::rpc::api::{WorkerAction, WorkerView};
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = AGENT_HELP)]
 pub struct WorkerArgs {
     #[command(subcommand)]
-    verb: Action,
+    action: Action,
 }
 
 #[derive(Clone, Debug, Subcommand)]
@@ -42,7 +32,7 @@ enum Action {
         name: String,
     },
     /// Remove an unreachable worker and reschedule its jobs immediately
-    #[command(long_about = FORGET_HELP)]
+    #[command(visible_alias = "remove", long_about = FORGET_HELP)]
     Forget {
         /// Worker name or ID
         name: String,
@@ -54,7 +44,7 @@ enum Action {
 
 /// Help for the agent's commands, which share the name `drigs worker`.
 const AGENT_HELP: &str = "\
-On a worker's own machine (each has its own --help):
+On a worker's own machine (see `drigs help worker`):
   drigs worker --join HOST:PORT          Run the worker agent
   drigs worker sweep --data-dir DIR      Kill leftover job processes; list other GPU processes
   drigs worker stop-all --data-dir DIR   Stop all jobs, after the agent has been stopped";
@@ -66,46 +56,44 @@ An unreachable worker may still be running its jobs, so they are normally resche
 `--lost-after` time. Use `forget` only if the machine is off or you have stopped its jobs. \
 Otherwise the jobs run twice until the worker reconnects and stops them.";
 
-pub async fn list(args: WorkersArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
-    args.watch
-        .run(session, async |session: &mut Session<'_, _>| {
+pub async fn list(watch: Watch, session: &mut Session<'_>) -> Result<(), Failure> {
+    watch
+        .run(session, async |session| {
             let workers = session.api.workers(session.consistency).await?;
-            session.screen.show(&workers, |screen| table(&workers, screen).draw(screen))
+            session.screen.show(&workers, |screen| table(&workers, screen))
         })
         .await
 }
 
-fn table(workers: &[WorkerView], screen: &Screen<'_>) -> Table {
-    let narrow = ["ID", "~NAME", "STATUS", ">CPUS", ">MEMORY", ">GPUS", ">RUNNING", "~REASON"];
-    let wide = ["ADDRESS", ">HEARD", "VERSION", "ENFORCES", "LABELS"];
-    let more = if screen.is_wide() { &wide[..] } else { &[] };
-    let mut table = Table::new(narrow.into_iter().chain(more.iter().copied()));
-    for worker in workers {
-        let mut cells: Vec<Cell> = vec![
-            (&worker.worker_id).into(),
-            (&worker.name).into(),
-            Cell::health(&worker.status, "READY"),
-            format!("{}/{}", worker.cpus_used, worker.cpus).into(),
-            format!("{}/{}", worker.memory_used, worker.memory).into(),
-            format!("{}/{}", worker.gpus_used, worker.gpus).into(),
-            worker.running.into(),
-            worker.reason.as_deref().unwrap_or_default().into(),
-        ];
-        if screen.is_wide() {
-            let heartbeat = worker.heard_ms_ago.map(|ago| format!("{} ago", Millis(ago)));
-            let labels = worker.labels.iter().map(|(key, value)| format!("{key}={value}"));
-            let labels: Vec<String> = labels.collect();
-            cells.extend([
-                Cell::from(&worker.address),
-                heartbeat.unwrap_or_default().into(),
-                (&worker.version).into(),
-                worker.confinement.as_ref().map(limits).unwrap_or_default().into(),
-                labels.join(",").into(),
-            ]);
-        }
-        table.row(cells);
-    }
-    table
+fn table(workers: &[WorkerView], screen: &Screen<'_>) -> String {
+    let ago = |millis| format!("{} ago", Millis(millis));
+    Table::new(workers)
+        .column("ID", |worker| &worker.worker_id)
+        .column("~NAME", |worker| &worker.name)
+        .column("STATUS", |worker| Cell::health(&worker.status, "READY"))
+        .column(">CPUS", |worker| format!("{}/{}", worker.cpus_used, worker.cpus))
+        .column(">MEMORY", |worker| format!("{}/{}", worker.memory_used, worker.memory))
+        .column(">GPUS", |worker| format!("{}/{}", worker.gpus_used, worker.gpus))
+        .column(">RUNNING", |worker| worker.running)
+        .column("~REASON", reason)
+        .when(screen.is_wide())
+        .column("ADDRESS", |worker| &worker.address)
+        .column(">HEARD", |worker| Cell::optional(worker.heard_ms_ago.map(ago)))
+        .column("VERSION", |worker| &worker.version)
+        .column("ENFORCES", |worker| Cell::optional(worker.confinement.as_ref().map(limits)))
+        .column("LABELS", |worker| labels(&worker.labels).join(","))
+        .draw(screen)
+}
+
+/// Returns why a worker is not ready, starting with `unreachable` for SILENT and `unhealthy` for UNWELL. The status itself
+/// keeps its released value, because scripts compare it.
+pub fn reason(worker: &WorkerView) -> String {
+    let state = (worker.state() != worker.status).then(|| worker.state().to_lowercase());
+    state.into_iter().chain(worker.reason.clone()).collect::<Vec<_>>().join(": ")
+}
+
+pub fn labels(labels: &BTreeMap<String, String>) -> Vec<String> {
+    labels.iter().map(|(key, value)| format!("{key}={value}")).collect()
 }
 
 /// Lists the resource limits that the worker enforces on jobs.
@@ -118,8 +106,8 @@ pub fn limits(isolation: &Isolation) -> &'static str {
     }
 }
 
-pub async fn act(args: WorkerArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
-    let (name, action, done) = match args.verb {
+pub async fn act(args: WorkerArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let (name, action, done) = match args.action {
         Action::Drain { name, reason } => (name, WorkerAction::Drain { reason }, "draining"),
         Action::Resume { name } => (name, WorkerAction::Resume, "resumed"),
         Action::Forget { name, yes } => {
@@ -135,7 +123,7 @@ pub async fn act(args: WorkerArgs, session: &mut Session<'_, impl Api>) -> Resul
 }
 
 /// Prompts for confirmation of `worker forget`. Non-interactive callers are not prompted.
-fn confirm<A>(name: &str, session: &mut Session<'_, A>) -> Result<(), Failure> {
+fn confirm(name: &str, session: &mut Session<'_>) -> Result<(), Failure> {
     session.screen.note(format!(
         "Continue only if {name} is off or its jobs have been stopped.\n\
          Otherwise its jobs will run twice until it reconnects. Forget it? [y/N]"
@@ -144,6 +132,6 @@ fn confirm<A>(name: &str, session: &mut Session<'_, A>) -> Result<(), Failure> {
     let _ = io::stdin().lock().read_line(&mut answer);
     match answer.trim().to_ascii_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(Failure::new(code::FAILED, "aborted; the worker was not removed")),
+        _ => Err(Failure::failed("aborted; the worker was not removed")),
     }
 }

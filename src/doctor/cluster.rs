@@ -18,7 +18,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Asks the controllers about themselves and about the worker `name`, by default the host name.
-    pub async fn query(api: &impl Api, name: Option<String>) -> Cluster {
+    pub async fn query(api: &dyn Api, name: Option<String>) -> Cluster {
         let check = api.cluster().await.map_or_else(failed, |view| controllers(&view));
         let is_down = check.status == super::Status::Error;
         let mut cluster = Cluster { checks: vec![check], worker: None };

@@ -10,15 +10,10 @@ use std::{
 use clap::Args;
 use futures::StreamExt as _;
 
-use crate::cli::{
-    Session,
-    cluster::recover,
-    failure::{Failure, code},
-    screen::Screen,
-};
+use crate::cli::{Failure, Screen, Session, cluster::recover};
 use crate::model::counted;
 use crate::rpc::{
-    api::{Api, ApiError},
+    api::ApiError,
     offline::{BackupView, LostMember, RestoreRequest, RestoredView},
 };
 
@@ -48,11 +43,11 @@ pub struct RestoreArgs {
     #[arg(long)]
     adopt_workers: bool,
     /// Reuse a controller address of the original cluster even if that cluster is still running
-    #[arg(long)]
+    #[arg(long, visible_alias = "force")]
     abandon_majority: bool,
 }
 
-pub async fn backup(args: BackupArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn backup(args: BackupArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let to_stdout = args.file.as_os_str() == "-";
     match args.data_dir {
         Some(_) if to_stdout => Err(Failure::usage(
@@ -79,13 +74,13 @@ pub async fn backup(args: BackupArgs, session: &mut Session<'_, impl Api>) -> Re
     }
 }
 
-pub fn inspect(file: &Path, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub fn inspect(file: &Path, session: &mut Session<'_>) -> Result<(), Failure> {
     let view = session.offline.inspect(file)?;
     show(&view, session)
 }
 
 /// Downloads a backup to a temporary file, which replaces `file` only after it has been verified.
-async fn fetch(file: &Path, session: &Session<'_, impl Api>) -> Result<BackupView, Failure> {
+async fn fetch(file: &Path, session: &Session<'_>) -> Result<BackupView, Failure> {
     let temp = session.offline.draft_of(file)?;
     let fetched = fetch_into(&temp, file, session).await;
     if fetched.is_err() {
@@ -97,11 +92,9 @@ async fn fetch(file: &Path, session: &Session<'_, impl Api>) -> Result<BackupVie
 async fn fetch_into(
     temp: &Path,
     file: &Path,
-    session: &Session<'_, impl Api>,
+    session: &Session<'_>,
 ) -> Result<BackupView, Failure> {
-    let to_failure = |error: std::io::Error| {
-        Failure::new(code::FAILED, format!("cannot write {}: {error}", file.display()))
-    };
+    let to_failure = |error| Failure::cannot_write(file, error);
     // Mode 0600, because job commands and environment variables can contain secrets.
     let private = File::options().write(true).create(true).truncate(true).mode(0o600).open(temp);
     let mut out = private.map_err(to_failure)?;
@@ -118,7 +111,7 @@ fn interrupted(error: ApiError) -> Failure {
         .into()
 }
 
-fn show(view: &BackupView, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+fn show(view: &BackupView, session: &mut Session<'_>) -> Result<(), Failure> {
     session.screen.show(view, |screen| text(view, screen))
 }
 
@@ -152,10 +145,7 @@ fn text(view: &BackupView, screen: &Screen<'_>) -> String {
     )
 }
 
-pub async fn restore(
-    args: RestoreArgs,
-    session: &mut Session<'_, impl Api>,
-) -> Result<(), Failure> {
+pub async fn restore(args: RestoreArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let RestoreArgs { file, data_dir, id, peers, adopt_workers, abandon_majority } = args;
     let address = address_of(id, &peers)?;
     if !abandon_majority {
@@ -171,7 +161,7 @@ pub async fn restore(
 async fn check_address_unused(
     file: &Path,
     address: &str,
-    session: &Session<'_, impl Api>,
+    session: &Session<'_>,
 ) -> Result<(), Failure> {
     let backup = session.offline.inspect(file)?;
     if backup.members.iter().all(|member| member.address != address) {
@@ -179,13 +169,10 @@ async fn check_address_unused(
     }
     match recover::find_quorum(&backup.cluster_id, &backup.members, session).await {
         None => Ok(()),
-        Some((LostMember { id, address: peer }, _)) => Err(Failure::new(
-            code::FAILED,
-            format!(
-                "restore aborted: the original cluster is still running (controller {id} at {peer} responded), and its clients use {address}, \
+        Some((LostMember { id, address: peer }, _)) => Err(Failure::failed(format!(
+            "restore aborted: the original cluster is still running (controller {id} at {peer} responded), and its clients use {address}, \
                  so they would submit to the restored cluster. Choose another address, or pass --abandon-majority"
-            ),
-        )),
+        ))),
     }
 }
 

@@ -14,12 +14,9 @@ use rcgen::{
 };
 use serde_json::json;
 
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-};
+use crate::cli::{Failure, Session};
 use crate::model::{Millis, Timestamp};
-use crate::rpc::{api::Api, tls::CONTROLLER};
+use crate::rpc::tls::CONTROLLER;
 
 #[derive(Args, Clone, Debug)]
 pub struct InitArgs {
@@ -36,14 +33,14 @@ const CA_DAYS: u64 = 3650;
 /// Validity of controller certificates. Some TLS clients reject longer periods.
 const CONTROLLER_DAYS: u64 = 820;
 
-pub fn init(args: &InitArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub fn init(args: &InitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let InitArgs { dir, hosts } = args;
     if let Some(invalid) =
         hosts.iter().find(|host| host.is_empty() || *host == "ca" || host.contains(['/', ' ']))
     {
         return Err(Failure::usage(format!("--hosts: `{invalid}` is not a valid host name")));
     }
-    fs::create_dir_all(dir).map_err(|error| write_error(dir, error))?;
+    fs::create_dir_all(dir).map_err(|error| Failure::cannot_write(dir, error))?;
     let now = session.screen.now();
     let ca = load_or_create_ca(dir, now)?;
     for host in hosts {
@@ -75,10 +72,7 @@ fn load_or_create_ca(dir: &Path, now: Timestamp) -> Result<Issuer<'static, KeyPa
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     if let Ok(text) = fs::read_to_string(&key_path) {
         let key = KeyPair::from_pem(&text).map_err(|error| {
-            Failure::new(
-                code::FAILED,
-                format!("{} is not a valid private key: {error}", key_path.display()),
-            )
+            Failure::failed(format!("{} is not a valid private key: {error}", key_path.display()))
         })?;
         return Ok(Issuer::new(params, key));
     }
@@ -136,13 +130,9 @@ fn write_atomic(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
         .open(&temp)
         .and_then(|mut file| file.write_all(text.as_bytes()))
         .and_then(|()| fs::rename(&temp, path));
-    written.map_err(|error| write_error(path, error))
-}
-
-fn write_error(path: &Path, error: std::io::Error) -> Failure {
-    Failure::new(code::FAILED, format!("cannot write {}: {error}", path.display()))
+    written.map_err(|error| Failure::cannot_write(path, error))
 }
 
 fn cert_error(error: rcgen::Error) -> Failure {
-    Failure::new(code::FAILED, format!("cannot create a certificate: {error}"))
+    Failure::failed(format!("cannot create a certificate: {error}"))
 }

@@ -4,12 +4,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-};
+use crate::cli::{Failure, Session};
 use crate::model::Millis;
-use crate::rpc::api::{Api, MemberAction, MemberView};
+use crate::rpc::api::{MemberAction, MemberView};
 use crate::spec;
 
 #[derive(clap::Args, Clone, Copy, Debug)]
@@ -54,11 +51,7 @@ impl std::str::FromStr for NewMember {
     }
 }
 
-pub async fn add(
-    new: NewMember,
-    wait: CatchUp,
-    session: &mut Session<'_, impl Api>,
-) -> Result<(), Failure> {
+pub async fn add(new: NewMember, wait: CatchUp, session: &mut Session<'_>) -> Result<(), Failure> {
     let NewMember { id, address } = &new;
     add_learner(&new, wait, session).await?;
     session.api.act_on_members(MemberAction::Promote { id: *id }).await?;
@@ -66,7 +59,7 @@ pub async fn add(
     Ok(())
 }
 
-pub async fn remove(id: u64, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn remove(id: u64, session: &mut Session<'_>) -> Result<(), Failure> {
     session.api.act_on_members(MemberAction::Remove { id }).await?;
     session.screen.note(format!("removed controller {id}"));
     Ok(())
@@ -75,19 +68,19 @@ pub async fn remove(id: u64, session: &mut Session<'_, impl Api>) -> Result<(), 
 async fn add_learner(
     new: &NewMember,
     wait: CatchUp,
-    session: &mut Session<'_, impl Api>,
+    session: &mut Session<'_>,
 ) -> Result<(), Failure> {
     let NewMember { id, address } = new;
     session.api.act_on_members(MemberAction::Add { id: *id, address: address.clone() }).await?;
     catch_up(*id, address, wait, session).await
 }
 
-/// Replaces a voter only after the new controller has caught up, so that fault tolerance never drops.
+/// Replaces a voter only after the new controller has caught up, so that error tolerance never drops.
 pub async fn replace(
     old: u64,
     new: NewMember,
     wait: CatchUp,
-    session: &mut Session<'_, impl Api>,
+    session: &mut Session<'_>,
 ) -> Result<(), Failure> {
     let members = session.api.cluster().await?.members;
     let is_member = |id: u64| members.iter().any(|member| member.id == id);
@@ -97,7 +90,7 @@ pub async fn replace(
         )));
     }
     if !is_member(old) && !is_member(new.id) {
-        return Err(Failure::new(code::NOT_FOUND, format!("there is no controller {old}")));
+        return Err(Failure::not_found(format!("there is no controller {old}")));
     }
     let is_voter = |id: u64| members.iter().any(|it| it.id == id && it.role != "LEARNER");
     if is_voter(old) && is_voter(new.id) {
@@ -118,7 +111,7 @@ async fn catch_up(
     id: u64,
     address: &str,
     wait: CatchUp,
-    session: &mut Session<'_, impl Api>,
+    session: &mut Session<'_>,
 ) -> Result<(), Failure> {
     let deadline = Instant::now() + wait.wait.to_duration();
     let mut reported: Option<Instant> = None;
@@ -127,10 +120,9 @@ async fn catch_up(
             Ok(cluster) => {
                 let Some(member) = cluster.members.into_iter().find(|member| member.id == id)
                 else {
-                    return Err(Failure::new(
-                        code::FAILED,
-                        format!("controller {id} was removed while it was catching up"),
-                    ));
+                    return Err(Failure::failed(format!(
+                        "controller {id} was removed while it was catching up"
+                    )));
                 };
                 if member.role != "LEARNER" || member.lag.is_some_and(|lag| lag <= MAX_LAG) {
                     return Ok(());
@@ -141,14 +133,11 @@ async fn catch_up(
             Err(error) => error.message,
         };
         if Instant::now() >= deadline {
-            return Err(Failure::new(
-                code::FAILED,
-                format!(
-                    "controller {id} has not caught up within {}: {status}. It remains a non-voting learner and does not affect the quorum. \
+            return Err(Failure::failed(format!(
+                "controller {id} has not caught up within {}: {status}. It remains a non-voting learner and does not affect the quorum. \
                      Check its log and network. Run `drigs cluster add {id} {address}` to keep waiting, or `drigs cluster remove {id}` to remove it",
-                    wait.wait
-                ),
-            ));
+                wait.wait
+            )));
         }
         if reported.is_none_or(|reported| reported.elapsed() >= PROGRESS_INTERVAL) {
             reported = Some(Instant::now());

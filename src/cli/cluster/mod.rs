@@ -15,13 +15,8 @@ use self::{
     members::{CatchUp, NewMember, percent},
     recover::RecoverArgs,
 };
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-    screen::{Cell, Screen, Table},
-    watch::Watch,
-};
-use crate::rpc::api::{Api, ClusterView, MemberAction, MemberView};
+use crate::cli::{Cell, Failure, Screen, Session, Table, Watch, code};
+use crate::rpc::api::{ClusterView, MemberAction, MemberView};
 
 const INIT_EXAMPLES: &str = "\
 Examples:
@@ -56,7 +51,7 @@ Examples:
 #[derive(Args, Clone, Debug)]
 pub struct ClusterArgs {
     #[command(subcommand)]
-    verb: Action,
+    action: Action,
 }
 
 #[derive(Clone, Debug, Subcommand)]
@@ -65,10 +60,7 @@ enum Action {
     #[command(after_help = INIT_EXAMPLES)]
     Init(InitArgs),
     /// List the controllers with their roles and replication progress
-    Status {
-        #[command(flatten)]
-        watch: Watch,
-    },
+    Status(Watch),
     /// Add a controller and wait until it is a voter
     #[command(after_help = ADD_EXAMPLES)]
     Add {
@@ -127,10 +119,10 @@ enum Action {
     },
 }
 
-pub async fn run(args: ClusterArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
-    let (action, done) = match args.verb {
+pub async fn run(args: ClusterArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let (action, done) = match args.action {
         Action::Init(args) => return certificates::init(&args, session),
-        Action::Status { watch } => return status(watch, session).await,
+        Action::Status(watch) => return status(watch, session).await,
         Action::Add { id, address, wait } => {
             return members::add(NewMember { id, address }, wait, session).await;
         }
@@ -159,9 +151,9 @@ pub async fn run(args: ClusterArgs, session: &mut Session<'_, impl Api>) -> Resu
     Ok(())
 }
 
-async fn status(watch: Watch, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+async fn status(watch: Watch, session: &mut Session<'_>) -> Result<(), Failure> {
     watch
-        .run(session, async |session: &mut Session<'_, _>| {
+        .run(session, async |session| {
             let cluster = session.api.cluster().await?;
             session.screen.show(&cluster, |screen| text(&cluster, screen))?;
             // Without a leader, exit with the same code as other commands.
@@ -190,40 +182,22 @@ fn summary(cluster: &ClusterView) -> String {
 }
 
 fn text(cluster: &ClusterView, screen: &Screen<'_>) -> String {
-    let mut table = Table::new([
-        ">ID",
-        "~ADDRESS",
-        "ROLE",
-        "REACHABLE",
-        ">APPLIED",
-        ">LAG",
-        "STATE HASH",
-        "~VERSION",
-        ">LEVEL",
-    ]);
-    for member in &cluster.members {
-        let reachable = match member.reachable {
-            Some(true) => Cell::health("yes", "yes"),
-            Some(false) => Cell::health("no", "yes"),
+    let table = Table::new(&cluster.members)
+        .column(">ID", |it| it.id)
+        .column("~ADDRESS", |it| &it.address)
+        .column("ROLE", |it| Cell::health(&role(it, cluster.last_log), "LEADER"))
+        .column("REACHABLE", |it| match it.reachable {
+            Some(up) => Cell::health(if up { "yes" } else { "no" }, "yes"),
             None => Cell::from(""),
-        };
-        let number = |number: Option<u64>| number.map(|it| it.to_string()).unwrap_or_default();
-        let hash: String =
-            member.state_hash.iter().flat_map(|hash| hash.chars().take(10)).collect();
-        table.row([
-            member.id.into(),
-            (&member.address).into(),
-            Cell::health(&role(member, cluster.last_log), "LEADER"),
-            reachable,
-            number(member.applied).into(),
-            // The last acknowledgement of an unreachable controller says nothing about its present state.
-            number(member.lag.filter(|_| member.reachable != Some(false))).into(),
-            hash.into(),
-            member.version.as_deref().unwrap_or_default().into(),
-            number(member.feature_level.map(u64::from)).into(),
-        ]);
-    }
-    format!("{}\n\n{}", summary(cluster), table.draw(screen))
+        })
+        .column(">APPLIED", |it| Cell::optional(it.applied))
+        // The last acknowledgement of an unreachable controller says nothing about its present state.
+        .column(">LAG", |it| Cell::optional(it.lag.filter(|_| it.reachable != Some(false))))
+        .column("STATE HASH", |it| format!("{:.10}", it.state_hash.as_deref().unwrap_or_default()))
+        .column("~VERSION", |it| Cell::optional(it.version.as_ref()))
+        .column(">LEVEL", |it| Cell::optional(it.feature_level))
+        .draw(screen);
+    format!("{}\n\n{table}", summary(cluster))
 }
 
 /// Returns a note for the summary line if too few voters are reachable for a quorum.

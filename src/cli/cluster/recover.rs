@@ -10,14 +10,10 @@ use clap::Args;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-    screen::Screen,
-};
+use crate::cli::{Failure, Screen, Session};
 use crate::model::lineage::{Relation, relation};
 use crate::rpc::{
-    api::{Api, ClusterView, ErrorKind},
+    api::{ClusterView, ErrorKind},
     offline::{LostMember, RecoveredView, SurvivorView},
 };
 
@@ -33,14 +29,14 @@ pub struct RecoverArgs {
     #[arg(long, value_name = "CLUSTER ID")]
     confirm: Option<String>,
     /// Recover even if other controllers still have a quorum or a newer log
-    #[arg(long)]
+    #[arg(long, visible_alias = "force")]
     abandon_majority: bool,
 }
 
 /// Timeout for asking each of the other controllers for its status.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub async fn run(args: RecoverArgs, session: &mut Session<'_, impl Api>) -> Result<(), Failure> {
+pub async fn run(args: RecoverArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let survivor = session.offline.survey(&args.data_dir)?;
     if survivor.others.is_empty() && !survivor.begun {
         let SurvivorView { controller, cluster_id, .. } = survivor;
@@ -59,14 +55,11 @@ pub async fn run(args: RecoverArgs, session: &mut Session<'_, impl Api>) -> Resu
         (false, None) => prompt(&survivor, session)?,
     };
     if confirmed.trim() != survivor.cluster_id {
-        return Err(Failure::new(
-            code::USAGE,
-            format!(
-                "recovery aborted: `{}` does not match the cluster ID {}",
-                confirmed.trim(),
-                survivor.cluster_id
-            ),
-        ));
+        return Err(Failure::usage(format!(
+            "recovery aborted: `{}` does not match the cluster ID {}",
+            confirmed.trim(),
+            survivor.cluster_id
+        )));
     }
     let recovered = session.offline.recover(&args.data_dir, &survivor.cluster_id)?;
     let data_dir = args.data_dir.display().to_string();
@@ -75,10 +68,7 @@ pub async fn run(args: RecoverArgs, session: &mut Session<'_, impl Api>) -> Resu
 
 /// Fails if the other controllers are still working. A healthy majority would shut down on learning of the recovery, and all
 /// entries that the survivor lacks would be lost.
-async fn check_peers_lost(
-    survivor: &SurvivorView,
-    session: &Session<'_, impl Api>,
-) -> Result<(), Failure> {
+async fn check_peers_lost(survivor: &SurvivorView, session: &Session<'_>) -> Result<(), Failure> {
     let probes = survivor.others.iter().map(async |other| {
         let api = (session.connect_to)(other.address.clone()).ok()?;
         Some((other, timeout(PROBE_TIMEOUT, api.cluster()).await.ok()?))
@@ -95,12 +85,9 @@ async fn check_peers_lost(
             ),
             Err(_) => continue,
         };
-        return Err(Failure::new(
-            code::FAILED,
-            format!(
-                "recovery aborted: controller {id} at {address} is running {reason}. To recover anyway, pass --abandon-majority"
-            ),
-        ));
+        return Err(Failure::failed(format!(
+            "recovery aborted: controller {id} at {address} is running {reason}. To recover anyway, pass --abandon-majority"
+        )));
     }
     let clusters = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
     check_log_is_newest(survivor, clusters)
@@ -126,13 +113,10 @@ fn check_log_is_newest<'a>(
     let id = cluster.answered_by;
     let location = cluster.members.iter().find(|member| member.id == id);
     let location = location.map_or_else(String::new, |member| format!(" at {}", member.address));
-    Err(Failure::new(
-        code::FAILED,
-        format!(
-            "recovery aborted: controller {id}{location} has a newer log, up to entry {index} of term {term}, and those entries would be lost. \
+    Err(Failure::failed(format!(
+        "recovery aborted: controller {id}{location} has a newer log, up to entry {index} of term {term}, and those entries would be lost. \
              Stop that controller and run `drigs cluster recover` on its data directory instead. To recover from this one anyway, pass --abandon-majority"
-        ),
-    ))
+    )))
 }
 
 /// Returns why another controller's view of the cluster rules out recovery, if it does.
@@ -159,7 +143,7 @@ fn abort_reason(survivor: &SurvivorView, cluster: &ClusterView) -> Option<String
 pub async fn find_quorum(
     cluster_id: &str,
     members: &[LostMember],
-    session: &Session<'_, impl Api>,
+    session: &Session<'_>,
 ) -> Option<(LostMember, ClusterView)> {
     let probes = members.iter().map(async |member| {
         let api = (session.connect_to)(member.address.clone()).ok()?;
@@ -186,7 +170,7 @@ fn has_quorum(cluster: &ClusterView) -> bool {
     cluster.leader.is_some() && 2 * reached > all
 }
 
-fn prompt(survivor: &SurvivorView, session: &mut Session<'_, impl Api>) -> Result<String, Failure> {
+fn prompt(survivor: &SurvivorView, session: &mut Session<'_>) -> Result<String, Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::usage(format!(
             "recovery needs confirmation: pass --yes or --confirm {}",

@@ -4,7 +4,6 @@ use std::{
     collections::BTreeMap,
     fs,
     path::PathBuf,
-    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -13,7 +12,8 @@ use tokio::sync::watch;
 
 use crate::cli::lab::{layout::Layout, processes::Processes};
 use crate::model::{
-    Array, GpuRequest, IdempotencyKey, IndexSet, JobId, JobSpec, Request, TaskState, UserName,
+    Array, GpuRequest, IdempotencyKey, IndexSet, JobId, JobSpec, Request, TaskId, TaskState,
+    UserName,
 };
 use crate::rpc::{
     api::{Api, Consistency, LogRequest, SubmitRequest, TaskFilter, TaskView},
@@ -178,23 +178,14 @@ impl Demo {
     }
 
     async fn only_task(&self, job: JobId) -> anyhow::Result<TaskView> {
-        let filter = TaskFilter { job, index: Some(0), states: Vec::new(), limit: 1, after: None };
+        let filter = TaskFilter::for_task(TaskId { job, index: 0 });
         let page = self.client.tasks(filter, Consistency::Linearizable).await?;
         page.tasks.into_iter().next().context("the job has no task")
     }
 
     /// Returns the number of lines that the long job has printed.
     async fn ticks(&self, job: JobId) -> anyhow::Result<usize> {
-        let request = LogRequest {
-            task: crate::model::TaskId { job, index: 0 },
-            attempt: None,
-            node: 0,
-            rank: None,
-            follow: false,
-            tail: None,
-            from: 0,
-            times: false,
-        };
+        let request = LogRequest::new(TaskId { job, index: 0 });
         let mut stream = self.client.logs(request).await?;
         let mut text = Vec::new();
         while let Some(chunk) = stream.next().await {
@@ -284,7 +275,6 @@ async fn submit_until(
     number: usize,
     stopped: watch::Receiver<bool>,
 ) -> anyhow::Result<Vec<Acknowledged>> {
-    let demo = Arc::new(demo);
     let mut acknowledged = Vec::new();
     while !*stopped.borrow() {
         let name = format!("client-{number}-{}", acknowledged.len());

@@ -3,13 +3,10 @@
 use futures::{StreamExt as _, stream};
 
 use super::prefixed;
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-};
+use crate::cli::{Failure, Session, code};
 use crate::model::{JobSpec, TaskId};
 use crate::rpc::{
-    api::{Api, ErrorKind, LogRequest},
+    api::{ErrorKind, LogRequest},
     output::{self, parts, pieces},
 };
 
@@ -20,10 +17,10 @@ const CONCURRENCY: usize = 8;
 pub async fn show(
     request: LogRequest,
     spec: &JobSpec,
-    session: &mut Session<'_, impl Api>,
+    session: &mut Session<'_>,
 ) -> Result<(), Failure> {
     let Session { api, screen, .. } = session;
-    let api = &*api;
+    let api = *api;
     let indices = spec.indices();
     let width = indices.ranges().last().map_or(0, |(_, last)| last).to_string().len();
     let (part, count) = parts(spec);
@@ -48,10 +45,10 @@ pub async fn show(
             Ok(_) => {}
             Err(error) if error.kind == Some(ErrorKind::Conflict) => waiting += 1,
             Err(error) if error.kind.is_some() => {
-                screen.note(format!("({task}: {})", error.failure.message));
+                screen.note(format!("({task}: {})", error.message));
                 missing += 1;
             }
-            Err(error) => return Err(error.failure),
+            Err(error) => return Err(error),
         }
     }
     if waiting > 0 {

@@ -2,25 +2,25 @@
 
 use std::time::Duration;
 
-use super::POLL;
-use crate::cli::{Session, failure::Failure, jobs};
+use crate::cli::{Failure, Session, jobs};
 use crate::model::{EndReason, TaskId};
-use crate::rpc::api::{Api, EndingView, TaskFilter, TaskView};
+use crate::rpc::api::{EndingView, TaskView};
 
 /// Initial poll interval. It is short because the controllers learn an attempt's outcome just after its output ends.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// Waits until an attempt later than `shown` has started and returns its number, printing at most one notice. Returns `None` if
 /// the task has finished with no further attempt to follow.
 pub async fn next(
     task: TaskId,
     shown: u32,
-    session: &mut Session<'_, impl Api>,
+    session: &mut Session<'_>,
 ) -> Result<Option<u32>, Failure> {
     let (mut pause, mut notified) = (FIRST_PAUSE, false);
     loop {
         // If the task does not exist or never started, the caller's log request reports that.
-        let Some(view) = fetch_task(task, session).await? else { return Ok(None) };
+        let Some(view) = session.task(task).await? else { return Ok(None) };
         let is_new = view.attempt > shown;
         if view.status.is_final() {
             return Ok((shown > 0 && is_new && has_output(&view)).then_some(view.attempt));
@@ -34,29 +34,15 @@ pub async fn next(
             return Ok(Some(view.attempt));
         }
         tokio::time::sleep(pause).await;
-        pause = (2 * pause).min(POLL);
+        pause = (2 * pause).min(MAX_PAUSE);
     }
 }
 
 /// Returns whether the task has moved on to a later attempt or is waiting for one, so that retrying the old worker is pointless.
-pub async fn is_superseded(
-    task: TaskId,
-    attempt: Option<u32>,
-    session: &Session<'_, impl Api>,
-) -> bool {
-    let Ok(Some(view)) = fetch_task(task, session).await else { return false };
+pub async fn is_superseded(task: TaskId, attempt: Option<u32>, session: &Session<'_>) -> bool {
+    let Ok(Some(view)) = session.task(task).await else { return false };
     let is_later = attempt.is_some_and(|attempt| view.attempt > attempt);
     !view.status.is_final() && (awaits_retry(&view) || is_later)
-}
-
-async fn fetch_task(
-    task: TaskId,
-    session: &Session<'_, impl Api>,
-) -> Result<Option<TaskView>, Failure> {
-    let TaskId { job, index } = task;
-    let filter = TaskFilter { job, index: Some(index), states: Vec::new(), limit: 1, after: None };
-    let page = session.api.tasks(filter, session.consistency).await?;
-    Ok(page.tasks.into_iter().next())
 }
 
 /// Returns whether the task's last attempt has finished and the next one is not yet placed.

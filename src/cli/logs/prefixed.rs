@@ -2,8 +2,7 @@
 
 use futures::{StreamExt as _, stream::BoxStream};
 
-use super::StreamError;
-use crate::cli::screen::Screen;
+use crate::cli::{Failure, Screen};
 use crate::rpc::{
     api::LogRequest,
     output::{Merger, Piece, Redraws},
@@ -17,7 +16,7 @@ pub async fn print(
     mut pieces: BoxStream<'_, Piece>,
     request: &LogRequest,
     screen: &mut Screen<'_>,
-) -> Result<u32, StreamError> {
+) -> Result<u32, Failure> {
     let redraws = match (screen.width, request.follow) {
         (Some(_), _) => Redraws::InPlace,
         (None, true) => Redraws::AsLines,

@@ -1,9 +1,9 @@
 //! Prints the output of all ranks or nodes of a task, with the rank or node number before each line.
 
-use super::{StreamError, prefixed};
-use crate::cli::Session;
+use super::prefixed;
+use crate::cli::{Failure, Session};
 use crate::rpc::{
-    api::{Api, LogRequest},
+    api::LogRequest,
     output::{MAX_PARTS, Part, all_parts},
 };
 
@@ -12,10 +12,10 @@ pub async fn show(
     request: LogRequest,
     part: Part,
     count: u32,
-    session: &mut Session<'_, impl Api>,
-) -> Result<u32, StreamError> {
+    session: &mut Session<'_>,
+) -> Result<u32, Failure> {
     let Session { api, screen, .. } = session;
-    let api = &*api;
+    let api = *api;
     if count > MAX_PARTS {
         let (task, name) = (request.task, part.name());
         screen.note(format!(

@@ -1,19 +1,16 @@
 //! Output formatting for stdout and stderr.
 
 mod csv;
-mod table;
 mod time;
 
 use std::{fmt, io::Write};
 
 use serde::Serialize;
 
-use crate::cli::failure::Failure;
+use crate::cli::Failure;
 use crate::model::{Millis, Timestamp};
 use crate::rpc::json;
 use crate::telemetry::sanitize::{sanitize, sanitize_with_colours};
-
-pub use self::table::{Cell, Table};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
@@ -42,9 +39,6 @@ pub struct Screen<'a> {
 
 impl Screen<'_> {
     /// Prints `view` in the selected format. `table` renders the human-readable formats.
-    ///
-    /// # Errors
-    /// stdout cannot be written.
     pub fn show(
         &mut self,
         view: &impl Serialize,
@@ -57,25 +51,17 @@ impl Screen<'_> {
                 serde_json::to_string_pretty(&value).expect("a JSON value always serializes") + "\n"
             }
             Format::Yaml => serde_saphyr::to_string(&json::to_value(view))
-                .map_err(|error| Failure::new(1, format!("cannot write YAML: {error}")))?,
+                .map_err(|error| Failure::failed(format!("cannot write YAML: {error}")))?,
             Format::Csv => csv::text(&json::to_released_value(view), self.header),
         };
         self.print(&text)
     }
 
     /// Prints an action's result in machine-readable formats only. Human-readable confirmation goes through [`Screen::note`].
-    ///
-    /// # Errors
-    /// stdout cannot be written.
     pub fn report(&mut self, done: &impl Serialize) -> Result<(), Failure> {
-        match self.format {
-            Format::Table | Format::Wide => Ok(()),
-            Format::Json | Format::Yaml | Format::Csv => self.show(done, |_| String::new()),
-        }
+        if self.is_table() { Ok(()) } else { self.show(done, |_| String::new()) }
     }
 
-    /// # Errors
-    /// stdout cannot be written.
     pub fn print(&mut self, text: &str) -> Result<(), Failure> {
         if std::mem::take(&mut self.clear) {
             self.out.write_all(b"\x1b[H\x1b[2J")?;
@@ -84,9 +70,6 @@ impl Screen<'_> {
     }
 
     /// Writes bytes, such as job output, to stdout without sanitizing them.
-    ///
-    /// # Errors
-    /// stdout cannot be written.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         self.out.write_all(bytes)?;
         self.out.flush()?;
@@ -96,6 +79,10 @@ impl Screen<'_> {
     /// Prints a message to stderr. Write errors are ignored, because there is nowhere to report them.
     pub fn note(&mut self, text: impl fmt::Display) {
         let _ = writeln!(self.err, "{}", sanitize(&text.to_string()));
+    }
+
+    pub fn is_table(&self) -> bool {
+        matches!(self.format, Format::Table | Format::Wide)
     }
 
     pub fn is_wide(&self) -> bool {
@@ -125,11 +112,5 @@ impl Screen<'_> {
         let length = to.unwrap_or_else(|| self.now()).since(from);
         // Round durations above ten seconds down to whole seconds.
         if length.0 > 10_000 { Millis(length.0 / 1000 * 1000) } else { length }
-    }
-}
-
-impl fmt::Debug for Screen<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Screen").field("format", &self.format).finish_non_exhaustive()
     }
 }

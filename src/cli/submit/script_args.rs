@@ -1,10 +1,17 @@
 //! Inserts `--` after a script's name, so that the parser passes all later arguments to the script.
 
-use std::ffi::OsString;
+use std::{ffi::OsString, path::Path};
 
 use clap::Command;
 
-use crate::cli::submit::is_spec_file;
+pub fn is_spec_file(name: &str) -> bool {
+    has_extension(name, &["yaml", "yml", "json"])
+}
+
+pub fn has_extension(name: &str, known: &[&str]) -> bool {
+    let extension = Path::new(name).extension().unwrap_or_default();
+    known.iter().any(|known| extension.eq_ignore_ascii_case(known))
+}
 
 /// Rewrites `drigs submit -G 1 job.sh --wait` to `drigs submit -G 1 job.sh -- --wait`. A job file takes no arguments, so flags
 /// after it still belong to `submit`.

@@ -2,12 +2,14 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    path::{Path, PathBuf},
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use futures::{FutureExt as _, StreamExt as _, future, stream};
 
+use crate::cli::{Format, Screen, Session};
 use crate::model::{
     AttemptId, Bytes, ComputeCapability, EndReason, Explanation, Grant, Isolation, JobId, JobSpec,
     MilliCpus, Millis, Queue, Role, RuleChange, Rules, TaskState, Timestamp, TokenChange,
@@ -66,6 +68,31 @@ impl Fake {
         };
         future::ready(answer).boxed()
     }
+}
+
+/// Runs `command` against `fake` as user `ada`, on an 80-column terminal at the time [`NOW`].
+pub fn with_session<T>(
+    fake: &Fake,
+    out: &mut Vec<u8>,
+    err: &mut Vec<u8>,
+    command: impl AsyncFnOnce(Session<'_>) -> T,
+) -> T {
+    let screen = Screen {
+        out,
+        err,
+        format: Format::Table,
+        header: true,
+        width: Some(80),
+        colours: false,
+        time_zone: jiff::tz::TimeZone::UTC,
+        clock: &|| NOW,
+        clear: false,
+    };
+    let connect_to = &|_| Ok(Box::new(fake.peer()) as Box<dyn Api>);
+    let (user, consistency) = (UserName::from("ada"), Consistency::Linearizable);
+    let session = Session { api: fake, connect_to, screen, user, consistency, offline: &FakeFiles };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(command(session))
 }
 
 fn before(seconds: u64) -> Timestamp {
@@ -581,7 +608,7 @@ impl Api for Fake {
 #[derive(Clone, Copy, Debug)]
 pub struct FakeFiles;
 
-fn backup(file: &std::path::Path) -> BackupView {
+fn backup(file: &Path) -> BackupView {
     BackupView {
         file: file.display().to_string(),
         file_bytes: 4096,
@@ -603,23 +630,19 @@ fn backup(file: &std::path::Path) -> BackupView {
 }
 
 impl Offline for FakeFiles {
-    fn backup(
-        &self,
-        _: &std::path::Path,
-        target: &std::path::Path,
-    ) -> Result<BackupView, ApiError> {
+    fn backup(&self, _: &Path, target: &Path) -> Result<BackupView, ApiError> {
         Ok(BackupView { entries_beyond: 5, ..backup(target) })
     }
 
-    fn inspect(&self, file: &std::path::Path) -> Result<BackupView, ApiError> {
+    fn inspect(&self, file: &Path) -> Result<BackupView, ApiError> {
         Ok(backup(file))
     }
 
-    fn draft_of(&self, target: &std::path::Path) -> Result<std::path::PathBuf, ApiError> {
+    fn draft_of(&self, target: &Path) -> Result<PathBuf, ApiError> {
         Ok(target.with_extension("part"))
     }
 
-    fn keep(&self, _: &std::path::Path, target: &std::path::Path) -> Result<BackupView, ApiError> {
+    fn keep(&self, _: &Path, target: &Path) -> Result<BackupView, ApiError> {
         Ok(backup(target))
     }
 
@@ -633,7 +656,7 @@ impl Offline for FakeFiles {
         })
     }
 
-    fn survey(&self, data_dir: &std::path::Path) -> Result<SurvivorView, ApiError> {
+    fn survey(&self, data_dir: &Path) -> Result<SurvivorView, ApiError> {
         Ok(SurvivorView {
             cluster_id: String::from("c-1"),
             controller: 1,
@@ -647,11 +670,7 @@ impl Offline for FakeFiles {
         })
     }
 
-    fn recover(
-        &self,
-        data_dir: &std::path::Path,
-        cluster_id: &str,
-    ) -> Result<RecoveredView, ApiError> {
+    fn recover(&self, data_dir: &Path, cluster_id: &str) -> Result<RecoveredView, ApiError> {
         let survivor = self.survey(data_dir)?;
         Ok(RecoveredView { cluster_id: format!("{cluster_id}-g2"), generation: 2, survivor })
     }

@@ -1,6 +1,9 @@
 //! Tests of the worker, cluster, policy and token commands.
 
+use std::io;
+
 use super::*;
+use crate::rpc::api::{Api as _, Consistency};
 
 #[test]
 fn worker_and_gpu_commands() {
@@ -369,22 +372,9 @@ fn cluster_policy_and_queue_commands() {
     );
 }
 
-/// A stdout whose reader has closed the pipe.
-struct ClosedPipe;
-
-impl Write for ClosedPipe {
-    fn write(&mut self, _: &[u8]) -> io::Result<usize> {
-        Err(io::ErrorKind::BrokenPipe.into())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 #[test]
 fn broken_pipe_exits_with_zero() {
-    let failure = crate::cli::Failure::from(ClosedPipe.write(b"x").unwrap_err());
+    let failure = crate::cli::Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
     assert_eq!((failure.code, failure.message.as_str()), (0, ""));
 }
 
@@ -639,4 +629,17 @@ fn token_create_sends_only_the_hash() {
     assert_eq!(text.lines().skip(1).collect::<Vec<_>>(), [note]);
     let calls = fake.calls.lock().unwrap().join("\n");
     assert!(!calls.contains(token) && calls.contains("Create"), "{calls}");
+}
+
+#[tokio::test]
+async fn worker_reason_starts_with_the_standard_state() {
+    let mut worker = Fake::default().workers(Consistency::Stale).await.unwrap().remove(0);
+    for (status, reason, expected) in [
+        ("SILENT", None, "unreachable"),
+        ("UNWELL", Some("disk full"), "unhealthy: disk full"),
+        ("DRAINED", Some("fans"), "fans"),
+    ] {
+        (worker.status, worker.reason) = (status.to_owned(), reason.map(str::to_owned));
+        assert_eq!(crate::cli::workers::reason(&worker), expected);
+    }
 }

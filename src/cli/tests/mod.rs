@@ -2,21 +2,19 @@
 
 mod fake;
 mod fleet;
+mod help;
 mod history;
 mod top;
 
-use std::{
-    io::{self, Write},
-    sync::{Arc, Mutex},
-};
+use std::sync::{Arc, Mutex};
 
 use clap::Parser as _;
 use expect_test::{Expect, expect};
 
-use self::fake::{Fake, FakeFiles, NOW, task};
-use super::{Arguments, Session, dispatch, screen::Screen};
-use crate::model::{TaskState, UserName};
-use crate::rpc::api::{ClusterView, Consistency, EndingView, ErrorKind, TaskView};
+use self::fake::{Fake, task, with_session};
+use super::{Arguments, dispatch};
+use crate::model::TaskState;
+use crate::rpc::api::{ClusterView, EndingView, ErrorKind, TaskView};
 
 /// Runs a command line. Returns its stdout, its stderr (prefixed with `!`) and its exit code if it failed.
 fn run_on(fake: &Fake, line: &str) -> String {
@@ -26,24 +24,11 @@ fn run_on(fake: &Fake, line: &str) -> String {
         Err(error) => return format!("usage: {}\n", crate::spec::one_line_error(&error)),
     };
     let (mut out, mut err) = (Vec::new(), Vec::new());
-    let screen = Screen {
-        out: &mut out,
-        err: &mut err,
-        format: arguments.global.output.unwrap_or_default(),
-        header: !arguments.global.no_header,
-        width: Some(80),
-        colours: false,
-        time_zone: jiff::tz::TimeZone::UTC,
-        clock: &|| NOW,
-        clear: false,
-    };
-    let (api, user) = (fake.clone(), UserName::from("ada"));
-    let consistency = Consistency::Linearizable;
-    let connect_to = |_| Ok(fake.peer());
-    let session =
-        Session { api, connect_to: &connect_to, screen, user, consistency, offline: &FakeFiles };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let result = runtime.block_on(dispatch(arguments.command, session));
+    let result = with_session(fake, &mut out, &mut err, async |mut session| {
+        session.screen.format = arguments.global.output.unwrap_or_default();
+        session.screen.header = !arguments.global.no_header;
+        dispatch(arguments.command, session).await
+    });
     let mut text = String::from_utf8(out).unwrap();
     for line in String::from_utf8(err).unwrap().lines() {
         text += &format!("! {line}\n");
@@ -69,12 +54,6 @@ fn check_calls(line: &str, expected: Expect) {
         text += &format!("? {call}\n");
     }
     expected.assert_eq(&text);
-}
-
-#[test]
-fn argument_definitions_are_consistent() {
-    use clap::CommandFactory as _;
-    Arguments::command().debug_assert();
 }
 
 #[test]

@@ -7,14 +7,9 @@ use expect_test::{Expect, expect};
 use futures::stream;
 use ratatui::{Terminal, backend::TestBackend};
 
-use super::fake::{Fake, FakeFiles, NOW};
-use crate::cli::{
-    Session,
-    screen::{Format, Screen},
-    top,
-};
-use crate::model::UserName;
-use crate::rpc::api::{Consistency, ErrorKind};
+use super::fake::{Fake, with_session};
+use crate::cli::top;
+use crate::rpc::api::ErrorKind;
 
 /// Returns the contents of a 100-column terminal after pressing `keys`, followed by the job actions requested.
 fn screen_after(fake: &Fake, keys: &str) -> String {
@@ -22,23 +17,6 @@ fn screen_after(fake: &Fake, keys: &str) -> String {
 }
 
 fn screen_of_height(fake: &Fake, keys: &str, height: u16) -> String {
-    let (mut out, mut err) = (Vec::new(), Vec::new());
-    let screen = Screen {
-        out: &mut out,
-        err: &mut err,
-        format: Format::Table,
-        header: true,
-        width: Some(100),
-        colours: true,
-        time_zone: jiff::tz::TimeZone::UTC,
-        clock: &|| NOW,
-        clear: false,
-    };
-    let (api, user) = (fake.clone(), UserName::from("ada"));
-    let connect_to = |_| Ok(fake.peer());
-    let consistency = Consistency::Linearizable;
-    let session =
-        Session { api, connect_to: &connect_to, screen, user, consistency, offline: &FakeFiles };
     let mut terminal = Terminal::new(TestBackend::new(100, height)).unwrap();
     let press = |letter| {
         let key = match letter {
@@ -56,9 +34,9 @@ fn screen_of_height(fake: &Fake, keys: &str, height: u16) -> String {
         Ok(Event::Key(KeyEvent::from(key)))
     };
     let keys = stream::iter(keys.chars().map(press));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let watched = top::watch(&mut terminal, keys, Duration::from_secs(60), &session);
-    let ended = runtime.block_on(watched);
+    let ended = with_session(fake, &mut Vec::new(), &mut Vec::new(), async |session| {
+        top::watch(&mut terminal, keys, Duration::from_secs(60), &session).await
+    });
     let mut text = terminal.backend().to_string();
     if let Err(failure) = ended {
         text += &format!("! {}\n", failure.message);

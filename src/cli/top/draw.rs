@@ -122,7 +122,7 @@ fn worker_cells(worker: &WorkerView) -> [Cell<'static>; 2] {
         "SILENT" => Color::Red,
         _ => Color::Yellow,
     };
-    [Cell::from(worker.name.clone().bold()), Cell::from(worker.status.clone().fg(colour))]
+    [Cell::from(worker.name.clone().bold()), Cell::from(worker.state().to_owned().fg(colour))]
 }
 
 fn gpu_cells(
@@ -168,9 +168,11 @@ fn draw_workers(frame: &mut Frame<'_>, app: &mut App, workers: Vec<Row<'static>>
     let visible = usize::from(area.height.saturating_sub(1));
     app.scroll = app.scroll.min(workers.len().saturating_sub(visible));
     let hidden = workers.len().saturating_sub(visible);
+    let states = app.snapshot().into_iter().flat_map(|it| &it.workers).map(WorkerView::state);
+    let state_width = states.map(str::len).fold(8, usize::max) as u16;
     let widths = [
         Constraint::Max(20),
-        Constraint::Length(8),
+        Constraint::Length(state_width),
         Constraint::Length(6),
         Constraint::Length(22),
         Constraint::Length(4),

@@ -4,10 +4,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use crate::cli::{
-    Session,
-    failure::{Failure, code},
-};
+use crate::cli::{Failure, Session};
 use crate::model::{Array, IndexSet, JobSpec, Millis, Timestamp, counted};
 use crate::replay::{Job, Machine, Model};
 use crate::rpc::api::{Api, Consistency, JobDetail, JobFilter, JobView, TaskFilter, TaskView};
@@ -22,10 +19,10 @@ const MAX_TASKS: usize = 1000;
 pub async fn run(
     target: &Path,
     since: Timestamp,
-    session: &mut Session<'_, impl Api>,
+    session: &mut Session<'_>,
 ) -> Result<(), Failure> {
     let now = session.screen.now();
-    let machines = machines(&session.api, session.consistency).await?;
+    let machines = machines(session.api, session.consistency).await?;
     let mut jobs = Vec::new();
     let mut before = None;
     loop {
@@ -38,7 +35,7 @@ pub async fn run(
             .jobs
             .into_iter()
             .filter(|job| job.submitted_at >= since && job.started_at.is_some());
-        let (api, consistency) = (&session.api, session.consistency);
+        let (api, consistency) = (session.api, session.consistency);
         let read = stream::iter(ran).map(|view| job(api, consistency, view, now));
         jobs.extend(read.buffered(CONCURRENCY).try_collect::<Vec<Job>>().await?);
         before = page.next;
@@ -53,8 +50,7 @@ pub async fn run(
         return session.screen.print(&text);
     }
     let file = target.display();
-    let to_failure = |error| Failure::new(code::FAILED, format!("cannot write {file}: {error}"));
-    fs::write(target, text).map_err(to_failure)?;
+    fs::write(target, text).map_err(|error| Failure::cannot_write(target, error))?;
     let (machines, jobs) = (counted(machines.len(), "machine"), counted(jobs.len(), "job"));
     session.screen.note(format!(
         "wrote {machines} and {jobs}; compare policies with `drigs simulate {file}`"
@@ -62,7 +58,7 @@ pub async fn run(
     Ok(())
 }
 
-async fn machines(api: &impl Api, consistency: Consistency) -> Result<Vec<Machine>, Failure> {
+async fn machines(api: &dyn Api, consistency: Consistency) -> Result<Vec<Machine>, Failure> {
     let mut gpus: BTreeMap<String, Vec<Model>> = BTreeMap::new();
     for gpu in api.gpus(consistency).await? {
         gpus.entry(gpu.worker).or_default().push(Model {
@@ -83,7 +79,7 @@ async fn machines(api: &impl Api, consistency: Consistency) -> Result<Vec<Machin
 }
 
 async fn job(
-    api: &impl Api,
+    api: &dyn Api,
     consistency: Consistency,
     view: JobView,
     now: Timestamp,
@@ -130,7 +126,7 @@ async fn job(
 
 /// Returns the first [`MAX_TASKS`] tasks of an array.
 async fn tasks(
-    api: &impl Api,
+    api: &dyn Api,
     consistency: Consistency,
     detail: &JobDetail,
 ) -> Result<Vec<TaskView>, Failure> {

@@ -1,0 +1,25 @@
+//! The context in which a command runs.
+
+use crate::cli::{Failure, Screen};
+use crate::model::{TaskId, UserName};
+use crate::rpc::api::{Api, Consistency, TaskFilter, TaskView};
+use crate::rpc::offline::Offline;
+
+/// The API client, output streams and settings that every command uses.
+pub struct Session<'a> {
+    pub api: &'a dyn Api,
+    /// Creates a client for one controller address, which need not be a configured one.
+    pub connect_to: &'a dyn Fn(String) -> Result<Box<dyn Api>, Failure>,
+    pub screen: Screen<'a>,
+    pub user: UserName,
+    pub consistency: Consistency,
+    /// Operations on local backup files and data directories.
+    pub offline: &'a dyn Offline,
+}
+
+impl Session<'_> {
+    /// Fetches one task. Returns `None` if its job has no task with that index.
+    pub async fn task(&self, id: TaskId) -> Result<Option<TaskView>, Failure> {
+        Ok(self.api.tasks(TaskFilter::for_task(id), self.consistency).await?.tasks.pop())
+    }
+}
