@@ -5,12 +5,12 @@ use std::{fs, path::PathBuf, time::Duration};
 use clap::Args;
 use serde::Deserialize;
 
+use crate::api::Consistency;
 use crate::cli::{Failure, Format};
 use crate::model::text::{decode, normalize};
 use crate::model::{Millis, UserName};
 use crate::rpc::{
     account::current_user,
-    api::Consistency,
     client::{Client, ClientConfig},
     connector::Connector,
     secret::{self, Secret},

@@ -4,12 +4,9 @@ use std::time::Duration;
 
 use clap::Args;
 
+use crate::api::{EventFilter, EventView, json};
 use crate::cli::{Failure, Format, Screen, Session, code};
 use crate::model::JobId;
-use crate::rpc::{
-    api::{EventFilter, EventView},
-    json,
-};
 use crate::spec;
 
 #[derive(Args, Clone, Debug)]

@@ -4,9 +4,9 @@ use std::fmt::Write as _;
 
 use clap::Args;
 
+use crate::api::TargetRef;
 use crate::cli::{Failure, Screen, Session, Watch};
 use crate::model::Explanation;
-use crate::rpc::api::TargetRef;
 
 #[derive(Args, Clone, Debug)]
 pub struct ExplainArgs {

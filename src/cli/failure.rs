@@ -2,7 +2,7 @@
 
 use std::{io, path::Path};
 
-use crate::rpc::api::{ApiError, ErrorKind};
+use crate::api::{ApiError, ErrorKind};
 use crate::spec::InputError;
 
 /// A command's error message and exit code.

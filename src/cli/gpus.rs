@@ -2,8 +2,8 @@
 
 use clap::Args;
 
+use crate::api::GpuView;
 use crate::cli::{Cell, Failure, Screen, Session, Table, Watch};
-use crate::rpc::api::GpuView;
 
 #[derive(Args, Clone, Debug)]
 pub struct GpusArgs {

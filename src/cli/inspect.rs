@@ -4,9 +4,9 @@ use std::{fmt::Write as _, slice};
 
 use clap::Args;
 
+use crate::api::{EndingView, GpuView, JobDetail, TargetRef, TaskView, WorkerView};
 use crate::cli::{Cell, Failure, Screen, Session, Table, jobs, workers};
 use crate::model::{Backend, JobSpec, Layout, LostAfter, counted, submit_context};
-use crate::rpc::api::{EndingView, GpuView, JobDetail, TargetRef, TaskView, WorkerView};
 use crate::spec::shell_entrypoint;
 
 #[derive(Args, Clone, Debug)]

@@ -3,9 +3,9 @@
 use clap::Args;
 use serde::Serialize;
 
+use crate::api::{ApiError, ErrorKind, JobAction, JobFilter, JobView, TargetRef, TaskFilter};
 use crate::cli::{Failure, Session};
 use crate::model::{JobId, StateSet, TaskId, TaskState};
-use crate::rpc::api::{ApiError, ErrorKind, JobAction, JobFilter, JobView, TargetRef, TaskFilter};
 use crate::spec;
 
 #[derive(Args, Clone, Debug)]

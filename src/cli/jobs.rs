@@ -2,9 +2,9 @@
 
 use clap::Args;
 
+use crate::api::{EndingView, JobFilter, JobPage, JobView};
 use crate::cli::{Cell, Failure, Screen, Session, Table, Watch};
 use crate::model::{JobId, Millis, StateSet, TaskState};
-use crate::rpc::api::{EndingView, JobFilter, JobPage, JobView};
 
 #[derive(Args, Clone, Debug)]
 pub struct JobsArgs {

@@ -10,13 +10,13 @@ use std::time::Duration;
 use clap::Args;
 use futures::StreamExt as _;
 
-use crate::cli::{Failure, Session, code};
-use crate::model::{Bytes, JobSpec, TaskId};
-use crate::rpc::{
-    api::{ErrorKind, LogRequest, TargetRef},
+use crate::api::{
+    ErrorKind, LogRequest, TargetRef,
     output::{Part, parts},
     stamps::Stamps,
 };
+use crate::cli::{Failure, Session, code};
+use crate::model::{Bytes, JobSpec, TaskId};
 
 #[derive(Args, Clone, Debug)]
 pub struct LogsArgs {

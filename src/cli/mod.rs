@@ -47,8 +47,8 @@ use self::{
     table::{Cell, Table},
     watch::Watch,
 };
+use crate::api::{Api, offline::Offline};
 use crate::model::Timestamp;
-use crate::rpc::{api::Api, offline::Offline};
 use crate::spec;
 use crate::telemetry::sanitize::sanitize;
 

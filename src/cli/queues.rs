@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 
+use crate::api::QueueView;
 use crate::cli::{Cell, Failure, Screen, Session, Table, Watch};
 use crate::model::{Queue, UserName, check_user, counted};
-use crate::rpc::api::QueueView;
 use crate::spec;
 
 #[derive(Args, Clone, Debug)]

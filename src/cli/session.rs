@@ -1,9 +1,8 @@
 //! The context in which a command runs.
 
+use crate::api::{Api, Consistency, TaskFilter, TaskView, offline::Offline};
 use crate::cli::{Failure, Screen};
 use crate::model::{TaskId, UserName};
-use crate::rpc::api::{Api, Consistency, TaskFilter, TaskView};
-use crate::rpc::offline::Offline;
 
 /// The API client, output streams and settings that every command uses.
 pub struct Session<'a> {

@@ -22,12 +22,10 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
+use crate::api::{Api, JobAction, SubmitRequest, TargetRef};
 use crate::cli::{Failure, Session, code, submit, wait};
 use crate::model::{IdempotencyKey, JobId, Millis, TaskState};
-use crate::rpc::{
-    api::{Api, JobAction, SubmitRequest, TargetRef},
-    dns, tls,
-};
+use crate::rpc::{dns, tls};
 use crate::spec::{self, SpecFlags};
 
 #[derive(Args, Clone, Debug)]

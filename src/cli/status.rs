@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use crate::api::{Api, StatusView, TaskCountsView};
 use crate::cli::{Failure, Session, Watch};
 use crate::doctor::describe_gpus;
 use crate::model::counted;
-use crate::rpc::api::{Api, StatusView, TaskCountsView};
 
 /// How long to wait for a controller that runs but has no leader.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

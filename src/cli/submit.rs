@@ -9,9 +9,9 @@ use std::{fs, io::Read as _};
 use clap::Args;
 use uuid::Uuid;
 
+use crate::api::{ApiError, ErrorKind, SubmitRequest};
 use crate::cli::{Failure, Screen, Session, wait};
 use crate::model::{IdempotencyKey, JobSpec, UserName, check_user, submit_context, text};
-use crate::rpc::api::{ApiError, ErrorKind, SubmitRequest};
 use crate::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext};
 
 pub use self::script_args::separate_script_args;

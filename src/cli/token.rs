@@ -3,9 +3,9 @@
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 
+use crate::api::TokenView;
 use crate::cli::{Failure, Screen, Session, Table};
 use crate::model::{Grant, Millis, Role, TokenChange, TokenHash, TokenName, UserName};
-use crate::rpc::api::TokenView;
 
 #[derive(Args, Clone, Debug)]
 pub struct TokenArgs {

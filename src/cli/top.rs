@@ -15,11 +15,11 @@ use tokio::{
 };
 
 use self::app::{Action, App, Details, Snapshot};
-use crate::cli::{Failure, Screen, Session, code, explain};
-use crate::model::{JobId, TaskId, UserName};
-use crate::rpc::api::{
+use crate::api::{
     Api, ApiError, Consistency, JobAction, JobDetail, JobFilter, LogRequest, TargetRef,
 };
+use crate::cli::{Failure, Screen, Session, code, explain};
+use crate::model::{JobId, TaskId, UserName};
 
 #[derive(Args, Clone, Debug)]
 pub struct TopArgs {

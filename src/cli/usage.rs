@@ -6,9 +6,9 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 
+use crate::api::{UsageFilter, UsageReport};
 use crate::cli::{Cell, Failure, Format, Screen, Session, Table};
 use crate::model::{Millis, Timestamp, UsageBy};
-use crate::rpc::api::{UsageFilter, UsageReport};
 use crate::spec;
 
 #[derive(Args, Clone, Debug)]

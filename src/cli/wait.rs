@@ -5,9 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use tokio::time::{Instant, timeout_at};
 
+use crate::api::{ApiError, ErrorKind, JobView};
 use crate::cli::{Failure, Session, code, jobs};
 use crate::model::{JobId, Millis, TaskState};
-use crate::rpc::api::{ApiError, ErrorKind, JobView};
 use crate::spec;
 
 #[derive(Args, Clone, Debug)]

@@ -5,9 +5,9 @@ use std::io::{self, BufRead as _, IsTerminal as _};
 
 use clap::{Args, Subcommand};
 
+use crate::api::{WorkerAction, WorkerView};
 use crate::cli::{Cell, Failure, Screen, Session, Table, Watch};
 use crate::model::{Isolation, Millis};
-use crate::rpc::api::{WorkerAction, WorkerView};
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = AGENT_HELP)]

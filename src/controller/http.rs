@@ -37,7 +37,7 @@ use crate::controller::{
 };
 use crate::model::UserName;
 use crate::raft::Status;
-use crate::rest::{self, Entrance, Problem, Pulse};
+use crate::rest::{self, Backend, Problem, RaftStatus};
 use crate::rpc::{admit::Admit, peer::Peer, server::maybe_tls::MaybeTlsStream, tls::Tls};
 
 /// State shared by the HTTP handlers.
@@ -156,7 +156,7 @@ pub fn router(app: HttpState) -> Router {
         .route("/metrics", get(render_metrics))
         .route_layer(from_fn_with_state(app.clone(), rate_limit))
         .with_state(app)
-        .merge(rest::router(rest::Site::new(backend)))
+        .merge(rest::router(rest::AppState::new(backend)))
 }
 
 async fn rate_limit(State(app): State<HttpState>, request: Request, next: Next) -> Response {
@@ -186,13 +186,13 @@ impl Connected<IncomingStream<'_, HttpListener>> for Peer {
     }
 }
 
-impl Entrance for HttpState {
-    fn pulse(&self) -> BoxFuture<'static, Pulse> {
+impl Backend for HttpState {
+    fn pulse(&self) -> BoxFuture<'static, RaftStatus> {
         let raft = self.replica.raft.clone();
         Box::pin(async move {
             let leader = raft.living_leader().await;
             let Status { id, term, applied, .. } = raft.status();
-            Pulse { answered_by: id, leader, term, applied }
+            RaftStatus { answered_by: id, leader, term, applied }
         })
     }
 

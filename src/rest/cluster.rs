@@ -22,11 +22,8 @@ use super::{
     number::Integer,
     responses::{Job, Worker},
 };
+use crate::api::{Consistency, JobFilter, json};
 use crate::model::{self, Timestamp, UserName};
-use crate::rpc::{
-    api::{Consistency, JobFilter},
-    json,
-};
 
 /// Maximum number of jobs in `active_jobs` of `/v1/cluster`, a field from DRIGS 0.1.
 const MAX_ACTIVE: u32 = 1000;

@@ -21,11 +21,8 @@ use super::{
     extract::{Caller, Params, cursor, page_size, parse_time},
     logs::{broken, wants_events},
 };
+use crate::api::{Api, ApiError, Consistency, EventFilter, EventPage, EventView, json};
 use crate::model::{JobId, Role};
-use crate::rpc::{
-    api::{Api, ApiError, Consistency, EventFilter, EventPage, EventView},
-    json,
-};
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]

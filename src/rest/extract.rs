@@ -9,12 +9,9 @@ use axum::{
 use serde::de::DeserializeOwned;
 
 use super::{AppState, Origin, Problem, responses::now};
+use crate::api::{Api, ErrorKind, MAX_PAGE_SIZE, TargetRef};
 use crate::model::Timestamp;
-use crate::rpc::{
-    api::{Api, ErrorKind, TargetRef},
-    auth,
-    peer::Peer,
-};
+use crate::rpc::{auth, peer::Peer};
 use crate::spec;
 
 /// The API, restricted to the permissions of the request's token.
@@ -114,8 +111,10 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
 /// Validates the `limit` query parameter, which defaults to 100.
 pub fn page_size(limit: Option<u32>) -> Result<u32, Problem> {
     match limit.unwrap_or(100) {
-        limit @ 1..=10_000 => Ok(limit),
-        limit => Err(Problem::invalid(format!("`limit={limit}` is out of range: 1 to 10000"))),
+        limit @ 1..=MAX_PAGE_SIZE => Ok(limit),
+        limit => {
+            Err(Problem::invalid(format!("`limit={limit}` is out of range: 1 to {MAX_PAGE_SIZE}")))
+        }
     }
 }
 

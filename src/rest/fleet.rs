@@ -16,8 +16,8 @@ use super::{
     legacy_agents::{AgentAck, Registration},
     responses::{Device, Worker, now},
 };
+use crate::api::{Consistency, WorkerAction};
 use crate::model::Role;
-use crate::rpc::api::{Consistency, WorkerAction};
 
 /// List workers with their GPUs.
 #[utoipa::path(get, path = "/v1/workers", tag = "workers",

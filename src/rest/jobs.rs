@@ -19,14 +19,11 @@ use super::{
     number::integer,
     responses::{Details, Job, Task},
 };
-use crate::model::{Explanation, JobId, StateSet, TaskState};
-use crate::rpc::{
-    api::{
-        ActRequest, Api, ApiError, Consistency, ErrorKind, GpuView, JobAction, JobDetail,
-        JobFilter, JobView, TargetRef, TaskFilter,
-    },
-    json,
+use crate::api::{
+    ActRequest, Api, ApiError, Consistency, ErrorKind, GpuView, JobAction, JobDetail, JobFilter,
+    JobView, TargetRef, TaskFilter, json,
 };
+use crate::model::{Explanation, JobId, StateSet, TaskState};
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]

@@ -15,8 +15,8 @@ use super::{
     number::integer,
     responses::{Worker, now, timestamp},
 };
+use crate::api::ErrorKind;
 use crate::model::Timestamp;
-use crate::rpc::api::ErrorKind;
 
 /// The legacy agents that recently contacted this controller.
 #[derive(Clone, Debug, Default)]

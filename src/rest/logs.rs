@@ -24,12 +24,12 @@ use super::{
     AppState, Problem,
     extract::{Caller, Params, Target},
 };
-use crate::model::{Role, TaskId, TaskState};
-use crate::rpc::{
-    api::{Api, ApiError, Consistency, ErrorKind, LogRequest, LogStream, TargetRef, TaskFilter},
+use crate::api::{
+    Api, ApiError, Consistency, ErrorKind, LogRequest, LogStream, TargetRef, TaskFilter,
     output::{self, Merger, Piece, Redraws},
     stamps::Stamps,
 };
+use crate::model::{Role, TaskId, TaskState};
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]

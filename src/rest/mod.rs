@@ -37,8 +37,8 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 use self::parameters::Parameters;
 pub use self::problem::Problem;
 pub use self::state::{AppState, Backend, Origin, RaftStatus};
+use crate::api::ErrorKind;
 use crate::model::JobSpec;
-use crate::rpc::api::ErrorKind;
 
 deprecated_aliases! { AppState as Site, Backend as Entrance, RaftStatus as Pulse }
 

@@ -14,7 +14,7 @@ use utoipa::{
     openapi::{ContentBuilder, RefOr, Response as Described, ResponseBuilder},
 };
 
-use crate::rpc::api::{ApiError, ErrorKind};
+use crate::api::{ApiError, ErrorKind};
 
 /// An error response. `detail` gives the cause and the remedy in one line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]

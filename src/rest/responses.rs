@@ -6,11 +6,10 @@ use serde::Serialize;
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::model::{Timestamp, WaitReason};
-use crate::rpc::{
-    api::{EndingView, GpuView, JobDetail, JobView, TaskCountsView, TaskView, WorkerView},
-    json::rfc3339,
+use crate::api::{
+    EndingView, GpuView, JobDetail, JobView, TaskCountsView, TaskView, WorkerView, json::rfc3339,
 };
+use crate::model::{Timestamp, WaitReason};
 use crate::spec;
 
 /// A job's status and resource request.

@@ -6,8 +6,9 @@ use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{Problem, legacy_agents::LegacyAgents};
+use crate::api::ErrorKind;
 use crate::model::UserName;
-use crate::rpc::{access::Admit, api::ErrorKind};
+use crate::rpc::admit::Admit;
 
 /// A controller's local Raft status. `/v1/watch` notifies clients when it changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,8 +16,8 @@ use super::{
     job_file::JobFile,
     responses::now,
 };
+use crate::api::{SubmitRequest, new_key};
 use crate::model::{IdempotencyKey, JobSpec, TaskState, UserName, check_user, text};
-use crate::rpc::api::{SubmitRequest, new_key};
 use crate::spec::{self, SubmitContext};
 
 #[derive(Debug, Deserialize, IntoParams)]

@@ -9,11 +9,8 @@ use super::{
     Problem,
     extract::{Caller, Params, page_size, parse_time},
 };
+use crate::api::{Consistency, UsageFilter, json};
 use crate::model::UsageBy;
-use crate::rpc::{
-    api::{Consistency, UsageFilter},
-    json,
-};
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]

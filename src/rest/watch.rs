@@ -10,8 +10,8 @@ use futures::{Stream, stream};
 use tokio::time::{Instant, sleep};
 
 use super::{AppState, Problem, RaftStatus, extract::Caller, logs::broken};
+use crate::api::{Consistency, StatusView};
 use crate::model::Role;
-use crate::rpc::api::{Consistency, StatusView};
 
 /// Interval for checking for changes, and the minimum time between notifications.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -62,6 +62,6 @@ fn change_payload(raft: RaftStatus, status: &StatusView) -> serde_json::Value {
         "applied": raft.applied,
         "answered_by": raft.answered_by,
     });
-    payload["status"] = crate::rpc::json::to_value(status);
+    payload["status"] = crate::api::json::to_value(status);
     payload
 }

@@ -10,12 +10,12 @@ use std::{
 use clap::Args;
 use futures::StreamExt as _;
 
-use crate::cli::{Failure, Screen, Session, cluster::recover};
-use crate::model::counted;
-use crate::rpc::{
-    api::ApiError,
+use crate::api::{
+    ApiError,
     offline::{BackupView, LostMember, RestoreRequest, RestoredView},
 };
+use crate::cli::{Failure, Screen, Session, cluster::recover};
+use crate::model::counted;
 
 #[derive(Args, Clone, Debug)]
 pub struct BackupArgs {

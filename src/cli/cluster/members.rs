@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use crate::api::{MemberAction, MemberView};
 use crate::cli::{Failure, Session};
 use crate::model::Millis;
-use crate::rpc::api::{MemberAction, MemberView};
 use crate::spec;
 
 #[derive(clap::Args, Clone, Copy, Debug)]

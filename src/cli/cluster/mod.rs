@@ -15,8 +15,8 @@ use self::{
     members::{CatchUp, NewMember, percent},
     recover::RecoverArgs,
 };
+use crate::api::{ClusterView, MemberAction, MemberView};
 use crate::cli::{Cell, Failure, Screen, Session, Table, Watch, code};
-use crate::rpc::api::{ClusterView, MemberAction, MemberView};
 
 const INIT_EXAMPLES: &str = "\
 Examples:

@@ -10,12 +10,12 @@ use clap::Args;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use crate::cli::{Failure, Screen, Session};
-use crate::model::lineage::{Relation, relation};
-use crate::rpc::{
-    api::{ClusterView, ErrorKind},
+use crate::api::{
+    ClusterView, ErrorKind,
     offline::{LostMember, RecoveredView, SurvivorView},
 };
+use crate::cli::{Failure, Screen, Session};
+use crate::model::lineage::{Relation, relation};
 
 #[derive(Args, Clone, Debug)]
 pub struct RecoverArgs {

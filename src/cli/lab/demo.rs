@@ -10,15 +10,13 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use tokio::sync::watch;
 
+use crate::api::{Api, Consistency, LogRequest, SubmitRequest, TaskFilter, TaskView};
 use crate::cli::lab::{layout::Layout, processes::Processes};
 use crate::model::{
     Array, GpuRequest, IdempotencyKey, IndexSet, JobId, JobSpec, Request, TaskId, TaskState,
     UserName,
 };
-use crate::rpc::{
-    api::{Api, Consistency, LogRequest, SubmitRequest, TaskFilter, TaskView},
-    client::Client,
-};
+use crate::rpc::client::Client;
 use futures::StreamExt;
 
 const ARRAY_TASKS: u32 = 40;

@@ -26,9 +26,9 @@ use self::{
     layout::Layout,
     processes::{Processes, controller_name},
 };
+use crate::api::{Api, Consistency};
 use crate::model::counted;
 use crate::rpc::{
-    api::{Api, Consistency},
     client::{Client, ClientConfig},
     tls,
 };

@@ -3,12 +3,12 @@
 use futures::{StreamExt as _, stream};
 
 use super::prefixed;
-use crate::cli::{Failure, Session, code};
-use crate::model::{JobSpec, TaskId};
-use crate::rpc::{
-    api::{ErrorKind, LogRequest},
+use crate::api::{
+    ErrorKind, LogRequest,
     output::{self, parts, pieces},
 };
+use crate::cli::{Failure, Session, code};
+use crate::model::{JobSpec, TaskId};
 
 /// Number of log streams that are opened concurrently. They are printed one at a time.
 const CONCURRENCY: usize = 8;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use crate::api::{EndingView, TaskView};
 use crate::cli::{Failure, Session, jobs};
 use crate::model::{EndReason, TaskId};
-use crate::rpc::api::{EndingView, TaskView};
 
 /// Initial poll interval. It is short because the controllers learn an attempt's outcome just after its output ends.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);

@@ -2,11 +2,11 @@
 
 use futures::{StreamExt as _, stream::BoxStream};
 
-use crate::cli::{Failure, Screen};
-use crate::rpc::{
-    api::LogRequest,
+use crate::api::{
+    LogRequest,
     output::{Merger, Piece, Redraws},
 };
+use crate::cli::{Failure, Screen};
 
 /// Terminal height assumed when the terminal does not report its size.
 const DEFAULT_ROWS: u16 = 24;

@@ -1,11 +1,11 @@
 //! Prints the output of all ranks or nodes of a task, with the rank or node number before each line.
 
 use super::prefixed;
-use crate::cli::{Failure, Session};
-use crate::rpc::{
-    api::LogRequest,
+use crate::api::{
+    LogRequest,
     output::{MAX_PARTS, Part, all_parts},
 };
+use crate::cli::{Failure, Session};
 
 /// Interleaves the ranks of a running attempt, or prints those of a finished attempt in order. Returns the attempt's number.
 pub async fn show(

@@ -7,9 +7,9 @@ use std::{fmt, io::Write};
 
 use serde::Serialize;
 
+use crate::api::json;
 use crate::cli::Failure;
 use crate::model::{Millis, Timestamp};
-use crate::rpc::json;
 use crate::telemetry::sanitize::{sanitize, sanitize_with_colours};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]

@@ -9,22 +9,22 @@ use std::{
 
 use futures::{FutureExt as _, StreamExt as _, future, stream};
 
-use crate::cli::{Format, Screen, Session};
-use crate::model::{
-    AttemptId, Bytes, ComputeCapability, EndReason, Explanation, Grant, Isolation, JobId, JobSpec,
-    MilliCpus, Millis, Queue, Role, RuleChange, Rules, TaskState, Timestamp, TokenChange,
-    TokenName, Usage, UserName, WaitReason,
-};
-use crate::rpc::api::{
+use crate::api::{
     ActRequest, Acted, Answer, Api, ApiError, BackupStream, ClusterView, Consistency, EndingView,
     ErrorKind, EventCursor, EventFilter, EventPage, EventView, GpuView, JobDetail, JobFilter,
     JobPage, JobView, LogChunk, LogRequest, LogStream, MemberAction, MemberView, Printed,
     QueueView, StatusView, SubmitRequest, Submitted, TargetRef, TaskCountsView, TaskFilter,
     TaskPage, TaskView, TokenView, UsageFilter, UsageReport, UsageRow, WaitAnswer, WorkerAction,
     WorkerView,
+    offline::{
+        BackupView, LostMember, Offline, RecoveredView, RestoreRequest, RestoredView, SurvivorView,
+    },
 };
-use crate::rpc::offline::{
-    BackupView, LostMember, Offline, RecoveredView, RestoreRequest, RestoredView, SurvivorView,
+use crate::cli::{Format, Screen, Session};
+use crate::model::{
+    AttemptId, Bytes, ComputeCapability, EndReason, Explanation, Grant, Isolation, JobId, JobSpec,
+    MilliCpus, Millis, Queue, Role, RuleChange, Rules, TaskState, Timestamp, TokenChange,
+    TokenName, Usage, UserName, WaitReason,
 };
 
 /// 2026-01-31 12:00:00 UTC.

@@ -3,7 +3,7 @@
 use std::io;
 
 use super::*;
-use crate::rpc::api::{Api as _, Consistency};
+use crate::api::{Api as _, Consistency};
 
 #[test]
 fn worker_and_gpu_commands() {

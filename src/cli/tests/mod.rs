@@ -13,8 +13,8 @@ use expect_test::{Expect, expect};
 
 use self::fake::{Fake, task, with_session};
 use super::{Arguments, dispatch};
+use crate::api::{ClusterView, EndingView, ErrorKind, TaskView};
 use crate::model::TaskState;
-use crate::rpc::api::{ClusterView, EndingView, ErrorKind, TaskView};
 
 /// Runs a command line. Returns its stdout, its stderr (prefixed with `!`) and its exit code if it failed.
 fn run_on(fake: &Fake, line: &str) -> String {

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 
 use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 
+use crate::api::{GpuView, JobView, StatusView, WorkerView};
 use crate::model::{JobId, TaskState};
-use crate::rpc::api::{GpuView, JobView, StatusView, WorkerView};
 
 #[derive(Debug, Default)]
 pub struct App {

@@ -11,12 +11,12 @@ use ratatui::{
 };
 
 use super::app::{App, Details, Focus, Mode, Snapshot};
+use crate::api::{GpuView, JobView, WorkerView};
 use crate::cli::{
     jobs::{reason_or_worker, run_time},
     screen::Screen,
 };
 use crate::model::{JobId, TaskState, UserName, counted};
-use crate::rpc::api::{GpuView, JobView, WorkerView};
 
 /// Width of a usage bar, in characters.
 const BAR_WIDTH: usize = 10;

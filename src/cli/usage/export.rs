@@ -4,10 +4,10 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
+use crate::api::{Api, Consistency, JobDetail, JobFilter, JobView, TaskFilter, TaskView};
 use crate::cli::{Failure, Session};
 use crate::model::{Array, IndexSet, JobSpec, Millis, Timestamp, counted};
 use crate::replay::{Job, Machine, Model};
-use crate::rpc::api::{Api, Consistency, JobDetail, JobFilter, JobView, TaskFilter, TaskView};
 
 /// Page size for listing jobs and tasks.
 const PAGE: u32 = 1000;
@@ -68,7 +68,7 @@ async fn machines(api: &dyn Api, consistency: Consistency) -> Result<Vec<Machine
         });
     }
     let workers = api.workers(consistency).await?.into_iter();
-    let machine = |worker: crate::rpc::api::WorkerView| Machine {
+    let machine = |worker: crate::api::WorkerView| Machine {
         gpus: gpus.remove(&worker.name).unwrap_or_default(),
         name: worker.name,
         cpus: worker.cpus,
