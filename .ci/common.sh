@@ -4,8 +4,11 @@
 command -v cargo >/dev/null || { echo "cargo is missing: install Rust 1.89 or later (https://rustup.rs)" >&2 && exit 1; }
 command -v cc >/dev/null || { echo "a C compiler is missing: apt-get install gcc" >&2 && exit 1; }
 
-# CI builds each crate once and attaches no debugger.
-export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false
+# CI builds each crate once and attaches no debugger. Every codegen unit gets its own copy of the async functions that it calls,
+# so fewer units take less CPU time.
+export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_CODEGEN_UNITS=4
+# Most integration tests wait for other processes rather than compute.
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-4}
 export DRIGS_TEST_TOOLS=${DRIGS_TEST_TOOLS:-$PWD/target/test-tools}
 DRIGS_SKIP_LOG=$(mktemp)
 export DRIGS_SKIP_LOG
