@@ -22,11 +22,9 @@ use common::{
     wait::wait_until,
 };
 use drigs::{
+    api::{Api, Consistency, SubmitRequest},
     model::{JobId, JobSpec, MilliCpus, Request, TaskState},
-    rpc::{
-        api::{Api, Consistency, SubmitRequest},
-        client::Client,
-    },
+    rpc::client::Client,
 };
 use rand::RngExt;
 use rustix::process::Signal;

@@ -25,12 +25,10 @@ use common::{
     wait::wait_until,
 };
 use drigs::{
+    api::{Api as _, Consistency},
     blocking::BlockingExecutor,
     model::{JobId, JobSpec},
-    rpc::{
-        api::{Api as _, Consistency},
-        client::Client,
-    },
+    rpc::client::Client,
     state::FEATURE_LEVEL,
     store::{Applied, DataDir, LogDb, StateDb},
 };

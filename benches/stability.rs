@@ -17,11 +17,9 @@ use common::{
     table::{self, ResultTable},
 };
 use drigs::{
+    api::{Api, Consistency},
     model::{Array, IndexSet, JobSpec},
-    rpc::{
-        api::{Api, Consistency},
-        client::Client,
-    },
+    rpc::client::Client,
 };
 
 /// Saturate a cluster and watch for leader changes

@@ -22,8 +22,9 @@ use common::{
     table::{self, ResultTable},
 };
 use drigs::{
+    api::Api,
     model::{Array, IndexSet, JobSpec, TaskState},
-    rpc::{api::Api, client::Client},
+    rpc::client::Client,
 };
 use tokio::sync::Mutex;
 

@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::{
+    api::ApiError,
     blocking::{Actor, BlockingExecutor, Mailbox},
     controller,
     model::{
@@ -18,7 +19,7 @@ use crate::{
         Timestamp, UserName, Worker, WorkerId,
     },
     raft,
-    rpc::{self, api::ApiError, client::ClientConfig, connector::Connector},
+    rpc::{self, client::ClientConfig, connector::Connector},
     spec, state, store, telemetry,
     worker::{
         self,

@@ -12,12 +12,10 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use drigs::{
+    api::{Api, ClusterView, JobFilter, JobView, SubmitRequest, TaskFilter, TaskView},
+    api::{Consistency, JobAction, TargetRef},
     model::{IdempotencyKey, JobId, JobSpec, UserName},
-    rpc::{
-        api::{Api, ClusterView, JobFilter, JobView, SubmitRequest, TaskFilter, TaskView},
-        api::{Consistency, JobAction, TargetRef},
-        client::{Client, ClientConfig},
-    },
+    rpc::client::{Client, ClientConfig},
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;

@@ -9,14 +9,11 @@ use std::{
 };
 
 use drigs::{
-    model::{IdempotencyKey, JobId, JobSpec, UserName},
-    rpc::{
-        api::{
-            Api as _, ApiError, Consistency, ErrorKind, JobAction, JobFilter, SubmitRequest,
-            TargetRef,
-        },
-        client::{Client, ClientConfig},
+    api::{
+        Api as _, ApiError, Consistency, ErrorKind, JobAction, JobFilter, SubmitRequest, TargetRef,
     },
+    model::{IdempotencyKey, JobId, JobSpec, UserName},
+    rpc::client::{Client, ClientConfig},
 };
 use tokio::time::sleep;
 

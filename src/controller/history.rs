@@ -1,8 +1,8 @@
 //! Answers API queries for archived jobs, tasks and usage from the store.
 
+use crate::api::{JobFilter, TaskFilter};
 use crate::model::{Job, JobId, Task, TaskId};
 use crate::raft::Raft;
-use crate::rpc::api::{JobFilter, TaskFilter};
 use crate::store;
 
 /// Reads archived jobs and tasks. Each query waits for the store to catch up with memory, so that no row is missed in between.

@@ -11,8 +11,8 @@ use prometheus_client::{
     registry::Registry,
 };
 
+use crate::api::{GpuView, StatusView};
 use crate::raft::Raft;
-use crate::rpc::api::{GpuView, StatusView};
 
 /// The metrics that cannot be computed from the cluster state.
 #[derive(Debug)]

@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::raft::offline;
-use crate::rpc::{
-    api::{ApiError, ErrorKind},
+use crate::api::{
+    ApiError, ErrorKind,
     offline::{BackupView, Offline, RecoveredView, RestoreRequest, RestoredView, SurvivorView},
 };
+use crate::raft::offline;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Tools;

@@ -2,7 +2,7 @@
 
 use super::Check;
 use crate::{
-    rpc::api::{Api, ApiError, ClusterView, Consistency, ErrorKind, WorkerView},
+    api::{Api, ApiError, ClusterView, Consistency, ErrorKind, WorkerView},
     worker::host_name,
 };
 

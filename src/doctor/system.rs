@@ -4,8 +4,8 @@ use std::{env, fs, path::Path};
 
 use super::{Check, service::Service, tool_output};
 use crate::{
+    api::WorkerView,
     model::{Bytes, Isolation},
-    rpc::api::WorkerView,
     worker::{cgroup, driver::docker::Docker, logind},
 };
 

@@ -1,7 +1,7 @@
 //! Error types of the `raft` module.
 
+use crate::api::{ApiError, ErrorKind};
 use crate::raft::NodeId;
-use crate::rpc::api::{ApiError, ErrorKind};
 use crate::store;
 
 /// An error while opening a Raft replica.

@@ -18,16 +18,14 @@ use tokio::{
     time::Instant,
 };
 
+use crate::api::{ClusterView, Position};
 use crate::blocking::BlockingExecutor;
 use crate::model::lineage::{Relation, relation};
 use crate::raft::{
     Config, Fatal, Fence, Leadership, MemberError, NodeId, NotLeader, OpenError, ProposeError,
     Status, Written, eviction::Eviction, network::MAX_MESSAGE, replica::Replica, status, upgrade,
 };
-use crate::rpc::{
-    api::{ClusterView, Position},
-    proto::{ProbeRequest, peer_server::PeerServer},
-};
+use crate::rpc::proto::{ProbeRequest, peer_server::PeerServer};
 use crate::state::{Command, Outcome, State};
 use crate::store::{self, EventBuffer};
 

@@ -14,6 +14,9 @@ use std::{
 use openraft::{BasicNode, EntryPayload};
 use uuid::Uuid;
 
+use crate::api::offline::{
+    BackupView, LostMember, RecoveredView, RestoreRequest, RestoredView, SurvivorView,
+};
 use crate::blocking::BlockingExecutor;
 use crate::model::{Timestamp, lineage};
 use crate::raft::{
@@ -21,10 +24,7 @@ use crate::raft::{
     types::{Encoded, Entry, Membership},
     wire,
 };
-use crate::rpc::{
-    convert,
-    offline::{BackupView, LostMember, RecoveredView, RestoreRequest, RestoredView, SurvivorView},
-};
+use crate::rpc::convert;
 use crate::state::{Batch, Command};
 use crate::store::{
     DataDir, Error, LogContents, LogDb, Position, Record, Recovery, StateDb, Vote,

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use openraft::ServerState;
 
+use crate::api::{ClusterView, MemberView};
 use crate::model::lineage;
 use crate::raft::{NodeId, types::Metrics};
-use crate::rpc::api::{ClusterView, MemberView};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {

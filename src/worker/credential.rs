@@ -9,9 +9,9 @@ use std::{
 use anyhow::Context as _;
 use uuid::Uuid;
 
+use crate::api::{self, ApiError};
 use crate::model::TokenName;
 use crate::rpc::{
-    api::{self, ApiError},
     connector::Connector,
     hub_client::{HubClient, Session},
 };

@@ -5,11 +5,9 @@ use std::{io, time::Duration};
 use futures::Stream;
 use tracing::debug;
 
+use crate::api::{ApiError, ErrorKind, LogChunk, LogRequest, Printed};
 use crate::model::{AttemptId, TaskId};
-use crate::rpc::{
-    api::{ApiError, ErrorKind, LogChunk, LogRequest, Printed},
-    hub_client::HubClient,
-};
+use crate::rpc::hub_client::HubClient;
 use crate::worker::{
     attempt_dir::{AttemptDir, DataDir},
     clock::wall_clock,

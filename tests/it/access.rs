@@ -4,15 +4,15 @@ use std::{
     collections::BTreeMap, fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration,
 };
 
+use drigs::api::{
+    Answer, Api, ApiError, Consistency, ErrorKind, JobAction, JobFilter, LogRequest, MemberAction,
+    SubmitRequest, TargetRef, TaskFilter, WorkerAction, new_key,
+};
 use drigs::model::{
     Backend, Bytes, Epoch, Grant, JobId, JobSpec, MilliCpus, Policy, Queue, QueueName, Role,
     RuleChange, TaskId, TaskState, TokenChange, TokenHash, TokenName, UserName, WorkerName,
 };
 use drigs::rpc::{
-    api::{
-        Answer, Api, ApiError, Consistency, ErrorKind, JobAction, JobFilter, LogRequest,
-        MemberAction, SubmitRequest, TargetRef, TaskFilter, WorkerAction, new_key,
-    },
     client::{Client, ClientConfig},
     connector::Connector,
     hub_client::{HubClient, Session},

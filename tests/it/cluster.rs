@@ -8,10 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use drigs::api::{Api, WorkerAction};
 use drigs::model::{
     Array, IndexSet, JobId, JobSpec, LostAfter, MilliCpus, Millis, Request, TaskState,
 };
-use drigs::rpc::api::{Api, WorkerAction};
 
 use crate::lab::{Lab, alive, exit_code, lines, shell, signal, text, wait_until};
 

@@ -10,8 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use drigs::api::{Api, Consistency, GpuView};
 use drigs::model::{Bytes, JobId, JobSpec, Retry, TaskState};
-use drigs::rpc::api::{Api, Consistency, GpuView};
 use serde_json::{Value, json};
 
 use crate::{

@@ -8,10 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use drigs::model::{IdempotencyKey, JobId, JobSpec, TaskState, UserName};
-use drigs::rpc::api::{
+use drigs::api::{
     Api, ApiError, Consistency, JobDetail, SubmitRequest, TaskFilter, TaskView, WorkerView,
 };
+use drigs::model::{IdempotencyKey, JobId, JobSpec, TaskState, UserName};
 use drigs::rpc::{
     client::{Client, ClientConfig},
     tls::Tls,

@@ -1,7 +1,7 @@
 //! Adding, removing, replacing and recovering controllers, with real processes.
 
+use drigs::api::{Api, ClusterView};
 use drigs::model::{JobId, TaskState};
-use drigs::rpc::api::{Api, ClusterView};
 
 use crate::lab::{Lab, alive, exit_code, lines, shell, text, wait_until};
 

@@ -14,7 +14,7 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-use drigs::rpc::api::{Api as _, Consistency};
+use drigs::api::{Api as _, Consistency};
 use drigs::state::FEATURE_LEVEL;
 use serde_json::Value;
 use tempfile::TempDir;

@@ -7,8 +7,8 @@ use std::{
     time::Duration,
 };
 
+use drigs::api::{Api as _, ErrorKind, LogRequest};
 use drigs::model::{JobSpec, TaskId, TaskState};
-use drigs::rpc::api::{Api as _, ErrorKind, LogRequest};
 use expect_test::{Expect, expect};
 use futures::StreamExt as _;
 use serde_json::{Value, json};

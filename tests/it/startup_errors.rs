@@ -342,9 +342,7 @@ fn a_controller_exits_on_a_full_disk_and_recovers_with_free_space() {
     let Some(mount) = move_onto_tmpfs(&dir, &kept, "12m") else { return };
     mark_as_moved(&dir);
     lab.restart(&victim);
-    wait_until("the cluster serves", || {
-        lab.wait(drigs::rpc::api::Api::cluster(&lab.client)).is_ok()
-    });
+    wait_until("the cluster serves", || lab.wait(drigs::api::Api::cluster(&lab.client)).is_ok());
     let filler = mount.fill();
     let pid = lab.pid(&victim);
     wait_until("the controller exits on the full disk", || {
@@ -358,7 +356,7 @@ fn a_controller_exits_on_a_full_disk_and_recovers_with_free_space() {
     lab.kill(&victim);
     lab.restart(&victim);
     wait_until("the controller has caught up", || {
-        let view = lab.wait(drigs::rpc::api::Api::cluster(&lab.client));
+        let view = lab.wait(drigs::api::Api::cluster(&lab.client));
         view.is_ok_and(|view| view.members.iter().all(|it| it.has_caught_up(50)))
     });
     lab.kill(&victim);

@@ -7,17 +7,15 @@ use std::{
 };
 
 use drigs::{
+    api::{
+        Api, ApiError, Consistency, ErrorKind, JobAction, JobDetail, SubmitRequest, TargetRef,
+        TaskCountsView,
+    },
     model::{
         Array, Bytes, GpuRequest, IdempotencyKey, IndexSet, JobId, JobSpec, Layout, LostAfter,
         MilliCpus, Millis, Request, Retry, UserName,
     },
-    rpc::{
-        api::{
-            Api, ApiError, Consistency, ErrorKind, JobAction, JobDetail, SubmitRequest, TargetRef,
-            TaskCountsView,
-        },
-        client::Client,
-    },
+    rpc::client::Client,
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
@@ -210,7 +208,7 @@ impl ClientTask {
     /// Calls a random controller and records the request and response.
     async fn call<F>(&mut self, op: Op, send: impl FnOnce(Client) -> F) -> Outcome
     where
-        F: Future<Output = Result<(Answer, Option<drigs::rpc::api::Position>), ApiError>>,
+        F: Future<Output = Result<(Answer, Option<drigs::api::Position>), ApiError>>,
     {
         let drawn = self.rng.random_range(0..self.controllers.len());
         let (host, client) = &self.controllers[drawn];
@@ -224,7 +222,7 @@ pub async fn record_call(
     client: u32,
     host: Host,
     op: Op,
-    response: impl Future<Output = Result<(Answer, Option<drigs::rpc::api::Position>), ApiError>>,
+    response: impl Future<Output = Result<(Answer, Option<drigs::api::Position>), ApiError>>,
 ) -> Outcome {
     let call = world.journal.next_call();
     let node = world.cluster.id(host);
@@ -240,7 +238,7 @@ pub async fn record_call(
     outcome
 }
 
-fn position(at: drigs::rpc::api::Position) -> Position {
+fn position(at: drigs::api::Position) -> Position {
     Position { index: at.index, term: at.term, node: at.node }
 }
 

@@ -11,8 +11,8 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use drigs::{
+    api::{Api as _, Consistency, JobFilter, TaskCountsView},
     raft::offline,
-    rpc::api::{Api as _, Consistency, JobFilter, TaskCountsView},
 };
 use rustix::process::Signal;
 

@@ -11,11 +11,9 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use drigs::{
+    api::{Api as _, ClusterView, Consistency},
     model::JobId,
-    rpc::{
-        api::{Api as _, ClusterView, Consistency},
-        client::Client,
-    },
+    rpc::client::Client,
 };
 
 use super::{

@@ -4,6 +4,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
 
 use openraft::EntryPayload;
 
+use crate::api::offline::RestoreRequest;
 use crate::blocking::BlockingExecutor;
 use crate::raft::{
     Fatal, Raft, offline,
@@ -11,7 +12,6 @@ use crate::raft::{
     types::{Encoded, Entry},
     wire,
 };
-use crate::rpc::offline::RestoreRequest;
 use crate::state::Command;
 use crate::store::{DataDir, LogDb, Recovery};
 

@@ -3,8 +3,8 @@ mod errors;
 use expect_test::{Expect, expect};
 use serde_json::Value;
 
+use crate::api::json;
 use crate::model::{JobSpec, Layout, Timestamp};
-use crate::rpc::json;
 use crate::spec::{
     Draft, InputError, Span, SpecFlags, SubmitContext, past_time, read_file, read_request,
     read_script, to_job_file,

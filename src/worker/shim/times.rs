@@ -8,8 +8,8 @@ use std::{
 };
 
 use crate::{
+    api::Printed,
     model::{Millis, Timestamp},
-    rpc::api::Printed,
     worker::{
         attempt_dir::create_private,
         clock::{BootTime, wall_clock},

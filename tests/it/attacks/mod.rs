@@ -15,8 +15,8 @@ use std::{
 };
 
 use drigs::{
+    api::{Api as _, Consistency, JobFilter},
     model::{AttemptId, GpuRequest, GpuUuid, JobId, JobSpec, Request, Role, TaskId, TaskState},
-    rpc::api::{Api as _, Consistency, JobFilter},
 };
 use futures::{StreamExt as _, future::BoxFuture, stream};
 use serde_json::Value;

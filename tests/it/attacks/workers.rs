@@ -3,12 +3,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use drigs::{
+    api::ApiError,
     model::{
         AttemptId, AttemptReport, Bytes, EndReason, Ending, Epoch, Gpu, GpuHealth, GpuUuid, JobId,
         MilliCpus, Phase, TaskId, Timestamp, TokenName, WorkerName,
     },
     rpc::{
-        api::ApiError,
         hub_client::{HubClient, Session},
         session::{ControllerMessage, Hello, Report, WorkerMessage},
     },
@@ -143,8 +143,7 @@ pub fn attacks(fixture: &Fixture) -> Vec<Attack> {
         let (worker, leader) = (fixture.worker.clone(), fixture.leader.clone());
         Attack::new(format!("an upload to the unrequested log stream {stream}"), async move {
             let hub = HubClient::dial(&leader, Some(&worker.token)).await.map_err(describe)?;
-            let forged =
-                stream::iter([Err(ApiError::new(drigs::rpc::api::ErrorKind::Internal, "eve"))]);
+            let forged = stream::iter([Err(ApiError::new(drigs::api::ErrorKind::Internal, "eve"))]);
             match hub.upload_log(stream, forged).await {
                 Err(error)
                     if error.message.contains("the reader of this log stream has disconnected") =>

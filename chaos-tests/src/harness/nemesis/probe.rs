@@ -7,12 +7,12 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use drigs::{
+    api::{
+        Api as _, ApiError, Consistency, JobAction, Position, SubmitRequest, TargetRef, TaskView,
+    },
     model::{
         Array, Bytes, GpuRequest, IdempotencyKey, IndexSet, JobId, JobSpec, LostAfter, MilliCpus,
         Millis, Request, TaskState, UserName,
-    },
-    rpc::api::{
-        Api as _, ApiError, Consistency, JobAction, Position, SubmitRequest, TargetRef, TaskView,
     },
 };
 use serde::Deserialize;

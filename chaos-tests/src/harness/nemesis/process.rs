@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use drigs::{model::TaskState, rpc::api::TaskView};
+use drigs::{api::TaskView, model::TaskState};
 use rand::RngExt as _;
 use rustix::process::Signal;
 

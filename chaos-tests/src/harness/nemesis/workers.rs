@@ -4,8 +4,8 @@ use std::{fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use drigs::{
+    api::TaskView,
     model::{JobId, Millis, TaskState},
-    rpc::api::TaskView,
 };
 use rand::RngExt as _;
 use rustix::process::Signal;
