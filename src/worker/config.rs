@@ -176,8 +176,7 @@ const MIN_OUTPUT: Bytes = Bytes::from_mib(1);
 const MAX_NAME_BYTES: usize = 128;
 
 impl WorkerArgs {
-    /// # Errors
-    /// A flag is invalid. The message names the flag and its accepted values.
+    /// Validates the flags. An error names the flag and its accepted values.
     pub fn check(self) -> anyhow::Result<Config> {
         let (token, encrypted) = (self.secret.read()?, self.tls_ca.is_some());
         let name = self.name.clone().unwrap_or_else(machine::host_name);

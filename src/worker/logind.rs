@@ -16,7 +16,7 @@ pub const PROBLEM: &str =
 /// A shell command for root that turns `RemoveIPC` off.
 pub const FIX: &str = "printf '[Login]\\nRemoveIPC=no\\n' | install -D -m 644 /dev/stdin /etc/systemd/logind.conf.d/drigs.conf && systemctl kill -s HUP systemd-logind";
 
-/// logind exempts root and system users.
+/// The lowest uid that `RemoveIPC` affects; logind exempts root and system users.
 const FIRST_REGULAR_UID: u32 = 1000;
 const TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -264,8 +264,7 @@ impl AttemptDir {
         self.path.ancestors().take(3).try_for_each(files::allow_traversal)
     }
 
-    /// # Errors
-    /// `launch.json` is unreadable or incomplete, so no shim can start the attempt from it.
+    /// Reads `launch.json`. If the file is unreadable or incomplete, no shim can start the attempt from it.
     pub fn prepared(&self) -> io::Result<Prepared> {
         Ok(serde_json::from_slice(&fs::read(self.path.join("launch.json"))?)?)
     }

@@ -199,8 +199,8 @@ impl Output {
         let _ = self.truncate(size);
     }
 
-    /// Keeps the newest three quarters, so that not every write needs a punch. Whole blocks only: part of a block would
-    /// be filled with zeroes, which a reader could not tell from output.
+    /// Punches a hole over the oldest output, down to three quarters of the limit so that holes are punched rarely. Frees only
+    /// whole blocks: a partial block would be filled with zeroes, which a reader could not tell from output.
     fn punch(&mut self, size: u64) -> Result<(), Errno> {
         let block = self.file.metadata().map_or(4096, |metadata| metadata.blksize().max(4096));
         let end = (size - self.limit / 4 * 3) / block * block;
@@ -288,7 +288,7 @@ pub fn read_with_head(
     Ok(Chunk { offset: start, bytes, end: tail.end, dropped_before: 0, complete: false })
 }
 
-/// `base` is the output's offset at which the file begins.
+/// Reads a chunk from an output file whose first byte is at output offset `base`.
 fn read_file(file: &File, base: u64, offset: u64, max: usize) -> io::Result<Chunk> {
     let wanted = offset.saturating_sub(base);
     let mut tries = 0;

@@ -62,7 +62,7 @@ pub struct Script<'a> {
     command: ScriptCommand<'a>,
     /// The words before the script's command, such as `torchrun` and its options.
     launcher: &'a [String],
-    /// The path as the user typed it.
+    /// The script's path as the user typed it.
     typed: &'a str,
     /// The path of the original script on this worker; `None` for a script from standard input.
     original: Option<PathBuf>,

@@ -17,7 +17,7 @@ use crate::worker::{attempt_dir::Exit, sys};
 
 const SHORT_WINDOW: Millis = Millis(500);
 const LONG_WINDOW: Millis = Millis::from_secs(2);
-/// From this run time on, the short window adds at most 1 %, so it applies without any sign of a shutdown.
+/// After a job that ran this long, the shim always waits `SHORT_WINDOW` for a shutdown signal, which adds at most 1 %.
 const LONG_JOB: Millis = Millis::from_secs(50);
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -309,7 +309,7 @@ fn resolve(launch: &Launch, notices: &mut Vec<String>) -> Result<Launch, StepErr
     Ok(resolved)
 }
 
-/// Returns the directory that was entered.
+/// Enters the job's submit directory, or else its fallback working directory, and returns the one entered.
 fn enter_dir<'a>(launch: &'a Launch, notices: &mut Vec<String>) -> io::Result<&'a str> {
     let denied = match launch.preferred_dir.as_deref().map(|dir| (dir, chdir(dir))) {
         Some((dir, Ok(()))) => return Ok(dir),

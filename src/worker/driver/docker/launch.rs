@@ -23,7 +23,7 @@ pub struct Docker {
     gpus: GpuAccess,
     /// The name of the agent's own user.
     agent_user: String,
-    /// A rootless daemon cannot raise a container's limits above its own.
+    /// Whether the Docker daemon is rootless, and so cannot raise a container's limits above its own.
     is_rootless: bool,
 }
 
@@ -40,12 +40,12 @@ enum GpuAccess {
 
 /// `HOME` in a container. The image has no account, and so no home directory, for the job's uid.
 const HOME: &str = "/home/drigs-job";
-/// `HOME` is in memory, so downloaded models go to the container's disk instead.
+/// The cache directory in a container. `HOME` is in memory, so downloaded models go to the container's disk instead.
 const CACHE: &str = "/tmp/.cache";
 const INFINIBAND_DEVICES: &str = "/dev/infiniband";
 const CPU_SHARES_PER_CORE: u64 = 1024;
 const LABEL: &str = "drigs.attempt";
-/// Probes run in the background, so they can wait for a daemon on a busy machine.
+/// Timeout of a Docker probe. Probes run in the background, so they can wait for a daemon on a busy machine.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Default size of `/dev/shm`. Docker's 64 MiB is too small for PyTorch data loaders, and only used pages take memory.
 const SHARED_MEMORY: Bytes = Bytes::from_gib(8);

@@ -20,7 +20,7 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Waits briefly for the first probe. A later result is reported by [`Monitor::changed`].
+    /// Starts monitoring Docker, and waits briefly for the first probe. A later result is reported by [`Monitor::changed`].
     pub async fn start(has_gpus: bool) -> Monitor {
         let (sender, mut current) = watch::channel(None);
         let (first_done, first_probe) = oneshot::channel();
@@ -63,7 +63,7 @@ impl Monitor {
     }
 }
 
-/// Logs an error only if it differs from `logged_error`.
+/// Connects to Docker. Logs a connection error only if it differs from `logged_error`.
 async fn probe(has_gpus: bool, logged_error: &mut Option<String>) -> Option<Docker> {
     // Not `spawn_blocking`: the runtime would wait for a hanging daemon when the worker stops.
     let (sender, receiver) = oneshot::channel();
