@@ -44,7 +44,7 @@ const SINCE_R510: &[&str] = &[
     "nvmlDeviceGetGraphicsRunningProcesses_v3",
     "nvmlDeviceGetMPSComputeRunningProcesses_v3",
 ];
-/// `nvmlEventTypeXidCriticalError`
+/// The NVML event type of XID errors (`nvmlEventTypeXidCriticalError`).
 const XID: c_ulonglong = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 

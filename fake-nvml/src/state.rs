@@ -47,7 +47,7 @@ pub struct Gpu {
     pub uuid: String,
     pub name: String,
     pub bus: String,
-    /// The N of `/dev/nvidiaN`. Defaults to the index.
+    /// The minor device number: the N of `/dev/nvidiaN`. Defaults to the index.
     pub minor: Option<u32>,
     /// Set if the GPU's memory is a NUMA node.
     pub numa_node: Option<u32>,

@@ -23,7 +23,7 @@ pub async fn describe_gpus() -> Vec<String> {
     }
 }
 
-/// Returns the checks, and whether any GPU is readable.
+/// Checks the driver and the GPUs. Also returns whether any GPU is readable.
 pub(super) async fn checks() -> (Vec<Check>, bool) {
     let cards = match read_cards().await {
         Ok(cards) => cards,

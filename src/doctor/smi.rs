@@ -21,7 +21,7 @@ pub struct Report {
     processes: io::Result<Vec<ProcessRow>>,
 }
 
-/// Numbers are kept as text, because an unsupported one is `[N/A]` or `[Not Supported]`.
+/// One GPU in the output of `nvidia-smi`. Numbers stay text, because an unsupported one is `[N/A]` or `[Not Supported]`.
 #[derive(Deserialize)]
 struct GpuRow {
     uuid: String,
@@ -119,7 +119,7 @@ impl ProcessRow {
     }
 }
 
-/// Describes the mismatch if `theirs` is a number that lies more than `tolerance` outside the range of `ours`.
+/// Describes the mismatch if the `smi` value lies more than `tolerance` outside the range of the `nvml` readings.
 fn difference(
     metric: &str,
     nvml: impl ExactSizeIterator<Item = Option<f64>>,

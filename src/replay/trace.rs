@@ -19,7 +19,7 @@ pub struct Machine {
     pub name: String,
     pub cpus: MilliCpus,
     pub memory: Bytes,
-    /// One entry per GPU.
+    /// The machine's GPUs, one entry each.
     pub gpus: Vec<Model>,
     pub labels: BTreeMap<String, String>,
 }

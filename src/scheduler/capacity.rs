@@ -31,7 +31,7 @@ pub(super) struct GpuCapacity {
     pub allocated: Bytes,
     /// VRAM used by foreign processes. Ending an attempt does not free it.
     pub others: Bytes,
-    /// The part of `others` that a desktop session uses.
+    /// The part of the foreign VRAM (`others`) that a desktop session uses.
     pub desktop: Bytes,
     /// VRAM reserved by the driver.
     pub reserved: Bytes,
@@ -185,7 +185,7 @@ impl GpuCapacity {
         !self.is_allocated() && self.free.0 > 0 && in_use <= Gpu::idle_allowance(self.total)
     }
 
-    /// Whether the request can have this GPU, or its share of it, now. The GPU must suit the request.
+    /// Whether this GPU, or a share of it, can be allocated to the request now. The caller checks that the GPU model matches.
     pub fn can_allocate(&self, request: &Request) -> bool {
         // The driver's reservation is ignored for a job that is alone on the GPU. A request for the card's full size would
         // otherwise wait forever.

@@ -194,7 +194,7 @@ impl Demand {
 impl FreeResources {
     fn new(capacity: &Capacity) -> FreeResources {
         let left = capacity.gpus.iter().filter(|gpu| gpu.free > Bytes(0));
-        // A GPU counts as whole below if both numbers are equal, whatever the driver or a desktop uses.
+        // An idle GPU's total is set to its free VRAM, so that driver and desktop overhead do not make it look partly allocated.
         let sizes =
             left.map(|gpu| (gpu.free.0, if gpu.is_idle() { gpu.free.0 } else { gpu.total.0 }));
         let mut gpus: Vec<(u64, u64)> = sizes.collect();

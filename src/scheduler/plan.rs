@@ -31,7 +31,7 @@ pub struct MeasuredVram {
     pub ours: Bytes,
     /// VRAM used by foreign processes.
     pub others: Bytes,
-    /// The part of `others` that a desktop session uses.
+    /// The part of the foreign VRAM (`others`) that a desktop session uses.
     pub desktop: Bytes,
     /// VRAM reserved by the driver.
     pub reserved: Bytes,

@@ -17,7 +17,7 @@ use crate::{
 };
 
 pub(super) const FIELDS: usize = 18;
-/// Excludes NaN, infinity and values that would overflow as milliseconds.
+/// Upper bound of an SWF field. It excludes NaN, infinity and values that would overflow as milliseconds.
 const MAX_VALUE: f64 = 1e15;
 
 pub(super) fn read(text: &str) -> Result<Trace, ReadError> {

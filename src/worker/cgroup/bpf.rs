@@ -15,14 +15,14 @@ const BPF_PROG_LOAD: c_int = 5;
 const BPF_PROG_ATTACH: c_int = 8;
 const BPF_PROG_TYPE_CGROUP_DEVICE: u32 = 15;
 const BPF_CGROUP_DEVICE: u32 = 6;
-/// Programs of child cgroups run in addition to this one, and cannot replace it.
+/// Attach flag with which eBPF programs of child cgroups run in addition to ours, and cannot replace it.
 const BPF_F_ALLOW_MULTI: u32 = 2;
 const BPF_DEVCG_DEV_CHAR: i32 = 2;
 
 const CAP_NET_ADMIN: c_ulong = 12;
 const CAP_BPF: c_ulong = 39;
 
-/// `struct bpf_insn`
+/// One eBPF instruction (`struct bpf_insn`).
 #[repr(C)]
 struct Instruction {
     opcode: Opcode,

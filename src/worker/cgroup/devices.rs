@@ -16,7 +16,7 @@ use crate::model::{AttemptId, Bytes, MilliCpus};
 
 /// Major device number of `/dev/nvidia*`.
 pub const NVIDIA_MAJOR: u8 = 195;
-/// The higher minor numbers are `nvidia-modeset` and `nvidiactl`, which every job may open.
+/// Highest minor device number of a GPU. Higher numbers are `nvidia-modeset` and `nvidiactl`, which every job may open.
 const MAX_GPU_MINOR: u8 = 253;
 /// Major and minor number of `/dev/full`.
 const DEV_FULL: (u8, u8) = (1, 7);

@@ -19,7 +19,7 @@ pub struct ParentCgroup {
     pub kind: Kind,
     pub memory: bool,
     pub cpus: bool,
-    /// This is the `devices` hierarchy of cgroup v1.
+    /// Whether this cgroup is in the `devices` hierarchy of cgroup v1.
     pub devices: bool,
     /// Whether the cgroup is delegated to the worker, so that no other manager creates cgroups in it.
     pub is_ours: bool,

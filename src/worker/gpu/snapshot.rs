@@ -54,7 +54,7 @@ pub struct Reading {
     pub used: Bytes,
     pub free: Bytes,
     pub users: Vec<User>,
-    /// See [`GpuUsage::desktop`](crate::model::GpuUsage::desktop).
+    /// VRAM used by a desktop session; see [`GpuUsage::desktop`](crate::model::GpuUsage::desktop).
     pub desktop: Bytes,
     /// VRAM in use that the driver attributes to no job or foreign process.
     pub unclaimed: Bytes,

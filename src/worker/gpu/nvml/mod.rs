@@ -312,7 +312,7 @@ impl Watcher {
     }
 }
 
-/// The most graphics memory that counts as a desktop session, and not as a game or a renderer: a quarter of the card or 2 GiB,
+/// Returns the maximum VRAM that counts as a desktop session, and not as a game or a renderer: a quarter of the card or 2 GiB,
 /// whichever is more, but at most half of the card.
 fn max_desktop_vram(total: Bytes) -> Bytes {
     Bytes::from_gib(2).clamp(Bytes(total.0 / 4), Bytes(total.0 / 2))

@@ -44,7 +44,7 @@ pub trait Cards {
 /// The NVML library, which stays loaded until the process exits.
 pub struct Reader {
     nvml: &'static Nvml,
-    /// Where the device nodes are: `/dev`, or the directory of a mock library.
+    /// The directory of the device nodes: `/dev`, or the directory of a mock library.
     device_dir: PathBuf,
     /// One XID event set per card UUID, because a lost card breaks any set that contains it.
     events: BTreeMap<String, EventSet<'static>>,
@@ -64,7 +64,7 @@ pub struct Card {
     pub uuid: String,
     /// PCI address, such as `0000:07:00.0`.
     pub bus: String,
-    /// The N of `/dev/nvidiaN`, if that device node exists.
+    /// The minor device number: the N of `/dev/nvidiaN`, if that device node exists.
     pub minor: Option<u8>,
     pub capability: Option<ComputeCapability>,
     /// The schedulable devices: the whole card, or its slices in MIG mode.

@@ -1,4 +1,4 @@
-//! Which XID errors quarantine a GPU, following NVIDIA's XID catalogue. Unlisted errors are caused by applications, or end
+//! Lists the XID errors that quarantine a GPU, following NVIDIA's XID catalogue. Unlisted errors are caused by applications, or end
 //! with them.
 
 /// The recovery action that NVIDIA's catalogue prescribes for an XID error.
