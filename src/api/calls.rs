@@ -208,7 +208,7 @@ impl SubmitRequest {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Submitted {
-    /// `None` for a dry run.
+    /// The id of the new job; `None` for a dry run.
     pub job_id: Option<JobId>,
     pub tasks: u64,
     /// Warnings for the submitter, such as that no worker could ever run the job.
@@ -250,7 +250,7 @@ pub struct TaskFilter {
     pub index: Option<u32>,
     pub states: Vec<TaskState>,
     pub limit: u32,
-    /// Only tasks with a higher index.
+    /// Only tasks with an index above this one. Pass the `next` of the previous page.
     pub after: Option<u32>,
 }
 

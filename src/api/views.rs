@@ -278,7 +278,7 @@ pub struct ClusterView {
 pub struct MemberView {
     pub id: u64,
     pub address: String,
-    /// LEADER, VOTER or LEARNER.
+    /// The member's Raft role: LEADER, VOTER or LEARNER.
     pub role: String,
     /// Whether the member responded to a probe just now.
     pub reachable: Option<bool>,

@@ -57,7 +57,7 @@ const FAILURES_PER_SECOND: u32 = 4;
 /// Time to wait for an unknown token to replicate. A new token can be used before the next Raft heartbeat reaches this
 /// controller.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(250);
-/// Accounts may come from a directory service.
+/// Timeout for looking up the account name of a uid, which may query a directory service.
 const ACCOUNT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Admission {

@@ -55,12 +55,12 @@ pub struct HttpState {
 /// The response of `GET /v1/health`.
 #[derive(Debug, Serialize)]
 struct Health {
-    /// `ok`, or `no leader`.
+    /// The health summary: `ok` or `no leader`.
     status: &'static str,
     service: &'static str,
     version: &'static str,
     id: u64,
-    /// LEADER, FOLLOWER, CANDIDATE, LEARNER or STOPPED.
+    /// The controller's Raft role: LEADER, FOLLOWER, CANDIDATE, LEARNER or STOPPED.
     role: &'static str,
     term: u64,
     leader: Option<u64>,

@@ -24,7 +24,7 @@ pub struct Port {
 
 impl Port {
     /// # Errors
-    /// When another process listens there, or the machine has no such address.
+    /// The port is in use, or the address does not belong to this machine.
     pub async fn bind(address: SocketAddr) -> anyhow::Result<Port> {
         let deadline = Instant::now() + BIND_TIMEOUT;
         loop {

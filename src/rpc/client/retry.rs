@@ -14,7 +14,7 @@ pub(super) enum TryError {
     Final(ApiError),
     /// The controller is overloaded, and may respond after a delay.
     Overloaded(ApiError),
-    /// Another controller may answer.
+    /// This controller cannot serve the call, but another one may.
     Unavailable(FailedTry),
 }
 

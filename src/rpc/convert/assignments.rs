@@ -24,7 +24,7 @@ use crate::rpc::{
 pub(crate) struct Encoder {
     /// The last assignment set that was sent to the worker.
     sent: BTreeMap<AttemptId, Cached>,
-    /// Specs that the last set uses, with their numbers.
+    /// The job specs that the last assignment set uses, with their numbers on this stream.
     specs: BTreeMap<JobId, (u64, Arc<JobSpec>)>,
     last_number: u64,
 }

@@ -199,7 +199,7 @@ impl Caller {
         call.extensions().get()
     }
 
-    /// The source of `call`.
+    /// Returns the address and uid of the client that made `call`.
     pub fn peer_of<T>(call: &Request<T>) -> Peer {
         let has_header = |name: &str| call.metadata().contains_key(name);
         Caller::of(call).map(|caller| caller.peer(has_header)).unwrap_or_default()

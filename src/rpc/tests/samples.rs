@@ -44,7 +44,7 @@ pub fn tokens() -> Vec<TokenView> {
     grants.map(view).into()
 }
 
-/// `drigs token create`, `revoke`, and a worker that joins.
+/// Returns one token change of each kind: create, revoke and enrol.
 pub fn token_changes() -> [TokenChange; 3] {
     let (name, hash) = (TokenName::from("rack"), TokenHash::of("secret"));
     let grant = Grant::Join { uses: None };

@@ -112,8 +112,10 @@ impl Hub for FakeHub {
     fn log_upload(&self, stream: u64, chunks: LogUpload, _: WorkerPrincipal) -> Answer<()> {
         let (done, wait) = oneshot::channel();
         self.uploads.send((stream, chunks, done)).unwrap();
-        async move { wait.await.map_err(|_| ApiError::new(ErrorKind::NotFound, "nobody reads")) }
-            .boxed()
+        async move {
+            wait.await.map_err(|_| ApiError::new(ErrorKind::NotFound, "the reader disconnected"))
+        }
+        .boxed()
     }
 
     fn enrol(&self, by: TokenName, _: Uuid, _: TokenHash, _: Option<IpAddr>) -> Answer<()> {
@@ -319,7 +321,7 @@ async fn uploads_stop_when_either_end_closes() {
     assert!(upload.next().await.unwrap().is_ok());
     drop((upload, done));
     let error = uploading.await.unwrap().unwrap_err();
-    assert_eq!(error, ApiError::new(ErrorKind::NotFound, "nobody reads"));
+    assert_eq!(error, ApiError::new(ErrorKind::NotFound, "the reader disconnected"));
     let deadline = Instant::now() + Duration::from_secs(10);
     while alive.upgrade().is_some() {
         assert!(Instant::now() < deadline);
