@@ -9,7 +9,7 @@ use crate::model::{Bytes, Millis, ParseIdError, Slice, Timestamp, WorkerId, is_d
 /// A task that has been placed at least once. Other tasks are stored as index ranges in their [`Job`](crate::model::Job).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
-    /// The highest attempt number given so far.
+    /// The task's highest attempt number so far.
     pub attempts: u32,
     /// Number of failures that count against the job's retry limit.
     pub failures: u32,

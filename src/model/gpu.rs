@@ -35,7 +35,7 @@ pub struct GpuUsage {
     pub used: Bytes,
     /// The part of `used` that belongs to no DRIGS job.
     pub foreign: Bytes,
-    /// The part of `foreign` that a desktop session uses. It does not prevent giving the GPU out whole.
+    /// The part of `foreign` that a desktop session uses. This VRAM does not prevent an exclusive allocation.
     pub desktop: Bytes,
     /// VRAM that the driver keeps for itself. It is part of the total, but not of `used`.
     pub reserved: Bytes,
@@ -65,7 +65,7 @@ pub struct ComputeCapability {
 }
 
 impl Gpu {
-    /// Returns the size under which a card is sold whose driver reports `total` VRAM.
+    /// Returns the advertised size of a GPU whose driver reports `total` VRAM.
     ///
     /// Most cards report slightly less than a whole number of GiB (an 80 GB H100: 81559 MiB). ECC on GDDR memory takes another
     /// sixteenth (a 16 GB T4: 15360 MiB).

@@ -26,7 +26,7 @@ pub struct Job {
     pub failed: IndexSet,
     pub cancelled: IndexSet,
     pub started_at: Option<Timestamp>,
-    /// Set when the last task ended.
+    /// Time at which the job's last task ended.
     pub finished_at: Option<Timestamp>,
     /// The highest attempt number of any task. Requeued tasks continue above this number.
     pub highest_attempt: u32,

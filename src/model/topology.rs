@@ -21,11 +21,11 @@ pub enum Link {
     Sys,
     /// The interconnect between the PCIe host bridges of one NUMA node.
     Node,
-    /// One PCIe host bridge, typically the CPU.
+    /// The link crosses one PCIe host bridge, typically the CPU.
     Phb,
-    /// Several PCIe bridges, but no host bridge.
+    /// The link crosses several PCIe bridges, but no host bridge.
     Pxb,
-    /// At most one PCIe bridge.
+    /// The link crosses at most one PCIe bridge.
     Pix,
     /// A bond of this many NVLinks.
     Nv(NonZeroU8),

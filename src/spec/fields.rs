@@ -2,7 +2,7 @@
 //!
 //! - `flag`: its flag for `drigs submit`, `drigs shell` and `#DRIGS` lines;
 //! - `key`: its job file key and OpenAPI type;
-//! - `write`: that key's value in a written job file and in `--dry-run`;
+//! - `write`: that key's value in a written job file and in `--dry-run`. New fields use `write_some`, so existing output is unchanged;
 //! - `apply`: where it goes in the [`JobSpec`]. [`Draft::finish`] resolves the fields that depend on each other.
 //!
 //! The doc comment is the flag's help and the key's OpenAPI description. A new field also goes into `model/spec.rs`, the proto and

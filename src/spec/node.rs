@@ -55,7 +55,7 @@ pub fn parse(file: &str, text: &str) -> Result<Node, InputError> {
     Ok(Source { file, lines: &lines }.node(spanned))
 }
 
-/// Looks in a rejected text for a cause that the parser's own message would not name.
+/// Looks for copy-and-paste damage in an invalid job file, which the parser's own error would not explain.
 pub fn copy_paste_error(file: &str, text: &str) -> Option<InputError> {
     (1u32..).zip(normalize(text).lines()).find_map(|(number, line)| {
         let content = line.trim_start_matches([' ', '\t']);

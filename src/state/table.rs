@@ -73,7 +73,7 @@ impl<K: Ord + Clone, V, S: Borrow<V> + From<V>> Table<K, V, S> {
         }
     }
 
-    /// Takes the row out of memory and leaves `last` in the store.
+    /// Evicts a row from memory and stores `last` as its final value.
     pub(super) fn archive(&mut self, key: &K, last: V) {
         self.rows.remove(key);
         self.changes.insert(key.clone(), Change::Archive(last));
