@@ -564,13 +564,11 @@ mod tests {
         );
         check(
             |spec| spec.command.push("x".repeat(128 << 10)),
-            expect![[
-                r#"command: argument 1 is 128K long; no program can be started with one over 128K"#
-            ]],
+            expect!["command: argument 1 is 128K; the limit is 128K"],
         );
         check(
             |spec| spec.command.extend((0..20).map(|_| "x".repeat(100 << 10))),
-            expect!["spec: is 1.9M in size; at most 1M"],
+            expect!["spec: size 1.9M exceeds the limit of 1M"],
         );
     }
 
@@ -687,13 +685,13 @@ mod tests {
         );
         check(
             |spec| array(spec, "0-999999:2".parse().unwrap(), None),
-            expect![[
-                r#"array: its indices are 500000 separate ranges; at most 1000 (0-9 is one, 0-9:2 is five)"#
-            ]],
+            expect![
+                "array: the indices form 500000 separate ranges; the limit is 1000 (0-9 is one range, 0-9:2 is five)"
+            ],
         );
         check(
             |spec| array(spec, IndexSet::from_range(0, 9), Some(0)),
-            expect!["array: lets 0 tasks run at a time; at least 1"],
+            expect!["array: the concurrency limit after `%` must be at least 1"],
         );
         let after = |kind, job| Dependency { kind, job: JobId(job) };
         check(
@@ -701,7 +699,7 @@ mod tests {
                 spec.dependencies =
                     vec![after(DependencyKind::AfterOk, 3), after(DependencyKind::AfterAny, 3)];
             },
-            expect!["depends_on: names job 3 twice; one condition each"],
+            expect!["depends_on: job 3 is listed twice"],
         );
         check(
             |spec| spec.dependencies = vec![after(DependencyKind::AfterOk, 0)],

@@ -65,15 +65,22 @@ fn worker_and_gpu_commands() {
                 "gpus": 8,
                 "gpus_used": 1,
                 "heard_ms_ago": 1200,
+                "isolation": {
+                  "cpus": true,
+                  "how": "control groups",
+                  "memory": true
+                },
                 "labels": {
                   "zone": "a"
                 },
+                "last_heartbeat_ms_ago": 1200,
                 "memory": 549755813888,
                 "memory_used": 68719476736,
                 "name": "gpu-box-1",
                 "reason": null,
                 "registered_at": "2026-01-30T08:13:20.000Z",
                 "running": 1,
+                "state": "READY",
                 "status": "READY",
                 "version": "0.2.0",
                 "worker_id": "w1"
@@ -91,15 +98,22 @@ fn worker_and_gpu_commands() {
                 "gpus": 8,
                 "gpus_used": 1,
                 "heard_ms_ago": 1200,
+                "isolation": {
+                  "cpus": true,
+                  "how": "control groups",
+                  "memory": false
+                },
                 "labels": {
                   "zone": "a"
                 },
+                "last_heartbeat_ms_ago": 1200,
                 "memory": 549755813888,
                 "memory_used": 68719476736,
                 "name": "gpu-box-2",
                 "reason": "new driver\non monday",
                 "registered_at": "2026-01-30T08:13:20.000Z",
                 "running": 1,
+                "state": "DRAINING",
                 "status": "DRAINING",
                 "version": "0.2.0",
                 "worker_id": "w2"
@@ -307,6 +321,7 @@ fn cluster_policy_and_queue_commands() {
         expect![[r#"
             {
               "ageing": null,
+              "ageing_interval": null,
               "order": "drf",
               "placement": "best-fit",
               "preemptions": 0

@@ -43,57 +43,58 @@ fn usage_reports() {
     check(
         "usage --by queue -o json",
         expect![[r#"
-        {
-          "answered_by": 2,
-          "by": "queue",
-          "known_since_at": "2026-01-30T11:00:00.000Z",
-          "more": 0,
-          "rows": [
             {
-              "attempts": 1234,
-              "cpu_hours": 493.6,
-              "gpu_hours_asked": 123.4,
-              "gpu_hours_measured": 102.8333,
-              "gpu_hours_used": 68.5556,
-              "gpu_hours_waited": 246.8,
-              "gpu_hours_wasted": 12.34,
-              "name": "ada"
-            },
-            {
-              "attempts": 21,
-              "cpu_hours": 8.4,
-              "gpu_hours_asked": 2.1,
-              "gpu_hours_measured": 1.75,
-              "gpu_hours_used": 1.1667,
-              "gpu_hours_waited": 4.2,
-              "gpu_hours_wasted": 0.21,
-              "name": "bob"
-            },
-            {
-              "attempts": 0,
-              "cpu_hours": 0.0,
-              "gpu_hours_asked": 0.0,
-              "gpu_hours_measured": 0.0,
-              "gpu_hours_used": 0.0,
-              "gpu_hours_waited": 0.0,
-              "gpu_hours_wasted": 0.0,
-              "name": "eve"
+              "answered_by": 2,
+              "by": "queue",
+              "known_since_at": "2026-01-30T11:00:00.000Z",
+              "more": 0,
+              "rows": [
+                {
+                  "attempts": 1234,
+                  "cpu_hours": 493.6,
+                  "gpu_hours_asked": 123.4,
+                  "gpu_hours_measured": 102.8333,
+                  "gpu_hours_used": 68.5556,
+                  "gpu_hours_waited": 246.8,
+                  "gpu_hours_wasted": 12.34,
+                  "name": "ada"
+                },
+                {
+                  "attempts": 21,
+                  "cpu_hours": 8.4,
+                  "gpu_hours_asked": 2.1,
+                  "gpu_hours_measured": 1.75,
+                  "gpu_hours_used": 1.1667,
+                  "gpu_hours_waited": 4.2,
+                  "gpu_hours_wasted": 0.21,
+                  "name": "bob"
+                },
+                {
+                  "attempts": 0,
+                  "cpu_hours": 0.0,
+                  "gpu_hours_asked": 0.0,
+                  "gpu_hours_measured": 0.0,
+                  "gpu_hours_used": 0.0,
+                  "gpu_hours_waited": 0.0,
+                  "gpu_hours_wasted": 0.0,
+                  "name": "eve"
+                }
+              ],
+              "since_at": "2026-01-01T12:00:00.000Z",
+              "total": {
+                "attempts": 1255,
+                "cpu_hours": 502.0,
+                "gpu_hours_asked": 125.5,
+                "gpu_hours_measured": 104.5833,
+                "gpu_hours_used": 69.7222,
+                "gpu_hours_waited": 251.0,
+                "gpu_hours_wasted": 12.55
+              },
+              "unheard": [],
+              "unreachable": [],
+              "until_at": "2026-01-31T12:00:00.000Z"
             }
-          ],
-          "since_at": "2026-01-01T12:00:00.000Z",
-          "total": {
-            "attempts": 1255,
-            "cpu_hours": 502.0,
-            "gpu_hours_asked": 125.5,
-            "gpu_hours_measured": 104.5833,
-            "gpu_hours_used": 69.7222,
-            "gpu_hours_waited": 251.0,
-            "gpu_hours_wasted": 12.55
-          },
-          "unheard": [],
-          "until_at": "2026-01-31T12:00:00.000Z"
-        }
-    "#]],
+        "#]],
     );
     check(
         "usage --until 2d",

@@ -441,6 +441,7 @@ fn submissions() {
             Resources    1 CPU, 101 GPUs
             Directory    /data
             Variables    none
+            Options      array: "0-9"
             ! drigs: warning: no worker has 101 GPUs
             ? submit ["true"] as ada dry
         "#]],

@@ -105,7 +105,7 @@ fn job_file_errors_have_locations() {
     file("name: x\nname: y", expect!["job.yaml:2:1: duplicate mapping key: name"]);
     file("name: 'x", expect!["job.yaml:1:7: unclosed quote"]);
     file("a: b: c", expect!["job.yaml:1:5: mapping values are not allowed in this context"]);
-    file(&"x".repeat(2 << 20), expect!["job.yaml: is 2M in size; at most 1M is read"]);
+    file(&"x".repeat(2 << 20), expect!["job.yaml: the file is 2M; the limit is 1M"]);
 }
 
 #[test]
@@ -256,7 +256,7 @@ fn scripts() {
     );
     script(
         &format!("#!/bin/sh\n{}", "x".repeat(200_000)),
-        expect!["bin/job.sh: is 195.3K in size; a script of at most 128K can travel with its job"],
+        expect!["bin/job.sh: the script is 195.3K; the limit is 128K"],
     );
 }
 

@@ -257,15 +257,13 @@ fn flags_for_resources() {
     );
     flags(
         "-N 2 -G 6 --gpus-per-node 2",
-        expect![[
-            r#"--gpus-per-node: 2 on each of 2 nodes is not the 6 asked for in all; leave one out"#
-        ]],
+        expect!["--gpus-per-node: 2 nodes with 2 GPUs each do not match the total of 6"],
     );
     flags(
         "-N any --gpus-per-node 2",
-        expect![[
-            r#"--gpus-per-node: does not go with nodes `any`, which takes GPUs wherever they are; say how many in all"#
-        ]],
+        expect![
+            "--gpus-per-node: cannot be combined with `nodes: any`; set the total number of GPUs"
+        ],
     );
     flags(
         "-G 1 --gpu-sharing",
@@ -370,9 +368,7 @@ fn flags_for_the_job() {
     flags("-J 'a\nb'", expect!["--job-name: the job's name contains a line break"]);
     flags(
         "-p 'a b'",
-        expect![[
-            r#"--queue: the name `a b` has ' ' in it; letters, digits, `-`, `_` and `.` are fine"#
-        ]],
+        expect!["--queue: the name `a b` contains ' '; use letters, digits, `-`, `_` and `.`"],
     );
 }
 
@@ -477,9 +473,7 @@ fn flags_for_running_and_ending() {
     );
     flags(
         "--retry-on signal",
-        expect![[
-            r#"--retry-on: says when to try again, but nothing says how often: add `--retry 3`, or `max: 3`"#
-        ]],
+        expect!["--retry-on: requires a retry count; add `--retry 3`, or `max: 3` in a job file"],
     );
     flags("-t 0", expect!["--time: must be longer than 0"]);
     flags("--lost-after 0", expect!["--lost-after: must be at least 1s"]);
