@@ -506,7 +506,7 @@ impl Drigs {
         let acknowledged: Vec<(&str, JobId)> = outcome
             .acknowledged
             .iter()
-            .map(|it| Ok((it.name.as_str(), it.job.context("no job for a submission")?)))
+            .map(|it| Ok((it.name.as_str(), it.job.context("a submission has no job id")?)))
             .collect::<anyhow::Result<_>>()?;
         let jobs: Vec<JobId> = acknowledged.iter().map(|(_, job)| *job).collect();
         lab::wait_until_finished(&self.client, &jobs, DRAIN_DEADLINE).await?;
@@ -623,7 +623,7 @@ fn file_of(name: &str) -> String {
 impl Writer for DrigsClient {
     async fn write(&self, name: &str) -> anyhow::Result<Option<JobId>> {
         let submitted = self.client.submit(self.submission(name)).await?;
-        Ok(Some(submitted.job_id.context("acknowledged without a job")?))
+        Ok(Some(submitted.job_id.context("the submit response has no job id")?))
     }
 
     /// The DRIGS client switches controllers by itself.

@@ -87,7 +87,7 @@ fn measure(filled: &Path, scratch: &Path, queued: u64, filled_now: bool) -> anyh
     if !filled_now {
         println!("{known} jobs in memory: {grown:.0} MiB, {each:.0} bytes each, with all keys");
     }
-    ensure!(known as u64 == queued, "{known} jobs are in memory, of {queued}");
+    ensure!(known as u64 == queued, "expected {queued} jobs in memory, found {known}");
 
     let began = Stopwatch::now();
     deferred_check

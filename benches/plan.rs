@@ -42,13 +42,13 @@ fn register(state: &mut State, number: u64, cores: u64, gpus: u32) {
         topology: None,
         leaves_at: None,
     };
-    state.apply(Command::RegisterWorker(registration)).expect("a fresh worker");
+    state.apply(Command::RegisterWorker(registration)).expect("a new worker can register");
 }
 
 fn submit(state: &mut State, spec: JobSpec) {
     let key = format!("key-{}", state.counters.jobs_submitted).as_str().into();
     let submission = SubmitJob { spec, user: "ann".into(), key };
-    state.apply(Command::SubmitJob(Box::new(submission))).expect("a plain job");
+    state.apply(Command::SubmitJob(Box::new(submission))).expect("the job is valid");
 }
 
 fn job(gpus: u32, mebibytes: u64) -> JobSpec {

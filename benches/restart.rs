@@ -96,7 +96,7 @@ async fn restart(options: Options) -> anyhow::Result<()> {
     println!("{submitted} more submitted in {:.0} s", began.elapsed().as_secs_f64());
     let queued = queued + submitted;
     let before = counts(&client).await?;
-    ensure!(before.0 == queued, "{} tasks are queued, of {queued}", before.0);
+    ensure!(before.0 == queued, "expected {queued} queued tasks, found {}", before.0);
     print_memory(&lab, "before")?;
 
     // Two controllers form a quorum, and on a two-core machine each gets its own core.

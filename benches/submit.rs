@@ -246,7 +246,7 @@ async fn occupy(client: &Client) -> anyhow::Result<()> {
         ..JobSpec::default()
     };
     let job = lab::submit(client, spec).await?;
-    common::wait::wait_until("the occupant runs", Duration::from_secs(30), async || {
+    common::wait::wait_until("the blocking job is running", Duration::from_secs(30), async || {
         let task = lab::only_task(client, job).await;
         task.is_ok_and(|task| task.status == TaskState::Running)
     })
@@ -362,7 +362,7 @@ async fn array_of_true(client: &Client, name: &str, tasks: u32) -> anyhow::Resul
     lab::wait_until_finished(client, &[job], TASKS_DEADLINE).await?;
     let took = sent_at.elapsed();
     let answer = client.wait(vec![job], Duration::ZERO).await?;
-    let view = answer.jobs.first().context("the array is not known")?;
+    let view = answer.jobs.first().context("the array job was not found")?;
     ensure!(
         view.tasks.completed == u64::from(tasks),
         "{} of {tasks} tasks completed",

@@ -114,7 +114,7 @@ fn preload_library_injects_disk_and_clock_faults() {
     let library = library();
     let nemeses = "slow-disk,failing-disk,clock-jump";
     let flags = ["--seed", "1", "--length", "14", "--clients", "3", "--nemeses", nemeses];
-    let preload = ["--preload", library.to_str().expect("a plain path")];
+    let preload = ["--preload", library.to_str().expect("the path is UTF-8")];
     run(&dir, &[&flags[..], &preload[..]].concat());
     let summary: Value = serde_json::from_slice(&fs::read(dir.join("run.json")).unwrap()).unwrap();
     assert_eq!(summary["never_met"], serde_json::json!([]));

@@ -105,7 +105,7 @@ impl SimulatedClient {
             match self.client.submit(request).await {
                 Ok(submitted) => {
                     let job = submitted.job_id.expect("only a dry run has no job id");
-                    self.shared.journal.trace(format!("{name} is {job}"));
+                    self.shared.journal.trace(format!("{name} was acknowledged as {job}"));
                     self.shared.journal.count(if tries > 0 {
                         "retried submission"
                     } else {

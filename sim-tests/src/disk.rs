@@ -720,7 +720,7 @@ mod tests {
             assert_eq!(fs::read_to_string(path.join("synced")).unwrap(), "for ever");
             lost += u32::from(fs::read(path.join("unsynced")).ok() != Some(b"perhaps".to_vec()));
         }
-        assert!((10..50).contains(&lost), "{lost} of 50");
+        assert!((10..50).contains(&lost), "unsynced data was lost in {lost} of 50 power cuts");
     }
 
     #[test]

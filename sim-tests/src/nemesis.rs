@@ -131,7 +131,11 @@ impl Nemesis {
             world.kill(*id, power_cut, !power_cut, downtime);
         }
         if ids.len() > 1 {
-            world.journal.count(if power_cut { "power cut of all" } else { "kill of all" });
+            world.journal.count(if power_cut {
+                "cluster-wide power cut"
+            } else {
+                "cluster-wide kill"
+            });
         }
     }
 

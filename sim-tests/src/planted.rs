@@ -110,7 +110,7 @@ pub enum PlantedBug {
     SnapshotPieceLost,
     /// Append requests omit the previous log id (openraft #1795).
     PrevLogOmitted,
-    /// The first of several entries is left out (openraft #1795).
+    /// An append request loses its first entry (openraft #1795).
     FirstEntryDropped,
     /// A follower acknowledges one entry more than it has (openraft #1802).
     AcceptanceOverstated,

@@ -106,7 +106,7 @@ impl Hosts {
         }
     }
 
-    /// Does `work` on `host`.
+    /// Runs `work` on a thread in the network namespace of `host`.
     ///
     /// # Errors
     /// Fails if the host is gone, or the work fails.

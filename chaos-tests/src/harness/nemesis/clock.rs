@@ -4,7 +4,7 @@ use rand::RngExt as _;
 
 use super::injection::Injection;
 
-/// The longest jump, in seconds.
+/// Maximum clock offset, in seconds.
 const MAX_JUMP_SECS: i64 = 3600;
 
 /// Moves the wall clock of one process forward or back, then restores it. Only displayed times may be affected.

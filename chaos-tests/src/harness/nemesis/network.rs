@@ -41,7 +41,7 @@ pub async fn bridge(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     for (number, host) in followers.chain(cluster.workers()).chain(clients).enumerate() {
         if number % 2 == 0 { one.push(host) } else { other.push(host) }
     }
-    let target = format!("two halves with the leader, {}, in both", injection.describe(leader));
+    let target = format!("a partition bridged by the leader, {}", injection.describe(leader));
     inject_network_fault(injection, &target, both_ways(&one, &other, None), Effect::Drop).await
 }
 
