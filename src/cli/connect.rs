@@ -75,8 +75,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// # Errors
-    /// An address or the token is malformed.
+    /// Creates the API client. Fails if a controller address or the token is malformed.
     pub fn client(&self) -> Result<Client, Failure> {
         Ok(Client::over(self.connector.clone(), self.client.clone())?)
     }
@@ -96,8 +95,7 @@ impl Connection {
 }
 
 impl GlobalArgs {
-    /// # Errors
-    /// The config file or the token file is unreadable or invalid.
+    /// Resolves the settings. Fails if the config file or the token file is unreadable or invalid.
     pub fn connect(self) -> Result<Connection, Failure> {
         let config = Config::load()?;
         let format = match (self.output, &config.output) {

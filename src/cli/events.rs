@@ -106,7 +106,7 @@ fn print_batch(events: &[EventView], screen: &mut Screen<'_>) -> Result<(), Fail
 
 /// Formats events with fixed column widths, so that later batches line up.
 fn lines(events: &[EventView], screen: &Screen<'_>) -> String {
-    // Only dates of another year are wider, and later events are never older.
+    // Only a timestamp from another year widens the TIME column, and that occurs only in the first batch.
     let width =
         events.iter().map(|event| screen.time(event.happened_at).len()).fold(12, usize::max);
     let line = |time: &str, event: &str, message: &str| {

@@ -9,7 +9,7 @@ use crate::spec::InputError;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub code: u8,
-    /// Empty if the command has already printed the error.
+    /// The error message; empty if the command has already printed the error.
     pub message: String,
     /// The kind of API error, or `None` for a local error such as a failed write.
     pub kind: Option<ErrorKind>,
@@ -22,7 +22,7 @@ pub mod code {
     pub const NOT_FOUND: u8 = 3;
     pub const UNREACHABLE: u8 = 4;
     pub const DENIED: u8 = 5;
-    /// 128 + SIGINT, as in a shell.
+    /// Exit code after Ctrl-C: 128 + SIGINT, as in a shell.
     pub const INTERRUPTED: u8 = 130;
 }
 

@@ -274,8 +274,7 @@ fn tasks(tasks: &[TaskView], gpus: &[GpuView], screen: &Screen<'_>) -> String {
         .draw(screen)
 }
 
-/// Formats a task's GPUs as in `drigs gpus`, prefixed by the worker if there are several. A removed GPU is shown by its UUID
-/// prefix.
+/// Formats a task's GPUs as in `drigs gpus`, prefixed by the worker if there are several. A removed GPU shows a UUID prefix.
 fn gpu_names(task: &TaskView, gpus: &[GpuView]) -> String {
     let found = |uuid: &String| match gpus.iter().find(|gpu| gpu.uuid == *uuid) {
         Some(gpu) => (gpu.worker.as_str(), gpu.device_id.clone()),

@@ -146,7 +146,10 @@ enum Command {
     /// Print a shell completion script
     Completions { shell: clap_complete::Shell },
     /// Show help for a command
-    Help { command: Vec<String> },
+    Help {
+        /// Command and subcommand, such as `cluster add`
+        command: Vec<String>,
+    },
     /// Write the man pages of all commands to a directory
     #[command(hide = true)]
     Man { dir: PathBuf },

@@ -164,7 +164,7 @@ async fn accept(
             conn.read_exact(&mut received).await?;
             io::Result::Ok((conn, received))
         };
-        // Hashes are compared in constant time.
+        // Compare the secrets by hash, because `blake3::Hash` compares in constant time.
         if let Ok(Ok((conn, received))) = timeout(HANDSHAKE_TIMEOUT, handshake).await
             && blake3::hash(&received) == blake3::hash(&secret)
         {

@@ -104,8 +104,8 @@ fn notes(report: &UsageReport, session: &mut Session<'_>) {
     }
     let known = report.known_since_at.filter(|known| *known > report.since_at);
     if let Some(known) = known.filter(|known| *known >= report.until_at) {
-        let begun = screen.time(known);
-        return screen.note(format!("(no data for this period: accounting began {begun})"));
+        let start = screen.time(known);
+        return screen.note(format!("(no data for this period: accounting began {start})"));
     }
     let since = screen.time(known.unwrap_or(report.since_at));
     let more = match report.more {

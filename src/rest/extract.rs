@@ -17,7 +17,7 @@ use crate::spec;
 /// The API, restricted to the permissions of the request's token.
 pub struct Caller(pub Arc<dyn Api>);
 
-/// The job or task in the path.
+/// The job or task ID in the request path.
 #[derive(Clone, Copy, Debug)]
 pub struct Target(pub TargetRef);
 

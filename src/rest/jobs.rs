@@ -236,7 +236,7 @@ pub(super) struct Diagnosis {
     job_id: String,
     job_name: String,
     status: String,
-    /// 100 for a job that runs or has completed, 0 for one that failed, 50 for one that waits.
+    /// Job health: 100 if running or completed, 50 if waiting, 0 if failed or cancelled.
     health_score: f64,
     findings: Vec<Finding>,
     #[schema(format = DateTime)]
@@ -385,7 +385,7 @@ async fn act(
     action: JobAction,
     word: &str,
 ) -> Result<Json<ActionResult>, Problem> {
-    // No key: the controller adds one at the feature levels that deduplicate actions.
+    // Send no idempotency key: the controller adds one at the feature levels that deduplicate actions.
     let by = app.entrance.default_user();
     api.act_once(ActRequest { target, action, by, key: None }).await?;
     let job = api.job(target.job(), Consistency::Linearizable).await?.job;

@@ -150,8 +150,7 @@ async fn open(
     Ok(stream::once(async move { once_started.await.unwrap_or_else(failed) }).flatten().boxed())
 }
 
-/// Waits for the stream's first chunk, so that an early error becomes an HTTP error status. Later errors can only truncate the
-/// body.
+/// Waits for the stream's first chunk, so that an early error becomes an HTTP status. Later errors truncate the body.
 async fn await_first_chunk(mut chunks: LogStream) -> Result<LogStream, ApiError> {
     let first = chunks.next().await.transpose()?;
     Ok(stream::iter(first.map(Ok)).chain(chunks).boxed())
@@ -176,7 +175,7 @@ async fn wait_for_start(api: &dyn Api, task: TaskId) -> Result<(), ApiError> {
     }
 }
 
-/// As [`events`], for merged outputs. With `progress`, an event of that name follows each change of the unfinished lines.
+/// Converts merged output to server-sent events. With `progress`, each change of a progress bar is also an event.
 fn merged_events(
     pieces: BoxStream<'static, Piece>,
     merger: Merger,

@@ -38,8 +38,7 @@ impl Parameters {
         Parameters(known)
     }
 
-    /// # Errors
-    /// `uri` has a query parameter that this route and method do not accept.
+    /// Fails if `uri` has a query parameter that this route and method do not accept.
     fn check(&self, route: &str, method: &Method, uri: &Uri) -> Result<(), Problem> {
         let method = if *method == Method::HEAD { &Method::GET } else { method };
         let known = self.0.get(&(route.to_owned(), method.clone()));

@@ -64,7 +64,7 @@ pub struct Details {
     pub job: Job,
     pub waits_for: Vec<String>,
     pub held_by: Option<String>,
-    /// The first tasks, started ones first.
+    /// The job's first tasks; started tasks are listed before waiting ones.
     pub task_list: Vec<Task>,
 }
 
@@ -98,7 +98,7 @@ pub struct Allocation {
     /// The worker's name.
     pub worker_id: String,
     pub assigned_device_ids: Vec<String>,
-    /// Always empty: a job has a share of the CPUs, not cores of its own.
+    /// Pinned CPU cores. Always empty, because a job has a share of the CPUs, not cores of its own.
     pub assigned_cpu_cores: Vec<u32>,
     pub memory_bytes: u64,
     #[schema(format = DateTime)]
@@ -137,7 +137,7 @@ pub struct Worker {
     pub status: String,
     /// Worker state: READY, UNWELL (unhealthy), DRAINING, DRAINED, SILENT (unreachable), or REST_ONLY for a DRIGS 0.1 agent.
     pub state: String,
-    /// The same as `state`, but with UNHEALTHY for UNWELL and UNREACHABLE for SILENT.
+    /// Worker state like `state`, but with UNHEALTHY for UNWELL and UNREACHABLE for SILENT.
     pub condition: String,
     /// Reason why the worker is not READY.
     pub reason: Option<String>,
@@ -192,7 +192,7 @@ pub struct Device {
     pub held_by: Vec<String>,
     /// Whether per-job VRAM limits are enforced on this GPU.
     pub vram_guard: Option<String>,
-    /// Always empty; kept for DRIGS 0.1 clients.
+    /// GPU topology labels. Always empty; kept for DRIGS 0.1 clients.
     pub topology_tags: BTreeMap<String, String>,
 }
 

@@ -53,8 +53,7 @@ impl AppState {
         }
     }
 
-    /// Returns the concurrency limit for `path`. Job waits are cheap but long, so they must not use up the permits of other
-    /// requests.
+    /// Returns the concurrency limit for `path`. Job waits are cheap but long, so they count against the stream limit.
     pub(super) fn semaphore(&self, path: &str) -> &Semaphore {
         if path.ends_with("/wait") { &self.watchers } else { &self.requests }
     }

@@ -84,7 +84,7 @@ enum Action {
         old: u64,
         /// ID and address of the new controller, started with an empty data directory
         #[arg(value_name = "NEW=ADDRESS")]
-        newcomer: NewMember,
+        new: NewMember,
         #[command(flatten)]
         wait: CatchUp,
     },
@@ -127,8 +127,8 @@ pub async fn run(args: ClusterArgs, session: &mut Session<'_>) -> Result<(), Fai
             return members::add(NewMember { id, address }, wait, session).await;
         }
         Action::Remove { id } => return members::remove(id, session).await,
-        Action::Replace { old, newcomer, wait } => {
-            return members::replace(old, newcomer, wait, session).await;
+        Action::Replace { old, new, wait } => {
+            return members::replace(old, new, wait, session).await;
         }
         Action::Backup(args) => return backup::backup(args, session).await,
         Action::InspectBackup { file } => return backup::inspect(&file, session),

@@ -11,7 +11,7 @@ use crate::cli::{Failure, Screen};
 /// Terminal height assumed when the terminal does not report its size.
 const DEFAULT_ROWS: u16 = 24;
 
-/// Returns the number of the attempt that was printed.
+/// Prints merged output with a label before each line. Returns the attempt's number.
 pub async fn print(
     mut pieces: BoxStream<'_, Piece>,
     request: &LogRequest,

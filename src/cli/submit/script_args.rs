@@ -55,8 +55,7 @@ fn takes_next(arg: &str, command: &Command) -> bool {
             named && flag.get_action().takes_values()
         });
     }
-    // In combined short flags such as `-WG2`, the first flag with a value takes the rest of the argument, or else the next
-    // argument.
+    // In combined short flags such as `-WG2`, the first flag with a value takes the rest of the argument, or the next one.
     let letters: Vec<char> = arg.chars().skip(1).collect();
     let with_value = letters.iter().position(|letter| {
         let mut flags = command.get_arguments();

@@ -27,7 +27,7 @@ use crate::model::{
     TokenName, Usage, UserName, WaitReason,
 };
 
-/// 2026-01-31 12:00:00 UTC.
+/// The fixed time of all CLI tests: 2026-01-31 12:00:00 UTC.
 pub const NOW: Timestamp = Timestamp(1_769_860_800_000);
 
 #[derive(Clone, Debug, Default)]

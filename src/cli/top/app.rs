@@ -38,7 +38,7 @@ pub struct Snapshot {
 pub enum Mode {
     #[default]
     List,
-    /// A filter is being typed.
+    /// The user is typing a job filter.
     Filter,
     /// Asks for confirmation before cancelling the job.
     Cancel(JobId),
