@@ -138,7 +138,7 @@ fn additive_migrations_keep_the_schema_version_and_the_state() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut replica = Replica::open(temp_dir.path());
     replica.applied.hash = [7; 32];
-    replica.apply(&[]);
+    replica.apply(&[Batch { at: Timestamp(1_700_000_000_000), commands: Vec::new() }]);
     // Fails unless all three tables exist.
     let downgrade = |path: &Path| {
         let db = rusqlite::Connection::open(path).unwrap();
