@@ -39,7 +39,7 @@ pub fn init(format: LogFormat) {
         // Internal errors would go to `eprintln!`, which panics if stderr is full.
         .log_internal_errors(false)
         .with_ansi(colours);
-    // A second call, as in tests that start several roles in one process, changes nothing.
+    // Only the first `init` takes effect; tests start several roles in one process.
     let _ = match format {
         LogFormat::Text => builder.try_init(),
         LogFormat::Json => builder.json().try_init(),

@@ -32,9 +32,9 @@ pub async fn run(
         }
         // A failure is not fatal here. If the disk is full, the log writer detects that too.
         match raft.keep_backup(dir.clone(), count).await {
-            Ok(Some(file)) => info!(file = %file.display(), "a snapshot was taken"),
+            Ok(Some(file)) => info!(file = %file.display(), "saved an automatic state backup"),
             Ok(None) => {}
-            Err(error) => warn!(%error, "no snapshot was taken"),
+            Err(error) => warn!(%error, "backup failed: no snapshot was taken"),
         }
         // Wait at least half an interval, so that a clock adjustment cannot repeat the same slot.
         let min_delay = every / 2;

@@ -88,7 +88,7 @@ fn watch(watched: &Watched, runtime: &Handle, alarm: &Alarm) {
         let (sender, answer) = mpsc::channel::<Liveness>();
         let core = watched.core.clone();
         runtime.spawn(async move {
-            // The thread has stopped listening when it has already raised the alarm.
+            // Sending fails only if the watchdog has already timed out.
             let _ = sender.send(ping(&core).await);
         });
         let fatal = match recv_in_slices(&answer, watched.core_timeout) {

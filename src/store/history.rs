@@ -223,7 +223,7 @@ impl Reader {
             select,
             params![job.0 as i64, after, query.index, as_json(&states), query.limit],
         )?;
-        // Indices were written as u32.
+        // Task indices are stored from `u32`, so the cast is lossless.
         Ok(rows
             .into_iter()
             .map(|(index, task)| (TaskId { job, index: index as u32 }, task))

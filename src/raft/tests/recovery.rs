@@ -46,7 +46,7 @@ async fn keep_log_preserves_every_entry() {
     .unwrap();
     assert_eq!((Some(next - 1), submitted), (status.applied, jobs.len()));
     cluster.start(1).await;
-    assert_eq!(cluster.raft(1).status().applied, status.applied, "reading changed nothing");
+    assert_eq!(cluster.raft(1).status().applied, status.applied, "read_log altered the state");
 }
 
 #[tokio::test]
@@ -210,7 +210,7 @@ async fn missing_or_invalid_database_is_reported() {
         let mut cluster = Cluster::started(1).await;
         cluster.stop(1).await;
         for (content, expected) in [
-            ("nothing of the kind, but long enough to be read", "is damaged"),
+            ("not a database, but long enough to be read as one", "is damaged"),
             // A filesystem that loses unsynced data can leave an empty file.
             ("", "the file is empty"),
         ] {
