@@ -119,7 +119,7 @@ fn ending(ending: &Ending) -> EndingView {
         reason: ending.reason.to_string(),
         exit_code: ending.exit_code,
         signal: ending.signal,
-        message: ending.message.clone(),
+        message: ending.display_message(),
     }
 }
 

@@ -202,6 +202,16 @@ impl Tail {
     }
 }
 
+/// Message prefixes that `apply` stores, and their display text. The stored text is part of the state hash, so it cannot change.
+const DISPLAY_TEXTS: [(&str, &str); 6] = [
+    ("its machine started anew", "the worker's machine rebooted"),
+    ("its worker was out of touch for too long", "the worker was unreachable for too long"),
+    ("an operator forgot its worker", "an admin removed the worker"),
+    ("its next try asks for ", "the next attempt requests "),
+    ("no GPU has more VRAM than it had", "no GPU has more VRAM than the failed attempt had"),
+    ("it depends on job ", "unmet dependency on job "),
+];
+
 impl Ending {
     pub fn new(reason: EndReason, at: Timestamp) -> Self {
         Ending {
@@ -222,6 +232,15 @@ impl Ending {
             Some(message) => format!("{message}; {text}"),
             None => text.to_owned(),
         });
+    }
+
+    /// Returns the outcome's message as users see it.
+    pub fn display_message(&self) -> Option<String> {
+        let display = |clause: &str| {
+            let reword = |(stored, text)| Some(format!("{text}{}", clause.strip_prefix(stored)?));
+            DISPLAY_TEXTS.into_iter().find_map(reword).unwrap_or_else(|| clause.to_owned())
+        };
+        Some(self.message.as_ref()?.split("; ").map(display).collect::<Vec<_>>().join("; "))
     }
 
     /// Whether the cluster caused the failure, which then does not count against the job's retry limit.
@@ -298,7 +317,7 @@ impl fmt::Display for Ending {
             (Some(code), None) => write!(f, " (exit code {code})")?,
             (None, None) => {}
         }
-        self.message.as_ref().map_or(Ok(()), |message| write!(f, ": {message}"))
+        self.display_message().map_or(Ok(()), |message| write!(f, ": {message}"))
     }
 }
 

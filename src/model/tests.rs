@@ -106,3 +106,12 @@ proptest! {
         prop_assert_eq!(set.to_string().parse::<IndexSet>().unwrap(), set);
     }
 }
+
+#[test]
+fn stored_messages_are_reworded_for_display_only() {
+    let stored = "it failed; its next try asks for 8G of VRAM";
+    let mut ending = super::Ending::new(super::EndReason::Exit, super::Timestamp(0));
+    ending.append_message(stored);
+    assert_eq!(ending.to_string(), "EXIT: it failed; the next attempt requests 8G of VRAM");
+    assert_eq!(serde_json::to_value(&ending).unwrap()["message"], stored);
+}

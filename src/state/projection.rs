@@ -59,7 +59,7 @@ impl State {
         let ending = Ending {
             exit_code: ending.exit_code,
             signal: ending.signal,
-            message: ending.message.clone(),
+            message: ending.display_message(),
             ..Ending::new(ending.reason, ending.at)
         };
         self.emit(Some(attempt.task.job), EventKind::Ended { attempt, workers, ending, again });

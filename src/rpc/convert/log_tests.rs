@@ -53,7 +53,7 @@ fn every_sample_submission_is_accepted() {
             world.run(line);
         }
         assert!(world.apply(command).is_ok(), "{name}");
-        assert_eq!(world.run("cancel 6"), "job 6 is over: CANCELLED\n", "{name}");
+        assert_eq!(world.run("cancel 6"), "job 6 finished: CANCELLED\n", "{name}");
     }
 }
 

@@ -167,7 +167,7 @@ impl Waiting<'_> {
             let ended =
                 last.as_ref().map_or(String::new(), |ending| format!(" ({})", ending.reason));
             let retry = expected_time(*not_before, now);
-            let why = last.as_ref().and_then(|ending| ending.message.as_ref());
+            let why = last.as_ref().and_then(|ending| ending.display_message());
             let why = why.map_or(String::new(), |message| format!(": {message}"));
             Some(format!("{task} failed{ended} and will be retried {retry}{why}"))
         };

@@ -27,8 +27,8 @@ fn small_jobs_do_not_take_reserved_capacity() {
             3 small: RESERVED
             4 other-small: RESERVED
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             2.0 -> a
             2 wait: PRIORITY
         "#]],
@@ -56,8 +56,8 @@ fn later_jobs_may_use_unreserved_capacity() {
             1 wait: RESERVED
             a reserved for 2 until some time
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             2.0 -> a gpu 0 gpu 1
             1 wait: PRIORITY
         "#]],
@@ -98,8 +98,8 @@ fn jobs_that_end_before_the_reservation_are_backfilled() {
             5 exact: STARTING
             6 unknown: RESOURCES
             4.0.1 ended: SUCCESS
-            task 4.0 is over: SUCCESS
-            job 4 is over: COMPLETED
+            task 4.0 finished: SUCCESS
+            job 4 finished: COMPLETED
             7.0 -> a
             1 wait: RESOURCES
             2 wait: RESERVED
@@ -158,8 +158,8 @@ fn a_gang_is_not_starved_by_single_jobs() {
             1 wait: RESERVED
             a c reserved for 3 until 13:00:00
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             3.0 -> c + a ranks 1..2
             4.1 -> a
             1 wait: PRIORITY
@@ -188,9 +188,9 @@ fn reservations_include_placements_of_the_same_round() {
 fn blocked_and_infeasible_jobs_get_no_reservation() {
     check(
         "worker a cpus 8 gpus 1xT4:16G
-         gpus a sick 0
+         gpus a quarantined 0
          queue night max-gpus 0
-         job sick cpus 8 gpus 1
+         job quarantined cpus 8 gpus 1
          job huge cpus 64
          job quota cpus 8 gpus 1 queue night
          job held cpus 8 held
@@ -207,7 +207,7 @@ fn blocked_and_infeasible_jobs_get_no_reservation() {
             1 wait: MAX_RUNNING
             1 wait: INFEASIBLE
             1 wait: NO_WORKERS
-            1 sick: NO_WORKERS
+            1 quarantined: NO_WORKERS
             2 huge: INFEASIBLE
             3 quota: QUOTA
             4 held: HELD

@@ -48,7 +48,7 @@ fn insufficient_resources() {
          worker f gpus 4xA100:80G
          drain e new disk
          silence f
-         gpus c sick 0
+         gpus c quarantined 0
          job one gpus 1 vram 40G limit 1h
          job two gpus 1 vram 40G
          follow
@@ -64,7 +64,7 @@ fn insufficient_resources() {
          explain 3",
         expect![[r#"
             worker e drains
-            worker f is silent
+            worker f is unreachable
             GPUs of c updated
             1.0 -> a gpu 0
             2.0 -> a gpu 1
@@ -143,7 +143,7 @@ fn jobs_ahead_in_the_queue() {
             2: QUEUED RESOURCES, not before 13:00:00
               1 worker (a): insufficient CPUs (8 requested, 4 free)
               1.0.1 is using 4 CPUs on a; ends in 1h at the latest
-            job 2 is over: CANCELLED
+            job 2 finished: CANCELLED
             3: QUEUED PRIORITY, 1 ahead
               the free resources go to jobs ahead in the queue
               1 worker (a): resources available
@@ -238,7 +238,7 @@ fn infeasible_requests() {
               1 worker (b): drained (x)
               1 worker (a): docker jobs not supported
             worker a drains
-            worker a is silent
+            worker a is unreachable
             1: QUEUED NO_WORKERS
               1 worker (b): drained (x)
               1 worker (a): drained (y)
@@ -335,7 +335,7 @@ fn retries_and_lost_attempts() {
             2.1.1 started
             3.0.1 placed
             3.0.1 started
-            worker b is silent
+            worker b is unreachable
             2: RUNNING PRIORITY, 1 ahead
               4 tasks: 1 running, 1 recovering, 2 queued
               the free resources go to jobs ahead in the queue
@@ -427,16 +427,16 @@ fn running_starting_and_finished_tasks() {
               1.0.1 is running on a, b, started 1m ago, reaches its time limit in 59m; stopping (cancelled)
             2.2.1 has its turn
             1.0.1 ended: USER
-            task 1.0 is over: USER
-            job 1 is over: CANCELLED
+            task 1.0 finished: USER
+            job 1 finished: CANCELLED
             1: CANCELLED USER
               finished; run `drigs inspect` for details
             1.0: CANCELLED USER
               finished; run `drigs inspect` for details
             2.0.1 ended: SUCCESS
-            task 2.0 is over: SUCCESS
+            task 2.0 finished: SUCCESS
             2.1.1 ended: EXIT 3
-            task 2.1 is over: EXIT 3
+            task 2.1 finished: EXIT 3
             2.0: COMPLETED SUCCESS
               finished; run `drigs inspect` for details
             2.1: FAILED EXIT

@@ -37,7 +37,7 @@ fn a_gang_that_loses_a_member_releases_all_nodes_and_restarts() {
             1.0.1 started
             start 1.0.1 on b: nothing
             start 1.0.1 on c: nothing
-            worker c is silent
+            worker c is unreachable
             1.0.1 must stop
             1 wait: RESOURCES
             a reserved for 2 until 12:02:30
@@ -55,13 +55,13 @@ fn a_gang_that_loses_a_member_releases_all_nodes_and_restarts() {
             1 wait: RESERVED
             a b c reserved for 1 until some time
             2.0.1 ended: SUCCESS
-            task 2.0 is over: SUCCESS
+            task 2.0 finished: SUCCESS
             2.1.1 ended: SUCCESS
-            task 2.1 is over: SUCCESS
+            task 2.1 finished: SUCCESS
             2.2.1 ended: SUCCESS
-            task 2.2 is over: SUCCESS
+            task 2.2 finished: SUCCESS
             2.3.1 ended: SUCCESS
-            task 2.3 is over: SUCCESS
+            task 2.3 finished: SUCCESS
             1.0 -> a + b ranks 1..2 + c ranks 2..3
             1 wait: PRIORITY
         "#]],
@@ -91,8 +91,8 @@ fn two_gangs_that_could_each_hold_half_run_one_after_the_other() {
             end 1.0.1 on a ok: nothing
             1 wait: RESOURCES
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             2.0 -> a + b ranks 1..2
         "#]],
     );
@@ -120,19 +120,19 @@ fn small_jobs_of_low_priority_do_not_pass_a_large_one_of_high_priority() {
             1.3 -> a
             1 wait: PRIORITY
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
+            task 1.0 finished: SUCCESS
             1 wait: RESOURCES
             1 wait: RESERVED
             a reserved for 2 until some time
             1.1.1 ended: SUCCESS
-            task 1.1 is over: SUCCESS
+            task 1.1 finished: SUCCESS
             1.2.1 ended: SUCCESS
-            task 1.2 is over: SUCCESS
+            task 1.2 finished: SUCCESS
             1 wait: RESOURCES
             1 wait: RESERVED
             a reserved for 2 until some time
             1.3.1 ended: SUCCESS
-            task 1.3 is over: SUCCESS
+            task 1.3 finished: SUCCESS
             2.0 -> a
             1 wait: PRIORITY
         "#]],

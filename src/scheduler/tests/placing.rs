@@ -115,7 +115,7 @@ fn unavailable_gpus_and_workers_get_no_tasks() {
          worker c gpus 2xT4:16G
          worker d gpus 2xT4:16G
          worker e gpus 2xT4:16G
-         gpus a sick 0
+         gpus a quarantined 0
          drain b new disk
          silence c
          disconnect d
@@ -126,7 +126,7 @@ fn unavailable_gpus_and_workers_get_no_tasks() {
         expect![[r#"
             GPUs of a updated
             worker b drains
-            worker c is silent
+            worker c is unreachable
             1.0 -> a gpu 1
             1 wait: NO_WORKERS
         "#]],
@@ -148,8 +148,8 @@ fn a_worker_that_becomes_unhealthy_gets_no_next_task() {
             1.0 -> a gpu 0
             1.0.1 started
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             1 wait: NO_WORKERS
         "#]],
     );
@@ -250,7 +250,7 @@ fn an_array_is_placed_up_to_its_running_limit() {
             1 wait: MAX_RUNNING
             1 wait: PRIORITY
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
+            task 1.0 finished: SUCCESS
             1.3 -> a
             1 wait: MAX_RUNNING
             1 wait: PRIORITY
@@ -286,8 +286,8 @@ fn queue_gpu_quota_is_enforced() {
             5 five: STARTING
             6 six: STARTING
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             2.0 -> a gpu 0 gpu 1
             1 wait: QUOTA
         "#]],
@@ -339,7 +339,7 @@ fn a_retry_avoids_the_failed_worker_if_possible() {
             1 wait: RESOURCES
             1 one: RESOURCES
             2 filler: STARTING
-            worker b is silent
+            worker b is unreachable
             1.0 -> a
         "#]],
     );
@@ -379,8 +379,8 @@ fn gang_placement_is_all_or_nothing() {
             1 wait: RESOURCES
             1 wait: INFEASIBLE
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             2.0 -> a gpu 0 gpu 1 ranks 0..3 + b gpu 0 gpu 1 ranks 3..5
             1 wait: RESOURCES
             1 wait: INFEASIBLE

@@ -232,8 +232,8 @@ fn nodes_any_spreads_gpus_over_workers() {
             3: QUEUED INFEASIBLE
               no worker can run this job: 7 GPUs requested, but the largest network of workers has 6
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             end 2.0.1 on b ok: nothing
             1 wait: RESOURCES
             1 wait: RESERVED
@@ -404,8 +404,8 @@ fn higher_priority_preempts_lower_priority() {
             2 wait: RESERVED
             a reserved for 5 until 12:02:30
             4.0.1 ended: SIGNAL 15
-            task 4.0 is over: SIGNAL 15
-            job 4 is over: FAILED
+            task 4.0 finished: SIGNAL 15
+            job 4 finished: FAILED
             5.0 -> a gpu 2 gpu 3
             2 wait: PRIORITY
             job 1 firm: SCHEDULED
@@ -449,7 +449,7 @@ fn a_queue_gets_its_guaranteed_gpus_back() {
             1.0.1 ended: SIGNAL 15
             task 1.0 waits again
             1.1.1 ended: SIGNAL 15
-            task 1.1 is over: SIGNAL 15
+            task 1.1 finished: SIGNAL 15
             2.0 -> a gpu 0
             2.1 -> a gpu 1
             2 wait: PRIORITY
@@ -492,8 +492,8 @@ fn a_gang_is_preempted_on_all_nodes_up_to_the_limit() {
             task 1.0 waits again
             1 wait: RESOURCES
             2.0.1 ended: SUCCESS
-            task 2.0 is over: SUCCESS
-            job 2 is over: COMPLETED
+            task 2.0 finished: SUCCESS
+            job 2 finished: COMPLETED
             1.0 -> a + b ranks 1..2
             1 wait: RESOURCES
         "#]],
@@ -675,8 +675,8 @@ fn a_preempted_job_keeps_its_queue_position() {
             1 wait: RESERVED
             a b reserved for 1 until 12:01:00
             3.0.1 ended: SUCCESS
-            task 3.0 is over: SUCCESS
-            job 3 is over: COMPLETED
+            task 3.0 finished: SUCCESS
+            job 3 finished: COMPLETED
             1.0 -> a gpu 0 gpu 1 gpu 2 gpu 3 + b gpu 0 gpu 1 gpu 2 gpu 3 ranks 1..2
             1 wait: PRIORITY
         "#]],
@@ -728,8 +728,8 @@ fn nodes_any_preempts_on_several_workers() {
             1 wait: RESERVED
             a c reserved for 5 until 12:00:30
             4.0.1 ended: SIGNAL 15
-            task 4.0 is over: SIGNAL 15
-            job 4 is over: FAILED
+            task 4.0 finished: SIGNAL 15
+            job 4 finished: FAILED
             3.0 -> c gpu 0 gpu 1
             1 wait: RESOURCES
             a c reserved for 5 until 12:00:30

@@ -166,41 +166,41 @@ fn prefetching_respects_the_running_limit() {
             1 wait: PRIORITY
             1.0.1 started
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
+            task 1.0 finished: SUCCESS
             1.1 -> a
             1 wait: PRIORITY
             1.1.1 ended: SUCCESS
-            task 1.1 is over: SUCCESS
+            task 1.1 finished: SUCCESS
             1.2 -> a
             1 wait: PRIORITY
             1.2.1 ended: SUCCESS
-            task 1.2 is over: SUCCESS
+            task 1.2 finished: SUCCESS
             1.3 -> a
             1 wait: PRIORITY
             1.3.1 ended: SUCCESS
-            task 1.3 is over: SUCCESS
+            task 1.3 finished: SUCCESS
             1.4 -> a
             1 wait: PRIORITY
             1.4.1 ended: SUCCESS
-            task 1.4 is over: SUCCESS
+            task 1.4 finished: SUCCESS
             1.5 -> a
             1 wait: PRIORITY
             1.5.1 ended: SUCCESS
-            task 1.5 is over: SUCCESS
+            task 1.5 finished: SUCCESS
             1.6 -> a
             1 wait: PRIORITY
             1.6.1 ended: SUCCESS
-            task 1.6 is over: SUCCESS
+            task 1.6 finished: SUCCESS
             1.7 -> a
             1 wait: PRIORITY
             1.7.1 ended: SUCCESS
-            task 1.7 is over: SUCCESS
+            task 1.7 finished: SUCCESS
             1.8 -> a
             1.9 -> a (prefetch)
             1.10 -> a (prefetch)
             1 wait: PRIORITY
             1.8.1 ended: SUCCESS
-            task 1.8 is over: SUCCESS
+            task 1.8 finished: SUCCESS
             1.9.1 has its turn
             1.11 -> a (prefetch)
             1 wait: RESOURCES

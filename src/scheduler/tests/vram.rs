@@ -78,7 +78,7 @@ fn explain_lists_unavailable_gpus_with_the_cause() {
          worker b cpus 8 gpus 2xT4:16G
          worker c cpus 8 gpus 2xT4:16G
          foreign-use a 1 15G
-         gpus b sick 0,1
+         gpus b quarantined 0,1
          job pair gpus 2
          job nodes nodes 2 gpus 2
          job anywhere anywhere gpus 5
@@ -148,7 +148,7 @@ fn explain_lists_unavailable_gpus_with_the_cause() {
         "#]],
     );
     let quarantined: String =
-        (0..8).map(|name| format!("worker w{name} gpus 2xT4:16G\ngpus w{name} sick 0\n")).collect();
+        (0..8).map(|name| format!("worker w{name} gpus 2xT4:16G\ngpus w{name} quarantined 0\n")).collect();
     check(
         &(quarantined + "job pair gpus 2\nexplain 1"),
         expect![[r#"

@@ -115,7 +115,7 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
         "gpus" => {
             let worker = words.worker(state);
             let row = state.workers.get(&worker);
-            let gpus = match words.take("sick") {
+            let gpus = match words.take("quarantined") {
                 true => quarantine(&mut words, row.expect("the worker exists").gpus.clone()),
                 false => {
                     let name = row.map_or("none", |row| row.name.as_str()).to_owned();

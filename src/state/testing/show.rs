@@ -31,12 +31,12 @@ pub(super) fn event(event: &Event, state: &State) -> String {
         Event::JobHeld(job) => format!("job {job} held"),
         Event::JobReleased(job) => format!("job {job} released"),
         Event::JobUnblocked(job) => format!("job {job} unblocked"),
-        Event::JobFinished(job, state) => format!("job {job} is over: {state}"),
+        Event::JobFinished(job, state) => format!("job {job} finished: {state}"),
         Event::JobRetired(job) => format!("job {job} retired"),
         Event::PriorityChanged(job) => format!("job {job} has another priority"),
         Event::TaskRequeued(task) => format!("task {task} waits again"),
         Event::TasksQueuedAgain(job, tasks) => format!("tasks {job}.{tasks} are queued again"),
-        Event::TaskEnded(task, ending) => format!("task {task} is over: {}", show_outcome(ending)),
+        Event::TaskEnded(task, ending) => format!("task {task} finished: {}", show_outcome(ending)),
         Event::AttemptPlaced(attempt) => format!("{attempt} placed"),
         Event::AttemptPromoted(attempt) => format!("{attempt} has its turn"),
         Event::AttemptStarted(attempt) => format!("{attempt} started"),
@@ -45,7 +45,7 @@ pub(super) fn event(event: &Event, state: &State) -> String {
         }
         Event::AttemptStopping(attempt) => format!("{attempt} must stop"),
         Event::WorkerRegistered(id) => format!("worker {} registered", name(id)),
-        Event::WorkerSilent(id) => format!("worker {} is silent", name(id)),
+        Event::WorkerSilent(id) => format!("worker {} is unreachable", name(id)),
         Event::WorkerBack(id) => format!("worker {} is back", name(id)),
         Event::WorkerDraining(id) => format!("worker {} drains", name(id)),
         Event::WorkerResumed(id) => format!("worker {} resumed", name(id)),
@@ -207,7 +207,7 @@ fn show_worker(state: &State, id: WorkerId, worker: &Worker) -> String {
         let left = free.gpus.get(&gpu.uuid).copied().unwrap_or_default();
         let _ = match &gpu.health {
             GpuHealth::Healthy => write!(text, ", gpu {place} {left}/{}", gpu.memory),
-            GpuHealth::Quarantined { reason } => write!(text, ", gpu {place} sick ({reason})"),
+            GpuHealth::Quarantined { reason } => write!(text, ", gpu {place} quarantined ({reason})"),
         };
     }
     if let Mode::Draining { reason, .. } = &worker.mode {
@@ -218,6 +218,6 @@ fn show_worker(state: &State, id: WorkerId, worker: &Worker) -> String {
     }
     match worker.link {
         Link::Connected => text,
-        Link::Silent { since } => format!("{text} silent since {}", clock(since)),
+        Link::Silent { since } => format!("{text} unreachable since {}", clock(since)),
     }
 }

@@ -30,8 +30,8 @@ fn a_task_runs_from_placement_to_its_end() {
             task 1.0: RUNNING as 1 on a gpu 1 running
             worker a w1 e1: 3/4 CPUs, 14G/16G memory, gpu 0 80G/80G, gpu 1 0B/80G
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             job 1 train: COMPLETED, completed 0
             worker a w1 e1: 4/4 CPUs, 16G/16G memory, gpu 0 80G/80G, gpu 1 80G/80G
         "#]],
@@ -62,7 +62,7 @@ fn a_placement_that_no_longer_fits_is_refused() {
          place 2.0 on a gpu 0
          place 2.0 on a gpu 1,1
          place 2.0 on a gpu 1 share 0B
-         gpus a sick 1
+         gpus a quarantined 1
          place 2.0 on a gpu 1
          drain b for repairs
          place 2.0 on b
@@ -95,7 +95,7 @@ fn a_placement_that_no_longer_fits_is_refused() {
             worker b drains
             place 2.0 on b: NO, worker w2 is not accepting new tasks
             worker b resumed
-            worker b is silent
+            worker b is unreachable
             place 2.0 on b: NO, worker w2 is not accepting new tasks
             worker b is back
             2.0.1 placed
@@ -107,7 +107,7 @@ fn a_placement_that_no_longer_fits_is_refused() {
             task 1.0: SCHEDULED as 1 on a gpu 0
             task 2.0: SCHEDULED as 1 on b
             task 4.0: SCHEDULED as 1 on b
-            worker a w1 e1: 3/4 CPUs, 8G/8G memory, gpu 0 0B/80G, gpu 1 sick (Xid 79)
+            worker a w1 e1: 3/4 CPUs, 8G/8G memory, gpu 0 0B/80G, gpu 1 quarantined (Xid 79)
             worker b w2 e2: 2/4 CPUs, 8G/8G memory
         "#]],
     );
@@ -152,12 +152,12 @@ fn shares_of_a_gpu_add_up_to_its_memory() {
             place 2.0 on a gpu 0: NO, worker w1 does not have enough free resources for task 2.0
             1.2.1 placed
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
+            task 1.0 finished: SUCCESS
             1.1.1 ended: SUCCESS
-            task 1.1 is over: SUCCESS
+            task 1.1 finished: SUCCESS
             place 2.0 on a gpu 0: NO, worker w1 does not have enough free resources for task 2.0
             1.2.1 ended: SUCCESS
-            task 1.2 is over: SUCCESS
+            task 1.2 finished: SUCCESS
             2.0.1 placed
             place 1.3 on a gpu 0 share 1G: NO, worker w1 does not have enough free resources for task 1.3
         "#]],
@@ -180,7 +180,7 @@ fn an_array_respects_its_concurrency_limit() {
             1.1.1 placed
             place 1.2 on a: NO, job array 1 is at its concurrency limit
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
+            task 1.0 finished: SUCCESS
             1.2.1 placed
             job 1 sweep: SCHEDULED, queued 3-9, completed 0
             task 1.1: SCHEDULED as 1 on a
@@ -223,8 +223,8 @@ fn stale_reports_are_rejected() {
             end 1.0.1 on a ok: NO, attempt 1.0.1 has ended or was replaced
             1.0.2 started
             1.0.2 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             end 1.0.2 on b ok: NO, attempt 1.0.2 has ended or was replaced
         "#]],
     );
@@ -259,8 +259,8 @@ fn retries_back_off_and_are_limited() {
             worker a w1 e1: 8/8 CPUs, 16G/16G memory
             1.0.3 placed
             1.0.3 ended: EXIT 4
-            task 1.0 is over: EXIT 4
-            job 1 is over: FAILED
+            task 1.0 finished: EXIT 4
+            job 1 finished: FAILED
             job 1 flaky: FAILED, failed 0, first failure 0 EXIT 4
             worker a w1 e1: 8/8 CPUs, 16G/16G memory
         "#]],
@@ -300,13 +300,13 @@ fn only_listed_causes_are_retried() {
             task 1.0 waits again
             1.1.1 placed
             1.1.1 ended: SIGNAL 9
-            task 1.1 is over: SIGNAL 9
+            task 1.1 finished: SIGNAL 9
             2.0.1 placed
             2.0.1 ended: EXIT 42
             task 2.0 waits again
             2.1.1 placed
             2.1.1 ended: EXIT 41
-            task 2.1 is over: EXIT 41
+            task 2.1 finished: EXIT 41
             3.0.1 placed
             3.0.1 ended: SIGNAL 9
             task 3.0 waits again
@@ -324,7 +324,7 @@ fn only_listed_causes_are_retried() {
             task 3.4 waits again
             3.5.1 placed
             3.5.1 ended: EXIT 1
-            task 3.5 is over: EXIT 1
+            task 3.5 finished: EXIT 1
         "#]],
     );
 }
@@ -371,8 +371,8 @@ fn cluster_failures_use_no_job_retries() {
             worker b w2 e1: 8/8 CPUs, 16G/16G memory
             1.0.4 placed
             1.0.4 ended: EXIT 1
-            task 1.0 is over: EXIT 1
-            job 1 is over: FAILED
+            task 1.0 finished: EXIT 1
+            job 1 finished: FAILED
             job 1 one: FAILED, failed 0, first failure 0 EXIT 1
             worker a w1 e1: 8/8 CPUs, 16G/16G memory
             worker b w2 e1: 8/8 CPUs, 16G/16G memory
@@ -395,8 +395,8 @@ fn cluster_failures_have_their_own_limit() {
         worker a w1 e1: 8/8 CPUs, 16G/16G memory
         1.0.17 placed
         1.0.17 ended: NODE_LOST
-        task 1.0 is over: NODE_LOST
-        job 1 is over: FAILED
+        task 1.0 finished: NODE_LOST
+        job 1 finished: FAILED
         job 1 one: FAILED, failed 0, first failure 0 NODE_LOST
         worker a w1 e1: 8/8 CPUs, 16G/16G memory
     "#]]

@@ -29,8 +29,8 @@ fn job_events() {
             1.0.2 placed
             1.0.2 must stop
             1.0.2 ended: SIGNAL 15
-            task 1.0 is over: USER 15
-            job 1 is over: CANCELLED
+            task 1.0 finished: USER 15
+            job 1 finished: CANCELLED
             cancel 1: NO, job 1 is already finished
             12:00:00 WORKER_JOINED: a: 8 CPUs, 1 GPU
             12:00:00 SUBMITTED of ann: job 1 (train) by ann
@@ -50,8 +50,8 @@ fn worker_and_gpu_events() {
     check(
         "worker a gpus 2xA100:80G
          worker a gpus 2xA100:80G
-         gpus a sick 1
-         gpus a sick 1
+         gpus a quarantined 1
+         gpus a quarantined 1
          gpus a 2xA100:80G
          silence a
          back a
@@ -66,12 +66,12 @@ fn worker_and_gpu_events() {
             GPUs of a updated
             GPUs of a updated
             GPUs of a updated
-            worker a is silent
+            worker a is unreachable
             worker a is back
             worker a drains
             worker a resumed
-            worker a is silent
-            worker a is silent
+            worker a is unreachable
+            worker a is unreachable
             worker w1 forgotten
             12:00:00 WORKER_JOINED: a: 8 CPUs, 2 GPUs
             12:00:00 GPU_QUARANTINED: gpu-1 of a: Xid 79

@@ -29,10 +29,10 @@ fn each_kind_of_dependency_waits_for_its_end() {
             place 3.0 on a: NO, task 3.0 is not waiting for a placement
             1.0.1 placed
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             job 6 unblocked
-            job 7 is over: FAILED
+            job 7 finished: FAILED
             job 1 good: COMPLETED, completed 0
             job 2 bad: QUEUED, queued 0
             job 3 a: PENDING, queued 0, waits afterok:2
@@ -43,9 +43,9 @@ fn each_kind_of_dependency_waits_for_its_end() {
             worker a w1 e1: 8/8 CPUs, 16G/16G memory
             2.0.1 placed
             2.0.1 ended: EXIT 1
-            task 2.0 is over: EXIT 1
-            job 2 is over: FAILED
-            job 3 is over: FAILED
+            task 2.0 finished: EXIT 1
+            job 2 finished: FAILED
+            job 3 finished: FAILED
             job 4 unblocked
             job 5 unblocked
             job 1 good: COMPLETED, completed 0
@@ -71,10 +71,10 @@ fn a_failure_propagates_to_dependents() {
          cancel 1
          show",
         expect![[r#"
-            job 1 is over: CANCELLED
-            job 2 is over: FAILED
-            job 3 is over: FAILED
-            job 5 is over: FAILED
+            job 1 finished: CANCELLED
+            job 2 finished: FAILED
+            job 3 finished: FAILED
+            job 5 finished: FAILED
             job 4 unblocked
             job 1 one: CANCELLED, cancelled 0
             job 2 two: FAILED, failed 0, first failure 0 DEPENDENCY_FAILED
@@ -99,12 +99,12 @@ fn one_failed_array_task_fails_afterok() {
         expect![[r#"
             1.0.1 placed
             1.0.1 ended: EXIT 1
-            task 1.0 is over: EXIT 1
+            task 1.0 finished: EXIT 1
             1.1.1 placed
             1.1.1 ended: SUCCESS
-            task 1.1 is over: SUCCESS
-            job 1 is over: FAILED
-            job 2 is over: FAILED
+            task 1.1 finished: SUCCESS
+            job 1 finished: FAILED
+            job 2 finished: FAILED
             job 3 unblocked
         "#]],
     );
@@ -129,9 +129,9 @@ fn dependencies_on_retired_jobs_resolve() {
         expect![[r#"
             1.0.1 placed
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
-            job 2 is over: CANCELLED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
+            job 2 finished: CANCELLED
             job 1 retired
             job 2 retired
             job 3 after-good: QUEUED, queued 0
@@ -162,12 +162,12 @@ fn a_dependent_may_be_cancelled_or_held_meanwhile() {
          place 2.0 on a
          show",
         expect![[r#"
-            job 2 is over: CANCELLED
+            job 2 finished: CANCELLED
             job 3 held
             1.0.1 placed
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             job 3 unblocked
             place 3.0 on a: NO, task 3.0 is not waiting for a placement
             job 3 released

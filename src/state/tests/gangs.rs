@@ -42,8 +42,8 @@ fn a_gang_is_placed_whole_or_not_at_all() {
             worker a w1 e1: 4/4 CPUs, 16G/16G memory
             worker b w2 e1: 3/4 CPUs, 16G/16G memory
             2.0.1 ended: SUCCESS
-            task 2.0 is over: SUCCESS
-            job 2 is over: COMPLETED
+            task 2.0 finished: SUCCESS
+            job 2 finished: COMPLETED
             1.0.1 placed
             place 1.0 on a on b: NO, task 1.0 is not waiting for a placement
             job 1 gang: SCHEDULED
@@ -115,8 +115,8 @@ fn a_gang_ends_when_all_of_it_has_ended() {
             worker b w2 e1: 4/4 CPUs, 16G/16G memory, gpu 0 80G/80G, gpu 1 80G/80G, gpu 2 80G/80G, gpu 3 80G/80G
             worker c w3 e1: 3/4 CPUs, 16G/16G memory, gpu 0 0B/80G, gpu 1 0B/80G, gpu 2 0B/80G, gpu 3 0B/80G
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             job 1 gang: COMPLETED, completed 0
             job 2 small: SCHEDULED
             task 2.0: SCHEDULED as 1 on a gpu 0
@@ -166,8 +166,8 @@ fn a_failed_part_stops_the_gang() {
             1.0.2 must stop
             end 1.0.2 on a ok: nothing
             1.0.2 ended: OUT_OF_MEMORY_GPU
-            task 1.0 is over: OUT_OF_MEMORY_GPU
-            job 1 is over: FAILED
+            task 1.0 finished: OUT_OF_MEMORY_GPU
+            job 1 finished: FAILED
             job 1 gang: FAILED, failed 0, first failure 0 OUT_OF_MEMORY_GPU
             job 2 small: QUEUED, queued 0
             worker a w1 e1: 4/4 CPUs, 16G/16G memory, gpu 0 80G/80G, gpu 1 80G/80G, gpu 2 80G/80G, gpu 3 80G/80G
@@ -192,13 +192,13 @@ fn a_lost_part_is_the_clusters_fault() {
             1.0.1 started
             start 1.0.1 on a: nothing
             start 1.0.1 on c: nothing
-            worker b is silent
+            worker b is unreachable
             1.0.1 must stop
             job 1 gang: RUNNING
             job 2 small: QUEUED, queued 0
             task 1.0: RUNNING as 1 on a gpu 0 gpu 1 gpu 2 gpu 3 running on b gpu 0 gpu 1 gpu 2 gpu 3 ranks 1..2 ended NODE_LOST (its worker was out of touch for too long) on c gpu 0 gpu 1 gpu 2 gpu 3 ranks 2..3 running, stopping (GangFailed)
             worker a w1 e1: 3/4 CPUs, 16G/16G memory, gpu 0 0B/80G, gpu 1 0B/80G, gpu 2 0B/80G, gpu 3 0B/80G
-            worker b w2 e1: 4/4 CPUs, 16G/16G memory, gpu 0 80G/80G, gpu 1 80G/80G, gpu 2 80G/80G, gpu 3 80G/80G silent since 12:00:00
+            worker b w2 e1: 4/4 CPUs, 16G/16G memory, gpu 0 80G/80G, gpu 1 80G/80G, gpu 2 80G/80G, gpu 3 80G/80G unreachable since 12:00:00
             worker c w3 e1: 3/4 CPUs, 16G/16G memory, gpu 0 0B/80G, gpu 1 0B/80G, gpu 2 0B/80G, gpu 3 0B/80G
             end 1.0.1 on a GANG_FAILED: nothing
             1.0.1 ended: NODE_LOST (its worker was out of touch for too long)
@@ -207,7 +207,7 @@ fn a_lost_part_is_the_clusters_fault() {
             job 2 small: QUEUED, queued 0
             task 1.0: RECOVERING, 0 own failures, 1 others, avoids b
             worker a w1 e1: 4/4 CPUs, 16G/16G memory, gpu 0 80G/80G, gpu 1 80G/80G, gpu 2 80G/80G, gpu 3 80G/80G
-            worker b w2 e1: 4/4 CPUs, 16G/16G memory, gpu 0 80G/80G, gpu 1 80G/80G, gpu 2 80G/80G, gpu 3 80G/80G silent since 12:00:00
+            worker b w2 e1: 4/4 CPUs, 16G/16G memory, gpu 0 80G/80G, gpu 1 80G/80G, gpu 2 80G/80G, gpu 3 80G/80G unreachable since 12:00:00
             worker c w3 e1: 4/4 CPUs, 16G/16G memory, gpu 0 80G/80G, gpu 1 80G/80G, gpu 2 80G/80G, gpu 3 80G/80G
         "#]],
     );
@@ -261,8 +261,8 @@ fn user_requests_override_gang_failure() {
             end 1.0.1 on a signal 15: nothing
             end 1.0.1 on b signal 15: nothing
             1.0.1 ended: SIGNAL 15
-            task 1.0 is over: USER 15
-            job 1 is over: CANCELLED
+            task 1.0 finished: USER 15
+            job 1 finished: CANCELLED
             job 1 gang: CANCELLED, cancelled 0
             job 2 small: QUEUED, queued 0
             worker a w1 e1: 4/4 CPUs, 16G/16G memory, gpu 0 80G/80G, gpu 1 80G/80G, gpu 2 80G/80G, gpu 3 80G/80G
@@ -290,8 +290,8 @@ fn two_lost_workers_are_given_up_one_by_one() {
             1.0.1 started
             start 1.0.1 on a: nothing
             start 1.0.1 on c: nothing
-            worker a is silent
-            worker c is silent
+            worker a is unreachable
+            worker c is unreachable
             1.0.1 must stop
             giveup 1.0.1 on b: NO, worker w2 is connected, so its attempts cannot be marked as lost
             giveup 1.0.1 on a: NO, attempt 1.0.1 has no part on worker w1
@@ -303,7 +303,7 @@ fn two_lost_workers_are_given_up_one_by_one() {
             job 2 small: QUEUED, queued 0
             task 1.0: RECOVERING, 0 own failures, 1 others, avoids w1, avoids c
             worker b w2 e1: 4/4 CPUs, 16G/16G memory, gpu 0 80G/80G, gpu 1 80G/80G, gpu 2 80G/80G, gpu 3 80G/80G
-            worker c w3 e1: 4/4 CPUs, 16G/16G memory, gpu 0 80G/80G, gpu 1 80G/80G, gpu 2 80G/80G, gpu 3 80G/80G silent since 12:00:00
+            worker c w3 e1: 4/4 CPUs, 16G/16G memory, gpu 0 80G/80G, gpu 1 80G/80G, gpu 2 80G/80G, gpu 3 80G/80G unreachable since 12:00:00
         "#]],
     );
 }
@@ -343,8 +343,8 @@ fn a_busy_rendezvous_port_uses_no_retry() {
             task 1.0 waits again
             1.0.2 placed
             1.0.2 ended: EXIT 1
-            task 1.0 is over: EXIT 1
-            job 1 is over: FAILED
+            task 1.0 finished: EXIT 1
+            job 1 finished: FAILED
         "#]],
     );
 }

@@ -37,8 +37,8 @@ fn nothing_that_may_still_run_is_run_twice() {
             job 1 runs: RECOVERING
             job 2 waits: QUEUED, queued 0
             task 1.0: RECOVERING as 1 on a running
-            worker a w1 e1: 7/8 CPUs, 16G/16G memory estranged silent since 12:00:00
-            worker b w2 e1: 8/8 CPUs, 16G/16G memory estranged silent since 12:00:00
+            worker a w1 e1: 7/8 CPUs, 16G/16G memory estranged unreachable since 12:00:00
+            worker b w2 e1: 8/8 CPUs, 16G/16G memory estranged unreachable since 12:00:00
             giveup 1.0.1: NO, worker w1 has not reconnected since the cluster was recovered or restored, so its attempts cannot time out
             place 2.0 on c: NO, job 2 may already be running on a worker that has not reconnected since the cluster was recovered or restored
             1000001.0.1002 placed
@@ -56,8 +56,8 @@ fn nothing_that_may_still_run_is_run_twice() {
             worker a w1 e1: 7/8 CPUs, 16G/16G memory
             worker c w3 e1: 6/8 CPUs, 16G/16G memory
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             job 1 runs: COMPLETED, completed 0
             job 2 waits: SCHEDULED
             job 1000001 later: SCHEDULED

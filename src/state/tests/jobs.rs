@@ -104,8 +104,8 @@ fn a_held_job_waits_for_its_release() {
             hold 9: NO, no job 9; `drigs jobs -a` lists them
             release 9: NO, no job 9; `drigs jobs -a` lists them
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             hold 1: NO, job 1 is already finished
             release 1: NO, job 1 is already finished
             prio 1 5: NO, job 1 is already finished
@@ -152,17 +152,17 @@ fn cancelling_ends_what_waits_and_stops_what_runs() {
             cancel 9: NO, no job 9; `drigs jobs -a` lists them
             1.0.1 must stop
             1.1.1 must stop
-            task 1.2 is over: USER
+            task 1.2 finished: USER
             job 1 sweep: RUNNING, cancelled 2-9
             task 1.0: RUNNING as 1 on a running, stopping (User)
             task 1.1: SCHEDULED as 1 on a, stopping (User)
             worker a w1 e1: 6/8 CPUs, 16G/16G memory
             cancel 1: nothing
             1.0.1 ended: SIGNAL 15
-            task 1.0 is over: USER 15
+            task 1.0 finished: USER 15
             1.1.1 ended: SUCCESS
-            task 1.1 is over: SUCCESS
-            job 1 is over: CANCELLED
+            task 1.1 finished: SUCCESS
+            job 1 finished: CANCELLED
             job 1 sweep: CANCELLED, completed 1, cancelled 0,2-9
             worker a w1 e1: 8/8 CPUs, 16G/16G memory
             cancel 1: NO, job 1 is already finished
@@ -188,12 +188,12 @@ fn a_cancelled_attempt_is_not_retried_after_node_loss() {
             1.0.1 started
             1.0.1 must stop
             requeue 1: nothing
-            worker a is silent
+            worker a is unreachable
             1.0.1 ended: NODE_LOST (its worker was out of touch for too long)
-            task 1.0 is over: USER (its worker was out of touch for too long)
-            job 1 is over: CANCELLED
+            task 1.0 finished: USER (its worker was out of touch for too long)
+            job 1 finished: CANCELLED
             job 1 one: CANCELLED, cancelled 0
-            worker a w1 e1: 8/8 CPUs, 16G/16G memory silent since 12:00:00
+            worker a w1 e1: 8/8 CPUs, 16G/16G memory unreachable since 12:00:00
         "#]],
     );
 }
@@ -219,17 +219,17 @@ fn job_actions_are_idempotent() {
         expect![[r#"
             1.0.1 placed
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             tasks 1.0 are queued again
             1.0.2 placed
             1.0.2 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             requeue 1 key r: nothing
             cancel 1 key r: NO, the idempotency key `r` was already used for a different request (job 1)
             tasks 1.0 are queued again
-            job 1 is over: CANCELLED
+            job 1 finished: CANCELLED
             cancel 1 key c: nothing
             cancel 1 key d: NO, job 1 is already finished
             tasks 1.0 are queued again
@@ -260,7 +260,7 @@ fn requeue_is_rejected_during_cancellation() {
             requeue 1.0: NO, task 1.0 is being cancelled; requeue it after it has stopped
             1.1.1 must stop
             1.0.1 ended: EXIT 1
-            task 1.0 is over: USER 1
+            task 1.0 finished: USER 1
             tasks 1.0 are queued again
         "#]],
     );
@@ -301,10 +301,10 @@ fn requeue_never_reuses_attempt_numbers() {
             task 1.0 waits again
             1.0.2 placed
             1.0.2 ended: EXIT 1
-            task 1.0 is over: EXIT 1
+            task 1.0 finished: EXIT 1
             1.1.1 placed
             1.1.1 ended: SUCCESS
-            task 1.1 is over: SUCCESS
+            task 1.1 finished: SUCCESS
             cancel 1.2: nothing
             job 1 sweep: QUEUED, queued 3, completed 1, failed 0, cancelled 2, first failure 0 EXIT 1
             worker a w1 e1: 8/8 CPUs, 16G/16G memory
@@ -352,15 +352,15 @@ fn a_finished_job_can_be_requeued_and_retired() {
             retire 1 7: nothing
             1.0.1 placed
             1.0.1 ended: EXIT 3
-            task 1.0 is over: EXIT 3
-            job 1 is over: FAILED
+            task 1.0 finished: EXIT 3
+            job 1 finished: FAILED
             tasks 1.0 are queued again
             job 1 one: QUEUED, queued 0
             worker a w1 e1: 8/8 CPUs, 16G/16G memory
             1.0.2 placed
             1.0.2 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             job 1 retired
             retire 1: nothing
             requeue 1: NO, no job 1; `drigs jobs -a` lists them

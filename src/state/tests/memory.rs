@@ -57,8 +57,8 @@ fn retries_raise_vram_up_to_the_largest_gpu() {
             it asks for 40G
             task 1.0: QUEUED not before 12:00:02, 3 own failures, 0 others
             1.0.4 ended: OUT_OF_MEMORY_GPU
-            task 1.0 is over: OUT_OF_MEMORY_GPU (no GPU has more VRAM than it had)
-            job 1 is over: FAILED
+            task 1.0 finished: OUT_OF_MEMORY_GPU (no GPU has more VRAM than it had)
+            job 1 finished: FAILED
         "#]],
     );
     check(
@@ -70,8 +70,8 @@ fn retries_raise_vram_up_to_the_largest_gpu() {
             it asks for 24G
             task 1.0: QUEUED not before 12:00:00.500, 1 own failures, 0 others
             1.0.2 ended: OUT_OF_MEMORY_GPU
-            task 1.0 is over: OUT_OF_MEMORY_GPU (no GPU has more VRAM than it had)
-            job 1 is over: FAILED
+            task 1.0 finished: OUT_OF_MEMORY_GPU (no GPU has more VRAM than it had)
+            job 1 finished: FAILED
         "#]],
     );
 }
@@ -87,8 +87,8 @@ fn other_failures_keep_the_vram_request() {
             it asks for 8G
             task 1.0: QUEUED not before 12:00:00.500, 1 own failures, 0 others
             1.0.2 ended: EXIT 1
-            task 1.0 is over: EXIT 1
-            job 1 is over: FAILED
+            task 1.0 finished: EXIT 1
+            job 1 finished: FAILED
         "#]],
     );
 }
@@ -104,8 +104,8 @@ fn a_blameless_oom_uses_no_retry() {
         task 1.0 waits again
         task 1.0: RECOVERING, 0 own failures, 1 others, avoids a
         1.0.2 ended: OUT_OF_MEMORY_GPU
-        task 1.0 is over: OUT_OF_MEMORY_GPU
-        job 1 is over: FAILED
+        task 1.0 finished: OUT_OF_MEMORY_GPU
+        job 1 finished: FAILED
     "#]],
     );
     check_at(
@@ -117,8 +117,8 @@ fn a_blameless_oom_uses_no_retry() {
         task 1.0 waits again
         task 1.0: QUEUED not before 12:00:00.500, 1 own failures, 0 others
         1.0.2 ended: OUT_OF_MEMORY_GPU
-        task 1.0 is over: OUT_OF_MEMORY_GPU
-        job 1 is over: FAILED
+        task 1.0 finished: OUT_OF_MEMORY_GPU
+        job 1 finished: FAILED
     "#]],
     );
 }
@@ -132,8 +132,8 @@ fn vram_limit_is_retried_only_on_request() {
         &tries[1..],
         expect![[r#"
         1.0.1 ended: VRAM_LIMIT
-        task 1.0 is over: VRAM_LIMIT
-        job 1 is over: FAILED
+        task 1.0 finished: VRAM_LIMIT
+        job 1 finished: FAILED
     "#]],
     );
     check(
@@ -145,8 +145,8 @@ fn vram_limit_is_retried_only_on_request() {
         it asks for 8G
         task 1.0: QUEUED not before 12:00:00.500, 1 own failures, 0 others
         1.0.2 ended: VRAM_LIMIT
-        task 1.0 is over: VRAM_LIMIT
-        job 1 is over: FAILED
+        task 1.0 finished: VRAM_LIMIT
+        job 1 finished: FAILED
     "#]],
     );
 }
@@ -162,8 +162,8 @@ fn report_51_a_machine_out_of_memory_costs_a_retry() {
         task 1.0 waits again
         task 1.0: QUEUED not before 12:00:00.500, 1 own failures, 0 others
         1.0.2 ended: OUT_OF_MEMORY_HOST
-        task 1.0 is over: OUT_OF_MEMORY_HOST
-        job 1 is over: FAILED
+        task 1.0 finished: OUT_OF_MEMORY_HOST
+        job 1 finished: FAILED
     "#]],
     );
 }

@@ -33,11 +33,11 @@ fn a_prefetched_task_is_promoted_when_another_ends() {
             worker a w1 e1: 0/2 CPUs, 16G/16G memory
             start 1.3.1: NO, worker w1 does not have enough free resources for task 1.3
             1.1.1 ended: SUCCESS
-            task 1.1 is over: SUCCESS
+            task 1.1 finished: SUCCESS
             1.3.1 has its turn
             1.3.1 started
             1.3.1 ended: SUCCESS
-            task 1.3 is over: SUCCESS
+            task 1.3 finished: SUCCESS
             1.2.1 has its turn
             job 1 sweep: SCHEDULED, queued 4-9, completed 1,3
             task 1.0: SCHEDULED as 1 on a
@@ -99,10 +99,10 @@ fn prefetch_requires_a_guaranteed_start() {
             place 1.4 on b prefetch: NO, worker w2 does not have enough free resources for task 1.4
             place 1.4 on a on b prefetch: NO, worker w1 does not have enough free resources for task 1.4
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
+            task 1.0 finished: SUCCESS
             1.3.1 has its turn
             1.2.1 ended: SUCCESS
-            task 1.2 is over: SUCCESS
+            task 1.2 finished: SUCCESS
             3.0.1 placed
             place 3.1 on a gpu 0 prefetch: NO, worker w1 does not have enough free resources for task 3.1
             job 1 sweep: SCHEDULED, queued 4-9, completed 0,2
@@ -132,7 +132,7 @@ fn a_prefetch_that_fits_is_placed_normally() {
         expect![[r#"
             1.0.1 placed
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
+            task 1.0 finished: SUCCESS
             1.1.1 placed
             job 1 sweep: SCHEDULED, queued 2-9, completed 0
             task 1.1: SCHEDULED as 1 on a
@@ -176,10 +176,10 @@ fn a_prefetched_task_can_be_recalled() {
             task 1.1 waits again
             1.2.1 must stop
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
+            task 1.0 finished: SUCCESS
             1.2.1 has its turn
             1.2.1 ended: SUCCESS
-            task 1.2 is over: SUCCESS
+            task 1.2 finished: SUCCESS
             job 1 sweep: QUEUED, queued 3-9, completed 0,2
             task 1.1: QUEUED
             worker a w1 e1: 1/1 CPUs, 16G/16G memory
@@ -208,7 +208,7 @@ fn a_waiting_task_is_lost_like_any_other() {
             1.1.1 placed
             1.2.1 placed
             1.2.1 must stop
-            worker a is silent
+            worker a is unreachable
             1.0.1 ended: NODE_LOST (its worker was out of touch for too long)
             task 1.0 waits again
             1.1.1 has its turn
@@ -216,7 +216,7 @@ fn a_waiting_task_is_lost_like_any_other() {
             task 1.0: RECOVERING, 0 own failures, 1 others, avoids a
             task 1.1: RECOVERING as 1 on a
             task 1.2: RECOVERING as 1 on a in its turn, stopping (User)
-            worker a w1 e1: 0/1 CPUs, 16G/16G memory silent since 12:00:00
+            worker a w1 e1: 0/1 CPUs, 16G/16G memory unreachable since 12:00:00
             worker a is back
             1.1.1 started
             job 1 sweep: RECOVERING, queued 3-9, cancelled 2

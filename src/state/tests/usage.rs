@@ -23,8 +23,8 @@ fn usage_is_split_into_buckets() {
             1.0.1 placed
             1.0.1 started
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             12:00:00 ann default train: 0 ended, GPUs 10, waited 20, CPUs 5
             12:15:00 ann default train: 0 ended, GPUs 30, CPUs 15
             12:30:00 ann default train: 1 ended, GPUs 20, CPUs 10
@@ -55,8 +55,8 @@ fn retried_attempts_count_as_wasted() {
             1.0.2 placed
             1.0.2 started
             1.0.2 ended: EXIT 1
-            task 1.0 is over: EXIT 1
-            job 1 is over: FAILED
+            task 1.0 finished: EXIT 1
+            job 1 finished: FAILED
             12:00:00 ann default train: 2 ended, GPUs 7, wasted 3, waited 2, CPUs 7
         "#]],
     );
@@ -74,8 +74,8 @@ fn gpu_shares_count_proportionally() {
         expect![[r#"
             1.0.1 placed
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             12:00:00 ann default notebook: 1 ended, GPUs 3, CPUs 12
         "#]],
     );

@@ -34,17 +34,17 @@ fn an_unreachable_worker_keeps_its_attempts_until_timeout() {
             2.0.1 placed
             giveup 1.0.1: NO, worker w1 is connected, so its attempts cannot be marked as lost
             silence a epoch 2: NO, the request is for a stale epoch of worker w1
-            worker a is silent
+            worker a is unreachable
             silence a: nothing
             job 1 one: RECOVERING
             job 2 two: RECOVERING
             task 1.0: RECOVERING as 1 on a
             task 2.0: RECOVERING as 1 on a
-            worker a w1 e1: 6/8 CPUs, 16G/16G memory silent since 12:00:00
+            worker a w1 e1: 6/8 CPUs, 16G/16G memory unreachable since 12:00:00
             worker a is back
             back a: nothing
             giveup 1.0.1: NO, worker w1 is connected, so its attempts cannot be marked as lost
-            worker a is silent
+            worker a is unreachable
             giveup 1.0.2: NO, attempt 1.0.2 has ended or was replaced
             1.0.1 ended: NODE_LOST (its worker was out of touch for too long)
             task 1.0 waits again
@@ -52,8 +52,8 @@ fn an_unreachable_worker_keeps_its_attempts_until_timeout() {
             worker a is back
             end 1.0.1 on a ok: NO, attempt 1.0.1 has ended or was replaced
             2.0.1 ended: SUCCESS
-            task 2.0 is over: SUCCESS
-            job 2 is over: COMPLETED
+            task 2.0 finished: SUCCESS
+            job 2 finished: COMPLETED
             job 1 one: RECOVERING
             job 2 two: COMPLETED, completed 0
             task 1.0: RECOVERING, 0 own failures, 1 others, avoids a
@@ -119,7 +119,7 @@ fn a_name_stays_reserved_while_attempts_may_run() {
         expect![[r#"
             worker a uuid 2: NO, the worker name `a` is already in use; choose another --name, or run `drigs worker forget a` if that machine and its jobs are gone
             1.0.1 placed
-            worker a is silent
+            worker a is unreachable
             worker a uuid 2: NO, the worker name `a` is already in use; choose another --name, or run `drigs worker forget a` if that machine and its jobs are gone
             1.0.1 ended: NODE_LOST (its worker was out of touch for too long)
             task 1.0 waits again
@@ -162,7 +162,7 @@ fn a_gpu_has_one_machine() {
             worker b gpus 1xT4:16G of a: NO, GPU GPU-a-T4-0 is claimed by two workers
             worker b gpus 1xT4:16G gpus 1xT4:16G: NO, GPU GPU-b-T4-0 is claimed by two workers
             gpus b 1xT4:16G of a: NO, GPU GPU-a-T4-0 is claimed by two workers
-            worker a is silent
+            worker a is unreachable
             GPUs of b updated
             back a: NO, GPU GPU-a-T4-0 is claimed by two workers
             worker a gpus 2xT4:16G: NO, GPU GPU-a-T4-0 is claimed by two workers
@@ -184,12 +184,12 @@ fn a_gpu_has_one_machine() {
          back b",
         expect![[r#"
             1.0.1 placed
-            worker a is silent
+            worker a is unreachable
             worker b gpus 1xT4:16G of a: NO, GPU GPU-a-T4-0 is claimed by two workers
             1.0.1 ended: NODE_LOST (its worker was out of touch for too long)
             task 1.0 waits again
             back a: NO, GPU GPU-a-T4-0 is claimed by two workers
-            worker b is silent
+            worker b is unreachable
             worker a is back
             back b: NO, GPU GPU-a-T4-0 is claimed by two workers
         "#]],
@@ -217,8 +217,8 @@ fn a_worker_can_register_with_less_capacity() {
             worker a w1 e1: 0/4 CPUs, 0B/8G memory, gpu 0 16G/16G
             place 2.0 on a: NO, worker w1 does not have enough free resources for task 2.0
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
-            job 1 is over: COMPLETED
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
             2.0.1 placed
             job 1 one: COMPLETED, completed 0
             job 2 two: SCHEDULED
@@ -249,7 +249,7 @@ fn only_a_worker_that_is_gone_is_forgotten() {
         expect![[r#"
             1.0.1 placed
             forget a: NO, worker w1 is connected; only an unreachable worker can be forgotten
-            worker a is silent
+            worker a is unreachable
             1.0.1 ended: NODE_LOST (an operator forgot its worker)
             task 1.0 waits again
             worker w1 forgotten
@@ -277,7 +277,7 @@ fn a_draining_worker_finishes_its_tasks() {
          drain a new disk
          place 1.1 on a
          start 1.0.1
-         gpus a sick 0
+         gpus a quarantined 0
          show
          resume a
          place 1.1 on a
@@ -291,14 +291,14 @@ fn a_draining_worker_finishes_its_tasks() {
             GPUs of a updated
             job 1 one: RUNNING, queued 1
             task 1.0: RUNNING as 1 on a running
-            worker a w1 e1: 7/8 CPUs, 16G/16G memory, gpu 0 sick (Xid 79) draining (new disk)
+            worker a w1 e1: 7/8 CPUs, 16G/16G memory, gpu 0 quarantined (Xid 79) draining (new disk)
             worker a resumed
             1.1.1 placed
             1.0.1 ended: SUCCESS
-            task 1.0 is over: SUCCESS
+            task 1.0 finished: SUCCESS
             job 1 one: SCHEDULED, completed 0
             task 1.1: SCHEDULED as 1 on a
-            worker a w1 e1: 7/8 CPUs, 16G/16G memory, gpu 0 sick (Xid 79)
+            worker a w1 e1: 7/8 CPUs, 16G/16G memory, gpu 0 quarantined (Xid 79)
         "#]],
     );
 }
