@@ -161,12 +161,12 @@ fn each_role_allows_exactly_its_calls() {
     expect![[r#"
         may: jobs, job, tasks, explain, wait, logs, workers, gpus, queues, rules, status, cluster
         may not: submit, hold own, hold, release, requeue, update, cancel, drain, resume, forget, put queue, change rules, tokens, create token, revoke token, change members, backup
-        to submit jobs needs the role user: the token `ann-sees` has the role viewer
+        the role user is required to submit jobs, and token `ann-sees` has the role viewer
     "#]].assert_eq(&outcome_for("--user ann --role viewer --name ann-sees"));
     expect![[r#"
         may: jobs, job, tasks, explain, wait, logs, workers, gpus, queues, rules, status, cluster, submit, hold own
         may not: hold, release, requeue, update, cancel, drain, resume, forget, put queue, change rules, tokens, create token, revoke token, change members, backup
-        job 3 is bob's: to hold jobs of others needs the role admin
+        job 3 belongs to bob: the role admin is required to hold jobs of other users
     "#]].assert_eq(&outcome_for("--user ann --name ann-works"));
     expect![[r#"
         may: jobs, job, tasks, explain, wait, logs, workers, gpus, queues, rules, status, cluster, submit, hold own, hold, release, requeue, update, cancel, drain, resume, forget, put queue, change rules, tokens, create token, revoke token, change members, backup

@@ -254,13 +254,13 @@ fn errors_have_a_one_line_detail() {
             GET /v1/jobs?status=walking
                 400 status: `walking` is not a state: pending, queued, scheduled, running, recovering, completed, failed or cancelled; waiting selects the first three
             GET /v1/jobs?limit=many
-                400 in the address after `?`: limit: is not a whole number of 0 or more
+                400 invalid query string: limit: is not a whole number of 0 or more
             GET /v1/jobs?limit=0
                 400 `limit=0` is out of range: 1 to 10000
             GET /v1/nothing
-                404 there is nothing at /v1/nothing; see /openapi.json
+                404 unknown path /v1/nothing; see /openapi.json
             DELETE /v1/jobs
-                405 /v1/jobs knows no DELETE; see /openapi.json
+                405 /v1/jobs does not support DELETE; see /openapi.json
             POST /v1/jobs {
                 400 body:1:1: unclosed bracket '{'
             POST /v1/jobs {}
@@ -268,19 +268,19 @@ fn errors_have_a_one_line_detail() {
             POST /v1/jobs {"spec": {"execution": {"entrypoint": "true"}, "prioritty": 3}}
                 400 body:1:48: unknown key `prioritty`; did you mean `priority`?
             POST /v1/jobs {"execution": {"entrypoint": "true"}, "files": "/etc/passwd"}
-                400 body:1:48: `files` go along only with `drigs submit`, which packs them
+                400 body:1:48: `files` is only supported by `drigs submit`
             POST /v1/jobs {"execution": {"entrypoint": "true", "working_dir": "here"}}
-                400 body:1:53: `here` begins nowhere: write the whole path, from `/` on
+                400 body:1:53: `here` is not an absolute path
             POST /v1/jobs?strict=true {"execution": {"entrypoint": "true"}, "gpu": "h100:64"}
-                400 not submitted, as it would only wait: no worker could ever run it: asks for 64 GPUs (h100), the largest worker has 0 of them
+                400 job not submitted, because it could never start: no worker can run this job: the eligible workers have no h100 GPUs
             PATCH /v1/jobs/1 {"priority": "high"}
                 422 body: priority: invalid type: string "high", expected a JSON number at line 1 column 19
             POST /v1/workers/nobody/drain
-                404 no worker `nobody`; there are: worker-1
+                404 no worker `nobody`; known workers: worker-1
             PUT /v1/queues/q {"weight": 0}
-                400 weight: is 0; at least 1
+                400 weight: must be at least 1
             POST /v1/jobs?dry-run=true {"execution": {"entrypoint": "true"}}
-                400 `dry-run` is no parameter of POST /v1/jobs: it has dry_run, strict, user, default_user
+                400 unknown parameter `dry-run` for POST /v1/jobs; valid parameters: dry_run, strict, user, default_user
         "#]],
     );
 }

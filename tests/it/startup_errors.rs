@@ -101,7 +101,7 @@ fn wrong_flags_are_named() {
     }
     let cases: &[(&[&str], &[&str])] = &[
         (&["--gpus", "two"], &["--gpus", "simulated:2xT4"]),
-        (&["--gpus", "simulated:0xT4"], &["out of range"]),
+        (&["--gpus", "simulated:0xT4"], &["the count must be 1 to 64"]),
         (&["--name", "a b"], &["--name", "is not a valid name"]),
         (&["--label", "rack"], &["not KEY=VALUE"]),
         (&["--memory", "lots"], &["--memory", "amount of memory"]),

@@ -29,7 +29,7 @@ fn invalid_flags_are_rejected() {
     let user = User::new();
     let cases: &[(&[&str], &[&str])] = &[
         (&["--cpus", "-1", "--", "true"], &["--cpus-per-task: `-1`"]),
-        (&["-c", "0", "--", "true"], &["--cpus-per-task", "more than 0"]),
+        (&["-c", "0", "--", "true"], &["--cpus-per-task", "greater than 0"]),
         (&["-c", "1e8", "--", "true"], &["--cpus-per-task", "the limit of 100000"]),
         (&["--mem", "lots", "--", "true"], &["--mem: `lots`", "16GB"]),
         (&["--mem", "16XB", "--", "true"], &["--mem: `16XB`", "16GB"]),
@@ -85,7 +85,7 @@ fn invalid_job_files_are_rejected() {
     }
     let large = format!("{entry}# {}\n", "x".repeat(10 << 20));
     user.write("large.yaml", &large);
-    assert_rejected(&user, &["submit", "large.yaml"], 2, &["large.yaml", "1M"]);
+    assert_rejected(&user, &["submit", "large.yaml"], 2, &["large.yaml", "1 MiB"]);
     assert_rejected(&user, &["submit", "none.yaml"], 2, &["none.yaml", "no such file"]);
 }
 

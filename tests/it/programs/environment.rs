@@ -102,7 +102,7 @@ fn a_dry_run_prints_the_resolved_job_without_values() {
     let project = Project::new();
     project.write("job.sh", "#!/bin/bash\r#SBATCH -J train -t 4:00:00 --gres=gpu:1\recho hello\r");
     expect![[r#"
-        this would be taken: one task in queue default
+        dry run: would submit 1 task to queue default
         Name         train
         Command      /bin/bash job.sh 'a b'
         Resources    1 CPU, 1 GPU
