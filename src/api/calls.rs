@@ -115,7 +115,7 @@ declare_calls! {
             TokenChange::Create { name, .. } => CallInfo::write(Admin, "create tokens", name),
             TokenChange::Revoke { name } => CallInfo::write(Admin, "revoke tokens", name),
             TokenChange::Enrol { worker, .. } => {
-                CallInfo::write(Admin, "enrol worker", TokenName::of_worker(*worker))
+                CallInfo::write(Admin, "let workers in", TokenName::of_worker(*worker))
             }
         }
     }

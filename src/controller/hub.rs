@@ -301,7 +301,7 @@ impl server::Hub for Hub {
         let enrolling = self.router.change_tokens(change);
         Box::pin(async move {
             let enrolled = enrolling.await;
-            audit(&by, from, "enrol worker", &worker.to_string(), &enrolled);
+            audit(&by, from, "let a worker in", &worker.to_string(), &enrolled);
             enrolled
         })
     }

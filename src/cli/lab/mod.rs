@@ -194,7 +194,7 @@ async fn status(layout: &Layout) -> anyhow::Result<()> {
         match processes::is_running(pid, layout) {
             true => say!("{name:<14} pid {pid:<8} running{url}"),
             false => {
-                say!("{name:<14} pid {pid:<8} exited");
+                say!("{name:<14} pid {pid:<8} gone");
                 exited.push(name);
             }
         }
