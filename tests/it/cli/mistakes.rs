@@ -50,7 +50,7 @@ fn invalid_flags_are_rejected() {
         (&["-a", "0-1000000", "--", "true"], &["--array", "1000001", "the limit of 1000000"]),
         (&["-a", "0-999999:2", "--", "true"], &["--array", "500000", "the limit is 1000 "]),
         (&["-a", "0-9%0", "--", "true"], &["--array", "at least 1"]),
-        (&["-d", "afterok:7,afterany:7", "--", "true"], &["--dependency", "job 7 twice"]),
+        (&["-d", "afterok:7,afterany:7", "--", "true"], &["--dependency", "job 7 is listed twice"]),
         (&["-d", "afterwards:7", "--", "true"], &["--dependency", "afterok:12"]),
         (&["--no-such-flag", "--", "true"], &["--no-such-flag"]),
         (&["true"], &["no such file", "drigs submit -- true"]),
