@@ -21,7 +21,7 @@ use crate::model::{
 use crate::state::Target;
 
 declare_calls! {
-    /// Submits a job. Repeating the request with the same key returns the same job.
+    /// Submits a job. Repeating the request with the same idempotency key returns the same job.
     Unary Submit: fn submit(request: SubmitRequest) -> Submitted {
         CallInfo::write(User, SubmitRequest::ACTION, &request.spec.name)
     }
@@ -124,7 +124,7 @@ declare_calls! {
         CallInfo::read(Viewer, "read usage", consistency)
     }
 
-    /// Returns as soon as an event matches, or with an empty page at the filter's timeout.
+    /// Returns cluster events as soon as one matches the filter, or an empty page when the filter's timeout expires.
     LongPoll GetEvents: fn events(filter: EventFilter, consistency: Consistency) -> EventPage {
         let read = CallInfo::read(Viewer, "list events", consistency);
         CallInfo { poll_timeout: filter.patience, ..read }
@@ -164,12 +164,12 @@ declare_calls! {
 pub trait Handler: Send + Sync + 'static {
     fn handle(&self, call: Call) -> Answer<Reply>;
 
-    /// Implements [`Api::members`].
+    /// Returns the addresses of all controllers, for [`Api::members`].
     fn member_addresses(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// Implements [`Api::allows`].
+    /// Checks that the caller has the role that an action needs, for [`Api::allows`].
     fn check_role(&self, _needed: Role, _action: &str) -> Result<(), ApiError> {
         Ok(())
     }
@@ -178,7 +178,7 @@ pub trait Handler: Send + Sync + 'static {
 pub type BackupStream = BoxStream<'static, Result<bytes::Bytes, ApiError>>;
 pub type LogStream = BoxStream<'static, Result<LogChunk, ApiError>>;
 
-/// Maximum number of rows in one response.
+/// Maximum number of items, such as jobs or events, in one page of a response.
 pub const MAX_PAGE_SIZE: u32 = 10_000;
 /// Maximum timeout of a long poll. Callers repeat the call to wait longer.
 pub const MAX_LONG_POLL: Duration = Duration::from_secs(60);
@@ -197,7 +197,8 @@ pub struct SubmitRequest {
     pub strict: bool,
     /// Validate the job without submitting it.
     pub dry_run: bool,
-    /// `user` was given explicitly. With another user's token, the request fails instead of using the token's owner.
+    /// Whether the submitter named the job's owner explicitly. If a non-admin's request names another user, it is denied when
+    /// this flag is set, and otherwise runs as the caller.
     pub user_is_meant: bool,
 }
 
@@ -213,7 +214,7 @@ pub struct Submitted {
     pub tasks: u64,
     /// Warnings for the submitter, such as that no worker could ever run the job.
     pub warnings: Vec<String>,
-    /// The log position of the submission; `None` for a dry run.
+    /// The Raft log position of the submission; `None` for a dry run.
     #[serde(skip)]
     pub at: Option<Position>,
 }
@@ -232,7 +233,7 @@ pub struct JobFilter {
     pub finished: bool,
     /// Maximum number of jobs, newest first; 1 to 10,000.
     pub limit: u32,
-    /// Only jobs older than this one. Pass the `next` of the previous page.
+    /// Pagination cursor: list only jobs older than this one. Use the `next` field of the previous page.
     pub before: Option<JobId>,
 }
 
@@ -250,12 +251,12 @@ pub struct TaskFilter {
     pub index: Option<u32>,
     pub states: Vec<TaskState>,
     pub limit: u32,
-    /// Only tasks with an index above this one. Pass the `next` of the previous page.
+    /// Pagination cursor: list only tasks with a higher index. Use the `next` field of the previous page.
     pub after: Option<u32>,
 }
 
 impl TaskFilter {
-    /// Selects one task.
+    /// Returns a filter that matches only the given task.
     pub fn for_task(TaskId { job, index }: TaskId) -> TaskFilter {
         TaskFilter { job, index: Some(index), states: Vec::new(), limit: 1, after: None }
     }
@@ -322,7 +323,7 @@ pub enum JobAction {
     Release,
     Requeue,
     SetPriority(u32),
-    /// Cancels only the tasks in these states. Needs feature level 8.
+    /// Cancels only the tasks in these states. All controllers must be new enough to support this action (feature level 8).
     CancelInStates(StateSet),
 }
 
@@ -352,7 +353,7 @@ pub struct ActRequest {
 /// Confirms that a job action was applied, now or by an earlier request with the same key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Acted {
-    /// The log position of the action.
+    /// The Raft log position at which the job action was applied.
     pub at: Option<Position>,
 }
 
@@ -381,9 +382,9 @@ pub struct UsageFilter {
 pub struct EventFilter {
     pub since: Option<Timestamp>,
     pub job: Option<JobId>,
-    /// A worker name.
+    /// Only events that involve the worker with this name.
     pub worker: Option<String>,
-    /// The job's owner, or the user who caused the event.
+    /// Only events that this user caused, or that concern this user's jobs.
     pub user: Option<String>,
     /// Exclude job events.
     pub no_jobs: bool,
@@ -397,7 +398,7 @@ pub struct EventFilter {
     pub own: bool,
 }
 
-/// A position in the event stream: in the replicated log (`log`), and in each controller's audit log (`own`).
+/// A pagination cursor for events. It holds a position in the Raft log and a position in each controller's audit log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventCursor {
     /// The index of a log entry, and the number of the event within that entry.
@@ -462,7 +463,7 @@ pub enum MemberAction {
     Remove {
         id: u64,
     },
-    /// Promotes the caught-up learner `new`, and removes `old` permanently.
+    /// Replaces a controller: promotes the up-to-date learner `new` to a voter, and permanently removes the member `old`.
     Replace {
         old: u64,
         new: u64,
@@ -481,7 +482,7 @@ pub struct LogRequest {
     pub attempt: Option<u32>,
     /// The index of the node in a multi-node job.
     pub node: u32,
-    /// The rank in a distributed job. Overrides `node`.
+    /// The rank whose output to read, in a distributed job. If set, the node index is ignored.
     pub rank: Option<u32>,
     /// Keep streaming new output until the attempt finishes.
     pub follow: bool,
@@ -494,7 +495,7 @@ pub struct LogRequest {
 }
 
 impl LogRequest {
-    /// Selects all output so far of the first node of the task's latest attempt.
+    /// Creates a request for everything that the task's latest attempt has printed so far on its first node.
     pub fn new(task: TaskId) -> LogRequest {
         LogRequest {
             task,

@@ -42,7 +42,7 @@ pub enum CallKind {
     Unary,
     /// A unary call that can take seconds, because the leader has to probe other controllers.
     Slow,
-    /// A unary call that the server may hold for [`CallInfo::poll_timeout`].
+    /// A unary call for which the server waits for a change before it responds, for up to [`CallInfo::poll_timeout`].
     LongPoll,
     Stream,
 }
@@ -78,7 +78,7 @@ pub struct CallInfo {
 }
 
 impl CallInfo {
-    /// A read, which is not audited. It goes to the leader unless it may be stale.
+    /// Returns the rules for a read-only call. It is not audited, and goes to the leader unless the caller accepts stale data.
     pub(super) fn read(role: Role, action: &'static str, consistency: &Consistency) -> CallInfo {
         let read_barrier = *consistency == Consistency::Linearizable;
         CallInfo {
@@ -93,7 +93,7 @@ impl CallInfo {
         }
     }
 
-    /// An audited, idempotent change of `target`, which goes to the leader.
+    /// Returns the rules for a call that changes `target`. It is audited, safe to retry, and handled by the leader.
     pub(super) fn write(role: Role, action: &'static str, target: impl ToString) -> CallInfo {
         CallInfo {
             audit_target: Some(target.to_string()),
@@ -103,7 +103,7 @@ impl CallInfo {
     }
 }
 
-/// Yields `items` until `failure` resolves, then ends with that error.
+/// Passes a stream through until the `failure` future resolves, then ends the stream with that future's error.
 pub(super) fn interrupt<T: Send + 'static>(
     items: BoxStream<'static, Result<T, ApiError>>,
     failure: BoxFuture<'static, ApiError>,
@@ -200,14 +200,14 @@ macro_rules! declare_calls {
                 Ok(())
             }
 
-            /// Makes any call.
+            /// Runs a call that is given as a [`Call`] value, and returns the matching [`Reply`].
             fn dispatch(&self, call: Call) -> Answer<Reply> {
                 match call {
                     $(Call::$name { $($arg),* } => Box::pin(self.$method($($arg),*).map_ok(Reply::$name)),)+
                 }
             }
 
-            /// Like [`Api::act_once`], with a new idempotency key.
+            /// Applies an action such as cancel or hold to a job or task. Calls [`Api::act_once`] with a new idempotency key.
             fn act(&self, target: TargetRef, action: JobAction, by: UserName) -> Answer<Acted> {
                 self.act_once(ActRequest { target, action, by, key: Some(new_key()) })
             }

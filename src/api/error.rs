@@ -11,7 +11,7 @@ pub struct ApiError {
     pub kind: ErrorKind,
     /// One line for the user, with the cause and the remedy.
     pub message: String,
-    /// The log position of the state that rejected the request, if the state machine rejected it.
+    /// The Raft log position at which the state machine rejected the request. `None` for other errors.
     pub at: Option<Position>,
 }
 

@@ -7,12 +7,13 @@ use serde_json::{Error, Map, Value};
 
 use super::views::worker_state;
 
-/// Returns `view` as user-facing JSON.
+/// Converts an API response to user-facing JSON.
 pub fn to_value(view: &impl Serialize) -> Value {
     view.serialize(Format { standard_keys: true }).expect("serializing a view cannot fail")
 }
 
-/// Like [`to_value`], without the keys that repeat another under a standard name. Use it for CSV, whose columns must not move.
+/// Like [`to_value`], but omits alias fields such as `reservations` for `bookings`. Use it for CSV, where extra fields would
+/// shift the columns that scripts rely on.
 pub fn to_released_value(view: &impl Serialize) -> Value {
     view.serialize(Format { standard_keys: false }).expect("serializing a view cannot fail")
 }
@@ -26,7 +27,8 @@ pub fn rfc3339(millis: u64) -> String {
     }
 }
 
-/// Formats `value` according to the name of its newtype. Durations are exact, and valid input wherever one is accepted.
+/// Formats a timestamp, duration or CPU count for users; `newtype` is the name of its Rust type. Durations are not rounded, so
+/// they can be passed back as input.
 fn with_unit(newtype: &str, value: Value) -> Value {
     let Some(number) = value.as_u64() else { return value };
     match (newtype, number % 1000) {
@@ -39,7 +41,8 @@ fn with_unit(newtype: &str, value: Value) -> Value {
     }
 }
 
-/// Returns the field to add beside a field whose released name or format is not standard.
+/// Returns an alias to emit next to a JSON field, such as `reservations` next to `bookings`. The original field has an
+/// unconventional name or format, but existing clients depend on it.
 fn standard_field(of_struct: &str, key: &str, value: &Value) -> Option<(&'static str, Value)> {
     Some(match (of_struct, key) {
         ("Rules", "bookings") => ("reservations", value.clone()),
@@ -54,7 +57,7 @@ fn standard_field(of_struct: &str, key: &str, value: &Value) -> Option<(&'static
     })
 }
 
-/// A serializer like that of [`serde_json::to_value`], which also applies [`with_unit`] and [`standard_field`].
+/// A JSON serializer like that of [`serde_json::to_value`], which also formats values with units and can add alias fields.
 #[derive(Clone, Copy)]
 struct Format {
     standard_keys: bool,
@@ -162,7 +165,8 @@ impl Compound {
     }
 }
 
-/// Implements one of serde's compound traits. Each method passes its value to a [`Compound`] method, and `$result` is returned.
+/// Implements a serde trait for compound values, such as `SerializeSeq`, by collecting the elements in a [`Compound`]. `$result`
+/// is the finished JSON value.
 macro_rules! collect {
     ($kind:ident into $result:ident: $($method:ident($($key:ident)?) => $add:ident),+) => {
         impl ser::$kind for Compound {

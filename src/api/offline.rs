@@ -22,7 +22,7 @@ pub trait Offline: Sync {
     /// `target` exists and must not be replaced by a file.
     fn draft_of(&self, target: &Path) -> Result<PathBuf, ApiError>;
 
-    /// Verifies the backup at `draft` and durably renames it to `target`.
+    /// Verifies the temporary backup file `draft`, and durably renames it to `target`.
     fn keep(&self, draft: &Path, target: &Path) -> Result<BackupView, ApiError>;
 
     /// Creates the first controller of a new cluster from a backup.
@@ -31,7 +31,8 @@ pub trait Offline: Sync {
     /// Inspects the data directory of a controller whose cluster has lost its quorum.
     fn survey(&self, data_dir: &Path) -> Result<SurvivorView, ApiError>;
 
-    /// Makes the controller the only member of its cluster, in a new generation. `cluster_id` must match [`Offline::survey`].
+    /// Recovers from quorum loss by making this controller the only member of its cluster. `cluster_id` must be the id that
+    /// [`Offline::survey`] reports.
     fn recover(&self, data_dir: &Path, cluster_id: &str) -> Result<RecoveredView, ApiError>;
 }
 
@@ -66,7 +67,7 @@ pub struct RestoreRequest {
     pub data_dir: PathBuf,
     pub id: u64,
     pub address: String,
-    /// Adopt the workers of the backed-up cluster, which must be permanently gone.
+    /// Let the workers of the backed-up cluster join the restored one. The old cluster must be permanently gone.
     pub adopt_workers: bool,
 }
 
@@ -89,7 +90,7 @@ pub struct SurvivorView {
     /// The index of the controller's last log entry. Later writes are lost, even if they were acknowledged.
     pub last_index: u64,
     pub last_term: u64,
-    /// The proposal time of the last log entry that has one.
+    /// The time of the controller's last write, taken from the newest log entry that has a timestamp.
     pub last_written_at: Option<Timestamp>,
     /// The last index known to be committed. Later entries may be uncommitted, and are kept.
     pub known_committed: Option<u64>,

@@ -14,20 +14,20 @@ pub use self::merger::{Merger, Redraws};
 use crate::api::{Api, ApiError, ErrorKind, LogChunk, LogRequest, LogStream};
 use crate::model::{Backend, JobSpec, Launcher};
 
-/// The most outputs that are merged.
+/// Maximum number of ranks or nodes whose output is merged into one stream.
 pub const MAX_PARTS: u32 = 64;
-/// Parts on other workers may start a little later than the first, so opening is retried.
+/// Maximum number of tries to open a followed output. Ranks on other workers may start a little later than the first rank.
 const MAX_OPEN_TRIES: u32 = 20;
 const OPEN_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The unit of a job that has an output of its own.
+/// Whether a job writes one output stream per rank or one per node.
 #[derive(Clone, Copy, Debug)]
 pub enum Part {
     Rank,
     Node,
 }
 
-/// The label of an output and its next chunk; `None` at its end.
+/// One item of a merged log stream: the label of a rank or node, and its next chunk of output. `None` ends that output.
 pub type Piece = (String, Option<Result<LogChunk, ApiError>>);
 
 impl Part {
@@ -38,7 +38,7 @@ impl Part {
         }
     }
 
-    /// `request`, restricted to the part with this number.
+    /// Returns the log request restricted to the rank or node with the given number.
     pub fn of(self, request: LogRequest, number: u32) -> LogRequest {
         match self {
             Part::Rank => LogRequest { rank: Some(number), ..request },
@@ -47,7 +47,8 @@ impl Part {
     }
 }
 
-/// The kind and number of a job's outputs. Ranks that `torchrun` starts share the output of their node.
+/// Returns whether a job has one output stream per rank or per node, and how many streams it has. Ranks that `torchrun` starts
+/// share the output of their node.
 pub fn parts(spec: &JobSpec) -> (Part, u32) {
     match (spec.backend, spec.launcher()) {
         (Backend::Distributed, Launcher::Drigs) => (Part::Rank, spec.world_size()),
@@ -57,7 +58,7 @@ pub fn parts(spec: &JobSpec) -> (Part, u32) {
     }
 }
 
-/// Labels each of `chunks`, and marks their end.
+/// Pairs each chunk of one output stream with `label`, and appends an item that marks the end of the stream.
 pub fn pieces<'a>(
     label: String,
     chunks: impl Stream<Item = Result<LogChunk, ApiError>> + Send + 'a,
@@ -66,7 +67,8 @@ pub fn pieces<'a>(
     all.map(move |piece| (label.clone(), piece)).boxed()
 }
 
-/// The first [`MAX_PARTS`] of `count` outputs: interleaved when `request` follows them, else one after the other.
+/// Streams the labelled output of `count` ranks or nodes, up to [`MAX_PARTS`]. The outputs are interleaved when the request
+/// follows live output, and otherwise come one after the other.
 pub fn all_parts<'a, A: Api + ?Sized + 'a>(
     api: impl Deref<Target = A> + Clone + Send + 'a,
     request: &LogRequest,
@@ -87,7 +89,7 @@ pub fn all_parts<'a, A: Api + ?Sized + 'a>(
     }
 }
 
-/// Opens one output and waits for its first chunk.
+/// Opens the output stream of one rank or node, and waits for its first chunk.
 ///
 /// # Errors
 /// The output does not exist or cannot be read.

@@ -5,10 +5,10 @@ use jiff::tz::TimeZone;
 use crate::api::LogChunk;
 use crate::model::Timestamp;
 
-/// Adds timestamps to one output, tracking lines across chunks.
+/// Adds a timestamp to each line of one output stream. A line may span several chunks.
 #[derive(Debug)]
 pub struct Stamps {
-    /// `None` if timestamps are disabled.
+    /// The time zone of the timestamps, or `None` if timestamps are disabled.
     zone: Option<TimeZone>,
     within_line: bool,
 }

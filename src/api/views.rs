@@ -112,7 +112,8 @@ pub struct WorkerView {
     pub worker_id: String,
     pub name: String,
     pub address: String,
-    /// READY, UNWELL (unhealthy: cannot start jobs), DRAINING (tasks are still running), DRAINED or SILENT (unreachable).
+    /// The worker's status: READY, UNWELL (unhealthy: cannot start jobs), DRAINING (tasks are still running), DRAINED or SILENT
+    /// (unreachable).
     pub status: String,
     /// The reason why the worker is not READY, and any warnings about it.
     pub reason: Option<String>,
@@ -134,7 +135,7 @@ pub struct WorkerView {
 }
 
 impl WorkerView {
-    /// Returns `status` in standard terms: UNREACHABLE for SILENT, and UNHEALTHY for UNWELL.
+    /// Returns the worker's status in standard terms: UNREACHABLE for SILENT, and UNHEALTHY for UNWELL.
     pub fn state(&self) -> &str {
         worker_state(&self.status)
     }
@@ -155,10 +156,10 @@ pub struct GpuView {
     pub uuid: String,
     pub model_name: String,
     pub total_memory_bytes: Bytes,
-    /// VRAM that is neither allocated to a job nor used by foreign processes.
+    /// VRAM that is neither allocated to a job nor used by processes outside DRIGS.
     pub available_memory_bytes: Bytes,
     pub compute_capability: Option<ComputeCapability>,
-    /// HEALTHY, QUARANTINED or OFFLINE (the GPU's worker is unreachable).
+    /// The GPU's state: HEALTHY, QUARANTINED or OFFLINE (the GPU's worker is unreachable).
     pub state: String,
     pub reason: Option<String>,
     /// The attempts that the GPU is allocated to.
@@ -170,7 +171,8 @@ pub struct GpuView {
     pub utilization_percent: Option<u32>,
     pub temperature_celsius: Option<u32>,
     pub power_watts: Option<u32>,
-    /// Whether VRAM shares are enforced on this GPU: ENFORCED, or UNENFORCED with the cause in `reason`.
+    /// Whether jobs that share this GPU are held to their VRAM limits: ENFORCED, or UNENFORCED with the cause in the `reason`
+    /// field.
     pub vram_guard: Option<String>,
 }
 
@@ -198,11 +200,11 @@ pub struct TokenView {
 pub struct UsageReport {
     pub since_at: Timestamp,
     pub until_at: Timestamp,
-    /// Attempts that ended before this time are not recorded. `None` if no finished attempt is recorded.
+    /// The start of the usage history: attempts that ended earlier are not counted. `None` if no finished attempt is recorded.
     pub known_since_at: Option<Timestamp>,
     pub by: UsageBy,
     pub rows: Vec<UsageRow>,
-    /// The sum over all groups, including the `more` groups that are not in `rows`.
+    /// The total usage of all groups, including those that the report omits because of its row limit.
     pub total: Usage,
     pub more: u64,
     pub answered_by: u64,
@@ -261,13 +263,14 @@ pub struct ClusterView {
     pub answered_by: u64,
     pub leader: Option<u64>,
     pub term: u64,
-    /// The cluster generation: 2 or more after a recovery from quorum loss.
+    /// The cluster's incarnation number. It starts at 1 and increases with each recovery from quorum loss.
     pub generation: u64,
     /// The last log entry of the controller that answered.
     pub last_log: Option<u64>,
-    /// The term of the entry `last_log`. Older versions do not report it.
+    /// The Raft term of the responding controller's last log entry. Older versions do not report it.
     pub last_log_term: Option<u64>,
-    /// The cluster's feature level. It rises when all members support a higher one.
+    /// The cluster's feature level, a version number that decides which features are enabled. It rises when all controllers
+    /// support a higher one.
     pub feature_level: u32,
     pub members: Vec<MemberView>,
     /// The reason why the responding controller has not joined a cluster yet. `members` then lists its configured peers.
@@ -282,11 +285,11 @@ pub struct MemberView {
     pub role: String,
     /// Whether the member responded to a probe just now.
     pub reachable: Option<bool>,
-    /// The last log entry known to be replicated to the member. Only the leader reports this field and `lag`.
+    /// The index of the last log entry known to be replicated to the member. Only the leader reports replication progress.
     pub matched: Option<u64>,
     pub lag: Option<u64>,
     pub applied: Option<u64>,
-    /// Hash of the state at `applied`.
+    /// Hash of the member's cluster state at its last applied log index.
     pub state_hash: Option<String>,
     pub version: Option<String>,
     /// The highest feature level that the member supports.
@@ -315,16 +318,16 @@ impl MemberView {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogChunk {
     pub attempt: AttemptId,
-    /// The offset of `bytes` in the whole output.
+    /// The byte offset of this chunk in the whole output.
     pub offset: u64,
     pub bytes: Vec<u8>,
-    /// Bytes before `offset` that were dropped to keep the output within its limit.
+    /// Number of bytes before this chunk that were dropped to keep the output within its size limit.
     pub dropped: u64,
-    /// Timestamps in offset order, if they were requested.
+    /// The times at which the chunk's text was printed, ordered by byte offset. Empty unless timestamps were requested.
     pub times: Vec<Printed>,
 }
 
-/// The time at which output was written. Applies from offset `from` up to the next mark.
+/// The time at which a range of job output was printed. The range starts at byte offset `from` and ends at the next such record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Printed {
     pub from: u64,

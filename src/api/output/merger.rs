@@ -1,4 +1,4 @@
-//! Merges several outputs line by line, with a label such as `[3]` before each line.
+//! Merges the output of several ranks or nodes line by line, with a label such as `[3]` before each line.
 
 use std::collections::BTreeMap;
 
@@ -15,9 +15,9 @@ const MAX_PREVIEW_BYTES: usize = 2048;
 pub enum Redraws {
     /// The line is passed on byte for byte, once it is complete.
     Verbatim,
-    /// Each update is passed on at once, as a line of its own. For pipes and files.
+    /// Each redraw of a line is emitted at once as a separate line. Suitable for pipes and files.
     AsLines,
-    /// Only the final state is passed on; [`Merger::unfinished`] has the current one. For displays.
+    /// A redrawn line is emitted only in its final form. Live displays get its current text from [`Merger::unfinished`].
     InPlace,
 }
 
@@ -40,11 +40,11 @@ enum Buffer {
 #[derive(Debug, Default)]
 struct Updates {
     text: Vec<u8>,
-    /// How many bytes of `text` were already passed on.
+    /// Number of bytes of the buffered text that were already emitted.
     sent: usize,
-    /// `text` follows a carriage return.
+    /// Whether the buffered text follows a carriage return, and so redraws the line.
     is_redraw: bool,
-    /// Something of the current line was passed on.
+    /// Whether any version of the current line has been emitted.
     line_was_sent: bool,
 }
 
@@ -53,7 +53,8 @@ impl Merger {
         Merger { redraws, zone: zone.clone(), timestamps, sources: BTreeMap::new() }
     }
 
-    /// Returns the lines that `chunk` completes. `None` ends the output with this label. An empty label adds no prefix.
+    /// Adds a chunk of one rank's or node's output, and returns the completed lines, prefixed with `label` unless it is empty.
+    /// Passing `None` ends that output and flushes its unfinished lines.
     pub fn push(&mut self, label: &str, chunk: Option<LogChunk>) -> Vec<u8> {
         let lines = match chunk {
             Some(chunk) => {
@@ -147,7 +148,7 @@ impl Updates {
         lines
     }
 
-    /// The current update, if it has grown since it was last passed on.
+    /// Returns the current text of the line if it has grown since it was last emitted, and marks it as emitted.
     fn unsent(&mut self) -> Option<Vec<u8>> {
         (self.text.len() > self.sent).then(|| {
             (self.sent, self.line_was_sent) = (self.text.len(), true);

@@ -1,8 +1,8 @@
 //! The part of a terminal's behaviour that progress bars rely on: carriage return, backspace and cursor up.
 
-/// A longer line is wrapped, which bounds the memory for output without line breaks.
+/// Maximum line length in bytes. Longer lines are wrapped, so that output without line breaks cannot exhaust memory.
 const MAX_LINE_BYTES: usize = 1 << 20;
-/// How far the cursor can move up.
+/// Maximum number of lines that stay editable, which limits how far the terminal cursor can move up.
 const MAX_OPEN_LINES: usize = 64;
 const MAX_ESCAPE_BYTES: usize = 64;
 
