@@ -2,14 +2,16 @@
 
 use crate::model::UserName;
 
-/// Returns the name of the user who runs this process. Controllers use the token's owner instead, if the token has one.
+/// Returns the name of the user who runs this process, the default owner of submitted jobs. For a caller who is not an admin, the
+/// controller uses the authenticated user instead.
 pub fn current_user() -> UserName {
     let names = ["USER", "LOGNAME"].into_iter().filter_map(|name| std::env::var(name).ok());
     let name = names.into_iter().find(|name| !name.is_empty());
     UserName::new(name.unwrap_or_else(|| account_name(rustix::process::getuid().as_raw())))
 }
 
-/// Whether `uid` is root or this process's own user. Both can read and change the process's data anyway.
+/// Whether `uid` is root or this process's own user. Both are trusted, because they can read and change the process's data
+/// anyway.
 pub(crate) fn is_root_or_self(uid: u32) -> bool {
     uid == 0 || uid == rustix::process::geteuid().as_raw()
 }

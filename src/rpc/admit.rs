@@ -14,7 +14,8 @@ pub trait Admit: Send + Sync + 'static {
     /// an invalid credential may take a moment.
     fn admit(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Arc<dyn Api>>;
 
-    /// Like [`Admit::admit`], with everything that the listener knows about the caller. Listeners call this method.
+    /// Authenticates a client like [`Admit::admit`], but can also use the caller's uid and browser origin. Listeners call this
+    /// method.
     fn admit_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Arc<dyn Api>> {
         self.admit(credential, peer.address)
     }
@@ -29,7 +30,7 @@ pub trait AdmitWorker: Send + Sync + 'static {
         from: Option<IpAddr>,
     ) -> Answer<WorkerPrincipal>;
 
-    /// Like [`AdmitWorker::admit_worker`], with everything that the listener knows about the caller. Listeners call this method.
+    /// Authenticates a worker like [`AdmitWorker::admit_worker`], but can also use the caller's uid. Listeners call this method.
     fn admit_worker_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<WorkerPrincipal> {
         self.admit_worker(credential, peer.address)
     }
@@ -41,7 +42,7 @@ pub enum WorkerPrincipal {
     /// Any worker: the caller holds the cluster secret.
     Any,
     Worker(Uuid),
-    /// No worker yet. The caller may exchange this join token for a worker token.
+    /// A new worker that presented a join token. It may only exchange that token for a worker token of its own.
     Joining(TokenName),
 }
 

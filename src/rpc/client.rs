@@ -88,7 +88,7 @@ impl Client {
     }
 }
 
-/// Most calls are a single request. The others are built from several.
+/// Sends most API calls as one gRPC request. A few, such as waiting for jobs or reading logs, can take several requests.
 impl Handler for Client {
     fn handle(&self, call: Call) -> Answer<Reply> {
         let sender = self.sender.clone();
@@ -113,7 +113,7 @@ impl Handler for Client {
     }
 }
 
-/// Sends a job action. Controllers without key support reject the key, and then get the action once without it.
+/// Sends a job action such as cancel. If an older controller rejects the idempotency key, sends the action once more without it.
 async fn act(sender: Arc<Sender>, request: ActRequest) -> Result<Acted, ApiError> {
     let can_fall_back = request.key.is_some() && !sender.forwarding;
     match sender.act_once(request.clone()).await {

@@ -61,7 +61,7 @@ impl Connector {
         }
     }
 
-    /// Like [`Self::open`], but waits until the connection is established.
+    /// Opens a gRPC channel and, unlike [`Self::open`], waits until the connection is established.
     ///
     /// # Errors
     /// The connection fails, or the server has no controller certificate.

@@ -16,14 +16,15 @@ use std::{
 use futures::future::{select_all, select_ok};
 use tokio::{net::TcpStream, sync::watch, time};
 
-/// How long a caller with an alternative waits for a new lookup.
+/// How long to wait for a new DNS lookup before falling back to cached addresses or to another host name.
 const HEAD_START: Duration = Duration::from_millis(25);
-/// How long a name may go unanswered before callers without an alternative get an error. The lookup continues.
+/// How long to wait for DNS when there is no cached address or other host name to use. The caller then gets an error, but the
+/// lookup continues.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// A lookup older than this is repeated in parallel, so that a name is found soon after it returns to DNS.
+/// If a DNS lookup is still pending after this long, another may start in parallel, so that a recovered name is found quickly.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_THREADS_PER_NAME: usize = 32;
-/// Above this number of names, those without a running lookup are forgotten.
+/// Size limit of the DNS cache. Above it, all names without a running lookup are evicted.
 const MAX_NAMES: usize = 256;
 /// The delay between connection attempts to the addresses of one name (RFC 8305).
 const CONNECT_STAGGER: Duration = Duration::from_millis(50);
@@ -32,26 +33,26 @@ static NAMES: Mutex<BTreeMap<String, watch::Sender<NameState>>> = Mutex::new(BTr
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LookupError {
-    #[error("the name is not known")]
+    #[error("cannot resolve the host name")]
     Unknown,
     #[error("the name was not resolved in time")]
     Pending,
 }
 
-/// At least one address, or why there is none.
+/// The result of a DNS lookup: at least one address, or an error.
 pub type Resolved = Result<Vec<SocketAddr>, LookupError>;
 
 #[derive(Default)]
 struct NameState {
     /// The result of the last successful lookup.
     addresses: Vec<SocketAddr>,
-    /// Whether the last result was a failure.
+    /// Whether the last completed DNS lookup failed.
     failed: bool,
     pending: Option<Pending>,
     threads: usize,
 }
 
-/// When the first and the latest lookup since the last result started.
+/// The start times of the oldest and the newest unanswered DNS lookup of one name.
 #[derive(Clone, Copy)]
 struct Pending {
     first: Instant,
@@ -59,7 +60,7 @@ struct Pending {
 }
 
 impl NameState {
-    /// Records the start of a lookup, or returns `false` if the running lookups suffice.
+    /// Records the start of a DNS lookup. Returns `false` instead if one started recently or too many are running.
     fn begin(&mut self, now: Instant) -> bool {
         let is_recent = self.pending.is_some_and(|pending| now < pending.latest + RETRY_INTERVAL);
         if is_recent || self.threads >= MAX_THREADS_PER_NAME {
@@ -71,7 +72,7 @@ impl NameState {
         true
     }
 
-    /// Records a result. No `addresses` means failure, which counts only for the latest lookup.
+    /// Records the result of a DNS lookup. An empty address list is a failure, which is ignored if a newer lookup has started.
     fn finish(&mut self, started: Instant, addresses: Vec<SocketAddr>) {
         self.threads -= 1;
         if !addresses.is_empty() {
@@ -118,8 +119,8 @@ fn start_lookup(name: &str) -> watch::Receiver<NameState> {
     state.subscribe()
 }
 
-/// Resolves `host:port`. `timeout` counts from the first unanswered lookup of the name, so a process waits for it only once.
-/// With a zero timeout, a new lookup still gets [`HEAD_START`].
+/// Resolves `host:port`. The timeout counts from the name's oldest unanswered lookup, so repeated calls do not each wait in full
+/// during a DNS outage. Even with a zero timeout, a new lookup gets a short wait ([`HEAD_START`]).
 pub async fn resolve(name: &str, timeout: Duration) -> Resolved {
     if let Ok(address) = name.parse() {
         return Ok(vec![address]);
@@ -142,9 +143,10 @@ pub fn is_answered(name: &str) -> bool {
     answered
 }
 
-/// Resolves the first of `names` that DNS answers for promptly, or else the name that is answered first.
+/// Finds one host name that resolves. Each name gets a short wait in turn; if none resolves that quickly, the first to resolve
+/// afterwards wins.
 ///
-/// Returns one result for each name up to that one. If no name resolves, all results are errors.
+/// Returns one result per name, ending with the winner. If no name resolves, all results are errors.
 pub async fn resolve_first(names: &[String]) -> Vec<Resolved> {
     let (mut results, mut pending) = (Vec::new(), Vec::new());
     for (index, name) in names.iter().enumerate() {

@@ -146,8 +146,8 @@ impl HubClient {
         enrolled.map(drop).map_err(|status| api_error(&self.address, &status))
     }
 
-    /// Uploads the output that `OpenLog` requested, until `chunks` ends or the controller closes the stream. An error in `chunks`
-    /// is relayed to the reader.
+    /// Uploads job output that the controller requested, until the output ends or the controller closes the stream. A read error
+    /// is relayed to the client that asked for the output.
     ///
     /// # Errors
     /// The connection broke, or the controller is not waiting for this stream.

@@ -9,11 +9,11 @@ use tokio::net::TcpStream;
 /// The source of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Peer {
-    /// `None` on a simulated network.
+    /// The caller's IP address, or `None` on a simulated network.
     pub address: Option<IpAddr>,
     /// The owner of the client's socket. Known only for loopback connections, and only if the server looks it up.
     pub uid: Option<u32>,
-    /// A browser may have sent the request for a page of another site. Only a valid token authenticates such a request.
+    /// Whether the request may be a cross-origin request from a browser. If so, it needs a valid token, even from a local user.
     pub cross_origin: bool,
 }
 

@@ -8,8 +8,8 @@ use std::{
 use anyhow::{Context as _, anyhow, ensure};
 use clap::{ArgMatches, Args, Command, Error, FromArgMatches, parser::ValueSource};
 
-/// The token flags of a program. A flag overrides the environment; giving both flags or both variables is an error. `GLOBAL`
-/// flags are also accepted after a subcommand.
+/// The `--token` and `--token-file` flags. A flag overrides the environment; giving both flags or both variables is an error. If
+/// `GLOBAL` is true, the flags are also accepted after a subcommand.
 #[derive(Clone, Default)]
 pub struct Secret<const GLOBAL: bool = false>(Source);
 
@@ -47,6 +47,8 @@ impl<const GLOBAL: bool> Secret<GLOBAL> {
     }
 }
 
+/// Reads an access token from a file.
+///
 /// # Errors
 /// The token file is unreadable or empty.
 pub fn read_file(file: &Path) -> anyhow::Result<String> {

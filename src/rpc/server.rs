@@ -1,4 +1,4 @@
-//! A controller's gRPC server. One port serves the client API, the worker hub and the Raft peer service.
+//! A controller's gRPC server. One port serves the client API, worker sessions and the Raft peer service.
 
 mod api;
 pub(crate) mod connection;
@@ -43,8 +43,8 @@ const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Services {
-    /// Creates an empty set. With `look_up_uids`, the port finds the uid of each loopback caller, and serves the routes of
-    /// [`Services::merge`] only to root and to this process's own user.
+    /// Creates an empty set of gRPC services. With `look_up_uids`, the server finds the uid of each loopback caller, and allows
+    /// controller-to-controller calls only from root and this process's own user.
     pub fn new(look_up_uids: bool) -> Services {
         Services { routes: Routes::default(), look_up_uids }
     }
@@ -56,7 +56,7 @@ impl Services {
         Services { routes, ..self }
     }
 
-    /// Adds the worker hub.
+    /// Adds the gRPC service that workers connect to.
     pub fn hub(self, hub: Arc<dyn Hub>, admission: Arc<dyn AdmitWorker>) -> Services {
         let service = HubServer::new(HubService::new(hub, admission))
             .max_decoding_message_size(MESSAGE_LIMIT)

@@ -25,13 +25,14 @@ pub struct Hello {
     pub incarnation: Uuid,
     /// The cluster that the worker has joined, if any.
     pub cluster_id: Option<String>,
-    /// Unacknowledged outcomes from the worker's earlier epochs. They are recorded before the new epoch begins.
+    /// Results of attempts from before the worker restarted, which no leader has acknowledged. They are recorded before the new
+    /// registration, after which they would be rejected as stale.
     pub owed: Vec<AttemptReport>,
     /// Milliseconds since the Unix epoch by the worker's clock: used to convert reported end times, and to warn of a wrong clock.
     pub clock: u64,
 }
 
-/// A worker's heartbeat, with all its attempts. Sent at every change, and several times per lease.
+/// A worker's heartbeat, with the status of all its attempts. Sent at every change, and several times per lease period.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// The report's sequence number in the session. The leader's reply repeats it.
@@ -39,7 +40,8 @@ pub struct Report {
     pub attempts: Vec<AttemptReport>,
     /// The full GPU list, if it differs from the registration.
     pub gpus: Option<Vec<Gpu>>,
-    /// Whether the worker runs only attempts that were assigned in this session.
+    /// Whether the worker runs only attempts that were assigned in this session. After a cluster restore, this shows that no
+    /// leftover attempts remain.
     pub settled: bool,
     /// The reason why the worker is unhealthy and cannot start jobs, such as a full disk.
     pub unwell: Option<String>,
@@ -61,7 +63,8 @@ pub enum ControllerMessage {
     Redirect { leader: Option<String> },
     /// Rejects the worker with a one-line reason. `retry` is set if a later try may succeed.
     Refused { reason: String, retry: bool },
-    /// The worker's complete assignment set. `answers` is the number of the latest report that the leader has processed.
+    /// The complete list of attempts that the worker should run. `answers` is the sequence number of the latest worker report
+    /// that the leader has processed.
     Orders { answers: u64, orders: Assignments },
     /// Asks the worker to open an upload stream with this id and send the requested output.
     OpenLog { stream: u64, request: LogRequest },
@@ -73,9 +76,9 @@ pub struct Welcome {
     pub epoch: Epoch,
     pub cluster_id: String,
     pub term: u64,
-    /// Every controller's address, so that one name in `--join` is enough.
+    /// The addresses of all controllers, so that a worker can fail over even if `--join` named only one.
     pub controllers: Vec<String>,
     pub lease: Millis,
-    /// The default for jobs that do not set `lost_after`.
+    /// How long jobs keep running after the worker loses contact with the leader, unless a job sets its own `lost_after`.
     pub lost_after: LostAfter,
 }

@@ -92,6 +92,8 @@ pub fn ephemeral_acceptor() -> anyhow::Result<(TlsAcceptor, CertificateDer<'stat
 }
 
 impl TlsArgs {
+    /// Loads the files that the TLS flags name. Returns `None` if TLS is not configured.
+    ///
     /// # Errors
     /// A certificate or key file is unreadable or invalid.
     pub fn read(self) -> anyhow::Result<Option<Tls>> {
@@ -111,6 +113,8 @@ impl Tls {
         Tls::open(ca, None)
     }
 
+    /// Loads a controller's TLS configuration from its CA, certificate and key files.
+    ///
     /// # Errors
     /// A certificate or key file is unreadable or invalid.
     pub fn for_controller(ca: PathBuf, cert: PathBuf, key: PathBuf) -> anyhow::Result<Tls> {
@@ -123,7 +127,8 @@ impl Tls {
         Ok(Tls(Arc::new(Files { ca, identity, loaded: Mutex::new((versions, configs)) })))
     }
 
-    /// Reloads the files if they changed. Keeps the previous configuration while they are invalid, as they may be half written.
+    /// Returns the TLS configuration, reloading the certificate files if they changed. Invalid files may be half written, so the
+    /// previous configuration stays in use until they are valid.
     fn configs(&self) -> Configs {
         let Files { ca, identity, loaded: read } = &*self.0;
         let now = file_versions(ca, identity.as_ref());
@@ -196,6 +201,8 @@ impl Tls {
         Ok(Some(format!("{warning}; renew the certificate with `drigs cluster init`")))
     }
 
+    /// Opens a TLS connection to the controller at `address`.
+    ///
     /// # Errors
     /// The connection fails, or the server is not a controller of this cluster.
     pub(super) async fn connect(&self, address: &str) -> io::Result<TlsStream<TcpStream>> {

@@ -12,8 +12,8 @@ use crate::api::{ApiError, ErrorKind};
 
 /// Maximum size of a gRPC message in bytes. The limit for a job spec is separate and much lower.
 pub(super) const MESSAGE_LIMIT: usize = 16 << 20;
-/// A connection is closed after this interval plus [`KEEPALIVE_TIMEOUT`] without a response. Without keepalives, a peer that lost
-/// power would look alive for 15 minutes.
+/// Interval between keepalive pings. A connection is closed if a ping gets no reply within [`KEEPALIVE_TIMEOUT`]. Without pings,
+/// a peer that lost power would look alive for 15 minutes.
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,6 +38,8 @@ pub(super) fn endpoint(address: &str) -> Result<Endpoint, ApiError> {
         .keep_alive_while_idle(true))
 }
 
+/// Validates the syntax of a controller address.
+///
 /// # Errors
 /// `address` is not `host:port`.
 pub(super) fn check_address(address: &str) -> Result<(), ApiError> {

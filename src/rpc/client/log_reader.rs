@@ -26,7 +26,8 @@ pub(super) struct LogReader {
     /// Whether a chunk has arrived since the stream was opened.
     received: bool,
     retries: Retries,
-    /// The time of the next member list refresh. A stream can outlive all controllers that were known when it was opened.
+    /// When to refresh the list of controller addresses next. A long log stream can outlive all the controllers known at its
+    /// start.
     refresh_at: Instant,
 }
 
@@ -34,6 +35,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl LogReader {
+    /// Opens a resumable stream of a task's output.
+    ///
     /// # Errors
     /// The output does not exist, or no controller is reachable.
     pub(super) async fn open(

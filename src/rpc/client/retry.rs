@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::api::{ApiError, ErrorKind};
 
-/// The failure of one try.
+/// The failure of one try to call a controller, classified by whether a retry can help.
 #[derive(Debug)]
 pub(super) enum TryError {
     /// An error from a controller that a retry would not change.
@@ -18,7 +18,7 @@ pub(super) enum TryError {
     Unavailable(FailedTry),
 }
 
-/// How far a failed try got.
+/// Whether a failed request got an error response, timed out, or could not reach the controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Contact {
     /// The controller returned an error.
@@ -51,7 +51,8 @@ pub(super) struct Deadline(Instant);
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(200);
-/// A shorter try would time out even on a healthy controller, and give a misleading error.
+/// Minimum time that must remain for another try. With less, even a healthy controller would time out and give a misleading
+/// error.
 const MIN_TRY_TIME: Duration = Duration::from_millis(50);
 
 impl TryError {

@@ -1,4 +1,4 @@
-//! Chooses the controller to call. Clones of a client share the choice, so a failure that one sees moves all of them.
+//! Chooses the controller to call. Clones of a client share the choice, so when one clone fails over, all of them do.
 
 use std::{
     collections::VecDeque,
@@ -39,12 +39,12 @@ pub(super) struct Route {
     search: tokio::sync::Mutex<Search>,
 }
 
-/// Cycles through the configured names and each name's addresses, then through the other known members. Those may be unreachable
-/// from here, but the configured controllers may have been removed.
+/// Finds the next controller address to try. Configured host names come first. Addresses learned from the cluster follow: they
+/// may be unreachable from this client, but help when the configured controllers have been removed.
 struct Search {
     names: Vec<String>,
     turn: usize,
-    /// Number of names tried since the last response.
+    /// Number of controller host names tried since the last response.
     tried: usize,
     /// The time of the last response on the latest connection.
     last_response: Arc<Mutex<Option<Instant>>>,
@@ -73,6 +73,8 @@ impl Connection {
 }
 
 impl Route {
+    /// Creates the failover state for the given controller addresses.
+    ///
     /// # Errors
     /// `names` is empty, or a name is not `host:port`.
     pub(super) fn new(names: Vec<String>, connector: Connector) -> Result<Route, ApiError> {
@@ -169,7 +171,7 @@ impl Search {
         })
     }
 
-    /// Advances to the next name that resolves.
+    /// Advances to the next controller host name that resolves.
     async fn resolve_next(
         &mut self,
         members: &str,

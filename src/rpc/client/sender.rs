@@ -31,11 +31,11 @@ pub(super) struct Sender {
     pub(super) deadline: Duration,
     /// Whether a controller uses this client to forward calls, which are then not retried here.
     pub(super) forwarding: bool,
-    /// The callback for the first slow call.
+    /// A callback that runs once, the first time that a call is slow to get a response.
     pub(super) listener: Mutex<Option<Listener>>,
 }
 
-/// Receives the time that remains until a slow call's deadline.
+/// A callback that reports a slow call. Its argument is the time left until the call's deadline.
 type Listener = Box<dyn FnOnce(Duration) + Send>;
 
 /// The encoded messages of a response.
@@ -51,15 +51,16 @@ pub(super) struct Outgoing {
 }
 
 pub(super) const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
-/// Extra time for a [`CallKind::Slow`] call. A client with a shortened deadline does not get it.
+/// Extra time for calls in which the leader probes other controllers. It is not added if the client's deadline is below the
+/// default.
 const SLOW_CALL_TIME: Duration = Duration::from_secs(4);
 /// Added to the timeout that is sent to the server, so that the client times out first.
 const SERVER_GRACE: Duration = Duration::from_millis(100);
 /// If a response is due and its connection is idle for this long, the call is also sent to the next controller.
 const HEDGE_DELAY: Duration = Duration::from_millis(400);
-/// The hedge delay when the latest try has failed and an earlier try is still pending.
+/// Delay before a call is also sent to the next controller, when the latest try has failed and an earlier one is still pending.
 const HEDGE_DELAY_AFTER_FAILURE: Duration = Duration::from_millis(50);
-/// Time without a response after which the slow call listener runs.
+/// Time without a response after which a call is reported as slow.
 const NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 impl Handler for Arc<Sender> {
@@ -81,6 +82,8 @@ impl Handler for Arc<Sender> {
 }
 
 impl Sender {
+    /// Encodes an API call as protobuf.
+    ///
     /// # Errors
     /// The message is too large. The server would also reject it, but only after the upload.
     pub(super) fn encode(&self, call: Call) -> Result<Outgoing, ApiError> {
@@ -147,8 +150,8 @@ impl Sender {
         self.listener.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends the call to one controller, and to the next one too whenever the latest stays idle. The first response wins.
-    /// A frozen controller still accepts connections and requests, so only its silence reveals it.
+    /// Sends a hedged request: whenever the controller tried last stays silent, the call also goes to the next one, and the first
+    /// response wins. This gets past a frozen controller, which still accepts connections and requests.
     async fn send_hedged(
         &self,
         call: &Outgoing,
@@ -262,7 +265,7 @@ async fn invoke(
     Ok(stub.unary(request, path, RawCodec).await?.map(|frame| stream::iter([Ok(frame)]).boxed()))
 }
 
-/// Returns when the call should also be sent to the controller after the one on `connection`.
+/// Waits until the controller on `connection` has failed or been silent for long enough that the next one should be tried too.
 async fn hedge_due(connection: &Connection, failed: bool, extra_time: Duration) {
     if failed {
         return tokio::time::sleep(HEDGE_DELAY_AFTER_FAILURE).await;

@@ -1,6 +1,7 @@
-//! Delta encoding of assignment sets, which are sent often and change little. For an assignment that the worker already has, only
-//! the attempt id and the stop and prefetch flags are sent. An encoder and a decoder live as long as one stream, so a new stream
-//! starts with complete assignments.
+//! Delta encoding of a worker's assignments: the list of attempts that it should run. The list is sent often and changes little.
+//!
+//! For an assignment that the worker already has, only the attempt id and the stop and prefetch flags are sent. An encoder and a
+//! decoder live as long as one stream, so a new stream starts with complete assignments.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +25,7 @@ use crate::rpc::{
 pub(crate) struct Encoder {
     /// The last assignment set that was sent to the worker.
     sent: BTreeMap<AttemptId, Cached>,
-    /// The job specs that the last assignment set uses, with their numbers on this stream.
+    /// The job specs that the worker has cached, each with the number by which assignments on this stream refer to it.
     specs: BTreeMap<JobId, (u64, Arc<JobSpec>)>,
     last_number: u64,
 }
@@ -34,11 +35,11 @@ pub(crate) struct Encoder {
 pub(crate) struct Decoder {
     /// The last assignment set that was received.
     received: BTreeMap<AttemptId, Cached>,
-    /// Specs by number: those that the last set uses, and those received since.
+    /// Cached job specs by reference number: those that the latest assignments use, and any received since.
     specs: BTreeMap<u64, (Arc<JobSpec>, Option<UserName>)>,
 }
 
-/// An assignment that both ends have, and the number of its spec.
+/// An assignment that both the leader and the worker have cached, with the reference number of its job spec.
 #[derive(Debug)]
 struct Cached {
     order: Assignment,
@@ -95,7 +96,8 @@ impl Encoder {
         messages.into_iter().map(|kind| proto::ControllerMessage { kind: Some(kind) }).collect()
     }
 
-    /// Returns the number of the assignment's spec. Appends the spec to `messages` if the worker does not have it.
+    /// Returns the reference number of the assignment's job spec. If the worker does not have the spec yet, appends it to the
+    /// outgoing `messages`.
     fn spec_number(&mut self, order: &Assignment, messages: &mut Vec<Kind>) -> u64 {
         let job = order.attempt.task.job;
         if let Some((number, spec)) = self.specs.get(&job)
@@ -111,7 +113,7 @@ impl Encoder {
         number
     }
 
-    /// Drops the specs that the last set does not use. The decoder drops the same specs.
+    /// Evicts the cached job specs that the latest assignments do not use. The worker's decoder evicts the same specs.
     fn forget_unused_specs(&mut self) {
         let used: BTreeSet<u64> = self.sent.values().map(|sent| sent.spec).collect();
         self.specs.retain(|_, (number, _)| used.contains(number));
@@ -146,7 +148,7 @@ fn body(order: &Assignment, spec: u64) -> proto::OrderBody {
 message!(Master <=> Master in "order.master." { address, port });
 
 impl Decoder {
-    /// Decodes one message. Returns `None` for a spec, which later messages refer to.
+    /// Decodes one message from the leader. Returns `None` if it only carries a job spec, which is cached for later messages.
     ///
     /// # Errors
     /// The message is malformed. The caller must close the stream, because later messages may depend on this one.

@@ -1,4 +1,5 @@
-//! Checks for `where` clauses. A check takes a decoded value and its field name, and returns the value to keep.
+//! Validators for decoded protobuf fields, used in the `where` clauses of the conversion macros. Each takes a value and its field
+//! name, and returns the value to keep or an error.
 
 use std::{fmt::Display, ops::RangeBounds};
 
@@ -14,7 +15,7 @@ pub fn is_set<T: Default + PartialEq>(value: T, field: &'static str) -> Checked<
     if value == T::default() { Err(Malformed::Missing(field)) } else { Ok(value) }
 }
 
-/// Like [`is_set`], for name types.
+/// Rejects an empty name, which is how protobuf represents an omitted string field.
 pub fn has_text<T: Display>(value: T, field: &'static str) -> Checked<T> {
     is_set(value.to_string(), field).map(|_| value)
 }
@@ -35,7 +36,7 @@ pub fn valid_name<T: Display>(name: T, field: &'static str) -> Checked<T> {
     printable(&is_set(name.to_string(), field)?, field).map(|()| name)
 }
 
-/// Returns a check that reports `problem` for values outside `range`.
+/// Returns a validator that rejects values outside `range`, with `problem` as the error text.
 pub fn within<T: PartialOrd>(
     range: impl RangeBounds<T>,
     problem: &'static str,

@@ -10,14 +10,15 @@ use crate::rpc::{
     proto,
 };
 
-/// Header that marks an error as returned by a controller. gRPC libraries use the same status codes for broken connections.
+/// Header that marks an error as coming from a controller. The status code alone cannot show that, because gRPC libraries use the
+/// same codes for broken connections.
 const KIND_HEADER: &str = "drigs-error";
-/// Header with the log position of the state that rejected a request.
+/// Header with the Raft log position at which a request was rejected.
 const POSITION_HEADER: &str = "drigs-at";
 /// Header with the retry delay in milliseconds, as read by gRPC's built-in retries (gRFC A6).
 const PUSHBACK_HEADER: &str = "grpc-retry-pushback-ms";
 const RETRY_DELAY_MS: &str = "1000";
-/// A status is sent in headers, whose size is limited.
+/// Maximum length of an error message. gRPC sends errors in HTTP headers, whose size is limited.
 const MAX_MESSAGE_BYTES: usize = 2048;
 
 /// The cause of a failed gRPC call.

@@ -7,13 +7,14 @@ use crate::model::{Timestamp, topology::Topology};
 use crate::rpc::proto;
 use crate::state::{Batch, Command, RegisterWorker, SubmitJob};
 
-/// Encodes one proposer's commands as a fragment of a log entry. [`join_commands`] combines the fragments.
+/// Encodes the commands of one proposal. [`join_commands`] combines several encoded proposals into one Raft log entry.
 pub(crate) fn encode_commands(commands: &[Command]) -> Vec<u8> {
     let commands = commands.iter().map(Wire::to_proto).collect();
     proto::Batch { at_ms: 0, commands }.encode_to_vec()
 }
 
-/// Returns the bytes of one log entry. Concatenating protobuf messages merges them.
+/// Joins encoded proposals into one Raft log entry. No re-encoding is needed, because concatenating protobuf messages merges
+/// them.
 pub(crate) fn join_commands<'a>(
     at: Timestamp,
     parts: impl IntoIterator<Item = &'a [u8]>,
@@ -25,6 +26,8 @@ pub(crate) fn join_commands<'a>(
     bytes.into()
 }
 
+/// Decodes a Raft log entry into its batch of commands.
+///
 /// # Errors
 /// `bytes` is not a batch, or contains a command or value from a newer version.
 pub(crate) fn decode_batch(bytes: &[u8]) -> Result<Batch, Malformed> {

@@ -4,7 +4,8 @@
 //! `where check` passes the decoded value and the field's name through `check` (see `checks.rs`). Fields are decoded in the
 //! order listed. Omitting a field of either type is a compile error.
 
-/// Implements `Wire` from an encoding and a decoding expression. Also covers a required field, which prost wraps in `Option`.
+/// Implements the protobuf conversion trait `Wire` from an encoding and a decoding expression. Also implements it for the
+/// `Option` in which prost wraps a required field.
 macro_rules! convert {
     (
         $model:ty, $proto:ty,
@@ -34,7 +35,7 @@ macro_rules! convert {
     };
 }
 
-/// Maps a type to the message `proto::$proto`.
+/// Generates the conversions between a Rust type and the protobuf message `proto::$proto`.
 macro_rules! message {
     // A struct. `in` gives a prefix for field names in errors, and `with` computes a field that is not sent.
     ($model:ident <=> $($proto:ident)::+ $(in $prefix:literal)? { $($fields:tt)* } $(with $name:ident = $value:expr)?) => {
@@ -138,8 +139,8 @@ macro_rules! enumeration {
     };
 }
 
-/// Expands a field list for the macros above. Each field lives in a variable with its model name: `bind` is the model's
-/// pattern or constructor, `encode` builds the message from the variables, and `decode` defines them from the message.
+/// Generates the per-field code for the conversion macros, with one local variable per field. `bind` destructures or constructs
+/// the Rust value, `encode` builds the protobuf message from the variables, and `decode` reads them from the message.
 macro_rules! fields {
     // Repeats each name after its optional proto name, so that the second identifier is always the proto name.
     ($mode:ident $first:tt $second:tt { $($name:ident $(: $proto:ident)? $(where $check:expr)?),* $(,)? }) => {

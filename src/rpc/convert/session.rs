@@ -83,7 +83,7 @@ fn plausible_worker(worker: RegisterWorker, _: &'static str) -> Checked<Register
     valid_name(&worker.name, "registration.name")?;
     within(..=MAX_CPUS, "above a million cores")(worker.cpus, "registration.milli_cpus")?;
     within(..=MAX_MEMORY, "above an exbibyte")(worker.memory, "registration.memory_bytes")?;
-    within(..=MAX_LABELS, "longer than 1000")(worker.labels.len(), "registration.labels")?;
+    within(..=MAX_LABELS, "longer than 1000 entries")(worker.labels.len(), "registration.labels")?;
     printable(&worker.address, "registration.address")?;
     printable(&worker.version, "registration.version")?;
     for text in worker.labels.iter().flat_map(|(key, value)| [key, value]) {
@@ -97,11 +97,11 @@ fn plausible_update(gpus: Option<Vec<Gpu>>, _: &'static str) -> Checked<Option<V
 }
 
 fn one_per_gpu(usage: Vec<GpuUsage>, field: &'static str) -> Checked<Vec<GpuUsage>> {
-    within(..=MAX_GPUS, "longer than 4096")(usage.len(), field).map(|_| usage)
+    within(..=MAX_GPUS, "longer than 4096 entries")(usage.len(), field).map(|_| usage)
 }
 
 fn check_gpus(gpus: &[Gpu]) -> Checked<()> {
-    within(..=MAX_GPUS, "longer than 4096")(gpus.len(), "gpus")?;
+    within(..=MAX_GPUS, "longer than 4096 entries")(gpus.len(), "gpus")?;
     for gpu in gpus {
         within(..=MAX_MEMORY, "above an exbibyte")(gpu.memory, "gpus.memory_bytes")?;
         printable(gpu.uuid.as_str(), "gpus.uuid")?;
@@ -130,6 +130,8 @@ pub(crate) fn encode_upload(chunk: Result<LogChunk, ApiError>) -> proto::LogUplo
     proto::LogUpload { kind: Some(kind) }
 }
 
+/// Decodes one chunk of job output that a worker uploaded.
+///
 /// # Errors
 /// The worker sent an error instead of a chunk, or the message is malformed.
 pub(crate) fn decode_upload(message: proto::LogUpload) -> Result<LogChunk, ApiError> {

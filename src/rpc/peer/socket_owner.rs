@@ -29,7 +29,8 @@ const PORTS_OFFSET: usize = 4;
 const UID_OFFSET: usize = 64;
 const INODE_OFFSET: usize = 68;
 
-/// Returns `None` if the client's socket is closed or in another network namespace.
+/// Returns the uid that owns the client end of a local connection, or `None` if that socket is closed or in another network
+/// namespace.
 pub(super) fn client_uid(accepted: &TcpStream) -> Option<u32> {
     let client = canonical(accepted.peer_addr().ok()?);
     let server = canonical(accepted.local_addr().ok()?);
@@ -40,7 +41,8 @@ pub(super) fn client_uid(accepted: &TcpStream) -> Option<u32> {
 }
 
 impl Entry {
-    /// A closed socket stays in the table with inode 0, and the kernel may then report uid 0 for any owner.
+    /// Returns the uid of the socket's owner, or `None` if the socket is closed (inode 0). The kernel may report a closed socket
+    /// as root's, whoever owned it.
     fn owner(self) -> Option<u32> {
         (self.inode != 0).then_some(self.uid)
     }

@@ -33,8 +33,8 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Length of the HTTP/2 connection preface (RFC 9113, 3.4). After the preface, keepalive pings detect dead peers.
 const PREFACE_BYTES: usize = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
 
-/// Accepts connections until `shutdown`, then closes the port and cancels `closed`. A connection that does not send the HTTP/2
-/// preface within `timeout` is closed.
+/// Accepts connections until shutdown, then closes the port and signals that through the `closed` token. A connection that does
+/// not send the HTTP/2 preface within `timeout` is closed.
 pub(crate) fn accept(
     listener: TcpListener,
     tls: Option<Tls>,
@@ -84,7 +84,7 @@ pub(crate) struct Connection {
     caller: Caller,
     abort: CancellationToken,
     aborted: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// `None` once the HTTP/2 preface has arrived.
+    /// Tracks the wait for the client's HTTP/2 preface; `None` once the preface has arrived.
     preface: Option<PendingPreface>,
 }
 
@@ -205,7 +205,8 @@ impl Caller {
         Caller::of(call).map(|caller| caller.peer(has_header)).unwrap_or_default()
     }
 
-    /// The source of one call on this connection. The gRPC port serves no pages, so every call from a browser is cross-origin.
+    /// Returns the caller's address and uid for one call on this connection. A call from a browser is always marked cross-origin,
+    /// because the gRPC port serves no web pages.
     pub fn peer(&self, has_header: impl Fn(&str) -> bool) -> Peer {
         Peer { cross_origin: has_header("origin"), ..self.peer }.without_proxy_uid(has_header)
     }

@@ -32,11 +32,11 @@ pub trait Hub: Send + Sync + 'static {
         principal: WorkerPrincipal,
     ) -> Outbound;
 
-    /// Receives the output that `OpenLog` requested. The worker sends chunks only as fast as they are polled, and stops when this
-    /// call returns or drops the stream.
+    /// Receives job output that the controller requested from a worker with `OpenLog`. The worker sends chunks only as fast as
+    /// they are polled, and stops when this call returns or drops the stream.
     fn log_upload(&self, stream: u64, chunks: LogUpload, principal: WorkerPrincipal) -> Answer<()>;
 
-    /// Registers the hash of `worker`'s own token, in exchange for one use of a join token.
+    /// Enrols a new worker: stores the hash of the token that the worker generated, and consumes one use of the join token.
     fn enrol(
         &self,
         by: TokenName,
