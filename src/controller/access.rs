@@ -11,7 +11,8 @@ use crate::model::{Role, Timestamp, TokenName, UserName, submit_context};
 /// An authenticated client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// Full access: a holder of the cluster secret or, without a secret, root and the controller's own user.
+    /// A caller with full access: a holder of the cluster secret or, if the cluster has no secret, root or the controller's own
+    /// user.
     Cluster,
     /// The holder of a user token.
     Person { token: TokenName, user: UserName, role: Role },

@@ -31,7 +31,7 @@ pub struct Admission {
     calls_by_uid: RateLimiter<u32>,
 }
 
-/// Admits the requests of clients.
+/// Authenticates client requests, and restricts each caller to the calls that its role allows.
 pub struct ClientAdmission {
     pub admission: Admission,
     pub router: Arc<dyn Api>,
@@ -52,7 +52,7 @@ pub enum Identity {
     LocalUser { uid: u32, role: Role },
 }
 
-/// Invalid tokens allowed per address and second.
+/// Number of invalid tokens per second that one address may send before it is rate-limited.
 const FAILURES_PER_SECOND: u32 = 4;
 /// Time to wait for an unknown token to replicate. A new token can be used before the next Raft heartbeat reaches this
 /// controller.
@@ -61,7 +61,7 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_millis(250);
 const ACCOUNT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Admission {
-    /// `calls` limits the requests per second for each token and uid; 0 disables the limit.
+    /// Creates the authenticator. `calls` is the rate limit for each token and uid in requests per second; 0 disables it.
     pub fn new(raft: Raft, clock: Clock, auth: Authentication, calls: u32) -> Self {
         let calls_by_uid = RateLimiter::per_second(calls);
         let (failures, calls) =
@@ -69,6 +69,8 @@ impl Admission {
         Admission { raft, clock, auth, failures, calls, calls_by_uid }
     }
 
+    /// Identifies a caller by its token or uid, and counts the call against its rate limit.
+    ///
     /// # Errors
     /// `Denied` if the token is missing, invalid or expired. `Overloaded` if the caller is rate-limited.
     pub async fn identify(
@@ -93,7 +95,7 @@ impl Admission {
         Ok(identity)
     }
 
-    /// Returns `None` if `peer` needs a token.
+    /// Returns the identity that a caller has without a token, or `None` if the caller must present one.
     fn identify_without_token(&self, peer: Peer) -> Option<Identity> {
         if peer.cross_origin {
             return None;
@@ -164,7 +166,8 @@ impl Admission {
         )
     }
 
-    /// Returns `None` if this controller's state has no such token.
+    /// Returns the identity that a token proves, an error if the token has expired, or `None` if this controller does not know
+    /// it.
     fn look_up(&self, credential: &str) -> Option<Result<Identity, ApiError>> {
         let name = TokenName::of(credential)?;
         let token = self.raft.read(|state| state.tokens.get(&name).cloned())?;

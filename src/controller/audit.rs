@@ -46,7 +46,7 @@ pub struct AuditRecord {
 const LOG_TARGET: &str = "audit";
 const MAX_RECORDS: usize = 4096;
 
-/// Actions whose author is already recorded in the Raft log.
+/// Names of the actions for which the Raft log already records the requesting user.
 pub const SUBMIT: &str = SubmitRequest::ACTION;
 pub const CANCEL: &str = JobAction::Cancel.description();
 pub const HOLD: &str = JobAction::Hold.description();
@@ -72,7 +72,8 @@ impl AuditLog {
         AuditLog { clock: Arc::new(clock), buffer: Arc::new(buffer) }
     }
 
-    /// Stores `record` with a new number and the current time, unless the Raft log already names the request's author.
+    /// Buffers an audit record for `drigs events`, with a new sequence number and the current time. Only denied requests, and
+    /// successful ones whose user is not in the Raft log, are kept.
     pub fn keep<T>(&self, record: AuditRecord, result: &Result<T, ApiError>) {
         let denied = match result {
             Ok(_) if matches!(record.what, SUBMIT | CANCEL | HOLD) => return,
@@ -93,7 +94,7 @@ impl AuditLog {
         self.buffer.count.send_modify(|count| *count += 1);
     }
 
-    /// Returns the first `limit` matching records after number `after`, or the latest ones if `after` is `None`.
+    /// Returns up to `limit` matching audit records that follow the sequence number `after`, or the newest ones if it is `None`.
     pub fn read(
         &self,
         after: Option<u64>,

@@ -23,7 +23,8 @@ pub enum Authentication {
     LocalUsers {
         /// The role of users other than root and the controller's own user.
         role: Role,
-        /// Grants full access through this controller.
+        /// Hash of the token that this controller generated for remote callers. The token grants full access through this
+        /// controller.
         generated_token: Option<TokenHash>,
     },
     /// `--insecure`: callers without a token have full access.
@@ -33,7 +34,7 @@ pub enum Authentication {
 const TOKEN_FILE: &str = "token";
 
 impl Authentication {
-    /// Chooses the mode, and generates a token if remote callers need one. The data directory must exist and be locked.
+    /// Chooses the authentication mode, and generates a token if remote callers need one. The data directory must exist and be locked.
     ///
     /// # Errors
     /// The token file cannot be written or read.
@@ -86,7 +87,7 @@ impl Authentication {
     }
 }
 
-/// Keeps an existing token, so that remote clients still work after a restart.
+/// Creates the token file with a random token. An existing file is kept, so that remote clients still work after a restart.
 fn ensure_token_file(path: &Path) -> io::Result<()> {
     if !path.try_exists()? {
         let draft = path.with_extension("new");

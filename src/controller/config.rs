@@ -79,8 +79,8 @@ pub struct ControllerArgs {
     /// Never compact the Raft log, so that it can be inspected later. The log grows without limit
     #[arg(long, env = "DRIGS_KEEP_LOG", help_heading = "Storage and upgrades", value_parser = clap::builder::BoolishValueParser::new())]
     pub keep_log: bool,
-    /// Highest feature level that the cluster may upgrade to. Set this to keep a rollback to an older version possible [default:
-    /// the newest supported]
+    /// Highest feature level (the cluster-wide version that enables new features) to upgrade to. Set this to keep a rollback to
+    /// an older DRIGS possible [default: the newest supported]
     #[arg(
         long,
         env = "DRIGS_MAX_FEATURE_LEVEL",
@@ -116,7 +116,8 @@ pub struct Config {
     pub listen: SocketAddr,
     pub http: SocketAddr,
     pub token: Option<String>,
-    /// Without `token`: the role of local users other than root and the controller's own. `None` disables authentication.
+    /// The role of other local users (neither root nor the controller's own user) when the cluster has no secret. `None` disables
+    /// authentication in such a cluster.
     pub local_user_role: Option<Role>,
     pub tls: Option<Tls>,
     pub calls_per_second: u32,
@@ -225,8 +226,14 @@ fn parse_peers(text: &str) -> anyhow::Result<BTreeMap<u64, String>> {
         ensure!(id > 0, "controller IDs start at 1");
         let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         ensure!(port.is_some(), "`{address}` has no port: write HOST:PORT");
-        ensure!(!peers.values().any(|known| known == address), "{address} is named twice");
-        ensure!(peers.insert(id, address.to_owned()).is_none(), "controller {id} is named twice");
+        ensure!(
+            !peers.values().any(|known| known == address),
+            "{address} is named twice: each controller needs its own address"
+        );
+        ensure!(
+            peers.insert(id, address.to_owned()).is_none(),
+            "controller {id} is named twice: each controller needs its own ID"
+        );
     }
     ensure!(!peers.is_empty(), "the list of controllers is empty");
     Ok(peers)

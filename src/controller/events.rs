@@ -17,7 +17,7 @@ use crate::raft::{NodeId, Raft};
 /// Maximum duration of one long poll.
 const MAX_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The events that this controller knows.
+/// Reads the cluster events and audit records that this controller holds.
 #[derive(Debug)]
 pub struct EventFeed {
     pub raft: Raft,
@@ -25,7 +25,7 @@ pub struct EventFeed {
 }
 
 impl EventFeed {
-    /// Returns as soon as an event matches, or with an empty page at the filter's timeout.
+    /// Returns events as soon as one matches the filter, or an empty page when the filter's timeout expires.
     pub(super) async fn poll(
         &self,
         mut filter: EventFilter,
@@ -92,7 +92,8 @@ impl EventFeed {
     }
 }
 
-/// Describes who cancelled `target`, if the event is still buffered. The state does not record the user.
+/// Returns a line that says who cancelled a job or task, and when. Only the buffer of recent events records this, so the result
+/// is `None` for old cancellations.
 pub(super) fn who_cancelled(replica: &Replica, target: TargetRef) -> Option<String> {
     let job = target.job();
     let job_prefix = format!("job {job} ");
@@ -138,7 +139,7 @@ fn matches_record(filter: &EventFilter, record: &AuditRecord) -> bool {
             .is_none_or(|wanted| record.user.as_ref().is_some_and(|user| user.as_str() == wanted))
 }
 
-/// Returns the event that tells a following client that it has missed events.
+/// Returns the GAP event, which warns a client that events after its cursor may have been discarded.
 fn gap(known_since: Timestamp) -> EventView {
     EventView {
         happened_at: known_since,
@@ -180,9 +181,10 @@ fn audit_view(record: AuditRecord) -> EventView {
     }
 }
 
-/// Merges the audit records of other controllers into `page`. `limit` is set for a request without a cursor. Older events are
-/// then added from the controller with the longest history, as the leader may have just restarted, and only the latest `limit`
-/// events are kept.
+/// Merges the audit records of other controllers into a page of events.
+///
+/// Pass `limit` for a request without a cursor, to keep only that many of the newest events. The page is then also backfilled
+/// from the controller with the longest history, because a leader that has just restarted knows few events.
 pub fn merge(page: &mut EventPage, others: Vec<(NodeId, EventPage)>, limit: Option<usize>) {
     let mut oldest: Option<(Timestamp, Vec<EventView>)> = None;
     for (id, other) in others {

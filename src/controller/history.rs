@@ -5,7 +5,8 @@ use crate::model::{Job, JobId, Task, TaskId};
 use crate::raft::Raft;
 use crate::store;
 
-/// Reads archived jobs and tasks. Each query waits for the store to catch up with memory, so that no row is missed in between.
+/// Reads archived jobs and tasks from the database. Each query first waits for pending writes, so that it finds records that have
+/// just left memory.
 #[derive(Clone, Debug)]
 pub struct History {
     store: store::History,
@@ -24,7 +25,7 @@ impl History {
         self.store.task(id).await
     }
 
-    /// Returns matching jobs, newest first. One job beyond `filter.limit` indicates a further page.
+    /// Returns matching jobs, newest first. Returns one job more than the filter's limit if there is another page.
     pub async fn jobs(&self, filter: JobFilter) -> Result<Vec<(JobId, Job)>, store::Error> {
         let query = store::JobQuery {
             ids: filter.ids,
@@ -38,7 +39,7 @@ impl History {
         self.store.jobs(query).await
     }
 
-    /// Returns matching tasks in index order. One task beyond `filter.limit` indicates a further page.
+    /// Returns matching tasks in index order. Returns one task more than the filter's limit if there is another page.
     pub async fn tasks(&self, filter: TaskFilter) -> Result<Vec<(TaskId, Task)>, store::Error> {
         let query = store::TaskQuery {
             job: filter.job,

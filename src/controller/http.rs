@@ -1,4 +1,4 @@
-//! The HTTP port: the health and metrics endpoints, and the routes of `rest`.
+//! The controller's HTTP server: the health and metrics endpoints, the REST API and the dashboard.
 
 use std::{
     io,
@@ -65,7 +65,7 @@ struct Health {
     term: u64,
     leader: Option<u64>,
     applied: Option<u64>,
-    /// Hash of the state at `applied`. It is equal on all controllers at the same index.
+    /// Hash of the cluster state at the last applied log index. It is equal on all controllers at the same index.
     state_hash: String,
 }
 

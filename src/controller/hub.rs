@@ -54,7 +54,7 @@ pub struct ConnectedWorker {
 const OUTBOUND_CAPACITY: usize = 64;
 /// Time allowed for a worker's first message, so that idle connections cannot stay open.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// First feature level at which the state records the lease length granted to each worker.
+/// The cluster version (feature level) from which the replicated state records each worker's lease length.
 const RECORDED_LEASE_LEVEL: u32 = 3;
 /// Worker clock skew above which the controller logs a warning.
 const CLOCK_TOLERANCE_MS: u64 = 60_000;
@@ -158,7 +158,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// Commits the registration of a worker, preceded by its unreported results.
+    /// Registers a worker through Raft. Any attempt results that the worker has not reported yet are committed first.
     async fn register(
         &self,
         term: &Term,
@@ -214,7 +214,7 @@ impl Sessions {
         })
     }
 
-    /// Checks that a worker that belongs to `worker_cluster` may join this cluster.
+    /// Checks that a worker may join this cluster, given the id of the cluster that it last belonged to.
     fn check_cluster(&self, own: &str, worker_cluster: &str) -> Result<(), ControllerMessage> {
         let refuse = |reason: String| ControllerMessage::Refused { reason, retry: false };
         match relation(own, worker_cluster) {
@@ -235,7 +235,7 @@ impl Sessions {
         }
     }
 
-    /// Returns commands for the results that a known worker has not reported from before its restart.
+    /// Returns the commands that record attempt results which a worker could not deliver before it restarted.
     fn unreported_results(&self, hello: &Hello) -> Vec<Command> {
         self.raft.read(|state| {
             let known = state.worker_of(hello.registration.uuid);
@@ -469,7 +469,8 @@ impl Session {
     }
 }
 
-/// The cluster's time minus a worker's wall clock, in milliseconds, measured when the worker connects.
+/// The difference between the leader's clock and a worker's wall clock (leader minus worker), in milliseconds. It is measured
+/// when the worker connects.
 #[derive(Clone, Copy)]
 struct ClockOffset(i64);
 
@@ -478,7 +479,7 @@ impl ClockOffset {
         ClockOffset(cluster.0.wrapping_sub(worker.0).cast_signed())
     }
 
-    /// Converts the end times in `commands` from the worker's clock to the cluster's time.
+    /// Converts the attempt end times in `commands` from the worker's clock to the leader's clock.
     fn correct_end_times(self, commands: &mut [Command]) {
         for command in commands {
             if let Command::EndPart { ending, .. } = command {
@@ -488,7 +489,7 @@ impl ClockOffset {
     }
 }
 
-/// The latest report number acknowledged to the worker, and the version of the assignments last sent.
+/// Tracks what the leader last sent to a worker: the number of the report it acknowledged, and the version of the assignments.
 #[derive(Default)]
 struct Sent {
     report_number: u64,

@@ -20,19 +20,22 @@ use crate::model::Millis;
 use crate::raft::{Clock, Fence, Raft};
 use crate::scheduler::Planner;
 
-/// The planner, shared by the reconcile loop and `explain`. To avoid deadlock, lock it only while holding the state's read lock.
+/// The scheduler's planner, shared by the reconcile loop and by queries such as `drigs explain`. To avoid deadlock, lock it only
+/// while holding the read lock of the cluster state.
 pub type SharedPlanner = Arc<Mutex<Planner>>;
 
 /// Interval at which an idle leader checks time-based conditions such as lease expiry.
 const TICK: Duration = Duration::from_millis(100);
-/// After a round without progress, the loop sleeps this many times the round's duration to limit CPU use.
+/// Limits the CPU use of an idle leader: after a reconcile round that changed nothing, the loop sleeps for the round's duration
+/// times this factor, up to [`TICK`].
 const IDLE_BACKOFF_FACTOR: u32 = 5;
-/// If cluster time jumps forward by more than this, the leader restarts its loop and gives all workers a full lease.
+/// If the leader's clock jumps forward by more than this, the leader restarts its reconcile loop and renews all worker leases.
 const MAX_CLOCK_JUMP: Millis = Millis::from_secs(1);
-/// Delay before a new leader retries its barrier entry.
+/// Delay before a new leader tries again to commit the empty log entry that begins its term.
 const BARRIER_RETRY: Duration = Duration::from_millis(50);
 
-/// Runs the reconcile loop whenever this controller is the leader, until `shutdown`. Publishes the current term on `terms`.
+/// Runs the reconcile loop whenever this controller is the leader, until shutdown. The `terms` channel tells other tasks when a
+/// leadership term begins and ends.
 pub async fn run(
     raft: Raft,
     lease: Lease,
@@ -69,7 +72,7 @@ pub async fn run(
 #[derive(PartialEq, Eq)]
 enum LoopExit {
     Deposed,
-    /// Cluster time jumped forward. This controller may still be the leader.
+    /// The leader's clock jumped forward, so the loop must restart. This controller may still be the leader.
     ClockJumped,
 }
 
@@ -99,7 +102,7 @@ impl Leader {
             if !still_leads(raft) {
                 return LoopExit::Deposed;
             }
-            warn!(term = number, %error, "cannot commit the new leader's barrier entry; retrying");
+            warn!(term = number, %error, "cannot commit the new leader's first log entry; retrying");
             tokio::time::sleep(BARRIER_RETRY).await;
         }
         tokio::select! {
@@ -119,7 +122,10 @@ impl Leader {
         match end {
             LoopExit::Deposed => info!(term = number, "no longer the leader"),
             LoopExit::ClockJumped => {
-                info!(term = number, "cluster time jumped forward; resetting worker leases")
+                info!(
+                    term = number,
+                    "the leader's clock jumped forward; renewing all worker leases"
+                )
             }
         }
         end
@@ -173,7 +179,7 @@ impl Leader {
         match term.propose(commands).await {
             Ok(outcomes) => outcomes.iter().any(Result::is_ok),
             Err(error) => {
-                warn!(term = term.number, %error, "cannot commit scheduling decisions");
+                warn!(term = term.number, %error, "cannot commit scheduling decisions; the leader will plan again");
                 false
             }
         }

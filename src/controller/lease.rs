@@ -10,8 +10,9 @@ use uuid::Uuid;
 use crate::model::{Bytes, GpuUsage, GpuUuid, Isolation, LostAfter, Millis, Timestamp, WorkerId};
 use crate::scheduler::MeasuredVram;
 
-/// The lease length and the timeouts derived from it. The invariant `quorum_part + worker_part < length` ensures that an old
-/// attempt stops before its replacement starts.
+/// The length of a worker's lease, and two timeouts derived from it: how long a leader may act without a quorum, and the minimum
+/// time that a worker runs jobs without a leader. Their sum is less than the lease, so an old attempt stops before its
+/// replacement starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     pub length: Millis,
@@ -26,7 +27,8 @@ pub struct Leases {
     last_report: BTreeMap<WorkerId, Timestamp>,
     /// Workers that disconnected and have not reported since.
     disconnected: BTreeSet<WorkerId>,
-    /// Workers whose registration is in progress. The state shows them as connected before their lease starts.
+    /// Workers whose registration is in progress. They are exempt from lease expiry, because the cluster state shows them as
+    /// connected before their lease starts.
     joining: BTreeSet<Uuid>,
     /// Workers that cannot start jobs, with the reason that each reported.
     unhealthy: BTreeMap<WorkerId, String>,
@@ -40,7 +42,8 @@ pub struct Leases {
 
 /// Granularity of the VRAM measurements passed to the planner, in bytes.
 const VRAM_GRANULARITY: u64 = 64 << 20;
-/// Tolerated clock rate difference between machines, as one part in this many. Far above real drift, and cheap to allow.
+/// Divisor for the tolerated clock drift between machines: 32 allows clock rates to differ by 1/32. That is far above real drift,
+/// and cheap to allow.
 const CLOCK_TOLERANCE: u64 = 32;
 
 impl Lease {
@@ -54,7 +57,8 @@ impl Lease {
         Millis(self.length.0 / 2)
     }
 
-    /// Raises `lost_after` to at least the worker's part of the lease, so that a brief network outage does not end an attempt.
+    /// Returns how long a job may keep running on a disconnected worker: its `lost_after` setting, but at least half a lease. The
+    /// minimum keeps a brief network outage from ending an attempt.
     pub fn effective(self, lost_after: LostAfter) -> LostAfter {
         match lost_after {
             LostAfter::After(length) => LostAfter::After(length.max(self.worker_part())),
@@ -63,7 +67,8 @@ impl Lease {
     }
 }
 
-/// Rounds a VRAM reading for the planner. Unattributed VRAM counts as used by jobs, which matters only above their allocation.
+/// Rounds a VRAM reading for the scheduler. VRAM with no known owner counts as used by DRIGS jobs, which affects scheduling only
+/// if the jobs then exceed their allocation.
 fn measured(usage: &GpuUsage) -> MeasuredVram {
     let round_down = |bytes: Bytes| Bytes(bytes.0 / VRAM_GRANULARITY * VRAM_GRANULARITY);
     MeasuredVram {
@@ -197,14 +202,14 @@ impl Leases {
         now.since(self.last_quorum_ack) <= self.lease.quorum_part()
     }
 
-    /// Whether `worker` reported to this leader within a lease.
+    /// Whether `worker` reported to this leader within the last lease period.
     pub fn is_in_touch(&self, worker: WorkerId, now: Timestamp) -> bool {
         self.last_report
             .get(&worker)
             .is_some_and(|last_report| now.since(*last_report) <= self.lease.length)
     }
 
-    /// Whether `worker` has not reported for a full lease.
+    /// Whether `worker` has not reported for a full lease period.
     pub fn is_expired(&self, worker: WorkerId, now: Timestamp) -> bool {
         now.since(self.last_contact(worker)) > self.lease.length
     }
@@ -219,10 +224,11 @@ impl Leases {
         self.last_report.get(&worker).copied().unwrap_or_default().max(self.leading_since)
     }
 
-    /// Returns when an attempt on the unreachable `worker` has certainly stopped, or `None` if it may run indefinitely.
+    /// Returns the time by which an attempt on an unreachable worker has certainly stopped, or `None` if it may run indefinitely.
     ///
-    /// The delay is `lost_after` on a slow clock, plus the stop grace period, plus one lease for assignments from the previous
-    /// leader. `granted` is the longest lease that the worker was given, which may exceed this leader's.
+    /// The wait starts at the last contact. It adds the job's `lost_after` timeout with a margin for clock drift, the stop grace
+    /// period, and one lease period in which the previous leader may still have sent assignments. `granted` is the longest lease
+    /// that any leader gave the worker.
     pub fn given_up_at(
         &self,
         worker: WorkerId,

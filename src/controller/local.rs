@@ -1,4 +1,5 @@
-//! Handles API calls from this controller's own state. `router` has already sent calls that need the leader to the leader.
+//! Handles API calls from this controller's own state. Nothing is forwarded here: the `router` module has already chosen the
+//! controller.
 
 mod changes;
 mod jobs;

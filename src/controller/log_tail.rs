@@ -7,7 +7,8 @@ use crate::model::{AttemptId, Bytes, EndReason, Ending, Tail};
 /// Number of output lines that `drigs explain` shows for a failure.
 const EXCERPT_LINES: usize = 5;
 
-/// Returns `tail` as a log chunk. If output is missing, the chunk starts with `reason`, which says why the worker cannot send it.
+/// Converts the stored last lines of an attempt's output to a log chunk. If they are not the whole output, the chunk starts with
+/// `reason`, which says why the worker cannot send the rest.
 pub fn to_chunk(tail: &Tail, attempt: AttemptId, request: &LogRequest, reason: &str) -> LogChunk {
     let from = usize::try_from(request.from).unwrap_or(usize::MAX);
     let is_other = request.rank.is_some() && tail.rank.is_some() && tail.rank != request.rank;
@@ -41,7 +42,7 @@ pub fn excerpt(tail: &Tail, name: TargetRef) -> Vec<String> {
     std::iter::once(intro).chain(last.map(|line| format!("  {line}"))).collect()
 }
 
-/// Returns the start error as output, for an attempt that could not be started.
+/// If an attempt failed to start, returns the error message formatted as job output, so that `drigs logs` shows it.
 pub fn start_error(attempt: AttemptId, ending: &Ending) -> Option<Tail> {
     let reason = ending.message.as_ref().filter(|_| ending.reason == EndReason::StartFailed)?;
     let text = format!("drigs: task {} could not be started: {reason}\n", attempt.task);

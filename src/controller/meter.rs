@@ -22,7 +22,7 @@ pub struct Meter {
     buffer: Arc<Mutex<Buffer>>,
 }
 
-/// Measurements that have not been written to the file yet.
+/// GPU utilization measurements that have not been written to `usage.db` yet.
 #[derive(Default)]
 struct Buffer {
     /// The time of each worker's last report.
@@ -32,10 +32,10 @@ struct Buffer {
 }
 
 const FILE: &str = "usage.db";
-/// A longer gap between two reports counts as unmeasured.
+/// If two reports from a worker are further apart than this, its GPU utilization between them counts as unmeasured.
 const MAX_REPORT_GAP: Millis = Millis::from_secs(60);
 const FLUSH_INTERVAL: Millis = Millis::from_secs(60);
-/// Bounds the buffer's memory when the disk hangs.
+/// Maximum number of buffered GPU utilization entries. This bounds memory use when the disk hangs.
 const MAX_ACCOUNTS: usize = 100_000;
 
 impl Meter {
@@ -56,7 +56,7 @@ impl Meter {
         }
     }
 
-    /// Writes the buffered measurements to the file, at most once per [`FLUSH_INTERVAL`].
+    /// Writes the buffered measurements to `usage.db`, at most once per [`FLUSH_INTERVAL`].
     pub async fn flush_if_due(&self, now: Timestamp) {
         let is_due = {
             let mut buffer = self.buffer();
@@ -74,7 +74,7 @@ impl Meter {
         }
     }
 
-    /// Returns the totals that this controller measured.
+    /// Returns the GPU utilization totals that this controller measured.
     pub async fn sums(&self, query: UsageQuery) -> UsageSums {
         let this = self.clone();
         let read = self.executor.blocking(move || {

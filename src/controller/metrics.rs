@@ -92,7 +92,7 @@ fn register_gpus(registry: &mut Registry, gpus: &[GpuView]) {
     gauge("memory_measured_bytes", "VRAM use measured by the driver", |gpu| {
         Some(gpu.used_memory_bytes?.0)
     });
-    gauge("memory_foreign_bytes", "VRAM used by foreign processes", |gpu| {
+    gauge("memory_foreign_bytes", "VRAM used by processes outside DRIGS", |gpu| {
         Some(gpu.foreign_memory_bytes?.0)
     });
     gauge("utilization_percent", "GPU utilization", |gpu| gpu.utilization_percent.map(u64::from));

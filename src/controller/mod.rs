@@ -68,7 +68,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time allowed for requests in flight to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(800);
-/// Time allowed for all server tasks to finish at shutdown, including the drain.
+/// Time allowed for all server tasks to finish at shutdown, including the wait for requests in flight.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Rate limit per address for the health and metrics endpoints, which need no token.
 const ANONYMOUS_CALLS_PER_SECOND: u32 = 100;
@@ -167,20 +167,21 @@ async fn step_down(raft: &Raft) {
         .map_err(anyhow::Error::from)
         .and_then(|done| Ok(done?));
     if let Err(error) = handed_over {
-        warn!(%error, "leadership transfer failed");
+        warn!(%error, "leadership transfer failed; shutting down anyway");
     } else if tokio::time::timeout(SETTLE_TIMEOUT, raft.settle()).await.is_err() {
         warn!(
-            "shutting down with unresolved proposals; clients will retry them with the next leader"
+            "shutting down with unconfirmed writes; clients will retry them with the next leader"
         );
     }
 }
 
-/// Every client and worker needs a file descriptor. The usual soft limit of 1,024 exists only for programs that use `select`.
+/// Raises the open file limit, because every client and worker connection needs a file descriptor. The usual soft limit of 1,024
+/// exists only for programs that use `select`.
 fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, ..limit };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        warn!(%error, "cannot raise the open file limit");
+        warn!(%error, "cannot raise the open file limit; fewer clients and workers can connect");
     }
 }
 

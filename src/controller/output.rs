@@ -60,7 +60,8 @@ impl OutputReader {
         }
     }
 
-    /// Opens the latest attempt's output. Falls back to the stored tail if the worker is gone or has deleted the output.
+    /// Opens the latest attempt's output. If the worker is gone or has deleted the output, serves the last lines that the
+    /// controller stored.
     async fn open_latest(
         &self,
         latest: &Attempt,
@@ -91,8 +92,8 @@ impl OutputReader {
         })
     }
 
-    /// Searches all workers for the output of an earlier attempt, whose placement is no longer in the state. `latest` is the
-    /// highest attempt number to expect.
+    /// Asks all connected workers for the output of an earlier attempt, because the cluster state no longer records where it ran.
+    /// `latest` is the highest attempt number to expect.
     async fn find_output(&self, request: &LogRequest, latest: u32) -> Result<LogStream, ApiError> {
         let open = |worker| async move { (worker, self.open_logs_on(worker, request).await) };
         let workers = stream::iter(self.sessions.connected());
@@ -160,7 +161,8 @@ impl OutputReader {
         }
     }
 
-    /// Returns the error for a failed search. `without` lists the workers that replied that they do not have the output.
+    /// Returns the error to report when no worker supplied an attempt's output. `without` lists the workers that replied that
+    /// they do not have it.
     fn search_error(&self, attempt: AttemptId, without: &BTreeSet<WorkerId>) -> ApiError {
         let is_start = |it: &ClusterEvent| matches!(&it.what, EventKind::Started { attempt: id, .. } if *id == attempt);
         let found = self.raft.events().read(None, 1, is_start);
@@ -186,7 +188,7 @@ impl OutputReader {
         })
     }
 
-    /// Returns the error for a task that has no row, because it never started or does not exist.
+    /// Returns the error for a request for the output of a task that never started or does not exist.
     async fn unstarted_error(&self, task: TaskId) -> ApiError {
         let in_memory = self.raft.read(|state| state.jobs.get(&task.job).cloned());
         let job = match in_memory {
@@ -217,7 +219,7 @@ impl OutputReader {
     }
 }
 
-/// Returns lines for `drigs explain` with the stored end of a failed task's output, and the command that shows the rest.
+/// Returns the last output lines of a failed task for `drigs explain`, with the `drigs logs` command that shows the rest.
 pub(super) async fn failure_excerpt(
     raft: &Raft,
     task: TaskId,
@@ -260,13 +262,14 @@ fn single_chunk(chunk: LogChunk) -> LogStream {
     stream::iter([Ok(chunk)]).boxed()
 }
 
-/// Returns `output`, or `None` if it is empty.
+/// Waits for the first chunk of a log stream. Returns the whole stream, or `None` if it starts with no data or with an error.
 async fn non_empty(mut output: LogStream) -> Option<LogStream> {
     let first = output.next().await?.ok().filter(|chunk| !chunk.bytes.is_empty())?;
     Some(stream::iter([Ok(first)]).chain(output).boxed())
 }
 
-/// Returns the part of the latest attempt that has the requested rank or node.
+/// Finds the node on which the latest attempt ran the requested rank or node index, and returns the attempt's record for that
+/// node.
 fn part_with_output<'a>(
     task: TaskId,
     latest: &'a Attempt,

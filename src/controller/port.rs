@@ -23,6 +23,8 @@ pub struct Port {
 }
 
 impl Port {
+    /// Binds the port without listening on it yet.
+    ///
     /// # Errors
     /// The port is in use, or the address does not belong to this machine.
     pub async fn bind(address: SocketAddr) -> anyhow::Result<Port> {
@@ -39,6 +41,8 @@ impl Port {
         }
     }
 
+    /// Starts listening on the bound port.
+    ///
     /// # Errors
     /// Another process also bound the port and listened first.
     pub fn listen(self) -> anyhow::Result<TcpListener> {

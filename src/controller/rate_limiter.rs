@@ -20,7 +20,7 @@ pub struct RateLimiter<K> {
 /// A caller's IPv4 address or IPv6 /64 prefix; `None` on a simulated network.
 pub type Network = Option<IpAddr>;
 
-/// A caller may use the quota of this period in one burst.
+/// Burst size of the rate limiter, as a duration: a caller may send this period's worth of requests at once.
 const BURST_WINDOW: Duration = Duration::from_secs(10);
 const MAX_CALLERS: usize = 4096;
 

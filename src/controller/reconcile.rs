@@ -83,7 +83,8 @@ pub fn commands_for(state: &State, worker: WorkerId, reports: &[AttemptReport]) 
     reconnect.into_iter().chain(updates).collect()
 }
 
-/// Returns the command that evicts the attempts of a worker that is shutting down, including the other parts of their gangs.
+/// Returns the command that evicts all attempts from a worker that is shutting down. Multi-node attempts stop on their other
+/// nodes too.
 pub fn vacate_command(state: &State, worker: WorkerId, leaving: bool) -> Option<Command> {
     let is_running = |attempt| state.live_attempt(attempt).is_some_and(|it| it.stop.is_none());
     let epoch = state.workers.get(&worker).filter(|_| leaving)?.epoch;
@@ -92,7 +93,8 @@ pub fn vacate_command(state: &State, worker: WorkerId, leaving: bool) -> Option<
     (is_supported && state.attempts_on(worker).any(is_running)).then_some(command)
 }
 
-/// Returns the command that marks a worker as reconciled after a restore, once it runs only its assigned attempts.
+/// After a cluster restore, a worker may still run attempts that the restored state does not know. Returns the command that puts
+/// the worker back in service once it reports that none remain.
 pub fn settle_command(state: &State, worker: WorkerId, settled: bool) -> Option<Command> {
     let row = state.workers.get(&worker).filter(|row| row.estranged && settled)?;
     Some(Command::SettleWorker { worker, epoch: row.epoch })
@@ -113,10 +115,11 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
     }
 }
 
-/// Returns all assignments of `worker`: the attempts to run now, then the prefetched ones.
+/// Returns all assignments of `worker`: first the attempts to run now, then those sent ahead to start when capacity frees up.
 ///
-/// Returns `None` while the worker is marked unreachable. A `GiveUpAttempt` may be in flight, and assignments would let that
-/// attempt keep running. The worker's reconnection either commits after that command or invalidates it.
+/// Returns `None` while the worker is marked unreachable. The leader may already have proposed to declare an attempt lost
+/// (`GiveUpAttempt`), and sending assignments would keep that attempt running. Once the worker's reconnection commits, such a
+/// proposal has either been applied or become invalid.
 pub fn orders(state: &State, worker: WorkerId, lease: Lease) -> Option<Vec<Assignment>> {
     state.workers.get(&worker).filter(|row| row.is_connected())?;
     let waiting: BTreeSet<AttemptId> = state.prefetched(worker).collect();
@@ -231,7 +234,8 @@ mod tests {
         }
     }
 
-    /// Returns how long a new leader with `lease` waits for an unreachable worker before it gives up the attempt.
+    /// Returns how long a new leader with the given lease length waits for an unreachable worker before it declares the attempt
+    /// lost.
     fn give_up_delay(world: &World, lease: Lease) -> Millis {
         let leases = Leases::new(lease, world.now);
         let gives_up = |after: &Millis| {

@@ -20,7 +20,7 @@ pub struct Replica {
 
 /// Interval at which a request that waits for other controllers checks that a quorum is still reachable.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// First feature level at which job actions are deduplicated by idempotency key.
+/// The cluster version (feature level) from which job actions are deduplicated by idempotency key.
 const ACTION_KEYS_LEVEL: u32 = 3;
 
 impl Replica {
@@ -42,7 +42,7 @@ impl Replica {
         self.with_quorum(self.raft.linearize()).await?.map_err(unavailable)
     }
 
-    /// Waits for `work`, but fails as soon as this leader has no quorum.
+    /// Awaits a future, but fails as soon as this leader loses its quorum.
     async fn with_quorum<T>(&self, work: impl Future<Output = T>) -> Result<T, ApiError> {
         let no_quorum = || unavailable("no quorum: the leader cannot reach the other controllers");
         if self.raft.lacks_quorum() {
@@ -99,7 +99,7 @@ pub fn invalid(cause: impl Display) -> ApiError {
     ApiError::new(ErrorKind::Invalid, cause.to_string())
 }
 
-/// Converts a failed database read. Corruption is permanent; any other failure may be retried.
+/// Converts a database read error to an API error. Corruption is permanent; any other failure may be retried.
 pub fn store_error(error: store::Error) -> ApiError {
     let kind = match error {
         store::Error::Corrupt { .. } => ErrorKind::Internal,

@@ -23,11 +23,12 @@ use crate::rpc::{
 };
 use crate::telemetry::traces::traces;
 
-/// The API that this controller's clients see. It adds to [`Forwarder`] the few calls that need more than routing.
+/// The API that this controller serves to clients. Most calls go straight to [`Forwarder`]; a few need extra work, such as
+/// merging results from all controllers.
 #[derive(Clone, Debug)]
 pub struct Router(Arc<Forwarder>);
 
-/// Sends each call to where its declaration says.
+/// Runs each API call on this controller or forwards it to the leader, according to the call's routing rule.
 #[derive(Debug)]
 struct Forwarder {
     local: Arc<LocalApi>,
@@ -38,11 +39,13 @@ struct Forwarder {
     clients: Mutex<BTreeMap<(String, Duration), Client>>,
 }
 
-/// Time allowed for finding a leader. It is shorter than a client's timeout for one controller, so the client learns the cause.
+/// Time allowed for finding a leader. It is shorter than the client's timeout, so that the client gets an error with the cause
+/// instead of timing out.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Replaces [`LEADER_TIMEOUT`] when no leader has been in contact lately, so that clients with short deadlines learn the cause too.
+/// A shorter wait for a leader, used when none has been in contact lately. Even clients with short deadlines then get a "no
+/// leader" error instead of timing out.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_millis(500);
-/// Deadline of one forwarded try.
+/// Timeout of one try to forward a call to the leader.
 const TRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum timeout of a forwarded long poll, which must return before the leader is considered unresponsive.
 const MAX_FORWARDED_POLL: Duration = Duration::from_millis(2500);
@@ -105,7 +108,7 @@ impl Router {
         self.0.handle(Call::ActOnJob { request })
     }
 
-    /// Adds to the leader's report the GPU utilization that each other controller measured while it was the leader.
+    /// Gets the usage report from the leader, then adds the GPU utilization that the other controllers measured while they led.
     async fn gather_usage(&self, filter: UsageFilter) -> Result<UsageReport, ApiError> {
         let mut report = self.0.usage(filter.clone(), Consistency::Linearizable).await?;
         let filter = UsageFilter { limit: MAX_PAGE_SIZE, ..filter };
@@ -119,7 +122,7 @@ impl Router {
         Ok(report)
     }
 
-    /// Reads the log's events from the leader, or locally if there is none, and adds every controller's audit records.
+    /// Reads cluster events from the leader, or locally if there is no leader, and adds every controller's audit records.
     async fn gather_events(&self, filter: EventFilter) -> Result<EventPage, ApiError> {
         let poll =
             EventFilter { patience: filter.patience.min(MAX_FORWARDED_POLL), ..filter.clone() };
@@ -218,7 +221,7 @@ impl Forwarder {
         Err(unavailable(message))
     }
 
-    /// Sends `call` to every controller but `except`. The reply of a controller that fails or is too slow is `None`.
+    /// Sends a call to all controllers other than the one with id `except`. A controller that fails or is too slow yields `None`.
     async fn broadcast(&self, call: &Call, except: NodeId) -> Vec<(NodeId, Option<Reply>)> {
         let mut members = self.raft.members().borrow().clone();
         members.remove(&except);
@@ -258,7 +261,8 @@ impl Forwarder {
     }
 }
 
-/// Waits until the controller at `address` is no longer the leader. A partitioned leader sends neither a response nor an error.
+/// Waits until the controller at `address` is no longer the leader. This lets a forwarded call give up on a partitioned leader,
+/// which sends neither a response nor an error.
 async fn deposed(leadership: &mut watch::Receiver<Leadership>, address: &str) {
     let other = |now: &Leadership| now.leader_address.as_deref() != Some(address);
     if leadership.wait_for(other).await.is_err() {

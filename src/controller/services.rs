@@ -34,8 +34,8 @@ pub struct ControllerServices {
 }
 
 impl ControllerServices {
-    /// Starts the services, which run until `stopping`. `calls` limits the requests per second for each token; 0 disables the
-    /// limit.
+    /// Starts the controller's services, which run until the `stopping` token is cancelled. `calls` is the rate limit per access
+    /// token in requests per second; 0 disables it.
     pub fn start(
         raft: Raft,
         clock: Clock,
@@ -57,7 +57,7 @@ impl ControllerServices {
         )
     }
 
-    /// Like [`Self::start`], with any authentication mode.
+    /// Starts the controller's services like [`Self::start`], but takes an authentication mode instead of an optional secret.
     pub(super) fn start_with(
         raft: Raft,
         clock: Clock,

@@ -11,7 +11,8 @@ use tracing::{info, warn};
 
 use crate::raft::Raft;
 
-/// After a missed backup, a controller waits its schedule offset divided by this, so that catch-up backups are staggered too.
+/// Staggers the backups that controllers make at startup after missing one. Each controller waits for its usual offset in the
+/// backup interval, divided by this number.
 const CATCH_UP_DIVISOR: u32 = 100;
 
 pub async fn run(
@@ -42,21 +43,22 @@ pub async fn run(
     }
 }
 
-/// Returns this controller's offset in the backup interval. Staggering keeps all disks from filling up at once.
+/// Returns how far into each backup interval this controller makes its backup. Controllers take turns, so that their disks do not
+/// all fill up at once.
 fn offset(raft: &Raft, every: Duration) -> Duration {
     let members = raft.status().members;
     let before = members.iter().filter(|member| member.id < raft.id()).count() as u32;
     every * before / members.len().max(1) as u32
 }
 
-/// Returns the time until the next backup slot. Slots are `offset` after each multiple of `every` since the Unix epoch.
+/// Returns the time until the next scheduled backup. Backups are due at Unix times `n * every + offset`.
 fn until_slot(now: Duration, every: Duration, offset: Duration) -> Duration {
     let since = (now + every - offset).as_nanos() % every.as_nanos().max(1);
     every.saturating_sub(Duration::from_nanos(u64::try_from(since).unwrap_or(u64::MAX)))
 }
 
-/// Returns the delay before the first backup after startup. A backup is due early only if a slot was missed, so that frequent
-/// restarts do not rotate out all older backups.
+/// Returns the delay before the first backup after startup. The backup runs early only if a scheduled one was missed, so that
+/// frequent restarts do not rotate out all older backups.
 fn until_due(last: Option<Duration>, now: Duration, every: Duration, offset: Duration) -> Duration {
     let next = until_slot(now, every, offset);
     // The clock may have been set back since the last backup.

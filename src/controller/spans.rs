@@ -49,7 +49,7 @@ pub fn committed(raft: &Raft, job: JobId, index: u64, from: SystemTime) {
     traces.record(JobTrace::new(raft, job).span("commit", from, SystemTime::now(), fields));
 }
 
-/// Records `wait` and `start` spans for the attempts that were placed or started in `outcomes`.
+/// Records trace spans for newly applied commands: `wait` when an attempt was placed on workers, and `start` when it started.
 pub fn record_attempts(raft: &Raft, outcomes: &[Outcome]) {
     let Some(traces) = traces() else { return };
     for event in outcomes.iter().flatten().flatten() {

@@ -17,13 +17,14 @@ use crate::raft::{Fence, Raft, Steady};
 use crate::rpc::session::Report;
 use crate::state::{Command, Outcome};
 
-/// One period of leadership of this controller, starting when its barrier entry commits. Worker sessions end with it.
+/// One period in which this controller is the leader, starting when its first log entry commits. All worker sessions close when
+/// the period ends.
 #[derive(Debug)]
 pub struct Term {
     pub number: u64,
     raft: Raft,
     fence: Fence,
-    /// Monotonic clock, so that a jump in cluster time cannot expire a lease.
+    /// A monotonic clock, so that a jump in wall-clock time cannot expire a worker's lease.
     clock: Steady,
     leases: Mutex<Arc<Leases>>,
     rounds: AtomicU64,
@@ -93,7 +94,7 @@ impl Term {
         self.change_leases(|leases| leases.record_disconnect(worker));
     }
 
-    /// Records the health, GPU usage and isolation that `worker` reported.
+    /// Records the health, GPU usage and enforced resource limits that `worker` reported.
     pub fn record_health(&self, worker: WorkerId, report: &Report) {
         self.change_leases(|leases| {
             leases.record_health(worker, report.unwell.clone());
@@ -102,7 +103,7 @@ impl Term {
         });
     }
 
-    /// Whether this leader's quorum lease is valid, so that it may send assignments.
+    /// Whether a quorum acknowledged this leader recently enough for it to send assignments to workers.
     pub fn may_act(&self) -> bool {
         let now = self.clock.now();
         !self.ended.is_cancelled() && self.leases_now().may_act(now)
@@ -117,19 +118,19 @@ impl Term {
         self.rounds.load(Ordering::Relaxed)
     }
 
-    /// Returns a snapshot of the leases. Returning a lock guard could deadlock, because callers read the state and the leases in
-    /// both orders.
+    /// Returns a snapshot of the worker leases. Returning a lock guard could deadlock, because some callers lock the cluster
+    /// state before the leases and others after.
     pub fn leases(&self) -> Arc<Leases> {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns a snapshot of the leases that includes the latest quorum acknowledgement.
+    /// Returns a snapshot of the worker leases, after updating the time at which a quorum last acknowledged this leader.
     pub fn leases_now(&self) -> Arc<Leases> {
         self.change_leases(|leases| self.refresh_quorum(leases));
         self.leases()
     }
 
-    /// Modifies the leases under their lock. `change` must not block.
+    /// Runs a closure that modifies the worker leases under their lock. The closure must not block.
     fn change_leases<T>(&self, change: impl FnOnce(&mut Leases) -> T) -> T {
         let mut leases = self.leases.lock().unwrap_or_else(PoisonError::into_inner);
         change(Arc::make_mut(&mut leases))

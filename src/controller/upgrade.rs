@@ -1,4 +1,5 @@
-//! Completes a rolling upgrade: the leader raises the cluster's feature level once every controller supports it.
+//! Completes a rolling upgrade. Once every controller supports a newer feature level (the version number that enables new
+//! features), the leader raises the cluster to it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,7 +12,7 @@ use crate::raft::Raft;
 use crate::state::Command;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay before the first feature level check of a new leader.
+/// Delay before a new leader first checks whether all controllers have been upgraded.
 const FIRST_CHECK_DELAY: Duration = Duration::from_millis(200);
 
 pub async fn run(
@@ -32,7 +33,9 @@ pub async fn run(
         let Some(term) = terms.borrow().clone() else { continue };
         let Some(level) = raft.next_feature_level().await else { continue };
         match term.propose(vec![Command::RaiseFeatureLevel { level }]).await {
-            Ok(_) => info!(level, "raised the cluster's feature level"),
+            Ok(_) => {
+                info!(level, "raised the cluster's feature level; newer features are now enabled")
+            }
             Err(error) => warn!(level, %error, "cannot raise the feature level; will retry"),
         }
     }

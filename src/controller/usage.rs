@@ -11,9 +11,11 @@ use crate::controller::{
 use crate::model::{Job, Usage, UsageBy, quarter_from, quarter_of};
 use crate::store::UsageQuery;
 
-/// Maximum number of groups that are summed separately. The smallest groups beyond it count only towards the total.
+/// Maximum number of users, queues or job names that a usage report sums separately. Beyond it, the smallest count only towards
+/// the total.
 const MAX_GROUPS: u32 = 10_000;
-/// An attempt that ends between reading memory and reading the store counts twice, so the read is tried up to this many times.
+/// Maximum number of tries to read usage while the cluster state is not changing. An attempt that ends between the memory read
+/// and the database read would be counted twice.
 const MAX_READS: usize = 3;
 
 pub(super) async fn report(

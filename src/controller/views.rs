@@ -231,7 +231,7 @@ pub fn worker(
     }
 }
 
-/// Returns a worker's status and reason. `lease` is how long a worker is without heartbeats before it is marked unreachable.
+/// Returns a worker's status and the reason for it. `lease` is the heartbeat timeout after which a worker is marked unreachable.
 fn worker_status(
     row: &Worker,
     running: u64,

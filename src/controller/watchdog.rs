@@ -1,4 +1,5 @@
-//! Exits a leader whose reconcile loop is stuck. Otherwise jobs would stay queued while the cluster looks healthy.
+//! Terminates the leader's process if its reconcile loop is stuck. Otherwise jobs would stay queued while the cluster looks
+//! healthy.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -42,7 +43,8 @@ struct StallDetector {
 }
 
 impl StallDetector {
-    /// Records the loop's term and round (`None` on a follower), and returns whether the loop is stuck.
+    /// Records the Raft term and the reconcile loop's iteration count (`None` on a follower), and returns whether the loop is
+    /// stuck.
     fn is_stuck(&mut self, now: Option<(u64, u64)>) -> bool {
         self.checks = if now.is_some() && now == self.last { self.checks + 1 } else { 0 };
         self.last = now;

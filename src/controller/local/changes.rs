@@ -91,7 +91,7 @@ impl Changes {
         })
     }
 
-    /// Rejects forgetting a disconnected worker whose lease has not expired, because it may reconnect at any moment.
+    /// Refuses to remove (forget) a disconnected worker while its lease is valid, because the worker may reconnect at any moment.
     fn check_gone(&self, worker: WorkerId, name: &str) -> Result<(), ApiError> {
         let has_lease =
             |state: &State| state.workers.get(&worker).is_some_and(Worker::is_connected);
@@ -144,6 +144,8 @@ impl Changes {
     }
 }
 
+/// Returns the state machine command for a job action such as cancel or hold.
+///
 /// # Errors
 /// `action` is for whole jobs only, and `target` is a task.
 fn command_for(target: TargetRef, action: JobAction, by: UserName) -> Result<Command, ApiError> {
@@ -166,7 +168,8 @@ fn command_for(target: TargetRef, action: JobAction, by: UserName) -> Result<Com
     })
 }
 
-/// Rejects a reservation that overlaps one for other users, because neither group could then use the shared workers.
+/// Rejects a reservation if other users have reserved some of the same workers at the same time. Neither group could then use
+/// those workers.
 fn check_overlap(state: &State, name: &str, new: &Reservation) -> Result<(), ApiError> {
     let Some((other, existing, user)) = state.rules().find_conflict(name, new) else {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Queries about jobs. Unfinished and recently finished jobs are in memory; retired jobs are in the store.
+//! Queries about jobs. Unfinished and recently finished jobs are in memory; older jobs are archived in the database.
 
 use std::{
     sync::{MutexGuard, PoisonError},
@@ -33,7 +33,7 @@ pub struct JobQueries {
 /// The result of a job lookup.
 enum Found<T> {
     InMemory(T),
-    /// The job has finished and was retired to the store.
+    /// The job has finished and is now only in the database.
     Stored(Box<Job>),
 }
 
@@ -41,7 +41,7 @@ enum Found<T> {
 const TASKS_WITH_JOB: u32 = 20;
 
 impl JobQueries {
-    /// Locks the planner. Call this only while reading the state; see [`SharedPlanner`].
+    /// Locks the scheduler's planner. To avoid deadlock, call this only while holding the read lock of the cluster state.
     fn planner(&self) -> MutexGuard<'_, Planner> {
         self.planner.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -129,7 +129,7 @@ impl JobQueries {
         })
     }
 
-    /// Finds a job in memory with `lookup`, or else in the store. Also returns the log position of the read.
+    /// Finds a job in memory with the `lookup` closure, or else in the database. Also returns the Raft log position of the read.
     async fn find_job<T>(
         &self,
         id: JobId,
@@ -235,7 +235,7 @@ impl JobQueries {
     }
 }
 
-/// Returns the explanation of a retired job.
+/// Returns the `drigs explain` text for a finished job that is no longer in memory.
 fn describe_outcome(id: JobId, job: &Job) -> String {
     match &job.first_failure {
         None => format!(
@@ -251,8 +251,8 @@ fn describe_outcome(id: JobId, job: &Job) -> String {
     }
 }
 
-/// Returns the task of a finished single-task job that had several attempts. The task has the latest start time, while the job
-/// has only the first.
+/// If a finished job has a single task that was retried, returns that task's id. Callers need the task to show when the last
+/// attempt started, because the job records only the first start.
 fn retried_task(id: JobId, job: &Job) -> Option<TaskId> {
     let was_retried = job.is_finished() && job.highest_attempt > 1 && job.spec.tasks() == 1;
     let index = job.spec.indices().first().filter(|_| was_retried)?;

@@ -7,7 +7,8 @@ use crate::controller::views;
 use crate::model::{Job, Task, TaskId, TaskState, Timestamp};
 use crate::state::State;
 
-/// Returns the page of `job`'s tasks that `filter` selects. Finished tasks have only their state until [`add_details`] is called.
+/// Returns one page of a job's tasks that match the filter. Finished tasks show only their status until [`add_details`] fills in
+/// the rest.
 pub(super) fn page(state: &State, job: &Job, filter: &TaskFilter, now: Timestamp) -> TaskPage {
     let limit = filter.limit.clamp(1, MAX_PAGE_SIZE) as usize;
     let Some(first) = filter.after.map_or(Some(0), |after| after.checked_add(1)) else {
@@ -38,7 +39,7 @@ pub(super) fn page(state: &State, job: &Job, filter: &TaskFilter, now: Timestamp
     TaskPage { tasks, next }
 }
 
-/// Fills in the finished tasks of `page` from their stored rows.
+/// Fills in the details of a page's finished tasks from their database records.
 pub(super) fn add_details(state: &State, page: &mut TaskPage, stored: &[(TaskId, Task)]) {
     let rows: BTreeMap<u32, _> = stored.iter().map(|row| (row.0.index, row)).collect();
     for task in page.tasks.iter_mut().filter(|task| task.status.is_final()) {
