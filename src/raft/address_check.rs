@@ -23,7 +23,8 @@ pub struct AddressCheck {
     warned: bool,
 }
 
-/// Consecutive failed checks before the leader steps down. A single failure may be due to load.
+/// Number of consecutive checks in which peers must fail to reach the leader before it steps down. A single failure may be due to
+/// load.
 const REQUIRED_CHECKS: u32 = 2;
 /// Time allowed for a peer to probe this leader and reply.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,8 +33,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_POLLS: u32 = 15;
 
 impl AddressCheck {
-    /// Runs one check; call this every few seconds. `configured` is this controller's address in `--peers`, and `reaches_self`
-    /// is whether it answered at its registered address.
+    /// Checks whether the peers can reach this leader, and steps down if a majority repeatedly cannot. Call this every few
+    /// seconds.
+    ///
+    /// `configured` is this controller's address in `--peers`. The check is skipped if `reaches_self` is set, which means that
+    /// the controller could reach itself at its registered address.
     pub async fn run(&mut self, peers: &Peers, configured: &str, reaches_self: bool) {
         let metrics = peers.leader_metrics().ok().filter(|_| !reaches_self);
         let Some(metrics) = metrics else { return *self = AddressCheck::default() };
@@ -75,7 +79,11 @@ fn warn_unreachable(peers: &Peers, configured: &str, steps_down: bool) {
     let id = peers.id;
     let known = peers.network.book.address(id).unwrap_or_default();
     let own = if configured == known { "HOST:PORT" } else { configured };
-    let action = if steps_down { "stepping down" } else { "no quorum to elect another leader" };
+    let action = if steps_down {
+        "stepping down"
+    } else {
+        "it remains the leader because there is no quorum to elect another leader"
+    };
     warn!(
         "the other controllers cannot reach this leader at its registered address {known}; {action}. \
          If it has moved, run `drigs -H {own} cluster move {id} {own}`"

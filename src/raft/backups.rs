@@ -1,5 +1,7 @@
-//! Online backups. Each needs temporary disk space, so only one runs at a time, space is reserved for the Raft log, and a stalled
-//! download times out.
+//! Takes backups while the controller is running.
+//!
+//! A backup needs temporary disk space. To keep the disk from filling up, only one runs at a time, it must leave space for the
+//! Raft log, and a stalled download times out.
 
 use std::{
     fs,

@@ -31,9 +31,10 @@ pub struct Bootstrap {
     pub waits_for: watch::Sender<Option<String>>,
 }
 
-/// The next step for an empty controller, decided from its peers' replies.
+/// The next bootstrap step for a controller that has no data yet, decided from its peers' replies.
 enum Step {
-    /// Wait for the given reason, such as an unreachable peer or a lower ID that must bootstrap.
+    /// Keep waiting. The text gives the reason: for example, a peer is unreachable, or another controller must create the
+    /// cluster.
     Wait(String),
     Initialize,
     /// This controller has joined a cluster, and the leader will replicate to it.
@@ -42,7 +43,7 @@ enum Step {
 }
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Period of fast polling after startup. Controllers that start together find each other within this time.
+/// Time after startup during which the peers are polled more often, so that controllers started together form a cluster quickly.
 const FAST_POLL_PERIOD: Duration = Duration::from_secs(20);
 
 impl Bootstrap {
@@ -135,8 +136,8 @@ impl Bootstrap {
         join_all(probes).await.into_iter().collect()
     }
 
-    /// Stores the cluster ID locally, then on the peers, then writes the first log entry. In this order, a bootstrap that crashes
-    /// resumes with the same ID.
+    /// Creates the cluster: stores its ID locally, then on the peers, and then writes the first log entry. This order lets a
+    /// bootstrap that crashed resume with the same cluster ID.
     async fn initialize(&self) -> anyhow::Result<String> {
         let cluster_id =
             self.network.dir.cluster_id().unwrap_or_else(|| Uuid::new_v4().to_string());

@@ -18,18 +18,21 @@ use tracing::{info, warn};
 use crate::model::{Millis, Timestamp};
 use crate::raft::NodeId;
 
-/// This controller's estimate of cluster time. Clones share one clock.
+/// This controller's estimate of cluster time: the latest time that a majority of the controllers' wall clocks have reached.
+/// Clones share one clock.
 #[derive(Clone)]
 pub struct Clock {
-    /// Reads the local wall clock, which counts as one reading among the voters'.
+    /// Function that reads this machine's wall clock. The local clock has the same weight as that of any other voting controller.
     wall: Read<Timestamp>,
     steady: Steady,
-    /// Cluster time minus the boot-time clock, in milliseconds. Never decreases.
+    /// Milliseconds to add to `CLOCK_BOOTTIME` to get the time that the controllers agree on. The offset never decreases, so time
+    /// never runs backwards.
     ahead: Arc<AtomicU64>,
     readings: Arc<Mutex<Readings>>,
 }
 
-/// A monotonic clock that starts from one reading of cluster time and ignores later corrections.
+/// A monotonic clock for measuring intervals. It starts at the time that the controllers agree on, and ignores later corrections
+/// to that time.
 #[derive(Clone)]
 pub struct Steady {
     boot: Read<Millis>,
@@ -42,7 +45,8 @@ type Read<T> = Arc<dyn Fn() -> T + Send + Sync>;
 struct Readings {
     own: NodeId,
     voters: BTreeSet<NodeId>,
-    /// Each controller's wall clock minus the local boot-time clock, in milliseconds.
+    /// Latest wall clock reading of each controller, kept as an offset in milliseconds from the local `CLOCK_BOOTTIME` so that it
+    /// does not go stale.
     offsets: BTreeMap<NodeId, u64>,
     /// Controllers whose clock skew has been logged.
     skewed: BTreeSet<NodeId>,
@@ -57,7 +61,7 @@ impl Clock {
         Clock::of(Arc::new(wall), Arc::new(|| read(ClockId::Boottime)))
     }
 
-    /// Creates a cluster clock from the given wall clock and boot-time clock.
+    /// Creates a clock with custom time sources, which replace the system's wall clock and `CLOCK_BOOTTIME`.
     pub fn of(wall: Read<Timestamp>, boot: Read<Millis>) -> Self {
         let steady = Steady { boot, ahead: 0 };
         Clock { wall, steady, ahead: Arc::default(), readings: Arc::default() }
@@ -67,7 +71,7 @@ impl Clock {
         self.steady().now()
     }
 
-    /// Returns a clock that starts at the current cluster time and never jumps.
+    /// Returns a monotonic copy of this clock, which does not jump when peers' readings later move this clock forward.
     pub fn steady(&self) -> Steady {
         Steady { ahead: self.ahead.load(Ordering::Acquire), ..self.steady.clone() }
     }
@@ -82,14 +86,15 @@ impl Clock {
         (self.wall)()
     }
 
-    /// Sets the controllers whose clocks determine cluster time.
+    /// Sets the voting controllers. This clock follows the time that a majority of their wall clocks have reached.
     pub(super) fn set_voters(&self, own: NodeId, voters: BTreeSet<NodeId>) {
         let mut readings = self.readings();
         (readings.own, readings.voters) = (own, voters);
         self.update(readings);
     }
 
-    /// Records the wall clock of controller `id`. Older versions send `None`, which counts as agreeing with the local clock.
+    /// Records the wall clock time that a peer reported. Older DRIGS versions report none, and are assumed to agree with the
+    /// local clock.
     pub(super) fn record_peer(&self, id: NodeId, reading: Option<Timestamp>) {
         let reading = reading.unwrap_or_else(|| self.wall());
         let mut readings = self.readings();
@@ -119,7 +124,7 @@ impl Steady {
         Timestamp(self.ahead) + (self.boot)()
     }
 
-    /// Returns `time` minus the boot-time clock, in milliseconds.
+    /// Converts a timestamp to its offset from the current `CLOCK_BOOTTIME`, in milliseconds.
     fn offset_to(&self, time: Timestamp) -> u64 {
         time.0.saturating_sub((self.boot)().0)
     }
@@ -137,7 +142,7 @@ impl Readings {
             let direction = if offset > ahead { "ahead of" } else { "behind" };
             warn!(
                 controller,
-                "a controller's clock is {by} {direction} cluster time and is ignored; synchronize it"
+                "a controller's clock is {by} {direction} the time that the cluster agreed on and is ignored; synchronize it, for example with NTP"
             );
         }
         for controller in self.skewed.difference(&skewed) {
@@ -147,7 +152,8 @@ impl Readings {
     }
 }
 
-/// Returns the latest time that a majority of `voters` have reached. A minority of wrong clocks cannot advance it.
+/// Returns the latest time that a majority of the voters' clocks have reached, as an offset from `CLOCK_BOOTTIME`. A minority of
+/// fast clocks therefore cannot move time forward.
 fn quorum_time(voters: &BTreeSet<NodeId>, offsets: &BTreeMap<NodeId, u64>) -> Option<u64> {
     let mut times: Vec<u64> = voters.iter().filter_map(|id| offsets.get(id).copied()).collect();
     times.sort_unstable_by_key(|time| std::cmp::Reverse(*time));

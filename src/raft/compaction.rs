@@ -8,10 +8,11 @@ use tracing::{info, warn};
 use crate::raft::{Config, log_storage::LogStorage, peers::Peers};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Consecutive checks that must find the log too long before leadership is transferred.
+/// Number of consecutive checks that must find the Raft log too long before the leader hands over leadership to allow compaction.
 const REQUIRED_CHECKS: u32 = 5;
 
-/// Triggers checkpoints and log purges by size. openraft counts only entries, and a few thousand large jobs could fill the disk.
+/// Compacts the Raft log when its size in bytes exceeds the limits. openraft compacts only by entry count, so a few thousand
+/// large job submissions could otherwise fill the disk.
 pub async fn compact_by_size(peers: Peers, log: LogStorage, config: Arc<Config>) {
     loop {
         sleep(CHECK_INTERVAL).await;

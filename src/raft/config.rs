@@ -17,16 +17,19 @@ pub struct Config {
     /// Cluster secret that peers must present. Identical on all controllers.
     pub token: Option<String>,
     pub heartbeat: Duration,
-    /// Lower bound of the randomized election timeout. The upper bound, `election_max`, is also the leader's Raft lease.
+    /// Lower bound of the randomized election timeout. The upper bound is `election_max`, which is also how long followers refuse
+    /// other candidates after hearing from the leader.
     pub election_min: Duration,
     pub election_max: Duration,
-    /// Timeout of a proposal, after which its outcome is reported as unknown.
+    /// Time to wait for a proposed write to commit. After that, the caller is told that the write may or may not have succeeded.
     pub patience: Duration,
-    /// Number of log entries between checkpoints, which sync the state and allow log compaction.
+    /// Number of log entries between checkpoints. A checkpoint syncs the state database to disk, so that older log entries can be
+    /// deleted.
     pub checkpoint_every: u64,
-    /// Number of log bytes that triggers a checkpoint before `checkpoint_every` is reached.
+    /// Log growth, in bytes, that triggers an early checkpoint (a sync of the state database that allows log compaction).
     pub checkpoint_bytes: u64,
-    /// Number of log entries retained before a checkpoint, so that a slightly lagging follower needs no snapshot.
+    /// Number of already applied entries that log compaction keeps, so that a slightly lagging follower can catch up without a
+    /// snapshot.
     pub keep_entries: u64,
     /// Limit, in bytes, on the log entries retained after compaction.
     pub keep_bytes: u64,
@@ -36,11 +39,14 @@ pub struct Config {
     pub purge_batch: u64,
     /// Size of the in-memory cache of recent log entries, in bytes.
     pub recent_bytes: usize,
-    /// Log length, in entries, at which the leader transfers leadership. An unreachable member blocks compaction on the leader.
+    /// Log length, in entries, above which the leader hands over leadership. A leader cannot compact entries that an unreachable
+    /// member still needs, but a follower can.
     pub longest_log: u64,
-    /// Log size, in bytes, at which the leader transfers leadership to allow compaction.
+    /// Log size, in bytes, above which the leader hands over leadership. A leader cannot compact entries that an unreachable
+    /// member still needs, but a follower can.
     pub largest_log: u64,
-    /// Largest state database, in bytes, that is checked at startup. A larger one is checked later, if the shutdown was unclean.
+    /// Largest state database, in bytes, that gets an integrity check at startup. A larger one is checked in the background, and
+    /// only after an unclean shutdown.
     pub most_checked: u64,
     /// Delay between startup and a deferred integrity check of the state database.
     pub check_after: Duration,
@@ -50,7 +56,8 @@ pub struct Config {
     pub applies_within: Duration,
     /// Time allowed for a client to read one chunk of a backup.
     pub reader_patience: Duration,
-    /// Highest feature level that this replica supports. Lowering it makes the replica behave like an older version.
+    /// Highest feature level (version of the replicated state machine) that this replica supports. Lowering it makes the replica
+    /// behave like an older DRIGS version.
     pub feature_level: u32,
     /// Clock that timestamps this replica's proposals.
     pub clock: Clock,
@@ -136,7 +143,7 @@ impl Config {
 }
 
 impl fmt::Debug for Config {
-    /// Omits the token, which must never be logged.
+    /// Formats the configuration without the cluster secret, which must never be logged.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Config")
             .field("node_id", &self.node_id)

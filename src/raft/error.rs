@@ -64,7 +64,8 @@ pub struct Fatal {
 }
 
 impl Fatal {
-    /// Exit code for a storage failure. The contents of a failed disk are known only after a restart.
+    /// Exit code for a storage failure. The process exits because, after a failed write, only reopening the files shows what
+    /// reached the disk.
     pub const STORAGE: i32 = 74;
     /// Exit code for a Raft core that has stopped or is stuck.
     pub const CORE: i32 = 70;

@@ -1,7 +1,7 @@
-//! Evicts a controller that must no longer participate: it records the reason for later starts, prints it and exits.
+//! Shuts this controller down when it must no longer take part in Raft, for example after its removal from the cluster. A
+//! permanent reason is saved in the data directory, so that restarts fail too.
 //!
-//! A controller learns of its eviction from peers, which reject its requests with a reason. It also probes them at startup and
-//! periodically.
+//! A controller learns the reason when a peer rejects one of its requests. It also asks its peers at startup and periodically.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::store::DataDir;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Eviction {
     Removed,
-    /// The cluster was recovered without this controller, and now has the given ID.
+    /// An operator rebuilt the cluster without this controller, using `drigs cluster recover`. Holds the new cluster ID.
     Superseded(String),
     /// Another process is running with this controller's ID.
     Duplicate,
@@ -49,10 +49,10 @@ pub fn refuse_removed(sender: NodeId, cluster_id: &str) -> Status {
     refusal(REMOVED, cluster_id, &format!("controller {sender} was removed"))
 }
 
-/// Returns the gRPC error for a request from a controller of a generation before the last recovery.
+/// Returns the gRPC error for a request from a controller that was left out when `drigs cluster recover` rebuilt the cluster.
 pub fn refuse_superseded(sender: NodeId, cluster_id: &str) -> Status {
     let reason = format!(
-        "the cluster was recovered without controller {sender}, which belongs to an earlier generation"
+        "the cluster was recovered without controller {sender}, which is therefore no longer a member"
     );
     refusal(SUPERSEDED, cluster_id, &reason)
 }
@@ -68,14 +68,16 @@ fn refusal(code: &'static str, cluster_id: &str, reason: &str) -> Status {
 }
 
 impl Eviction {
-    /// Returns the eviction, if any, that a peer's rejection implies for a controller of cluster `own`.
+    /// Reads the headers of a peer's gRPC error and returns why this controller must shut down, if it must. `own` is this
+    /// controller's cluster ID.
     fn from_metadata(refusal: &MetadataMap, own: &str) -> Option<Eviction> {
         let text = |key| refusal.get(key).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let cluster_id = text(CLUSTER_HEADER);
         Eviction::from_peer(own, cluster_id, text(REASON_HEADER) == REMOVED)
     }
 
-    /// Returns the eviction, if any, implied by a peer's cluster ID and by whether the peer considers this controller removed.
+    /// Returns why this controller must shut down, if a peer reports that it was removed or that the cluster was recovered
+    /// without it. `own` is the local cluster ID, and `cluster_id` is the peer's.
     pub fn from_peer(own: &str, cluster_id: &str, removed: bool) -> Option<Eviction> {
         match lineage::relation(own, cluster_id) {
             Relation::Same => removed.then_some(Eviction::Removed),
@@ -93,7 +95,8 @@ impl Evictor {
         }
     }
 
-    /// Durably records the eviction and exits the process.
+    /// Exits the process. Unless the reason is a duplicate process, first saves it in the data directory so that the controller
+    /// cannot start again.
     pub fn evict(&self, eviction: &Eviction) {
         let mut message = self.describe(eviction);
         // A duplicate may start again once the other process has stopped.

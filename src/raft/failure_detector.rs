@@ -42,7 +42,7 @@ pub struct FailureDetector {
 /// Delays between connection attempts. An exiting process may close its connections before its listening socket.
 const PAUSES_MS: [u64; 8] = [0, 1, 2, 4, 8, 16, 32, 64];
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
-/// Delay between the campaigns of successive followers, to avoid split votes.
+/// Delay between one follower starting an election and the next doing so, to avoid split votes.
 const STAGGER: Duration = Duration::from_millis(25);
 /// Number of pre-votes to try before falling back to the election timeout.
 const ROUNDS: u32 = 5;
@@ -79,7 +79,8 @@ impl FailureDetector {
         self.campaign_after(leader).await
     }
 
-    /// Drops the lease of `leader` and campaigns for a few rounds, until the leader or the vote changes.
+    /// Tries to replace a dead leader without waiting for its lease to expire. Starts a few elections, and stops as soon as the
+    /// leader or this controller's vote changes.
     pub async fn campaign_after(&self, leader: NodeId) -> Result<(), CoreFatal<Types>> {
         let known = self.metrics();
         let leads = |now: &Metrics| now.current_leader == Some(leader) && now.vote == known.vote;
@@ -108,7 +109,7 @@ impl FailureDetector {
         Ok(())
     }
 
-    /// Campaigns at startup until a leader or candidate appears, to avoid waiting for the election timeout.
+    /// Starts elections right after startup until a leader or candidate appears, to avoid waiting for the election timeout.
     pub async fn campaign_at_start(&self) -> Result<(), CoreFatal<Types>> {
         let before = self.last_contact().await?;
         for _ in 0..ROUNDS_AT_START {

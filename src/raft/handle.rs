@@ -39,7 +39,8 @@ pub struct Raft {
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before a leader retries confirming its leadership for a linearizable read.
 const LINEARIZE_RETRY: Duration = Duration::from_millis(10);
-/// Number of times that the leader of a new cluster probes the members before it serves at a lower feature level.
+/// Number of times that a new cluster's leader asks the members which feature level (state machine version) they support. If some
+/// never answer, the cluster starts with newer features disabled.
 const INITIAL_PROBES: u32 = 3;
 
 impl Raft {
@@ -78,7 +79,8 @@ impl Raft {
         tonic::service::Routes::new(service)
     }
 
-    /// Calls `read` with the current state. Keep it short, because it blocks the applying of log entries.
+    /// Runs a closure on this replica's copy of the cluster state. Keep the closure short, because no log entry can be applied
+    /// while it runs.
     pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         read(&self.inner.shared.state())
     }
@@ -114,7 +116,8 @@ impl Raft {
         adopted.is_some_and(|adopted| relation(&adopted, other) != Relation::Stranger)
     }
 
-    /// Evicts this controller, because the cluster was recovered without it under the ID `newer`.
+    /// Permanently shuts this controller down, because `drigs cluster recover` rebuilt the cluster without it. `newer` is the ID
+    /// of the rebuilt cluster.
     pub fn left_behind(&self, newer: &str) {
         self.inner.network.evictor.evict(&Eviction::Superseded(newer.to_owned()));
     }
@@ -130,7 +133,8 @@ impl Raft {
         self.inner.proposer.propose(None, &commands).await
     }
 
-    /// Waits until all in-flight proposals have a result. After a leadership transfer, the new leader must commit them first.
+    /// Waits until all in-flight proposals have committed or failed. After a leadership transfer, this includes waiting for the
+    /// new leader to commit them.
     pub async fn settle(&self) {
         self.inner.proposer.drain().await;
     }
@@ -140,7 +144,8 @@ impl Raft {
         self.inner.leaving.cancel();
     }
 
-    /// Like [`Raft::propose`], but fails with `NotLeader` if the term of `fence` has ended.
+    /// Like [`Raft::propose`], but only within the leader term that the fencing token `fence` was issued for. Fails with
+    /// `NotLeader` once that term has ended.
     pub async fn propose_fenced(
         &self,
         fence: Fence,
@@ -210,7 +215,8 @@ impl Raft {
         &self.inner.history
     }
 
-    /// Raises an unused cluster to the highest level that all members support. A new leader calls this before it serves.
+    /// Raises a newly created cluster to the highest feature level (state machine version) that all members support. A new leader
+    /// calls this before it serves requests.
     ///
     /// Gives up after a few rounds, so that one unreachable member cannot block the cluster.
     pub async fn raise_level_of_new_cluster(&self, fence: &Fence) {
@@ -221,13 +227,13 @@ impl Raft {
             let Some(level) = self.next_feature_level().await else { continue };
             let raise = vec![Command::RaiseFeatureLevel { level }];
             if let Err(error) = self.propose_fenced(fence.clone(), raise).await {
-                tracing::warn!(level, %error, "cannot set the feature level of the new cluster");
+                tracing::warn!(level, %error, "cannot set the feature level of the new cluster; newer features stay disabled until it is raised");
             }
         }
     }
 
-    /// Returns the feature level that the cluster can be raised to. `None` if no higher level is common or a member is
-    /// unreachable.
+    /// Returns the highest feature level (state machine version) that all members support. Returns `None` if the cluster is
+    /// already at that level or a member is unreachable.
     pub async fn next_feature_level(&self) -> Option<u32> {
         let current = self.read(|state| state.counters.feature_level);
         upgrade::next_level(&self.inner.peers, current, self.inner.config.feature_level).await
@@ -243,7 +249,8 @@ impl Raft {
         self.inner.status()
     }
 
-    /// Returns [`Raft::status`] as an API view, completed by probing every other member.
+    /// Returns the cluster status for API clients. Probes every other controller to add its reachability, version and replication
+    /// progress.
     pub async fn cluster_view(&self) -> ClusterView {
         let mut status = self.status();
         // Do not report a leader that has not been in contact recently.
@@ -310,7 +317,8 @@ impl Raft {
         self.inner.backups.stream()
     }
 
-    /// Saves a verified backup in `dir` and keeps the newest `keep` backups. Returns `None` if the state has not changed.
+    /// Saves a verified backup in `dir`, returns its path, and deletes all but the newest `keep` backups. Returns `None` if the
+    /// state is empty or unchanged since the last backup.
     pub async fn keep_backup(&self, dir: PathBuf, keep: usize) -> anyhow::Result<Option<PathBuf>> {
         self.inner.backups.save(dir, keep).await
     }

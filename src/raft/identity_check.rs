@@ -1,4 +1,5 @@
-//! Asks the peers whether this controller was removed, duplicated or has diverged, at startup and every few seconds.
+//! Checks, at startup and every few seconds, that this controller may still take part in the cluster. It may not if it was
+//! removed, another process uses its ID, or its state differs from the majority's.
 //!
 //! The controller also probes its own registered address. If another process answers there with the same ID, one data directory
 //! is a copy, and only the process that peers reach may vote.
@@ -31,21 +32,22 @@ pub struct IdentityCheck {
     pub peers: BTreeMap<NodeId, String>,
 }
 
-/// The result of one identity check.
+/// The result of asking the peers whether this controller is still a valid member.
 pub struct CheckResult {
     /// The reason why this controller must stop participating, if any.
     pub eviction: Option<Eviction>,
-    /// Whether this controller answered at its own registered address.
+    /// Whether this controller could reach itself at the address that the cluster membership lists for it.
     pub reaches_self: bool,
 }
 
-/// Timeout of each probe of an identity check.
+/// Time to wait for each peer when checking that this controller is still a valid member.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Range of the random interval between identity checks, in milliseconds.
+/// Range of the random interval between checks that this controller is still a valid member, in milliseconds.
 const INTERVAL_MS: std::ops::Range<u64> = 4000..7000;
 
 impl IdentityCheck {
-    /// Probes all peers once, comparing state hashes as of log index `compared`.
+    /// Asks all peers once whether this controller is still a valid member. `compared` is the log index at which their state
+    /// hashes are compared with the local one.
     pub async fn run(&self, compared: u64) -> CheckResult {
         let Some(own) = self.network.dir.cluster_id() else {
             return CheckResult { eviction: None, reaches_self: true };
@@ -93,19 +95,23 @@ impl IdentityCheck {
         });
         let hashes: Vec<&str> = same.map(|(_, found)| found.compared_hash.as_str()).collect();
         if hashes.iter().any(|hash| *hash != own) {
-            error!(entry, "this controller's state hash differs from a peer's");
+            error!(
+                entry,
+                "this controller's state hash differs from a peer's, which indicates corruption or a bug; a controller that disagrees with the majority will exit"
+            );
         }
         is_outvoted(&own, &hashes, voters.len()).then_some(Eviction::Diverged { entry })
     }
 }
 
-/// Whether a majority of the voters agree on a state hash other than `own`.
+/// Whether a majority of the voters agree on a state hash that differs from this controller's.
 fn is_outvoted(own: &str, others: &[&str], voters: usize) -> bool {
     let count = |hash: &str| others.iter().filter(|other| **other == hash).count();
     others.iter().any(|hash| *hash != own && 2 * count(hash) > voters)
 }
 
-/// Repeats the identity check, because a removed controller gets no Raft messages that would inform it.
+/// Asks the peers every few seconds whether this controller is still a valid member, and shuts it down if not. Polling is needed
+/// because a removed controller receives no more Raft messages.
 pub async fn repeat(check: IdentityCheck, peers: Peers) {
     let mut compared = 0;
     let mut address_check = AddressCheck::default();

@@ -29,7 +29,8 @@ pub struct Fence {
     pub(super) term: u64,
 }
 
-/// Keeps the published leadership, the address book and the clock's voter set in sync with the Raft core.
+/// Watches openraft for leader and membership changes. Publishes the current leader, and updates the peers' addresses and the set
+/// of controllers whose clocks determine the time.
 pub async fn follow(
     core: Core,
     publish: watch::Sender<Leadership>,

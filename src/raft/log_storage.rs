@@ -32,14 +32,15 @@ pub struct LogStorage {
 /// Cache of the newest log entries and the log's metadata.
 #[derive(Debug, Default)]
 struct LogCache {
-    /// Consecutive entries up to the end of the log.
+    /// The cached entries: the newest part of the log, without gaps.
     entries: VecDeque<Entry>,
     bytes: usize,
     /// Index of the last durable entry. Only durable entries may be evicted from the cache.
     durable: Option<u64>,
     /// Cache size in bytes above which entries are evicted.
     max_bytes: usize,
-    /// Number of log truncations. Used to ignore the completion of an append that a truncation may have undone.
+    /// Number of log truncations so far. If it changes while an append is being written, the appended entries may be gone and are
+    /// not marked as durable.
     truncations: u64,
     last: Option<LogId>,
     purged: Option<LogId>,
@@ -86,12 +87,13 @@ impl LogStorage {
         self.cache().last
     }
 
-    /// Whether the open log file is still at the path where the next start expects it.
+    /// Whether the log file has not been deleted or replaced since it was opened. Otherwise its writes would be lost at the next
+    /// start.
     pub fn is_in_place(&self) -> bool {
         self.db.is_in_place()
     }
 
-    /// Calls `read` with the log's size tracker.
+    /// Runs a closure on the tracker that records how many bytes the log entries occupy.
     pub fn size<T>(&self, read: impl FnOnce(&LogSize) -> T) -> T {
         read(&self.cache().size)
     }

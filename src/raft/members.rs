@@ -73,7 +73,10 @@ impl Members {
         if let Some((other, node)) =
             membership.nodes().find(|(it, node)| **it != id && node.addr == address)
         {
-            return refuse(format!("controller {other} is already at {}", node.addr));
+            return refuse(format!(
+                "controller {other} is already at {}: choose another address",
+                node.addr
+            ));
         }
         let waiting = membership.learner_ids().find(|it| *it != id);
         if let Some(other) = waiting.filter(|_| known.is_none()) {
@@ -114,7 +117,9 @@ impl Members {
         if !rest.remove(&old) {
             return match newcomer_votes && self.shared.was_removed(old) {
                 true => Ok(()),
-                false => refuse(format!("controller {old} is not a voter")),
+                false => {
+                    refuse(format!("controller {old} is not a voter, so it cannot be replaced"))
+                }
             };
         }
         if !newcomer_votes {
@@ -196,8 +201,8 @@ impl Members {
         self.change(ChangeMembers::SetNodes(nodes)).await
     }
 
-    /// Takes the membership lock and completes any change that an earlier leader left unfinished. Waits for the lock, because a
-    /// client may send the same request through two controllers.
+    /// Takes the lock that serializes membership changes, and completes any change that an earlier leader left unfinished. Waits
+    /// briefly if the lock is held, because the same client request may arrive through two controllers.
     async fn begin_change(&self) -> Result<(MutexGuard<'_, ()>, Metrics), MemberError> {
         let guard = timeout(LOCK_TIMEOUT, self.lock.lock()).await;
         let guard = guard.map_err(|_| MemberError::Busy)?;
@@ -225,13 +230,14 @@ impl Members {
         }
     }
 
-    /// Leaves joint consensus. In openraft, adding an empty set of voters does this.
+    /// Completes a half-finished membership change (Raft joint consensus). openraft does this when asked to add an empty set of
+    /// voters.
     async fn finish_change(&self) -> Result<(), MemberError> {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
     }
 
-    /// Fails unless a majority of `voters` reply to a probe. Heartbeats are not enough: they miss a recent crash, and a new
-    /// leader has none yet.
+    /// Fails unless a majority of the proposed voters reply to a probe. Past heartbeats are not used, because they miss a recent
+    /// crash and a new leader has none yet.
     async fn check_quorum(
         &self,
         metrics: &Metrics,
@@ -283,7 +289,7 @@ impl Members {
         Ok(())
     }
 
-    /// Verifies that controller `id`, with its data, is listening at `address`.
+    /// Verifies that controller `id` answers at `address`, belongs to this cluster and still has its data.
     async fn verify_address(&self, id: NodeId, address: &str) -> anyhow::Result<()> {
         let mut peer = self.peers.network.peer(id, address)?;
         let found = peer.probe_with_retry(PEER_TIMEOUT).await?;

@@ -1,7 +1,8 @@
 //! Backup, restore and recovery on the data directory of a stopped controller.
 //!
-//! Restore and recovery both append two log entries: a single-member configuration and `BeginGeneration`. Their term exceeds any
-//! term that the old cluster can reach, so workers accept the new leader and reject the old ones.
+//! A restore starts from a backup file; a recovery starts from a surviving controller's data after the quorum is lost. Both
+//! append two log entries, which make this controller the only member and record the restart in the state (`BeginGeneration`).
+//! Their term exceeds any that the old cluster can reach, so workers accept the new leader and reject the old ones.
 
 use std::{
     collections::BTreeMap,
@@ -113,7 +114,7 @@ pub fn draft_of(target: &Path) -> anyhow::Result<PathBuf> {
     Ok(backup::draft_of(target)?)
 }
 
-/// Verifies the backup in `draft`, then durably renames it to `target`.
+/// Verifies the backup in the temporary file `draft`, then durably renames it to `target`.
 pub fn keep_backup(draft: &Path, target: &Path) -> anyhow::Result<BackupView> {
     let header = backup::keep(draft, target)?;
     view(target, header)
@@ -180,7 +181,8 @@ fn restore_into(
     Ok((cluster_id, header))
 }
 
-/// Describes what a recovery from `data_dir` would keep. Fails if the directory is in use, damaged or not a controller's.
+/// Previews `drigs cluster recover`: reports how far this controller's log reaches and which members would be dropped. Fails if
+/// the directory is in use, damaged or not a controller's.
 pub fn survey(data_dir: &Path) -> anyhow::Result<SurvivorView> {
     let dir = open_for_recovery(data_dir)?;
     let log = Log::open(&dir)?;
@@ -190,8 +192,8 @@ pub fn survey(data_dir: &Path) -> anyhow::Result<SurvivorView> {
     survivor
 }
 
-/// Makes the stopped controller the only member of a new generation of its cluster. Fails if the directory does not belong to
-/// `cluster_id`. An interrupted recovery can be repeated.
+/// Recovers from a lost quorum by making the stopped controller the only member, under a new cluster ID. Fails if the directory
+/// does not belong to `cluster_id`. An interrupted recovery can be repeated.
 pub fn recover(data_dir: &Path, cluster_id: &str) -> anyhow::Result<RecoveredView> {
     let dir = open_for_recovery(data_dir)?;
     let id = node_id(data_dir)?;
@@ -242,7 +244,8 @@ impl Log {
             Arc::new(|_: &Error| ()),
         )?;
         let entries: Result<Vec<Entry>, _> = contents.tail.iter().map(wire::from_record).collect();
-        let entries = entries.map_err(|error| anyhow::anyhow!("the log is damaged: {error}"))?;
+        let entries =
+            entries.map_err(|error| anyhow::anyhow!("the Raft log is damaged: {error}"))?;
         Ok(Log { db, contents, entries })
     }
 
@@ -297,7 +300,8 @@ impl Log {
         })
     }
 
-    /// Appends the entries that start a new generation after `end`. `term` must exceed the term of every earlier leader.
+    /// Appends the two log entries that restart the cluster with this controller as its only member. `end` is the current end of
+    /// the log, and `term` must exceed the term of every earlier leader.
     fn begin_generation(
         &self,
         id: NodeId,

@@ -33,7 +33,7 @@ pub struct Peers {
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a probe that checks whether a controller is alive.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval between probes of the target of a leadership transfer.
+/// Interval at which the leader checks, during a leadership transfer, that its successor is still reachable.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Peers {
@@ -72,7 +72,9 @@ impl Peers {
         let to = match to {
             Some(to) if to == self.id => return Ok(()),
             Some(to) if !voters(&metrics).contains(&to) => {
-                return Err(MemberError::Refused(format!("controller {to} is not a voter")));
+                return Err(MemberError::Refused(format!(
+                    "controller {to} is not a voter, so it cannot become the leader"
+                )));
             }
             Some(to) if !self.responds(&metrics, to).await => {
                 return Err(MemberError::Refused(format!(
@@ -105,7 +107,7 @@ impl Peers {
         }
     }
 
-    /// Returns the most up-to-date other voter that replies to a probe.
+    /// Chooses the next leader: the most up-to-date of the other voters that reply to a probe.
     pub async fn successor(&self, metrics: &Metrics) -> Result<NodeId, MemberError> {
         let rank = |id: &NodeId| (self.is_reachable(metrics, *id), matched(metrics, *id));
         let mut others: Vec<NodeId> =
@@ -133,7 +135,7 @@ impl Peers {
         self.count_alive(metrics, &BTreeSet::from([id])).await == 1
     }
 
-    /// Returns how many of `members` reply to a probe. This controller counts without being probed.
+    /// Returns how many of the given controllers reply to a probe. If this controller is among them, it counts as alive.
     pub async fn count_alive(&self, metrics: &Metrics, members: &BTreeSet<NodeId>) -> usize {
         let mut others = self.others(metrics);
         others.retain(|(id, _)| members.contains(id));

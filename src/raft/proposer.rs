@@ -87,7 +87,8 @@ impl Proposer {
     }
 }
 
-/// Proposals with the same fencing token that become one log entry.
+/// Proposals that are committed together as one log entry. Either all are restricted to the same leader term, or none is
+/// restricted.
 #[derive(Default)]
 struct ProposalBatch {
     fence: Option<Fence>,

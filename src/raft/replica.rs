@@ -57,7 +57,7 @@ pub struct Replica {
     pub members: Arc<Members>,
     pub backups: Backups,
     pub alarm: Alarm,
-    /// Cancelled at shutdown to close the replication streams from the leader.
+    /// Token that is cancelled at shutdown to close the replication streams from the leader.
     pub leaving: CancellationToken,
     closed: AtomicBool,
     log: LogStorage,
@@ -81,7 +81,7 @@ struct Opened {
 }
 
 const THREADS: usize = 2;
-/// A controller counts as unreachable after this many maximum election timeouts without contact.
+/// Time without contact after which a controller counts as unreachable, as a multiple of the maximum election timeout.
 const UNREACHABLE_AFTER: u32 = 3;
 /// Time allowed for closing the replica. State that is not flushed by then is rebuilt from the log at the next start.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);

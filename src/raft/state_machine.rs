@@ -39,7 +39,7 @@ use crate::store::{
 /// The openraft instance of a replica.
 pub type Core = openraft::Raft<Types, StateMachine>;
 
-/// openraft's state machine, which forwards entries to the `Applier` actor.
+/// Implements openraft's state machine by forwarding committed log entries to a dedicated thread that applies them.
 #[derive(Clone, Debug)]
 pub struct StateMachine {
     mailbox: Mailbox<Request>,
@@ -49,7 +49,7 @@ pub struct StateMachine {
     executor: BlockingExecutor,
 }
 
-/// The applied state, shared between the applier and its readers.
+/// The in-memory cluster state and its log position, shared between the thread that applies log entries and all readers.
 #[derive(Debug)]
 pub struct Shared {
     state: RwLock<State>,
@@ -57,7 +57,8 @@ pub struct Shared {
     in_memory: Mutex<Option<LogId>>,
     /// Log position and membership as committed to the state database.
     stored: Mutex<Stored>,
-    /// State hash after each recent log entry, for comparison with peers. Cleared when the feature level changes.
+    /// State hash after each recent log entry, compared with peers to detect divergence. Cleared when an upgrade raises the
+    /// cluster's feature level, because the hashed encoding may change.
     hashes: Mutex<VecDeque<(u64, [u8; 32])>>,
     pub progress: Progress,
     pub events: EventBuffer,
@@ -80,16 +81,20 @@ enum Request {
     Close(oneshot::Sender<io::Result<()>>),
 }
 
-/// Capacity of the applier's request queue. openraft sends one request at a time.
+/// Capacity of the request queue of the thread that applies log entries. It can be small, because openraft sends one request at a
+/// time.
 const BACKLOG: usize = 16;
-/// Number of recent state hashes to keep. Covers the entries that a busy cluster applies between two comparisons.
+/// Number of recent log entries whose state hash is kept. It must cover all entries that a busy cluster applies between two hash
+/// comparisons with peers.
 const MAX_HASHES: usize = 8192;
 /// Maximum number of log entries per database transaction.
 const MAX_BATCH_ENTRIES: usize = 256;
 
 impl StateMachine {
-    /// Loads the state and starts the applier, which calls `fatal` if it fails. The integrity check of a database above
-    /// `max_checked` bytes may be deferred. A state above feature level `max_level` is rejected, now or later.
+    /// Loads the state database and starts the thread that applies log entries, which reports failures to the `fatal` callback.
+    ///
+    /// The integrity check may be deferred if the database exceeds `max_checked` bytes. A database, snapshot or entry that needs
+    /// a feature level (state machine version) above `max_level` is rejected.
     pub fn open(
         dir: Arc<DataDir>,
         executor: &BlockingExecutor,
@@ -209,7 +214,7 @@ impl Shared {
         hashes.push_back((index, hash));
     }
 
-    /// Calls `read` with the state, and also returns the last log entry applied to it.
+    /// Runs a closure on the cluster state. Returns its result and the ID of the last log entry that the state includes.
     pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> (T, Option<LogId>) {
         let state = self.state();
         let at = *self.in_memory.lock().unwrap_or_else(PoisonError::into_inner);
@@ -288,7 +293,8 @@ struct Applier {
     applied: Applied,
     shared: Arc<Shared>,
     dir: Arc<DataDir>,
-    /// Highest feature level that this replica supports.
+    /// Highest feature level (state machine version) that this replica supports. A log entry that needs a higher one is a fatal
+    /// error.
     max_level: u32,
     fatal: Arc<dyn Fn(Fatal) + Send + Sync>,
 }
@@ -417,7 +423,7 @@ impl Applier {
         self.publish()
     }
 
-    /// Publishes the position and membership that the database has committed.
+    /// Tells readers which log position and cluster membership the state database now holds.
     fn publish(&self) -> Result<(), store::Error> {
         let stored = Stored::decode(&self.applied)?;
         let index = stored.applied.map_or(0, |applied| applied.index);
@@ -426,7 +432,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Sends `result`. An error stops the actor, and is first reported as fatal because the Raft core would hide its cause.
+    /// Sends the result of a request back to openraft. An error stops this thread, and is first reported as fatal because
+    /// openraft would hide its cause.
     fn reply<T>(
         &self,
         answer: oneshot::Sender<io::Result<T>>,
@@ -442,7 +449,8 @@ impl Applier {
     }
 }
 
-/// Extends the state hash by one log entry and its row changes. Replicas with different hashes have diverged.
+/// Returns the next running hash of the state, from the previous hash, one log entry and the database rows that it changed.
+/// Replicas with different hashes at the same entry have diverged.
 pub(super) fn next_hash(before: [u8; 32], index: u64, encoded: &[u8], rows: &Rows) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&before);
@@ -491,8 +499,10 @@ impl RaftStateMachine<Types> for StateMachine {
     ) -> Result<(), io::Error> {
         let found = snapshot.applied().position.map(wire::from_position);
         if found != meta.last_log_id {
-            let message =
-                format!("the snapshot is at {found:?}, but its header says {:?}", meta.last_log_id);
+            let message = format!(
+                "the snapshot ends at log entry {found:?}, but its header says {:?}",
+                meta.last_log_id
+            );
             return Err(io::Error::other(message));
         }
         let file = self.temp_path();
@@ -514,7 +524,7 @@ impl RaftStateMachine<Types> for StateMachine {
 impl RaftSnapshotBuilder<Types> for StateMachine {
     type SnapshotData = store::Snapshot;
 
-    /// Syncs the state database, which allows the log before it to be purged.
+    /// Syncs the state database to disk, so that openraft may delete the log entries that it already includes.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let snapshots = self.snapshots.clone();
         with_meta(self.executor.blocking(move || snapshots.take_durable()).await??)

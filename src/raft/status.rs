@@ -22,12 +22,12 @@ pub struct Status {
     /// Total size of the log entries, in bytes.
     pub log_bytes: u64,
     pub applied: Option<u64>,
-    /// Log index up to which the state database is durable without the log.
+    /// Index of the last log entry whose changes are synced to the state database. Entries up to it are not needed after a crash.
     pub snapshot: Option<u64>,
     pub purged: Option<u64>,
     /// Hash of all applied entries. Equal on all replicas with the same `applied` index.
     pub state_hash: String,
-    /// The cluster's current feature level, and the highest level that this replica supports.
+    /// Two feature levels (state machine versions): the one that the cluster uses, and the highest that this replica supports.
     pub feature_levels: (u32, u32),
     pub members: Vec<Member>,
 }
@@ -46,9 +46,9 @@ pub struct Member {
     pub id: NodeId,
     pub address: String,
     pub voter: bool,
-    /// Whether the member recently replied to the leader. `None` on a follower.
+    /// Whether the member recently replied to the leader. `None` if this status comes from a follower.
     pub reachable: Option<bool>,
-    /// Index of the last log entry replicated to the member. `None` on a follower.
+    /// Index of the last log entry replicated to the member. `None` if this status comes from a follower.
     pub matched: Option<u64>,
     pub lag: Option<u64>,
 }

@@ -11,9 +11,10 @@ use crate::state::Outcome;
 pub type NodeId = u64;
 
 openraft::declare_raft_types!(
-    /// Each log entry carries one encoded [`Batch`](crate::state::Batch), and its response is the batch's outcomes.
+    /// openraft's type parameters. Each log entry holds an encoded [`Batch`](crate::state::Batch) of commands, and applying it
+    /// returns one outcome per command.
     ///
-    /// The leader id is the term alone, so no two leaders ever share a term: workers and fences rely on that.
+    /// As in standard Raft, a term has at most one leader. Workers and fencing tokens rely on that to reject stale leaders.
     pub Types:
         D = Encoded,
         R = Outcomes,

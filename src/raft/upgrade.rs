@@ -1,4 +1,7 @@
-//! Finds the highest feature level that all members support. The cluster's level never decreases.
+//! Decides when a rolling upgrade can enable new features.
+//!
+//! The feature level is the version of the replicated state machine. It is raised only when all controllers support the new
+//! level, and never decreases.
 
 use std::time::Duration;
 
@@ -7,7 +10,8 @@ use crate::rpc::proto::ProbeRequest;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Probes the other members and returns the highest common level above `current`. This controller supports up to `own`.
+/// Asks the other controllers for the highest feature level (state machine version) that all support, and returns it if it
+/// exceeds the cluster's `current` one. `own` is the highest that this controller supports.
 pub async fn next_level(peers: &Peers, current: u32, own: u32) -> Option<u32> {
     if current >= own {
         return None;
@@ -18,7 +22,8 @@ pub async fn next_level(peers: &Peers, current: u32, own: u32) -> Option<u32> {
     common_level(current, own, others.iter().map(|(id, _)| Some(replies.get(id)?.feature_level)))
 }
 
-/// Returns the highest level that all members support, if above `current`. An unreachable member (`None`) may run any version.
+/// Returns the highest feature level (state machine version) that all controllers support, if it exceeds the current one. Returns
+/// `None` if a controller did not answer, since it may run an older version.
 fn common_level(
     current: u32,
     own: u32,

@@ -58,7 +58,7 @@ pub struct Watched {
     pub shared: Arc<Shared>,
     /// Time allowed for the Raft core to answer a liveness check.
     pub core_timeout: Duration,
-    /// Time for which applying committed entries may stall.
+    /// Time for which applying committed log entries may stall before the watchdog exits the process.
     pub apply_timeout: Duration,
 }
 
@@ -105,7 +105,8 @@ fn watch(watched: &Watched, runtime: &Handle, alarm: &Alarm) {
     }
 }
 
-/// Waits for a message in ten slices of `timeout`, so that suspending the process uses up only one slice.
+/// Waits up to `timeout` for a message, as ten shorter waits. Suspending the process (for example, a VM pause) then expires only
+/// one of them and causes no false alarm.
 fn recv_in_slices<T>(
     answer: &mpsc::Receiver<T>,
     timeout: Duration,
@@ -168,8 +169,8 @@ impl Watched {
     }
 }
 
-/// Counts consecutive checks in which committed entries waited and none was applied. Counting checks rather than elapsed time
-/// avoids a false alarm after the process was suspended.
+/// Detects a stuck state machine by counting consecutive checks in which committed entries were pending but none was applied.
+/// Counting checks rather than elapsed time avoids a false alarm after the process was suspended.
 #[derive(Default)]
 struct StallDetector {
     last: u64,

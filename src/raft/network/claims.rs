@@ -8,13 +8,14 @@ use std::{
 
 use crate::raft::NodeId;
 
-/// For each candidate, the latest term in which it requested a vote and the incarnation of the requesting process.
+/// For each candidate, the latest term in which it requested a vote and the random ID of the process that asked. Detects two
+/// processes that use one controller ID.
 #[derive(Clone, Debug, Default)]
 pub struct Claims(Arc<Mutex<BTreeMap<NodeId, (u64, u64)>>>);
 
 impl Claims {
-    /// Returns false if another process has requested a vote as `candidate` in `term`. A restarted process always uses a later
-    /// term.
+    /// Records a vote request. Returns false if a different process has already requested a vote with the same controller ID and
+    /// term. A restarted controller is not affected, because it always uses a later term.
     pub fn admit(&self, candidate: NodeId, term: u64, incarnation: u64) -> bool {
         let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let claim = claims.entry(candidate).or_insert((term, incarnation));

@@ -50,8 +50,8 @@ use crate::rpc::{
 };
 use crate::store::{self, DataDir, chunk::ChunkReader};
 
-/// Creates connections for openraft. Each peer gets separate connections for entries and votes, heartbeats and snapshots, to
-/// avoid head-of-line blocking.
+/// Creates connections to other controllers for openraft. Heartbeats and snapshots each get their own connection, separate from
+/// log entries and votes, to avoid head-of-line blocking.
 #[derive(Clone)]
 pub struct Network {
     pub identity: Identity,
@@ -63,7 +63,8 @@ pub struct Network {
     pub evictor: Evictor,
     pub executor: BlockingExecutor,
     pub connector: Connector,
-    /// The cluster clock, which is fed the wall clock readings in peers' replies.
+    /// The clock that tracks the time that the controllers agree on. It is updated with the wall clock readings in peers'
+    /// replies.
     pub clock: Clock,
 }
 
@@ -77,7 +78,8 @@ pub struct Peer {
     id: NodeId,
     client: PeerClient<GrpcChannel>,
     network: Network,
-    /// The address in use, if this connection should follow changes in the address book.
+    /// The address that this connection uses, kept to detect that the peer has moved and reconnect. `None` if the connection must
+    /// stay at a fixed address.
     tracked_address: Option<String>,
     /// Number of consecutive failed requests, used for backoff.
     failures: u32,
@@ -94,7 +96,8 @@ pub enum PeerError {
     Unreachable(Status),
 }
 
-/// Maximum size of a gRPC message between controllers, in bytes. A single batch can exceed the usual replication size.
+/// Maximum size of a gRPC message between controllers, in bytes. It is generous because one log entry can be much larger than a
+/// normal replication message.
 pub const MAX_MESSAGE: usize = 256 << 20;
 /// Initial backoff between attempts to reach a peer.
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
@@ -157,7 +160,7 @@ impl AddressBook {
         self.0.borrow().get(&id).cloned()
     }
 
-    /// Returns the member's address if it differs from `known`.
+    /// Returns the member's new address if it is no longer at the address `known`.
     fn moved(&self, id: NodeId, known: &str) -> Option<String> {
         self.0.borrow().get(&id).filter(|address| *address != known).cloned()
     }
@@ -171,7 +174,8 @@ impl RaftNetworkFactory<Types> for Network {
     }
 }
 
-/// Returns the endpoint of a member. Addresses are validated on admission; a malformed one yields an unreachable endpoint.
+/// Converts a member's address to a gRPC endpoint. Addresses are validated when members are added, so a malformed one is simply
+/// treated as unreachable.
 fn endpoint(address: &str) -> Endpoint {
     let nowhere = Endpoint::from_static("http://0.0.0.0:0");
     Endpoint::from_shared(format!("http://{address}")).unwrap_or(nowhere)
@@ -183,7 +187,7 @@ impl Peer {
         self.probe_with(ProbeRequest::default(), timeout).await
     }
 
-    /// Like [`Peer::probe`], with the options in `probe`.
+    /// Fetches the peer's identity and status with a custom request, which can ask for extra checks such as a state hash.
     async fn probe_with(
         &mut self,
         probe: ProbeRequest,
@@ -211,7 +215,8 @@ impl Peer {
         }
     }
 
-    /// Binds an empty peer to the cluster. Fails if the peer is unreachable, has data or belongs to another cluster.
+    /// Asks a new controller to store this cluster's ID, which lets it accept replication. Fails if it is unreachable, has data
+    /// or belongs to another cluster.
     pub async fn join(&mut self, cluster_id: &str, timeout: Duration) -> Result<(), PeerError> {
         let join = JoinRequest { cluster_id: cluster_id.to_owned() };
         let request = self.timed_request(join, timeout);

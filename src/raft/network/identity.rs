@@ -62,7 +62,8 @@ impl Identity {
     }
 }
 
-/// Returns how the caller's cluster is related to cluster `own`, and the caller's cluster ID.
+/// Compares the caller's cluster ID with this controller's (`own`). Returns whether the two clusters are the same, related
+/// through a disaster recovery or unrelated, together with the caller's cluster ID.
 pub fn relation<'a>(
     metadata: &'a MetadataMap,
     own: Option<&str>,
@@ -78,7 +79,7 @@ pub fn sender(metadata: &MetadataMap) -> NodeId {
     header(metadata, FROM).parse().unwrap_or_default()
 }
 
-/// Returns the caller's incarnation, or 0 if it runs an older version that sends none.
+/// Returns the random ID that the calling process chose at startup, or 0 if it runs an older DRIGS version that sends none.
 pub fn incarnation(metadata: &MetadataMap) -> u64 {
     header(metadata, INCARNATION).parse().unwrap_or_default()
 }

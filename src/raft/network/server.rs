@@ -67,7 +67,7 @@ impl PeerService {
             Relation::Newer => {
                 self.network.evictor.evict(&Eviction::Superseded(peer_cluster.to_owned()));
                 return Err(Status::unavailable(
-                    "this controller predates a cluster recovery and is exiting",
+                    "this controller is exiting because `drigs cluster recover` rebuilt the cluster without it",
                 ));
             }
             Relation::Rival => {
@@ -77,7 +77,7 @@ impl PeerService {
             }
             Relation::Stranger => {
                 return Err(Status::failed_precondition(format!(
-                    "this controller belongs to cluster {own}, the caller to cluster {peer_cluster}"
+                    "this controller belongs to cluster {own}, the caller to cluster {peer_cluster}: check the addresses in --peers"
                 )));
             }
         }
@@ -92,7 +92,8 @@ impl PeerService {
         Ok(done.map_err(|_| Status::unavailable("this controller is shutting down"))??)
     }
 
-    /// Whether the log still reaches the index that this controller acknowledged to the leader. If not, evicts this controller.
+    /// Whether the local log still holds all entries that this controller acknowledged to the leader. If not, data was lost, and
+    /// the controller is shut down permanently.
     fn has_acknowledged(&self, acknowledged: u64) -> bool {
         let applied = self.state_machine.shared().stored().applied;
         let last = self.log.last().max(applied).map_or(0, |last| last.index);
@@ -126,9 +127,13 @@ impl PeerService {
             let message =
                 message.map_err(|_| Status::deadline_exceeded("snapshot transfer stalled"))??;
             let piece = message.and_then(|message| message.piece);
-            match piece.ok_or_else(|| Status::data_loss("the snapshot is not complete"))? {
+            match piece.ok_or_else(|| {
+                Status::data_loss("the snapshot transfer ended before the last chunk")
+            })? {
                 Piece::Header(_) => {
-                    return Err(Status::invalid_argument("duplicate snapshot header"));
+                    return Err(Status::invalid_argument(
+                        "the snapshot stream contains a second header",
+                    ));
                 }
                 Piece::Data(data) => {
                     writer = self.blocking(move || writer.add(&data).map(|()| writer)).await?;
@@ -209,7 +214,9 @@ impl Peer for PeerService {
         self.network.identity.check(request.metadata())?;
         let JoinRequest { cluster_id } = request.into_inner();
         if self.network.dir.cluster_id().as_deref() != Some(&cluster_id) && !self.is_empty() {
-            return Err(Status::failed_precondition("this controller already has data"));
+            return Err(Status::failed_precondition(
+                "this controller already has data; only one with an empty data directory can join a cluster",
+            ));
         }
         let dir = self.network.dir.clone();
         let joined = self.network.executor.blocking(move || dir.join(&cluster_id)).await;
