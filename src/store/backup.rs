@@ -46,11 +46,11 @@ pub struct Contents {
     pub cluster_id: String,
     pub applied_term: u64,
     pub applied_index: u64,
-    /// Hash of all applied log entries and their row changes, in hexadecimal.
+    /// Running hash of all applied Raft log entries and the database rows that they changed, in hexadecimal.
     pub state_hash: String,
     pub feature_level: u32,
     pub jobs_submitted: u64,
-    /// Number of tasks that were placed on a worker.
+    /// Number of tasks that were assigned to a worker when the backup was taken.
     pub active_tasks: u64,
     pub workers: u64,
 }
@@ -110,7 +110,7 @@ pub fn draft_of(target: &Path) -> Result<PathBuf, Error> {
     }
 }
 
-/// Verifies the backup in `draft`, then durably renames it to `target`.
+/// Verifies the backup in the temporary file `draft`, then durably renames it to `target`.
 pub fn keep(draft: &Path, target: &Path) -> Result<Header, Error> {
     let header = inspect(draft, &with_suffix(target, "check"))?;
     fs::rename(draft, target).map_err(Error::io("write", target))?;
@@ -305,7 +305,7 @@ impl<T: Read> Hashing<T> {
     }
 }
 
-/// A temporary file that is removed on drop, with its SQLite side files.
+/// A temporary file that is removed on drop, together with any SQLite `-wal`, `-shm` and `-journal` files.
 struct TempFile(PathBuf);
 
 impl Drop for TempFile {

@@ -1,7 +1,8 @@
-//! JSON encoding of the `body` column, from which rows are loaded.
+//! Encodes jobs, tasks and other records as JSON for the `body` column of their database tables. The state is loaded from that
+//! column.
 //!
-//! From feature level 2, a job's body omits fields with default values, which speeds up loading a million queued jobs.
-//! Controllers at level 1 require every field.
+//! From feature level (state machine version) 2, a job's JSON omits fields with default values, which speeds up loading a million
+//! queued jobs. Controllers at level 1 require every field.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,21 +16,22 @@ use crate::state::KeyUse;
 
 /// A value that is stored as the JSON body of a database row.
 pub(super) trait Body: Serialize + DeserializeOwned {
-    /// Encodes the value in the format of the given feature level.
+    /// Encodes the value as JSON that every controller at the given feature level (state machine version) can read.
     fn write(&self, _level: u32) -> String {
         serde_json::to_string(self).expect("rows serialize to JSON")
     }
 
-    /// Decodes a row body written at any feature level.
+    /// Decodes the JSON of a database row, whether it was written in the current format or an older one.
     fn read(body: &str) -> Result<Self, serde_json::Error> {
         serde_json::from_str(body)
     }
 
-    /// Reuses allocations of the previously loaded row where values are equal, to save memory across millions of rows.
+    /// Shares equal strings, such as the user name, with the previously loaded record. This saves memory when millions are
+    /// loaded.
     fn share(&mut self, _before: &Self) {}
 }
 
-/// First feature level at which job bodies omit default values.
+/// First feature level (state machine version) at which a job's stored JSON omits fields that have default values.
 const COMPACT_LEVEL: u32 = 2;
 
 impl Body for Job {
@@ -68,14 +70,15 @@ impl Body for Queue {}
 impl Body for Token {}
 
 impl Body for KeyUse {
-    /// Tries a fast path first. Startup loads a key for each submission of the last day, and a general JSON parser is five times
-    /// slower.
+    /// Decodes an idempotency key record, trying a specialized parser first. Startup loads one record for each submission of the
+    /// last day, and the general JSON parser is five times slower.
     fn read(body: &str) -> Result<Self, serde_json::Error> {
         parse_key_fast(body).map_or_else(|| serde_json::from_str(body), Ok)
     }
 }
 
-/// Parses an idempotency key row in exactly the layout that `write` produces. Returns `None` for any other layout.
+/// Parses the JSON of an idempotency key record without a general parser. Returns `None` unless the field order and spacing are
+/// exactly as DRIGS writes them.
 fn parse_key_fast(body: &str) -> Option<KeyUse> {
     let (job, rest) = body.strip_prefix(r#"{"job":"#)?.split_once(',')?;
     let (at, rest) = rest.strip_prefix(r#""at":"#)?.split_once(',')?;
@@ -87,7 +90,8 @@ fn parse_key_fast(body: &str) -> Option<KeyUse> {
     })
 }
 
-/// Compact encoding of a job. The defaults must never change, because stored rows rely on them.
+/// JSON encoding of a job that omits fields with default values. The defaults must never change, because jobs already stored rely
+/// on them.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Job")]
 struct ShortJob {

@@ -31,7 +31,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const TRUNCATE_TIMEOUT: Duration = Duration::from_millis(5);
 
 impl Checkpointer {
-    /// Starts checkpointing the database at `path`, and disables checkpoint-on-close for `writer`.
+    /// Starts background WAL checkpoints for the database at `path`. Also disables SQLite's automatic checkpoint when the
+    /// `writer` connection closes.
     pub(super) fn start(
         writer: &Connection,
         path: &Path,

@@ -48,15 +48,15 @@ struct Identity {
     /// If set, the reason why no controller may start from this directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     dismissed: Option<String>,
-    /// Set while the cluster is being recovered from this directory.
+    /// The unfinished `drigs cluster recover` run on this directory, if any. While it is set, no controller can start here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     recovering: Option<Recovery>,
 }
 
-/// The new cluster ID and term that a recovery assigns to a data directory.
+/// The new cluster ID and Raft term that `drigs cluster recover` assigns when it rebuilds a cluster from one controller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
-    /// The cluster's new id.
+    /// ID of the cluster after the recovery.
     pub cluster_id: String,
     /// Term of the log entries that the recovery appends, higher than that of all existing entries.
     pub term: u64,
@@ -64,7 +64,8 @@ pub struct Recovery {
 
 const FORMAT: u32 = 1;
 const LOCK: &str = "LOCK";
-/// Time to wait for the directory lock. A forked child holds its parent's locks until it calls `exec`.
+/// Time to wait for the directory lock. A lock can briefly outlive its owner, because a forked child holds it until it calls
+/// `exec`.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const IDENTITY: &str = "node.json";
 const LOG: &str = "log.db";
@@ -76,7 +77,8 @@ const WORKER_IDENTITY: &str = "worker.json";
 const CLEAN: &str = "CLEAN";
 /// Directory found at the root of a mounted filesystem. Ignored when checking that a data directory is empty.
 const LOST_AND_FOUND: &str = "lost+found";
-/// Marks an unfinished restore. The text is stored in `node.json` and compared, so it must not change.
+/// Error text that is stored in `node.json` while a backup is being restored. An interrupted restore is recognized by this exact
+/// text, so it must not change.
 const UNFINISHED_RESTORE: &str =
     "a backup was being restored here, and that broke off: run `drigs cluster restore` again";
 
@@ -91,7 +93,7 @@ impl DataDir {
         }
     }
 
-    /// Opens the directory like [`DataDir::open`], but also accepts an unfinished recovery.
+    /// Opens the directory like [`DataDir::open`], but also accepts one in which `drigs cluster recover` was interrupted.
     pub fn open_for_recovery(path: &Path, node_id: u64) -> Result<Self, Error> {
         let dir = DataDir::open_to_read(path, node_id)?;
         let identity = dir.identity().clone();
@@ -112,7 +114,8 @@ impl DataDir {
         Ok(read_identity(&path.join(IDENTITY))?.map(|identity| identity.node_id))
     }
 
-    /// Opens the directory like [`DataDir::open`], but for inspection, so copies and removed controllers are accepted too.
+    /// Opens the directory for inspection. Unlike [`DataDir::open`], also accepts a copied directory or that of a removed
+    /// controller.
     pub fn open_to_read(path: &Path, node_id: u64) -> Result<Self, Error> {
         create_private(path)?;
         let lock = lock(path)?;
@@ -210,7 +213,8 @@ impl DataDir {
         self.clean
     }
 
-    /// Records that the integrity check was deferred. Until it passes, a shutdown does not count as clean.
+    /// Records that the state database's integrity check was postponed. Until the check passes, no shutdown is marked as clean,
+    /// so the next start checks again.
     pub(super) fn defer_check(&self) {
         self.check_pending.store(true, Ordering::SeqCst);
     }
@@ -243,17 +247,17 @@ impl DataDir {
         Ok(())
     }
 
-    /// Returns the recovery in progress, if any.
+    /// Returns the cluster ID and term chosen by an unfinished `drigs cluster recover`, if any.
     pub fn recovering(&self) -> Option<Recovery> {
         self.identity().recovering.clone()
     }
 
-    /// Records the start of a recovery. No controller can start from the directory until the recovery ends.
+    /// Records that `drigs cluster recover` has started. No controller can start from the directory until it finishes.
     pub fn begin_recovery(&self, recovery: &Recovery) -> Result<(), Error> {
         self.rewrite(|identity| identity.recovering = Some(recovery.clone()))
     }
 
-    /// Completes the recovery by switching to the new cluster ID.
+    /// Completes `drigs cluster recover` by switching the directory to the new cluster ID.
     pub fn end_recovery(&self) -> Result<(), Error> {
         self.rewrite(|identity| {
             if let Some(recovered) = identity.recovering.take() {
@@ -327,12 +331,13 @@ fn check_empty(path: &Path) -> Result<(), Error> {
     }
 }
 
-/// Whether a restore creates a file with this name.
+/// Whether `name` is one of the files that restoring a backup creates.
 fn is_restore_file(name: &str) -> bool {
     [IDENTITY, LOG, STATE, "state-", CLEAN].iter().any(|own| name.starts_with(own))
 }
 
-/// Removes the files that a restore created, `node.json` last.
+/// Removes the files that restoring a backup created. `node.json` goes last, because it marks the others as leftovers if this
+/// cleanup is interrupted.
 fn clear(path: &Path) -> Result<(), Error> {
     let mut own: Vec<String> =
         names(path)?.into_iter().filter(|name| is_restore_file(name)).collect();

@@ -7,7 +7,7 @@ use rustix::fs::statvfs;
 use crate::model::Bytes;
 use crate::store::Error;
 
-/// Upper bound on the disk space reserved for the Raft log, which is otherwise a tenth of the disk.
+/// Backups and snapshots must leave a tenth of the disk free for the Raft log, but never more than this many bytes.
 const MAX_RESERVED_BYTES: u64 = 1 << 30;
 
 /// Fails if writing `needed` bytes to `dir` would use the disk space reserved for the Raft log.

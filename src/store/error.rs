@@ -5,8 +5,8 @@ use std::{
 
 use crate::model::Bytes;
 
-/// A storage error. Errors of the log or the state are fatal to the process, because the contents of a failed disk are known only
-/// after a restart.
+/// A storage error. A failure of the Raft log or the state database ends the process, because only reopening the files shows what
+/// reached the disk.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("the data directory {path} is in use by process {pid}")]
@@ -26,7 +26,9 @@ pub enum Error {
     Workers { path: PathBuf },
     #[error("{path} belongs to cluster {found}, not to cluster {expected}")]
     OtherCluster { path: PathBuf, found: String, expected: String },
-    #[error("{path} was written by a newer DRIGS (format {found}; supported up to {known})")]
+    #[error(
+        "{path} was written by a newer DRIGS (format {found}; supported up to {known}): upgrade DRIGS"
+    )]
     Newer { path: PathBuf, found: i64, known: i64 },
     #[error(
         "the cluster in {path} is at feature level {found}, but this controller supports up to {known}: upgrade DRIGS or remove --max-feature-level"
@@ -51,10 +53,10 @@ pub enum Error {
     )]
     NoFile { path: PathBuf },
     #[error(
-        "not enough disk space in {path}: a copy of the state needs {needed}, and part of the {free} free is reserved for the Raft log"
+        "not enough disk space in {path}: a copy of the state needs {needed}, and {free} is free, some of which is reserved for the Raft log"
     )]
     NoRoom { path: PathBuf, needed: Bytes, free: Bytes },
-    /// A file operation failed. The message includes `fault`, so it is not also reported as the error's source.
+    /// A file operation failed. The message already includes the I/O error, so `source()` does not return it again.
     #[error("cannot {doing} {path}: {fault}")]
     Io { doing: &'static str, path: PathBuf, fault: io::Error },
     #[error("cannot {doing} {path}: {fault}")]

@@ -24,10 +24,10 @@ struct Rings {
     /// Job and task events, buffered separately so that their volume cannot evict the rarer cluster events.
     jobs: VecDeque<(EventCursor, ClusterEvent)>,
     rest: VecDeque<(EventCursor, ClusterEvent)>,
-    /// Position after which no event is missing. `since` is the corresponding time.
+    /// The buffer holds every event after this cursor. Earlier events may have been dropped.
     from: EventCursor,
     since: Timestamp,
-    /// Position of the latest applied log entry or event.
+    /// Cursor at the end of the buffer. It advances with every applied log entry, even one without events.
     end: EventCursor,
     term: u64,
     /// ID of the controller that led in each recent term.
@@ -58,7 +58,8 @@ impl EventBuffer {
         EventBuffer { rings: Mutex::new(rings), latest: watch::Sender::new(0) }
     }
 
-    /// Appends the events of log entry `index`, preceded by a leader change if `term` is new.
+    /// Appends the events that log entry `index` produced. If the entry starts a new Raft term, a leader-change event is added
+    /// first.
     pub fn add(&self, index: u64, term: u64, now: Timestamp, events: Vec<ClusterEvent>) {
         let mut rings = self.rings();
         let new_leader = (term > rings.term).then_some(ClusterEvent {
@@ -96,7 +97,8 @@ impl EventBuffer {
         }
     }
 
-    /// Returns the first `limit` matching events after the cursor `after`, or the latest `limit` without a cursor.
+    /// Returns up to `limit` events that pass the filter: the first ones after the given cursor, or the most recent ones if no
+    /// cursor is given.
     pub fn read(
         &self,
         after: Option<EventCursor>,

@@ -25,8 +25,10 @@ pub struct History {
     executor: BlockingExecutor,
 }
 
-/// The log indexes applied to memory and to the database. An archived row leaves memory before it is stored, so readers check
-/// memory first and then wait for the database to catch up.
+/// Tracks how far the Raft log has been applied in memory and in the database.
+///
+/// An archived job or task leaves memory before it reaches the database. To avoid missing it, readers check memory first and then
+/// wait for the database to catch up.
 #[derive(Clone, Debug)]
 pub struct Progress {
     in_memory: Arc<AtomicU64>,
@@ -121,12 +123,13 @@ impl Progress {
         Progress { in_memory: Arc::new(AtomicU64::new(index)), stored: watch::Sender::new(index) }
     }
 
-    /// Announces log entry `index`. Must be called before the entry becomes visible in the in-memory state.
+    /// Records that log entry `index` is being applied in memory, so that history queries wait until it is in the database too.
+    /// Call this before the entry's changes become visible.
     pub fn in_memory(&self, index: u64) {
         self.in_memory.store(index, Ordering::Release);
     }
 
-    /// Records that the rows of log entry `index` are committed to the database.
+    /// Records that the changes of log entry `index` are committed to the database, and wakes the queries that wait for them.
     pub fn stored(&self, index: u64) {
         self.stored.send_replace(index);
     }

@@ -15,7 +15,8 @@ use crate::model::{IdempotencyKey, Job, JobId, QueueName, TaskId, TokenName, Wor
 use crate::state::{Counters, FEATURE_LEVEL, State, Table};
 use crate::store::{Error, Position, body::Body, sqlite};
 
-/// The last applied log position, and the metadata that is committed atomically with the rows.
+/// The last Raft log position applied to the state database, with the membership and state hash at that point. It is written in
+/// the same transaction as the state changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
     pub position: Option<Position>,
@@ -25,7 +26,7 @@ pub struct Applied {
     pub members_ever: BTreeSet<u64>,
     /// Last known address of each current or former controller.
     pub addresses_ever: BTreeMap<u64, String>,
-    /// Running hash of all applied log entries and their row changes.
+    /// Running hash of all applied log entries and the database rows that they changed. Replicas compare it to detect divergence.
     pub hash: [u8; 32],
     pub cluster_id: Option<String>,
 }
@@ -37,7 +38,7 @@ pub struct Loaded {
     pub applied: Applied,
 }
 
-/// Loads all rows that are not archived.
+/// Builds the in-memory cluster state from the database. Archived records, such as finished jobs, stay on disk.
 pub(super) fn load(
     connection: &Connection,
     path: &Path,
@@ -117,7 +118,8 @@ pub(super) fn applied(connection: &Connection, path: &Path) -> Result<Applied, E
 
 pub(super) fn counters(connection: &Connection, path: &Path) -> Result<Counters, Error> {
     let text: Option<String> = meta(connection, path, "counters")?;
-    let text = text.ok_or_else(|| Error::corrupt(path, "the counters row is missing"))?;
+    let text = text
+        .ok_or_else(|| Error::corrupt(path, "the `counters` row of the `meta` table is missing"))?;
     serde_json::from_str(&text).map_err(|fault| Error::corrupt(path, format!("counters: {fault}")))
 }
 
@@ -145,7 +147,7 @@ struct Loader<'a> {
 }
 
 impl Loader<'_> {
-    /// Fills `table` from the query `select`, whose first column must be the row body.
+    /// Fills an in-memory table from an SQL query. The query's first column must hold each record's JSON.
     fn read<K: Ord + Clone, V: Body, S: Borrow<V> + From<V>>(
         &self,
         table: &mut Table<K, V, S>,
@@ -177,7 +179,7 @@ impl Loader<'_> {
         Ok(read)
     }
 
-    /// Loads the uploaded file archives of `jobs`.
+    /// Attaches to each job the archive of files that was uploaded with it, if any.
     fn load_files(&self, jobs: &mut [(JobId, Box<Job>)]) -> Result<(), Error> {
         let fault = Error::sqlite("read", self.path);
         let mut select =

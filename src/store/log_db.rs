@@ -1,4 +1,4 @@
-//! `log.db`: the Raft log, the vote and the purge position.
+//! The `log.db` database, which stores the Raft log, this controller's vote and how far the log has been compacted.
 //!
 //! A single writer commits all queued requests in one transaction with one fsync, so a slow disk costs latency, not throughput.
 //! Requests become durable in submission order.
@@ -37,7 +37,7 @@ pub struct Position {
     pub index: u64,
 }
 
-/// This replica's Raft vote: in `term`, it follows only `node`.
+/// This replica's stored Raft vote: a term, and the controller that it voted for or follows in that term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Vote {
     pub term: u64,
@@ -51,7 +51,8 @@ pub struct LogHead {
     pub vote: Option<Vote>,
     /// Last entry removed by log compaction. The state database covers all entries up to it.
     pub purged: Option<Position>,
-    /// Lower bound on the last committed entry. Updating it never causes an fsync of its own.
+    /// Last log entry known to be committed. The stored value may lag, because it is saved only along with other writes to avoid
+    /// an extra fsync.
     pub committed: Option<Position>,
 }
 
@@ -107,7 +108,8 @@ const BACKLOG: usize = 16_384;
 const MAX_BATCH: usize = 1024;
 
 impl LogDb {
-    /// Opens the log and verifies every entry. `failed` is called with the first write error, after which all writes fail.
+    /// Opens the Raft log and verifies every entry's checksum. The `failed` callback receives the first write error, after which
+    /// all writes fail.
     pub fn open(
         path: &Path,
         tail_bytes: usize,
@@ -167,7 +169,7 @@ impl LogDb {
         self.shared.writer.wait();
     }
 
-    /// Reads the durable, unpurged entries in `from..to`. Stops once `max_bytes` is reached, but not before the first entry.
+    /// Reads the stored log entries with indexes in `from..to`. Stops after the entry that brings the total size to `max_bytes`.
     /// Fails if an entry is damaged or the entries have a gap.
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<Record>, Error> {
         let path = &self.shared.path;
@@ -211,7 +213,8 @@ struct Writer {
     path: PathBuf,
     connection: Connection,
     head: LogHead,
-    /// The head as last written. `head` may hold a newer commit position.
+    /// The Raft metadata (vote, compaction and commit positions) as last written to disk, kept to skip rewriting it when
+    /// unchanged.
     stored_head: LogHead,
     /// Set after a write error. No further write is allowed, because a retried fsync can report success for lost data.
     broken: bool,

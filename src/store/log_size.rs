@@ -14,11 +14,11 @@ struct Bucket {
     bytes: u64,
 }
 
-/// Size in bytes at which a new bucket of entries begins.
+/// Consecutive log entries share one size counter (a bucket) until it reaches this many bytes.
 const BUCKET_BYTES: u64 = 64 << 10;
 
 impl LogSize {
-    /// Counts a newly appended log entry.
+    /// Adds a newly appended log entry to the tracked size.
     pub fn push(&mut self, index: u64, bytes: usize) {
         let bytes = bytes as u64;
         match self.buckets.back_mut() {
@@ -29,14 +29,15 @@ impl LogSize {
         }
     }
 
-    /// Discounts the entries up to and including `index`.
+    /// Subtracts the entries that log compaction removed, up to and including `index`, from the tracked size.
     pub fn purge(&mut self, index: u64) {
         while self.buckets.front().is_some_and(|bucket| bucket.last <= index) {
             self.buckets.pop_front();
         }
     }
 
-    /// Discounts the entries from `index` onwards. A partly truncated bucket keeps its full size.
+    /// Subtracts the truncated entries, from `index` onwards, from the tracked size. Sizes are kept per bucket of entries, and a
+    /// partly truncated bucket still counts in full.
     pub fn truncate_from(&mut self, index: u64) {
         while self.buckets.back().is_some_and(|bucket| bucket.last >= index) {
             let Some(cut) = self.buckets.pop_back() else { return };
@@ -48,18 +49,20 @@ impl LogSize {
         }
     }
 
-    /// Returns the total size of the entries, overestimated by the purged part of the oldest bucket.
+    /// Returns the size of the log in bytes. It may include a few compacted entries, because sizes are tracked per bucket of
+    /// entries.
     pub fn bytes(&self) -> u64 {
         self.buckets.iter().map(|bucket| bucket.bytes).sum()
     }
 
-    /// Returns the size of the entries after `index`, overestimated by at most one bucket.
+    /// Returns the size in bytes of the log entries after `index`. It may include up to 64 KiB of earlier entries.
     pub fn bytes_after(&self, index: u64) -> u64 {
         let after = self.buckets.iter().rev().take_while(|bucket| bucket.last > index);
         after.map(|bucket| bucket.bytes).sum()
     }
 
-    /// Returns the last bucket boundary, as a log index, that is followed by at least `bytes` of entries.
+    /// Returns a log index up to which the log can be compacted while keeping at least `bytes` bytes of entries. Returns `None`
+    /// if the log is too small.
     pub fn followed_by(&self, bytes: u64) -> Option<u64> {
         let mut after = 0;
         for bucket in self.buckets.iter().rev() {

@@ -12,7 +12,7 @@ use crate::model::{
 use crate::state::{Change, Changes, KeyUse, State, Table};
 use crate::store::{body::Body, usage};
 
-/// Row changes that are ready to be written. The latest change to each row wins.
+/// Pending writes and deletions for the state database. If a database row changes several times, only its latest value is kept.
 #[derive(Debug, Default)]
 pub struct Rows {
     jobs: BTreeMap<JobId, Row<JobColumns>>,
@@ -21,9 +21,11 @@ pub struct Rows {
     queues: BTreeMap<QueueName, Row<Queue>>,
     keys: BTreeMap<IdempotencyKey, Row<KeyColumns>>,
     tokens: BTreeMap<TokenName, Row<()>>,
-    /// Uploaded file archive of each job; `None` deletes it. Not hashed, because it follows from the job's row changes.
+    /// Archive of the files uploaded with each job; `None` deletes the archive. It is left out of the hash that replicas compare,
+    /// because it follows from the job's own changes.
     files: BTreeMap<JobId, Option<bytes::Bytes>>,
-    /// Usage to add to the stored totals. Not hashed, because no scheduling decision depends on it.
+    /// Resource usage to add to the accounting totals. It is left out of the hash that replicas compare, because no scheduling
+    /// decision depends on it.
     usage: BTreeMap<Account, Usage>,
 }
 
@@ -78,7 +80,7 @@ struct KeyColumns {
 }
 
 impl Rows {
-    /// Builds the rows for `changes` from their current values in `state`.
+    /// Builds the database writes for the jobs, tasks and other records that changed, using their current values in `state`.
     pub fn of(state: &State, changes: Changes) -> Rows {
         let level = state.counters.feature_level;
         let task_columns = |task: &Task| task_columns(state, task);
@@ -104,7 +106,7 @@ impl Rows {
         }
     }
 
-    /// Merges later row changes into these.
+    /// Merges a later set of database writes into this one. Where both change a row, the later value wins.
     pub fn extend(&mut self, later: Rows) {
         self.jobs.extend(later.jobs);
         self.tasks.extend(later.tasks);
@@ -118,7 +120,7 @@ impl Rows {
         }
     }
 
-    /// Feeds every row to `hasher`, in an order that is the same on every replica.
+    /// Adds the changed database rows to the hash that replicas compare, in an order that is the same on every replica.
     pub fn hash_into(&self, hasher: &mut blake3::Hasher) {
         hash("jobs", &self.jobs, hasher);
         hash("tasks", &self.tasks, hasher);
@@ -358,7 +360,8 @@ fn job_columns(job: &Job) -> JobColumns {
     }
 }
 
-/// Approximates a job's state from its row alone, since scanning its tasks on every change is too slow. Exact for finished jobs.
+/// Returns the value of a job's `state` column. It is exact for finished jobs and approximate otherwise, because scanning the
+/// job's tasks on every change would be too slow.
 fn job_state(job: &Job) -> TaskState {
     match job.is_finished() {
         true if !job.failed.is_empty() => TaskState::Failed,

@@ -45,7 +45,7 @@ impl Snapshot {
         &self.applied
     }
 
-    /// Fails unless `dir` has space for `copies` copies of the snapshot, besides the reserve for the Raft log.
+    /// Fails unless `dir` can hold the given number of snapshot copies and still leave the disk space reserved for the Raft log.
     pub fn check_free_space(&self, dir: &Path, copies: u64) -> Result<(), Error> {
         let length = match &self.source {
             Source::File(path) => fs::metadata(path).map_err(Error::io("read", path))?.len(),
@@ -59,7 +59,8 @@ impl Snapshot {
         disk::check_free_space(dir, length * copies)
     }
 
-    /// Durably writes the snapshot to `target` as a single file without a WAL. A received snapshot is renamed instead.
+    /// Durably writes the snapshot to `target` as a single SQLite file without a WAL. A snapshot received from a peer already is
+    /// such a file, and is moved there.
     pub fn write_to(self, target: &Path) -> Result<(), Error> {
         match self.source {
             Source::File(path) if path == target => Ok(()),

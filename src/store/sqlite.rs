@@ -11,13 +11,14 @@ use rusqlite::{Connection, OpenFlags};
 
 use crate::store::Error;
 
-/// The application ID and migrations of one kind of database.
+/// Schema of one kind of database: its migrations, and the SQLite `application_id` that identifies its files.
 pub(super) struct Schema {
     application_id: i32,
-    /// Migration `n` raises `user_version` to `n + 1`. Older programs then reject the database, also in snapshots and backups.
+    /// SQL migrations that each raise the schema version (SQLite's `user_version`) by one. Adding one makes older DRIGS versions
+    /// reject the database, including its snapshots and backups.
     versioned: &'static [&'static str],
-    /// Idempotent migrations that older programs can ignore, such as new tables. They run at every open and leave
-    /// `user_version` unchanged, so that snapshots pass in both directions during a rolling upgrade.
+    /// Idempotent SQL migrations that older DRIGS versions can ignore, such as new tables. They run at every open and keep the
+    /// schema version, so that old and new controllers can exchange snapshots during a rolling upgrade.
     additive: &'static [&'static str],
 }
 
@@ -53,8 +54,8 @@ pub(super) fn open(path: &Path, schema: &Schema, pragmas: &str) -> Result<Connec
     Ok(connection)
 }
 
-/// Restricts the database to its owner, because it holds job commands and environment variables. SQLite copies the mode to its
-/// side files. Errors are ignored here, since SQLite reports them on open.
+/// Makes the database accessible only to its owner, because it holds job commands and environment variables. SQLite gives its WAL
+/// and journal files the same mode. Errors are ignored, since SQLite reports an unusable file when it opens it.
 fn make_private(path: &Path) {
     // Never open an existing file here: closing it would release SQLite's POSIX locks.
     let _ = File::options().write(true).create_new(true).mode(PRIVATE).open(path);
@@ -66,8 +67,8 @@ fn make_private(path: &Path) {
     }
 }
 
-/// Returns the paths of a database and its SQLite side files. Remove them together, because a leftover journal would be rolled
-/// back into the next database of that name.
+/// Returns the paths of a database and its `-wal`, `-shm` and `-journal` files. Remove them together, because SQLite would apply
+/// a leftover journal to the next database of that name.
 pub(super) fn with_side_files(path: &Path) -> [PathBuf; 4] {
     ["", "-wal", "-shm", "-journal"].map(|suffix| {
         let mut name = path.as_os_str().to_owned();

@@ -1,7 +1,7 @@
-//! `state.db`: the cluster state as rows, with the log position that they reflect.
+//! The `state.db` database, which stores the cluster state and the last Raft log position applied to it.
 //!
 //! Each transaction covers whole log entries, so after a crash the database is consistent, and replaying the log brings it up to
-//! date. Commits are not synced; `take_durable` syncs before the log is compacted.
+//! date. Commits therefore need no fsync, as long as the database is synced before the log is compacted.
 
 use std::{
     fs,
@@ -64,8 +64,8 @@ impl StateDb {
         StateDb::open_file(files, &path, check, executor)
     }
 
-    /// Like [`StateDb::open`], but skips the integrity check above `max_bytes`. After an unclean shutdown it then returns a
-    /// [`Check`], which must pass before a shutdown counts as clean.
+    /// Like [`StateDb::open`], but skips the integrity check if the database is larger than `max_bytes`. If it is skipped after
+    /// an unclean shutdown, the check is returned for the caller to run later. No shutdown counts as clean until it passes.
     pub fn open_and_check_later(
         dir: &Arc<DataDir>,
         executor: &BlockingExecutor,
@@ -100,7 +100,7 @@ impl StateDb {
         Ok((db, loaded))
     }
 
-    /// Atomically writes the row changes of whole log entries, together with the new log position.
+    /// Writes the changes of one or more applied log entries, together with the new log position, in one transaction.
     pub fn write(
         &mut self,
         rows: &Rows,

@@ -1,5 +1,5 @@
-//! Resource usage totals. The state database holds allocated usage; each controller keeps its GPU measurements in a separate
-//! database with the same table.
+//! Stores and queries resource usage totals for accounting. Allocated GPU and CPU time is in the replicated state database.
+//! Measured GPU use is in a separate database, local to each controller, with the same table layout.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -11,12 +11,12 @@ use crate::store::{Error, sqlite};
 /// Time range, grouping and user filter of a usage report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UsageQuery {
-    /// Start of the time range. `since` and `until` are multiples of 15 minutes.
+    /// Start of the time range. Usage is stored in 15-minute intervals, so both ends of the range are multiples of 15 minutes.
     pub since: Timestamp,
     pub until: Timestamp,
     pub by: UsageBy,
     pub user: Option<String>,
-    /// Maximum number of groups to return, keeping those with the highest usage.
+    /// Maximum number of groups (users, queues or job names) to return. Those with the highest usage are kept.
     pub limit: u32,
 }
 
@@ -25,7 +25,7 @@ pub struct UsageSums {
     /// Time of the earliest usage record.
     pub known_since: Option<Timestamp>,
     pub groups: BTreeMap<String, Usage>,
-    /// Number of matching groups, including those beyond the limit.
+    /// Number of matching groups (users, queues or job names), including those cut off by the query's limit.
     pub count: u64,
     pub total: Usage,
 }
@@ -96,7 +96,7 @@ pub(super) fn sums(
     Ok(UsageSums { known_since, groups, count: all.0, total: all.1 })
 }
 
-/// Reads the [`SUMS`] columns of a row, which start at column 1.
+/// Reads the usage totals from an SQL result row, starting at its second column.
 fn usage(row: &Row<'_>) -> Result<Usage, rusqlite::Error> {
     let length = |column| row.get(column).map(|length: i64| Millis(length as u64));
     Ok(Usage {
@@ -110,7 +110,8 @@ fn usage(row: &Row<'_>) -> Result<Usage, rusqlite::Error> {
     })
 }
 
-/// Adds `usage` to the controller's local usage database, creating it if needed. The file may be deleted at any time.
+/// Adds GPU measurements to this controller's local, unreplicated usage database. Creates the file if it is missing, so an
+/// operator can delete it at any time.
 pub fn add_local_usage(path: &Path, usage: &BTreeMap<Account, Usage>) -> Result<(), Error> {
     let fault = Error::sqlite("write", path);
     let mut connection = sqlite::open(path, &sqlite::LOCAL_USAGE, "PRAGMA synchronous = NORMAL")?;
