@@ -24,13 +24,15 @@ use tokio::{sync::Notify, task::AbortHandle};
 pub enum BlockingExecutor {
     #[default]
     Threads,
-    /// Simulated execution on the current runtime. The function returns the duration of the next piece of work.
+    /// Simulation mode: work runs on the current async runtime after a delay. Each call of the closure returns the next delay,
+    /// which stands for the time that the work would take.
     Turns(Arc<dyn Fn() -> Duration + Send + Sync>),
 }
 
 /// Owns some state and handles the requests of a [`Mailbox`] in order.
 pub trait Actor<R>: Send + 'static {
-    /// Handles `first`, and may batch it with queued requests taken from `rest`. Returning `Break` stops the actor.
+    /// Handles the request `first`. To process a batch, the actor may also take queued requests from `rest`. Returning `Break`
+    /// stops the actor.
     fn serve(&mut self, first: R, rest: &mut dyn Iterator<Item = R>) -> ControlFlow<()>;
 }
 
@@ -48,7 +50,7 @@ enum Inner<R> {
 struct SimulatedActor<R> {
     queue: Mutex<VecDeque<R>>,
     actor: Mutex<Box<dyn Actor<R>>>,
-    /// Set once the actor has returned `Break`.
+    /// Whether the actor has stopped. Later requests are rejected.
     stopped: AtomicBool,
     wakeup: Notify,
 }

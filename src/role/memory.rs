@@ -2,8 +2,8 @@
 
 /// Tunes glibc's allocator for a process that may hold a million jobs.
 ///
-/// By default, each extra thread has an arena that grows one page per system call, which takes two thirds of the time to load the
-/// state. A single arena grows in large steps, and per-thread caches limit contention.
+/// By default, each extra thread gets a malloc arena that grows by one page per system call. Those calls take two thirds of the
+/// time needed to load the state. A single arena grows in large steps instead, and per-thread caches limit contention.
 #[cfg(target_env = "gnu")]
 pub fn tune_allocator() {
     const GROWTH_STEP: i32 = 16 << 20;

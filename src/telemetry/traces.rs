@@ -1,5 +1,5 @@
-//! OpenTelemetry trace export. Spans are recorded after they end, so calls carry no trace context and nothing is stored while
-//! export is disabled.
+//! Exports OpenTelemetry traces. Each span is built only after its operation has ended, so no trace context is passed between
+//! calls and nothing is stored while export is disabled.
 
 use std::{sync::OnceLock, time::SystemTime};
 
@@ -76,7 +76,7 @@ impl Traces {
         });
     }
 
-    /// Flushes buffered spans to the collector, or times out, and stops the exporter.
+    /// Sends the buffered spans to the collector, waiting a limited time, and stops the exporter.
     pub fn finish(&self) {
         // An unreachable collector is not worth reporting at shutdown.
         let _ = self.0.shutdown();
