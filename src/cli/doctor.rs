@@ -1,4 +1,4 @@
-//! `drigs doctor`.
+//! `drigs doctor`: checks this machine's setup and prints a fix for each problem.
 
 use clap::Args;
 

@@ -1,4 +1,4 @@
-//! `drigs events`.
+//! `drigs events`: lists or streams cluster events.
 
 use std::time::Duration;
 
@@ -90,7 +90,8 @@ pub async fn run(args: EventsArgs, session: &mut Session<'_>) -> Result<(), Fail
     }
 }
 
-/// Prints a batch of streamed events. JSON has one object per line, because a parser would wait for the end of an array.
+/// Prints a batch of streamed events. JSON output has one object per line instead of an array, so that a script can parse each
+/// event as it arrives.
 fn print_batch(events: &[EventView], screen: &mut Screen<'_>) -> Result<(), Failure> {
     if events.is_empty() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! `drigs explain ID`.
+//! `drigs explain ID`: shows why a job is waiting or how it finished.
 
 use std::fmt::Write as _;
 

@@ -76,7 +76,7 @@ impl From<InputError> for Failure {
     }
 }
 
-/// A closed pipe (`| head`) exits with code 0.
+/// Converts an error in writing the output. A closed pipe, as in `drigs jobs | head`, is not a failure and exits with code 0.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
         match error.kind() {

@@ -1,4 +1,4 @@
-//! `drigs gpus`.
+//! `drigs gpus`: lists GPUs with their allocations and health.
 
 use clap::Args;
 
@@ -36,13 +36,14 @@ pub async fn run(args: GpusArgs, session: &mut Session<'_>) -> Result<(), Failur
         .await
 }
 
-/// Returns whether the GPU is healthy and unallocated. Foreign processes, such as a desktop, may use up to 5% of its VRAM.
+/// Returns whether the GPU is healthy and unallocated. It still counts as free if processes outside DRIGS, such as a desktop, use
+/// up to 5% of its VRAM.
 fn is_free(gpu: &GpuView) -> bool {
     let (free, total) = (gpu.available_memory_bytes.0, gpu.total_memory_bytes.0);
     gpu.held_by.is_empty() && gpu.state == "HEALTHY" && free >= total - total / 20
 }
 
-/// Distinguishes an unknown worker from a worker without GPUs.
+/// Fails if no worker has this name, so that a misspelled `--worker` gives an error instead of an empty GPU list.
 async fn must_exist(name: &str, session: &Session<'_>) -> Result<(), Failure> {
     let workers = session.api.workers(session.consistency).await?;
     if workers.iter().any(|worker| worker.name == name) {

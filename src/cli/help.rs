@@ -17,7 +17,8 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Other commands", &["completions", "help"]),
 ];
 
-/// Makes the help of `client` list its own commands and those of `services` in [`GROUPS`].
+/// Makes `drigs --help` list its commands under topic headings. The list includes the commands that run a service, such as
+/// `controller`.
 pub fn grouped(client: Command, services: &Command) -> Command {
     let (header, literal) = (client.get_styles().get_header(), client.get_styles().get_literal());
     let mut text = String::from("{about}\n\n{usage-heading} {usage}\n");
@@ -35,7 +36,7 @@ pub fn grouped(client: Command, services: &Command) -> Command {
     client.help_template(text)
 }
 
-/// Merges the client's commands and the service commands into one tree.
+/// Merges the client commands (such as `submit`) and the service commands (such as `controller`) into one clap command tree.
 pub fn all_commands(mut client: Command, mut services: Command) -> Command {
     // Building first keeps the client's global flags off the services, which do not accept them.
     client.build();

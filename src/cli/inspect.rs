@@ -1,4 +1,4 @@
-//! `drigs inspect ID`.
+//! `drigs inspect ID`: shows the details of a job, task or worker.
 
 use std::{fmt::Write as _, slice};
 
@@ -22,7 +22,7 @@ enum Subject {
     Worker(String),
 }
 
-/// Parses a job or task ID. Other text that starts with a letter names a worker.
+/// Parses the argument of `drigs inspect`: a job or task ID, or a worker if it starts with a letter.
 fn subject(text: &str) -> Result<Subject, String> {
     match text.parse::<TargetRef>() {
         Ok(target) => Ok(Subject::Jobs(target)),
@@ -107,7 +107,7 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
     text
 }
 
-/// The command as the user wrote it, without the wrappers for scripts and shell entrypoints.
+/// Formats a job's command as the user wrote it, without the shell wrapper that DRIGS adds to run scripts.
 fn command(spec: &JobSpec) -> String {
     let Some((script, args)) = shell_entrypoint(&spec.command) else {
         return joined(submit_context::display_command(spec).into_iter().map(quoted));
@@ -274,7 +274,8 @@ fn tasks(tasks: &[TaskView], gpus: &[GpuView], screen: &Screen<'_>) -> String {
         .draw(screen)
 }
 
-/// Formats a task's GPUs as in `drigs gpus`, prefixed by the worker if there are several. A removed GPU shows a UUID prefix.
+/// Formats a task's GPUs by name, such as `gpu-0`, adding worker names if the task spans several workers. A GPU that has left the
+/// cluster is shown by the start of its UUID.
 fn gpu_names(task: &TaskView, gpus: &[GpuView]) -> String {
     let found = |uuid: &String| match gpus.iter().find(|gpu| gpu.uuid == *uuid) {
         Some(gpu) => (gpu.worker.as_str(), gpu.device_id.clone()),

@@ -90,7 +90,8 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), F
     perform_all("cancelled", actions.collect(), session).await
 }
 
-/// Returns the action that cancels the tasks of `job` in `states` and no others.
+/// Chooses how to cancel a job for `drigs cancel --state`: the whole job if all its unfinished tasks are in the selected states,
+/// otherwise only the matching tasks.
 fn cancel_action(job: &JobView, states: StateSet) -> JobAction {
     let mut others = StateSet::ALL.iter().filter(|it| !it.is_final() && !states.contains(*it));
     match others.any(|state| job.matches_state(state)) {
@@ -99,7 +100,8 @@ fn cancel_action(job: &JobView, states: StateSet) -> JobAction {
     }
 }
 
-/// Performs one action. Before feature level 8, cancelling by state takes one call for each task.
+/// Sends one job action, such as cancel or hold. An older cluster (below feature level 8) cannot cancel tasks by state in one
+/// request, so there the matching tasks are cancelled one by one.
 async fn perform(
     target: TargetRef,
     action: JobAction,
@@ -168,14 +170,14 @@ pub async fn update(args: UpdateArgs, session: &mut Session<'_>) -> Result<(), F
     apply_to_all("updated", targets, JobAction::SetPriority(priority), session).await
 }
 
-/// One successful action in machine-readable output.
+/// The record that JSON, YAML and CSV output contain for each successful job action, such as a cancellation.
 #[derive(Debug, Serialize)]
 struct ActionResult<'a> {
     id: String,
     done: &'a str,
 }
 
-/// Applies `action` to each target, continuing after errors that concern only one job.
+/// Applies an action, such as hold, to each job or task. An error that concerns only one job does not stop the rest.
 async fn apply_to_all(
     done: &str,
     targets: Vec<TargetRef>,
@@ -223,7 +225,8 @@ async fn perform_all(
     }
 }
 
-/// Returns whether `error` would also occur for all remaining jobs.
+/// Returns whether an error (cluster unavailable or access denied) would repeat for every remaining job, so the command should
+/// stop.
 fn is_fatal(error: &ApiError) -> bool {
     match error.kind {
         ErrorKind::Unavailable | ErrorKind::Denied => true,

@@ -1,4 +1,4 @@
-//! `drigs jobs`.
+//! `drigs jobs`: lists jobs.
 
 use clap::Args;
 

@@ -1,4 +1,4 @@
-//! `drigs logs ID`.
+//! `drigs logs ID`: prints or follows a job's output.
 
 mod all;
 mod attempts;
@@ -140,7 +140,8 @@ async fn read(
     }
 }
 
-/// Resolves the target to a task; a job means its first task. Also returns the job spec, unless a rank or node was selected.
+/// Returns the task whose logs to show; a job ID selects the job's first task. Also returns the job spec, unless the user
+/// selected one rank or node.
 async fn task(
     args: &LogsArgs,
     session: &mut Session<'_>,
@@ -167,7 +168,7 @@ async fn task(
     }
 }
 
-/// Copies one stream to stdout, and updates `request` with the position to resume from.
+/// Copies a log stream to stdout. Records its progress in the request, so that an interrupted stream can be resumed.
 async fn stream(
     request: &mut LogRequest,
     stamps: &mut Stamps,

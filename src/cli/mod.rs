@@ -155,7 +155,8 @@ enum Command {
     Man { dir: PathBuf },
 }
 
-/// Runs the `drigs` client. The first argument is the program name. `roles` has the service commands, such as `lab`.
+/// Runs the `drigs` client on a full command line, including the program name. `roles` describes the commands that start a
+/// service, such as `controller`, so that help and completions can list them.
 pub fn main(
     args: impl IntoIterator<Item = OsString>,
     offline: &dyn Offline,
@@ -186,7 +187,7 @@ pub fn main(
     }
 }
 
-/// Runs `drigs lab`.
+/// Runs `drigs lab`, which manages a local test cluster.
 pub fn run_lab(args: lab::LabArgs) -> ExitCode {
     let result = tokio::runtime::Runtime::new()
         .map_err(anyhow::Error::from)

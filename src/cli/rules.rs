@@ -21,7 +21,9 @@ enum PolicyAction {
 #[derive(Args, Clone, Debug)]
 struct PolicySet {
     /// A queue order (fifo, priority, drf, srsf, las), a placement rule (first-fit, best-fit, bin-pack, spread, memory-aware,
-    /// topology-aware, fragmentation), or both. Also accepts DRIGS 0.1 names, such as gang(best-fit) or MemoryAwareScheduler
+    /// topology-aware, fragmentation), or both. drf is dominant resource fairness; srsf starts the job with the least GPU time
+    /// left; las does so with estimates from finished jobs. Also accepts DRIGS 0.1 names, such as gang(best-fit) or
+    /// MemoryAwareScheduler
     #[arg(value_name = "POLICY")]
     words: Vec<String>,
     /// Waiting time that raises a job's priority by one; `none` disables ageing

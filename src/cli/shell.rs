@@ -1,7 +1,7 @@
 //! `drigs shell`: an interactive terminal on a worker, with allocated resources.
 //!
-//! The command submits a job that connects back to this machine. The certificate to expect and the secret to present travel in
-//! the job's files, which other users cannot read.
+//! The command submits a job that connects back to this machine over TLS. The job verifies this machine's certificate and
+//! authenticates with a secret. Both are uploaded as job files, which other users cannot read.
 
 use std::{
     io::{self, IsTerminal as _, Read as _, Write as _},
@@ -45,7 +45,7 @@ type Connection = TlsStream<TcpStream>;
 
 const REMOTE_SCRIPT: &str = include_str!("shell/far_end.py");
 const SECRET_LEN: usize = 32;
-/// Time allowed for a connection to authenticate, so that an idle one cannot block the job's connection.
+/// Time allowed for an incoming connection to authenticate, so that an idle peer cannot keep the shell job from connecting.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time to wait for the job to finish after its connection closes.
@@ -59,7 +59,9 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
             "shell needs a terminal; in scripts, use `drigs submit --wait -- COMMAND`",
         ));
     }
-    let to_failure = |error: io::Error| Failure::failed(format!("cannot listen: {error}"));
+    let to_failure = |error: io::Error| {
+        Failure::failed(format!("cannot listen for the shell job's connection: {error}"))
+    };
     let host = local_address(session.api).await?;
     let listener = TcpListener::bind((host, 0)).await.map_err(to_failure)?;
     let port = listener.local_addr().map_err(to_failure)?.port();
@@ -98,7 +100,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Submits the job that connects back to this machine.
+/// Submits the job that starts the shell on a worker and connects it back to this machine.
 async fn submit_job(
     args: ShellArgs,
     config: &str,
@@ -131,7 +133,8 @@ async fn submit_job(
     submitted.job_id.ok_or_else(|| Failure::failed("the controller returned no job ID"))
 }
 
-/// Returns the local IP address on the route to the controllers, assuming that workers are on the same network.
+/// Returns the IP address at which a worker can reach this machine. Uses the interface that leads to the controllers, assuming
+/// that workers are on the same network.
 async fn local_address(api: &dyn Api) -> Result<IpAddr, Failure> {
     let cluster = api.cluster().await?;
     let names: Vec<String> = cluster.members.into_iter().map(|member| member.address).collect();
@@ -150,7 +153,7 @@ async fn local_address(api: &dyn Api) -> Result<IpAddr, Failure> {
     Err(Failure::failed("this machine has no IPv4 route to any controller"))
 }
 
-/// Returns the first connection that presents `secret`.
+/// Accepts connections until one authenticates with the shell job's secret, and returns that connection.
 async fn accept(
     listener: &TcpListener,
     acceptor: &TlsAcceptor,

@@ -13,7 +13,8 @@ use crate::spec;
 #[derive(Args, Clone, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct SimulateArgs {
-    /// Job trace: output of `drigs usage --export`, SWF, or CSV in openb or Muri format; - for stdin
+    /// Job trace: output of `drigs usage --export`, Standard Workload Format (SWF), or CSV as in the public openb or Muri GPU
+    /// traces; - for stdin
     trace: PathBuf,
     /// File that lists the machines; overrides those in the trace
     #[arg(long, value_name = "FILE", help_heading = "Machines")]
@@ -21,13 +22,15 @@ pub struct SimulateArgs {
     /// Simulate identical machines: machine count, GPUs per machine and GPU model
     #[arg(long, value_name = "8x8xV100", conflicts_with = "machines", value_parser = cluster, help_heading = "Machines")]
     cluster: Option<Cluster>,
-    /// Queue order: fifo, priority, drf, srsf or las
+    /// Queue order: fifo, priority, drf (dominant resource fairness), srsf (least GPU time left first) or las (like srsf, with
+    /// estimates from finished jobs)
     #[arg(long, value_name = "ORDER", value_parser = parsed::<QueueOrder>, help_heading = "Policies")]
     order: Option<QueueOrder>,
     /// Placement rule, such as best-fit, bin-pack or spread
     #[arg(long, value_name = "RULE", value_parser = parsed::<PlacementRule>, help_heading = "Policies")]
     placement: Option<PlacementRule>,
-    /// Policies to compare, baseline first, such as fifo,drf,srsf+bin-pack [default: all queue orders]
+    /// Policies to compare, baseline first. Each is a queue order, a placement rule or both: fifo,priority+bin-pack [default: all
+    /// queue orders]
     #[arg(long, value_name = "POLICIES", value_delimiter = ',', help_heading = "Policies")]
     compare: Vec<String>,
     /// Make all jobs preemptible, up to N times per task [default: only jobs marked preemptible, with the default limit]
@@ -42,13 +45,14 @@ pub struct SimulateArgs {
     /// Plot utilization and queue length over time
     #[arg(long, value_name = "FILE.svg", conflicts_with = "protocol")]
     plot: Option<PathBuf>,
-    /// Measure fragmentation instead: fill the machines with endless jobs and report the GPU allocation
+    /// Measure GPU fragmentation instead of replaying the trace: fill the machines with jobs that never end, and report the share
+    /// of GPUs allocated
     #[arg(long, value_enum, help_heading = "Fragmentation test")]
     protocol: Option<Protocol>,
-    /// With --protocol: add jobs until they request this percentage of all GPUs
+    /// In the fragmentation test, add jobs until they request this percentage of all GPUs
     #[arg(long, value_name = "PERCENT", default_value_t = 130, requires = "protocol", value_parser = clap::value_parser!(u64).range(1..=1000), help_heading = "Fragmentation test")]
     fill: u64,
-    /// With --protocol: number of runs, each with a different random job order
+    /// Number of runs of the fragmentation test, each with a different random job order
     #[arg(long, value_name = "N", default_value_t = 10, requires = "protocol", value_parser = clap::value_parser!(u64).range(1..=1000), help_heading = "Fragmentation test")]
     seeds: u64,
 }
@@ -79,7 +83,7 @@ struct PolicyResult {
 #[derive(Debug, Serialize)]
 struct PackingResult {
     policy: String,
-    /// Percentage of GPUs allocated, averaged over all seeds.
+    /// Percentage of GPUs allocated in the fragmentation test, averaged over its randomized runs.
     allocation: f64,
     seeds: Vec<Filled>,
 }
@@ -284,7 +288,7 @@ fn fill(
     session: &mut Session<'_>,
 ) -> Result<(), Failure> {
     if trace.gpus() == 0 {
-        return Err(Failure::usage("the machines have no GPUs to fill"));
+        return Err(Failure::usage("the fragmentation test needs machines with GPUs"));
     }
     let seeds: Vec<u64> = (1..=args.seeds).collect();
     let pack = |(name, policy): &(String, Policy)| {

@@ -1,4 +1,4 @@
-//! `drigs status`.
+//! `drigs status`: shows a summary of the cluster.
 
 use std::time::Duration;
 

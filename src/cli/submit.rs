@@ -1,4 +1,4 @@
-//! `drigs submit`.
+//! `drigs submit`: submits a command, script or job file.
 
 mod context;
 mod dry_run;
@@ -117,7 +117,8 @@ pub async fn run(args: SubmitArgs, session: &mut Session<'_>) -> Result<(), Fail
     wait::exit_status(&finished)
 }
 
-/// Adds the idempotency key to an `Unavailable` error. The job may have been accepted, and a retry with the same key is safe.
+/// If a submission failed because the cluster was unavailable, adds a hint to retry with the same idempotency key. The job may
+/// have been accepted anyway, and the key prevents a duplicate.
 fn with_retry_hint(error: ApiError, key: &str) -> Failure {
     let unknown = error.kind == ErrorKind::Unavailable;
     let mut failure = Failure::from(error);

@@ -43,7 +43,7 @@ impl<'a, T> Table<'a, T> {
         self.push(header, &|item| cell(item).into())
     }
 
-    /// Shows the following columns only if `enabled`.
+    /// Makes the columns that are added after this call conditional: they appear only if `enabled` is true.
     pub fn when(self, enabled: bool) -> Self {
         Table { enabled, ..self }
     }
@@ -115,7 +115,7 @@ impl Cell {
         Cell { text: state.as_str().to_owned(), colour }
     }
 
-    /// Returns a cell that is green if `text` equals `good`, and yellow otherwise.
+    /// Returns a status cell: green if the text equals the given healthy value, such as `READY`, and yellow otherwise.
     pub fn health(text: &str, good: &str) -> Cell {
         let colour = if text == good { Color::Green } else { Color::Yellow };
         Cell { text: text.to_owned(), colour: Some(colour) }
@@ -131,7 +131,7 @@ impl Cell {
 }
 
 impl<T: ToString> From<T> for Cell {
-    /// Keeps only the first line and shows empty text as `-`, so that scripts can count columns.
+    /// Converts a value to a table cell, keeping only its first line. Empty text becomes `-`, so that scripts can count columns.
     fn from(text: T) -> Cell {
         let text = text.to_string();
         let line = sanitize(text.lines().next().unwrap_or_default().trim());

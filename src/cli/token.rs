@@ -50,11 +50,11 @@ struct CreateArgs {
 enum TokenRole {
     /// Read-only access
     Viewer,
-    /// Also submit and manage own jobs
+    /// Read access, plus submitting and managing the user's own jobs
     User,
     /// Full access
     Admin,
-    /// Join as a worker, which then receives its own token
+    /// Lets a machine join the cluster as a worker; it then receives a token of its own
     Worker,
 }
 

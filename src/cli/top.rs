@@ -69,7 +69,7 @@ pub async fn watch<B: Backend>(
     let mut pending: Option<LocalBoxFuture<'_, Reply>> = None;
     loop {
         let drawn = terminal.draw(|frame| draw::draw(frame, &mut app, screen));
-        drawn.map_err(|error| Failure::failed(format!("cannot draw: {error}")))?;
+        drawn.map_err(|error| Failure::failed(format!("cannot draw on the terminal: {error}")))?;
         tokio::select! {
             biased;
             snapshot = &mut refresh => {
@@ -86,7 +86,7 @@ pub async fn watch<B: Backend>(
                 }
                 refresh = fetch_snapshot(api, consistency, every);
             }
-            done = async { pending.as_mut().expect("guarded below").await }, if pending.is_some() => {
+            done = async { pending.as_mut().expect("this branch runs only with a pending request").await }, if pending.is_some() => {
                 pending = None;
                 match done {
                     Reply::Details(details) => app.set_details(details),
@@ -122,7 +122,7 @@ enum Reply {
     Message(String),
 }
 
-/// Fetches a cluster snapshot after the delay `after`.
+/// Waits for the given delay, then fetches the cluster state for the next screen refresh.
 fn fetch_snapshot(
     api: &dyn Api,
     consistency: Consistency,
@@ -152,7 +152,7 @@ fn cancel(api: &dyn Api, job: JobId, user: UserName) -> LocalBoxFuture<'_, Reply
     })
 }
 
-/// Fetches a job's explanation and log tail.
+/// Fetches the contents of a job's details pane: the output of `drigs explain` and the last log lines.
 fn fetch_details<'a>(
     api: &'a dyn Api,
     screen: &'a Screen<'_>,

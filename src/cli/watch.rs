@@ -19,7 +19,8 @@ fn interval(text: &str) -> Result<f64, String> {
 }
 
 impl Watch {
-    /// Runs `show` once, or repeatedly until Ctrl-C. While watching, an unreachable cluster is reported and retried.
+    /// Runs a command once, or with `--watch` repeatedly until Ctrl-C. While watching, an unreachable cluster is reported and
+    /// retried.
     pub async fn run(
         self,
         session: &mut Session<'_>,

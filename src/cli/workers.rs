@@ -42,7 +42,7 @@ enum Action {
     },
 }
 
-/// Help for the agent's commands, which share the name `drigs worker`.
+/// Help text for the `drigs worker` commands that run on the worker's own machine, such as starting the agent.
 const AGENT_HELP: &str = "\
 On a worker's own machine (see `drigs help worker`):
   drigs worker --join HOST:PORT          Run the worker agent
@@ -85,8 +85,8 @@ fn table(workers: &[WorkerView], screen: &Screen<'_>) -> String {
         .draw(screen)
 }
 
-/// Returns why a worker is not ready, starting with `unreachable` for SILENT and `unhealthy` for UNWELL. The status itself
-/// keeps its released value, because scripts compare it.
+/// Returns the text that says why a worker is not ready. It explains the status SILENT as `unreachable` and UNWELL as
+/// `unhealthy`. Those status names stay as in DRIGS 0.2, because scripts compare them.
 pub fn reason(worker: &WorkerView) -> String {
     let state = (worker.state() != worker.status).then(|| worker.state().to_lowercase());
     state.into_iter().chain(worker.reason.clone()).collect::<Vec<_>>().join(": ")

@@ -156,8 +156,8 @@ pub async fn restore(args: RestoreArgs, session: &mut Session<'_>) -> Result<(),
     session.screen.show(&restored, |screen| restored_text(&restored, adopt_workers, screen))
 }
 
-/// Fails if `address` belongs to the original cluster and that cluster is running. Its clients would submit to the restored
-/// cluster by mistake, and those jobs would be lost.
+/// Refuses to restore a backup onto a controller address of the backed-up cluster while that cluster is still running. Its
+/// clients would submit to the restored cluster by mistake, and those jobs would be lost.
 async fn check_address_unused(
     file: &Path,
     address: &str,

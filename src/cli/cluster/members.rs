@@ -23,7 +23,7 @@ pub struct NewMember {
     pub address: String,
 }
 
-/// A learner counts as caught up when it lags by at most this many log entries.
+/// A new controller (a Raft learner) counts as caught up when it is at most this many log entries behind the leader.
 const MAX_LAG: u64 = 128;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -75,7 +75,8 @@ async fn add_learner(
     catch_up(*id, address, wait, session).await
 }
 
-/// Replaces a voter only after the new controller has caught up, so that error tolerance never drops.
+/// Replaces one controller with another. The old one keeps its vote until the new one has caught up, so fault tolerance never
+/// drops.
 pub async fn replace(
     old: u64,
     new: NewMember,
@@ -153,7 +154,7 @@ fn progress(member: &MemberView, last: Option<u64>) -> String {
         (_, Some(matched), Some(last)) if last > 0 => {
             format!("replicated {matched} of {last} entries ({}%)", percent(matched, last))
         }
-        _ => String::from("it is receiving a snapshot or has not responded yet"),
+        _ => String::from("the new controller is receiving a snapshot or has not responded yet"),
     }
 }
 

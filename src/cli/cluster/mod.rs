@@ -162,7 +162,7 @@ async fn status(watch: Watch, session: &mut Session<'_>) -> Result<(), Failure> 
         .await
 }
 
-/// Returns the summary line, which names the leader or the reason why there is none.
+/// Returns the summary line of `drigs cluster status`, which names the leader or says why there is none.
 fn summary(cluster: &ClusterView) -> String {
     let ClusterView { cluster_id: id, answered_by, term, .. } = cluster;
     if let Some(reason) = &cluster.waits_for {
@@ -209,7 +209,7 @@ fn quorum_warning(cluster: &ClusterView) -> Option<String> {
     (down > 0 && 2 * up <= all).then(|| format!(" (no quorum: {up} of {all} voters reachable)"))
 }
 
-/// Formats a member's role, with the replication progress of a learner.
+/// Formats a controller's Raft role. For a learner, adds how much of the log it has replicated: `LEARNER 40%`.
 fn role(member: &MemberView, last: Option<u64>) -> String {
     match (member.role.as_str(), member.matched.zip(last)) {
         ("LEARNER", Some((matched, last))) => format!("LEARNER {}%", percent(matched, last)),

@@ -66,8 +66,8 @@ pub async fn run(args: RecoverArgs, session: &mut Session<'_>) -> Result<(), Fai
     session.screen.show(&recovered, |_| recovered_text(&recovered, &data_dir))
 }
 
-/// Fails if the other controllers are still working. A healthy majority would shut down on learning of the recovery, and all
-/// entries that the survivor lacks would be lost.
+/// Refuses recovery if the controllers that are presumed lost are still working. Recovery would shut down their healthy majority
+/// and lose every log entry that the recovering controller lacks.
 async fn check_peers_lost(survivor: &SurvivorView, session: &Session<'_>) -> Result<(), Failure> {
     let probes = survivor.others.iter().map(async |other| {
         let api = (session.connect_to)(other.address.clone()).ok()?;
@@ -119,7 +119,7 @@ fn check_log_is_newest<'a>(
     )))
 }
 
-/// Returns why another controller's view of the cluster rules out recovery, if it does.
+/// Checks the status that another controller reports. Returns the reason to abort recovery, such as a working quorum, or `None`.
 fn abort_reason(survivor: &SurvivorView, cluster: &ClusterView) -> Option<String> {
     let SurvivorView { controller, cluster_id, .. } = survivor;
     let peer_cluster = &cluster.cluster_id;
@@ -139,7 +139,8 @@ fn abort_reason(survivor: &SurvivorView, cluster: &ClusterView) -> Option<String
     }
 }
 
-/// Returns a member that reports a leader and a quorum in this cluster, or in a cluster recovered from it.
+/// Asks each listed controller for its status, and returns one that still has a leader and a quorum. Only the given cluster and
+/// clusters recovered from it count.
 pub async fn find_quorum(
     cluster_id: &str,
     members: &[LostMember],
@@ -154,7 +155,8 @@ pub async fn find_quorum(
     replies.find(|(_, cluster)| is_related(cluster_id, cluster) && has_quorum(cluster))
 }
 
-/// Returns whether `cluster` is the same cluster or the result of another recovery of it.
+/// Returns whether a controller's status belongs to the cluster with the given ID, or to a cluster that another run of `drigs
+/// cluster recover` made from it.
 fn is_related(cluster_id: &str, cluster: &ClusterView) -> bool {
     match relation(cluster_id, &cluster.cluster_id) {
         Relation::Same | Relation::Newer | Relation::Rival => true,

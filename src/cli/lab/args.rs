@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 pub struct LabArgs {
     #[command(subcommand)]
     pub action: Option<LabAction>,
-    /// Lab directory [default: a temporary directory, removed on exit]
+    /// Directory for the test cluster's data and logs [default: a temporary directory, removed on exit]
     #[arg(long)]
     pub dir: Option<PathBuf>,
     /// Number of controllers
@@ -41,24 +41,24 @@ pub struct LabArgs {
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum LabAction {
-    /// Stop a detached lab and all its jobs
+    /// Stop a test cluster that was started with --detach, and all its jobs
     Stop {
-        /// Lab directory
+        /// Directory of the test cluster, as given to `drigs lab --dir`
         #[arg(long)]
         dir: PathBuf,
     },
-    /// Restart lab processes that have exited
+    /// Restart the test cluster's controllers and workers that have exited
     Start {
         /// Process names, such as controller-1 [default: all that have exited]
         #[arg(value_name = "NAME")]
         names: Vec<String>,
-        /// Lab directory
+        /// Directory of the test cluster, as given to `drigs lab --dir`
         #[arg(long)]
         dir: PathBuf,
     },
-    /// Show the status of the lab's processes and cluster
+    /// Show the test cluster's processes, leader and workers
     Status {
-        /// Lab directory
+        /// Directory of the test cluster, as given to `drigs lab --dir`
         #[arg(long)]
         dir: PathBuf,
     },

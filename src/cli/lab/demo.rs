@@ -20,21 +20,22 @@ use crate::rpc::client::Client;
 use futures::StreamExt;
 
 const ARRAY_TASKS: u32 = 40;
-/// The long job prints this many lines, five a second.
+/// Number of lines that the demo's long-running job prints, at five per second.
 const TICKS: u32 = 40;
 /// Number of clients that submit continuously during the failover.
 const SUBMITTERS: usize = 4;
 /// Timeout of each step of the demo.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Runs the demo against a started lab.
+/// Runs the failover demo on a local test cluster that is already running.
 pub async fn run(
     layout: &Layout,
     client: &Client,
     processes: &mut Processes,
 ) -> anyhow::Result<()> {
     let demo = Demo { client: client.clone(), witness: layout.dir.join("witness") };
-    fs::create_dir_all(&demo.witness).context("cannot create the witness directory")?;
+    fs::create_dir_all(&demo.witness)
+        .context("cannot create the directory in which demo jobs record their starts")?;
 
     step("Submitting an array of 40 tasks and a long-running job.");
     let array = demo.submit("array", demo.array()).await?;
@@ -52,7 +53,9 @@ pub async fn run(
         .collect();
     tokio::time::sleep(Duration::from_millis(500)).await;
     let leader = demo.leader().await?;
-    let pid = processes.controller_pid(leader).context("the leader is not in this lab")?;
+    let pid = processes
+        .controller_pid(leader)
+        .context("cannot kill the leader: this `drigs lab` did not start its process")?;
     step(&format!(
         "Killing the leader, controller {leader} (pid {pid}), with SIGKILL while {SUBMITTERS} clients keep submitting."
     ));
@@ -84,8 +87,14 @@ pub async fn run(
         [array, long].into_iter().chain(acknowledged.iter().map(|it| it.job)).collect();
     demo.wait_for_jobs(&jobs).await?;
     let after = demo.only_task(long).await?;
-    ensure!(after.attempt == before.attempt, "the long job was started a second time");
-    ensure!(demo.ticks(long).await? == TICKS as usize, "the long job lost output");
+    ensure!(
+        after.attempt == before.attempt,
+        "demo failed: the long-running job was restarted during the failover"
+    );
+    ensure!(
+        demo.ticks(long).await? == TICKS as usize,
+        "demo failed: the long-running job lost output during the failover"
+    );
     let tasks = demo.check_witnesses(array, &acknowledged)?;
     demo.wait_for_member(leader).await?;
     step(&format!(
@@ -104,11 +113,11 @@ fn step(line: &str) {
 #[derive(Clone)]
 struct Demo {
     client: Client,
-    /// Directory in which every attempt records its start: evidence of what ran that is independent of the controllers.
+    /// Directory in which each demo task records every start. It shows what really ran, without relying on the controllers.
     witness: PathBuf,
 }
 
-/// A submission that a controller acknowledged, and when.
+/// A job submission that a controller acknowledged, with the time of the acknowledgement.
 struct Acknowledged {
     job: JobId,
     name: String,
@@ -116,7 +125,8 @@ struct Acknowledged {
 }
 
 impl Demo {
-    /// Returns a command that records its start in the witness file `name`, then runs `then`. An append this short is atomic.
+    /// Builds a demo job's shell command, which first appends its attempt ID to a file so that the demo can count starts. Tasks
+    /// can share the file, because such a short append is atomic.
     fn witness_script(&self, name: &str, then: &str) -> Vec<String> {
         let file = self.witness.join(name);
         let script = format!("echo $DRIGS_ATTEMPT_ID >> '{}'; {then}", file.display());
@@ -181,7 +191,7 @@ impl Demo {
         page.tasks.into_iter().next().context("the job has no task")
     }
 
-    /// Returns the number of lines that the long job has printed.
+    /// Returns the number of lines that the demo's long-running job has printed so far.
     async fn ticks(&self, job: JobId) -> anyhow::Result<usize> {
         let request = LogRequest::new(TaskId { job, index: 0 });
         let mut stream = self.client.logs(request).await?;
@@ -255,10 +265,13 @@ impl Demo {
         }
         let prefix = format!("{array}.");
         let array_tasks = starts.keys().filter(|task| task.starts_with(&prefix)).count();
-        ensure!(array_tasks == ARRAY_TASKS as usize, "{array_tasks} tasks of the array ran");
+        ensure!(
+            array_tasks == ARRAY_TASKS as usize,
+            "{array_tasks} tasks of the array ran, but the demo submitted {ARRAY_TASKS}"
+        );
         for submission in acknowledged {
             let times = files.get(&submission.name).copied().unwrap_or(0);
-            ensure!(times == 1, "job {} was acknowledged and ran {times} times", submission.job);
+            ensure!(times == 1, "job {} ran {times} times instead of once", submission.job);
         }
         let jobs: std::collections::BTreeSet<JobId> =
             acknowledged.iter().map(|it| it.job).collect();
@@ -288,8 +301,8 @@ async fn submit_until(
     Ok(acknowledged)
 }
 
-/// The longest time without an acknowledgement between `start` and `end`, including a gap that is still open at `end`.
-/// Returns `None` if nothing was acknowledged after `start`.
+/// Measures the failover outage: the longest time between `start` and `end` in which no submission was acknowledged, including
+/// the time after the last one. Returns `None` if none was acknowledged after `start`.
 fn longest_gap(
     start: Instant,
     end: Instant,

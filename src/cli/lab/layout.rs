@@ -1,4 +1,4 @@
-//! The files and ports of a lab.
+//! The files and ports of a lab, the local test cluster that `drigs lab` runs.
 
 use std::{
     fs,
@@ -39,7 +39,7 @@ const FIRST_PORT: u16 = 10_000;
 const MAX_BIND_TRIES: usize = 100;
 
 impl Layout {
-    /// Creates the lab's directory, or loads the lab that is already there.
+    /// Creates the test cluster's directory, or loads the configuration that an earlier `drigs lab` saved there.
     pub fn create(args: &LabArgs) -> anyhow::Result<Layout> {
         let dir = match &args.dir {
             Some(dir) => dir.clone(),
@@ -55,7 +55,11 @@ impl Layout {
             return Layout::load(&dir);
         }
         let is_empty = fs::read_dir(&dir)?.next().is_none();
-        ensure!(is_empty, "{} is neither empty nor a lab's directory", dir.display());
+        ensure!(
+            is_empty,
+            "{} is neither empty nor a lab's directory; choose another --dir",
+            dir.display()
+        );
         let layout = Layout {
             temporary: args.dir.is_none(),
             token: uuid::Uuid::new_v4().simple().to_string(),
@@ -72,8 +76,12 @@ impl Layout {
 
     pub fn load(dir: &Path) -> anyhow::Result<Layout> {
         let path = dir.join(FILE);
-        let text = fs::read_to_string(&path)
-            .with_context(|| format!("{} is not a lab's directory", dir.display()))?;
+        let text = fs::read_to_string(&path).with_context(|| {
+            format!(
+                "{} is not a lab's directory; pass the --dir that `drigs lab` was started with",
+                dir.display()
+            )
+        })?;
         serde_json::from_str(&text).with_context(|| format!("{} is corrupt", path.display()))
     }
 
@@ -89,7 +97,7 @@ impl Layout {
         self.write(&self.env_file(), &env)
     }
 
-    /// Writes a file with mode 0600, because lab files contain the token.
+    /// Writes a file with mode 0600, because the test cluster's files contain its access token.
     pub fn write(&self, path: &Path, text: &str) -> anyhow::Result<()> {
         let mut options = fs::OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
@@ -145,7 +153,7 @@ impl Layout {
     }
 }
 
-/// Picks free ports for `count` controllers. All stay bound until the end, so that none is picked twice.
+/// Picks free ports for the controllers. Each port stays bound until all are picked, so that none is picked twice.
 fn pick_ports(count: usize) -> anyhow::Result<Vec<Endpoints>> {
     let held: Vec<(TcpListener, TcpListener)> =
         (0..count).map(|_| Ok((bind()?, bind()?))).collect::<anyhow::Result<_>>()?;

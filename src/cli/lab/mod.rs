@@ -33,7 +33,7 @@ use crate::rpc::{
     tls,
 };
 
-/// Maximum time for a lab to become ready.
+/// Maximum time for the local test cluster to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -158,7 +158,8 @@ async fn start(layout: &Layout, names: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns whether a restarted controller accepts connections, or a restarted worker has sent a heartbeat since `began`.
+/// Returns whether a restarted process is ready: a controller must accept connections, and a worker must have sent a new
+/// heartbeat.
 async fn is_ready(layout: &Layout, client: &Client, name: &str, began: Instant) -> bool {
     let ports = layout.controllers.iter().find(|it| controller_name(it.id) == name);
     if let Some(ports) = ports {

@@ -15,13 +15,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::lab::layout::{Endpoints, Layout};
 
-/// The processes of a lab that this process started.
+/// The controller and worker processes that this run of `drigs lab` started.
 pub struct Processes {
     layout: Layout,
     running: BTreeMap<String, Child>,
 }
 
-/// The process IDs of a lab, saved as `pids.json`.
+/// The PIDs of the test cluster's controllers and workers, saved as `pids.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Pids {
     controllers: BTreeMap<u64, u32>,
@@ -249,7 +249,8 @@ pub fn running_names(layout: &Layout) -> Vec<String> {
     alive.map(|(name, _)| name).collect()
 }
 
-/// Whether `pid` is still the process that the lab started: its command line names the lab's directory.
+/// Returns whether a test cluster process is still running. PIDs can be reused, so its command line must name the cluster's
+/// directory.
 pub fn is_running(pid: u32, layout: &Layout) -> bool {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let dir = layout.dir.display().to_string();
@@ -290,7 +291,7 @@ async fn wait_for_exit(pid: u32, layout: &Layout, name: &str) -> anyhow::Result<
     Ok(())
 }
 
-/// Stops a worker's jobs with `drigs worker stop-all`, because jobs outlive the agent by design.
+/// Stops a worker's jobs with `drigs worker stop-all`. Stopping the worker process alone would leave them running.
 fn stop_attempts(layout: &Layout, name: &str) {
     let dir = layout.data_dir(name);
     if !Path::new(&dir).exists() {
@@ -318,7 +319,7 @@ fn terminate(pid: u32) {
     }
 }
 
-/// Returns a lab-wide setting from an environment variable, or `default`.
+/// Returns the value of an environment variable that configures the test cluster, or the default if it is unset.
 fn setting(variable: &str, default: &str) -> String {
     std::env::var(variable).unwrap_or_else(|_| default.to_owned())
 }

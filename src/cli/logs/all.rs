@@ -13,7 +13,7 @@ use crate::model::{JobSpec, TaskId};
 /// Number of log streams that are opened concurrently. They are printed one at a time.
 const CONCURRENCY: usize = 8;
 
-/// Prints the output of every task, using `request` as the template for each.
+/// Prints the output of every task of a job, with the same log options for each.
 pub async fn show(
     request: LogRequest,
     spec: &JobSpec,
@@ -52,7 +52,7 @@ pub async fn show(
         }
     }
     if waiting > 0 {
-        screen.note(format!("(no output from {waiting} more that have not started)"));
+        screen.note(format!("(tasks without output because they have not started: {waiting})"));
     }
     match missing {
         0 => Ok(()),

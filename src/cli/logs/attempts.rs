@@ -6,12 +6,13 @@ use crate::api::{EndingView, TaskView};
 use crate::cli::{Failure, Session, jobs};
 use crate::model::{EndReason, TaskId};
 
-/// Initial poll interval. It is short because the controllers learn an attempt's outcome just after its output ends.
+/// Initial interval for polling a task's state after its log stream ends. It is short because the task's result usually reaches
+/// the controllers moments later.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
-/// Waits until an attempt later than `shown` has started and returns its number, printing at most one notice. Returns `None` if
-/// the task has finished with no further attempt to follow.
+/// Waits for the task to start a newer attempt than the one already printed, and returns its number. Prints at most one notice
+/// about the wait. Returns `None` if the task finishes without another attempt.
 pub async fn next(
     task: TaskId,
     shown: u32,
@@ -38,7 +39,8 @@ pub async fn next(
     }
 }
 
-/// Returns whether the task has moved on to a later attempt or is waiting for one, so that retrying the old worker is pointless.
+/// Returns whether the task has been restarted or is waiting to restart. If so, there is no point in reconnecting to the log
+/// stream of the old attempt.
 pub async fn is_superseded(task: TaskId, attempt: Option<u32>, session: &Session<'_>) -> bool {
     let Ok(Some(view)) = session.task(task).await else { return false };
     let is_later = attempt.is_some_and(|attempt| view.attempt > attempt);
@@ -50,7 +52,7 @@ fn awaits_retry(view: &TaskView) -> bool {
     view.attempt > 0 && view.placed_at.is_none()
 }
 
-/// Returns whether the latest attempt has output. A failed start has its error message as output.
+/// Returns whether the task's latest attempt has a log to read. If the attempt failed to start, its log is the error message.
 fn has_output(view: &TaskView) -> bool {
     let reason = view.ended.as_ref().map(|ended| ended.reason.as_str());
     view.started_at.is_some() || reason == Some(EndReason::StartFailed.as_str())

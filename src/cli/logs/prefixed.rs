@@ -1,4 +1,5 @@
-//! Prints several outputs with a label before each line. On a terminal, progress bars are redrawn below the complete lines.
+//! Prints the logs of several tasks, ranks or nodes, labelling each line with its source. On a terminal, progress bars are
+//! redrawn below the complete lines.
 
 use futures::{StreamExt as _, stream::BoxStream};
 
@@ -11,7 +12,7 @@ use crate::cli::{Failure, Screen};
 /// Terminal height assumed when the terminal does not report its size.
 const DEFAULT_ROWS: u16 = 24;
 
-/// Prints merged output with a label before each line. Returns the attempt's number.
+/// Prints merged logs, labelling each line with its task, rank or node. Returns the number of the attempt that was printed.
 pub async fn print(
     mut pieces: BoxStream<'_, Piece>,
     request: &LogRequest,
@@ -35,14 +36,15 @@ pub async fn print(
     Ok(attempt)
 }
 
-/// The rows above the cursor that show unfinished lines.
+/// The terminal rows at the bottom of the output that show unfinished lines, such as progress bars.
 #[derive(Default)]
 struct ProgressArea {
     rows: usize,
 }
 
 impl ProgressArea {
-    /// The bytes that erase the area, print `complete`, and draw the area again.
+    /// Returns the terminal output that erases the progress bars, prints the newly completed lines, and redraws the bars below
+    /// them.
     fn redraw(&mut self, complete: &[u8], mut unfinished: Vec<String>) -> Vec<u8> {
         let mut bytes = match self.rows {
             0 => Vec::new(),

@@ -7,7 +7,8 @@ use crate::api::{
 };
 use crate::cli::{Failure, Session};
 
-/// Interleaves the ranks of a running attempt, or prints those of a finished attempt in order. Returns the attempt's number.
+/// Prints the logs of a task's ranks or nodes: interleaved while it runs, or one after another once it has finished. Returns the
+/// number of the attempt that was printed.
 pub async fn show(
     request: LogRequest,
     part: Part,

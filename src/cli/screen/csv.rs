@@ -45,7 +45,8 @@ fn cell(value: &Value) -> String {
     }
 }
 
-/// Puts `'` before text that a spreadsheet would evaluate. In many locales, a semicolon, tab or line break also starts a new cell.
+/// Prevents CSV formula injection by putting `'` before text that a spreadsheet would evaluate. Also checks the text after each
+/// semicolon, tab or line break, because many locales start a new cell there.
 fn escape_formulas(text: &str) -> String {
     let escape = |part: &str| {
         let start = part.trim_start_matches(|c: char| c.is_whitespace() || c == '"');

@@ -22,7 +22,7 @@ pub enum Format {
     Csv,
 }
 
-/// The two streams of a command. stdout carries data, stderr everything else.
+/// A command's output streams and formatting settings. Data goes to stdout; notices and errors go to stderr.
 pub struct Screen<'a> {
     pub out: &'a mut dyn Write,
     pub err: &'a mut dyn Write,
@@ -38,7 +38,7 @@ pub struct Screen<'a> {
 }
 
 impl Screen<'_> {
-    /// Prints `view` in the selected format. `table` renders the human-readable formats.
+    /// Prints a command's result in the format that `--output` selects. The `table` callback renders the human-readable formats.
     pub fn show(
         &mut self,
         view: &impl Serialize,
@@ -107,7 +107,7 @@ impl Screen<'_> {
         }
     }
 
-    /// Returns the time from `from` to `to`, or to now.
+    /// Returns the time between two timestamps. A missing end time means now.
     pub fn elapsed(&self, from: Timestamp, to: Option<Timestamp>) -> Millis {
         let length = to.unwrap_or_else(|| self.now()).since(from);
         // Round durations above ten seconds down to whole seconds.

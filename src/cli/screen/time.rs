@@ -4,7 +4,7 @@ use jiff::tz::TimeZone;
 
 use crate::model::Timestamp;
 
-/// Formats the time of day, preceded by the day unless it is today, and by the year unless it is this year.
+/// Formats a timestamp for a table. Omits the date if it is today, and the year if it is the current one.
 pub fn short(at: Timestamp, now: Timestamp, zone: &TimeZone) -> String {
     let local = |at: Timestamp| {
         let millis = i64::try_from(at.0).ok()?;

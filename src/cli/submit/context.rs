@@ -1,11 +1,12 @@
-//! Records the context of the `drigs` process in a job (see [`submit_context`]).
+//! Records the submitter's environment variables, umask and script path in a job (see [`submit_context`]).
 
 use std::{env, fs, os::unix::fs::PermissionsExt as _};
 
 use crate::model::submit_context::{self, STDIN_SCRIPT};
 use crate::spec::Draft;
 
-/// Adds the umask, and the part of the environment that `--export` selects. Skips variables that are not UTF-8.
+/// Copies the submitter's umask, and the environment variables that `--export` selects, into the job. Skips variables that are
+/// not UTF-8.
 pub fn capture(mut draft: Draft) -> Draft {
     let shell = env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
@@ -23,7 +24,8 @@ fn umask() -> Option<String> {
     Some(status.lines().find_map(|line| line.strip_prefix("Umask:"))?.trim().to_owned())
 }
 
-/// The script's `$0`: the path as typed, with `./` before the bare name of an executable, as a shell requires.
+/// Returns the path that a submitted script sees as `$0`. It is the path as typed, except that an executable `job.sh` becomes
+/// `./job.sh`, as when run from a shell.
 pub fn script_path(file: &str) -> String {
     let is_descriptor = file == "-" || file == "/dev/stdin" || file.starts_with("/dev/fd/");
     match fs::metadata(file).ok().filter(|it| it.is_file() && !is_descriptor) {

@@ -12,23 +12,25 @@ use crate::model::{
 use crate::rpc::api::Submitted;
 use crate::spec::{changed_keys, shell_entrypoint};
 
-/// The job file keys that have their own rows. `execution.env` must stay here, because its values can be secret.
+/// Job file keys that `--dry-run` shows in its summary and omits from its list of other settings. `execution.env` must stay here,
+/// or that list would print variable values, which can be secret.
 const SUMMARIZED: &str = "name queue nodes time_limit execution.entrypoint execution.env execution.working_dir \
     runtime.container_image resources.cpus resources.memory_bytes resources.gpus resources.gpu resources.gpu_memory_bytes \
     resources.gpu_sharing resources.min_compute_capability";
 
-/// The controller's response and the resolved job. Omits the values of environment variables.
+/// The output of a dry run: the controller's response and the job's final settings. Omits the values of environment variables.
 #[derive(Serialize)]
 pub struct DryRun<'a> {
     #[serde(flatten)]
     submitted: &'a Submitted,
     command: Vec<&'a str>,
     resources: String,
-    /// `None` for a job that runs in its `--files` or in its image's working directory.
+    /// The job's working directory. `None` if the job runs in a copy of its uploaded files or in its container image's default
+    /// directory.
     directory: Option<&'a String>,
     python_environment: Option<&'a String>,
     variables: Vec<&'a str>,
-    /// All other non-default settings, by job file key.
+    /// The job's non-default settings that the dry-run summary does not already show, by job file key.
     options: BTreeMap<&'static str, serde_json::Value>,
     #[serde(skip)]
     spec: &'a JobSpec,

@@ -72,7 +72,7 @@ pub enum Order {
     Time,
 }
 
-/// An action that a key press requests from the event loop.
+/// Work that the event loop must do after a key press, such as cancelling a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Quit,

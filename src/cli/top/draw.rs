@@ -20,7 +20,7 @@ use crate::model::{JobId, TaskState, UserName, counted};
 
 /// Width of a usage bar, in characters.
 const BAR_WIDTH: usize = 10;
-/// Percentage of the body's height that the worker pane gets when the job list fills the rest.
+/// Percentage of the available height that the worker pane gets when the worker and job lists do not both fit.
 const WORKER_PANE_PERCENT: u16 = 40;
 
 pub fn draw(frame: &mut Frame<'_>, app: &mut App, screen: &Screen<'_>) {
@@ -242,7 +242,7 @@ fn job_row(job: &JobView, screen: &Screen<'_>) -> Row<'static> {
     ])
 }
 
-/// Returns the details pane: the full explanation, then as much of the log tail as fits.
+/// Renders a job's details pane: why the job is in its current state, then as many of its last log lines as fit.
 fn details_pane(job: JobId, details: Option<&Details>, area: Rect) -> Paragraph<'static> {
     let Some(details) = details else { return Paragraph::new(format!("job {job} …")) };
     let mut lines: Vec<Line<'static>> =

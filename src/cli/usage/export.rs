@@ -12,7 +12,7 @@ use crate::replay::{Job, Machine, Model};
 /// Page size for listing jobs and tasks.
 const PAGE: u32 = 1000;
 const CONCURRENCY: usize = 16;
-/// Maximum number of run times exported per array. The simulator cycles through them for larger arrays.
+/// Maximum number of task run times exported per job array. For a larger array, the simulator reuses these run times in turn.
 const MAX_TASKS: usize = 1000;
 
 /// Writes the trace to `target`, or to stdout for `-`.
