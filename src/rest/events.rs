@@ -116,7 +116,8 @@ pub(super) async fn events(
 
 const NEXT: axum::http::HeaderName = axum::http::HeaderName::from_static("x-next-cursor");
 
-/// Streams the first page and all later events, across leader changes. Ends with a `broken` event if the caller loses access.
+/// Streams the events already fetched and then all new ones, across leader changes. If the caller loses access, the stream ends
+/// with an error event named `broken`.
 fn follow(
     api: Arc<dyn Api>,
     filter: EventFilter,

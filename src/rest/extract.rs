@@ -14,7 +14,7 @@ use crate::model::Timestamp;
 use crate::rpc::{auth, peer::Peer};
 use crate::spec;
 
-/// The API, restricted to the permissions of the request's token.
+/// Extractor that authenticates a request. It holds a handle to the cluster API with only the permissions of the caller's token.
 pub struct Caller(pub Arc<dyn Api>);
 
 /// The job or task ID in the request path.
@@ -66,9 +66,9 @@ fn credential(headers: &HeaderMap) -> Option<&str> {
     bearer.or_else(|| get(KEY_HEADER)).filter(|credential| !credential.is_empty())
 }
 
-/// Returns whether a browser may be sending the request for another site's page (CSRF). Without this check, any page opened on
-/// this machine could submit jobs to a controller that needs no token. After DNS rebinding a page can set any token header, so
-/// only a valid token counts.
+/// Returns whether a request may come from another site's page in a browser (CSRF). Without this check, any page opened on this
+/// machine could submit jobs to a controller that needs no token. Such a request must have a valid token: the mere presence of
+/// the header proves nothing, because DNS rebinding lets a page set it.
 fn is_cross_origin(headers: &HeaderMap, from: Option<IpAddr>) -> bool {
     let get = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = get(header::HOST.as_str()).unwrap_or_default();

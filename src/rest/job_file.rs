@@ -13,7 +13,7 @@ use utoipa::{PartialSchema, ToSchema};
 
 use crate::spec::{self, Kind};
 
-/// The only section and key that a job file must have.
+/// The path of the only required key in a job file, `execution.entrypoint`.
 const REQUIRED: [&str; 2] = ["execution", "entrypoint"];
 
 #[derive(Debug, serde::Deserialize)]
@@ -49,7 +49,7 @@ fn title(section: &str) -> String {
     section[..1].to_uppercase() + &section[1..]
 }
 
-/// Describes the keys of one section, or the top-level keys if `section` is empty.
+/// Builds the OpenAPI schema of one job file section, such as `resources`. An empty name selects the top-level keys.
 fn section(section: &str) -> ObjectBuilder {
     let closed = Some(AdditionalProperties::FreeForm(false));
     spec::keys().fold(ObjectBuilder::new().additional_properties(closed), |object, (_, key)| {

@@ -28,7 +28,8 @@ use crate::model::{Explanation, JobId, StateSet, TaskState};
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct ListQuery {
-    /// Only jobs with a task in one of these comma-separated states. `WAITING` is `PENDING,QUEUED,SCHEDULED`. `COMPLETED` requires all tasks.
+    /// Return only jobs with a task in one of these comma-separated states. `WAITING` is short for `PENDING,QUEUED,SCHEDULED`.
+    /// `COMPLETED` matches only if all of the job's tasks have completed.
     #[param(
         pattern = "^((WAITING|PENDING|QUEUED|SCHEDULED|RUNNING|RECOVERING|COMPLETED|FAILED|CANCELLED)(,(WAITING|PENDING|QUEUED|SCHEDULED|RUNNING|RECOVERING|COMPLETED|FAILED|CANCELLED))*)?$"
     )]
@@ -137,7 +138,8 @@ async fn with_details(api: &Arc<dyn Api>, views: Vec<JobView>) -> Result<Vec<Job
     detailed.buffered(CONCURRENCY).try_collect().await
 }
 
-/// Fetches a job's details. A spec never changes, so a stale local read is tried before asking the leader.
+/// Fetches a job's details from this controller's own state, and asks the leader only if the job is missing there. A stale read
+/// is enough, because a job's spec never changes.
 async fn look_up(api: &Arc<dyn Api>, id: JobId) -> Result<JobDetail, ApiError> {
     match api.job(id, Consistency::Stale).await {
         Err(error) if error.kind == ErrorKind::NotFound => {
@@ -147,7 +149,7 @@ async fn look_up(api: &Arc<dyn Api>, id: JobId) -> Result<JobDetail, ApiError> {
     }
 }
 
-/// Fetches the cluster's GPUs if any of `jobs` has a GPU allocation that needs device names.
+/// Fetches the cluster's GPU list, to show allocated GPUs by name. Skips the request if none of the jobs holds a GPU.
 async fn held_gpus(
     api: &Arc<dyn Api>,
     mut jobs: impl Iterator<Item = &JobView>,
@@ -158,7 +160,7 @@ async fn held_gpus(
     }
 }
 
-/// Get a job and its first tasks.
+/// Get a job with the start of its task list; `/v1/jobs/{id}/tasks` lists all tasks.
 #[utoipa::path(get, path = "/v1/jobs/{id}", tag = "jobs", params(("id" = String, Path, description = "Job ID")),
     responses((status = 200, body = Details), Problem))]
 pub(super) async fn show(
@@ -385,7 +387,7 @@ async fn act(
     action: JobAction,
     word: &str,
 ) -> Result<Json<ActionResult>, Problem> {
-    // Send no idempotency key: the controller adds one at the feature levels that deduplicate actions.
+    // Send no idempotency key: the controller adds one if the cluster is new enough to deduplicate job actions.
     let by = app.entrance.default_user();
     api.act_once(ActRequest { target, action, by, key: None }).await?;
     let job = api.job(target.job(), Consistency::Linearizable).await?.job;

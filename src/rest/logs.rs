@@ -58,7 +58,7 @@ pub(super) struct LogsQuery {
     progress: bool,
 }
 
-/// Interval for checking whether a followed task has started.
+/// Interval for checking whether a waiting task has started, while a client follows its logs.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Get a task's output. A job ID selects the job's first task.
@@ -123,7 +123,8 @@ pub(super) async fn read(
     Ok(response)
 }
 
-/// Opens the output that `request` names, or all `parts` of its task. A follower of a waiting task gets the output once the task runs.
+/// Opens a task's log stream, or the streams of all its ranks or nodes if `parts` is set. When following a task that is still
+/// waiting, the output begins once the task runs.
 async fn open(
     api: Arc<dyn Api>,
     request: LogRequest,
@@ -175,7 +176,8 @@ async fn wait_for_start(api: &dyn Api, task: TaskId) -> Result<(), ApiError> {
     }
 }
 
-/// Converts merged output to server-sent events. With `progress`, each change of a progress bar is also an event.
+/// Converts the merged logs of several ranks or nodes to server-sent events. With `progress`, each update of a progress bar is
+/// also an event.
 fn merged_events(
     pieces: BoxStream<'static, Piece>,
     merger: Merger,
@@ -208,7 +210,7 @@ pub(super) fn wants_events(headers: &HeaderMap) -> bool {
     accepts.is_some_and(|types| types.contains("text/event-stream"))
 }
 
-/// Converts output to one event per line, followed by `end`, or by `broken` if reading fails.
+/// Converts a log stream to one server-sent event per line. The last event is named `end`, or `broken` if reading failed.
 fn events<E: fmt::Display>(
     texts: impl Stream<Item = Result<Vec<u8>, E>>,
 ) -> impl Stream<Item = Result<Event, Infallible>> {

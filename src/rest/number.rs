@@ -8,7 +8,11 @@ pub fn integer<'de, D: Deserializer<'de>, N: TryFrom<u64>>(from: D) -> Result<N,
     let integer =
         (number.fract() == 0.0 && (0.0..=9e15).contains(&number)).then_some(number as u64);
     let fitting = integer.and_then(|integer| N::try_from(integer).ok());
-    fitting.ok_or_else(|| D::Error::custom(format!("{number} is not an integer in range")))
+    fitting.ok_or_else(|| {
+        D::Error::custom(format!(
+            "{number} is not an integer in range; it is negative, fractional or too large"
+        ))
+    })
 }
 
 /// A `u32` that also deserializes from a JSON number such as `3.0`.

@@ -36,7 +36,7 @@ pub struct Job {
     pub cpus: f64,
     /// Memory per node, in bytes.
     pub memory: u64,
-    /// Total GPUs across all nodes, as in `spec`.
+    /// Total number of GPUs that the job requests across all nodes.
     pub gpus: u32,
     pub gpus_per_node: u32,
     pub nodes: u32,
@@ -57,14 +57,14 @@ pub struct Job {
     pub error_message: Option<String>,
 }
 
-/// A job with its dependencies and first tasks.
+/// A job with its dependencies and the start of its task list.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Details {
     #[serde(flatten)]
     pub job: Job,
     pub waits_for: Vec<String>,
     pub held_by: Option<String>,
-    /// The job's first tasks; started tasks are listed before waiting ones.
+    /// The job's tasks, truncated for a large array. Started tasks are listed before waiting ones.
     pub task_list: Vec<Task>,
 }
 
@@ -137,7 +137,8 @@ pub struct Worker {
     pub status: String,
     /// Worker state: READY, UNWELL (unhealthy), DRAINING, DRAINED, SILENT (unreachable), or REST_ONLY for a DRIGS 0.1 agent.
     pub state: String,
-    /// Worker state like `state`, but with UNHEALTHY for UNWELL and UNREACHABLE for SILENT.
+    /// Worker state in standard terms. Equals the `state` field, except that UNWELL is written UNHEALTHY and SILENT is written
+    /// UNREACHABLE.
     pub condition: String,
     /// Reason why the worker is not READY.
     pub reason: Option<String>,
@@ -196,7 +197,7 @@ pub struct Device {
     pub topology_tags: BTreeMap<String, String>,
 }
 
-/// Leaves `spec` and `allocation` empty, because they need a [`JobDetail`].
+/// Builds a job response from a job summary. The `spec` and `allocation` fields stay empty, because the summary lacks them.
 impl From<JobView> for Job {
     fn from(view: JobView) -> Job {
         let ended: Option<Ended> = view.ended.map(Ended::from);
@@ -230,7 +231,8 @@ impl From<JobView> for Job {
 }
 
 impl Job {
-    /// Converts `view` and adds the spec and allocation from `detail`, which may be older than `view`.
+    /// Builds a job response from a job summary, adding the spec and allocation from the job's details. The details may be older
+    /// than the summary.
     pub fn with_detail(view: JobView, detail: &JobDetail, gpus: &[GpuView]) -> Job {
         let mut job = Job::from(view);
         job.spec = Some(spec::to_job_file(&detail.spec));

@@ -19,7 +19,8 @@ pub struct RaftStatus {
     pub applied: Option<u64>,
 }
 
-/// Connection info for a server that knows only the address of a caller. A controller provides [`crate::rpc::peer::Peer`].
+/// The caller's IP address, for a server that has no other connection information. A controller attaches the more detailed
+/// [`crate::rpc::peer::Peer`] to requests instead.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin(pub IpAddr);
 
@@ -53,7 +54,8 @@ impl AppState {
         }
     }
 
-    /// Returns the concurrency limit for `path`. Job waits are cheap but long, so they count against the stream limit.
+    /// Returns the semaphore that limits concurrent requests to a path. Requests that wait for a job are cheap but long-lived, so
+    /// they share the limit for streams.
     pub(super) fn semaphore(&self, path: &str) -> &Semaphore {
         if path.ends_with("/wait") { &self.watchers } else { &self.requests }
     }
@@ -61,7 +63,10 @@ impl AppState {
     /// Acquires a permit for a streaming response, or fails if the limit is reached.
     pub(super) fn stream_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
         self.watchers.clone().try_acquire_owned().map_err(|_| {
-            Problem::new(ErrorKind::Overloaded, "too many open streams on this controller")
+            Problem::new(
+                ErrorKind::Overloaded,
+                "too many open streams on this controller; retry later or use another controller",
+            )
         })
     }
 }

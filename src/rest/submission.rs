@@ -1,4 +1,4 @@
-//! `POST /v1/jobs`.
+//! `POST /v1/jobs`: job submission.
 
 use axum::{
     Json,
@@ -37,7 +37,7 @@ pub(super) struct SubmitQuery {
     default_user: Option<String>,
 }
 
-/// A job submission. The body may also be the `spec` alone.
+/// The request body for submitting a job. A bare job file, without this wrapper, is also accepted.
 #[derive(Debug, ToSchema)]
 #[expect(dead_code, reason = "only the OpenAPI schema of the input of `spec::read_request`")]
 pub(super) struct Submission {

@@ -33,7 +33,7 @@ pub(super) struct UsageQuery {
 
 const DEFAULT_SINCE: &str = "30d";
 
-/// Report CPU hours and GPU hours: allocated, used (where measured), wasted and spent waiting.
+/// Report CPU and GPU usage in hours: time allocated, time actually used (where measured), time wasted, and time spent waiting.
 #[utoipa::path(get, path = "/v1/usage", tag = "cluster", params(UsageQuery),
     responses((status = 200, body = Object), Problem))]
 pub(super) async fn usage(

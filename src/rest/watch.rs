@@ -15,7 +15,8 @@ use crate::model::Role;
 
 /// Interval for checking for changes, and the minimum time between notifications.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum time between notifications, for values that change without a log entry, such as utilization and reachability.
+/// Maximum time between notifications to a client. Utilization and reachability change without a Raft log entry, so they need
+/// this periodic refresh.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Stream server-sent `change` events with the leader and a cluster summary, at most two per second.
