@@ -1,4 +1,5 @@
-//! The building blocks of the job field table in [`fields`](super::fields). `D` is always its `Draft`.
+//! Types for declaring job settings with their flags and job file keys, used by [`fields`](super::fields). The type parameter `D`
+//! is always `Draft`, the job settings before validation.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use serde_json::Value;
 use crate::model::JobSpec;
 use crate::spec::{InputError, node::Node, value::Parsed};
 
-/// Looks up a variable of the submitting process.
+/// A function that looks up an environment variable of the submitting process.
 pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 type SetFlag<D> = dyn Fn(&mut D, &str, Environment<'_>) -> Parsed<()> + Send + Sync;
@@ -16,9 +17,9 @@ type ReadKey<D> = dyn Fn(&mut D, &Node) -> Result<(), InputError> + Send + Sync;
 type WriteKey = dyn Fn(&JobSpec) -> Option<Value> + Send + Sync;
 type Apply<D> = dyn Fn(&mut D, &mut JobSpec) + Send + Sync;
 
-/// One job field, with every way of setting it.
+/// One job setting, with the flags and job file keys that set it.
 pub struct Field<D> {
-    /// The name under which the field's location is recorded, and which `JobSpec::check` reports.
+    /// The field's name in validation errors (`JobSpec::check`). It is also used to look up the flag or line that set the field.
     pub name: &'static str,
     pub flags: Vec<Flag<D>>,
     pub keys: Vec<Key<D>>,
@@ -26,7 +27,7 @@ pub struct Field<D> {
 }
 
 pub struct Flag<D> {
-    /// The long name with its dashes. Also the id of `arg`.
+    /// The flag's long name with its dashes, such as `--gpus`. It is also the clap argument ID.
     pub name: &'static str,
     pub arg: Arg,
     pub set: Box<SetFlag<D>>,
@@ -54,11 +55,12 @@ pub enum Kind {
     TextList,
     TextMap,
     IntegerMap,
-    /// A type that has its own schema, by name.
+    /// A reference to the OpenAPI schema with this name.
     Named(&'static str),
 }
 
-/// Combines two sources' values of a field. `self` takes precedence over `base`.
+/// Merges the values that two sources, such as flags and a job file, give for one job setting. `self` takes precedence over
+/// `base`.
 pub trait Merge {
     fn merge(self, base: Self) -> Self;
 }
@@ -82,7 +84,7 @@ impl<K: Ord, V> Merge for BTreeMap<K, V> {
     }
 }
 
-/// Builds the [`Field`] for a draft member of type `S`.
+/// Builder that declares the flags and job file keys of one job setting. `S` is the type in which the setting is stored.
 pub struct Builder<D, S> {
     pub field: Field<D>,
     help: &'static str,
@@ -95,18 +97,18 @@ impl<D: 'static, S: 'static> Builder<D, S> {
         Builder { field, help: help.trim(), member }
     }
 
-    /// Sets the name that validation errors use, if it differs from the member's name.
+    /// Sets the name that validation errors use for this setting. The default is the name of its struct field.
     pub fn named(mut self, name: &'static str) -> Self {
         self.field.name = name;
         self
     }
 
-    /// Replaces the help text for the flags and keys that follow.
+    /// Sets the help text for the flags and job file keys that are added after this call.
     pub fn help(self, help: &'static str) -> Self {
         Builder { help, ..self }
     }
 
-    /// Adds a flag that updates the draft with `set`. See [`new_flag`] for `usage`.
+    /// Adds a flag whose callback may change any of the job's settings. `usage` lists the flag's names, as in `-G --gpus N`.
     pub fn custom_flag(
         mut self,
         heading: &'static str,
@@ -134,14 +136,14 @@ impl<D: 'static, S: 'static> Builder<D, S> {
         .clap(|arg| arg.action(ArgAction::Append))
     }
 
-    /// Changes the clap settings of the preceding flag.
+    /// Changes the clap settings of the most recently added flag.
     pub fn clap(mut self, change: fn(Arg) -> Arg) -> Self {
-        let flag = self.field.flags.last_mut().expect("`clap` follows a flag");
+        let flag = self.field.flags.last_mut().expect("add a flag before calling `clap`");
         flag.arg = change(std::mem::take(&mut flag.arg));
         self
     }
 
-    /// Adds a job file key that updates the draft with `read`.
+    /// Adds a job file key whose callback reads the YAML value and may change any of the job's settings.
     pub fn custom_key(
         mut self,
         path: &'static str,
@@ -153,21 +155,23 @@ impl<D: 'static, S: 'static> Builder<D, S> {
         self
     }
 
-    /// Writes the preceding key when a spec is shown as a job file or by `--dry-run`.
+    /// Sets how the most recently added key gets its value when a job spec is printed, as a job file or by `--dry-run`.
     pub fn write(self, value: fn(&JobSpec) -> Value) -> Self {
         self.write_some(move |spec| Some(value(spec)))
     }
 
-    /// Like [`write`](Self::write), but omits the key if `value` returns `None`.
+    /// Sets how the most recently added key is printed in a job file. The key is omitted if the callback returns `None`.
     pub fn write_some(
         mut self,
         value: impl Fn(&JobSpec) -> Option<Value> + Send + Sync + 'static,
     ) -> Self {
-        self.field.keys.last_mut().expect("`write` follows a key").write = Some(Box::new(value));
+        self.field.keys.last_mut().expect("add a key before calling `write`").write =
+            Some(Box::new(value));
         self
     }
 
-    /// Copies the field into the spec. Calls `set` once if an option is set, or once per item of a list or map.
+    /// Sets the callback that copies this setting into the final job spec. It runs once for an `Option` that has a value, or once
+    /// per item of a list or map.
     pub fn apply(mut self, set: fn(&mut JobSpec, S::Item)) -> Self
     where
         S: Clone + IntoIterator,
@@ -181,7 +185,7 @@ impl<D: 'static, S: 'static> Builder<D, S> {
 }
 
 impl<D: 'static, T: 'static> Builder<D, Option<T>> {
-    /// Adds a flag that sets the field. See [`new_flag`] for `usage`.
+    /// Adds a flag whose parsed value is stored in this setting. `usage` lists the flag's names, as in `-J --job-name NAME`.
     pub fn flag(
         self,
         heading: &'static str,
@@ -224,7 +228,10 @@ fn new_flag<D>(
     help: &'static str,
     set: Box<SetFlag<D>>,
 ) -> Flag<D> {
-    let name = usage.split(' ').find(|word| word.starts_with("--")).expect("a long name");
+    let name = usage
+        .split(' ')
+        .find(|word| word.starts_with("--"))
+        .expect("every flag declares a long name");
     let mut arg = Arg::new(name).action(ArgAction::SetTrue);
     for word in usage.split(' ') {
         arg = match word.strip_prefix("--") {
@@ -238,10 +245,10 @@ fn new_flag<D>(
     Flag { name, arg: arg.help(help.trim_end_matches('.')).help_heading(heading), set }
 }
 
-/// Defines the draft structs with their [`Merge`] implementations, and `FIELDS`.
+/// Generates the structs that hold unvalidated job settings, their [`Merge`] implementations, and the `FIELDS` table.
 ///
-/// `struct Name in |draft| …` says where the struct is in a `Draft`. Each `member: Type => calls;` becomes a public member, and a
-/// [`Field`] built by those [`Builder`] calls.
+/// In `struct Name in |draft| …`, the closure finds that struct inside the top-level `Draft`. Each `member: Type => calls;`
+/// becomes a public struct field, and a table entry built by those [`Builder`] calls.
 macro_rules! job_fields {
     ($($(#[$meta:meta])* struct $draft:ident in $locate:expr => {
         $($(#[doc = $help:literal])* $member:ident: $type:ty $(=> $($method:ident $args:tt).+)?;)*

@@ -1,4 +1,4 @@
-//! Merges drafts and resolves them into a job spec.
+//! Merges drafts (the partial job settings from flags, a script or a job file) and turns the result into a validated job spec.
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,8 @@ pub struct SubmitContext {
 }
 
 impl Draft {
-    /// Merges this draft over `base`. Maps such as `env` are merged by key, and a new command discards the old arguments.
+    /// Merges two sets of job settings; those in `self` override those in `base`. Maps such as `env` are merged by key, and
+    /// overriding the command also discards its arguments.
     pub fn over(self, mut base: Draft) -> Draft {
         if self.command.is_some() {
             base.args = None;
@@ -92,10 +93,11 @@ impl Draft {
         }
     }
 
-    /// Fills in the defaults of a distributed job. A single process, the default of DRIGS 0.1, is not distributed.
+    /// Fills in the defaults of a distributed job. A job that asks for one process, as DRIGS 0.1 job files do by default, does
+    /// not count as distributed.
     fn resolve_distribution(&self, spec: &mut JobSpec) {
         let draft = &self.distribution;
-        // A node's ranks share one container, so a launcher must start them inside it.
+        // A node's ranks share one container, so torchrun must start them inside it.
         let needs_torchrun = spec.container.is_some() && self.backend == Some(Backend::Distributed);
         let launcher = draft.launcher.or(needs_torchrun.then_some(Launcher::Torchrun));
         let mode = draft.mode.clone().filter(|mode| mode != "single");
@@ -138,7 +140,8 @@ impl Draft {
         Ok(())
     }
 
-    /// Returns an error located at the flag or line that set `field`, directly or through a related field.
+    /// Builds a validation error that points to the flag or line that set a job field. That may be a related setting, such as
+    /// `--gpus-per-node` for the GPU count.
     fn error(&self, field: &'static str, message: impl Into<String>) -> InputError {
         let related = match field {
             "gpus" => "gpus_per_node",

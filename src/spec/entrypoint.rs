@@ -2,38 +2,39 @@
 
 use std::{iter::Peekable, str::CharIndices};
 
-/// Runs the script that follows with bash, or with sh in images that have no bash. Both stop at the first failure.
+/// Command prefix that runs an entrypoint script with bash, or with sh if bash is missing. Either shell stops at the first
+/// failure.
 const SHELL: [&str; 4] = [
     "/bin/sh",
     "-c",
     r#"command -v bash >/dev/null && exec bash -eo pipefail -c "$@"; (set -o pipefail) 2>/dev/null && exec /bin/sh -eo pipefail -c "$@"; exec /bin/sh -ec "$@""#,
     "sh",
 ];
-/// `$0` of the script, which starts the shell's error messages.
+/// The `$0` of an entrypoint script. The shell prefixes its error messages with this name.
 const SCRIPT_NAME: &str = "entrypoint";
 /// Commands that exist only in a shell.
 const BUILTINS: &[&str] =
     &[".", "!", "cd", "command", "eval", "exec", "exit", "export", "source", "ulimit", "umask"];
-/// First words of commands that contain other commands.
+/// Shell keywords that start a compound command, such as `if` or `for`.
 const COMPOUND: &[&str] = &["if", "for", "while", "until", "case", "select", "function", "{"];
-/// First words of commands whose status is an answer and not a failure, as in `[ -f x ] && rm x`.
+/// Shell commands that test a condition, as in `[ -f x ] && rm x`. Their non-zero exit status must not fail the job.
 const CONDITIONS: &[&str] = &["[", "[[", "test", "!", "command", "which", "type", "grep"];
 
-/// An `entrypoint` string, split into tokens.
+/// A job file's `entrypoint` string, split into shell tokens.
 ///
-/// This is not a shell parser. The tokens are exact up to the first here-document, subshell or command substitution, and the shell
-/// interprets the text itself.
+/// This is not a full shell parser: tokens may be wrong after the first here-document, subshell or command substitution. The
+/// shell receives the text, not these tokens.
 pub struct Entrypoint<'a> {
-    /// The text with spaces in place of the line breaks that continue a command. Offsets are unchanged.
+    /// The entrypoint text, with each line break inside a command replaced by a space. Byte offsets still match the original.
     text: String,
     tokens: Vec<Token<'a>>,
 }
 
 struct Token<'a> {
     kind: Kind,
-    /// As written, with quotes.
+    /// The token as the user wrote it, including quotes.
     text: &'a str,
-    /// Byte offset after the token.
+    /// Byte offset of the token's end in the entrypoint text.
     end: usize,
 }
 
@@ -42,16 +43,17 @@ enum Kind {
     Literal,
     /// A word with `$NAME` or a command substitution in double quotes.
     QuotedExpansion,
-    /// A word with an unquoted variable, command substitution or `~`. Wildcards do not count: released job files pass
-    /// patterns to programs that expand them.
+    /// A word that needs a shell to expand it: an unquoted variable, command substitution or `~`. Wildcards do not count, because
+    /// job files for DRIGS 0.2 rely on patterns reaching the program unexpanded.
     Expansion,
-    /// `&&`, `|`, `>` and the like.
+    /// A shell operator, such as `&&`, `|` or `>`.
     Operator,
     /// `;`, or a line break that ends a command.
     Separator,
 }
 
-/// The script and its arguments, if `command` is an `entrypoint` string that runs in a shell.
+/// Extracts the user's script and its arguments from a job command that wraps an `entrypoint` string in a shell. Returns `None`
+/// for any other command.
 pub fn shell_entrypoint(command: &[String]) -> Option<(&str, &[String])> {
     match command.split_at_checked(SHELL.len())? {
         (shell, [script, _name, args @ ..]) if shell == SHELL => Some((script, args)),
@@ -66,7 +68,8 @@ impl<'a> Entrypoint<'a> {
         this
     }
 
-    /// Appends lines of arguments to the command before them: lines that start with `-`, and `key=value` lines at the end.
+    /// Joins a command that is written over several lines without backslashes. A line continues the previous command if it starts
+    /// with `-`, or if it is one of the `key=value` lines that end the entrypoint.
     fn join_argument_lines(&mut self) {
         if self.tokens.iter().any(|token| ["<<", "case"].contains(&token.text)) {
             return;
@@ -91,7 +94,8 @@ impl<'a> Entrypoint<'a> {
         self.tokens.retain(|_| joined.next() == Some(false));
     }
 
-    /// The command, to which the caller appends `args`. `None` if a plain command has an unclosed quote.
+    /// Returns the argument vector that runs the entrypoint; the caller appends the job's `args`. Returns `None` if a command
+    /// that needs no shell has an unclosed quote.
     pub fn command(&self, has_args: bool) -> Option<Vec<String>> {
         if self.needs_shell() {
             let script = self.script(has_args);
@@ -150,7 +154,8 @@ impl<'a> Entrypoint<'a> {
         script
     }
 
-    /// The end of the last command, unless the script reads its arguments itself or cannot take more words.
+    /// Returns the byte offset at which to insert the job's arguments: the end of the script's last command. Returns `None` if
+    /// the script already reads them (`$@`, `$1`), has a here-document, or ends with a keyword such as `done`.
     fn args_offset(&self) -> Option<usize> {
         let reads_args = |token: &Token<'_>| {
             !token.text.starts_with('\'')
@@ -167,7 +172,8 @@ impl<'a> Entrypoint<'a> {
         (!["done", "fi", "esac", "}"].contains(&command[0].text)).then_some(last.end)
     }
 
-    /// Ends of the `a && b` lists that other commands follow. `set -e` alone would continue after a failure of `a`.
+    /// Returns the end offset of each `a && b` list that more commands follow. These lists need an explicit status check, because
+    /// `set -e` does not stop the script when `a` fails.
     fn unchecked_list_ends(&self) -> Vec<usize> {
         let is_simple = |list: &&[Token<'_>]| {
             list.first().is_some_and(|first| !COMPOUND.contains(&first.text))
@@ -204,14 +210,15 @@ impl Token<'_> {
     }
 }
 
-/// Whether every `$` in `word` starts a lower-case `${name}`, which Hydra and similar libraries resolve themselves.
+/// Returns whether a word uses `$` only as in `${lower_case}`. Configuration libraries such as Hydra resolve that syntax
+/// themselves, so it needs no shell.
 fn is_config_interpolation(word: &str) -> bool {
     let is_key =
         |rest: &str| rest.strip_prefix('{').is_some_and(|key| key.starts_with(char::is_lowercase));
     word.contains('$') && word.split('$').skip(1).all(is_key)
 }
 
-/// Whether every substitution that opens in `list` also closes there.
+/// Returns whether every shell substitution, such as `$(…)`, that opens in these tokens also closes in them.
 fn is_balanced(list: &[Token<'_>]) -> bool {
     let count =
         |pattern: &str| list.iter().map(|token| token.text.matches(pattern).count()).sum::<usize>();
@@ -219,7 +226,7 @@ fn is_balanced(list: &[Token<'_>]) -> bool {
         || (count("(") == count(")") && count("{") == count("}") && count("`") + count("$'") == 0)
 }
 
-/// Whether the word after `words` is code for an interpreter, as after `bash -lc` or `python -c`.
+/// Returns whether the tokens end like `bash -lc` or `python -c`, so that the next word is code for that interpreter.
 fn expects_inline_code(words: &[Token<'_>]) -> bool {
     let mut words = words.iter().rev().map(|token| token.text);
     let is_flag =
@@ -265,7 +272,7 @@ fn tokenize(text: &str) -> Vec<Token<'_>> {
     tokens
 }
 
-/// Consumes the rest of the word that starts with `first`.
+/// Consumes the rest of a shell word after its first character, and returns which kind of expansion it needs, if any.
 fn read_word(first: char, chars: &mut Peekable<CharIndices<'_>>) -> Kind {
     let mut kind = if first == '~' { Kind::Expansion } else { Kind::Literal };
     let (mut current, mut quote) = (first, None);

@@ -38,7 +38,8 @@ const CONTAINER: &str = "Container";
 const LIMITS: &str = "Time limits and failure handling";
 
 job_fields! {
-    /// The job settings from one source. Unset fields fall back to the next source, and finally to the defaults.
+    /// Unvalidated job settings from one source: flags, script directives or a job file. Unset fields fall back to a source of
+    /// lower precedence, and finally to the defaults.
     struct Draft in |draft| draft => {
         /// Job name. Defaults to the name of the script or program.
         name: Option<String> => flag(JOB, "-J --job-name --name NAME", value::text)
@@ -109,7 +110,7 @@ job_fields! {
             .key("resources.gpus_per_node", Kind::Count, value::count)
             .help("GPUs per node, with optional model and VRAM: 4, a100:4")
             .custom_flag(RESOURCES, "--gpus-per-node GPUS", set_gpus_per_node);
-        /// Part of the GPU model's name.
+        /// Text that the GPU's model name must contain, such as `a100`.
         gpu_model: Option<String> => named("gpu")
             .help("GPU request as `MODEL:VRAM:COUNT`, where each part is optional: `a100:80GB:2`.")
             .custom_key("gpu", Kind::Text, read_gpu)
@@ -160,7 +161,7 @@ job_fields! {
             .custom_flag(EXECUTION, "-e --env NAME[=VALUE]", set_variable)
             .clap(|arg| arg.action(ArgAction::Append))
             .apply(|spec, variable| spec.env.extend([variable]));
-        /// Variables to pass: ALL, NONE, or a list such as ALL,HF_HOME=/data. Defaults to the active venv or conda environment.
+        /// Environment variables to pass: ALL, NONE, or a list such as ALL,HF_HOME=/data. Defaults to the active venv or conda environment.
         export: Option<Export> => custom_flag(EXECUTION, "--export LIST", set_export);
         /// Working directory. Defaults to the current directory, if it exists on the worker.
         working_dir: Option<String> => flag(EXECUTION, "-C --chdir DIR", value::text)
@@ -191,7 +192,7 @@ job_fields! {
             .key("retry.max", Kind::CountUpTo(JobSpec::MAX_RETRIES), value::count)
             .write(|spec| json!(spec.retry.max))
             .apply(|spec, max| spec.retry.max = max);
-        /// Retry only after: failure, signal, oom (host-oom or vram-oom), vram-limit, timeout, start-failed, exit:75.
+        /// Retry only for these causes: failure, signal, oom (host-oom or vram-oom), vram-limit, timeout, start-failed, exit:75.
         retry_on: Option<BTreeSet<RetryCause>> => flag(LIMITS, "--retry-on CAUSES", value::retry_causes)
             .node_key("retry.on", Kind::TextList, |node| node.parse_all(value::retry_causes))
             .write(|spec| format::retry_causes(&spec.retry))
@@ -228,7 +229,7 @@ job_fields! {
         checkpoint: CheckpointDraft;
         /// Slurm settings, if the job is a script with `#SBATCH` lines.
         slurm: Option<Slurm>;
-        /// The flag or line that set each field, by the field's name in validation errors.
+        /// Maps each job field's name to the flag or line that set it, so that a validation error can point there.
         places: BTreeMap<&'static str, Span>;
     }
 
@@ -255,7 +256,7 @@ job_fields! {
         master_port: Option<u16> => key("distribution.master_port", Kind::Count, value::port)
             .write_some(|spec| Some(json!(spec.distribution.as_ref()?.master_port)))
             .apply(|spec, port| spec.distribution.get_or_insert_default().master_port = Some(port));
-        /// Launcher for the ranks of a distributed job: drigs or torchrun.
+        /// Program that starts the processes (ranks) of a distributed job: drigs or torchrun.
         launcher: Option<Launcher> => flag(EXECUTION, "--launcher NAME", value::launcher)
             .key("distribution.launcher", Kind::Text, value::launcher)
             .write_some(|spec| Some(json!(spec.distribution.as_ref()?.launcher)));
@@ -375,7 +376,8 @@ fn read_gpu(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
     node.parse(value::gpus).map(|gpus| set_gpus(draft, gpus))
 }
 
-/// Reads `entrypoint`, after `args`. A list is the exact command; [`Entrypoint`] interprets a string.
+/// Reads a job file's `entrypoint`: a list is the exact command, and a string may contain shell syntax. The `args` key must be
+/// read first, because it affects the command built from a string.
 fn read_entrypoint(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
     if let Value::List(_) = node.value {
         return node.texts().map(|words| draft.command = Some(words));

@@ -42,7 +42,7 @@ pub fn read_request(source: &str, text: &str) -> Result<Draft, InputError> {
     Ok(draft)
 }
 
-/// Reads a job's top-level mapping. A missing command is reported at `span`.
+/// Reads the top-level mapping of a job file. `span` is the location to report if the job has no command.
 fn read_job(root: &Node, span: &Span) -> Result<Draft, InputError> {
     let mut draft = Draft::default();
     draft.places.insert("command", span.clone());
@@ -50,7 +50,7 @@ fn read_job(root: &Node, span: &Span) -> Result<Draft, InputError> {
     Ok(draft)
 }
 
-/// Reads the mapping at `prefix`. Ignores keys without a value, and `x-` keys, which hold YAML anchors.
+/// Reads one section of a job file, such as `resources`. Ignores keys without a value, and `x-` keys, which hold YAML anchors.
 fn read_section(
     draft: &mut Draft,
     section: &Node,
@@ -100,19 +100,20 @@ fn suggestion(name: &str, known: &[&str]) -> String {
     }
 }
 
-/// Returns the known word of which `word` is most likely a misspelling.
+/// Returns the valid key that is closest to a misspelled one, for a "did you mean" hint.
 fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
     let distance = |candidate: &str| strsim::damerau_levenshtein(word, candidate);
     let close = known.iter().copied().filter(|it| distance(it) <= 1 + it.len() / 4);
     close.min_by_key(|it| (distance(it), it.len().abs_diff(word.len())))
 }
 
-/// Returns every job file key with the name of its field.
+/// Returns every job file key, paired with the name of the job setting that it sets.
 pub fn keys() -> impl Iterator<Item = (&'static str, &'static Key<Draft>)> {
     FIELDS.iter().flat_map(|field| field.keys.iter().map(|key| (field.name, key)))
 }
 
-/// Returns the sorted keys and sections directly under `prefix`, which is empty or ends with a dot.
+/// Returns the sorted names that are valid in one section of a job file. `prefix` is like `resources.`, or empty for the top
+/// level.
 fn names_under(prefix: &str) -> Vec<&'static str> {
     let paths = keys().filter_map(|(_, key)| key.path.strip_prefix(prefix));
     let mut names: Vec<_> = paths.filter_map(|path| path.split('.').next()).collect();

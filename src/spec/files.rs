@@ -14,7 +14,7 @@ use crate::model::{Bytes, Files};
 const MAX_INPUT_SIZE: Bytes = Bytes::from_mib(256);
 const ZSTD_LEVEL: i32 = 9;
 
-/// Archives the absolute `paths`. Files under `directory` keep their relative paths.
+/// Packs files, given by absolute path, into a compressed tar archive. Files under `directory` are stored relative to it.
 ///
 /// # Errors
 /// A file cannot be read, or the files are too large.

@@ -14,7 +14,7 @@ use crate::spec::{
 #[derive(Clone, Debug, Default)]
 pub struct SpecFlags(BTreeMap<&'static str, Vec<String>>);
 
-/// Returns every job flag with the name of its field.
+/// Returns every job flag, paired with the name of the job setting that it sets.
 fn flags() -> impl Iterator<Item = (&'static str, &'static Flag<Draft>)> {
     FIELDS.iter().flat_map(|field| field.flags.iter().map(|flag| (field.name, flag)))
 }
@@ -52,7 +52,8 @@ impl FromArgMatches for SpecFlags {
 }
 
 impl SpecFlags {
-    /// Parses the words of the directive at `span`.
+    /// Parses the flags on one directive line of a job script, such as `#DRIGS --gpus 2`. `span` is the line's location, for
+    /// errors.
     pub fn from_directive(words: &[String], span: &Span) -> Result<SpecFlags, InputError> {
         Self::augment_args(Command::new("drigs").no_binary_name(true).disable_help_flag(true))
             .try_get_matches_from(words)
@@ -60,7 +61,8 @@ impl SpecFlags {
             .map_err(|error| span.error(one_line_error(&error)))
     }
 
-    /// Applies the flags to a new draft, in the order of their declaration. `span` returns a flag's location for errors.
+    /// Converts the flags to job settings, in the order in which the flags are declared. `span` returns a flag's location for
+    /// errors.
     ///
     /// # Errors
     /// A variable that `--env` or `--export` should copy is not set.

@@ -55,7 +55,8 @@ pub fn parse(file: &str, text: &str) -> Result<Node, InputError> {
     Ok(Source { file, lines: &lines }.node(spanned))
 }
 
-/// Looks for copy-and-paste damage in an invalid job file, which the parser's own error would not explain.
+/// Looks for copy-and-paste mistakes, such as typographic quotes or no-break spaces, in an invalid job file. The YAML parser's
+/// own error would not explain them.
 pub fn copy_paste_error(file: &str, text: &str) -> Option<InputError> {
     (1u32..).zip(normalize(text).lines()).find_map(|(number, line)| {
         let content = line.trim_start_matches([' ', '\t']);
@@ -116,7 +117,7 @@ impl Node {
         parse(self.text()?.trim()).map_err(|message| self.span.error(message))
     }
 
-    /// Parses a scalar, or each item of a list, and joins the resulting collections.
+    /// Parses a value that may be one string (`a,b`) or a YAML list of such strings, and collects all the items.
     pub fn parse_all<C, T>(&self, parse: fn(&str) -> Result<C, String>) -> Result<C, InputError>
     where
         C: IntoIterator<Item = T> + FromIterator<T>,
@@ -149,7 +150,7 @@ impl Node {
         Ok(entries)
     }
 
-    /// Returns a mapping from user-defined names to strings.
+    /// Reads a YAML mapping with arbitrary keys and string values, such as `env` or `labels`.
     pub fn pairs(&self) -> Result<BTreeMap<String, String>, InputError> {
         let pair = |(name, _, node): &(String, Span, Node)| match node.value {
             Value::Null => {
@@ -173,7 +174,7 @@ impl Node {
     }
 }
 
-/// A YAML value from the parser, before its spans are converted to locations.
+/// A YAML value as the parser returns it, before its positions are converted to `file:line:column` locations.
 enum Raw {
     Null,
     Boolean(bool),

@@ -1,6 +1,6 @@
 //! Translates `sbatch` options into DRIGS flags. Unsupported options cause a warning, never an error.
 
-/// The translation of one `#SBATCH` line.
+/// The DRIGS flags and warnings that result from one `#SBATCH` line.
 #[derive(Debug, Default)]
 pub struct Translated {
     pub flags: Vec<String>,

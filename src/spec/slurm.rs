@@ -44,7 +44,8 @@ const SUPPORTED: [&str; 20] = [
 /// variable is therefore only set for scripts that read it.
 const TASKS: &str = "SLURM_NTASKS";
 
-/// Hints for unsupported Slurm variables. `SLURM_JOBID` is left unset because it makes Open MPI assume a real Slurm cluster.
+/// Advice for scripts that use Slurm variables which DRIGS does not set. `SLURM_JOBID` is left unset because it makes Open MPI
+/// assume a real Slurm cluster.
 const VARIABLE_HINTS: [(&str, &str); 7] = [
     ("SLURM_JOBID", "use `$SLURM_JOB_ID`"),
     ("SLURM_JOB_NODELIST", "`$MASTER_ADDR` is the first node"),
@@ -156,7 +157,7 @@ fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
     lines.map(|(number, line)| (number, line.split(" #").next().unwrap_or(line)))
 }
 
-/// Splits a line into command and variable names, each with the rest of the line.
+/// Returns each word of a script line that may name a command or variable, paired with the text that follows it.
 fn words(line: &str) -> impl Iterator<Item = (&str, &str)> {
     let is_part = |letter: char| letter.is_ascii_alphanumeric() || "_./-".contains(letter);
     let mut rest = line;

@@ -37,14 +37,15 @@ impl From<Nodes> for Layout {
     }
 }
 
-/// The `lost_after` that `on_disconnect: stop` sets. Equals the default lease.
+/// How long a task with `on_disconnect: stop` keeps running after its worker loses contact with the controllers. Equals the
+/// default worker lease (heartbeat timeout).
 const ONE_LEASE: Millis = Millis::from_secs(20);
 
 pub fn text(text: &str) -> Parsed<String> {
     Ok(text.to_owned())
 }
 
-/// Parses the implicit value that clap gives a flag without an argument.
+/// Parses an on/off flag such as `--hold`, for which clap supplies the text `true`.
 pub fn switch(text: &str) -> Parsed<bool> {
     Ok(text == "true")
 }
@@ -76,7 +77,8 @@ pub fn memory(text: &str) -> Parsed<Bytes> {
     Bytes::parse(text, Bytes::from_mib(1)).map_err(|error| error.to_string())
 }
 
-/// A size with a unit, or a plausible number of bytes. Rejects `16`, which is a size whose unit was forgotten.
+/// Parses a memory size in a job file, where a bare number means bytes. Rejects a small bare number such as `16`, because the
+/// user probably forgot the unit.
 pub fn memory_in_file(text: &str) -> Parsed<Bytes> {
     const MIN_BARE_BYTES: f64 = 1e6;
     match text.parse::<f64>() {
@@ -90,7 +92,7 @@ pub fn memory_in_file(text: &str) -> Parsed<Bytes> {
     }
 }
 
-/// A size with a unit, or any number of bytes: for keys that end in `_bytes`.
+/// Parses the value of a job file key that ends in `_bytes`: any number of bytes, or a size with a unit.
 pub fn bytes(text: &str) -> Parsed<Bytes> {
     Bytes::parse(text, Bytes(1)).map_err(|error| error.to_string())
 }
@@ -263,7 +265,8 @@ pub fn signal(text: &str) -> Parsed<i32> {
         .ok_or_else(|| format!("`{text}` is not a signal (such as TERM, USR1 or 15)"))
 }
 
-/// Parses a checkpoint signal such as `USR1@2m`. As in Slurm, the lead time is in seconds by default, and 60 if omitted.
+/// Parses a checkpoint signal such as `USR1@2m`, meaning SIGUSR1 two minutes before the job is stopped. As in Slurm, a bare time
+/// is in seconds, and the default is 60.
 pub fn checkpoint_signal(text: &str) -> Parsed<Notice> {
     let (name, before) = text.split_once('@').unwrap_or((text, "60"));
     Ok(Notice { signal: signal(name)?, before: nonzero_seconds(before)? })
@@ -421,6 +424,8 @@ fn out_of_range(_: jiff::Error) -> String {
 }
 
 impl Begin {
+    /// Converts a job's requested start time, such as `now+1h` or `16:00`, to an absolute timestamp.
+    ///
     /// # Errors
     /// The time does not exist or is before 1970.
     pub fn at(self, now: Timestamp, zone: &TimeZone) -> Parsed<Timestamp> {
