@@ -14,13 +14,13 @@ pub enum Status {
     Ok,
     /// The check does not apply to this machine, or cannot be made.
     Skipped,
-    /// Jobs run, but without some feature or protection.
+    /// The check found a problem that lets jobs run, but without some feature or protection.
     Warning,
-    /// Jobs cannot run, or cannot use the hardware.
+    /// The check found a problem that keeps jobs from running or from using the hardware.
     Error,
 }
 
-/// The result of one check. Every warning and error has a fix.
+/// The result of one `drigs doctor` check. Every warning and error comes with a suggested fix.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Check {
     pub name: &'static str,

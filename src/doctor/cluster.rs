@@ -17,7 +17,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Asks the controllers about themselves and about the worker `name`, by default the host name.
+    /// Checks the health of the controllers, and the status that they report for this machine's worker. The worker's name
+    /// defaults to the host name.
     pub async fn query(api: &dyn Api, name: Option<String>) -> Cluster {
         let check = api.cluster().await.map_or_else(failed, |view| controllers(&view));
         let is_down = check.status == super::Status::Error;
@@ -78,7 +79,7 @@ fn worker(name: &str, view: Option<&WorkerView>) -> Check {
     };
     let detail = reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
     let message = format!("{name} is {status}{detail}");
-    let read_log = "correct the cause in the worker's log: journalctl -u drigs-worker";
+    let read_log = "look for the cause in the worker's log: journalctl -u drigs-worker";
     match status.as_str() {
         "READY" if reason.is_none() => Check::ok(WORKER, message),
         "READY" => Check::warning(WORKER, message, read_log),

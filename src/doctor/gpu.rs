@@ -39,12 +39,14 @@ pub(super) async fn checks() -> (Vec<Check>, bool) {
             checks.extend(report.compare(&readings));
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            checks
-                .push(Check::skipped(smi::NAME, "not in PATH, so the readings were not compared"));
+            checks.push(Check::skipped(
+                smi::NAME,
+                "not in PATH, so the GPU readings from NVML were not cross-checked",
+            ));
         }
         Err(error) => checks.push(Check::warning(
             smi::NAME,
-            format!("cannot compare the readings: {error}"),
+            format!("cannot compare the readings of NVML and nvidia-smi: {error}"),
             "install the nvidia-smi that belongs to the loaded driver",
         )),
     }

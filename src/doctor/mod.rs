@@ -14,7 +14,7 @@ pub use self::{
     gpu::describe_gpus,
 };
 
-/// Checks this machine, and appends the checks of `cluster`.
+/// Checks this machine's GPUs and operating system. Returns those results, followed by the given results of the cluster checks.
 pub async fn run(cluster: Cluster) -> Vec<Check> {
     let (mut checks, has_gpus) = gpu::checks().await;
     checks.extend(blocking(move || system::checks(cluster.worker.as_ref(), has_gpus)).await);

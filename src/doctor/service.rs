@@ -1,4 +1,4 @@
-//! The running `drigs-worker.service`. Jobs inherit the service's limits and groups, not those of the user's shell.
+//! Inspects the running `drigs-worker.service`, because jobs inherit its limits and groups, not those of the user's shell.
 
 use std::{fs, os::unix::fs::MetadataExt as _};
 
@@ -11,7 +11,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// Returns `None` if the service is not running, or its process is hidden from this user.
+    /// Finds the process of `drigs-worker.service`. Returns `None` if it is not running or is hidden from this user.
     pub fn find() -> Option<Service> {
         let arguments = ["show", "--value", "--property=MainPID", "drigs-worker.service"];
         let pid = tool_output("systemctl", &arguments).ok()?.trim().parse().ok()?;
@@ -24,7 +24,7 @@ impl Service {
         Some(Service { pid, uid: *ids("Uid:").first()?, groups })
     }
 
-    /// Whether the mode of `file` lets the service write to the file.
+    /// Returns whether a file's owner, group and permission bits let the worker service write to it.
     pub fn can_write(&self, file: &fs::Metadata) -> bool {
         let bit = if file.uid() == self.uid {
             0o200

@@ -10,7 +10,8 @@ use crate::worker::gpu::nvml::snapshot::{Card, Part};
 pub const NAME: &str = "nvidia-smi";
 const REPORT_A_BUG: &str =
     "report a bug to DRIGS, with the output of `drigs doctor` and `nvidia-smi -q`";
-/// Maximum change of a reading between the NVML and `nvidia-smi` queries that is not a mismatch.
+/// Largest accepted difference between the used GPU memory that NVML and `nvidia-smi` report. They are queried at slightly
+/// different times.
 const MEMORY_TOLERANCE_MIB: f64 = 64.0;
 const TEMPERATURE_TOLERANCE_CELSIUS: f64 = 5.0;
 const POWER_TOLERANCE_WATTS: f64 = 50.0;
@@ -49,7 +50,8 @@ impl Report {
         })
     }
 
-    /// Compares the report with NVML `readings` taken before and after it, so that a busy GPU causes no mismatch.
+    /// Compares the output of `nvidia-smi` with NVML readings taken before and after it ran. Any value between the two readings
+    /// matches, so a busy GPU causes no false alarm.
     pub fn compare(&self, readings: &[Card]) -> Vec<Check> {
         let nvml: BTreeSet<_> = readings.iter().map(|card| &card.uuid).collect();
         let smi: BTreeSet<_> = self.gpus.iter().map(|row| &row.uuid).collect();
@@ -78,7 +80,10 @@ impl Report {
             checks.push(Check::ok(NAME, "agrees with the NVML readings of DRIGS"));
         }
         if let Err(error) = &self.processes {
-            checks.push(Check::skipped(NAME, format!("processes were not compared: {error}")));
+            checks.push(Check::skipped(
+                NAME,
+                format!("cannot compare the GPU process lists of NVML and nvidia-smi: {error}"),
+            ));
         }
         checks
     }
@@ -119,7 +124,7 @@ impl ProcessRow {
     }
 }
 
-/// Describes the mismatch if the `smi` value lies more than `tolerance` outside the range of the `nvml` readings.
+/// Returns a mismatch message if a value from `nvidia-smi` is outside the range of the NVML readings by more than the tolerance.
 fn difference(
     metric: &str,
     nvml: impl ExactSizeIterator<Item = Option<f64>>,

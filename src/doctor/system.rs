@@ -9,7 +9,8 @@ use crate::{
     worker::{cgroup, driver::docker::Docker, logind},
 };
 
-/// PyTorch's data loaders hold one file descriptor for each shared tensor.
+/// Lowest open-file limit that passes without a warning. It is high because PyTorch's data loaders hold one file descriptor for
+/// each shared tensor.
 const MIN_OPEN_FILES: u64 = 16_384;
 const MIN_SHARED_MEMORY: Bytes = Bytes::from_mib(512);
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
@@ -31,7 +32,7 @@ fn cgroups(worker: Option<&WorkerView>, service: Option<&Service>, has_gpus: boo
     if service.is_some() {
         return vec![Check::skipped(
             "cgroups",
-            "the controllers have no isolation report from drigs-worker.service",
+            "drigs-worker.service is running, but no controller reported which resource limits it enforces",
         )];
     }
     let support = cgroup::probe();
@@ -90,9 +91,10 @@ fn docker(service: Option<&Service>, has_gpus: bool) -> Check {
             error,
             "start Docker (systemctl enable --now docker), or correct DOCKER_HOST",
         ),
-        Err(_) if service_has_access.is_some() => {
-            Check::skipped(NAME, "drigs-worker.service may use Docker, but you may not")
-        }
+        Err(_) if service_has_access.is_some() => Check::skipped(
+            NAME,
+            "drigs-worker.service has access to Docker, but your user does not, so Docker was not checked",
+        ),
         Err(error) => Check::warning(NAME, error, JOIN_GROUP),
     }
 }
@@ -104,7 +106,10 @@ fn remove_ipc(service: Option<&Service>) -> Check {
     match logind::removes_ipc() {
         Err(_) => Check::skipped(NAME, "systemd-logind is not available"),
         Ok(false) => Check::ok(NAME, "the shared memory of jobs survives a logout"),
-        Ok(true) if is_exempt => Check::ok(NAME, "jobs run as a system user, whom logind exempts"),
+        Ok(true) if is_exempt => Check::ok(
+            NAME,
+            "jobs run as a system user, so logind keeps their shared memory at logout",
+        ),
         Ok(true) => Check::warning(NAME, logind::PROBLEM, logind::FIX),
     }
 }
@@ -120,7 +125,8 @@ fn limits(service: Option<&Service>) -> Check {
     }
 }
 
-/// Only the hard limits in `table` (`/proc/PID/limits`) matter, because a worker raises the soft limits of its jobs.
+/// Checks the open-file and locked-memory limits in the text of `/proc/PID/limits`. Only the hard limits matter, because a worker
+/// raises the soft limits of its jobs.
 fn hard_limits(subject: &str, table: &str, has_infiniband: bool) -> Check {
     let hard_limit = |name: &str| -> Option<u64> {
         let row = table.lines().find_map(|line| line.strip_prefix(name))?;
