@@ -1,5 +1,5 @@
-//! The agent keeps a session with the leader, passes assignments to the runner and reports the results. It can crash at any
-//! time: all state that must survive is on disk.
+//! The agent is the worker's main process. It keeps a session with the leading controller, runs the attempts assigned to it and
+//! reports their results. It may crash at any time, because all state that must survive is on disk.
 
 mod attempts;
 mod cleanup;
@@ -44,7 +44,7 @@ use crate::worker::{
 struct Agent {
     config: Arc<Config>,
     credential: Credential,
-    /// Distinguishes this process from other agent processes with the same identity.
+    /// Random id of this process, with which the controllers tell apart two processes that claim to be the same worker.
     incarnation: Uuid,
     membership: Membership,
     runner: Runner,
@@ -53,16 +53,16 @@ struct Agent {
 
 /// Maximum number of unacknowledged reports. Further changes accumulate in the next report.
 const MAX_UNACKED: usize = 2;
-/// Minimum interval between reports while prefetched attempts are waiting. The worker stays busy without a reply then, and a
-/// Raft entry costs the same for one result as for twenty.
+/// Minimum interval between status reports while assigned tasks are still queued on this worker. The worker has enough to do
+/// without a reply, so it batches results: one Raft entry costs the same for one result as for twenty.
 const BATCH_DELAY: Duration = Duration::from_millis(40);
-/// Number of heartbeats in the worker's share of a lease.
+/// Number of heartbeats that the worker sends per lease period, as announced by the leader at registration.
 const REPORTS_PER_LEASE: u32 = 8;
-/// The worker exits if its registration is rejected as retryable for this long.
+/// How long the worker retries a registration that the controllers keep rejecting temporarily. It then exits.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(45);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Runs a worker until `shutdown`. Jobs keep running afterwards.
+/// Runs a worker until the `shutdown` token is cancelled. Its jobs keep running afterwards.
 ///
 /// # Errors
 /// The worker cannot start, or the controllers reject it permanently.
@@ -265,7 +265,8 @@ impl Agent {
         }
     }
 
-    /// Handles assignments that acknowledge all reports up to number `acked`. `unacked` holds report numbers and send times.
+    /// Applies a new list of assignments from the leader. The message also acknowledges this worker's status reports up to number
+    /// `acked`, which are removed from the queue of unacknowledged reports.
     async fn on_assignments(
         &mut self,
         acked: u64,

@@ -18,7 +18,7 @@ pub struct Attempts {
     pub needs_report: bool,
     entries: BTreeMap<AttemptId, Entry>,
     assignments: Vec<Assignment>,
-    /// Whether `assignments` arrived in the current session.
+    /// Whether the stored assignments came from the current session with the leader, rather than an earlier one.
     is_current: bool,
     tails: TailLimiter,
 }
@@ -35,8 +35,9 @@ struct Entry {
 }
 
 impl Attempts {
-    /// Rebuilds the table after an agent restart. An attempt without a complete launch record gets the current `epoch`: the
-    /// controllers have finished all attempts of earlier epochs, and would ignore its result otherwise.
+    /// Rebuilds the table of attempts from disk after an agent restart. An attempt with an incomplete `launch.json` is assumed to
+    /// belong to the current worker epoch (boot count), because the controllers would otherwise ignore its result: they have
+    /// already finished all attempts of earlier epochs.
     pub fn adopt(found: &[Found], epoch: Epoch) -> Attempts {
         let mut attempts = Attempts::default();
         for Found { attempt, launch, state } in found {
@@ -57,7 +58,8 @@ impl Attempts {
         attempts
     }
 
-    /// Marks the assignments as outdated, and drops them if they came from another cluster or generation.
+    /// Marks the stored assignments as outdated when a new session with the leader begins. Drops them if the worker has joined a
+    /// different or restored cluster.
     pub fn begin_session(&mut self, is_new_cluster: bool) {
         if is_new_cluster {
             self.assignments.clear();
@@ -97,7 +99,7 @@ impl Attempts {
         self.entries.is_empty()
     }
 
-    /// Whether this session's assignments have arrived and include every live attempt.
+    /// Whether the leader has sent its assignments in this session, and they include every attempt that is running here.
     pub fn is_reconciled(&self) -> bool {
         self.is_current && self.live().all(|(id, _)| self.assignment(id).is_some())
     }
@@ -155,7 +157,7 @@ impl Attempts {
         }
     }
 
-    /// Records the outcome of an assignment without starting it.
+    /// Marks an assigned attempt as finished with the given outcome, without ever starting it.
     pub fn skip(&mut self, attempt: AttemptId, outcome: Ending) {
         let Some(epoch) = self.assignment(attempt).map(|it| it.slice.epoch) else { return };
         self.entries.insert(attempt, Entry { outcome: Some(outcome), ..Entry::empty(epoch) });

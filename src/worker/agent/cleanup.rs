@@ -12,11 +12,12 @@ use crate::worker::{cgroup::Groups, clock::BootTime, sweep};
 #[derive(Default)]
 pub struct Cleaner {
     sweeper: Option<JoinHandle<()>>,
-    /// The time since which a process of a job that is not live on this worker has held VRAM.
+    /// When the worker first saw VRAM held by a process whose job is not running here. `None` while there is no such process.
     leak_since: Option<BootTime>,
 }
 
-/// Leaked VRAM triggers extra sweeps for this long, which exceeds the time that the regular cleanup of an attempt gets.
+/// How long after noticing leaked VRAM the worker looks for leftover processes on every GPU poll. Longer than the time for which
+/// a finished attempt is left to its regular cleanup.
 const URGENT_PERIOD: Millis = Millis::from_secs(20);
 
 impl Cleaner {
@@ -30,8 +31,8 @@ impl Cleaner {
         self.sweep(dir, groups);
     }
 
-    /// Sweeps at once if a leftover process holds VRAM that other jobs need. A process that persists is unkillable or belongs to
-    /// another worker, and is left to the periodic sweep.
+    /// Starts killing leftover job processes at once if a GPU poll shows that one holds VRAM. A process that persists is
+    /// unkillable or belongs to another worker, and is left to the periodic cleanup.
     pub fn on_gpu_reading(&mut self, dir: &DataDir, groups: &Arc<Groups>, has_leak: bool) {
         let now = BootTime::now();
         self.leak_since = has_leak.then(|| self.leak_since.unwrap_or(now));
@@ -40,7 +41,7 @@ impl Cleaner {
         }
     }
 
-    /// Starts a sweep, which can take a minute, unless one is running.
+    /// Starts a background pass that kills leftover job processes, unless one is running. A pass can take a minute.
     fn sweep(&mut self, dir: &DataDir, groups: &Arc<Groups>) {
         if self.sweeper.as_ref().is_none_or(JoinHandle::is_finished) {
             let (dir, groups) = (dir.clone(), groups.clone());

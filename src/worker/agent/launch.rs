@@ -1,4 +1,4 @@
-//! Converts an assignment into the launch record that a shim runs.
+//! Converts an assignment from the leader into a launch record: the command, environment and limits with which a job starts.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
@@ -21,7 +21,8 @@ pub struct LaunchBuilder {
     accounts: Accounts,
     /// The address that this worker advertises to other workers.
     own_address: Option<IpAddr>,
-    /// Maximum grace period after lost contact. The controllers wait only this much longer before they restart the task.
+    /// Maximum time between the stop signal and SIGKILL when a job is stopped because the worker lost contact with the leader.
+    /// The controllers wait only this much longer before they restart the task elsewhere.
     max_lost_grace: Millis,
 }
 
@@ -38,7 +39,8 @@ impl LaunchBuilder {
         }
     }
 
-    /// Applies a new session's settings. `lease` is the worker's half of the full lease; a stop may take a further quarter.
+    /// Stores the worker's address and derives the grace period of jobs that are stopped after lost contact. The `lease` that a
+    /// worker is given is half of the controllers' full lease, and stopping a job may take another quarter of the full lease.
     pub fn begin_session(&mut self, own_address: IpAddr, lease: Millis) {
         self.own_address = Some(own_address);
         self.max_lost_grace = Millis(lease.0 / 2);

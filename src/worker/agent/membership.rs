@@ -22,21 +22,25 @@ impl Membership {
         &self.identity
     }
 
-    /// Saves `cluster` as the worker's cluster, and returns whether that is a change. Rejects older and conflicting generations.
+    /// Saves the id of the cluster that the worker has joined, and returns whether the id changed. Each restore starts a new
+    /// generation of a cluster; joining an older or conflicting generation fails.
     pub fn join(&mut self, cluster: &str) -> anyhow::Result<bool> {
         let mut identity = Identity { cluster_id: Some(cluster.into()), ..self.identity.clone() };
         match self.identity.cluster_id.as_deref().map(|own| relation(own, cluster)) {
             Some(Relation::Same) => return Ok(false),
             None | Some(Relation::Newer) => {}
             Some(Relation::Older | Relation::Rival) => anyhow::bail!(
-                "cluster {cluster} is an older or conflicting generation of this worker's cluster"
+                "cannot join cluster {cluster}: this worker has already joined a later or conflicting restore of that cluster; check --join"
             ),
             // An operator has declared the previous cluster gone, and the new cluster's terms are unrelated.
             Some(Relation::Stranger) => identity.stamp = AssignmentStamp::default(),
         }
         identity.save(&self.data_dir)?;
         if self.identity.cluster_id.is_some() {
-            warn!(cluster, "worker switched to a different cluster or cluster generation");
+            warn!(
+                cluster,
+                "the worker joined a different cluster, or a restored copy of its previous cluster"
+            );
         }
         self.identity = identity;
         Ok(true)
@@ -52,7 +56,8 @@ impl Membership {
         }
     }
 
-    /// Records the stamp of new assignments, or returns `false` if they are stale. Writes to disk only when the term changes.
+    /// Records the Raft term and index of a new assignment list, or returns `false` if a newer list was already accepted. Writes
+    /// to disk only when the term changes.
     pub fn accept(&mut self, stamp: AssignmentStamp) -> anyhow::Result<bool> {
         if stamp < self.identity.stamp {
             return Ok(false);

@@ -53,7 +53,8 @@ impl Runner {
         found: &[Found],
     ) -> anyhow::Result<Runner> {
         let dir = supervisor.dir();
-        let contact = Contact::open(dir, boot_id).context("cannot write the contact file")?;
+        let contact = Contact::open(dir, boot_id)
+            .context("cannot write the file that records the last contact with the leader")?;
         let gpus = Gpus::open(&config.gpus, config.vram_guard, dir.root(), *uuid, boot_id).await?;
         info!(name = %config.name, %uuid, %epoch, attempts = found.len(), "worker starting");
         let docker = docker::Monitor::start(config.gpus.is_real()).await;
@@ -88,7 +89,8 @@ impl Runner {
         self.supervisor.dir()
     }
 
-    /// Handles local events until `work` completes. Used between sessions, so it starts no attempts.
+    /// Keeps handling local events, such as job exits, until the given future completes. Used while the worker has no session
+    /// with the leader, so it starts no attempts.
     pub async fn run_during<T>(&mut self, work: impl Future<Output = T>) -> T {
         tokio::pin!(work);
         loop {
@@ -101,7 +103,7 @@ impl Runner {
         }
     }
 
-    /// Builds the next report, and marks the current state as reported.
+    /// Builds the worker's next status report for the leader, and marks the current state as reported.
     pub fn take_report(&mut self, number: u64, reported: &mut ReportedGpus) -> Report {
         self.attempts.needs_report = false;
         let snapshot = self.offered_gpus();
@@ -118,7 +120,8 @@ impl Runner {
         }
     }
 
-    /// Returns the schedulable GPUs. A repartitioned card is withheld while an attempt still uses its earlier layout.
+    /// Returns the GPUs to offer to the scheduler. A card whose MIG layout changed is withheld while an attempt still uses the
+    /// old layout.
     pub fn offered_gpus(&self) -> GpuSnapshot {
         let live = self.attempts.live();
         self.gpus.offer(live.flat_map(|(id, held)| held.gpus.iter().map(move |gpu| (id, gpu))))
@@ -137,7 +140,7 @@ impl Runner {
 
     pub fn record_contact(&mut self, sent: BootTime) {
         if let Err(error) = self.contact.record(sent) {
-            warn!(%error, "cannot write the contact file");
+            warn!(%error, "cannot record the last contact with the leader on disk; jobs may be stopped as if contact were lost");
         }
     }
 
@@ -187,12 +190,14 @@ impl Runner {
                     self.attempts.finish(attempt, outcome);
                 }
             }
-            Event::ShimLost { attempt } => warn!(%attempt, "the attempt's shim process was killed"),
+            Event::ShimLost { attempt } => {
+                warn!(%attempt, "the attempt's supervising process (shim) was killed; killing the job's remaining processes")
+            }
         }
         self.attempts.needs_report = true;
     }
 
-    /// Finishes the failed attempts whose outcome was withheld until a GPU reading showed the cause.
+    /// Finishes the failed GPU attempts that were waiting for a driver poll to show whether the GPU caused their failure.
     pub async fn collect_gpu_outcomes(&mut self) {
         let outcomes = self.gpus.take_outcomes();
         if !outcomes.is_empty() {
@@ -240,7 +245,7 @@ impl Runner {
         if !launches.is_empty()
             && let Err(error) = self.supervisor.start(launches).await
         {
-            error!(%error, "cannot pass new attempts to the supervisor");
+            error!(%error, "cannot start new attempts: the worker's process supervisor is unavailable");
         }
         if !committed.is_empty() {
             self.archive(committed);
@@ -260,7 +265,8 @@ impl Runner {
         Some(launch)
     }
 
-    /// Archives attempts in the background. If that fails, the next agent process finds and reports them again.
+    /// Moves the directories of finished attempts to `finished/` in the background. If that fails, the worker reports those
+    /// attempts again after its next restart.
     fn archive(&mut self, attempts: Vec<AttemptId>) {
         self.attempts.remove(&attempts);
         let forget = self.supervisor.forget(attempts.clone());
@@ -309,12 +315,13 @@ impl Runner {
         self.attempts.set_stopping(attempt, true);
         info!(%attempt, reason = %intent.reason, by = intent.by, "stopping attempt");
         if let Err(error) = self.supervisor.stop(attempt, intent).await {
-            warn!(%attempt, %error, "cannot stop the attempt; retrying with the next assignments");
+            warn!(%attempt, %error, "cannot stop the attempt; retrying after the leader's next update");
             self.attempts.set_stopping(attempt, false);
         }
     }
 
-    /// Enforces VRAM shares after a GPU reading, with or without a leader.
+    /// Warns or stops jobs that use more VRAM than they were allocated. Runs after each GPU poll, even without a connection to
+    /// the leader.
     pub async fn guard_vram(&mut self) {
         let tenants = self.attempts.tenants();
         let has_leak = self.gpus.has_leftovers(&tenants);

@@ -11,8 +11,9 @@ use crate::worker::{
     orphans::{self, Proof},
 };
 
-/// Ensures that a worker with a new identity starts on an idle machine. Kills the jobs of a deleted data directory, whose worker
-/// cannot return. Fails if running jobs still have records in `root`, because they may belong to another live worker.
+/// Ensures that a worker with a new identity inherits no running jobs. If an earlier data directory at this path was deleted, its
+/// jobs are killed, because their worker cannot return. Fails if running jobs still have records in the directory, because they
+/// may belong to another live worker.
 pub async fn ensure_idle(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
     let live = found.iter().filter(|found| found.is_live()).count();
     if live > 0 {
@@ -40,13 +41,13 @@ pub async fn find_cgroups(dir: &DataDir, limits: bool) -> Arc<Groups> {
     Arc::new(found.unwrap_or_default())
 }
 
-/// Writes the cgroup limits of running attempts again. The kernel discards them if the service's controllers are disabled while
-/// the agent is stopped, which recent systemd versions need in order to start the agent again.
+/// Reapplies the cgroup limits of running attempts after an agent restart. Recent systemd versions can restart the agent only
+/// after the service's cgroup controllers are disabled, and that makes the kernel discard the limits.
 pub fn restore_limits(found: &[Found]) {
     let running = found.iter().filter(|found| matches!(found.state, FoundState::Running { .. }));
     for launch in running.filter_map(|found| found.launch.as_ref()) {
         if let Err(error) = launch.groups.iter().try_for_each(Group::apply_settings) {
-            warn!(attempt = %launch.attempt, %error, "cannot restore the cgroup limits");
+            warn!(attempt = %launch.attempt, %error, "cannot restore the cgroup limits of a running attempt; it may exceed its CPU and memory request");
         }
     }
 }

@@ -13,13 +13,13 @@ pub struct TailLimiter {
     successes: Bucket,
 }
 
-/// GCRA state: the time at which the full burst is available again.
+/// State of one rate limiter (GCRA, a form of token bucket): the time at which its full burst is available again.
 #[derive(Debug, Default)]
 struct Bucket(BootTime);
 
 /// Sustained rate: one log tail per this interval.
 const INTERVAL: Millis = Millis::from_secs(10);
-/// A burst may use the quota of this period.
+/// Burst size of the log tail rate limit: as many tails may be sent at once as the sustained rate allows in this period.
 const BURST_WINDOW: Millis = Millis::from_secs(300);
 
 impl TailLimiter {

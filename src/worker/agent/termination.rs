@@ -16,11 +16,12 @@ pub struct Termination {
     signal: Signal,
     file: Option<PathBuf>,
     poll: Interval,
-    /// The time left after a notice that specifies none.
+    /// Assumed time until the machine terminates, if a termination notice does not give one.
     default_notice: Millis,
-    /// The end of `--lifetime`.
+    /// The time at which the machine terminates according to `--lifetime`.
     end: Option<BootTime>,
-    /// The period from the most urgent notice so far to its deadline.
+    /// The span from receiving a termination notice to the machine's termination. With several notices, the earliest deadline
+    /// wins.
     period: Option<Range<BootTime>>,
 }
 
@@ -56,7 +57,8 @@ impl Termination {
         }
     }
 
-    /// Checks the notice file and the lifetime. Each produces at most one notice.
+    /// Returns the time until the machine terminates, if `--notice-file` has appeared or `--lifetime` is about to expire. Each of
+    /// the two is reported only once.
     fn find(&mut self) -> Option<Millis> {
         if let Some(file) = self.file.take_if(|file| file.exists()) {
             let text = fs::read_to_string(file).unwrap_or_default();
@@ -67,7 +69,7 @@ impl Termination {
         self.end.take_if(|end| end.since(now) <= self.default_notice).map(|end| end.since(now))
     }
 
-    /// Sets the deadline to `left` from now. Returns `false` if the known deadline is at least as early.
+    /// Records how long the machine has until it terminates. Returns `false` if an equal or earlier deadline is already known.
     pub fn announce(&mut self, left: Millis) -> bool {
         let now = BootTime::now();
         let is_earlier = self.period.as_ref().is_none_or(|known| now + left < known.end);
@@ -81,21 +83,23 @@ impl Termination {
         self.period.is_some()
     }
 
-    /// Whether the worker should exit, because the deadline has passed or no attempt is left.
+    /// Whether the worker should exit after a termination notice, because the deadline has passed or no attempt is left.
     pub fn is_complete(&self, is_idle: bool) -> bool {
         let Some(period) = &self.period else { return false };
         let now = BootTime::now();
         now >= period.end || (is_idle && now.since(period.start) >= LINGER)
     }
 
-    /// Returns a job's checkpoint notice and grace period, shortened to end before the deadline if there is one.
+    /// Returns the time that a job gets to checkpoint and the time that it gets to exit. Both are shortened if the machine would
+    /// terminate first.
     pub fn fit(&self, notice: Millis, grace: Millis) -> (Millis, Millis) {
         let Some(period) = &self.period else { return (notice, grace) };
         fit(period.end.since(BootTime::now()), notice, grace)
     }
 }
 
-/// Shortens `notice` and `grace` to fit into `left`, giving most of the time to the checkpoint.
+/// Shortens a job's time to checkpoint and its time to exit, so that both end before the machine terminates. The checkpoint gets
+/// most of the time.
 fn fit(left: Millis, notice: Millis, grace: Millis) -> (Millis, Millis) {
     let left = left - FINAL_REPORT_MARGIN.min(Millis(left.0 / 5));
     let max_grace = if notice > Millis(0) { Millis(left.0 / 4) } else { left };
