@@ -21,7 +21,8 @@ use crate::worker::{orphans, process::Process};
 
 const OUTPUT: &str = "output";
 const PROBE_BYTES: usize = 1 << 18;
-/// A start takes milliseconds, so `/proc` is searched for an unclaimed attempt's processes only after this long.
+/// How old an attempt without a `shim.json` must be before `/proc` is searched for its processes. A normal start writes that file
+/// within milliseconds.
 const CLAIM_DELAY: Millis = Millis::from_secs(5);
 
 #[derive(Clone, Debug)]
@@ -52,11 +53,11 @@ pub struct SocketPath {
 /// An attempt's state according to its directory and the process table.
 #[derive(Clone, Debug)]
 pub enum Status {
-    /// No shim has claimed the attempt, but a start may be in progress.
+    /// No shim (supervising process) has taken ownership of the attempt yet, but a start may be in progress.
     Unclaimed,
-    /// The agent has claimed the attempt, so it can never start.
+    /// The agent cancelled the attempt before a shim took ownership of it, so it can never start.
     Void,
-    /// The shim is alive. `main` is `None` until the job has started.
+    /// The attempt's shim (supervising process) is alive. `main` is the job's main process, once it has started.
     Running {
         shim: Process,
         main: Option<Process>,
@@ -81,7 +82,8 @@ impl DataDir {
         Ok(root.join("attempts").try_exists()? || root.join("worker.json").try_exists()?)
     }
 
-    /// Checks a path given to an operator command, whose working directory may differ from the worker's.
+    /// Checks that the path given to a maintenance command is a worker's data directory. A relative path can be wrong, because
+    /// the command and the worker may have different working directories.
     ///
     /// # Errors
     /// `root` is inaccessible, or is not a worker's data directory.
@@ -269,7 +271,8 @@ impl AttemptDir {
         Ok(serde_json::from_slice(&fs::read(self.path.join("launch.json"))?)?)
     }
 
-    /// Claims the attempt exclusively and returns the open claim file, or `None` if the attempt was already claimed.
+    /// Takes exclusive ownership of the attempt by creating its claim file, `shim.json`. Returns the open file, or `None` if
+    /// another process created it first.
     pub fn claim(&self, claim: &Claim) -> io::Result<Option<File>> {
         let temp = self.path.join(format!("shim.json.{}", std::process::id()));
         let mut file = new_file(&temp)?;
@@ -283,7 +286,7 @@ impl AttemptDir {
         }
     }
 
-    /// Returns the attempt's claim, and the job's main process if it has started.
+    /// Reads the claim file, `shim.json`. Returns which process owns the attempt, and the job's main process if it has started.
     ///
     /// # Errors
     /// The claim cannot be read; [`ErrorKind::InvalidData`] if it is corrupt.
@@ -302,7 +305,8 @@ impl AttemptDir {
         Ok(Some((claim, main)))
     }
 
-    /// Records a stop request. On a full disk the request is appended to the claim file, as in [`Self::publish_exit`].
+    /// Writes a request to stop the attempt to `intent.json`. On a full disk, appends it to `shim.json` instead, whose disk block
+    /// is already allocated.
     pub fn write_intent(&self, intent: &Intent) -> io::Result<()> {
         match self.replace("intent.json", intent) {
             Err(error) if is_full(&error) => self.append_to_claim(intent).map(drop),
@@ -310,7 +314,8 @@ impl AttemptDir {
         }
     }
 
-    /// Reads the stop request. If there are two, the one with the shorter timeout is the newer one and wins.
+    /// Reads the request to stop the attempt. A full disk can leave requests in two files; the one with the shorter timeout is
+    /// then the newer one, and wins.
     pub fn intent(&self) -> Option<Intent> {
         let file: Option<Intent> = read_complete(&self.path.join("intent.json"));
         [file, self.read_from_claim()].into_iter().flatten().min_by_key(Intent::timeout)
@@ -322,7 +327,7 @@ impl AttemptDir {
     }
 
     /// Makes the exit record visible to readers; it is durable only after [`Unsynced::sync`]. On a full disk, a final record is
-    /// appended to the claim file, whose allocated block has space for it.
+    /// appended to `shim.json`, whose allocated block has space for it.
     pub fn publish_exit(&self, exit: &Exit) -> io::Result<Unsynced> {
         let directory = File::open(&self.path)?;
         let file = match self.replace("exit.json", exit) {
@@ -341,7 +346,8 @@ impl AttemptDir {
         Ok(claim)
     }
 
-    /// Returns the last record of type `T` in the claim file. Record types are distinguished by their fields.
+    /// Returns the last JSON line of `shim.json` that parses as `T`. Records are appended to that file when the disk is full, and
+    /// their types differ in their fields.
     fn read_from_claim<T: DeserializeOwned>(&self) -> Option<T> {
         let claim = fs::read_to_string(self.path.join("shim.json")).ok()?;
         claim.lines().rev().find_map(|line| serde_json::from_str(line).ok())
@@ -356,10 +362,10 @@ impl AttemptDir {
         self.read_from_claim().or(written)
     }
 
-    /// Returns the attempt's state. An attempt with a corrupt claim may have run, so it is never started again.
+    /// Returns the attempt's state. If its `shim.json` is corrupt, the attempt may have run, so it is never started again.
     ///
     /// # Errors
-    /// The claim exists but cannot be read.
+    /// `shim.json` exists but cannot be read.
     pub fn status(&self, boot_id: &str) -> io::Result<Status> {
         if let Some(exit) = self.exit().filter(Exit::is_final) {
             return Ok(Status::Ended(exit));
@@ -386,7 +392,8 @@ impl AttemptDir {
         })
     }
 
-    /// Returns the state of an attempt without a claim. Such an attempt has no processes, unless its claim was deleted.
+    /// Returns the state of an attempt that has no `shim.json`. Such an attempt has no processes, unless someone deleted the
+    /// file.
     fn unclaimed(&self, boot_id: &str) -> Status {
         let Ok(prepared) = self.prepared() else { return Status::Unclaimed };
         if prepared.boot_id != boot_id {
@@ -399,7 +406,7 @@ impl AttemptDir {
         }
     }
 
-    /// Claims the attempt so that it can never start. Returns `false` if it was already claimed.
+    /// Prevents the attempt from ever starting, by creating `shim.json` before a shim can. Returns `false` if the file exists.
     pub fn void(&self, boot_id: &str) -> io::Result<bool> {
         let claim = Claim { boot_id: boot_id.to_owned(), shim: None };
         match self.claim(&claim) {
@@ -408,7 +415,8 @@ impl AttemptDir {
         }
     }
 
-    /// Voids the attempt by hard-linking `launch.json` as the claim, which needs no disk space.
+    /// Prevents the attempt from starting when the disk is full. Creates `shim.json` as a hard link to `launch.json`, which needs
+    /// no disk space.
     fn void_on_full_disk(&self) -> io::Result<bool> {
         match fs::hard_link(self.path.join("launch.json"), self.path.join("shim.json")) {
             Ok(()) => Ok(true),
@@ -417,7 +425,7 @@ impl AttemptDir {
         }
     }
 
-    /// Writes the final exit record in place of the shim, keeping any exit status that the shim recorded.
+    /// Writes the attempt's final `exit.json` when no shim is alive to do so. Keeps any exit status that a shim already recorded.
     pub fn conclude(&self, ended: Ended, survivors: Vec<i32>) -> io::Result<Exit> {
         let mut exit = self.exit().unwrap_or_else(|| Exit::at_once(ended, wall_clock()));
         exit.tree = if survivors.is_empty() { Tree::Empty } else { Tree::Unkillable(survivors) };

@@ -38,13 +38,15 @@ pub struct Launch {
     /// The ranks to start, one process each. Empty if the job is a single process.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ranks: Vec<Rank>,
-    /// This worker's part of a multi-node job.
+    /// The node index and ranks that this worker runs in a multi-node job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub portion: Option<Portion>,
-    /// The whole environment. The shim resolves the submit context entries in it, and adds `PWD` and the checkpoint to restore.
+    /// The job's environment variables. At the start, the shim activates any venv or conda environment recorded in them, and adds
+    /// `PWD` and the checkpoint to restore.
     pub env: BTreeMap<String, String>,
     pub working_dir: String,
-    /// Used instead of `working_dir` if it exists on this worker, which may not share the submitter's file system.
+    /// The directory from which the job was submitted. The job runs there if the directory exists on this worker, and otherwise
+    /// in `working_dir`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preferred_dir: Option<String>,
     pub umask: u32,
@@ -54,7 +56,8 @@ pub struct Launch {
     pub stop_signal: i32,
     /// Time between the stop signal and SIGKILL.
     pub grace: Millis,
-    /// Grace period after lost contact. The attempt must be gone before the task can restart elsewhere.
+    /// Time between the stop signal and SIGKILL when the worker has lost contact with the leader. The attempt must be gone before
+    /// its task can restart elsewhere.
     pub lost_grace: Millis,
     /// Maximum size of the stored output, in bytes.
     pub log_limit: u64,
@@ -89,7 +92,7 @@ pub struct Rank {
     pub env: BTreeMap<String, String>,
 }
 
-/// One worker's part of a job.
+/// The node index and the range of ranks that one worker runs in a distributed job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Portion {
     pub node: u32,
@@ -109,7 +112,7 @@ pub struct Hooks {
 /// The resources allocated to an attempt, recorded so that a restarted agent can account for them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
-    /// The worker epoch in which the attempt was assigned.
+    /// The worker's epoch (a counter that increases with each reboot) when the attempt was assigned.
     pub epoch: Epoch,
     pub cpus: MilliCpus,
     pub memory: Bytes,
@@ -125,11 +128,12 @@ pub struct Prepared {
     pub launch: Launch,
 }
 
-/// The first line of `shim.json`; the second is the job's main [`Process`].
+/// Records which process owns an attempt, so that it starts at most once. Stored as the first line of `shim.json`; the second
+/// line is the job's main [`Process`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Claim {
     pub boot_id: String,
-    /// The shim that claimed the attempt, or `None` if the agent claimed it to prevent a start.
+    /// The shim process that supervises the attempt, or `None` if the agent cancelled the attempt before it could start.
     pub shim: Option<Process>,
 }
 
@@ -219,7 +223,7 @@ pub struct Stopped {
 pub enum StopCause {
     /// The attempt reached its time limit.
     Timeout,
-    /// The worker had no contact with a leader for longer than the attempt's `lost_after`.
+    /// The worker had no contact with a leader for longer than the job is allowed to run disconnected.
     LostContact,
     /// The job printed nothing for longer than its stall timeout.
     Stall,
@@ -241,7 +245,7 @@ pub enum Tree {
     Unkillable(Vec<i32>),
 }
 
-/// Returns an outcome at the current time, for an attempt that has no exit record.
+/// Builds an outcome with the given reason and the current time, for an attempt that has no `exit.json`.
 pub(crate) fn outcome_now(reason: EndReason, message: &str) -> Ending {
     Ending { message: Some(message.to_owned()), ..Ending::new(reason, wall_clock()) }
 }
@@ -258,7 +262,7 @@ fn is_zero(length: &Millis) -> bool {
 }
 
 impl Portion {
-    /// Whether this part runs `rank` or, if no rank is given, is node number `node`.
+    /// Whether this worker runs the given rank of the job or, if no rank is given, has the given node index.
     pub fn has(&self, node: u32, rank: Option<u32>) -> bool {
         match rank {
             Some(rank) => (self.first_rank..self.first_rank + self.ranks).contains(&rank),
@@ -440,7 +444,7 @@ impl StopCause {
 }
 
 impl fmt::Debug for Launch {
-    /// Omits the environment, which may contain secrets.
+    /// Formats a launch record for debugging, without the environment variables, which may contain secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Launch").field("attempt", &self.attempt).finish_non_exhaustive()
     }

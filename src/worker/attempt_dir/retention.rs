@@ -60,7 +60,7 @@ pub fn prune(dir: &DataDir, retention: &Retention) -> io::Result<usize> {
     Ok(removed)
 }
 
-/// Returns how many bytes must be freed on the file system of `path` to restore the reserve.
+/// Returns how many bytes must be deleted so that the file system of `path` has the minimum free space that the worker keeps.
 fn shortfall(path: &Path) -> io::Result<u64> {
     let disk = statvfs(path)?;
     let wanted = (disk.f_blocks * disk.f_frsize / RESERVE_DIVISOR).min(MAX_RESERVED_BYTES);

@@ -36,7 +36,7 @@ pub enum FoundState {
     Ended(Exit),
 }
 
-/// Returns all attempts that are not archived. Voids the unclaimed ones, so no start is in progress afterwards.
+/// Returns all attempts in `attempts/`. Cancels those that no shim has taken ownership of, so that none can start after the scan.
 pub fn scan(dir: &DataDir, boot_id: &str) -> io::Result<Vec<Found>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir.attempts())? {
@@ -69,8 +69,8 @@ fn find_state(attempt: &AttemptDir, boot_id: &str) -> io::Result<FoundState> {
     }
 }
 
-/// Blames the shutdown for a job that was terminated during an earlier boot and whose result was never committed. The shim may
-/// have been killed before it could detect the shutdown.
+/// Marks a job as ended by a system shutdown if it was terminated before the last reboot and its result was never committed. Its
+/// shim may have been killed before it could detect the shutdown.
 fn attribute_to_reboot(attempt: &AttemptDir, mut exit: Exit, boot_id: &str) -> Exit {
     let was_killed = exit.ended == Ended::Signal(libc::SIGKILL) && !exit.oom_killed;
     if exit.stopped.is_none()
