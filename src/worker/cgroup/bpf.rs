@@ -125,6 +125,8 @@ fn compile(major: u8, minors: &[u8]) -> Vec<Instruction> {
     program
 }
 
+/// Calls `bpf(2)`.
+///
 /// # Safety
 /// `attributes` must be the variant of `union bpf_attr` that `command` reads, with valid pointers.
 unsafe fn bpf<T>(command: c_int, attributes: &T) -> io::Result<c_int> {

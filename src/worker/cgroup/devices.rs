@@ -25,7 +25,8 @@ const DEV_FULL: (u8, u8) = (1, 7);
 #[derive(Debug)]
 pub struct DeviceFilter {
     pub parent: ParentCgroup,
-    /// Attempts that have a filter. Their cgroups exist before their directories do, so the sweeper must not remove them.
+    /// Attempts that have a GPU device filter. Their cgroups are created before their data directories, so the periodic cleanup
+    /// must not mistake those cgroups for leftovers.
     installed: Mutex<BTreeSet<AttemptId>>,
 }
 
@@ -38,7 +39,9 @@ impl DeviceFilter {
         group::remove(&group.path)?;
         match denied? {
             true => Ok(filter),
-            false => Err(io::Error::other("the device filter has no effect")),
+            false => Err(io::Error::other(
+                "the device filter has no effect: a test process could open a denied device",
+            )),
         }
     }
 
@@ -86,7 +89,9 @@ fn deny(group: &Group, major: u8, minors: &[u8]) -> io::Result<()> {
         Kind::Freezer | Kind::Limits => {
             // Below an allow list, cgroup v1 silently ignores a denial that a wildcard entry covers.
             if fs::read_to_string(group.path.join("devices.list"))?.trim() != "a *:* rwm" {
-                return Err(io::Error::other("the worker itself runs under a device allow list"));
+                return Err(io::Error::other(
+                    "the worker itself runs under a cgroup device allow list, so it cannot filter the devices of its jobs",
+                ));
             }
             let mut file = OpenOptions::new().write(true).open(group.path.join("devices.deny"))?;
             let mut rules = minors.iter().map(|minor| format!("c {major}:{minor} rwm"));

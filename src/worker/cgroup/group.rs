@@ -35,9 +35,9 @@ pub const MEMORY_AND_SWAP_LIMIT: &str = "memory.memsw.limit_in_bytes";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
-    /// A cgroup v2.
+    /// A cgroup in the unified (v2) hierarchy.
     Unified,
-    /// A cgroup in the v1 freezer hierarchy. `Limits` is any other v1 hierarchy.
+    /// A cgroup in the v1 freezer hierarchy, which can pause a job's processes so that all of them can be killed.
     Freezer,
     Limits,
 }
@@ -96,6 +96,8 @@ impl Group {
         Ok(())
     }
 
+    /// Opens the files through which a process can enter the cgroup.
+    ///
     /// # Errors
     /// The cgroup does not exist, or this process may not add processes to it.
     pub fn open(&self) -> io::Result<CgroupHandle> {

@@ -54,7 +54,7 @@ pub struct Groups {
     device_filter_error: Option<String>,
 }
 
-/// The cgroup features available to a worker that is started like the current process.
+/// The cgroup features that a worker would have if it ran with the same user and cgroup as the current process.
 #[derive(Clone, Debug)]
 pub struct Support {
     pub confinement: Isolation,
@@ -80,8 +80,8 @@ const MAGIC: [u64; 2] = [0x6367_7270, 0x0027_e0eb];
 const DELEGATED: [&str; 2] = ["user.delegate", "trusted.delegate"];
 
 impl Groups {
-    /// Detects the usable cgroups for the worker with this data directory. Without `limits`, they are used only to track and kill
-    /// processes. Blocks for some milliseconds.
+    /// Detects the cgroups that the worker with this data directory can use. If `limits` is false, they only track and kill
+    /// processes, and do not limit CPU or memory. Blocks for some milliseconds.
     pub fn find(data: &Path, limits: bool) -> Groups {
         let parents = candidate_parents()
             .into_iter()
@@ -145,7 +145,7 @@ impl Groups {
         let Some(filter) = &self.device_filter else { return false };
         let installed = filter.install(attempt, minors);
         installed
-            .inspect_err(|error| warn!(%attempt, %error, "cannot install the device filter"))
+            .inspect_err(|error| warn!(%attempt, %error, "cannot install the cgroup device filter; the job can open GPUs that it was not given"))
             .is_ok()
     }
 
@@ -266,8 +266,8 @@ pub fn candidate_parents() -> Vec<ParentCgroup> {
     parent::find(&read("/proc/self/mountinfo"), &read("/proc/self/cgroup"), &is_delegated)
 }
 
-/// Whether a cgroup is delegated to this process. Older systemd versions set an attribute that only root can read, so for other
-/// users the topmost cgroup that they own also counts.
+/// Whether systemd has delegated a cgroup to this process. Older systemd versions mark delegation with an attribute that only
+/// root can read. For a non-root user, the topmost cgroup that the user owns therefore also counts as delegated.
 fn is_delegated(group: &Path) -> bool {
     let own = geteuid();
     let is_own = |group: &Path| fs::metadata(group).is_ok_and(|it| it.uid() == own.as_raw());

@@ -34,7 +34,7 @@ struct Hierarchy {
     own: PathBuf,
 }
 
-/// Minimum headroom of a memory limit above the job's request. The headroom is otherwise a sixteenth of the request.
+/// A job's cgroup memory limit exceeds its request by a sixteenth, but by at least this much.
 const MIN_HEADROOM: Bytes = Bytes::from_mib(64);
 const HEADROOM_DIVISOR: u64 = 16;
 /// `cpu.weight` per requested core. It equals the default weight of other cgroups.
@@ -125,7 +125,8 @@ pub fn find(mounts: &str, own: &str, is_delegated: &dyn Fn(&Path) -> bool) -> Ve
 }
 
 impl Hierarchy {
-    /// Parses one line of `mountinfo`, with the contents of `cgroup` (`proc_pid_mountinfo(5)`, `cgroups(7)`).
+    /// Parses one line of `/proc/self/mountinfo` as a cgroup hierarchy. `own` is the text of `/proc/self/cgroup`, which locates
+    /// this process in the hierarchy. See `proc_pid_mountinfo(5)` and `cgroups(7)`.
     fn read(mount: &str, own: &str) -> Option<Hierarchy> {
         let (before, after) = mount.split_once(" - ")?;
         let mut before = before.split(' ').skip(3);
@@ -163,7 +164,8 @@ impl Hierarchy {
         self.own.strip_prefix(&self.mount_point).ok()
     }
 
-    /// Whether this process's cgroup is the root, which has no manager above it, or it or its parent is delegated.
+    /// Whether the worker may create cgroups in this hierarchy. It may if it runs in the root cgroup, which has no manager above
+    /// it, or if its own cgroup or the parent is delegated to it.
     fn is_delegated(&self, is_delegated: &dyn Fn(&Path) -> bool) -> bool {
         self.own == self.mount_point
             || is_delegated(&self.own)
@@ -174,8 +176,9 @@ impl Hierarchy {
         self.own.parent().filter(|parent| *parent != self.mount_point && is_delegated(parent))
     }
 
-    /// Returns the cgroup v2 candidates, those with controllers first. Only the machine's root cgroup may have both processes and
-    /// children with controllers; elsewhere the worker's processes must be in a sibling cgroup.
+    /// Returns the v2 cgroups below which job cgroups could be created, those with resource controllers first. Except at the
+    /// machine's root, a cgroup that contains processes cannot enable controllers for its children, so the worker itself must run
+    /// in a sibling of the job cgroups.
     fn unified(&self, is_delegated: &dyn Fn(&Path) -> bool) -> Vec<ParentCgroup> {
         let own = (self.own.as_path(), self.is_delegated(is_delegated));
         let mut parents = Vec::new();
