@@ -58,8 +58,8 @@ impl Checkpoints {
         dir.chain([("DRIGS_CHECKPOINT_INTERVAL", seconds)]).map(env_var)
     }
 
-    /// Creates the checkpoint directory; call it as the job's user. Creates at most one parent, so that nothing is written in
-    /// place of a missing mount. Errors are left for the job to report.
+    /// Creates the checkpoint directory; call it as the job's user. Creates at most one missing parent directory, so that an
+    /// unmounted shared file system is not silently replaced by local directories. Errors are left for the job to report.
     pub fn make_dir(&self) {
         let Some(dir) = self.outside.as_ref().map(Path::new) else { return };
         if fs::create_dir(dir).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
@@ -68,7 +68,7 @@ impl Checkpoints {
         }
     }
 
-    /// Returns the [`RESTORE`] variables for the newest checkpoint. May block on a slow or hung file system.
+    /// Returns the environment variables that point a job to its newest checkpoint. May block on a slow or hung file system.
     pub fn restore(&self) -> Vec<(String, String)> {
         let found = self.outside.as_ref().and_then(|dir| newest(Path::new(dir)));
         let (Some(dir), Some(name)) = (&self.dir, found) else { return Vec::new() };
@@ -79,8 +79,8 @@ impl Checkpoints {
     }
 }
 
-/// Returns the checkpoint that `latest` names, or else the last modified entry of `dir`. Numbered entries take precedence,
-/// because the others may be logs or settings.
+/// Returns the newest checkpoint in a directory: the one that its `latest` file or link names, or else the last modified entry.
+/// Entries with a number in their name take precedence, because the others may be logs or settings.
 fn newest(dir: &Path) -> Option<String> {
     let entries = fs::read_dir(dir).ok()?.flatten();
     let complete = entries.filter_map(|entry| {
@@ -106,7 +106,8 @@ fn latest(dir: &Path) -> Option<String> {
     is_entry.then(|| name.to_owned())
 }
 
-/// Excludes hidden and temporary names, so that a job that writes and then renames never restores a partial checkpoint.
+/// Whether a file name looks like a finished checkpoint. Hidden and temporary names do not, so a job that writes and then renames
+/// never restores a partial checkpoint.
 fn is_complete(name: &str) -> bool {
     !name.starts_with('.') && !name.contains("tmp") && name != LATEST
 }

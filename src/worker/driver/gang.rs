@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// A worker's part of a gang.
+/// One worker's view of a distributed (gang-scheduled) job: its node index, its ranks and the rendezvous address.
 #[derive(Clone, Debug)]
 pub struct Gang {
     pub attempt: AttemptId,
@@ -52,7 +52,7 @@ pub enum Start {
 const TORCHRUN: [&str; 3] = ["--max_restarts", "0", "--no_python"];
 
 impl Gang {
-    /// Returns this worker's part of the assigned gang, or `None` for a single-process job.
+    /// Returns this worker's node index, ranks and rendezvous settings for a distributed job, or `None` for a single-process job.
     pub fn of(assignment: &Assignment, own_address: Option<IpAddr>) -> Option<Gang> {
         let spec = &assignment.spec;
         let start = match (spec.backend, spec.launcher()) {
@@ -112,7 +112,8 @@ impl Gang {
         env.into_iter().map(env_var).collect()
     }
 
-    /// Returns the ranks that the shim starts directly; empty unless the mode is [`Start::Ranks`].
+    /// Returns one entry for each rank process that DRIGS starts on this worker. Empty if `torchrun` starts the ranks, or if the
+    /// command runs once per node.
     pub fn ranks(&self) -> Vec<Rank> {
         if self.start != Start::Ranks {
             return Vec::new();

@@ -9,10 +9,10 @@ use crate::{
 /// How `CUDA_VISIBLE_DEVICES` identifies GPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum GpuIds {
-    /// The indices that are valid inside the job; UUIDs for MIG slices and when the order is uncertain
+    /// GPU indices as seen inside the job. Falls back to UUIDs for MIG instances, or if CUDA's device order is unknown
     #[default]
     Index,
-    /// Always UUIDs
+    /// Always identify GPUs by UUID
     Uuid,
 }
 
@@ -20,7 +20,7 @@ pub enum GpuIds {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Visibility {
     AllGpus,
-    /// The job runs in a container or a device cgroup.
+    /// The job can open only its own GPUs, because it runs in a container or a device cgroup.
     OwnGpus,
 }
 

@@ -15,11 +15,11 @@ use crate::{
     worker::account::Account,
 };
 
-/// A driver-independent description of one worker's part of an attempt.
+/// Describes what one worker runs for an attempt, whether natively or in a container: command, environment, resources and limits.
 #[derive(Clone, Debug)]
 pub struct Work {
     pub attempt: AttemptId,
-    /// The worker epoch in which the attempt was assigned.
+    /// The worker's epoch (a counter that increases with each reboot) when the attempt was assigned.
     pub epoch: Epoch,
     pub worker: String,
     /// The job's submitter, if known.
@@ -43,7 +43,7 @@ pub struct Work {
     pub checkpoints: Option<Checkpoints>,
     /// The submitted files, which become the job's working directory.
     pub files: Option<Files>,
-    /// This worker's part of the gang, if the job is distributed.
+    /// This worker's node index, ranks and rendezvous settings, if the job is distributed.
     pub gang: Option<Gang>,
 }
 

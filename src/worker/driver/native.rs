@@ -20,16 +20,17 @@ use crate::{
     },
 };
 
-/// The umask of hooks, and of jobs whose client sent none.
+/// The umask of prolog and epilog programs, and of jobs that were submitted without one.
 pub const DEFAULT_UMASK: u32 = 0o022;
 
-/// Returns the launch record for `work`, based on the agent's environment and a new nonce.
+/// Builds the settings with which a job starts as a native process. Its environment is based on the agent's, plus a new random
+/// marker that identifies the job's processes.
 pub fn launch(work: &Work) -> Launch {
     let nonce = uuid::Uuid::new_v4().simple().to_string();
     launch_with(work, env::vars_os().filter_map(to_utf8), nonce)
 }
 
-/// Like [`launch`], for a job that runs in a container.
+/// Builds the command, environment and limits of a job that will run inside a container.
 pub fn launch_in_container(work: &Work) -> Launch {
     let mut launch = launch(&container::adapt(work));
     launch.env.retain(|name, url| work.env.contains_key(name) || !is_host_only_proxy(name, url));

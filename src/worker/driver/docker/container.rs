@@ -32,10 +32,10 @@ impl Contained {
         run(&self.client, &args, timeout).is_ok_and(|answer| answer.trim() == "true")
     }
 
-    /// Explains an exit of `docker run` with `code` and `output`. Returns `None` if the code is the job's own.
+    /// Returns the Docker error that made `docker run` exit, or `None` if the exit code came from the job itself.
     ///
-    /// A job can print and return whatever the client can, and the client's wording changes between versions, so the
-    /// daemon's own answer counts first.
+    /// Asks the daemon for the container's state before parsing the output, because a job can produce the same text and exit code
+    /// as the Docker client, and the client's wording changes between versions.
     pub fn failure(&self, code: i32, output: &str) -> Option<RunFailure> {
         if code != REFUSED && code != CLIENT_ERROR {
             return None;

@@ -66,7 +66,7 @@ impl RunFailure {
     }
 }
 
-/// The earlier form of [`RunFailure`], kept for API compatibility.
+/// An error of Docker itself, in the form that DRIGS 0.2 exposed. Kept for API compatibility; use [`RunFailure`].
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Complaint {
@@ -74,7 +74,7 @@ pub struct Complaint {
     pub is_daemons: bool,
 }
 
-/// Returns the last error of the Docker client in `output` as a [`Complaint`].
+/// Returns the last error of the Docker client in a job's output. Kept for compatibility with the API of DRIGS 0.2.
 #[doc(hidden)]
 pub fn complaint(output: &str) -> Option<Complaint> {
     let RunFailure { cause, message } = RunFailure::find(output)?;

@@ -59,7 +59,8 @@ impl Docker {
         Docker::connect(has_gpus)?.ok()
     }
 
-    /// As [`Docker::probe`], and removes stopped job containers that are more than an hour old.
+    /// Connects to the Docker daemon, and removes stopped job containers that are more than an hour old. Returns `None` if Docker
+    /// is not installed.
     pub(super) fn connect(has_gpus: bool) -> Option<io::Result<Docker>> {
         let (docker, version) = match Docker::probe(has_gpus)? {
             Ok(found) => found,
@@ -96,7 +97,7 @@ impl Docker {
         self.gpus == GpuAccess::Hook && on_path(HOOK).is_none()
     }
 
-    /// Returns the launch record that runs `work` in `container`.
+    /// Builds the `docker run` command and the other launch settings that run a job in its container.
     pub fn launch(&self, work: &Work, container: &Container) -> Launch {
         self.wrap(native::launch_in_container(work), work, container)
     }
@@ -192,7 +193,8 @@ impl Docker {
         }
     }
 
-    /// Flags for the user name and a writable home directory. The job's own variables take precedence.
+    /// Returns the `docker run` flags that give a job a user name and a writable home directory. The job's own environment
+    /// variables take precedence.
     fn login_flags(
         &self,
         work: &Work,
@@ -233,8 +235,8 @@ impl Docker {
 }
 
 impl GpuAccess {
-    /// Prefers the NVIDIA hook, because CDI specs may be older than the driver. With neither, Docker reports an error for each
-    /// job.
+    /// Chooses how to pass GPUs to containers. Prefers the NVIDIA runtime hook to CDI, because CDI specs may be older than the
+    /// driver. If neither is installed, Docker reports an error for each GPU job.
     fn find(client: &[String]) -> GpuAccess {
         let args = ["info", "--format={{range .CDISpecDirs}}{{.}}\n{{end}}"];
         let is_cdi_spec = |path: &PathBuf| {

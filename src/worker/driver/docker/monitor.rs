@@ -11,7 +11,7 @@ use super::Docker;
 const STARTUP_WAIT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Probes an unusable Docker every few seconds, and a usable one only on request.
+/// Tracks whether the Docker daemon is usable. Checks every few seconds while it is not, and otherwise only on request.
 #[derive(Debug)]
 pub struct Monitor {
     current: watch::Receiver<Option<Docker>>,

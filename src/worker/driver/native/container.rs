@@ -1,11 +1,13 @@
-//! Adapts the submit context to a job that runs in a container, where the host's paths mean nothing.
+//! Adapts the script and environment captured at submission to a job that runs in a container, where host paths are not valid.
 
 use crate::model::submit_context::{self, SCRIPT, SUBMIT_DIR, Variables, script::ScriptCommand};
 use crate::worker::driver::env::{affects_client, is_inherited, is_proxy};
 use crate::worker::{driver::Work, shim::script::original_path};
 
-/// `sh -c THIS NAME TEXT ORIGINAL INTERPRETER OPTION ARG…` runs ORIGINAL if the container has it with the same text, and
-/// otherwise a copy in a temporary directory. Minimal images have no `/tmp`, but every container has its own `/dev/shm`.
+/// Shell code that starts a submitted script inside a container. It runs the original file if the container has it with the same
+/// text, and otherwise a temporary copy. Minimal images have no `/tmp`, but every container has its own `/dev/shm`.
+///
+/// Usage: `sh -c THIS NAME TEXT ORIGINAL INTERPRETER OPTION ARG…`
 const SCRIPT_BOOTSTRAP: &str = r#"_file=$2 _interpreter=$3 _option=$4
 if ! [ -f "$2" ] || [ "$(cat "$2"; echo .)" != "$1." ]; then
   _file=$(mktemp -d 2>/dev/null || echo /dev/shm)/$0 && printf %s "$1" >"$_file" || exit 126
@@ -14,11 +16,11 @@ if ! [ -f "$2" ] || [ "$(cat "$2"; echo .)" != "$1." ]; then
 fi
 shift 4
 exec "$_interpreter" ${_option:+"$_option"} "$_file" "$@""#;
-/// Captured variables with these prefixes refer to software installed on the submitter's machine.
+/// Prefixes of environment variables that refer to software on the submitter's machine, and so are not copied into containers.
 const HOST_SOFTWARE: [&str; 7] =
     ["BASH_", "CONDA_", "CUDA_HOME", "CUDA_PATH", "PYTHONHOME", "PYTHONPATH", "VIRTUAL_ENV"];
 
-/// Returns `work` with the command and the variables for the inside of a container.
+/// Returns a copy of the job description whose command and environment variables are valid inside a container.
 pub fn adapt(work: &Work) -> Work {
     let is_portable = |name: &str| {
         !is_inherited(name)
@@ -31,7 +33,8 @@ pub fn adapt(work: &Work) -> Work {
     Work { env, argv, ..work.clone() }
 }
 
-/// A container cannot reach the host's loopback, and `ps` would show a proxy's password in Docker's arguments.
+/// Whether a proxy variable must be kept out of containers. A container cannot reach a proxy on the host's loopback, and `ps`
+/// would show a proxy's password in Docker's arguments.
 pub fn is_host_only_proxy(name: &str, url: &str) -> bool {
     let host = url.split_once("://").map_or(url, |(_, host)| host);
     let is_loopback = ["localhost", "127.", "[::1]"].iter().any(|it| host.starts_with(it));
