@@ -18,19 +18,20 @@ pub struct PendingFailures(Vec<Failure>);
 struct Failure {
     tenant: Tenant,
     outcome: Ending,
-    /// Whether the job's output has an error that a full GPU could cause.
+    /// Whether the job's output has an error that a lack of VRAM could cause.
     may_lack_vram: bool,
     since: BootTime,
 }
 
 /// Maximum time that a failed attempt's outcome waits for the next driver poll.
 const POLL_TIMEOUT: Millis = Millis::from_secs(3);
-/// Maximum time that an outcome waits for a suspected leak on its GPU to be confirmed or cleared.
+/// Maximum time that reporting a failed attempt is delayed while a suspected VRAM leak on its GPU is confirmed or ruled out.
 const LEAK_TIMEOUT: Millis = Millis::from_secs(10);
 const VRAM_TAKEN: &str = "other processes used VRAM that was allocated to the job";
 
 impl PendingFailures {
-    /// Defers the outcome of an attempt that crashed or exceeded a limit. Returns any other outcome at once.
+    /// Holds back the result of an attempt that crashed or exceeded a limit, until a driver poll shows whether its GPU was at
+    /// fault. Returns any other result at once.
     pub fn defer(&mut self, tenant: Tenant, exit: &Exit) -> Option<Ending> {
         let outcome = exit.to_ending();
         let needs_poll = match outcome.reason {
@@ -59,7 +60,8 @@ impl PendingFailures {
         None
     }
 
-    /// Removes and returns the deferred outcomes whose cause can now be determined, or whose wait has timed out.
+    /// Returns the results of failed attempts that were held back for a GPU diagnosis, once the cause is known or the wait has
+    /// timed out. Each result is returned only once.
     pub fn diagnose(
         &mut self,
         snapshot: &GpuSnapshot,

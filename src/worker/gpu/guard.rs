@@ -58,10 +58,11 @@ struct Violations {
 const MAX_POLLS_OVER: u32 = 4;
 /// VRAM overhead of a CUDA context, which programs do not see in their own accounting.
 const CUDA_CONTEXT: Bytes = Bytes::from_mib(512);
-/// OpenGL and Vulkan take a few MiB on each GPU that they enumerate, which only causes a warning. A CUDA context is larger.
+/// Maximum VRAM that a job may use on a GPU outside its allocation with only a warning. It tolerates the few MiB that OpenGL and
+/// Vulkan take on every GPU, but not a CUDA context.
 const MAX_STRAY_VRAM: Bytes = Bytes::from_mib(64);
 
-/// Returns the VRAM limit for a job with this share.
+/// Returns the VRAM usage above which a job is stopped: its allocated share plus a tolerance.
 pub fn limit(share: Bytes) -> Bytes {
     share + tolerance(share)
 }
@@ -199,8 +200,8 @@ impl Tenant {
         reading.used_by(|user| self.has(user))
     }
 
-    /// Whether other processes use so much of this GPU that the attempt cannot get its share. Without per-process usage, the
-    /// result is valid only after the attempt has ended, when all used VRAM belongs to others.
+    /// Whether other processes use so much of this GPU's VRAM that the attempt cannot get its allocated share. If the driver does
+    /// not report usage per process, the answer is valid only after the attempt has ended, when all used VRAM belongs to others.
     pub fn is_starved(&self, reading: &Reading) -> bool {
         let Some(share) = self.share_of(reading) else { return false };
         let others = match reading.blind {

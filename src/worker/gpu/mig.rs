@@ -4,7 +4,8 @@
 use super::GpuSnapshot;
 use crate::model::{AttemptId, GpuHealth, GpuUuid};
 
-/// Quarantines the slices of repartitioned cards that are still in use. `held` lists the GPUs of all live attempts.
+/// Marks a card's new MIG instances as unschedulable while an attempt still runs on its previous MIG layout. `held` lists the
+/// GPUs of all running attempts.
 pub fn quarantine_repartitioned<'a>(
     snapshot: &mut GpuSnapshot,
     held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>,

@@ -119,7 +119,7 @@ impl Gpus {
         snapshot
     }
 
-    /// Returns a GPU in `grants` that a MIG layout change has removed, if any.
+    /// Returns one of a job's allocated GPUs that no longer exists because the MIG layout changed, if there is one.
     pub fn removed<'a>(&self, grants: &'a [GpuGrant]) -> Option<&'a GpuUuid> {
         let snapshot = self.snapshot.borrow();
         grants.iter().map(|grant| &grant.gpu).find(|gpu| snapshot.is_removed(gpu))
@@ -155,8 +155,8 @@ impl Gpus {
         snapshot.usage.into_iter().zip(&snapshot.readings).map(guarded).collect()
     }
 
-    /// Returns the attempts to warn or stop for their VRAM usage. Call after each poll. Unattributed VRAM is updated only if
-    /// `is_complete` says that `tenants` lists every attempt on this worker.
+    /// Returns the attempts to warn or stop for their VRAM usage; call it after each driver poll. If the given list of attempts
+    /// is complete, also updates the estimate of VRAM that has no known owner.
     pub fn guard(&mut self, tenants: &[Tenant], is_complete: bool) -> Vec<(AttemptId, Verdict)> {
         if is_complete {
             self.unclaimed.record(tenants, &self.snapshot.borrow().readings);
@@ -166,7 +166,8 @@ impl Gpus {
         self.guard.check(tenants, &snapshot.readings)
     }
 
-    /// Whether VRAM is held by a process of an attempt outside `tenants`: a finished one, or another worker's.
+    /// Whether VRAM is held by a job process that belongs to none of the given running attempts. Its attempt has then finished,
+    /// or is another worker's.
     pub fn has_leftovers(&self, tenants: &[Tenant]) -> bool {
         let snapshot = self.snapshot.borrow();
         let mut users = snapshot.readings.iter().flat_map(|reading| &reading.users);
@@ -184,7 +185,7 @@ impl Gpus {
         self.failures.defer(tenant, exit)
     }
 
-    /// Returns the outcomes that [`release`](Self::release) deferred and that are now known.
+    /// Returns the results of failed attempts that were waiting for a driver poll to show whether their GPU was at fault.
     pub fn take_outcomes(&mut self) -> Vec<(AttemptId, Ending)> {
         self.failures.diagnose(&self.now(), &self.history)
     }

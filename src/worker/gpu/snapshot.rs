@@ -25,7 +25,7 @@ pub struct GpuSnapshot {
     pub usage: Vec<GpuUsage>,
     /// The processes that use each GPU listed in `usage`.
     pub readings: Vec<Reading>,
-    /// A driver or card error because of which `gpus` may be incomplete.
+    /// A driver or card error that may have left GPUs out of this snapshot.
     pub trouble: Option<String>,
     /// Start time of the poll that produced this snapshot.
     pub looked_at: BootTime,
@@ -58,7 +58,7 @@ pub struct Reading {
     pub desktop: Bytes,
     /// VRAM in use that the driver attributes to no job or foreign process.
     pub unclaimed: Bytes,
-    /// The reason why the per-process usage in `users` is unreliable, if it is.
+    /// The reason why this GPU's per-process VRAM usage is unreliable, or `None` if it is reliable.
     pub blind: Option<&'static str>,
 }
 
@@ -91,6 +91,7 @@ pub enum Owner {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Trace {
     Nonce(String),
-    /// The process descends from this shim. Needed because a program can overwrite the nonce in its environment.
+    /// The process descends from this shim, which supervises one attempt. Ancestry is the fallback, because a program can
+    /// overwrite the attempt's marker in its environment.
     Shim(Process),
 }

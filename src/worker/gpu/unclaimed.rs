@@ -9,7 +9,7 @@ use super::{
 };
 use crate::model::{Bytes, GpuUuid};
 
-/// The unattributed VRAM of each GPU.
+/// Estimates, for each GPU, the VRAM that is in use but has no known owner.
 #[derive(Debug, Default)]
 pub struct Unclaimed(BTreeMap<GpuUuid, Estimate>);
 
@@ -20,13 +20,15 @@ struct Estimate {
     confirmed: Bytes,
 }
 
-/// Number of consecutive polls that must show unattributed VRAM. Exiting processes free VRAM late, and new ones are listed late.
+/// Number of consecutive polls that must show VRAM without an owner before it is reported. One poll can mislead, because exiting
+/// processes free VRAM late and the driver lists new processes late.
 const MIN_POLLS: usize = 3;
 /// Unattributed VRAM that is ignored as driver overhead, once per GPU and once per process.
 const DRIVER_OVERHEAD: Bytes = Bytes::from_mib(256);
 
 impl Unclaimed {
-    /// Records one poll. `tenants` must list every attempt that has a GPU on this worker.
+    /// Updates the estimate of ownerless VRAM from one driver poll. The caller must pass every attempt that has a GPU on this
+    /// worker.
     pub fn record(&mut self, tenants: &[Tenant], readings: &[Reading]) {
         self.0.retain(|gpu, _| readings.iter().any(|reading| reading.gpu == *gpu));
         for reading in readings {

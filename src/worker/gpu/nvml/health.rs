@@ -45,7 +45,8 @@ struct Cooldown {
     reason: String,
     until: Timestamp,
     times: u32,
-    /// The quarantine does not expire: the GPU needs a reset, and its driver cannot report that the reset was done.
+    /// Whether the GPU stays quarantined indefinitely, because it needs a reset and its driver cannot report that the reset was
+    /// done.
     #[serde(default)]
     needs_reset: bool,
 }
@@ -93,7 +94,7 @@ impl HealthTracker {
         }))
     }
 
-    /// Whether the card's links have not been read yet.
+    /// Whether the card's PCIe and NVLink connections have yet to be read from the driver.
     pub fn lacks_links(&self, card: &str) -> bool {
         self.known.iter().any(|known| known.card == card && known.links.is_none())
     }

@@ -122,7 +122,7 @@ pub struct Driver {
     helper: Option<Helper>,
     /// Helper processes that were killed but have not exited.
     stuck: Vec<Child>,
-    /// Number of additional stuck helpers allowed: one for each card that is known to hang.
+    /// Number of GPUs on which NVML calls are known to hang. Each raises the limit on unkillable helper processes by one.
     hung_cards: usize,
 }
 
@@ -188,7 +188,8 @@ impl Driver {
         }
     }
 
-    /// Allows one more stuck helper for each hanging card, so that the other cards can still be polled.
+    /// Sets the number of GPUs on which NVML calls hang. Each raises the limit on unkillable helper processes by one, so that the
+    /// other GPUs can still be polled.
     pub fn set_hung_cards(&mut self, cards: usize) {
         self.hung_cards = cards;
     }

@@ -18,13 +18,14 @@ use super::{
 pub struct HungCards {
     library: Option<PathBuf>,
     cards: watch::Sender<BTreeSet<u32>>,
-    /// Cards that last hung while others responded. If one hangs again, the driver as a whole is not suspected.
+    /// GPUs that hung while the other GPUs still responded. Another timeout on one of them is blamed on that GPU, not on the
+    /// driver.
     alone: BTreeSet<u32>,
     retry_task: Option<AbortOnDropHandle<()>>,
 }
 
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// Maximum response time of a recovered card. A slower card would probably time out again.
+/// A hung GPU counts as recovered only if it responds within this time. A slower GPU would probably time out again.
 const MAX_RESPONSE_TIME: Duration = Duration::from_secs(1);
 
 impl HungCards {

@@ -64,7 +64,7 @@ pub struct Watcher {
     order_is_certain: bool,
     usage: Vec<GpuUsage>,
     readings: Vec<Reading>,
-    /// The current error of the driver, or of cards that have never been read.
+    /// The current error that cannot be attached to a known GPU: a driver failure, or a card that has never been readable.
     error: Option<String>,
     polled_at: BootTime,
     sender: watch::Sender<GpuSnapshot>,
@@ -80,7 +80,8 @@ pub fn has_failed(reason: &str) -> bool {
 }
 
 impl Watcher {
-    /// Creates a watcher for the mock `library`, or for the system's NVML if `None`. A mock reports pids of this pid namespace.
+    /// Creates a GPU watcher that loads the given mock NVML library, or the system's NVML if `None`. The pids that a mock reports
+    /// are trusted even inside a container.
     pub fn new(
         library: Option<PathBuf>,
         dir: &Path,
@@ -147,7 +148,8 @@ impl Watcher {
         }
     }
 
-    /// Reads every card. With `after_timeout`, each card that responds is published at once, and a timeout affects only its card.
+    /// Reads every GPU from the driver. When retrying after a timeout, publishes each GPU as soon as it responds, and blames a
+    /// further timeout on that GPU alone.
     async fn read_cards(&mut self, after_timeout: bool) -> Result<(), DriverError> {
         let began = BootTime::now();
         self.start().await?;
@@ -211,7 +213,8 @@ impl Watcher {
         }
     }
 
-    /// Reads the links of cards that have none recorded. Skipped while a card hangs, because each query touches all cards.
+    /// Reads the PCIe and NVLink connections of cards for which they are unknown. Skipped while any card hangs, because each
+    /// query touches all cards.
     async fn read_links(&mut self, cards: &[(u32, String)]) {
         if self.hung.count() > 0 {
             return;
@@ -394,7 +397,7 @@ impl HealthFile {
         }
         // The next change retries the write. Until then, a restarted agent would read older data.
         if let Err(error) = self.try_write(tracker) {
-            warn!(%error, path = %self.path.display(), "cannot save the GPU health record");
+            warn!(%error, path = %self.path.display(), "cannot save the GPU health record; GPU faults may be forgotten if the worker restarts");
         }
         self.written = Some(tracker.clone());
     }

@@ -21,7 +21,8 @@ const HOST_NAMESPACE: &str = "pid:[4026531836]";
 const MAX_ANCESTORS: usize = 64;
 
 impl Owners {
-    /// Set `local` if the driver is known to report pids of this process's namespace.
+    /// Creates the lookup from GPU processes to their jobs. Pass `true` if the driver is known to report pids of this process's
+    /// pid namespace, as the mock driver does.
     pub fn new(local: bool) -> Self {
         let namespace = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
         Owners { knows_pids: local || namespace.as_os_str() == HOST_NAMESPACE }
@@ -38,7 +39,8 @@ impl Owners {
     }
 }
 
-/// Returns the attempt nonce in a process's environment, or else the shim among its ancestors.
+/// Returns evidence of which attempt a process belongs to: the attempt's random marker in the process's environment, or else the
+/// shim (supervising process) among its ancestors.
 fn trace(stat: Stat) -> Option<Trace> {
     let environment = fs::read(stat.process.proc_dir().join("environ")).unwrap_or_default();
     let marker = format!("{}=", orphans::NONCE);

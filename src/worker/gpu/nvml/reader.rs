@@ -103,7 +103,8 @@ pub struct Part {
 /// A card's PCIe and NVLink connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Links {
-    /// The PCIe path to each other card, by its PCI address, as the name of a [`Link`].
+    /// The kind of PCIe connection to each other card, keyed by that card's PCI address. Values are the names of [`Link`]
+    /// variants.
     pub pcie: BTreeMap<String, String>,
     /// The PCI address of the card or switch at the other end of each active NVLink.
     pub nvlinks: Vec<String>,
@@ -114,13 +115,14 @@ struct Memory {
     total: u64,
     used: u64,
     free: u64,
-    /// Whether `used` includes the driver's reservation.
+    /// Whether the used VRAM includes the memory that the driver reserves for itself.
     has_reserved: bool,
 }
 
 /// GPU models with unified memory, which report no VRAM of their own.
 const UNIFIED: [&str; 6] = ["GB10", "Jetson", "Orin", "Thor", "Xavier", "Tegra"];
-/// Maximum unattributed VRAM, in bytes, that is assumed to be an old driver's reservation.
+/// Old drivers report their own reserved VRAM as used. Up to this many bytes that belong to no process are assumed to be that
+/// reservation.
 const MAX_RESERVED: u64 = 1 << 30;
 const MAX_NVLINKS: u32 = 18;
 const MAX_XIDS: usize = 16;

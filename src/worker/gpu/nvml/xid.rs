@@ -10,10 +10,10 @@ pub enum Remedy {
     Unknown,
 }
 
-/// Returns the description and remedy of an error of the GPU itself.
+/// Returns the description and remedy of an XID error that indicates a GPU fault, or `None` for any other XID.
 ///
-/// A driver that `reports_recovery_action` says itself whether errors 144 to 150 and 154 matter; many of them are harmless.
-/// Error 109 is always left to the recovery action, because applications can cause it.
+/// XIDs 144 to 150 and 154 are often harmless, so they are ignored if the driver can itself report that a GPU needs recovery. XID
+/// 109 is always ignored here, because applications can cause it.
 pub fn classify(xid: u64, reports_recovery_action: bool) -> Option<(&'static str, Remedy)> {
     use Remedy::{Reset, Unknown};
 
