@@ -1,4 +1,4 @@
-//! The agent's client for the launcher process.
+//! The agent's client for the launcher, a helper process that forks a supervising process (shim) for each attempt.
 
 use std::{
     fs::{File, OpenOptions},
@@ -22,13 +22,13 @@ use tokio::{
 use super::{ARGUMENT, SOCKET, build_id};
 use crate::{model::AttemptId, worker::attempt_dir::DataDir};
 
-/// Timeout of the handshake, which is delayed while the launcher serves a previous agent's requests.
+/// Timeout of the handshake with the launcher process, which first finishes any requests from before an agent restart.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG: &str = "launcher.log";
 const LOG_LIMIT: u64 = 1 << 20;
 
-/// Connects to a data directory's launcher, starting it if necessary.
+/// Connects to the launcher (the helper process that starts a worker's jobs), and starts it if necessary.
 #[derive(Clone, Debug)]
 pub struct Launcher {
     dir: DataDir,
@@ -51,13 +51,15 @@ pub struct Reply {
 }
 
 impl Launcher {
-    /// `program` must exist, and must call [`run_if_asked`](super::run_if_asked) at the start of `main`.
+    /// Prepares to run `program` as the launcher, the helper process that starts jobs. The program must exist, and must call
+    /// [`run_if_asked`](super::run_if_asked) at the start of `main`.
     pub fn new(dir: DataDir, program: PathBuf) -> io::Result<Launcher> {
         let build = build_id(&program)?;
         Ok(Launcher { dir, program, build })
     }
 
-    /// Connects to a launcher of the agent's own build. Starts one if necessary, and retires a launcher of another build.
+    /// Connects to the launcher process, starting it if necessary. A launcher from a different DRIGS build, as after an upgrade,
+    /// is told to exit and is replaced.
     pub async fn connect(&self) -> io::Result<Client> {
         if let Ok(mut client) = self.handshake().await {
             if client.build == self.build {
@@ -72,7 +74,7 @@ impl Launcher {
             Ok(client)
         } else {
             Err(io::Error::other(
-                "a launcher of a different DRIGS build is using the data directory",
+                "the job launcher process of a different DRIGS build is still using the data directory",
             ))
         }
     }
@@ -105,7 +107,10 @@ impl Launcher {
             Ok(())
         } else {
             let log = self.dir.root().join(LOG);
-            Err(io::Error::other(format!("the launcher exited ({status}); see {}", log.display())))
+            Err(io::Error::other(format!(
+                "the worker's job launcher process exited ({status}); see {}",
+                log.display()
+            )))
         }
     }
 
@@ -120,7 +125,8 @@ impl Launcher {
 }
 
 impl Client {
-    /// Requests a shim for each attempt. After an error, the launcher may have received any number of the requests.
+    /// Asks the launcher process to fork a shim (supervising process) for each attempt. After an error, some of the requests may
+    /// still have been delivered.
     pub async fn start(&mut self, attempts: &[AttemptId]) -> io::Result<()> {
         let lines: String = attempts.iter().map(|attempt| format!("start {attempt}\n")).collect();
         self.requests.write_all(lines.as_bytes()).await
@@ -129,7 +135,8 @@ impl Client {
     /// Waits for the launcher's next reply, and fails if the launcher has exited. Cancel safe.
     pub async fn next_reply(&mut self) -> io::Result<Reply> {
         let line = self.replies.next_line().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-        Reply::parse(&line).ok_or_else(|| io::Error::other("invalid reply from the launcher"))
+        Reply::parse(&line)
+            .ok_or_else(|| io::Error::other("invalid reply from the worker's job launcher process"))
     }
 }
 

@@ -53,7 +53,10 @@ pub fn run_if_asked() {
     let code = match run(Path::new(&dir)) {
         Ok(()) => 0,
         Err(error) => {
-            print_stderr(format_args!("the launcher in {} failed: {error}", dir.display()));
+            print_stderr(format_args!(
+                "the job launcher process for data directory {} failed: {error}",
+                dir.display()
+            ));
             1
         }
     };
@@ -120,8 +123,8 @@ fn listen() -> io::Result<UnixListener> {
 }
 
 impl Zygote {
-    /// Serves one agent at a time. A dead agent's pending requests finish before the next handshake, so the next agent sees their
-    /// effects.
+    /// Handles job start requests from one agent connection at a time. A crashed agent's pending requests finish before the next
+    /// connection is accepted, so the restarted agent sees their effects.
     fn serve(self) -> io::Result<()> {
         let mut idle_since = Instant::now();
         loop {
@@ -160,7 +163,11 @@ impl Zygote {
                     self.fork_shim(&mut replies, attempt)?;
                 }
                 None if line == "retire\n" => return Ok(Disconnect::Retired),
-                _ => return Err(io::Error::other("invalid request from the agent")),
+                _ => {
+                    return Err(io::Error::other(
+                        "the job launcher received an invalid request from the worker",
+                    ));
+                }
             }
         }
     }
@@ -179,7 +186,9 @@ impl Zygote {
         match shim::run(&self.proof, DataDir::at("."), attempt, &self.boot_id) {
             Ok(()) => sys::exit_now(0),
             Err(error) => {
-                print_stderr(format_args!("the shim of attempt {attempt} failed: {error}"));
+                print_stderr(format_args!(
+                    "the supervising process (shim) of attempt {attempt} failed: {error}"
+                ));
                 sys::exit_now(1)
             }
         }
