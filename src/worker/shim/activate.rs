@@ -20,7 +20,8 @@ struct CondaState {
     env_vars: Variables,
 }
 
-/// Replaces the context entries in `env` by the variables that activation sets. Returns notices for the job's output.
+/// Activates the venv or conda environment that was recorded at submission, by updating the job's environment variables. Returns
+/// warnings to print in the job's output.
 pub fn activate(env: &mut Variables) -> Vec<String> {
     let mut notices = Vec::new();
     // The venv comes last, so that it is first in PATH.
@@ -103,7 +104,8 @@ fn add_conda_variables(
     Ok(())
 }
 
-/// Adds a variable or extends a search path, but never replaces a value that the job already has: returns a notice instead.
+/// Adds a variable from conda's activation to the job's environment, or extends a search path. If that would replace the job's
+/// own value, returns a warning instead.
 fn merge(env: &mut Variables, name: &str, value: &str) -> Option<String> {
     if env.get(name).is_none_or(|old| name.ends_with("PATH") && value.contains(old)) {
         env.insert(name.to_owned(), value.to_owned());

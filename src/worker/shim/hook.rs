@@ -137,8 +137,8 @@ fn run(
     }
 }
 
-/// Returns a hook's launch record. A hook runs as the agent's user, outside the job's cgroups, with only the variables that DRIGS
-/// sets.
+/// Returns the settings with which a prolog or epilog is started. It runs as the agent's user, outside the job's cgroups, with
+/// only the environment variables that DRIGS sets.
 fn as_launch(launch: &Launch, program: &str, extra_env: BTreeMap<String, String>) -> Launch {
     let is_passed = |name: &str| name.starts_with("DRIGS_") || name == "CUDA_VISIBLE_DEVICES";
     let passed = launch.env.iter().filter(|(name, _)| is_passed(name));

@@ -179,7 +179,7 @@ impl Members {
         self.all.iter_mut().for_each(|member| member.output.copy_from_pipe());
     }
 
-    /// Copies output as it arrives, until `signals` is readable or `timeout` has passed.
+    /// Copies the job's output to its files as it arrives, until the shim receives a signal or the timeout passes.
     pub fn copy_output_until(&mut self, signals: BorrowedFd<'_>, timeout: Duration) {
         let began = Instant::now();
         while let Some(left) = timeout.checked_sub(began.elapsed()) {
@@ -224,7 +224,7 @@ impl Member {
         Ok(Member { rank, main, output, is_alive: true })
     }
 
-    /// The failure of Docker behind the exit `code`, if the code is not the job's own.
+    /// Returns the Docker error that caused this exit code, or `None` if the code came from the job itself.
     fn docker_failure(&self, code: i32, launch: &Launch) -> Option<RunFailure> {
         launch.container.as_ref()?.failure(code, &self.recent_output().ok()?)
     }

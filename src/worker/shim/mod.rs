@@ -55,7 +55,8 @@ use crate::{
     },
 };
 
-/// Maximum grace period after lost contact, because the task may be about to restart on another worker.
+/// Maximum time between the stop signal and SIGKILL when the worker has lost contact with the leader. It is capped because the
+/// task may be about to restart on another worker.
 const LOST_CONTACT_GRACE: Millis = LostAfter::GRACE;
 /// Delay between a rank's failure and stopping the other ranks. The rank at fault may exit later than the peers that noticed.
 const RANK_FAILURE_DELAY: Millis = Millis::from_secs(1);
@@ -79,7 +80,8 @@ const MIN_OOM_VICTIM: u64 = 64 << 20;
 const KILL: i32 = Signal::KILL.as_raw();
 /// The exit code with which a shell reports SIGKILL.
 const KILLED: i32 = SIGNAL_BASE + KILL;
-/// The signals that the launcher ignores. Ignoring SIGCHLD makes the kernel reap exited shims.
+/// The signals that are ignored by the launcher, the parent process of all shims. Ignoring SIGCHLD makes the kernel reap exited
+/// shims.
 pub(super) const LAUNCHER_IGNORES: [Signal; 3] = [Signal::HUP, Signal::PIPE, Signal::CHILD];
 const AGENT_SOCKET: &str = "agent.sock";
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
@@ -91,7 +93,7 @@ struct Shim {
     boot_id: String,
     launch: Launch,
     members: Members,
-    /// The number of main process exits that have been evaluated.
+    /// How many of the job's main processes (one per rank) had exited when its result was last updated.
     exits_seen: usize,
     started: BootTime,
     started_at: Timestamp,
@@ -112,7 +114,8 @@ struct Shim {
     handles_sigterm: bool,
 }
 
-/// Supervises one attempt until it finishes. Call it in a new child of the launcher, inside the data directory.
+/// Supervises one attempt until it finishes. Call it in a freshly forked process whose working directory is the worker's data
+/// directory.
 pub fn run(
     proof: &SingleThreaded,
     data: DataDir,
@@ -144,7 +147,7 @@ pub fn run(
     }
 }
 
-/// Returns the reason, if any, to abort an attempt during its prolog, which started at `began`.
+/// Returns the reason, if any, to abort an attempt while its prolog is still running.
 fn cancellation(
     data: &DataDir,
     dir: &AttemptDir,
@@ -166,8 +169,9 @@ fn cancellation(
     Some(Stopped { cause, by: "the shim".to_owned() })
 }
 
-/// Drops the launcher's signal settings, descriptors and process group, but stays in its session. With kernel autogroups, a new
-/// session creates a scheduling group, which dominates the start time and takes many milliseconds under load.
+/// Drops the signal settings, file descriptors and process group that the shim inherited from its parent. Avoids `setsid`: with
+/// kernel autogroups, a new session creates a scheduling group, which takes many milliseconds under load and dominates the start
+/// time.
 fn detach() -> io::Result<()> {
     sys::block_signals();
     for signal in LAUNCHER_IGNORES {
@@ -232,7 +236,7 @@ impl Shim {
         }
         drop(record);
         notify_agent(&self.data, self.launch.attempt);
-        // A stop request written before the claim existed came without a signal.
+        // The agent could not signal this shim about a stop request that was written before `shim.json` existed.
         self.apply_intent(None);
         loop {
             self.handles_sigterm = self.handles_sigterm || self.members.any_handles(Signal::TERM);
@@ -267,7 +271,8 @@ impl Shim {
         }
     }
 
-    /// Returns the deadline for a shutdown signal after the job's exit, or `None` if nothing suggests a shutdown.
+    /// Returns until when the shim waits, after the job has exited, for a SIGTERM that would show that a system shutdown ended
+    /// the job. Returns `None` if nothing suggests a shutdown.
     fn shutdown_deadline(&self) -> Option<BootTime> {
         let exit = self.exit.as_ref().filter(|exit| exit.stopped.is_none())?;
         let agent =
@@ -404,7 +409,8 @@ impl Shim {
         Tree::Empty
     }
 
-    /// Attributes a death by signal to the Docker daemon, which kills its containers and rejects requests while it stops.
+    /// If a signal killed the job's container, records that as a worker failure instead of a job failure. Called when Docker
+    /// rejects a request, because a stopping daemon does so and also kills its containers.
     fn blame_docker(&mut self) {
         if let Some(exit) = &mut self.exit
             && exit.stopped.is_none()
@@ -461,7 +467,8 @@ impl Shim {
         self.dir.publish_exit(exit)
     }
 
-    /// Enforces the job's limits, each at most once. Lost contact also shortens a stop in progress.
+    /// Stops the job if it reaches its time limit, prints nothing for too long, or the worker loses contact with the leader. Each
+    /// limit triggers at most once. Lost contact also shortens a stop in progress.
     fn check_limits(&mut self, now: BootTime) {
         if self.notice_at().is_some_and(|at| now >= at) {
             self.notified = true;
@@ -514,7 +521,8 @@ impl Shim {
         Some(self.members.last_output_at() + length)
     }
 
-    /// Applies the agent's stop request. If there is none, stops the job with the cause `otherwise`, if given.
+    /// Stops the job as the agent requested in `intent.json`. Without such a request, stops the job only if the caller gives a
+    /// fallback cause.
     fn apply_intent(&mut self, otherwise: Option<StopCause>) {
         match (self.dir.intent(), otherwise) {
             (Some(intent), _) => {

@@ -11,7 +11,7 @@ use crate::{model::Millis, worker::clock::BootTime};
 #[derive(Clone, Debug)]
 pub struct OomKills {
     source: Option<Source>,
-    /// The counter value above which a kill may belong to this job.
+    /// Baseline of the kernel's OOM kill counter. Only kills counted after it can belong to this job.
     before: u64,
     recent: u64,
     next_poll: BootTime,
@@ -24,7 +24,8 @@ struct Source {
     is_own: bool,
 }
 
-/// Machine-wide OOM kills expire after one to two such intervals, because a job fails soon after a kill that affects it.
+/// Interval at which old machine-wide OOM kills are forgotten. A kill can be blamed for a job's failure for one to two intervals,
+/// because an affected job fails soon after the kill.
 const FORGET_AFTER: Millis = Millis::from_secs(60);
 
 impl OomKills {
@@ -45,8 +46,8 @@ impl OomKills {
         }
     }
 
-    /// Whether the OOM killer killed a process of this job. The machine-wide counter counts only if the job's exit
-    /// `suggests_oom`.
+    /// Whether the OOM killer killed a process of this job. If only a machine-wide kill counter is available, the job's exit must
+    /// also look like an OOM kill.
     pub fn any(&self, suggests_oom: bool) -> bool {
         let Some(source) = &self.source else { return false };
         (source.is_own || suggests_oom) && source.count().is_some_and(|now| now > self.before)

@@ -32,7 +32,8 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DROPPED: &str = "dropped";
 /// Extension of the file with the beginning of an output that exceeded its limit.
 const HEAD: &str = "head";
-/// Maximum size of the saved head, and of the tail that is kept when the file is truncated.
+/// Maximum number of bytes saved from the beginning of an oversized job output. Also caps the bytes kept from its end when the
+/// file is truncated.
 const MAX_SAVED_BYTES: u64 = 8 << 20;
 /// Maximum read from the pipe between checks for signals. Equals the largest pipe size that a user can request.
 const MAX_READ_BYTES: u64 = 1 << 20;
@@ -64,17 +65,17 @@ pub struct Output {
     pipe: File,
     /// Bytes read from the pipe but not yet written to the file.
     unwritten: Vec<u8>,
-    /// Bytes discarded because `unwritten` was full.
+    /// Bytes of job output that were discarded because the file could not be written and the memory buffer was full.
     lost: u64,
     limit: u64,
     has_holes: bool,
-    /// The length of the hole at the start of the file.
+    /// Bytes of old output that were dropped by punching a hole at the start of the file.
     dropped: u64,
     last_size: u64,
     /// The time of the job's most recent output.
     pub grown_at: BootTime,
     times: Times,
-    /// The output's offset at which the file begins.
+    /// Position of the file's first byte within the job's whole output. Nonzero once truncation has dropped old output.
     base: u64,
 }
 
@@ -144,8 +145,8 @@ impl Output {
         }
     }
 
-    /// Records when the file grew, and drops its oldest part if the file and the head exceed the limit.
-    /// Returns the longest time until the next call.
+    /// Drops the job's oldest output if the stored output exceeds its size limit, and records when the output last grew. Returns
+    /// how soon to call this function again.
     pub fn keep_to_limit(&mut self, now: BootTime) -> Duration {
         let Ok(size) = self.file.metadata().map(|metadata| metadata.len()) else {
             return CHECK_INTERVAL;
@@ -213,7 +214,8 @@ impl Output {
         Ok(())
     }
 
-    /// Truncates the file to its tail. The new base offset is saved afterwards; in between, readers are past the end and wait.
+    /// Shrinks the output file to its newest bytes, and then saves how many bytes were dropped. Between the two steps, readers
+    /// find themselves past the end of the file and wait.
     fn truncate(&mut self, size: u64) -> io::Result<()> {
         let kept = (self.limit / 2).min(MAX_SAVED_BYTES);
         let mut tail = vec![0; kept as usize];
@@ -240,7 +242,7 @@ pub fn read(attempt: &AttemptDir, offset: u64, max: usize) -> io::Result<Chunk> 
     read_of(attempt, None, offset, max)
 }
 
-/// Like [`read`], for one rank of a distributed job.
+/// Reads a chunk of the output of one rank of a distributed job. Otherwise like [`read`].
 pub fn read_of(
     attempt: &AttemptDir,
     rank: Option<u32>,
@@ -259,8 +261,9 @@ pub fn read_of(
     Ok(chunk)
 }
 
-/// Like [`read_of`], but returns the saved head for offsets within it, and a line that says how much is omitted after it.
-/// That line occupies the last offsets of the gap, so readers can resume as usual.
+/// Reads a chunk of a job's output whose middle may have been dropped for size. Readers get the saved beginning, a line that says
+/// how much is omitted, and then the rest. That line occupies the last offsets of the gap, so readers can resume by offset as
+/// usual.
 pub fn read_with_head(
     attempt: &AttemptDir,
     rank: Option<u32>,

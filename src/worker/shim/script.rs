@@ -22,8 +22,10 @@ use crate::model::{
 };
 use crate::worker::{attempt_dir::Launch, driver::gang};
 
-/// `python -c THIS SNAPSHOT ORIGINAL PATH ARG…` runs SNAPSHOT as the script PATH, with imports from the directory of ORIGINAL.
-/// It leaves no name in `__main__` and, from Python 3.11 on, no frame in tracebacks.
+/// Python code that runs the submitted snapshot of a script as if it were the file PATH, with imports from the original's
+/// directory. It leaves no name in `__main__` and, from Python 3.11 on, no frame in tracebacks.
+///
+/// Usage: `python -c THIS SNAPSHOT ORIGINAL PATH ARG…`
 const PYTHON_BOOTSTRAP: &str = "\
 def _load():
     import os, sys
@@ -43,7 +45,7 @@ except BaseException as _error:
     raise
 ";
 const BASH: &str = "/bin/bash";
-/// The snapshot that bash reads, in the temporary directory.
+/// File name of the temporary copy of a submitted script that bash reads.
 const BASH_SNAPSHOT: &str = ".drigs-snapshot";
 /// Expressions with which a script looks up its own location.
 const SELF_REFERENCES: [&str; 5] = ["$0", "${0", "BASH_SOURCE", "__file__", "__dirname"];
@@ -69,7 +71,7 @@ pub struct Script<'a> {
 }
 
 impl<'a> Script<'a> {
-    /// Returns `None` if the job is not a script. Does not access the file system.
+    /// Returns the job's submitted script, or `None` if the job is a plain command. Does not access the file system.
     pub fn of(launch: &'a Launch) -> Option<Self> {
         let typed = launch.env.get(SCRIPT)?;
         let (launcher, command) = gang::split_launcher(&launch.argv);
@@ -79,8 +81,8 @@ impl<'a> Script<'a> {
         Some(Script { launch, command, launcher, typed, original })
     }
 
-    /// Writes the script's files, and sets the command of `resolved` to run them. Call it in the job's working directory.
-    /// Returns a notice for the job's output if the script may miss its original directory.
+    /// Writes the submitted script to disk, and changes the job's command to run it. Call it in the job's working directory.
+    /// Returns a warning if the script refers to its own location but cannot run from its original directory.
     ///
     /// # Errors
     /// No temporary directory is writable.
@@ -125,7 +127,7 @@ impl<'a> Script<'a> {
         }))
     }
 
-    /// Removes the copies that `install` may have made. Files that the job wrote beside them stay.
+    /// Removes the temporary copies of the job's script. Files that the job wrote beside them stay.
     pub fn remove_copies(&self) {
         for dir in self.temporary_dirs().filter(|dir| is_owned(dir)) {
             let _ = fs::remove_file(dir.join(self.command.name));
@@ -167,7 +169,8 @@ impl<'a> Script<'a> {
             || words.any(|word| word.starts_with('-') && word.contains(['l', 'i']))
     }
 
-    /// The path that the script sees as its own, unless its original directory is unusable.
+    /// Returns the path that the script sees in `$0` or `__file__`: the original file, or a hidden copy written beside it.
+    /// Returns `None` if neither is usable.
     fn path_in_original_dir(&self, language: Language) -> Option<PathBuf> {
         let (original, text) = (self.original.as_deref()?, self.command.text);
         let is_private = self.launch.runs_in_its_files();
@@ -197,7 +200,8 @@ impl<'a> Script<'a> {
         original.with_file_name(format!(".{}-{}", self.unique_name(), self.command.name))
     }
 
-    /// Returns a name that differs between the workers of one attempt, which may share a file system.
+    /// Returns a name for temporary script files that is unique to this attempt and worker, because workers may share a file
+    /// system.
     fn unique_name(&self) -> String {
         format!("drigs-{}-{:.12}", self.launch.attempt, self.launch.nonce)
     }
@@ -221,7 +225,8 @@ impl<'a> Script<'a> {
     }
 }
 
-/// Returns the worker's path for a script submitted as `typed`. `files` is the directory with the job's `--files`.
+/// Resolves the script path that the user typed at submission to a path on this worker. For a job submitted with `--files`, the
+/// result is inside the directory of the unpacked files.
 pub fn original_path(
     typed: &str,
     submit_dir: Option<&String>,

@@ -17,11 +17,13 @@ use crate::worker::{attempt_dir::Exit, sys};
 
 const SHORT_WINDOW: Millis = Millis(500);
 const LONG_WINDOW: Millis = Millis::from_secs(2);
-/// After a job that ran this long, the shim always waits `SHORT_WINDOW` for a shutdown signal, which adds at most 1 %.
+/// Minimum run time after which the shim always waits briefly, once the job exits, to see whether the machine is shutting down.
+/// The wait adds at most 1% to such a job.
 const LONG_JOB: Millis = Millis::from_secs(50);
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the period after `exit` in which a SIGTERM to the shim means that a shutdown ended the job.
+/// Returns how long to wait for a SIGTERM after the job has exited. If the shim gets one in that time, the exit is blamed on a
+/// system shutdown.
 pub fn attribution_window(exit: &Exit, handles_sigterm: bool, agent_is_down: bool) -> Millis {
     if exit.ended.is_termination() || (handles_sigterm && agent_is_down) {
         LONG_WINDOW

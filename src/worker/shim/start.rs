@@ -32,7 +32,8 @@ use crate::worker::{
     sys::{self, Fork, SingleThreaded, error_text},
 };
 
-/// Maximum wait for `exec`, which a hung file system can delay. Afterwards, supervision begins without the result of the start.
+/// Maximum wait for the job's `exec`, which a hung file system can delay. After that, the shim supervises the process without
+/// knowing whether `exec` succeeded.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Target for a job's open-file soft limit. A higher limit slows down programs that iterate over all descriptors.
 const MAX_OPEN_FILES: u64 = 65_536;
@@ -295,7 +296,8 @@ fn become_job(launch: &Launch, prepared: Result<(), StepError>, mut report: Pipe
     sys::exit_now(127)
 }
 
-/// Enters the working directory, and completes the parts of `launch` that depend on which files the job's user can access.
+/// Enters the job's working directory, and completes the command and environment settings that depend on which files the job's
+/// user can access.
 fn resolve(launch: &Launch, notices: &mut Vec<String>) -> Result<Launch, StepError> {
     let mut resolved = launch.clone();
     let dir = enter_dir(launch, notices).map_err(|error| (Step::WorkingDir, error))?;

@@ -28,7 +28,8 @@ pub enum StopStep {
 }
 
 impl Escalation {
-    /// Schedules the stop signal after `notice`, and SIGKILL after a further `grace`.
+    /// Schedules a job's stop. The stop signal follows the time allowed for a checkpoint (`notice`), and SIGKILL follows a
+    /// further grace period.
     pub fn new(now: BootTime, notice: Millis, grace: Millis) -> Escalation {
         let begin = now + notice;
         let kill_at = begin + grace;

@@ -30,7 +30,8 @@ pub struct Times {
     /// The output offset of the last timestamp.
     marked: u64,
     count: usize,
-    /// Earliest time of the next timestamp. A job that exits before the first needs no file, because its exit time is used.
+    /// Earliest time at which the next output timestamp is written. A job that exits before the first one needs no timestamp
+    /// file, because its output is dated by its exit time.
     next: BootTime,
     interval: Millis,
 }
@@ -52,7 +53,8 @@ impl Times {
         }
     }
 
-    /// Records, if a timestamp is due, that the output reached offset `end` at `grown_at`. Write errors lose only timestamps.
+    /// Records how long the job's output was when it last grew, unless the previous timestamp is too recent. A write error loses
+    /// only timestamps, not output.
     pub fn record(&mut self, now: BootTime, end: u64, grown_at: BootTime) {
         if end < self.marked {
             // The job has truncated its output.
@@ -101,7 +103,8 @@ fn read(path: &Path) -> Vec<Mark> {
     bytes.chunks_exact(MARK_BYTES).map(mark).collect()
 }
 
-/// Returns the timestamps of bytes `begin..end` of `output`. Bytes after the last timestamp get the time `otherwise`.
+/// Returns when each piece of a byte range of the job's output was printed. Bytes after the last recorded timestamp get the given
+/// fallback time.
 pub fn of(output: &Path, begin: u64, end: u64, otherwise: Timestamp) -> Vec<Printed> {
     let marks = read(&output.with_extension(SUFFIX));
     let first = marks.partition_point(|mark| mark.end <= begin);

@@ -53,7 +53,8 @@ pub fn signal_handlers(signal: Signal) {
     }
 }
 
-/// Signals the process group of `main`. `main` must not have been reaped, or its group id could have been reused.
+/// Signals the process group of a job's main process. That process must not have been reaped, or its group id could have been
+/// reused.
 pub fn signal_group(main: Process, signal: Signal) {
     let Some(group) = Pid::from_raw(main.pid) else { return };
     let _ = kill_process_group(group, signal);
