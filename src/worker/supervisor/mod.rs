@@ -36,7 +36,8 @@ use crate::{
     },
 };
 
-/// Capacity of the watcher's command queue. Commands accumulate only while the watcher starts a launcher.
+/// Capacity of the command queue of the task that watches attempts. Commands accumulate only while that task waits for the job
+/// launcher process to start.
 const COMMAND_CAPACITY: usize = 64;
 
 #[derive(Debug)]
@@ -49,7 +50,8 @@ pub struct Supervisor {
     _lock: File,
 }
 
-/// State changes of attempts, each delivered once per agent process. A short attempt may produce only `Ended`.
+/// A stream of attempt state changes, each delivered once per agent process. A short attempt may report only its end, not its
+/// start.
 #[derive(Debug)]
 pub struct Events(mpsc::UnboundedReceiver<Event>);
 
@@ -76,7 +78,7 @@ impl Supervisor {
         Supervisor::open_with(root, Path::new("/proc/self/exe")).await
     }
 
-    /// Like [`open`](Self::open), but runs `program` as the launcher.
+    /// Like [`open`](Self::open), but uses the given executable for the helper process that starts jobs.
     pub async fn open_with(
         root: &Path,
         program: &Path,
@@ -173,7 +175,7 @@ impl Supervisor {
 
 async fn send(commands: &mpsc::Sender<Command>, command: Command) -> Result<(), Error> {
     let sent = commands.send(command).await;
-    sent.map_err(|_| Error::Io(io::Error::other("the supervisor has shut down")))
+    sent.map_err(|_| Error::Io(io::Error::other("the worker's process supervisor has shut down")))
 }
 
 impl Events {

@@ -27,15 +27,17 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of unanswered launcher requests. More could fill the socket buffers in both directions.
+/// Maximum number of unanswered start requests to the job launcher process. More could fill the socket buffers in both
+/// directions.
 const MAX_IN_FLIGHT: usize = 256;
 /// Maximum number of shim notifications handled in one batch.
 const MAX_HINTS: usize = 256;
-/// An attempt is voided if its shim has not claimed it within this time.
+/// An attempt's start is cancelled if no shim (supervising process) has taken ownership of it within this time.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
-/// A launcher that does not reply within this time is considered hung, and is replaced. A reply normally takes under 1 ms.
+/// The launcher (the helper process that starts jobs) is considered hung, and is replaced, if it does not reply within this time.
+/// A reply normally takes under 1 ms.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of consecutive launcher failures after which the pending starts fail.
+/// How many times in a row the job launcher process may fail before the attempts that wait to start are reported as failed.
 const MAX_LAUNCHER_FAILURES: u32 = 3;
 /// Timeout of one try to remove a container.
 const CONTAINER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -73,14 +75,16 @@ pub struct Watcher {
     boot_id: Arc<str>,
     launcher: Launcher,
     client: Option<Client>,
-    /// Start of the launcher's reply timeout. Reset by a reply, or by a request when none is pending.
+    /// When the current wait for a reply from the job launcher process began. Reset by each reply, and by a request when none is
+    /// pending.
     waiting_since: Instant,
     launcher_failures: u32,
     /// Attempts whose start request has not been sent yet, in order.
     pending: VecDeque<AttemptId>,
     /// All unfinished attempts.
     attempts: BTreeMap<AttemptId, Watched>,
-    /// The event queue needs no bound: an attempt produces at most three events, and the controllers limit the attempts.
+    /// Sends attempt state changes to the agent. The queue needs no bound: an attempt produces at most three events, and the
+    /// controllers limit the number of attempts.
     events: mpsc::UnboundedSender<Event>,
     cleanups: JoinSet<(AttemptId, io::Result<Exit>)>,
 }
@@ -151,7 +155,7 @@ impl Watcher {
                 hints = receive_hints(&socket) => self.poll(hints).await,
                 Some(joined) = self.cleanups.join_next() => match joined {
                     Ok((attempt, result)) => self.on_cleanup(attempt, result),
-                    Err(error) => error!(%error, "the cleanup task for a dead shim failed"),
+                    Err(error) => error!(%error, "the cleanup of a job whose supervising process (shim) died has failed"),
                 },
                 _ = ticks.tick() => {
                     self.poll(self.attempts.keys().copied().collect()).await;
@@ -187,7 +191,7 @@ impl Watcher {
         match self.launcher.connect().await {
             Ok(client) => self.client = Some(client),
             Err(error) => {
-                error!(%error, "cannot start the launcher; retrying");
+                error!(%error, "cannot start the worker's job launcher process; retrying");
                 self.launcher_failures += 1;
                 if self.launcher_failures >= MAX_LAUNCHER_FAILURES {
                     self.fail_pending(&error).await;
@@ -196,22 +200,24 @@ impl Watcher {
         }
     }
 
-    /// Fails all pending starts because no launcher is available, so that the tasks can run on another worker.
+    /// Fails all attempts that wait to start, so that their tasks can run on another worker. Used when the helper process that
+    /// starts jobs is unavailable.
     async fn fail_pending(&mut self, error: &io::Error) {
         self.launcher_failures = 0;
         for attempt in std::mem::take(&mut self.pending) {
             if let Some(watched) = self.attempts.get_mut(&attempt) {
-                // If voiding fails now, the claim timeout retries it.
+                // If the start cannot be cancelled now, that is retried after `CLAIM_TIMEOUT`.
                 watched.launch = LaunchState::Forked { at: Instant::now() };
             }
             self.fail_start(attempt, format!("cannot start the launcher: {error}")).await;
         }
     }
 
-    /// Drops an unresponsive launcher. A suspended launcher keeps its connection open, so only a timeout detects it.
+    /// Disconnects from the job launcher process if it has stopped replying. A suspended process keeps its connection open, so
+    /// only a timeout detects it.
     fn check_launcher(&mut self) {
         if self.in_flight() > 0 && self.waiting_since.elapsed() > REPLY_TIMEOUT {
-            warn!("the launcher is not responding; replacing it");
+            warn!("the worker's job launcher process is not responding; replacing it");
             self.launcher_failures += 1;
             self.disconnect();
         }
@@ -248,7 +254,8 @@ impl Watcher {
         }
     }
 
-    /// Drops the launcher connection and requeues its unanswered requests. A duplicate shim finds the attempt claimed, and exits.
+    /// Disconnects from the job launcher process, and requeues its unanswered start requests. Repeating a request is safe: a
+    /// second shim sees that the attempt already has one, and exits.
     fn disconnect(&mut self) {
         self.client = None;
         for (attempt, watched) in &mut self.attempts {
@@ -263,7 +270,7 @@ impl Watcher {
         let reply = match reply {
             Ok(reply) => reply,
             Err(error) => {
-                warn!(%error, "lost the connection to the launcher");
+                warn!(%error, "lost the connection to the worker's job launcher process");
                 return self.disconnect();
             }
         };
@@ -338,13 +345,13 @@ impl Watcher {
                     self.fail_start(attempt, message.to_owned()).await;
                 }
             }
-            // The attempt was voided, but its exit record could not be written at that time.
+            // The attempt's start was cancelled, but its exit record could not be written at that time.
             Status::Void => self.conclude(attempt, Ended::NeverStarted).await,
             Status::Rebooted => self.conclude(attempt, Ended::Rebooted).await,
         }
     }
 
-    /// Voids an attempt and reports a worker failure, unless a shim has already claimed the attempt.
+    /// Cancels an attempt's start and reports a worker failure, unless a shim is already supervising the attempt.
     async fn fail_start(&mut self, attempt: AttemptId, message: String) {
         let (dir, boot_id) = (self.dir.attempt(attempt), self.boot_id.clone());
         match spawn_blocking(move || dir.void(&boot_id)).await.map_err(io::Error::from).flatten() {
@@ -370,7 +377,7 @@ impl Watcher {
                 let Some(watched) = self.attempts.get_mut(&attempt) else { return };
                 let Cleanup::Running { backoff } = watched.cleanup else { return };
                 let path = self.dir.attempt(attempt).path().display().to_string();
-                warn!(path, %error, ?backoff, "cannot clean up after a dead shim; retrying");
+                warn!(path, %error, ?backoff, "cannot clean up a job whose supervising process (shim) died; retrying");
                 let next = (backoff * 2).min(MAX_BACKOFF);
                 watched.cleanup = Cleanup::Retry { at: Instant::now() + backoff, backoff: next };
             }
@@ -384,7 +391,8 @@ impl Watcher {
         }
     }
 
-    /// Emits an event. The receiver is closed only while the agent shuts down.
+    /// Sends an attempt's state change to the agent. Errors are ignored, because the receiver closes only when the agent shuts
+    /// down.
     fn emit(&self, event: Event) {
         let _ = self.events.send(event);
     }
@@ -406,9 +414,9 @@ impl Watched {
 /// Resumes a shim that was suspended, probably by its own job. A suspended shim enforces no limits or stop requests.
 fn resume(attempt: AttemptId, shim: Process) {
     if shim.is_stopped() {
-        warn!(%attempt, pid = shim.pid, "the attempt's shim was suspended; sending SIGCONT");
+        warn!(%attempt, pid = shim.pid, "the attempt's supervising process (shim) was suspended; sending SIGCONT");
         if let Err(error) = shim.signal(Signal::CONT) {
-            warn!(%attempt, %error, "cannot resume the suspended shim");
+            warn!(%attempt, %error, "cannot resume the attempt's supervising process (shim); time limits and stop requests have no effect while it is suspended");
         }
     }
 }
@@ -417,7 +425,7 @@ fn resume(attempt: AttemptId, shim: Process) {
 /// processes by their recorded pids and their output files.
 fn cleanup(dir: &AttemptDir, main: Option<Process>) -> io::Result<Exit> {
     let prepared = dir.prepared().inspect_err(|error| {
-        warn!(path = %dir.path().display(), %error, "cannot read launch.json");
+        warn!(path = %dir.path().display(), %error, "cannot read the attempt's launch.json; finding its processes by recorded pids and open output files instead");
     });
     let alive = orphans::by_output(&dir.outputs());
     // The shim may still be alive if only its claim file was lost.
