@@ -42,7 +42,7 @@ pub struct Account {
 pub enum Refusal {
     /// Permanent failure: the account is missing or not allowed on this worker.
     Never(String),
-    /// Temporary failure: the job can be retried on another worker.
+    /// The Unix account cannot be determined right now, so the job can be retried on another worker.
     NotNow(String),
 }
 

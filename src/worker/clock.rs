@@ -1,4 +1,4 @@
-//! The clocks that agent, launcher and shims share.
+//! The clocks that all of a worker's processes share: time since boot, and wall-clock time.
 
 use std::{
     fs, io,

@@ -131,7 +131,7 @@ pub enum WorkerAction {
         #[arg(long, env = "DRIGS_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
         data_dir: PathBuf,
     },
-    /// Kill leftover processes of finished jobs, and list foreign GPU processes. Safe while the worker runs
+    /// Kill leftover processes of finished jobs, and list GPU processes that DRIGS did not start. Safe while the worker runs
     #[command(visible_alias = "cleanup")]
     Sweep {
         /// The worker's data directory

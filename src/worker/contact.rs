@@ -12,7 +12,7 @@ use crate::worker::{attempt_dir::DataDir, clock::BootTime};
 const FILE: &str = "contact";
 const TIME_LENGTH: usize = size_of::<u64>();
 
-/// Writes the contact file: a time since boot, followed by the boot id that the time refers to.
+/// Writes the file that records when the worker last reached a leader. The file holds a time since boot, followed by the boot id.
 #[derive(Debug)]
 pub struct Contact {
     file: File,
@@ -20,7 +20,8 @@ pub struct Contact {
 }
 
 impl Contact {
-    /// Opens the contact file, keeping a time recorded during this boot: an agent restart does not count as contact.
+    /// Opens the file that records the last contact with a leader. Keeps a time recorded during this boot, because an agent
+    /// restart does not count as contact.
     pub fn open(dir: &DataDir, boot_id: &str) -> io::Result<Contact> {
         let last = last_contact(dir, boot_id).unwrap_or_default();
         let path = dir.root().join(FILE);
@@ -32,7 +33,8 @@ impl Contact {
         Ok(contact)
     }
 
-    /// Records that a leader acknowledged a report that was *sent* at `sent`. The recorded time never decreases.
+    /// Records contact with a leader, which has acknowledged a status report. The time stored is when that report was *sent*, and
+    /// it never decreases.
     ///
     /// # Errors
     /// The file cannot be written. Attempts may then stop earlier than necessary, but never later.
@@ -64,7 +66,7 @@ pub fn last_contact(dir: &DataDir, boot_id: &str) -> Option<BootTime> {
     (plausible && &bytes[TIME_LENGTH..] == boot_id.as_bytes()).then_some(time)
 }
 
-/// Reads the time until two reads agree, because a concurrent write can tear a read.
+/// Reads the time of the last leader contact until two reads agree, because a concurrent write can tear a read.
 fn read_stable_time(file: &File) -> io::Result<BootTime> {
     let read = || {
         let mut bytes = [0; TIME_LENGTH];

@@ -84,7 +84,7 @@ fn write(path: &Path, own: &str) -> std::io::Result<()> {
     fs::rename(&temp, path)
 }
 
-/// Omits the tokens, to keep them out of logs.
+/// Formats the credential without its tokens, to keep them out of logs.
 impl fmt::Debug for Credential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Credential").field("worker", &self.worker).finish_non_exhaustive()

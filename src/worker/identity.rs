@@ -17,18 +17,20 @@ use crate::model::{AssignmentStamp, Epoch};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub uuid: Uuid,
-    /// The boot in which `epoch` began. A reboot starts a new epoch, because no job survives it.
+    /// The kernel's boot id when the worker last started. A different id means a reboot, which no job survives, so the worker
+    /// increments its epoch.
     pub boot_id: String,
     pub epoch: Epoch,
     /// The worker's cluster, set when a controller first accepts the worker.
     pub cluster_id: Option<String>,
-    /// The stamp of the last accepted assignments. Leaders of earlier terms are ignored, even after a restart.
+    /// The Raft term and index of the last assignment list that the worker accepted. Leaders of earlier terms are ignored, even
+    /// after a restart.
     pub stamp: AssignmentStamp,
     /// The last known controller addresses, in case those in `--join` have all been replaced by the next start.
     #[serde(default)]
     pub controllers: Vec<String>,
-    /// The inode of the data directory, used to detect copies. A copy that impersonated an unreachable original would run the
-    /// original's jobs a second time.
+    /// The inode of the data directory, used to detect that the directory was copied. A worker started from a copy could pose as
+    /// the unreachable original and run its jobs a second time.
     #[serde(default)]
     pub(super) home: Option<u64>,
 }
@@ -51,7 +53,7 @@ pub enum IdentityConflict {
 }
 
 const FILE: &str = "worker.json";
-/// A preallocated file that reserves disk space for the next save.
+/// Name of a preallocated file that lets the worker save its identity even on a full disk.
 const SPARE: &str = "worker.json.new";
 /// The identity file and the spare file are padded to this size, in bytes.
 const SIZE: usize = 4096;

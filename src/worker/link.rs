@@ -40,7 +40,7 @@ pub enum SessionEnd {
         retry: bool,
     },
     Failed(String),
-    /// The worker's GPUs or backends have changed, so it must register again.
+    /// The worker's GPUs or the availability of Docker have changed, so it must register again.
     Outdated,
     Shutdown,
 }
@@ -61,7 +61,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a worker waits for DNS before it tries another controller. A later attempt uses the result of the lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(100);
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
-/// Maximum reconnect delay. Well below the full lease that a new leader waits for its workers.
+/// Maximum delay between reconnection attempts. Much shorter than the time for which a new leader waits for its workers to
+/// reconnect.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 impl Link<'_> {
@@ -108,8 +109,8 @@ impl ControllerPicker {
         ControllerPicker { seeds, index, leader: None, failures: 0 }
     }
 
-    /// Returns the leader's address if known; otherwise rotates through the `--join` addresses and `members`. Skips names whose
-    /// DNS lookup is pending, unless there are no others.
+    /// Returns the controller address to try next: the leader's if known, otherwise each `--join` address and known controller in
+    /// turn. Skips names whose DNS lookup is pending, unless there are no others.
     pub fn next(&mut self, members: &[String]) -> String {
         self.next_preferring(members, dns::is_answered)
     }

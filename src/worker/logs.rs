@@ -28,7 +28,7 @@ pub fn send(dir: DataDir, hub: HubClient, stream: u64, request: LogRequest) {
     // The task exits at the end of the output, or when the controller closes the stream.
     tokio::spawn(async move {
         if let Err(error) = hub.upload_log(stream, chunks(dir, request)).await {
-            debug!(stream, %error, "a log stream ended early");
+            debug!(stream, %error, "streaming a job's output to the controller ended early");
         }
     });
 }

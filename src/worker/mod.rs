@@ -37,8 +37,8 @@ pub use self::config::{Config, WorkerArgs};
 pub(crate) use self::machine::host_name;
 pub use self::machine::outer_address;
 
-/// If this process was started as the launcher or the NVML helper, runs that role and never returns. Every program that can run a
-/// worker must call this function before it starts a second thread.
+/// If this process was started as one of the worker's helper processes (job launcher or NVML reader), runs that helper and never
+/// returns. Every program that can run a worker must call this function before it starts a second thread.
 pub fn run_if_asked() {
     cgroup::drop_ambient_capabilities();
     launcher::run_if_asked();

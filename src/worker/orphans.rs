@@ -29,7 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The evidence that identifies an attempt's processes.
 #[derive(Clone, Copy, Debug)]
 pub struct Proof<'a> {
-    /// The launch record, which contains the nonce; `None` if the record is lost.
+    /// The attempt's `launch.json`, which has the random marker that its processes carry in their environment. `None` if the file
+    /// is lost.
     pub prepared: Option<&'a Prepared>,
     pub known: &'a [Process],
 }
@@ -69,7 +70,7 @@ pub fn shims_of(root: &Path) -> Vec<Process> {
 /// An attempt's live processes, identified by their open output files.
 #[derive(Clone, Debug, Default)]
 pub struct ByOutput {
-    /// Shims that have the output open.
+    /// The shims (supervising processes) that have the attempt's output file open.
     pub shims: Vec<Process>,
     /// Processes whose stdout or stderr is the output. Excludes processes that only read it.
     pub writers: Vec<Process>,
@@ -109,7 +110,8 @@ fn is_link_to(link: PathBuf, targets: &[PathBuf]) -> bool {
     fs::read_link(link).is_ok_and(|path| targets.contains(&path))
 }
 
-/// Kills shims first, so that they do not record the later killing of their jobs as the jobs' own results.
+/// Kills the given shims (supervising processes). Call it before killing their jobs, or the shims would record those kills as the
+/// jobs' own results.
 pub fn kill_shims(shims: &[Process]) {
     for shim in shims {
         // A shim that survives is killed later, with the job's processes.
@@ -142,7 +144,7 @@ fn signal_all(proof: Proof<'_>, signal: Signal, timeout: Duration) -> Vec<Proces
     orphans
 }
 
-/// Returns the processes that match `proof`, and their descendants.
+/// Returns the processes that provably belong to an attempt, and their descendants.
 fn find(proof: Proof<'_>) -> Vec<Process> {
     let all = Stat::read_all();
     let marker = proof.prepared.map(|prepared| {
@@ -164,8 +166,8 @@ fn find(proof: Proof<'_>) -> Vec<Process> {
     choose(&all, std::process::id().cast_signed(), is_ours, Process::is_there)
 }
 
-/// Returns the processes that match `is_ours`, and their descendants. Never selects or descends through the pid `own`, because
-/// the agent may itself run inside a job.
+/// Returns the processes that match a predicate, and their descendants. The search skips the agent's own process and does not
+/// descend through it, because the agent may itself run inside a job.
 fn choose(
     all: &[Stat],
     own: i32,

@@ -64,7 +64,10 @@ impl Process {
     /// The process belongs to another user, or the kernel lacks pidfds (before Linux 5.3).
     pub fn signal(self, signal: Signal) -> io::Result<()> {
         let Some(pid) = Pid::from_raw(self.pid).filter(|pid| *pid != Pid::INIT) else {
-            return Err(io::Error::other(format!("refusing to signal pid {}", self.pid)));
+            return Err(io::Error::other(format!(
+                "refusing to signal pid {}: it is init or not a valid pid",
+                self.pid
+            )));
         };
         let opened = match pidfd_open(pid, PidfdFlags::empty()) {
             Ok(opened) => opened,
@@ -143,10 +146,10 @@ impl Stat {
     }
 }
 
-/// Returns the live descendants of `roots`, excluding the roots.
+/// Returns the live descendants of the given processes, excluding those processes themselves.
 ///
-/// `all` is not an atomic snapshot, so a pid may have been reused while it was read. A parent link therefore counts only if the
-/// parent still `exists` and is not younger than the child.
+/// The process table is not read atomically, so a pid may have been reused meanwhile. A parent link therefore counts only if the
+/// parent still exists and is not younger than the child.
 pub fn descendants(
     all: &[Stat],
     roots: &[Process],

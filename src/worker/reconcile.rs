@@ -9,7 +9,7 @@ use crate::model::{Assignment, AttemptId, Bytes, MilliCpus, StopReason};
 pub enum Local {
     /// The attempt is starting or running.
     Live { cpus: MilliCpus, memory: Bytes, stopping: bool },
-    /// The attempt has finished. Its result is reported until it leaves the assignments.
+    /// The attempt has finished. The worker keeps reporting its result until the leader stops listing the attempt as assigned.
     Ended,
 }
 
@@ -83,9 +83,10 @@ fn action_for(
 struct FreeCapacity {
     cpus: MilliCpus,
     memory: Bytes,
-    /// Prefetched attempts start in order: set once one does not fit, so that no later one starts.
+    /// Whether an attempt queued on this worker did not fit. Queued attempts start in order, so no later one may start either.
     blocked: bool,
-    /// An unassigned attempt is still running. The controllers no longer count it, but its GPUs are not free.
+    /// Whether an attempt that is no longer assigned to this worker is still running. The controllers consider its resources
+    /// free, but its GPUs are still in use.
     leftovers: bool,
 }
 
@@ -107,8 +108,9 @@ impl FreeCapacity {
         free
     }
 
-    /// Reserves capacity for an assignment, and returns whether it can start now. The controllers have already checked capacity
-    /// for assignments that are not prefetched, so those wait only for unassigned attempts to exit.
+    /// Reserves CPUs and memory for an assigned attempt, and returns whether it can start now. An attempt that was sent ahead of
+    /// time (prefetched) waits until it fits. The controllers have checked capacity for all others, which wait only for revoked
+    /// attempts to exit.
     fn reserve(&mut self, assignment: &Assignment) -> bool {
         let slice = &assignment.slice;
         let fits = slice.cpus <= self.cpus && slice.memory <= self.memory;

@@ -1,5 +1,4 @@
-//! Kills leftover processes of finished attempts, and lists foreign GPU processes. This is the fallback for processes that both
-//! the shim and the supervisor missed.
+//! Kills processes of finished attempts that the regular cleanup missed, and lists GPU processes that DRIGS did not start.
 
 use std::{
     ffi::OsStr,
@@ -31,7 +30,8 @@ struct Leftovers {
     found: Vec<Process>,
 }
 
-/// An attempt is swept only this long after its exit, because the regular cleanup may still be running.
+/// Minimum time after an attempt's exit before its remaining processes count as leftovers. Until then, the regular cleanup may
+/// still be running.
 const SWEEP_DELAY: Millis = Millis::from_secs(10);
 
 /// Runs `drigs worker sweep`: lists leftover processes, and kills them unless `dry_run` is set.
@@ -102,7 +102,7 @@ fn find(dir: &DataDir) -> Vec<Leftovers> {
     all
 }
 
-/// Returns the attempt id and the nonce from the environment of `process`.
+/// Reads the attempt id and the attempt's random marker (nonce) from a process's environment.
 fn attempt_marker(process: Process) -> Option<(AttemptId, String)> {
     let environment = fs::read(process.proc_dir().join("environ")).ok()?;
     let value = |name: &str| {
@@ -113,7 +113,8 @@ fn attempt_marker(process: Process) -> Option<(AttemptId, String)> {
     Some((value("DRIGS_ATTEMPT_ID")?.parse().ok()?, value(NONCE)?))
 }
 
-/// Returns the launch record of `attempt` if its nonce matches and it finished more than `SWEEP_DELAY` ago.
+/// Returns an attempt's `launch.json` if a process with this environment marker is a leftover of that attempt. The marker must
+/// match, and the attempt must have finished more than `SWEEP_DELAY` ago.
 fn record_of_ended(dir: &DataDir, attempt: AttemptId, nonce: &str) -> Option<Prepared> {
     let attempt = dir.find(attempt)?;
     let exit = attempt.exit().filter(Exit::is_final)?;

@@ -39,7 +39,7 @@ struct CloneArguments {
     cgroup: u64,
 }
 
-/// The result of [`reap`].
+/// The result of a non-blocking wait for any child process.
 #[derive(Debug)]
 pub enum Reaped {
     Child {

@@ -6,7 +6,7 @@ use crate::model::{Bytes, Tail};
 pub const SCAN_BYTES: u64 = 16 << 10;
 const ELLIPSIS: &str = "…";
 
-/// Returns the tail of an output of `length` bytes that ends with `printed`, or `None` if the output is empty.
+/// Returns the last lines of a job's output, given its final bytes and its total length. Returns `None` if the output is empty.
 pub fn extract(printed: &[u8], length: Bytes, rank: Option<u32>) -> Option<Tail> {
     let tail = |text: String| (!text.is_empty()).then_some(Tail { text, of: length, rank });
     let is_whole = printed.len() as u64 == length.0 && printed.len() <= Tail::MAX_LEN;

@@ -12,7 +12,7 @@ use std::{
 use rustix::fs::{MemfdFlags, memfd_create};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A process that is blocked in a device driver ignores SIGKILL, so the wait after the kill is limited too.
+/// Maximum wait for a timed-out tool to exit after SIGKILL, which has no effect while the process is blocked in a device driver.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 
