@@ -2,11 +2,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{Bytes, Epoch, GpuUuid, MilliCpus, TaskId, WorkerId};
 
-/// The resources that one attempt holds on one worker. An attempt has one slice per worker.
+/// The CPUs, memory and GPUs that one attempt (one run of a task) holds on one worker. A multi-node attempt has one such slice on
+/// each of its workers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slice {
     pub worker: WorkerId,
-    /// The worker epoch that the slice was planned for. The slice is void in later epochs.
+    /// The worker's epoch (incarnation number) when these resources were allocated. The allocation is void once the epoch
+    /// changes, as after a reboot.
     pub epoch: Epoch,
     pub cpus: MilliCpus,
     pub memory: Bytes,
@@ -23,7 +25,8 @@ pub struct GpuGrant {
     pub share: Option<Bytes>,
 }
 
-/// The scheduler's decision to run a task's next attempt on `slices`. Applied atomically.
+/// The scheduler's decision to run a task on specific workers with specific resources. Either all of the resources are allocated,
+/// or none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     pub task: TaskId,

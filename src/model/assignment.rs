@@ -9,7 +9,8 @@ use crate::model::{
     AttemptId, Ending, Epoch, JobSpec, LostAfter, Millis, Slice, StopReason, UserName,
 };
 
-/// A worker's desired state: all its attempts, with prefetched attempts in start order.
+/// A worker's desired state: all attempts that the leader has assigned to it. Attempts that are queued on the worker (prefetched)
+/// are listed in the order in which they must start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignments {
     pub stamp: AssignmentStamp,
@@ -45,8 +46,8 @@ pub struct Assignment {
     pub world_size: u32,
     /// The gang's rendezvous address, or `None` for a standalone task.
     pub master: Option<Master>,
-    /// The attempt was placed before a recovery or restore. The worker must report it as running, ended or lost, and never start
-    /// it.
+    /// Whether the attempt was placed before the cluster was recovered or restored from a backup. The attempt may have run
+    /// already, so the worker must never start it, and only reports it as running, ended or lost.
     pub begun: bool,
     /// The job's owner. Older controllers do not send this field.
     pub user: Option<UserName>,

@@ -35,7 +35,7 @@ pub enum TaskStatus {
         last: Option<Ending>,
     },
     Active(Attempt),
-    /// The task has finished. Its row is evicted from memory immediately and kept in the store.
+    /// The task has finished. Its record is removed from memory immediately and kept only on disk.
     Ended {
         attempt: Option<Attempt>,
         ending: Ending,
@@ -47,9 +47,9 @@ pub enum TaskStatus {
 pub struct Attempt {
     pub number: u32,
     pub placed_at: Timestamp,
-    /// Time at which the attempt's first part started.
+    /// Time at which the attempt first started on any of its workers.
     pub started_at: Option<Timestamp>,
-    /// One part per worker. Only a gang has more than one.
+    /// The attempt's resources and progress on each of its workers. Only a multi-node job has more than one entry.
     pub parts: Vec<Part>,
     /// Set once the attempt must stop; its workers are then told to stop it.
     pub stop: Option<StopReason>,
@@ -71,7 +71,7 @@ pub enum PartStatus {
     Ended(Ending),
 }
 
-/// The outcome of a part, an attempt or a task.
+/// The outcome of a task, of one attempt to run it, or of that attempt on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ending {
     pub reason: EndReason,
@@ -82,10 +82,11 @@ pub struct Ending {
     /// The job did not cause the failure, so the failure does not count against the job's retry limit.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub blameless: bool,
-    /// The last lines of a part's output, shown when the worker is unavailable.
+    /// The last lines of the attempt's output on one node. Users see them when the worker with the full log is unavailable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tail: Option<Box<Tail>>,
-    /// How long the processes ran, measured by the worker. Set only in reports: `apply` turns the duration into a start time.
+    /// How long the processes ran, measured by the worker. Set only in a worker's report; the state machine derives the start
+    /// time from this duration instead of storing it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ran_for: Option<Millis>,
 }
@@ -94,7 +95,7 @@ pub struct Ending {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tail {
     pub text: String,
-    /// Size of the complete output.
+    /// Size of the task's complete output, of which only the last lines are kept here.
     pub of: Bytes,
     /// The rank that wrote the lines, if ranks have separate outputs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -102,7 +103,8 @@ pub struct Tail {
 }
 
 named_enum! {
-    /// The reason why a part, an attempt or a task ended. [`Ending`] records the exit code and signal separately.
+    /// The reason why a task, an attempt, or an attempt's processes on one node ended. [`Ending`] records the exit code and
+    /// signal separately.
     pub enum EndReason {
         /// The process exited with code 0.
         Success = "SUCCESS",
@@ -126,7 +128,7 @@ named_enum! {
         SupervisorLost = "SUPERVISOR_LOST",
         /// The rendezvous port of a distributed job was in use.
         Rendezvous = "RENDEZVOUS",
-        /// Another part of the same gang failed.
+        /// A multi-node job failed on another of its nodes.
         GangFailed = "GANG_FAILED",
         /// A user cancelled the task.
         User = "USER",
@@ -143,7 +145,7 @@ pub enum StopReason {
     Preempted,
     /// A user requeued the task.
     Requeue,
-    /// Another part of the same gang failed.
+    /// A multi-node job failed on one node, so its other nodes must stop too.
     GangFailed,
 }
 
@@ -193,7 +195,8 @@ impl Part {
 }
 
 impl Tail {
-    /// Maximum size of a log tail, in bytes. `apply` checks this limit, so all versions must agree on it.
+    /// Maximum size of the last output lines that are stored with an outcome, in bytes. Every replica enforces this limit, so
+    /// changing it would make replicas of different versions diverge.
     pub const MAX_LEN: usize = 2048;
 
     /// Whether the tail contains the complete output.
@@ -202,7 +205,8 @@ impl Tail {
     }
 }
 
-/// Message prefixes that `apply` stores, and their display text. The stored text is part of the state hash, so it cannot change.
+/// Maps the wording of outcome messages in the replicated state to the wording that users see. The stored wording cannot change,
+/// because replicas of all versions must hold identical state.
 const DISPLAY_TEXTS: [(&str, &str); 6] = [
     ("its machine started anew", "the worker's machine rebooted"),
     ("its worker was out of touch for too long", "the worker was unreachable for too long"),

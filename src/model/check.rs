@@ -247,7 +247,7 @@ impl JobSpec {
     fn check_checkpoint(&self) -> Check {
         let Some(checkpoint) = &self.checkpoint else { return Ok(()) };
         if checkpoint.interval == Millis(0) {
-            return invalid("checkpoint", "the interval must be longer than 0");
+            return invalid("checkpoint", "the checkpoint interval must be longer than 0");
         }
         if let Some(dir) = &checkpoint.dir {
             check_path("checkpoint_dir", dir)?;
@@ -256,7 +256,9 @@ impl JobSpec {
         let error = |message: String| invalid("checkpoint_signal", message);
         match self.time_limit {
             _ if !(1..=64).contains(&signal) => error(format!("signal {signal} is not in 1-64")),
-            _ if before == Millis(0) => error(String::from("the lead time must be longer than 0")),
+            _ if before == Millis(0) => error(String::from(
+                "the time between the checkpoint signal and the stop signal must be longer than 0",
+            )),
             _ if before > Self::MAX_GRACE => {
                 error(format!("lead time {before} exceeds the limit of {}", Self::MAX_GRACE))
             }
@@ -282,7 +284,10 @@ impl JobSpec {
                 return invalid("retry_gpu_memory", "requires a retry count (`retry`)");
             }
             Some(percent) if !(101..=10_000).contains(&percent) => {
-                return invalid("retry_gpu_memory", format!("must be 101-10000%, not {percent}%"));
+                return invalid(
+                    "retry_gpu_memory",
+                    format!("must be 101-10000% of the previous VRAM, not {percent}%"),
+                );
             }
             Some(_) | None => {}
         }
@@ -331,7 +336,7 @@ impl JobSpec {
         let mut seen = BTreeSet::new();
         for dependency in &self.dependencies {
             if dependency.job == JobId(0) {
-                return invalid("depends_on", "there is no job 0");
+                return invalid("depends_on", "there is no job 0; job ids start at 1");
             }
             if !seen.insert(dependency.job) {
                 return invalid("depends_on", format!("job {} is listed twice", dependency.job));
@@ -413,7 +418,7 @@ pub fn check_queue(name: &str) -> Check {
 /// Validates a token that an operator wants to create.
 ///
 /// # Errors
-/// The name or the grant is invalid.
+/// The token's name, or the permissions that it would grant, are invalid.
 pub fn check_token(name: &TokenName, grant: &Grant) -> Check {
     let name = name.as_str();
     check_name("name", "the token's name", name)?;
@@ -425,15 +430,18 @@ pub fn check_token(name: &TokenName, grant: &Grant) -> Check {
         Grant::Person { user, .. } => check_user(user.as_str()),
         Grant::Join { uses: Some(0) } => invalid("uses", "must be at least 1"),
         Grant::Join { .. } => Ok(()),
-        Grant::Worker { .. } => {
-            invalid("role", "worker tokens are issued on joining; use a join token")
-        }
+        Grant::Worker { .. } => invalid(
+            "role",
+            "a worker gets its own token when it joins; create a join token instead",
+        ),
     }
 }
 
 impl Queue {
+    /// Validates the queue's settings.
+    ///
     /// # Errors
-    /// Reports the first invalid setting of the queue.
+    /// Reports the first invalid setting.
     pub fn check(&self) -> Check {
         at_most("priority", self.priority, JobSpec::MAX_PRIORITY)?;
         at_most("max_gpus", self.max_gpus.unwrap_or_default().into(), MAX_GPUS)?;
@@ -445,8 +453,11 @@ impl Queue {
 }
 
 impl RuleChange {
+    /// Validates a change to the policy, a quota or a reservation. Checks that need the cluster's state run later, when the
+    /// change is applied.
+    ///
     /// # Errors
-    /// Reports the first invalid field. `apply` does the checks that depend on cluster state.
+    /// Reports the first invalid field.
     pub fn check(&self) -> Check {
         match self {
             RuleChange::Policy(_) | RuleChange::Unbook { .. } => Ok(()),
@@ -659,7 +670,9 @@ mod tests {
             None,
             (10, 0),
             "/saved",
-            expect!["checkpoint_signal: the lead time must be longer than 0"],
+            expect![
+                "checkpoint_signal: the time between the checkpoint signal and the stop signal must be longer than 0"
+            ],
         );
         with(
             Some(60),
@@ -703,7 +716,7 @@ mod tests {
         );
         check(
             |spec| spec.dependencies = vec![after(DependencyKind::AfterOk, 0)],
-            expect!["depends_on: there is no job 0"],
+            expect!["depends_on: there is no job 0; job ids start at 1"],
         );
     }
 

@@ -36,7 +36,7 @@ pub enum EventKind {
         job: JobId,
         state: TaskState,
     },
-    /// A new leader took over. Each controller looks up the leader's name itself.
+    /// A new Raft leader took over. The event holds only the term, from which each controller looks up the leader's name.
     Led {
         term: u64,
     },

@@ -1,6 +1,7 @@
 //! Helpers that give model types their text and JSON forms.
 
-/// Used with `skip_serializing_if`, so that a row without a newer field keeps the encoding of older versions.
+/// Whether a value equals its default. Used with `skip_serializing_if`, so that a record that does not use a newly added field is
+/// encoded exactly as in older versions.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

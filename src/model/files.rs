@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::Bytes;
 
-/// An archive of uploaded files, identified by its hash. The contents are stored separately from the job's row.
+/// An archive of the files uploaded with a job, identified by its hash. The contents are stored separately from the job's record.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Files {
     /// The archive's BLAKE3 hash, in hexadecimal.

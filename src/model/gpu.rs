@@ -33,11 +33,11 @@ pub struct GpuUsage {
     pub gpu: GpuUuid,
     /// VRAM used by all processes.
     pub used: Bytes,
-    /// The part of `used` that belongs to no DRIGS job.
+    /// VRAM used by processes that belong to no DRIGS job. Included in the figure for all processes.
     pub foreign: Bytes,
-    /// The part of `foreign` that a desktop session uses. This VRAM does not prevent an exclusive allocation.
+    /// VRAM used by a desktop session. It counts as use from outside DRIGS, but does not keep a job from getting the whole GPU.
     pub desktop: Bytes,
-    /// VRAM that the driver keeps for itself. It is part of the total, but not of `used`.
+    /// VRAM that the driver keeps for itself. It counts towards the GPU's total VRAM, but not as used by processes.
     pub reserved: Bytes,
     /// GPU utilization in percent.
     pub utilization: Option<u32>,
@@ -77,7 +77,7 @@ impl Gpu {
         Bytes(before_ecc.unwrap_or_else(|| total.0.div_ceil(GIB).saturating_mul(GIB)))
     }
 
-    /// Returns how much of `total` VRAM may be in use, by anything, while the GPU still counts as idle.
+    /// Returns how much VRAM may be in use while a GPU still counts as idle: 5% of the GPU's total.
     pub fn idle_allowance(total: Bytes) -> Bytes {
         Bytes(total.0 / 20)
     }

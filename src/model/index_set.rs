@@ -1,4 +1,4 @@
-//! Sets of task indices kept as ranges, so that an array of a million queued tasks is one small row.
+//! Sets of task indices kept as ranges, so that an array of a million queued tasks needs only one small record.
 
 mod ranges;
 
@@ -178,7 +178,8 @@ impl FromStr for IndexSet {
     }
 }
 
-/// Maximum number of indices in a range with a step. Each is stored separately, so the limit is checked before allocating.
+/// Maximum number of indices in a range with a step, such as `0-100:10`. Each such index is stored separately, so the limit is
+/// checked before memory is allocated.
 const MAX_STEPPED: u32 = 1_000_000;
 
 fn insert_part(set: &mut IndexSet, part: &str) -> Option<()> {

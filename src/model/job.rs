@@ -9,8 +9,8 @@ use crate::model::{
     is_default,
 };
 
-/// A job's row. Unstarted and finished tasks are stored here as index ranges, so a large array stays small; only the other tasks
-/// have their own rows.
+/// A job's record in the replicated state. Unstarted and finished tasks are stored here as index ranges, so a large array stays
+/// small. Only active tasks and those waiting for a retry have their own records in memory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
     /// The job's spec, shared with readers because it rarely changes.
@@ -28,29 +28,33 @@ pub struct Job {
     pub started_at: Option<Timestamp>,
     /// Time at which the job's last task ended.
     pub finished_at: Option<Timestamp>,
-    /// The highest attempt number of any task. Requeued tasks continue above this number.
+    /// The highest attempt number that any task of the job has had. Finished tasks that are requeued number their attempts above
+    /// it, so that no number is reused.
     pub highest_attempt: u32,
-    /// Attempts of the tasks in `queued` are numbered from `attempt_base + 1`.
+    /// Offset for the attempt numbers of unstarted tasks: their next attempt gets this number plus one. Raised when finished
+    /// tasks are requeued.
     pub attempt_base: u32,
     /// Total run time of the job's finished tasks.
     #[serde(default, skip_serializing_if = "is_default")]
     pub served: Millis,
     /// The first task that failed permanently, as reported by `drigs wait`.
     pub first_failure: Option<Box<FirstFailure>>,
-    /// The latest end time of any task so far; becomes `finished_at`. After an outage, workers report ends out of order.
+    /// The latest end time of the job's tasks so far, which becomes the job's finish time. Tracked because workers can report
+    /// task ends out of order after an outage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latest_end: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpu_faults: Option<Box<GpuFaults>>,
 }
 
-/// The GPU faults under a job's attempts since the job was submitted or requeued.
+/// The GPU faults that have ended a job's attempts since it was submitted or requeued. Used to stop a job that breaks one GPU
+/// after another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GpuFaults {
     One {
         at: Timestamp,
-        /// The attempt's GPU, if the attempt had exactly one.
+        /// The GPU that failed, if the affected attempt used exactly one GPU.
         only_gpu: Option<GpuUuid>,
     },
     /// The job reached the GPU fault limit, and no more of its tasks start.
@@ -70,7 +74,7 @@ pub struct FirstFailure {
 }
 
 impl Job {
-    /// Returns the row of a job that was just submitted.
+    /// Creates the record of a job that was just submitted.
     pub fn new(spec: JobSpec, user: UserName, now: Timestamp) -> Job {
         Job {
             hold: spec.held.then(|| Hold { by: user.clone(), at: now }),

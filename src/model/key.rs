@@ -51,7 +51,8 @@ impl IdempotencyKey {
     }
 }
 
-/// Keys sort by their string form. Replicas hash rows in this order.
+/// Idempotency keys sort by their string form. The order must not change, because replicas hash their keys in this order to
+/// compare state.
 impl Ord for IdempotencyKey {
     fn cmp(&self, other: &Self) -> Ordering {
         match (&self.0, &other.0) {

@@ -1,8 +1,8 @@
 //! Cluster ids, which encode a cluster's recovery history.
 //!
 //! A new or restored cluster gets a fresh UUID. A cluster recovered from a surviving controller keeps the UUID and appends its
-//! generation and one random tag per recovery: `UUID-g3-1a2b3c4d-5e6f7081`. Members of an earlier generation therefore fail an id
-//! comparison, and can tell from the id that they have been superseded.
+//! generation (1 plus the number of recoveries) and one random tag per recovery: `UUID-g3-1a2b3c4d-5e6f7081`. A member from
+//! before a recovery therefore has a different id, and can tell from the new id that it has been superseded.
 
 use std::cmp::Ordering;
 
@@ -10,7 +10,7 @@ use std::cmp::Ordering;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Relation {
     Same,
-    /// The other id is a later recovery of this cluster, which is therefore superseded.
+    /// The other cluster was created by recovering this one, and replaces it.
     Newer,
     /// The other id is this cluster's id from before a recovery.
     Older,
@@ -19,7 +19,8 @@ pub enum Relation {
     Stranger,
 }
 
-/// Number of Raft terms reserved per generation, so that an earlier generation can never reach the terms of a later one.
+/// Size of the blocks into which Raft terms are divided. Each disaster recovery jumps to the next block, so that controllers from
+/// before the recovery can never reach the recovered cluster's terms.
 const TERMS_PER_GENERATION: u64 = 1 << 40;
 
 pub fn relation(own: &str, other: &str) -> Relation {
@@ -49,7 +50,7 @@ pub fn next_generation(id: &str, tag: u32) -> String {
     format!("{root}-g{}-{tags}{tag:08x}", generation + 1)
 }
 
-/// Returns the first Raft term of the generation after the one that contains `term`.
+/// Returns the Raft term at which a recovered cluster starts: the beginning of the next block of terms after `term`.
 pub fn first_term_after(term: u64) -> u64 {
     (term / TERMS_PER_GENERATION + 1) * TERMS_PER_GENERATION
 }
@@ -58,18 +59,19 @@ pub fn first_term_after(term: u64) -> u64 {
 struct ParsedId<'a> {
     root: &'a str,
     generation: u64,
-    /// The recovery tags, oldest first. Older versions wrote only the latest tag.
+    /// The random tags that each recovery appended to the cluster id, oldest first. Older versions wrote only the latest tag.
     tags: Vec<&'a str>,
 }
 
 impl ParsedId<'_> {
-    /// Returns the recovery tag of `generation`, if the id includes it. Generation 1 has no tag.
+    /// Returns the random tag of the recovery that started the given generation, if the id includes it. Generation 1 is the
+    /// original cluster and has no tag.
     fn tag(&self, generation: u64) -> Option<&str> {
         let later = usize::try_from(self.generation.checked_sub(generation)?).ok()?;
         self.tags.iter().rev().nth(later).copied()
     }
 
-    /// Whether the tags are consistent with this cluster having been recovered from `earlier`.
+    /// Whether this cluster may have been recovered from the cluster `earlier`, judging by the random recovery tags in their ids.
     fn descends_from(&self, earlier: &ParsedId<'_>) -> bool {
         let tags = self.tag(earlier.generation).zip(earlier.tag(earlier.generation));
         tags.is_none_or(|(own, others)| own == others)

@@ -17,7 +17,8 @@ pub struct Policy {
     pub preemptions: u32,
 }
 
-/// Serializes as a plain number even in user-facing JSON, which has the formatted duration in another field.
+/// Serializes a duration as a number of milliseconds, even in user-facing JSON, which has the formatted duration in another
+/// field.
 fn raw_millis<S: serde::Serializer>(time: &Option<Millis>, to: S) -> Result<S::Ok, S::Error> {
     time.map(|time| time.0).serialize(to)
 }
@@ -32,9 +33,10 @@ named_enum! {
         Priority = "priority",
         /// Dominant resource fairness: the queue, and then the user, with the smallest dominant share goes first.
         Drf = "drf",
-        /// Shortest remaining service first, estimated from time limits.
+        /// Shortest remaining service first: the job with the least GPU time left goes first, as estimated from its time limit.
         Srsf = "srsf",
-        /// Least attained service first, for jobs with unknown run times.
+        /// Least attained service: for unknown run times. Estimates a job's remaining GPU time from how long it has already run,
+        /// and schedules the smallest first.
         Las = "las",
     }
 }

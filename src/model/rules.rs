@@ -37,7 +37,7 @@ pub struct Reservation {
     pub until: Timestamp,
 }
 
-/// Serializes as a plain number even in user-facing JSON, which has the formatted time in another field.
+/// Serializes a timestamp as Unix milliseconds, even in user-facing JSON, which has the formatted time in another field.
 fn raw_millis<S: serde::Serializer>(time: &Timestamp, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_u64(time.0)
 }

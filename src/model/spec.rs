@@ -47,7 +47,8 @@ pub struct JobSpec {
     pub files: Option<Box<Files>>,
 }
 
-/// The stored form of a [`JobSpec`] from feature level 2, which omits default values. Field order is part of the state hash.
+/// The compact form in which a [`JobSpec`] is stored from cluster feature level 2: default values are omitted. The field order
+/// must not change, because replicas compare hashes of the stored bytes.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "JobSpec")]
 pub(crate) struct ShortSpec {
@@ -119,7 +120,7 @@ pub struct GpuRequest {
     pub topology_aware: bool,
 }
 
-/// The distribution of an attempt over workers.
+/// The number of workers that one run of a task spans: one, a fixed number, or as many as its GPUs need.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Hash, Default,
 )]
@@ -219,9 +220,11 @@ pub struct Notice {
 pub struct Retry {
     /// Maximum number of retries per task, from 0 to 100.
     pub max: u32,
-    /// The failures to retry. If empty, all are retried except `VRAM_LIMIT`, which the same request would hit again.
+    /// The kinds of failure after which a task is retried. If empty, all are retried except exceeding the VRAM limit, which would
+    /// only happen again.
     pub on: BTreeSet<RetryCause>,
-    /// If set, a task that runs out of VRAM is retried with this percentage of its previous VRAM, regardless of `on`.
+    /// If set, a task that runs out of VRAM is retried with this percentage of its previous VRAM (150 means half as much again).
+    /// This applies even if running out of VRAM is not among the failures to retry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vram_percent: Option<u32>,
 }
@@ -266,11 +269,11 @@ pub struct Dependency {
 
 named_enum! {
     pub enum DependencyKind {
-        /// All tasks of the other job succeeded.
+        /// The dependency is satisfied once all tasks of the awaited job have succeeded.
         AfterOk = "afterok",
-        /// The other job finished, with any outcome.
+        /// The dependency is satisfied once the awaited job has finished, with any outcome.
         AfterAny = "afterany",
-        /// At least one task of the other job failed or was cancelled.
+        /// The dependency is satisfied once the awaited job has finished with at least one failed or cancelled task.
         AfterNotOk = "afternotok",
     }
 }
@@ -280,20 +283,22 @@ named_enum! {
 #[serde(rename_all = "snake_case")]
 pub enum LostAfter {
     After(Millis),
-    /// No limit. The attempt counts as running until the worker reports its end or an operator runs `drigs worker forget`.
+    /// The attempt is never given up because its worker is unreachable. It counts as running until the worker reports its end or
+    /// an operator runs `drigs worker forget`.
     Keep,
 }
 
 impl LostAfter {
-    /// Maximum time from the stop signal to SIGKILL once `lost_after` has expired. The job's own grace period can be hours, which
-    /// is too long here: the controller must wait for it before starting a replacement.
+    /// Maximum time from the stop signal to SIGKILL when a worker stops an attempt because no controller has been reachable for
+    /// too long. The controller must wait this long before starting a replacement, so the job's own grace period, which can be
+    /// hours, is capped.
     pub const GRACE: Millis = Millis::from_secs(5);
 }
 
 impl JobSpec {
     /// Maximum number of tasks in a job array.
     pub const MAX_TASKS: u64 = 1_000_000;
-    /// Maximum number of index ranges in a job array. Every update of the job writes all ranges.
+    /// Maximum number of separate index ranges in a job array. Limited because every update of the job rewrites all its ranges.
     pub const MAX_RANGES: usize = 1_000;
     pub const MAX_PRIORITY: u32 = 1_000_000;
     pub const DEFAULT_GRACE: Millis = Millis::from_secs(30);
@@ -328,7 +333,7 @@ impl JobSpec {
         }
     }
 
-    /// Returns the launcher that starts the job's ranks.
+    /// Returns which program starts the job's ranks: DRIGS itself or `torchrun`.
     pub fn launcher(&self) -> Launcher {
         self.distribution.as_ref().map(|it| it.launcher).unwrap_or_default()
     }
@@ -422,7 +427,8 @@ impl Default for JobSpec {
 }
 
 impl GpuRequest {
-    /// Returns the largest `memory` that a GPU with `total` VRAM satisfies: a whole card counts with its advertised size.
+    /// Returns the largest VRAM request that a GPU with `total` VRAM can satisfy. For exclusive use this is the card's advertised
+    /// size, which can be slightly more than the driver reports.
     pub fn largest_on(&self, total: Bytes) -> Bytes {
         if self.sharing { total } else { Gpu::advertised_size(total) }
     }

@@ -10,7 +10,8 @@ const ALL: [TaskState; 8] = TaskState::ALL;
 /// The states of a task that has not started.
 const WAITING: [TaskState; 3] = [TaskState::Pending, TaskState::Queued, TaskState::Scheduled];
 
-/// A set of task states. Parses from one state's name, or from `waiting`.
+/// A set of task states, for filtering. Parsed from one state's name, or from `waiting`, which means pending, queued and
+/// scheduled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<TaskState>", into = "Vec<TaskState>")]
 pub struct StateSet([bool; ALL.len()]);

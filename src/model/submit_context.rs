@@ -1,7 +1,7 @@
 //! The submitter's context: directory, umask, Python environment, script path and captured variables.
 //!
-//! The context is stored as reserved `DRIGS_*` entries of [`JobSpec::env`], so it needs no feature level. Workers that do not
-//! know an entry drop it. `python/drigs/context.py` writes the same entries.
+//! The context is stored as reserved `DRIGS_*` variables in [`JobSpec::env`], so older controllers replicate it unchanged.
+//! Workers drop the variables that they do not know. `python/drigs/context.py` writes the same variables.
 
 pub mod script;
 
@@ -11,27 +11,31 @@ use crate::model::{Backend, JobSpec, Layout};
 
 pub type Variables = BTreeMap<String, String>;
 
-/// The submitter's working directory. The only context entry that the job sees.
+/// Variable that holds the submitter's working directory. Unlike the other variables that describe the submitter, it is visible
+/// to the job.
 pub const SUBMIT_DIR: &str = "DRIGS_SUBMIT_DIR";
-/// The submitter's umask, in octal.
+/// Variable that holds the submitter's umask, in octal.
 pub const UMASK: &str = "DRIGS_UMASK";
-/// The root of the active virtual environment.
+/// Variable that holds the root of the submitter's active Python virtual environment.
 pub const VIRTUAL_ENV: &str = "DRIGS_VIRTUAL_ENV";
-/// The root of the active conda environment.
+/// Variable that holds the root of the submitter's active conda environment.
 pub const CONDA_PREFIX: &str = "DRIGS_CONDA_PREFIX";
-/// The path of a submitted script, absolute or relative to [`SUBMIT_DIR`], or [`STDIN_SCRIPT`].
+/// Variable that holds the path of a submitted script, absolute or relative to the submitter's directory. A script without a file
+/// has the path `-`.
 pub const SCRIPT: &str = "DRIGS_SCRIPT";
-/// The value of [`SCRIPT`] for a script that has no file.
+/// The path recorded for a submitted script that has no file, such as one read from standard input.
 pub const STDIN_SCRIPT: &str = "-";
-/// Entries that the shim resolves against the worker's file system, as the job's user.
+/// Variables that hold paths from the submitter's machine. When the job starts, its supervisor process (the shim) looks these
+/// paths up on the worker, as the job's user.
 pub const RESOLVED_AT_START: [&str; 3] = [VIRTUAL_ENV, CONDA_PREFIX, SCRIPT];
-/// Replaces a captured value for callers who may not read it.
+/// Placeholder shown instead of the value of a submitter's environment variable to callers who may not read it.
 pub const REDACTED: &str = "<redacted>";
 
 const RESERVED_PREFIX: &str = "DRIGS_";
 const CAPTURED_PREFIX: &str = "DRIGS_EXPORT_";
 const TOKEN_VARIABLES: [&str; 2] = ["DRIGS_TOKEN", "DRIGS_API_KEY"];
-/// Shorter tokens occur inside unrelated values by chance, so only whole values are compared with them.
+/// Minimum length at which an access token is searched for inside environment values, to keep it out of the job. A shorter token
+/// could occur there by chance, so it is compared only with whole values.
 const MIN_EMBEDDED_TOKEN_LEN: usize = 16;
 const GPU_VARIABLES: [&str; 3] =
     ["CUDA_DEVICE_ORDER", "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES"];
@@ -72,13 +76,14 @@ const UNCAPTURED_PREFIXES: [&str; 5] =
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Export {
     None,
-    /// The active venv or conda environment.
+    /// The job inherits only the submitter's active venv or conda environment.
     #[default]
     ActiveEnvironment,
     All,
 }
 
-/// Records the submitting process's variables (`shell`) in a job's `env`. Existing entries of `env` take precedence.
+/// Records the selected variables of the submitter's shell in a job's environment. Variables that the job already sets take
+/// precedence.
 pub fn capture(env: &mut Variables, shell: &Variables, export: Export) {
     let mut context = Variables::new();
     // Setting one of these variables explicitly chooses the interpreter.
@@ -159,7 +164,7 @@ pub fn captured(env: &Variables) -> impl Iterator<Item = (String, String)> + '_ 
     })
 }
 
-/// The variables that the user set by name, and [`SUBMIT_DIR`].
+/// Returns the environment variables that the user set by name, plus the one that holds the submission directory.
 pub fn explicit(env: &Variables) -> impl Iterator<Item = (String, String)> + '_ {
     env.iter()
         .filter(|(name, _)| !name.starts_with(RESERVED_PREFIX) || *name == SUBMIT_DIR)
@@ -177,7 +182,7 @@ pub fn redact(spec: &mut JobSpec) {
     }
 }
 
-/// The sorted names of the explicit and captured variables, without the other context entries.
+/// Returns the sorted names of the variables that the user set or exported with `--export ALL`. Omits DRIGS's internal variables.
 pub fn variable_names(spec: &JobSpec) -> Vec<&str> {
     let mut names: Vec<&str> = spec
         .env

@@ -57,7 +57,7 @@ pub enum TokenChange {
     Revoke {
         name: TokenName,
     },
-    /// Exchanges the join token `by` for a worker token.
+    /// Exchanges a join token for a new worker's own token.
     Enrol {
         by: TokenName,
         worker: Uuid,
@@ -78,7 +78,8 @@ impl Token {
 }
 
 impl TokenName {
-    /// Builds the token string. It includes the name, so the token's row can be found without searching by secret.
+    /// Builds the token string that clients present. It includes the token's name, so a controller can look the token up without
+    /// searching by secret.
     pub fn token(&self, secret: [u8; 32]) -> String {
         format!("{PREFIX}{self}_{}", blake3::Hash::from_bytes(secret).to_hex())
     }

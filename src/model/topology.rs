@@ -65,7 +65,9 @@ impl Topology {
             matrix.add_row(line, &words)?;
         }
         match matrix.next_gpu() {
-            Some(gpu) => invalid(header, format!("{gpu} has a column but no row")),
+            Some(gpu) => {
+                invalid(header, format!("{gpu} has a column but no row in the topology matrix"))
+            }
             None => Ok(matrix.into_topology()),
         }
     }
@@ -139,7 +141,7 @@ impl fmt::Display for Link {
 /// A partially parsed `nvidia-smi` matrix: the GPU column names and the rows read so far.
 struct Matrix<'a> {
     gpus: &'a [&'a str],
-    /// The links of each GPU. The diagonal is `None`.
+    /// The matrix rows read so far, each with one GPU's links to all GPUs. A GPU's link to itself is `None`.
     rows: Vec<Vec<Option<Link>>>,
 }
 
@@ -181,7 +183,7 @@ impl<'a> Matrix<'a> {
                 invalid(line, format!("duplicate row for {name}"))
             }
             Some(next) => invalid(line, format!("expected the row of {next}, found {name}")),
-            None => invalid(line, format!("{name} has a row but no column")),
+            None => invalid(line, format!("{name} has a row but no column in the topology matrix")),
         }
     }
 
@@ -193,7 +195,9 @@ impl<'a> Matrix<'a> {
             if link.is_none() != (this == other) {
                 return invalid(
                     line,
-                    format!("{from} to {to} is {found}; X must mark exactly the diagonal"),
+                    format!(
+                        "{from} to {to} is {found}; X is required for a GPU paired with itself, and invalid elsewhere"
+                    ),
                 );
             }
             let back = self.rows.get(other).map_or(link, |row| &row[this]);
@@ -201,7 +205,9 @@ impl<'a> Matrix<'a> {
                 let back = show(back);
                 return invalid(
                     line,
-                    format!("{from} to {to} is {found}, but the reverse is {back}"),
+                    format!(
+                        "{from} to {to} is {found}, but the reverse is {back}; GPU links must be symmetric"
+                    ),
                 );
             }
         }
@@ -316,14 +322,17 @@ mod tests {
             "GPU0 X NV1\nGPU1 NV1 X",
             expect!["line 1: the header line `GPU0 GPU1 …` is missing"],
         );
-        check("GPU0 GPU1\nGPU0 X NV1", expect!["line 1: GPU1 has a column but no row"]);
+        check(
+            "GPU0 GPU1\nGPU0 X NV1",
+            expect!["line 1: GPU1 has a column but no row in the topology matrix"],
+        );
         check(
             "GPU0 GPU1\nGPU0 X\nGPU1 NV1 X",
             expect!["line 2: expected 2 links for GPU0, found 1"],
         );
         check(
             "GPU0 GPU1\nGPU0 X NV1\nGPU1 NV1 X\nGPU2 NV1 NV1 X",
-            expect!["line 4: GPU2 has a row but no column"],
+            expect!["line 4: GPU2 has a row but no column in the topology matrix"],
         );
         check(
             "GPU0 GPU1 GPU2\nGPU0 X NV1 NV1\nGPU2 NV1 NV1 X",
@@ -332,11 +341,15 @@ mod tests {
         check("GPU0 GPU1\nGPU0 X NV1\nGPU0 X NV1", expect!["line 3: duplicate row for GPU0"]);
         check(
             "GPU0 GPU1\nGPU0 X NV1\nGPU1 NV2 X",
-            expect!["line 3: GPU1 to GPU0 is NV2, but the reverse is NV1"],
+            expect![
+                "line 3: GPU1 to GPU0 is NV2, but the reverse is NV1; GPU links must be symmetric"
+            ],
         );
         check(
             "GPU0 GPU1\nGPU0 X X\nGPU1 X X",
-            expect!["line 2: GPU0 to GPU1 is X; X must mark exactly the diagonal"],
+            expect![
+                "line 2: GPU0 to GPU1 is X; X is required for a GPU paired with itself, and invalid elsewhere"
+            ],
         );
         check(
             "GPU0 GPU1\nGPU0 X NV0\nGPU1 NV0 X",

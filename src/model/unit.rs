@@ -1,6 +1,7 @@
 //! Typed quantities (times, sizes and CPUs), with parsing and formatting.
 //!
-//! `api::json` formats [`Timestamp`], [`Millis`] and [`MilliCpus`] by their serde type names, so they must not be `transparent`.
+//! The API's JSON output recognizes [`Timestamp`], [`Millis`] and [`MilliCpus`] by their serde type names in order to format
+//! them, so they must not be `#[serde(transparent)]`.
 
 use std::{
     fmt,
@@ -58,7 +59,7 @@ impl Add<Millis> for Timestamp {
 }
 
 impl Millis {
-    /// Serializes as a plain number even in user-facing JSON.
+    /// Serializes the duration as a number of milliseconds, even in user-facing JSON, which normally formats durations as text.
     pub(crate) fn serialize_raw<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.serialize_u64(self.0)
     }

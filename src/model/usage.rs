@@ -53,7 +53,8 @@ pub enum UsageBy {
 }
 
 const QUARTER: u64 = 15 * 60_000;
-/// Only the last year of a longer interval is counted, because a clock may have been wrong.
+/// Maximum number of 15-minute buckets charged for one interval: one year. A longer interval suggests a wrong clock, so only its
+/// last year is counted.
 const MAX_QUARTERS: u64 = 4 * 24 * 366;
 
 /// Returns the start of the 15-minute bucket that contains `at`.

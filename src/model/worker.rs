@@ -34,10 +34,12 @@ pub struct Worker {
     /// The time at which the worker has announced that it will shut down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaves_at: Option<Timestamp>,
-    /// Whether the worker is unreconciled: since the last recovery or restore, it has not confirmed which attempts it runs.
+    /// Whether the worker has yet to confirm which attempts it runs, after the cluster was recovered or restored from a backup.
+    /// Such a worker is called unreconciled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub estranged: bool,
-    /// The longest lease under which any leader assigned the worker's current attempts. Zero before feature level 3.
+    /// The longest lease (heartbeat timeout) that any leader has granted this worker while it ran its current attempts. Zero in
+    /// clusters below feature level 3.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lease: Millis,
 }
@@ -77,7 +79,8 @@ pub enum Link {
 }
 
 impl Worker {
-    /// Default `lost_after` on permanent workers: a one-hour controller outage plus 15 minutes to reconnect.
+    /// Default time for which a task on a permanent worker keeps running without a controller. Covers a one-hour controller
+    /// outage plus 15 minutes to reconnect.
     pub const STANDING_LOST_AFTER: LostAfter = LostAfter::After(Millis::from_secs(75 * 60));
     pub const EPHEMERAL_LOST_AFTER: LostAfter = LostAfter::After(Millis::from_secs(120));
 
@@ -94,7 +97,7 @@ impl Worker {
         self.gpus.iter().find(|gpu| gpu.uuid == *uuid)
     }
 
-    /// Returns the `lost_after` for jobs on this worker that do not set one.
+    /// Returns how long a task on this worker keeps running without a controller, if its job does not set `lost_after`.
     pub fn default_lost_after(&self) -> LostAfter {
         if self.ephemeral { Self::EPHEMERAL_LOST_AFTER } else { Self::STANDING_LOST_AFTER }
     }

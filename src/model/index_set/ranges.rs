@@ -7,7 +7,7 @@ pub(super) enum Ranges {
     #[default]
     None,
     One(u32, u32),
-    /// Two or more ranges.
+    /// Storage for a set of two or more ranges: a map from each range's first index to its last.
     Many(Box<BTreeMap<u32, u32>>),
 }
 

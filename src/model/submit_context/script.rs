@@ -3,15 +3,16 @@
 //! The command contains the script's text and can be run as it is. A worker that also gets the script's path
 //! ([`SCRIPT`](super::SCRIPT)) decodes the command and runs the text from a file.
 
-/// Writes `$1` to a temporary file, opens it as descriptor 3, deletes it, and executes the remaining arguments.
+/// Shell code that runs a script without leaving a file behind. It writes the script's text (`$1`) to a temporary file, opens
+/// that as descriptor 3, deletes it, and executes the remaining arguments.
 const FROM_DELETED_FILE: &str = r#"f=$(mktemp) && printf %s "$1" >"$f" && exec 3<"$f" && rm -f "$f" && shift && exec "$@" || exit 126"#;
 
-/// Interpreters that take a program after `-c`, followed by `$0`.
+/// Shells that can run a script's text directly, as in `sh -c TEXT NAME ARGS`.
 const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ksh", "zsh", "ash"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScriptCommand<'a> {
-    /// The file name, without a directory.
+    /// The script's file name, without a directory.
     pub name: &'a str,
     pub text: &'a str,
     pub args: &'a [String],
@@ -29,7 +30,7 @@ impl<'a> ScriptCommand<'a> {
         words.into_iter().map(str::to_owned).chain(args.iter().cloned()).collect()
     }
 
-    /// The inverse of [`encode`](Self::encode). Returns `None` for any other command.
+    /// Extracts a submitted script from a job command built by [`encode`](Self::encode). Returns `None` for any other command.
     pub fn decode(command: &'a [String]) -> Option<Self> {
         // Positions of name, text and arguments in both forms, with and without an interpreter option.
         [(3, 4, 7), (3, 4, 8), (3, 2, 4), (4, 3, 5)].into_iter().find_map(|(name, text, args)| {
@@ -53,7 +54,7 @@ impl<'a> ScriptCommand<'a> {
         }
     }
 
-    /// The interpreter's file name, looking through `env` and `env -S`.
+    /// Returns the file name of the script's interpreter, skipping `env` and `env -S`: `#!/usr/bin/env python3` gives `python3`.
     pub fn interpreter_name(&self) -> &'a str {
         let file_name = |path: &'a str| path.rsplit('/').next().unwrap_or_default();
         let interpreter = self.interpreter();
