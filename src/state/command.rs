@@ -14,7 +14,7 @@ use crate::model::{
 /// One Raft log entry: commands that were proposed together. One leadership check covers the whole batch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
-    /// The proposer's time. The state's clock ignores times in its past.
+    /// The leader's wall-clock time when it proposed the batch. Advances the state machine's clock, which never moves backwards.
     pub at: Timestamp,
     pub commands: Vec<Command>,
 }
@@ -84,12 +84,13 @@ pub enum Command {
         worker: WorkerId,
         epoch: Epoch,
     },
-    /// Marks an attempt's part as lost, because its worker has been unreachable for longer than `lost_after`.
+    /// Marks an attempt as lost on one worker, which has been unreachable for longer than the job's `lost_after` timeout.
     GiveUpAttempt {
         attempt: AttemptId,
         worker: WorkerId,
     },
-    /// Takes back a prefetched attempt that has not started, so that its task can be placed elsewhere.
+    /// Takes back an attempt that was queued on a worker in advance and has not started, so that its task can be placed
+    /// elsewhere.
     RecallAttempt {
         attempt: AttemptId,
     },
@@ -97,12 +98,12 @@ pub enum Command {
     PreemptAttempt {
         attempt: AttemptId,
     },
-    /// Preempts all attempts on a worker that is about to shut down, including their parts on other workers.
+    /// Preempts all attempts on a worker that is about to shut down. Multi-node attempts are stopped on all their workers.
     VacateWorker {
         worker: WorkerId,
         epoch: Epoch,
     },
-    /// Evicts finished jobs from memory. Their rows stay in the store.
+    /// Evicts finished jobs from memory. Their records stay on disk.
     RetireJobs {
         jobs: BTreeSet<JobId>,
     },
@@ -125,17 +126,19 @@ pub enum Command {
     },
     ChangeRules(RuleChange),
     ChangeTokens(TokenChange),
-    /// The first command after a recovery or restore, when later log entries may have been lost.
+    /// Marks the point at which the cluster was recovered or restored from a backup. Log entries may have been lost, so existing
+    /// jobs are not placed until all workers have confirmed what they run.
     BeginGeneration {
-        /// The id of the previous cluster, if its workers are adopted automatically.
+        /// The id of the cluster whose backup was restored, if that cluster's workers are accepted automatically.
         adopted: Option<String>,
     },
-    /// Marks a worker as reconciled after a recovery or restore: it runs only known attempts.
+    /// Records that a worker has confirmed, after a recovery or restore, that it runs only attempts that the cluster knows about.
     SettleWorker {
         worker: WorkerId,
         epoch: Epoch,
     },
-    /// Raises the feature level, once every controller supports the new level.
+    /// Raises the cluster's feature level (the version of the state machine's rules), once every controller supports the new
+    /// level.
     RaiseFeatureLevel {
         level: u32,
     },
@@ -168,9 +171,10 @@ pub struct RegisterWorker {
     pub labels: BTreeMap<String, String>,
     pub backends: BTreeSet<Backend>,
     pub ephemeral: bool,
-    /// The lease that the leader grants the worker. Set by the leader, from feature level 3.
+    /// The worker's lease: how long it can go without contact before it counts as unreachable. Set by the leader, from feature
+    /// level 3.
     pub lease: Option<Millis>,
-    /// The GPU topology. Like `leaves_at`, it requires feature level 3.
+    /// The links between the worker's GPUs. Dropped, like the announced shutdown time, in clusters below feature level 3.
     pub topology: Option<Topology>,
     pub leaves_at: Option<Timestamp>,
 }
@@ -203,7 +207,8 @@ impl Command {
     }
 }
 
-/// Returns the feature level that a job needs. Every new job field needs a row here, or older replicas would drop it and diverge.
+/// Returns the minimum cluster feature level that supports all of a job's settings. Every new job field must be listed here, or
+/// older replicas would drop it and diverge.
 fn spec_level(spec: &JobSpec) -> u32 {
     let oom_causes =
         [RetryCause::OutOfMemoryHost, RetryCause::OutOfMemoryGpu, RetryCause::VramLimit];
@@ -220,9 +225,10 @@ fn spec_level(spec: &JobSpec) -> u32 {
     features.into_iter().filter_map(|(level, is_used)| is_used.then_some(level)).max().unwrap_or(1)
 }
 
-/// The highest feature level that this build supports. Each level adds:
+/// The highest feature level that this build supports. A feature level is a version of the state machine's rules, which a cluster
+/// adopts once all its controllers support it. Each level adds:
 ///
-/// - 2: job rows omit default values.
+/// - 2: stored jobs omit default values.
 /// - 3: rules, preemption, guaranteed GPUs, GPU topology, per-worker leases and idempotent job actions. Skipped job ids are
 ///   recorded, an exit implies a start, and dependency failures name the dependency.
 /// - 4: `torchrun` and stall detection. A gang reports its most informative failure; a busy rendezvous port costs no retry.
@@ -246,7 +252,7 @@ pub(super) const CHECKPOINT_SIGNALS: u32 = 5;
 pub(super) const TOKENS: u32 = 6;
 /// First feature level at which a queue can be restricted to certain users.
 pub(super) const RESTRICTED_QUEUES: u32 = 7;
-/// First feature level that stores log tails.
+/// First feature level at which the last lines of an attempt's output are stored in the replicated state.
 pub(super) const LOG_TAILS: u32 = 7;
 /// First feature level with container limits and pull policies.
 pub(super) const CONTAINER_OPTIONS: u32 = 7;
@@ -254,7 +260,7 @@ pub(super) const CONTAINER_OPTIONS: u32 = 7;
 pub(super) const PER_USER_KEYS: u32 = 7;
 /// First feature level at which jobs submitted after a restore or recovery number their attempts from 1.
 pub(super) const ATTEMPTS_FROM_ONE: u32 = 7;
-/// First feature level at which a long run resets a task's count of cluster failures.
+/// First feature level at which an attempt that runs long enough resets its task's count of cluster-caused failures.
 pub(super) const FAILURE_RESET: u32 = 7;
 /// First feature level with [`Command::CancelInStates`].
 const CANCEL_BY_STATE: u32 = 8;
@@ -264,7 +270,8 @@ pub(super) const REQUEUE_DEPENDENCIES: u32 = 8;
 pub(super) const WORKER_TIMES: u32 = 8;
 /// First feature level at which a job fails at its second GPU fault.
 pub(super) const GPU_FAULT_LIMIT: u32 = 8;
-/// First feature level at which a fault of one machine decides how a gang ends, whatever its other parts report.
+/// First feature level at which a machine fault on one node becomes the outcome of a multi-node attempt, whatever the other nodes
+/// report.
 pub(super) const MACHINE_FAULT_FIRST: u32 = 8;
 
 impl Target {

@@ -50,7 +50,8 @@ mod tests {
     use crate::state::{Command, Target};
     use expect_test::expect;
 
-    /// Digests are stored, and a client can retry a submission across an upgrade.
+    /// Request hashes must stay the same across versions, because they are stored and a client can retry a submission after an
+    /// upgrade.
     #[test]
     fn digest_encoding_is_stable() {
         let digest = Digest::of(&(&JobSpec::default(), &UserName::from("ann")));

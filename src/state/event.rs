@@ -25,7 +25,7 @@ pub enum Event {
     TasksQueuedAgain(JobId, IndexSet),
     TaskEnded(TaskId, Ending),
     AttemptPlaced(AttemptId),
-    /// A prefetched attempt received its resources.
+    /// An attempt that was queued on its worker in advance has received its resources and can start.
     AttemptPromoted(AttemptId),
     AttemptStarted(AttemptId),
     AttemptEnded(AttemptId, Ending),
@@ -76,11 +76,13 @@ pub enum Rejection {
     DependencyNotSatisfied { job: JobId, on: JobId, kind: DependencyKind },
     #[error("task {0} is being cancelled; requeue it after it has stopped")]
     BeingCancelled(TaskId),
-    #[error("the request is for a stale epoch of worker {0}")]
+    #[error(
+        "the request is for a stale epoch of worker {0}; a worker gets a new epoch when it reboots"
+    )]
     StaleEpoch(WorkerId),
     #[error("attempt {0} has ended or was replaced")]
     StaleAttempt(AttemptId),
-    #[error("attempt {0} has no part on worker {1}")]
+    #[error("attempt {0} is not active on worker {1}")]
     NoSuchPart(AttemptId, WorkerId),
     #[error("task {0} is not waiting for a placement")]
     TaskNotQueued(TaskId),
@@ -128,6 +130,8 @@ pub enum Rejection {
     TokenSpent(TokenName),
     #[error("the limit of {0} tokens is reached; revoke unused tokens")]
     TooManyTokens(usize),
-    #[error("feature level {0} is not above the current level")]
+    #[error(
+        "feature level {0} is not above the current level of the cluster, which can only be raised"
+    )]
     StaleFeatureLevel(u32),
 }

@@ -28,7 +28,7 @@ pub struct Bookmark {
 /// The most recent state changes, in order. Not replicated.
 #[derive(Debug, Default)]
 pub(super) struct Feed {
-    /// Distinguishes this feed from the feeds of other `State` values.
+    /// The feed's unique identity, so that a reader's position in another state's feed is not mistaken for one in this feed.
     identity: Arc<()>,
     dropped: u64,
     latest: VecDeque<Touched>,

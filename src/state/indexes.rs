@@ -1,5 +1,5 @@
-//! In-memory indexes over the state's rows. `put_job`, `put_task` and `put_worker` update them, and `check_invariants` compares
-//! them with a rebuild.
+//! In-memory indexes over jobs, tasks and workers. Every write of a record updates them, and tests compare them with indexes
+//! rebuilt from scratch.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -38,9 +38,9 @@ pub struct Free {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Indexes {
     pub used: BTreeMap<WorkerId, Used>,
-    /// Active attempts on each worker, prefetched ones included.
+    /// Active attempts on each worker, including those that are queued there and hold no resources yet.
     pub on_worker: BTreeMap<WorkerId, BTreeSet<AttemptId>>,
-    /// Prefetched attempts on each worker, in start order.
+    /// Attempts that are queued on each worker in advance (prefetched), in start order.
     pub prefetched: BTreeMap<WorkerId, BTreeSet<(Timestamp, AttemptId)>>,
     /// Workers by their unique name.
     pub names: BTreeMap<WorkerName, WorkerId>,
@@ -147,7 +147,8 @@ impl Indexes {
         }
     }
 
-    /// Indexes a job. The caller must update `pending`, which also depends on the job's tasks.
+    /// Adds a job to the indexes. The caller must update the index of jobs with waiting tasks, which also depends on the task
+    /// records.
     pub fn add_job(&mut self, id: JobId, job: &Job) {
         self.files += upload_size(job);
         for on in job.waits_for.keys() {
@@ -239,7 +240,7 @@ impl Used {
 }
 
 impl Free {
-    /// Whether `slice` fits into these free resources of `worker`.
+    /// Whether the CPUs, memory and GPUs that an attempt needs on a worker fit into these free resources.
     pub fn has_room_for(&self, slice: &Slice, worker: &Worker) -> bool {
         let mut left = self.gpus.clone();
         slice.cpus <= self.cpus
@@ -257,7 +258,7 @@ impl Free {
             })
     }
 
-    /// Subtracts `slice` from the free resources.
+    /// Subtracts an attempt's allocation from the worker's free resources.
     pub fn take(&mut self, slice: &Slice) {
         self.cpus = self.cpus - slice.cpus;
         self.memory = self.memory - slice.memory;

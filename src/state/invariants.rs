@@ -87,8 +87,8 @@ impl State {
         }
     }
 
-    /// Returns the resources allocated since the worker last registered. A worker can re-register with less capacity than its
-    /// attempts hold; no more of an overcommitted resource may be allocated then.
+    /// Returns the resources allocated on a worker since it last registered. A worker can re-register with less capacity than its
+    /// attempts already hold, so overcommitment is a bug only if newer allocations add to it.
     fn allocated_since_registration(&self, id: WorkerId, worker: &Worker) -> Used {
         let mut added = Used::default();
         let attempts = self.attempts_on(id).filter_map(|attempt| self.live_attempt(attempt));
@@ -98,7 +98,7 @@ impl State {
         added
     }
 
-    /// Checks that each worker's prefetched attempts belong to one job, and wait only while they do not fit.
+    /// Checks that the attempts queued on each worker in advance belong to one job, and that the first of them does not fit yet.
     fn check_prefetch_queues(&self) {
         for (id, worker) in self.workers.iter() {
             let mut jobs = BTreeSet::new();

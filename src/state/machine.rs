@@ -14,17 +14,17 @@ use crate::state::{Change, KeyUse, Table, feed::Feed, indexes::Indexes};
 #[derive(Clone, Debug)]
 pub struct State {
     pub jobs: Table<JobId, Job>,
-    /// Tasks between their first start and their end.
+    /// Unfinished tasks that have been placed at least once.
     pub tasks: Table<TaskId, Task>,
     pub workers: Table<WorkerId, Worker>,
     pub queues: Table<QueueName, Queue>,
     pub keys: Table<IdempotencyKey, KeyUse, KeyUse>,
-    /// Access tokens, in addition to the cluster secret.
+    /// Named access tokens of users and workers. The shared cluster secret is not among them.
     pub tokens: Table<TokenName, Token>,
     pub counters: Counters,
     pub(super) indexes: Indexes,
-    /// Counts changes to each worker's assignments since this replica started, so that sessions need not compare them. Not
-    /// replicated.
+    /// A change counter for each worker's assignments, so that the leader can detect a change without comparing them. Local to
+    /// this process and not replicated.
     pub(super) assignment_versions: BTreeMap<WorkerId, u64>,
     pub(super) feed: Feed,
     /// Usage that has not been written to the store yet.
@@ -44,11 +44,13 @@ pub struct Counters {
     pub tasks_cancelled: u64,
     /// The state's clock: the latest timestamp of any applied batch.
     pub now: Timestamp,
-    /// The cluster's feature level, which limits the commands that can be proposed.
+    /// The cluster's feature level: the version of the state machine's rules in force. Newer commands cannot be proposed until it
+    /// is raised.
     pub feature_level: u32,
     /// Successful jobs that were evicted from memory. Needed to resolve later dependencies on them.
     pub retired_ok: IndexSet,
-    /// Jobs up to this id may be running on unreconciled workers.
+    /// The highest job id from before the last recovery or restore. Jobs up to this id may already be running, so they are not
+    /// placed until all workers have confirmed what they run. Zero after that.
     #[serde(default, skip_serializing_if = "is_default")]
     pub doubtful_jobs: u64,
     /// Attempts up to this number were placed before the cluster was recovered or restored; later ones have higher
@@ -81,13 +83,14 @@ pub struct Changes {
     pub queues: BTreeMap<QueueName, Change<Queue>>,
     pub keys: BTreeMap<IdempotencyKey, Change<KeyUse>>,
     pub tokens: BTreeMap<TokenName, Change<Token>>,
-    /// New usage, to be added to the stored totals.
+    /// GPU and CPU time accrued since the last write to the store, to be added to the stored totals.
     pub usage: BTreeMap<Account, Usage>,
     /// New cluster events for `drigs events`.
     pub told: Vec<ClusterEvent>,
 }
 
-/// The feature level of every new cluster, in any version. A replica that replays the log must change levels at the same entries.
+/// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
+/// applies each entry under the same rules.
 const FIRST_LEVEL: u32 = 1;
 
 impl State {
@@ -116,7 +119,7 @@ impl State {
         self.feed = Feed::default();
     }
 
-    /// Returns a state without any rows, for loading from the store.
+    /// Returns a completely empty state, without even the default queue, into which stored records can be loaded.
     pub fn empty() -> Self {
         State {
             jobs: Table::default(),

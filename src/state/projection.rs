@@ -1,5 +1,5 @@
-//! Projects commands and their effects into cluster events for `drigs events`. All replicas produce the same events, and no
-//! decision depends on them.
+//! Derives the event history that `drigs events` shows from the applied commands. All replicas produce the same events, which are
+//! only informational.
 
 use crate::model::{
     Attempt, AttemptId, ClusterEvent, Ending, EventKind, Gpu, GpuHealth, Grant, JobId, Note,

@@ -62,12 +62,13 @@ impl State {
         self.indexes.requeued.range(task_range(job)).copied()
     }
 
-    /// Whether `job` may already be running on a worker that is unreconciled since a recovery or restore.
+    /// Whether a job must not be placed because it may already be running. That is so if the job predates a recovery or restore,
+    /// and some worker has not yet confirmed what it runs.
     pub fn is_in_doubt(&self, job: JobId) -> bool {
         job.0 <= self.counters.doubtful_jobs && self.unreconciled().next().is_some()
     }
 
-    /// Returns the workers that have not been reconciled since the last recovery or restore.
+    /// Returns the workers that have not confirmed which attempts they run since the last recovery or restore.
     pub fn unreconciled(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
         let workers = self.workers.iter().filter(|(_, worker)| worker.estranged);
         workers.map(|(id, worker)| (*id, worker))
@@ -88,7 +89,7 @@ impl State {
         self.indexes.active.get(&job).copied().unwrap_or(0)
     }
 
-    /// The active attempts with a live part on `worker`.
+    /// Returns the attempts that are placed on `worker` and have not ended there.
     pub fn attempts_on(&self, worker: WorkerId) -> impl Iterator<Item = AttemptId> + '_ {
         self.indexes.on_worker.get(&worker).into_iter().flatten().copied()
     }
@@ -98,7 +99,7 @@ impl State {
         self.assignment_versions.get(&worker).copied().unwrap_or(0)
     }
 
-    /// Returns the number of prefetched attempts on `worker`.
+    /// Returns the number of attempts queued on `worker` in advance (prefetched).
     pub fn prefetched_on(&self, worker: WorkerId) -> usize {
         self.indexes.prefetched.get(&worker).map_or(0, |waiting| waiting.len())
     }
@@ -114,12 +115,12 @@ impl State {
         self.indexes.stopping.iter().copied()
     }
 
-    /// Returns the workers that have prefetched attempts.
+    /// Returns the workers on which attempts are queued in advance (prefetched).
     pub fn with_prefetched(&self) -> impl Iterator<Item = WorkerId> + '_ {
         self.indexes.prefetched.keys().copied()
     }
 
-    /// Returns the prefetched attempts on `worker`, in start order.
+    /// Returns the attempts queued on `worker` in advance (prefetched), in start order.
     pub fn prefetched(&self, worker: WorkerId) -> impl Iterator<Item = AttemptId> + '_ {
         self.indexes.prefetched.get(&worker).into_iter().flatten().map(|(_, attempt)| *attempt)
     }
@@ -155,7 +156,7 @@ impl State {
             .collect()
     }
 
-    /// Returns the attempt if it is its task's active attempt.
+    /// Looks up an attempt by id. Returns `None` if the attempt has ended or was replaced by a newer one.
     pub fn live_attempt(&self, id: AttemptId) -> Option<&Attempt> {
         self.tasks.get(&id.task)?.attempt().filter(|attempt| attempt.number == id.number)
     }
@@ -176,7 +177,7 @@ impl State {
             && job.spec.begin.is_none_or(|begin| begin <= now)
     }
 
-    /// The state of the tasks in `job.queued`.
+    /// Returns the state of a job's unstarted tasks: QUEUED if the job can be scheduled, and PENDING otherwise.
     pub fn unstarted_state(&self, job: &Job, now: Timestamp) -> TaskState {
         if self.is_eligible(job, now) { TaskState::Queued } else { TaskState::Pending }
     }
@@ -206,7 +207,8 @@ impl State {
         }
     }
 
-    /// Returns the user-visible state of a task. A queued task is PENDING while its job is not eligible.
+    /// Returns the user-visible state of a task. A queued task is PENDING while its job is held, or waits for a dependency or its
+    /// begin time.
     pub fn state_of(&self, id: TaskId, task: &Task) -> TaskState {
         let job = self.jobs.get(&id.job);
         let is_blocked = job.is_some_and(|job| !self.is_eligible(job, self.counters.now));

@@ -2,7 +2,8 @@ use std::{borrow::Borrow, collections::BTreeMap, ops::RangeBounds};
 
 /// An ordered map that tracks its changed rows, so that the store writes exactly those.
 ///
-/// Rows are boxed by default, because a B-tree filled in key order is half empty. Set `S = V` to store small rows inline.
+/// Values are boxed by default, because a B-tree filled in key order leaves half its slots empty. To store small values inline,
+/// set the storage type `S` to the value type `V`.
 #[derive(Clone, Debug)]
 pub struct Table<K, V, S = Box<V>> {
     rows: BTreeMap<K, S>,
@@ -12,9 +13,9 @@ pub struct Table<K, V, S = Box<V>> {
 /// A pending write of one row to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change<V> {
-    /// Write the row's current value.
+    /// The row was inserted or updated, so the store must write its current value.
     Put,
-    /// Write this final value as history; the row was evicted from memory.
+    /// The row was evicted from memory, and the store must keep this final value as history.
     Archive(V),
     Delete,
 }

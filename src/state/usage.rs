@@ -1,5 +1,5 @@
-//! Usage accounting, updated when attempts are placed and when they end. Every replica computes the same totals, but they are not
-//! in the state hash and no decision depends on them.
+//! Usage accounting, updated when attempts are placed and when they end. Every replica computes the same totals, but they are
+//! only for reports and are left out when replicas compare their state.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ impl State {
         self.add_usage(account(job), parts);
     }
 
-    /// Records how long a task waited for the GPUs in `slices`.
+    /// Records how long a newly placed task waited in the queue, weighted by the GPUs that it received.
     pub(super) fn charge_wait(&mut self, job: &Job, task: &Task, slices: &[Slice]) {
         let gpus: u64 = slices.iter().map(|slice| self.milli_gpus(slice)).sum();
         if gpus == 0 {
@@ -126,12 +126,12 @@ impl State {
         }
     }
 
-    /// Returns the slice's GPU allocation in thousandths of a GPU.
+    /// Returns the GPUs that an attempt holds on one worker, in thousandths of a GPU.
     fn milli_gpus(&self, slice: &Slice) -> u64 {
         slice.gpus.iter().map(|grant| self.part_of_gpu(slice.worker, grant)).sum()
     }
 
-    /// Returns the grant's size in thousandths of a GPU, in proportion to its VRAM.
+    /// Returns how much of one GPU an attempt holds, in thousandths. A share counts by its fraction of the GPU's VRAM.
     fn part_of_gpu(&self, worker: WorkerId, grant: &GpuGrant) -> u64 {
         let gpu = self.workers.get(&worker).and_then(|worker| worker.gpu(&grant.gpu));
         match (grant.share, gpu) {
@@ -154,8 +154,8 @@ impl Groups {
     }
 }
 
-/// Returns each slice of `attempt` with its allocation period. Slices without GPUs may have been prefetched, so they count from
-/// the attempt's start.
+/// Returns an attempt's resources on each worker, with the period for which they were held. CPU-only allocations count from the
+/// attempt's start, because they may have been queued on the worker without resources until then.
 fn allocations(
     attempt: &Attempt,
     now: Timestamp,

@@ -18,9 +18,10 @@ use crate::state::{
 
 /// Maximum number of consecutive retries after failures caused by the cluster.
 const MAX_CLUSTER_FAILURES: u32 = 16;
-/// An attempt that runs this long resets the count of cluster failures, because a long job can outlive many machines.
+/// Run time after which an attempt resets its task's count of cluster-caused failures. Without the reset, a long job that
+/// outlives many machines would run out of retries.
 const STABLE_RUN_TIME: Millis = Millis::from_secs(600);
-/// Maximum number of prefetched attempts per worker.
+/// Maximum number of attempts that can be queued on one worker in advance (prefetched).
 pub const MAX_PREFETCHED: usize = 256;
 
 impl State {
@@ -60,7 +61,7 @@ impl State {
         Ok(vec![Event::AttemptPlaced(AttemptId { task: id, number })])
     }
 
-    /// Returns the row of a waiting task, or a new row if the task has never been placed.
+    /// Returns the record of a task that is waiting to be placed, or a new record if the task has never been placed.
     fn waiting_task(&self, id: TaskId, job: &Job) -> Result<Task, Rejection> {
         if !self.is_eligible(job, self.now()) {
             return Err(Rejection::TaskNotQueued(id));
@@ -81,8 +82,8 @@ impl State {
         }
     }
 
-    /// Checks that all slices fit, and returns whether the attempt must wait as prefetched. A prefetch request that fits by now
-    /// becomes a normal placement.
+    /// Checks that a placement fits on each of its workers. Returns true if the attempt must queue on its worker (prefetch) until
+    /// resources are free. A prefetch request that already fits becomes a normal placement.
     fn check_slices(
         &self,
         task: TaskId,
@@ -114,8 +115,8 @@ impl State {
         }
     }
 
-    /// Whether a task can be prefetched. To guarantee that it starts, the worker must run an attempt of the same job that is at
-    /// least as large, and have no other job's attempts prefetched.
+    /// Whether a task can be queued on a busy worker in advance. To guarantee that the task starts, the worker must be running an
+    /// attempt of the same job that is at least as large, and have no other job's attempts queued.
     fn can_prefetch(&self, task: TaskId, slice: &Slice) -> bool {
         let ahead = |id: AttemptId| {
             let Some(attempt) = self.live_attempt(id) else { return false };
@@ -176,7 +177,7 @@ impl State {
         Ok(events)
     }
 
-    /// Marks only the part on `worker` as lost. Other parts' workers may not have been unreachable for long enough.
+    /// Marks an attempt as lost on one unreachable worker only. Its other workers may not have been unreachable for long enough.
     pub(super) fn give_up_attempt(&mut self, id: AttemptId, worker: WorkerId) -> Outcome {
         let attempt = self.live_attempt(id).ok_or(Rejection::StaleAttempt(id))?;
         if !attempt.part_on(worker).is_some_and(Part::is_live) {
@@ -195,7 +196,8 @@ impl State {
         Ok(events)
     }
 
-    /// Recalls a prefetched attempt. If the worker has already started the attempt and it succeeds, the success counts.
+    /// Takes back an attempt that was queued on a worker in advance. If the worker has already started the attempt and it
+    /// succeeds, the success counts.
     pub(super) fn recall_attempt(&mut self, id: AttemptId) -> Outcome {
         let attempt = self.live_attempt(id).filter(|attempt| attempt.prefetched);
         attempt.ok_or(Rejection::StaleAttempt(id))?;
@@ -228,7 +230,7 @@ impl State {
         Ok(events)
     }
 
-    /// Marks all parts on `worker` as lost. The caller must be certain that their processes are gone.
+    /// Marks everything that runs on `worker` as lost. The caller must be certain that those processes are gone.
     pub(super) fn lose_attempts_on(
         &mut self,
         worker: WorkerId,
@@ -244,7 +246,7 @@ impl State {
         Ending { message: Some(reason.to_owned()), ..Ending::new(EndReason::NodeLost, self.now()) }
     }
 
-    /// Records the end of one part, and ends the attempt if no other part is live.
+    /// Records that an attempt has ended on one worker. Once it has ended on all its workers, ends the attempt as a whole.
     fn close_part(
         &mut self,
         id: AttemptId,
@@ -290,7 +292,8 @@ impl State {
         self.close_attempt(id, attempt, events);
     }
 
-    /// Replaces the time at which the start was logged with the worker's `start`. Gangs and arrays keep their earliest start.
+    /// Corrects the start time of an attempt and its job, from the time of the Raft log entry to the time that the worker
+    /// measured. Multi-node attempts and job arrays keep their earliest start.
     fn correct_start(&mut self, id: JobId, attempt: &mut Attempt, start: Timestamp) {
         let Some(logged) = attempt.started_at else { return };
         let start = if attempt.parts.len() == 1 { start } else { start.min(logged) };
@@ -302,7 +305,7 @@ impl State {
         }
     }
 
-    /// Counts a GPU fault under `attempt`, if there was one. Returns whether that fault ends the job.
+    /// If a GPU fault ended the attempt, counts it towards the job's GPU fault limit. Returns whether that fault ends the job.
     fn count_gpu_fault(&mut self, id: JobId, attempt: &Attempt) -> bool {
         let mut endings = attempt.parts.iter().filter_map(Part::ending);
         let is_counted = self.counters.feature_level >= GPU_FAULT_LIMIT
@@ -318,7 +321,7 @@ impl State {
         is_fatal
     }
 
-    /// Finishes or requeues the task after all parts of its attempt have ended.
+    /// Finishes or requeues a task after its attempt has ended on all workers.
     fn close_attempt(&mut self, id: AttemptId, attempt: Attempt, events: &mut Vec<Event>) {
         let level = self.counters.feature_level;
         let mut ending = attempt_outcome(&attempt, level);
@@ -361,7 +364,7 @@ impl State {
         self.fail_blocked_tasks(id.task.job, events);
     }
 
-    /// Allocates freed resources on `worker` to its prefetched attempts, in order.
+    /// Gives a worker's freed resources to the attempts that were queued on it in advance, in queue order.
     pub(super) fn promote_prefetched(&mut self, worker: WorkerId, events: &mut Vec<Event>) {
         loop {
             let Some(id) = self.prefetched(worker).next() else { return };
@@ -378,7 +381,7 @@ impl State {
         }
     }
 
-    /// Whether the part's resources are free on its worker.
+    /// Whether the resources that an attempt needs on one worker are free there now.
     fn fits_now(&self, part: &Part) -> bool {
         let id = part.slice.worker;
         let (Some(worker), Some(free)) = (self.workers.get(&id), self.free(id)) else {
@@ -426,8 +429,8 @@ fn part_mut(attempt: &mut Attempt, worker: WorkerId) -> &mut Part {
         .expect("the caller checked that the part exists")
 }
 
-/// Returns an attempt's outcome: that of the part that most likely failed first. Exit code 1 ranks below other failures, because
-/// ranks exit with 1 when they lose a peer.
+/// Returns an attempt's overall outcome, taken from the node that most likely caused the failure. Other failures are preferred to
+/// exit code 1, because processes also exit with 1 when they merely lose a peer.
 fn attempt_outcome(attempt: &Attempt, level: u32) -> Ending {
     let rank = |ending: &&Ending| match ending.reason {
         EndReason::Success => 3,
@@ -498,7 +501,7 @@ fn next_retry(
     (task.failures <= retry.max).then(|| now + backoff(task.failures, 500, 60_000))
 }
 
-/// Whether the part failed because of its worker, which the next attempt should then avoid.
+/// Whether an attempt's failure on one worker was that worker's fault, so that the next attempt should avoid it.
 fn is_worker_fault(part: &&Part) -> bool {
     part.ending().is_some_and(|ending| {
         ending.blameless

@@ -1,15 +1,16 @@
-//! Starts a new generation after a recovery or restore, when the end of the log may have been lost.
+//! Resumes a cluster after a disaster recovery or a restore from backup, either of which may lose the newest Raft log entries.
+//! Each such restart begins a new generation.
 //!
 //! Three rules prevent a task from running twice:
-//! - Existing workers are unreconciled until they confirm that they run only known attempts. Until then, their attempts never
-//!   time out.
+//! - Existing workers count as unreconciled until they confirm that they run only known attempts. Until then, their attempts
+//!   never time out.
 //! - Existing jobs are not placed while any worker is unreconciled, because that worker may already be running them.
 //! - New jobs and attempts get numbers that the lost log entries cannot have used.
 
 use crate::model::{Epoch, JobId, Link, Worker, WorkerId};
 use crate::state::{Event, Outcome, Rejection, State};
 
-/// Job ids of a new generation start after a multiple of this number.
+/// After a recovery or restore, job ids jump ahead to a multiple of this number, so that the ids of lost jobs are not reused.
 const JOBS_SKIPPED: u64 = 1_000_000;
 const ATTEMPTS_SKIPPED: u32 = 1000;
 
@@ -46,7 +47,7 @@ impl State {
         Ok(vec![Event::GenerationBegun])
     }
 
-    /// Marks a worker as reconciled: it has connected and runs only known attempts.
+    /// Records that a worker has reconnected after a recovery or restore, and runs only attempts that the cluster knows about.
     pub(super) fn mark_reconciled(&mut self, id: WorkerId, epoch: Epoch) -> Outcome {
         let worker = self.worker_at_epoch(id, epoch)?;
         if !worker.estranged {
@@ -57,7 +58,7 @@ impl State {
         Ok(vec![Event::WorkerSettled(id)])
     }
 
-    /// Unblocks the previous generation's jobs once all workers are reconciled.
+    /// Lets jobs from before a recovery or restore be scheduled again, once every worker has confirmed which attempts it runs.
     pub(super) fn unblock_if_reconciled(&mut self) {
         if !self.workers.values().any(|worker| worker.estranged) {
             self.counters.doubtful_jobs = 0;

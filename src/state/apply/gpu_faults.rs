@@ -4,8 +4,8 @@ use crate::model::{Attempt, GpuFaults, GpuUuid, Timestamp};
 
 /// Returns a job's fault record after `attempt` ended with a GPU fault.
 ///
-/// The second fault reaches the limit, unless the hardware explains it: the attempt was already placed when the first fault was
-/// recorded (one failing machine ends many tasks at once), or both attempts had only the same GPU.
+/// A job fails at its second GPU fault, unless bad hardware explains both faults. That is so if both attempts used the same
+/// single GPU, or if the second was already placed when the first failed (one failing machine ends many tasks at once).
 pub(super) fn record(before: Option<&GpuFaults>, attempt: &Attempt, now: Timestamp) -> GpuFaults {
     let grants = attempt.parts.iter().flat_map(|part| &part.slice.gpus);
     let gpus: Vec<&GpuUuid> = grants.map(|grant| &grant.gpu).collect();

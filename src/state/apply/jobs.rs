@@ -57,7 +57,8 @@ impl State {
         Ok(events)
     }
 
-    /// Applies `command` once per key. A repeat does nothing; another command under the same key is rejected.
+    /// Applies a command at most once per idempotency key. A repeat does nothing; a different command with the same key is
+    /// rejected.
     pub(super) fn apply_once(
         &mut self,
         key: IdempotencyKey,
@@ -241,7 +242,7 @@ impl State {
         self.finish_if_done(id, events);
     }
 
-    /// Ends every task of the job that has no attempt. The caller finishes the job.
+    /// Fails all tasks of a job that are waiting to be placed. The caller must then check whether the whole job has finished.
     fn fail_waiting_tasks(&mut self, id: JobId, ending: Ending, events: &mut Vec<Event>) {
         for task in self.requeued_of(id).collect::<Vec<_>>() {
             self.record_task_end(task, None, ending.clone(), events);
@@ -268,7 +269,8 @@ impl State {
         self.put_job(id, job);
     }
 
-    /// Records the end of a task that has a row. The caller finishes the job.
+    /// Records the final outcome of a task that was placed at least once. The caller must then check whether the whole job has
+    /// finished.
     pub(super) fn record_task_end(
         &mut self,
         id: TaskId,
@@ -356,7 +358,8 @@ impl State {
         true
     }
 
-    /// Resolves the dependency of job `id` on the finished job `on`. If it is not satisfied, the waiting tasks of `id` fail.
+    /// Updates a dependent job after a job that it waits for has finished. If the outcome does not satisfy the dependency, the
+    /// dependent job's waiting tasks fail.
     fn resolve_dependency(
         &mut self,
         id: JobId,

@@ -91,7 +91,7 @@ impl State {
         self.jobs.get(&id).ok_or(Rejection::UnknownJob(id))
     }
 
-    /// Writes a job's row and updates the indexes. All job updates must use this function.
+    /// Writes a job's record and updates the indexes. All job updates must use this function.
     fn put_job(&mut self, id: JobId, job: Job) {
         if let Some(old) = self.jobs.get(&id) {
             self.indexes.remove_job(id, old);
@@ -101,7 +101,7 @@ impl State {
         self.refresh_pending(id);
     }
 
-    /// Writes a task's row and updates the indexes; a finished task is archived. All task updates must use this function.
+    /// Writes a task's record and updates the indexes; a finished task is archived. All task updates must use this function.
     fn put_task(&mut self, id: TaskId, task: Task) {
         let old = self.tasks.get(&id);
         if let Some(old) = old {
@@ -123,7 +123,7 @@ impl State {
         self.refresh_pending(id.job);
     }
 
-    /// Writes a worker's row and updates the indexes. All worker updates must use this function.
+    /// Writes a worker's record and updates the indexes. All worker updates must use this function.
     fn put_worker(&mut self, id: WorkerId, worker: Worker) {
         if let Some(before) = self.workers.get(&id) {
             self.indexes.remove_worker(id, before);

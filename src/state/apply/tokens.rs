@@ -7,7 +7,8 @@ use crate::state::{Event, Outcome, Rejection, State};
 
 /// Maximum number of tokens. Each join creates one, so the holder of a join token could otherwise exhaust memory.
 const MAX_TOKENS: usize = 100_000;
-/// Minimum retention of expired tokens (to report them as expired, not unknown) and of tokens whose worker is not registered.
+/// Minimum time for which expired tokens, and tokens of unregistered workers, are kept. While an expired token is kept, its
+/// holder is told that it has expired instead of that it is unknown.
 const RETENTION: Millis = Millis::from_hours(30 * 24);
 
 impl State {

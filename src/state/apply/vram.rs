@@ -41,7 +41,8 @@ impl State {
         if wanted > granted { Demand::More(wanted) } else { Demand::Unsatisfiable }
     }
 
-    /// Returns the VRAM granted: the share, or else the GPU's total. `None` if that GPU is no longer known.
+    /// Returns the VRAM that an attempt had on one GPU: its share, or all VRAM if it had the whole GPU. Returns `None` if that
+    /// GPU's size is needed but no longer known.
     fn vram_of(&self, worker: WorkerId, grant: &GpuGrant) -> Option<Bytes> {
         let gpu = || self.workers.get(&worker)?.gpu(&grant.gpu);
         grant.share.or_else(|| gpu().map(|gpu| gpu.memory))

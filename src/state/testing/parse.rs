@@ -489,7 +489,7 @@ fn place(words: &mut Words, state: &State) -> Command {
     Command::PlaceTask(Placement { task, slices, prefetch })
 }
 
-/// Parses an optional `on WORKER` and `epoch N`. Defaults to the attempt's first live part.
+/// Parses an optional `on WORKER` and `epoch N`. Defaults to the first worker on which the attempt has not ended.
 fn part(words: &mut Words, state: &State, attempt: AttemptId) -> (WorkerId, Epoch) {
     let live = state.live_attempt(attempt).and_then(|it| it.parts.iter().find(|it| it.is_live()));
     let worker = match words.take("on") {

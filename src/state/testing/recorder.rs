@@ -11,7 +11,8 @@ use crate::model::Timestamp;
 use crate::rpc::convert::{encode_commands, join_commands};
 use crate::state::Command;
 
-/// Names the output directory. Each test gets a file there, with one line of JSON for each scenario.
+/// Environment variable that names the directory for recorded commands. Each test gets a file there, with one line of JSON per
+/// scenario.
 pub(crate) const RECORD_DIR: &str = "DRIGS_RECORD_DIR";
 
 /// Scenarios are cut after this many log entries, to keep the recorded logs small.

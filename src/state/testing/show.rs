@@ -207,7 +207,9 @@ fn show_worker(state: &State, id: WorkerId, worker: &Worker) -> String {
         let left = free.gpus.get(&gpu.uuid).copied().unwrap_or_default();
         let _ = match &gpu.health {
             GpuHealth::Healthy => write!(text, ", gpu {place} {left}/{}", gpu.memory),
-            GpuHealth::Quarantined { reason } => write!(text, ", gpu {place} quarantined ({reason})"),
+            GpuHealth::Quarantined { reason } => {
+                write!(text, ", gpu {place} quarantined ({reason})")
+            }
         };
     }
     if let Mode::Draining { reason, .. } = &worker.mode {

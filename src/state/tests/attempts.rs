@@ -79,7 +79,7 @@ fn a_placement_that_no_longer_fits_is_refused() {
             place 1.1 on a: NO, task 1.1 is not waiting for a placement
             place 1.0: NO, task 1.0 is not waiting for a placement
             place 1.0 on w9: NO, no worker w9; `drigs workers` lists them
-            place 1.0 on b epoch 1: NO, the request is for a stale epoch of worker w2
+            place 1.0 on b epoch 1: NO, the request is for a stale epoch of worker w2; a worker gets a new epoch when it reboots
             place 1.0 on a cpus 5: NO, worker w1 does not have enough free resources for task 1.0
             place 1.0 on a mem 9G: NO, worker w1 does not have enough free resources for task 1.0
             place 1.0 on a cpus 2 on a cpus 1: NO, worker w1 does not have enough free resources for task 1.0
@@ -212,9 +212,9 @@ fn stale_reports_are_rejected() {
         expect![[r#"
             1.0.1 placed
             start 1.0.2 on a: NO, attempt 1.0.2 has ended or was replaced
-            start 1.0.1 on b: NO, attempt 1.0.1 has no part on worker w2
-            start 1.0.1 on a epoch 2: NO, the request is for a stale epoch of worker w1
-            end 1.0.1 on b ok: NO, attempt 1.0.1 has no part on worker w2
+            start 1.0.1 on b: NO, attempt 1.0.1 is not active on worker w2
+            start 1.0.1 on a epoch 2: NO, the request is for a stale epoch of worker w1; a worker gets a new epoch when it reboots
+            end 1.0.1 on b ok: NO, attempt 1.0.1 is not active on worker w2
             1.0.1 ended: EXIT 1
             task 1.0 waits again
             end 1.0.1 on a ok: NO, attempt 1.0.1 has ended or was replaced

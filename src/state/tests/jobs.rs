@@ -394,9 +394,9 @@ fn the_feature_level_only_rises() {
          level 2
          level 2",
         expect![[r#"
-            level 1: NO, feature level 1 is not above the current level
+            level 1: NO, feature level 1 is not above the current level of the cluster, which can only be raised
             feature level 2
-            level 2: NO, feature level 2 is not above the current level
+            level 2: NO, feature level 2 is not above the current level of the cluster, which can only be raised
         "#]],
     );
 }

@@ -33,7 +33,7 @@ fn an_unreachable_worker_keeps_its_attempts_until_timeout() {
             1.0.1 placed
             2.0.1 placed
             giveup 1.0.1: NO, worker w1 is connected, so its attempts cannot be marked as lost
-            silence a epoch 2: NO, the request is for a stale epoch of worker w1
+            silence a epoch 2: NO, the request is for a stale epoch of worker w1; a worker gets a new epoch when it reboots
             worker a is unreachable
             silence a: nothing
             job 1 one: RECOVERING
@@ -87,14 +87,14 @@ fn a_new_epoch_ends_old_attempts() {
             job 1 one: RUNNING
             task 1.0: RUNNING as 1 on a running
             worker a w1 e3: 15/16 CPUs, 16G/16G memory
-            worker a epoch 2: NO, the request is for a stale epoch of worker w1
+            worker a epoch 2: NO, the request is for a stale epoch of worker w1; a worker gets a new epoch when it reboots
             job 1 one: RECOVERING
             task 1.0: RECOVERING, 0 own failures, 1 others, avoids a
             worker a w1 e4: 8/8 CPUs, 16G/16G memory
             end 1.0.1 on a epoch 3 ok: NO, attempt 1.0.1 has ended or was replaced
-            silence a epoch 3: NO, the request is for a stale epoch of worker w1
-            back a epoch 3: NO, the request is for a stale epoch of worker w1
-            gpus a 1xT4:16G epoch 3: NO, the request is for a stale epoch of worker w1
+            silence a epoch 3: NO, the request is for a stale epoch of worker w1; a worker gets a new epoch when it reboots
+            back a epoch 3: NO, the request is for a stale epoch of worker w1; a worker gets a new epoch when it reboots
+            gpus a 1xT4:16G epoch 3: NO, the request is for a stale epoch of worker w1; a worker gets a new epoch when it reboots
             worker a drains
             job 1 one: RECOVERING
             task 1.0: RECOVERING, 0 own failures, 1 others, avoids a
@@ -138,7 +138,7 @@ fn one_uuid_is_one_worker() {
          worker b uuid 1 epoch 2
          show",
         expect![[r#"
-            worker b uuid 1 epoch 1: NO, the request is for a stale epoch of worker w1
+            worker b uuid 1 epoch 1: NO, the request is for a stale epoch of worker w1; a worker gets a new epoch when it reboots
             worker b w1 e2: 8/8 CPUs, 16G/16G memory
         "#]],
     );
