@@ -1,9 +1,10 @@
 //! Backfill scheduling, which keeps the first job that does not fit from starving.
 //!
-//! The first queued job that is feasible but does not fit reserves specific workers: those where it fits soonest, by the time
-//! limits of running attempts or, without limits, by the fewest attempts that must end. A later job may start on these workers
-//! only if the waiting job still fits once those attempts have ended, or if its own time limit expires first. One reservation at
-//! a time is enough: its job eventually starts, and the next job then gets the reservation.
+//! The first queued job that must wait for resources reserves the workers on which it will fit soonest. These are found from the
+//! time limits of running attempts or, without limits, by the fewest attempts that must end.
+//!
+//! A later job may start on reserved workers only if it leaves enough for the waiting job, or reaches its time limit before that
+//! job can start. One reservation at a time is enough: its job eventually starts, and the next job then gets the reservation.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,7 @@ pub(super) struct Reservation {
     estimates: BTreeMap<Slot, StartEstimate>,
 }
 
-/// The time at which one node of a job will fit on a worker, and the worker's free capacity at that time.
+/// An estimate of when a worker will have enough free resources for a waiting job, and of its free capacity at that time.
 #[derive(Clone, Debug)]
 pub(super) struct StartEstimate {
     slot: Slot,
@@ -71,7 +72,7 @@ impl Reservation {
         None
     }
 
-    /// Reserves the given request on each worker.
+    /// Reserves future capacity for a waiting job on workers that the caller has already chosen.
     pub fn on_workers(cx: &Context, candidate: &Candidate, parts: Requests) -> Self {
         Self::new(candidate.id, estimate_parts(cx, candidate, parts))
     }
@@ -87,7 +88,7 @@ impl Reservation {
         Reserved { job: self.job, workers, at: self.at }
     }
 
-    /// Returns the reserved request on a worker, and the worker's GPUs that match it.
+    /// Returns the resources reserved for the waiting job on a worker, and which of the worker's GPUs suit that job.
     pub fn request_on(&self, slot: Slot) -> Option<(&Request, GpuSet)> {
         self.estimates.get(&slot).map(|estimate| (&estimate.request, estimate.eligible))
     }
@@ -106,7 +107,8 @@ impl Reservation {
         })
     }
 
-    /// Records that a task uses `resources` on the worker until `until`.
+    /// Subtracts a backfilled task's resources from a reserved worker's expected free capacity, unless the task ends before the
+    /// waiting job starts.
     pub fn allocate(&mut self, slot: Slot, resources: &Resources, until: Option<Timestamp>) {
         if !self.starts_after(until) {
             self.estimates.entry(slot).and_modify(|it| it.future.allocate(resources));
@@ -130,7 +132,7 @@ fn estimate_parts(cx: &Context, candidate: &Candidate, parts: Requests) -> Vec<S
     parts.into_iter().filter_map(estimate).collect()
 }
 
-/// Estimates when the request fits on a worker as the allocations in `held` end. Returns `None` if it never fits.
+/// Estimates when enough of a worker's running attempts will have ended for a request to fit. Returns `None` if it never fits.
 pub(super) fn estimate_start(
     request: Request,
     eligible: GpuSet,

@@ -16,7 +16,8 @@ pub(super) struct Capacity {
     pub epoch: Epoch,
     pub cpus: MilliCpus,
     pub memory: Bytes,
-    /// The GPUs in the worker's order. A quarantined GPU has zero free and zero total VRAM.
+    /// The capacity of each GPU, in the order in which the worker lists them. A quarantined GPU has zero free and zero total
+    /// VRAM.
     pub gpus: Vec<GpuCapacity>,
     pub total_cpus: MilliCpus,
     pub total_memory: Bytes,
@@ -29,9 +30,9 @@ pub(super) struct GpuCapacity {
     pub total: Bytes,
     /// VRAM allocated to attempts.
     pub allocated: Bytes,
-    /// VRAM used by foreign processes. Ending an attempt does not free it.
+    /// VRAM used by processes outside DRIGS. Ending an attempt does not free it.
     pub others: Bytes,
-    /// The part of the foreign VRAM (`others`) that a desktop session uses.
+    /// VRAM used by a desktop session. Also counted in the VRAM of processes outside DRIGS.
     pub desktop: Bytes,
     /// VRAM reserved by the driver.
     pub reserved: Bytes,
@@ -43,7 +44,7 @@ pub(super) struct Resources {
     pub cpus: MilliCpus,
     pub memory: Bytes,
     pub gpus: GpuSet,
-    /// VRAM on each GPU, or `None` for whole GPUs.
+    /// The task's VRAM share on each of its GPUs, or `None` if it uses whole GPUs.
     pub share: Option<Bytes>,
 }
 
@@ -99,13 +100,13 @@ impl Capacity {
         Capacity { id, epoch, cpus, memory, gpus, total_cpus: cpus, total_memory: memory }
     }
 
-    /// Returns the worker's capacity without any jobs or foreign processes. Quarantined GPUs stay excluded.
+    /// Returns the capacity that the worker would have if nothing at all ran on it. Quarantined GPUs stay excluded.
     pub fn idle(&self) -> Capacity {
         let gpus = self.gpus.iter().map(|it| GpuCapacity::idle(it.total)).collect();
         Capacity { cpus: self.total_cpus, memory: self.total_memory, gpus, ..*self }
     }
 
-    /// Returns the worker's capacity once all jobs have ended. VRAM of foreign processes stays in use.
+    /// Returns the worker's capacity once all jobs have ended. VRAM of processes outside DRIGS stays in use.
     pub fn without_jobs(&self) -> Capacity {
         let mut capacity = self.idle();
         for (gpu, now) in capacity.gpus.iter_mut().zip(&self.gpus) {
@@ -115,12 +116,12 @@ impl Capacity {
         capacity
     }
 
-    /// Returns the `eligible` GPUs that can be allocated to the request now.
+    /// Narrows a set of GPUs that suit a request to those that are free enough to be allocated now.
     pub fn usable(&self, request: &Request, eligible: GpuSet) -> GpuSet {
         eligible.iter().filter(|index| self.gpus[*index].can_allocate(request)).collect()
     }
 
-    /// Whether one node of the request fits on this worker now.
+    /// Whether a job's per-node resource request fits on this worker now.
     pub fn fits(&self, request: &Request, eligible: GpuSet) -> bool {
         let wanted = request.gpus.count as usize;
         request.cpus <= self.cpus
@@ -161,7 +162,8 @@ impl Capacity {
 }
 
 impl GpuCapacity {
-    /// Percentage of a job's requested VRAM that may be unavailable on an otherwise idle GPU.
+    /// Tolerance for whole-GPU requests: an idle GPU still qualifies if its free VRAM is at most this many percent below the
+    /// requested amount.
     const SHORTFALL_PERCENT: u64 = 7;
 
     fn idle(total: Bytes) -> Self {
@@ -173,7 +175,7 @@ impl GpuCapacity {
         self.allocated > Bytes(0)
     }
 
-    /// Returns the GPU's capacity if exactly the allocated VRAM were in use.
+    /// Returns the GPU's capacity according to its allocations alone, ignoring the measured VRAM use of processes.
     pub fn as_allocated(&self) -> GpuCapacity {
         let free = self.total - self.reserved - self.allocated;
         GpuCapacity { free, others: Bytes(0), desktop: Bytes(0), ..*self }
@@ -213,7 +215,7 @@ impl Resources {
         Resources { share: None, ..Resources::new(request, GpuSet::default()) }
     }
 
-    /// Converts the resources to the [`Slice`] that a placement stores in the Raft log.
+    /// Converts these resources to a [`Slice`], the form in which the Raft log stores an attempt's allocation on one worker.
     pub fn slice(&self, id: WorkerId, worker: &Worker) -> Slice {
         let grant =
             |index: usize| GpuGrant { gpu: worker.gpus[index].uuid.clone(), share: self.share };
@@ -259,7 +261,7 @@ impl Deadline {
     }
 }
 
-/// Returns the allocations of all attempts on a worker, except prefetched attempts.
+/// Returns the resources that each attempt holds on a worker. Attempts that are only queued there hold none and are omitted.
 pub(super) fn allocations(state: &State, id: WorkerId) -> Vec<Allocation> {
     let Some(worker) = state.workers.get(&id) else { return Vec::new() };
     let allocation = |attempt_id: AttemptId| {
@@ -278,7 +280,8 @@ pub(super) fn allocations(state: &State, id: WorkerId) -> Vec<Allocation> {
     state.attempts_on(id).filter_map(allocation).collect()
 }
 
-/// Returns the worker's GPUs that match `class`, or `None` if the worker's backends, labels or taint exclude the class.
+/// Returns the worker's GPUs that suit a job's requirements, or `None` if the worker's backends, labels or taint rule the job
+/// out.
 pub(super) fn eligible_gpus(class: &JobClass, worker: &Worker) -> Option<GpuSet> {
     let suits = |index: &usize| class.request.gpus.suits(&worker.gpus[*index]);
     class.admits(worker).then(|| (0..worker.gpus.len()).filter(suits).collect())

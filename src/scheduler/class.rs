@@ -63,7 +63,7 @@ impl JobClass {
             && self.labels == spec.labels
     }
 
-    /// Returns the minimum number of workers that a task needs at the same time.
+    /// Returns the minimum number of workers that one task runs on at once.
     pub fn nodes(&self) -> usize {
         match self.layout {
             Layout::Single | Layout::Anywhere => 1,
@@ -76,7 +76,7 @@ impl JobClass {
         u64::from(self.request.gpus.count) * self.nodes() as u64
     }
 
-    /// Whether the worker's backends, labels and taint allow this class, regardless of free resources.
+    /// Whether the worker's backends, labels and taint allow jobs with these requirements, regardless of free resources.
     pub fn admits(&self, worker: &Worker) -> bool {
         self.missing_backend(worker).is_none()
             && self.missing_label(worker).is_none()
@@ -98,7 +98,7 @@ impl JobClass {
         })
     }
 
-    /// Returns the worker's taint if this class does not tolerate it.
+    /// Returns the worker's taint if the job does not tolerate it, that is, has no `taint` label with the same value.
     pub fn taint<'w>(&self, worker: &'w Worker) -> Option<&'w String> {
         worker.labels.get(TAINT).filter(|taint| self.labels.get(TAINT) != Some(*taint))
     }

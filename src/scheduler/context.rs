@@ -50,7 +50,7 @@ pub(super) struct Candidate<'a> {
     pub job: &'a Job,
     pub position: Position,
     pub subqueue: Subqueue,
-    /// The workers on which the task being placed had a cluster failure.
+    /// Workers to avoid, because their faults ended earlier attempts of the task being placed.
     pub avoid: Option<&'a BTreeSet<WorkerId>>,
 }
 
@@ -82,7 +82,7 @@ impl<'a> Context<'a> {
         SortKey { shares: (0, 0), ..self.sort_key(&candidate.subqueue, candidate.position) }
     }
 
-    /// Whether jobs are compared by expected remaining service (`srsf` and `las`) instead of priority.
+    /// Whether the policy orders jobs by their expected remaining GPU time instead of by priority.
     pub fn uses_utility(&self) -> bool {
         self.estimator.is_some()
     }
@@ -91,7 +91,7 @@ impl<'a> Context<'a> {
         TimeWindow { state: self.state, job: candidate.job, now: self.view.now }
     }
 
-    /// Whether one more GPU task of `subqueue` stays within its queue's GPU guarantee.
+    /// Whether placing one more GPU task from this group of waiting jobs keeps their queue within its guaranteed number of GPUs.
     pub fn fits_guarantee(&self, subqueue: &Subqueue) -> bool {
         let Some(ledger) = &self.ledger else { return false };
         let (queue, _) = self.subqueues.owner(subqueue.owner);
@@ -110,14 +110,15 @@ impl<'a> Context<'a> {
             || user_quota.is_some_and(|max| exceeds(max, ledger.user_usage(user)))
     }
 
-    /// Refreshes and returns the candidate workers of a class.
+    /// Updates and returns the cached ranking of workers for a job class (jobs with identical requirements).
     pub fn refresh_hosts(&mut self, class: ClassId) -> (&mut Hosts, &Fleet) {
         let hosts = self.classes.hosts_mut(class);
         hosts.refresh(self.scorer, self.state, self.fleet);
         (hosts, self.fleet)
     }
 
-    /// Returns the workers that the task must avoid: none if too few other workers could run it.
+    /// Returns the workers that a task must avoid because they failed it before. Returns an empty set if too few other workers
+    /// could run the task.
     pub fn avoided(&mut self, candidate: &Candidate<'a>) -> &'a BTreeSet<WorkerId> {
         static NONE: BTreeSet<WorkerId> = BTreeSet::new();
         let Some(avoid) = candidate.avoid else { return &NONE };

@@ -1,4 +1,4 @@
-//! The planner's cache of all workers, updated incrementally from the state's change log.
+//! The scheduler's cache of all workers, updated incrementally from the state's change feed.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,8 @@ use crate::{
 
 /// Index of a worker in the fleet. Workers are in registration order.
 pub(super) type Slot = usize;
-/// Index, in the fragmentation forecast, of a group of workers that have the same GPUs and labels.
+/// Identifies a group of workers with the same GPUs and labels. The `fragmentation` placement rule predicts future requests per
+/// group.
 pub(super) type WorkerType = usize;
 
 #[derive(Debug, Default)]
@@ -27,16 +28,17 @@ pub(super) struct Fleet {
     slots: BTreeMap<WorkerId, Slot>,
     /// Ordered log of worker changes, from which other caches update themselves.
     log: Vec<(Slot, Change)>,
-    /// Number of older entries that were removed from the log.
+    /// Number of old entries trimmed from the front of the log of worker changes.
     dropped: usize,
     /// Incremented when a worker's configuration or schedulability changes, but not when only its free capacity does.
     pub config_version: u64,
     /// Free capacity at the start of the round, for the workers on which this round placed tasks.
     round_start: BTreeMap<Slot, Capacity>,
-    /// The view with which the workers were last loaded.
+    /// The workers' connectivity, health and measured VRAM at the last refresh, kept to detect which workers changed.
     last_view: View,
     rings: BTreeMap<Topology, Arc<Rings>>,
-    /// Whether any worker's network, rack or ephemeral status has affected multi-node placement; see [`gang`](super::gang).
+    /// Whether any worker's network, rack or ephemeral status restricts, or once restricted, which workers can run a multi-node
+    /// job together.
     pub has_network_constraints: bool,
 }
 
@@ -52,7 +54,7 @@ pub(super) struct Node {
     allocations: OnceLock<Vec<Allocation>>,
     /// Interconnect scores of the worker's GPU sets, if the GPU topology is known.
     pub rings: Option<Arc<Rings>>,
-    /// The worker's type in the current fragmentation forecast.
+    /// The group of identical workers that this worker belongs to, for the `fragmentation` placement rule.
     pub worker_type: Option<WorkerType>,
 }
 
@@ -130,8 +132,8 @@ impl Fleet {
         self.log.push((slot, change));
     }
 
-    /// Reloads the workers that the last round placed tasks on, because that plan may not have been committed, and the workers
-    /// whose entries in `view` changed.
+    /// Brings the cached workers up to date before a scheduling round. Reloads those whose connectivity, health or measured VRAM
+    /// changed, and those that got tasks in the last round, whose plan may not have been committed.
     pub fn refresh(&mut self, state: &State, view: &View) {
         // Keep the newer half, so that a cache that is refreshed every round never needs a full reload.
         if self.log.len() > 4 * self.nodes.len() + 1024 {
@@ -161,7 +163,7 @@ impl Fleet {
         self.save_view(view);
     }
 
-    /// Saves `view` as the baseline for the next refresh.
+    /// Saves the workers' connectivity, health and measured VRAM, so that the next refresh can detect changes.
     pub fn save_view(&mut self, view: &View) {
         self.last_view.clone_from(view);
     }
@@ -212,7 +214,7 @@ impl Fleet {
         self.log_change(slot, changed);
     }
 
-    /// Returns the ring scores for a GPU topology. Workers with the same topology share one table.
+    /// Returns the interconnect scores of all GPU sets in a topology. Workers with the same topology share one table.
     fn rings_of(&mut self, topology: &Topology) -> Arc<Rings> {
         self.rings.entry(topology.clone()).or_insert_with(|| Arc::new(Rings::new(topology))).clone()
     }

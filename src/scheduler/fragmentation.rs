@@ -24,14 +24,15 @@ use crate::{
     state::State,
 };
 
-/// Number of rollouts per worker. Several are needed because the mix of requests on a worker is random.
+/// Number of times that filling a worker with sampled requests is simulated; each simulation is a "rollout". Several are needed
+/// because the mix of requests on a worker is random.
 const ROLLOUTS: usize = 16;
-/// Requests per rollout: enough to fill an empty worker, with spare candidates for the last gaps.
+/// Number of requests in one simulation of filling a worker: enough to fill an empty worker, with spares for the last gaps.
 const ROLLOUT_LEN: usize = 40;
-/// Biases placement towards the fullest of similarly scored workers; a smaller value packs more tightly. Without the bias, noise
-/// in the few rollouts would use up empty workers that multi-GPU requests need later.
+/// Biases placement towards the fullest of similarly scored workers; a smaller value packs more tightly. Without the bias, random
+/// noise in the scores would scatter jobs over empty workers that multi-GPU jobs need later.
 const PACKING_DIVISOR: i64 = 16;
-/// Maximum number of cached rollout results.
+/// Maximum number of cached estimates of a worker's unusable GPU capacity.
 const MAX_CACHED: usize = 1 << 17;
 
 /// Expected future requests for each worker type, sampled from recent jobs.
@@ -41,7 +42,8 @@ pub(super) struct Forecast {
     rollouts: Vec<Vec<Vec<Demand>>>,
     /// Number of jobs that had been submitted when the forecast was built.
     built_at: u64,
-    /// Cached rollout results. Many workers have identical free resources.
+    /// Cached estimates of the GPU capacity that a worker will leave unusable. Many workers have identical free resources and
+    /// share an entry.
     cache: Mutex<BTreeMap<(WorkerType, FreeResources), i64>>,
 }
 
@@ -52,13 +54,13 @@ struct Attributes {
     labels: BTreeMap<String, String>,
 }
 
-/// The resources of one request in a rollout.
+/// One sampled job request, used to simulate how a worker fills up.
 #[derive(Clone, Copy, Debug)]
 struct Demand {
     cpus: u64,
     memory: u64,
     gpus: usize,
-    /// VRAM bytes on each GPU, or 0 for whole GPUs.
+    /// The requested VRAM share on each GPU in bytes, or 0 if whole GPUs are requested.
     share: u64,
 }
 
@@ -72,7 +74,8 @@ struct FreeResources {
 }
 
 impl Forecast {
-    /// Builds a forecast from the attempts running on each worker type and from the most recent jobs.
+    /// Predicts future requests for each group of identical workers, from the attempts running there and from the most recent
+    /// jobs.
     pub fn new(state: &State, fleet: &Fleet) -> Forecast {
         let mut types: BTreeMap<Attributes, WorkerType> = BTreeMap::new();
         let mut examples: Vec<&Worker> = Vec::new();
@@ -107,7 +110,8 @@ impl Forecast {
         Forecast { types, rollouts, built_at, cache: Mutex::default() }
     }
 
-    /// Whether the forecast should be rebuilt. Rebuilding invalidates all scores, so the interval grows with the job count.
+    /// Whether enough new jobs have arrived to rebuild the forecast of requests. A rebuild invalidates all placement scores, so
+    /// rebuilds become rarer as the job count grows.
     pub fn is_stale(&self, state: &State) -> bool {
         let since = state.counters.jobs_submitted - self.built_at;
         since > (self.built_at / 2 + 16).min(2000)
@@ -117,7 +121,8 @@ impl Forecast {
         self.types.get(&Attributes::new(worker)).copied()
     }
 
-    /// Returns the GPU capacity that this placement strands, in thousandths of a GPU, summed over all rollouts.
+    /// Returns a placement's cost: the additional GPU capacity that it is expected to leave unusable, plus a small bias towards
+    /// fuller workers. In thousandths of a GPU, summed over all simulated request sequences.
     pub fn cost(&self, worker_type: WorkerType, capacity: &Capacity, resources: &Resources) -> i64 {
         let mut after = capacity.clone();
         after.allocate(resources);
@@ -127,7 +132,7 @@ impl Forecast {
             - self.waste(worker_type, FreeResources::new(capacity))
     }
 
-    /// Returns the GPU capacity that is still free after filling the worker, summed over all rollouts.
+    /// Simulates filling a worker with each sampled sequence of requests, and returns the sum of the GPU capacity left unused.
     fn waste(&self, worker_type: WorkerType, free: FreeResources) -> i64 {
         if free.gpus.is_empty() {
             return 0;
@@ -155,7 +160,7 @@ impl Forecast {
     }
 }
 
-/// Distributes requests round-robin, so that each rollout has both older and newer requests.
+/// Deals sampled requests round-robin into the sequences to simulate, so that each sequence has both older and newer requests.
 fn split_rollouts(requests: impl Iterator<Item = Demand>) -> Vec<Vec<Demand>> {
     let mut rollouts = vec![Vec::new(); ROLLOUTS];
     for (index, request) in requests.take(ROLLOUTS * ROLLOUT_LEN).enumerate() {
@@ -202,7 +207,7 @@ impl FreeResources {
         FreeResources { cpus: capacity.cpus.0, memory: capacity.memory.0, gpus }
     }
 
-    /// Allocates, in order, every request that fits, until no GPU capacity is free.
+    /// Simulates filling a worker: allocates each request that fits, in order, until no GPU capacity is free.
     fn fill(&mut self, arrivals: &[Demand]) {
         for demand in arrivals {
             if self.try_allocate(demand)
@@ -214,7 +219,7 @@ impl FreeResources {
         }
     }
 
-    /// Allocates `demand` on the first GPUs that fit. Returns whether the allocation succeeded.
+    /// Allocates a simulated request on the first GPUs that fit. Returns whether the allocation succeeded.
     fn try_allocate(&mut self, demand: &Demand) -> bool {
         if self.cpus < demand.cpus || self.memory < demand.memory {
             return false;

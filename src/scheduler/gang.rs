@@ -25,8 +25,8 @@ pub(super) fn network(worker: &Worker) -> Option<&str> {
     worker.labels.get(NETWORK).map(String::as_str).or((!worker.ephemeral).then_some(""))
 }
 
-/// Selects `nodes` workers in one network from `found`, which is sorted best first. Prefers a single rack, and the rack with the
-/// fewest candidates, so that larger racks stay free.
+/// Selects the workers for a multi-node job from candidates sorted best first. All must be in one network. Prefers the smallest
+/// single rack that has enough candidates, so that larger racks stay free.
 pub(super) fn select_gang(
     state: &State,
     fleet: &Fleet,
@@ -91,7 +91,7 @@ pub(super) fn spread_gpus(
     })
 }
 
-/// Returns the share of a `--nodes any` request that each of its `parts` stands for.
+/// Splits the request of a `--nodes any` job into one request per chosen worker, in proportion to the GPUs that each provides.
 pub(super) fn part_requests(request: &Request, parts: Parts) -> Requests {
     parts.into_iter().map(|(slot, it)| (slot, scale_request(request, it.gpus.len()))).collect()
 }

@@ -1,4 +1,5 @@
-//! Ranks the candidate workers of each job class by the placement rule. Only workers that changed are rescored.
+//! Ranks the workers for each job class (jobs with identical requirements) by the placement rule. Only workers that changed are
+//! rescored.
 
 use std::{
     cmp::Reverse,
@@ -29,19 +30,21 @@ pub(super) struct ClassCache(BTreeMap<ClassId, Hosts>);
 #[derive(Debug)]
 pub(super) struct Hosts {
     pub class: Arc<JobClass>,
-    /// The GPUs that match the class on each worker, or `None` if the worker is not eligible.
+    /// For each worker, the GPUs that suit these jobs, or `None` if the worker cannot take the jobs at all.
     eligible: Vec<Option<GpuSet>>,
-    /// Workers with enough free capacity, best first. An entry is stale if its version differs from the worker's.
+    /// Heap of the workers with enough free capacity, best first. Each entry holds the worker's change counter, and is ignored
+    /// once the worker has changed again.
     best: BinaryHeap<Reverse<(Score, Slot, u32)>>,
-    /// For each worker, the version in its latest heap entry.
+    /// Each worker's change counter when it was last ranked, so that an unchanged worker is not ranked twice.
     ranked: Vec<Option<u32>>,
     cursor: Option<Cursor>,
-    /// Cached result of `is_feasible`, with the fleet's configuration version for which it holds.
+    /// Cached answer to whether these jobs would fit on the idle cluster. Stored with the version of the workers' configuration,
+    /// and recomputed when that changes.
     feasible: Option<(u64, bool)>,
 }
 
 impl ClassCache {
-    /// Returns the id of the job's class, adding the class if it is new.
+    /// Returns the id of the job's class, which all jobs with identical requirements share. Adds the class if it is new.
     pub fn intern(&mut self, spec: &JobSpec) -> ClassId {
         let mut class_id = ClassId::new(spec);
         while self.0.get(&class_id).is_some_and(|hosts| !hosts.class.matches(spec)) {
@@ -59,12 +62,12 @@ impl ClassCache {
         &self.0[&class_id].class
     }
 
-    /// Returns the candidate workers of a class as of their last refresh.
+    /// Returns the cached ranking of workers for a job class, without updating it.
     pub fn hosts(&self, class_id: ClassId) -> &Hosts {
         &self.0[&class_id]
     }
 
-    /// Makes the next refresh of each class rescore all workers.
+    /// Invalidates all cached placement scores, so that every worker is rescored at the next refresh.
     pub fn invalidate_scores(&mut self) {
         self.0.values_mut().for_each(|hosts| hosts.cursor = None);
     }
@@ -86,7 +89,7 @@ impl Hosts {
         }
     }
 
-    /// Applies the fleet's changes since the last refresh.
+    /// Re-ranks the workers that have changed since the last refresh.
     pub fn refresh(&mut self, scorer: &Scorer, state: &State, fleet: &Fleet) {
         let is_loaded = self.cursor.is_some();
         let changes = fleet.changes(self.cursor.get_or_insert_default());
@@ -128,8 +131,8 @@ impl Hosts {
         self.best.push(Reverse((score, slot, node.version)));
     }
 
-    /// Calls `accept` with each worker that has enough free capacity and its matching GPUs, best first, until `accept` returns
-    /// true. Returns whether it did.
+    /// Offers each worker with enough free capacity, along with its suitable GPUs, to a callback, best worker first. Stops when
+    /// the callback accepts one, and returns whether that happened.
     pub fn offer(&mut self, fleet: &Fleet, mut accept: impl FnMut(Slot, GpuSet) -> bool) -> bool {
         let mut rejected = Vec::new();
         let is_accepted = loop {
@@ -145,23 +148,23 @@ impl Hosts {
         is_accepted
     }
 
-    /// Returns the worker's GPUs that match the class, or `None` if the worker is not eligible.
+    /// Returns the worker's GPUs that suit these jobs, or `None` if the worker cannot take the jobs at all.
     pub fn eligible(&self, slot: Slot) -> Option<GpuSet> {
         self.eligible.get(slot).copied().flatten()
     }
 
-    /// Whether one node of this class would fit on the worker if the worker were idle.
+    /// Whether the job's per-node request would fit on the worker if the worker were idle.
     pub fn could_run_on(&self, fleet: &Fleet, slot: Slot) -> bool {
         let request = &self.class.request;
         self.eligible(slot).is_some_and(|gpus| fleet.capacity(slot).fits_idle(request, gpus))
     }
 
-    /// Returns the schedulable workers on which one node of this class would fit if they were idle.
+    /// Returns the schedulable workers that are large enough for the job's per-node request, ignoring their current load.
     pub fn feasible<'a>(&'a self, fleet: &'a Fleet) -> impl Iterator<Item = Slot> + 'a {
         (0..fleet.len()).filter(|slot| self.could_run_on(fleet, *slot))
     }
 
-    /// Whether the schedulable workers could run a task of this class if they were idle.
+    /// Whether the schedulable workers could run a task with these requirements if they were idle.
     pub fn is_feasible(&mut self, state: &State, fleet: &Fleet) -> bool {
         if let Some((version, feasible)) = self.feasible
             && version == fleet.config_version
@@ -178,8 +181,8 @@ impl Hosts {
         feasible
     }
 
-    /// Spreads a `--nodes any` request over the workers for which `project` returns a capacity. Returns `None` for other layouts,
-    /// or if the request does not fit.
+    /// Spreads the GPUs of a `--nodes any` job over several workers. The `project` callback gives the capacity to assume for each
+    /// worker, or `None` to skip it. Returns `None` for other jobs, or if the request does not fit.
     pub fn spread(
         &self,
         state: &State,

@@ -28,12 +28,15 @@ pub(super) struct Ledger {
     owners: BTreeMap<Owner, Amounts>,
     queues: BTreeMap<QueueName, Amounts>,
     users: BTreeMap<UserName, Amounts>,
-    /// The amounts counted for each worker, which are subtracted again when the worker changes.
+    /// Each worker's contribution to the per-queue and per-user totals, kept so that it can be subtracted when the worker is
+    /// recounted.
     counted: Vec<Vec<(Owner, Amounts)>>,
-    /// Placements of the last round. The next round counts them from the workers' allocations instead.
+    /// Resources charged provisionally for the latest round's placements. The next round subtracts them, and counts the committed
+    /// allocations instead.
     planned: Vec<(Owner, Amounts)>,
     cursor: Option<Cursor>,
-    /// Total resources of all schedulable workers, with the fleet's configuration version for which they were summed.
+    /// Total resources of all schedulable workers. Stored with the version of the workers' configuration, and recomputed when
+    /// that changes.
     total: (u64, Amounts),
 }
 
@@ -73,7 +76,7 @@ impl Ledger {
         }
     }
 
-    /// Charges a placement of the current round to `owner`.
+    /// Adds a placement of the current scheduling round to the totals of its queue and user.
     pub fn charge(
         &mut self,
         subqueues: &Subqueues,
@@ -99,8 +102,8 @@ impl Ledger {
         self.owners.get(&owner).copied().unwrap_or_default()
     }
 
-    /// Returns the largest fraction of any cluster resource that `held` amounts to, in units of 2⁻³², divided by `weight` (Ghodsi
-    /// et al., "Dominant Resource Fairness", NSDI 2011).
+    /// Returns the dominant share of a queue or user: the largest fraction that it holds of any cluster resource, divided by its
+    /// weight. The unit is 2⁻³². See Ghodsi et al., "Dominant Resource Fairness", NSDI 2011.
     pub fn dominant_share(&self, held: Amounts, weight: u32) -> u64 {
         let total = self.total.1;
         let shares = [

@@ -8,8 +8,8 @@ use crate::{
     state::State,
 };
 
-/// A job's rank within its queue or, with fair sharing, among its user's jobs in the queue. The rank does not change while the
-/// job waits.
+/// A waiting job's sort value under the scheduling policy; lower goes first. It orders the jobs of one queue or, with fair
+/// sharing, of one user in that queue, and does not change while the job waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank(i64);
 
@@ -19,16 +19,17 @@ pub(super) struct SortKey {
     /// False if the job fits within its queue's unused GPU guarantee, which puts it before all other jobs.
     pub over_guarantee: bool,
     pub queue_priority: Reverse<u32>,
-    /// Dominant shares of the queue and of the user in that queue. Zero unless the order is `drf`.
+    /// The largest fraction of any cluster resource held by the job's queue, and by its user in that queue. Zero unless the
+    /// policy is dominant resource fairness.
     pub shares: (u64, u64),
     pub position: (Rank, JobId),
 }
 
-/// Expected job completions per millisecond of running a job.
+/// The benefit of running a job, used to decide preemptions: the inverse of its expected remaining run time in milliseconds.
 pub(super) type Utility = f64;
 
-/// Service credited for waiting, in thousandths of a GPU: a job that needs one GPU-hour overtakes all new jobs after sixteen
-/// hours. The credit is linear in age, so the current time cancels out when two jobs are compared.
+/// Ageing rate that keeps long jobs from starving when short jobs go first, in thousandths of a GPU. Every sixteen hours of
+/// waiting make a job count as one GPU-hour shorter. The credit is linear in age, so the order of two waiting jobs never changes.
 const AGE_CREDIT_RATE: u64 = 1000 / 16;
 
 pub(super) fn rank(
@@ -73,7 +74,8 @@ pub(super) fn rank_by_service(
 }
 
 impl Rank {
-    /// Returns the utility at `now` of a waiting or running job with this rank. Utility grows with the job's age.
+    /// Converts a job's sort value to the benefit of running it now, for preemption decisions. Shorter and older jobs have a
+    /// higher benefit.
     pub fn utility(self, spec: &JobSpec, now: Timestamp) -> Utility {
         let second = size(spec) as i64 * 1000;
         let service = (self.0 - age_credit(now) as i64).max(second);

@@ -23,7 +23,7 @@ pub(super) struct Scorer {
 pub(super) type Score = (i64, i64);
 
 impl Scorer {
-    /// Scores a worker for a request that could get its `usable` GPUs.
+    /// Scores a worker for a request, given the GPUs that the request could get there. Lower is better.
     pub fn score(&self, node: &Node, request: &Request, usable: GpuSet) -> Score {
         let capacity = &node.capacity;
         if self.uses_topology(request) {
@@ -51,7 +51,8 @@ impl Scorer {
         }
     }
 
-    /// Selects the resources, including the best GPUs, for one node of the request. `held` returns each running attempt's GPUs.
+    /// Selects the resources, including the best GPUs, that a request gets on one worker. The `held` callback lists the GPUs of
+    /// each attempt already running there.
     pub fn resources(
         &self,
         node: &Node,
@@ -72,7 +73,8 @@ impl Scorer {
         Resources::new(request, gpus)
     }
 
-    /// Whether the GPU topology matters for the request. Shared GPUs are for small jobs, which are packed instead.
+    /// Whether to choose the request's GPUs by interconnect speed. Never true for shared GPUs, whose small jobs are packed
+    /// tightly instead.
     fn uses_topology(&self, request: &Request) -> bool {
         let requested =
             self.placement == PlacementRule::TopologyAware || request.gpus.topology_aware;
@@ -85,9 +87,10 @@ pub(super) fn gpu_sets(allocations: &[Allocation]) -> Vec<GpuSet> {
     allocations.iter().map(|held| held.resources.gpus).filter(|gpus| !gpus.is_empty()).collect()
 }
 
-/// Returns the best-fit score. It compares the free VRAM of the chosen GPUs (a 16G job avoids an 80G card, and a sharing job
-/// takes the fullest card), then the number of idle GPUs (a CPU job avoids GPU machines), then the fraction of CPU and memory
-/// left.
+/// Scores a worker for best-fit placement. Prefers, in this order:
+/// - the least free VRAM on a usable GPU, so that a 16G job avoids an 80G card and a sharing job takes the fullest card;
+/// - the fewest idle GPUs, so that a CPU job avoids GPU machines;
+/// - the smallest fraction of CPU and memory left.
 fn best_fit(capacity: &Capacity, request: &Request, usable: GpuSet) -> Score {
     let vram = match request.gpus.count {
         0 => Bytes(0),

@@ -17,10 +17,12 @@ pub struct View {
     pub in_touch: BTreeSet<WorkerId>,
     /// Unhealthy workers, each with the reason. They receive no placements.
     pub unwell: BTreeMap<WorkerId, String>,
-    /// Start of this leadership. With `lease`, `explain` uses it to predict when an attempt is marked lost.
+    /// Time at which this controller became the leader. `drigs explain` uses it to predict when an attempt on an unreachable
+    /// worker will be marked lost.
     pub leading_since: Timestamp,
     pub lease: Millis,
-    /// Measured VRAM usage of each GPU. For a GPU without a measurement, only the declared shares count.
+    /// Measured VRAM usage of each GPU. On a GPU without a measurement, jobs are assumed to use exactly the VRAM that they
+    /// requested.
     pub vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
 }
 
@@ -29,17 +31,17 @@ pub struct View {
 pub struct MeasuredVram {
     /// VRAM used by this cluster's attempts, as far as it can be attributed.
     pub ours: Bytes,
-    /// VRAM used by foreign processes.
+    /// VRAM used by processes outside DRIGS.
     pub others: Bytes,
-    /// The part of the foreign VRAM (`others`) that a desktop session uses.
+    /// VRAM used by a desktop session. Also counted in the VRAM of processes outside DRIGS.
     pub desktop: Bytes,
     /// VRAM reserved by the driver.
     pub reserved: Bytes,
 }
 
 impl MeasuredVram {
-    /// Returns the allocatable VRAM of a GPU with `total` VRAM, of which `allocated` is allocated. Excludes VRAM that foreign
-    /// processes use, and VRAM that jobs use beyond their shares.
+    /// Returns how much of a GPU's VRAM can still be allocated. Besides existing allocations, this excludes VRAM used by the
+    /// driver, by processes outside DRIGS, and by jobs beyond their shares.
     pub fn left(self, total: Bytes, allocated: Bytes) -> Bytes {
         total - self.reserved - self.others - allocated.max(self.ours)
     }
@@ -56,12 +58,12 @@ impl View {
 pub struct Plan {
     /// New placements, in scheduling order. They must be applied in this order.
     pub placements: Vec<Placement>,
-    /// Prefetched attempts to take back, because they are stalled on their worker.
+    /// Attempts that were queued on a worker in advance but are stuck there, and must be taken back.
     pub recalls: Vec<AttemptId>,
     /// Attempts to preempt.
     pub preemptions: Vec<AttemptId>,
-    /// Number of jobs that still have waiting tasks, by reason. Jobs behind a blocked job of their subqueue share its reason.
-    /// Jobs that the round did not reach within its budget are not counted.
+    /// Number of jobs that still have waiting tasks, by waiting reason. Jobs queued behind an equivalent job that cannot start
+    /// share its reason. Jobs that the round did not reach before its placement limit are not counted.
     pub waiting: BTreeMap<WaitReason, usize>,
     /// The backfill reservation for the first job that does not fit.
     pub reserved: Option<Reserved>,

@@ -31,7 +31,7 @@ pub struct Planner {
     classes: ClassCache,
     /// Allocated resources per queue and user. Present only with fair sharing, quotas or guarantees.
     ledger: Option<Ledger>,
-    /// Run-time estimates. Present only with the `srsf` and `las` orders.
+    /// Estimates of the jobs' remaining run times. Present only if the policy orders jobs by remaining GPU time.
     estimator: Option<RuntimeEstimator>,
     scorer: Scorer,
     /// Jobs for which attempts were preempted. They are scheduled first until they are placed, so that no other job takes the
@@ -39,7 +39,8 @@ pub struct Planner {
     preemptors: BTreeSet<JobId>,
 }
 
-/// Placement budget of the dry run that computes waiting reasons. Jobs beyond it are far back in the queue.
+/// Maximum number of placements in the dry run that finds out why jobs are waiting. Jobs that it does not reach are far back in
+/// the queue.
 const EXPLAIN_BUDGET: usize = 10_000;
 
 impl Planner {
@@ -84,7 +85,7 @@ impl Planner {
         })
     }
 
-    /// Rebuilds the fragmentation forecast if it is stale, which invalidates all placement scores.
+    /// Rebuilds the `fragmentation` rule's forecast of future requests if it is outdated. All workers must then be rescored.
     fn update_forecast(&mut self, state: &State) {
         let forecast = &mut self.scorer.forecast;
         let is_stale = forecast.as_ref().is_none_or(|forecast| forecast.is_stale(state));

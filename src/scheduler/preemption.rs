@@ -3,9 +3,9 @@
 //! Only preemptible jobs are victims, each at most as often as the policy allows. A gang is always preempted on all its nodes.
 //! The freed capacity is reserved for the job that caused the preemption.
 //!
-//! With `fifo`, `priority` and `drf`, victims have a lower priority or use GPUs that are guaranteed to another queue, and those
-//! that lose the least work are chosen. With `srsf` and `las`, jobs are preempted if that clearly raises the expected rate of
-//! completions.
+//! Under the FIFO, priority and fair-share orders, a victim must have a lower priority or use GPUs that are guaranteed to another
+//! queue. The victims that lose the least work are chosen. Under the shortest-job-first orders (`srsf` and `las`), jobs are
+//! preempted if that clearly raises the expected rate of job completions.
 
 use std::{
     cell::{Cell, OnceCell},
@@ -33,16 +33,19 @@ use crate::{
     state::State,
 };
 
-/// Factor by which a job's utility must exceed its victims', so that similar jobs do not preempt each other forever.
+/// Factor by which a waiting job's expected completion rate must exceed that of the jobs it preempts, so that similar jobs do not
+/// preempt each other forever.
 const MARGIN: Utility = 1.2;
-/// The preemption margin for `las`, where run times are unknown.
+/// Factor by which a preemption's benefit must exceed its cost under the least-attained-service policy. Higher than the usual
+/// margin, because run times are unknown.
 const LAS_MARGIN: Utility = 1.5;
-/// With `srsf` and `las`, an attempt cannot be preempted until it has run this long. Otherwise jobs that together fill a worker
-/// could preempt each other in turn.
+/// Under shortest-job-first policies, an attempt cannot be preempted until it has run this long. Otherwise jobs that together
+/// fill a worker could preempt each other in turn.
 const MIN_RUN_TIME: Millis = Millis(5 * 60_000);
 /// Maximum number of victim sets evaluated per job, cheapest first.
 const MAX_VICTIM_SETS: usize = 8;
-/// Number of later jobs whose use of the leftover capacity counts towards the gain of a preemption.
+/// Number of further waiting jobs that are considered when valuing a preemption. Those that fit into the leftover freed capacity
+/// add to its benefit.
 const LOOKAHEAD: usize = 16;
 
 /// The preemptions that are in progress during one scheduling round.
@@ -52,10 +55,10 @@ pub(super) struct Preemptions {
     pub reserved: Vec<Reservation>,
     /// The sort keys that preempted jobs will have once they are requeued.
     victim_keys: BTreeSet<SortKey>,
-    /// Workers on which a preempted gang has already stopped, with the gang's sort key. Jobs behind the gang cannot use these
-    /// workers until its other parts have stopped.
+    /// Workers that a preempted multi-node job has already left, with that job's place in the scheduling order. Jobs behind it
+    /// cannot use these workers until it has stopped on all its nodes.
     pub vacated: BTreeMap<Slot, SortKey>,
-    /// Classes and subqueues for which the search for victims has failed in this round.
+    /// Groups of equivalent jobs for which this round found nothing to preempt, so that the search is not repeated.
     no_victims: BTreeSet<(ClassId, Option<Subqueue>)>,
     /// The earliest time at which a recently started attempt becomes preemptible.
     next_preemptible: Cell<Option<Timestamp>>,
@@ -63,7 +66,7 @@ pub(super) struct Preemptions {
     min_priority: OnceCell<Option<(u32, u32)>>,
 }
 
-/// The search for the victims of one waiting job.
+/// A search for running attempts to preempt so that one waiting job can start.
 struct Search<'a> {
     cx: &'a Context<'a>,
     preemptions: &'a Preemptions,
@@ -79,7 +82,8 @@ type Capacities = BTreeMap<Slot, Capacity>;
 struct VictimSet {
     cost: Utility,
     slot: Slot,
-    /// The attempts to preempt, each with its share of the cost.
+    /// The attempts to preempt, each with the cost of preempting it. A multi-node attempt counts only this worker's share of its
+    /// cost.
     victims: Vec<(AttemptId, Utility)>,
 }
 
@@ -101,12 +105,13 @@ impl Preemptions {
         preemptions
     }
 
-    /// Whether capacity of stopping attempts is reserved for the job.
+    /// Whether the job has reserved resources that will be free once the attempts now stopping have ended.
     pub fn has_reservation(&self, id: JobId) -> bool {
         self.reserved.iter().any(|reserved| reserved.job == id)
     }
 
-    /// Reserves capacity for a job from stopping attempts, preempting more if needed. Returns whether the job has a reservation.
+    /// Reserves for a waiting job the resources that stopping attempts will free, and preempts more attempts if those are too
+    /// few. Returns whether the job has a reservation.
     pub fn reserve(&mut self, cx: &mut Context, candidate: &Candidate) -> bool {
         if self.has_reservation(candidate.id) {
             return true;
@@ -132,7 +137,8 @@ impl Preemptions {
         true
     }
 
-    /// Whether the job could have a victim, or an attempt is already stopping. A fast check for every subqueue, usually false.
+    /// Whether a preemption search is worth running: some running job might be preemptible by this one, or an attempt is already
+    /// stopping. This check is cheap and usually false.
     fn may_preempt(&self, cx: &Context, job: &Job) -> bool {
         let lowest = || cx.state.preemptible_jobs().map(|job| priority(cx.state, job)).min();
         let has_victims = |lowest| {
@@ -216,7 +222,8 @@ impl Search<'_> {
         Some(VictimSet { cost: needed.iter().map(|(_, cost)| cost).sum(), slot, victims: needed })
     }
 
-    /// Spreads a `--nodes any` job over the capacity that stopping attempts free. With `may_preempt`, also selects victims.
+    /// Spreads a `--nodes any` job over the capacity that will be free once stopping attempts have ended. If allowed, also
+    /// selects more attempts to preempt.
     fn fit_spread(&self, may_preempt: bool) -> Option<Selection> {
         let request = &self.hosts.class.request;
         let wanted = request.gpus.count as usize;
@@ -273,7 +280,7 @@ impl Search<'_> {
         victims
     }
 
-    /// Applies `change` (release or allocate) to `workers` for every allocation of the attempt `id`.
+    /// Simulates preempting an attempt, or undoes that, by releasing or allocating its resources in the given worker capacities.
     fn adjust(
         &self,
         workers: &mut Capacities,
@@ -326,7 +333,7 @@ impl Search<'_> {
         is_allowed.then_some((ran.0 + 1) as Utility * (held.resources.gpus.len() + 1) as Utility)
     }
 
-    /// Returns the next [`LOOKAHEAD`] jobs after this one, in scheduling order.
+    /// Returns the next few waiting jobs in scheduling order, which could use capacity left over from a preemption.
     fn followers(&self) -> Vec<(Subqueue, Position)> {
         let mut next = Vec::new();
         for (subqueue, jobs) in self.cx.subqueues.iter() {
@@ -385,7 +392,7 @@ impl Search<'_> {
     }
 }
 
-/// Subtracts one task of a class from `capacities` if it fits, and returns whether it did.
+/// Simulates placing one task: subtracts its request from the given worker capacities if it fits. Returns whether the task fit.
 fn try_allocate(capacities: &mut Capacities, hosts: &Hosts) -> bool {
     let fitting = capacities.iter_mut().filter_map(|(slot, capacity)| {
         Some((first_fit(capacity, &hosts.class.request, hosts.eligible(*slot)?)?, capacity))

@@ -16,17 +16,18 @@ use crate::{
     state::{MAX_PREFETCHED, State},
 };
 
-/// Run time to prefetch per running task. It covers several round trips, and bounds the delay that a wrong estimate causes.
+/// Amount of work, in estimated run time, to queue on a worker behind each running task. It covers several round trips to the
+/// leader, and bounds the delay that a wrong estimate causes.
 const PREFETCH_TIME: Millis = Millis(200);
 const MAX_PER_SLOT: u64 = 64;
 /// Number of tasks that must have finished before their mean run time is trusted.
 const MIN_FINISHED: u64 = 8;
-/// Nothing is prefetched behind a task that has run this long. A prefetched task that has waited this long is recalled if another
-/// worker has free capacity.
+/// Time after which a supposedly short task counts as stalled. No more tasks are queued behind one that has run this long. A task
+/// that has been queued on a worker this long is taken back if another worker has free capacity.
 const STALL_TIMEOUT: Millis = Millis(2_000);
 
-/// Queues tasks from `waiting` on workers behind running tasks of the same job. Called only for the first job of a class that
-/// does not fit, because free capacity is used first. Skips workers that the `blocked` classes of earlier jobs could use.
+/// Queues a job's waiting tasks on workers, behind running tasks of the same job. Skips workers that jobs ahead in the queue are
+/// waiting for. Free capacity is used first, so among equivalent jobs this is called only for the first that does not fit.
 pub(super) fn prefetch(
     cx: &mut Context,
     candidate: &Candidate,
@@ -64,7 +65,8 @@ pub(super) fn prefetch(
     }
 }
 
-/// Returns how many tasks to prefetch per running task, or `None` if the job's tasks have not proven short.
+/// Returns how many tasks to queue on a worker behind each running task, or `None` unless the job's finished tasks show that its
+/// tasks are short.
 fn depth(cx: &Context, id: JobId, job: &Job) -> Option<u64> {
     let ended = job.completed.len() + job.failed.len();
     if ended < MIN_FINISHED {
@@ -80,8 +82,8 @@ fn depth(cx: &Context, id: JobId, job: &Job) -> Option<u64> {
     (depth > 0).then_some(depth)
 }
 
-/// Counts the job's tasks on `worker` that are running or placed in this round, and are not stalled. Returns 0 early if the
-/// count cannot exceed `enough`.
+/// Counts the job's tasks on a worker behind which more can be queued: those just placed or recently started. As a shortcut,
+/// returns 0 if the count cannot exceed the threshold `enough`.
 fn fresh_slots(cx: &Context, id: JobId, worker: WorkerId, enough: usize) -> usize {
     let planned = cx.plan.placements.iter().filter(|it| it.task.job == id && !it.prefetch);
     let planned = planned.filter(|it| it.slices[0].worker == worker).count();
@@ -98,7 +100,8 @@ fn fresh_slots(cx: &Context, id: JobId, worker: WorkerId, enough: usize) -> usiz
     all().filter(|it| cx.state.live_attempt(*it).is_some_and(fresh)).count() + planned
 }
 
-/// Recalls prefetched attempts that are stalled while another worker has capacity, or whose worker accepts no new tasks.
+/// Takes back attempts that were queued on a worker in advance, if they have waited too long while another worker has capacity,
+/// or if their worker accepts no new tasks.
 pub(super) fn recall_stalled(cx: &mut Context) {
     for id in cx.state.with_prefetched().filter(|id| cx.view.in_touch.contains(id)) {
         let row = cx.state.workers.get(&id);

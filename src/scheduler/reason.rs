@@ -12,7 +12,7 @@ use crate::{
     state::State,
 };
 
-/// The reason of every waiting job, from one dry run of the [`Planner`](super::Planner).
+/// The reason why each waiting job is not running, computed by one dry run of the [`Planner`](super::Planner).
 #[derive(Debug)]
 pub struct Reasons<'a> {
     pub(super) state: &'a State,
@@ -44,7 +44,8 @@ impl Reasons<'_> {
         }
     }
 
-    /// Returns the number of jobs scheduled before this one, or `None` if the job is blocked or the order is `drf`.
+    /// Returns the number of waiting jobs ahead of this one. Returns `None` if the job cannot be scheduled yet, or under fair
+    /// sharing, where the order changes with every placement.
     pub(super) fn ahead(&self, id: JobId) -> Option<u64> {
         let Some(WaitState::Queued(own, rank)) = self.subqueues.wait_state(id) else { return None };
         if self.state.policy().order == QueueOrder::Drf {

@@ -1,7 +1,7 @@
 //! Selects the GPUs of one machine for a `topology_aware` job.
 //!
-//! The job gets the GPU set whose best ring has the fastest bottleneck link. Ties go to the set that keeps well-connected GPUs
-//! together: in the job, among the free GPUs, and among those free after the next job ends.
+//! The job gets the GPUs that form the fastest communication ring, judged by the ring's slowest link. Ties go to the choice that
+//! keeps well-connected GPUs together: in the job, among the free GPUs, and among those free after the next job ends.
 //!
 //! Rings matter because all-reduce sends all gradients over every link of a ring, so the slowest link limits its speed (Patarasuk
 //! and Yuan, "Bandwidth optimal all-reduce algorithms for clusters of workstations", 2009).
@@ -39,14 +39,15 @@ enum Scores {
 /// Scores of every GPU set, indexed by the set's bitmask.
 #[derive(Clone, Debug)]
 struct Table {
-    /// Speed of the slowest link in each set's best ring, in GB/s.
+    /// For each GPU set, the speed in GB/s of the best all-reduce ring through it. A ring is as fast as its slowest link.
     speeds: Vec<u32>,
-    /// Combined quality of the rings of every size within each set.
+    /// For each GPU set, a score of how well its GPUs are connected, which combines its best all-reduce rings of every size.
     closeness: Vec<u32>,
 }
 
 impl Rings {
-    /// Maximum number of GPUs for an exact table. The table takes 512 KiB for 16 GPUs and doubles with each further GPU.
+    /// Maximum number of GPUs in a machine for which every GPU subset is scored in advance. The table takes 512 KiB for 16 GPUs
+    /// and doubles with each further GPU.
     const MAX_TABLE_GPUS: usize = 16;
 
     pub fn new(topology: &Topology) -> Rings {
@@ -59,10 +60,10 @@ impl Rings {
         Rings { all: Bits::MAX >> (Bits::BITS as usize - topology.gpus()), scores }
     }
 
-    /// Returns the best `count` of the `free` GPUs, or `None` if too few are free.
+    /// Selects the best-connected `count` GPUs among the free ones. Returns `None` if too few are free.
     ///
-    /// `held` lists the GPUs of each running job. If it is empty, this job gets an equally fast ring, but later jobs may get
-    /// slightly worse ones.
+    /// `held` lists the GPUs of each running job, and only breaks ties in favour of later jobs. This job's GPUs are equally fast
+    /// without it.
     pub fn choose(&self, free: GpuSet, held: &[GpuSet], count: u32) -> Option<GpuSet> {
         let free = free.0 & self.all;
         if free.count_ones() < count {
@@ -72,7 +73,8 @@ impl Rings {
         self.best(free, &held, count).map(GpuSet)
     }
 
-    /// Returns the speed of the best ring through `gpus` in GB/s, or 0 if the machine has no score table.
+    /// Returns the speed of the best all-reduce ring through `gpus` in GB/s. Returns 0 if the machine's links are all equal, or
+    /// it has too many GPUs to score.
     pub fn speed(&self, gpus: GpuSet) -> u32 {
         match &self.scores {
             Scores::Exact(table) => table.speeds[(gpus.0 & self.all) as usize],
@@ -105,8 +107,8 @@ impl Table {
             .min_by_key(|set| Reverse(self.closeness_after(*set, free, held)))
     }
 
-    /// Scores how well connected the GPUs are after allocating `job`: within the job, among the free GPUs, and among those free
-    /// after the next job ends. Sums over all jobs, since each is equally likely to end next.
+    /// Scores a choice of GPUs for a job, to break ties. Adds up how well connected three sets are: the chosen GPUs, those left
+    /// free, and those free after the next job ends. Each job is taken as equally likely to end next.
     fn closeness_after(&self, job: Bits, free: Bits, held: &[Bits]) -> u64 {
         let within =
             |set: Bits| u64::from(self.closeness[set as usize & (self.closeness.len() - 1)]);
@@ -116,8 +118,9 @@ impl Table {
     }
 }
 
-/// Returns a link's speed in GB/s per direction. A V100 NVLink has 25 (NVIDIA's whitepaper), and published DGX-1 results imply 9
-/// between NUMA nodes. A job's own ring depends only on the order of the values; their size weighs the GPUs left for other jobs.
+/// Returns a link's approximate speed in GB/s per direction: from 9 between NUMA nodes (implied by published DGX-1 results) to 25
+/// per NVLink (NVIDIA's V100 whitepaper). Only the order of the values decides which ring is fastest; their size matters when
+/// scoring the GPUs left for other jobs.
 fn speed(link: Link) -> u32 {
     match link {
         Link::Sys => 9,
@@ -144,7 +147,7 @@ fn ring_speeds(topology: &Topology) -> Vec<u32> {
     speeds
 }
 
-/// Returns, for every GPU set, whether it has a ring in which each GPU is `near` the next.
+/// Returns, for every GPU set, whether its GPUs can form a ring. `near` lists the allowed neighbours of each GPU.
 ///
 /// Paths start at a set's first GPU and visit all its GPUs. Only their possible end points are stored (Held and Karp, "A dynamic
 /// programming approach to sequencing problems", 1962).
@@ -164,8 +167,8 @@ fn find_rings(near: &[Bits]) -> Vec<bool> {
     has_ring
 }
 
-/// Scores every GPU set by its best ring of each size, relative to the machine's best, plus the mean score of its subsets with
-/// one GPU fewer.
+/// Scores how well connected every GPU set is. For each ring size, a set earns the speed of its best ring relative to the
+/// machine's best. The mean score of its subsets with one GPU fewer is added.
 fn closeness(speeds: &[u32], gpus: u32) -> Vec<u32> {
     const IDEAL: u32 = 1 << 16;
     let mut closeness = vec![0; speeds.len()];

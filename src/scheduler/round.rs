@@ -26,34 +26,39 @@ use crate::model::{
 struct Round<'a> {
     cx: Context<'a>,
     preemptions: Preemptions,
-    /// Failed placements, with the reason. Capacity only shrinks within a round, so equivalent tasks fail too.
+    /// The kinds of task that could not be placed in this round, with the reason. Capacity only shrinks within a round, so
+    /// equivalent tasks need not be tried.
     failed: BTreeMap<FitKey, WaitReason>,
-    /// The job classes that did not fit so far in this round.
+    /// The job classes (jobs with identical requirements) that have lacked free capacity so far in this round.
     blocked: Vec<ClassId>,
     backfill: Option<Reservation>,
-    /// The task that gets the backfill reservation, which is computed only once a later job could take the capacity.
+    /// The first job that did not fit, which is owed the backfill reservation. To save time, the reservation is computed only
+    /// when a later job could take the capacity.
     backfill_head: Option<Candidate<'a>>,
 }
 
-/// The waiting reasons of the jobs that a round reached.
+/// The reasons why the jobs examined in a scheduling round must keep waiting.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Waits {
-    /// For each blocked subqueue, its first blocked job and the reason, which also applies to all later jobs.
+    /// For each group of equivalent jobs, the first job that could not be placed and the reason. That reason also applies to the
+    /// group's later jobs.
     pub subqueues: BTreeMap<Subqueue, (Position, WaitReason)>,
-    /// Reasons that apply to a single job.
+    /// Waiting reasons that apply to one job only, and not to the equivalent jobs behind it.
     pub jobs: BTreeMap<JobId, WaitReason>,
 }
 
-/// Identifies tasks with the same placement options: the same class, time limit and, while advance reservations exist, owner.
+/// Identifies tasks that fit on exactly the same workers: those with equal requirements and time limit. While advance
+/// reservations exist, their queue and user must match too.
 type FitKey = (ClassId, Option<Millis>, Option<Owner>);
 
 /// The result of trying to schedule one job.
 enum Progress {
-    /// A task was placed. The job is sorted again before its next task is tried.
+    /// One task was placed, which may have changed the fair-share order. The job's turn is recomputed before its next task is
+    /// tried.
     Again,
-    /// The job is fully placed, or waits for a reason that does not block its subqueue.
+    /// The job is fully placed, or waits for a reason that does not hold up the equivalent jobs behind it.
     Done(Option<WaitReason>),
-    /// Neither this job nor any later job in its subqueue can be placed.
+    /// Neither this job nor any equivalent job queued behind it can be placed.
     Blocked(WaitReason),
 }
 
@@ -74,7 +79,7 @@ pub(super) fn run(mut cx: Context) -> (Plan, Waits) {
 }
 
 impl<'a> Round<'a> {
-    /// Schedules the waiting jobs in order until all are handled or the budget is used up.
+    /// Schedules the waiting jobs in order, until all are handled or the round reaches its limit of placements.
     fn schedule_all(&mut self) -> Waits {
         let done = self.schedule_preemptors();
         let subqueues = self.cx.subqueues;
@@ -176,7 +181,8 @@ impl<'a> Round<'a> {
         Ok(Progress::Done(skipped))
     }
 
-    /// Places the job's requeued tasks. `Ok` holds the reason why some were skipped, which does not block the job's other tasks.
+    /// Places the job's tasks that wait for another attempt. Returns `Err` with a waiting reason that blocks the whole job, or
+    /// `Ok` with the reason, if any, why individual tasks were skipped.
     fn place_requeued(
         &mut self,
         candidate: &Candidate<'a>,
@@ -252,7 +258,7 @@ impl<'a> Round<'a> {
         let cx = &mut self.cx;
         let (hosts, fleet) = cx.refresh_hosts(candidate.subqueue.class);
         let class = hosts.class.clone();
-        // Nothing was placed since the head failed to fit, so deferring its reservation has changed nothing.
+        // Compute the deferred backfill reservation. Nothing was placed since its job failed to fit, so the result is the same.
         if let Some(head) = self.backfill_head.take_if(|_| hosts.offer(fleet, |_, _| true)) {
             self.backfill = Reservation::backfill(cx, &head);
         }
@@ -261,7 +267,8 @@ impl<'a> Round<'a> {
         let (window, key) = (cx.window(candidate), cx.priority_key(candidate));
         let until = candidate.subqueue.limit.map(|limit| now + limit);
         let (request, nodes) = (&class.request, class.nodes());
-        // With `srsf` and `las`, a preemptible task cannot starve a waiting job, whose utility grows until it can preempt the task.
+        // Under shortest-job-first policies, a preemptible task cannot starve a waiting job, which ages until it can preempt the
+        // task.
         let ignores_backfill = cx.uses_utility() && is_preemptible(state, candidate.job, task);
         let backfill = self.backfill.as_ref().filter(|_| !ignores_backfill);
         // The worker must be available for the whole time limit, and no reserved job may be delayed.

@@ -11,25 +11,29 @@ const LEVELS: usize = 48;
 /// Number of job size classes, by powers of two: up to 1 GPU, up to 2, up to 4, and so on.
 const SIZES: usize = 20;
 const FIRST_LEVEL: Millis = Millis(600_000);
-/// Weight of the heavy-tailed prior, as a number of jobs per run-time level.
+/// Weight of the built-in heavy-tailed run-time distribution (the prior) against observed jobs. It counts as this many jobs in
+/// each run-time bucket.
 const PRIOR_JOBS: f64 = 6.0;
-/// Fraction of the prior's jobs that finish in each level, which is half within two levels.
+/// Assumed fraction of jobs that finish in each run-time bucket, before any are observed. At this rate, half of the remaining
+/// jobs finish whenever the run time doubles.
 const PRIOR_END_RATE: f64 = 0.3;
-/// Weight, in jobs, of the cluster-wide statistics in the estimate for one size class.
+/// When estimating run times for jobs of one size, the statistics of the whole cluster count as this many extra samples.
 const GLOBAL_WEIGHT: f64 = 3.0;
 /// Jobs of one user and size that are submitted at most this far apart count as one parameter sweep.
 const SWEEP_GAP: Millis = Millis(10 * 60_000);
-/// Weight, in jobs, of the size class's statistics in the estimate for one sweep.
+/// When estimating run times for one parameter sweep, the statistics of all jobs of similar size count as this many extra
+/// samples.
 const SIZE_WEIGHT: f64 = 4.0;
 
 /// Predicts a job's remaining run time from the time that the job has already run.
 ///
-/// Run time is divided into levels, two per doubling. They resemble the queues of Tiresias (NSDI 2019), but need no configured
-/// thresholds.
+/// Run times are grouped into exponentially growing buckets, called levels, two per doubling. They resemble the queues of
+/// Tiresias (NSDI 2019), but need no configured thresholds.
 #[derive(Clone, Debug)]
 pub(super) struct RuntimeEstimator {
     remaining: [[Millis; LEVELS]; SIZES],
-    /// Remaining run time per level, for unfinished sweeps that have run-time samples.
+    /// For each unfinished parameter sweep with observed run times, a job's expected remaining time by how long it has already
+    /// run.
     sweeps: Sweeps<[Millis; LEVELS]>,
     /// Total run time and number of earlier jobs, by user and job name.
     by_name: BTreeMap<(UserName, String), (Millis, u64)>,
@@ -37,7 +41,8 @@ pub(super) struct RuntimeEstimator {
     ended: u64,
 }
 
-/// Statistics of one run-time level: the jobs that finished in it, and the time that all jobs spent in it.
+/// One bucket of the run-time histogram: how many jobs finished within this range of run times, and the total time that jobs
+/// spent in it.
 #[derive(Clone, Copy, Debug, Default)]
 struct Level {
     ended: f64,
@@ -46,7 +51,7 @@ struct Level {
 
 type Levels = [Level; LEVELS];
 
-/// Sweeps by user and size class, in submission order.
+/// Parameter sweeps (bursts of similar jobs), grouped by user and job size, in submission order.
 type Sweeps<T> = BTreeMap<(UserName, usize), Vec<Sweep<T>>>;
 
 /// A series of similar jobs submitted in quick succession, with their statistics.
@@ -57,11 +62,11 @@ struct Sweep<T> {
     stats: T,
 }
 
-/// Statistics of a sweep, collected while the estimator is built.
+/// Run-time statistics of one parameter sweep, collected while the estimator is built.
 #[derive(Clone, Debug, Default)]
 struct SweepStats {
     tasks: u64,
-    /// Whether all jobs of the sweep have finished, so that no estimate is needed.
+    /// Whether all jobs of the parameter sweep have finished, so that no estimate is needed.
     is_finished: bool,
     levels: Option<Box<Levels>>,
 }
@@ -120,7 +125,8 @@ impl RuntimeEstimator {
         RuntimeEstimator { remaining, sweeps, by_name, ended: ended(state) }
     }
 
-    /// Whether the estimator should be rebuilt. Rebuilding changes all ranks, so this waits until 5% more tasks have finished.
+    /// Whether the run-time estimates should be rebuilt. A rebuild re-sorts all waiting jobs, so it happens only after 5% more
+    /// tasks have finished.
     pub fn is_stale(&self, state: &State) -> bool {
         ended(state) > self.ended + self.ended / 20
     }
@@ -137,7 +143,8 @@ impl RuntimeEstimator {
         }
     }
 
-    /// Estimates the remaining run time from other jobs only, mainly those of the same sweep. Ignores the time limit and name.
+    /// Estimates a job's remaining run time from how long it has run and how long other jobs took, mainly those of the same
+    /// parameter sweep. Ignores the job's time limit and name.
     pub fn by_attained(&self, job: &Job, attained: Millis) -> Millis {
         let (size, level) = (size_class(job), level_of(attained));
         let sweeps = self.sweeps.get(&(job.user.clone(), size));
@@ -146,7 +153,7 @@ impl RuntimeEstimator {
     }
 }
 
-/// Groups all jobs in memory into sweeps without run-time samples.
+/// Groups all jobs in memory into parameter sweeps by user, size and submission time. The caller adds the run-time statistics.
 fn sweeps(state: &State) -> Sweeps<SweepStats> {
     let mut sweeps: Sweeps<SweepStats> = BTreeMap::new();
     for job in state.jobs.values() {
@@ -164,7 +171,7 @@ fn sweeps(state: &State) -> Sweeps<SweepStats> {
     sweeps
 }
 
-/// Returns the statistics of the job's sweep, unless the sweep is finished or has only one task.
+/// Returns the run-time histogram of the job's parameter sweep, unless the sweep is finished or has only one task.
 fn sweep_levels<'a>(sweeps: &'a mut Sweeps<SweepStats>, job: &Job) -> Option<&'a mut Levels> {
     let sweeps = sweeps.get_mut(&(job.user.clone(), size_class(job)))?;
     let index = find_sweep(sweeps, job.submitted_at)?;
@@ -173,7 +180,7 @@ fn sweep_levels<'a>(sweeps: &'a mut Sweeps<SweepStats>, job: &Job) -> Option<&'a
         .then(|| &mut **stats.levels.get_or_insert_with(|| Box::new([Level::default(); LEVELS])))
 }
 
-/// Returns the index of the sweep that contains a job submitted at `time`.
+/// Returns the index of the parameter sweep that contains a job submitted at `time`.
 fn find_sweep<T>(sweeps: &[Sweep<T>], time: Timestamp) -> Option<usize> {
     let index = sweeps.partition_point(|sweep| sweep.first <= time).checked_sub(1)?;
     (time <= sweeps[index].last + SWEEP_GAP).then_some(index)
@@ -183,8 +190,8 @@ fn ended(state: &State) -> u64 {
     state.counters.tasks_completed + state.counters.tasks_failed + state.counters.tasks_cancelled
 }
 
-/// Returns the prior, in which half of the jobs that enter a level finish within two levels. Expected remaining time then grows
-/// with run time, so the order is least attained service first until there are samples.
+/// Returns the run-time histogram that is assumed before any job is observed: half of the remaining jobs finish whenever the run
+/// time doubles. Expected remaining time then grows with run time, so jobs that have run least go first.
 fn prior() -> Levels {
     let length = |level| (end_of(level).0 - start_of(level).0) as f64;
     let spent = |level| PRIOR_JOBS * (1.0 - PRIOR_END_RATE / 2.0) * length(level);
@@ -199,7 +206,8 @@ fn add_sample(levels: &mut Levels, run_time: Millis, ended: bool) {
     levels[level_of(run_time)].ended += f64::from(u8::from(ended));
 }
 
-/// Returns the statistics `own` from `level` on, mixed with `others` scaled to `weight` jobs.
+/// Smooths a group's run-time histogram by adding that of a broader group, scaled to count as `weight` jobs. Returns the buckets
+/// from index `level` on.
 fn blend(own: &Levels, others: &Levels, weight: f64, level: usize) -> impl Iterator<Item = Level> {
     let ended: f64 = others[level..].iter().map(|it| it.ended).sum();
     let part = weight / ended;
@@ -209,7 +217,8 @@ fn blend(own: &Levels, others: &Levels, weight: f64, level: usize) -> impl Itera
     })
 }
 
-/// Returns the inverse Gittins index: the time spent per finished job, up to the level that minimizes this ratio.
+/// Estimates the remaining run time of a job that has reached a given run-time bucket. The estimate is the time spent per
+/// finished job from there up to a cutoff, using the cutoff that minimizes it (the inverse Gittins index).
 fn expected(own: &Levels, others: &Levels, weight: f64, level: usize) -> Millis {
     let mut sum = Level::default();
     let mut min = f64::INFINITY;

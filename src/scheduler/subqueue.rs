@@ -16,7 +16,8 @@ use crate::{
     state::State,
 };
 
-/// Identifies the jobs with the same queue, user, class and time limit. If the first cannot be placed, neither can the rest.
+/// Identifies a group of equivalent waiting jobs: those with the same queue, user, requirements and time limit. If the first
+/// cannot be placed, neither can the rest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Subqueue {
     pub owner: Owner,
@@ -28,10 +29,11 @@ pub(super) struct Subqueue {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Owner(u32);
 
-/// A job's position in its subqueue. The smallest is scheduled first.
+/// A job's position among equivalent waiting jobs. The smallest is scheduled first.
 pub(super) type Position = (Rank, JobId);
 
-/// Whether a job with waiting tasks is queued or blocked.
+/// The scheduling status of a job with waiting tasks: queued for resources, or blocked by something else, such as a hold or a
+/// dependency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WaitState {
     Queued(Subqueue, Rank),
@@ -64,7 +66,7 @@ impl Subqueues {
         self.subqueues.get(subqueue).map_or(0, BTreeSet::len)
     }
 
-    /// Returns the next job in `subqueue` after `position`.
+    /// Returns the job that follows a given position in a group of equivalent waiting jobs.
     pub fn after(&self, subqueue: &Subqueue, position: Position) -> Option<Position> {
         let behind = (Bound::Excluded(position), Bound::Unbounded);
         self.subqueues.get(subqueue)?.range(behind).next().copied()

@@ -8,7 +8,7 @@ use crate::{
 /// Maximum number of entries that a list shows individually. The rest are only counted.
 pub(super) const MAX_LISTED: usize = 5;
 
-/// Returns the line that counts the entries omitted from a list of `total`, if any are.
+/// Returns the closing "and N more" line of a truncated list, or `None` if all entries are shown.
 pub(super) fn more(total: usize, description: &str) -> Option<String> {
     (total > MAX_LISTED).then(|| format!("and {} more {description}", total - MAX_LISTED))
 }

@@ -65,7 +65,8 @@ fn fits_spread(state: &State, class: &JobClass) -> bool {
         && spread_gpus(state, &class.request, workers.collect()).is_some()
 }
 
-/// Returns the largest sum of `count` over the workers of one network. A worker without a network counts alone.
+/// Sums a per-worker quantity, such as GPUs, within each network of workers, and returns the largest sum. A worker that is in no
+/// network counts on its own.
 fn max_per_network(workers: &[&Worker], count: impl Fn(&Worker) -> usize) -> usize {
     let mut networks: BTreeMap<&str, usize> = BTreeMap::new();
     for worker in workers {
@@ -116,7 +117,7 @@ fn shortage(state: &State, class: &JobClass) -> String {
     }
 }
 
-/// Returns a message if no GPU has the requested VRAM. The number of GPUs is then irrelevant.
+/// Returns a message if no GPU has as much VRAM as the job requests. It is reported instead of a shortage in the number of GPUs.
 fn vram_shortage(workers: &[&Worker], request: &Request) -> Option<String> {
     let memory = request.gpus.memory.filter(|_| request.gpus.count > 0)?;
     let any_size = GpuRequest { memory: None, ..request.gpus.clone() };

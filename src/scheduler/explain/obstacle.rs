@@ -79,7 +79,7 @@ fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String> {
     }
 }
 
-/// Lists the requested resources of which the worker has too little free.
+/// Describes each resource (GPUs, CPUs, memory) for which the job requests more than the worker has free.
 fn missing(capacity: &Capacity, worker: &Worker, class: &JobClass) -> Vec<String> {
     let mut missing = Vec::new();
     let request @ Request { cpus, memory, .. } = &class.request;

@@ -13,7 +13,7 @@ use crate::{
     state::State,
 };
 
-/// Describes the GPUs of `workers` that match `class` but are quarantined or have unallocated VRAM in use.
+/// Describes the GPUs that would suit a job but are quarantined, or have more VRAM in use than is allocated.
 pub(super) fn unavailable_gpus(
     state: &State,
     view: &View,
@@ -29,7 +29,7 @@ pub(super) fn unavailable_gpus(
     lines
 }
 
-/// Returns one line per cause on this worker, with the number of GPUs that the line covers.
+/// Explains why GPUs of one worker are unavailable. Returns one line of text per cause, with the number of GPUs affected.
 fn on_worker(state: &State, view: &View, class: &JobClass, id: WorkerId) -> Vec<(String, usize)> {
     let found = state.workers.get(&id).and_then(|worker| {
         Some((worker, Capacity::new(state, view, id)?, eligible_gpus(class, worker)?))

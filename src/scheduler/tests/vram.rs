@@ -147,8 +147,9 @@ fn explain_lists_unavailable_gpus_with_the_cause() {
               1.0.1 is using 1 GPU, 1 CPU on a; no time limit
         "#]],
     );
-    let quarantined: String =
-        (0..8).map(|name| format!("worker w{name} gpus 2xT4:16G\ngpus w{name} quarantined 0\n")).collect();
+    let quarantined: String = (0..8)
+        .map(|name| format!("worker w{name} gpus 2xT4:16G\ngpus w{name} quarantined 0\n"))
+        .collect();
     check(
         &(quarantined + "job pair gpus 2\nexplain 1"),
         expect![[r#"
