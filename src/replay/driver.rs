@@ -28,7 +28,7 @@ pub struct Replay {
     pub left: u64,
     pub samples: Vec<Sample>,
     pub preemptions: u64,
-    /// The cluster's GPUs, or its CPUs if it has no GPUs, in thousandths.
+    /// The cluster's total capacity in thousandths of a GPU, or of a CPU if it has no GPUs.
     pub capacity: u64,
 }
 
@@ -44,11 +44,11 @@ pub struct Run {
     pub run_time: Millis,
 }
 
-/// The cluster's load from `at` until the next sample.
+/// A sample of the simulated cluster's load, valid until the next sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sample {
     pub at: Timestamp,
-    /// Allocated capacity, in the units of [`Replay::capacity`].
+    /// Allocated capacity in thousandths of a GPU, or of a CPU if the cluster has no GPUs.
     pub used: u64,
     /// Number of waiting tasks.
     pub waiting: u64,
@@ -56,7 +56,7 @@ pub struct Sample {
 
 /// Maximum placements per scheduling round, as on a real leader.
 const BUDGET: usize = 1000;
-/// Maximum number of finished jobs kept in the state, where they slow down every lookup.
+/// Maximum number of finished jobs kept in the simulated cluster's state. Keeping more would slow down every job lookup.
 const MAX_FINISHED: usize = 1000;
 
 /// Replays a sorted trace under `policy`. A preempted task keeps its progress, but loses `restart_cost` at each restart.
@@ -252,8 +252,8 @@ impl<'a> Driver<'a> {
         });
     }
 
-    /// Applies a preemption or recall and ends the attempt at once; its task keeps its progress. The time needed to stop counts
-    /// as part of the restart cost.
+    /// Simulates the scheduler preempting or taking back an attempt. The attempt ends at once and its task keeps its progress;
+    /// the time needed to stop counts as part of the restart cost.
     pub(super) fn stop(&mut self, command: Command, attempt: AttemptId) {
         self.apply(command);
         if !self.running.contains_key(&attempt) {
@@ -325,7 +325,7 @@ pub(super) fn cluster(machines: &[Machine], policy: Policy, now: Timestamp) -> S
     state
 }
 
-/// Returns a scheduler view in which all workers are connected and healthy.
+/// Returns scheduler inputs that report all workers as connected and healthy.
 pub(super) fn view(state: &State, now: Timestamp) -> View {
     let connected = state.workers.keys().copied().collect();
     View { now, in_touch: connected, leading_since: now, ..View::default() }
@@ -358,7 +358,8 @@ fn registration((number, machine): (u128, &Machine)) -> RegisterWorker {
     }
 }
 
-/// Returns the GPUs in a slice, in thousandths. A shared GPU counts by its fraction of the VRAM.
+/// Returns the GPUs that an attempt holds on one worker, in thousandths of a GPU. A shared GPU counts by its fraction of the
+/// VRAM.
 pub(super) fn milli_gpus(state: &State, slice: &Slice) -> u64 {
     let worker = state.workers.get(&slice.worker);
     let part = |grant: &GpuGrant| match grant.share {

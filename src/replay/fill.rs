@@ -13,7 +13,7 @@ use crate::{
     state::{Command, State, SubmitJob, Target},
 };
 
-/// The result of one fragmentation benchmark run. GPUs are in thousandths.
+/// The result of one fragmentation benchmark run. GPU amounts are in thousandths of a GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Filled {
     pub seed: u64,
@@ -96,7 +96,8 @@ fn submit(state: &mut State, number: usize, job: &Job) -> JobId {
     JobId(state.counters.jobs_submitted)
 }
 
-/// Returns the jobs in random order, then random repeats, until the next job would exceed `percent` of the GPUs.
+/// Returns the jobs to submit: the trace's jobs shuffled, followed by random repeats. Stops before their total request exceeds
+/// `percent` of the cluster's GPUs.
 fn arrivals(trace: &Trace, percent: u64, seed: u64) -> Vec<&Job> {
     let mut rng = Rng::new(seed);
     let mut once: Vec<&Job> = trace.jobs.iter().collect();
@@ -118,7 +119,8 @@ fn arrivals(trace: &Trace, percent: u64, seed: u64) -> Vec<&Job> {
     once.into_iter().chain(repeats).take_while(fits).collect()
 }
 
-/// Returns the job's request in thousandths of a GPU. Its GPU is not yet known, so a share is relative to the `largest` VRAM.
+/// Returns the job's request in thousandths of a GPU. The job is not placed yet, so a VRAM share is measured against the
+/// cluster's largest GPU.
 fn requested(job: &Job, largest: Bytes) -> u64 {
     let gpus = &job.spec.request.gpus;
     let each = match gpus.memory.filter(|_| gpus.sharing) {

@@ -15,7 +15,7 @@ use crate::{
 /// Statistics of one trace under one policy. Durations are in milliseconds.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Report {
-    /// Number of tasks that finished. `left` counts those that did not.
+    /// Number of tasks that finished during the replay.
     pub tasks: u64,
     pub left: u64,
     /// Job completion time (JCT), from submission to end.
@@ -142,7 +142,7 @@ fn fairness(trace: &Trace, runs: &[Run]) -> f64 {
     if users.is_empty() { 1.0 } else { sum * sum / (squares * users.len() as f64) }
 }
 
-/// Returns each sample's interval as (start, end, used capacity, waiting tasks).
+/// Returns the periods between consecutive samples of the cluster's load, as (start, end, used capacity, waiting tasks).
 fn intervals(
     replay: &Replay,
     end: Timestamp,

@@ -36,7 +36,8 @@ pub struct Model {
 pub struct Job {
     pub submitted_at: Timestamp,
     pub user: UserName,
-    /// Run times, assigned to the job's tasks cyclically. Empty if the trace has no times.
+    /// The run time of each of the job's tasks; the list repeats if there are more tasks than entries. Empty if the trace has no
+    /// times.
     pub run_times: Vec<Millis>,
     pub spec: JobSpec,
     /// Whether the job is split over several nodes if it exceeds one machine. Set for formats that give only GPU or CPU totals.
@@ -50,7 +51,7 @@ pub struct Job {
 )]
 pub struct ParseClusterError(String);
 
-/// CPUs of a machine that is described only by its GPUs: enough never to limit placement.
+/// CPU count assumed for a machine that is described only by its GPUs. So large that CPUs never limit placement.
 const PLENTY_OF_CPUS: MilliCpus = MilliCpus::from_cores(1 << 20);
 const PLENTY_OF_MEMORY: Bytes = Bytes::from_gib(1 << 13);
 
@@ -127,7 +128,7 @@ impl Trace {
         self.machines.iter().map(|machine| machine.gpus.len() as u64).sum()
     }
 
-    /// Returns the cluster's GPUs, or its CPUs if it has no GPUs, in thousandths.
+    /// Returns the cluster's total capacity in thousandths of a GPU, or of a CPU if it has no GPUs.
     pub fn capacity(&self) -> u64 {
         match self.gpus() {
             0 => self.machines.iter().map(|machine| machine.cpus.0).sum(),

@@ -27,7 +27,9 @@ impl MachineNames {
     pub(super) fn insert(&mut self, name: &str) -> Result<(), String> {
         match self.0.insert(name.to_owned()) {
             true => Ok(()),
-            false if name.is_empty() => Err(String::from("several machines have no name")),
+            false if name.is_empty() => Err(String::from(
+                "several machines have no name; give each machine in the trace a unique name",
+            )),
             false => Err(format!("duplicate machine name `{name}`")),
         }
     }

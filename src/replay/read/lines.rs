@@ -49,7 +49,7 @@ struct GpuLine {
 #[serde(deny_unknown_fields, default)]
 struct JobLine {
     submitted_at: Option<Time>,
-    /// Run times, assigned to the job's tasks cyclically.
+    /// The run time of each of the job's tasks. The list repeats if there are more tasks than entries.
     run_time: OneOrMore<Duration>,
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,

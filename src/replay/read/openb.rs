@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// VRAM units of a whole GPU.
+/// The nominal VRAM given to each GPU, so that one unit equals the trace's thousandth of a GPU.
 const WHOLE: u64 = 1000;
 const LABEL_PREFIX: &str = "gpu_spec:";
 
@@ -114,7 +114,8 @@ fn times(row: &Row<'_>) -> Result<(Timestamp, Option<Millis>), ReadError> {
 }
 
 impl Trace {
-    /// Labels each machine with the trace's `gpu_spec` lists that contain its GPU model.
+    /// Turns the pods' GPU model constraints into machine labels. A machine gets one label for each list of allowed models
+    /// (`gpu_spec`) that includes its own.
     pub(in crate::replay) fn label_models(&mut self) {
         let labels = self.jobs.iter().flat_map(|job| job.spec.labels.keys());
         let lists: BTreeSet<&str> =

@@ -38,7 +38,8 @@ fn unquoted(field: &str) -> &str {
 }
 
 impl<'a> Table<'a> {
-    /// The possible readings of `text`: each of its first lines as the header, with the delimiter that gives most columns.
+    /// Returns the possible interpretations of a CSV file whose header line is unknown. Each takes one of the first lines as the
+    /// header, with the delimiter that gives the most columns.
     pub fn candidates(text: &'a str) -> impl Iterator<Item = Table<'a>> {
         let mut body = text;
         (1..=MAX_HEADER_LINE).zip(text.split_inclusive('\n')).filter_map(
@@ -100,7 +101,8 @@ impl<'a> Table<'a> {
         Ok(())
     }
 
-    /// Returns a record's line number. The CSV reader's position is before the empty lines that it skipped.
+    /// Returns a CSV record's line number. Corrects for blank lines before the record, which the CSV reader's position does not
+    /// count.
     fn line_at(&self, position: Option<&csv::Position>) -> u64 {
         let Some(position) = position else { return self.header_line };
         let rest = self.body.get(position.byte() as usize..).unwrap_or_default();
