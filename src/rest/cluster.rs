@@ -110,7 +110,7 @@ pub(super) async fn queues(Caller(api): Caller, headers: HeaderMap) -> Result<Re
 
 /// Create or update a queue.
 #[utoipa::path(put, path = "/v1/queues/{name}", tag = "cluster",
-    params(("name" = String, Path, description = "Queue name")), request_body = QueueChange,
+    params(("name" = String, Path, description = "Queue name", pattern = "^[\\p{L}\\p{N}_.-]+$")), request_body = QueueChange,
     responses((status = 200, body = Queue), Problem))]
 pub(super) async fn put_queue(
     Caller(api): Caller,
