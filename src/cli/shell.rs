@@ -113,7 +113,7 @@ async fn submit_job(
     }
     let files =
         spec::pack_texts(&[("drigs-shell.py", REMOTE_SCRIPT), ("drigs-shell.json", config)]);
-    spec.files = Some(Box::new(files.map_err(|error| Failure::failed(error))?));
+    spec.files = Some(Box::new(files.map_err(Failure::failed)?));
     // Replace the default job name, which is that of the helper script.
     if spec.name.starts_with("python3") || spec.name.starts_with("drigs-shell") {
         spec.name = String::from("shell");

@@ -89,6 +89,8 @@ impl StateDb {
         executor: &BlockingExecutor,
     ) -> Result<(StateDb, Loaded), Error> {
         let connection = sqlite::open(path, &STATE, PRAGMAS)?;
+        // One write uses 16 statements, which is all that the default cache holds.
+        connection.set_prepared_statement_cache_capacity(64);
         if check {
             sqlite::quick_check(&connection, path)?;
         }
