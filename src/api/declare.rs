@@ -50,7 +50,7 @@ pub enum CallKind {
 /// The controller that handles a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Routing {
-    /// The controller that received the call.
+    /// The controller that received the call handles it, even if it is not the leader.
     Local,
     Leader,
     /// The leader if it is reachable, or else the controller that received the call.
@@ -66,7 +66,7 @@ pub struct CallInfo {
     pub action: &'static str,
     /// A job that the caller must own, unless the caller is an admin.
     pub owned_job: Option<JobId>,
-    /// The target to record in the audit log. `None` if the call is not audited.
+    /// The object that the call acts on, such as a job or worker, as named in the audit log. `None` if the call is not audited.
     pub audit_target: Option<String>,
     pub routing: Routing,
     /// Whether the controller must confirm its leadership and apply all committed entries before it handles the call.
@@ -93,7 +93,8 @@ impl CallInfo {
         }
     }
 
-    /// Returns the rules for a call that changes `target`. It is audited, safe to retry, and handled by the leader.
+    /// Returns the rules for a write call: it is audited, safe to retry, and handled by the leader. `target` names the changed
+    /// object in the audit log.
     pub(super) fn write(role: Role, action: &'static str, target: impl ToString) -> CallInfo {
         CallInfo {
             audit_target: Some(target.to_string()),
@@ -115,8 +116,8 @@ pub(super) fn interrupt<T: Send + 'static>(
     .boxed()
 }
 
-/// Generates `Method`, `Call`, `Reply` and `Api` from declarations of the form
-/// `CallKind GrpcName: fn method(arguments) -> Response { CallInfo }`. The block sees the arguments by reference.
+/// Generates `Method`, `Call`, `Reply` and `Api` from a list of API calls. Each call is declared as `CallKind GrpcName: fn
+/// method(arguments) -> Response { ... }`. The code in braces returns the call's `CallInfo`, and gets the arguments by reference.
 macro_rules! declare_calls {
     ($($(#[$doc:meta])* $kind:ident $name:ident: fn $method:ident($($arg:ident: $type:ty),*) -> $reply:ty $info:block)+) => {
         /// The name of an API call.
@@ -192,7 +193,8 @@ macro_rules! declare_calls {
                 Vec::new()
             }
 
-            /// Checks the caller's role, for an action that a front end handles without an API call.
+            /// Checks that the caller has at least the given role. Use it to authorize a request, such as an HTTP request, that
+            /// is answered without calling any other method of this API.
             ///
             /// # Errors
             /// `Denied` if the caller's role is lower than the needed one.

@@ -54,7 +54,7 @@ pub struct ConnectedWorker {
 const OUTBOUND_CAPACITY: usize = 64;
 /// Time allowed for a worker's first message, so that idle connections cannot stay open.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// The cluster version (feature level) from which the replicated state records each worker's lease length.
+/// The first feature level (state machine version) that stores each worker's lease length, which is its heartbeat timeout.
 const RECORDED_LEASE_LEVEL: u32 = 3;
 /// Worker clock skew above which the controller logs a warning.
 const CLOCK_TOLERANCE_MS: u64 = 60_000;
@@ -256,7 +256,7 @@ impl Sessions {
 #[derive(Clone)]
 pub struct Hub {
     pub sessions: Arc<Sessions>,
-    /// Forwards the enrolment of new workers to the leader.
+    /// Forwards API calls to the leader. Used when a new worker presents a join token to register a token of its own.
     pub router: Arc<dyn Api>,
 }
 

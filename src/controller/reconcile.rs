@@ -117,9 +117,9 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
 
 /// Returns all assignments of `worker`: first the attempts to run now, then those sent ahead to start when capacity frees up.
 ///
-/// Returns `None` while the worker is marked unreachable. The leader may already have proposed to declare an attempt lost
-/// (`GiveUpAttempt`), and sending assignments would keep that attempt running. Once the worker's reconnection commits, such a
-/// proposal has either been applied or become invalid.
+/// Returns `None` while the worker is marked unreachable. The leader may already have proposed to declare one of its attempts
+/// lost (`GiveUpAttempt`). Sending assignments would keep that attempt running while its task is retried elsewhere. The risk ends
+/// when the worker's reconnection commits: by then, the proposal has been applied or has become invalid.
 pub fn orders(state: &State, worker: WorkerId, lease: Lease) -> Option<Vec<Assignment>> {
     state.workers.get(&worker).filter(|row| row.is_connected())?;
     let waiting: BTreeSet<AttemptId> = state.prefetched(worker).collect();
@@ -170,8 +170,9 @@ fn master(state: &State, id: AttemptId, attempt: &Attempt) -> Option<Master> {
     })
 }
 
-/// Chooses a rendezvous port below the ephemeral range and `torchrun`'s default. Concurrent attempts rarely collide, even across
-/// clusters on one machine; after a collision, the retry uses another port.
+/// Chooses the port on which the nodes of a distributed attempt connect to `first`, the worker of rank 0. The port is below the
+/// ephemeral range and `torchrun`'s default. Concurrent attempts rarely get the same port, even across clusters on one machine.
+/// If they do, the retry uses another port.
 fn master_port(AttemptId { task, number }: AttemptId, first: &Worker) -> u16 {
     const FIRST: u64 = 20_000;
     const COUNT: u64 = 9_400;

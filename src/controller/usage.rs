@@ -11,11 +11,11 @@ use crate::controller::{
 use crate::model::{Job, Usage, UsageBy, quarter_from, quarter_of};
 use crate::store::UsageQuery;
 
-/// Maximum number of users, queues or job names that a usage report sums separately. Beyond it, the smallest count only towards
-/// the total.
+/// Maximum number of users, queues or job names that a usage report sums separately. If there are more, those with the least
+/// usage appear only in the total.
 const MAX_GROUPS: u32 = 10_000;
-/// Maximum number of tries to read usage while the cluster state is not changing. An attempt that ends between the memory read
-/// and the database read would be counted twice.
+/// Maximum number of times that a report reads its data. It reads running attempts from memory, then finished ones from the
+/// database. An attempt that ends in between would count twice, so both reads are repeated if the state has changed.
 const MAX_READS: usize = 3;
 
 pub(super) async fn report(

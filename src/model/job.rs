@@ -13,7 +13,7 @@ use crate::model::{
 /// small. Only active tasks and those waiting for a retry have their own records in memory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
-    /// The job's spec, shared with readers because it rarely changes.
+    /// What the job runs and the resources that it requests. It rarely changes, so copies of this record share it.
     pub spec: Arc<JobSpec>,
     pub user: UserName,
     pub submitted_at: Timestamp,
@@ -31,8 +31,8 @@ pub struct Job {
     /// The highest attempt number that any task of the job has had. Finished tasks that are requeued number their attempts above
     /// it, so that no number is reused.
     pub highest_attempt: u32,
-    /// Offset for the attempt numbers of unstarted tasks: their next attempt gets this number plus one. Raised when finished
-    /// tasks are requeued.
+    /// The next attempt of each task in `queued` gets this number plus one. Raised when finished tasks are requeued, so that they
+    /// do not reuse the numbers of their earlier attempts.
     pub attempt_base: u32,
     /// Total run time of the job's finished tasks.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -57,7 +57,7 @@ pub enum GpuFaults {
         /// The GPU that failed, if the affected attempt used exactly one GPU.
         only_gpu: Option<GpuUuid>,
     },
-    /// The job reached the GPU fault limit, and no more of its tasks start.
+    /// The job has had a second GPU fault, so no more of its tasks start.
     LimitReached,
 }
 

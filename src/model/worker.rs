@@ -21,7 +21,7 @@ pub struct Worker {
     pub memory: Bytes,
     pub gpus: Vec<Gpu>,
     pub labels: BTreeMap<String, String>,
-    /// The backends that the worker supports.
+    /// The ways in which the worker can run a job, such as natively or in Docker.
     pub backends: BTreeSet<Backend>,
     /// Whether the worker can disappear at any time, like a notebook or a spot instance.
     pub ephemeral: bool,
@@ -38,8 +38,8 @@ pub struct Worker {
     /// Such a worker is called unreconciled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub estranged: bool,
-    /// The longest lease (heartbeat timeout) that any leader has granted this worker while it ran its current attempts. Zero in
-    /// clusters below feature level 3.
+    /// The longest lease (heartbeat timeout) that any leader has granted this worker while it ran its current attempts. Zero
+    /// until the cluster reaches feature level 3, the first state machine version that stores it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lease: Millis,
 }
@@ -79,8 +79,8 @@ pub enum Link {
 }
 
 impl Worker {
-    /// Default time for which a task on a permanent worker keeps running without a controller. Covers a one-hour controller
-    /// outage plus 15 minutes to reconnect.
+    /// Default time for which a task keeps running without a controller, unless its worker is ephemeral (a spot instance, for
+    /// example). Covers a one-hour controller outage plus 15 minutes to reconnect.
     pub const STANDING_LOST_AFTER: LostAfter = LostAfter::After(Millis::from_secs(75 * 60));
     pub const EPHEMERAL_LOST_AFTER: LostAfter = LostAfter::After(Millis::from_secs(120));
 

@@ -95,8 +95,8 @@ impl Evictor {
         }
     }
 
-    /// Exits the process. Unless the reason is a duplicate process, first saves it in the data directory so that the controller
-    /// cannot start again.
+    /// Shuts this controller down with a fatal error. First saves the reason in the data directory, so that restarts fail too.
+    /// Nothing is saved if the reason is only that another process is running with this controller's ID.
     pub fn evict(&self, eviction: &Eviction) {
         let mut message = self.describe(eviction);
         // A duplicate may start again once the other process has stopped.

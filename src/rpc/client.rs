@@ -88,7 +88,8 @@ impl Client {
     }
 }
 
-/// Sends most API calls as one gRPC request. A few, such as waiting for jobs or reading logs, can take several requests.
+/// The client runs API calls by sending them to a controller over gRPC. Most take one request. A few, such as waiting for jobs or
+/// reading logs, can take several.
 impl Handler for Client {
     fn handle(&self, call: Call) -> Answer<Reply> {
         let sender = self.sender.clone();

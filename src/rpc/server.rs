@@ -64,7 +64,7 @@ impl Services {
         Services { routes: self.routes.add_service(service), ..self }
     }
 
-    /// Returns the routes for a simulated network, which needs no port.
+    /// Returns the gRPC services without listening on a port, so that a simulated network can serve them.
     pub fn into_routes(self) -> Routes {
         self.routes.prepare()
     }

@@ -38,7 +38,7 @@ pub(super) struct StartEstimate {
 }
 
 impl Reservation {
-    /// Reserves the workers of one network on which the job can start soonest.
+    /// Reserves the workers on which a waiting job can start soonest. The workers of a multi-node job must share a network.
     pub fn backfill<'a>(cx: &mut Context<'a>, candidate: &Candidate<'a>) -> Option<Self> {
         let (state, now) = (cx.state, cx.view.now);
         let (avoid, window) = (cx.avoided(candidate), cx.window(candidate));
@@ -118,7 +118,7 @@ impl Reservation {
 
 const NEVER: Timestamp = Timestamp(u64::MAX);
 
-/// Sorts start estimates, earliest first.
+/// Sorts workers by when the waiting job is expected to fit on them, earliest first. Unknown times come last.
 pub(super) fn sort(estimates: &mut [StartEstimate]) {
     estimates.sort_unstable_by_key(|it| (it.at.unwrap_or(NEVER), it.ends_awaited, it.slot));
 }

@@ -62,8 +62,8 @@ impl Rings {
 
     /// Selects the best-connected `count` GPUs among the free ones. Returns `None` if too few are free.
     ///
-    /// `held` lists the GPUs of each running job, and only breaks ties in favour of later jobs. This job's GPUs are equally fast
-    /// without it.
+    /// `held` lists the GPUs of each running job. Among equally fast choices, it helps to pick the one that leaves well-connected
+    /// GPUs for later jobs. It never changes the speed that this job gets.
     pub fn choose(&self, free: GpuSet, held: &[GpuSet], count: u32) -> Option<GpuSet> {
         let free = free.0 & self.all;
         if free.count_ones() < count {
@@ -107,8 +107,9 @@ impl Table {
             .min_by_key(|set| Reverse(self.closeness_after(*set, free, held)))
     }
 
-    /// Scores a choice of GPUs for a job, to break ties. Adds up how well connected three sets are: the chosen GPUs, those left
-    /// free, and those free after the next job ends. Each job is taken as equally likely to end next.
+    /// Scores a choice of GPUs for a job, to decide between equally fast choices. Higher is better. The score adds up how well
+    /// connected three sets are: the chosen GPUs, those left free, and those free after the next job ends. Each job is taken as
+    /// equally likely to end next.
     fn closeness_after(&self, job: Bits, free: Bits, held: &[Bits]) -> u64 {
         let within =
             |set: Bits| u64::from(self.closeness[set as usize & (self.closeness.len() - 1)]);
@@ -149,8 +150,9 @@ fn ring_speeds(topology: &Topology) -> Vec<u32> {
 
 /// Returns, for every GPU set, whether its GPUs can form a ring. `near` lists the allowed neighbours of each GPU.
 ///
-/// Paths start at a set's first GPU and visit all its GPUs. Only their possible end points are stored (Held and Karp, "A dynamic
-/// programming approach to sequencing problems", 1962).
+/// A set forms a ring if some path starts at its first GPU, visits each of its GPUs once, and ends at a neighbour of the first.
+/// The search stores only the GPUs at which such paths can end (Held and Karp, "A dynamic programming approach to sequencing
+/// problems", 1962).
 fn find_rings(near: &[Bits]) -> Vec<bool> {
     let mut ends: Vec<Bits> = vec![0; 1 << near.len()];
     let mut has_ring = vec![false; ends.len()];
@@ -167,8 +169,10 @@ fn find_rings(near: &[Bits]) -> Vec<bool> {
     has_ring
 }
 
-/// Scores how well connected every GPU set is. For each ring size, a set earns the speed of its best ring relative to the
-/// machine's best. The mean score of its subsets with one GPU fewer is added.
+/// Scores how well connected every GPU set is. A set's score is the sum of:
+///
+/// - for each ring size, the speed of the set's best ring divided by that of the machine's best;
+/// - the mean score of the set's subsets that have one GPU fewer.
 fn closeness(speeds: &[u32], gpus: u32) -> Vec<u32> {
     const IDEAL: u32 = 1 << 16;
     let mut closeness = vec![0; speeds.len()];
@@ -198,9 +202,11 @@ fn best_within(speeds: &[u32], size: u32) -> Vec<u32> {
     best
 }
 
-/// Selects GPUs heuristically on a machine too large for a table. Builds a nearest-neighbour path from each free GPU and takes
-/// the fastest ring. Ties go to the path whose first GPU has the fewest equally close neighbours, which keeps larger groups
-/// intact.
+/// Selects GPUs on a machine that has too many to score every subset. Builds one ring from each free GPU, by repeatedly adding
+/// the nearest free neighbour, and takes the fastest ring.
+///
+/// On a tie, takes the ring whose first GPU has the fewest neighbours at that speed or better. This keeps larger groups of
+/// well-connected GPUs free.
 fn choose_greedily(topology: &Topology, free: Bits, count: u32) -> Option<Bits> {
     let rank = |path: &Vec<usize>| {
         let steps = iter::zip(path, path.iter().cycle().skip(1));

@@ -4,7 +4,8 @@ use std::{collections::VecDeque, sync::Arc};
 
 use crate::model::{JobId, WorkerId};
 
-/// Number of changes that the feed retains. A reader that falls further behind rebuilds its index, at a similar cost.
+/// Number of recent changes that the feed keeps. A reader that falls further behind rebuilds its index from the whole state,
+/// which costs about as much as processing this many changes.
 const CAPACITY: usize = 1 << 18;
 
 /// An object in the state that has changed.
@@ -18,7 +19,7 @@ pub enum Touched {
     Room(WorkerId),
 }
 
-/// A reader's position in one state's change feed.
+/// Records how far a reader has read the feed of state changes. Valid only for the feed that it came from.
 #[derive(Clone, Debug)]
 pub struct Bookmark {
     feed: Arc<()>,

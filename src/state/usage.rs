@@ -141,7 +141,7 @@ impl State {
     }
 }
 
-/// Usage totals by group name. Allocates a name once per group instead of once per job.
+/// Usage totals per user, queue or job name. Each name is allocated once, instead of once per job.
 #[derive(Default)]
 struct Groups(BTreeMap<String, Usage>);
 

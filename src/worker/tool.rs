@@ -21,7 +21,8 @@ pub fn on_path(program: &str) -> Option<PathBuf> {
     env::split_paths(&env::var_os("PATH")?).map(|dir| dir.join(program)).find(|path| path.is_file())
 }
 
-/// Runs `command` and returns the first MiB of its standard output. Starts no thread, so a shim may call it.
+/// Runs `command` and returns the first MiB of its standard output. Starts no thread, so it is safe in a job's supervisor process
+/// (the shim), which must stay single-threaded.
 ///
 /// # Errors
 /// `TimedOut` if the command was killed after `timeout`; the command's own error message if it failed.

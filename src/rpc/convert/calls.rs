@@ -326,7 +326,8 @@ fn page_size(limit: u32, field: &'static str) -> Checked<u32> {
     within(1..=MAX_PAGE_SIZE, "not within 1 to 10,000")(limit, field)
 }
 
-/// Limits the length of a job list. Job ids start at 1, so 0 counts as missing.
+/// Validates a list of job IDs. Rejects a list longer than `MAX_PAGE_SIZE`. Also rejects the ID 0 as unset, because IDs start at
+/// 1.
 fn job_ids(ids: Vec<JobId>, field: &'static str) -> Checked<Vec<JobId>> {
     within(..=MAX_PAGE_SIZE as usize, "longer than 10,000 jobs")(ids.len(), field)?;
     ids.into_iter().map(|id| is_set(id, field)).collect()

@@ -26,7 +26,8 @@ pub struct Attempts {
 #[derive(Default)]
 struct Entry {
     held: Held,
-    /// Random marker in the environment of the attempt's processes.
+    /// A random string that the attempt's processes inherit in an environment variable. It shows which attempt a process belongs
+    /// to.
     nonce: String,
     shim: Option<Process>,
     running: bool,
@@ -35,9 +36,11 @@ struct Entry {
 }
 
 impl Attempts {
-    /// Rebuilds the table of attempts from disk after an agent restart. An attempt with an incomplete `launch.json` is assumed to
-    /// belong to the current worker epoch (boot count), because the controllers would otherwise ignore its result: they have
-    /// already finished all attempts of earlier epochs.
+    /// Rebuilds the table of attempts from disk after an agent restart.
+    ///
+    /// Each attempt's `launch.json` file records the worker epoch (boot count) in which it started. If that file is incomplete,
+    /// the current `epoch` is assumed. With an earlier one, the controllers would ignore the attempt's result, because they
+    /// already treat all attempts of earlier epochs as finished.
     pub fn adopt(found: &[Found], epoch: Epoch) -> Attempts {
         let mut attempts = Attempts::default();
         for Found { attempt, launch, state } in found {

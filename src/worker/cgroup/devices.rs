@@ -1,7 +1,7 @@
-//! Denies a job the device nodes of GPUs that it was not given.
+//! Uses a cgroup device filter to keep a job from opening GPUs that it was not given.
 //!
-//! The agent installs the filter, not the shim: only the agent has the capabilities, and the job's GPU indices depend on
-//! whether the installation succeeded.
+//! The worker's main process (the agent) installs the filter, rather than the job's supervisor process (the shim). Only the agent
+//! has the Linux capabilities for it. The agent also needs the result, because a filter changes the job's GPU indices.
 
 use std::{
     collections::BTreeSet,
@@ -53,7 +53,7 @@ impl DeviceFilter {
         deny(&group, NVIDIA_MAJOR, &denied).inspect_err(|_| self.forget(attempt))
     }
 
-    /// Returns the cgroup that has the attempt's filter, if one was installed.
+    /// Returns the cgroup that restricts the attempt to its own GPUs, or `None` if no such restriction was installed.
     pub fn group_of(&self, attempt: AttemptId) -> Option<Group> {
         self.installed().contains(&attempt).then(|| self.group(&attempt.to_string()))
     }

@@ -51,7 +51,7 @@ impl Checkpoints {
         Checkpoints { outside: outside.map(|path| path.to_string_lossy().into_owned()), ..self }
     }
 
-    /// Returns the checkpoint variables that every attempt gets.
+    /// Returns the environment variables that tell a job where and how often to save checkpoints.
     pub fn env(&self) -> impl Iterator<Item = (String, String)> + '_ {
         let seconds = (self.interval.0 / 1000).max(1).to_string();
         let dir = self.dir.iter().map(|dir| ("DRIGS_CHECKPOINT_DIR", dir.clone()));

@@ -25,7 +25,8 @@ pub enum Visibility {
 }
 
 impl GpuIds {
-    /// Returns the CUDA index of each `granted` GPU inside the job, or `None` if the job must get UUIDs.
+    /// Converts the `granted` GPU UUIDs to the CUDA indices that the job sees. Returns `None` if the worker is set to use UUIDs,
+    /// a GPU is unknown or a MIG instance, or CUDA's device order is uncertain. The job then gets the UUIDs.
     pub fn indices(
         self,
         granted: &[String],

@@ -1,5 +1,5 @@
-//! Estimates VRAM that is in use but belongs to neither a local attempt nor a listed foreign process. Pure: the caller supplies
-//! each reading.
+//! Estimates used VRAM that has no known owner: neither a job on this worker, nor another process that the GPU driver lists. This
+//! module does no I/O; the caller supplies the driver's readings.
 
 use std::collections::{BTreeMap, VecDeque};
 

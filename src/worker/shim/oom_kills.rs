@@ -29,14 +29,16 @@ struct Source {
 const FORGET_AFTER: Millis = Millis::from_secs(60);
 
 impl OomKills {
-    /// Starts tracking the counter of the job's `cgroups`, or the machine-wide counter if they have none.
+    /// Starts watching for OOM kills. Uses the kernel's kill counter for the job's `cgroups`, or the machine-wide counter if they
+    /// have none.
     pub fn watch<'a>(cgroups: impl IntoIterator<Item = &'a Path>, now: BootTime) -> OomKills {
         let source = source(cgroups);
         let before = source.as_ref().and_then(Source::count).unwrap_or(0);
         OomKills { source, before, recent: before, next_poll: now + FORGET_AFTER }
     }
 
-    /// Expires old machine-wide OOM kills. Call it periodically.
+    /// Forgets old OOM kills, so that they are not blamed if this job fails much later. Does nothing if the job's cgroup has its
+    /// own kill counter. Call it periodically.
     pub fn forget_old(&mut self, now: BootTime) {
         if let Some(source) = self.source.as_ref().filter(|it| !it.is_own && now >= self.next_poll)
         {

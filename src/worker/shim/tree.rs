@@ -1,4 +1,5 @@
-//! Signals a job's process tree. The shim is a subreaper, so even processes that daemonize remain its descendants.
+//! Sends signals to a job's processes, which are the descendants of its supervisor process (the shim). The shim is a subreaper,
+//! so even processes that daemonize remain its descendants.
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
@@ -37,8 +38,9 @@ pub fn kill() {
     }
 }
 
-/// Signals only the topmost processes that handle `signal`. The signal would kill a wrapper shell, and a process that handles it
-/// is responsible for its own children.
+/// Walks down the job's process tree, and sends `signal` to the first process on each branch that handles it. Processes without a
+/// handler, such as a wrapper shell, are skipped because the signal would kill them. A process with a handler is responsible for
+/// its own children.
 pub fn signal_handlers(signal: Signal) {
     let all = Stat::read_all();
     let mut parents = vec![std::process::id().cast_signed()];

@@ -39,8 +39,9 @@ impl Owners {
     }
 }
 
-/// Returns evidence of which attempt a process belongs to: the attempt's random marker in the process's environment, or else the
-/// shim (supervising process) among its ancestors.
+/// Returns a value that identifies the attempt to which a process belongs. Each attempt passes its own random string to its
+/// processes in an environment variable, so this looks for that string first. Otherwise, it looks for an attempt's supervisor
+/// process (shim) among the process's ancestors.
 fn trace(stat: Stat) -> Option<Trace> {
     let environment = fs::read(stat.process.proc_dir().join("environ")).unwrap_or_default();
     let marker = format!("{}=", orphans::NONCE);
