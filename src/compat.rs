@@ -45,7 +45,7 @@ impl raft::Raft {
     }
 }
 
-/// Defines each released method name as a call of the current method.
+/// Keeps the old name of a renamed method working, as a deprecated method that calls the new one.
 macro_rules! deprecated_methods {
     ($(impl $type:ty { $(fn $old:ident($($arg:ident: $arg_type:ty),*) $(-> $result:ty)? = $new:ident;)* })*) => {$(
         impl $type {$(
@@ -58,7 +58,7 @@ macro_rules! deprecated_methods {
     )*};
 }
 
-/// Defines each released associated constant as the current constant.
+/// Keeps the old name of a renamed associated constant working, as a deprecated constant with the same value.
 macro_rules! deprecated_constants {
     ($(impl $type:ty { const $old:ident: $value_type:ty = $new:ident; })*) => {$(
         impl $type {
@@ -71,7 +71,7 @@ macro_rules! deprecated_constants {
 
 pub use crate::controller::audit as rpc_audit;
 
-/// The released `rpc::access`, which is now `rpc::admit` and `controller::access`.
+/// Keeps imports from the former `rpc::access` module compiling. Its items are now in `rpc::admit` and `controller::access`.
 pub mod rpc_access {
     pub use crate::controller::access::{Access, Caller, CredentialCheck as Pass};
     pub use crate::rpc::admit::{Admit, AdmitWorker, WorkerPrincipal as Voice};

@@ -160,7 +160,7 @@ declare_calls! {
     }
 }
 
-/// Handles all calls through one method. Every handler implements [`Api`].
+/// A way to implement [`Api`] without writing a method per call: `handle` receives every call as a value of one enum.
 pub trait Handler: Send + Sync + 'static {
     fn handle(&self, call: Call) -> Answer<Reply>;
 
@@ -197,13 +197,13 @@ pub struct SubmitRequest {
     pub strict: bool,
     /// Validate the job without submitting it.
     pub dry_run: bool,
-    /// Whether the submitter named the job's owner explicitly. If a non-admin's request names another user, it is denied when
-    /// this flag is set, and otherwise runs as the caller.
+    /// Whether the submitter chose the job's owner explicitly. This matters when a non-admin's request names another user as the
+    /// owner. If the flag is set, the request is denied. Otherwise the caller becomes the owner.
     pub user_is_meant: bool,
 }
 
 impl SubmitRequest {
-    /// The name of a submission in audit records and permission errors.
+    /// The words that audit records and permission errors use for the action of submitting a job.
     pub const ACTION: &str = "submit jobs";
 }
 
@@ -401,7 +401,7 @@ pub struct EventFilter {
 /// A pagination cursor for events. It holds a position in the Raft log and a position in each controller's audit log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventCursor {
-    /// The index of a log entry, and the number of the event within that entry.
+    /// The position in the Raft log: an entry's index, and the number of the event among those that the entry produced.
     pub log: (u64, u32),
     pub own: BTreeMap<u64, u64>,
 }
@@ -417,7 +417,7 @@ pub struct EventPage {
     pub answered_by: u64,
 }
 
-/// Formats the cursor like `70000.2/1:17/3:4`.
+/// Formats the cursor like `70000.2/1:17`, which means event 2 of Raft log entry 70000, and audit record 17 of controller 1.
 impl fmt::Display for EventCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.log.0, self.log.1)?;

@@ -83,7 +83,8 @@ struct PolicyResult {
 #[derive(Debug, Serialize)]
 struct PackingResult {
     policy: String,
-    /// Percentage of GPUs allocated in the fragmentation test, averaged over its randomized runs.
+    /// Percentage of GPUs that the policy allocates when the cluster is filled with jobs that never end. It is averaged over
+    /// several random job orders.
     allocation: f64,
     seeds: Vec<Filled>,
 }

@@ -12,7 +12,8 @@ pub struct ClusterEvent {
     pub what: EventKind,
 }
 
-/// The content of a cluster event. Frequent events have their own variants, so they are only formatted on demand.
+/// The type and details of a cluster event. Frequent events are kept as structured data, so their text is built only if someone
+/// reads them. Other events are kept as text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EventKind {
     Submitted {

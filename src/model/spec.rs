@@ -47,8 +47,9 @@ pub struct JobSpec {
     pub files: Option<Box<Files>>,
 }
 
-/// The compact form in which a [`JobSpec`] is stored from cluster feature level 2: default values are omitted. The field order
-/// must not change, because replicas compare hashes of the stored bytes.
+/// The compact stored form of a [`JobSpec`], which omits default values. It is used once the cluster's feature level (the version
+/// number that enables new features) reaches 2. The field order must not change, because replicas compare hashes of the stored
+/// bytes.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "JobSpec")]
 pub(crate) struct ShortSpec {
@@ -382,7 +383,7 @@ impl Default for Distribution {
     }
 }
 
-/// The default checkpoint interval is that of DRIGS 0.1.
+/// By default, the checkpoint interval is five minutes, as in DRIGS 0.1, and no checkpoint signal is sent.
 impl Default for Checkpoint {
     fn default() -> Self {
         Checkpoint { interval: Millis::from_secs(300), dir: None, notice: None }

@@ -32,7 +32,8 @@ use crate::store::{
     backup::{self, Header, Origin},
 };
 
-/// Bytes at the end of the log that are searched for the latest timestamp and membership.
+/// Number of bytes loaded from the end of the Raft log. Recovery searches them for the latest list of members and the time of the
+/// last write.
 const TAIL_BYTES: usize = 64 << 20;
 /// Approximate maximum size of one log read, in bytes.
 const READ_BYTES: usize = 4 << 20;

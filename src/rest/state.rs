@@ -19,8 +19,8 @@ pub struct RaftStatus {
     pub applied: Option<u64>,
 }
 
-/// The caller's IP address, for a server that has no other connection information. A controller attaches the more detailed
-/// [`crate::rpc::peer::Peer`] to requests instead.
+/// The caller's IP address, attached to an HTTP request by a server that knows nothing else about the connection. The
+/// controller's own server attaches the more detailed [`crate::rpc::peer::Peer`] instead.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin(pub IpAddr);
 

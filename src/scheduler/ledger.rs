@@ -31,12 +31,12 @@ pub(super) struct Ledger {
     /// Each worker's contribution to the per-queue and per-user totals, kept so that it can be subtracted when the worker is
     /// recounted.
     counted: Vec<Vec<(Owner, Amounts)>>,
-    /// Resources charged provisionally for the latest round's placements. The next round subtracts them, and counts the committed
-    /// allocations instead.
+    /// Resources of the tasks that the latest scheduling round placed. They count toward the queue and user totals before Raft
+    /// commits the placements. The next round subtracts them, and counts the committed allocations instead.
     planned: Vec<(Owner, Amounts)>,
     cursor: Option<Cursor>,
-    /// Total resources of all schedulable workers. Stored with the version of the workers' configuration, and recomputed when
-    /// that changes.
+    /// A cache of the total resources of all schedulable workers. The number is the version of the workers' configuration from
+    /// which the total was computed. A different version causes a recount.
     total: (u64, Amounts),
 }
 

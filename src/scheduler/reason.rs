@@ -12,14 +12,15 @@ use crate::{
     state::State,
 };
 
-/// The reason why each waiting job is not running, computed by one dry run of the [`Planner`](super::Planner).
+/// The reason why each waiting job is not running. The [`Planner`](super::Planner) finds the reasons by running one scheduling
+/// round without starting any job.
 #[derive(Debug)]
 pub struct Reasons<'a> {
     pub(super) state: &'a State,
     pub(super) view: &'a View,
     pub(super) subqueues: &'a Subqueues,
     pub(super) waits: Waits,
-    /// The round's backfill reservation.
+    /// The capacity that the scheduler holds for a waiting job, so that backfilled jobs cannot delay it.
     pub(super) reserved: Option<Reserved>,
 }
 
@@ -66,7 +67,8 @@ impl Reasons<'_> {
     }
 }
 
-/// Returns why a placed task in this state is not running.
+/// Returns why a task that is already assigned to a worker is not running: it is starting or recovering. Returns `None` for any
+/// other state.
 pub(super) fn active_reason(status: TaskState) -> Option<WaitReason> {
     match status {
         TaskState::Recovering => Some(WaitReason::Recovering),

@@ -25,7 +25,8 @@ pub enum Event {
     TasksQueuedAgain(JobId, IndexSet),
     TaskEnded(TaskId, Ending),
     AttemptPlaced(AttemptId),
-    /// An attempt that was queued on its worker in advance has received its resources and can start.
+    /// An attempt that was waiting on its worker has received its resources and can start. Attempts can be sent to a busy worker
+    /// early, to shorten the gap between tasks.
     AttemptPromoted(AttemptId),
     AttemptStarted(AttemptId),
     AttemptEnded(AttemptId, Ending),

@@ -74,7 +74,8 @@ impl<K: Ord + Clone, V, S: Borrow<V> + From<V>> Table<K, V, S> {
         }
     }
 
-    /// Evicts a row from memory and stores `last` as its final value.
+    /// Removes a row from memory but keeps it on disk as history. The next write to the database saves `last` as the row's final
+    /// value.
     pub(super) fn archive(&mut self, key: &K, last: V) {
         self.rows.remove(key);
         self.changes.insert(key.clone(), Change::Archive(last));

@@ -51,12 +51,14 @@ struct Agent {
     shutdown: CancellationToken,
 }
 
-/// Maximum number of unacknowledged reports. Further changes accumulate in the next report.
+/// Maximum number of status reports that the leader has not yet acknowledged. At this limit, the worker collects further changes
+/// for its next report.
 const MAX_UNACKED: usize = 2;
-/// Minimum interval between status reports while assigned tasks are still queued on this worker. The worker has enough to do
-/// without a reply, so it batches results: one Raft entry costs the same for one result as for twenty.
+/// Minimum interval between status reports while tasks are still queued on this worker. Such a worker does not need new work yet,
+/// so it can send results in batches. One Raft entry costs the same for one result as for twenty.
 const BATCH_DELAY: Duration = Duration::from_millis(40);
-/// Number of heartbeats that the worker sends per lease period, as announced by the leader at registration.
+/// Number of heartbeats that the worker sends per lease period: the time without contact after which it counts as unreachable.
+/// The leader announces that period at registration.
 const REPORTS_PER_LEASE: u32 = 8;
 /// How long the worker retries a registration that the controllers keep rejecting temporarily. It then exits.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(45);

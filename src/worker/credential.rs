@@ -28,8 +28,9 @@ pub struct Credential {
 const FILE: &str = "token";
 
 impl Credential {
-    /// Loads the per-worker token. If a join token is configured and no per-worker token exists, generates and saves one before
-    /// contacting the controllers, so that a crash cannot lose a registered token.
+    /// Loads this worker's own access token from `dir`. If there is none and a join token (which admits new workers) is
+    /// configured, generates one. The new token is saved before the controllers learn of it, so that a crash cannot lose a
+    /// registered token.
     pub fn load(
         dir: &Path,
         worker: Uuid,

@@ -6,7 +6,8 @@ const MAX_LINE_BYTES: usize = 1 << 20;
 const MAX_OPEN_LINES: usize = 64;
 const MAX_ESCAPE_BYTES: usize = 64;
 
-/// The lines of one output that can still change: the cursor's line and those below it.
+/// Splits a job's output into lines as a terminal would show them. Holds back the lines that later output can still overwrite:
+/// the cursor's line and those below it.
 #[derive(Debug)]
 pub struct TerminalLines {
     lines: Vec<Vec<u8>>,
@@ -42,7 +43,7 @@ impl TerminalLines {
         self.lines.drain(..std::mem::take(&mut self.cursor)).collect()
     }
 
-    /// The unfinished lines that are not blank.
+    /// Returns the lines that later output can still overwrite, except blank ones.
     pub fn unfinished(&self) -> impl Iterator<Item = &[u8]> {
         self.lines.iter().map(Vec::as_slice).filter(|line| !line.trim_ascii().is_empty())
     }

@@ -1,7 +1,8 @@
 //! Delta encoding of a worker's assignments: the list of attempts that it should run. The list is sent often and changes little.
 //!
-//! For an assignment that the worker already has, only the attempt id and the stop and prefetch flags are sent. An encoder and a
-//! decoder live as long as one stream, so a new stream starts with complete assignments.
+//! For an assignment that the worker already has, only the attempt id is sent, with whether the attempt must stop and whether it
+//! must still wait for resources. An encoder and a decoder live as long as one stream, so a new stream starts with complete
+//! assignments.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,7 +36,8 @@ pub(crate) struct Encoder {
 pub(crate) struct Decoder {
     /// The last assignment set that was received.
     received: BTreeMap<AttemptId, Cached>,
-    /// Cached job specs by reference number: those that the latest assignments use, and any received since.
+    /// The job specs received from the leader, keyed by the number that assignments carry in place of a full spec. Holds the
+    /// specs that the latest assignments use, and any received since.
     specs: BTreeMap<u64, (Arc<JobSpec>, Option<UserName>)>,
 }
 

@@ -121,7 +121,8 @@ fn truncated(mut reason: Option<String>, _: &'static str) -> Checked<Option<Stri
     Ok(reason)
 }
 
-/// Encodes one item of a log upload. The upload's first message, which has the stream id, is built separately.
+/// Encodes a chunk of job output, or an error, for a worker to upload to a controller. The upload's first message, which has the
+/// stream id, is built separately.
 pub(crate) fn encode_upload(chunk: Result<LogChunk, ApiError>) -> proto::LogUpload {
     let kind = match chunk {
         Ok(chunk) => log_upload::Kind::Chunk(chunk.to_proto()),

@@ -87,7 +87,8 @@ pub fn explain(
     Ok(result)
 }
 
-/// Returns the end reason of a finished job or task, if known, and a description. Only a job's first failure is kept in memory.
+/// Returns why a finished job or task ended, as a reason code and a line of text. Only a job's first failure is kept in memory,
+/// so the code is `None` for tasks that failed later.
 fn describe_finished(
     job: &Job,
     index: Option<u32>,

@@ -15,7 +15,8 @@ use crate::state::{
     command::{PER_USER_KEYS, REQUEUE_DEPENDENCIES, RULES, WORKER_TIMES},
 };
 
-/// First feature level that rejects requeueing a task that is being cancelled. Earlier levels accept the command without effect.
+/// The cluster feature level (the version number that enables new behaviour) from which it is an error to requeue a task that is
+/// being cancelled. Earlier levels accept the command without effect.
 const NO_REQUEUE_OF_CANCELLED: u32 = 3;
 
 /// Maximum total size of the uploaded files of all unfinished jobs.
@@ -226,8 +227,8 @@ impl State {
         ending
     }
 
-    /// Fails the waiting tasks of a job that can start nothing any more: the job reached the GPU fault limit, or a dependency
-    /// failed while an attempt was still running. Neither happens before feature level 8.
+    /// Fails a job's waiting tasks if they may never start. This happens if two GPUs have failed while running the job, or if a
+    /// dependency failed while one of the job's attempts was still running. Neither case arises before cluster feature level 8.
     pub(super) fn fail_blocked_tasks(&mut self, id: JobId, events: &mut Vec<Event>) {
         let job = self.jobs.get(&id).expect("looked up by the caller");
         let ending = if job.gpu_faults.as_deref() == Some(&GpuFaults::LimitReached) {
@@ -294,7 +295,8 @@ impl State {
         self.put_job(id.job, job);
     }
 
-    /// Ends tasks that never had an attempt. The cost depends on the number of ranges, not of tasks.
+    /// Records the same final outcome for a set of tasks that never started. Consecutive task indices are handled as one range,
+    /// so ending a large job array is cheap.
     fn end_never_started(&mut self, id: JobId, indices: &IndexSet, ending: Ending) {
         if indices.is_empty() {
             return;
@@ -493,7 +495,8 @@ fn precedence(reason: StopReason) -> u32 {
     }
 }
 
-/// Hashes a submission without its begin time, because `now+1h` resolves differently on each retry.
+/// Returns a hash for recognizing a retried submission, or `None` if the job has no begin time. The hash omits the begin time,
+/// because `now+1h` resolves differently on each retry.
 fn digest_without_begin(spec: &JobSpec, user: &UserName) -> Option<Digest> {
     spec.begin.map(|_| Digest::of(&(JobSpec { begin: None, ..spec.clone() }, user)))
 }

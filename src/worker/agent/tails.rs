@@ -13,13 +13,14 @@ pub struct TailLimiter {
     successes: Bucket,
 }
 
-/// State of one rate limiter (GCRA, a form of token bucket): the time at which its full burst is available again.
+/// A token bucket, stored as the time at which it will be full again (the GCRA algorithm). Taking a token moves that time later.
 #[derive(Debug, Default)]
 struct Bucket(BootTime);
 
-/// Sustained rate: one log tail per this interval.
+/// On average, the rate limit lets one attempt per interval include its last lines of output in its result.
 const INTERVAL: Millis = Millis::from_secs(10);
-/// Burst size of the log tail rate limit: as many tails may be sent at once as the sustained rate allows in this period.
+/// Time in which an empty token bucket refills. Divided by `INTERVAL`, it gives the number of attempts that may report their last
+/// lines of output in one burst.
 const BURST_WINDOW: Millis = Millis::from_secs(300);
 
 impl TailLimiter {

@@ -112,8 +112,8 @@ impl Gang {
         env.into_iter().map(env_var).collect()
     }
 
-    /// Returns one entry for each rank process that DRIGS starts on this worker. Empty if `torchrun` starts the ranks, or if the
-    /// command runs once per node.
+    /// Returns the rank number and rank-specific environment variables of each process that DRIGS starts on this worker. Empty if
+    /// `torchrun` starts the ranks, or if the command runs once per node.
     pub fn ranks(&self) -> Vec<Rank> {
         if self.start != Start::Ranks {
             return Vec::new();

@@ -17,7 +17,8 @@ pub struct GpuSnapshot {
     pub cards: BTreeMap<GpuUuid, String>,
     /// The minor number of each GPU's `/dev/nvidiaN`, if that device node exists.
     pub minors: BTreeMap<GpuUuid, u8>,
-    /// Whether [`Gpu::index`] is CUDA's index on this machine: every card answers, and none is in MIG mode.
+    /// Whether [`Gpu::index`] is known to match CUDA's device numbering. This requires that every card could be read, and that
+    /// none is in MIG mode.
     pub order_is_certain: bool,
     /// GPUs with leaked memory or a hung process, which are quarantined if the next readings confirm it.
     pub suspected: Vec<GpuUuid>,
@@ -87,11 +88,12 @@ pub enum Owner {
     Job(Trace),
 }
 
-/// The evidence that links a process to its attempt.
+/// Identifies the attempt that a GPU process belongs to: by a unique value that DRIGS put in the job's environment, or by the
+/// process's ancestors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Trace {
     Nonce(String),
     /// The process descends from this shim, which supervises one attempt. Ancestry is the fallback, because a program can
-    /// overwrite the attempt's marker in its environment.
+    /// overwrite the environment variable that identifies its attempt.
     Shim(Process),
 }

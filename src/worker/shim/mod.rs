@@ -63,7 +63,8 @@ const RANK_FAILURE_DELAY: Millis = Millis::from_secs(1);
 /// How long background processes may continue after the main process, such as a `tee` that still has output to write.
 const BACKGROUND_GRACE: Millis = Millis::from_secs(2);
 const BACKGROUND_NOTICE: &str = "stopping background processes that outlived the job's command; end the script with `wait` to let them finish";
-/// A port conflict counts as a rendezvous failure only if the job fails within this time of its start.
+/// How long after a distributed job's start a port conflict is blamed on the port through which its ranks find each other. A
+/// later conflict counts as an ordinary job failure.
 const RENDEZVOUS_WINDOW: Millis = Millis::from_secs(600);
 /// Timeout for notifying a busy agent. A lost notification is harmless, because the agent also polls every second.
 const NOTIFY_TIMEOUT: Duration = Duration::from_millis(200);
@@ -93,7 +94,8 @@ struct Shim {
     boot_id: String,
     launch: Launch,
     members: Members,
-    /// How many of the job's main processes (one per rank) had exited when its result was last updated.
+    /// Number of exits of the job's main processes (one per rank) that have been handled. The job's result is updated only when
+    /// more have exited.
     exits_seen: usize,
     started: BootTime,
     started_at: Timestamp,
@@ -110,7 +112,8 @@ struct Shim {
     escalation: Option<Escalation>,
     /// A signalfd that is readable while a signal is pending.
     signals: OwnedFd,
-    /// The job was seen with a SIGTERM handler, so any exit code may be its response to that signal.
+    /// Whether the job was seen to have a SIGTERM handler. Such a job may exit with any code when the machine shuts down, so its
+    /// exit code cannot rule out a shutdown.
     handles_sigterm: bool,
 }
 
@@ -147,7 +150,8 @@ pub fn run(
     }
 }
 
-/// Returns the reason, if any, to abort an attempt while its prolog is still running.
+/// Returns the reason, if any, to abort an attempt during its prolog, the script that runs before the job. The reason is a stop
+/// request, lost contact with the leader, or a signal to the shim.
 fn cancellation(
     data: &DataDir,
     dir: &AttemptDir,
@@ -271,8 +275,8 @@ impl Shim {
         }
     }
 
-    /// Returns until when the shim waits, after the job has exited, for a SIGTERM that would show that a system shutdown ended
-    /// the job. Returns `None` if nothing suggests a shutdown.
+    /// Returns the time until which the shim waits for a SIGTERM after the job has exited. A system shutdown may signal the job
+    /// before the shim, so a late SIGTERM shows that the shutdown ended the job. Returns `None` if nothing suggests a shutdown.
     fn shutdown_deadline(&self) -> Option<BootTime> {
         let exit = self.exit.as_ref().filter(|exit| exit.stopped.is_none())?;
         let agent =
@@ -293,7 +297,8 @@ impl Shim {
         }
     }
 
-    /// Marks a job that seemed to have ended by itself as stopped by the shutdown.
+    /// Changes the result of a job that has already exited to say that a system shutdown stopped it. Does nothing if the job was
+    /// stopped for another reason.
     fn blame_shutdown(&mut self) {
         if let Some(exit) = self.exit.as_mut().filter(|exit| exit.stopped.is_none()) {
             exit.blame_shutdown();
@@ -343,7 +348,8 @@ impl Shim {
         }
     }
 
-    /// Adds the cause of failure found in the output, and any OOM kill. An OOM kill is recorded even if the job succeeded.
+    /// Searches a failed job's output for known error messages, and records the finding in `exit`. Also records whether the OOM
+    /// killer hit one of the job's processes, even if the job succeeded.
     fn find_cause(&self, exit: &mut Exit) {
         let has_failed = exit.ended != Ended::Exit(0);
         let is_contained = self.launch.container.is_some();
@@ -363,7 +369,8 @@ impl Shim {
         exit
     }
 
-    /// Records a provisional result, and schedules the stop of the processes that outlive the main process or a failed rank.
+    /// Schedules the stop of the processes that remain after the job's main process has exited or a rank has failed. First saves
+    /// the result so far to disk, in case the shim is killed before they end.
     fn drain(&mut self) {
         // The record is provisional, so a write error is harmless.
         let _ = self.publish_exit(Tree::Draining(pids_alive())).and_then(Unsynced::sync);
@@ -409,8 +416,8 @@ impl Shim {
         Tree::Empty
     }
 
-    /// If a signal killed the job's container, records that as a worker failure instead of a job failure. Called when Docker
-    /// rejects a request, because a stopping daemon does so and also kills its containers.
+    /// Changes the job's result to a worker failure if a signal killed its container. Called when Docker rejects a request, which
+    /// suggests that the daemon is stopping. A stopping daemon kills its containers, so the job is not at fault.
     fn blame_docker(&mut self) {
         if let Some(exit) = &mut self.exit
             && exit.stopped.is_none()
@@ -521,8 +528,8 @@ impl Shim {
         Some(self.members.last_output_at() + length)
     }
 
-    /// Stops the job as the agent requested in `intent.json`. Without such a request, stops the job only if the caller gives a
-    /// fallback cause.
+    /// Stops the job if the agent has written a stop request to the attempt's `intent.json`. If there is no request but
+    /// `otherwise` is set, stops the job and records that value as the cause.
     fn apply_intent(&mut self, otherwise: Option<StopCause>) {
         match (self.dir.intent(), otherwise) {
             (Some(intent), _) => {

@@ -23,15 +23,15 @@ struct Mark {
     at: Timestamp,
 }
 
-/// Writes the timestamp file of one output.
+/// Records when a job printed its output. Writes pairs of byte offset and time to a `.times` file next to the output file.
 #[derive(Debug)]
 pub struct Times {
     path: PathBuf,
     /// The output offset of the last timestamp.
     marked: u64,
     count: usize,
-    /// Earliest time at which the next output timestamp is written. A job that exits before the first one needs no timestamp
-    /// file, because its output is dated by its exit time.
+    /// Earliest time at which the next timestamp may be written. It starts one second ahead, so a very short job creates no
+    /// `.times` file. Such a job's output is dated by its exit time.
     next: BootTime,
     interval: Millis,
 }
@@ -39,7 +39,8 @@ pub struct Times {
 const SUFFIX: &str = "times";
 const MARK_BYTES: usize = 16;
 const INTERVAL: Millis = Millis::from_secs(1);
-/// Maximum number of timestamps. At this count, every second one is dropped and the interval doubles.
+/// Maximum number of timestamps per output file. At this count, every other one is dropped, and new ones are written half as
+/// often.
 const MAX_MARKS: usize = 32 << 10;
 
 impl Times {
@@ -53,8 +54,8 @@ impl Times {
         }
     }
 
-    /// Records how long the job's output was when it last grew, unless the previous timestamp is too recent. A write error loses
-    /// only timestamps, not output.
+    /// Saves a timestamp which says that the job's output reached `end` bytes at time `grown_at`. Skips it if the previous
+    /// timestamp is too recent. A write error loses only timestamps, not output.
     pub fn record(&mut self, now: BootTime, end: u64, grown_at: BootTime) {
         if end < self.marked {
             // The job has truncated its output.

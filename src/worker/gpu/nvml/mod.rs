@@ -148,8 +148,8 @@ impl Watcher {
         }
     }
 
-    /// Reads every GPU from the driver. When retrying after a timeout, publishes each GPU as soon as it responds, and blames a
-    /// further timeout on that GPU alone.
+    /// Reads every GPU from the driver. `after_timeout` means that the previous try timed out. In that case, the worker's GPU
+    /// snapshot is updated after each card, and another timeout counts only against the card that was being read.
     async fn read_cards(&mut self, after_timeout: bool) -> Result<(), DriverError> {
         let began = BootTime::now();
         self.start().await?;
@@ -315,8 +315,8 @@ impl Watcher {
     }
 }
 
-/// Returns the maximum VRAM that counts as a desktop session, and not as a game or a renderer: a quarter of the card or 2 GiB,
-/// whichever is more, but at most half of the card.
+/// Returns the most VRAM that graphics programs outside DRIGS can use and still count as a desktop session. More suggests a game
+/// or a renderer. The limit is a quarter of the card or 2 GiB, whichever is more, but at most half of the card.
 fn max_desktop_vram(total: Bytes) -> Bytes {
     Bytes::from_gib(2).clamp(Bytes(total.0 / 4), Bytes(total.0 / 2))
 }
