@@ -10,7 +10,8 @@ use crate::model::Timestamp;
 
 /// Backup and recovery operations on local files. They need no running cluster, and each error is one line for the user.
 pub trait Offline: Sync {
-    /// Backs up the applied state of a stopped controller.
+    /// Writes a backup of a stopped controller's data to `target`. Raft log entries that the controller had not yet applied are
+    /// left out.
     fn backup(&self, data_dir: &Path, target: &Path) -> Result<BackupView, ApiError>;
 
     /// Verifies a whole backup file and returns its summary.
@@ -87,7 +88,8 @@ pub struct SurvivorView {
     pub address: String,
     /// The other members, which recovery removes from the cluster.
     pub others: Vec<LostMember>,
-    /// The index of the controller's last log entry. Later writes are lost, even if they were acknowledged.
+    /// The index of this controller's last log entry. Recovery loses any later writes that reached only the other controllers,
+    /// even if clients were told that they succeeded.
     pub last_index: u64,
     pub last_term: u64,
     /// The time of the controller's last write, taken from the newest log entry that has a timestamp.

@@ -103,7 +103,7 @@ fn timeout_error(jobs: &[JobView]) -> Failure {
     Failure::failed(format!("timed out: {}", unfinished.join(", ")))
 }
 
-/// Fails with the first non-zero exit code among `jobs`.
+/// If any job was unsuccessful, returns an error that makes `drigs` exit with the first such job's exit code.
 pub fn exit_status(jobs: &[JobView]) -> Result<(), Failure> {
     match jobs.iter().map(exit_code).find(|code| *code != 0) {
         Some(code) => Err(Failure::quiet(code)),

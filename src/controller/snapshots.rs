@@ -11,8 +11,8 @@ use tracing::{info, warn};
 
 use crate::raft::Raft;
 
-/// Staggers the backups that controllers make at startup after missing one. Each controller waits for its usual offset in the
-/// backup interval, divided by this number.
+/// A controller that missed a backup makes one soon after startup. Controllers take turns at these backups as they do at
+/// scheduled ones, but the gaps between their turns are divided by this number.
 const CATCH_UP_DIVISOR: u32 = 100;
 
 pub async fn run(

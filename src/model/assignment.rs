@@ -38,7 +38,7 @@ pub struct Assignment {
     pub lost_after: LostAfter,
     /// If set, the worker must stop the attempt.
     pub stop: Option<StopReason>,
-    /// The attempt starts only when earlier attempts free their resources.
+    /// Whether the attempt is queued on the worker in advance. If so, it starts only when earlier attempts free their resources.
     pub prefetched: bool,
     /// This worker's index among the attempt's nodes.
     pub node: u32,

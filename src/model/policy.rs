@@ -54,7 +54,7 @@ named_enum! {
         BinPack = "bin-pack",
         /// Prefers the least loaded worker.
         Spread = "spread",
-        /// Prefers the best fit by measured free VRAM.
+        /// Places tasks in the same way as `BestFit`.
         MemoryAware = "memory-aware",
         /// Prefers the best-connected GPUs. Ties go to the set that leaves the best-connected GPUs free.
         TopologyAware = "topology-aware",

@@ -31,8 +31,8 @@ pub struct Clock {
     readings: Arc<Mutex<Readings>>,
 }
 
-/// A monotonic clock for measuring intervals. It starts at the time that the controllers agree on, and ignores later corrections
-/// to that time.
+/// A monotonic clock for measuring intervals. It starts at the time that the controllers agree on. It does not jump when new
+/// readings of their clocks move that time forward.
 #[derive(Clone)]
 pub struct Steady {
     boot: Read<Millis>,
@@ -48,7 +48,7 @@ struct Readings {
     /// Latest wall clock reading of each controller, kept as an offset in milliseconds from the local `CLOCK_BOOTTIME` so that it
     /// does not go stale.
     offsets: BTreeMap<NodeId, u64>,
-    /// Controllers whose clock skew has been logged.
+    /// Controllers whose clocks are currently skewed. They are remembered so that each warning is logged only once.
     skewed: BTreeSet<NodeId>,
 }
 
@@ -76,7 +76,8 @@ impl Clock {
         Steady { ahead: self.ahead.load(Ordering::Acquire), ..self.steady.clone() }
     }
 
-    /// Advances the clock to at least `seen`, a timestamp from the replicated state.
+    /// Advances the clock to at least `seen`, a timestamp from the replicated state, so that new events are not dated before
+    /// stored ones.
     pub fn catch_up(&self, seen: Timestamp) {
         self.set_forward(self.steady.offset_to(seen));
     }

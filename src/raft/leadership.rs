@@ -19,11 +19,12 @@ pub struct Leadership {
     /// Raft term of the current leader or election. No two leaders share a term.
     pub term: u64,
     pub is_me: bool,
-    /// Fencing token for proposals. Set only while this controller is the leader.
+    /// A token that restricts a proposed command to the current term. Set only while this controller is the leader.
     pub fence: Option<Fence>,
 }
 
-/// Fencing token for one leader term. A fenced proposal enters the log only during that term.
+/// Identifies one term of this controller's leadership. A command proposed with this token enters the Raft log only during that
+/// term, so a decision cannot be submitted after the leader has changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fence {
     pub(super) term: u64,

@@ -29,8 +29,9 @@ use crate::{
 const ROLLOUTS: usize = 16;
 /// Number of requests in one simulation of filling a worker: enough to fill an empty worker, with spares for the last gaps.
 const ROLLOUT_LEN: usize = 40;
-/// Biases placement towards the fullest of similarly scored workers; a smaller value packs more tightly. Without the bias, random
-/// noise in the scores would scatter jobs over empty workers that multi-GPU jobs need later.
+/// The GPU capacity that a placement leaves free on its worker is divided by this number and added to the placement's cost. This
+/// favours fuller workers, and a smaller value packs more tightly. Otherwise random noise in the costs would scatter jobs over
+/// empty workers that multi-GPU jobs need later.
 const PACKING_DIVISOR: i64 = 16;
 /// Maximum number of cached estimates of a worker's unusable GPU capacity.
 const MAX_CACHED: usize = 1 << 17;
@@ -121,8 +122,9 @@ impl Forecast {
         self.types.get(&Attributes::new(worker)).copied()
     }
 
-    /// Returns a placement's cost: the additional GPU capacity that it is expected to leave unusable, plus a small bias towards
-    /// fuller workers. In thousandths of a GPU, summed over all simulated request sequences.
+    /// Returns the cost of allocating `resources` on a worker; lower is better. Filling the worker is simulated with and without
+    /// the allocation. The cost is the increase in unusable GPU capacity, in thousandths of a GPU, summed over all simulations. A
+    /// small penalty for free capacity favours fuller workers.
     pub fn cost(&self, worker_type: WorkerType, capacity: &Capacity, resources: &Resources) -> i64 {
         let mut after = capacity.clone();
         after.allocate(resources);

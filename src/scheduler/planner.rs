@@ -49,7 +49,7 @@ impl Planner {
         self.round(state, view, budget).0
     }
 
-    /// Computes the waiting reason of every job with a dry run.
+    /// Finds out why each job is waiting, by running a scheduling round and discarding its placements.
     pub fn reasons<'a>(&'a mut self, state: &'a State, view: &'a View) -> Reasons<'a> {
         let (plan, waits) = self.round(state, view, EXPLAIN_BUDGET);
         Reasons { state, view, subqueues: &self.subqueues, reserved: plan.reserved, waits }

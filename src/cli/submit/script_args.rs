@@ -13,8 +13,8 @@ pub fn has_extension(name: &str, known: &[&str]) -> bool {
     known.iter().any(|known| extension.eq_ignore_ascii_case(known))
 }
 
-/// Rewrites `drigs submit -G 1 job.sh --wait` to `drigs submit -G 1 job.sh -- --wait`. A job file takes no arguments, so flags
-/// after it still belong to `submit`.
+/// Inserts `--` after a script's name, so that later arguments go to the script: `drigs submit job.sh --wait` becomes `drigs
+/// submit job.sh -- --wait`. Nothing is inserted after a job specification file, which takes no arguments.
 pub fn separate_script_args(mut args: Vec<OsString>, mut root: Command) -> Vec<OsString> {
     root.build();
     let Some(verb) = first_positional(&args, 1, &root) else { return args };
@@ -29,7 +29,7 @@ pub fn separate_script_args(mut args: Vec<OsString>, mut root: Command) -> Vec<O
     args
 }
 
-/// Returns the index of the first positional argument at or after `from`, unless `--` precedes it.
+/// Returns the index of the first positional argument at or after `from`. Returns `None` if there is none before `--`.
 fn first_positional(args: &[OsString], from: usize, command: &Command) -> Option<usize> {
     let mut index = from;
     while let Some(arg) = args.get(index) {

@@ -91,7 +91,8 @@ impl Changes {
         })
     }
 
-    /// Refuses to remove (forget) a disconnected worker while its lease is valid, because the worker may reconnect at any moment.
+    /// Refuses to remove a worker that has only just disconnected, because it may reconnect at any moment. The worker's lease,
+    /// the time for which the leader waits to hear from it, must expire first.
     fn check_gone(&self, worker: WorkerId, name: &str) -> Result<(), ApiError> {
         let has_lease =
             |state: &State| state.workers.get(&worker).is_some_and(Worker::is_connected);

@@ -5,7 +5,8 @@ use tonic::{Request, Status, metadata::MetadataMap};
 use crate::model::lineage::{self, Relation};
 use crate::raft::NodeId;
 
-/// This controller's credentials. Each peer request carries them with the target's ID, so that misdirected requests are rejected.
+/// The credentials that this controller sends with each request to another controller. The request also names its intended
+/// recipient, so that any other controller rejects it.
 #[derive(Clone)]
 pub struct Identity {
     pub id: NodeId,
@@ -62,8 +63,8 @@ impl Identity {
     }
 }
 
-/// Compares the caller's cluster ID with this controller's (`own`). Returns whether the two clusters are the same, related
-/// through a disaster recovery or unrelated, together with the caller's cluster ID.
+/// Returns how the caller's cluster relates to this controller's, and the caller's cluster ID. The clusters may be the same,
+/// related through a disaster recovery, or unrelated. `own` is this controller's cluster ID.
 pub fn relation<'a>(
     metadata: &'a MetadataMap,
     own: Option<&str>,

@@ -1,4 +1,5 @@
-//! Sends one call, with failover, hedging and retries. Calls are encoded first, so this code is the same for all of them.
+//! Sends one API call, retrying it and trying other controllers when one fails or is slow. Calls are encoded first, so this code
+//! is the same for all of them.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -29,7 +30,7 @@ pub(super) struct Sender {
     pub(super) route: Route,
     pub(super) bearer: Option<MetadataValue<Ascii>>,
     pub(super) deadline: Duration,
-    /// Whether a controller uses this client to forward calls, which are then not retried here.
+    /// Whether a controller uses this client to forward another client's calls. Retries are then left to the original client.
     pub(super) forwarding: bool,
     /// A callback that runs once, the first time that a call is slow to get a response.
     pub(super) listener: Mutex<Option<Listener>>,
@@ -46,19 +47,21 @@ pub(super) struct Outgoing {
     method: Method,
     body: Bytes,
     idempotent: bool,
-    /// Time that the controller may take in addition to the client's deadline.
+    /// Time added to the client's deadline for a call that is expected to take long, such as a long poll.
     extra_time: Duration,
 }
 
 pub(super) const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
-/// Extra time for calls in which the leader probes other controllers. It is not added if the client's deadline is below the
-/// default.
+/// Time added to the deadline of calls that the leader can answer only after it has contacted the other controllers. A client
+/// that chose a shorter deadline than the default gets no extra time.
 const SLOW_CALL_TIME: Duration = Duration::from_secs(4);
 /// Added to the timeout that is sent to the server, so that the client times out first.
 const SERVER_GRACE: Duration = Duration::from_millis(100);
-/// If a response is due and its connection is idle for this long, the call is also sent to the next controller.
+/// How long a controller may answer no calls at all before a pending call is also sent to the next controller. For a call that is
+/// expected to take long, the wait begins after that expected time.
 const HEDGE_DELAY: Duration = Duration::from_millis(400);
-/// Delay before a call is also sent to the next controller, when the latest try has failed and an earlier one is still pending.
+/// Delay before a call goes to yet another controller, when the controller tried last has failed and an earlier one has still not
+/// answered.
 const HEDGE_DELAY_AFTER_FAILURE: Duration = Duration::from_millis(50);
 /// Time without a response after which a call is reported as slow.
 const NOTICE_DELAY: Duration = Duration::from_secs(2);
@@ -98,7 +101,7 @@ impl Sender {
         Ok(Outgoing { method, body, idempotent: info.idempotent, extra_time })
     }
 
-    /// Sends a call that is not safe to repeat.
+    /// Sends a call to one controller without retries, for calls that are not safe to repeat.
     async fn send_once(
         &self,
         call: &Outgoing,

@@ -22,7 +22,7 @@ use crate::rpc::tls;
 pub enum Trust {
     /// The connection is not encrypted.
     Plain,
-    /// The connection uses TLS, without a controller's client certificate.
+    /// The connection uses TLS, but the client has not presented a certificate that identifies it as a controller.
     Encrypted,
     Controller,
 }
@@ -49,7 +49,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 const HANDSHAKE: u8 = 22;
 
 impl MaybeTlsStream {
-    /// Uses TLS if `config` is set. Plaintext clients are still accepted, so that they can get a helpful error.
+    /// Wraps an accepted connection, offering TLS if `config` is set. Plaintext clients are still accepted, so that they can get
+    /// a helpful error.
     pub fn new(stream: TcpStream, config: Option<Arc<ServerConfig>>) -> MaybeTlsStream {
         let trust = Arc::new(OnceLock::new());
         let state = match config {
@@ -67,7 +68,8 @@ impl MaybeTlsStream {
         MaybeTlsStream { strict: true, ..MaybeTlsStream::new(stream, config) }
     }
 
-    /// Returns a cell that holds the connection's security level after the first read.
+    /// Returns a shared cell that tells how the connection is secured. If TLS is configured, the cell is empty until the first
+    /// read from the connection completes.
     pub fn trust(&self) -> Arc<OnceLock<Trust>> {
         self.trust.clone()
     }
@@ -163,7 +165,7 @@ impl AsyncWrite for MaybeTlsStream {
         matches!(&self.state, State::Open(stream) if stream.is_write_vectored())
     }
 
-    /// There is nothing to flush before the handshake is complete.
+    /// Flushes the stream. Does nothing before the handshake is complete.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.open().map_or(Poll::Ready(Ok(())), |stream| stream.poll_flush(cx))
     }

@@ -115,8 +115,10 @@ impl State {
         }
     }
 
-    /// Whether a task can be queued on a busy worker in advance. To guarantee that the task starts, the worker must be running an
-    /// attempt of the same job that is at least as large, and have no other job's attempts queued.
+    /// Whether a task can be queued on a busy worker in advance. Tasks that need GPUs cannot.
+    ///
+    /// The worker must be running an attempt of the same job with at least as many CPUs and as much memory, and have no other
+    /// job's attempts queued. The task is then sure to fit when the attempts ahead of it end.
     fn can_prefetch(&self, task: TaskId, slice: &Slice) -> bool {
         let ahead = |id: AttemptId| {
             let Some(attempt) = self.live_attempt(id) else { return false };
@@ -177,7 +179,8 @@ impl State {
         Ok(events)
     }
 
-    /// Marks an attempt as lost on one unreachable worker only. Its other workers may not have been unreachable for long enough.
+    /// Marks an attempt as lost on a worker that has been unreachable for too long. A multi-node attempt is not marked lost on
+    /// its other workers, where it may still be running.
     pub(super) fn give_up_attempt(&mut self, id: AttemptId, worker: WorkerId) -> Outcome {
         let attempt = self.live_attempt(id).ok_or(Rejection::StaleAttempt(id))?;
         if !attempt.part_on(worker).is_some_and(Part::is_live) {
@@ -196,8 +199,8 @@ impl State {
         Ok(events)
     }
 
-    /// Takes back an attempt that was queued on a worker in advance. If the worker has already started the attempt and it
-    /// succeeds, the success counts.
+    /// Withdraws an attempt that was queued on a worker in advance, so that its task can be scheduled again. If the worker has
+    /// already started the attempt and it succeeds, the task succeeds too.
     pub(super) fn recall_attempt(&mut self, id: AttemptId) -> Outcome {
         let attempt = self.live_attempt(id).filter(|attempt| attempt.prefetched);
         attempt.ok_or(Rejection::StaleAttempt(id))?;
@@ -305,7 +308,8 @@ impl State {
         }
     }
 
-    /// If a GPU fault ended the attempt, counts it towards the job's GPU fault limit. Returns whether that fault ends the job.
+    /// If a GPU fault ended the attempt, records the fault on the job. Returns whether the job has now had so many GPU faults
+    /// that it must end instead of being retried.
     fn count_gpu_fault(&mut self, id: JobId, attempt: &Attempt) -> bool {
         let mut endings = attempt.parts.iter().filter_map(Part::ending);
         let is_counted = self.counters.feature_level >= GPU_FAULT_LIMIT

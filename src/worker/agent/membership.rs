@@ -22,8 +22,10 @@ impl Membership {
         &self.identity
     }
 
-    /// Saves the id of the cluster that the worker has joined, and returns whether the id changed. Each restore starts a new
-    /// generation of a cluster; joining an older or conflicting generation fails.
+    /// Saves the id of the cluster that the worker has joined, and returns whether the id changed.
+    ///
+    /// Restoring a cluster changes its id. A worker that has joined a restored cluster refuses to go back to the original, or to
+    /// switch to a conflicting restore of it.
     pub fn join(&mut self, cluster: &str) -> anyhow::Result<bool> {
         let mut identity = Identity { cluster_id: Some(cluster.into()), ..self.identity.clone() };
         match self.identity.cluster_id.as_deref().map(|own| relation(own, cluster)) {

@@ -38,7 +38,7 @@ pub struct Launch {
     /// The ranks to start, one process each. Empty if the job is a single process.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ranks: Vec<Rank>,
-    /// The node index and ranks that this worker runs in a multi-node job.
+    /// This worker's position in a multi-node job: its node index and its range of rank numbers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub portion: Option<Portion>,
     /// The job's environment variables. At the start, the shim activates any venv or conda environment recorded in them, and adds
@@ -56,8 +56,8 @@ pub struct Launch {
     pub stop_signal: i32,
     /// Time between the stop signal and SIGKILL.
     pub grace: Millis,
-    /// Time between the stop signal and SIGKILL when the worker has lost contact with the leader. The attempt must be gone before
-    /// its task can restart elsewhere.
+    /// Time between the stop signal and SIGKILL when the job is stopped because the worker has lost contact with the leader. It
+    /// is separate from the usual grace period because the attempt must be gone before its task restarts elsewhere.
     pub lost_grace: Millis,
     /// Maximum size of the stored output, in bytes.
     pub log_limit: u64,
@@ -128,8 +128,8 @@ pub struct Prepared {
     pub launch: Launch,
 }
 
-/// Records which process owns an attempt, so that it starts at most once. Stored as the first line of `shim.json`; the second
-/// line is the job's main [`Process`].
+/// Records which shim has the right to start an attempt, so that the attempt starts at most once. Stored as the first line of
+/// `shim.json`; the second line is the job's main [`Process`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Claim {
     pub boot_id: String,
@@ -154,7 +154,7 @@ pub struct Intent {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
     pub ended: Ended,
-    /// Set if the attempt was being stopped when it exited.
+    /// Why the attempt was being stopped when it exited, or `None` if it ended by itself.
     pub stopped: Option<Stopped>,
     pub started_at: Timestamp,
     pub ended_at: Timestamp,
@@ -245,13 +245,13 @@ pub enum Tree {
     Unkillable(Vec<i32>),
 }
 
-/// Builds an outcome with the given reason and the current time, for an attempt that has no `exit.json`.
+/// Builds the outcome to report for an attempt whose result was not recorded in `exit.json`. Its end time is the current time.
 pub(crate) fn outcome_now(reason: EndReason, message: &str) -> Ending {
     Ending { message: Some(message.to_owned()), ..Ending::new(reason, wall_clock()) }
 }
 
 impl Intent {
-    /// Returns the total time from the stop request to SIGKILL.
+    /// Returns the time from the stop request to SIGKILL: the time allowed for a checkpoint plus the grace period.
     pub fn timeout(&self) -> Millis {
         self.notice + self.grace
     }
@@ -262,7 +262,8 @@ fn is_zero(length: &Millis) -> bool {
 }
 
 impl Portion {
-    /// Whether this worker runs the given rank of the job or, if no rank is given, has the given node index.
+    /// Whether this worker runs the selected part of a distributed job. The part is selected by `rank` if given, and otherwise by
+    /// the node index `node`.
     pub fn has(&self, node: u32, rank: Option<u32>) -> bool {
         match rank {
             Some(rank) => (self.first_rank..self.first_rank + self.ranks).contains(&rank),
@@ -272,7 +273,7 @@ impl Portion {
 }
 
 impl Launch {
-    /// Whether the job's working directory is the one with its submitted files.
+    /// Whether the job runs in the directory into which the files submitted with it are unpacked.
     pub fn runs_in_its_files(&self) -> bool {
         Path::new(&self.working_dir).ends_with(format!("{}/{FILES}", self.attempt))
     }

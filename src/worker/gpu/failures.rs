@@ -25,7 +25,8 @@ struct Failure {
 
 /// Maximum time that a failed attempt's outcome waits for the next driver poll.
 const POLL_TIMEOUT: Millis = Millis::from_secs(3);
-/// Maximum time that reporting a failed attempt is delayed while a suspected VRAM leak on its GPU is confirmed or ruled out.
+/// Maximum delay in reporting a failed attempt whose GPU is suspected of leaking VRAM. If the leak is confirmed in that time, the
+/// failure can be blamed on the GPU instead of the job.
 const LEAK_TIMEOUT: Millis = Millis::from_secs(10);
 const VRAM_TAKEN: &str = "other processes used VRAM that was allocated to the job";
 

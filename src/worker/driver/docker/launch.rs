@@ -54,7 +54,7 @@ const HOOK: &str = "nvidia-container-runtime-hook";
 const CDI_KIND: &str = "nvidia.com/gpu";
 
 impl Docker {
-    /// Returns `None` if Docker is not installed or its daemon does not answer.
+    /// Connects to this machine's Docker daemon. Returns `None` if Docker is not installed or the daemon does not answer.
     pub fn find(has_gpus: bool) -> Option<Docker> {
         Docker::connect(has_gpus)?.ok()
     }

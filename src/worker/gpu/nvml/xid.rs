@@ -1,19 +1,20 @@
-//! Lists the XID errors that quarantine a GPU, following NVIDIA's XID catalogue. Unlisted errors are caused by applications, or end
-//! with them.
+//! Lists the NVIDIA driver errors (XIDs) that take a GPU out of service, following NVIDIA's XID catalogue. Unlisted errors are
+//! caused by an application, or clear when the application exits.
 
 /// The recovery action that NVIDIA's catalogue prescribes for an XID error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
     /// A GPU reset or a reboot.
     Reset,
-    /// The action depends on details that NVML events do not include.
+    /// DRIGS cannot tell how to recover the GPU, because that depends on details that NVML events do not include.
     Unknown,
 }
 
 /// Returns the description and remedy of an XID error that indicates a GPU fault, or `None` for any other XID.
 ///
-/// XIDs 144 to 150 and 154 are often harmless, so they are ignored if the driver can itself report that a GPU needs recovery. XID
-/// 109 is always ignored here, because applications can cause it.
+/// `reports_recovery_action` means that the driver can itself report whether a GPU needs recovery. That report is then used
+/// instead of XIDs 144 to 150 and 154, which are often harmless. XID 109 is always ignored here, because applications can cause
+/// it.
 pub fn classify(xid: u64, reports_recovery_action: bool) -> Option<(&'static str, Remedy)> {
     use Remedy::{Reset, Unknown};
 
