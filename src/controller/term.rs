@@ -58,8 +58,8 @@ impl Term {
         Term { number, raft, fence, clock, leases, rounds: AtomicU64::new(0), ended }
     }
 
-    /// Proposes `commands`, fenced so that they cannot enter the log under a later leader. After an error, either all or none of
-    /// them are in the log.
+    /// Proposes `commands` to Raft and returns their outcomes. They can enter the log only during this leadership term, never
+    /// under a later leader. After an error, either all or none of them are in the log.
     pub async fn propose(&self, commands: Vec<Command>) -> anyhow::Result<Vec<Outcome>> {
         let outcomes = self.raft.propose_fenced(self.fence.clone(), commands).await?;
         spans::record_attempts(&self.raft, &outcomes);
@@ -113,7 +113,7 @@ impl Term {
         self.rounds.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the number of iterations of the reconcile loop in this term.
+    /// Returns how many times the leader's reconcile loop has run since this controller became the leader.
     pub fn rounds(&self) -> u64 {
         self.rounds.load(Ordering::Relaxed)
     }
@@ -124,7 +124,8 @@ impl Term {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns a snapshot of the worker leases, after updating the time at which a quorum last acknowledged this leader.
+    /// Returns a snapshot of the worker leases. First records in them when a quorum last acknowledged this leader, because the
+    /// leader may act on leases only if that was recent.
     pub fn leases_now(&self) -> Arc<Leases> {
         self.change_leases(|leases| self.refresh_quorum(leases));
         self.leases()

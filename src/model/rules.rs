@@ -71,7 +71,8 @@ impl Rules {
         self.users.get(user).cloned().unwrap_or_default()
     }
 
-    /// Finds an overlapping reservation that excludes one of this reservation's users. Also returns that user.
+    /// Finds another reservation that would keep a user of the given reservation off its workers. Such a reservation overlaps it
+    /// in time and workers, and does not list that user. Returns its name, the reservation and the user.
     pub fn find_conflict(
         &self,
         name: &str,

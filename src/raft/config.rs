@@ -39,11 +39,11 @@ pub struct Config {
     pub purge_batch: u64,
     /// Size of the in-memory cache of recent log entries, in bytes.
     pub recent_bytes: usize,
-    /// Log length, in entries, above which the leader hands over leadership. A leader cannot compact entries that an unreachable
-    /// member still needs, but a follower can.
+    /// Log length, in entries, above which the leader hands over leadership so that it can shrink its log. A leader must keep the
+    /// entries that an unreachable member still needs; a follower may delete them.
     pub longest_log: u64,
-    /// Log size, in bytes, above which the leader hands over leadership. A leader cannot compact entries that an unreachable
-    /// member still needs, but a follower can.
+    /// Log size, in bytes, above which the leader hands over leadership so that it can shrink its log. A leader must keep the
+    /// entries that an unreachable member still needs; a follower may delete them.
     pub largest_log: u64,
     /// Largest state database, in bytes, that gets an integrity check at startup. A larger one is checked in the background, and
     /// only after an unclean shutdown.

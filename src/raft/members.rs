@@ -108,8 +108,8 @@ impl Members {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
     }
 
-    /// Replaces voter `old` with learner `new` in one change. The number of voters never grows, so a failure of `new` cannot cost
-    /// the quorum.
+    /// Replaces voter `old` with learner `new` in one change. Adding `new` first could raise the number of votes needed for a
+    /// majority, and a failure of `new` could then cost the quorum.
     pub async fn replace(&self, old: NodeId, new: NodeId) -> Result<(), MemberError> {
         let (_guard, metrics) = self.begin_change().await?;
         let mut rest = voters(&metrics);

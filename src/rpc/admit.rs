@@ -14,8 +14,8 @@ pub trait Admit: Send + Sync + 'static {
     /// an invalid credential may take a moment.
     fn admit(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Arc<dyn Api>>;
 
-    /// Authenticates a client like [`Admit::admit`], but can also use the caller's uid and browser origin. Listeners call this
-    /// method.
+    /// Authenticates a client; listeners call this method. Unlike [`Admit::admit`], it also receives a local caller's uid and the
+    /// origin of a browser's request. The default implementation ignores both.
     fn admit_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Arc<dyn Api>> {
         self.admit(credential, peer.address)
     }

@@ -25,8 +25,8 @@ use tokio::{net::TcpStream, time::sleep};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream};
 use tracing::{info, warn};
 
-/// The DNS name in every controller certificate. Only the cluster's CA issues it, so verification works through any address,
-/// tunnel or port.
+/// The fixed DNS name in every controller certificate. Clients verify this name instead of the address that they dialled, so any
+/// address, tunnel or port works. That is safe because only the cluster's CA issues the name.
 pub const CONTROLLER: &str = "controller.drigs.internal";
 
 static CONTROLLER_NAME: LazyLock<ServerName<'static>> =
@@ -74,7 +74,8 @@ struct Configs {
     server: Option<(Arc<ServerConfig>, Arc<ServerConfig>)>,
 }
 
-/// Returns an acceptor for one connection, and its new self-signed certificate. The client must pin that certificate.
+/// Creates a temporary TLS server, for `drigs shell` to accept its job's connection. Also returns the server's new self-signed
+/// certificate. No CA vouches for it, so the client must be given a copy to compare.
 ///
 /// # Errors
 /// No key could be generated.

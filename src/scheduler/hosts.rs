@@ -19,10 +19,11 @@ use crate::{
     state::State,
 };
 
-/// Maximum number of cached job classes. Above this, the cache is cleared and rebuilt on demand.
+/// Maximum number of job classes (sets of jobs with identical requirements) whose worker rankings are cached. Above this, the
+/// cache is cleared and rebuilt on demand.
 const MAX_CLASSES: usize = 4096;
 
-/// Cache of the candidate workers of every job class seen so far.
+/// Caches a ranking of suitable workers for each job class. A job class is a set of jobs with identical requirements.
 #[derive(Debug, Default)]
 pub(super) struct ClassCache(BTreeMap<ClassId, Hosts>);
 
@@ -30,16 +31,17 @@ pub(super) struct ClassCache(BTreeMap<ClassId, Hosts>);
 #[derive(Debug)]
 pub(super) struct Hosts {
     pub class: Arc<JobClass>,
-    /// For each worker, the GPUs that suit these jobs, or `None` if the worker cannot take the jobs at all.
+    /// For each worker, the GPUs that meet this job class's requirements, or `None` if the worker cannot run such jobs at all.
     eligible: Vec<Option<GpuSet>>,
-    /// Heap of the workers with enough free capacity, best first. Each entry holds the worker's change counter, and is ignored
-    /// once the worker has changed again.
+    /// Heap of the workers with enough free capacity, best first, as (score, worker index, worker version). A worker's version
+    /// increases when a change requires scoring it again. Entries with an older version are ignored.
     best: BinaryHeap<Reverse<(Score, Slot, u32)>>,
-    /// Each worker's change counter when it was last ranked, so that an unchanged worker is not ranked twice.
+    /// The version that each worker had when it was last scored. The version increases when a change makes the score outdated, so
+    /// a worker that still has this version is not scored again.
     ranked: Vec<Option<u32>>,
     cursor: Option<Cursor>,
-    /// Cached answer to whether these jobs would fit on the idle cluster. Stored with the version of the workers' configuration,
-    /// and recomputed when that changes.
+    /// Cached answer to whether a job of this class would fit on the idle cluster. It is stored with a version number of the
+    /// workers' configuration, and recomputed when the configuration changes.
     feasible: Option<(u64, bool)>,
 }
 
@@ -148,7 +150,7 @@ impl Hosts {
         is_accepted
     }
 
-    /// Returns the worker's GPUs that suit these jobs, or `None` if the worker cannot take the jobs at all.
+    /// Returns the worker's GPUs that meet this job class's requirements, or `None` if the worker cannot run such jobs at all.
     pub fn eligible(&self, slot: Slot) -> Option<GpuSet> {
         self.eligible.get(slot).copied().flatten()
     }
@@ -181,8 +183,10 @@ impl Hosts {
         feasible
     }
 
-    /// Spreads the GPUs of a `--nodes any` job over several workers. The `project` callback gives the capacity to assume for each
-    /// worker, or `None` to skip it. Returns `None` for other jobs, or if the request does not fit.
+    /// Chooses workers that together supply the GPUs of a `--nodes any` job, and returns each worker's share. Returns `None` for
+    /// other jobs, or if the request does not fit.
+    ///
+    /// `project` maps a worker's current capacity to the capacity to plan with, or to `None` to skip the worker.
     pub fn spread(
         &self,
         state: &State,

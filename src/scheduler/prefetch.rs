@@ -22,12 +22,17 @@ const PREFETCH_TIME: Millis = Millis(200);
 const MAX_PER_SLOT: u64 = 64;
 /// Number of tasks that must have finished before their mean run time is trusted.
 const MIN_FINISHED: u64 = 8;
-/// Time after which a supposedly short task counts as stalled. No more tasks are queued behind one that has run this long. A task
-/// that has been queued on a worker this long is taken back if another worker has free capacity.
+/// Limits how long tasks that are sent to a worker in advance wait behind an unexpectedly slow task.
+///
+/// Once a task has run this long, no more are queued behind it. Once a task has waited on a worker this long, the scheduler takes
+/// it back if another worker has free capacity.
 const STALL_TIMEOUT: Millis = Millis(2_000);
 
-/// Queues a job's waiting tasks on workers, behind running tasks of the same job. Skips workers that jobs ahead in the queue are
-/// waiting for. Free capacity is used first, so among equivalent jobs this is called only for the first that does not fit.
+/// Sends an array job's waiting tasks to busy workers in advance, to start when the job's running tasks there finish. Skips
+/// workers that jobs ahead in the queue (`blocked`) are waiting for.
+///
+/// The scheduler fills free capacity first. So among jobs with identical requirements, it calls this only for the first that does
+/// not fit.
 pub(super) fn prefetch(
     cx: &mut Context,
     candidate: &Candidate,
@@ -82,8 +87,10 @@ fn depth(cx: &Context, id: JobId, job: &Job) -> Option<u64> {
     (depth > 0).then_some(depth)
 }
 
-/// Counts the job's tasks on a worker behind which more can be queued: those just placed or recently started. As a shortcut,
-/// returns 0 if the count cannot exceed the threshold `enough`.
+/// Counts the job's tasks that were just placed on the worker or started there recently. They should finish soon, so more tasks
+/// can be queued behind them.
+///
+/// The caller has no use for a count of `enough` or less. If the count cannot be higher, returns 0 without checking each task.
 fn fresh_slots(cx: &Context, id: JobId, worker: WorkerId, enough: usize) -> usize {
     let planned = cx.plan.placements.iter().filter(|it| it.task.job == id && !it.prefetch);
     let planned = planned.filter(|it| it.slices[0].worker == worker).count();

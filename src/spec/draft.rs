@@ -93,8 +93,8 @@ impl Draft {
         }
     }
 
-    /// Fills in the defaults of a distributed job. A job that asks for one process, as DRIGS 0.1 job files do by default, does
-    /// not count as distributed.
+    /// Sets a distributed job's number of ranks (by default one per GPU), mode and launcher. Asking for just one process does not
+    /// make a job distributed, because DRIGS 0.1 job files do so by default.
     fn resolve_distribution(&self, spec: &mut JobSpec) {
         let draft = &self.distribution;
         // A node's ranks share one container, so torchrun must start them inside it.
@@ -140,8 +140,8 @@ impl Draft {
         Ok(())
     }
 
-    /// Builds a validation error that points to the flag or line that set a job field. That may be a related setting, such as
-    /// `--gpus-per-node` for the GPU count.
+    /// Builds a validation error that points to the flag or line that set `field`. If the user set the field indirectly, points
+    /// to that setting instead: for example, to `--gpus-per-node` for an invalid GPU count.
     fn error(&self, field: &'static str, message: impl Into<String>) -> InputError {
         let related = match field {
             "gpus" => "gpus_per_node",

@@ -41,13 +41,15 @@ impl State {
         self.counters.rules.policy
     }
 
-    /// Returns the current position of the change feed.
+    /// Returns a marker for the current point in the state's history. Pass it to [`Self::touched_since`] later to learn what has
+    /// changed.
     pub fn bookmark(&self) -> Bookmark {
         self.feed.end()
     }
 
-    /// Returns the objects changed since `bookmark`, possibly with duplicates. Returns `None` if the bookmark is too old or from
-    /// another state; the caller must then assume that everything changed.
+    /// Returns the objects that changed since [`Self::bookmark`] returned `bookmark`, possibly with duplicates. Returns `None` if
+    /// those changes are no longer remembered, or if the bookmark came from another `State` value. The caller must then assume
+    /// that everything changed.
     pub fn touched_since(&self, bookmark: &Bookmark) -> Option<impl Iterator<Item = Touched> + '_> {
         self.feed.since(bookmark)
     }
@@ -62,24 +64,27 @@ impl State {
         self.indexes.requeued.range(task_range(job)).copied()
     }
 
-    /// Whether a job must not be placed because it may already be running. That is so if the job predates a recovery or restore,
-    /// and some worker has not yet confirmed what it runs.
+    /// Whether a job must not be placed because it may already be running. A disaster recovery or a restore from backup can lose
+    /// the record of a job's start. So jobs submitted before it wait until every worker has reported what it runs.
     pub fn is_in_doubt(&self, job: JobId) -> bool {
         job.0 <= self.counters.doubtful_jobs && self.unreconciled().next().is_some()
     }
 
-    /// Returns the workers that have not confirmed which attempts they run since the last recovery or restore.
+    /// Returns the workers that have not reported which attempts they run since the cluster's last disaster recovery or restore
+    /// from backup.
     pub fn unreconciled(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
         let workers = self.workers.iter().filter(|(_, worker)| worker.estranged);
         workers.map(|(id, worker)| (*id, worker))
     }
 
-    /// Whether the attempt was placed before the last recovery or restore, so the state's record of it may be outdated.
+    /// Whether the attempt was placed before the last disaster recovery or restore from backup. Those can lose recent log
+    /// entries, so the state's record of the attempt may be outdated.
     pub fn predates_recovery(&self, id: AttemptId) -> bool {
         id.number <= self.counters.doubtful_attempts && !self.is_after_recovery(id.task.job)
     }
 
-    /// Whether `job` was submitted after the last recovery or restore, so lost log entries cannot have used its id.
+    /// Whether `job` was submitted after the last disaster recovery or restore from backup. Those skip a range of job ids, so
+    /// such a job cannot share its id with a job whose record was lost.
     pub fn is_after_recovery(&self, job: JobId) -> bool {
         self.counters.skipped_jobs.last().is_some_and(|last| job.0 > u64::from(last))
     }

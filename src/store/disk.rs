@@ -7,7 +7,8 @@ use rustix::fs::statvfs;
 use crate::model::Bytes;
 use crate::store::Error;
 
-/// Backups and snapshots must leave a tenth of the disk free for the Raft log, but never more than this many bytes.
+/// Upper limit on the disk space reserved for the Raft log, which is otherwise a tenth of the disk. Backups and snapshots must
+/// leave that space free.
 const MAX_RESERVED_BYTES: u64 = 1 << 30;
 
 /// Fails if writing `needed` bytes to `dir` would use the disk space reserved for the Raft log.

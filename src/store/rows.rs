@@ -21,11 +21,11 @@ pub struct Rows {
     queues: BTreeMap<QueueName, Row<Queue>>,
     keys: BTreeMap<IdempotencyKey, Row<KeyColumns>>,
     tokens: BTreeMap<TokenName, Row<()>>,
-    /// Archive of the files uploaded with each job; `None` deletes the archive. It is left out of the hash that replicas compare,
-    /// because it follows from the job's own changes.
+    /// For each job, the archive of uploaded files to store, or `None` to delete it. Replicas leave archives out when they
+    /// compare hashes of their writes, because an archive changes only together with its job's row.
     files: BTreeMap<JobId, Option<bytes::Bytes>>,
-    /// Resource usage to add to the accounting totals. It is left out of the hash that replicas compare, because no scheduling
-    /// decision depends on it.
+    /// Resource usage to add to the accounting totals. Replicas leave it out when they compare hashes of their writes, because no
+    /// scheduling decision depends on it.
     usage: BTreeMap<Account, Usage>,
 }
 
@@ -120,7 +120,8 @@ impl Rows {
         }
     }
 
-    /// Adds the changed database rows to the hash that replicas compare, in an order that is the same on every replica.
+    /// Feeds the changed database rows to `hasher`, in the same order on every replica. Comparing the hashes reveals a replica
+    /// whose state has diverged.
     pub fn hash_into(&self, hasher: &mut blake3::Hasher) {
         hash("jobs", &self.jobs, hasher);
         hash("tasks", &self.tasks, hasher);
@@ -360,8 +361,8 @@ fn job_columns(job: &Job) -> JobColumns {
     }
 }
 
-/// Returns the value of a job's `state` column. It is exact for finished jobs and approximate otherwise, because scanning the
-/// job's tasks on every change would be too slow.
+/// Returns the value of a job's `state` column. An unfinished job that has ever started counts as running, even if all its tasks
+/// are waiting now. An exact answer would scan the tasks on every change, which is too slow.
 fn job_state(job: &Job) -> TaskState {
     match job.is_finished() {
         true if !job.failed.is_empty() => TaskState::Failed,

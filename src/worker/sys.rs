@@ -105,7 +105,7 @@ impl SingleThreaded {
     }
 }
 
-/// A `clone3` flag. The libc crate's constant is truncated to 32 bits.
+/// The `clone3` flag that starts the child in a given cgroup. Defined here because the libc crate truncates it to 32 bits.
 const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
 
 /// Exits without running destructors or flushing buffers inherited from the parent.

@@ -7,7 +7,7 @@ use jiff::tz::TimeZone;
 use super::terminal::TerminalLines;
 use crate::api::{LogChunk, stamps::Stamps};
 
-/// How much of an unfinished line is shown until the line is complete.
+/// Maximum number of bytes of an unfinished line that a live display shows.
 const MAX_PREVIEW_BYTES: usize = 2048;
 
 /// What happens to a line that a program redraws, such as a progress bar.
@@ -53,8 +53,8 @@ impl Merger {
         Merger { redraws, zone: zone.clone(), timestamps, sources: BTreeMap::new() }
     }
 
-    /// Adds a chunk of one rank's or node's output, and returns the completed lines, prefixed with `label` unless it is empty.
-    /// Passing `None` ends that output and flushes its unfinished lines.
+    /// Adds a chunk of output from the rank or node that `label` names. Returns the completed lines, prefixed with the label
+    /// unless it is empty. A `chunk` of `None` marks the end of that output, and its unfinished lines are then returned.
     pub fn push(&mut self, label: &str, chunk: Option<LogChunk>) -> Vec<u8> {
         let lines = match chunk {
             Some(chunk) => {

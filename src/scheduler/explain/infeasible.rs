@@ -56,7 +56,8 @@ pub(in crate::scheduler) fn infeasible_class(state: &State, class: &JobClass) ->
     })
 }
 
-/// Whether the job may spread its GPUs over several workers (`--nodes any`) and one network has enough.
+/// Whether the job may spread its GPUs over several workers (`--nodes any`), and would fit that way if they were idle. The
+/// workers must all be on the same network.
 fn fits_spread(state: &State, class: &JobClass) -> bool {
     let workers = (0..).zip(state.workers.iter()).filter_map(|(slot, (id, worker))| {
         Some((slot, Capacity::full(*id, worker), eligible_gpus(class, worker)?))
@@ -65,8 +66,8 @@ fn fits_spread(state: &State, class: &JobClass) -> bool {
         && spread_gpus(state, &class.request, workers.collect()).is_some()
 }
 
-/// Sums a per-worker quantity, such as GPUs, within each network of workers, and returns the largest sum. A worker that is in no
-/// network counts on its own.
+/// Returns the most that one multi-node job could get of a resource, such as GPUs; `count` gives each worker's amount. A job's
+/// workers must share a network, so this is the largest total of any network. A worker without a network counts on its own.
 fn max_per_network(workers: &[&Worker], count: impl Fn(&Worker) -> usize) -> usize {
     let mut networks: BTreeMap<&str, usize> = BTreeMap::new();
     for worker in workers {
@@ -117,7 +118,8 @@ fn shortage(state: &State, class: &JobClass) -> String {
     }
 }
 
-/// Returns a message if no GPU has as much VRAM as the job requests. It is reported instead of a shortage in the number of GPUs.
+/// Returns an error message if no GPU has as much VRAM as the job requests. The user sees it instead of a message about too few
+/// GPUs, which would hide the real cause.
 fn vram_shortage(workers: &[&Worker], request: &Request) -> Option<String> {
     let memory = request.gpus.memory.filter(|_| request.gpus.count > 0)?;
     let any_size = GpuRequest { memory: None, ..request.gpus.clone() };

@@ -1,8 +1,9 @@
-//! Stops a job from breaking one GPU after another.
+//! Counts the GPU faults of each job. A job that keeps causing them fails, so that its retries cannot break one GPU after
+//! another.
 
 use crate::model::{Attempt, GpuFaults, GpuUuid, Timestamp};
 
-/// Returns a job's fault record after `attempt` ended with a GPU fault.
+/// Adds the GPU fault that ended `attempt` to the job's earlier faults (`before`). The result says whether the job must now fail.
 ///
 /// A job fails at its second GPU fault, unless bad hardware explains both faults. That is so if both attempts used the same
 /// single GPU, or if the second was already placed when the first failed (one failing machine ends many tasks at once).

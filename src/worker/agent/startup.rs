@@ -11,9 +11,10 @@ use crate::worker::{
     orphans::{self, Proof},
 };
 
-/// Ensures that a worker with a new identity inherits no running jobs. If an earlier data directory at this path was deleted, its
-/// jobs are killed, because their worker cannot return. Fails if running jobs still have records in the directory, because they
-/// may belong to another live worker.
+/// Ensures that no jobs still run from the data directory `root` before the agent registers as a new worker.
+///
+/// Fails if the directory lists running attempts (`found`), because they may belong to another live worker. Otherwise kills any
+/// jobs left from a deleted directory at the same path, because their worker cannot return.
 pub async fn ensure_idle(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
     let live = found.iter().filter(|found| found.is_live()).count();
     if live > 0 {

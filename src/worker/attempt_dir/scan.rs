@@ -9,7 +9,8 @@ use crate::{model::AttemptId, worker::process::Process};
 #[derive(Clone, Debug)]
 pub struct Found {
     pub attempt: AttemptId,
-    /// The launch record; `None` if the agent crashed while writing it, in which case the attempt never started.
+    /// The saved settings for starting the attempt, such as its command and environment. `None` if the agent crashed while saving
+    /// them, in which case the attempt never started.
     pub launch: Option<Launch>,
     pub state: FoundState,
 }
@@ -23,7 +24,7 @@ impl Found {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FoundState {
-    /// The attempt has not started, and cannot start from this directory.
+    /// The attempt never started. Its directory is marked as cancelled, so a delayed shim (supervisor process) cannot start it.
     NeverStarted,
     Running {
         shim: Process,
@@ -36,7 +37,8 @@ pub enum FoundState {
     Ended(Exit),
 }
 
-/// Returns all attempts in `attempts/`. Cancels those that no shim has taken ownership of, so that none can start after the scan.
+/// Returns all attempts in the worker's `attempts/` directory. If an attempt's shim (supervisor process) has not yet registered
+/// there, cancels the attempt, so that it cannot start unnoticed after the scan.
 pub fn scan(dir: &DataDir, boot_id: &str) -> io::Result<Vec<Found>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir.attempts())? {
@@ -69,8 +71,8 @@ fn find_state(attempt: &AttemptDir, boot_id: &str) -> io::Result<FoundState> {
     }
 }
 
-/// Marks a job as ended by a system shutdown if it was terminated before the last reboot and its result was never committed. Its
-/// shim may have been killed before it could detect the shutdown.
+/// Changes an attempt's result to "ended by a system shutdown" if it was killed unexpectedly and the machine rebooted before the
+/// controllers recorded the result. The attempt's shim normally detects a shutdown, but may have been killed too soon.
 fn attribute_to_reboot(attempt: &AttemptDir, mut exit: Exit, boot_id: &str) -> Exit {
     let was_killed = exit.ended == Ended::Signal(libc::SIGKILL) && !exit.oom_killed;
     if exit.stopped.is_none()

@@ -1,4 +1,5 @@
-//! Classifies the environment variables that jobs may receive.
+//! Defines which environment variables a job inherits from the agent, and which of a job's variables must not reach the Docker
+//! client.
 
 /// The search path of a job that has no `PATH`.
 pub const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";

@@ -35,9 +35,9 @@ pub struct Members {
     all: Vec<Member>,
     /// The exits of the main processes, in chronological order.
     ends: Vec<End>,
-    /// A stop signal has been sent, and may be the cause of any later exit.
+    /// Whether the job has been sent a stop signal. A later exit may then be due to that signal and not to a failure of the job.
     pub signalled: bool,
-    /// `docker run` could not connect to the daemon, so there is no container to remove.
+    /// Whether `docker run` failed to connect to the daemon. If so, there is no container to remove.
     pub container_never_started: bool,
 }
 
@@ -56,7 +56,8 @@ struct End {
     signalled: bool,
 }
 
-/// Number of bytes at the end of an output that are searched for error messages.
+/// Number of bytes at the end of a process's output that are searched for the cause of a failure, such as a Docker error or a
+/// port conflict.
 const ERROR_SCAN_BYTES: u64 = 64 << 10;
 const PORT_TAKEN: [&str; 2] = ["ddress already in use", "EADDRINUSE"];
 
@@ -130,8 +131,10 @@ impl Members {
         self.all.iter().any(|member| member.is_alive)
     }
 
-    /// Returns the job's result once a main process has failed or all have exited. Prefers the first informative failure: ranks
-    /// usually exit with code 1 merely because a peer died.
+    /// Returns the job's result once a main process has failed or all have exited.
+    ///
+    /// Among several failures, picks the likeliest cause. It prefers one from before any stop signal, then one other than exit
+    /// code 1, then the earliest. Ranks usually exit with code 1 merely because a peer died.
     pub fn result(&self) -> Option<Ended> {
         let failures = self.ends.iter().filter(|end| end.ended != Ended::Exit(0));
         match failures.min_by_key(|end| (end.signalled, end.ended == Ended::Exit(1))) {
@@ -153,7 +156,7 @@ impl Members {
             .any(|member| member.recent_output().is_ok_and(|text| is_port_conflict(&text, port)))
     }
 
-    /// Searches the outputs for a known cause of failure.
+    /// Searches the end of each main process's output for a well-known error message that explains why the job failed.
     pub fn find_symptom(&self) -> Option<Finding> {
         let outputs = self.all.iter().filter_map(|member| member.recent_output().ok());
         outputs.filter_map(|text| symptom::find(&text)).min_by_key(|finding| finding.symptom)
@@ -224,7 +227,8 @@ impl Member {
         Ok(Member { rank, main, output, is_alive: true })
     }
 
-    /// Returns the Docker error that caused this exit code, or `None` if the code came from the job itself.
+    /// Returns Docker's own error if that is why `docker run` exited with `code`. Returns `None` if the exit code came from the
+    /// job.
     fn docker_failure(&self, code: i32, launch: &Launch) -> Option<RunFailure> {
         launch.container.as_ref()?.failure(code, &self.recent_output().ok()?)
     }

@@ -28,8 +28,8 @@ pub enum StopStep {
 }
 
 impl Escalation {
-    /// Schedules a job's stop. The stop signal follows the time allowed for a checkpoint (`notice`), and SIGKILL follows a
-    /// further grace period.
+    /// Schedules the signals that stop a job. The job first gets the time `notice` to save a checkpoint. It then receives the
+    /// stop signal, and has the time `grace` to exit before SIGKILL.
     pub fn new(now: BootTime, notice: Millis, grace: Millis) -> Escalation {
         let begin = now + notice;
         let kill_at = begin + grace;
@@ -56,7 +56,8 @@ impl Escalation {
         self.next_kill = self.next_kill.min(self.kill_at.max(now));
     }
 
-    /// Schedules an immediate signal for the remaining processes, because the main process has exited.
+    /// Speeds up the stop once the main process has exited. The remaining processes get the stop signal at once, and only a short
+    /// grace period before SIGKILL.
     pub fn main_ended(&mut self, now: BootTime) {
         self.shorten(now, Millis(0), LEFTOVERS_GRACE);
         self.signal_main_at = None;
