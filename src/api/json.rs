@@ -27,8 +27,8 @@ pub fn rfc3339(millis: u64) -> String {
     }
 }
 
-/// Formats a timestamp, duration or CPU count for users; `newtype` is the name of its Rust type. Durations are not rounded, so
-/// they can be passed back as input.
+/// Converts an integer to a readable timestamp, duration or number of cores, according to the name of its Rust type, `newtype`.
+/// Other values are unchanged. Durations are not rounded, so they can be passed back as input.
 fn with_unit(newtype: &str, value: Value) -> Value {
     let Some(number) = value.as_u64() else { return value };
     match (newtype, number % 1000) {

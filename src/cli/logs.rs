@@ -140,8 +140,8 @@ async fn read(
     }
 }
 
-/// Returns the task whose logs to show; a job ID selects the job's first task. Also returns the job spec, unless the user
-/// selected one rank or node.
+/// Returns the task whose logs to show; a job ID selects the job's first task. Unless the user selected one rank or node, also
+/// returns the job spec, which tells the caller how many tasks, nodes and ranks there are.
 async fn task(
     args: &LogsArgs,
     session: &mut Session<'_>,

@@ -32,7 +32,7 @@ pub struct AuditRecord {
     /// A sequence number that increases, even across controller restarts.
     pub number: u64,
     pub at: Timestamp,
-    /// The caller's name and token.
+    /// The caller: a user name followed by the token's name or the uid, or `cluster`.
     pub who: String,
     pub user: Option<UserName>,
     pub from: Option<IpAddr>,
@@ -72,8 +72,8 @@ impl AuditLog {
         AuditLog { clock: Arc::new(clock), buffer: Arc::new(buffer) }
     }
 
-    /// Buffers an audit record for `drigs events`, with a new sequence number and the current time. Only denied requests, and
-    /// successful ones whose user is not in the Raft log, are kept.
+    /// Buffers an audit record for `drigs events`, with a new sequence number and the current time. Keeps only denied and
+    /// successful requests. Skips a successful submit, cancel or hold, because the Raft log already records who requested it.
     pub fn keep<T>(&self, record: AuditRecord, result: &Result<T, ApiError>) {
         let denied = match result {
             Ok(_) if matches!(record.what, SUBMIT | CANCEL | HOLD) => return,

@@ -42,8 +42,8 @@ pub struct Leases {
 
 /// Granularity of the VRAM measurements passed to the planner, in bytes.
 const VRAM_GRANULARITY: u64 = 64 << 20;
-/// Divisor for the tolerated clock drift between machines: 32 allows clock rates to differ by 1/32. That is far above real drift,
-/// and cheap to allow.
+/// Timeouts get a margin of one part in this many, because clocks on different machines run at slightly different rates. The
+/// margin is far above real drift, and costs little.
 const CLOCK_TOLERANCE: u64 = 32;
 
 impl Lease {
@@ -67,8 +67,8 @@ impl Lease {
     }
 }
 
-/// Rounds a VRAM reading for the scheduler. VRAM with no known owner counts as used by DRIGS jobs, which affects scheduling only
-/// if the jobs then exceed their allocation.
+/// Rounds a GPU's VRAM usage down for the scheduler. Used VRAM counts toward DRIGS jobs unless it is known to belong to other
+/// programs. Overcounting affects scheduling only if the jobs then appear to exceed their allocation.
 fn measured(usage: &GpuUsage) -> MeasuredVram {
     let round_down = |bytes: Bytes| Bytes(bytes.0 / VRAM_GRANULARITY * VRAM_GRANULARITY);
     MeasuredVram {
@@ -155,7 +155,8 @@ impl Leases {
         self.isolation.get(&worker)
     }
 
-    /// Records the current GPU usage of `worker`, and any driver problem that may hide further GPUs.
+    /// Records the current GPU usage of `worker`. `trouble` describes a driver error, if any, because of which the worker may
+    /// have more GPUs than it reports.
     pub fn record_gpus(&mut self, worker: WorkerId, usage: &[GpuUsage], trouble: Option<&String>) {
         match trouble {
             Some(reason) => self.gpu_trouble.insert(worker, reason.clone()),
@@ -226,9 +227,12 @@ impl Leases {
 
     /// Returns the time by which an attempt on an unreachable worker has certainly stopped, or `None` if it may run indefinitely.
     ///
-    /// The wait starts at the last contact. It adds the job's `lost_after` timeout with a margin for clock drift, the stop grace
-    /// period, and one lease period in which the previous leader may still have sent assignments. `granted` is the longest lease
-    /// that any leader gave the worker.
+    /// That is the time of the last contact, plus:
+    /// - the job's `lost_after` timeout, with a margin for clock drift;
+    /// - the grace period for stopping the job;
+    /// - one lease period, in which the previous leader may still have sent assignments.
+    ///
+    /// `granted` is the longest lease that any leader gave the worker. It is used if it exceeds this leader's lease period.
     pub fn given_up_at(
         &self,
         worker: WorkerId,

@@ -35,7 +35,7 @@ struct Forwarder {
     raft: Raft,
     token: Option<String>,
     connector: Connector,
-    /// Clients of the other controllers, by address and deadline.
+    /// Cached clients for calling other controllers. Each client has a fixed timeout, so the key is the address and the timeout.
     clients: Mutex<BTreeMap<(String, Duration), Client>>,
 }
 
@@ -47,9 +47,10 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 const LEADERLESS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout of one try to forward a call to the leader.
 const TRY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum timeout of a forwarded long poll, which must return before the leader is considered unresponsive.
+/// Maximum time for which the leader may hold a forwarded long poll. The reply must arrive before the forwarding controller times
+/// out and treats the leader as unresponsive.
 const MAX_FORWARDED_POLL: Duration = Duration::from_millis(2500);
-/// Deadline for reading another controller's unreplicated data.
+/// Timeout for fetching data that each controller keeps locally, such as audit records and GPU measurements.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Handler for Router {
@@ -97,7 +98,8 @@ impl Router {
         })
     }
 
-    /// Gives a job action an idempotency key if the cluster supports keys, so that it can be retried.
+    /// Routes a request to act on a job, such as cancelling it. First adds an idempotency key if there is none and the cluster
+    /// supports keys, so that a retry cannot apply the action twice.
     fn act_with_key(&self, mut request: ActRequest) -> Answer<Reply> {
         if self.0.local.replica.supports_action_keys() {
             request.key.get_or_insert_with(new_key);

@@ -50,7 +50,8 @@ pub fn next_generation(id: &str, tag: u32) -> String {
     format!("{root}-g{}-{tags}{tag:08x}", generation + 1)
 }
 
-/// Returns the Raft term at which a recovered cluster starts: the beginning of the next block of terms after `term`.
+/// Returns the Raft term at which a recovered cluster starts: the next multiple of `TERMS_PER_GENERATION` above `term`. The jump
+/// keeps it ahead of controllers from before the recovery.
 pub fn first_term_after(term: u64) -> u64 {
     (term / TERMS_PER_GENERATION + 1) * TERMS_PER_GENERATION
 }
@@ -64,8 +65,8 @@ struct ParsedId<'a> {
 }
 
 impl ParsedId<'_> {
-    /// Returns the random tag of the recovery that started the given generation, if the id includes it. Generation 1 is the
-    /// original cluster and has no tag.
+    /// Returns the random suffix that one recovery added to the cluster id, if the id includes it. `generation` is 2 for the
+    /// first recovery, 3 for the second, and so on. Generation 1 is the original cluster and has no suffix.
     fn tag(&self, generation: u64) -> Option<&str> {
         let later = usize::try_from(self.generation.checked_sub(generation)?).ok()?;
         self.tags.iter().rev().nth(later).copied()

@@ -52,7 +52,7 @@ impl Raft {
         Ok(Raft { inner: Replica::open(config).await? })
     }
 
-    /// Exits the process with [`Fatal::CORE`], so that another controller can take over.
+    /// Exits the process, so that another controller can take over. Uses the exit code for a stuck controller, [`Fatal::CORE`].
     pub fn give_up(&self, reason: String) {
         self.inner.alarm.raise(Fatal { exit_code: Fatal::CORE, message: reason });
     }
@@ -139,7 +139,8 @@ impl Raft {
         self.inner.proposer.drain().await;
     }
 
-    /// Closes the replication streams from the leader, which would otherwise block a graceful server shutdown.
+    /// Closes the gRPC streams on which this controller receives log entries from the leader. A graceful server shutdown would
+    /// otherwise keep waiting for them to end.
     pub fn leave(&self) {
         self.inner.leaving.cancel();
     }

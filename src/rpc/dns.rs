@@ -72,7 +72,8 @@ impl NameState {
         true
     }
 
-    /// Records the result of a DNS lookup. An empty address list is a failure, which is ignored if a newer lookup has started.
+    /// Records the result of the DNS lookup that began at `started`. An empty `addresses` means that it failed. A failure is
+    /// ignored if a newer lookup has started.
     fn finish(&mut self, started: Instant, addresses: Vec<SocketAddr>) {
         self.threads -= 1;
         if !addresses.is_empty() {
@@ -132,7 +133,8 @@ pub async fn resolve(name: &str, timeout: Duration) -> Resolved {
     state.borrow().result()
 }
 
-/// Whether `name` is an IP address or DNS has answered for it. Starts a lookup otherwise.
+/// Whether `name` needs no wait for DNS, because it is an IP address or a lookup has already succeeded or failed. If not, starts
+/// a lookup in the background.
 pub fn is_answered(name: &str) -> bool {
     let state = NAMES.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned();
     let answered = name.parse::<SocketAddr>().is_ok()

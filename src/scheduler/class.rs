@@ -39,7 +39,7 @@ impl ClassId {
         ClassId(hasher.finish())
     }
 
-    /// Returns the next id to probe after a hash collision.
+    /// Returns this id plus one. It is the next id to try when two different job classes have the same hash.
     pub fn next(self) -> Self {
         ClassId(self.0.wrapping_add(1))
     }

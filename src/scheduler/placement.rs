@@ -11,11 +11,12 @@ use crate::{
     },
 };
 
-/// Scores workers by the active placement rule.
+/// Ranks the workers that a job could run on, using the configured placement rule, such as best fit or spread.
 #[derive(Debug, Default)]
 pub(super) struct Scorer {
     pub placement: PlacementRule,
-    /// Expected future requests. Present only with [`PlacementRule::Fragmentation`].
+    /// The resource requests that future jobs are expected to make. Set only for [`PlacementRule::Fragmentation`], which avoids
+    /// leaving free resources that those jobs could not use.
     pub forecast: Option<Forecast>,
 }
 

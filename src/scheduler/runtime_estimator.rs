@@ -17,12 +17,13 @@ const PRIOR_JOBS: f64 = 6.0;
 /// Assumed fraction of jobs that finish in each run-time bucket, before any are observed. At this rate, half of the remaining
 /// jobs finish whenever the run time doubles.
 const PRIOR_END_RATE: f64 = 0.3;
-/// When estimating run times for jobs of one size, the statistics of the whole cluster count as this many extra samples.
+/// How strongly the run-time estimate for one job size is pulled toward that of all jobs, which matters when the size has little
+/// history. All jobs together weigh as much as this many finished jobs of that size.
 const GLOBAL_WEIGHT: f64 = 3.0;
 /// Jobs of one user and size that are submitted at most this far apart count as one parameter sweep.
 const SWEEP_GAP: Millis = Millis(10 * 60_000);
-/// When estimating run times for one parameter sweep, the statistics of all jobs of similar size count as this many extra
-/// samples.
+/// How strongly the run-time estimate for one parameter sweep is pulled toward that of all jobs of similar size. Together, those
+/// weigh as much as this many finished jobs of the sweep.
 const SIZE_WEIGHT: f64 = 4.0;
 
 /// Predicts a job's remaining run time from the time that the job has already run.
@@ -32,8 +33,8 @@ const SIZE_WEIGHT: f64 = 4.0;
 #[derive(Clone, Debug)]
 pub(super) struct RuntimeEstimator {
     remaining: [[Millis; LEVELS]; SIZES],
-    /// For each unfinished parameter sweep with observed run times, a job's expected remaining time by how long it has already
-    /// run.
+    /// One lookup table for each unfinished parameter sweep with observed run times. It maps how long a job has run to its
+    /// expected remaining time.
     sweeps: Sweeps<[Millis; LEVELS]>,
     /// Total run time and number of earlier jobs, by user and job name.
     by_name: BTreeMap<(UserName, String), (Millis, u64)>,
@@ -171,7 +172,8 @@ fn sweeps(state: &State) -> Sweeps<SweepStats> {
     sweeps
 }
 
-/// Returns the run-time histogram of the job's parameter sweep, unless the sweep is finished or has only one task.
+/// Returns the run-time histogram of the job's parameter sweep, so that the caller can add a sample. Returns `None` if the sweep
+/// needs no estimate of its own, because it has finished or has only one task.
 fn sweep_levels<'a>(sweeps: &'a mut Sweeps<SweepStats>, job: &Job) -> Option<&'a mut Levels> {
     let sweeps = sweeps.get_mut(&(job.user.clone(), size_class(job)))?;
     let index = find_sweep(sweeps, job.submitted_at)?;
@@ -217,8 +219,11 @@ fn blend(own: &Levels, others: &Levels, weight: f64, level: usize) -> impl Itera
     })
 }
 
-/// Estimates the remaining run time of a job that has reached a given run-time bucket. The estimate is the time spent per
-/// finished job from there up to a cutoff, using the cutoff that minimizes it (the inverse Gittins index).
+/// Estimates the remaining run time of a job whose run time so far falls in histogram bucket `level`.
+///
+/// First smooths the histogram `own` with `others`, which counts as `weight` jobs. Then, for each range of buckets that starts at
+/// `level`, divides the time that jobs spent in the range by the number that finished in it. The smallest result is the estimate
+/// (the inverse Gittins index).
 fn expected(own: &Levels, others: &Levels, weight: f64, level: usize) -> Millis {
     let mut sum = Level::default();
     let mut min = f64::INFINITY;

@@ -87,8 +87,8 @@ impl State {
         }
     }
 
-    /// Returns the resources allocated on a worker since it last registered. A worker can re-register with less capacity than its
-    /// attempts already hold, so overcommitment is a bug only if newer allocations add to it.
+    /// Sums the resources held by attempts that were placed on a worker after it last registered, to check for overcommitment.
+    /// Older attempts are left out, because a worker may re-register with less capacity than they already hold.
     fn allocated_since_registration(&self, id: WorkerId, worker: &Worker) -> Used {
         let mut added = Used::default();
         let attempts = self.attempts_on(id).filter_map(|attempt| self.live_attempt(attempt));
@@ -98,7 +98,8 @@ impl State {
         added
     }
 
-    /// Checks that the attempts queued on each worker in advance belong to one job, and that the first of them does not fit yet.
+    /// Checks the prefetched attempts: those sent to a busy worker early, to start as soon as resources are free. On each worker
+    /// they must belong to one job, and the first must not fit yet.
     fn check_prefetch_queues(&self) {
         for (id, worker) in self.workers.iter() {
             let mut jobs = BTreeSet::new();

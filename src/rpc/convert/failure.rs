@@ -13,7 +13,8 @@ use crate::rpc::{
 /// Header that marks an error as coming from a controller. The status code alone cannot show that, because gRPC libraries use the
 /// same codes for broken connections.
 const KIND_HEADER: &str = "drigs-error";
-/// Header with the Raft log position at which a request was rejected.
+/// Header that is set when the state machine rejects a request. It identifies the request's Raft log entry by index, term and
+/// node.
 const POSITION_HEADER: &str = "drigs-at";
 /// Header with the retry delay in milliseconds, as read by gRPC's built-in retries (gRFC A6).
 const PUSHBACK_HEADER: &str = "grpc-retry-pushback-ms";
@@ -112,7 +113,8 @@ pub(crate) fn too_large(length: impl fmt::Display, limit: impl fmt::Display) -> 
     format!("the message is {length} bytes; the limit is {limit} bytes")
 }
 
-/// Rewrites tonic's `Error, decoded message length too large: found 17 bytes, the limit is: 16 bytes`.
+/// Turns tonic's error about an oversized gRPC message into a message for users, with the same size and limit. The input looks
+/// like `Error, decoded message length too large: found 17 bytes, the limit is: 16 bytes`.
 fn reword_size_error(message: &str) -> String {
     let numbers: Vec<&str> =
         message.split(|c: char| !c.is_ascii_digit()).filter(|digits| !digits.is_empty()).collect();

@@ -84,7 +84,7 @@ pub(crate) struct Connection {
     caller: Caller,
     abort: CancellationToken,
     aborted: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// Tracks the wait for the client's HTTP/2 preface; `None` once the preface has arrived.
+    /// The deadline for the client's opening HTTP/2 bytes (the preface), and how many have arrived. `None` once all have.
     preface: Option<PendingPreface>,
 }
 
@@ -205,8 +205,8 @@ impl Caller {
         Caller::of(call).map(|caller| caller.peer(has_header)).unwrap_or_default()
     }
 
-    /// Returns the caller's address and uid for one call on this connection. A call from a browser is always marked cross-origin,
-    /// because the gRPC port serves no web pages.
+    /// Returns the caller's address and uid for one call on this connection. A call with an `Origin` header is marked
+    /// cross-origin, and so needs a token. It must come from another site's web page, because the gRPC port serves none.
     pub fn peer(&self, has_header: impl Fn(&str) -> bool) -> Peer {
         Peer { cross_origin: has_header("origin"), ..self.peer }.without_proxy_uid(has_header)
     }

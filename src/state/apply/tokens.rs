@@ -7,8 +7,8 @@ use crate::state::{Event, Outcome, Rejection, State};
 
 /// Maximum number of tokens. Each join creates one, so the holder of a join token could otherwise exhaust memory.
 const MAX_TOKENS: usize = 100_000;
-/// Minimum time for which expired tokens, and tokens of unregistered workers, are kept. While an expired token is kept, its
-/// holder is told that it has expired instead of that it is unknown.
+/// Minimum time for which a token is kept after it expires, so that its holder is told "expired" instead of "unknown". Worker
+/// tokens never expire; one may be deleted when it is this old and its worker is not registered.
 const RETENTION: Millis = Millis::from_hours(30 * 24);
 
 impl State {

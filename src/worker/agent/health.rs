@@ -9,7 +9,7 @@ use crate::model::AttemptId;
 
 #[derive(Default)]
 pub struct Health {
-    /// While the worker is unhealthy: the reason, and the time of the next probe.
+    /// Why the worker cannot start jobs, and when to test again whether its data directory is writable. `None` while healthy.
     problem: Option<(String, Instant)>,
     backoff: Duration,
 }
@@ -22,7 +22,8 @@ impl Health {
         self.problem.as_ref().map(|(reason, _)| reason.as_str())
     }
 
-    /// Marks the worker unhealthy. Further failures before the next probe share the cause, and do not extend the backoff.
+    /// Marks the worker unhealthy after a job failed to start, and schedules a health check. Does nothing if it is already
+    /// unhealthy: further failures share the cause, and should not delay the check.
     pub fn start_failed(&mut self, attempt: AttemptId, message: &str) {
         if self.problem.is_none() {
             warn!(%attempt, message, "cannot start attempts; marking the worker unhealthy");

@@ -21,8 +21,8 @@ use crate::worker::{orphans, process::Process};
 
 const OUTPUT: &str = "output";
 const PROBE_BYTES: usize = 1 << 18;
-/// How old an attempt without a `shim.json` must be before `/proc` is searched for its processes. A normal start writes that file
-/// within milliseconds.
+/// Time allowed for a new attempt's supervising process to create `shim.json`, which normally takes milliseconds. If the file is
+/// missing after that, it may have been deleted, so `/proc` is searched for the attempt's processes.
 const CLAIM_DELAY: Millis = Millis::from_secs(5);
 
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ pub struct AttemptDir {
     path: PathBuf,
 }
 
-/// A record that has been written, but not yet synced to disk.
+/// An attempt's exit status that has been written to a file, but not yet synced to disk.
 #[derive(Debug)]
 pub struct Unsynced {
     file: File,
@@ -161,7 +161,8 @@ impl DataDir {
         }
     }
 
-    /// Checks for free disk space by writing more than one attempt needs, so that the next start does not fill the disk again.
+    /// Checks for free disk space by writing and deleting a test file. The file is larger than starting one attempt requires, so
+    /// that the next start does not fill the disk again.
     pub fn probe(&self) -> io::Result<()> {
         let path = self.attempts().join("probe");
         let written = File::create(&path).and_then(|mut file| file.write_all(&[0; PROBE_BYTES]));
@@ -234,7 +235,8 @@ impl AttemptDir {
         file.write_all(format!("drigs: {text}\n").as_bytes())
     }
 
-    /// Creates the attempt's directory and launch record. Returns `false`, and changes nothing, if the directory exists.
+    /// Creates the attempt's directory, with any uploaded files and with `launch.json`, which says how to start the job. Returns
+    /// `false`, and changes nothing, if the directory exists.
     pub fn create(&self, launch: Launch, boot_id: &str) -> io::Result<bool> {
         match DirBuilder::new().mode(0o700).create(&self.path) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(false),
@@ -266,7 +268,8 @@ impl AttemptDir {
         self.path.ancestors().take(3).try_for_each(files::allow_traversal)
     }
 
-    /// Reads `launch.json`. If the file is unreadable or incomplete, no shim can start the attempt from it.
+    /// Reads the settings for starting the job from `launch.json`. If the file is unreadable or incomplete, the job cannot be
+    /// started from it.
     pub fn prepared(&self) -> io::Result<Prepared> {
         Ok(serde_json::from_slice(&fs::read(self.path.join("launch.json"))?)?)
     }
@@ -314,20 +317,23 @@ impl AttemptDir {
         }
     }
 
-    /// Reads the request to stop the attempt. A full disk can leave requests in two files; the one with the shorter timeout is
-    /// then the newer one, and wins.
+    /// Reads the request to stop the attempt from `intent.json`, or from `shim.json`, where it goes when the disk is full. If
+    /// both hold a request, the one with the shorter timeout is newer, and wins.
     pub fn intent(&self) -> Option<Intent> {
         let file: Option<Intent> = read_complete(&self.path.join("intent.json"));
         [file, self.read_from_claim()].into_iter().flatten().min_by_key(Intent::timeout)
     }
 
-    /// Writes the exit record durably. The rename precedes the sync, so that common file systems need only one journal commit.
+    /// Writes how the attempt ended to `exit.json`, and syncs it to disk. A temporary file is renamed into place before the sync,
+    /// so that common file systems need only one journal commit.
     pub fn write_exit(&self, exit: &Exit) -> io::Result<()> {
         self.publish_exit(exit)?.sync()
     }
 
-    /// Makes the exit record visible to readers; it is durable only after [`Unsynced::sync`]. On a full disk, a final record is
-    /// appended to `shim.json`, whose allocated block has space for it.
+    /// Writes how the attempt ended to `exit.json`. Readers see it at once, but it is durable only after [`Unsynced::sync`].
+    ///
+    /// If the disk is full and no killable process remains, appends the result to `shim.json` instead. That file's disk block is
+    /// already allocated and has space for it.
     pub fn publish_exit(&self, exit: &Exit) -> io::Result<Unsynced> {
         let directory = File::open(&self.path)?;
         let file = match self.replace("exit.json", exit) {
@@ -346,8 +352,8 @@ impl AttemptDir {
         Ok(claim)
     }
 
-    /// Returns the last JSON line of `shim.json` that parses as `T`. Records are appended to that file when the disk is full, and
-    /// their types differ in their fields.
+    /// Reads a stop request or exit status that was appended to `shim.json` because the disk was full. Returns the last line that
+    /// parses as `T`; the two kinds have different fields, so they cannot be confused.
     fn read_from_claim<T: DeserializeOwned>(&self) -> Option<T> {
         let claim = fs::read_to_string(self.path.join("shim.json")).ok()?;
         claim.lines().rev().find_map(|line| serde_json::from_str(line).ok())
@@ -392,8 +398,8 @@ impl AttemptDir {
         })
     }
 
-    /// Returns the state of an attempt that has no `shim.json`. Such an attempt has no processes, unless someone deleted the
-    /// file.
+    /// Returns the state of an attempt without `shim.json`, the file that its supervising process creates before starting the
+    /// job. Such an attempt has no processes, unless someone deleted the file.
     fn unclaimed(&self, boot_id: &str) -> Status {
         let Ok(prepared) = self.prepared() else { return Status::Unclaimed };
         if prepared.boot_id != boot_id {
@@ -406,7 +412,8 @@ impl AttemptDir {
         }
     }
 
-    /// Prevents the attempt from ever starting, by creating `shim.json` before a shim can. Returns `false` if the file exists.
+    /// Prevents the attempt from ever starting. A shim (supervising process) starts the job only if it is the first to create
+    /// `shim.json`, so this creates the file before it can. Returns `false` if the file exists.
     pub fn void(&self, boot_id: &str) -> io::Result<bool> {
         let claim = Claim { boot_id: boot_id.to_owned(), shim: None };
         match self.claim(&claim) {
@@ -415,8 +422,8 @@ impl AttemptDir {
         }
     }
 
-    /// Prevents the attempt from starting when the disk is full. Creates `shim.json` as a hard link to `launch.json`, which needs
-    /// no disk space.
+    /// Prevents the attempt from starting, like `void`, but works on a full disk. An existing `shim.json` blocks the start, so
+    /// this creates it as a hard link to `launch.json`, which needs no disk space.
     fn void_on_full_disk(&self) -> io::Result<bool> {
         match fs::hard_link(self.path.join("launch.json"), self.path.join("shim.json")) {
             Ok(()) => Ok(true),

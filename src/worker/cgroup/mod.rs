@@ -50,7 +50,7 @@ pub struct Groups {
     /// The hierarchies that cannot be used, each with the reason.
     problems: Vec<String>,
     device_filter: Option<DeviceFilter>,
-    /// The reason why the preferred hierarchy supports no device filter.
+    /// Why the preferred cgroup hierarchy cannot restrict which GPU devices a job may open.
     device_filter_error: Option<String>,
 }
 

@@ -23,8 +23,8 @@ use crate::{
 /// The umask of prolog and epilog programs, and of jobs that were submitted without one.
 pub const DEFAULT_UMASK: u32 = 0o022;
 
-/// Builds the settings with which a job starts as a native process. Its environment is based on the agent's, plus a new random
-/// marker that identifies the job's processes.
+/// Builds the settings with which a job starts as a native process. Its environment is based on the agent's. One added variable
+/// holds a random value, by which the job's processes can be found later.
 pub fn launch(work: &Work) -> Launch {
     let nonce = uuid::Uuid::new_v4().simple().to_string();
     launch_with(work, env::vars_os().filter_map(to_utf8), nonce)

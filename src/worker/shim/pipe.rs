@@ -10,9 +10,10 @@ use std::{
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
-/// Returns the shim's non-blocking end of a new pipe for the file `output`.
+/// Creates the pipe that a job prints to, and returns its non-blocking read end.
 ///
-/// The pipe is a deleted FIFO, so that `/proc` shows to which attempt a process prints.
+/// The pipe is a FIFO that is named after the job's log file, `output`, and deleted at once. `/proc/PID/fd` still shows that
+/// name, which tells to which attempt a process prints.
 pub fn create(output: &Path) -> io::Result<File> {
     let path = output.with_extension("pipe");
     mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
@@ -26,12 +27,13 @@ pub fn create(output: &Path) -> io::Result<File> {
     Ok(reader)
 }
 
-/// Opens the job's blocking end of `pipe`.
+/// Opens a blocking write end of `pipe`, for use as the job's stdout and stderr.
 pub fn open_writer(pipe: BorrowedFd<'_>) -> io::Result<File> {
     OpenOptions::new().write(true).open(format!("/proc/self/fd/{}", pipe.as_raw_fd()))
 }
 
-/// The target of `/proc/PID/fd/1` for a process that prints to `output`.
+/// Returns the path that `/proc/PID/fd` shows for the pipe that feeds the log file `output`. It is used to find the processes
+/// that print to a job's log.
 pub fn proc_link(output: &Path) -> PathBuf {
     output.with_extension("pipe (deleted)")
 }

@@ -179,7 +179,7 @@ async fn send(commands: &mpsc::Sender<Command>, command: Command) -> Result<(), 
 }
 
 impl Events {
-    /// Returns the next event, or `None` once the supervisor is closed. Cancel safe.
+    /// Waits for the next state change of an attempt. Returns `None` once the supervisor is closed. Cancel safe.
     pub async fn next(&mut self) -> Option<Event> {
         self.0.recv().await
     }
@@ -205,7 +205,8 @@ fn bind(dir: &DataDir) -> io::Result<UnixDatagram> {
     UnixDatagram::bind(&path)
 }
 
-/// Writes the launch records. Returns the attempts that are ready to start, and exit records for those that failed.
+/// Creates each attempt's directory and saves the settings for starting it there. Returns the attempts that are ready to start,
+/// and a failure result for each one whose files could not be written.
 fn prepare(
     dir: &DataDir,
     boot_id: &str,

@@ -34,8 +34,8 @@ impl Contained {
 
     /// Returns the Docker error that made `docker run` exit, or `None` if the exit code came from the job itself.
     ///
-    /// Asks the daemon for the container's state before parsing the output, because a job can produce the same text and exit code
-    /// as the Docker client, and the client's wording changes between versions.
+    /// The output alone cannot tell these apart. A job can produce the same text and exit code as the Docker client, and the
+    /// client's wording changes between versions. So this first asks the daemon whether the container exited with `code`.
     pub fn failure(&self, code: i32, output: &str) -> Option<RunFailure> {
         if code != REFUSED && code != CLIENT_ERROR {
             return None;

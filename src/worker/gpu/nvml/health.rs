@@ -74,7 +74,7 @@ impl HealthTracker {
         self.known.iter().map(|known| known.gpu.clone()).collect()
     }
 
-    /// Returns the UUID of the physical card of every current or removed GPU.
+    /// Maps each GPU's UUID to that of its physical card. Includes GPUs that no longer exist because the MIG layout changed.
     pub fn cards(&self) -> BTreeMap<GpuUuid, String> {
         let known = self.known.iter().map(|known| (known.gpu.uuid.clone(), known.card.clone()));
         self.removed.clone().into_iter().chain(known).collect()
@@ -181,7 +181,8 @@ impl Poll {
         }
     }
 
-    /// Quarantines known cards that the driver no longer lists. Returns the errors of cards that have never been read.
+    /// Ends a poll, and quarantines known cards that the driver no longer lists. A card that has never been read successfully has
+    /// no entry to quarantine, so the errors of such cards are returned as one message.
     pub fn finish(self, tracker: &mut HealthTracker) -> Option<String> {
         let is_gone = |known: &&mut TrackedGpu| {
             !self.responded.contains(&known.card) && !self.failed.contains(&known.index)

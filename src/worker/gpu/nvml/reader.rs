@@ -299,7 +299,8 @@ impl Reader {
     }
 }
 
-/// Returns the card's `nvmlDeviceGpuRecoveryAction_t`, if the driver reports one.
+/// Returns the driver's advice for recovering the card, such as a reset or a reboot, as an `nvmlDeviceGpuRecoveryAction_t` code.
+/// Returns `None` if the driver does not report it.
 fn recovery_action(device: &Device<'_>) -> Option<u64> {
     let mut samples =
         device.field_values_for(&[FieldId(NVML_FI_DEV_GET_GPU_RECOVERY_ACTION)]).ok()?;
