@@ -34,8 +34,10 @@ pub struct ControllerServices {
 }
 
 impl ControllerServices {
-    /// Starts the controller's services, which run until the `stopping` token is cancelled. `calls` is the rate limit per access
-    /// token in requests per second; 0 disables it.
+    /// Starts the controller's services, which run until `stopping` is cancelled.
+    ///
+    /// `token` is the cluster secret; `None` disables authentication. `calls` limits the requests per second for each access
+    /// token; 0 means no limit.
     pub fn start(
         raft: Raft,
         clock: Clock,

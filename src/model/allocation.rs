@@ -31,7 +31,7 @@ pub struct GpuGrant {
 pub struct Placement {
     pub task: TaskId,
     pub slices: Vec<Slice>,
-    /// Queues the attempt on the worker, where it holds no resources until another attempt of its job ends. This saves a round
-    /// trip between short tasks.
+    /// Whether the attempt is sent to the worker before there is room for it. It waits there, holding no resources, until another
+    /// attempt of its job ends. This saves a round trip to the controller between short tasks.
     pub prefetch: bool,
 }

@@ -65,7 +65,7 @@ pub struct ComputeCapability {
 }
 
 impl Gpu {
-    /// Returns the advertised size of a GPU whose driver reports `total` VRAM.
+    /// Rounds the VRAM size that the driver reports (`total`) up to the size on the GPU's data sheet.
     ///
     /// Most cards report slightly less than a whole number of GiB (an 80 GB H100: 81559 MiB). ECC on GDDR memory takes another
     /// sixteenth (a 16 GB T4: 15360 MiB).

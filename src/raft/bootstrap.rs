@@ -27,7 +27,8 @@ pub struct Bootstrap {
     pub network: Network,
     pub core: Core,
     pub alarm: Alarm,
-    /// Publishes why bootstrap is waiting, or `None` once this controller belongs to a cluster.
+    /// Tells the rest of this controller why it has no cluster yet, for example because a peer is unreachable. Holds `None` once
+    /// it belongs to a cluster.
     pub waits_for: watch::Sender<Option<String>>,
 }
 

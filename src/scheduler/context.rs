@@ -37,7 +37,7 @@ pub(super) struct Context<'a> {
     pub plan: Plan,
     /// Attempts that are stopping, or that this round preempts.
     pub stopping: BTreeSet<AttemptId>,
-    /// This round's placements on each worker, with their deadlines.
+    /// The tasks that this round has placed on each worker: when each ends at the latest, and the resources that it takes.
     pub planned: BTreeMap<Slot, Vec<(Deadline, Resources)>>,
     /// The task indices of each job that this round placed.
     pub placed: BTreeMap<JobId, BTreeSet<u32>>,
@@ -77,7 +77,7 @@ impl<'a> Context<'a> {
         SortKey { over_guarantee, queue_priority, shares, position }
     }
 
-    /// Returns a job's sort key without the fair-share component.
+    /// Returns a waiting job's key in the scheduling order, ignoring how much of the cluster its queue and its user already hold.
     pub fn priority_key(&self, candidate: &Candidate) -> SortKey {
         SortKey { shares: (0, 0), ..self.sort_key(&candidate.subqueue, candidate.position) }
     }
@@ -91,7 +91,8 @@ impl<'a> Context<'a> {
         TimeWindow { state: self.state, job: candidate.job, now: self.view.now }
     }
 
-    /// Whether placing one more GPU task from this group of waiting jobs keeps their queue within its guaranteed number of GPUs.
+    /// Whether one more task from this group of waiting jobs fits in the GPU count that their queue is guaranteed, given the GPUs
+    /// that the queue already holds. False for jobs that need no GPU.
     pub fn fits_guarantee(&self, subqueue: &Subqueue) -> bool {
         let Some(ledger) = &self.ledger else { return false };
         let (queue, _) = self.subqueues.owner(subqueue.owner);
@@ -110,7 +111,8 @@ impl<'a> Context<'a> {
             || user_quota.is_some_and(|max| exceeds(max, ledger.user_usage(user)))
     }
 
-    /// Updates and returns the cached ranking of workers for a job class (jobs with identical requirements).
+    /// Returns the workers that can take a job of `class` (a group of jobs with identical requirements), best placement first.
+    /// The ranking is cached, and this call brings it up to date.
     pub fn refresh_hosts(&mut self, class: ClassId) -> (&mut Hosts, &Fleet) {
         let hosts = self.classes.hosts_mut(class);
         hosts.refresh(self.scorer, self.state, self.fleet);

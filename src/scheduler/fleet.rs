@@ -18,8 +18,8 @@ use crate::{
 
 /// Index of a worker in the fleet. Workers are in registration order.
 pub(super) type Slot = usize;
-/// Identifies a group of workers with the same GPUs and labels. The `fragmentation` placement rule predicts future requests per
-/// group.
+/// Identifies a group of workers with the same GPUs and labels. The `fragmentation` placement rule tries to leave free resources
+/// that future jobs can use, and it predicts those jobs separately for each group.
 pub(super) type WorkerType = usize;
 
 #[derive(Debug, Default)]
@@ -37,8 +37,8 @@ pub(super) struct Fleet {
     /// The workers' connectivity, health and measured VRAM at the last refresh, kept to detect which workers changed.
     last_view: View,
     rings: BTreeMap<Topology, Arc<Rings>>,
-    /// Whether any worker's network, rack or ephemeral status restricts, or once restricted, which workers can run a multi-node
-    /// job together.
+    /// Whether any worker seen so far was ephemeral or had a network or rack label. Never reset. While false, any workers can run
+    /// a multi-node job together, so the search can stop as soon as it has found enough.
     pub has_network_constraints: bool,
 }
 
@@ -52,15 +52,16 @@ pub(super) struct Node {
     pub version: u32,
     /// The worker's current allocations, loaded on first use.
     allocations: OnceLock<Vec<Allocation>>,
-    /// Interconnect scores of the worker's GPU sets, if the GPU topology is known.
+    /// Scores that say how well the GPUs in each subset of this worker's GPUs are linked. `None` if the links are unknown.
     pub rings: Option<Arc<Rings>>,
-    /// The group of identical workers that this worker belongs to, for the `fragmentation` placement rule.
+    /// The group of workers that have the same GPUs and labels as this one. Used to predict which jobs the worker will get.
     pub worker_type: Option<WorkerType>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
-    /// Only the worker's allocations changed; its free capacity is the same.
+    /// The attempts that hold resources on the worker may have changed, but its free capacity is the same. For example, one
+    /// attempt replaced another of the same size.
     Allocations,
     /// The worker's free capacity changed.
     Capacity,
@@ -68,7 +69,7 @@ pub(super) enum Change {
     Config,
 }
 
-/// A reader's position in the log of worker changes.
+/// Marks how far a scheduler cache has read the log of worker changes, so that it next reads only the newer ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cursor(usize);
 
@@ -214,7 +215,8 @@ impl Fleet {
         self.log_change(slot, changed);
     }
 
-    /// Returns the interconnect scores of all GPU sets in a topology. Workers with the same topology share one table.
+    /// Returns a table that scores each subset of a machine's GPUs by how well they are linked. Workers with the same GPU
+    /// topology share one table.
     fn rings_of(&mut self, topology: &Topology) -> Arc<Rings> {
         self.rings.entry(topology.clone()).or_insert_with(|| Arc::new(Rings::new(topology))).clone()
     }

@@ -58,7 +58,8 @@ impl View {
 pub struct Plan {
     /// New placements, in scheduling order. They must be applied in this order.
     pub placements: Vec<Placement>,
-    /// Attempts that were queued on a worker in advance but are stuck there, and must be taken back.
+    /// Attempts to take back from workers, where they were queued in advance to wait for room. Either the worker accepts no new
+    /// tasks, or the attempt has waited too long and fits on another worker.
     pub recalls: Vec<AttemptId>,
     /// Attempts to preempt.
     pub preemptions: Vec<AttemptId>,
@@ -76,6 +77,6 @@ pub struct Plan {
 pub struct Reserved {
     pub job: JobId,
     pub workers: Vec<WorkerId>,
-    /// The job's latest start time, if all attempts that it waits for have a time limit.
+    /// The time by which the job that holds this reservation can start. `None` if it waits for an attempt without a time limit.
     pub at: Option<Timestamp>,
 }

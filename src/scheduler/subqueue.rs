@@ -25,11 +25,12 @@ pub(super) struct Subqueue {
     pub limit: Option<Millis>,
 }
 
-/// A (queue, user) pair, as an index into [`Subqueues::owners`].
+/// Identifies the queue and the user that a waiting job belongs to. It is an index into the list of such pairs in `Subqueues`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Owner(u32);
 
-/// A job's position among equivalent waiting jobs. The smallest is scheduled first.
+/// A job's place in line within its group of waiting jobs: its sort value under the scheduling policy, then its id to break ties.
+/// The smallest is scheduled first.
 pub(super) type Position = (Rank, JobId);
 
 /// The scheduling status of a job with waiting tasks: queued for resources, or blocked by something else, such as a hold or a
@@ -66,7 +67,7 @@ impl Subqueues {
         self.subqueues.get(subqueue).map_or(0, BTreeSet::len)
     }
 
-    /// Returns the job that follows a given position in a group of equivalent waiting jobs.
+    /// Returns the next job in scheduling order after the one at `position`, within one group of waiting jobs.
     pub fn after(&self, subqueue: &Subqueue, position: Position) -> Option<Position> {
         let behind = (Bound::Excluded(position), Bound::Unbounded);
         self.subqueues.get(subqueue)?.range(behind).next().copied()

@@ -23,7 +23,7 @@ pub struct Gpus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Nodes {
     Count(u32),
-    /// Any number of nodes that have free GPUs and can reach each other.
+    /// The scheduler chooses the number of nodes. It may use any nodes that have free GPUs and can reach each other.
     Any,
 }
 
@@ -45,7 +45,7 @@ pub fn text(text: &str) -> Parsed<String> {
     Ok(text.to_owned())
 }
 
-/// Parses an on/off flag such as `--hold`, for which clap supplies the text `true`.
+/// Converts the value of an on/off flag such as `--hold` to a boolean. When the flag is present, clap passes the text `true`.
 pub fn switch(text: &str) -> Parsed<bool> {
     Ok(text == "true")
 }

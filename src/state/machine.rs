@@ -23,11 +23,11 @@ pub struct State {
     pub tokens: Table<TokenName, Token>,
     pub counters: Counters,
     pub(super) indexes: Indexes,
-    /// A change counter for each worker's assignments, so that the leader can detect a change without comparing them. Local to
-    /// this process and not replicated.
+    /// A number per worker that increases whenever the attempts assigned to it change. The leader compares this number instead of
+    /// the whole list of attempts. Local to this process and not replicated.
     pub(super) assignment_versions: BTreeMap<WorkerId, u64>,
     pub(super) feed: Feed,
-    /// Usage that has not been written to the store yet.
+    /// GPU and CPU time that jobs have used and that has not been added to the totals on disk yet.
     pub(super) new_usage: BTreeMap<Account, Usage>,
     pub(super) new_events: Vec<ClusterEvent>,
 }
@@ -47,20 +47,22 @@ pub struct Counters {
     /// The cluster's feature level: the version of the state machine's rules in force. Newer commands cannot be proposed until it
     /// is raised.
     pub feature_level: u32,
-    /// Successful jobs that were evicted from memory. Needed to resolve later dependencies on them.
+    /// Ids of successful jobs whose records have been dropped from memory. A new job may still depend on one of them, and then
+    /// needs to know that it succeeded.
     pub retired_ok: IndexSet,
-    /// The highest job id from before the last recovery or restore. Jobs up to this id may already be running, so they are not
-    /// placed until all workers have confirmed what they run. Zero after that.
+    /// The highest job id known at the last recovery or restore. Lost log entries may have started jobs up to this id. So these
+    /// jobs are not placed until all workers have reported what they run, and then this is reset to zero.
     #[serde(default, skip_serializing_if = "is_default")]
     pub doubtful_jobs: u64,
-    /// Attempts up to this number were placed before the cluster was recovered or restored; later ones have higher
-    /// numbers.
+    /// The highest attempt number that may have been used before the last recovery or restore. Jobs from that time number their
+    /// new attempts above it, to avoid reusing a number from a lost log entry.
     #[serde(default, skip_serializing_if = "is_default")]
     pub doubtful_attempts: u32,
-    /// The id of the cluster whose backup was restored, if that cluster's workers are adopted automatically.
+    /// After a restore, the id of the cluster that the backup came from. Workers of that cluster are accepted into this one
+    /// automatically. `None` if no other cluster's workers are accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted_cluster: Option<String>,
-    /// Job ids that were skipped after a recovery or restore.
+    /// Job ids left unused after a recovery or restore, because lost log entries may have given them to other jobs.
     #[serde(default, skip_serializing_if = "IndexSet::is_empty")]
     pub skipped_jobs: IndexSet,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -107,7 +109,8 @@ impl State {
         }
     }
 
-    /// Whether the cluster is still at the first feature level and has never had a job or a worker.
+    /// Whether the cluster is unused: it has never had a job or a worker, and its feature level (the version of the state
+    /// machine's rules) has never been raised.
     pub fn is_new_cluster(&self) -> bool {
         let Counters { feature_level, jobs_submitted, workers_registered, .. } = self.counters;
         feature_level == FIRST_LEVEL && jobs_submitted == 0 && workers_registered == 0

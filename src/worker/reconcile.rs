@@ -19,9 +19,10 @@ pub enum Action {
     Stop(AttemptId, StopCause),
     /// Report an attempt as finished without starting it, because its stop was already requested.
     Decline(AttemptId, StopReason),
-    /// Report the stored result of an attempt that started before the cluster was restored. Never start it again.
+    /// Report an attempt's result from this worker's disk, or report it as lost if there is none. A cluster restored from a
+    /// backup may list an attempt as running after it has ended here, and it must never start again.
     Account(AttemptId),
-    /// Archive an attempt whose result is committed. Only its output is still needed.
+    /// Move an attempt's directory to `finished/`. The controllers have recorded its result, so only its output is still needed.
     Forget(AttemptId),
 }
 
@@ -108,9 +109,11 @@ impl FreeCapacity {
         free
     }
 
-    /// Reserves CPUs and memory for an assigned attempt, and returns whether it can start now. An attempt that was sent ahead of
-    /// time (prefetched) waits until it fits. The controllers have checked capacity for all others, which wait only for revoked
-    /// attempts to exit.
+    /// Reserves CPUs and memory for an assigned attempt, and returns whether it can start now.
+    ///
+    /// An attempt that was sent ahead of time (prefetched) waits until it fits. Any other attempt normally starts at once,
+    /// because the controllers have checked the capacity. It waits only if attempts that are no longer assigned here are still
+    /// running, and may hold resources that it needs.
     fn reserve(&mut self, assignment: &Assignment) -> bool {
         let slice = &assignment.slice;
         let fits = slice.cpus <= self.cpus && slice.memory <= self.memory;

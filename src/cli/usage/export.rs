@@ -12,7 +12,8 @@ use crate::replay::{Job, Machine, Model};
 /// Page size for listing jobs and tasks.
 const PAGE: u32 = 1000;
 const CONCURRENCY: usize = 16;
-/// Maximum number of task run times exported per job array. For a larger array, the simulator reuses these run times in turn.
+/// Maximum number of tasks per job array whose run times are exported. The simulator repeats the exported list to cover the
+/// remaining tasks of a larger array.
 const MAX_TASKS: usize = 1000;
 
 /// Writes the trace to `target`, or to stdout for `-`.

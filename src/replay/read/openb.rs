@@ -17,7 +17,8 @@ use crate::{
     },
 };
 
-/// The nominal VRAM given to each GPU, so that one unit equals the trace's thousandth of a GPU.
+/// The made-up VRAM size of every simulated GPU. The trace requests GPUs in thousandths, so with this size its numbers can be
+/// used directly as VRAM requests.
 const WHOLE: u64 = 1000;
 const LABEL_PREFIX: &str = "gpu_spec:";
 
@@ -93,7 +94,8 @@ fn cpus_and_memory(row: &Row<'_>) -> Result<(MilliCpus, Bytes), ReadError> {
     Ok((MilliCpus(cpus), Bytes::from_mib(memory)))
 }
 
-/// Returns a pod's submission time and run time. Pod lists without times can be used only for the fragmentation benchmark.
+/// Returns a pod's submission time and run time. A pod without times gets time 0 and no run time. Such pods are useful only for
+/// measuring how tightly jobs are packed onto GPUs.
 fn times(row: &Row<'_>) -> Result<(Timestamp, Option<Millis>), ReadError> {
     if row.text("creation_time").is_empty() {
         return Ok((Timestamp(0), None));
@@ -114,8 +116,8 @@ fn times(row: &Row<'_>) -> Result<(Timestamp, Option<Millis>), ReadError> {
 }
 
 impl Trace {
-    /// Turns the pods' GPU model constraints into machine labels. A machine gets one label for each list of allowed models
-    /// (`gpu_spec`) that includes its own.
+    /// Labels the machines so that pods run only on the GPU models that they allow. A pod requires a label named after its list
+    /// of allowed models (`gpu_spec`). Each machine gets the label of every list that contains its model.
     pub(in crate::replay) fn label_models(&mut self) {
         let labels = self.jobs.iter().flat_map(|job| job.spec.labels.keys());
         let lists: BTreeSet<&str> =

@@ -46,7 +46,8 @@ struct Search {
     turn: usize,
     /// Number of controller host names tried since the last response.
     tried: usize,
-    /// The time of the last response on the latest connection.
+    /// When the most recently opened connection last got a response. If it got one, the next failover resets the count of
+    /// controllers tried.
     last_response: Arc<Mutex<Option<Instant>>>,
     name: String,
     addresses: VecDeque<SocketAddr>,

@@ -39,8 +39,10 @@ impl LaunchBuilder {
         }
     }
 
-    /// Stores the worker's address and derives the grace period of jobs that are stopped after lost contact. The `lease` that a
-    /// worker is given is half of the controllers' full lease, and stopping a job may take another quarter of the full lease.
+    /// Stores the worker's address, and sets how long a job may take to stop after the worker loses contact with the leader.
+    ///
+    /// That limit is half of `lease`, the worker's heartbeat timeout. The controllers' own timeout is twice `lease`, so the job
+    /// is stopped before they give up on the worker.
     pub fn begin_session(&mut self, own_address: IpAddr, lease: Millis) {
         self.own_address = Some(own_address);
         self.max_lost_grace = Millis(lease.0 / 2);
@@ -52,8 +54,8 @@ impl LaunchBuilder {
         backends
     }
 
-    /// Returns the launch record, or the outcome to report if the attempt cannot start here. The attempt may have been placed
-    /// before the controllers learned that a GPU or Docker is gone.
+    /// Builds the command, environment and limits with which an assigned attempt starts. If it cannot start here, returns the
+    /// failure to report. For example, it may have been placed before the controllers learned that a GPU or Docker is gone.
     pub async fn build(
         &mut self,
         assignment: &Assignment,

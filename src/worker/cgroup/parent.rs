@@ -34,7 +34,8 @@ struct Hierarchy {
     own: PathBuf,
 }
 
-/// A job's cgroup memory limit exceeds its request by a sixteenth, but by at least this much.
+/// The least extra memory that a job's cgroup allows beyond the job's request. The extra is a sixteenth of the request if that is
+/// more.
 const MIN_HEADROOM: Bytes = Bytes::from_mib(64);
 const HEADROOM_DIVISOR: u64 = 16;
 /// `cpu.weight` per requested core. It equals the default weight of other cgroups.
@@ -62,7 +63,7 @@ impl ParentCgroup {
         }
     }
 
-    /// Describes a child cgroup with the limits for a request of `cpus` and `memory`.
+    /// Computes the settings of a child cgroup called `name` for a job that requests `cpus` and `memory`. Does not create it.
     pub fn group(&self, name: &str, cpus: MilliCpus, memory: Bytes) -> Group {
         let (memory_file, cpus_file, cpus) = match self.kind {
             Kind::Unified => {
@@ -164,8 +165,9 @@ impl Hierarchy {
         self.own.strip_prefix(&self.mount_point).ok()
     }
 
-    /// Whether the worker may create cgroups in this hierarchy. It may if it runs in the root cgroup, which has no manager above
-    /// it, or if its own cgroup or the parent is delegated to it.
+    /// Whether the worker may create cgroups in this hierarchy without conflicting with a manager such as systemd. It may if it
+    /// runs in the root cgroup, which has no manager above it. It also may if the manager has handed over (delegated) the
+    /// worker's cgroup or that cgroup's parent.
     fn is_delegated(&self, is_delegated: &dyn Fn(&Path) -> bool) -> bool {
         self.own == self.mount_point
             || is_delegated(&self.own)

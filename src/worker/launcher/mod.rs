@@ -73,7 +73,7 @@ fn build_id(program: &Path) -> io::Result<String> {
 struct Zygote {
     proof: SingleThreaded,
     listener: UnixListener,
-    /// Device and inode of the socket's file.
+    /// Device and inode of the launcher's socket file, kept to detect that the file was replaced or deleted.
     address: (u64, u64),
     boot_id: String,
     build: String,

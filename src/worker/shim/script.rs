@@ -22,10 +22,11 @@ use crate::model::{
 };
 use crate::worker::{attempt_dir::Launch, driver::gang};
 
-/// Python code that runs the submitted snapshot of a script as if it were the file PATH, with imports from the original's
-/// directory. It leaves no name in `__main__` and, from Python 3.11 on, no frame in tracebacks.
+/// Python code that runs a copy of a submitted script while making it appear to run from another path. It leaves no name in
+/// `__main__` and, from Python 3.11 on, no frame in tracebacks.
 ///
-/// Usage: `python -c THIS SNAPSHOT ORIGINAL PATH ARG…`
+/// Usage: `python -c THIS SNAPSHOT ORIGINAL PATH ARG…`. `THIS` is this code, and `SNAPSHOT` is the copy to run. Imports are
+/// looked up beside `ORIGINAL`, the user's file. The script sees `PATH` as its `__file__`.
 const PYTHON_BOOTSTRAP: &str = "\
 def _load():
     import os, sys
@@ -62,7 +63,7 @@ enum Language {
 pub struct Script<'a> {
     launch: &'a Launch,
     command: ScriptCommand<'a>,
-    /// The words before the script's command, such as `torchrun` and its options.
+    /// The program and arguments that precede the script on the job's command line, such as `torchrun` and its options.
     launcher: &'a [String],
     /// The script's path as the user typed it.
     typed: &'a str,
@@ -239,8 +240,9 @@ pub fn original_path(
     Some(Path::new(files).join(inside.or(path.file_name().map(Path::new))?))
 }
 
-/// Commands that set `$0` and `BASH_SOURCE` to `path`. They share the script's first line, so line numbers do not change.
-/// The two values stay equal even in a bash before 5.0, which cannot set `$0`.
+/// Returns bash commands that make a script see `path` as its own location, in `$0` and `BASH_SOURCE`. They are put at the start
+/// of the script's first line, so line numbers do not change. The two values stay equal even in a bash before 5.0, which cannot
+/// set `$0`.
 fn bash_prelude(path: &str) -> io::Result<String> {
     let path = shlex::try_quote(path).map_err(io::Error::other)?;
     Ok(format!(

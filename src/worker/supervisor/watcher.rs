@@ -75,8 +75,8 @@ pub struct Watcher {
     boot_id: Arc<str>,
     launcher: Launcher,
     client: Option<Client>,
-    /// When the current wait for a reply from the job launcher process began. Reset by each reply, and by a request when none is
-    /// pending.
+    /// Since when the job launcher process has owed a reply, used to detect that it hangs. Set to now on each reply, and when a
+    /// request is sent while no other is unanswered.
     waiting_since: Instant,
     launcher_failures: u32,
     /// Attempts whose start request has not been sent yet, in order.
@@ -96,7 +96,7 @@ struct Watched {
     cleanup: Cleanup,
 }
 
-/// The progress of the cleanup after an attempt's shim died.
+/// Progress in killing an attempt's leftover processes and recording its result, after its supervising process (shim) died.
 #[derive(Clone, Copy, Debug)]
 enum Cleanup {
     None,
@@ -254,8 +254,8 @@ impl Watcher {
         }
     }
 
-    /// Disconnects from the job launcher process, and requeues its unanswered start requests. Repeating a request is safe: a
-    /// second shim sees that the attempt already has one, and exits.
+    /// Disconnects from the job launcher process, and queues its unanswered start requests to be sent again. This cannot start a
+    /// job twice: a second supervising process (shim) sees that the attempt already has one, and exits.
     fn disconnect(&mut self) {
         self.client = None;
         for (attempt, watched) in &mut self.attempts {
@@ -351,7 +351,8 @@ impl Watcher {
         }
     }
 
-    /// Cancels an attempt's start and reports a worker failure, unless a shim is already supervising the attempt.
+    /// Gives up on starting an attempt, and reports the failure as the worker's fault instead of the job's. Does nothing if the
+    /// attempt already has a supervising process (shim).
     async fn fail_start(&mut self, attempt: AttemptId, message: String) {
         let (dir, boot_id) = (self.dir.attempt(attempt), self.boot_id.clone());
         match spawn_blocking(move || dir.void(&boot_id)).await.map_err(io::Error::from).flatten() {
@@ -411,7 +412,8 @@ impl Watched {
     }
 }
 
-/// Resumes a shim that was suspended, probably by its own job. A suspended shim enforces no limits or stop requests.
+/// Sends SIGCONT to an attempt's supervising process (shim) if it was suspended, probably by its own job. While suspended, it
+/// enforces no limits or stop requests.
 fn resume(attempt: AttemptId, shim: Process) {
     if shim.is_stopped() {
         warn!(%attempt, pid = shim.pid, "the attempt's supervising process (shim) was suspended; sending SIGCONT");
@@ -421,8 +423,9 @@ fn resume(attempt: AttemptId, shim: Process) {
     }
 }
 
-/// Kills the processes of an attempt whose shim died, and records the result. If the launch record is lost too, identifies the
-/// processes by their recorded pids and their output files.
+/// Kills the processes of an attempt whose supervising process (shim) died, and records the result. Normally the attempt's
+/// `launch.json` says how to find them. If it is unreadable, they are found by their recorded pids and by the output files that
+/// they have open.
 fn cleanup(dir: &AttemptDir, main: Option<Process>) -> io::Result<Exit> {
     let prepared = dir.prepared().inspect_err(|error| {
         warn!(path = %dir.path().display(), %error, "cannot read the attempt's launch.json; finding its processes by recorded pids and open output files instead");
@@ -450,7 +453,8 @@ async fn next_reply(client: &mut Option<Client>) -> io::Result<Reply> {
     }
 }
 
-/// Waits for a shim notification, then drains the queued ones. Returns their attempt ids, ignoring malformed messages.
+/// Waits until a supervising process (shim) reports that its attempt has changed, then reads further reports that are already
+/// queued. Returns the ids of the attempts to check. Ignores malformed messages.
 async fn receive_hints(socket: &UnixDatagram) -> Vec<AttemptId> {
     let mut buffer = [0; 64];
     let mut hints = Vec::new();

@@ -7,7 +7,8 @@ use crate::worker::{driver::Work, shim::script::original_path};
 /// Shell code that starts a submitted script inside a container. It runs the original file if the container has it with the same
 /// text, and otherwise a temporary copy. Minimal images have no `/tmp`, but every container has its own `/dev/shm`.
 ///
-/// Usage: `sh -c THIS NAME TEXT ORIGINAL INTERPRETER OPTION ARG…`
+/// Usage: `sh -c THIS NAME TEXT ORIGINAL INTERPRETER OPTION ARG…`. `THIS` is this code. `NAME`, `TEXT` and `ORIGINAL` are the
+/// script's file name, contents and original path. `OPTION` is one argument for the interpreter, or empty.
 const SCRIPT_BOOTSTRAP: &str = r#"_file=$2 _interpreter=$3 _option=$4
 if ! [ -f "$2" ] || [ "$(cat "$2"; echo .)" != "$1." ]; then
   _file=$(mktemp -d 2>/dev/null || echo /dev/shm)/$0 && printf %s "$1" >"$_file" || exit 126

@@ -28,7 +28,8 @@ const ARGUMENT: &str = "__nvml";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const REAP_TIMEOUT: Duration = Duration::from_millis(500);
-/// Number of unkillable helper processes at which no further helper is started.
+/// Limit on helper processes that were killed but still hang in the GPU driver. At the limit no new helper is started, so that
+/// they do not pile up.
 const MAX_STUCK: usize = 2;
 
 /// A request to the NVML helper, sent as one line of JSON.
@@ -115,14 +116,15 @@ fn send(reply: &impl Serialize) -> io::Result<()> {
     out.flush()
 }
 
-/// The agent's client for the NVML helper. Starts the helper on demand, and replaces it if it hangs.
+/// The worker's handle to the helper process that calls NVML. Starts the helper on demand, and replaces it if it hangs.
 #[derive(Debug)]
 pub struct Driver {
     library: Option<PathBuf>,
     helper: Option<Helper>,
     /// Helper processes that were killed but have not exited.
     stuck: Vec<Child>,
-    /// Number of GPUs on which NVML calls are known to hang. Each raises the limit on unkillable helper processes by one.
+    /// Number of GPUs on which NVML calls are known to hang. Each can leave behind a helper process that cannot be killed, so
+    /// this many more such processes are tolerated.
     hung_cards: usize,
 }
 
@@ -188,8 +190,8 @@ impl Driver {
         }
     }
 
-    /// Sets the number of GPUs on which NVML calls hang. Each raises the limit on unkillable helper processes by one, so that the
-    /// other GPUs can still be polled.
+    /// Records how many GPUs make NVML calls hang. Normally no new helper starts once too many killed ones have failed to exit.
+    /// One more is tolerated per hanging GPU, so that the other GPUs can still be polled.
     pub fn set_hung_cards(&mut self, cards: usize) {
         self.hung_cards = cards;
     }
