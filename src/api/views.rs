@@ -53,7 +53,8 @@ pub struct TaskCountsView {
 }
 
 impl JobView {
-    /// Whether the job has a task in `state`. `Completed` requires all tasks, because programs take that state for success.
+    /// Whether at least one of the job's tasks is in `state`. `Completed` is an exception: it matches only if every task has
+    /// completed, because clients take it to mean that the job succeeded.
     pub fn matches_state(&self, state: TaskState) -> bool {
         let count = match state {
             TaskState::Pending => self.tasks.pending,
@@ -135,7 +136,7 @@ pub struct WorkerView {
 }
 
 impl WorkerView {
-    /// Returns the worker's status in standard terms: UNREACHABLE for SILENT, and UNHEALTHY for UNWELL.
+    /// Returns the `status` field with two values renamed: SILENT becomes UNREACHABLE, and UNWELL becomes UNHEALTHY.
     pub fn state(&self) -> &str {
         worker_state(&self.status)
     }

@@ -20,7 +20,8 @@ use crate::state::{State, TaskCounts};
 /// Maximum number of worker names listed for one job.
 const MAX_WORKERS_SHOWN: usize = 8;
 
-/// Returns the scheduler's view of worker liveness: from the leases on the leader, and from the replicated state on followers.
+/// Builds the scheduler input that says which workers are reachable. The leader knows this from their heartbeats. A follower
+/// (`term` is `None`) uses the worker status in the replicated state.
 pub fn scheduler_view(state: &State, term: Option<&Term>, now: Timestamp) -> View {
     match term {
         Some(term) => reconcile::view(state, &term.leases(), now),

@@ -34,8 +34,8 @@ pub const REDACTED: &str = "<redacted>";
 const RESERVED_PREFIX: &str = "DRIGS_";
 const CAPTURED_PREFIX: &str = "DRIGS_EXPORT_";
 const TOKEN_VARIABLES: [&str; 2] = ["DRIGS_TOKEN", "DRIGS_API_KEY"];
-/// Minimum length at which an access token is searched for inside environment values, to keep it out of the job. A shorter token
-/// could occur there by chance, so it is compared only with whole values.
+/// Captured environment variables that contain the submitter's access token are kept out of the job. A token shorter than this
+/// could occur in a value by chance, so it counts only if it is the whole value.
 const MIN_EMBEDDED_TOKEN_LEN: usize = 16;
 const GPU_VARIABLES: [&str; 3] =
     ["CUDA_DEVICE_ORDER", "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES"];
@@ -156,7 +156,8 @@ fn unescape(escaped: &str) -> String {
     value
 }
 
-/// The variables captured by `--export ALL`, under their original names.
+/// Returns the variables that `--export ALL` copied from the submitter's shell. They are stored with the prefix `DRIGS_EXPORT_`,
+/// which this function removes.
 pub fn captured(env: &Variables) -> impl Iterator<Item = (String, String)> + '_ {
     env.iter().filter(|(_, value)| *value != REDACTED).filter_map(|(name, value)| {
         let name = name.strip_prefix(CAPTURED_PREFIX).filter(|name| is_capturable(name))?;

@@ -36,8 +36,8 @@ impl AddressCheck {
     /// Checks whether the peers can reach this leader, and steps down if a majority repeatedly cannot. Call this every few
     /// seconds.
     ///
-    /// `configured` is this controller's address in `--peers`. The check is skipped if `reaches_self` is set, which means that
-    /// the controller could reach itself at its registered address.
+    /// Set `reaches_self` if the controller could reach itself at its registered address; the check is then skipped. `configured`
+    /// is its address in `--peers`, used only in the warning.
     pub async fn run(&mut self, peers: &Peers, configured: &str, reaches_self: bool) {
         let metrics = peers.leader_metrics().ok().filter(|_| !reaches_self);
         let Some(metrics) = metrics else { return *self = AddressCheck::default() };
@@ -97,7 +97,8 @@ async fn step_down(peers: &Peers, metrics: &Metrics) -> Result<NodeId, MemberErr
     transferred.map(|()| to)
 }
 
-/// Polls `successor` for the election result, because the new leader cannot reach this controller to announce it.
+/// After a leadership transfer, repeatedly asks the target controller, `successor`, who won the election. The new leader cannot
+/// reach this controller to announce the result.
 async fn poll_new_leader(peers: &Peers, metrics: &Metrics, successor: NodeId) {
     let Some(address) = peers.network.book.address(successor) else { return };
     let Ok(mut peer) = peers.network.peer(successor, &address) else { return };

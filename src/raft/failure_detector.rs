@@ -39,7 +39,8 @@ pub struct FailureDetector {
     checking: Arc<AtomicBool>,
 }
 
-/// Delays between connection attempts. An exiting process may close its connections before its listening socket.
+/// Delays before each connection attempt that tests whether the leader's process is dead. One attempt is not enough, because an
+/// exiting process may close its connections before its listening socket.
 const PAUSES_MS: [u64; 8] = [0, 1, 2, 4, 8, 16, 32, 64];
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 /// Delay between one follower starting an election and the next doing so, to avoid split votes.

@@ -41,7 +41,7 @@ impl Alarm {
         }
     }
 
-    /// Suppresses further fatal errors. Returns whether they were already suppressed.
+    /// Turns off the reporting of fatal errors, after the first such error or at shutdown. Returns whether it was already off.
     pub fn silence(&self) -> bool {
         self.silent.swap(true, Ordering::SeqCst)
     }

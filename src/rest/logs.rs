@@ -123,8 +123,8 @@ pub(super) async fn read(
     Ok(response)
 }
 
-/// Opens a task's log stream, or the streams of all its ranks or nodes if `parts` is set. When following a task that is still
-/// waiting, the output begins once the task runs.
+/// Opens a stream of a task's output. If `parts` is set, merges the output of several ranks or nodes; it says which of the two,
+/// and how many. When following a task that is still waiting, the output begins once the task runs.
 async fn open(
     api: Arc<dyn Api>,
     request: LogRequest,

@@ -65,7 +65,8 @@ pub(super) struct Allocation {
 pub(super) enum Deadline {
     Unknown,
     At(Timestamp),
-    /// A deadline relative to now: the time limit of an attempt that has not started, or the grace period of a stopping one.
+    /// The attempt ends at most this long from now. The value is its time limit if it has not started, or its grace period if it
+    /// is being stopped.
     In(Millis),
 }
 

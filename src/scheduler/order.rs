@@ -25,11 +25,12 @@ pub(super) struct SortKey {
     pub position: (Rank, JobId),
 }
 
-/// The benefit of running a job, used to decide preemptions: the inverse of its expected remaining run time in milliseconds.
+/// A score that the scheduler compares to decide whether one job should preempt another. It is 1 divided by the job's expected
+/// remaining run time in milliseconds, so shorter jobs score higher.
 pub(super) type Utility = f64;
 
-/// Ageing rate that keeps long jobs from starving when short jobs go first, in thousandths of a GPU. Every sixteen hours of
-/// waiting make a job count as one GPU-hour shorter. The credit is linear in age, so the order of two waiting jobs never changes.
+/// Keeps long jobs from starving when short jobs go first: sixteen hours of waiting make a job count as one GPU-hour shorter. The
+/// unit is thousandths of a GPU-hour per hour waited. All jobs age at this rate, so two waiting jobs never swap places.
 const AGE_CREDIT_RATE: u64 = 1000 / 16;
 
 pub(super) fn rank(
@@ -74,8 +75,8 @@ pub(super) fn rank_by_service(
 }
 
 impl Rank {
-    /// Converts a job's sort value to the benefit of running it now, for preemption decisions. Shorter and older jobs have a
-    /// higher benefit.
+    /// Computes a job's preemption score from the value that orders it in the queue. Shorter and older jobs score higher, and so
+    /// have a stronger claim to run.
     pub fn utility(self, spec: &JobSpec, now: Timestamp) -> Utility {
         let second = size(spec) as i64 * 1000;
         let service = (self.0 - age_credit(now) as i64).max(second);

@@ -32,8 +32,8 @@ struct Round<'a> {
     /// The job classes (jobs with identical requirements) that have lacked free capacity so far in this round.
     blocked: Vec<ClassId>,
     backfill: Option<Reservation>,
-    /// The first job that did not fit, which is owed the backfill reservation. To save time, the reservation is computed only
-    /// when a later job could take the capacity.
+    /// The first job in this round that lacked free capacity. Backfill reserves resources for it, so that later jobs do not delay
+    /// it. To save time, that reservation is computed only when a later job could take the resources.
     backfill_head: Option<Candidate<'a>>,
 }
 
@@ -43,22 +43,23 @@ pub(super) struct Waits {
     /// For each group of equivalent jobs, the first job that could not be placed and the reason. That reason also applies to the
     /// group's later jobs.
     pub subqueues: BTreeMap<Subqueue, (Position, WaitReason)>,
-    /// Waiting reasons that apply to one job only, and not to the equivalent jobs behind it.
+    /// The waiting reasons that are specific to one job, such as a retry delay. They do not hold up other jobs.
     pub jobs: BTreeMap<JobId, WaitReason>,
 }
 
-/// Identifies tasks that fit on exactly the same workers: those with equal requirements and time limit. While advance
-/// reservations exist, their queue and user must match too.
+/// Cache key for failed placements: if one task does not fit, no task with the same key does. It holds the task's requirements
+/// and time limit. While advance reservations exist, it also holds the queue and user.
 type FitKey = (ClassId, Option<Millis>, Option<Owner>);
 
 /// The result of trying to schedule one job.
 enum Progress {
-    /// One task was placed, which may have changed the fair-share order. The job's turn is recomputed before its next task is
-    /// tried.
+    /// One task was placed, which may have changed the fair-share order. The scheduler must choose the next job afresh before it
+    /// places another task.
     Again,
-    /// The job is fully placed, or waits for a reason that does not hold up the equivalent jobs behind it.
+    /// The scheduler can move on to the next job. This one is fully placed (`None`), or waits for a reason that affects no other
+    /// job.
     Done(Option<WaitReason>),
-    /// Neither this job nor any equivalent job queued behind it can be placed.
+    /// The job cannot be placed. Neither can later jobs with the same queue, user, requirements and time limit.
     Blocked(WaitReason),
 }
 
@@ -124,7 +125,8 @@ impl<'a> Round<'a> {
         waits
     }
 
-    /// Schedules the jobs for which attempts were preempted. Returns those that are now fully placed.
+    /// Schedules the jobs that preempted others. They go first, so that they get the freed resources. Returns those that are now
+    /// fully placed.
     fn schedule_preemptors(&mut self) -> BTreeSet<JobId> {
         let mut done = BTreeSet::new();
         for id in std::mem::take(self.cx.preemptors) {
@@ -181,8 +183,8 @@ impl<'a> Round<'a> {
         Ok(Progress::Done(skipped))
     }
 
-    /// Places the job's tasks that wait for another attempt. Returns `Err` with a waiting reason that blocks the whole job, or
-    /// `Ok` with the reason, if any, why individual tasks were skipped.
+    /// Assigns workers to the job's requeued tasks. Returns `Err` with the reason if the whole job must wait. Returns
+    /// `Ok(Some(reason))` if only individual tasks must wait, for example for a retry delay.
     fn place_requeued(
         &mut self,
         candidate: &Candidate<'a>,
@@ -332,7 +334,8 @@ impl<'a> Round<'a> {
         (subqueue.class, subqueue.limit, per_owner.then_some(subqueue.owner))
     }
 
-    /// Records a failed placement for all equivalent tasks. The first task that lacks capacity gets the backfill reservation.
+    /// Remembers that a task could not be placed, so that this round skips tasks with the same needs. If it is the first task to
+    /// lack free capacity, backfill will reserve resources for it.
     fn record_failure(&mut self, candidate: &Candidate<'a>, reason: WaitReason) {
         if reason.needs_capacity() && self.backfill.is_none() {
             self.backfill_head.get_or_insert(*candidate);
@@ -346,7 +349,8 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Distributes ranks evenly over the workers; the first workers take the remainder. A `--nodes any` job has one rank per GPU.
+/// Assigns a range of ranks (process numbers) to each of a job's workers. Ranks are split evenly, and the first workers take the
+/// remainder. A `--nodes any` job gets one rank per GPU instead.
 fn assign_ranks(slices: &mut [Slice], spec: &JobSpec) {
     let workers = slices.len() as u32;
     let per_gpu =

@@ -45,7 +45,8 @@ pub(super) struct Indexes {
     /// Workers by their unique name.
     pub names: BTreeMap<WorkerName, WorkerId>,
     pub uuids: BTreeMap<Uuid, WorkerId>,
-    /// The workers that registered each GPU, including unreachable workers.
+    /// For each GPU, the workers that have registered it, including unreachable ones. Used to reject a worker that claims another
+    /// worker's GPU.
     pub gpu_hosts: BTreeMap<GpuUuid, BTreeSet<WorkerId>>,
     /// Active attempts that are being stopped.
     pub stopping: BTreeSet<AttemptId>,
@@ -161,7 +162,8 @@ impl Indexes {
         }
     }
 
-    /// Indexes an idempotency key. The state's clock is monotonic, so the insertion is near the end and cheap.
+    /// Inserts an idempotency key, created at time `at`, into the list of keys sorted by age. The state's clock never goes back,
+    /// so the key lands near the end of the list, where insertion is cheap.
     pub fn add_key(&mut self, at: Timestamp, key: IdempotencyKey) {
         let aged = (at, key);
         let index = self.key_ages.partition_point(|other| *other < aged);
@@ -219,7 +221,7 @@ impl Used {
         }
     }
 
-    /// Returns the resources of `worker` minus these allocations. Unhealthy GPUs are omitted.
+    /// Returns the free resources of `worker`: its total minus the allocations counted in `self`. Unhealthy GPUs are omitted.
     pub fn free_on(&self, worker: &Worker) -> Free {
         let left = |uuid: &GpuUuid, total: Bytes| match self.gpus.get(uuid) {
             None => total,

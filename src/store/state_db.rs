@@ -64,8 +64,10 @@ impl StateDb {
         StateDb::open_file(files, &path, check, executor)
     }
 
-    /// Like [`StateDb::open`], but skips the integrity check if the database is larger than `max_bytes`. If it is skipped after
-    /// an unclean shutdown, the check is returned for the caller to run later. No shutdown counts as clean until it passes.
+    /// Like [`StateDb::open`], but skips the integrity check if the database is larger than `max_bytes`.
+    ///
+    /// If the last shutdown was unclean, the skipped check is still needed, and is returned for the caller to run later. Until it
+    /// passes, later shutdowns count as unclean too.
     pub fn open_and_check_later(
         dir: &Arc<DataDir>,
         executor: &BlockingExecutor,

@@ -23,8 +23,8 @@ pub struct Identity {
     pub epoch: Epoch,
     /// The worker's cluster, set when a controller first accepts the worker.
     pub cluster_id: Option<String>,
-    /// The Raft term and index of the last assignment list that the worker accepted. Leaders of earlier terms are ignored, even
-    /// after a restart.
+    /// The Raft term and log index at which a leader last told this worker which attempts to run. Saved so that the worker
+    /// ignores leaders of earlier terms, even after a restart.
     pub stamp: AssignmentStamp,
     /// The last known controller addresses, in case those in `--join` have all been replaced by the next start.
     #[serde(default)]
@@ -55,7 +55,7 @@ pub enum IdentityConflict {
 const FILE: &str = "worker.json";
 /// Name of a preallocated file that lets the worker save its identity even on a full disk.
 const SPARE: &str = "worker.json.new";
-/// The identity file and the spare file are padded to this size, in bytes.
+/// Size in bytes to which `worker.json` and its preallocated replacement are padded, so that saving needs no new disk space.
 const SIZE: usize = 4096;
 
 fn spare(dir: &Path) -> std::io::Result<fs::File> {

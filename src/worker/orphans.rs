@@ -1,5 +1,7 @@
-//! Finds and kills the orphaned processes of an attempt whose shim died. A process is signalled only with proof that it belongs
-//! to the attempt: its cgroup, the attempt's nonce in its environment, or its recorded pid and start time.
+//! Finds and kills the processes that an attempt leaves behind when its supervising process (the shim) dies.
+//!
+//! A process is signalled only with proof that it belongs to the attempt: it is in the attempt's cgroup, has the attempt's random
+//! `DRIGS_ATTEMPT_NONCE` in its environment, or matches a recorded pid and start time.
 
 use std::{
     fs,
@@ -26,7 +28,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 const KILL_AGAIN_AFTER: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The evidence that identifies an attempt's processes.
+/// The data used to recognize an attempt's processes, so that no unrelated process is killed: the settings with which the attempt
+/// was started, and the processes already known to belong to it.
 #[derive(Clone, Copy, Debug)]
 pub struct Proof<'a> {
     /// The attempt's `launch.json`, which has the random marker that its processes carry in their environment. `None` if the file
@@ -67,12 +70,12 @@ pub fn shims_of(root: &Path) -> Vec<Process> {
     all.filter(|process| has_job_uid(*process)).filter(is_for).collect()
 }
 
-/// An attempt's live processes, identified by their open output files.
+/// An attempt's live processes, found by searching `/proc` for processes that have its output file or pipe open.
 #[derive(Clone, Debug, Default)]
 pub struct ByOutput {
     /// The shims (supervising processes) that have the attempt's output file open.
     pub shims: Vec<Process>,
-    /// Processes whose stdout or stderr is the output. Excludes processes that only read it.
+    /// Processes whose stdout or stderr goes to the attempt's output file or pipe. Readers such as `tail` are excluded.
     pub writers: Vec<Process>,
 }
 

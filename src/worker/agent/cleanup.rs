@@ -16,8 +16,8 @@ pub struct Cleaner {
     leak_since: Option<BootTime>,
 }
 
-/// How long after noticing leaked VRAM the worker looks for leftover processes on every GPU poll. Longer than the time for which
-/// a finished attempt is left to its regular cleanup.
+/// Once a leftover job process is seen holding VRAM, the worker tries to kill leftovers after every GPU poll for this long.
+/// Processes are spared for ten seconds after their attempt exits, so this period must be longer than that.
 const URGENT_PERIOD: Millis = Millis::from_secs(20);
 
 impl Cleaner {
@@ -31,8 +31,8 @@ impl Cleaner {
         self.sweep(dir, groups);
     }
 
-    /// Starts killing leftover job processes at once if a GPU poll shows that one holds VRAM. A process that persists is
-    /// unkillable or belongs to another worker, and is left to the periodic cleanup.
+    /// Starts killing leftover job processes if the latest GPU poll found one that holds VRAM (`has_leak`). If the VRAM is still
+    /// held after `URGENT_PERIOD`, the process is unkillable or another worker's, and is left to the periodic cleanup.
     pub fn on_gpu_reading(&mut self, dir: &DataDir, groups: &Arc<Groups>, has_leak: bool) {
         let now = BootTime::now();
         self.leak_since = has_leak.then(|| self.leak_since.unwrap_or(now));

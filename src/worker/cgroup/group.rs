@@ -21,12 +21,13 @@ pub struct Group {
     /// Values written to the cgroup's control files after its creation, by file name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
-    /// The agent has created the cgroup with a device filter. If the cgroup is missing, the job must not start.
+    /// Whether the worker has already created this cgroup with a filter that restricts access to GPU devices. If so and the
+    /// cgroup is missing, the job must not start, because it would run unrestricted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_device_filter: bool,
 }
 
-/// Name of the temporary cgroup with which a hierarchy is tested.
+/// Name of a temporary cgroup that the worker creates to test whether cgroups and device filters work on this machine.
 pub const PROBE: &str = "probe";
 /// The swap limit files of cgroup v2 and v1. They exist only if the kernel accounts for swap.
 pub const SWAP_MAX: &str = "memory.swap.max";
@@ -156,7 +157,8 @@ impl Group {
 }
 
 impl CgroupHandle {
-    /// Returns the cgroup v2 directory for `CLONE_INTO_CGROUP`, which avoids the milliseconds that migrating a process takes.
+    /// Returns the cgroup's open directory, or `None` for cgroup v1. With `CLONE_INTO_CGROUP`, it lets a process start inside the
+    /// cgroup, which saves the milliseconds needed to move it there.
     pub fn directory(&self) -> Option<BorrowedFd<'_>> {
         match self {
             CgroupHandle::Unified { directory, .. } => Some(directory.as_fd()),

@@ -1,4 +1,4 @@
-//! Drivers convert an assignment into a launch record for a native process or a container.
+//! Builds the command line and environment with which a worker starts a job, either as a native process or in a container.
 
 pub mod checkpoints;
 pub mod docker;
@@ -33,7 +33,7 @@ pub struct Work {
     pub working_dir: Option<String>,
     /// The UUIDs of the job's GPUs, in device order.
     pub gpus: Vec<String>,
-    /// The CUDA index of each GPU inside the job, or `None` if the job gets UUIDs.
+    /// The GPU indices to put in the job's `CUDA_VISIBLE_DEVICES`. If `None`, that variable lists the GPUs' UUIDs instead.
     pub gpu_indices: Option<Vec<u32>>,
     /// The job's VRAM share on each GPU, if the GPUs are shared.
     pub vram: Option<Bytes>,

@@ -64,7 +64,7 @@ pub struct Gpus {
     history: FaultHistory,
     failures: PendingFailures,
     unclaimed: Unclaimed,
-    /// The task that polls the driver. `None` for a fixed inventory.
+    /// The background task that polls the NVIDIA driver. `None` if GPUs are disabled, or are simulated without a driver.
     watcher: Option<AbortOnDropHandle<()>>,
 }
 
@@ -112,14 +112,15 @@ impl Gpus {
         }
     }
 
-    /// Returns the GPUs to offer to the scheduler. `held` lists the GPUs of all live attempts on this worker.
+    /// Returns the GPUs to offer to the scheduler. `held` lists the GPUs that this worker's attempts are using. If a card's MIG
+    /// layout changed while in use, its new instances are marked unschedulable until those attempts end.
     pub fn offer<'a>(&self, held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>) -> GpuSnapshot {
         let mut snapshot = self.now();
         mig::quarantine_repartitioned(&mut snapshot, held);
         snapshot
     }
 
-    /// Returns one of a job's allocated GPUs that no longer exists because the MIG layout changed, if there is one.
+    /// Checks whether a change of the MIG layout has removed any of the GPUs allocated to a job. Returns the first such GPU.
     pub fn removed<'a>(&self, grants: &'a [GpuGrant]) -> Option<&'a GpuUuid> {
         let snapshot = self.snapshot.borrow();
         grants.iter().map(|grant| &grant.gpu).find(|gpu| snapshot.is_removed(gpu))
@@ -134,7 +135,7 @@ impl Gpus {
         snapshot
     }
 
-    /// Waits for the next driver poll. Never returns for a fixed inventory.
+    /// Waits for the next poll of the NVIDIA driver. Never returns if GPUs are disabled, or are simulated without a driver.
     pub async fn changed(&mut self) {
         if self.snapshot.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -155,8 +156,10 @@ impl Gpus {
         snapshot.usage.into_iter().zip(&snapshot.readings).map(guarded).collect()
     }
 
-    /// Returns the attempts to warn or stop for their VRAM usage; call it after each driver poll. If the given list of attempts
-    /// is complete, also updates the estimate of VRAM that has no known owner.
+    /// Checks the VRAM use of the running attempts, `tenants`, and returns those to warn or stop. Call it after each driver poll.
+    ///
+    /// Set `is_complete` if `tenants` is known to list every attempt on this worker. The call then also updates the estimate of
+    /// VRAM that has no known owner.
     pub fn guard(&mut self, tenants: &[Tenant], is_complete: bool) -> Vec<(AttemptId, Verdict)> {
         if is_complete {
             self.unclaimed.record(tenants, &self.snapshot.borrow().readings);
@@ -166,8 +169,8 @@ impl Gpus {
         self.guard.check(tenants, &snapshot.readings)
     }
 
-    /// Whether VRAM is held by a job process that belongs to none of the given running attempts. Its attempt has then finished,
-    /// or is another worker's.
+    /// Whether a leftover job process holds VRAM. A process is a leftover if its attempt is not among the running ones,
+    /// `tenants`: the attempt has finished, or belongs to another worker.
     pub fn has_leftovers(&self, tenants: &[Tenant]) -> bool {
         let snapshot = self.snapshot.borrow();
         let mut users = snapshot.readings.iter().flat_map(|reading| &reading.users);
@@ -175,8 +178,9 @@ impl Gpus {
         users.any(|user| is_jobs(user) && !tenants.iter().any(|tenant| tenant.has(user)))
     }
 
-    /// Triggers an early poll after an attempt has ended. Returns the attempt's outcome, or `None` if the outcome depends on that
-    /// poll; [`take_outcomes`](Self::take_outcomes) then returns it later.
+    /// Handles the end of an attempt: requests an immediate poll of the GPU driver, and returns the attempt's outcome. Returns
+    /// `None` if the attempt failed and the poll must first show whether a GPU was at fault.
+    /// [`take_outcomes`](Self::take_outcomes) then returns the outcome later.
     pub fn release(&mut self, tenant: Tenant, exit: &Exit) -> Option<Ending> {
         if tenant.gpus.is_empty() || self.watcher.is_none() {
             return Some(exit.to_ending());
@@ -185,7 +189,8 @@ impl Gpus {
         self.failures.defer(tenant, exit)
     }
 
-    /// Returns the results of failed attempts that were waiting for a driver poll to show whether their GPU was at fault.
+    /// Returns the outcomes of failed attempts that are now ready to report. [`release`](Self::release) holds them back so that a
+    /// driver poll can show whether a GPU caused the failure.
     pub fn take_outcomes(&mut self) -> Vec<(AttemptId, Ending)> {
         self.failures.diagnose(&self.now(), &self.history)
     }

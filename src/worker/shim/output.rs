@@ -1,7 +1,9 @@
-//! A job's output file. The shim copies the job's pipe into it, and enforces the size limit by punching holes over the oldest
-//! part, so offsets never change. Before the first hole, the beginning of the output is saved as `output.head`.
+//! Writes and reads a job's output file. The job prints to a pipe, which its supervising process (the shim) copies to the file.
 //!
-//! On a file system without holes, the file is truncated instead, and `output.dropped` holds the offset at which it begins.
+//! When the file exceeds its size limit, the shim frees the disk blocks of the oldest part ("punches a hole"), so offsets never
+//! change. Before the first hole, the beginning of the output is saved as `output.head`.
+//!
+//! On a file system without sparse files, the file is truncated instead, and `output.dropped` holds the number of bytes removed.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -35,11 +37,13 @@ const HEAD: &str = "head";
 /// Maximum number of bytes saved from the beginning of an oversized job output. Also caps the bytes kept from its end when the
 /// file is truncated.
 const MAX_SAVED_BYTES: u64 = 8 << 20;
-/// Maximum read from the pipe between checks for signals. Equals the largest pipe size that a user can request.
+/// Maximum number of bytes read from the job's output pipe before checking for signals again. Equals the largest pipe buffer that
+/// a user can request.
 const MAX_READ_BYTES: u64 = 1 << 20;
 /// Maximum output buffered in memory while the disk is full.
 const MAX_UNWRITTEN_BYTES: usize = 4 << 20;
-/// Maximum number of tries for a read that races with hole punching. The last result is returned as it is.
+/// Maximum number of tries to read a chunk of output. A read is repeated if the size limit dropped those bytes while they were
+/// being read. The last try's result is returned regardless.
 const READ_TRIES: usize = 3;
 
 /// A piece of an attempt's output.
@@ -200,8 +204,9 @@ impl Output {
         let _ = self.truncate(size);
     }
 
-    /// Punches a hole over the oldest output, down to three quarters of the limit so that holes are punched rarely. Frees only
-    /// whole blocks: a partial block would be filled with zeroes, which a reader could not tell from output.
+    /// Frees the disk blocks of the oldest output in a file of `size` bytes. Keeps only three quarters of the size limit, so that
+    /// this is rarely needed. Frees only whole blocks: a partial block would be filled with zeroes, which a reader could not tell
+    /// from output.
     fn punch(&mut self, size: u64) -> Result<(), Errno> {
         let block = self.file.metadata().map_or(4096, |metadata| metadata.blksize().max(4096));
         let end = (size - self.limit / 4 * 3) / block * block;
@@ -228,7 +233,8 @@ impl Output {
     }
 }
 
-/// Returns the number of bytes that truncation has removed, on a file system without holes.
+/// Returns how many bytes were cut from the start of a job's output file to enforce its size limit. This happens only on file
+/// systems without sparse files.
 fn truncated_bytes(output: &Path) -> u64 {
     let count = fs::read_to_string(output.with_extension(DROPPED));
     count.ok().and_then(|count| count.trim().parse().ok()).unwrap_or(0)

@@ -27,7 +27,8 @@ pub struct RemappedRows {
     pub failed: bool,
 }
 
-/// Returns total and used VRAM in bytes with the call from before driver R510, which counts reserved VRAM as used.
+/// Returns a GPU's total and used VRAM in bytes. Uses `nvmlDeviceGetMemoryInfo`, which also exists in drivers older than R510.
+/// That call counts VRAM reserved by the driver as used.
 pub fn old_memory(nvml: &Nvml, device: &Device<'_>) -> Result<(u64, u64), NvmlError> {
     let Ok(function) = nvml.lib().nvmlDeviceGetMemoryInfo.as_ref() else {
         return Err(NvmlError::FunctionNotFound);
@@ -54,7 +55,7 @@ pub fn remapped_rows(nvml: &Nvml, device: &Device<'_>) -> Option<RemappedRows> {
 /// Returns the processes that use a GPU with `total` bytes of VRAM, or `None` if the driver's list is missing or implausible.
 pub fn holders(nvml: &Nvml, device: &Device<'_>, total: u64) -> Option<Vec<Holder>> {
     let lib = nvml.lib();
-    /// Calls the first of the listed functions that the driver has.
+    /// Lists the GPU's processes. Takes several versions of an NVML function, and calls the first that the driver provides.
     macro_rules! ask {
         ($($function:ident),*) => {{
             let mut answer = Err(NvmlError::FunctionNotFound);
