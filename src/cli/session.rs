@@ -12,7 +12,7 @@ pub struct Session<'a> {
     pub screen: Screen<'a>,
     pub user: UserName,
     pub consistency: Consistency,
-    /// Operations on local backup files and data directories.
+    /// Implements the commands that work directly on backup files and data directories, without a running cluster.
     pub offline: &'a dyn Offline,
 }
 

@@ -181,10 +181,11 @@ fn audit_view(record: AuditRecord) -> EventView {
     }
 }
 
-/// Merges the audit records of other controllers into a page of events.
+/// Adds the audit records of other controllers to this controller's page of events, and sorts the page by time.
 ///
-/// Pass `limit` for a request without a cursor, to keep only that many of the newest events. The page is then also backfilled
-/// from the controller with the longest history, because a leader that has just restarted knows few events.
+/// Pass `limit` when the client asks for the newest events instead of continuing from a cursor. Older events are then also copied
+/// from the controller with the longest history, because a leader that has just restarted knows few events. Only the newest
+/// `limit` events are kept.
 pub fn merge(page: &mut EventPage, others: Vec<(NodeId, EventPage)>, limit: Option<usize>) {
     let mut oldest: Option<(Timestamp, Vec<EventView>)> = None;
     for (id, other) in others {

@@ -268,8 +268,7 @@ async fn non_empty(mut output: LogStream) -> Option<LogStream> {
     Some(stream::iter([Ok(first)]).chain(output).boxed())
 }
 
-/// Finds the node on which the latest attempt ran the requested rank or node index, and returns the attempt's record for that
-/// node.
+/// Finds where the requested output was written. Returns the attempt's entry for the worker that ran the requested rank or node.
 fn part_with_output<'a>(
     task: TaskId,
     latest: &'a Attempt,

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{Bytes, Millis, ParseIdError, Slice, Timestamp, WorkerId, is_default};
 
-/// A task that has been placed at least once. Other tasks are stored as index ranges in their [`Job`](crate::model::Job).
+/// The status and retry counters of a task that has been assigned to a worker at least once. Before that, a task has no record of
+/// its own, and its [`Job`](crate::model::Job) stores only its index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
     /// The task's highest attempt number so far.
@@ -53,7 +54,8 @@ pub struct Attempt {
     pub parts: Vec<Part>,
     /// Set once the attempt must stop; its workers are then told to stop it.
     pub stop: Option<StopReason>,
-    /// The attempt is queued on its worker behind an earlier attempt, and holds no resources yet.
+    /// Whether the attempt was sent to a busy worker in advance, to start as soon as an earlier attempt ends. Such an attempt
+    /// holds no resources yet.
     pub prefetched: bool,
 }
 
@@ -85,8 +87,8 @@ pub struct Ending {
     /// The last lines of the attempt's output on one node. Users see them when the worker with the full log is unavailable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tail: Option<Box<Tail>>,
-    /// How long the processes ran, measured by the worker. Set only in a worker's report; the state machine derives the start
-    /// time from this duration instead of storing it.
+    /// How long the processes ran, measured by the worker. Set only in a worker's report. The state machine uses it to calculate
+    /// the start time from the end time, and then clears it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ran_for: Option<Millis>,
 }
@@ -158,7 +160,7 @@ named_enum! {
         /// The task has an allocation but has not started.
         Scheduled = "SCHEDULED",
         Running = "RUNNING",
-        /// The task's worker is unreachable, or the attempt was lost and will be retried.
+        /// The task is waiting for its unreachable worker to return, or for a retry of an attempt that was lost.
         Recovering = "RECOVERING",
         Completed = "COMPLETED",
         Failed = "FAILED",
@@ -199,13 +201,13 @@ impl Tail {
     /// changing it would make replicas of different versions diverge.
     pub const MAX_LEN: usize = 2048;
 
-    /// Whether the tail contains the complete output.
+    /// Whether these last lines are the task's entire output, with nothing cut off.
     pub fn is_whole(&self) -> bool {
         self.text.len() as u64 == self.of.0
     }
 }
 
-/// Maps the wording of outcome messages in the replicated state to the wording that users see. The stored wording cannot change,
+/// Text replacements that are applied to a stored outcome message before users see it. The stored text itself cannot be reworded,
 /// because replicas of all versions must hold identical state.
 const DISPLAY_TEXTS: [(&str, &str); 6] = [
     ("its machine started anew", "the worker's machine rebooted"),
@@ -254,7 +256,7 @@ impl Ending {
 }
 
 impl EndReason {
-    /// Whether this reason is always attributed to the cluster instead of the job.
+    /// Whether this kind of failure, such as a lost node or a preemption, is always the cluster's fault and never the job's.
     pub fn is_clusters_fault(self) -> bool {
         match self {
             EndReason::NodeLost

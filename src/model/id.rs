@@ -104,7 +104,7 @@ number!(
     WorkerId, "w", "a worker id (such as w3)"
 );
 number!(
-    /// A worker's incarnation number. It increases only when all jobs of the previous epoch are gone, as after a reboot.
+    /// A counter that increases when a worker starts afresh with none of its earlier jobs still running, as after a reboot.
     Epoch, "e", "an epoch"
 );
 

@@ -8,7 +8,8 @@ use tracing::{info, warn};
 use crate::raft::{Config, log_storage::LogStorage, peers::Peers};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of consecutive checks that must find the Raft log too long before the leader hands over leadership to allow compaction.
+/// Number of consecutive checks that must find the Raft log too long before the leader steps down. Stepping down lets it delete
+/// the entries that it was keeping for an unreachable controller.
 const REQUIRED_CHECKS: u32 = 5;
 
 /// Compacts the Raft log when its size in bytes exceeds the limits. openraft compacts only by entry count, so a few thousand
@@ -33,8 +34,9 @@ pub async fn compact_by_size(peers: Peers, log: LogStorage, config: Arc<Config>)
     }
 }
 
-/// Transfers leadership when the log is too long. openraft keeps the leader's log while an unreachable member still needs it; a
-/// new leader has a short log, and later sends that member a snapshot.
+/// Transfers leadership whenever the leader's Raft log stays too long. openraft does not let a leader delete entries that an
+/// unreachable controller still needs, but followers do delete them. So the new leader has a short log, and sends that controller
+/// a snapshot when it returns.
 pub async fn transfer_when_too_long(peers: Peers, log: LogStorage, config: Arc<Config>) {
     let mut checks = 0;
     loop {

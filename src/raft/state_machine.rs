@@ -53,7 +53,7 @@ pub struct StateMachine {
 #[derive(Debug)]
 pub struct Shared {
     state: RwLock<State>,
-    /// The last log entry applied to `state`. Updated only under the write lock of `state`.
+    /// ID of the last log entry applied to the in-memory cluster state. Updated only under that state's write lock.
     in_memory: Mutex<Option<LogId>>,
     /// Log position and membership as committed to the state database.
     stored: Mutex<Stored>,
@@ -91,10 +91,13 @@ const MAX_HASHES: usize = 8192;
 const MAX_BATCH_ENTRIES: usize = 256;
 
 impl StateMachine {
-    /// Loads the state database and starts the thread that applies log entries, which reports failures to the `fatal` callback.
+    /// Loads the state database and starts the thread that applies log entries. That thread reports failures to the `fatal`
+    /// callback.
     ///
-    /// The integrity check may be deferred if the database exceeds `max_checked` bytes. A database, snapshot or entry that needs
-    /// a feature level (state machine version) above `max_level` is rejected.
+    /// A database larger than `max_checked` bytes is not checked for corruption here. After an unclean shutdown, that check is
+    /// returned for the caller to run later.
+    ///
+    /// `max_level` is the highest feature level (state machine version) to accept in a database, snapshot or log entry.
     pub fn open(
         dir: Arc<DataDir>,
         executor: &BlockingExecutor,

@@ -30,7 +30,8 @@ impl Peer {
         Peer { address, uid, cross_origin: false }
     }
 
-    /// Drops the uid if a proxy relayed the request: the socket then belongs to the proxy, not to the caller.
+    /// Forgets which local user owns the client's socket if the request has a proxy's headers. That user runs the proxy, and may
+    /// not be the caller.
     pub(crate) fn without_proxy_uid(self, has_header: impl Fn(&str) -> bool) -> Peer {
         Peer { uid: self.uid.filter(|_| !PROXY_HEADERS.into_iter().any(has_header)), ..self }
     }

@@ -25,8 +25,8 @@ pub struct Hello {
     pub incarnation: Uuid,
     /// The cluster that the worker has joined, if any.
     pub cluster_id: Option<String>,
-    /// Results of attempts from before the worker restarted, which no leader has acknowledged. They are recorded before the new
-    /// registration, after which they would be rejected as stale.
+    /// Attempt results from before the worker restarted, which no leader has acknowledged. The leader records them before it
+    /// registers the worker again, because results from an earlier run of the worker would then be rejected.
     pub owed: Vec<AttemptReport>,
     /// Milliseconds since the Unix epoch by the worker's clock: used to convert reported end times, and to warn of a wrong clock.
     pub clock: u64,
@@ -38,10 +38,10 @@ pub struct Report {
     /// The report's sequence number in the session. The leader's reply repeats it.
     pub number: u64,
     pub attempts: Vec<AttemptReport>,
-    /// The full GPU list, if it differs from the registration.
+    /// All of the worker's GPUs, or `None` if they have not changed since the worker registered at the start of this session.
     pub gpus: Option<Vec<Gpu>>,
-    /// Whether the worker runs only attempts that were assigned in this session. After a cluster restore, this shows that no
-    /// leftover attempts remain.
+    /// Whether every attempt on the worker was assigned in this session. After a restore from backup, this tells the leader that
+    /// the worker runs nothing that the restored state does not know about.
     pub settled: bool,
     /// The reason why the worker is unhealthy and cannot start jobs, such as a full disk.
     pub unwell: Option<String>,
@@ -66,7 +66,8 @@ pub enum ControllerMessage {
     /// The complete list of attempts that the worker should run. `answers` is the sequence number of the latest worker report
     /// that the leader has processed.
     Orders { answers: u64, orders: Assignments },
-    /// Asks the worker to open an upload stream with this id and send the requested output.
+    /// Asks the worker for a task's output. The worker sends it to the controller on a separate stream, labelled with the id
+    /// `stream`.
     OpenLog { stream: u64, request: LogRequest },
 }
 

@@ -20,7 +20,8 @@ pub(super) type Parts = Vec<(Slot, Resources)>;
 /// The resources that an attempt requests on each of its workers.
 pub(super) type Requests = Vec<(Slot, Request)>;
 
-/// Returns the worker's network, or `None` if the worker can run only single-node jobs.
+/// Returns the worker's `network` label, which all workers of a multi-node job must share. The default is the empty string. An
+/// ephemeral worker without the label gets `None`, and runs only single-node jobs.
 pub(super) fn network(worker: &Worker) -> Option<&str> {
     worker.labels.get(NETWORK).map(String::as_str).or((!worker.ephemeral).then_some(""))
 }

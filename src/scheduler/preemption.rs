@@ -33,30 +33,32 @@ use crate::{
     state::State,
 };
 
-/// Factor by which a waiting job's expected completion rate must exceed that of the jobs it preempts, so that similar jobs do not
-/// preempt each other forever.
+/// Factor by which a preemption's benefit must exceed its cost under the `srsf` (shortest job first) order. Both are measured in
+/// expected job completions per unit of time. The margin keeps similar jobs from preempting each other forever.
 const MARGIN: Utility = 1.2;
-/// Factor by which a preemption's benefit must exceed its cost under the least-attained-service policy. Higher than the usual
-/// margin, because run times are unknown.
+/// Factor by which a preemption's benefit must exceed its cost under the `las` (least attained service) order. Higher than the
+/// factor for `srsf`, because run times are unknown.
 const LAS_MARGIN: Utility = 1.5;
 /// Under shortest-job-first policies, an attempt cannot be preempted until it has run this long. Otherwise jobs that together
 /// fill a worker could preempt each other in turn.
 const MIN_RUN_TIME: Millis = Millis(5 * 60_000);
-/// Maximum number of victim sets evaluated per job, cheapest first.
+/// Maximum number of alternative sets of attempts to preempt that are compared for one waiting job. The sets with the lowest
+/// preemption cost are tried first.
 const MAX_VICTIM_SETS: usize = 8;
-/// Number of further waiting jobs that are considered when valuing a preemption. Those that fit into the leftover freed capacity
-/// add to its benefit.
+/// Number of other waiting jobs to look at when judging a preemption. It may free more resources than one job needs, and is worth
+/// more if those jobs can use the rest.
 const LOOKAHEAD: usize = 16;
 
 /// The preemptions that are in progress during one scheduling round.
 #[derive(Default)]
 pub(super) struct Preemptions {
-    /// Reservations of the capacity that stopping attempts will free.
+    /// Resources that stopping attempts will free, and that are already reserved for specific waiting jobs.
     pub reserved: Vec<Reservation>,
-    /// The sort keys that preempted jobs will have once they are requeued.
+    /// The places in the scheduling order that preempted jobs will take once requeued. Used to keep jobs behind them from
+    /// reserving the resources that they free.
     victim_keys: BTreeSet<SortKey>,
-    /// Workers that a preempted multi-node job has already left, with that job's place in the scheduling order. Jobs behind it
-    /// cannot use these workers until it has stopped on all its nodes.
+    /// Workers on which a preempted multi-node job has stopped while it is still stopping elsewhere. Each maps to the place in
+    /// the scheduling order that the job will take once requeued. Until then, jobs behind that place cannot use the worker.
     pub vacated: BTreeMap<Slot, SortKey>,
     /// Groups of equivalent jobs for which this round found nothing to preempt, so that the search is not repeated.
     no_victims: BTreeSet<(ClassId, Option<Subqueue>)>,
@@ -222,8 +224,8 @@ impl Search<'_> {
         Some(VictimSet { cost: needed.iter().map(|(_, cost)| cost).sum(), slot, victims: needed })
     }
 
-    /// Spreads a `--nodes any` job over the capacity that will be free once stopping attempts have ended. If allowed, also
-    /// selects more attempts to preempt.
+    /// Chooses workers for a `--nodes any` job, whose GPUs can be spread over any number of nodes. Resources of stopping attempts
+    /// count as free. If those are too few and `may_preempt` is set, also chooses running attempts to preempt.
     fn fit_spread(&self, may_preempt: bool) -> Option<Selection> {
         let request = &self.hosts.class.request;
         let wanted = request.gpus.count as usize;
@@ -345,7 +347,10 @@ impl Search<'_> {
         next.into_iter().take(LOOKAHEAD).map(|(key, subqueue)| (subqueue, key.position)).collect()
     }
 
-    /// Returns the benefit of a preemption minus its cost. Only a positive gain justifies preempting.
+    /// Scores one choice of attempts to preempt. Higher is better, and only a positive score justifies preempting.
+    ///
+    /// Under the shortest-job-first orders, the score is the benefit of the jobs that could start minus the cost of those
+    /// stopped. Under other orders it is always positive, and higher when less work is lost.
     fn gain(&self, sets: &[VictimSet], followers: &[(Subqueue, Position)]) -> Utility {
         let cx = self.cx;
         if !cx.uses_utility() {
@@ -405,7 +410,8 @@ fn try_allocate(capacities: &mut Capacities, hosts: &Hosts) -> bool {
     fits
 }
 
-/// Returns the request's resources on the first usable GPUs, for estimates in which only the GPU count matters.
+/// Picks resources for a request on one worker, or returns `None` if it does not fit. Simply takes the first usable GPUs, because
+/// the result is used for estimates in which only the GPU count matters.
 fn first_fit(capacity: &Capacity, request: &Request, eligible: GpuSet) -> Option<Resources> {
     let usable = capacity.fits(request, eligible).then(|| capacity.usable(request, eligible))?;
     Some(Resources::new(request, usable.iter().take(request.gpus.count as usize).collect()))

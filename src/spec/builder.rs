@@ -155,7 +155,8 @@ impl<D: 'static, S: 'static> Builder<D, S> {
         self
     }
 
-    /// Sets how the most recently added key gets its value when a job spec is printed, as a job file or by `--dry-run`.
+    /// Sets the function that reads the most recently added key's value from a job spec. It is used to print the spec, as a job
+    /// file or for `--dry-run`.
     pub fn write(self, value: fn(&JobSpec) -> Value) -> Self {
         self.write_some(move |spec| Some(value(spec)))
     }
@@ -206,7 +207,8 @@ impl<D: 'static, T: 'static> Builder<D, Option<T>> {
         })
     }
 
-    /// Adds a job file key whose YAML node is converted into the field, for example by [`Node::text`].
+    /// Adds a job file key for this setting. `read` converts the key's YAML value to the setting's type, as [`Node::text`] does
+    /// for text.
     pub fn node_key(
         self,
         path: &'static str,
@@ -245,10 +247,11 @@ fn new_flag<D>(
     Flag { name, arg: arg.help(help.trim_end_matches('.')).help_heading(heading), set }
 }
 
-/// Generates the structs that hold unvalidated job settings, their [`Merge`] implementations, and the `FIELDS` table.
+/// Declares all job settings. Generates the structs that hold them before validation, a [`Merge`] implementation for each struct,
+/// and the `FIELDS` table of every setting's flags and job file keys.
 ///
-/// In `struct Name in |draft| …`, the closure finds that struct inside the top-level `Draft`. Each `member: Type => calls;`
-/// becomes a public struct field, and a table entry built by those [`Builder`] calls.
+/// - `struct Name in |draft| …` declares a struct. The closure finds it inside `Draft`, the top-level struct.
+/// - `member: Type => calls;` declares a public field. The calls are [`Builder`] methods that add its flags and keys.
 macro_rules! job_fields {
     ($($(#[$meta:meta])* struct $draft:ident in $locate:expr => {
         $($(#[doc = $help:literal])* $member:ident: $type:ty $(=> $($method:ident $args:tt).+)?;)*

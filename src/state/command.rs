@@ -11,7 +11,7 @@ use crate::model::{
     Timestamp, TokenChange, UserName, WorkerId, WorkerName, topology::Topology,
 };
 
-/// One Raft log entry: commands that were proposed together. One leadership check covers the whole batch.
+/// One Raft log entry: commands that were proposed together. The proposer's leadership is checked once for all of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
     /// The leader's wall-clock time when it proposed the batch. Advances the state machine's clock, which never moves backwards.
@@ -89,8 +89,7 @@ pub enum Command {
         attempt: AttemptId,
         worker: WorkerId,
     },
-    /// Takes back an attempt that was queued on a worker in advance and has not started, so that its task can be placed
-    /// elsewhere.
+    /// Withdraws an attempt that was sent to a busy worker to run next, and has not started. Its task can then run elsewhere.
     RecallAttempt {
         attempt: AttemptId,
     },
@@ -129,7 +128,8 @@ pub enum Command {
     /// Marks the point at which the cluster was recovered or restored from a backup. Log entries may have been lost, so existing
     /// jobs are not placed until all workers have confirmed what they run.
     BeginGeneration {
-        /// The id of the cluster whose backup was restored, if that cluster's workers are accepted automatically.
+        /// The id of the cluster that the backup came from. Set only if the restored cluster accepts that cluster's workers
+        /// automatically.
         adopted: Option<String>,
     },
     /// Records that a worker has confirmed, after a recovery or restore, that it runs only attempts that the cluster knows about.
@@ -174,7 +174,7 @@ pub struct RegisterWorker {
     /// The worker's lease: how long it can go without contact before it counts as unreachable. Set by the leader, from feature
     /// level 3.
     pub lease: Option<Millis>,
-    /// The links between the worker's GPUs. Dropped, like the announced shutdown time, in clusters below feature level 3.
+    /// The links between the worker's GPUs. Cleared in clusters below feature level 3, which do not support this field.
     pub topology: Option<Topology>,
     pub leaves_at: Option<Timestamp>,
 }
@@ -229,22 +229,26 @@ fn spec_level(spec: &JobSpec) -> u32 {
 /// adopts once all its controllers support it. Each level adds:
 ///
 /// - 2: stored jobs omit default values.
-/// - 3: rules, preemption, guaranteed GPUs, GPU topology, per-worker leases and idempotent job actions. Skipped job ids are
-///   recorded, an exit implies a start, and dependency failures name the dependency.
-/// - 4: `torchrun` and stall detection. A gang reports its most informative failure; a busy rendezvous port costs no retry.
-/// - 5: blameless failures, retries with more VRAM, checkpoint signals and file uploads. A worker shutdown costs no retry.
+/// - 3: scheduling policies, quotas, reservations, preemption, guaranteed GPUs, GPU topology, per-worker leases and job actions
+///   that are safe to retry. Skipped job ids are recorded, an attempt that exited counts as started, and dependency failures name
+///   the dependency.
+/// - 4: `torchrun` and detection of stalled jobs. A multi-node job reports the most informative failure among its nodes. A busy
+///   rendezvous port costs no retry.
+/// - 5: retries with more VRAM, checkpoint signals and file uploads. A worker shutdown costs no retry, nor does a failure that
+///   the worker reports as not the job's fault.
 /// - 6: user and worker tokens.
-/// - 7: restricted queues, log tails, container limits and per-user idempotency keys. New jobs number their attempts from 1 after
-///   a restore or recovery, and only consecutive cluster failures count.
-/// - 8: requeue restores dependencies; run times come from workers; tasks can be cancelled by state; a job fails at its second
-///   GPU fault; a fault of one machine decides how a gang ends.
+/// - 7: queues restricted to certain users, stored last lines of output, container limits and per-user idempotency keys. New jobs
+///   number their attempts from 1 after a restore or recovery. A long run resets a task's count of cluster-caused failures.
+/// - 8: a requeued job waits for its dependencies again, workers measure run times, and tasks can be cancelled by state. A job
+///   fails at its second GPU fault. A multi-node job reports a failed machine in preference to errors on its other nodes.
 pub const FEATURE_LEVEL: u32 = 8;
 
-/// First feature level with policies, quotas, reservations and preemption.
+/// First feature level with scheduling policies, quotas, reservations and preemption.
 pub(super) const RULES: u32 = 3;
 /// First feature level with distributed jobs.
 pub(super) const GANGS: u32 = 4;
-/// First feature level that attributes out-of-memory failures to the job or to other processes.
+/// First feature level that records who caused an out-of-memory failure. If the job did, it can be retried with more VRAM. If
+/// other processes did, the failure does not count against the job's retry limit.
 pub(super) const OOM_CAUSES: u32 = 5;
 /// First feature level with checkpoint signals, file uploads and [`Command::VacateWorker`].
 pub(super) const CHECKPOINT_SIGNALS: u32 = 5;
@@ -260,7 +264,8 @@ pub(super) const CONTAINER_OPTIONS: u32 = 7;
 pub(super) const PER_USER_KEYS: u32 = 7;
 /// First feature level at which jobs submitted after a restore or recovery number their attempts from 1.
 pub(super) const ATTEMPTS_FROM_ONE: u32 = 7;
-/// First feature level at which an attempt that runs long enough resets its task's count of cluster-caused failures.
+/// First feature level at which a task's count of cluster-caused failures is reset once an attempt has run for ten minutes.
+/// Otherwise a long job that outlives many machines would run out of retries.
 pub(super) const FAILURE_RESET: u32 = 7;
 /// First feature level with [`Command::CancelInStates`].
 const CANCEL_BY_STATE: u32 = 8;
@@ -270,8 +275,8 @@ pub(super) const REQUEUE_DEPENDENCIES: u32 = 8;
 pub(super) const WORKER_TIMES: u32 = 8;
 /// First feature level at which a job fails at its second GPU fault.
 pub(super) const GPU_FAULT_LIMIT: u32 = 8;
-/// First feature level at which a machine fault on one node becomes the outcome of a multi-node attempt, whatever the other nodes
-/// report.
+/// First feature level at which a lost node, GPU fault or dead supervisor process is reported as the cause of a multi-node
+/// attempt's failure, in preference to errors on its other nodes.
 pub(super) const MACHINE_FAULT_FIRST: u32 = 8;
 
 impl Target {

@@ -164,8 +164,8 @@ impl DataDir {
         }
     }
 
-    /// Prepares a directory for restoring a backup. It must be empty or hold only an interrupted restore. No controller can start
-    /// from it until [`DataDir::end_restoration`].
+    /// Prepares a directory for restoring a backup. It must be empty or hold only the files of an interrupted restore. No
+    /// controller can start from it until [`DataDir::end_restoration`] marks the restore as complete.
     pub fn begin_restoration(path: &Path, node_id: u64) -> Result<Self, Error> {
         create_private(path)?;
         // Restrict access to an existing directory. This may fail for a mount point that another user owns.
@@ -213,8 +213,8 @@ impl DataDir {
         self.clean
     }
 
-    /// Records that the state database's integrity check was postponed. Until the check passes, no shutdown is marked as clean,
-    /// so the next start checks again.
+    /// Records that the state database still needs its corruption check, which startup skips for a large database. Until the
+    /// check passes, no shutdown is marked as clean, so the next start checks again.
     pub(super) fn defer_check(&self) {
         self.check_pending.store(true, Ordering::SeqCst);
     }

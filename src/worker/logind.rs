@@ -10,7 +10,7 @@ use super::{
     tool,
 };
 
-/// Describes the effect of `RemoveIPC=yes` on jobs.
+/// Warning text that tells the operator how logind's `RemoveIPC=yes` setting breaks running jobs.
 pub const PROBLEM: &str =
     "systemd-logind deletes the shared memory of a user's running jobs when that user logs out";
 /// A shell command for root that turns `RemoveIPC` off.

@@ -16,7 +16,7 @@ pub enum Symptom {
     Killed,
     /// A host memory allocation failed, without an OOM kill.
     Memory,
-    /// The GPU may have run out of memory.
+    /// An error that can mean that the GPU ran out of memory, but that also has other causes.
     MaybeVram,
 }
 
@@ -75,7 +75,7 @@ const PATTERNS: &[Pattern] = &[
     (Symptom::MaybeVram, &["CUBLAS_STATUS_NOT_INITIALIZED"]),
 ];
 
-/// Lines with these substrings report errors that the program recovered from.
+/// Output lines with these substrings are not treated as the cause of a failure, because the program recovered from the error.
 const HARMLESS: [&str; 4] = ["WARNING", "Warning:", "not a failure", "retrying"];
 const MAX_LINE_CHARS: usize = 300;
 

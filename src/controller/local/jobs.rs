@@ -251,15 +251,16 @@ fn describe_outcome(id: JobId, job: &Job) -> String {
     }
 }
 
-/// If a finished job has a single task that was retried, returns that task's id. Callers need the task to show when the last
-/// attempt started, because the job records only the first start.
+/// Returns the id of a finished job's only task, if that task was retried. The job records only its first start time, so callers
+/// look up the task to show when the last attempt started.
 fn retried_task(id: JobId, job: &Job) -> Option<TaskId> {
     let was_retried = job.is_finished() && job.highest_attempt > 1 && job.spec.tasks() == 1;
     let index = job.spec.indices().first().filter(|_| was_retried)?;
     Some(TaskId { job: id, index })
 }
 
-/// Returns the task whose output may explain a failure, and the argument that `drigs logs` needs for it.
+/// Picks the task whose output may explain a job's failure: task `index` if given, or else the first that failed. Also returns
+/// the id to pass to `drigs logs`, which is the job's id if the job has only one task.
 fn failed_task(id: JobId, job: &Job, index: Option<u32>) -> Option<(TaskId, TargetRef)> {
     let first = job.first_failure.as_ref().map(|failure| failure.index);
     let task = TaskId { job: id, index: index.or(first)? };

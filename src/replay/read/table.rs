@@ -38,8 +38,8 @@ fn unquoted(field: &str) -> &str {
 }
 
 impl<'a> Table<'a> {
-    /// Returns the possible interpretations of a CSV file whose header line is unknown. Each takes one of the first lines as the
-    /// header, with the delimiter that gives the most columns.
+    /// Returns one table for each of the file's first lines that could be the CSV header, since titles may precede the real one.
+    /// Each table uses the delimiter that splits its header into the most columns.
     pub fn candidates(text: &'a str) -> impl Iterator<Item = Table<'a>> {
         let mut body = text;
         (1..=MAX_HEADER_LINE).zip(text.split_inclusive('\n')).filter_map(

@@ -197,7 +197,8 @@ impl Runner {
         self.attempts.needs_report = true;
     }
 
-    /// Finishes the failed GPU attempts that were waiting for a driver poll to show whether the GPU caused their failure.
+    /// Records the final outcomes of failed GPU attempts, then starts waiting attempts. Such an outcome is held back until a poll
+    /// of the driver shows whether a GPU fault caused the failure.
     pub async fn collect_gpu_outcomes(&mut self) {
         let outcomes = self.gpus.take_outcomes();
         if !outcomes.is_empty() {
@@ -216,7 +217,8 @@ impl Runner {
         }
     }
 
-    /// Starts, stops and archives attempts to match the assignments.
+    /// Starts and stops attempts so that the worker runs what the leader has assigned. Once the cluster has recorded an attempt's
+    /// result, moves its directory to `finished/`.
     pub async fn reconcile(&mut self) {
         let capacity = Capacity { cpus: self.config.cpus, memory: self.config.memory };
         let (mut launches, mut committed) = (Vec::new(), Vec::new());
@@ -279,7 +281,8 @@ impl Runner {
         });
     }
 
-    /// Handles a termination notice by preempting all attempts. Does not wait for the controllers, which may be unreachable.
+    /// Stops all attempts as preempted, because the machine will shut down after the time `left`. Does not wait for the
+    /// controllers, which may be unreachable.
     pub async fn vacate(&mut self, left: Millis) {
         if self.termination.announce(left) {
             warn!(%left, "termination notice received; stopping all jobs so that they can be requeued");

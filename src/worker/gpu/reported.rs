@@ -7,7 +7,8 @@ use crate::model::{Gpu, GpuHealth};
 #[derive(Debug)]
 pub struct ReportedGpus {
     first: GpuSnapshot,
-    /// Whether the GPUs have changed since registration. Every later report then lists them, in case one is not committed.
+    /// Whether the GPUs have changed since the worker registered. If so, every later report lists them, because the leader may
+    /// fail to commit any single report to the Raft log.
     has_changed: bool,
 }
 
@@ -16,7 +17,7 @@ impl ReportedGpus {
         ReportedGpus { first, has_changed: false }
     }
 
-    /// Returns the snapshot that was sent with the registration.
+    /// Returns the state of the GPUs as the worker reported it when it registered.
     pub fn first(&self) -> &GpuSnapshot {
         &self.first
     }

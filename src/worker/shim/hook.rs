@@ -42,7 +42,8 @@ const GIVE_UP_AFTER: Millis = Millis::from_secs(60);
 const MAX_MESSAGE_CHARS: usize = 200;
 
 impl HookError {
-    /// Returns the exit record of an attempt that this error prevented from starting.
+    /// Converts a prolog error to the attempt's final result: either the worker failed, or the attempt was stopped before it
+    /// started.
     pub fn into_exit(self) -> Exit {
         match self {
             HookError::Failed(message) => {

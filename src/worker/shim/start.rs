@@ -37,14 +37,14 @@ use crate::worker::{
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Target for a job's open-file soft limit. A higher limit slows down programs that iterate over all descriptors.
 const MAX_OPEN_FILES: u64 = 65_536;
-/// Timeout for removing the copies of a job's script.
+/// Maximum wait for deleting the temporary files from which a job's submitted script was run.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The job's main process.
 #[derive(Debug)]
 pub struct Main {
     pub process: Process,
-    /// Carries any error that occurs before `exec`. A successful `exec` closes the pipe.
+    /// Pipe on which the forked child reports why it could not start the job. A successful `exec` closes the pipe.
     error_pipe: PipeReader,
 }
 
@@ -110,7 +110,8 @@ pub fn start(
     }
 }
 
-/// Forks, and also returns whether the child starts inside its v2 cgroup, which older kernels do not support.
+/// Forks the child directly into the job's v2 cgroup if possible, and otherwise forks normally, as on older kernels. The returned
+/// flag says whether the child is already in the cgroup.
 fn fork(proof: &SingleThreaded, cgroups: &[CgroupHandle]) -> (io::Result<Fork>, bool) {
     match cgroups.iter().find_map(CgroupHandle::directory).map(|group| proof.fork_into(group)) {
         Some(Ok(forked)) => (Ok(forked), true),
@@ -128,7 +129,7 @@ impl Main {
 }
 
 impl StartError {
-    /// Returns the exit record of an attempt that failed to start.
+    /// Converts this failure to start into the attempt's final result, with the current time as its end time.
     pub fn into_exit(self) -> Exit {
         Exit::at_once(self.into_ended(), wall_clock())
     }
@@ -296,8 +297,9 @@ fn become_job(launch: &Launch, prepared: Result<(), StepError>, mut report: Pipe
     sys::exit_now(127)
 }
 
-/// Enters the job's working directory, and completes the command and environment settings that depend on which files the job's
-/// user can access.
+/// Enters the job's working directory and returns its final command and environment. Finds the checkpoint to restore, activates
+/// any venv or conda environment, and writes a submitted script to a file. These steps depend on which files the job's user can
+/// access.
 fn resolve(launch: &Launch, notices: &mut Vec<String>) -> Result<Launch, StepError> {
     let mut resolved = launch.clone();
     let dir = enter_dir(launch, notices).map_err(|error| (Step::WorkingDir, error))?;
@@ -311,7 +313,8 @@ fn resolve(launch: &Launch, notices: &mut Vec<String>) -> Result<Launch, StepErr
     Ok(resolved)
 }
 
-/// Enters the job's submit directory, or else its fallback working directory, and returns the one entered.
+/// Enters the directory from which the job was submitted, if that is set and accessible. Otherwise enters the job's configured
+/// working directory, by default the user's home. Returns the directory entered.
 fn enter_dir<'a>(launch: &'a Launch, notices: &mut Vec<String>) -> io::Result<&'a str> {
     let denied = match launch.preferred_dir.as_deref().map(|dir| (dir, chdir(dir))) {
         Some((dir, Ok(()))) => return Ok(dir),
@@ -337,8 +340,8 @@ fn exec_with_notices(launch: &Launch, notices: &[String]) -> StartError {
     }
 }
 
-/// Removes the copies of the job's script. A child process does so as the job's user, so that the shim neither follows the
-/// user's links as root nor hangs on a network file system.
+/// Deletes the temporary files from which the job's submitted script was run. A child process does so as the job's user, so that
+/// the shim neither follows the user's links as root nor hangs on a network file system.
 pub fn remove_script_copies(proof: &SingleThreaded, launch: &Launch) {
     let Some(script) = Script::of(launch) else { return };
     let Ok((exited, held_by_child)) = io::pipe() else { return };

@@ -52,7 +52,7 @@ impl Monitor {
         self.current.borrow().clone()
     }
 
-    /// Requests a probe, after a failure that Docker may have caused.
+    /// Asks the monitor to check again whether Docker is usable. Called after a failure that Docker may have caused.
     pub fn recheck(&self) {
         self.recheck.notify_one();
     }
