@@ -8,7 +8,7 @@ use std::{
     fs::{self, OpenOptions},
     io::{self, ErrorKind, Write},
     process::{Command, Stdio},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use super::{Group, Kind, ParentCgroup, bpf, group};
@@ -22,18 +22,26 @@ const MAX_GPU_MINOR: u8 = 253;
 const DEV_FULL: (u8, u8) = (1, 7);
 
 /// A cgroup hierarchy in which device filters are known to work.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct DeviceFilter {
     pub parent: ParentCgroup,
     /// Attempts that have a GPU device filter. Their cgroups are created before their data directories, so the periodic cleanup
     /// must not mistake those cgroups for leftovers.
-    installed: Mutex<BTreeSet<AttemptId>>,
+    installed: Arc<Mutex<BTreeSet<AttemptId>>>,
 }
+
+impl PartialEq for DeviceFilter {
+    fn eq(&self, other: &Self) -> bool {
+        self.parent == other.parent
+    }
+}
+
+impl Eq for DeviceFilter {}
 
 impl DeviceFilter {
     /// Tests that device filters work below `parent`, by denying `/dev/full` to a child process.
     pub fn probe(parent: ParentCgroup) -> io::Result<DeviceFilter> {
-        let filter = DeviceFilter { parent, installed: Mutex::default() };
+        let filter = DeviceFilter { parent, installed: Arc::default() };
         let group = filter.group(group::PROBE);
         let denied = deny(&group, DEV_FULL.0, &[DEV_FULL.1]).and_then(|()| denies_dev_full(&group));
         group::remove(&group.path)?;

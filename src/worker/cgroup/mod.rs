@@ -44,7 +44,7 @@ use crate::{
 };
 
 /// Creates and removes the cgroups of this worker's attempts.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Groups {
     parents: Vec<ParentCgroup>,
     /// The hierarchies that cannot be used, each with the reason.

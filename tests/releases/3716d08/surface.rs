@@ -1,4 +1,4 @@
-//! Names the release's public modules, items, variants, fields and non-generic methods, so that removing one fails the build.
+//! Names the release's public modules, items, variants, fields, non-generic methods and derives, so that removing one fails the build.
 //! The list comes from the release's rustdoc output. It leaves out the generated protobuf types.
 #![allow(unused_imports)]
 
@@ -585,4 +585,100 @@ fields! {
     drigs::worker::shim::output::Chunk { bytes complete dropped_before end offset }
     drigs::worker::shim::output::Output { grown_at }
     drigs::worker::symptom::Finding { line symptom }
+}
+
+macro_rules! traits {
+    ($([$($bounds:tt)*] { $($type:ty),* })*) => {$(const _: fn() = || { fn check<T: $($bounds)*>() {} $(check::<$type>();)* };)*};
+}
+
+traits! {
+    [Clone] { drigs::cli::lab::LabAction, drigs::cli::lab::LabArgs, drigs::controller::Config, drigs::controller::ControllerArgs,
+        drigs::controller::lease::Leases, drigs::raft::Clock, drigs::raft::Config, drigs::raft::History, drigs::raft::Raft,
+        drigs::raft::Steady, drigs::replay::Dice, drigs::rest::Site, drigs::role::ServerArgs, drigs::rpc::access::Access,
+        drigs::rpc::audit::AuditBook, drigs::rpc::client::Client, drigs::rpc::client::ClientConfig,
+        drigs::rpc::hub_client::HubClient, drigs::rpc::tls::Tls, drigs::spec::Surroundings, drigs::state::Bookmark,
+        drigs::store::History, drigs::store::LogDb, drigs::store::Progress, drigs::store::Snapshots, drigs::store::backup::Origin,
+        drigs::telemetry::traces::Span, drigs::worker::Config, drigs::worker::WorkerAction, drigs::worker::WorkerArgs,
+        drigs::worker::attempt_dir::AttemptDir, drigs::worker::attempt_dir::Claim, drigs::worker::attempt_dir::DataDir,
+        drigs::worker::attempt_dir::Found, drigs::worker::attempt_dir::Prepared, drigs::worker::attempt_dir::Status,
+        drigs::worker::driver::Work, drigs::worker::driver::gang::Gang, drigs::worker::gpu::nvml::Stranger }
+    [Clone + Copy] { drigs::controller::OfflineTools, drigs::rest::Origin, drigs::worker::driver::Limits,
+        drigs::worker::process::Stat }
+    [Clone + Copy + Default] { drigs::controller::reconcile::Limits, drigs::worker::attempt_dir::Retention }
+    [Clone + Copy + Default + PartialEq + Eq] { drigs::model::Launcher, drigs::model::Policy, drigs::model::Pull,
+        drigs::model::Usage, drigs::model::UsageBy, drigs::replay::Spread, drigs::rpc::api::Acted, drigs::rpc::api::Consistency,
+        drigs::rpc::api::TaskCountsView, drigs::scheduler::MeasuredVram, drigs::state::TaskCounts, drigs::store::LogHead,
+        drigs::telemetry::LogFormat, drigs::worker::gpu::guard::Mode }
+    [Clone + Copy + Default + PartialEq + Eq + Ord] { drigs::model::Bytes, drigs::model::Epoch, drigs::model::GpuSet,
+        drigs::model::JobId, drigs::model::MilliCpus, drigs::model::Millis, drigs::model::OrderStamp, drigs::model::PlacementRule,
+        drigs::model::QueueOrder, drigs::model::Timestamp, drigs::model::WorkerId, drigs::worker::clock::BootTime }
+    [Clone + Copy + PartialEq] { drigs::replay::Point }
+    [Clone + Copy + PartialEq + Eq] { drigs::controller::lease::Lease, drigs::model::Notice, drigs::model::TokenHash,
+        drigs::model::lineage::Kinship, drigs::raft::Role, drigs::replay::Filled, drigs::replay::Format, drigs::replay::Run,
+        drigs::replay::Sample, drigs::replay::WaitBySize, drigs::rest::Pulse, drigs::rpc::api::ErrorKind,
+        drigs::rpc::api::JobAction, drigs::rpc::api::Position, drigs::rpc::api::Printed, drigs::rpc::api::TargetRef,
+        drigs::spec::Begin, drigs::state::Digest, drigs::store::Position, drigs::store::Vote, drigs::worker::attempt_dir::Portion,
+        drigs::worker::attempt_dir::StopCause, drigs::worker::cgroup::Kind, drigs::worker::driver::gang::Start,
+        drigs::worker::gpu::nvml::Holder, drigs::worker::reconcile::Action, drigs::worker::reconcile::Capacity,
+        drigs::worker::reconcile::Local, drigs::worker::reconcile::StopCause }
+    [Clone + Copy + PartialEq + Eq + Ord] { drigs::model::AttemptId, drigs::model::Backend, drigs::model::ComputeCapability,
+        drigs::model::DependencyKind, drigs::model::EndReason, drigs::model::Layout, drigs::model::LostAfter,
+        drigs::model::RetryCause, drigs::model::Role, drigs::model::StopReason, drigs::model::TaskId, drigs::model::TaskState,
+        drigs::model::WaitReason, drigs::model::topology::Link, drigs::state::Target, drigs::state::Touched,
+        drigs::worker::process::Process, drigs::worker::symptom::Symptom }
+    [Clone + Default] { drigs::hands::Hands, drigs::replay::Replay, drigs::rpc::server::Services, drigs::rpc::tls::TlsArgs,
+        drigs::rpc::ways::Ways, drigs::spec::Draft, drigs::spec::SpecFlags, drigs::store::LogSize }
+    [Clone + Default + PartialEq] { drigs::rpc::api::JobPage, drigs::rpc::api::StatusView, drigs::rpc::api::UsageReport,
+        drigs::state::State }
+    [Clone + Default + PartialEq + Eq] { drigs::model::Confinement, drigs::model::Container, drigs::model::IndexSet,
+        drigs::model::JobSpec, drigs::model::Note, drigs::model::Queue, drigs::model::Retry, drigs::model::Rules,
+        drigs::model::Stop, drigs::model::UserRule, drigs::raft::Leadership, drigs::replay::Trace, drigs::rpc::api::ClusterView,
+        drigs::rpc::api::EventCursor, drigs::rpc::api::EventFilter, drigs::rpc::api::EventPage, drigs::rpc::api::EventView,
+        drigs::rpc::api::JobFilter, drigs::rpc::api::MemberView, drigs::rpc::api::TaskPage, drigs::rpc::api::UsageFilter,
+        drigs::rpc::offline::BackupView, drigs::rpc::offline::LostMember, drigs::rpc::offline::RecoveredView,
+        drigs::rpc::offline::RestoredView, drigs::rpc::offline::SurvivorView, drigs::scheduler::Plan, drigs::scheduler::View,
+        drigs::state::Counters, drigs::store::Applied, drigs::store::JobQuery, drigs::store::UsageSums,
+        drigs::worker::attempt_dir::Held, drigs::worker::attempt_dir::Hooks, drigs::worker::cgroup::Groups,
+        drigs::worker::gpu::Sight, drigs::worker::shim::output::Chunk }
+    [Clone + Default + PartialEq + Eq + Ord] { drigs::model::GpuRequest, drigs::model::QueueName, drigs::model::Request }
+    [Clone + PartialEq] { drigs::replay::Report, drigs::rpc::api::GpuView, drigs::rpc::api::JobDetail, drigs::rpc::api::JobView,
+        drigs::rpc::api::UsageRow, drigs::rpc::api::WaitAnswer, drigs::rpc::api::WorkerView }
+    [Clone + PartialEq + Eq] { drigs::model::Array, drigs::model::Attempt, drigs::model::AttemptReport, drigs::model::Booking,
+        drigs::model::Checkpoint, drigs::model::Dependency, drigs::model::Distribution, drigs::model::Ending,
+        drigs::model::Explanation, drigs::model::Files, drigs::model::FirstFailure, drigs::model::Gpu, drigs::model::GpuGrant,
+        drigs::model::GpuHealth, drigs::model::GpuUsage, drigs::model::Grant, drigs::model::Happening, drigs::model::Hold,
+        drigs::model::Job, drigs::model::Link, drigs::model::Master, drigs::model::Mode, drigs::model::Order,
+        drigs::model::Orders, drigs::model::ParseIdError, drigs::model::ParseIndexSetError, drigs::model::ParsePolicyError,
+        drigs::model::ParseUnitError, drigs::model::Part, drigs::model::PartStatus, drigs::model::Phase, drigs::model::Placement,
+        drigs::model::RuleChange, drigs::model::Slice, drigs::model::SpecError, drigs::model::Tail, drigs::model::Task,
+        drigs::model::TaskStatus, drigs::model::Token, drigs::model::TokenChange, drigs::model::VramGuard, drigs::model::What,
+        drigs::model::Worker, drigs::model::topology::ParseTopologyError, drigs::raft::Fatal, drigs::raft::Fence,
+        drigs::raft::Member, drigs::raft::MemberError, drigs::raft::NotLeader, drigs::raft::ProposeError, drigs::raft::Status,
+        drigs::raft::offline::LogEntry, drigs::replay::Job, drigs::replay::Machine, drigs::replay::Model,
+        drigs::replay::ParseClusterError, drigs::replay::ReadError, drigs::rest::Problem, drigs::rpc::access::Caller,
+        drigs::rpc::access::Voice, drigs::rpc::api::ActRequest, drigs::rpc::api::ApiError, drigs::rpc::api::EndingView,
+        drigs::rpc::api::LogChunk, drigs::rpc::api::LogRequest, drigs::rpc::api::MemberAction, drigs::rpc::api::QueueView,
+        drigs::rpc::api::SubmitRequest, drigs::rpc::api::Submitted, drigs::rpc::api::TaskFilter, drigs::rpc::api::TaskView,
+        drigs::rpc::api::TokenView, drigs::rpc::api::WorkerAction, drigs::rpc::audit::Audited,
+        drigs::rpc::offline::RestoreRequest, drigs::rpc::session::ControllerMessage, drigs::rpc::session::Hello,
+        drigs::rpc::session::RegisterWorker, drigs::rpc::session::Report, drigs::rpc::session::Welcome,
+        drigs::rpc::session::WorkerMessage, drigs::scheduler::Reserved, drigs::spec::Fault, drigs::state::Batch,
+        drigs::state::Command, drigs::state::Event, drigs::state::Free, drigs::state::KeyUse, drigs::state::RegisterWorker,
+        drigs::state::Rejection, drigs::state::SubmitJob, drigs::store::Record, drigs::store::Recovery, drigs::store::TaskQuery,
+        drigs::store::UsageQuery, drigs::store::backup::Contents, drigs::store::backup::Header, drigs::worker::account::Account,
+        drigs::worker::account::Refusal, drigs::worker::account::RunAs, drigs::worker::attempt_dir::Brought,
+        drigs::worker::attempt_dir::Ended, drigs::worker::attempt_dir::Exit, drigs::worker::attempt_dir::FoundState,
+        drigs::worker::attempt_dir::Intent, drigs::worker::attempt_dir::Launch, drigs::worker::attempt_dir::Rank,
+        drigs::worker::attempt_dir::RankEnd, drigs::worker::attempt_dir::Stopped, drigs::worker::attempt_dir::Tree,
+        drigs::worker::cgroup::Group, drigs::worker::cgroup::Place, drigs::worker::driver::checkpoints::Checkpoints,
+        drigs::worker::driver::docker::Complaint, drigs::worker::driver::docker::Contained, drigs::worker::driver::docker::Docker,
+        drigs::worker::gpu::Inventory, drigs::worker::gpu::guard::Reading, drigs::worker::gpu::guard::Tenant,
+        drigs::worker::gpu::guard::User, drigs::worker::gpu::guard::Verdict, drigs::worker::gpu::nvml::Owner,
+        drigs::worker::gpu::nvml::Trace, drigs::worker::identity::Identity, drigs::worker::supervisor::Event,
+        drigs::worker::symptom::Finding }
+    [Clone + PartialEq + Eq + Ord] { drigs::model::Account, drigs::model::GpuUuid, drigs::model::IdempotencyKey,
+        drigs::model::TokenName, drigs::model::UserName, drigs::model::WorkerName, drigs::model::topology::Topology,
+        drigs::spec::Place }
+    [Default] { drigs::scheduler::Planner, drigs::state::Changes, drigs::store::Rows, drigs::worker::gpu::guard::Guard }
+    [PartialEq] { drigs::raft::Written }
 }
