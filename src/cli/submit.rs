@@ -191,7 +191,7 @@ fn read_source(
     }
     if !is_spec_file(file) && file != "-" {
         return Err(Span::new(file).error(
-            "is neither a job file (.yaml, .json) nor a script: a script begins with `#!` and its interpreter",
+            "not a job file (.yaml, .json), and has no `#!` line; add one, or give the whole command, as in `drigs submit -- python3 train.py`",
         ));
     }
     if let Some(extra) = args.first() {

@@ -33,7 +33,7 @@ static NAMES: Mutex<BTreeMap<String, watch::Sender<NameState>>> = Mutex::new(BTr
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LookupError {
-    #[error("cannot resolve the host name")]
+    #[error("the name cannot be resolved")]
     Unknown,
     #[error("the name was not resolved in time")]
     Pending,

@@ -81,7 +81,7 @@ impl Draft {
             }
             (Some(each), Some(total)) if each.checked_mul(nodes) != Some(total) => Err(self.error(
                 "gpus_per_node",
-                format!("{nodes} nodes with {each} GPUs each do not match the total of {total}"),
+                format!("{each} per node (also set by `#SBATCH --gres`) times a node count of {nodes} does not match the total of {total} GPUs"),
             )),
             (Some(each), _) => Ok(each),
             (None, Some(total)) if total % nodes.max(1) != 0 => Err(self.error(

@@ -132,7 +132,7 @@ fn text(view: &BackupView, screen: &Screen<'_>) -> String {
          Cluster      {cluster_id}\n\
          Taken        {} by controller {controller}, version {version}\n\
          State        entry {} of term {}, hash {}, feature level {}\n\
-         Jobs         {} submitted; {} running on {}{missing}\n",
+         Jobs         {} submitted; {} running; {} registered{missing}\n",
         view.file_bytes,
         screen.time_and_age(view.taken_at),
         view.applied_index,

@@ -175,7 +175,7 @@ fn print_usage(layout: &Layout) {
     say!("The lab is ready: {}", layout.url());
     say!();
     say!("  . {}        # point `drigs` at the lab", env.display());
-    say!("  drigs submit -G 1 -- nvidia-smi-or-your-program");
+    say!("  drigs submit -G 1 -- printenv CUDA_VISIBLE_DEVICES");
     say!("  drigs submit -a 0-9 -- sh -c 'echo task $DRIGS_TASK_ID; sleep 2'");
     say!("  drigs jobs --watch");
     if let (true, Some(worker)) = (layout.gpus.starts_with("fake-nvml:"), layout.workers.first()) {

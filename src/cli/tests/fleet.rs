@@ -402,7 +402,7 @@ fn backup_restore_and_recover() {
             Cluster      c-1
             Taken        11:00:00 (1h ago) by controller 2, version 0.2.0
             State        entry 100 of term 7, hash 5f3759df00, feature level 1
-            Jobs         16 submitted; 3 tasks running on 2 workers
+            Jobs         16 submitted; 3 tasks running; 2 workers registered
         "#]],
     );
     check(
@@ -412,7 +412,7 @@ fn backup_restore_and_recover() {
             Cluster      c-1
             Taken        11:00:00 (1h ago) by controller 2, version 0.2.0
             State        entry 100 of term 7, hash 5f3759df00, feature level 1
-            Jobs         16 submitted; 3 tasks running on 2 workers
+            Jobs         16 submitted; 3 tasks running; 2 workers registered
             Missing      5 log entries that this controller had not applied; start it and repeat the backup
         "#]],
     );

@@ -257,7 +257,9 @@ fn flags_for_resources() {
     );
     flags(
         "-N 2 -G 6 --gpus-per-node 2",
-        expect!["--gpus-per-node: 2 nodes with 2 GPUs each do not match the total of 6"],
+        expect![
+            "--gpus-per-node: 2 per node (also set by `#SBATCH --gres`) times a node count of 2 does not match the total of 6 GPUs"
+        ],
     );
     flags(
         "-N any --gpus-per-node 2",

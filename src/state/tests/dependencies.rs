@@ -192,5 +192,8 @@ fn a_dependency_failure_names_the_dependency() {
     }
     let two = world.state.jobs.get(&JobId(2)).expect("the job exists");
     let failure = two.first_failure.as_ref().expect("the job failed");
-    assert_eq!(failure.ending.to_string(), "DEPENDENCY_FAILED: it depends on job 1 (afterok)");
+    assert_eq!(
+        failure.ending.to_string(),
+        "DEPENDENCY_FAILED: unmet dependency on job 1 (afterok)"
+    );
 }
