@@ -8,7 +8,7 @@ command -v cc >/dev/null || { echo "a C compiler is missing: apt-get install gcc
 # so fewer units take less CPU time.
 export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_CODEGEN_UNITS=4
 # Most integration tests wait for other processes rather than compute.
-export RUST_TEST_THREADS=${RUST_TEST_THREADS:-4}
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-3}
 export DRIGS_TEST_TOOLS=${DRIGS_TEST_TOOLS:-$PWD/target/test-tools}
 DRIGS_SKIP_LOG=$(mktemp)
 export DRIGS_SKIP_LOG
