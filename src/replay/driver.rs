@@ -88,14 +88,14 @@ pub(super) struct Driver<'a> {
 enum SimEvent {
     End(AttemptId),
     Arrival(usize),
-    /// A scheduler timer, such as the end of a backoff.
+    /// A time at which the scheduler asked to run again, such as the end of a job's retry delay.
     Timer,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Running {
     since: Timestamp,
-    /// Time that the attempt spends restarting before it makes progress.
+    /// Simulated overhead of resuming a preempted task. The attempt holds its resources for this long before it does any work.
     restart: Millis,
     used: u64,
 }
@@ -300,7 +300,8 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Discards pending state changes and old finished jobs, which a replay neither stores nor queries.
+    /// Keeps the simulated cluster's state small. Drops the record of changes that a real controller would save, and the finished
+    /// jobs once there are too many. A replay needs neither.
     fn prune(&mut self) {
         self.state.take_changes();
         if self.state.finished_count() > MAX_FINISHED {

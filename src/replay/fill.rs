@@ -52,8 +52,8 @@ impl Rng {
     }
 }
 
-/// Runs the benchmark once per seed, submitting jobs until they request `percent` of the GPUs. As in a real cluster, ties between
-/// machines go to the first one.
+/// Measures how tightly a policy packs GPUs, once per random seed. Each run submits jobs to an empty cluster until they request
+/// `percent` of its GPUs. If several machines suit a job equally, it goes to the first, as in a real cluster.
 pub fn fill(trace: &Trace, policy: Policy, percent: u64, seeds: &[u64]) -> Vec<Filled> {
     let empty = cluster(&trace.machines, policy, Timestamp(0));
     seeds.iter().map(|seed| fill_once(trace, empty.clone(), percent, *seed)).collect()

@@ -52,7 +52,7 @@ pub struct Spread {
     pub p99: Millis,
 }
 
-/// The mean wait time of the tasks in one size bucket.
+/// The mean wait time of the tasks whose GPU count is in one range. Uses CPU counts if the cluster has no GPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct WaitBySize {
     /// The bucket's inclusive upper bound in GPUs per task (CPUs if the cluster has no GPUs). `None` for the last bucket.

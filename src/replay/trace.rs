@@ -82,7 +82,8 @@ impl Trace {
         Ok((1..=count).map(machine).collect())
     }
 
-    /// Prepares the trace for replay once its machines are set. `load` multiplies the job arrival rate.
+    /// Prepares the trace for replay: sorts the jobs, labels the machines by GPU model, and splits oversized jobs over several
+    /// nodes. Call this after setting the machines. A `load` of 2 makes jobs arrive twice as fast.
     pub fn prepare(&mut self, load: Option<f64>) {
         self.sort();
         self.label_models();

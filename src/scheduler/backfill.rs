@@ -21,7 +21,7 @@ use crate::model::{GpuSet, JobId, Request, Timestamp};
 #[derive(Debug)]
 pub(super) struct Reservation {
     pub job: JobId,
-    /// Time at which the job will fit, if all attempts that it waits for have a time limit.
+    /// Time by which the waiting job will fit. `None` if it needs the resources of a running attempt with no known end time.
     at: Option<Timestamp>,
     estimates: BTreeMap<Slot, StartEstimate>,
 }
@@ -107,8 +107,8 @@ impl Reservation {
         })
     }
 
-    /// Subtracts a backfilled task's resources from a reserved worker's expected free capacity, unless the task ends before the
-    /// waiting job starts.
+    /// Records that a later task was backfilled onto a reserved worker. If the task may still be running when the waiting job
+    /// starts, its resources are subtracted from what will be free then, so that further tasks cannot count on them.
     pub fn allocate(&mut self, slot: Slot, resources: &Resources, until: Option<Timestamp>) {
         if !self.starts_after(until) {
             self.estimates.entry(slot).and_modify(|it| it.future.allocate(resources));

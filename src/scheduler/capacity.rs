@@ -48,7 +48,7 @@ pub(super) struct Resources {
     pub share: Option<Bytes>,
 }
 
-/// The resources that an attempt holds on a worker, and their latest release time.
+/// The resources that an attempt holds on a worker, and the time by which it will free them.
 #[derive(Clone, Debug)]
 pub(super) struct Allocation {
     pub attempt: AttemptId,
@@ -176,7 +176,7 @@ impl GpuCapacity {
         self.allocated > Bytes(0)
     }
 
-    /// Returns the GPU's capacity according to its allocations alone, ignoring the measured VRAM use of processes.
+    /// Returns the capacity that the GPU would have if jobs used exactly their allocated VRAM and only the driver used any more.
     pub fn as_allocated(&self) -> GpuCapacity {
         let free = self.total - self.reserved - self.allocated;
         GpuCapacity { free, others: Bytes(0), desktop: Bytes(0), ..*self }

@@ -7,9 +7,10 @@ use std::{
 
 use crate::model::{Backend, Bytes, Gpu, JobSpec, Layout, Request, Worker};
 
-/// A worker with this label accepts only jobs with the same label value. Those jobs may also run on other workers.
+/// Name of the label that dedicates a worker to certain jobs, like a Kubernetes taint. A worker labelled `taint=x` accepts only
+/// jobs labelled `taint=x`. Those jobs may also run on untainted workers.
 const TAINT: &str = "taint";
-/// Implicit label of every worker. Its value is the worker's name.
+/// Name of the label with which a job selects a worker by name. Every worker matches `worker=NAME` without configuring it.
 const WORKER: &str = "worker";
 /// Label that groups the workers that can connect to each other.
 pub(super) const NETWORK: &str = "network";

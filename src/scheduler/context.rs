@@ -77,7 +77,8 @@ impl<'a> Context<'a> {
         SortKey { over_guarantee, queue_priority, shares, position }
     }
 
-    /// Returns a waiting job's key in the scheduling order, ignoring how much of the cluster its queue and its user already hold.
+    /// Returns the key that sorts a waiting job in the scheduling order, with fair-share usage set to zero. Preemption uses it to
+    /// check whether this job would be ahead of a requeued victim.
     pub fn priority_key(&self, candidate: &Candidate) -> SortKey {
         SortKey { shares: (0, 0), ..self.sort_key(&candidate.subqueue, candidate.position) }
     }

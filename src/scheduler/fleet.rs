@@ -26,19 +26,20 @@ pub(super) type WorkerType = usize;
 pub(super) struct Fleet {
     nodes: Vec<Node>,
     slots: BTreeMap<WorkerId, Slot>,
-    /// Ordered log of worker changes, from which other caches update themselves.
+    /// Which workers changed and how, oldest first. The scheduler's other caches read this to update only those workers.
     log: Vec<(Slot, Change)>,
     /// Number of old entries trimmed from the front of the log of worker changes.
     dropped: usize,
     /// Incremented when a worker's configuration or schedulability changes, but not when only its free capacity does.
     pub config_version: u64,
-    /// Free capacity at the start of the round, for the workers on which this round placed tasks.
+    /// The free capacity that workers had before this scheduling round placed tasks on them. Shows whether a job waits only
+    /// because jobs ahead of it just took the room.
     round_start: BTreeMap<Slot, Capacity>,
     /// The workers' connectivity, health and measured VRAM at the last refresh, kept to detect which workers changed.
     last_view: View,
     rings: BTreeMap<Topology, Arc<Rings>>,
-    /// Whether any worker seen so far was ephemeral or had a network or rack label. Never reset. While false, any workers can run
-    /// a multi-node job together, so the search can stop as soon as it has found enough.
+    /// Whether placing a multi-node job must consider networks and racks. Set for good once any worker has a `network` or `rack`
+    /// label, or is ephemeral (and so may be behind NAT). Until then, the search stops at the first workers that fit.
     pub has_network_constraints: bool,
 }
 
@@ -52,7 +53,7 @@ pub(super) struct Node {
     pub version: u32,
     /// The worker's current allocations, loaded on first use.
     allocations: OnceLock<Vec<Allocation>>,
-    /// Scores that say how well the GPUs in each subset of this worker's GPUs are linked. `None` if the links are unknown.
+    /// Interconnect scores for choosing the best-connected GPUs on this worker. `None` if its GPU topology is unknown.
     pub rings: Option<Arc<Rings>>,
     /// The group of workers that have the same GPUs and labels as this one. Used to predict which jobs the worker will get.
     pub worker_type: Option<WorkerType>,

@@ -27,28 +27,31 @@ use crate::{
 /// Number of times that filling a worker with sampled requests is simulated; each simulation is a "rollout". Several are needed
 /// because the mix of requests on a worker is random.
 const ROLLOUTS: usize = 16;
-/// Number of requests in one simulation of filling a worker: enough to fill an empty worker, with spares for the last gaps.
+/// Maximum number of job requests tried in one simulation of filling a worker. It is more than an empty worker holds, because
+/// many requests do not fit once the worker is nearly full.
 const ROLLOUT_LEN: usize = 40;
-/// The GPU capacity that a placement leaves free on its worker is divided by this number and added to the placement's cost. This
-/// favours fuller workers, and a smaller value packs more tightly. Otherwise random noise in the costs would scatter jobs over
-/// empty workers that multi-GPU jobs need later.
+/// Controls how strongly placement prefers fuller workers; a smaller value packs more tightly. A worker's cost includes the GPU
+/// capacity that would stay free on it, divided by this number.
+///
+/// Without this preference, noise in the simulated costs would scatter jobs over empty workers that multi-GPU jobs need later.
 const PACKING_DIVISOR: i64 = 16;
-/// Maximum number of cached estimates of a worker's unusable GPU capacity.
+/// Maximum number of cached results of simulating how a worker fills up. A full cache is cleared.
 const MAX_CACHED: usize = 1 << 17;
 
-/// Expected future requests for each worker type, sampled from recent jobs.
+/// A prediction of the resources that future jobs will request, sampled from recent jobs. Each group of workers with the same
+/// GPUs and labels has its own sample.
 #[derive(Debug)]
 pub(super) struct Forecast {
     types: BTreeMap<Attributes, WorkerType>,
     rollouts: Vec<Vec<Vec<Demand>>>,
     /// Number of jobs that had been submitted when the forecast was built.
     built_at: u64,
-    /// Cached estimates of the GPU capacity that a worker will leave unusable. Many workers have identical free resources and
-    /// share an entry.
+    /// Cached simulation results: how much GPU capacity is still free after a worker has taken every predicted job that fits.
+    /// Workers with the same GPUs, labels and free resources share an entry.
     cache: Mutex<BTreeMap<(WorkerType, FreeResources), i64>>,
 }
 
-/// The static worker attributes that decide which requests a worker is eligible for.
+/// A worker's GPUs and labels, which decide the jobs that it can run. Workers are grouped by these.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Attributes {
     gpus: Vec<(String, Bytes)>,
@@ -65,7 +68,8 @@ struct Demand {
     share: u64,
 }
 
-/// A worker's free resources without worker or GPU identities, used as a cache key.
+/// The amounts of CPU, memory and VRAM that are free on a worker. It omits worker and GPU ids, so that workers with the same
+/// amounts share cached simulation results.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct FreeResources {
     cpus: u64,
@@ -134,7 +138,8 @@ impl Forecast {
             - self.waste(worker_type, FreeResources::new(capacity))
     }
 
-    /// Simulates filling a worker with each sampled sequence of requests, and returns the sum of the GPU capacity left unused.
+    /// Estimates how much of a worker's free GPU capacity future jobs will be unable to use. Simulates filling the worker with
+    /// predicted jobs several times, and adds up what is left each time, in thousandths of a GPU.
     fn waste(&self, worker_type: WorkerType, free: FreeResources) -> i64 {
         if free.gpus.is_empty() {
             return 0;
@@ -162,7 +167,8 @@ impl Forecast {
     }
 }
 
-/// Deals sampled requests round-robin into the sequences to simulate, so that each sequence has both older and newer requests.
+/// Splits a sample of job requests into one list for each simulation of filling a worker. The split is round-robin, so that every
+/// list has both older and newer requests.
 fn split_rollouts(requests: impl Iterator<Item = Demand>) -> Vec<Vec<Demand>> {
     let mut rollouts = vec![Vec::new(); ROLLOUTS];
     for (index, request) in requests.take(ROLLOUTS * ROLLOUT_LEN).enumerate() {

@@ -186,7 +186,8 @@ impl Hosts {
     /// Chooses workers that together supply the GPUs of a `--nodes any` job, and returns each worker's share. Returns `None` for
     /// other jobs, or if the request does not fit.
     ///
-    /// `project` maps a worker's current capacity to the capacity to plan with, or to `None` to skip the worker.
+    /// The `project` callback says how much of each worker to treat as free, such as its capacity once all jobs have ended. It
+    /// returns `None` to skip the worker.
     pub fn spread(
         &self,
         state: &State,

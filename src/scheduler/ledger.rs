@@ -159,8 +159,8 @@ impl Amounts {
         self.combine(other, u64::wrapping_sub)
     }
 
-    /// Combines two amounts field by field. Callers use wrapping arithmetic, so that an addition can be undone even if a worker
-    /// reports huge values.
+    /// Adds or subtracts two sets of resource amounts, by applying `change` to each field. Callers pass wrapping operations, so
+    /// that subtracting undoes an addition even if a worker's huge values made it overflow.
     fn combine(self, other: Amounts, change: fn(u64, u64) -> u64) -> Amounts {
         Amounts {
             cpus: change(self.cpus, other.cpus),

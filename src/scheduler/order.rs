@@ -16,7 +16,8 @@ pub(super) struct Rank(i64);
 /// Orders jobs across all queues. The smallest key is scheduled first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SortKey {
-    /// False if the job fits within its queue's unused GPU guarantee, which puts it before all other jobs.
+    /// Sorts jobs that use guaranteed GPUs first. False if the job fits in the unused part of the GPU count guaranteed to its
+    /// queue, and true for every other job.
     pub over_guarantee: bool,
     pub queue_priority: Reverse<u32>,
     /// The largest fraction of any cluster resource held by the job's queue, and by its user in that queue. Zero unless the
@@ -29,8 +30,10 @@ pub(super) struct SortKey {
 /// remaining run time in milliseconds, so shorter jobs score higher.
 pub(super) type Utility = f64;
 
-/// Keeps long jobs from starving when short jobs go first: sixteen hours of waiting make a job count as one GPU-hour shorter. The
-/// unit is thousandths of a GPU-hour per hour waited. All jobs age at this rate, so two waiting jobs never swap places.
+/// How fast a waiting job moves up under shortest-job-first scheduling, so that long jobs do not starve. For every sixteen hours
+/// of waiting, a job is sorted as if it needed one GPU-hour less.
+///
+/// The unit is thousandths of a GPU-hour per hour waited. All jobs age at this rate, so ageing never reorders waiting jobs.
 const AGE_CREDIT_RATE: u64 = 1000 / 16;
 
 pub(super) fn rank(
@@ -75,8 +78,8 @@ pub(super) fn rank_by_service(
 }
 
 impl Rank {
-    /// Computes a job's preemption score from the value that orders it in the queue. Shorter and older jobs score higher, and so
-    /// have a stronger claim to run.
+    /// Returns the value of running this job now: 1 divided by its expected remaining run time, which is first reduced by a
+    /// credit for the job's age. Shortest-job-first preemption compares the values of the jobs it would start and stop.
     pub fn utility(self, spec: &JobSpec, now: Timestamp) -> Utility {
         let second = size(spec) as i64 * 1000;
         let service = (self.0 - age_credit(now) as i64).max(second);

@@ -29,7 +29,7 @@ pub struct View {
 /// VRAM in use on one GPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MeasuredVram {
-    /// VRAM used by this cluster's attempts, as far as it can be attributed.
+    /// VRAM used by processes that are known to belong to this cluster's jobs.
     pub ours: Bytes,
     /// VRAM used by processes outside DRIGS.
     pub others: Bytes,
@@ -68,7 +68,8 @@ pub struct Plan {
     pub waiting: BTreeMap<WaitReason, usize>,
     /// The backfill reservation for the first job that does not fit.
     pub reserved: Option<Reserved>,
-    /// The next time at which the plan may change without a state change, such as a begin time or the end of a backoff.
+    /// When to run the scheduler again even if nothing else happens, for example because a job's begin time arrives or its retry
+    /// delay ends.
     pub next_change: Option<Timestamp>,
 }
 

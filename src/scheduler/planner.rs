@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Runs scheduling rounds. Caches waiting jobs and free capacity and updates them from the state's change log, so the cost of a
-/// round depends on what changed, not on the cluster's size. A new planner makes the same decisions.
+/// round depends on what changed, not on the cluster's size. Rebuilding those two caches does not change any decision.
 #[derive(Debug, Default)]
 pub struct Planner {
     bookmark: Option<Bookmark>,

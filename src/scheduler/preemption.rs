@@ -42,11 +42,11 @@ const LAS_MARGIN: Utility = 1.5;
 /// Under shortest-job-first policies, an attempt cannot be preempted until it has run this long. Otherwise jobs that together
 /// fill a worker could preempt each other in turn.
 const MIN_RUN_TIME: Millis = Millis(5 * 60_000);
-/// Maximum number of alternative sets of attempts to preempt that are compared for one waiting job. The sets with the lowest
-/// preemption cost are tried first.
+/// Maximum number of choices of workers that are scored when deciding where to preempt for a waiting job. The workers whose
+/// running attempts are cheapest to preempt are tried first.
 const MAX_VICTIM_SETS: usize = 8;
-/// Number of other waiting jobs to look at when judging a preemption. It may free more resources than one job needs, and is worth
-/// more if those jobs can use the rest.
+/// Number of later jobs in the queue that can count toward the benefit of a preemption. Preempting may free more resources than
+/// the first job needs, and is worth more if the later jobs can use the rest.
 const LOOKAHEAD: usize = 16;
 
 /// The preemptions that are in progress during one scheduling round.
@@ -54,17 +54,20 @@ const LOOKAHEAD: usize = 16;
 pub(super) struct Preemptions {
     /// Resources that stopping attempts will free, and that are already reserved for specific waiting jobs.
     pub reserved: Vec<Reservation>,
-    /// The places in the scheduling order that preempted jobs will take once requeued. Used to keep jobs behind them from
-    /// reserving the resources that they free.
+    /// The queue positions to which preempted jobs will return once they have stopped. A job further back must not claim the
+    /// resources that they are freeing, because it would overtake them.
     victim_keys: BTreeSet<SortKey>,
-    /// Workers on which a preempted multi-node job has stopped while it is still stopping elsewhere. Each maps to the place in
-    /// the scheduling order that the job will take once requeued. Until then, jobs behind that place cannot use the worker.
+    /// Workers held for a preempted multi-node job, each with the queue position to which that job will return.
+    ///
+    /// The job is requeued only once it has stopped on all its workers. Without this hold, jobs further back in the queue could
+    /// take the workers on which it stops first.
     pub vacated: BTreeMap<Slot, SortKey>,
     /// Groups of equivalent jobs for which this round found nothing to preempt, so that the search is not repeated.
     no_victims: BTreeSet<(ClassId, Option<Subqueue>)>,
-    /// The earliest time at which a recently started attempt becomes preemptible.
+    /// The earliest time at which an attempt that is too new to preempt will have run long enough. The scheduler retries then.
     next_preemptible: Cell<Option<Timestamp>>,
-    /// The lowest (queue priority, job priority) among preemptible jobs.
+    /// The lowest (queue priority, job priority) among preemptible jobs. Used to skip the search for victims when a waiting job
+    /// outranks none of them.
     min_priority: OnceCell<Option<(u32, u32)>>,
 }
 
@@ -76,7 +79,7 @@ struct Search<'a> {
     hosts: &'a Hosts,
 }
 
-/// The job's request on each selected worker, and the attempts to preempt for it.
+/// The result of a preemption search: what the waiting job will use on each worker, and the attempts to stop to make room.
 type Selection = (Requests, BTreeSet<AttemptId>);
 type Capacities = BTreeMap<Slot, Capacity>;
 
@@ -112,8 +115,8 @@ impl Preemptions {
         self.reserved.iter().any(|reserved| reserved.job == id)
     }
 
-    /// Reserves for a waiting job the resources that stopping attempts will free, and preempts more attempts if those are too
-    /// few. Returns whether the job has a reservation.
+    /// Makes room for a waiting job. Reserves the resources of attempts that are already stopping, and preempts more attempts if
+    /// the job needs more. Returns whether resources are now reserved for the job.
     pub fn reserve(&mut self, cx: &mut Context, candidate: &Candidate) -> bool {
         if self.has_reservation(candidate.id) {
             return true;
@@ -200,7 +203,8 @@ impl Search<'_> {
         self.cx.fleet.allocations(self.cx.state, slot).iter()
     }
 
-    /// Selects the cheapest victims on a worker until the request fits, then drops unnecessary victims, most expensive first.
+    /// Chooses the attempts to preempt on one worker so that the waiting job fits, or returns `None` if it cannot fit. Adds
+    /// attempts in order of preemption cost until there is room. Then spares any that are not needed, costliest first.
     fn victim_set(&self, slot: Slot) -> Option<VictimSet> {
         let (request, eligible) = (&self.hosts.class.request, self.gpus(slot));
         let victims = self.allocations(slot).filter_map(|held| Some((self.cost(held)?, held)));
@@ -282,7 +286,8 @@ impl Search<'_> {
         victims
     }
 
-    /// Simulates preempting an attempt, or undoes that, by releasing or allocating its resources in the given worker capacities.
+    /// Updates scratch copies of the workers' free capacity to try out a preemption. Pass `Capacity::release` as `change` to free
+    /// the attempt's resources, or `Capacity::allocate` to undo that.
     fn adjust(
         &self,
         workers: &mut Capacities,
@@ -295,7 +300,8 @@ impl Search<'_> {
         }
     }
 
-    /// Returns the cost of preempting an allocation for the job, or `None` if that preemption is not allowed.
+    /// Returns the cost of stopping a running attempt to make room for the waiting job, or `None` if that is not allowed. Under
+    /// shortest-job-first orders, an attempt costs more the closer it is to finishing. Otherwise the cost is the work lost.
     fn cost(&self, held: &Allocation) -> Option<Utility> {
         let (cx, job) = (self.cx, self.candidate.job);
         let (state, now) = (cx.state, cx.view.now);

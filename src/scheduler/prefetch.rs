@@ -31,8 +31,8 @@ const STALL_TIMEOUT: Millis = Millis(2_000);
 /// Sends an array job's waiting tasks to busy workers in advance, to start when the job's running tasks there finish. Skips
 /// workers that jobs ahead in the queue (`blocked`) are waiting for.
 ///
-/// The scheduler fills free capacity first. So among jobs with identical requirements, it calls this only for the first that does
-/// not fit.
+/// This runs only once the job has used all the free capacity that suits it. Of several waiting jobs with identical requirements,
+/// only the first has tasks sent in advance.
 pub(super) fn prefetch(
     cx: &mut Context,
     candidate: &Candidate,
@@ -90,7 +90,8 @@ fn depth(cx: &Context, id: JobId, job: &Job) -> Option<u64> {
 /// Counts the job's tasks that were just placed on the worker or started there recently. They should finish soon, so more tasks
 /// can be queued behind them.
 ///
-/// The caller has no use for a count of `enough` or less. If the count cannot be higher, returns 0 without checking each task.
+/// `enough` is the number of running tasks for which the worker already has enough work queued. If the count cannot exceed it,
+/// nothing more will be queued, so this returns 0 without checking each task.
 fn fresh_slots(cx: &Context, id: JobId, worker: WorkerId, enough: usize) -> usize {
     let planned = cx.plan.placements.iter().filter(|it| it.task.job == id && !it.prefetch);
     let planned = planned.filter(|it| it.slices[0].worker == worker).count();

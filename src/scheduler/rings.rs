@@ -17,7 +17,7 @@ use crate::model::{
     topology::{Link, Topology},
 };
 
-/// The bits of a [`GpuSet`].
+/// A [`GpuSet`] as a plain bitmask: bit `i` is set if the machine's GPU `i` is in the set.
 type Bits = u64;
 
 /// Interconnect scores for the GPU sets of a machine. Computed once per topology and queried for every job.
@@ -62,8 +62,8 @@ impl Rings {
 
     /// Selects the best-connected `count` GPUs among the free ones. Returns `None` if too few are free.
     ///
-    /// `held` lists the GPUs of each running job. Among equally fast choices, it helps to pick the one that leaves well-connected
-    /// GPUs for later jobs. It never changes the speed that this job gets.
+    /// `held` lists the GPUs of each running job, which will become free later. It only breaks ties between equally fast choices,
+    /// in favour of the one that leaves well-connected GPUs for later jobs.
     pub fn choose(&self, free: GpuSet, held: &[GpuSet], count: u32) -> Option<GpuSet> {
         let free = free.0 & self.all;
         if free.count_ones() < count {
@@ -107,9 +107,10 @@ impl Table {
             .min_by_key(|set| Reverse(self.closeness_after(*set, free, held)))
     }
 
-    /// Scores a choice of GPUs for a job, to decide between equally fast choices. Higher is better. The score adds up how well
-    /// connected three sets are: the chosen GPUs, those left free, and those free after the next job ends. Each job is taken as
-    /// equally likely to end next.
+    /// Breaks ties between equally fast choices of GPUs for a job. A higher score keeps more well-connected GPUs together.
+    ///
+    /// Adds up the connectivity scores of the chosen GPUs, the GPUs left free, and the GPUs that will be free once one job ends.
+    /// Any job on the machine may end first, so the result is summed over all of them.
     fn closeness_after(&self, job: Bits, free: Bits, held: &[Bits]) -> u64 {
         let within =
             |set: Bits| u64::from(self.closeness[set as usize & (self.closeness.len() - 1)]);
@@ -169,10 +170,11 @@ fn find_rings(near: &[Bits]) -> Vec<bool> {
     has_ring
 }
 
-/// Scores how well connected every GPU set is. A set's score is the sum of:
+/// Scores how well connected each subset of a machine's GPUs is, and so how useful it is to future jobs of any size. A subset's
+/// score is the sum of:
 ///
-/// - for each ring size, the speed of the set's best ring divided by that of the machine's best;
-/// - the mean score of the set's subsets that have one GPU fewer.
+/// - for each job size, the best all-reduce speed within the subset, as a fraction of the best on the whole machine;
+/// - the mean score that the subset would have after losing one GPU.
 fn closeness(speeds: &[u32], gpus: u32) -> Vec<u32> {
     const IDEAL: u32 = 1 << 16;
     let mut closeness = vec![0; speeds.len()];

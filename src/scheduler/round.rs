@@ -47,8 +47,8 @@ pub(super) struct Waits {
     pub jobs: BTreeMap<JobId, WaitReason>,
 }
 
-/// Cache key for failed placements: if one task does not fit, no task with the same key does. It holds the task's requirements
-/// and time limit. While advance reservations exist, it also holds the queue and user.
+/// The properties that decide whether a task can be placed: its requirements and time limit and, if any advance reservation
+/// exists, its queue and user. Once one task fails to fit, the round skips all tasks with the same properties.
 type FitKey = (ClassId, Option<Millis>, Option<Owner>);
 
 /// The result of trying to schedule one job.

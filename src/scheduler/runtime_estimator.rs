@@ -11,19 +11,19 @@ const LEVELS: usize = 48;
 /// Number of job size classes, by powers of two: up to 1 GPU, up to 2, up to 4, and so on.
 const SIZES: usize = 20;
 const FIRST_LEVEL: Millis = Millis(600_000);
-/// Weight of the built-in heavy-tailed run-time distribution (the prior) against observed jobs. It counts as this many jobs in
-/// each run-time bucket.
+/// Number of made-up jobs that each bucket of the run-time histogram starts with. They supply a default, heavy-tailed
+/// distribution until enough real jobs have run to outweigh them.
 const PRIOR_JOBS: f64 = 6.0;
 /// Assumed fraction of jobs that finish in each run-time bucket, before any are observed. At this rate, half of the remaining
 /// jobs finish whenever the run time doubles.
 const PRIOR_END_RATE: f64 = 0.3;
-/// How strongly the run-time estimate for one job size is pulled toward that of all jobs, which matters when the size has little
-/// history. All jobs together weigh as much as this many finished jobs of that size.
+/// Weight, in finished jobs, of the whole cluster's history in the run-time estimate for one job size (GPU count). A size with
+/// fewer finished jobs than this relies mostly on the cluster's history, and one with more relies mostly on its own.
 const GLOBAL_WEIGHT: f64 = 3.0;
 /// Jobs of one user and size that are submitted at most this far apart count as one parameter sweep.
 const SWEEP_GAP: Millis = Millis(10 * 60_000);
-/// How strongly the run-time estimate for one parameter sweep is pulled toward that of all jobs of similar size. Together, those
-/// weigh as much as this many finished jobs of the sweep.
+/// Weight, in finished jobs, of the history of similar-sized jobs in a parameter sweep's run-time estimate. Once more of the
+/// sweep's jobs than this have finished, its own run times count for more than that history.
 const SIZE_WEIGHT: f64 = 4.0;
 
 /// Predicts a job's remaining run time from the time that the job has already run.
@@ -192,8 +192,10 @@ fn ended(state: &State) -> u64 {
     state.counters.tasks_completed + state.counters.tasks_failed + state.counters.tasks_cancelled
 }
 
-/// Returns the run-time histogram that is assumed before any job is observed: half of the remaining jobs finish whenever the run
-/// time doubles. Expected remaining time then grows with run time, so jobs that have run least go first.
+/// Returns the default run-time histogram, which gives estimates before any real job has run.
+///
+/// It assumes that any job has an even chance of running twice as long as it already has. So a job that has run less is expected
+/// to finish sooner, and is scheduled first.
 fn prior() -> Levels {
     let length = |level| (end_of(level).0 - start_of(level).0) as f64;
     let spent = |level| PRIOR_JOBS * (1.0 - PRIOR_END_RATE / 2.0) * length(level);
@@ -208,8 +210,8 @@ fn add_sample(levels: &mut Levels, run_time: Millis, ended: bool) {
     levels[level_of(run_time)].ended += f64::from(u8::from(ended));
 }
 
-/// Smooths a group's run-time histogram by adding that of a broader group, scaled to count as `weight` jobs. Returns the buckets
-/// from index `level` on.
+/// Fills out a run-time histogram that may have few samples (`own`) with the histogram of a larger set of jobs (`others`).
+/// Returns their sum from bucket `level` on. `others` is scaled to `weight` finished jobs, so it matters less as `own` grows.
 fn blend(own: &Levels, others: &Levels, weight: f64, level: usize) -> impl Iterator<Item = Level> {
     let ended: f64 = others[level..].iter().map(|it| it.ended).sum();
     let part = weight / ended;
@@ -221,9 +223,11 @@ fn blend(own: &Levels, others: &Levels, weight: f64, level: usize) -> impl Itera
 
 /// Estimates the remaining run time of a job whose run time so far falls in histogram bucket `level`.
 ///
-/// First smooths the histogram `own` with `others`, which counts as `weight` jobs. Then, for each range of buckets that starts at
-/// `level`, divides the time that jobs spent in the range by the number that finished in it. The smallest result is the estimate
-/// (the inverse Gittins index).
+/// `own` is the histogram of the most similar jobs. It may have few samples, so the broader histogram `others` is mixed in,
+/// scaled to `weight` finished jobs.
+///
+/// The estimate is the further run time that such jobs used per job that finished. This ratio is computed looking one bucket
+/// ahead, then two, and so on, and the smallest is returned (the inverse Gittins index).
 fn expected(own: &Levels, others: &Levels, weight: f64, level: usize) -> Millis {
     let mut sum = Level::default();
     let mut min = f64::INFINITY;
@@ -250,8 +254,8 @@ fn end_of(level: usize) -> Millis {
     Millis(if level.is_multiple_of(2) { doubled } else { doubled / 2 * 3 })
 }
 
-/// Returns the size of a task in thousandths of a GPU. For a CPU-only job, eight cores count as one GPU, because they keep other
-/// jobs from using one.
+/// Returns the size of a task in thousandths of a GPU. For a CPU-only job, eight cores count as one GPU, because taking a
+/// machine's cores can leave its GPUs unusable.
 pub(super) fn size(spec: &JobSpec) -> u64 {
     let per_node = match spec.request.gpus.count {
         0 => spec.request.cpus.0 / 8,

@@ -111,7 +111,8 @@ impl Subqueues {
         self.jobs.iter().filter(|(_, it)| unreconciled(it)).map(|(id, _)| *id).collect()
     }
 
-    /// Re-indexes one job from its current state.
+    /// Updates a job's entry in the index of waiting jobs: marks it as queued or blocked, or removes it if none of its tasks
+    /// wait.
     pub fn reload(
         &mut self,
         state: &State,

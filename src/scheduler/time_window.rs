@@ -5,7 +5,7 @@ use crate::{
     state::State,
 };
 
-/// A job whose user and time limit are checked against advance reservations and worker shutdown times.
+/// Checks whether a job can finish on a worker before the worker shuts down or is reserved for other users.
 #[derive(Clone, Copy)]
 pub(super) struct TimeWindow<'a> {
     pub state: &'a State,

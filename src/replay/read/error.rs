@@ -30,7 +30,9 @@ impl MachineNames {
             false if name.is_empty() => Err(String::from(
                 "several machines have no name; give each machine in the trace a unique name",
             )),
-            false => Err(format!("duplicate machine name `{name}`")),
+            false => {
+                Err(format!("duplicate machine name `{name}`; give each machine a unique name"))
+            }
         }
     }
 }

@@ -330,7 +330,7 @@ impl<'de> Deserialize<'de> for Size {
 }
 
 impl Serialize for Size {
-    /// Writes the size with a unit if that is exact, and otherwise in bytes.
+    /// Writes a memory size as text such as `"80G"`, or as a number of bytes if the text would round it.
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let text = self.0.to_string();
         match Bytes::parse(&text, Bytes(1)) {

@@ -38,8 +38,9 @@ fn unquoted(field: &str) -> &str {
 }
 
 impl<'a> Table<'a> {
-    /// Returns one table for each of the file's first lines that could be the CSV header, since titles may precede the real one.
-    /// Each table uses the delimiter that splits its header into the most columns.
+    /// Returns the possible readings of a CSV file, each with a different one of its first lines as the header. Titles may
+    /// precede the real header, so the caller picks the reading whose columns it knows. Each reading uses the delimiter that
+    /// splits its header into the most columns.
     pub fn candidates(text: &'a str) -> impl Iterator<Item = Table<'a>> {
         let mut body = text;
         (1..=MAX_HEADER_LINE).zip(text.split_inclusive('\n')).filter_map(

@@ -63,7 +63,7 @@ fn on_worker(state: &State, view: &View, class: &JobClass, id: WorkerId) -> Vec<
     lines
 }
 
-/// Describes the VRAM that is in use on a GPU beyond its allocations.
+/// Explains why a GPU has more VRAM in use than the scheduler allocated, for example because of processes outside DRIGS.
 fn describe_excess(vram: &GpuCapacity, gpu: &str) -> String {
     let by_jobs = vram.as_allocated().free - vram.free - vram.others;
     let free = Bytes::from_gib(vram.free.0 >> 30);

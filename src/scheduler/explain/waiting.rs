@@ -242,7 +242,8 @@ impl Waiting<'_> {
         state.workers.keys().map(|id| (*id, obstacle(state, view, *id, &class))).collect()
     }
 
-    /// Returns the smallest request that a worker must satisfy to take part in the job.
+    /// Returns what one worker must provide to run part of the job. This is the per-node request or, for a `--nodes any` job, one
+    /// GPU with its share of the CPUs and memory.
     fn per_worker_class(&self) -> JobClass {
         let mut class = JobClass::new(&self.job.spec);
         if class.layout == Layout::Anywhere {
