@@ -113,7 +113,8 @@ impl Accounts {
         Accounts { worker, run_as, cache: BTreeMap::new() }
     }
 
-    /// Returns the account for a job submitted by `user`, or `None` for the agent's own. Times out after a few seconds.
+    /// Looks up the Unix account under which a job submitted by `user` runs. Returns `None` if jobs run as the worker's own user.
+    /// Times out after a few seconds.
     ///
     /// # Errors
     /// The account is missing or not allowed, or the lookup fails.

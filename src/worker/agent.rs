@@ -54,8 +54,8 @@ struct Agent {
 /// Maximum number of status reports that the leader has not yet acknowledged. At this limit, the worker collects further changes
 /// for its next report.
 const MAX_UNACKED: usize = 2;
-/// Minimum interval between status reports while tasks are still queued on this worker. Such a worker does not need new work yet,
-/// so it can send results in batches. One Raft entry costs the same for one result as for twenty.
+/// Minimum interval between status reports while tasks are still queued on this worker. The delay lets one report, and so one
+/// Raft write, carry many results. The worker does not go idle meanwhile, because it has queued work.
 const BATCH_DELAY: Duration = Duration::from_millis(40);
 /// Number of heartbeats that the worker sends per lease period: the time without contact after which it counts as unreachable.
 /// The leader announces that period at registration.

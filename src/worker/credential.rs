@@ -59,7 +59,8 @@ impl Credential {
         Ok(Credential { worker, configured, own, connector })
     }
 
-    /// Opens a session at `address`. If the controller rejects the per-worker token, registers that token using the join token.
+    /// Opens a session with the controller at `address`. A new worker's own token is rejected at first. The worker then registers
+    /// it, authorized by the cluster's join token, and tries again.
     ///
     /// # Errors
     /// `Denied` if both tokens are rejected; `Unavailable` if the controller cannot be reached.

@@ -36,11 +36,10 @@ struct Entry {
 }
 
 impl Attempts {
-    /// Rebuilds the table of attempts from disk after an agent restart.
+    /// Rebuilds the table of attempts from those `found` on disk after an agent restart.
     ///
-    /// Each attempt's `launch.json` file records the worker epoch (boot count) in which it started. If that file is incomplete,
-    /// the current `epoch` is assumed. With an earlier one, the controllers would ignore the attempt's result, because they
-    /// already treat all attempts of earlier epochs as finished.
+    /// `epoch` is the worker's current boot count. An attempt whose own boot count was not saved gets this one, because the
+    /// controllers ignore results from earlier boots.
     pub fn adopt(found: &[Found], epoch: Epoch) -> Attempts {
         let mut attempts = Attempts::default();
         for Found { attempt, launch, state } in found {

@@ -16,8 +16,8 @@ pub struct Cleaner {
     leak_since: Option<BootTime>,
 }
 
-/// Once a leftover job process is seen holding VRAM, the worker tries to kill leftovers after every GPU poll for this long.
-/// Processes are spared for ten seconds after their attempt exits, so this period must be longer than that.
+/// How long cleanup runs after every GPU poll once a finished job's process is seen holding VRAM. Must exceed ten seconds,
+/// because cleanup does not kill a process until its attempt has been over for that long.
 const URGENT_PERIOD: Millis = Millis::from_secs(20);
 
 impl Cleaner {
@@ -31,8 +31,10 @@ impl Cleaner {
         self.sweep(dir, groups);
     }
 
-    /// Starts killing leftover job processes if the latest GPU poll found one that holds VRAM (`has_leak`). If the VRAM is still
-    /// held after `URGENT_PERIOD`, the process is unkillable or another worker's, and is left to the periodic cleanup.
+    /// Frees VRAM by killing processes that finished jobs left behind. `has_leak` says whether the latest GPU poll found such a
+    /// process.
+    ///
+    /// After `URGENT_PERIOD`, leaves the process to the periodic cleanup, because it is unkillable or belongs to another worker.
     pub fn on_gpu_reading(&mut self, dir: &DataDir, groups: &Arc<Groups>, has_leak: bool) {
         let now = BootTime::now();
         self.leak_since = has_leak.then(|| self.leak_since.unwrap_or(now));

@@ -40,8 +40,8 @@ impl Health {
         self.problem.as_ref().is_some_and(|(_, at)| Instant::now() >= *at)
     }
 
-    /// Lets the worker start jobs again after a passed health probe. The probe backoff is not reset, because only a successful
-    /// job start proves that the problem is gone.
+    /// Lets the worker start jobs again after it passes a health check. If the next start also fails, the wait between checks
+    /// keeps growing, because only a successful start proves that the problem is gone.
     pub fn probe_succeeded(&mut self) {
         self.problem = None;
     }

@@ -22,7 +22,7 @@ pub struct LaunchBuilder {
     /// The address that this worker advertises to other workers.
     own_address: Option<IpAddr>,
     /// Maximum time between the stop signal and SIGKILL when a job is stopped because the worker lost contact with the leader.
-    /// The controllers wait only this much longer before they restart the task elsewhere.
+    /// The limit ensures that the job is gone before the controllers restart it elsewhere.
     max_lost_grace: Millis,
 }
 

@@ -41,7 +41,7 @@ impl Membership {
         if self.identity.cluster_id.is_some() {
             warn!(
                 cluster,
-                "the worker joined a different cluster, or a restored copy of its previous cluster"
+                "the worker joined a different cluster, or a restored copy of its previous cluster; dropping its old assignments (check --join if this is unexpected)"
             );
         }
         self.identity = identity;
@@ -53,13 +53,14 @@ impl Membership {
         if controllers != self.identity.controllers {
             self.identity.controllers = controllers;
             if let Err(error) = self.identity.save(&self.data_dir) {
-                warn!(%error, "cannot save the controller addresses");
+                warn!(%error, "cannot save the controller addresses; the worker will forget the new ones if it restarts");
             }
         }
     }
 
-    /// Records the Raft term and index of a new assignment list, or returns `false` if a newer list was already accepted. Writes
-    /// to disk only when the term changes.
+    /// Guards against outdated assignments, such as those of a former leader. `stamp` is the Raft term and index of an assignment
+    /// list. Returns `false` if a newer list was already accepted, and otherwise remembers `stamp`. Only a new term is saved to
+    /// disk.
     pub fn accept(&mut self, stamp: AssignmentStamp) -> anyhow::Result<bool> {
         if stamp < self.identity.stamp {
             return Ok(false);

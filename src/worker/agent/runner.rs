@@ -140,7 +140,7 @@ impl Runner {
 
     pub fn record_contact(&mut self, sent: BootTime) {
         if let Err(error) = self.contact.record(sent) {
-            warn!(%error, "cannot record the last contact with the leader on disk; jobs may be stopped as if contact were lost");
+            warn!(%error, "cannot record the last contact with the leader on disk; jobs may be stopped as if contact were lost, because their disconnect timeout counts from the saved time");
         }
     }
 
@@ -275,7 +275,7 @@ impl Runner {
         let groups = self.builder.groups.clone();
         tokio::spawn(async move {
             if let Err(error) = forget.await {
-                warn!(%error, "cannot archive the directories of finished attempts");
+                warn!(%error, "cannot archive the directories of finished attempts; the worker will report their results again after its next restart");
             }
             spawn_blocking(move || groups.remove(&attempts));
         });

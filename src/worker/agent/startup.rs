@@ -11,10 +11,10 @@ use crate::worker::{
     orphans::{self, Proof},
 };
 
-/// Ensures that no jobs still run from the data directory `root` before the agent registers as a new worker.
+/// Ensures that a previous worker's jobs no longer run from the data directory `root`, before a new worker uses it.
 ///
-/// Fails if the directory lists running attempts (`found`), because they may belong to another live worker. Otherwise kills any
-/// jobs left from a deleted directory at the same path, because their worker cannot return.
+/// Fails if an attempt `found` in the directory still runs, because its worker may be alive. If the directory was deleted and
+/// recreated, the previous worker cannot return, so its jobs are killed.
 pub async fn ensure_idle(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
     let live = found.iter().filter(|found| found.is_live()).count();
     if live > 0 {
@@ -42,8 +42,8 @@ pub async fn find_cgroups(dir: &DataDir, limits: bool) -> Arc<Groups> {
     Arc::new(found.unwrap_or_default())
 }
 
-/// Reapplies the cgroup limits of running attempts after an agent restart. Recent systemd versions can restart the agent only
-/// after the service's cgroup controllers are disabled, and that makes the kernel discard the limits.
+/// Reapplies the CPU and memory limits of running attempts, which an agent restart can erase. With recent systemd versions, a
+/// restart requires disabling the service's cgroup controllers, and the kernel then discards the limits.
 pub fn restore_limits(found: &[Found]) {
     let running = found.iter().filter(|found| matches!(found.state, FoundState::Running { .. }));
     for launch in running.filter_map(|found| found.launch.as_ref()) {

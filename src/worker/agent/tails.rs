@@ -13,14 +13,15 @@ pub struct TailLimiter {
     successes: Bucket,
 }
 
-/// A token bucket, stored as the time at which it will be full again (the GCRA algorithm). Taking a token moves that time later.
+/// A token-bucket rate limiter. It stores only the time at which the bucket will be full again (the GCRA algorithm).
 #[derive(Debug, Default)]
 struct Bucket(BootTime);
 
-/// On average, the rate limit lets one attempt per interval include its last lines of output in its result.
+/// Rate limit on sending job output to the controllers: on average, one finished attempt every 10 seconds may send its last
+/// lines.
 const INTERVAL: Millis = Millis::from_secs(10);
-/// Time in which an empty token bucket refills. Divided by `INTERVAL`, it gives the number of attempts that may report their last
-/// lines of output in one burst.
+/// Time that the rate limit on job output takes to recover fully from a burst. After 300 quiet seconds, 30 finished attempts may
+/// send their last lines of output at once.
 const BURST_WINDOW: Millis = Millis::from_secs(300);
 
 impl TailLimiter {

@@ -20,8 +20,8 @@ pub struct Termination {
     default_notice: Millis,
     /// The time at which the machine terminates according to `--lifetime`.
     end: Option<BootTime>,
-    /// The span from receiving a termination notice to the machine's termination. With several notices, the earliest deadline
-    /// wins.
+    /// When the worker learned that the machine will shut down (`start`), and when it will (`end`). `None` before any notice.
+    /// With several notices, the earliest shutdown time wins.
     period: Option<Range<BootTime>>,
 }
 

@@ -21,8 +21,8 @@ use crate::worker::{orphans, process::Process};
 
 const OUTPUT: &str = "output";
 const PROBE_BYTES: usize = 1 << 18;
-/// Time allowed for a new attempt's supervising process to create `shim.json`, which normally takes milliseconds. If the file is
-/// missing after that, it may have been deleted, so `/proc` is searched for the attempt's processes.
+/// How long a new attempt may lack `shim.json` before the worker suspects that the file was deleted, and searches `/proc` for the
+/// job. The job's supervising process normally creates the file within milliseconds.
 const CLAIM_DELAY: Millis = Millis::from_secs(5);
 
 #[derive(Clone, Debug)]
@@ -101,7 +101,7 @@ impl DataDir {
     pub fn create(root: &Path) -> io::Result<Self> {
         if !is_empty(root)? && !DataDir::exists(root)? {
             return Err(io::Error::other(
-                "the directory is not empty, and not a worker's data directory",
+                "the directory is not empty, and not a worker's data directory; pass a new or empty one as --data-dir",
             ));
         }
         let mut builder = DirBuilder::new();
@@ -398,8 +398,8 @@ impl AttemptDir {
         })
     }
 
-    /// Returns the state of an attempt without `shim.json`, the file that its supervising process creates before starting the
-    /// job. Such an attempt has no processes, unless someone deleted the file.
+    /// Returns the state of an attempt whose `shim.json` is missing. That file is created before the job starts, so normally the
+    /// job has not started. In case the file was deleted, this also looks for the job's processes.
     fn unclaimed(&self, boot_id: &str) -> Status {
         let Ok(prepared) = self.prepared() else { return Status::Unclaimed };
         if prepared.boot_id != boot_id {
@@ -422,8 +422,8 @@ impl AttemptDir {
         }
     }
 
-    /// Prevents the attempt from starting, like `void`, but works on a full disk. An existing `shim.json` blocks the start, so
-    /// this creates it as a hard link to `launch.json`, which needs no disk space.
+    /// Prevents the attempt from starting when the disk is full. A job cannot start if its `shim.json` already exists, so this
+    /// creates that file as a hard link, which needs no disk space. Returns `false` if the file exists.
     fn void_on_full_disk(&self) -> io::Result<bool> {
         match fs::hard_link(self.path.join("launch.json"), self.path.join("shim.json")) {
             Ok(()) => Ok(true),

@@ -141,7 +141,7 @@ pub struct Claim {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Intent {
     pub reason: EndReason,
-    /// Human-readable origin of the stop request.
+    /// Who or what requested the stop, as text for users.
     pub by: String,
     /// Time between the checkpoint signal and the stop signal. If zero, no checkpoint signal is sent.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -233,8 +233,7 @@ pub enum StopCause {
     Intent(EndReason),
 }
 
-/// The state of an attempt's process tree. The attempt finishes, and frees its resources, only when the tree is empty or
-/// unkillable.
+/// Whether any of an attempt's processes remain. The attempt keeps its resources until all have exited or have proved unkillable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Tree {
@@ -262,8 +261,8 @@ fn is_zero(length: &Millis) -> bool {
 }
 
 impl Portion {
-    /// Whether this worker runs the selected part of a distributed job. The part is selected by `rank` if given, and otherwise by
-    /// the node index `node`.
+    /// Whether this worker runs the given `rank` of a distributed job. If `rank` is `None`, whether this worker is the job's node
+    /// number `node`.
     pub fn has(&self, node: u32, rank: Option<u32>) -> bool {
         match rank {
             Some(rank) => (self.first_rank..self.first_rank + self.ranks).contains(&rank),

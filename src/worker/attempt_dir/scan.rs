@@ -71,8 +71,8 @@ fn find_state(attempt: &AttemptDir, boot_id: &str) -> io::Result<FoundState> {
     }
 }
 
-/// Changes an attempt's result to "ended by a system shutdown" if it was killed unexpectedly and the machine rebooted before the
-/// controllers recorded the result. The attempt's shim normally detects a shutdown, but may have been killed too soon.
+/// Marks a job as ended by a system shutdown if an unexplained signal killed it and the machine has rebooted since. The job's
+/// supervising process normally records this, but the shutdown may have killed that process first.
 fn attribute_to_reboot(attempt: &AttemptDir, mut exit: Exit, boot_id: &str) -> Exit {
     let was_killed = exit.ended == Ended::Signal(libc::SIGKILL) && !exit.oom_killed;
     if exit.stopped.is_none()

@@ -1,5 +1,5 @@
-//! Device filters for cgroup v2, which has no device files and takes an eBPF program instead. Constants and layouts are those
-//! of `linux/bpf.h`.
+//! Blocks a cgroup's access to devices with an eBPF program, because cgroup v2 has no `devices.deny` file. Constants and layouts
+//! are those of `linux/bpf.h`.
 #![expect(unsafe_code, reason = "libc has no safe wrappers for bpf(2) and prctl(2)")]
 
 use std::{

@@ -21,12 +21,12 @@ const MAX_GPU_MINOR: u8 = 253;
 /// Major and minor number of `/dev/full`.
 const DEV_FULL: (u8, u8) = (1, 7);
 
-/// A cgroup hierarchy in which device filters are known to work.
+/// Keeps jobs from opening each other's GPUs, using a cgroup hierarchy in which blocking devices was tested to work.
 #[derive(Clone, Debug)]
 pub struct DeviceFilter {
     pub parent: ParentCgroup,
-    /// Attempts that have a GPU device filter. Their cgroups are created before their data directories, so the periodic cleanup
-    /// must not mistake those cgroups for leftovers.
+    /// The attempts whose GPU access has been restricted. The periodic cleanup skips their cgroups, which would otherwise look
+    /// abandoned until the attempt's directory is created.
     installed: Arc<Mutex<BTreeSet<AttemptId>>>,
 }
 

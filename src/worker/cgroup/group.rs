@@ -21,8 +21,8 @@ pub struct Group {
     /// Values written to the cgroup's control files after its creation, by file name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
-    /// Whether the worker has already created this cgroup with a filter that restricts access to GPU devices. If so and the
-    /// cgroup is missing, the job must not start, because it would run unrestricted.
+    /// Whether this cgroup restricts which GPUs the job can open. If such a cgroup disappears, the job must not start, because
+    /// recreating the cgroup would not restore the restriction.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_device_filter: bool,
 }
@@ -43,10 +43,12 @@ pub enum Kind {
     Limits,
 }
 
-/// Open files for entering a cgroup. A privileged process can open them for an unprivileged one.
+/// The open control files through which a process joins a cgroup. Opening them in advance lets a process join without having
+/// permission to open them itself.
 #[derive(Debug)]
 pub enum CgroupHandle {
-    /// A cgroup v2, whose directory lets a process be created directly inside the cgroup.
+    /// A v2 cgroup. A new process can start inside it through `directory`; a running one joins through `processes`
+    /// (`cgroup.procs`).
     Unified {
         directory: File,
         processes: File,

@@ -50,7 +50,7 @@ pub struct Groups {
     /// The hierarchies that cannot be used, each with the reason.
     problems: Vec<String>,
     device_filter: Option<DeviceFilter>,
-    /// Why the preferred cgroup hierarchy cannot restrict which GPU devices a job may open.
+    /// Why jobs cannot be restricted to their own GPUs. If several cgroup hierarchies were tried, this is the first one's error.
     device_filter_error: Option<String>,
 }
 
@@ -139,8 +139,8 @@ impl Groups {
         }
     }
 
-    /// Restricts an attempt to the GPUs with these minor device numbers, and returns whether that was possible. Must be called
-    /// before [`confine`](Self::confine).
+    /// Lets an attempt open only the GPUs `/dev/nvidiaN` whose N is in `minors`, and returns whether that worked. Call it before
+    /// [`confine`](Self::confine), which adds the resulting cgroup to the job's launch settings.
     pub fn restrict_gpus(&self, attempt: AttemptId, minors: &[u8]) -> bool {
         let Some(filter) = &self.device_filter else { return false };
         let installed = filter.install(attempt, minors);
@@ -200,7 +200,7 @@ impl Groups {
         Launch { groups, ..launch }
     }
 
-    /// Removes the cgroups of attempts that are fully cleaned up.
+    /// Removes the cgroups of these finished attempts. A cgroup that is still in use is left to the periodic cleanup.
     pub fn remove(&self, attempts: &[AttemptId]) {
         if let Some(filter) = &self.device_filter {
             attempts.iter().for_each(|attempt| filter.forget(*attempt));
@@ -279,7 +279,9 @@ fn is_delegated(group: &Path) -> bool {
 /// path may be on an ordinary filesystem.
 fn set_up(parent: &ParentCgroup, name: &str) -> io::Result<ParentCgroup> {
     if !parent.is_ours {
-        return Err(io::Error::other("the cgroup is not delegated to the worker"));
+        return Err(io::Error::other(
+            "the cgroup is not delegated to the worker (under systemd, set Delegate=yes)",
+        ));
     }
     parent.enable(&parent.dir)?;
     let own = ParentCgroup { dir: parent.dir.join(name), ..parent.clone() };

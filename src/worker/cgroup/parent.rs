@@ -34,11 +34,12 @@ struct Hierarchy {
     own: PathBuf,
 }
 
-/// The least extra memory that a job's cgroup allows beyond the job's request. The extra is a sixteenth of the request if that is
-/// more.
+/// Minimum margin between a job's memory request and its enforced limit. The limit is the request plus 64 MiB or plus one
+/// sixteenth, whichever is more.
 const MIN_HEADROOM: Bytes = Bytes::from_mib(64);
 const HEADROOM_DIVISOR: u64 = 16;
-/// `cpu.weight` per requested core. It equals the default weight of other cgroups.
+/// The `cpu.weight` that a job gets per requested core. 100 is the kernel's default, so a one-core job competes equally with an
+/// ordinary cgroup.
 const WEIGHT_PER_CORE: u64 = 100;
 const SHARES_PER_CORE: u64 = 1024;
 
@@ -178,9 +179,10 @@ impl Hierarchy {
         self.own.parent().filter(|parent| *parent != self.mount_point && is_delegated(parent))
     }
 
-    /// Returns the v2 cgroups below which job cgroups could be created, those with resource controllers first. Except at the
-    /// machine's root, a cgroup that contains processes cannot enable controllers for its children, so the worker itself must run
-    /// in a sibling of the job cgroups.
+    /// Returns the v2 cgroups that could be the parent of job cgroups, preferring those that can limit CPU or memory.
+    ///
+    /// The kernel allows such limits only below the root or a cgroup without processes. To get limits, the worker must therefore
+    /// run next to the job cgroups, not in their parent.
     fn unified(&self, is_delegated: &dyn Fn(&Path) -> bool) -> Vec<ParentCgroup> {
         let own = (self.own.as_path(), self.is_delegated(is_delegated));
         let mut parents = Vec::new();

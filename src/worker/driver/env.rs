@@ -7,7 +7,8 @@ pub const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 /// (`LD_PRELOAD`, `PYTHONHOME`) and the variables of an outer scheduler (`CUDA_*`, `NCCL_*`, `SLURM_*`, `RANK`, …).
 const INHERITED: [&str; 11] =
     ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "TZ", "TERM", "TMPDIR", LIBRARY_PATH, MPS];
-/// Jobs inherit the library path, because hosted notebooks provide the GPU driver through it.
+/// The variable that lists where shared libraries are found. Jobs inherit it from the worker, because hosted notebook machines
+/// need it to find the GPU driver.
 pub const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
 /// Proxy variables, which jobs inherit from the agent in lower or upper case.
 const PROXIES: [&str; 5] = ["http_proxy", "https_proxy", "ftp_proxy", "all_proxy", "no_proxy"];

@@ -158,7 +158,7 @@ impl Gang {
         torchrun.into_iter().chain(flags).chain(fixed).chain(command.iter().cloned()).collect()
     }
 
-    /// Whether rank 0 runs on another machine that advertises a loopback address.
+    /// Whether this worker cannot reach rank 0, because rank 0's machine gave a loopback address such as `127.0.0.1` as its own.
     fn is_master_unreachable(&self) -> bool {
         let is_local = |address: IpAddr| address.is_loopback();
         self.first_rank > 0

@@ -69,7 +69,8 @@ pub fn variables(work: &Work) -> Vec<(String, String)> {
     variables.into_iter().map(env_var).collect()
 }
 
-/// Returns a `CUDA_VISIBLE_DEVICES` value that is also valid outside the job's container or cgroup.
+/// Joins GPU UUIDs with commas, for `CUDA_VISIBLE_DEVICES`. Unlike indices, UUIDs name the same GPUs inside and outside the job's
+/// container or cgroup.
 pub fn uuid_list(gpus: &[GpuUuid]) -> String {
     comma_separated(gpus)
 }

@@ -158,8 +158,8 @@ impl Gpus {
 
     /// Checks the VRAM use of the running attempts, `tenants`, and returns those to warn or stop. Call it after each driver poll.
     ///
-    /// Set `is_complete` if `tenants` is known to list every attempt on this worker. The call then also updates the estimate of
-    /// VRAM that has no known owner.
+    /// `is_complete` says that no running attempt is missing from `tenants`. Only then is the estimate of VRAM without an owner
+    /// updated, because a missing attempt's VRAM would be counted in it.
     pub fn guard(&mut self, tenants: &[Tenant], is_complete: bool) -> Vec<(AttemptId, Verdict)> {
         if is_complete {
             self.unclaimed.record(tenants, &self.snapshot.borrow().readings);
@@ -169,8 +169,8 @@ impl Gpus {
         self.guard.check(tenants, &snapshot.readings)
     }
 
-    /// Whether a leftover job process holds VRAM. A process is a leftover if its attempt is not among the running ones,
-    /// `tenants`: the attempt has finished, or belongs to another worker.
+    /// Whether a process of a finished job, or of another worker's job, holds VRAM. `tenants` lists the attempts running on this
+    /// worker.
     pub fn has_leftovers(&self, tenants: &[Tenant]) -> bool {
         let snapshot = self.snapshot.borrow();
         let mut users = snapshot.readings.iter().flat_map(|reading| &reading.users);

@@ -7,8 +7,8 @@ use crate::model::{Gpu, GpuHealth};
 #[derive(Debug)]
 pub struct ReportedGpus {
     first: GpuSnapshot,
-    /// Whether the GPUs have changed since the worker registered. If so, every later report lists them, because the leader may
-    /// fail to commit any single report to the Raft log.
+    /// Whether the GPUs have changed since the worker registered. From then on, every status report repeats the GPU list, in case
+    /// the leader failed to save an earlier one.
     has_changed: bool,
 }
 

@@ -57,14 +57,14 @@ pub struct Reading {
     pub users: Vec<User>,
     /// VRAM used by a desktop session; see [`GpuUsage::desktop`](crate::model::GpuUsage::desktop).
     pub desktop: Bytes,
-    /// VRAM in use that the driver attributes to no job or foreign process.
+    /// Used VRAM with no known owner: it belongs neither to a running job nor to a listed process outside DRIGS.
     pub unclaimed: Bytes,
     /// The reason why this GPU's per-process VRAM usage is unreliable, or `None` if it is reliable.
     pub blind: Option<&'static str>,
 }
 
 impl Reading {
-    /// Returns the VRAM that the driver attributes to the selected processes.
+    /// Returns the total VRAM used by the processes for which `select` returns `true`.
     pub(super) fn used_by(&self, select: impl Fn(&User) -> bool) -> Bytes {
         let users = self.users.iter().filter(|user| select(user));
         Bytes(users.filter_map(|user| user.memory).map(|memory| memory.0).sum())
@@ -93,7 +93,7 @@ pub enum Owner {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Trace {
     Nonce(String),
-    /// The process descends from this shim, which supervises one attempt. Ancestry is the fallback, because a program can
-    /// overwrite the environment variable that identifies its attempt.
+    /// Identifies a GPU process's attempt by the supervising process (shim) among its ancestors. Used if the program has
+    /// overwritten the environment variable that normally identifies the attempt.
     Shim(Process),
 }

@@ -23,7 +23,8 @@ struct Estimate {
 /// Number of consecutive polls that must show VRAM without an owner before it is reported. One poll can mislead, because exiting
 /// processes free VRAM late and the driver lists new processes late.
 const MIN_POLLS: usize = 3;
-/// Unattributed VRAM that is ignored as driver overhead, once per GPU and once per process.
+/// VRAM that the driver is assumed to use for itself: this much per GPU, plus this much per process. VRAM without a known owner
+/// is reported only if it exceeds that sum.
 const DRIVER_OVERHEAD: Bytes = Bytes::from_mib(256);
 
 impl Unclaimed {

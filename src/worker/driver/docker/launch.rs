@@ -76,8 +76,8 @@ impl Docker {
         Some(Ok(docker))
     }
 
-    /// Connects to the daemon without changing anything, and also returns the daemon's version.
-    /// Returns `None` if there is no `docker` in `PATH`.
+    /// Queries the Docker daemon for its capabilities and version, without changing anything. Returns `None` if there is no
+    /// `docker` in `PATH`.
     pub(crate) fn probe(has_gpus: bool) -> Option<io::Result<(Docker, String)>> {
         let mut client = vec![on_path("docker")?.to_str()?.to_owned()];
         // The client runs with the job's environment, so pass the agent's daemon address as a flag.

@@ -145,7 +145,8 @@ impl HealthTracker {
         }
     }
 
-    /// Quarantines the card with this index because it could not be read. Returns whether the card is known.
+    /// Quarantines the card with this index because it could not be read. Returns `false`, and does nothing, if no card was ever
+    /// read at that index.
     pub fn mark_unreadable(&mut self, index: u32, reason: &str) -> bool {
         let mut parts = self.known.iter_mut().filter(|known| known.index == index).peekable();
         let is_known = parts.peek().is_some();
@@ -181,8 +182,8 @@ impl Poll {
         }
     }
 
-    /// Ends a poll, and quarantines known cards that the driver no longer lists. A card that has never been read successfully has
-    /// no entry to quarantine, so the errors of such cards are returned as one message.
+    /// Ends a poll, and quarantines cards that have vanished from the driver's list. Returns the combined errors of cards that
+    /// have never been readable, which are not in the inventory and so cannot be quarantined.
     pub fn finish(self, tracker: &mut HealthTracker) -> Option<String> {
         let is_gone = |known: &&mut TrackedGpu| {
             !self.responded.contains(&known.card) && !self.failed.contains(&known.index)

@@ -190,8 +190,8 @@ impl Driver {
         }
     }
 
-    /// Records how many GPUs make NVML calls hang. Normally no new helper starts once too many killed ones have failed to exit.
-    /// One more is tolerated per hanging GPU, so that the other GPUs can still be polled.
+    /// Records the number of hung GPUs, and raises the limit on stuck helper processes by that number. Each hung GPU can leave
+    /// one helper stuck in the driver, and reaching the limit would stop the polling of healthy GPUs too.
     pub fn set_hung_cards(&mut self, cards: usize) {
         self.hung_cards = cards;
     }

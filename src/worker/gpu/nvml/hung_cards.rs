@@ -51,7 +51,8 @@ impl HungCards {
         });
     }
 
-    /// Records the result of polling all cards. If none responded, the driver hung, and no single card is blamed.
+    /// Decides after a poll whether individual cards or the whole driver hung. The cards that timed out are blamed only if
+    /// another card responded (`has_others`).
     pub fn finish_poll(&mut self, has_others: bool) {
         self.alone = if has_others { self.cards.borrow().clone() } else { BTreeSet::new() };
     }

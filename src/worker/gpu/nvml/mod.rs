@@ -74,14 +74,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 const NOT_POLLED: &str = "the NVIDIA driver has not responded since the worker started";
 
-/// Whether a quarantine reason means that the GPU itself failed. With other reasons, running jobs may be unaffected.
+/// Whether a GPU was quarantined because the device failed. Returns `false` for a driver timeout, leaked VRAM or a hung process,
+/// which may leave running jobs unaffected.
 pub fn has_failed(reason: &str) -> bool {
     ![DRIVER_TIMEOUT, leaks::LEAK, leaks::HUNG].contains(&reason)
 }
 
 impl Watcher {
-    /// Creates a GPU watcher that loads the given mock NVML library, or the system's NVML if `None`. The pids that a mock reports
-    /// are trusted even inside a container.
+    /// Creates the GPU poller, and a channel that receives its results. `library` is the path of a mock NVML library, or `None`
+    /// for the real one. A mock reports local pids, so they are matched to jobs even inside a container.
     pub fn new(
         library: Option<PathBuf>,
         dir: &Path,
@@ -148,8 +149,10 @@ impl Watcher {
         }
     }
 
-    /// Reads every GPU from the driver. `after_timeout` means that the previous try timed out. In that case, the worker's GPU
-    /// snapshot is updated after each card, and another timeout counts only against the card that was being read.
+    /// Reads every GPU from the driver. Normally a timeout fails the whole call, because the driver itself may be hung.
+    ///
+    /// Set `after_timeout` when retrying, to find out which cards hang. A card that times out is then skipped, and results are
+    /// published after each card.
     async fn read_cards(&mut self, after_timeout: bool) -> Result<(), DriverError> {
         let began = BootTime::now();
         self.start().await?;
@@ -228,7 +231,8 @@ impl Watcher {
         }
     }
 
-    /// Initializes the driver. If that is slow, the GPUs are quarantined in the meantime.
+    /// Initializes the NVIDIA driver. If that takes longer than a normal call may, marks all GPUs as unschedulable and keeps
+    /// waiting.
     async fn start(&mut self) -> Result<(), DriverError> {
         self.driver.set_hung_cards(self.hung.count());
         if let Ok(started) = timeout(REPLY_TIMEOUT, self.driver.start()).await {

@@ -12,7 +12,8 @@ use crate::worker::{
 /// Looks up the owners of GPU processes in `/proc`.
 #[derive(Clone, Copy, Debug)]
 pub struct Owners {
-    /// Whether the driver's pids are valid in this process. The driver reports host pids, which differ inside a container.
+    /// Whether the pids that the GPU driver reports can be looked up in `/proc`. They are host pids, so this fails in a container
+    /// with its own pid namespace.
     pub knows_pids: bool,
 }
 
@@ -21,8 +22,8 @@ const HOST_NAMESPACE: &str = "pid:[4026531836]";
 const MAX_ANCESTORS: usize = 64;
 
 impl Owners {
-    /// Creates the lookup from GPU processes to their jobs. Pass `true` if the driver is known to report pids of this process's
-    /// pid namespace, as the mock driver does.
+    /// Creates the lookup that finds which job a GPU process belongs to. Set `local` for the mock driver, which reports pids as
+    /// this process sees them. The real driver reports host pids.
     pub fn new(local: bool) -> Self {
         let namespace = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
         Owners { knows_pids: local || namespace.as_os_str() == HOST_NAMESPACE }

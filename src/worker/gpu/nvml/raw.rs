@@ -52,7 +52,8 @@ pub fn remapped_rows(nvml: &Nvml, device: &Device<'_>) -> Option<RemappedRows> {
     Some(RemappedRows { pending: pending != 0, failed: failed != 0 })
 }
 
-/// Returns the processes that use a GPU with `total` bytes of VRAM, or `None` if the driver's list is missing or implausible.
+/// Returns the processes that use a GPU, or `None` if the driver's list is missing or implausible. `total`, the GPU's VRAM in
+/// bytes, is used to detect impossible values.
 pub fn holders(nvml: &Nvml, device: &Device<'_>, total: u64) -> Option<Vec<Holder>> {
     let lib = nvml.lib();
     /// Lists the GPU's processes. Takes several versions of an NVML function, and calls the first that the driver provides.
