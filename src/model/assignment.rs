@@ -44,7 +44,7 @@ pub struct Assignment {
     pub node: u32,
     pub nodes: u32,
     pub world_size: u32,
-    /// The gang's rendezvous address, or `None` for a standalone task.
+    /// The address at which the processes of a distributed job find each other, or `None` for a standalone task.
     pub master: Option<Master>,
     /// Whether the attempt was placed before the cluster was recovered or restored from a backup. The attempt may have run
     /// already, so the worker must never start it, and only reports it as running, ended or lost.

@@ -14,7 +14,8 @@ pub struct Task {
     pub attempts: u32,
     /// Number of failures that count against the job's retry limit.
     pub failures: u32,
-    /// Number of failures caused by the cluster. These have a separate limit.
+    /// Number of failures caused by the cluster, such as a lost worker. They have their own limit and do not use up the job's
+    /// retries.
     pub cluster_failures: u32,
     /// Workers whose faults ended an attempt of this task. The scheduler prefers other workers.
     pub avoid: BTreeSet<WorkerId>,

@@ -124,7 +124,7 @@ impl fmt::Display for EventKind {
     }
 }
 
-/// Formats a list of workers, abbreviated for large gangs.
+/// Formats the names of the workers that run a job. A long list is shortened.
 struct Names<'a>(&'a [WorkerName]);
 
 const MAX_NAMES: usize = 4;

@@ -18,7 +18,8 @@ pub struct Files {
 }
 
 impl Files {
-    /// Maximum compressed size of an upload. A large Raft log entry delays the entries after it.
+    /// Maximum compressed size of the files uploaded with a job. They are replicated in one Raft log entry, and a large entry
+    /// delays those after it.
     pub const MAX_SIZE: Bytes = Bytes::from_mib(4);
 
     pub fn new(packed: bytes::Bytes) -> Files {

@@ -35,7 +35,8 @@ pub struct GpuUsage {
     pub used: Bytes,
     /// VRAM used by processes that belong to no DRIGS job. Included in the figure for all processes.
     pub foreign: Bytes,
-    /// VRAM used by a desktop session. It counts as use from outside DRIGS, but does not keep a job from getting the whole GPU.
+    /// VRAM used by the machine's graphical desktop. Unlike other use from outside DRIGS, it does not prevent a job from getting
+    /// the GPU exclusively.
     pub desktop: Bytes,
     /// VRAM that the driver keeps for itself. It counts towards the GPU's total VRAM, but not as used by processes.
     pub reserved: Bytes,

@@ -31,8 +31,8 @@ pub struct Job {
     /// The highest attempt number that any task of the job has had. Finished tasks that are requeued number their attempts above
     /// it, so that no number is reused.
     pub highest_attempt: u32,
-    /// The next attempt of each task in `queued` gets this number plus one. Raised when finished tasks are requeued, so that they
-    /// do not reuse the numbers of their earlier attempts.
+    /// The number after which attempt numbers start for the job's unstarted tasks: if it is 3, each begins with attempt 4.
+    /// Requeueing finished tasks raises it, so that they do not reuse their earlier numbers.
     pub attempt_base: u32,
     /// Total run time of the job's finished tasks.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -57,7 +57,7 @@ pub enum GpuFaults {
         /// The GPU that failed, if the affected attempt used exactly one GPU.
         only_gpu: Option<GpuUuid>,
     },
-    /// The job has had a second GPU fault, so no more of its tasks start.
+    /// GPUs have failed twice while running the job. The job is the likely cause, so no more of its tasks start.
     LimitReached,
 }
 

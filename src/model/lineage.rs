@@ -19,8 +19,8 @@ pub enum Relation {
     Stranger,
 }
 
-/// Size of the blocks into which Raft terms are divided. Each disaster recovery jumps to the next block, so that controllers from
-/// before the recovery can never reach the recovered cluster's terms.
+/// A disaster recovery raises the Raft term to the next multiple of this number. The jump is so large that controllers left over
+/// from before the recovery can never catch up by holding elections.
 const TERMS_PER_GENERATION: u64 = 1 << 40;
 
 pub fn relation(own: &str, other: &str) -> Relation {
@@ -50,8 +50,8 @@ pub fn next_generation(id: &str, tag: u32) -> String {
     format!("{root}-g{}-{tags}{tag:08x}", generation + 1)
 }
 
-/// Returns the Raft term at which a recovered cluster starts: the next multiple of `TERMS_PER_GENERATION` above `term`. The jump
-/// keeps it ahead of controllers from before the recovery.
+/// Returns the Raft term at which a cluster restarts after a disaster recovery. It is far above the old `term`, so that
+/// controllers left over from before the recovery cannot overtake it.
 pub fn first_term_after(term: u64) -> u64 {
     (term / TERMS_PER_GENERATION + 1) * TERMS_PER_GENERATION
 }
@@ -65,14 +65,15 @@ struct ParsedId<'a> {
 }
 
 impl ParsedId<'_> {
-    /// Returns the random suffix that one recovery added to the cluster id, if the id includes it. `generation` is 2 for the
-    /// first recovery, 3 for the second, and so on. Generation 1 is the original cluster and has no suffix.
+    /// Each disaster recovery appends a random tag to the cluster id. Returns the tag of one recovery, if the id has it:
+    /// `generation` 2 selects the first recovery, 3 the second, and so on.
     fn tag(&self, generation: u64) -> Option<&str> {
         let later = usize::try_from(self.generation.checked_sub(generation)?).ok()?;
         self.tags.iter().rev().nth(later).copied()
     }
 
-    /// Whether this cluster may have been recovered from the cluster `earlier`, judging by the random recovery tags in their ids.
+    /// Whether this cluster may have been recovered from the cluster `earlier`. Each recovery appends a random tag to the cluster
+    /// id, so the answer is no if the ids have different tags for the last recovery of `earlier`.
     fn descends_from(&self, earlier: &ParsedId<'_>) -> bool {
         let tags = self.tag(earlier.generation).zip(earlier.tag(earlier.generation));
         tags.is_none_or(|(own, others)| own == others)

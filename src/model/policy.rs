@@ -17,8 +17,8 @@ pub struct Policy {
     pub preemptions: u32,
 }
 
-/// Serializes a duration as a number of milliseconds, even in user-facing JSON, which has the formatted duration in another
-/// field.
+/// Serializes a duration as a plain number of milliseconds. Without this, the API's JSON output would turn it into text, which
+/// another field already provides.
 fn raw_millis<S: serde::Serializer>(time: &Option<Millis>, to: S) -> Result<S::Ok, S::Error> {
     time.map(|time| time.0).serialize(to)
 }
@@ -35,8 +35,8 @@ named_enum! {
         Drf = "drf",
         /// Shortest remaining service first: the job with the least GPU time left goes first, as estimated from its time limit.
         Srsf = "srsf",
-        /// Least attained service: for unknown run times. Estimates a job's remaining GPU time from how long it has already run,
-        /// and schedules the smallest first.
+        /// Least attained service, for jobs whose run time is unknown. The job expected to need the least further GPU time goes
+        /// first, judged by how long it has run so far.
         Las = "las",
     }
 }
@@ -54,11 +54,13 @@ named_enum! {
         BinPack = "bin-pack",
         /// Prefers the least loaded worker.
         Spread = "spread",
-        /// Places tasks in the same way as `BestFit`.
+        /// Another name for best fit: prefers the worker with the least capacity left after the placement.
         MemoryAware = "memory-aware",
-        /// Prefers the best-connected GPUs. Ties go to the set that leaves the best-connected GPUs free.
+        /// Prefers GPUs with the fastest links to each other, such as NVLink. Among equal choices, leaves the best-connected GPUs
+        /// free for later jobs.
         TopologyAware = "topology-aware",
-        /// Prefers the placement whose leftover capacity is most usable for typical requests.
+        /// Places a task where it wastes the least GPU capacity. A free GPU is wasted if typical jobs cannot use it, for example
+        /// because its worker has no CPUs left.
         Fragmentation = "fragmentation",
     }
 }
@@ -114,7 +116,8 @@ impl Policy {
     }
 }
 
-/// Unwraps the policy name `gang(x)` to `x`. Returns `None` for a bare `gang`.
+/// Removes `gang` from a policy name, because gang scheduling is always on: `gang(best-fit)` gives `best-fit`, and `gang` alone
+/// gives `None`. Other names are unchanged.
 fn unwrap_gang(word: &str) -> Option<&str> {
     let name = normalize(word);
     if name == "gang" {

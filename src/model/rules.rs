@@ -37,7 +37,8 @@ pub struct Reservation {
     pub until: Timestamp,
 }
 
-/// Serializes a timestamp as Unix milliseconds, even in user-facing JSON, which has the formatted time in another field.
+/// Serializes a timestamp as a plain number of Unix milliseconds. Without this, the API's JSON output would turn it into text,
+/// which another field already provides.
 fn raw_millis<S: serde::Serializer>(time: &Timestamp, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_u64(time.0)
 }
@@ -71,8 +72,8 @@ impl Rules {
         self.users.get(user).cloned().unwrap_or_default()
     }
 
-    /// Finds another reservation that would keep a user of the given reservation off its workers. Such a reservation overlaps it
-    /// in time and workers, and does not list that user. Returns its name, the reservation and the user.
+    /// Finds another reservation that conflicts with the given one. It conflicts if it reserves one of the same workers at the
+    /// same time, but excludes one of the given reservation's users. Returns it with its name and the excluded user.
     pub fn find_conflict(
         &self,
         name: &str,

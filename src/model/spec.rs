@@ -284,7 +284,7 @@ named_enum! {
 #[serde(rename_all = "snake_case")]
 pub enum LostAfter {
     After(Millis),
-    /// The attempt is never given up because its worker is unreachable. It counts as running until the worker reports its end or
+    /// No limit: the attempt counts as running however long its worker is unreachable. It ends when the worker reports its end or
     /// an operator runs `drigs worker forget`.
     Keep,
 }
@@ -313,7 +313,8 @@ impl JobSpec {
         }
     }
 
-    /// Returns the longest time that stopping a task takes: the checkpoint lead time plus the grace period.
+    /// Returns the longest time that stopping a task takes: the time that it gets to write a checkpoint, plus the grace period
+    /// before SIGKILL.
     pub fn max_stop_time(&self) -> Millis {
         let notice = self.checkpoint.as_ref().and_then(|it| it.notice);
         notice.map_or(Millis(0), |notice| notice.before) + self.stop.grace

@@ -25,8 +25,8 @@ pub const CONDA_PREFIX: &str = "DRIGS_CONDA_PREFIX";
 pub const SCRIPT: &str = "DRIGS_SCRIPT";
 /// The path recorded for a submitted script that has no file, such as one read from standard input.
 pub const STDIN_SCRIPT: &str = "-";
-/// Variables that hold paths from the submitter's machine. When the job starts, its supervisor process (the shim) looks these
-/// paths up on the worker, as the job's user.
+/// The variables that hold the paths of the submitter's Python environment and script. These paths may not exist on the worker,
+/// so they are looked up there, as the job's user, when the job starts.
 pub const RESOLVED_AT_START: [&str; 3] = [VIRTUAL_ENV, CONDA_PREFIX, SCRIPT];
 /// Placeholder shown instead of the value of a submitter's environment variable to callers who may not read it.
 pub const REDACTED: &str = "<redacted>";
@@ -34,8 +34,8 @@ pub const REDACTED: &str = "<redacted>";
 const RESERVED_PREFIX: &str = "DRIGS_";
 const CAPTURED_PREFIX: &str = "DRIGS_EXPORT_";
 const TOKEN_VARIABLES: [&str; 2] = ["DRIGS_TOKEN", "DRIGS_API_KEY"];
-/// Captured environment variables that contain the submitter's access token are kept out of the job. A token shorter than this
-/// could occur in a value by chance, so it counts only if it is the whole value.
+/// Minimum length of an access token that is searched for inside environment values. Variables that contain the submitter's token
+/// are not copied to the job. A shorter token could match by chance, so it must equal the whole value.
 const MIN_EMBEDDED_TOKEN_LEN: usize = 16;
 const GPU_VARIABLES: [&str; 3] =
     ["CUDA_DEVICE_ORDER", "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES"];
@@ -132,7 +132,8 @@ fn contains_token(value: &str, shell: &Variables) -> bool {
     })
 }
 
-/// Writes `%` and control characters as `%XX`. A spec may not contain line breaks, but exported shell functions do.
+/// Percent-encodes `%` and control characters in an environment value. Exported shell functions contain line breaks, which a
+/// job's environment variables may not.
 fn escape(value: &str) -> String {
     let mut escaped = String::new();
     for c in value.chars() {

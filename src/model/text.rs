@@ -1,4 +1,4 @@
-//! Text files as editors and spreadsheets save them: encodings, line ends and number formats.
+//! Reads text that an editor or spreadsheet saved, whose encoding, line endings and number format can vary.
 
 /// A file is in an unsupported encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

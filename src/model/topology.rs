@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Topology {
-    /// The lower triangle of the link matrix, which makes links symmetric by construction.
+    /// Each GPU's links to the GPUs with a lower index. A pair is stored only once, so its two directions cannot disagree.
     rows: Vec<Vec<Link>>,
 }
 
@@ -27,7 +27,7 @@ pub enum Link {
     Pxb,
     /// The link crosses at most one PCIe bridge.
     Pix,
-    /// A bond of this many NVLinks.
+    /// The GPUs are connected by this many parallel NVLinks.
     Nv(NonZeroU8),
 }
 

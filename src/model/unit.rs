@@ -59,7 +59,8 @@ impl Add<Millis> for Timestamp {
 }
 
 impl Millis {
-    /// Serializes the duration as a number of milliseconds, even in user-facing JSON, which normally formats durations as text.
+    /// Serializes the duration as a plain number of milliseconds. Use it for fields that the API's JSON output must not turn into
+    /// text.
     pub(crate) fn serialize_raw<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.serialize_u64(self.0)
     }

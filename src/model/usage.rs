@@ -25,10 +25,11 @@ pub struct Usage {
     /// Allocated GPU time.
     #[serde(serialize_with = "hours")]
     pub gpu_hours_asked: Millis,
-    /// The allocated GPU time for which utilization was measured.
+    /// The part of the allocated GPU time for which workers reported GPU utilization.
     #[serde(serialize_with = "hours")]
     pub gpu_hours_measured: Millis,
-    /// The measured GPU time during which the GPUs were busy.
+    /// Time for which the GPUs were busy: an hour at 50% utilization counts as half an hour. Covers only time with utilization
+    /// reports.
     #[serde(serialize_with = "hours")]
     pub gpu_hours_used: Millis,
     /// GPU time allocated to attempts that were lost or retried.
@@ -53,8 +54,8 @@ pub enum UsageBy {
 }
 
 const QUARTER: u64 = 15 * 60_000;
-/// Maximum number of 15-minute buckets charged for one interval: one year. A longer interval suggests a wrong clock, so only its
-/// last year is counted.
+/// One year, counted in the 15-minute buckets of usage accounting. A run or wait that seems longer suggests a wrong clock, so
+/// only its last year is recorded.
 const MAX_QUARTERS: u64 = 4 * 24 * 366;
 
 /// Returns the start of the 15-minute bucket that contains `at`.

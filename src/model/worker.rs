@@ -38,8 +38,8 @@ pub struct Worker {
     /// Such a worker is called unreconciled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub estranged: bool,
-    /// The longest lease (heartbeat timeout) that any leader has granted this worker while it ran its current attempts. Zero
-    /// until the cluster reaches feature level 3, the first state machine version that stores it.
+    /// The worker's lease (heartbeat timeout). It does not shrink while the worker runs attempts, because they may still use an
+    /// earlier leader's longer lease. Zero in clusters below feature level 3, which do not store it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lease: Millis,
 }

@@ -108,7 +108,8 @@ impl<D: 'static, S: 'static> Builder<D, S> {
         Builder { help, ..self }
     }
 
-    /// Adds a flag whose callback may change any of the job's settings. `usage` lists the flag's names, as in `-G --gpus N`.
+    /// Declares a command-line flag that needs its own handling. `set` receives the flag's value and may change any job setting.
+    /// `usage` is the flag's syntax, such as `-G --gpus N`.
     pub fn custom_flag(
         mut self,
         heading: &'static str,
@@ -143,7 +144,8 @@ impl<D: 'static, S: 'static> Builder<D, S> {
         self
     }
 
-    /// Adds a job file key whose callback reads the YAML value and may change any of the job's settings.
+    /// Declares a key that users can write in a job file and that needs its own handling. When a file has the key, `read`
+    /// receives its YAML value and may change any job setting.
     pub fn custom_key(
         mut self,
         path: &'static str,
@@ -155,13 +157,14 @@ impl<D: 'static, S: 'static> Builder<D, S> {
         self
     }
 
-    /// Sets the function that reads the most recently added key's value from a job spec. It is used to print the spec, as a job
-    /// file or for `--dry-run`.
+    /// Includes the key that was just declared when a job is printed, as a job file or by `--dry-run`. `value` extracts the key's
+    /// value from the job spec.
     pub fn write(self, value: fn(&JobSpec) -> Value) -> Self {
         self.write_some(move |spec| Some(value(spec)))
     }
 
-    /// Sets how the most recently added key is printed in a job file. The key is omitted if the callback returns `None`.
+    /// Includes the key that was just declared when a job is printed as a job file. `value` extracts the key's value from the job
+    /// spec, or returns `None` to omit the key.
     pub fn write_some(
         mut self,
         value: impl Fn(&JobSpec) -> Option<Value> + Send + Sync + 'static,
@@ -171,8 +174,8 @@ impl<D: 'static, S: 'static> Builder<D, S> {
         self
     }
 
-    /// Sets the callback that copies this setting into the final job spec. It runs once for an `Option` that has a value, or once
-    /// per item of a list or map.
+    /// Declares how this setting is copied into the final job spec. `set` is called with the user's value, if there is one. For a
+    /// list or map, it is called once per item.
     pub fn apply(mut self, set: fn(&mut JobSpec, S::Item)) -> Self
     where
         S: Clone + IntoIterator,
@@ -186,7 +189,8 @@ impl<D: 'static, S: 'static> Builder<D, S> {
 }
 
 impl<D: 'static, T: 'static> Builder<D, Option<T>> {
-    /// Adds a flag whose parsed value is stored in this setting. `usage` lists the flag's names, as in `-J --job-name NAME`.
+    /// Declares the command-line flag for this job setting. `usage` is the flag's syntax, such as `-J --job-name NAME`, and
+    /// `parse` converts its value.
     pub fn flag(
         self,
         heading: &'static str,
@@ -199,7 +203,8 @@ impl<D: 'static, T: 'static> Builder<D, Option<T>> {
         })
     }
 
-    /// Adds a job file key whose scalar value is trimmed and parsed into the field.
+    /// Declares the job file key for this setting, such as `resources.gpus`. The key takes a single value, which is trimmed and
+    /// passed to `parse`.
     pub fn key(self, path: &'static str, kind: Kind, parse: fn(&str) -> Parsed<T>) -> Self {
         let member = self.member;
         self.custom_key(path, kind, move |draft, node| {
@@ -207,8 +212,8 @@ impl<D: 'static, T: 'static> Builder<D, Option<T>> {
         })
     }
 
-    /// Adds a job file key for this setting. `read` converts the key's YAML value to the setting's type, as [`Node::text`] does
-    /// for text.
+    /// Declares the job file key for this setting, with a value that may be any YAML, such as a list. `read` converts that value
+    /// to the setting's type.
     pub fn node_key(
         self,
         path: &'static str,

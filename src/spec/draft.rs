@@ -93,8 +93,8 @@ impl Draft {
         }
     }
 
-    /// Sets a distributed job's number of ranks (by default one per GPU), mode and launcher. Asking for just one process does not
-    /// make a job distributed, because DRIGS 0.1 job files do so by default.
+    /// Decides whether the job is distributed, and if so sets its mode, launcher and number of processes (by default one per
+    /// GPU). `world_size: 1` alone does not make it distributed, because that is the default in DRIGS 0.1 job files.
     fn resolve_distribution(&self, spec: &mut JobSpec) {
         let draft = &self.distribution;
         // A node's ranks share one container, so torchrun must start them inside it.

@@ -25,7 +25,8 @@ const CONDITIONS: &[&str] = &["[", "[[", "test", "!", "command", "which", "type"
 /// This is not a full shell parser: tokens may be wrong after the first here-document, subshell or command substitution. The
 /// shell receives the text, not these tokens.
 pub struct Entrypoint<'a> {
-    /// The entrypoint text, with each line break inside a command replaced by a space. Byte offsets still match the original.
+    /// The job's `entrypoint` string, with each multi-line command joined into one line. Spaces replace the line breaks, so byte
+    /// offsets do not change.
     text: String,
     tokens: Vec<Token<'a>>,
 }
@@ -113,7 +114,8 @@ impl<'a> Entrypoint<'a> {
         Some(words?.concat())
     }
 
-    /// Default job name of a shell command: the first script file that it mentions, else its first plain word.
+    /// Returns a default job name for a shell command: the first `.py` or `.sh` file that it mentions, or else its first word
+    /// without special characters. Returns `None` if the command needs no shell.
     pub fn job_name(&self) -> Option<String> {
         let is_plain = |name: &&str| {
             (1..=64).contains(&name.len())
@@ -154,8 +156,9 @@ impl<'a> Entrypoint<'a> {
         script
     }
 
-    /// Returns the byte offset at which to insert the job's arguments: the end of the script's last command. Returns `None` if
-    /// the script already reads them (`$@`, `$1`), has a here-document, or ends with a keyword such as `done`.
+    /// Returns the byte offset at which the script's last command ends, so that the job's arguments can be appended there.
+    /// Returns `None` if the script already reads them (`$@`, `$1`), or if appending could break it: it has a here-document or
+    /// ends with a keyword such as `done`.
     fn args_offset(&self) -> Option<usize> {
         let reads_args = |token: &Token<'_>| {
             !token.text.starts_with('\'')

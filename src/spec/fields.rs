@@ -376,8 +376,8 @@ fn read_gpu(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
     node.parse(value::gpus).map(|gpus| set_gpus(draft, gpus))
 }
 
-/// Reads a job file's `entrypoint`: a list is the exact command, and a string may contain shell syntax. The `args` key must be
-/// read first, because it affects the command built from a string.
+/// Sets the job's command from a job file's `entrypoint`. A list is the exact command, and a string may contain shell syntax. The
+/// `args` key must be read first, because a shell command is built differently if it has arguments to pass on.
 fn read_entrypoint(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
     if let Value::List(_) = node.value {
         return node.texts().map(|words| draft.command = Some(words));

@@ -62,8 +62,8 @@ pub fn checkpoint_signal(Notice { signal, before }: Notice) -> String {
     format!("{signal}@{}", duration(before))
 }
 
-/// Returns the checkpoint interval as whole seconds, as DRIGS 0.1 expects. A fractional interval is returned in `Err`, as text
-/// such as `1500ms`.
+/// Returns the checkpoint interval for a job file. Whole seconds give `Ok` with the number, which DRIGS 0.1 expects. Any other
+/// interval gives `Err` with text to write instead, such as `1500ms`.
 pub fn checkpoint_seconds(spec: &JobSpec) -> Result<u64, String> {
     let interval = spec.checkpoint.as_deref().unwrap_or(&Checkpoint::default()).interval;
     if interval.0.is_multiple_of(1000) { Ok(interval.0 / 1000) } else { Err(duration(interval)) }

@@ -32,7 +32,8 @@ pub enum Value {
 pub const MAX_TEXT: usize = JobSpec::MAX_SIZE;
 /// Maximum nesting depth of a job file. Controllers parse untrusted files, and each level uses stack space.
 const MAX_DEPTH: usize = 16;
-/// Maximum number of parser events from YAML aliases, which could otherwise expand to exhaust memory.
+/// Limit on how much YAML aliases (`*name`) may expand, in parser events (about one per value). Without it, a small file of
+/// nested aliases could exhaust memory.
 const MAX_ALIAS_EVENTS: usize = 10_000;
 
 /// Parses one YAML document. `file` is the name used in errors.
@@ -212,7 +213,8 @@ impl Source<'_> {
         (key.value, span(self.file, key.referenced), self.node(value))
     }
 
-    /// Returns the source text of a number or boolean, which never spans lines.
+    /// Returns a YAML number or boolean exactly as the user wrote it. Reads only one line, because such a value never spans
+    /// lines.
     fn source_text(&self, location: Location) -> String {
         let line = (location.line() as usize).checked_sub(1).and_then(|line| self.lines.get(line));
         let start = (location.column() as usize).saturating_sub(1);

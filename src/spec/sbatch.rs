@@ -19,9 +19,9 @@ enum Rule {
     Signal,
     /// A time limit. Values such as `UNLIMITED` mean no limit.
     Time,
-    /// A node count. For a range, the minimum is used.
+    /// The `sbatch` option gives the number of nodes. For a range such as `2-4`, DRIGS uses the minimum.
     Nodes,
-    /// A node list. Only a single name is supported.
+    /// The `sbatch` option names the nodes to run on. DRIGS supports only a single name.
     NodeList,
     /// The number of processes that `srun` would start. Only used to set `SLURM_NTASKS`.
     Tasks,

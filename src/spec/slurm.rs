@@ -157,7 +157,8 @@ fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
     lines.map(|(number, line)| (number, line.split(" #").next().unwrap_or(line)))
 }
 
-/// Returns each word of a script line that may name a command or variable, paired with the text that follows it.
+/// Splits a script line into words, to search it for Slurm commands and `SLURM_*` variables. Yields each word with the rest of
+/// the line.
 fn words(line: &str) -> impl Iterator<Item = (&str, &str)> {
     let is_part = |letter: char| letter.is_ascii_alphanumeric() || "_./-".contains(letter);
     let mut rest = line;

@@ -48,7 +48,7 @@ pub enum Command {
         priority: u32,
     },
 
-    /// Applies a job command once per idempotency key, so that clients can retry safely.
+    /// Wraps a command on a job with an idempotency key. A repeat with the same key has no effect, so clients can retry safely.
     Once {
         key: IdempotencyKey,
         job: JobId,
@@ -180,7 +180,8 @@ pub struct RegisterWorker {
 }
 
 impl RegisterWorker {
-    /// Clears the registration fields that feature level `level` does not support.
+    /// Returns the worker's registration without the fields that a cluster at feature level `level` cannot store yet: the GPU
+    /// topology and the announced shutdown time.
     pub fn for_level(self, level: u32) -> Self {
         match level >= RULES {
             true => self,
@@ -262,7 +263,8 @@ pub(super) const LOG_TAILS: u32 = 7;
 pub(super) const CONTAINER_OPTIONS: u32 = 7;
 /// First feature level at which idempotency keys are scoped to a user.
 pub(super) const PER_USER_KEYS: u32 = 7;
-/// First feature level at which jobs submitted after a restore or recovery number their attempts from 1.
+/// First feature level at which new jobs number their attempts from 1 after a restore or recovery. At earlier levels, even new
+/// jobs skip the numbers that lost log entries may have used.
 pub(super) const ATTEMPTS_FROM_ONE: u32 = 7;
 /// First feature level at which a task's count of cluster-caused failures is reset once an attempt has run for ten minutes.
 /// Otherwise a long job that outlives many machines would run out of retries.
@@ -273,10 +275,10 @@ const CANCEL_BY_STATE: u32 = 8;
 pub(super) const REQUEUE_DEPENDENCIES: u32 = 8;
 /// First feature level at which start and end times come from the worker's report instead of the log entry.
 pub(super) const WORKER_TIMES: u32 = 8;
-/// First feature level at which a job fails at its second GPU fault.
+/// First feature level at which a job is no longer retried once GPUs have failed twice while running it.
 pub(super) const GPU_FAULT_LIMIT: u32 = 8;
-/// First feature level at which a lost node, GPU fault or dead supervisor process is reported as the cause of a multi-node
-/// attempt's failure, in preference to errors on its other nodes.
+/// First feature level at which a multi-node job's failure is blamed on a broken machine (a lost node, GPU fault or dead
+/// supervisor process), instead of on the resulting errors on its other nodes.
 pub(super) const MACHINE_FAULT_FIRST: u32 = 8;
 
 impl Target {

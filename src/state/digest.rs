@@ -2,7 +2,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{JobId, Timestamp};
 
-/// The request for which an idempotency key was first used.
+/// A record of the first request that used an idempotency key, kept to recognize retries of that request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyUse {
     pub job: JobId,
@@ -11,7 +11,8 @@ pub struct KeyUse {
     pub digest: Digest,
 }
 
-/// The hash of a request made under an idempotency key. Equal on all replicas, because requests contain only ordered maps.
+/// A request's hash, which tells a retry from a different request with the same idempotency key. All replicas compute the same
+/// hash, because requests contain no maps with a random order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "&str")]
 pub struct Digest(u128);

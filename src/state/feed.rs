@@ -29,7 +29,7 @@ pub struct Bookmark {
 /// The most recent state changes, in order. Not replicated.
 #[derive(Debug, Default)]
 pub(super) struct Feed {
-    /// The feed's unique identity, so that a reader's position in another state's feed is not mistaken for one in this feed.
+    /// Identifies this change feed, so that a read position saved from a different feed can be recognized and rejected.
     identity: Arc<()>,
     dropped: u64,
     latest: VecDeque<Touched>,

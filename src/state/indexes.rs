@@ -148,8 +148,8 @@ impl Indexes {
         }
     }
 
-    /// Adds a job to the indexes. The caller must update the index of jobs with waiting tasks, which also depends on the task
-    /// records.
+    /// Adds a job to the indexes, except the index of jobs with waiting tasks. The caller must update that one, because it needs
+    /// the task records too.
     pub fn add_job(&mut self, id: JobId, job: &Job) {
         self.files += upload_size(job);
         for on in job.waits_for.keys() {
@@ -162,8 +162,8 @@ impl Indexes {
         }
     }
 
-    /// Inserts an idempotency key, created at time `at`, into the list of keys sorted by age. The state's clock never goes back,
-    /// so the key lands near the end of the list, where insertion is cheap.
+    /// Records when an idempotency key was created, so that keys can expire oldest first. A new key belongs near the end of the
+    /// sorted list, where insertion is cheap.
     pub fn add_key(&mut self, at: Timestamp, key: IdempotencyKey) {
         let aged = (at, key);
         let index = self.key_ages.partition_point(|other| *other < aged);
@@ -221,7 +221,7 @@ impl Used {
         }
     }
 
-    /// Returns the free resources of `worker`: its total minus the allocations counted in `self`. Unhealthy GPUs are omitted.
+    /// Returns the free resources of `worker`: its capacity minus these allocations. Unhealthy GPUs are omitted.
     pub fn free_on(&self, worker: &Worker) -> Free {
         let left = |uuid: &GpuUuid, total: Bytes| match self.gpus.get(uuid) {
             None => total,

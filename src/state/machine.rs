@@ -54,8 +54,8 @@ pub struct Counters {
     /// jobs are not placed until all workers have reported what they run, and then this is reset to zero.
     #[serde(default, skip_serializing_if = "is_default")]
     pub doubtful_jobs: u64,
-    /// The highest attempt number that may have been used before the last recovery or restore. Jobs from that time number their
-    /// new attempts above it, to avoid reusing a number from a lost log entry.
+    /// Upper bound on the attempt numbers used before the last disaster recovery or restore, which may have lost records of
+    /// attempts. Jobs submitted before then continue above this bound, so that no number is used twice.
     #[serde(default, skip_serializing_if = "is_default")]
     pub doubtful_attempts: u32,
     /// After a restore, the id of the cluster that the backup came from. Workers of that cluster are accepted into this one

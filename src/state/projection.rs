@@ -7,7 +7,8 @@ use crate::model::{
 };
 use crate::state::{Command, Event, Outcome, State, Target};
 
-/// Values saved before a command is applied, to detect what the command changed.
+/// The job count and the affected worker's record from before a command was applied. Comparing them with the new state shows
+/// which events to report.
 struct Before {
     jobs_submitted: u64,
     worker: Option<Worker>,

@@ -197,7 +197,8 @@ impl State {
         self.workers.get(&id).map(|worker| (id, worker))
     }
 
-    /// Returns the user-visible state of a task, ignoring holds and dependencies of its job.
+    /// Returns a task's state as shown to users, but never PENDING: a waiting task is QUEUED even if its job is held or waits for
+    /// a dependency.
     pub fn task_state(&self, task: &Task) -> TaskState {
         match &task.status {
             // A preempted or requeued task was not lost, so it is not RECOVERING.

@@ -15,7 +15,7 @@ pub struct Table<K, V, S = Box<V>> {
 pub enum Change<V> {
     /// The row was inserted or updated, so the store must write its current value.
     Put,
-    /// The row was evicted from memory, and the store must keep this final value as history.
+    /// The row was removed from memory. The database must save this last value, so that it can still be looked up as history.
     Archive(V),
     Delete,
 }

@@ -44,8 +44,8 @@ impl State {
         }
     }
 
-    /// Returns the usage of running tasks between `since` and `until`, and the waiting time of queued tasks. Groups by `key`, and
-    /// skips jobs for which `key` returns `None`.
+    /// Returns the usage of unfinished jobs: the resources that running tasks held between `since` and `until`, and the time that
+    /// queued tasks have waited. `key` returns the name to total a job under, such as its user, or `None` to skip the job.
     pub fn usage_of_unfinished(
         &self,
         since: Timestamp,
@@ -81,7 +81,8 @@ impl State {
         found.0
     }
 
-    /// Returns the time since which a task has been waiting for resources, including time on hold. `None` after a manual requeue.
+    /// Returns when a task began to wait in the queue. Time on hold counts as waiting. Returns `None` if a user requeued the
+    /// finished task, because the time of that request is not stored.
     fn waits_since(&self, job: &Job, last: Option<&Ending>) -> Option<Timestamp> {
         if let Some(last) = last {
             return Some(last.at);
@@ -92,7 +93,8 @@ impl State {
         (job.attempt_base == 0).then_some(job.submitted_at.max(begin))
     }
 
-    /// Attributes the utilization of `gpu` between `from` and `to` to the attempts that hold the GPU.
+    /// Converts a GPU's utilization reading for the period `from` to `to` into usage records, one for each attempt that holds the
+    /// GPU. Attempts that share the GPU are charged in proportion to their VRAM.
     pub fn measured(
         &self,
         worker: WorkerId,
@@ -141,7 +143,8 @@ impl State {
     }
 }
 
-/// Usage totals per user, queue or job name. Each name is allocated once, instead of once per job.
+/// Usage totals per user, queue or job name. Adding to an existing total does not copy the name, which saves an allocation per
+/// job.
 #[derive(Default)]
 struct Groups(BTreeMap<String, Usage>);
 
@@ -154,8 +157,8 @@ impl Groups {
     }
 }
 
-/// Returns an attempt's resources on each worker, with the period for which they were held. CPU-only allocations count from the
-/// attempt's start, because they may have been queued on the worker without resources until then.
+/// Returns the resources that an attempt held on each worker, and from when until when. An attempt with GPUs is charged from its
+/// placement. One without is charged from its start, because it may first have waited on the worker, holding nothing.
 fn allocations(
     attempt: &Attempt,
     now: Timestamp,

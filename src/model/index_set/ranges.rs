@@ -1,6 +1,7 @@
 use std::collections::BTreeMap;
 
-/// Index ranges, keyed by their start. Zero or one range needs no allocation, which matters with millions of jobs.
+/// Ranges of task indices, sorted by their first index. A single range is stored without a heap allocation, which matters with
+/// millions of jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::box_collection, reason = "an unboxed map would double the enum's size")]
 pub(super) enum Ranges {

@@ -82,8 +82,8 @@ impl State {
         }
     }
 
-    /// Checks that a placement fits on each of its workers. Returns true if the attempt must queue on its worker (prefetch) until
-    /// resources are free. A prefetch request that already fits becomes a normal placement.
+    /// Checks that each chosen worker has room for the task. With `prefetch`, a task that does not fit yet may instead wait on
+    /// its worker until resources are free. Returns whether the task must wait.
     fn check_slices(
         &self,
         task: TaskId,
@@ -295,8 +295,8 @@ impl State {
         self.close_attempt(id, attempt, events);
     }
 
-    /// Corrects the start time of an attempt and its job, from the time of the Raft log entry to the time that the worker
-    /// measured. Multi-node attempts and job arrays keep their earliest start.
+    /// Sets the start time of an attempt and its job to the time that the worker measured. Until now they held the time at which
+    /// the start reached the Raft log. With several nodes or tasks, the earliest start wins.
     fn correct_start(&mut self, id: JobId, attempt: &mut Attempt, start: Timestamp) {
         let Some(logged) = attempt.started_at else { return };
         let start = if attempt.parts.len() == 1 { start } else { start.min(logged) };
@@ -456,7 +456,8 @@ fn attempt_outcome(attempt: &Attempt, level: u32) -> Ending {
     Ending { tail: None, at: last_end.unwrap_or(root_cause.at), ..root_cause.clone() }
 }
 
-/// Counts the failure and returns the earliest retry time, or `None` if the task is not retried.
+/// Decides whether a task runs again after an attempt has ended, and updates its failure and preemption counts. Returns the
+/// earliest time for the retry, or `None` for no retry.
 fn next_retry(
     task: &mut Task,
     attempt: &Attempt,
@@ -516,7 +517,8 @@ fn is_worker_fault(part: &&Part) -> bool {
     })
 }
 
-/// Returns the retry delay: zero without failures, then doubling from `first` up to `max` milliseconds.
+/// Returns the delay before a retry. It is `first` milliseconds after one failure and doubles with each further failure, up to
+/// `max`. It is zero if nothing has failed.
 fn backoff(failures: u32, first: u64, max: u64) -> Millis {
     match failures {
         0 => Millis(0),

@@ -15,8 +15,8 @@ use crate::state::{
     command::{PER_USER_KEYS, REQUEUE_DEPENDENCIES, RULES, WORKER_TIMES},
 };
 
-/// The cluster feature level (the version number that enables new behaviour) from which it is an error to requeue a task that is
-/// being cancelled. Earlier levels accept the command without effect.
+/// First feature level (version of the state machine's rules) that refuses to requeue a task while it is being cancelled. Earlier
+/// levels silently ignore the request.
 const NO_REQUEUE_OF_CANCELLED: u32 = 3;
 
 /// Maximum total size of the uploaded files of all unfinished jobs.
@@ -117,7 +117,8 @@ impl State {
         }
     }
 
-    /// Requests a stop of the task's current attempt. An existing stop reason is replaced only by one with higher precedence.
+    /// Requests a stop of the task's current attempt. If the attempt is already stopping, the stronger reason wins: for example,
+    /// a user's cancellation replaces a preemption.
     pub(super) fn stop_attempt(&mut self, id: TaskId, reason: StopReason, events: &mut Vec<Event>) {
         let mut task = self.tasks.get(&id).expect("listed by the caller").clone();
         let TaskStatus::Active(attempt) = &mut task.status else { return };
@@ -196,7 +197,8 @@ impl State {
         Ok(events)
     }
 
-    /// Returns the dependencies that `job` must wait for if it runs again. Fails if a finished dependency is not satisfied.
+    /// Returns the unfinished jobs that `job` depends on, and must wait for when it is requeued. Fails if a dependency can no
+    /// longer be met, such as `afterok` on a failed job.
     fn unfinished_dependencies(
         &self,
         id: JobId,
@@ -227,8 +229,8 @@ impl State {
         ending
     }
 
-    /// Fails a job's waiting tasks if they may never start. This happens if two GPUs have failed while running the job, or if a
-    /// dependency failed while one of the job's attempts was still running. Neither case arises before cluster feature level 8.
+    /// Fails a job's waiting tasks if the job is no longer allowed to start any. That is so after its second GPU fault, or if one
+    /// of its dependencies failed while it was still running. Both rules apply from feature level 8.
     pub(super) fn fail_blocked_tasks(&mut self, id: JobId, events: &mut Vec<Event>) {
         let job = self.jobs.get(&id).expect("looked up by the caller");
         let ending = if job.gpu_faults.as_deref() == Some(&GpuFaults::LimitReached) {
@@ -485,7 +487,8 @@ fn is_satisfied(kind: DependencyKind, succeeded: bool) -> bool {
     }
 }
 
-/// Ranks stop reasons: user requests override preemption, which overrides a gang failure.
+/// Decides which reason wins if an attempt is stopped for several; the highest number wins. Cancellation comes first, then
+/// requeueing, preemption, and a failure on another of the job's nodes.
 fn precedence(reason: StopReason) -> u32 {
     match reason {
         StopReason::User => 3,

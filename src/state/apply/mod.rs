@@ -18,7 +18,8 @@ use crate::state::{Batch, Command, KeyUse, Outcome, Rejection, State, Touched};
 
 /// Retention time of idempotency keys.
 const KEY_TTL: Millis = Millis::from_hours(24);
-/// Maximum number of idempotency keys expired per batch, to bound the batch's latency.
+/// Maximum number of expired idempotency keys deleted while one Raft log entry is applied, so that the cleanup cannot delay the
+/// entry for long.
 const MAX_KEYS_EXPIRED: usize = 256;
 
 impl State {
@@ -101,7 +102,8 @@ impl State {
         self.refresh_pending(id);
     }
 
-    /// Writes a task's record and updates the indexes; a finished task is archived. All task updates must use this function.
+    /// Writes a task's record and updates the indexes. A finished task leaves memory and is kept only on disk. All task updates
+    /// must use this function.
     fn put_task(&mut self, id: TaskId, task: Task) {
         let old = self.tasks.get(&id);
         if let Some(old) = old {

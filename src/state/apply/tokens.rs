@@ -7,8 +7,8 @@ use crate::state::{Event, Outcome, Rejection, State};
 
 /// Maximum number of tokens. Each join creates one, so the holder of a join token could otherwise exhaust memory.
 const MAX_TOKENS: usize = 100_000;
-/// Minimum time for which a token is kept after it expires, so that its holder is told "expired" instead of "unknown". Worker
-/// tokens never expire; one may be deleted when it is this old and its worker is not registered.
+/// Minimum time before an unusable token is deleted. An expired token is kept this long, so that its holder is told "expired"
+/// instead of "unknown". Worker tokens do not expire, and can be deleted at this age if their worker is not registered.
 const RETENTION: Millis = Millis::from_hours(30 * 24);
 
 impl State {
