@@ -141,7 +141,8 @@ fn follow(
     pages.flat_map(|events| stream::iter(events.into_iter().map(Ok)))
 }
 
-/// Polls for the next page of events. Fails only if the caller has lost access.
+/// Waits for the next page of events, retrying after cluster errors. Fails only if the caller is no longer allowed to read
+/// events.
 async fn next_page(api: &Arc<dyn Api>, filter: &EventFilter) -> Result<EventPage, ApiError> {
     sleep(POLL_PAUSE).await;
     loop {

@@ -81,7 +81,8 @@ fn is_cross_origin(headers: &HeaderMap, from: Option<IpAddr>) -> bool {
     !matches!(site, "same-origin" | "none") || origin.is_some_and(|it| it != host) || is_rebound()
 }
 
-/// Returns whether `host`, with or without a port, is a domain name that a third party could own.
+/// Whether `host` could be a public domain name, and so belong to another website. IP addresses, names without a dot and
+/// `*.localhost` do not count. Any port is ignored.
 fn is_public(host: &str) -> bool {
     let name = host.rsplit_once(':').map_or(host, |(name, _port)| name);
     let is_address = host.starts_with('[') || name.parse::<IpAddr>().is_ok();

@@ -102,7 +102,7 @@ async fn act(
     Ok(Json(WorkerResult { message: format!("{worker} {what}"), worker_id: worker }))
 }
 
-/// Text for the permission error of the DRIGS 0.1 agent routes. It names the action that was denied.
+/// The action named in the error when a caller lacks permission to use the DRIGS 0.1 agent routes.
 const ACTION: &str = "register legacy agents";
 
 /// Register a DRIGS 0.1 agent. It is listed as a worker but gets no jobs.

@@ -247,7 +247,7 @@ pub(super) struct Diagnosis {
 
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct Finding {
-    /// Category of the finding: QUEUE or EXECUTION.
+    /// What the finding is about: QUEUE for why the job is waiting, otherwise EXECUTION.
     category: &'static str,
     /// Severity of the finding: INFO, WARNING or ERROR.
     severity: &'static str,

@@ -123,8 +123,9 @@ pub(super) async fn read(
     Ok(response)
 }
 
-/// Opens a stream of a task's output. If `parts` is set, merges the output of several ranks or nodes; it says which of the two,
-/// and how many. When following a task that is still waiting, the output begins once the task runs.
+/// Opens a stream of a task's output. When following a task that has not started, the stream waits for it to start.
+///
+/// Set `parts` to merge several outputs into one stream, for example those of 8 ranks or of 2 nodes.
 async fn open(
     api: Arc<dyn Api>,
     request: LogRequest,
@@ -151,7 +152,8 @@ async fn open(
     Ok(stream::once(async move { once_started.await.unwrap_or_else(failed) }).flatten().boxed())
 }
 
-/// Waits for the stream's first chunk, so that an early error becomes an HTTP status. Later errors truncate the body.
+/// Waits for the first chunk of a log before the response starts, so that a failure can still be sent as an HTTP error status.
+/// After that, an error can only cut the response short.
 async fn await_first_chunk(mut chunks: LogStream) -> Result<LogStream, ApiError> {
     let first = chunks.next().await.transpose()?;
     Ok(stream::iter(first.map(Ok)).chain(chunks).boxed())

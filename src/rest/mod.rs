@@ -135,7 +135,8 @@ async fn limit_and_secure(State(app): State<AppState>, request: Request, next: N
     let mut response = match permit {
         Ok(Ok(_permit)) => next.run(request).await,
         Ok(Err(_)) | Err(_) => {
-            Problem::new(ErrorKind::Overloaded, "too many concurrent requests").into_response()
+            Problem::new(ErrorKind::Overloaded, "too many concurrent requests; retry later")
+                .into_response()
         }
     };
     let headers = response.headers_mut();

@@ -137,8 +137,7 @@ pub struct Worker {
     pub status: String,
     /// Worker state: READY, UNWELL (unhealthy), DRAINING, DRAINED, SILENT (unreachable), or REST_ONLY for a DRIGS 0.1 agent.
     pub state: String,
-    /// Worker state in standard terms. Equals the `state` field, except that UNWELL is written UNHEALTHY and SILENT is written
-    /// UNREACHABLE.
+    /// The worker's `state` with two values renamed: UNHEALTHY instead of UNWELL, and UNREACHABLE instead of SILENT.
     pub condition: String,
     /// Reason why the worker is not READY.
     pub reason: Option<String>,

@@ -19,8 +19,8 @@ pub struct RaftStatus {
     pub applied: Option<u64>,
 }
 
-/// The caller's IP address, attached to an HTTP request by a server that knows nothing else about the connection. The
-/// controller's own server attaches the more detailed [`crate::rpc::peer::Peer`] instead.
+/// Request extension with the client's IP address, for servers that have no other connection details. The controller's own server
+/// uses [`crate::rpc::peer::Peer`] instead.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin(pub IpAddr);
 

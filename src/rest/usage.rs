@@ -45,7 +45,11 @@ pub(super) async fn usage(
         "user" => UsageBy::User,
         "queue" => UsageBy::Queue,
         "name" => UsageBy::Name,
-        other => return Err(Problem::invalid(format!("`by={other}` is not user, queue or name"))),
+        other => {
+            return Err(Problem::invalid(format!(
+                "cannot group usage by `{other}`; set `by` to user, queue or name"
+            )));
+        }
     };
     let since = parse_time("since", query.since.as_deref().unwrap_or(DEFAULT_SINCE))?;
     let until = query.until.as_deref().map(|text| parse_time("until", text)).transpose()?;

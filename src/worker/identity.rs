@@ -17,8 +17,8 @@ use crate::model::{AssignmentStamp, Epoch};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub uuid: Uuid,
-    /// The kernel's boot id when the worker last started. A different id means a reboot, which no job survives, so the worker
-    /// increments its epoch.
+    /// The kernel's boot id when the worker last started. If it changes, the machine has rebooted and all its jobs are gone. The
+    /// worker then increments `epoch`.
     pub boot_id: String,
     pub epoch: Epoch,
     /// The worker's cluster, set when a controller first accepts the worker.
@@ -26,7 +26,8 @@ pub struct Identity {
     /// The Raft term and log index at which a leader last told this worker which attempts to run. Saved so that the worker
     /// ignores leaders of earlier terms, even after a restart.
     pub stamp: AssignmentStamp,
-    /// The last known controller addresses, in case those in `--join` have all been replaced by the next start.
+    /// The last known controller addresses. They let a restarted worker find the cluster even if all controllers given with
+    /// `--join` have been replaced.
     #[serde(default)]
     pub controllers: Vec<String>,
     /// The inode of the data directory, used to detect that the directory was copied. A worker started from a copy could pose as
@@ -44,7 +45,8 @@ pub enum IdentityConflict {
         .0.display()
     )]
     Copied(PathBuf),
-    /// The directory has running jobs but no identity. A new worker must not adopt another worker's jobs.
+    /// Jobs are running from the data directory, but its `worker.json` is missing. Generating a new identity would make this
+    /// worker take over another worker's jobs.
     #[error(
         "{0} has no {FILE}, but jobs run from it ({1}). If it is a copy of another worker's directory, start with an empty directory instead; \
          if its {FILE} was lost, stop the jobs first: `drigs worker stop-all --data-dir {0}`"
@@ -77,7 +79,8 @@ impl Identity {
         dir.join(FILE).exists()
     }
 
-    /// Loads the identity, or generates it on first start. Increments the epoch after a reboot.
+    /// Loads the worker's identity, or generates it on first start. If the machine has rebooted, increments the identity's
+    /// `epoch` counter, because no earlier job is still running.
     ///
     /// # Errors
     /// The file cannot be read, parsed or written, or was copied from another data directory.

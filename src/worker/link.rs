@@ -58,7 +58,8 @@ pub struct ControllerPicker {
 
 /// Timeout of the handshake, which includes committing the worker's registration.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a worker waits for DNS before it tries another controller. A later attempt uses the result of the lookup.
+/// How long a worker waits for a controller's DNS name to resolve before it tries another controller. The lookup continues in the
+/// background, so that a later connection can use it.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(100);
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
 /// Maximum delay between reconnection attempts. Much shorter than the time for which a new leader waits for its workers to
@@ -97,7 +98,9 @@ impl Link<'_> {
                 Err(SessionEnd::Refused { reason, retry })
             }
             ControllerMessage::Orders { .. } | ControllerMessage::OpenLog { .. } => {
-                Err(failed(format!("{address} sent a request before accepting the registration")))
+                Err(failed(format!(
+                    "protocol error: controller {address} sent a request before it accepted this worker's registration"
+                )))
             }
         }
     }

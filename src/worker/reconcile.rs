@@ -19,8 +19,9 @@ pub enum Action {
     Stop(AttemptId, StopCause),
     /// Report an attempt as finished without starting it, because its stop was already requested.
     Decline(AttemptId, StopReason),
-    /// Report an attempt's result from this worker's disk, or report it as lost if there is none. A cluster restored from a
-    /// backup may list an attempt as running after it has ended here, and it must never start again.
+    /// Report the saved result of an attempt that the controllers believe is running here, but is not. With no saved result,
+    /// report it as lost. This can happen after the cluster is restored from a backup, and the attempt must not run a second
+    /// time.
     Account(AttemptId),
     /// Move an attempt's directory to `finished/`. The controllers have recorded its result, so only its output is still needed.
     Forget(AttemptId),
@@ -80,11 +81,11 @@ fn action_for(
     }
 }
 
-/// The capacity that live attempts do not use.
+/// The worker's CPUs and memory that are still free for new attempts.
 struct FreeCapacity {
     cpus: MilliCpus,
     memory: Bytes,
-    /// Whether an attempt queued on this worker did not fit. Queued attempts start in order, so no later one may start either.
+    /// Set once a queued attempt must wait for CPUs or memory. Attempts start in queue order, so those behind it wait too.
     blocked: bool,
     /// Whether an attempt that is no longer assigned to this worker is still running. The controllers consider its resources
     /// free, but its GPUs are still in use.
@@ -109,11 +110,11 @@ impl FreeCapacity {
         free
     }
 
-    /// Reserves CPUs and memory for an assigned attempt, and returns whether it can start now.
+    /// Returns whether an assigned attempt can start now, and reserves CPUs and memory for it.
     ///
-    /// An attempt that was sent ahead of time (prefetched) waits until it fits. Any other attempt normally starts at once,
-    /// because the controllers have checked the capacity. It waits only if attempts that are no longer assigned here are still
-    /// running, and may hold resources that it needs.
+    /// - A prefetched attempt was queued here before resources were free. It starts, in queue order, once it fits.
+    /// - Any other attempt starts at once, because the controllers have checked that it fits. However, they do not count attempts
+    ///   that are still running here after being unassigned. While there are any, it waits if it needs GPUs or does not fit.
     fn reserve(&mut self, assignment: &Assignment) -> bool {
         let slice = &assignment.slice;
         let fits = slice.cpus <= self.cpus && slice.memory <= self.memory;

@@ -14,8 +14,8 @@ use crate::worker::{
 
 /// Time between the stop signal and SIGKILL.
 const GRACE: Millis = Millis::from_secs(2);
-/// Maximum time that `drigs worker stop-all` waits for the jobs to end. It is longer than a job's supervising process keeps
-/// trying to kill the job, so that the command does not give up first.
+/// How long `drigs worker stop-all` waits for the jobs to end. It must outlast the retries of SIGKILL on a stuck job, or the
+/// command would give up too early.
 const DEADLINE: Duration = Duration::from_secs(75);
 
 /// Stops all attempts and waits for their processes to exit. The worker reports the results when it next starts.

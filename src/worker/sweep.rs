@@ -71,7 +71,8 @@ pub async fn run(data_dir: &Path, dry_run: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Kills leftover processes on behalf of the agent. Blocks for up to about a minute per attempt.
+/// Finds and kills the processes that finished attempts left running. Called by the agent. Blocks for up to about a minute per
+/// attempt.
 pub fn sweep(dir: &DataDir) {
     let leftovers = find(dir);
     for it in &leftovers {
@@ -113,8 +114,9 @@ fn attempt_marker(process: Process) -> Option<(AttemptId, String)> {
     Some((value("DRIGS_ATTEMPT_ID")?.parse().ok()?, value(NONCE)?))
 }
 
-/// Returns an attempt's `launch.json` if a process with this environment marker is a leftover of that attempt. The marker must
-/// match, and the attempt must have finished more than `SWEEP_DELAY` ago.
+/// Checks whether a process was left behind by a finished attempt, and if so returns that attempt's launch settings. `nonce` is
+/// the random token from the process's environment, and must equal the attempt's. Attempts that have only just finished are
+/// skipped.
 fn record_of_ended(dir: &DataDir, attempt: AttemptId, nonce: &str) -> Option<Prepared> {
     let attempt = dir.find(attempt)?;
     let exit = attempt.exit().filter(Exit::is_final)?;

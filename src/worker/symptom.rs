@@ -27,7 +27,8 @@ pub struct Finding {
     pub line: String,
 }
 
-/// A symptom and the substrings that a matching line contains, in order. `^` anchors at the start of the line.
+/// A rule for recognizing a cause of failure in a job's output. A line matches if it contains all the substrings in order. A
+/// leading `^` means that the substring must start the line.
 type Pattern = (Symptom, &'static [&'static str]);
 
 const PATTERNS: &[Pattern] = &[

@@ -12,7 +12,8 @@ use std::{
 
 use rustix::process::{Pid, Signal};
 
-/// Proof that the process has one thread. Otherwise, a forked child could inherit locks that are never released.
+/// A token that shows that this process has only one thread, and so can fork safely. With more threads, the child could inherit a
+/// lock that is never released.
 #[derive(Debug)]
 pub struct SingleThreaded(());
 
@@ -70,7 +71,9 @@ impl SingleThreaded {
     pub fn prove() -> io::Result<Self> {
         match std::fs::read_dir("/proc/self/task")?.count() {
             1 => Ok(SingleThreaded(())),
-            threads => Err(io::Error::other(format!("cannot fork with {threads} threads running"))),
+            threads => Err(io::Error::other(format!(
+                "internal error: the process that starts jobs must have one thread to fork safely, but has {threads}; report this as a bug"
+            ))),
         }
     }
 
@@ -79,7 +82,9 @@ impl SingleThreaded {
         match unsafe { libc::fork() } {
             -1 => Err(io::Error::last_os_error()),
             0 => Ok(Fork::Child),
-            pid => Ok(Fork::Parent(Pid::from_raw(pid).expect("fork returns a child's pid"))),
+            pid => Ok(Fork::Parent(
+                Pid::from_raw(pid).expect("fork should return a positive pid to the parent"),
+            )),
         }
     }
 

@@ -2,7 +2,8 @@
 
 use crate::model::{Bytes, Tail};
 
-/// Number of output bytes read to build the tail. Larger than the tail, because progress bars rewrite a line many times.
+/// How many bytes are read from the end of a job's output to find its last lines. Much more than is shown, because a progress bar
+/// writes the same line many times.
 pub const SCAN_BYTES: u64 = 16 << 10;
 const ELLIPSIS: &str = "…";
 

@@ -123,8 +123,8 @@ fn listen() -> io::Result<UnixListener> {
 }
 
 impl Zygote {
-    /// Handles job start requests from one agent connection at a time. A crashed agent's pending requests finish before the next
-    /// connection is accepted, so the restarted agent sees their effects.
+    /// The launcher's main loop: accepts the agent's connection and handles its requests to start jobs. Serves one connection at
+    /// a time, so a restarted agent gets in only after all requests from before its crash have been handled.
     fn serve(self) -> io::Result<()> {
         let mut idle_since = Instant::now();
         loop {

@@ -56,9 +56,10 @@ fn check_usable(root: &Path) -> Result<(), String> {
     // A venv on a shared disk links to an interpreter that each machine must have.
     let python = root.join("bin/python");
     match fs::metadata(&python) {
-        Err(error) if python.is_symlink() => {
-            Err(format!("the target of bin/python: {}", error_text(&error)))
-        }
+        Err(error) if python.is_symlink() => Err(format!(
+            "bin/python links to an interpreter that this worker cannot access: {}",
+            error_text(&error)
+        )),
         Ok(_) | Err(_) => Ok(()),
     }
 }
@@ -104,8 +105,8 @@ fn add_conda_variables(
     Ok(())
 }
 
-/// Adds a variable from conda's activation to the job's environment, or extends a search path. If that would replace the job's
-/// own value, returns a warning instead.
+/// Copies a variable set by conda's activation scripts into the job's environment. If the job already has a different value,
+/// keeps it and returns a warning. The exception is a search path such as `PATH` that conda has only extended.
 fn merge(env: &mut Variables, name: &str, value: &str) -> Option<String> {
     if env.get(name).is_none_or(|old| name.ends_with("PATH") && value.contains(old)) {
         env.insert(name.to_owned(), value.to_owned());

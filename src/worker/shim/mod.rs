@@ -58,13 +58,14 @@ use crate::{
 /// Maximum time between the stop signal and SIGKILL when the worker has lost contact with the leader. It is capped because the
 /// task may be about to restart on another worker.
 const LOST_CONTACT_GRACE: Millis = LostAfter::GRACE;
-/// Delay between a rank's failure and stopping the other ranks. The rank at fault may exit later than the peers that noticed.
+/// How long the other ranks may keep running after one rank fails. The first rank to exit may only have noticed a peer's crash,
+/// so this gives that peer time to exit with its own error.
 const RANK_FAILURE_DELAY: Millis = Millis::from_secs(1);
 /// How long background processes may continue after the main process, such as a `tee` that still has output to write.
 const BACKGROUND_GRACE: Millis = Millis::from_secs(2);
 const BACKGROUND_NOTICE: &str = "stopping background processes that outlived the job's command; end the script with `wait` to let them finish";
-/// How long after a distributed job's start a port conflict is blamed on the port through which its ranks find each other. A
-/// later conflict counts as an ordinary job failure.
+/// If a distributed job fails within this time of its start and prints that `MASTER_PORT` is in use, the failure is reported as a
+/// port conflict. Later, it counts as an ordinary job failure.
 const RENDEZVOUS_WINDOW: Millis = Millis::from_secs(600);
 /// Timeout for notifying a busy agent. A lost notification is harmless, because the agent also polls every second.
 const NOTIFY_TIMEOUT: Duration = Duration::from_millis(200);
@@ -74,9 +75,9 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Total time for which the removal of a container is retried.
 const REMOVE_RETRY_PERIOD: Millis = Millis::from_secs(60);
-/// A shell reports death by signal N as this exit code plus N.
+/// A shell exits with 128 + N when its command is killed by signal N.
 const SIGNAL_BASE: i32 = 128;
-/// Minimum peak RSS of a plausible OOM victim, in bytes. The kernel kills the largest process.
+/// Peak RSS, in bytes, below which a job is unlikely to have been OOM-killed, because the kernel picks the largest process.
 const MIN_OOM_VICTIM: u64 = 64 << 20;
 const KILL: i32 = Signal::KILL.as_raw();
 /// The exit code with which a shell reports SIGKILL.
@@ -94,8 +95,7 @@ struct Shim {
     boot_id: String,
     launch: Launch,
     members: Members,
-    /// Number of exits of the job's main processes (one per rank) that have been handled. The job's result is updated only when
-    /// more have exited.
+    /// How many of the job's main processes (one per rank) had exited at the last check. Used to notice new exits.
     exits_seen: usize,
     started: BootTime,
     started_at: Timestamp,
@@ -112,8 +112,8 @@ struct Shim {
     escalation: Option<Escalation>,
     /// A signalfd that is readable while a signal is pending.
     signals: OwnedFd,
-    /// Whether the job was seen to have a SIGTERM handler. Such a job may exit with any code when the machine shuts down, so its
-    /// exit code cannot rule out a shutdown.
+    /// Whether the job was ever seen to handle SIGTERM. Such a job may exit with any code, even 0, when a system shutdown
+    /// interrupts it. So the shim checks for a shutdown before it trusts the exit code.
     handles_sigterm: bool,
 }
 
@@ -297,8 +297,8 @@ impl Shim {
         }
     }
 
-    /// Changes the result of a job that has already exited to say that a system shutdown stopped it. Does nothing if the job was
-    /// stopped for another reason.
+    /// Records a system shutdown as the reason why the job exited. Called when the shim notices a shutdown just after the exit,
+    /// because a shutdown may signal the job first. Does nothing if the job is still running, or was stopped for another reason.
     fn blame_shutdown(&mut self) {
         if let Some(exit) = self.exit.as_mut().filter(|exit| exit.stopped.is_none()) {
             exit.blame_shutdown();
@@ -326,7 +326,8 @@ impl Shim {
         has_children
     }
 
-    /// Updates the job's result after a main process exits. A later rank's exit may explain a failure better.
+    /// Recomputes the job's result each time one of its main processes exits. In a distributed job, the rank that caused a
+    /// failure is not always the first to exit.
     fn update_result(&mut self, has_children: bool) {
         let Some(ended) = self.members.result() else { return };
         let mut exit = self.exit.take().unwrap_or_else(|| self.new_exit(ended.clone()));
@@ -416,8 +417,8 @@ impl Shim {
         Tree::Empty
     }
 
-    /// Changes the job's result to a worker failure if a signal killed its container. Called when Docker rejects a request, which
-    /// suggests that the daemon is stopping. A stopping daemon kills its containers, so the job is not at fault.
+    /// Blames the worker instead of the job for a container that was killed by a signal. Called when the Docker daemon appears to
+    /// be stopping, because it rejected a request. A stopping daemon kills all its containers.
     fn blame_docker(&mut self) {
         if let Some(exit) = &mut self.exit
             && exit.stopped.is_none()
@@ -528,8 +529,8 @@ impl Shim {
         Some(self.members.last_output_at() + length)
     }
 
-    /// Stops the job if the agent has written a stop request to the attempt's `intent.json`. If there is no request but
-    /// `otherwise` is set, stops the job and records that value as the cause.
+    /// Stops the job if the agent has requested that in the attempt's `intent.json`. `otherwise` is a fallback cause, such as a
+    /// system shutdown: if it is given, the job is stopped even without a request.
     fn apply_intent(&mut self, otherwise: Option<StopCause>) {
         match (self.dir.intent(), otherwise) {
             (Some(intent), _) => {

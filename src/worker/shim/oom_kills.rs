@@ -11,7 +11,7 @@ use crate::{model::Millis, worker::clock::BootTime};
 #[derive(Clone, Debug)]
 pub struct OomKills {
     source: Option<Source>,
-    /// Baseline of the kernel's OOM kill counter. Only kills counted after it can belong to this job.
+    /// An earlier reading of the kernel's OOM kill counter. The job can have been OOM-killed only if the counter is now higher.
     before: u64,
     recent: u64,
     next_poll: BootTime,
@@ -24,8 +24,8 @@ struct Source {
     is_own: bool,
 }
 
-/// Interval at which old machine-wide OOM kills are forgotten. A kill can be blamed for a job's failure for one to two intervals,
-/// because an affected job fails soon after the kill.
+/// Minimum time for which an OOM kill anywhere on the machine may explain this job's failure. The maximum is twice as long. Older
+/// kills are ignored, because a job fails soon after one of its processes is killed.
 const FORGET_AFTER: Millis = Millis::from_secs(60);
 
 impl OomKills {
@@ -48,8 +48,8 @@ impl OomKills {
         }
     }
 
-    /// Whether the OOM killer killed a process of this job. If only a machine-wide kill counter is available, the job's exit must
-    /// also look like an OOM kill.
+    /// Whether the OOM killer killed a process of this job. Without a counter for the job's cgroup, the victim could be any
+    /// process on the machine. A kill then counts only if the way the job ended also points to one (`suggests_oom`).
     pub fn any(&self, suggests_oom: bool) -> bool {
         let Some(source) = &self.source else { return false };
         (source.is_own || suggests_oom) && source.count().is_some_and(|now| now > self.before)

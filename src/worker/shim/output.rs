@@ -28,22 +28,22 @@ use crate::{
     },
 };
 
-/// The longest time between two checks of a job's limits.
+/// Maximum interval between checks of a job's limits, such as its output size.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Extension of the file that holds the number of bytes removed by truncation.
 const DROPPED: &str = "dropped";
 /// Extension of the file with the beginning of an output that exceeded its limit.
 const HEAD: &str = "head";
-/// Maximum number of bytes saved from the beginning of an oversized job output. Also caps the bytes kept from its end when the
-/// file is truncated.
+/// Maximum size of each piece of output that is copied to preserve it when a job's log outgrows `--log-limit`. The pieces are the
+/// log's beginning and, if the file must be truncated, its end.
 const MAX_SAVED_BYTES: u64 = 8 << 20;
 /// Maximum number of bytes read from the job's output pipe before checking for signals again. Equals the largest pipe buffer that
 /// a user can request.
 const MAX_READ_BYTES: u64 = 1 << 20;
 /// Maximum output buffered in memory while the disk is full.
 const MAX_UNWRITTEN_BYTES: usize = 4 << 20;
-/// Maximum number of tries to read a chunk of output. A read is repeated if the size limit dropped those bytes while they were
-/// being read. The last try's result is returned regardless.
+/// Maximum number of tries to read a chunk of a job's log. When the log outgrows `--log-limit`, another process erases its oldest
+/// bytes. A read at that moment may see zeroes, so it is repeated. The last try is accepted as is.
 const READ_TRIES: usize = 3;
 
 /// A piece of an attempt's output.
@@ -219,8 +219,8 @@ impl Output {
         Ok(())
     }
 
-    /// Shrinks the output file to its newest bytes, and then saves how many bytes were dropped. Between the two steps, readers
-    /// find themselves past the end of the file and wait.
+    /// Shrinks the output file: empties it, records how many bytes were dropped, and writes the newest bytes back. With this
+    /// order, a reader that still has the old count sees an empty file and waits.
     fn truncate(&mut self, size: u64) -> io::Result<()> {
         let kept = (self.limit / 2).min(MAX_SAVED_BYTES);
         let mut tail = vec![0; kept as usize];
@@ -267,9 +267,9 @@ pub fn read_of(
     Ok(chunk)
 }
 
-/// Reads a chunk of a job's output whose middle may have been dropped for size. Readers get the saved beginning, a line that says
-/// how much is omitted, and then the rest. That line occupies the last offsets of the gap, so readers can resume by offset as
-/// usual.
+/// Reads a chunk of a job's output. If the output outgrew `--log-limit`, successive calls return its saved beginning, an "output
+/// omitted here" line, and then its newest part. That line's offset is chosen so that it ends where the newest part begins, which
+/// lets readers resume by offset as usual.
 pub fn read_with_head(
     attempt: &AttemptDir,
     rank: Option<u32>,
@@ -297,7 +297,8 @@ pub fn read_with_head(
     Ok(Chunk { offset: start, bytes, end: tail.end, dropped_before: 0, complete: false })
 }
 
-/// Reads a chunk from an output file whose first byte is at output offset `base`.
+/// Reads up to `max` bytes at `offset`, counted from the start of everything the job has printed. `base` is the number of old
+/// bytes that have been cut from the start of `file`.
 fn read_file(file: &File, base: u64, offset: u64, max: usize) -> io::Result<Chunk> {
     let wanted = offset.saturating_sub(base);
     let mut tries = 0;

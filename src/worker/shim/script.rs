@@ -1,8 +1,10 @@
-//! Runs a submitted script from a file. All file access happens as the job's user.
+//! Runs a submitted script. All file access happens as the job's user.
 //!
-//! Two requirements conflict: the job must run the submitted text whatever happens to the original file, and `$0` or `__file__`
-//! must lead to the original's directory. So shells and Python read a snapshot but report the original path. If the original has
-//! changed, or for other interpreters, the path is that of a hidden copy beside the original. See `docs/JOBS.md`.
+//! The job runs a copy of the submitted text, so later edits to the user's file do not affect it. But scripts often find nearby
+//! files through `$0` or `__file__`. For shells and Python, DRIGS therefore sets those variables to the original path.
+//!
+//! That is not enough if the original has changed, because a script may read itself again, and it does not work for other
+//! interpreters. In those cases, the script gets the path of a hidden copy in the original's directory. See `docs/JOBS.md`.
 
 use std::{
     fs::{self, DirBuilder, OpenOptions},
@@ -48,7 +50,7 @@ except BaseException as _error:
 const BASH: &str = "/bin/bash";
 /// File name of the temporary copy of a submitted script that bash reads.
 const BASH_SNAPSHOT: &str = ".drigs-snapshot";
-/// Expressions with which a script looks up its own location.
+/// Text that suggests that a script uses its own path. Such a script gets a warning if it cannot run from its original directory.
 const SELF_REFERENCES: [&str; 5] = ["$0", "${0", "BASH_SOURCE", "__file__", "__dirname"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -17,8 +17,8 @@ use crate::worker::{attempt_dir::Exit, sys};
 
 const SHORT_WINDOW: Millis = Millis(500);
 const LONG_WINDOW: Millis = Millis::from_secs(2);
-/// Minimum run time after which the shim always waits briefly, once the job exits, to see whether the machine is shutting down.
-/// The wait adds at most 1% to such a job.
+/// When a job that ran at least this long exits, the shim always waits half a second in case a system shutdown ended it. For such
+/// a job, the delay is at most 1% of its run time.
 const LONG_JOB: Millis = Millis::from_secs(50);
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -57,7 +57,7 @@ pub struct StartError {
     is_workers_fault: bool,
 }
 
-/// The steps in the new process that can fail.
+/// A step in starting the job's process, used to report where the start failed.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Prepare,
@@ -218,7 +218,7 @@ fn explain_exec(command: &str, error: &io::Error, launch: &Launch) -> String {
     }
 }
 
-/// Returns the notice for a job that cannot run in its submit directory.
+/// Returns a warning that the worker cannot enter the directory from which the job was submitted, and where the job runs instead.
 fn explain_dir(denied: Errno, launch: &Launch) -> String {
     let preferred = launch.preferred_dir.as_deref().unwrap_or_default();
     let why = error_text(&denied.into());
@@ -254,7 +254,8 @@ impl Program {
         Ok(Program { candidates, argv, env: env.collect::<Result<_, _>>()? })
     }
 
-    /// Tries each candidate path, like `execvp`. Reports a permission error only if no later candidate exists.
+    /// Executes the command, trying each directory of `PATH` like `execvp`. Returns only on failure. If a file was found but none
+    /// could be executed, reports "permission denied" instead of "not found".
     fn exec(&self) -> io::Error {
         let mut denied = None;
         let mut last = io::Error::from_raw_os_error(libc::ENOENT);
@@ -326,7 +327,7 @@ fn enter_dir<'a>(launch: &'a Launch, notices: &mut Vec<String>) -> io::Result<&'
     Ok(&launch.working_dir)
 }
 
-/// Prints `notices` to the job's output and executes the job. Returns only on failure.
+/// Prints setup warnings to the job's stderr, then replaces this process with the job's command. Returns only on failure.
 fn exec_with_notices(launch: &Launch, notices: &[String]) -> StartError {
     // Only the first rank on a worker prints the notices.
     if launch.ranks.is_empty() || launch.env.get("LOCAL_RANK").is_none_or(|rank| rank == "0") {
@@ -398,7 +399,10 @@ fn die_with(shim: Pid) -> Result<(), StepError> {
     set.map_err(|error| (Step::Prepare, error.into()))?;
     match getppid() == Some(shim) {
         true => Ok(()),
-        false => Err((Step::Prepare, io::Error::other("the shim has died"))),
+        false => Err((
+            Step::Prepare,
+            io::Error::other("the job's supervising process (shim) died while starting it"),
+        )),
     }
 }
 

@@ -64,7 +64,8 @@ impl Escalation {
         self.signal_tree_at = Some(now);
     }
 
-    /// Returns the step that is due, if any. If several are due, skips to the most severe.
+    /// Returns the action to take now to stop the job, or `None` if it is too early. If several are overdue, returns only the
+    /// last, for example SIGKILL without the earlier stop signal.
     pub fn advance(&mut self, now: BootTime) -> Option<StopStep> {
         if now >= self.kill_at + GIVE_UP_AFTER {
             return Some(StopStep::GiveUp);

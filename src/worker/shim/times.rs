@@ -27,11 +27,11 @@ struct Mark {
 #[derive(Debug)]
 pub struct Times {
     path: PathBuf,
-    /// The output offset of the last timestamp.
+    /// How many bytes the job had printed when the last timestamp was saved.
     marked: u64,
     count: usize,
-    /// Earliest time at which the next timestamp may be written. It starts one second ahead, so a very short job creates no
-    /// `.times` file. Such a job's output is dated by its exit time.
+    /// Earliest time at which the next timestamp may be written. The first is delayed by one second, so that very short jobs need
+    /// no `.times` file. Their output is shown with the job's exit time.
     next: BootTime,
     interval: Millis,
 }

@@ -5,8 +5,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::worker::process::{Process, Stat, descendants};
 
-/// Maximum number of tree walks per kill. Processes can fork during a walk, so it repeats until no new ones appear. A faster fork
-/// bomb is left to the next kill.
+/// Maximum number of passes over a job's process tree when killing it. Processes can fork during a pass, so passes repeat until
+/// no new process appears. Any that remain, as with a fork bomb, are handled when the kill is retried.
 const WALKS_PER_KILL: usize = 16;
 
 pub fn alive() -> Vec<Process> {

@@ -50,8 +50,8 @@ pub struct Supervisor {
     _lock: File,
 }
 
-/// A stream of attempt state changes, each delivered once per agent process. A short attempt may report only its end, not its
-/// start.
+/// Receives the events that report when attempts start and end. An event is repeated only after an agent restart. A short attempt
+/// may report only its end.
 #[derive(Debug)]
 pub struct Events(mpsc::UnboundedReceiver<Event>);
 
@@ -143,7 +143,8 @@ impl Supervisor {
         blocking(move || Ok(signal_group(&dir, &boot_id, attempt, known))).await?
     }
 
-    /// Archives attempts whose results are committed. Later scans ignore them; their output stays until it is pruned.
+    /// Moves the directories of attempts to `finished/` and stops tracking them. Call it once the controllers have recorded their
+    /// results. Their output stays readable until it expires.
     ///
     /// # Errors
     /// A directory cannot be moved. The call is safe to repeat.

@@ -56,7 +56,8 @@ pub enum Event {
         attempt: AttemptId,
         exit: Exit,
     },
-    /// The attempt's shim was killed. The remaining processes are being killed, and `Ended` follows.
+    /// The attempt's supervising process (shim) was killed. The agent is killing the job's remaining processes, and an `Ended`
+    /// event follows.
     ShimLost {
         attempt: AttemptId,
     },
@@ -75,8 +76,7 @@ pub struct Watcher {
     boot_id: Arc<str>,
     launcher: Launcher,
     client: Option<Client>,
-    /// Since when the job launcher process has owed a reply, used to detect that it hangs. Set to now on each reply, and when a
-    /// request is sent while no other is unanswered.
+    /// When the wait for the job launcher's next reply began. Used to detect a hung launcher.
     waiting_since: Instant,
     launcher_failures: u32,
     /// Attempts whose start request has not been sent yet, in order.
@@ -103,7 +103,7 @@ enum Cleanup {
     Running {
         backoff: Duration,
     },
-    /// The cleanup failed, for example on a full disk, and is retried at `at`.
+    /// Cleaning up after the attempt failed, for example on a full disk. A retry is scheduled.
     Retry {
         at: Instant,
         backoff: Duration,
@@ -155,7 +155,7 @@ impl Watcher {
                 hints = receive_hints(&socket) => self.poll(hints).await,
                 Some(joined) = self.cleanups.join_next() => match joined {
                     Ok((attempt, result)) => self.on_cleanup(attempt, result),
-                    Err(error) => error!(%error, "the cleanup of a job whose supervising process (shim) died has failed"),
+                    Err(error) => error!(%error, "internal error while cleaning up a job whose supervising process (shim) died; the job's processes may still be running"),
                 },
                 _ = ticks.tick() => {
                     self.poll(self.attempts.keys().copied().collect()).await;
@@ -358,7 +358,9 @@ impl Watcher {
         match spawn_blocking(move || dir.void(&boot_id)).await.map_err(io::Error::from).flatten() {
             Ok(true) => self.conclude(attempt, Ended::WorkerFailed { message }).await,
             Ok(false) => {}
-            Err(error) => warn!(%attempt, %error, "cannot cancel the start of an attempt"),
+            Err(error) => {
+                warn!(%attempt, %error, "an attempt did not start, and marking it as abandoned failed; check the worker's data directory")
+            }
         }
     }
 
