@@ -39,8 +39,10 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns whether the arguments start a service. `drigs worker drain NAME` is a client command, while `drigs worker --join …`
-/// starts the agent. So does a bare `drigs worker`, which takes its settings from environment variables.
+/// Returns whether the arguments start a service, such as a controller, instead of running a client command.
+///
+/// `drigs worker` can be either. `drigs worker drain NAME` is a client command. `drigs worker --join …` starts the worker agent,
+/// and so does `drigs worker` alone, which reads its settings from environment variables.
 fn is_role(args: &[OsString], has_join_env: bool) -> bool {
     let args: Vec<&str> = args.iter().skip(1).filter_map(|arg| arg.to_str()).collect();
     let Some((role, rest)) = args.split_first() else { return false };

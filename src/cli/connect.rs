@@ -35,7 +35,7 @@ pub struct GlobalArgs {
     /// Omit column headers
     #[arg(long, global = true, alias = "no-headers")]
     pub(super) no_header: bool,
-    /// Allow stale reads, which work without a leader
+    /// Accept answers that may be out of date; works even while the cluster has no leader
     #[arg(long, global = true)]
     stale: bool,
     /// Timeout for each request, including retries [default: 10s]

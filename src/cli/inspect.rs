@@ -60,7 +60,8 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Fai
     }
 }
 
-/// Fetches the cluster's GPUs if the task table needs their names.
+/// Fetches the cluster's GPU list, so that a table can show each task's GPUs by name instead of UUID. Skips the request if the
+/// output is not a table or no task has a GPU.
 async fn gpus_of(tasks: &[TaskView], session: &Session<'_>) -> Result<Vec<GpuView>, Failure> {
     match session.screen.is_table() && tasks.iter().any(|task| !task.gpus.is_empty()) {
         true => Ok(session.api.gpus(session.consistency).await?),
@@ -119,7 +120,8 @@ fn command(spec: &JobSpec) -> String {
     lines.join(&format!("\n{:13}", ""))
 }
 
-/// Lists the job's shared GPUs on which VRAM limits are not enforced.
+/// Returns a warning that names each of the job's GPUs on which the worker does not enforce VRAM limits, and why. It is empty
+/// unless the job is unfinished and uses GPU sharing.
 fn unenforced_gpus(detail: &JobDetail, gpus: &[GpuView]) -> String {
     if !detail.spec.request.gpus.sharing || detail.job.status.is_final() {
         return String::new();

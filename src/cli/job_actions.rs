@@ -100,8 +100,10 @@ fn cancel_action(job: &JobView, states: StateSet) -> JobAction {
     }
 }
 
-/// Sends one job action, such as cancel or hold. An older cluster (below feature level 8) cannot cancel tasks by state in one
-/// request, so there the matching tasks are cancelled one by one.
+/// Asks the cluster to apply an action, such as cancel or hold, to one job or task.
+///
+/// Older clusters (below feature level 8) reject a request such as "cancel this job's waiting tasks". In that case, this function
+/// lists the matching tasks and cancels them one by one.
 async fn perform(
     target: TargetRef,
     action: JobAction,
@@ -170,7 +172,7 @@ pub async fn update(args: UpdateArgs, session: &mut Session<'_>) -> Result<(), F
     apply_to_all("updated", targets, JobAction::SetPriority(priority), session).await
 }
 
-/// The record that JSON, YAML and CSV output contain for each successful job action, such as a cancellation.
+/// One successful action, such as "job 12 was cancelled", as printed in JSON, YAML or CSV output.
 #[derive(Debug, Serialize)]
 struct ActionResult<'a> {
     id: String,

@@ -106,7 +106,8 @@ async fn show(args: LogsArgs, session: &mut Session<'_>) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Prints the output of one attempt. Returns the attempt's number, or 0 if it is unknown.
+/// Prints the output of one attempt (run) of a task. Returns the attempt's number, or 0 if neither the request nor the log stream
+/// named it.
 async fn read(
     mut request: LogRequest,
     parts: Option<(Part, u32)>,
@@ -140,8 +141,10 @@ async fn read(
     }
 }
 
-/// Returns the task whose logs to show; a job ID selects the job's first task. Unless the user selected one rank or node, also
-/// returns the job spec, which tells the caller how many tasks, nodes and ranks there are.
+/// Resolves the ID given to `drigs logs` to a task. A job ID means the job's first task.
+///
+/// Also returns the job spec, so that the caller can count the tasks, nodes and ranks to print. The spec is `None` if the user
+/// selected one rank or node.
 async fn task(
     args: &LogsArgs,
     session: &mut Session<'_>,

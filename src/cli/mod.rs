@@ -111,7 +111,7 @@ enum Command {
     /// List workers
     #[command(visible_alias = "nodes")]
     Workers(Watch),
-    /// Run, drain, resume or forget a worker
+    /// Run, drain, resume or remove a worker
     Worker(workers::WorkerArgs),
     /// List GPUs and their allocations
     Gpus(gpus::GpusArgs),
@@ -201,10 +201,10 @@ pub fn run_lab(args: lab::LabArgs) -> ExitCode {
     }
 }
 
-/// Parses the arguments of another DRIGS program, reporting errors in the same format as `drigs`.
+/// Parses the command line of a service such as `drigs-controller`, printing usage errors in the same format as `drigs`.
 ///
 /// # Errors
-/// Returns the exit code after printing help or a usage error.
+/// The arguments are invalid or ask for help. The message is already printed, and the error is the code to exit with.
 pub fn parse<P: Parser>(
     program: &str,
     args: impl IntoIterator<Item = OsString>,

@@ -39,7 +39,7 @@ pub struct QueueSetArgs {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MaxGpus(pub(super) Option<u32>);
 
-/// The users allowed in a queue. An empty set allows everyone.
+/// The users who may submit jobs to a queue. An empty set allows everyone.
 #[derive(Clone, Debug)]
 struct Users(BTreeSet<UserName>);
 

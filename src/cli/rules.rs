@@ -20,10 +20,10 @@ enum PolicyAction {
 
 #[derive(Args, Clone, Debug)]
 struct PolicySet {
-    /// A queue order (fifo, priority, drf, srsf, las), a placement rule (first-fit, best-fit, bin-pack, spread, memory-aware,
-    /// topology-aware, fragmentation), or both. drf is dominant resource fairness; srsf starts the job with the least GPU time
-    /// left; las does so with estimates from finished jobs. Also accepts DRIGS 0.1 names, such as gang(best-fit) or
-    /// MemoryAwareScheduler
+    /// A queue order, a placement rule, or both. The order decides which job starts next: fifo, priority, drf (dominant resource
+    /// fairness), srsf (least GPU time left first) or las (like srsf, with run times estimated from finished jobs). The rule
+    /// decides where it runs: first-fit, best-fit, bin-pack, spread, memory-aware, topology-aware or fragmentation. Also accepts
+    /// DRIGS 0.1 names, such as gang(best-fit) or MemoryAwareScheduler
     #[arg(value_name = "POLICY")]
     words: Vec<String>,
     /// Waiting time that raises a job's priority by one; `none` disables ageing
@@ -84,7 +84,9 @@ pub struct ReserveArgs {
 
 fn length(text: &str) -> Result<Millis, String> {
     match Millis::parse(text, Millis::from_secs(60)) {
-        Ok(Millis(0)) => Err(String::from("must be more than 0")),
+        Ok(Millis(0)) => {
+            Err(String::from("a reservation's duration must be more than 0, such as 4h"))
+        }
         parsed => parsed.map_err(|error| error.to_string()),
     }
 }

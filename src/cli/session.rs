@@ -12,7 +12,8 @@ pub struct Session<'a> {
     pub screen: Screen<'a>,
     pub user: UserName,
     pub consistency: Consistency,
-    /// Implements the commands that work directly on backup files and data directories, without a running cluster.
+    /// Gives backup and recovery commands direct access to backup files and controller data directories. It needs no running
+    /// cluster.
     pub offline: &'a dyn Offline,
 }
 

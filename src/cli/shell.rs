@@ -45,7 +45,8 @@ type Connection = TlsStream<TcpStream>;
 
 const REMOTE_SCRIPT: &str = include_str!("shell/far_end.py");
 const SECRET_LEN: usize = 32;
-/// Time allowed for an incoming connection to authenticate, so that an idle peer cannot keep the shell job from connecting.
+/// Time allowed for an incoming connection to authenticate. `drigs shell` listens for its job to connect back from the worker,
+/// and without this limit an idle connection could block the job's.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time to wait for the job to finish after its connection closes.
@@ -150,7 +151,9 @@ async fn local_address(api: &dyn Api) -> Result<IpAddr, Failure> {
             }
         }
     }
-    Err(Failure::failed("this machine has no IPv4 route to any controller"))
+    Err(Failure::failed(
+        "cannot choose an address for the shell to connect back to: this machine has no IPv4 route to any controller; check --controllers and the network",
+    ))
 }
 
 /// Accepts connections until one authenticates with the shell job's secret, and returns that connection.

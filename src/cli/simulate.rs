@@ -22,21 +22,22 @@ pub struct SimulateArgs {
     /// Simulate identical machines: machine count, GPUs per machine and GPU model
     #[arg(long, value_name = "8x8xV100", conflicts_with = "machines", value_parser = cluster, help_heading = "Machines")]
     cluster: Option<Cluster>,
-    /// Queue order: fifo, priority, drf (dominant resource fairness), srsf (least GPU time left first) or las (like srsf, with
-    /// estimates from finished jobs)
+    /// Order in which waiting jobs start: fifo, priority, drf (dominant resource fairness), srsf (least GPU time left first) or
+    /// las (like srsf, with run times estimated from finished jobs)
     #[arg(long, value_name = "ORDER", value_parser = parsed::<QueueOrder>, help_heading = "Policies")]
     order: Option<QueueOrder>,
-    /// Placement rule, such as best-fit, bin-pack or spread
+    /// Rule for choosing a job's machines, such as best-fit, bin-pack or spread
     #[arg(long, value_name = "RULE", value_parser = parsed::<PlacementRule>, help_heading = "Policies")]
     placement: Option<PlacementRule>,
-    /// Policies to compare, baseline first. Each is a queue order, a placement rule or both: fifo,priority+bin-pack [default: all
-    /// queue orders]
+    /// Policies to compare, comma-separated, such as fifo,priority+bin-pack. Each is an --order value, a --placement value, or
+    /// both joined by +. The first is the baseline [default: all queue orders]
     #[arg(long, value_name = "POLICIES", value_delimiter = ',', help_heading = "Policies")]
     compare: Vec<String>,
-    /// Make all jobs preemptible, up to N times per task [default: only jobs marked preemptible, with the default limit]
+    /// Let any task be preempted up to N times [default: preempt only jobs marked preemptible, up to the scheduler's default
+    /// limit]
     #[arg(long, value_name = "N", help_heading = "Policies")]
     preemptions: Option<u32>,
-    /// Run time that a task loses at each preemption
+    /// Extra run time that a task needs to restart after each preemption
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = spec::seconds, help_heading = "Policies")]
     restart_cost: Millis,
     /// Multiply the job arrival rate by this factor
@@ -83,8 +84,8 @@ struct PolicyResult {
 #[derive(Debug, Serialize)]
 struct PackingResult {
     policy: String,
-    /// Percentage of GPUs that the policy allocates when the cluster is filled with jobs that never end. It is averaged over
-    /// several random job orders.
+    /// Percentage of GPUs allocated after the simulator has filled the cluster with jobs that never end. Higher means less
+    /// fragmentation. It is the average of several runs, each with a different random job order.
     allocation: f64,
     seeds: Vec<Filled>,
 }
@@ -245,7 +246,8 @@ fn mean_wait(report: &Report, at_most: Option<u64>) -> String {
     row.map(|row| row.mean_ms.to_string()).unwrap_or_default()
 }
 
-/// Returns the table's legend and a comparison of the best policy with the baseline.
+/// Returns the notes for the results table of `drigs simulate`. They explain its columns, and compare the policy that finished
+/// jobs fastest with the first policy listed.
 fn notes(simulated: &[PolicyResult], unit: &str) -> Vec<String> {
     let Some(first) = simulated.first() else { return Vec::new() };
     let mut notes = vec![format!(
@@ -289,7 +291,9 @@ fn fill(
     session: &mut Session<'_>,
 ) -> Result<(), Failure> {
     if trace.gpus() == 0 {
-        return Err(Failure::usage("the fragmentation test needs machines with GPUs"));
+        return Err(Failure::usage(
+            "the fragmentation test needs machines with GPUs, but the simulated cluster has none; list some with --machines",
+        ));
     }
     let seeds: Vec<u64> = (1..=args.seeds).collect();
     let pack = |(name, policy): &(String, Policy)| {

@@ -7,7 +7,8 @@ use crate::cli::{Failure, Session, Watch};
 use crate::doctor::describe_gpus;
 use crate::model::counted;
 
-/// How long to wait for a controller that runs but has no leader.
+/// Timeout for checking whether any controller responds. `drigs status` uses that check to tell a cluster without a leader from
+/// one that is unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const HOW_TO_START: &str = "\
 To start a cluster on this machine:  drigs server

@@ -42,7 +42,8 @@ pub struct SubmitArgs {
     /// Reject the job if no current worker could ever run it
     #[arg(long)]
     strict: bool,
-    /// Idempotency key: repeating it within a day returns the same job [default: random]
+    /// Idempotency key: submitting again with the same key within a day returns the first job instead of creating another
+    /// [default: random]
     #[arg(long, value_name = "KEY", visible_alias = "idempotency-key", value_parser = key)]
     key: Option<String>,
     /// Submit as this user
@@ -195,9 +196,9 @@ fn read_source(
         ));
     }
     if let Some(extra) = args.first() {
-        return Err(
-            Span::new(file).error(format!("a job file takes no arguments, but got `{extra}`"))
-        );
+        return Err(Span::new(file).error(format!(
+            "a job file takes no arguments, but got `{extra}`; add it to the command in the file"
+        )));
     }
     Ok((spec::read_file(name, &text)?, Vec::new()))
 }

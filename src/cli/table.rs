@@ -38,12 +38,13 @@ impl<'a, T> Table<'a, T> {
         Table { items, columns: Vec::new(), enabled: true }
     }
 
-    /// Adds a column. A `>` before the header aligns it right; `~` lets it shrink on a narrow terminal.
+    /// Adds a column, calling `cell` to get each row's value. Start the header with `>` to align the column right, or with `~` to
+    /// let its text be truncated on a narrow terminal.
     pub fn column<C: Into<Cell>>(self, header: &'static str, cell: impl Fn(&'a T) -> C) -> Self {
         self.push(header, &|item| cell(item).into())
     }
 
-    /// Makes the columns that are added after this call conditional: they appear only if `enabled` is true.
+    /// Shows or hides the columns that are added next. After `when(false)`, new columns are left out until `when(true)`.
     pub fn when(self, enabled: bool) -> Self {
         Table { enabled, ..self }
     }

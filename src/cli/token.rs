@@ -63,7 +63,9 @@ const JOIN_LIFETIME: Millis = Millis::from_hours(1);
 
 fn lifetime(text: &str) -> Result<Millis, String> {
     match Millis::parse(text, Millis::from_hours(24)) {
-        Ok(Millis(0)) => Err(String::from("must be more than 0")),
+        Ok(Millis(0)) => {
+            Err(String::from("a token's lifetime must be more than 0, such as 12h or 30d"))
+        }
         parsed => parsed.map_err(|error| error.to_string()),
     }
 }
@@ -86,7 +88,8 @@ pub async fn run(args: TokenArgs, session: &mut Session<'_>) -> Result<(), Failu
     }
 }
 
-/// Generates the token on the client, so that only its hash is sent and a retried request creates no second token.
+/// Runs `drigs token create`. The client generates the secret and sends only its hash. A retried request carries the same hash,
+/// so it cannot create a second token.
 async fn create(args: CreateArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let grant = grant(&args)?;
     let secret: [u8; 32] = rand::random();

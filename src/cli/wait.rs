@@ -25,7 +25,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Waiting fails once the cluster has been unreachable for this long.
 const MAX_OUTAGE: Duration = Duration::from_secs(600);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Extra time after `--timeout` for the response to the last long poll to arrive.
+/// How long `drigs wait` still accepts a reply after `--timeout` expires. The controller may hold the request open until that
+/// deadline, so its reply can arrive slightly later.
 const REPLY_GRACE: Duration = Duration::from_secs(1);
 
 pub async fn run(args: WaitArgs, session: &mut Session<'_>) -> Result<(), Failure> {

@@ -85,8 +85,10 @@ fn table(workers: &[WorkerView], screen: &Screen<'_>) -> String {
         .draw(screen)
 }
 
-/// Returns the text that says why a worker is not ready. It explains the status SILENT as `unreachable` and UNWELL as
-/// `unhealthy`. Those status names stay as in DRIGS 0.2, because scripts compare them.
+/// Returns the text that says why a worker is not ready.
+///
+/// The text starts with `unreachable` if the worker's status is `SILENT`, or `unhealthy` if it is `UNWELL`. The statuses
+/// themselves cannot be renamed, because scripts written for DRIGS 0.2 compare them.
 pub fn reason(worker: &WorkerView) -> String {
     let state = (worker.state() != worker.status).then(|| worker.state().to_lowercase());
     state.into_iter().chain(worker.reason.clone()).collect::<Vec<_>>().join(": ")

@@ -9,7 +9,7 @@ use crate::{
 const CONTROLLERS: &str = "controllers";
 const WORKER: &str = "worker";
 
-/// Results of the cluster checks. The default is empty, for when the cluster is not queried.
+/// Results of the `drigs doctor` checks that query the controllers. Empty with `--local`, which skips those checks.
 #[derive(Debug, Default)]
 pub struct Cluster {
     pub(super) checks: Vec<Check>,

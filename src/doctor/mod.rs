@@ -1,4 +1,4 @@
-//! The checks of `drigs doctor`. They use the worker's own probes, so they see what a worker would see.
+//! The checks of `drigs doctor`. They inspect the machine with the same code as a worker, so they see what a worker would see.
 
 mod check;
 mod cluster;
@@ -14,7 +14,8 @@ pub use self::{
     gpu::describe_gpus,
 };
 
-/// Checks this machine's GPUs and operating system. Returns those results, followed by the given results of the cluster checks.
+/// Checks this machine's GPUs and operating system, and returns the full `drigs doctor` report. `cluster` holds the results of
+/// checking the controllers, which go at the end of the report.
 pub async fn run(cluster: Cluster) -> Vec<Check> {
     let (mut checks, has_gpus) = gpu::checks().await;
     checks.extend(blocking(move || system::checks(cluster.worker.as_ref(), has_gpus)).await);

@@ -1,4 +1,5 @@
-//! Inspects the running `drigs-worker.service`, because jobs inherit its limits and groups, not those of the user's shell.
+//! Reads the resource limits and Unix groups of the running `drigs-worker.service`. Jobs inherit them from that service, so
+//! checking the user's shell would give the wrong answer.
 
 use std::{fs, os::unix::fs::MetadataExt as _};
 

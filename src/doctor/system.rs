@@ -104,7 +104,10 @@ fn remove_ipc(service: Option<&Service>) -> Check {
     // A worker that runs as root starts jobs as regular users.
     let is_exempt = service.is_some_and(|it| it.uid != 0 && !logind::applies_to(it.uid));
     match logind::removes_ipc() {
-        Err(_) => Check::skipped(NAME, "systemd-logind is not available"),
+        Err(_) => Check::skipped(
+            NAME,
+            "cannot check whether a logout deletes the shared memory of jobs: systemd-logind is not available",
+        ),
         Ok(false) => Check::ok(NAME, "the shared memory of jobs survives a logout"),
         Ok(true) if is_exempt => Check::ok(
             NAME,
@@ -179,7 +182,10 @@ fn clock() -> Check {
             "not synchronized; job times and certificate checks may be wrong",
             "enable NTP (timedatectl set-ntp true), or install chrony",
         ),
-        Err(_) => Check::skipped(NAME, "timedatectl is not available"),
+        Err(_) => Check::skipped(
+            NAME,
+            "cannot check whether the clock is synchronized: timedatectl is not available",
+        ),
     }
 }
 

@@ -36,7 +36,8 @@ pub struct RestoreArgs {
     /// ID of the first controller
     #[arg(long)]
     id: u64,
-    /// Address of the first controller, such as 1=host:7070. Add the others after it has started
+    /// ID and address of the restored cluster's first controller, such as 1=host:7070. Once it runs, add more controllers with
+    /// `drigs cluster add`
     #[arg(long)]
     peers: String,
     /// Let the original cluster's workers join. Use only if that cluster is permanently gone

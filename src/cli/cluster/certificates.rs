@@ -30,7 +30,7 @@ pub struct InitArgs {
 
 const CA_NAME: &str = "DRIGS cluster authority";
 const CA_DAYS: u64 = 3650;
-/// Validity of controller certificates. Some TLS clients reject longer periods.
+/// Number of days for which a controller's certificate is valid. Some TLS clients reject certificates that last longer.
 const CONTROLLER_DAYS: u64 = 820;
 
 pub fn init(args: &InitArgs, session: &mut Session<'_>) -> Result<(), Failure> {

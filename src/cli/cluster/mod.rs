@@ -61,7 +61,7 @@ enum Action {
     Init(InitArgs),
     /// List the controllers with their roles and replication progress
     Status(Watch),
-    /// Add a controller and wait until it is a voter
+    /// Add a controller and wait until it counts toward the quorum
     #[command(after_help = ADD_EXAMPLES)]
     Add {
         /// ID of the new controller; must never have been used in this cluster
@@ -200,7 +200,7 @@ fn text(cluster: &ClusterView, screen: &Screen<'_>) -> String {
     format!("{}\n\n{table}", summary(cluster))
 }
 
-/// Returns a note for the summary line if too few voters are reachable for a quorum.
+/// Returns the "no quorum" warning of `drigs cluster status`, or `None` if a majority of the voting controllers is reachable.
 fn quorum_warning(cluster: &ClusterView) -> Option<String> {
     let voters = || cluster.members.iter().filter(|member| member.role != "LEARNER");
     let (all, down) =

@@ -66,8 +66,8 @@ pub async fn run(args: RecoverArgs, session: &mut Session<'_>) -> Result<(), Fai
     session.screen.show(&recovered, |_| recovered_text(&recovered, &data_dir))
 }
 
-/// Refuses recovery if the controllers that are presumed lost are still working. Recovery would shut down their healthy majority
-/// and lose every log entry that the recovering controller lacks.
+/// Checks that the other controllers are really lost before the cluster is rebuilt from one survivor. If a majority still works,
+/// recovery would shut it down and lose every Raft log entry that the survivor lacks.
 async fn check_peers_lost(survivor: &SurvivorView, session: &Session<'_>) -> Result<(), Failure> {
     let probes = survivor.others.iter().map(async |other| {
         let api = (session.connect_to)(other.address.clone()).ok()?;
@@ -139,8 +139,8 @@ fn abort_reason(survivor: &SurvivorView, cluster: &ClusterView) -> Option<String
     }
 }
 
-/// Asks each listed controller for its status, and returns one that still has a leader and a quorum. Only the given cluster and
-/// clusters recovered from it count.
+/// Finds a controller among `members` whose cluster still has a leader and a quorum, and returns it with its status. It must
+/// belong to the cluster `cluster_id`, or to one that `drigs cluster recover` rebuilt from it.
 pub async fn find_quorum(
     cluster_id: &str,
     members: &[LostMember],
@@ -155,8 +155,8 @@ pub async fn find_quorum(
     replies.find(|(_, cluster)| is_related(cluster_id, cluster) && has_quorum(cluster))
 }
 
-/// Returns whether a controller's status belongs to the cluster with the given ID, or to a cluster that another run of `drigs
-/// cluster recover` made from it.
+/// Returns whether the reported cluster is the cluster `cluster_id` or a recovered copy of it. Comparing the IDs for equality is
+/// not enough, because `drigs cluster recover` changes a cluster's ID.
 fn is_related(cluster_id: &str, cluster: &ClusterView) -> bool {
     match relation(cluster_id, &cluster.cluster_id) {
         Relation::Same | Relation::Newer | Relation::Rival => true,

@@ -69,7 +69,9 @@ impl LabArgs {
     pub(super) fn worker_gpus(&self) -> anyhow::Result<String> {
         let Some(library) = &self.fake_nvml else { return Ok(self.gpus.clone()) };
         let spec = self.gpus.strip_prefix("simulated:");
-        let spec = spec.context("--fake-nvml needs simulated GPUs: --gpus simulated:2xT4")?;
+        let spec = spec.context(
+            "--fake-nvml needs simulated GPUs; pass, for example, --gpus simulated:2xT4",
+        )?;
         let library = library.as_ref().map(|path| format!("@{}", path.display()));
         Ok(format!("fake-nvml:{spec}{}", library.unwrap_or_default()))
     }

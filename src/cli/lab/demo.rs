@@ -79,7 +79,9 @@ pub async fn run(
     let ticks = demo.ticks(long).await?;
     demo.wait_for_ticks(long, (ticks + 2).min(TICKS as usize)).await?;
     step(&format!("The long job was not interrupted: it continued past tick {ticks}."));
-    let ports = layout.controllers.iter().find(|it| it.id == leader).context("unknown leader")?;
+    let ports = layout.controllers.iter().find(|it| it.id == leader).context(
+        "cannot restart the killed leader: it is not one of this test cluster's controllers",
+    )?;
     processes.start_controller(ports)?;
     step(&format!("Restarted controller {leader}, which is catching up."));
 
@@ -188,7 +190,10 @@ impl Demo {
     async fn only_task(&self, job: JobId) -> anyhow::Result<TaskView> {
         let filter = TaskFilter::for_task(TaskId { job, index: 0 });
         let page = self.client.tasks(filter, Consistency::Linearizable).await?;
-        page.tasks.into_iter().next().context("the job has no task")
+        page.tasks
+            .into_iter()
+            .next()
+            .context("the controller listed no task for a job that the demo submitted")
     }
 
     /// Returns the number of lines that the demo's long-running job has printed so far.
@@ -208,7 +213,9 @@ impl Demo {
             match self.ticks(job).await {
                 Ok(ticks) if ticks >= wanted => return Ok(()),
                 Ok(_) | Err(_) if Instant::now() < deadline => {}
-                Ok(ticks) => bail!("job {job} printed only {ticks} lines"),
+                Ok(ticks) => bail!(
+                    "timed out waiting for more output from job {job}, which printed only {ticks} lines"
+                ),
                 Err(error) => return Err(error.context("cannot read the job's output")),
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -275,7 +282,10 @@ impl Demo {
         }
         let jobs: std::collections::BTreeSet<JobId> =
             acknowledged.iter().map(|it| it.job).collect();
-        ensure!(jobs.len() == acknowledged.len(), "two submissions got the same job ID");
+        ensure!(
+            jobs.len() == acknowledged.len(),
+            "demo failed: two different submissions got the same job ID"
+        );
         Ok(starts.len() as u64)
     }
 }

@@ -57,7 +57,7 @@ impl Layout {
         let is_empty = fs::read_dir(&dir)?.next().is_none();
         ensure!(
             is_empty,
-            "{} is neither empty nor a lab's directory; choose another --dir",
+            "{} is not empty and was not set up by `drigs lab`; choose another --dir",
             dir.display()
         );
         let layout = Layout {
@@ -169,7 +169,8 @@ fn pick_ports(count: usize) -> anyhow::Result<Vec<Endpoints>> {
         .collect()
 }
 
-/// Binds a port below the ephemeral range, so that no outgoing connection takes it while its controller is down.
+/// Binds a free loopback port for a controller. Prefers ports below the kernel's ephemeral range, so that no outgoing connection
+/// takes the port while the controller is restarting.
 fn bind() -> anyhow::Result<TcpListener> {
     let below = first_ephemeral_port().max(FIRST_PORT + 1);
     (0..MAX_BIND_TRIES)

@@ -100,7 +100,7 @@ impl Processes {
     }
 
     fn command(&self, name: &str, role: &str) -> anyhow::Result<Command> {
-        let program = std::env::current_exe().context("cannot find the drigs executable")?;
+        let program = std::env::current_exe().context("cannot find the drigs executable, which is needed to start the test cluster's processes")?;
         let log = File::options()
             .create(true)
             .append(true)
@@ -115,7 +115,11 @@ impl Processes {
             .arg(self.layout.token_file())
             .env_remove("DRIGS_TOKEN")
             .stdin(Stdio::null())
-            .stdout(log.try_clone().context("cannot duplicate the log file descriptor")?)
+            .stdout(
+                log.try_clone().context(
+                    "cannot redirect the output of a test cluster process to its log file",
+                )?,
+            )
             .stderr(log)
             // Ctrl-C must reach only the lab, which then stops its processes in order.
             .process_group(0);
@@ -169,7 +173,8 @@ impl Processes {
         Ok(())
     }
 
-    /// Merges the PIDs of these processes into `pids.json`.
+    /// Saves the PIDs of the controllers and workers that this command started in `pids.json`, so that `drigs lab stop` can find
+    /// them later. Keeps the file's other entries.
     pub fn record(&self, layout: &Layout) -> anyhow::Result<()> {
         let pid = |name: &str| self.running.get(name).map(Child::id);
         let controllers = layout.controllers.iter();
@@ -181,7 +186,7 @@ impl Processes {
         layout.write(&layout.pids_file(), &serde_json::to_string_pretty(&pids)?)
     }
 
-    /// Drops the process handles without stopping the processes.
+    /// Lets the test cluster's controllers and workers keep running after this command exits.
     pub fn leave_running(self) {}
 
     /// Stops the workers and their jobs, then the controllers.
@@ -231,7 +236,8 @@ impl Pids {
     fn read(layout: &Layout) -> anyhow::Result<Pids> {
         let text = fs::read_to_string(layout.pids_file())
             .with_context(|| format!("no lab is running in {}", layout.dir.display()))?;
-        serde_json::from_str(&text).context("pids.json is corrupt")
+        serde_json::from_str(&text)
+            .context("the test cluster's process list, pids.json, is corrupt")
     }
 }
 
@@ -242,7 +248,7 @@ pub fn recorded(layout: &Layout) -> anyhow::Result<Vec<(String, u32)>> {
     Ok(pids.workers.into_iter().chain(controllers).collect())
 }
 
-/// Returns the names of the lab's running processes.
+/// Returns the names of the test cluster's running processes, such as `controller-1`.
 pub fn running_names(layout: &Layout) -> Vec<String> {
     let recorded = recorded(layout).unwrap_or_default();
     let alive = recorded.into_iter().filter(|(_, pid)| is_running(*pid, layout));
@@ -257,7 +263,8 @@ pub fn is_running(pid: u32, layout: &Layout) -> bool {
     String::from_utf8_lossy(&line).contains(&dir)
 }
 
-/// Returns whether the process is exiting: its command line is empty, but some threads may still hold its files and ports.
+/// Returns whether a process has begun to exit but still has live threads, which may keep its files and ports open. Such a
+/// process has an empty `/proc/PID/cmdline`.
 fn is_exiting(pid: u32) -> bool {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let stats = threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
@@ -266,7 +273,7 @@ fn is_exiting(pid: u32) -> bool {
     !has_line && stats.filter_map(state).any(|state| !matches!(state, 'Z' | 'X'))
 }
 
-/// Stops a lab that was started with `--detach`.
+/// Stops a test cluster that `drigs lab --detach` left running in the background, and all its jobs.
 pub async fn stop_detached(layout: &Layout) -> anyhow::Result<()> {
     for (name, pid) in recorded(layout)? {
         if is_running(pid, layout) {
@@ -277,7 +284,9 @@ pub async fn stop_detached(layout: &Layout) -> anyhow::Result<()> {
             stop_attempts(layout, &name);
         }
     }
-    fs::remove_file(layout.pids_file()).context("cannot remove pids.json")?;
+    fs::remove_file(layout.pids_file()).context(
+        "the test cluster has stopped, but its process list, pids.json, cannot be removed",
+    )?;
     say!("The lab in {} is stopped.", layout.dir.display());
     Ok(())
 }
@@ -285,7 +294,10 @@ pub async fn stop_detached(layout: &Layout) -> anyhow::Result<()> {
 async fn wait_for_exit(pid: u32, layout: &Layout, name: &str) -> anyhow::Result<()> {
     let deadline = Instant::now() + STOP_TIMEOUT;
     while is_running(pid, layout) || is_exiting(pid) {
-        ensure!(Instant::now() < deadline, "{name} (pid {pid}) did not exit in time");
+        ensure!(
+            Instant::now() < deadline,
+            "{name} (pid {pid}) did not exit in time; check its log in the test cluster's directory"
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())

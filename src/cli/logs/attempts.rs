@@ -11,8 +11,10 @@ use crate::model::{EndReason, TaskId};
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
-/// Waits for the task to start a newer attempt than the one already printed, and returns its number. Prints at most one notice
-/// about the wait. Returns `None` if the task finishes without another attempt.
+/// Waits for the task's next attempt (run) to start, so that `drigs logs --follow` can continue after a retry. `shown` is the
+/// last attempt already printed. Tells the user about the wait at most once.
+///
+/// Returns the new attempt's number, or `None` if the task finishes without one.
 pub async fn next(
     task: TaskId,
     shown: u32,

@@ -7,8 +7,8 @@ use crate::api::{
 };
 use crate::cli::{Failure, Session};
 
-/// Prints the logs of a task's ranks or nodes: interleaved while it runs, or one after another once it has finished. Returns the
-/// number of the attempt that was printed.
+/// Prints the logs of a distributed task's ranks or nodes. They are interleaved while the task runs, and printed one after
+/// another once it has finished. Returns the number of the attempt (run of the task) that they came from.
 pub async fn show(
     request: LogRequest,
     part: Part,

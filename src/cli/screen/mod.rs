@@ -57,7 +57,8 @@ impl Screen<'_> {
         self.print(&text)
     }
 
-    /// Prints an action's result in machine-readable formats only. Human-readable confirmation goes through [`Screen::note`].
+    /// Prints the result of an action, such as a cancellation, if the user asked for JSON, YAML or CSV. Prints nothing for table
+    /// output; there the caller confirms the action with [`Screen::note`].
     pub fn report(&mut self, done: &impl Serialize) -> Result<(), Failure> {
         if self.is_table() { Ok(()) } else { self.show(done, |_| String::new()) }
     }
@@ -69,7 +70,7 @@ impl Screen<'_> {
         self.write(sanitize_with_colours(text, self.colours).as_bytes())
     }
 
-    /// Writes bytes, such as job output, to stdout without sanitizing them.
+    /// Writes bytes, such as job output, to stdout unchanged, including any terminal escape sequences.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         self.out.write_all(bytes)?;
         self.out.flush()?;

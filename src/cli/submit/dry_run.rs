@@ -12,8 +12,8 @@ use crate::model::{
 use crate::rpc::api::Submitted;
 use crate::spec::{changed_keys, shell_entrypoint};
 
-/// Job file keys that `--dry-run` shows in its summary and omits from its list of other settings. `execution.env` must stay here,
-/// or that list would print variable values, which can be secret.
+/// The job settings that `drigs submit --dry-run` already covers in its summary. Any other non-default setting is printed with
+/// its value. Keep `execution.env` in this list, or the values of environment variables, which can be secret, would be printed.
 const SUMMARIZED: &str = "name queue nodes time_limit execution.entrypoint execution.env execution.working_dir \
     runtime.container_image resources.cpus resources.memory_bytes resources.gpus resources.gpu resources.gpu_memory_bytes \
     resources.gpu_sharing resources.min_compute_capability";

@@ -12,8 +12,8 @@ use crate::replay::{Job, Machine, Model};
 /// Page size for listing jobs and tasks.
 const PAGE: u32 = 1000;
 const CONCURRENCY: usize = 16;
-/// Maximum number of tasks per job array whose run times are exported. The simulator repeats the exported list to cover the
-/// remaining tasks of a larger array.
+/// Maximum number of task run times that `drigs usage --export` writes for one job array. If the array has more tasks, `drigs
+/// simulate` reuses those run times for the rest.
 const MAX_TASKS: usize = 1000;
 
 /// Writes the trace to `target`, or to stdout for `-`.
