@@ -60,7 +60,9 @@ impl AddressCheck {
                 Ok(successor) => {
                     info!(successor, "transferred leadership to a reachable controller")
                 }
-                Err(error) => warn!(%error, "cannot transfer leadership to a reachable controller"),
+                Err(error) => {
+                    warn!(%error, "the other controllers cannot reach this leader, and it cannot transfer leadership to a reachable controller; retrying")
+                }
             }
         }
     }

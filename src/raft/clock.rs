@@ -1,4 +1,5 @@
-//! Cluster time: the latest time that a majority of the controllers' wall clocks have reached.
+//! A clock that one controller's wrong wall clock cannot push ahead of the majority. It gives "cluster time": the latest time
+//! that a majority of the voters' wall clocks have reached. With three voters, that is the median.
 //!
 //! Each vote response carries the voter's clock, so a leader has readings from a majority. Time then advances with
 //! `CLOCK_BOOTTIME`, which ignores wall clock changes and includes time spent suspended.
@@ -22,7 +23,7 @@ use crate::raft::NodeId;
 /// Clones share one clock.
 #[derive(Clone)]
 pub struct Clock {
-    /// Function that reads this machine's wall clock. The local clock has the same weight as that of any other voting controller.
+    /// Reads this machine's wall clock. It is one input to the median of the voters' clocks, with no extra weight.
     wall: Read<Timestamp>,
     steady: Steady,
     /// Milliseconds to add to `CLOCK_BOOTTIME` to get the time that the controllers agree on. The offset never decreases, so time
@@ -31,8 +32,8 @@ pub struct Clock {
     readings: Arc<Mutex<Readings>>,
 }
 
-/// A monotonic clock for measuring intervals. It starts at the time that the controllers agree on. It does not jump when new
-/// readings of their clocks move that time forward.
+/// A clock for measuring intervals. It starts at the current time of a [`Clock`] and then advances only with elapsed time. A
+/// [`Clock`] can jump forward to match other controllers; this one never jumps.
 #[derive(Clone)]
 pub struct Steady {
     boot: Read<Millis>,
@@ -45,8 +46,8 @@ type Read<T> = Arc<dyn Fn() -> T + Send + Sync>;
 struct Readings {
     own: NodeId,
     voters: BTreeSet<NodeId>,
-    /// Latest wall clock reading of each controller, kept as an offset in milliseconds from the local `CLOCK_BOOTTIME` so that it
-    /// does not go stale.
+    /// Each controller's last reported wall clock time minus the local `CLOCK_BOOTTIME` at that moment, in milliseconds. Adding
+    /// the current `CLOCK_BOOTTIME` estimates what that clock shows now.
     offsets: BTreeMap<NodeId, u64>,
     /// Controllers whose clocks are currently skewed. They are remembered so that each warning is logged only once.
     skewed: BTreeSet<NodeId>,
@@ -71,7 +72,8 @@ impl Clock {
         self.steady().now()
     }
 
-    /// Returns a monotonic copy of this clock, which does not jump when peers' readings later move this clock forward.
+    /// Returns a clock for measuring intervals. It starts at the current time and never jumps, even if this clock is later set
+    /// forward to match other controllers.
     pub fn steady(&self) -> Steady {
         Steady { ahead: self.ahead.load(Ordering::Acquire), ..self.steady.clone() }
     }
@@ -87,7 +89,7 @@ impl Clock {
         (self.wall)()
     }
 
-    /// Sets the voting controllers. This clock follows the time that a majority of their wall clocks have reached.
+    /// Sets whose wall clocks determine the time: those of the Raft `voters`. `own` is this controller's ID.
     pub(super) fn set_voters(&self, own: NodeId, voters: BTreeSet<NodeId>) {
         let mut readings = self.readings();
         (readings.own, readings.voters) = (own, voters);
@@ -125,7 +127,7 @@ impl Steady {
         Timestamp(self.ahead) + (self.boot)()
     }
 
-    /// Converts a timestamp to its offset from the current `CLOCK_BOOTTIME`, in milliseconds.
+    /// Returns the number of milliseconds to add to the current `CLOCK_BOOTTIME` to get `time`.
     fn offset_to(&self, time: Timestamp) -> u64 {
         time.0.saturating_sub((self.boot)().0)
     }
@@ -153,8 +155,10 @@ impl Readings {
     }
 }
 
-/// Returns the latest time that a majority of the voters' clocks have reached, as an offset from `CLOCK_BOOTTIME`. A minority of
-/// fast clocks therefore cannot move time forward.
+/// Returns the median of the voters' clocks (the lower one for an even count), so that a minority of fast clocks cannot move time
+/// forward. A voter without a reading counts as the slowest. Returns `None` until a majority have readings.
+///
+/// Each clock is given as an offset from `CLOCK_BOOTTIME`, and so is the result.
 fn quorum_time(voters: &BTreeSet<NodeId>, offsets: &BTreeMap<NodeId, u64>) -> Option<u64> {
     let mut times: Vec<u64> = voters.iter().filter_map(|id| offsets.get(id).copied()).collect();
     times.sort_unstable_by_key(|time| std::cmp::Reverse(*time));

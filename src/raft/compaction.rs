@@ -60,10 +60,10 @@ pub async fn transfer_when_too_long(peers: Peers, log: LogStorage, config: Arc<C
             length,
             bytes,
             successor,
-            "an unreachable controller blocks log compaction; transferring leadership"
+            "the Raft log is too long, because a leader must keep the entries that an unreachable controller lacks; transferring leadership so that this controller can delete them"
         );
         if let Err(error) = peers.transfer_leadership(Some(successor)).await {
-            warn!(%error, "cannot transfer leadership to compact the log");
+            warn!(%error, "cannot transfer leadership, so the Raft log keeps growing with entries kept for an unreachable controller; restart or remove that controller");
         }
     }
 }

@@ -69,7 +69,8 @@ impl Fatal {
     pub const STORAGE: i32 = 74;
     /// Exit code for a Raft core that has stopped or is stuck.
     pub const CORE: i32 = 70;
-    /// Exit code for a replica that must not participate until an operator intervenes.
+    /// Exit code for a problem that needs an operator rather than a restart, such as a removed controller or a copied data
+    /// directory.
     pub const IDENTITY: i32 = 78;
 
     /// Maps a storage error to an exit code that tells the service manager whether a restart can help.

@@ -43,7 +43,7 @@ pub struct FailureDetector {
 /// exiting process may close its connections before its listening socket.
 const PAUSES_MS: [u64; 8] = [0, 1, 2, 4, 8, 16, 32, 64];
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
-/// Delay between one follower starting an election and the next doing so, to avoid split votes.
+/// Followers that find the leader dead start their elections in ID order, this far apart, to avoid split votes.
 const STAGGER: Duration = Duration::from_millis(25);
 /// Number of pre-votes to try before falling back to the election timeout.
 const ROUNDS: u32 = 5;
@@ -80,8 +80,8 @@ impl FailureDetector {
         self.campaign_after(leader).await
     }
 
-    /// Tries to replace a dead leader without waiting for its lease to expire. Starts a few elections, and stops as soon as the
-    /// leader or this controller's vote changes.
+    /// Runs for election after `leader` is found dead, without waiting for the election timeout. Tries a few times, and stops as
+    /// soon as the leader or this controller's vote changes.
     pub async fn campaign_after(&self, leader: NodeId) -> Result<(), CoreFatal<Types>> {
         let known = self.metrics();
         let leads = |now: &Metrics| now.current_leader == Some(leader) && now.vote == known.vote;
@@ -110,7 +110,8 @@ impl FailureDetector {
         Ok(())
     }
 
-    /// Starts elections right after startup until a leader or candidate appears, to avoid waiting for the election timeout.
+    /// Speeds up the first election after startup by requesting pre-votes at once, instead of waiting for the election timeout.
+    /// Stops when this controller hears from a leader, casts a real vote or runs out of tries.
     pub async fn campaign_at_start(&self) -> Result<(), CoreFatal<Types>> {
         let before = self.last_contact().await?;
         for _ in 0..ROUNDS_AT_START {

@@ -39,8 +39,8 @@ pub struct Raft {
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before a leader retries confirming its leadership for a linearizable read.
 const LINEARIZE_RETRY: Duration = Duration::from_millis(10);
-/// Number of times that a new cluster's leader asks the members which feature level (state machine version) they support. If some
-/// never answer, the cluster starts with newer features disabled.
+/// Number of times that a new cluster's leader asks the controllers which features they support. If one never answers, the
+/// cluster starts with newer features disabled.
 const INITIAL_PROBES: u32 = 3;
 
 impl Raft {
@@ -145,8 +145,8 @@ impl Raft {
         self.inner.leaving.cancel();
     }
 
-    /// Like [`Raft::propose`], but only within the leader term that the fencing token `fence` was issued for. Fails with
-    /// `NotLeader` once that term has ended.
+    /// Like [`Raft::propose`], but fails with `NotLeader` if the Raft term recorded in `fence` has ended. This keeps decisions
+    /// from an earlier period of leadership out of the log.
     pub async fn propose_fenced(
         &self,
         fence: Fence,
@@ -228,7 +228,7 @@ impl Raft {
             let Some(level) = self.next_feature_level().await else { continue };
             let raise = vec![Command::RaiseFeatureLevel { level }];
             if let Err(error) = self.propose_fenced(fence.clone(), raise).await {
-                tracing::warn!(level, %error, "cannot set the feature level of the new cluster; newer features stay disabled until it is raised");
+                tracing::warn!(level, %error, "cannot enable the latest DRIGS features on the new cluster yet; the leader will retry automatically");
             }
         }
     }

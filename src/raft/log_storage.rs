@@ -87,8 +87,7 @@ impl LogStorage {
         self.cache().last
     }
 
-    /// Whether the log file has not been deleted or replaced since it was opened. Otherwise its writes would be lost at the next
-    /// start.
+    /// Whether the open log file is still at its path. If it was deleted or replaced, writes still succeed but are lost on exit.
     pub fn is_in_place(&self) -> bool {
         self.db.is_in_place()
     }

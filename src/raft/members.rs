@@ -176,7 +176,8 @@ impl Members {
         self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await
     }
 
-    /// Transfers leadership and returns `NotLeader`, so that the next leader removes this controller.
+    /// Handles a request to remove the leader itself. Transfers leadership and returns `NotLeader`, so that the caller repeats
+    /// the request on the new leader.
     async fn defer_to_next_leader(&self) -> Result<(), MemberError> {
         self.peers.transfer_leadership(None).await?;
         let leader = self.peers.leadership.borrow().leader;
@@ -225,7 +226,9 @@ impl Members {
             let Ok(_guard) = self.lock.try_lock() else { continue };
             match self.finish_change().await {
                 Ok(()) => info!("completed a membership change that an earlier leader started"),
-                Err(error) => warn!(%error, "cannot complete an interrupted membership change"),
+                Err(error) => {
+                    warn!(%error, "cannot complete an interrupted membership change; retrying")
+                }
             }
         }
     }
@@ -281,7 +284,7 @@ impl Members {
         // Versions that do not report a feature level support level 1.
         anyhow::ensure!(
             found.feature_level.max(1) >= level,
-            "the controller runs version {}, which supports feature level {}, but the cluster is at level {level}: upgrade it first",
+            "the controller runs version {}, which is too old for this cluster (it supports feature level {}, but the cluster is at level {level}): upgrade it first",
             found.version,
             found.feature_level
         );
@@ -297,7 +300,10 @@ impl Members {
             found.cluster_id == self.peers.network.dir.cluster_id().unwrap_or_default(),
             "the controller at that address does not belong to this cluster"
         );
-        anyhow::ensure!(!found.empty, "the controller at that address has an empty data directory");
+        anyhow::ensure!(
+            !found.empty,
+            "the controller at that address has an empty data directory; start it with the data directory that it used before the move"
+        );
         Ok(())
     }
 

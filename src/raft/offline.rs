@@ -61,7 +61,7 @@ pub fn backup(data_dir: &Path, target: &Path) -> anyhow::Result<BackupView> {
 pub struct LogEntry {
     pub index: u64,
     pub term: u64,
-    /// The entry's commands, or `None` for Raft's blank and membership entries.
+    /// The entry's commands. `None` for Raft's own entries: membership changes, and the no-op that each new leader writes.
     pub batch: Option<Batch>,
 }
 
@@ -301,8 +301,8 @@ impl Log {
         })
     }
 
-    /// Appends the two log entries that restart the cluster with this controller as its only member. `end` is the current end of
-    /// the log, and `term` must exceed the term of every earlier leader.
+    /// Makes this controller the cluster's only member after a restore or recovery. Appends two log entries after position `end`:
+    /// the new membership, and a command that records the restart. `term` must exceed the term of every earlier leader.
     fn begin_generation(
         &self,
         id: NodeId,

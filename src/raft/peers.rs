@@ -121,7 +121,7 @@ impl Peers {
         Err(MemberError::Refused(String::from("no other voter is reachable to become the leader")))
     }
 
-    /// Waits until controller `id` stops replying to probes.
+    /// Returns once controller `id` fails a liveness probe. Used to stop waiting for a leadership transfer whose target has died.
     async fn until_unreachable(&self, metrics: &Metrics, id: NodeId) {
         loop {
             sleep(CHECK_INTERVAL).await;

@@ -87,8 +87,8 @@ impl Proposer {
     }
 }
 
-/// Proposals that are committed together as one log entry. Either all are restricted to the same leader term, or none is
-/// restricted.
+/// Proposals that are committed together as one log entry. A proposal can carry a fence, which makes it valid in one Raft term
+/// only. The entry is accepted or rejected as a whole, so its proposals all have the same fence, or all have none.
 #[derive(Default)]
 struct ProposalBatch {
     fence: Option<Fence>,
@@ -121,7 +121,7 @@ impl ProposalBatch {
         }
     }
 
-    /// Sends each caller the outcomes of its own commands.
+    /// Replies to each proposal in an applied batch with the outcomes of that proposal's commands.
     fn reply(self, entry: LogId, outcomes: Vec<Outcome>) {
         let mut outcomes = outcomes.into_iter();
         for proposal in self.proposals {

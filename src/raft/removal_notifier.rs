@@ -1,7 +1,8 @@
 //! Notifies removed controllers of their removal.
 //!
-//! A controller that was removed while it was down asks only the peers that it knew. If those are gone, several removed
-//! controllers could form a second cluster. The leader therefore contacts each at its last address until it replies.
+//! A controller that was removed while it was down normally learns this from its old peers when it restarts. If those are gone,
+//! several removed controllers could form a second cluster. The leader therefore contacts each at its last address until it
+//! replies.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -514,7 +514,7 @@ impl RaftStateMachine<Types> for StateMachine {
         self.call(|answer| Request::Install(file, answer)).await
     }
 
-    /// Returns a live snapshot of the state database. No data is copied until the snapshot is sent.
+    /// Returns a snapshot of the state database, held as an open read transaction. No data is copied until it is sent to a peer.
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         if self.shared.stored().applied.is_none() {
             return Ok(None);

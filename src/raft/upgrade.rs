@@ -10,8 +10,9 @@ use crate::rpc::proto::ProbeRequest;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Asks the other controllers for the highest feature level (state machine version) that all support, and returns it if it
-/// exceeds the cluster's `current` one. `own` is the highest that this controller supports.
+/// Checks whether a rolling upgrade can enable new features. Returns the highest feature level (state machine version) that all
+/// controllers support, if it exceeds the cluster's `current` level. The peers are asked for their maximum; `own` is this
+/// controller's.
 pub async fn next_level(peers: &Peers, current: u32, own: u32) -> Option<u32> {
     if current >= own {
         return None;

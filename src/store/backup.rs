@@ -40,7 +40,8 @@ pub struct Header {
     pub members: BTreeMap<u64, String>,
 }
 
-/// Backup metadata that can be verified against the enclosed database.
+/// The part of a backup's header that describes the database inside. Verification recomputes it from that database and compares
+/// the two.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contents {
     pub cluster_id: String,
@@ -140,7 +141,9 @@ pub fn unpack(file: &Path, database: &Path) -> Result<Header, Error> {
     drop(connection);
     let found = describe(database)?;
     if found != header.contents {
-        return Err(invalid(String::from("the header does not match the database")));
+        return Err(invalid(String::from(
+            "the backup's header does not match the database inside it",
+        )));
     }
     Ok(header)
 }

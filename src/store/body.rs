@@ -26,8 +26,8 @@ pub(super) trait Body: Serialize + DeserializeOwned {
         serde_json::from_str(body)
     }
 
-    /// Shares equal strings, such as the user name, with the previously loaded record. This saves memory when millions are
-    /// loaded.
+    /// Deduplicates strings while loading. Where a string such as the user name equals that of the previous record, this record
+    /// reuses its allocation. This saves memory with millions of records.
     fn share(&mut self, _before: &Self) {}
 }
 

@@ -31,8 +31,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const TRUNCATE_TIMEOUT: Duration = Duration::from_millis(5);
 
 impl Checkpointer {
-    /// Starts background WAL checkpoints for the database at `path`. Also disables SQLite's automatic checkpoint when the
-    /// `writer` connection closes.
+    /// Starts background WAL checkpoints for the database at `path`. Also turns off SQLite's checkpoint-on-close for the `writer`
+    /// connection.
     pub(super) fn start(
         writer: &Connection,
         path: &Path,

@@ -39,7 +39,7 @@ pub struct DataDir {
 struct Identity {
     format: u32,
     node_id: u64,
-    /// The cluster's ID, or `None` until the controller joins a cluster. A directory without it counts as empty.
+    /// The cluster's ID, or `None` until the controller joins a cluster. Until then, the controller is treated as having no data.
     cluster_id: Option<String>,
     /// Inode of the directory, used to detect copies. A copy must not act as the original, because it lacks later votes and log
     /// entries. `None` if written by an older version, or cleared by an operator after moving the directory.
@@ -71,7 +71,7 @@ const IDENTITY: &str = "node.json";
 const LOG: &str = "log.db";
 /// Symlink to the current state database. A snapshot is installed by replacing the link.
 const STATE: &str = "state.db";
-/// File that identifies a worker's data directory.
+/// File found only in a worker's data directory. A controller looks for it to avoid using such a directory by mistake.
 const WORKER_IDENTITY: &str = "worker.json";
 /// Marker file that a clean shutdown creates and the next open removes.
 const CLEAN: &str = "CLEAN";
@@ -179,7 +179,7 @@ impl DataDir {
         Ok(DataDir::new(path, identity, false, lock))
     }
 
-    /// Marks the restore as complete and binds the directory to `cluster_id`.
+    /// Marks the restore of a backup as complete, so that a controller can start from this directory as a member of `cluster_id`.
     pub fn end_restoration(&self, cluster_id: &str) -> Result<(), Error> {
         sync_dir(&self.path)?;
         self.rewrite(|identity| {
@@ -228,7 +228,7 @@ impl DataDir {
         self.identity().cluster_id.clone()
     }
 
-    /// Durably binds the directory to a cluster. Fails if it belongs to a different cluster.
+    /// Records on disk that this directory belongs to cluster `cluster_id`. Fails if it already belongs to a different cluster.
     pub fn join(&self, cluster_id: &str) -> Result<(), Error> {
         let mut identity = self.identity();
         if let Some(found) = &identity.cluster_id {
@@ -296,7 +296,8 @@ impl DataDir {
     }
 }
 
-/// Returns the directory's inode as fixed-width hexadecimal, so that the size of `node.json` is deterministic.
+/// Returns the directory's inode number, which is saved in `node.json` to detect a copied directory. It is formatted as 16 hex
+/// digits, so that the file's size does not depend on the number.
 fn inode(path: &Path) -> Result<String, Error> {
     let found = fs::metadata(path).map_err(Error::io("read", path))?;
     Ok(format!("{:016x}", found.ino()))

@@ -7,8 +7,8 @@ use rustix::fs::statvfs;
 use crate::model::Bytes;
 use crate::store::Error;
 
-/// Upper limit on the disk space reserved for the Raft log, which is otherwise a tenth of the disk. Backups and snapshots must
-/// leave that space free.
+/// Maximum disk space reserved for the Raft log. Backups and snapshots must leave this much free, or a tenth of the disk if that
+/// is less.
 const MAX_RESERVED_BYTES: u64 = 1 << 30;
 
 /// Fails if writing `needed` bytes to `dir` would use the disk space reserved for the Raft log.

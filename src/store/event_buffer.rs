@@ -81,7 +81,8 @@ impl EventBuffer {
         self.latest.send_replace(index);
     }
 
-    /// Clears the buffer after a snapshot is installed, because the events that the snapshot covers are unknown.
+    /// Empties the buffer and restarts it at log entry `index`, after a Raft snapshot is installed. This replica never applied
+    /// the entries that the snapshot replaces, so it lacks their events.
     pub fn skip(&self, index: u64, term: u64, now: Timestamp) {
         let mut rings = self.rings();
         let leaders = std::mem::take(&mut rings.leaders);

@@ -150,7 +150,7 @@ impl LogDb {
         self.request(Write::SaveVote(vote), done);
     }
 
-    /// Records the commit position. It is persisted with the next write.
+    /// Records the last Raft log entry known to be committed. To save an fsync, it reaches the disk only with the next log write.
     pub fn hint_committed(&self, committed: Option<Position>) {
         self.request(Write::HintCommitted(committed), Box::new(|_| ()));
     }
@@ -382,7 +382,10 @@ fn read_head(connection: &Connection, path: &Path) -> Result<LogHead, Error> {
     match read.optional().map_err(Error::sqlite("read", path))? {
         None => Ok(LogHead::default()),
         Some((head, checksum)) if head.checksum() == checksum => Ok(head),
-        Some(_) => Err(Error::corrupt(path, "the vote does not match its checksum")),
+        Some(_) => Err(Error::corrupt(
+            path,
+            "the vote does not match its checksum, so this controller cannot tell how it voted in the last Raft election",
+        )),
     }
 }
 

@@ -21,11 +21,14 @@ pub struct Rows {
     queues: BTreeMap<QueueName, Row<Queue>>,
     keys: BTreeMap<IdempotencyKey, Row<KeyColumns>>,
     tokens: BTreeMap<TokenName, Row<()>>,
-    /// For each job, the archive of uploaded files to store, or `None` to delete it. Replicas leave archives out when they
-    /// compare hashes of their writes, because an archive changes only together with its job's row.
+    /// For each job, the archive of uploaded files to store, or `None` to delete it.
+    ///
+    /// The hash that detects diverged replicas skips archives. An archive changes only together with its job's row, which is
+    /// hashed.
     files: BTreeMap<JobId, Option<bytes::Bytes>>,
-    /// Resource usage to add to the accounting totals. Replicas leave it out when they compare hashes of their writes, because no
-    /// scheduling decision depends on it.
+    /// Resource usage to add to the accounting totals.
+    ///
+    /// The hash that detects diverged replicas skips usage, because no scheduling decision depends on it.
     usage: BTreeMap<Account, Usage>,
 }
 

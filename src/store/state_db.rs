@@ -31,7 +31,8 @@ pub struct StateDb {
     executor: BlockingExecutor,
 }
 
-/// Path of the current state database file, shared between the writer and readers.
+/// Tells the writer and the readers which file holds the state database. The path changes when a Raft snapshot is installed,
+/// because the snapshot becomes a new file.
 #[derive(Clone, Debug)]
 pub(super) struct StateFiles {
     link: PathBuf,
@@ -43,10 +44,10 @@ const PRAGMAS: &str = "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; \
 /// Databases of this size or larger get an integrity check only after an unclean shutdown.
 const QUICK_CHECK_BELOW: u64 = 256 << 20;
 
-/// A deferred integrity check of the state database.
+/// A corruption check of the whole state database, postponed until after startup.
 ///
-/// Loading already reads, and so checks, all rows that scheduling depends on. The remaining history can be gigabytes, and
-/// checking it first would delay recovery from a power failure.
+/// The job history can be gigabytes, and checking it first would delay recovery from a power failure. Postponing is safe, because
+/// startup reads every row that scheduling needs and would notice damage there.
 #[derive(Debug)]
 pub struct Check {
     dir: Arc<DataDir>,
@@ -64,10 +65,10 @@ impl StateDb {
         StateDb::open_file(files, &path, check, executor)
     }
 
-    /// Like [`StateDb::open`], but skips the integrity check if the database is larger than `max_bytes`.
+    /// Like [`StateDb::open`], but does not delay startup to check a database larger than `max_bytes` for corruption.
     ///
-    /// If the last shutdown was unclean, the skipped check is still needed, and is returned for the caller to run later. Until it
-    /// passes, later shutdowns count as unclean too.
+    /// After a crash, such a database still needs the check, so it is returned for the caller to run later. Every start returns
+    /// it again until it has passed.
     pub fn open_and_check_later(
         dir: &Arc<DataDir>,
         executor: &BlockingExecutor,

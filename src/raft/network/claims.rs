@@ -1,5 +1,5 @@
-//! Grants a term's vote to one process only. Two processes with copies of one data directory share a controller ID, and could
-//! otherwise both become the leader.
+//! Stops two processes with the same controller ID from both getting this controller's vote in one term. They can exist if a data
+//! directory was copied, and could otherwise both become the leader.
 
 use std::{
     collections::BTreeMap,

@@ -63,8 +63,8 @@ pub struct Network {
     pub evictor: Evictor,
     pub executor: BlockingExecutor,
     pub connector: Connector,
-    /// The clock that tracks the time that the controllers agree on. It is updated with the wall clock readings in peers'
-    /// replies.
+    /// This controller's clock, which follows the median of the voters' wall clocks. Peers report their time in replies, and each
+    /// report is passed to it.
     pub clock: Clock,
 }
 
@@ -78,8 +78,8 @@ pub struct Peer {
     id: NodeId,
     client: PeerClient<GrpcChannel>,
     network: Network,
-    /// The address that this connection uses, kept to detect that the peer has moved and reconnect. `None` if the connection must
-    /// stay at a fixed address.
+    /// The peer's address when this connection was made. If the membership later lists another one, the connection is reopened
+    /// there. `None` disables that, for callers that must reach one specific address.
     tracked_address: Option<String>,
     /// Number of consecutive failed requests, used for backoff.
     failures: u32,

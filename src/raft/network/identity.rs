@@ -63,8 +63,8 @@ impl Identity {
     }
 }
 
-/// Returns how the caller's cluster relates to this controller's, and the caller's cluster ID. The clusters may be the same,
-/// related through a disaster recovery, or unrelated. `own` is this controller's cluster ID.
+/// Compares the cluster ID in a request's headers with this controller's, `own`. Returns how the two relate, and the caller's
+/// cluster ID. Different IDs can be related, because `drigs cluster recover` gives a cluster a new ID.
 pub fn relation<'a>(
     metadata: &'a MetadataMap,
     own: Option<&str>,
