@@ -24,8 +24,8 @@ use tokio::{sync::Notify, task::AbortHandle};
 pub enum BlockingExecutor {
     #[default]
     Threads,
-    /// Simulation mode: work runs on the current async runtime after a delay. Each call of the closure returns the next delay,
-    /// which stands for the time that the work would take.
+    /// Runs the work as async tasks instead of on threads, for deterministic simulation. The closure returns how long each piece
+    /// of work should appear to take.
     Turns(Arc<dyn Fn() -> Duration + Send + Sync>),
 }
 
@@ -46,7 +46,7 @@ enum Inner<R> {
     Simulated { simulated: Arc<SimulatedActor<R>>, task: AbortHandle },
 }
 
-/// An actor that runs as a task in simulation, without a thread.
+/// A request handler and its queue, for deterministic simulation. It runs as an async task instead of on its own thread.
 struct SimulatedActor<R> {
     queue: Mutex<VecDeque<R>>,
     actor: Mutex<Box<dyn Actor<R>>>,
@@ -200,7 +200,8 @@ impl<R: 'static> SimulatedActor<R> {
         !self.queue().is_empty()
     }
 
-    /// Handles one batch of requests. If the actor stops, queued requests are dropped, as in a channel without a receiver.
+    /// Passes the queued requests to their handler, which processes one or more of them. If the handler asks to stop, the
+    /// remaining requests are discarded.
     fn serve(&self) {
         let mut actor = self.actor.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(first) = self.queue().pop_front() else { return };

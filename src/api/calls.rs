@@ -203,7 +203,7 @@ pub struct SubmitRequest {
 }
 
 impl SubmitRequest {
-    /// The words that audit records and permission errors use for the action of submitting a job.
+    /// The name of the submit call in audit records and permission errors.
     pub const ACTION: &str = "submit jobs";
 }
 

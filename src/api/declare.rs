@@ -36,7 +36,8 @@ impl From<bool> for Consistency {
     }
 }
 
-/// The shape and duration of a call's response, which decide its timeouts and its concurrency limit.
+/// How a call responds: at once, slowly, after waiting for a change, or with a stream. This decides the call's timeouts and its
+/// concurrency limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallKind {
     Unary,
@@ -64,7 +65,7 @@ pub struct CallInfo {
     pub role: Role,
     /// The call's name in permission errors and audit records, such as "drain workers".
     pub action: &'static str,
-    /// A job that the caller must own, unless the caller is an admin.
+    /// The job whose ownership is checked before the call runs. Only its owner or an admin may make the call.
     pub owned_job: Option<JobId>,
     /// The object that the call acts on, such as a job or worker, as named in the audit log. `None` if the call is not audited.
     pub audit_target: Option<String>,
@@ -176,7 +177,8 @@ macro_rules! declare_calls {
         }
 
         impl Reply {
-            /// Makes a streaming reply end with an error when `failure` resolves. Other replies are unchanged.
+            /// Lets the `failure` future interrupt a streaming reply: when it yields an error, the stream ends with that error.
+            /// Other replies are unchanged.
             pub fn interrupted_by(self, failure: impl Future<Output = ApiError> + Send + 'static) -> Reply {
                 match self {
                     $(Reply::$name(value) => Reply::$name(declare_calls!(@interrupt $kind value failure)),)+
@@ -242,7 +244,7 @@ macro_rules! declare_calls {
                 async fn unpack(reply: Answer<Reply>) -> Result<$reply, ApiError> {
                     match reply.await? {
                         Reply::$name(value) => Ok(value),
-                        _ => Err(ApiError::new(ErrorKind::Internal, concat!("wrong reply type for ", stringify!($name)))),
+                        _ => Err(ApiError::new(ErrorKind::Internal, concat!("bug: wrong reply type for ", stringify!($name)))),
                     }
                 }
                 Box::pin(unpack(self.handle(Call::$name { $($arg),* })))

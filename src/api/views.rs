@@ -86,7 +86,7 @@ pub struct JobDetail {
     pub spec: JobSpec,
     pub waits_for: Vec<JobId>,
     pub held_by: Option<UserName>,
-    /// The job's first tasks, by index.
+    /// The job's tasks in index order. For a large job array, only the first 20 are listed.
     pub task_list: Vec<TaskView>,
     #[serde(skip)]
     pub at: Option<Position>,
@@ -136,7 +136,8 @@ pub struct WorkerView {
 }
 
 impl WorkerView {
-    /// Returns the `status` field with two values renamed: SILENT becomes UNREACHABLE, and UNWELL becomes UNHEALTHY.
+    /// Returns the worker's status in conventional terms. The `status` field keeps the names SILENT and UNWELL for existing
+    /// clients; this method returns UNREACHABLE and UNHEALTHY for them.
     pub fn state(&self) -> &str {
         worker_state(&self.status)
     }
@@ -205,7 +206,7 @@ pub struct UsageReport {
     pub known_since_at: Option<Timestamp>,
     pub by: UsageBy,
     pub rows: Vec<UsageRow>,
-    /// The total usage of all groups, including those that the report omits because of its row limit.
+    /// The usage summed over all rows of the report, including the rows that its row limit cut off.
     pub total: Usage,
     pub more: u64,
     pub answered_by: u64,
@@ -215,7 +216,7 @@ pub struct UsageReport {
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct UsageRow {
-    /// The user, queue or job name.
+    /// The user, queue or job name whose usage this row reports.
     pub name: String,
     #[serde(flatten)]
     pub usage: Usage,
@@ -233,7 +234,7 @@ pub struct EventView {
     pub user: Option<UserName>,
     /// The user who caused the event, if known.
     pub by: Option<String>,
-    /// A one-line description.
+    /// A one-line description of the event.
     pub text: String,
 }
 
@@ -266,7 +267,7 @@ pub struct ClusterView {
     pub term: u64,
     /// The cluster's incarnation number. It starts at 1 and increases with each recovery from quorum loss.
     pub generation: u64,
-    /// The last log entry of the controller that answered.
+    /// The index of the responding controller's last Raft log entry.
     pub last_log: Option<u64>,
     /// The Raft term of the responding controller's last log entry. Older versions do not report it.
     pub last_log_term: Option<u64>,

@@ -82,7 +82,8 @@ impl Access {
         Ok(reply.interrupted_by(until_invalid(self.check)))
     }
 
-    /// Checks the caller's role and job ownership, and replaces a claimed user name in `call` with the authenticated one.
+    /// Checks that the caller has the required role and, where needed, owns the job. Also writes the authenticated user name into
+    /// the request, so that a non-admin cannot act as someone else.
     async fn authorize(&self, call: &mut Call, info: &CallInfo) -> Result<(), ApiError> {
         self.caller.require(info.role, info.action)?;
         if let (Some(id), Some(user)) = (info.owned_job, self.caller.restricted_to()) {
@@ -173,7 +174,8 @@ impl Caller {
         }
     }
 
-    /// Returns the only user for whom this caller may act, or `None` for an admin.
+    /// Returns the caller's user name if the caller may change only their own jobs. Returns `None` for an admin, who may change
+    /// any job.
     fn restricted_to(&self) -> Option<&UserName> {
         match self {
             Caller::Cluster => None,

@@ -44,7 +44,7 @@ pub struct PeerAdmission {
     pub local: Arc<dyn Api>,
 }
 
-/// The identity that a credential or uid proves.
+/// Who an authenticated caller is: the cluster itself (full access), the holder of a token, or a local user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Identity {
     Cluster,
@@ -54,8 +54,8 @@ pub enum Identity {
 
 /// Number of invalid tokens per second that one address may send before it is rate-limited.
 const FAILURES_PER_SECOND: u32 = 4;
-/// Time to wait for an unknown token to replicate. A new token can be used before the next Raft heartbeat reaches this
-/// controller.
+/// How long to wait before rejecting an unknown token. The token may be so new that Raft has not replicated it to this controller
+/// yet.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout for looking up the account name of a uid, which may query a directory service.
 const ACCOUNT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -95,7 +95,8 @@ impl Admission {
         Ok(identity)
     }
 
-    /// Returns the identity that a caller has without a token, or `None` if the caller must present one.
+    /// Identifies a caller who sent no token, by its local uid. If authentication is disabled, the caller gets full access.
+    /// Returns `None` if a token is required.
     fn identify_without_token(&self, peer: Peer) -> Option<Identity> {
         if peer.cross_origin {
             return None;

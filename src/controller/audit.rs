@@ -113,7 +113,7 @@ impl AuditLog {
         }
     }
 
-    /// Returns the number of the newest record, or 0.
+    /// Returns the sequence number of the newest audit record, or 0 if there is none.
     pub fn latest(&self) -> u64 {
         let records = self.buffer.records.lock().unwrap_or_else(PoisonError::into_inner);
         records.back().map_or(0, |last| last.number)

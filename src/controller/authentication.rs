@@ -21,7 +21,7 @@ pub enum Authentication {
     Secret(String),
     /// Loopback callers are identified by their uid. All other callers need a token.
     LocalUsers {
-        /// The role of users other than root and the controller's own user.
+        /// The role given to local users. Root and the controller's own user always have full access.
         role: Role,
         /// Hash of the token that this controller generated for remote callers. The token grants full access through this
         /// controller.
@@ -56,7 +56,7 @@ impl Authentication {
         let token = secret::read_file(&path)
             .context("the generated token is unusable; delete its file to get a new token")?;
         warn!(
-            "{} is reachable from other machines; remote callers need the token in {}",
+            "the HTTP address {} is reachable from other machines; remote callers need the token in the file {}",
             config.http,
             path.display()
         );
@@ -71,7 +71,8 @@ impl Authentication {
         }
     }
 
-    /// Whether listeners must look up the uid of loopback callers.
+    /// Whether callers on this machine are authenticated by their uid. If so, the server must look up who owns each loopback
+    /// connection.
     pub fn uses_uids(&self) -> bool {
         matches!(self, Authentication::LocalUsers { .. })
     }

@@ -45,10 +45,12 @@ pub struct ControllerArgs {
     /// Allow unauthenticated access for anyone who can reach the port
     #[arg(long, env = "DRIGS_INSECURE", value_parser = clap::builder::BoolishValueParser::new())]
     pub insecure: bool,
-    /// API rate limit per token, with bursts of ten times as many calls; 0 disables the limit. The cluster secret is exempt
+    /// API calls per second allowed for each token, with bursts of ten times as many; 0 disables the limit. The cluster secret is
+    /// exempt
     #[arg(long, env = "DRIGS_CALLS_PER_SECOND", visible_alias = "rate-limit", value_name = "N", default_value_t = CALLS_PER_SECOND)]
     pub calls_per_second: u32,
-    /// Time without a heartbeat after which a worker is unreachable. Other lease timeouts derive from this value
+    /// Time without a heartbeat after which a worker is unreachable. A disconnected worker keeps its jobs running for at least
+    /// half this time
     #[arg(long, env = "DRIGS_LEASE", help_heading = "Timeouts", value_name = "TIME", default_value = "20s", value_parser = parse_duration)]
     pub lease: Millis,
     /// Interval between the leader's Raft heartbeats

@@ -183,9 +183,8 @@ fn audit_view(record: AuditRecord) -> EventView {
 
 /// Adds the audit records of other controllers to this controller's page of events, and sorts the page by time.
 ///
-/// Pass `limit` when the client asks for the newest events instead of continuing from a cursor. Older events are then also copied
-/// from the controller with the longest history, because a leader that has just restarted knows few events. Only the newest
-/// `limit` events are kept.
+/// If the client asked for the newest N events, pass N as `limit`; the page is cut to that size. A leader that has just restarted
+/// remembers few events, so the page is first filled from the controller whose history goes back furthest.
 pub fn merge(page: &mut EventPage, others: Vec<(NodeId, EventPage)>, limit: Option<usize>) {
     let mut oldest: Option<(Timestamp, Vec<EventView>)> = None;
     for (id, other) in others {

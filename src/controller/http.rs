@@ -46,7 +46,7 @@ pub struct HttpState {
     pub replica: Replica,
     pub clients: Arc<ClientAdmission>,
     pub metrics: Arc<Metrics>,
-    /// Limits requests to the endpoints that need no token.
+    /// Per-address rate limiter for the health and metrics endpoints, which need no token.
     pub limiter: RateLimiter<Network>,
     /// The owner of jobs that are submitted without a user name.
     pub user: UserName,

@@ -54,7 +54,7 @@ pub struct ConnectedWorker {
 const OUTBOUND_CAPACITY: usize = 64;
 /// Time allowed for a worker's first message, so that idle connections cannot stay open.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// The first feature level (state machine version) that stores each worker's lease length, which is its heartbeat timeout.
+/// The cluster version (feature level) from which each worker's heartbeat timeout is stored in the replicated state.
 const RECORDED_LEASE_LEVEL: u32 = 3;
 /// Worker clock skew above which the controller logs a warning.
 const CLOCK_TOLERANCE_MS: u64 = 60_000;
@@ -243,7 +243,8 @@ impl Sessions {
         })
     }
 
-    /// Returns the address of another connected agent with the same worker identity, if any.
+    /// Detects two worker processes that claim to be the same worker, as after copying a data directory. Returns the address of
+    /// the one that is already connected.
     fn duplicate_agent(&self, hello: &Hello) -> Option<String> {
         let uuid = hello.registration.uuid;
         let known = self.raft.read(|state| state.worker_of(uuid).map(|(id, _)| id))?;
@@ -256,7 +257,7 @@ impl Sessions {
 #[derive(Clone)]
 pub struct Hub {
     pub sessions: Arc<Sessions>,
-    /// Forwards API calls to the leader. Used when a new worker presents a join token to register a token of its own.
+    /// Forwards API calls to the leader. It is used to store a new worker's access token when the worker joins the cluster.
     pub router: Arc<dyn Api>,
 }
 
@@ -489,7 +490,8 @@ impl ClockOffset {
     }
 }
 
-/// Tracks what the leader last sent to a worker: the number of the report it acknowledged, and the version of the assignments.
+/// What the leader last sent to a worker: which of the worker's reports it acknowledged, and which version of the list of
+/// attempts to run.
 #[derive(Default)]
 struct Sent {
     report_number: u64,

@@ -26,8 +26,8 @@ pub type SharedPlanner = Arc<Mutex<Planner>>;
 
 /// Interval at which an idle leader checks time-based conditions such as lease expiry.
 const TICK: Duration = Duration::from_millis(100);
-/// Limits the CPU use of an idle leader: after a reconcile round that changed nothing, the loop sleeps for the round's duration
-/// times this factor, up to [`TICK`].
+/// After a scheduling round that changed nothing, the leader sleeps this many times as long as the round took, but at most
+/// [`TICK`]. This limits an idle leader's CPU use.
 const IDLE_BACKOFF_FACTOR: u32 = 5;
 /// If the leader's clock jumps forward by more than this, the leader restarts its reconcile loop and renews all worker leases.
 const MAX_CLOCK_JUMP: Millis = Millis::from_secs(1);
@@ -186,7 +186,8 @@ impl Leader {
     }
 }
 
-/// Sleeps until `not_before`, then waits up to one tick for a log entry to be applied.
+/// Waits for the next scheduling round. Sleeps until `not_before`, and then until the cluster state changes or [`TICK`] has
+/// passed.
 async fn wait_for_work(applied: &mut watch::Receiver<u64>, not_before: Instant) {
     tokio::time::sleep_until(not_before).await;
     // An error means that Raft has shut down, which the caller detects separately.

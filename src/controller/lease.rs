@@ -10,9 +10,10 @@ use uuid::Uuid;
 use crate::model::{Bytes, GpuUsage, GpuUuid, Isolation, LostAfter, Millis, Timestamp, WorkerId};
 use crate::scheduler::MeasuredVram;
 
-/// The length of a worker's lease, and two timeouts derived from it: how long a leader may act without a quorum, and the minimum
-/// time that a worker runs jobs without a leader. Their sum is less than the lease, so an old attempt stops before its
-/// replacement starts.
+/// A worker's lease: how long the leader waits for a heartbeat before it considers the worker unreachable.
+///
+/// A leader may act for a quarter of this time without a quorum. A worker keeps its jobs running for at least half of it without
+/// a leader. The two add up to less than the lease, so an old attempt stops before its replacement starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     pub length: Millis,
@@ -40,10 +41,10 @@ pub struct Leases {
     vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
 }
 
-/// Granularity of the VRAM measurements passed to the planner, in bytes.
+/// VRAM measurements are rounded down to a multiple of this many bytes, so that small changes do not trigger rescheduling.
 const VRAM_GRANULARITY: u64 = 64 << 20;
-/// Timeouts get a margin of one part in this many, because clocks on different machines run at slightly different rates. The
-/// margin is far above real drift, and costs little.
+/// A timeout is divided by this number to get its safety margin for clock drift between machines. The margin, about 3%, is far
+/// above real drift and costs little.
 const CLOCK_TOLERANCE: u64 = 32;
 
 impl Lease {
@@ -67,8 +68,8 @@ impl Lease {
     }
 }
 
-/// Rounds a GPU's VRAM usage down for the scheduler. Used VRAM counts toward DRIGS jobs unless it is known to belong to other
-/// programs. Overcounting affects scheduling only if the jobs then appear to exceed their allocation.
+/// Splits a GPU's used VRAM between DRIGS jobs and other programs, rounded down for the scheduler. VRAM with no known owner is
+/// counted for the jobs. That affects scheduling only if they then appear to exceed their allocation.
 fn measured(usage: &GpuUsage) -> MeasuredVram {
     let round_down = |bytes: Bytes| Bytes(bytes.0 / VRAM_GRANULARITY * VRAM_GRANULARITY);
     MeasuredVram {
@@ -198,7 +199,8 @@ impl Leases {
         self.last_quorum_ack = self.last_quorum_ack.max(at);
     }
 
-    /// Whether this leader may still send assignments, renew leases and propose commands.
+    /// Whether a quorum has acknowledged this leader recently. Only then may it assign work, renew worker leases and propose
+    /// commands.
     pub fn may_act(&self, now: Timestamp) -> bool {
         now.since(self.last_quorum_ack) <= self.lease.quorum_part()
     }

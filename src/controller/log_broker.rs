@@ -30,7 +30,7 @@ pub struct PendingStream<'a> {
 
 #[derive(Debug)]
 struct Reader {
-    /// The only worker that may upload this stream.
+    /// The worker that was asked for the job output. Uploads from any other worker are rejected.
     worker: WorkerId,
     chunks: mpsc::Sender<Result<LogChunk, ApiError>>,
 }

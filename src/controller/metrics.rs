@@ -14,7 +14,7 @@ use prometheus_client::{
 use crate::api::{GpuView, StatusView};
 use crate::raft::Raft;
 
-/// The metrics that cannot be computed from the cluster state.
+/// Prometheus metrics that are recorded as things happen, because they cannot be computed from the cluster state at scrape time.
 #[derive(Debug)]
 pub struct Metrics {
     /// Duration of the leader's scheduling rounds, in seconds.

@@ -160,7 +160,8 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     raft.shutdown().await.context("cannot close the Raft log cleanly")
 }
 
-/// Transfers leadership. Must run before the port closes, because the new leader reports commits through that port.
+/// Hands leadership to another controller at shutdown. Call it while the gRPC port is still open, so that the new leader can
+/// confirm this controller's pending writes.
 async fn step_down(raft: &Raft) {
     let handed_over = tokio::time::timeout(TRANSFER_TIMEOUT, raft.transfer_leadership(None))
         .await

@@ -16,7 +16,7 @@ use crate::state::Rejection;
 
 /// Time allowed for a worker to open a requested log stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of workers that are searched concurrently for an output.
+/// Maximum number of workers to ask at once when it is not known which of them has an attempt's output.
 const SEARCH_CONCURRENCY: usize = 32;
 
 #[derive(Debug)]
@@ -120,7 +120,7 @@ impl OutputReader {
         best.map(|(_, output)| output).ok_or_else(|| self.search_error(attempt, &without))
     }
 
-    /// Opens the output on `worker`. Returns the attempt number and the stream.
+    /// Asks `worker` to stream a task's output. Returns the stream and the number of the attempt that wrote it.
     async fn open_logs_on(
         &self,
         worker: WorkerId,
@@ -268,7 +268,7 @@ async fn non_empty(mut output: LogStream) -> Option<LogStream> {
     Some(stream::iter([Ok(first)]).chain(output).boxed())
 }
 
-/// Finds where the requested output was written. Returns the attempt's entry for the worker that ran the requested rank or node.
+/// Finds the node of an attempt that has the requested output: by rank if the request names one, or else by node index.
 fn part_with_output<'a>(
     task: TaskId,
     latest: &'a Attempt,

@@ -10,7 +10,7 @@ use std::{
 
 use tokio::time::Instant;
 
-/// Per-caller rate limiter (GCRA). Allows a burst of ten seconds' quota.
+/// Limits each caller's request rate with GCRA, a form of token bucket. A caller may send ten seconds' worth of requests at once.
 #[derive(Clone, Debug)]
 pub struct RateLimiter<K> {
     interval: Duration,

@@ -14,7 +14,7 @@ use crate::state::{Command, State};
 /// Limits on the work per reconcile round and on the history kept in memory.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Maximum number of placements per round.
+    /// Maximum number of tasks to place on workers in one scheduling round.
     pub placements: usize,
     /// Finished jobs kept in memory; older ones are read from the store.
     pub finished_jobs: usize,
@@ -72,7 +72,8 @@ pub fn view(state: &State, leases: &Leases, now: Timestamp) -> View {
     }
 }
 
-/// Returns the commands that bring the state up to date with a worker's report. An unreachable worker is reconnected first.
+/// Returns the commands that record a worker's report of its attempts in the cluster state. If the worker was marked unreachable,
+/// the first command marks it as connected again.
 pub fn commands_for(state: &State, worker: WorkerId, reports: &[AttemptReport]) -> Vec<Command> {
     let row = state.workers.get(&worker).filter(|row| !row.is_connected());
     let reconnect = row.map(|row| Command::ReconnectWorker { worker, epoch: row.epoch });

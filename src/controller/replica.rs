@@ -10,7 +10,7 @@ use crate::raft::{Clock, Raft};
 use crate::state::{Command, Event, State};
 use crate::store;
 
-/// This controller's copy of the state, as the API handlers use it.
+/// Gives API handlers read and write access to the cluster state through this controller's Raft node.
 #[derive(Clone, Debug)]
 pub struct Replica {
     pub raft: Raft,

@@ -42,8 +42,8 @@ struct Forwarder {
 /// Time allowed for finding a leader. It is shorter than the client's timeout, so that the client gets an error with the cause
 /// instead of timing out.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
-/// A shorter wait for a leader, used when none has been in contact lately. Even clients with short deadlines then get a "no
-/// leader" error instead of timing out.
+/// How long a call waits for a leader when this controller has not heard from one recently. It is short, so that even clients
+/// with short deadlines get a "no leader" error instead of timing out.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout of one try to forward a call to the leader.
 const TRY_TIMEOUT: Duration = Duration::from_secs(5);

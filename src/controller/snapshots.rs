@@ -11,8 +11,8 @@ use tracing::{info, warn};
 
 use crate::raft::Raft;
 
-/// A controller that missed a backup makes one soon after startup. Controllers take turns at these backups as they do at
-/// scheduled ones, but the gaps between their turns are divided by this number.
+/// Shortens the wait for an overdue backup at startup. Each controller normally delays its backups by a different amount, so that
+/// they do not coincide. For an overdue backup, that delay is divided by this number.
 const CATCH_UP_DIVISOR: u32 = 100;
 
 pub async fn run(
@@ -35,7 +35,9 @@ pub async fn run(
         match raft.keep_backup(dir.clone(), count).await {
             Ok(Some(file)) => info!(file = %file.display(), "saved an automatic state backup"),
             Ok(None) => {}
-            Err(error) => warn!(%error, "backup failed: no snapshot was taken"),
+            Err(error) => {
+                warn!(%error, "backup failed: no snapshot was taken; will retry")
+            }
         }
         // Wait at least half an interval, so that a clock adjustment cannot repeat the same slot.
         let min_delay = every / 2;

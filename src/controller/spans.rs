@@ -1,5 +1,6 @@
-//! One trace per job. The root span `submit` covers the API call; its children are `commit`, `wait` and `start`. The trace ID
-//! derives from the job ID, so the trace continues after a leader change.
+//! Records one OpenTelemetry trace per job. The root span, `submit`, covers the API call. Its children are `commit` (the Raft
+//! write), `wait` (time in the queue) and `start` (the launch). The trace ID derives from the job ID, so the trace continues
+//! after a leader change.
 
 use std::time::{Duration, SystemTime};
 

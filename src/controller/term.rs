@@ -32,7 +32,7 @@ pub struct Term {
     pub ended: CancellationToken,
 }
 
-/// Guard that exempts a registering worker from lease expiry. See [`Term::joining`].
+/// While this guard exists, a worker that is still registering cannot be marked unreachable. See [`Term::joining`].
 #[derive(Debug)]
 pub struct JoinGuard<'a> {
     term: &'a Term,
@@ -124,8 +124,8 @@ impl Term {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns a snapshot of the worker leases. First records in them when a quorum last acknowledged this leader, because the
-    /// leader may act on leases only if that was recent.
+    /// Returns a snapshot of the worker leases, updated with the time at which a quorum last acknowledged this leader. The leader
+    /// may act on the leases only if that time is recent.
     pub fn leases_now(&self) -> Arc<Leases> {
         self.change_leases(|leases| self.refresh_quorum(leases));
         self.leases()

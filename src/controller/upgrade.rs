@@ -36,7 +36,9 @@ pub async fn run(
             Ok(_) => {
                 info!(level, "raised the cluster's feature level; newer features are now enabled")
             }
-            Err(error) => warn!(level, %error, "cannot raise the feature level; will retry"),
+            Err(error) => {
+                warn!(level, %error, "cannot raise the feature level, so new features stay disabled; will retry");
+            }
         }
     }
 }

@@ -14,8 +14,8 @@ use crate::store::UsageQuery;
 /// Maximum number of users, queues or job names that a usage report sums separately. If there are more, those with the least
 /// usage appear only in the total.
 const MAX_GROUPS: u32 = 10_000;
-/// Maximum number of times that a report reads its data. It reads running attempts from memory, then finished ones from the
-/// database. An attempt that ends in between would count twice, so both reads are repeated if the state has changed.
+/// Maximum number of tries to read consistent data for a usage report. Running attempts are read from memory, then finished ones
+/// from the database. One that ends in between would count twice, so both reads are repeated if the state has changed.
 const MAX_READS: usize = 3;
 
 pub(super) async fn report(
@@ -78,7 +78,8 @@ fn key_of(job: &Job, by: UsageBy) -> &str {
     }
 }
 
-/// Adds the GPU utilization that another controller measured as leader.
+/// Adds the GPU utilization from another controller's usage report to `report`. Each controller has measurements only for the
+/// periods in which it was the leader.
 pub fn add_others(report: &mut UsageReport, other: UsageReport) {
     let groups = other.rows.into_iter().map(|row| (row.name, row.usage)).collect();
     add_measured(report, &groups, other.total);

@@ -10,12 +10,12 @@ use crate::rpc::peer::Peer;
 
 /// Authenticates the caller of each client request.
 pub trait Admit: Send + Sync + 'static {
-    /// Returns the API as seen by the holder of `credential`; calls that the holder's role forbids fail with `Denied`. Rejecting
-    /// an invalid credential may take a moment.
+    /// Authenticates a client by its token, and returns an API handle for it. Calls that the client's role forbids fail with
+    /// `Denied`. An unknown token is rejected only after a short wait, in case it is still being replicated.
     fn admit(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Arc<dyn Api>>;
 
-    /// Authenticates a client; listeners call this method. Unlike [`Admit::admit`], it also receives a local caller's uid and the
-    /// origin of a browser's request. The default implementation ignores both.
+    /// Authenticates a client like [`Admit::admit`], but can also use a local caller's uid and whether the request is
+    /// cross-origin. The servers call this method. By default, it ignores the extra information.
     fn admit_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Arc<dyn Api>> {
         self.admit(credential, peer.address)
     }
@@ -23,7 +23,7 @@ pub trait Admit: Send + Sync + 'static {
 
 /// Authenticates each worker connection.
 pub trait AdmitWorker: Send + Sync + 'static {
-    /// Returns the worker that the holder of `credential` may act for.
+    /// Authenticates a worker's connection by its token, and returns which worker the connection may represent.
     fn admit_worker(
         &self,
         credential: Option<&str>,
@@ -36,7 +36,7 @@ pub trait AdmitWorker: Send + Sync + 'static {
     }
 }
 
-/// The worker that an authenticated connection may act for.
+/// The identity that a worker's connection has proved: one specific worker, any worker, or a new worker that is joining.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WorkerPrincipal {
     /// Any worker: the caller holds the cluster secret.
@@ -47,7 +47,7 @@ pub enum WorkerPrincipal {
 }
 
 impl WorkerPrincipal {
-    /// Whether the connection may act for `worker`.
+    /// Whether the connection's token permits it to identify itself as `worker`.
     pub fn can_act_for(&self, worker: Uuid) -> bool {
         match self {
             WorkerPrincipal::Any => true,

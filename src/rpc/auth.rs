@@ -15,7 +15,8 @@ pub fn missing_token() -> ApiError {
     ApiError::new(ErrorKind::Denied, format!("this cluster requires a token: {MISSING_HINT}"))
 }
 
-/// Rewrites the remedy in a token error for HTTP callers, who send a header instead of flags.
+/// Adapts a missing-token or invalid-token error for HTTP callers: advice about CLI flags becomes advice about the
+/// `Authorization` header.
 pub fn reword_for_http(message: &str) -> String {
     const HEADER: &str = "the header `Authorization: Bearer TOKEN`";
     let message = message.replace(INVALID_HINT, &format!("check {HEADER}"));

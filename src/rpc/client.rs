@@ -148,7 +148,7 @@ impl fmt::Debug for Client {
     }
 }
 
-/// Omits the token, to keep it out of logs.
+/// Debug output omits the token, to keep it out of logs.
 impl fmt::Debug for ClientConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ClientConfig")

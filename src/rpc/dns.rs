@@ -60,7 +60,8 @@ struct Pending {
 }
 
 impl NameState {
-    /// Records the start of a DNS lookup. Returns `false` instead if one started recently or too many are running.
+    /// Decides whether a new DNS lookup of this name may start, and if so records its start. Returns `false` if a recent lookup
+    /// is still pending or too many are running.
     fn begin(&mut self, now: Instant) -> bool {
         let is_recent = self.pending.is_some_and(|pending| now < pending.latest + RETRY_INTERVAL);
         if is_recent || self.threads >= MAX_THREADS_PER_NAME {
@@ -120,8 +121,9 @@ fn start_lookup(name: &str) -> watch::Receiver<NameState> {
     state.subscribe()
 }
 
-/// Resolves `host:port`. The timeout counts from the name's oldest unanswered lookup, so repeated calls do not each wait in full
-/// during a DNS outage. Even with a zero timeout, a new lookup gets a short wait ([`HEAD_START`]).
+/// Resolves `host:port` to socket addresses. If a lookup of the name is already pending, its age counts against `timeout`.
+/// Repeated calls during a DNS outage therefore do not each wait in full. A new lookup gets a short wait ([`HEAD_START`]) even if
+/// `timeout` is zero.
 pub async fn resolve(name: &str, timeout: Duration) -> Resolved {
     if let Ok(address) = name.parse() {
         return Ok(vec![address]);
@@ -133,8 +135,7 @@ pub async fn resolve(name: &str, timeout: Duration) -> Resolved {
     state.borrow().result()
 }
 
-/// Whether `name` needs no wait for DNS, because it is an IP address or a lookup has already succeeded or failed. If not, starts
-/// a lookup in the background.
+/// Whether `name` is an IP address or has a cached DNS result, even a failed one. If not, starts a lookup in the background.
 pub fn is_answered(name: &str) -> bool {
     let state = NAMES.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned();
     let answered = name.parse::<SocketAddr>().is_ok()
@@ -145,10 +146,10 @@ pub fn is_answered(name: &str) -> bool {
     answered
 }
 
-/// Finds one host name that resolves. Each name gets a short wait in turn; if none resolves that quickly, the first to resolve
-/// afterwards wins.
+/// Looks up host names in order until one resolves, waiting only briefly for each. If none resolves that quickly, waits for the
+/// first of the pending lookups to succeed.
 ///
-/// Returns one result per name, ending with the winner. If no name resolves, all results are errors.
+/// Returns the results in the order of `names`, up to the one that resolved. If none did, all results are errors.
 pub async fn resolve_first(names: &[String]) -> Vec<Resolved> {
     let (mut results, mut pending) = (Vec::new(), Vec::new());
     for (index, name) in names.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! What a server knows about a caller apart from its token.
+//! Where a request came from: the caller's IP address, its uid if it is local, and whether the request is cross-origin.
 
 mod socket_owner;
 
@@ -22,7 +22,8 @@ const PROXY_HEADERS: [&str; 5] =
     ["forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-real-ip"];
 
 impl Peer {
-    /// The client of a connection that was just accepted.
+    /// Identifies the client of a new TCP connection by its IP address. With `look_up_uid`, also finds the uid of a loopback
+    /// client.
     pub(crate) fn accepted(stream: &TcpStream, look_up_uid: bool) -> Peer {
         let address = stream.peer_addr().ok().map(|address| address.ip().to_canonical());
         let is_local = address.is_some_and(|address| address.is_loopback());
@@ -30,8 +31,8 @@ impl Peer {
         Peer { address, uid, cross_origin: false }
     }
 
-    /// Forgets which local user owns the client's socket if the request has a proxy's headers. That user runs the proxy, and may
-    /// not be the caller.
+    /// Clears the caller's uid if the request's headers show that it came through a proxy. The uid is then that of the proxy, and
+    /// says nothing about the real caller.
     pub(crate) fn without_proxy_uid(self, has_header: impl Fn(&str) -> bool) -> Peer {
         Peer { uid: self.uid.filter(|_| !PROXY_HEADERS.into_iter().any(has_header)), ..self }
     }

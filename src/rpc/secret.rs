@@ -113,7 +113,7 @@ fn choose_source(
     }
 }
 
-/// Omits the token, to keep it out of logs.
+/// Debug output omits the token, to keep it out of logs.
 impl<const GLOBAL: bool> fmt::Debug for Secret<GLOBAL> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {

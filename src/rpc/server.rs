@@ -28,7 +28,7 @@ use crate::rpc::{
     transport::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MESSAGE_LIMIT},
 };
 
-/// The gRPC services of one port: `Services::default().api(..).hub(..).merge(peer_service)`.
+/// Builder for the gRPC services that share one port: the client API, the worker service and the Raft peer service.
 #[derive(Clone, Debug, Default)]
 pub struct Services {
     routes: Routes,
@@ -49,8 +49,8 @@ impl Services {
         Services { routes: Routes::default(), look_up_uids }
     }
 
-    /// Adds the client API. `forwarded` handles calls that another controller has already authorized. They are never forwarded
-    /// again, so two controllers that each believe the other leads cannot loop.
+    /// Adds the client API service. `clients` authenticates direct calls, and `forwarded` authenticates calls that another
+    /// controller has authorized and passed on. Those are never forwarded again, so a call cannot loop between two controllers.
     pub fn api(self, clients: Arc<dyn Admit>, forwarded: Arc<dyn Admit>) -> Services {
         let routes = api::mount(self.routes.into_axum_router(), clients, forwarded).into();
         Services { routes, ..self }

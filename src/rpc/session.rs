@@ -25,8 +25,8 @@ pub struct Hello {
     pub incarnation: Uuid,
     /// The cluster that the worker has joined, if any.
     pub cluster_id: Option<String>,
-    /// Attempt results from before the worker restarted, which no leader has acknowledged. The leader records them before it
-    /// registers the worker again, because results from an earlier run of the worker would then be rejected.
+    /// Results of attempts that the worker could not deliver before it restarted. The leader must record them before it registers
+    /// the worker again; afterwards they would be rejected as stale.
     pub owed: Vec<AttemptReport>,
     /// Milliseconds since the Unix epoch by the worker's clock: used to convert reported end times, and to warn of a wrong clock.
     pub clock: u64,
@@ -40,8 +40,8 @@ pub struct Report {
     pub attempts: Vec<AttemptReport>,
     /// All of the worker's GPUs, or `None` if they have not changed since the worker registered at the start of this session.
     pub gpus: Option<Vec<Gpu>>,
-    /// Whether every attempt on the worker was assigned in this session. After a restore from backup, this tells the leader that
-    /// the worker runs nothing that the restored state does not know about.
+    /// Whether the worker has no attempts left other than those that the leader assigned on this connection. After a restore from
+    /// backup, this confirms that the worker runs nothing that the restored cluster does not know about.
     pub settled: bool,
     /// The reason why the worker is unhealthy and cannot start jobs, such as a full disk.
     pub unwell: Option<String>,
@@ -49,7 +49,7 @@ pub struct Report {
     pub leaving: bool,
     /// Current usage of the GPUs whose driver reports it.
     pub usage: Vec<GpuUsage>,
-    /// A driver problem that may hide some of the worker's GPUs.
+    /// The GPU driver's error, if any. When it is set, the worker's list of GPUs may be incomplete.
     pub gpu_trouble: Option<String>,
     pub confinement: Option<Isolation>,
 }
@@ -57,7 +57,7 @@ pub struct Report {
 /// A message from a controller to a worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ControllerMessage {
-    /// Accepts the session. Sent again whenever the cluster membership changes.
+    /// Tells the worker that its session is accepted, and lists the controllers. Sent again whenever that list changes.
     Welcome(Welcome),
     /// This controller is not the leader. Gives the leader's address, or `None` if there is no leader.
     Redirect { leader: Option<String> },

@@ -70,12 +70,12 @@ type FileVersion = Option<(SystemTime, u64)>;
 #[derive(Clone)]
 struct Configs {
     client: Arc<ClientConfig>,
-    /// A controller's server configurations for gRPC and for HTTP.
+    /// The TLS server configurations for the gRPC port and the HTTP port. `None` unless this process is a controller.
     server: Option<(Arc<ServerConfig>, Arc<ServerConfig>)>,
 }
 
-/// Creates a temporary TLS server, for `drigs shell` to accept its job's connection. Also returns the server's new self-signed
-/// certificate. No CA vouches for it, so the client must be given a copy to compare.
+/// Creates a TLS acceptor with a new self-signed certificate, and returns both. `drigs shell` uses it when the job connects back
+/// to the user's terminal. No CA signed the certificate, so the job needs a copy to verify it.
 ///
 /// # Errors
 /// No key could be generated.
@@ -150,12 +150,12 @@ impl Tls {
         loaded.1.clone()
     }
 
-    /// Returns the server configuration for gRPC, or `None` for a client.
+    /// Returns the TLS configuration for serving gRPC, or `None` if no server certificate is configured.
     pub(super) fn grpc(&self) -> Option<Arc<ServerConfig>> {
         self.configs().server.map(|(grpc, _)| grpc)
     }
 
-    /// Returns the server configuration for HTTP/1.1, or `None` for a client.
+    /// Returns the TLS configuration for serving HTTP/1.1, or `None` if no server certificate is configured.
     pub fn http(&self) -> Option<Arc<ServerConfig>> {
         self.configs().server.map(|(_, http)| http)
     }
@@ -236,7 +236,7 @@ pub fn address(text: &str, encrypted: bool) -> anyhow::Result<String> {
     }
 }
 
-/// Whether a chain that was already verified against the CA belongs to a controller.
+/// Whether a peer's certificate chain identifies it as a controller. The chain must already have been verified against the CA.
 pub(super) fn is_controller_chain(chain: Option<&[CertificateDer<'_>]>) -> bool {
     let identity = chain
         .and_then(<[_]>::first)
@@ -318,7 +318,7 @@ fn file_versions(ca: &Path, identity: Option<&(PathBuf, PathBuf)>) -> Vec<FileVe
     [ca].into_iter().chain(identity).map(version).collect()
 }
 
-/// Omits the keys, to keep them out of logs.
+/// Debug output omits the private keys, to keep them out of logs.
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tls").field("ca", &self.0.ca).finish_non_exhaustive()

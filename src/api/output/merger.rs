@@ -13,11 +13,12 @@ const MAX_PREVIEW_BYTES: usize = 2048;
 /// What happens to a line that a program redraws, such as a progress bar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Redraws {
-    /// The line is passed on byte for byte, once it is complete.
+    /// Outputs each line unchanged, with all its redraws, once the line is complete.
     Verbatim,
     /// Each redraw of a line is emitted at once as a separate line. Suitable for pipes and files.
     AsLines,
-    /// A redrawn line is emitted only in its final form. Live displays get its current text from [`Merger::unfinished`].
+    /// Outputs only the final text of a redrawn line, such as a progress bar. Until then, a live display can get the current text
+    /// from [`Merger::unfinished`].
     InPlace,
 }
 
@@ -36,7 +37,8 @@ enum Buffer {
     InPlace(TerminalLines),
 }
 
-/// Splits output at carriage returns as well as at line feeds.
+/// Buffers one line of job output so that each update of a progress bar can be printed separately. A carriage return or a line
+/// feed ends an update.
 #[derive(Debug, Default)]
 struct Updates {
     text: Vec<u8>,
@@ -44,7 +46,7 @@ struct Updates {
     sent: usize,
     /// Whether the buffered text follows a carriage return, and so redraws the line.
     is_redraw: bool,
-    /// Whether any version of the current line has been emitted.
+    /// Whether the current line has been output at least once. A progress bar's line is output again at each update.
     line_was_sent: bool,
 }
 
@@ -70,7 +72,8 @@ impl Merger {
         lines.iter().flat_map(|line| [prefix.as_bytes(), line, b"\n"]).collect::<Vec<_>>().concat()
     }
 
-    /// The current state of all unfinished lines, ordered by label. Empty except with [`Redraws::InPlace`].
+    /// Returns the lines that the job is still writing, such as progress bars, ordered by their rank or node label. The list is
+    /// empty unless the mode is [`Redraws::InPlace`].
     pub fn unfinished(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for (label, (_, buffer)) in &self.sources {
@@ -148,7 +151,7 @@ impl Updates {
         lines
     }
 
-    /// Returns the current text of the line if it has grown since it was last emitted, and marks it as emitted.
+    /// Returns the whole buffered line if part of it has not been output yet, and marks all of it as output.
     fn unsent(&mut self) -> Option<Vec<u8>> {
         (self.text.len() > self.sent).then(|| {
             (self.sent, self.line_was_sent) = (self.text.len(), true);

@@ -12,9 +12,9 @@ const MAX_ESCAPE_BYTES: usize = 64;
 pub struct TerminalLines {
     lines: Vec<Vec<u8>>,
     cursor: usize,
-    /// The cursor is in the first column, so the next text replaces its line.
+    /// Whether the next text replaces the current line, as after a carriage return, instead of being appended to it.
     overwrites: bool,
-    /// An incomplete escape sequence.
+    /// The bytes read so far of an ANSI escape sequence that has not ended yet.
     escape: Vec<u8>,
 }
 

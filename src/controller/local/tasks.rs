@@ -7,8 +7,8 @@ use crate::controller::views;
 use crate::model::{Job, Task, TaskId, TaskState, Timestamp};
 use crate::state::State;
 
-/// Returns one page of a job's tasks that match the filter, using only the in-memory state. For a finished task, that state has
-/// just the status; [`add_details`] adds the task's database record afterwards.
+/// Returns one page of a job's tasks that match the filter. Finished tasks have only their status, because the rest is not kept
+/// in memory. Call [`add_details`] to complete them from the database.
 pub(super) fn page(state: &State, job: &Job, filter: &TaskFilter, now: Timestamp) -> TaskPage {
     let limit = filter.limit.clamp(1, MAX_PAGE_SIZE) as usize;
     let Some(first) = filter.after.map_or(Some(0), |after| after.checked_add(1)) else {

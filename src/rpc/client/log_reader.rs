@@ -23,7 +23,7 @@ pub(super) struct LogReader {
     connection: Connection,
     chunks: Frames,
     opened_at: Instant,
-    /// Whether a chunk has arrived since the stream was opened.
+    /// Whether any job output has arrived on the current stream. If so, a reconnect gets a new retry deadline.
     received: bool,
     retries: Retries,
     /// When to refresh the list of controller addresses next. A long log stream can outlive all the controllers known at its
@@ -100,7 +100,8 @@ impl LogReader {
         }
     }
 
-    /// Advances past `chunk` and strips bytes that were already delivered. Returns `None` if no new bytes remain.
+    /// Records `chunk` as received, so that a reconnect resumes after it. Returns it without the bytes that were already
+    /// delivered, or `None` if none are new.
     fn advance(&mut self, mut chunk: LogChunk) -> Option<LogChunk> {
         self.received = true;
         let length = chunk.bytes.len() as u64;

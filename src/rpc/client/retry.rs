@@ -33,11 +33,11 @@ pub(super) enum Contact {
 pub(super) struct Retries {
     end: Deadline,
     backoff: Duration,
-    /// The latest failure at each address, in the order of the first tries.
+    /// The latest failure of each controller address, in the order in which the addresses were first tried.
     tried: Vec<FailedTry>,
 }
 
-/// A failed try at one controller.
+/// One failed request to a controller, with the controller's address and the cause.
 #[derive(Debug)]
 pub(super) struct FailedTry {
     pub(super) address: String,
@@ -56,7 +56,7 @@ const MAX_BACKOFF: Duration = Duration::from_millis(200);
 const MIN_TRY_TIME: Duration = Duration::from_millis(50);
 
 impl TryError {
-    /// Returns the error for a call that is not retried.
+    /// Converts this failure to the API error that the caller sees when the call is not retried.
     pub(super) fn into_error(self) -> ApiError {
         match self {
             TryError::Final(error) | TryError::Overloaded(error) => error,

@@ -24,7 +24,7 @@ pub(super) type Stub = tonic::client::Grpc<GrpcChannel>;
 #[derive(Clone)]
 pub(super) struct Connection {
     number: u64,
-    /// The address as shown in errors.
+    /// The controller's address, formatted for error messages.
     pub(super) address: String,
     pub(super) stub: Stub,
     /// The time of the last response on this connection.
@@ -46,8 +46,8 @@ struct Search {
     turn: usize,
     /// Number of controller host names tried since the last response.
     tried: usize,
-    /// When the most recently opened connection last got a response. If it got one, the next failover resets the count of
-    /// controllers tried.
+    /// The time of the last response on the newest connection. Failover uses it to tell a controller that worked and then failed
+    /// from one that never answered.
     last_response: Arc<Mutex<Option<Instant>>>,
     name: String,
     addresses: VecDeque<SocketAddr>,
@@ -103,8 +103,8 @@ impl Route {
         })
     }
 
-    /// Returns the current connection, or the next one to try. It connects on first use.
-    /// `skipped` is called for each name that is passed over because it did not resolve.
+    /// Returns the connection to the current controller, or picks the next controller if there is none. The socket opens on first
+    /// use. The `skipped` callback is told of each host name that did not resolve.
     pub(super) async fn connection(
         &self,
         skipped: impl FnMut(FailedTry),
@@ -130,7 +130,7 @@ impl Route {
         }
     }
 
-    /// Returns the number of configured controller names.
+    /// Returns how many controller addresses the client was configured with.
     pub(super) fn names(&self) -> usize {
         self.names
     }

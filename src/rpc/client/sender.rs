@@ -25,7 +25,7 @@ use crate::rpc::{
     transport::{FORWARDED_HEADER, MEMBERS_HEADER, MESSAGE_LIMIT, until_error},
 };
 
-/// The state that all clones of a client share.
+/// Sends API calls to the controllers. All clones of a client share one sender, and so share its connection, token and timeout.
 pub(super) struct Sender {
     pub(super) route: Route,
     pub(super) bearer: Option<MetadataValue<Ascii>>,
@@ -39,10 +39,10 @@ pub(super) struct Sender {
 /// A callback that reports a slow call. Its argument is the time left until the call's deadline.
 type Listener = Box<dyn FnOnce(Duration) + Send>;
 
-/// The encoded messages of a response.
+/// The body of a gRPC response, as a stream of protobuf messages that are not decoded yet.
 pub(super) type Frames = BoxStream<'static, Result<Bytes, Status>>;
 
-/// An encoded call.
+/// An API call that is encoded as protobuf and ready to send.
 pub(super) struct Outgoing {
     method: Method,
     body: Bytes,
@@ -57,11 +57,11 @@ pub(super) const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
 const SLOW_CALL_TIME: Duration = Duration::from_secs(4);
 /// Added to the timeout that is sent to the server, so that the client times out first.
 const SERVER_GRACE: Duration = Duration::from_millis(100);
-/// How long a controller may answer no calls at all before a pending call is also sent to the next controller. For a call that is
-/// expected to take long, the wait begins after that expected time.
+/// If a controller is silent for this long, a pending call is also sent to the next controller. A response to any call ends the
+/// silence. A long poll or other slow call first gets its expected duration.
 const HEDGE_DELAY: Duration = Duration::from_millis(400);
-/// Delay before a call goes to yet another controller, when the controller tried last has failed and an earlier one has still not
-/// answered.
+/// When a call is sent to several controllers in parallel and the latest one fails, the client waits this long before it tries
+/// the next.
 const HEDGE_DELAY_AFTER_FAILURE: Duration = Duration::from_millis(50);
 /// Time without a response after which a call is reported as slow.
 const NOTICE_DELAY: Duration = Duration::from_secs(2);

@@ -21,27 +21,28 @@ use crate::rpc::{
     session::ControllerMessage,
 };
 
-/// Encodes the leader's messages on one worker stream.
+/// Encodes the leader's messages to one worker. It remembers the assignments and job specs already sent, to avoid repeating them.
 #[derive(Debug, Default)]
 pub(crate) struct Encoder {
-    /// The last assignment set that was sent to the worker.
+    /// The attempts that the worker was last told to run.
     sent: BTreeMap<AttemptId, Cached>,
     /// The job specs that the worker has cached, each with the number by which assignments on this stream refer to it.
     specs: BTreeMap<JobId, (u64, Arc<JobSpec>)>,
     last_number: u64,
 }
 
-/// Decodes the leader's messages on one worker stream.
+/// Decodes the leader's messages on a worker. It remembers earlier assignments and job specs, which the leader does not repeat.
 #[derive(Debug, Default)]
 pub(crate) struct Decoder {
-    /// The last assignment set that was received.
+    /// The attempts that the leader last told this worker to run.
     received: BTreeMap<AttemptId, Cached>,
     /// The job specs received from the leader, keyed by the number that assignments carry in place of a full spec. Holds the
     /// specs that the latest assignments use, and any received since.
     specs: BTreeMap<u64, (Arc<JobSpec>, Option<UserName>)>,
 }
 
-/// An assignment that both the leader and the worker have cached, with the reference number of its job spec.
+/// An assignment (an attempt that a worker should run) that was already sent in full. Both ends keep it, so that later messages
+/// can refer to it by id.
 #[derive(Debug)]
 struct Cached {
     order: Assignment,
@@ -98,8 +99,8 @@ impl Encoder {
         messages.into_iter().map(|kind| proto::ControllerMessage { kind: Some(kind) }).collect()
     }
 
-    /// Returns the reference number of the assignment's job spec. If the worker does not have the spec yet, appends it to the
-    /// outgoing `messages`.
+    /// Returns the number that stands for a job's spec in messages to this worker. If the worker does not have the spec yet,
+    /// gives it a new number and appends it to the outgoing `messages`.
     fn spec_number(&mut self, order: &Assignment, messages: &mut Vec<Kind>) -> u64 {
         let job = order.attempt.task.job;
         if let Some((number, spec)) = self.specs.get(&job)

@@ -62,7 +62,8 @@ macro_rules! message {
     };
 }
 
-/// Maps a type to a message whose only field holds the whole value, such as a list or a `oneof`.
+/// Generates the conversions between a Rust type and a protobuf message that wraps it in a single field, such as a list or a
+/// `oneof`.
 macro_rules! wrapper {
     ($model:ty => $proto:ident.$field:ident) => {
         convert!(

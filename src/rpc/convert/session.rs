@@ -19,7 +19,7 @@ const MAX_CPUS: MilliCpus = MilliCpus::from_cores(1_000_000);
 const MAX_MEMORY: Bytes = Bytes(1 << 60);
 const MAX_GPUS: usize = 4096;
 const MAX_LABELS: usize = 1000;
-/// Maximum length of a worker's reasons and messages, which are shown to users and may be stored.
+/// Maximum length in bytes of an error or status text from a worker. Such texts are shown to users and may be stored.
 const MAX_REASON_BYTES: usize = 8192;
 
 wrapper!(WorkerMessage => WorkerMessage.kind);

@@ -28,7 +28,7 @@ pub enum Malformed {
     Bytes(#[from] prost::DecodeError),
 }
 
-/// A type that is sent as the protobuf type `P`.
+/// Converts a Rust type to and from its protobuf representation, `P`.
 pub trait Wire<P>: Sized {
     fn to_proto(&self) -> P;
 

@@ -20,11 +20,12 @@ struct Entry {
 }
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
-/// Sizes of `nlmsghdr`, `inet_diag_req_v2` and `inet_diag_msg`.
+/// Sizes in bytes of the kernel's netlink structs for a socket query: the header (`nlmsghdr`), the request (`inet_diag_req_v2`)
+/// and the reply (`inet_diag_msg`).
 const HEADER_BYTES: usize = 16;
 const REQUEST_BYTES: usize = 56;
 const REPLY_BYTES: usize = 72;
-/// Offsets in `inet_diag_msg`.
+/// Byte offsets of fields in `inet_diag_msg`, the kernel's reply to a socket query.
 const PORTS_OFFSET: usize = 4;
 const UID_OFFSET: usize = 64;
 const INODE_OFFSET: usize = 68;
@@ -105,7 +106,8 @@ fn search_proc(client: SocketAddr, server: SocketAddr) -> Option<Entry> {
         .find_map(|path| fs::read_to_string(path).ok()?.lines().find_map(parse_if_matching))
 }
 
-/// Parses `0100007F:1F40`. The address is written as 32-bit words in host byte order.
+/// Parses a socket address from `/proc/net/tcp`, such as `0100007F:1F40` for 127.0.0.1:8000. The IP address is written as
+/// hexadecimal 32-bit words in host byte order.
 fn parse_proc_address(text: &str) -> Option<SocketAddr> {
     let (words, port) = text.split_once(':')?;
     let mut octets = Vec::new();

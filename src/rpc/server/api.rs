@@ -23,7 +23,8 @@ struct ApiService {
     clients: Arc<dyn Admit>,
     forwarded: Arc<dyn Admit>,
     calls: Arc<Semaphore>,
-    /// A separate limit for long polls and streams, which are cheap but must not crowd out other calls.
+    /// Limits the number of concurrent long polls and streams. They are cheap but stay open, so they are counted apart from
+    /// ordinary calls, which they would otherwise crowd out.
     long_calls: Arc<Semaphore>,
 }
 

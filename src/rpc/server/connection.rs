@@ -205,8 +205,8 @@ impl Caller {
         Caller::of(call).map(|caller| caller.peer(has_header)).unwrap_or_default()
     }
 
-    /// Returns the caller's address and uid for one call on this connection. A call with an `Origin` header is marked
-    /// cross-origin, and so needs a token. It must come from another site's web page, because the gRPC port serves none.
+    /// Returns the caller's address and uid for one call. A call with an `Origin` header is marked cross-origin, and so needs a
+    /// token: the gRPC port serves no web pages, so a browser must have sent it for another site.
     pub fn peer(&self, has_header: impl Fn(&str) -> bool) -> Peer {
         Peer { cross_origin: has_header("origin"), ..self.peer }.without_proxy_uid(has_header)
     }

@@ -17,7 +17,7 @@ use tokio_rustls::{Accept, TlsAcceptor};
 
 use crate::rpc::tls;
 
-/// The transport security of a connection.
+/// Whether a connection is plaintext, encrypted, or encrypted and authenticated with a controller's certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trust {
     /// The connection is not encrypted.
@@ -68,8 +68,8 @@ impl MaybeTlsStream {
         MaybeTlsStream { strict: true, ..MaybeTlsStream::new(stream, config) }
     }
 
-    /// Returns a shared cell that tells how the connection is secured. If TLS is configured, the cell is empty until the first
-    /// read from the connection completes.
+    /// Returns a handle for checking later whether the client used TLS and presented a controller certificate. If TLS is
+    /// configured, this is known only after the first read from the connection.
     pub fn trust(&self) -> Arc<OnceLock<Trust>> {
         self.trust.clone()
     }
