@@ -1,0 +1,169 @@
+//! Reads and writes tar archives.
+
+use std::{
+    cell::Cell,
+    io::{self, Read, Write},
+    time::SystemTime,
+};
+
+use tar::EntryType;
+
+use super::entry::{Entry, Exact, Kind, Limits, Sink, Validator, relative_path};
+use super::error::{Error, Result};
+
+/// Maximum size of one entry's headers. The `tar` crate keeps long names and extended headers in memory.
+const MAX_HEADER_BYTES: u64 = 1 << 20;
+
+/// A sink that writes a GNU tar archive. Without [`TarWriter::finish`] the archive has no end marker, so that a failed transfer
+/// does not look complete.
+pub struct TarWriter<'a> {
+    builder: tar::Builder<Output<'a>>,
+    mtime: u64,
+}
+
+/// A writer that can be disconnected, because `tar::Builder` writes the end marker when it is dropped.
+struct Output<'a>(Option<&'a mut dyn Write>);
+
+/// A reader that fails when it has used up a budget, and at the end of its input: a complete archive ends with a marker.
+struct Input<'a> {
+    reader: &'a mut dyn Read,
+    budget: &'a Cell<u64>,
+}
+
+/// Adds the entries of an uncompressed tar archive to `sink`. The sink decides whether links may leave the directory.
+///
+/// # Errors
+/// The archive is malformed or truncated, exceeds the limits, or has an unsafe path, a hard link or a special file.
+pub fn read_tar(reader: &mut dyn Read, limits: Limits, sink: &mut dyn Sink) -> Result<()> {
+    let budget = Cell::new(MAX_HEADER_BYTES);
+    let mut archive = tar::Archive::new(Input { reader, budget: &budget });
+    let mut validator = Validator::new(limits);
+    validator.allow_external_links = true;
+    for member in archive.entries().map_err(malformed)? {
+        let mut member = member.map_err(malformed)?;
+        match to_entry(&mut member)? {
+            Some(entry) => {
+                validator.check(&entry)?;
+                budget.set(entry.size());
+                let mut contents = member.by_ref().take(entry.size());
+                sink.add(&entry, &mut contents)?;
+                io::copy(&mut contents, &mut io::sink()).map_err(malformed)?;
+            }
+            None => validator.count_entry()?,
+        }
+        budget.set(MAX_HEADER_BYTES);
+    }
+    Ok(())
+}
+
+impl<'a> TarWriter<'a> {
+    pub fn new(out: &'a mut dyn Write) -> TarWriter<'a> {
+        let mtime = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        TarWriter { builder: tar::Builder::new(Output(Some(out))), mtime }
+    }
+
+    /// Ends the archive and flushes it.
+    ///
+    /// # Errors
+    /// Writing fails.
+    pub fn finish(mut self) -> Result<()> {
+        let finished = self.builder.finish().and_then(|()| self.builder.get_mut().flush());
+        finished.map_err(|error| Error::io("cannot write the archive", error))
+    }
+}
+
+impl Sink for TarWriter<'_> {
+    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> Result<()> {
+        let (entry_type, mode) = match entry.kind {
+            Kind::Directory => (EntryType::Directory, 0o755),
+            Kind::File { executable: true, .. } => (EntryType::Regular, 0o755),
+            Kind::File { executable: false, .. } => (EntryType::Regular, 0o644),
+            Kind::Symlink { .. } => (EntryType::Symlink, 0o777),
+        };
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(entry_type);
+        header.set_mode(mode);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_mtime(self.mtime);
+        header.set_size(entry.size());
+        let path = &entry.path;
+        let written = match &entry.kind {
+            Kind::Symlink { target } => self.builder.append_link(&mut header, path, target),
+            Kind::Directory | Kind::File { .. } => {
+                self.builder.append_data(&mut header, path, Exact::new(entry, contents))
+            }
+        };
+        written.map_err(|error| Error::io(format!("cannot archive `{}`", path.display()), error))
+    }
+}
+
+impl Drop for TarWriter<'_> {
+    fn drop(&mut self) {
+        self.builder.get_mut().0 = None;
+    }
+}
+
+impl Write for Output<'_> {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        self.0.as_mut().map_or(Ok(data.len()), |out| out.write(data))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.as_mut().map_or(Ok(()), |out| out.flush())
+    }
+}
+
+impl Read for Input<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let refuse = |message: &str| io::Error::other(Error::Refused(message.to_owned()));
+        let len = self
+            .reader
+            .read(buffer)
+            .map_err(|error| io::Error::other(Error::io("cannot read the archive", error)))?;
+        if len == 0 && !buffer.is_empty() {
+            return Err(refuse("the tar archive is truncated; send a complete, uncompressed one"));
+        }
+        let budget = self.budget.get().checked_sub(len as u64);
+        self.budget.set(budget.ok_or_else(|| refuse("a tar header exceeds the limit of 1 MiB"))?);
+        Ok(len)
+    }
+}
+
+/// Returns `None` for members that describe no file: the top directory and global headers.
+fn to_entry(member: &mut tar::Entry<'_, Input<'_>>) -> Result<Option<Entry>> {
+    let entry_type = member.header().entry_type();
+    if entry_type == EntryType::XGlobalHeader {
+        return Ok(None);
+    }
+    let path = relative_path(&member.path().map_err(malformed)?)?;
+    let refuse = |problem| Err(Error::Refused(format!("`{}` is {problem}", path.display())));
+    let mut extensions =
+        member.pax_extensions().map_err(malformed)?.into_iter().flatten().flatten();
+    if extensions.any(|extension| extension.key_bytes().starts_with(b"GNU.sparse.")) {
+        return refuse("a sparse file in pax format; create the archive without --sparse");
+    }
+    let kind = match entry_type {
+        EntryType::Directory if path.as_os_str().is_empty() => return Ok(None),
+        EntryType::Directory => Kind::Directory,
+        EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
+            let executable = member.header().mode().is_ok_and(|mode| mode & 0o100 != 0);
+            Kind::File { size: member.size(), executable }
+        }
+        EntryType::Symlink => {
+            let target = member.link_name().map_err(malformed)?;
+            Kind::Symlink { target: target.map(|it| it.into_owned()).unwrap_or_default() }
+        }
+        EntryType::Link => {
+            return refuse("a hard link; create the archive with --hard-dereference");
+        }
+        _ => return refuse("not a file, directory or symbolic link; leave it out"),
+    };
+    Ok(Some(Entry { path, kind }))
+}
+
+/// The `tar` crate's own messages quote raw header bytes, which do not help the user.
+fn malformed(error: io::Error) -> Error {
+    let message = "the data is not a valid tar archive; send one without compression";
+    error.downcast().unwrap_or_else(|_| Error::Refused(message.to_owned()))
+}

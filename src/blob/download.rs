@@ -1,0 +1,73 @@
+//! The blocking end of a tree's download.
+
+use std::{
+    io::{self, Read as _},
+    path::PathBuf,
+};
+
+use bytes::Bytes;
+use cap_std::fs::Dir;
+use futures::{FutureExt as _, future, future::BoxFuture, stream::BoxStream};
+use tokio::sync::mpsc;
+
+use super::entry::{Limits, Sink};
+use super::error::{Error, Result};
+use super::extract::Extractor;
+use super::format::Listed;
+use super::thread::{BlockingReader, blocking_reader, forward};
+
+const QUEUED_ENTRIES: usize = 256;
+
+/// A source of the entries at and below one path of a tree.
+#[derive(Debug)]
+pub struct Download {
+    path: PathBuf,
+    entries: mpsc::Receiver<Option<Result<Listed>>>,
+    contents: BlockingReader,
+    /// The offset in the tree's contents of the next byte to read.
+    position: u64,
+}
+
+impl Download {
+    /// Returns a download whose `contents` start at offset `position`, and the future that feeds it.
+    pub(super) fn new(
+        path: PathBuf,
+        listing: BoxStream<'static, Result<Listed>>,
+        position: u64,
+        contents: BoxStream<'static, Result<Bytes>>,
+    ) -> (Download, BoxFuture<'static, ()>) {
+        let (sender, entries) = mpsc::channel(QUEUED_ENTRIES);
+        let (contents, feed) = blocking_reader(contents);
+        let feed = future::join(forward(listing, sender), feed).map(|_| ()).boxed();
+        (Download { path, entries, contents, position }, feed)
+    }
+
+    /// Adds the entries to `sink`, under their full paths in the tree.
+    ///
+    /// # Errors
+    /// The tree cannot be read, or the sink fails.
+    pub fn copy_to(mut self, sink: &mut dyn Sink) -> Result<()> {
+        while let Some(listed) = self.entries.blocking_recv().ok_or(Error::Cancelled)? {
+            let Listed { entry, offset } = listed?;
+            if !entry.path.starts_with(&self.path) || offset < self.position {
+                continue;
+            }
+            io::copy(&mut self.contents.by_ref().take(offset - self.position), &mut io::sink())
+                .map_err(|error| Error::reading(&entry.path, error))?;
+            let mut contents = self.contents.by_ref().take(entry.size());
+            sink.add(&entry, &mut contents)?;
+            self.position = offset + entry.size() - contents.limit();
+        }
+        Ok(())
+    }
+
+    /// Extracts the entries into `dir`.
+    ///
+    /// # Errors
+    /// The tree cannot be read or exceeds the limits, or the files cannot be written.
+    pub fn extract(self, dir: &Dir, limits: Limits) -> Result<()> {
+        let mut extractor = Extractor::new(dir, limits)?;
+        self.copy_to(&mut extractor)?;
+        extractor.finish()
+    }
+}

@@ -1,0 +1,169 @@
+//! Writes entries into a directory without leaving it.
+
+use std::{
+    io::{self, Read, Write as _},
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+};
+
+use cap_std::fs::{
+    Dir, DirBuilder, DirBuilderExt as _, MetadataExt as _, OpenOptions, OpenOptionsExt as _,
+};
+use rustix::fs::OFlags;
+use uuid::Uuid;
+
+use super::entry::{Entry, Kind, Limits, Sink, Validator, copy_contents};
+use super::error::{Error, Result};
+use super::walk::open_child;
+
+/// A sink that writes to a temporary directory inside the destination, and moves the files into place when all have arrived.
+/// Dropping it earlier leaves the destination as it was.
+///
+/// It never writes through a symbolic link. New files get the umask's permissions and at most the executable bit of their source.
+#[derive(Debug)]
+pub struct Extractor {
+    destination: Dir,
+    temporary: Dir,
+    temporary_name: String,
+    validator: Validator,
+    /// The directory of the previous entry, which is usually also that of the next.
+    current: Option<(PathBuf, Dir)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    /// Finds conflicts, and changes nothing in the destination.
+    Prepare,
+    Move,
+}
+
+impl Extractor {
+    /// Starts to extract into `dir`.
+    ///
+    /// # Errors
+    /// The directory is not writable.
+    pub fn new(dir: &Dir, limits: Limits) -> Result<Extractor> {
+        let failed = |error| Error::io("cannot write to the destination directory", error);
+        let destination = dir.try_clone().map_err(failed)?;
+        let temporary_name = format!(".drigs-partial-{}", Uuid::new_v4().simple());
+        dir.create_dir_with(&temporary_name, DirBuilder::new().mode(0o700)).map_err(failed)?;
+        let temporary = open_subdir(dir, Path::new(&temporary_name)).map_err(failed)?;
+        let validator = Validator::new(limits);
+        Ok(Extractor { destination, temporary, temporary_name, validator, current: None })
+    }
+
+    /// Also creates symbolic links that point outside the destination. Archives that are stored in the Raft log may have them.
+    pub fn allow_external_links(mut self) -> Extractor {
+        self.validator.allow_external_links = true;
+        self
+    }
+
+    /// Merges the extracted files into the destination. Each existing file is replaced atomically.
+    ///
+    /// # Errors
+    /// A directory would replace something else or the reverse, or a file cannot be moved.
+    pub fn finish(self) -> Result<()> {
+        merge(&self.temporary, &self.destination, Path::new(""), Pass::Prepare)?;
+        merge(&self.temporary, &self.destination, Path::new(""), Pass::Move)
+    }
+
+    /// Opens a directory of the extracted files, and creates it if needed.
+    fn enter(&mut self, path: &Path) -> io::Result<&Dir> {
+        if let Some(current) = self.current.take().filter(|(current, _)| current == path) {
+            return Ok(&self.current.insert(current).1);
+        }
+        let mut dir = self.temporary.try_clone()?;
+        for name in path {
+            if create_dir(&dir, Path::new(name))? {
+                self.validator.count_entry().map_err(io::Error::other)?;
+            }
+            dir = open_subdir(&dir, Path::new(name))?;
+        }
+        Ok(&self.current.insert((path.to_owned(), dir)).1)
+    }
+}
+
+impl Sink for Extractor {
+    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> Result<()> {
+        self.validator.check(entry)?;
+        let failed = |error| Error::writing(&entry.path, error);
+        let name = Path::new(entry.path.file_name().expect("a validated path has a file name"));
+        let dir = self.enter(entry.path.parent().unwrap_or(Path::new(""))).map_err(failed)?;
+        // As in tar, the last entry with a name wins. If this fails for an existing name, so does creating it.
+        let _ = dir.remove_file(name);
+        match &entry.kind {
+            Kind::Directory => create_dir(dir, name).map(drop).map_err(failed),
+            Kind::Symlink { target } => dir.symlink_contents(target, name).map_err(failed),
+            Kind::File { executable, .. } => {
+                let mut options = OpenOptions::new();
+                options.write(true).create_new(true).mode(if *executable { 0o777 } else { 0o666 });
+                let mut file = dir.open_with(name, &options).map_err(failed)?;
+                copy_contents(entry, contents, &mut |data| file.write_all(data).map_err(failed))
+            }
+        }
+    }
+}
+
+impl Drop for Extractor {
+    fn drop(&mut self) {
+        let _ = self.destination.remove_dir_all(&self.temporary_name);
+    }
+}
+
+fn merge(from: &Dir, to: &Dir, parent: &Path, pass: Pass) -> Result<()> {
+    let unreadable = |error| Error::reading(parent, error);
+    // Some network file systems skip entries if a directory changes while it is listed.
+    let names = from.entries().map_err(unreadable)?.map(|entry| Ok(entry?.file_name().into()));
+    for name in names.collect::<io::Result<Vec<PathBuf>>>().map_err(unreadable)? {
+        let path = parent.join(&name);
+        let failed = |error| Error::writing(&path, error);
+        let new = from.symlink_metadata(&name).map_err(failed)?;
+        match to.symlink_metadata(&name) {
+            Ok(old) if old.is_dir() && new.is_dir() => {
+                let from = open_subdir(from, &name).map_err(failed)?;
+                merge(&from, &open_subdir(to, &name).map_err(failed)?, &path, pass)?;
+                continue;
+            }
+            Ok(old) if new.is_dir() || !(old.is_file() || old.is_symlink()) => {
+                return Err(Error::Refused(format!(
+                    "`{}` exists in the destination and is not a {}; remove it, or choose another destination",
+                    path.display(),
+                    if new.is_dir() { "directory" } else { "regular file" }
+                )));
+            }
+            Ok(old) if pass == Pass::Prepare && old.is_file() && new.is_file() => {
+                prepare_replacement(from, &name, old.mode(), new.mode()).map_err(failed)?;
+            }
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
+            Ok(_) | Err(_) => {}
+        }
+        if pass == Pass::Move {
+            from.rename(&name, to, &name).map_err(failed)?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives a new file the read and write permissions of the file that it replaces, so that a private file stays private. Also syncs
+/// it, so that a crash cannot lose both.
+fn prepare_replacement(dir: &Dir, name: &Path, old_mode: u32, new_mode: u32) -> io::Result<()> {
+    let file = open_child(dir, name, OFlags::RDONLY)?;
+    let executable_by_readers = new_mode & 0o111 & (old_mode >> 2);
+    let mode = (old_mode & 0o666) | executable_by_readers;
+    if mode != new_mode & 0o777 {
+        file.set_permissions(std::fs::Permissions::from_mode(mode))?;
+    }
+    file.sync_data()
+}
+
+/// Creates a directory, and returns whether the name was free.
+fn create_dir(parent: &Dir, name: &Path) -> io::Result<bool> {
+    match parent.create_dir(name) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+        created => created.map(|()| true),
+    }
+}
+
+fn open_subdir(parent: &Dir, name: &Path) -> io::Result<Dir> {
+    open_child(parent, name, OFlags::DIRECTORY).map(Dir::from_std_file)
+}

@@ -1,0 +1,38 @@
+//! Moves directories between disks, tar archives and the blob store.
+//!
+//! A *tree* is a snapshot of a directory, stored as content-addressed chunks; `format.rs` describes it. A job's files,
+//! artifacts, checkpoints and logs are all trees.
+//!
+//! A transfer connects a source of entries (a directory, a tar archive or a tree) to a `Sink` (the same three). Sources and sinks
+//! block, and access files with the rights of the calling thread. Uploads and downloads run them on a thread of their own,
+//! connected to the store by bounded channels.
+
+mod archive;
+mod download;
+mod entry;
+mod error;
+mod extract;
+mod format;
+mod live;
+mod pack;
+mod thread;
+mod tree;
+mod upload;
+mod walk;
+
+pub(crate) use cap_std::fs::Dir;
+
+pub(crate) use self::archive::{TarWriter, read_tar};
+pub(crate) use self::download::Download;
+pub(crate) use self::entry::{Entry, Kind, Limits, Sink, Validator, copy_contents, relative_path};
+pub(crate) use self::error::{Error, Result};
+pub(crate) use self::extract::Extractor;
+pub(crate) use self::format::{Listed, Summary};
+pub(crate) use self::live::{receive_files, serve_files};
+pub(crate) use self::thread::{blocking_reader, on_thread, run_with, written_stream};
+pub(crate) use self::tree::{Selection, Store, Tree};
+pub(crate) use self::upload::{Progress, append, upload};
+pub(crate) use self::walk::{WalkOptions, Walked, Walker, open_dir, walk};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,154 @@
+//! Cuts entries into the chunks of a tree.
+//!
+//! Readers do not depend on the chunk sizes or the compression level. Changing them only makes the next upload send everything.
+
+use std::io::Read;
+
+use bytes::Bytes;
+use fastcdc::v2020::FastCDC;
+
+use super::entry::{Entry, Sink, Validator, copy_contents};
+use super::error::{Error, Result};
+use super::format::{self, ChunkRef, MAX_INDEX_REFS, Root, Summary};
+use crate::api::blob::MAX_CHUNK_SIZE;
+use crate::model::BlobHash;
+
+/// Target size of a chunk of file contents. An edit resends one or two chunks, and every other chunk costs a 32-byte query.
+const CONTENTS_CHUNK_SIZE: usize = 128 << 10;
+const LISTING_CHUNK_SIZE: usize = 32 << 10;
+const MIN_INDEX_REFS: usize = 64;
+const ZSTD_LEVEL: i32 = 3;
+
+/// A chunk that is ready to upload.
+pub struct Chunk {
+    pub hash: BlobHash,
+    pub bytes: Bytes,
+    /// How many bytes of the files or listing the chunk holds, for progress reports.
+    pub input_len: u64,
+}
+
+/// A sink that builds a tree, and passes each chunk to a callback.
+pub struct Packer<'a> {
+    encoder: Encoder<'a>,
+    validator: Validator,
+    listing: Sequence,
+    contents: Sequence,
+}
+
+/// The listing or the contents of an unfinished tree.
+#[derive(Default)]
+pub struct Sequence {
+    pub indexes: Vec<ChunkRef>,
+    /// The data chunks that are not in an index yet.
+    pub chunks: Vec<ChunkRef>,
+    /// The bytes that are not in a data chunk yet.
+    pub buffer: Vec<u8>,
+    /// The total length of the data chunks.
+    pub stored: u64,
+}
+
+struct Encoder<'a> {
+    compressor: zstd::bulk::Compressor<'static>,
+    output: &'a mut dyn FnMut(Chunk) -> Result<()>,
+}
+
+impl<'a> Packer<'a> {
+    /// Starts a tree whose contents continue `contents`.
+    pub fn new(
+        contents: Sequence,
+        output: &'a mut dyn FnMut(Chunk) -> Result<()>,
+    ) -> Result<Packer<'a>> {
+        let compressor = zstd::bulk::Compressor::new(ZSTD_LEVEL)
+            .map_err(|error| Error::io("cannot start compression", error))?;
+        Ok(Packer {
+            encoder: Encoder { compressor, output },
+            validator: Validator::default(),
+            listing: Sequence::default(),
+            contents,
+        })
+    }
+
+    pub fn write_entry(&mut self, entry: &Entry) -> Result<()> {
+        self.validator.check(entry)?;
+        self.listing.write(&format::encode_entry(entry), LISTING_CHUNK_SIZE, &mut self.encoder)
+    }
+
+    pub fn write_contents(&mut self, data: &[u8]) -> Result<()> {
+        self.contents.write(data, CONTENTS_CHUNK_SIZE, &mut self.encoder)
+    }
+
+    pub fn finish(mut self) -> Result<Summary> {
+        self.listing.finish(LISTING_CHUNK_SIZE, &mut self.encoder)?;
+        self.contents.finish(CONTENTS_CHUNK_SIZE, &mut self.encoder)?;
+        let root = Root {
+            entries: self.validator.entries,
+            stored: self.contents.stored,
+            listing: self.listing.indexes,
+            contents: self.contents.indexes,
+        };
+        let bytes = root.encode();
+        if bytes.len() > MAX_CHUNK_SIZE {
+            let message = "the files have too many chunks for one upload; leave out large files";
+            return Err(Error::Refused(message.into()));
+        }
+        Ok(root.summary(self.encoder.emit(bytes, 0)?.hash))
+    }
+}
+
+impl Sink for Packer<'_> {
+    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> Result<()> {
+        self.write_entry(entry)?;
+        copy_contents(entry, contents, &mut |data| self.write_contents(data))
+    }
+}
+
+impl Sequence {
+    fn write(&mut self, data: &[u8], average: usize, encoder: &mut Encoder<'_>) -> Result<()> {
+        self.buffer.extend_from_slice(data);
+        // Cutting several chunks at a time avoids moving the rest of the buffer for each.
+        if self.buffer.len() < MAX_CHUNK_SIZE { Ok(()) } else { self.cut(average, false, encoder) }
+    }
+
+    fn finish(&mut self, average: usize, encoder: &mut Encoder<'_>) -> Result<()> {
+        self.cut(average, true, encoder)?;
+        self.close_index(encoder)
+    }
+
+    /// Emits the buffered chunks whose boundaries do not depend on later bytes.
+    fn cut(&mut self, average: usize, is_end: bool, encoder: &mut Encoder<'_>) -> Result<()> {
+        let (min, max) = (average / 8, average * 3);
+        let mut start = 0;
+        while self.buffer.len() - start > if is_end { 0 } else { max } {
+            let rest = &self.buffer[start..];
+            let (_, len) = FastCDC::new(rest, min, average, max).cut(0, rest.len());
+            let bytes = format::encode_data(&rest[..len], &mut encoder.compressor);
+            let chunk = encoder.emit(bytes, len as u64)?;
+            start += len;
+            self.stored = self.stored.saturating_add(chunk.stored.into());
+            self.chunks.push(chunk);
+            // Index boundaries also depend on the content, so that an inserted chunk changes only its own index.
+            let is_boundary = self.chunks.len() >= MIN_INDEX_REFS && chunk.hash.0[0] == 0;
+            if is_boundary || self.chunks.len() >= MAX_INDEX_REFS {
+                self.close_index(encoder)?;
+            }
+        }
+        self.buffer.drain(..start);
+        Ok(())
+    }
+
+    fn close_index(&mut self, encoder: &mut Encoder<'_>) -> Result<()> {
+        for chunks in std::mem::take(&mut self.chunks).chunks(MAX_INDEX_REFS) {
+            let index = encoder.emit(format::encode_refs(chunks), 0)?;
+            self.indexes.push(ChunkRef { size: format::total_size(chunks), ..index });
+        }
+        Ok(())
+    }
+}
+
+impl Encoder<'_> {
+    fn emit(&mut self, bytes: Vec<u8>, input_len: u64) -> Result<ChunkRef> {
+        let (hash, stored) = (BlobHash::of(&bytes), bytes.len() as u32);
+        (self.output)(Chunk { hash, bytes: bytes.into(), input_len })?;
+        Ok(ChunkRef { hash, size: input_len, stored })
+    }
+}

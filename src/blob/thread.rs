@@ -1,0 +1,106 @@
+//! Connects blocking sources and sinks to async code. A thread stops at its next read or write after its future is dropped.
+
+use std::io::{self, BufWriter, Read, Write};
+
+use bytes::{Buf as _, Bytes};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream, stream::BoxStream};
+use tokio::sync::{mpsc, oneshot};
+
+use super::error::{Error, Result};
+
+/// How many buffers may wait between a thread and its task.
+const QUEUE_LEN: usize = 4;
+const WRITE_BUFFER_SIZE: usize = 128 << 10;
+
+/// Blocking reader of an async stream.
+#[derive(Debug)]
+pub struct BlockingReader {
+    receiver: mpsc::Receiver<Option<Result<Bytes>>>,
+    current: Bytes,
+    has_ended: bool,
+}
+
+struct BlockingWriter(mpsc::Sender<Bytes>);
+
+/// Runs `work` on a new thread. The thread is never reused, so `work` may change its credentials.
+pub async fn on_thread<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let (sender, receiver) = oneshot::channel();
+    spawn(Box::new(move || drop(sender.send(work()))))?;
+    receiver.await.unwrap_or(Err(Error::Cancelled))
+}
+
+/// Returns a reader of `source` for use on another thread, and the future that feeds it. See [`run_with`].
+pub fn blocking_reader(
+    source: BoxStream<'static, Result<Bytes>>,
+) -> (BlockingReader, BoxFuture<'static, ()>) {
+    let (sender, receiver) = mpsc::channel(QUEUE_LEN);
+    let feed = forward(source, sender);
+    (BlockingReader { receiver, current: Bytes::new(), has_ended: false }, feed.boxed())
+}
+
+/// Runs `work` to its end, and `feed` for as long as `work` runs.
+pub async fn run_with<T>(feed: BoxFuture<'static, ()>, work: impl Future<Output = T>) -> T {
+    let mut work = std::pin::pin!(work);
+    tokio::select! {
+        biased;
+        result = &mut work => result,
+        () = feed => work.await,
+    }
+}
+
+/// Returns the bytes that the future from `start` writes on its thread, followed by the future's error, if any.
+pub fn written_stream(
+    start: impl FnOnce(Box<dyn Write + Send>) -> BoxFuture<'static, Result<()>>,
+) -> BoxStream<'static, Result<Bytes>> {
+    let (sender, mut receiver) = mpsc::channel(QUEUE_LEN);
+    let work = start(Box::new(BufWriter::with_capacity(WRITE_BUFFER_SIZE, BlockingWriter(sender))));
+    let failure = work.into_stream().filter_map(|result| async { result.err().map(Err) });
+    let written = stream::poll_fn(move |context| receiver.poll_recv(context)).map(Ok);
+    stream::select(written, failure).boxed()
+}
+
+/// Sends a stream's items up to its first error. `None` marks its end, so that the receiver can tell the end from a cancellation.
+pub async fn forward<T>(
+    mut source: BoxStream<'static, Result<T>>,
+    sender: mpsc::Sender<Option<Result<T>>>,
+) {
+    loop {
+        let item = source.next().await;
+        let is_last = !matches!(item, Some(Ok(_)));
+        if sender.send(item).await.is_err() || is_last {
+            return;
+        }
+    }
+}
+
+fn spawn(work: Box<dyn FnOnce() + Send>) -> Result<()> {
+    let thread = std::thread::Builder::new().name("transfer".into()).spawn(work);
+    thread.map(drop).map_err(|error| Error::io("cannot start a thread for the transfer", error))
+}
+
+impl Read for BlockingReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.current.is_empty() && !self.has_ended {
+            match self.receiver.blocking_recv().unwrap_or(Some(Err(Error::Cancelled))) {
+                Some(item) => self.current = item.map_err(io::Error::other)?,
+                None => self.has_ended = true,
+            }
+        }
+        let len = buffer.len().min(self.current.len());
+        self.current.copy_to_slice(&mut buffer[..len]);
+        Ok(len)
+    }
+}
+
+impl Write for BlockingWriter {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let sent = self.0.blocking_send(Bytes::copy_from_slice(data));
+        sent.map(|()| data.len()).map_err(|_| io::Error::other(Error::Cancelled))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

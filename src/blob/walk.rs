@@ -1,0 +1,249 @@
+//! Reads a directory without leaving it, even while another process changes it.
+
+use std::{
+    ffi::OsString,
+    fs::{File, Metadata},
+    io,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
+
+use cap_std::{ambient_authority, fs::Dir};
+use rustix::fs::{Mode, OFlags};
+
+use super::entry::{Entry, Kind, Limits, Sink, Validator, relative_path};
+use super::error::{Error, Result};
+
+/// How many messages of each kind a walk keeps.
+const MAX_MESSAGES: usize = 20;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WalkOptions {
+    pub limits: Limits,
+    /// Fail if anything changes while it is read. Otherwise a file is read up to the size that it had when it was opened, and only
+    /// a file that shrinks is an error.
+    pub require_unchanged: bool,
+}
+
+/// What a walk sent and what it left out. A problem with one file does not stop the others from being sent.
+#[derive(Clone, Debug, Default)]
+pub struct Walked {
+    /// The requested paths that do not exist.
+    pub missing: Vec<PathBuf>,
+    /// Messages about unreadable files, and about paths and links that leave the directory.
+    pub refused: Vec<String>,
+    /// Messages about FIFOs, sockets and devices.
+    pub skipped: Vec<String>,
+    /// Messages about files that were sent although they changed meanwhile.
+    pub changed: Vec<String>,
+    pub entries: u64,
+    pub size: u64,
+}
+
+/// Adds files and directories to a sink, in sorted order. Symbolic links are sent as links.
+pub struct Walker<'a> {
+    sink: &'a mut dyn Sink,
+    options: WalkOptions,
+    validator: Validator,
+    walked: Walked,
+}
+
+enum Opened {
+    Directory(File, Metadata),
+    File(File, Metadata),
+    Symlink(PathBuf),
+    Special,
+}
+
+/// Opens the directory that a transfer is confined to.
+///
+/// # Errors
+/// The directory cannot be opened.
+pub fn open_dir(path: &Path) -> Result<Dir> {
+    Dir::open_ambient_dir(path, ambient_authority()).map_err(|error| {
+        Error::io(format!("cannot open the directory `{}`", path.display()), error)
+    })
+}
+
+/// Adds `paths`, which are relative to `dir`, and everything below them to `sink`. Symbolic links in `paths` themselves are
+/// followed if they stay inside `dir`.
+///
+/// # Errors
+/// A limit is exceeded, a file changes or fails while it is read, or the sink fails.
+pub fn walk(
+    dir: &Dir,
+    paths: &[PathBuf],
+    options: WalkOptions,
+    sink: &mut dyn Sink,
+) -> Result<Walked> {
+    let mut walker = Walker::new(options, sink);
+    let mut found = Vec::new();
+    for path in paths {
+        match resolve(dir, path) {
+            Ok(resolved) => found.push(resolved),
+            Err(Error::NotFound(_)) => walker.walked.missing.push(path.clone()),
+            Err(error) => note(&mut walker.walked.refused, error.to_string()),
+        }
+    }
+    found.sort();
+    found.dedup_by(|later, earlier| later.0.starts_with(&earlier.0));
+    for (path, real) in found {
+        let parent = Path::new(".").join(real.parent().unwrap_or(Path::new("")));
+        let parent = dir.open_dir(parent).map_err(|error| Error::reading(&path, error))?;
+        walker.visit(&parent, real.file_name().map_or(Path::new("."), Path::new), &path)?;
+    }
+    Ok(walker.finish())
+}
+
+impl Walked {
+    /// Checks that nothing but special files was left out.
+    ///
+    /// # Errors
+    /// A path is missing or was refused.
+    pub fn check(&self) -> Result<()> {
+        let missing =
+            self.missing.iter().map(|path| format!("`{}` does not exist", path.display()));
+        let message = missing.chain(self.refused.iter().cloned()).collect::<Vec<_>>().join("; ");
+        match (self.missing.is_empty(), self.refused.is_empty()) {
+            (true, true) => Ok(()),
+            (false, true) => Err(Error::NotFound(message)),
+            (_, false) => Err(Error::Refused(message)),
+        }
+    }
+}
+
+impl<'a> Walker<'a> {
+    pub fn new(options: WalkOptions, sink: &'a mut dyn Sink) -> Walker<'a> {
+        let validator = Validator::new(options.limits);
+        Walker { sink, options, validator, walked: Walked::default() }
+    }
+
+    /// Adds the direct child `name` of `parent`, and everything below it, under the name `path`.
+    ///
+    /// # Errors
+    /// See [`walk`].
+    pub fn visit(&mut self, parent: &Dir, name: &Path, path: &Path) -> Result<()> {
+        let entry = |kind| Entry { path: path.to_owned(), kind };
+        match open(parent, name) {
+            Ok(Opened::Directory(file, before)) => {
+                if !path.as_os_str().is_empty() {
+                    self.add(&entry(Kind::Directory), &mut io::empty())?;
+                }
+                let dir = Dir::from_std_file(file);
+                for name in self.list(&dir).map_err(|error| Error::reading(path, error))? {
+                    self.visit(&dir, Path::new(&name), &path.join(&name))?;
+                }
+                if self.options.require_unchanged {
+                    self.check_unchanged(&dir.into_std_file(), &before, path)?;
+                }
+            }
+            Ok(Opened::File(mut file, before)) => {
+                let kind =
+                    Kind::File { size: before.len(), executable: before.mode() & 0o100 != 0 };
+                self.add(&entry(kind), &mut file)?;
+                self.check_unchanged(&file, &before, path)?;
+            }
+            Ok(Opened::Symlink(target)) => {
+                let link = entry(Kind::Symlink { target });
+                match link.link_destination() {
+                    Ok(_) => self.add(&link, &mut io::empty())?,
+                    Err(error) => note(&mut self.walked.refused, error.to_string()),
+                }
+            }
+            Ok(Opened::Special) => {
+                let message =
+                    format!("skipped `{}`: it is a FIFO, socket or device", path.display());
+                note(&mut self.walked.skipped, message);
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => self.report_change(path)?,
+            Err(error) => note(&mut self.walked.refused, Error::reading(path, error).to_string()),
+        }
+        Ok(())
+    }
+
+    pub fn finish(self) -> Walked {
+        Walked { entries: self.validator.entries, size: self.validator.size, ..self.walked }
+    }
+
+    fn add(&mut self, entry: &Entry, contents: &mut dyn io::Read) -> Result<()> {
+        self.validator.check(entry)?;
+        self.sink.add(entry, contents)
+    }
+
+    /// Returns the sorted names in a directory. Stops early if they alone exceed the limit on entries.
+    fn list(&self, dir: &Dir) -> io::Result<Vec<OsString>> {
+        let (mut names, mut counter) = (Vec::new(), Validator::new(self.options.limits));
+        for entry in dir.entries()? {
+            counter.count_entry().map_err(io::Error::other)?;
+            names.push(entry?.file_name());
+        }
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    fn check_unchanged(&mut self, file: &File, before: &Metadata, path: &Path) -> Result<()> {
+        let after = file.metadata().map_err(|error| Error::reading(path, error))?;
+        let version = |it: &Metadata| (it.len(), it.mtime(), it.mtime_nsec());
+        if version(before) == version(&after) { Ok(()) } else { self.report_change(path) }
+    }
+
+    fn report_change(&mut self, path: &Path) -> Result<()> {
+        let error = Error::Changed(path.display().to_string());
+        if self.options.require_unchanged {
+            return Err(error);
+        }
+        note(&mut self.walked.changed, error.to_string());
+        Ok(())
+    }
+}
+
+/// Opens the direct child `name` of `parent`. Never follows a symbolic link or waits for a FIFO's writer.
+pub(super) fn open_child(parent: &Dir, name: &Path, flags: OFlags) -> io::Result<File> {
+    let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    Ok(rustix::fs::openat(parent, name, flags, Mode::empty())?.into())
+}
+
+fn open(parent: &Dir, name: &Path) -> io::Result<Opened> {
+    let kind = parent.symlink_metadata(name)?.file_type();
+    if kind.is_symlink() {
+        return parent.read_link_contents(name).map(Opened::Symlink);
+    }
+    if !kind.is_dir() && !kind.is_file() {
+        return Ok(Opened::Special);
+    }
+    let file = open_child(parent, name, OFlags::RDONLY)?;
+    // The name may refer to something else by now, so the open file's type decides.
+    Ok(match file.metadata()? {
+        metadata if metadata.is_dir() => Opened::Directory(file, metadata),
+        metadata if metadata.is_file() => Opened::File(file, metadata),
+        _ => Opened::Special,
+    })
+}
+
+/// Returns a requested path in normal form, and with its symbolic links resolved.
+fn resolve(dir: &Dir, requested: &Path) -> Result<(PathBuf, PathBuf)> {
+    let path = relative_path(requested)?;
+    let error = match dir.canonicalize(Path::new(".").join(&path)) {
+        Ok(real) => return Ok((path, real)),
+        Err(error) => error,
+    };
+    Err(match error.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
+            Error::NotFound(error.to_string())
+        }
+        // cap-std reports an escape as a denial that does not come from the kernel.
+        io::ErrorKind::PermissionDenied if error.raw_os_error().is_none() => {
+            Error::Refused(format!(
+                "`{}` leaves the directory through a symbolic link; copy the files into the directory",
+                path.display()
+            ))
+        }
+        _ => Error::reading(&path, error),
+    })
+}
+
+fn note(messages: &mut Vec<String>, message: String) {
+    if messages.len() < MAX_MESSAGES {
+        messages.push(message);
+    }
+}
