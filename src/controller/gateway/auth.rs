@@ -1,0 +1,139 @@
+//! Authentication and authorization of requests to services.
+
+use std::sync::Arc;
+
+use axum::http::{HeaderMap, request::Parts};
+
+use super::{
+    headers::text,
+    registry::{Registry, Service},
+    sessions::Sessions,
+};
+use crate::api::{Answer, ApiError, ErrorKind, services::without_port};
+use crate::controller::{admission::Admission, principal::Principal};
+use crate::model::{Role, UserName};
+use crate::rest::{self, GatewaySignIn, Problem, ServiceSession};
+use crate::rpc::{admit::Credentials, auth::reword_for_http};
+
+/// The name of a service request in permission errors and audit records.
+pub const ACTION: &str = "call services";
+const SIGN_IN_ACTION: &str = "open web pages of services";
+
+pub struct Authenticator {
+    pub admission: Admission,
+    pub registry: Arc<Registry>,
+    pub sessions: Sessions,
+    /// The URL scheme with which clients reach the gateway.
+    pub scheme: &'static str,
+    /// The port on which the gateway listens.
+    pub port: u16,
+    /// The value of `--gateway-url`.
+    pub configured_url: Option<String>,
+}
+
+/// The authenticated sender of a request to a service.
+pub struct Client {
+    pub principal: Principal,
+    /// For a browser session, the only user whose services it may reach.
+    scope: Option<UserName>,
+}
+
+impl Authenticator {
+    /// Identifies the sender of a request by its session cookie, its token or its uid.
+    ///
+    /// # Errors
+    /// Status 401 without a valid credential, 403 if a page of another origin uses the cookie, or 429 above the rate limit.
+    pub async fn authenticate(&self, request: &Parts) -> Result<Client, Problem> {
+        if let Some(session) = self.sessions.find(&request.headers) {
+            if is_from_other_origin(&request.headers) {
+                let detail = "a browser session is valid only on the service's own pages; send a token instead of the cookie";
+                return Err(Problem::new(ErrorKind::Denied, detail));
+            }
+            session.principal.check().map_err(|error| Problem::unauthorized(error.message))?;
+            return Ok(Client { principal: session.principal, scope: Some(session.owner) });
+        }
+        let mut credentials = credentials(request);
+        // A browser runs the scripts of any service, so it must not get the rights of its local user.
+        credentials.peer.cross_origin |= is_browser(&request.headers);
+        match self.admission.authenticate(&credentials).await {
+            Ok(principal) => Ok(Client { principal, scope: None }),
+            Err(error) if error.kind != ErrorKind::Denied => Err(error.into()),
+            Err(_) if credentials.token.is_none() => Err(Problem::unauthorized(
+                "send your DRIGS token as `Authorization: Bearer TOKEN`; in a browser, open the service from its job's page in the dashboard",
+            )),
+            Err(error) => Err(Problem::unauthorized(reword_for_http(&error.message))),
+        }
+    }
+
+    /// Returns the gateway's URL on the host name under which a browser opened the dashboard, where its cookie is valid.
+    fn browser_url(&self, dashboard: &str) -> Result<String, ApiError> {
+        let host = without_port(dashboard);
+        let Some(url) = &self.configured_url else {
+            return Ok(format!("{}://{host}:{}", self.scheme, self.port));
+        };
+        let gateway = url.split_once("://").map_or("", |(_, authority)| authority);
+        if without_port(gateway) != host || gateway == dashboard {
+            let message = format!(
+                "a browser can open services only if the dashboard ({dashboard}) has the same host name as the gateway ({url}), and another port"
+            );
+            return Err(ApiError::new(ErrorKind::Conflict, message));
+        }
+        Ok(url.clone())
+    }
+}
+
+impl GatewaySignIn for Authenticator {
+    fn sign_in(self: Arc<Self>, request: Parts, prefix: String) -> Answer<ServiceSession> {
+        Box::pin(async move {
+            let principal = self.admission.authenticate(&credentials(&request)).await?;
+            let service = self.registry.find(&prefix).await?;
+            let url = format!("{}{prefix}/", self.browser_url(text(&request.headers, "host"))?);
+            // Also for a shared service: its scripts would run on the same origin as the caller's own services.
+            let allowed = principal.require_owner(&service.owner, SIGN_IN_ACTION);
+            principal.audit(SIGN_IN_ACTION, prefix, &allowed);
+            allowed?;
+            let pair = self.sessions.create(&request.headers, principal, &service.owner)?;
+            let secure = if self.scheme == "https" { "; Secure" } else { "" };
+            Ok(ServiceSession { url, cookie: format!("{pair}; Path=/; HttpOnly; SameSite=Strict{secure}") })
+        })
+    }
+}
+
+impl Client {
+    /// Checks that the client may call the service at the path `prefix`, and audits a refusal.
+    pub fn authorize(&self, service: &Service, prefix: &str) -> Result<(), ApiError> {
+        let result = match &self.scope {
+            Some(owner) if *owner != service.owner => {
+                let message = format!("this browser session is valid only for the services of {owner}; use a private window");
+                Err(ApiError::new(ErrorKind::Denied, message))
+            }
+            _ if service.shared => self.principal.require(Role::User, ACTION),
+            _ => self.principal.require_owner(&service.owner, ACTION),
+        };
+        if result.is_err() {
+            self.principal.audit(ACTION, prefix.to_owned(), &result);
+        }
+        result
+    }
+}
+
+fn credentials(request: &Parts) -> Credentials {
+    let token = rest::credential(&request.headers).map(str::to_owned);
+    Credentials { token, peer: rest::peer(request) }
+}
+
+fn is_browser(headers: &HeaderMap) -> bool {
+    headers.contains_key("sec-fetch-site") || text(headers, "user-agent").starts_with("Mozilla/")
+}
+
+/// Whether a page of another origin made the request, other than by following a link. `SameSite` does not cover this, because
+/// other ports and sibling domains belong to the same site.
+fn is_from_other_origin(headers: &HeaderMap) -> bool {
+    let origin = text(headers, "origin");
+    match text(headers, "sec-fetch-site") {
+        "same-origin" | "none" => false,
+        // Browsers omit `Sec-Fetch-*` on WebSockets, and on unencrypted requests to other machines.
+        "" => !origin.is_empty() && origin.split_once("://").is_none_or(|(_, host)| host != text(headers, "host")),
+        _ => !origin.is_empty() || text(headers, "sec-fetch-dest") != "document",
+    }
+}

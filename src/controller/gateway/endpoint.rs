@@ -1,0 +1,251 @@
+//! One running task of a service: its readiness check, and the pool of HTTP connections to it.
+
+use std::{
+    pin::Pin,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use axum::{
+    body::Body,
+    extract::Request,
+    http::{Response, header},
+};
+use bytes::Bytes;
+use hyper::{
+    body::{Body as _, Frame, Incoming, SizeHint},
+    client::conn::http1::{self, SendRequest},
+};
+use hyper_util::rt::TokioIo;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, watch},
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::info;
+
+use crate::api::stream::{Duplex, StreamRequest, StreamTarget};
+use crate::api::{ApiError, ErrorKind};
+use crate::controller::{relay::Relay, replica::unavailable};
+use crate::model::AttemptId;
+
+/// Maximum number of concurrent requests and WebSockets from one gateway to one task.
+pub const MAX_REQUESTS: usize = 256;
+const MAX_IDLE_CONNECTIONS: usize = 32;
+/// How long an idle connection is reused. Uvicorn and Node.js close theirs after 5 s, and a request sent just then would fail.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+const PROBE_INTERVAL_READY: Duration = Duration::from_secs(3);
+const PROBE_INTERVAL_NOT_READY: Duration = Duration::from_secs(1);
+const MAX_PROBE_BODY_BYTES: usize = 64 * 1024;
+
+/// Where a task of a service listens, and how its readiness is checked.
+#[derive(Clone, Debug)]
+pub struct Target {
+    pub attempt: AttemptId,
+    pub port: u16,
+    /// The path for an HTTP readiness check. Without one, the task is ready if it accepts a connection.
+    pub ready_path: Option<String>,
+}
+
+#[derive(Debug)]
+pub struct Endpoint {
+    pub target: Target,
+    relay: Relay,
+    /// The reason why the task is not ready, or `None` if it is.
+    problem: watch::Sender<Option<String>>,
+    permits: Arc<Semaphore>,
+    /// Open connections, each with the time at which its last response ended.
+    idle: Mutex<Vec<(Connection, Instant)>>,
+}
+
+pub enum SendError {
+    /// No part of the request reached the task, so another task may get it.
+    Unsent(Box<Request>, ApiError),
+    /// The task may have acted on the request, which must not be repeated.
+    Failed(hyper::Error),
+}
+
+/// The body of a task's response. If it is dropped before its end, the connection closes, which tells the task that the client
+/// has left. Otherwise the connection returns to the pool.
+pub struct ResponseBody {
+    body: Incoming,
+    has_ended: bool,
+    connection: Option<Connection>,
+    endpoint: Arc<Endpoint>,
+    _permit: OwnedSemaphorePermit,
+}
+
+#[derive(Debug)]
+struct Connection {
+    sender: SendRequest<Body>,
+    _driver: AbortOnDropHandle<hyper::Result<()>>,
+}
+
+impl Endpoint {
+    pub fn new(target: Target, relay: Relay) -> Endpoint {
+        let problem = format!("task {} has not passed a readiness check yet", target.attempt.task);
+        Endpoint {
+            target,
+            relay,
+            problem: watch::Sender::new(Some(problem)),
+            permits: Arc::new(Semaphore::new(MAX_REQUESTS)),
+            idle: Mutex::default(),
+        }
+    }
+
+    /// Returns the reason why the task is not ready, or `None` if it is.
+    pub fn problem(&self) -> Option<String> {
+        self.problem.borrow().clone()
+    }
+
+    pub fn active_requests(&self) -> usize {
+        MAX_REQUESTS - self.permits.available_permits()
+    }
+
+    /// Sends a request, and returns once the response's headers have arrived.
+    pub async fn send(
+        self: &Arc<Self>,
+        mut request: Request,
+    ) -> Result<Response<ResponseBody>, SendError> {
+        let Ok(permit) = self.permits.clone().try_acquire_owned() else {
+            let message = format!("a task can have at most {MAX_REQUESTS} concurrent requests; retry later");
+            return Err(SendError::Unsent(Box::new(request), ApiError::new(ErrorKind::Overloaded, message)));
+        };
+        let mut pooled = self.take_idle();
+        loop {
+            let is_reused = pooled.is_some();
+            let mut connection = match pooled.take() {
+                Some(connection) => connection,
+                None => match self.connect().await {
+                    Ok(connection) => connection,
+                    Err(error) => return Err(SendError::Unsent(Box::new(request), error)),
+                },
+            };
+            match connection.sender.try_send_request(request).await {
+                Ok(response) => {
+                    return Ok(response.map(|body| ResponseBody {
+                        body,
+                        has_ended: false,
+                        connection: Some(connection),
+                        endpoint: self.clone(),
+                        _permit: permit,
+                    }));
+                }
+                Err(mut error) => match error.take_message() {
+                    Some(unsent) if is_reused => request = unsent,
+                    Some(unsent) => {
+                        return Err(SendError::Unsent(Box::new(unsent), unavailable(error.into_error())));
+                    }
+                    None => return Err(SendError::Failed(error.into_error())),
+                },
+            }
+        }
+    }
+
+    /// Checks the task's readiness periodically, and closes expired idle connections. Never returns.
+    pub async fn monitor(self: Arc<Self>) {
+        loop {
+            let result = timeout(PROBE_TIMEOUT, self.probe()).await;
+            self.record(result.unwrap_or_else(|_| Err(unavailable("the readiness check timed out"))));
+            drop(self.unexpired_idle());
+            let is_ready = self.problem().is_none();
+            sleep(if is_ready { PROBE_INTERVAL_READY } else { PROBE_INTERVAL_NOT_READY }).await;
+        }
+    }
+
+    /// Updates the task's readiness after a check or a failed connection. A task that is only at its limit stays as it was.
+    pub fn record(&self, result: Result<(), ApiError>) {
+        let Target { attempt, port, .. } = self.target;
+        let problem = match result {
+            Ok(()) => None,
+            Err(error) if error.kind == ErrorKind::Overloaded => return,
+            Err(error) => Some(format!("task {}, port {port}: {error}", attempt.task)),
+        };
+        if self.problem.send_replace(problem.clone()).is_none() != problem.is_none() {
+            info!(%attempt, ready = problem.is_none(), problem = problem.as_deref(), "service readiness changed");
+        }
+    }
+
+    async fn probe(self: &Arc<Self>) -> Result<(), ApiError> {
+        let Some(path) = &self.target.ready_path else {
+            // Closing in order, not by a reset, keeps errors out of the server's log.
+            self.open().await?.finish();
+            return Ok(());
+        };
+        let host = format!("localhost:{}", self.target.port);
+        let request = Request::get(path).header(header::HOST, host).header(header::USER_AGENT, "drigs-probe");
+        let request = request.body(Body::empty()).map_err(|error| unavailable(format!("--ready-path: {error}")))?;
+        let response = self.send(request).await.map_err(|error| match error {
+            SendError::Unsent(_, error) => error,
+            SendError::Failed(error) => unavailable(format!("GET {path} failed: {error}")),
+        })?;
+        let status = response.status();
+        // Reading the body only serves to make the connection reusable.
+        let _ = axum::body::to_bytes(Body::new(response.into_body()), MAX_PROBE_BODY_BYTES).await;
+        if status.is_success() || status.is_redirection() {
+            return Ok(());
+        }
+        Err(unavailable(format!("GET {path} returned {status}")))
+    }
+
+    async fn open(&self) -> Result<Duplex, ApiError> {
+        let Target { attempt, port, .. } = self.target;
+        let request = StreamRequest { attempt, node: 0, target: StreamTarget::Port(port) };
+        let opened = timeout(CONNECT_TIMEOUT, self.relay.connect(request)).await;
+        opened.map_err(|_| unavailable("the worker does not respond"))?
+    }
+
+    async fn connect(&self) -> Result<Connection, ApiError> {
+        let stream = TokioIo::new(self.open().await?);
+        let (sender, driver) = http1::handshake::<_, Body>(stream).await.map_err(unavailable)?;
+        Ok(Connection { sender, _driver: AbortOnDropHandle::new(tokio::spawn(driver.with_upgrades())) })
+    }
+
+    fn take_idle(&self) -> Option<Connection> {
+        let mut idle = self.unexpired_idle();
+        let newest = idle.iter().rposition(|(connection, _)| connection.sender.is_ready())?;
+        Some(idle.remove(newest).0)
+    }
+
+    /// Locks the pool, after removing its closed and expired connections.
+    fn unexpired_idle(&self) -> MutexGuard<'_, Vec<(Connection, Instant)>> {
+        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        idle.retain(|(it, since)| !it.sender.is_closed() && since.elapsed() < IDLE_TIMEOUT);
+        idle
+    }
+}
+
+impl hyper::body::Body for ResponseBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+        let frame = Pin::new(&mut self.body).poll_frame(cx);
+        self.has_ended = matches!(frame, Poll::Ready(None));
+        frame
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.has_ended || self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for ResponseBody {
+    fn drop(&mut self) {
+        let Some(connection) = self.connection.take() else { return };
+        let mut idle = self.endpoint.unexpired_idle();
+        if self.is_end_stream() && idle.len() < MAX_IDLE_CONNECTIONS {
+            idle.push((connection, Instant::now()));
+        }
+    }
+}

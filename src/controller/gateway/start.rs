@@ -1,0 +1,62 @@
+//! Starts the gateway's listener and service discovery.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use axum::{Extension, Router};
+use tokio::task::JoinSet;
+use tracing::info;
+
+use super::{address::default_url, auth::Authenticator, server, sessions::Sessions};
+use crate::controller::{config::Config, services::ControllerServices};
+use crate::rest::GatewaySignIn;
+
+/// A running gateway. Dropping it closes its port and all of its connections.
+pub struct Gateway {
+    /// `None` with `--gateway off`. Readiness checks still run then, for `drigs services`.
+    sign_in: Option<Arc<dyn GatewaySignIn>>,
+    _tasks: JoinSet<()>,
+}
+
+impl Gateway {
+    /// Starts the gateway. Call it after the controller's other ports are listening, so that it cannot take one of them.
+    ///
+    /// # Errors
+    /// The address of `--gateway` is unavailable.
+    pub async fn start(config: &Config, controller: &ControllerServices, look_up_uids: bool) -> anyhow::Result<Gateway> {
+        let (raft, registry) = (&controller.replica.raft, controller.service_registry.clone());
+        let mut tasks = JoinSet::new();
+        tasks.spawn(registry.clone().run(raft.clone(), controller.relay.clone()));
+        let mut peers = config.peers.clone();
+        peers.extend(raft.members().borrow().clone());
+        let addresses: Vec<String> = peers.values().cloned().collect();
+        let listener = config.gateway.listen(config.http, &addresses).await.context("--gateway")?;
+        let Some(listener) = listener else { return Ok(Gateway { sign_in: None, _tasks: tasks }) };
+
+        let bound = listener.local_addr()?;
+        let has_tls = config.tls.as_ref().is_some_and(|tls| tls.http().is_some());
+        let configured_url = config.gateway.gateway_url.clone();
+        let url = registry.gateway_url.get_or_init(|| {
+            configured_url.clone().unwrap_or_else(|| default_url(bound, peers.get(&config.id), has_tls))
+        });
+        info!(listen = %bound, %url, "service gateway started");
+        let auth = Arc::new(Authenticator {
+            admission: controller.admission.clone(),
+            sessions: Sessions::new(config.id, bound.port()),
+            scheme: if url.starts_with("https:") { "https" } else { "http" },
+            port: bound.port(),
+            configured_url,
+            registry,
+        });
+        tasks.spawn(server::serve(listener, config.tls.clone(), look_up_uids, auth.clone()));
+        Ok(Gateway { sign_in: Some(auth), _tasks: tasks })
+    }
+
+    /// Lets the routes of the HTTP API create browser sessions for this gateway.
+    pub fn with_sign_in(&self, api: Router) -> Router {
+        match self.sign_in.clone() {
+            Some(sign_in) => api.layer(Extension(sign_in)),
+            None => api,
+        }
+    }
+}
