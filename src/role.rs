@@ -15,7 +15,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use crate::controller::{self, ControllerArgs};
+use crate::controller::{self, ControllerArgs, GatewayArgs, StorageArgs};
 use crate::model::{Millis, Role};
 use crate::rpc::{secret::Secret, tls::TlsArgs};
 use crate::telemetry::{self, LogFormat, print_stderr};
@@ -79,6 +79,10 @@ pub struct ServerArgs {
         default_value_t
     )]
     pub log_format: LogFormat,
+    #[command(flatten)]
+    pub gateway: GatewayArgs,
+    #[command(flatten)]
+    pub storage: StorageArgs,
 }
 
 impl ServerArgs {
@@ -105,6 +109,8 @@ impl ServerArgs {
             keep_log: false,
             max_feature_level: None,
             otlp: None,
+            gateway: self.gateway,
+            storage: self.storage,
             log_format: self.log_format,
         };
         // If the controller listens on all interfaces, the local worker joins over loopback.

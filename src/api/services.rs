@@ -84,7 +84,8 @@ mod tests {
     #[test]
     fn only_wildcard_hosts_are_replaced() {
         let gateways = ["http://0.0.0.0:1", "https://[::]:2", "http://10.0.0.1:3"];
-        let mut list = ServiceList { gateways: gateways.map(String::from).into(), services: vec![] };
+        let mut list =
+            ServiceList { gateways: gateways.map(String::from).into(), services: vec![] };
         list.replace_wildcard_host(without_port("[::1]:7070"));
         assert_eq!(list.gateways, ["http://[::1]:1", "https://[::1]:2", "http://10.0.0.1:3"]);
     }

@@ -5,7 +5,11 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 
-use crate::controller::lease::Lease;
+use crate::controller::{
+    blobs::{StorageArgs, StorageConfig},
+    gateway::address::GatewayArgs,
+    lease::Lease,
+};
 use crate::model::{Millis, Role, TokenName};
 use crate::rpc::{
     secret::Secret,
@@ -104,6 +108,10 @@ pub struct ControllerArgs {
         default_value_t
     )]
     pub log_format: LogFormat,
+    #[command(flatten)]
+    pub gateway: GatewayArgs,
+    #[command(flatten)]
+    pub storage: StorageArgs,
 }
 
 /// Default API rate limit per token, high enough for many scripts at once.
@@ -132,6 +140,8 @@ pub struct Config {
     pub keep_log: bool,
     pub max_feature_level: u32,
     pub otlp: Option<String>,
+    pub gateway: GatewayArgs,
+    pub storage: StorageConfig,
 }
 
 impl ControllerArgs {
@@ -206,6 +216,8 @@ impl ControllerArgs {
             snapshot_every: self.snapshot_every,
             keep_log: self.keep_log,
             max_feature_level,
+            gateway: self.gateway,
+            storage: self.storage.check()?,
             otlp: self.otlp.or_else(|| std::env::var("OTEL_EXPORTER_OTLP_ENDPOINT").ok()),
         })
     }

@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn a_wildcard_address_is_replaced_by_the_advertised_host() {
-        let url = |bound: &str, peer: &str| default_url(bound.parse().unwrap(), Some(&peer.into()), true);
+        let url =
+            |bound: &str, peer: &str| default_url(bound.parse().unwrap(), Some(&peer.into()), true);
         assert_eq!(url("0.0.0.0:9", "ctl1:7070"), "https://ctl1:9");
         assert_eq!(url("[::1]:9", "ctl1:7070"), "https://[::1]:9");
         assert_eq!(url("0.0.0.0:9", "127.0.0.1:7070"), "https://0.0.0.0:9");

@@ -94,7 +94,10 @@ impl GatewaySignIn for Authenticator {
             allowed?;
             let pair = self.sessions.create(&request.headers, principal, &service.owner)?;
             let secure = if self.scheme == "https" { "; Secure" } else { "" };
-            Ok(ServiceSession { url, cookie: format!("{pair}; Path=/; HttpOnly; SameSite=Strict{secure}") })
+            Ok(ServiceSession {
+                url,
+                cookie: format!("{pair}; Path=/; HttpOnly; SameSite=Strict{secure}"),
+            })
         })
     }
 }
@@ -104,7 +107,9 @@ impl Client {
     pub fn authorize(&self, service: &Service, prefix: &str) -> Result<(), ApiError> {
         let result = match &self.scope {
             Some(owner) if *owner != service.owner => {
-                let message = format!("this browser session is valid only for the services of {owner}; use a private window");
+                let message = format!(
+                    "this browser session is valid only for the services of {owner}; use a private window"
+                );
                 Err(ApiError::new(ErrorKind::Denied, message))
             }
             _ if service.shared => self.principal.require(Role::User, ACTION),
@@ -133,7 +138,10 @@ fn is_from_other_origin(headers: &HeaderMap) -> bool {
     match text(headers, "sec-fetch-site") {
         "same-origin" | "none" => false,
         // Browsers omit `Sec-Fetch-*` on WebSockets, and on unencrypted requests to other machines.
-        "" => !origin.is_empty() && origin.split_once("://").is_none_or(|(_, host)| host != text(headers, "host")),
+        "" => {
+            !origin.is_empty()
+                && origin.split_once("://").is_none_or(|(_, host)| host != text(headers, "host"))
+        }
         _ => !origin.is_empty() || text(headers, "sec-fetch-dest") != "document",
     }
 }

@@ -111,8 +111,12 @@ impl Endpoint {
         mut request: Request,
     ) -> Result<Response<ResponseBody>, SendError> {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else {
-            let message = format!("a task can have at most {MAX_REQUESTS} concurrent requests; retry later");
-            return Err(SendError::Unsent(Box::new(request), ApiError::new(ErrorKind::Overloaded, message)));
+            let message =
+                format!("a task can have at most {MAX_REQUESTS} concurrent requests; retry later");
+            return Err(SendError::Unsent(
+                Box::new(request),
+                ApiError::new(ErrorKind::Overloaded, message),
+            ));
         };
         let mut pooled = self.take_idle();
         loop {
@@ -137,7 +141,10 @@ impl Endpoint {
                 Err(mut error) => match error.take_message() {
                     Some(unsent) if is_reused => request = unsent,
                     Some(unsent) => {
-                        return Err(SendError::Unsent(Box::new(unsent), unavailable(error.into_error())));
+                        return Err(SendError::Unsent(
+                            Box::new(unsent),
+                            unavailable(error.into_error()),
+                        ));
                     }
                     None => return Err(SendError::Failed(error.into_error())),
                 },
@@ -149,7 +156,9 @@ impl Endpoint {
     pub async fn monitor(self: Arc<Self>) {
         loop {
             let result = timeout(PROBE_TIMEOUT, self.probe()).await;
-            self.record(result.unwrap_or_else(|_| Err(unavailable("the readiness check timed out"))));
+            self.record(
+                result.unwrap_or_else(|_| Err(unavailable("the readiness check timed out"))),
+            );
             drop(self.unexpired_idle());
             let is_ready = self.problem().is_none();
             sleep(if is_ready { PROBE_INTERVAL_READY } else { PROBE_INTERVAL_NOT_READY }).await;
@@ -176,8 +185,11 @@ impl Endpoint {
             return Ok(());
         };
         let host = format!("localhost:{}", self.target.port);
-        let request = Request::get(path).header(header::HOST, host).header(header::USER_AGENT, "drigs-probe");
-        let request = request.body(Body::empty()).map_err(|error| unavailable(format!("--ready-path: {error}")))?;
+        let request =
+            Request::get(path).header(header::HOST, host).header(header::USER_AGENT, "drigs-probe");
+        let request = request
+            .body(Body::empty())
+            .map_err(|error| unavailable(format!("--ready-path: {error}")))?;
         let response = self.send(request).await.map_err(|error| match error {
             SendError::Unsent(_, error) => error,
             SendError::Failed(error) => unavailable(format!("GET {path} failed: {error}")),
@@ -201,7 +213,10 @@ impl Endpoint {
     async fn connect(&self) -> Result<Connection, ApiError> {
         let stream = TokioIo::new(self.open().await?);
         let (sender, driver) = http1::handshake::<_, Body>(stream).await.map_err(unavailable)?;
-        Ok(Connection { sender, _driver: AbortOnDropHandle::new(tokio::spawn(driver.with_upgrades())) })
+        Ok(Connection {
+            sender,
+            _driver: AbortOnDropHandle::new(tokio::spawn(driver.with_upgrades())),
+        })
     }
 
     fn take_idle(&self) -> Option<Connection> {

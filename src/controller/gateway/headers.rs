@@ -9,13 +9,26 @@ pub const SESSION_COOKIE_PREFIX: &str = "drigs-gateway";
 
 /// Headers that apply to one connection only (RFC 9110, 7.6.1).
 const HOP_BY_HOP: [&str; 9] = [
-    "connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade",
+    "connection",
+    "keep-alive",
+    "proxy-authenticate",
+    "proxy-authorization",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
 ];
 /// Request headers that carry a DRIGS token, claim a client address, or are answered by the gateway itself.
 const NOT_FORWARDED: [&str; 5] = ["authorization", "x-api-key", "forwarded", "x-real-ip", "expect"];
 /// Response headers with which one service could change how a browser treats the dashboard or other services.
 const SITE_WIDE: [&str; 6] = [
-    "alt-svc", "clear-site-data", "nel", "report-to", "service-worker-allowed", "strict-transport-security",
+    "alt-svc",
+    "clear-site-data",
+    "nel",
+    "report-to",
+    "service-worker-allowed",
+    "strict-transport-security",
 ];
 
 /// The URL under which a client addressed a service.
@@ -79,7 +92,8 @@ pub fn rewrite_response(headers: &mut HeaderMap, url: &PublicUrl, port: u16) {
         set(headers, "location", location);
     }
     let lines = headers.get_all(header::SET_COOKIE).iter();
-    let scoped: Vec<HeaderValue> = lines.filter_map(|line| scope_cookie(line, &url.prefix)).collect();
+    let scoped: Vec<HeaderValue> =
+        lines.filter_map(|line| scope_cookie(line, &url.prefix)).collect();
     headers.remove(header::SET_COOKIE);
     for line in scoped {
         headers.append(header::SET_COOKIE, line);

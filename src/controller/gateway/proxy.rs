@@ -93,7 +93,10 @@ impl Proxy {
         }
         parts.uri = rest.parse().map_err(|_| Problem::new(ErrorKind::Invalid, "invalid path"))?;
         parts.version = Version::HTTP_11;
-        let upgrade = parts.extensions.remove::<OnUpgrade>().filter(|_| headers::is_websocket(&parts.headers));
+        let upgrade = parts
+            .extensions
+            .remove::<OnUpgrade>()
+            .filter(|_| headers::is_websocket(&parts.headers));
         headers::rewrite_request(&mut parts.headers, &url, self.peer.address);
 
         let mut response = self.send(Request::from_parts(parts, body), &client, &url).await?;
@@ -102,8 +105,11 @@ impl Proxy {
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Ok(response.map(Body::new));
         }
-        let client = upgrade.ok_or_else(|| bad_gateway(&url, "it switched protocols without being asked"))?;
-        let task = upgrade::on(&mut response).await.map_err(|error| bad_gateway(&url, &error.to_string()))?;
+        let client = upgrade
+            .ok_or_else(|| bad_gateway(&url, "it switched protocols without being asked"))?;
+        let task = upgrade::on(&mut response)
+            .await
+            .map_err(|error| bad_gateway(&url, &error.to_string()))?;
         let (parts, handshake) = response.into_parts();
         self.state().tunnel = Some(Tunnel { client, task, handshake });
         Ok(Response::from_parts(parts, Body::empty()))
@@ -150,7 +156,11 @@ impl Proxy {
                     }
                 }
                 Err(SendError::Failed(error)) => {
-                    let cause = format!("{:#}; see `drigs logs {}`", anyhow::Error::new(error), attempt.task);
+                    let cause = format!(
+                        "{:#}; see `drigs logs {}`",
+                        anyhow::Error::new(error),
+                        attempt.task
+                    );
                     return Err(bad_gateway(url, &cause));
                 }
             }
@@ -182,7 +192,10 @@ fn split_path(uri: &Uri) -> (&str, &str) {
 }
 
 fn bad_gateway(url: &PublicUrl, cause: &str) -> Problem {
-    let detail = format!("the service {} sent no valid response, but may have processed the request: {cause}", url.prefix);
+    let detail = format!(
+        "the service {} sent no valid response, but may have processed the request: {cause}",
+        url.prefix
+    );
     Problem::with(StatusCode::BAD_GATEWAY, detail)
 }
 
@@ -192,7 +205,8 @@ mod tests {
 
     #[test]
     fn the_first_two_segments_name_the_service() {
-        for (prefix, rest) in [("/", ""), ("/a/b", ""), ("/a/b", "?x=/"), ("/a/b", "//c/../%2F?d")] {
+        for (prefix, rest) in [("/", ""), ("/a/b", ""), ("/a/b", "?x=/"), ("/a/b", "//c/../%2F?d")]
+        {
             assert_eq!(split_path(&format!("{prefix}{rest}").parse().unwrap()), (prefix, rest));
         }
     }

@@ -55,7 +55,8 @@ impl Registry {
             let mut previous = std::mem::take(&mut monitors);
             let mut endpoint = |target: Target| {
                 let attempt = target.attempt;
-                let monitor = previous.remove(&attempt).unwrap_or_else(|| start_monitor(target, &relay));
+                let monitor =
+                    previous.remove(&attempt).unwrap_or_else(|| start_monitor(target, &relay));
                 let endpoint = Arc::clone(&monitor.0);
                 monitors.insert(attempt, monitor);
                 endpoint
@@ -118,7 +119,8 @@ impl Registry {
 impl Service {
     /// Chooses the ready task with the fewest requests in progress, other than those in `tried`.
     pub fn pick(&self, tried: &[AttemptId]) -> Option<Arc<Endpoint>> {
-        let mut ready: Vec<_> = self.ready().filter(|it| !tried.contains(&it.target.attempt)).collect();
+        let mut ready: Vec<_> =
+            self.ready().filter(|it| !tried.contains(&it.target.attempt)).collect();
         let first = self.next.fetch_add(1, Ordering::Relaxed).checked_rem(ready.len())?;
         ready.rotate_left(first);
         ready.into_iter().min_by_key(|endpoint| endpoint.active_requests()).cloned()

@@ -34,7 +34,12 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Serves clients forever. Dropping the future closes all connections.
-pub async fn serve(mut listener: TcpListener, tls: Option<Tls>, look_up_uids: bool, auth: Arc<Authenticator>) {
+pub async fn serve(
+    mut listener: TcpListener,
+    tls: Option<Tls>,
+    look_up_uids: bool,
+    auth: Arc<Authenticator>,
+) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -62,7 +67,11 @@ async fn supervise(stream: MaybeTlsStream, proxy: Arc<Proxy>) {
 }
 
 /// Serves a connection's requests, and then its WebSocket if it was upgraded. Sets `was_active` at each read and write.
-async fn serve_connection(stream: MaybeTlsStream, proxy: Arc<Proxy>, was_active: Arc<AtomicBool>) -> anyhow::Result<()> {
+async fn serve_connection(
+    stream: MaybeTlsStream,
+    proxy: Arc<Proxy>,
+    was_active: Arc<AtomicBool>,
+) -> anyhow::Result<()> {
     let mark_active = move |_: &[u8]| was_active.store(true, Ordering::Relaxed);
     let stream = InspectWriter::new(InspectReader::new(stream, mark_active.clone()), mark_active);
     let handler = proxy.clone();
@@ -71,7 +80,10 @@ async fn serve_connection(stream: MaybeTlsStream, proxy: Arc<Proxy>, was_active:
         async move { Ok::<_, Infallible>(proxy.handle(request.map(Body::new)).await.into_response()) }.boxed()
     });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(MAX_BUFFER_BYTES).max_header_size(MAX_BUFFER_BYTES);
+    http.timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(MAX_BUFFER_BYTES)
+        .max_header_size(MAX_BUFFER_BYTES);
     http.serve_connection(TokioIo::new(stream), service).with_upgrades().await?;
     if let Some(Tunnel { client, task, handshake: _handshake }) = proxy.take_tunnel() {
         let (mut client, mut task) = (TokioIo::new(client.await?), TokioIo::new(task));

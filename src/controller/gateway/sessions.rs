@@ -61,7 +61,8 @@ impl Sessions {
             );
             return Err(ApiError::new(ErrorKind::Conflict, message));
         }
-        let cookie = format!("{start}{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
+        let cookie =
+            format!("{start}{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
         let mut sessions = self.by_hash.lock().unwrap_or_else(PoisonError::into_inner);
         sessions.retain(|_, session| session.created.elapsed() < LIFETIME);
         let own = sessions.iter().filter(|(_, other)| other.principal.user() == principal.user());

@@ -23,7 +23,11 @@ impl Gateway {
     ///
     /// # Errors
     /// The address of `--gateway` is unavailable.
-    pub async fn start(config: &Config, controller: &ControllerServices, look_up_uids: bool) -> anyhow::Result<Gateway> {
+    pub async fn start(
+        config: &Config,
+        controller: &ControllerServices,
+        look_up_uids: bool,
+    ) -> anyhow::Result<Gateway> {
         let (raft, registry) = (&controller.replica.raft, controller.service_registry.clone());
         let mut tasks = JoinSet::new();
         tasks.spawn(registry.clone().run(raft.clone(), controller.relay.clone()));
@@ -37,7 +41,9 @@ impl Gateway {
         let has_tls = config.tls.as_ref().is_some_and(|tls| tls.http().is_some());
         let configured_url = config.gateway.gateway_url.clone();
         let url = registry.gateway_url.get_or_init(|| {
-            configured_url.clone().unwrap_or_else(|| default_url(bound, peers.get(&config.id), has_tls))
+            configured_url
+                .clone()
+                .unwrap_or_else(|| default_url(bound, peers.get(&config.id), has_tls))
         });
         info!(listen = %bound, %url, "service gateway started");
         let auth = Arc::new(Authenticator {
