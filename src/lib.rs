@@ -19,6 +19,7 @@ pub mod state;
 
 // Modules that do I/O.
 pub mod api;
+pub mod blob;
 pub mod blocking;
 pub mod cli;
 pub mod controller;

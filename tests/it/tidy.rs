@@ -14,10 +14,11 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("blocking", &[]),
     ("spec", &["model"]),
     ("api", &["model", "state"]),
+    ("blob", &["model", "api"]),
     ("rpc", &["model", "state", "api"]),
     ("store", &["model", "state", "blocking"]),
     ("raft", &["model", "state", "blocking", "api", "rpc", "store"]),
-    ("rest", &["model", "spec", "api", "rpc"]),
+    ("rest", &["model", "spec", "api", "blob", "rpc"]),
     (
         "controller",
         &[
@@ -26,6 +27,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "scheduler",
             "blocking",
             "api",
+            "blob",
             "rpc",
             "store",
             "raft",
@@ -33,9 +35,9 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "telemetry",
         ],
     ),
-    ("worker", &["model", "api", "rpc", "telemetry"]),
+    ("worker", &["model", "api", "blob", "rpc", "telemetry"]),
     ("doctor", &["model", "api", "rpc", "worker"]),
-    ("cli", &["doctor", "model", "spec", "replay", "api", "rpc", "telemetry"]),
+    ("cli", &["doctor", "model", "spec", "replay", "api", "blob", "rpc", "telemetry"]),
     ("telemetry", &[]),
     ("role", &["controller", "worker", "api", "rpc", "model", "telemetry"]),
 ];
