@@ -18,8 +18,8 @@ COPY --from=build /src/target/release/drigs /usr/local/bin/drigs
 ENV USER=drigs DRIGS_DATA_DIR=/var/lib/drigs
 USER drigs
 WORKDIR /home/drigs
-# controller: gRPC, and health and metrics. A worker listens nowhere.
-EXPOSE 7070 8000
+# controller: gRPC, HTTP and the service gateway. A worker listens nowhere.
+EXPOSE 7070 8000 61000
 # A controller then hands over its leadership before it ends.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["drigs"]

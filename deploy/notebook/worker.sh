@@ -2,6 +2,7 @@
 # Lends this machine to a DRIGS cluster for as long as it lasts: a notebook of Kaggle or Colab, or whatever else can not be dialled.
 # It needs no root and only dials out.
 #
+#   DRIGS_JOIN=drigs1_… sh worker.sh      # the join string that `drigs token create --role worker` prints
 #   DRIGS_JOIN=ctl1:7070,ctl2:7070,ctl3:7070 DRIGS_TLS_CA=ca.pem DRIGS_TOKEN=… sh worker.sh
 #
 # DRIGS_TOKEN                      of `drigs token create --role worker`, good for this machine alone
@@ -14,8 +15,12 @@ set -eu
 say() { echo "worker.sh: $*" >&2; }
 fail() { say "$*"; exit 2; }
 
-[ -n "${DRIGS_JOIN:-}" ] || fail "DRIGS_JOIN is not set: name the controllers, host:7070,host:7070"
-[ -n "${DRIGS_TOKEN:-}${DRIGS_TOKEN_FILE:-}" ] || fail "DRIGS_TOKEN is not set: \`drigs token create --role worker\` makes one"
+[ -n "${DRIGS_JOIN:-}" ] || fail "DRIGS_JOIN is not set: set it to the join string from \`drigs token create --role worker\`"
+case $DRIGS_JOIN in
+    *:*) [ -n "${DRIGS_TOKEN:-}${DRIGS_TOKEN_FILE:-}" ] || fail "DRIGS_TOKEN is not set: \`drigs token create --role worker\` makes one" ;;
+    # A join string contains the token.
+    *) [ -z "${GATEWAY:-}" ] || fail "GATEWAY needs DRIGS_JOIN=host:7070,host:7070 and DRIGS_TOKEN instead of a join string" ;;
+esac
 
 home=${DRIGS_HOME:-${TMPDIR:-/tmp}/drigs-$(id -u)}
 mkdir -p "$home"
