@@ -6,14 +6,16 @@ use futures::{TryFutureExt as _, stream::BoxStream};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::blob::Blobs;
+use super::stream::{Duplex, StreamRequest};
 use super::declare::{Answer, CallInfo, CallKind, Consistency, Routing, interrupt};
 use super::error::{ApiError, ErrorKind, Position};
 use super::views::{
-    ClusterView, EventView, GpuView, JobDetail, JobView, LogChunk, QueueView, StatusView, TaskView,
-    TokenView, UsageReport, WorkerView,
+    BlobView, ClusterView, EventView, GpuView, JobDetail, JobView, LogChunk, QueueView, StatusView,
+    StorageUsage, TaskView, TokenView, UsageReport, WorkerView,
 };
 use crate::model::{
-    Explanation, IdempotencyKey, JobId, JobSpec, ParseIdError, Queue,
+    BlobKey, BlobKind, Explanation, IdempotencyKey, JobId, JobSpec, ParseIdError, Queue,
     Role::{self, Admin, User, Viewer},
     RuleChange, Rules, StateSet, TaskId, TaskState, Timestamp, TokenChange, TokenName, UsageBy,
     UserName,
@@ -82,6 +84,12 @@ declare_calls! {
         CallInfo::read(Viewer, "list GPUs", consistency)
     }
 
+    /// Lists the services and their gateways. Also works without a leader.
+    Unary ListServices: fn services(consistency: Consistency) -> super::services::ServiceList {
+        let routing = if *consistency == Consistency::Stale { Routing::Local } else { Routing::PreferLeader };
+        CallInfo { routing, ..CallInfo::read(Viewer, "list services", &Consistency::Stale) }
+    }
+
     Unary ListQueues: fn queues(consistency: Consistency) -> Vec<QueueView> {
         CallInfo::read(Viewer, "list queues", consistency)
     }
@@ -99,6 +107,7 @@ declare_calls! {
     Unary ChangeRules: fn change_rules(change: RuleChange) -> () {
         match change {
             RuleChange::Policy(policy) => CallInfo::write(Admin, "change the policy", policy),
+            RuleChange::Set(setting) => CallInfo::write(Admin, "change settings", setting),
             RuleChange::User { name, .. } => CallInfo::write(Admin, "change quotas", name),
             RuleChange::Book { name, .. } | RuleChange::Unbook { name } => {
                 CallInfo::write(Admin, "change reservations", name)
@@ -118,6 +127,21 @@ declare_calls! {
                 CallInfo::write(Admin, "let workers in", TokenName::of_worker(*worker))
             }
         }
+    }
+
+    /// Lists a job's files, artifacts, checkpoints and logs in the blob store.
+    Unary ListBlobs: fn list_blobs(filter: BlobFilter, consistency: Consistency) -> BlobPage {
+        CallInfo { owned_job: Some(filter.job), ..CallInfo::read(Viewer, "list stored data", consistency) }
+    }
+
+    /// Deletes a finished job's stored data of one kind, or of all kinds.
+    Slow DeleteBlobs: fn delete_blobs(job: JobId, kind: Option<BlobKind>) -> () {
+        CallInfo { owned_job: Some(*job), ..CallInfo::write(User, "delete stored data", job) }
+    }
+
+    /// Returns the storage use of each user who has stored data or an individual quota.
+    Unary ListStorageUsage: fn storage_usage(consistency: Consistency) -> Vec<StorageUsage> {
+        CallInfo::read(Viewer, "read storage usage", consistency)
     }
 
     Unary GetUsage: fn usage(filter: UsageFilter, consistency: Consistency) -> UsageReport {
@@ -173,6 +197,12 @@ pub trait Handler: Send + Sync + 'static {
     fn check_role(&self, _needed: Role, _action: &str) -> Result<(), ApiError> {
         Ok(())
     }
+
+/// Returns the handle for stored job data, for [`Api::blobs`].
+fn blob_service(&self) -> Blobs { Blobs::default() }
+
+/// Opens a byte stream to a running attempt, for [`Api::open_stream`].
+fn handle_stream(&self, _request: StreamRequest) -> Answer<Duplex> { super::stream::unsupported() }
 }
 
 pub type BackupStream = BoxStream<'static, Result<bytes::Bytes, ApiError>>;
@@ -266,6 +296,32 @@ impl TaskFilter {
 pub struct TaskPage {
     pub tasks: Vec<TaskView>,
     pub next: Option<u32>,
+}
+
+/// Selects uploads of one job. An unset field matches every upload.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlobFilter {
+    pub job: JobId,
+    pub kind: Option<BlobKind>,
+    pub task: Option<u32>,
+    /// Pagination cursor: the `next` field of the previous page.
+    pub after: Option<BlobKey>,
+    /// Maximum number of uploads; 1 to 10,000.
+    pub limit: u32,
+}
+
+impl BlobFilter {
+    /// Returns a filter for the first page of a job's uploads, with the largest page size.
+    pub fn new(job: JobId, kind: impl Into<Option<BlobKind>>) -> BlobFilter {
+        BlobFilter { job, kind: kind.into(), task: None, after: None, limit: MAX_PAGE_SIZE }
+    }
+}
+
+/// A page of uploads, sorted by kind, task, attempt and node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlobPage {
+    pub blobs: Vec<BlobView>,
+    pub next: Option<BlobKey>,
 }
 
 /// A job or one of its tasks, written as `12`, `12.3` or `12_3`.

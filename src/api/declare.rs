@@ -204,6 +204,16 @@ macro_rules! declare_calls {
                 Ok(())
             }
 
+            /// Returns a handle for uploading and downloading stored job data.
+            fn blobs(&self) -> Blobs {
+                Blobs::default()
+            }
+
+            /// Opens a byte stream to a running attempt.
+            fn open_stream(&self, _request: StreamRequest) -> Answer<Duplex> {
+                super::stream::unsupported()
+            }
+
             /// Runs a call that is given as a [`Call`] value, and returns the matching [`Reply`].
             fn dispatch(&self, call: Call) -> Answer<Reply> {
                 match call {
@@ -233,6 +243,14 @@ macro_rules! declare_calls {
 
             fn allows(&self, needed: Role, action: &str) -> Result<(), ApiError> {
                 self.check_role(needed, action)
+            }
+
+            fn blobs(&self) -> Blobs {
+                self.blob_service()
+            }
+
+            fn open_stream(&self, request: StreamRequest) -> Answer<Duplex> {
+                self.handle_stream(request)
             }
 
             fn dispatch(&self, call: Call) -> Answer<Reply> {

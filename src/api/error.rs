@@ -45,12 +45,20 @@ impl From<Rejection> for ApiError {
             | Rejection::UnknownTask(..)
             | Rejection::UnknownWorker(_)
             | Rejection::UnknownBooking(_)
-            | Rejection::UnknownToken(_) => ErrorKind::NotFound,
-            Rejection::TokenSpent(_) | Rejection::QueueOfOthers { .. } => ErrorKind::Denied,
+            | Rejection::UnknownToken(_)
+            | Rejection::UnknownSecret { .. } => ErrorKind::NotFound,
+            Rejection::TokenSpent(_)
+            | Rejection::QueueOfOthers { .. }
+            | Rejection::InputOfOthers(_) => ErrorKind::Denied,
             Rejection::UnknownQueue(_)
             | Rejection::QueueClosed(_)
             | Rejection::UnknownDependency(_)
-            | Rejection::BookingInThePast => ErrorKind::Invalid,
+            | Rejection::BookingInThePast
+            | Rejection::FilesFromWorker
+            | Rejection::FilesTooLarge { .. }
+            | Rejection::NoArtifacts(_)
+            | Rejection::TooManyInputs(_)
+            | Rejection::SecretNotSet { .. } => ErrorKind::Invalid,
             Rejection::KeyReused { .. }
             | Rejection::JobFinished(_)
             | Rejection::NothingToRequeue(_)
@@ -74,7 +82,17 @@ impl From<Rejection> for ApiError {
             | Rejection::FilesGone(_)
             | Rejection::TokenNameTaken(_)
             | Rejection::TooManyTokens(_)
-            | Rejection::StaleFeatureLevel(_) => ErrorKind::Conflict,
+            | Rejection::StaleFeatureLevel(_)
+            | Rejection::OverQuota { .. }
+            | Rejection::TooManyBlobs(_)
+            | Rejection::JobUnfinished(_)
+            | Rejection::ArtifactsInUse { .. }
+            | Rejection::FilesExpired(_)
+            | Rejection::ArtifactsGone(_)
+            | Rejection::ServiceNameTaken { .. }
+            | Rejection::TooManySecrets(_)
+            | Rejection::SecretsFull { .. } => ErrorKind::Conflict,
+            Rejection::StaleGcEpoch | Rejection::StaleSecretKey => ErrorKind::Unavailable,
         };
         ApiError::new(kind, rejection.to_string())
     }

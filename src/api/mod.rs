@@ -15,10 +15,14 @@ mod calls;
 mod error;
 mod views;
 
+pub mod blob;
+pub mod exec;
 pub mod json;
 pub mod offline;
 pub mod output;
+pub mod services;
 pub mod stamps;
+pub mod stream;
 
 pub use self::calls::*;
 pub use self::declare::{Answer, CallInfo, CallKind, Consistency, Routing};

@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::error::Position;
 use crate::model::{
-    AttemptId, Bytes, ComputeCapability, Grant, Isolation, JobId, JobSpec, MilliCpus, Queue,
-    TaskState, Timestamp, TokenName, Usage, UsageBy, UserName, WaitReason,
+    AttemptId, BlobKey, BlobRef, Bytes, Capabilities, ComputeCapability, Grant, Isolation, JobId,
+    JobSpec, MilliCpus, Queue, TaskState, Timestamp, TokenName, Usage, UsageBy, UserName,
+    WaitReason, is_default,
 };
 
 /// A summary of a job.
@@ -133,6 +134,9 @@ pub struct WorkerView {
     pub heard_ms_ago: Option<u64>,
     /// The resource limits that the worker enforces on jobs; `None` if it has not reported them.
     pub confinement: Option<Isolation>,
+    /// The optional features that the worker's version supports.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub capabilities: Capabilities,
 }
 
 impl WorkerView {
@@ -334,4 +338,19 @@ pub struct LogChunk {
 pub struct Printed {
     pub from: u64,
     pub at: Timestamp,
+}
+
+/// One upload of a job: its files, or an attempt's artifacts, checkpoint or log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlobView {
+    pub key: BlobKey,
+    pub blob: BlobRef,
+}
+
+/// The size of one user's stored job data, and the quota that applies to it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StorageUsage {
+    pub user: UserName,
+    pub used: Bytes,
+    pub quota: Option<Bytes>,
 }

@@ -93,6 +93,7 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
     line("Labels", workers::labels(&spec.labels).join(" "));
     line("Array", array(detail));
     line("Limits", limits(spec));
+    remote_settings(spec).into_iter().for_each(|(name, value)| line(name, value));
     line("Depends on", dependencies(spec));
     line("Waits for", joined(detail.waits_for.iter()));
     line("Held by", joined(detail.held_by.iter()));
@@ -106,6 +107,25 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
         text.push_str(&tasks(&detail.task_list, gpus, screen));
     }
     text
+}
+
+/// Returns the labelled lines about a job's data transfers, secrets, ports and service. Unused settings have an empty value.
+fn remote_settings(spec: &JobSpec) -> [(&'static str, String); 7] {
+    let remote = spec.remote();
+    let service = remote.service.iter().map(|service| {
+        let callers = if service.shared { "all users" } else { "its owner" };
+        let check = service.ready_path.as_deref().unwrap_or("TCP");
+        format!("{}, for {callers}, readiness check {check}", service.name)
+    });
+    [
+        ("Files", joined(remote.files.iter().map(|tree| tree.size))),
+        ("Inputs", joined(remote.inputs.iter())),
+        ("Artifacts", joined(remote.artifacts.iter().map(|path| quoted(path)))),
+        ("Checkpoints", String::from(if remote.checkpoint_sync { "synced" } else { "" })),
+        ("Secrets", remote.secrets.join(" ")),
+        ("Ports", joined(remote.ports.iter())),
+        ("Service", joined(service)),
+    ]
 }
 
 /// Formats a job's command as the user wrote it, without the shell wrapper that DRIGS adds to run scripts.
@@ -151,6 +171,7 @@ fn worker(worker: &WorkerView, screen: &Screen<'_>) -> String {
     line("Reason", joined(workers::reason(worker).lines()));
     line("Address", worker.address.clone());
     line("Version", worker.version.clone());
+    line("Supports", worker.capabilities.to_string());
     line("CPUs", used(&worker.cpus_used, &worker.cpus));
     line("Memory", used(&worker.memory_used, &worker.memory));
     line("GPUs", used(&worker.gpus_used, &worker.gpus));

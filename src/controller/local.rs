@@ -1,6 +1,7 @@
 //! Handles API calls from this controller's own state. Nothing is forwarded here: the `router` module has already chosen the
 //! controller.
 
+mod blobs;
 mod changes;
 mod jobs;
 mod tasks;
@@ -15,9 +16,10 @@ use crate::api::{
     Answer, ApiError, BackupStream, Call, ErrorKind, GpuView, Handler, Reply, StatusView,
     WorkerView,
 };
-use crate::controller::{
+use crate::controller::{blobs::Storage, 
     audit::AuditLog,
     events::EventFeed,
+    gateway::registry::Registry,
     hub::Sessions,
     leader::SharedPlanner,
     output::OutputReader,
@@ -28,6 +30,8 @@ use crate::controller::{
 #[derive(Debug)]
 pub struct LocalApi {
     pub replica: Replica,
+pub storage: Storage,
+    pub service_registry: Arc<Registry>,
     sessions: Arc<Sessions>,
     changes: Changes,
     jobs: JobQueries,
@@ -51,19 +55,22 @@ impl LocalApi {
         sessions: Arc<Sessions>,
         planner: SharedPlanner,
         audit: AuditLog,
+storage: Storage,
     ) -> Arc<LocalApi> {
         Arc::new(LocalApi {
-            changes: Changes { replica: replica.clone(), sessions: sessions.clone() },
+            service_registry: Arc::default(),
+            changes: Changes { replica: replica.clone(), sessions: sessions.clone(), storage: storage.clone() },
             jobs: JobQueries { replica: replica.clone(), planner },
             output: OutputReader { raft: replica.raft.clone(), sessions: sessions.clone() },
             events: EventFeed { raft: replica.raft.clone(), audit },
             replica,
+storage,
             sessions,
         })
     }
 
     async fn serve(self: Arc<Self>, call: Call) -> Result<Reply, ApiError> {
-        let LocalApi { replica, sessions, changes, jobs, output, events } = &*self;
+        let LocalApi { replica, sessions, changes, jobs, output, events, .. } = &*self;
         let raft = &replica.raft;
         if call.info().read_barrier {
             replica.read_barrier().await?;
@@ -82,6 +89,7 @@ impl LocalApi {
                 Reply::ActOnWorker(changes.act_on_worker(worker, action).await?)
             }
             Call::ListGpus { .. } => Reply::ListGpus(self.list_gpus()),
+            Call::ListServices { .. } => Reply::ListServices(self.service_registry.list(raft)),
             Call::ListQueues { .. } => Reply::ListQueues(raft.read(views::queues)),
             Call::PutQueue { name, queue } => {
                 Reply::PutQueue(changes.put_queue(name, queue).await?)
@@ -92,6 +100,13 @@ impl LocalApi {
             Call::ChangeTokens { change } => {
                 Reply::ChangeTokens(changes.change_tokens(change).await?)
             }
+            Call::ListBlobs { filter, .. } => {
+                Reply::ListBlobs(raft.read(|state| blobs::list(state, &filter))?)
+            }
+            Call::DeleteBlobs { job, kind } => {
+                Reply::DeleteBlobs(blobs::delete(replica, job, kind).await?)
+            }
+            Call::ListStorageUsage { .. } => Reply::ListStorageUsage(raft.read(blobs::usage)),
             Call::GetUsage { filter, .. } => {
                 Reply::GetUsage(usage::report(replica, &sessions.meter, filter).await?)
             }

@@ -5,11 +5,14 @@ use std::collections::BTreeSet;
 
 use crate::controller::lease::{Lease, Leases};
 use crate::model::{
-    Assignment, Attempt, AttemptId, AttemptReport, Backend, LostAfter, Master, PartStatus, Phase,
-    Timestamp, Worker, WorkerId, submit_context,
+    Assignment, Attempt, AttemptId, AttemptReport, Backend, BlobChange, Capabilities, LostAfter,
+    Master, PartStatus, Phase, Timestamp, Worker, WorkerId, submit_context,
 };
 use crate::scheduler::{Planner, View};
 use crate::state::{Command, State};
+
+/// Number of expired uploads after which one reconcile round selects no more jobs for deletion.
+const EXPIRED_PER_ROUND: usize = 512;
 
 /// Limits on the work per reconcile round and on the history kept in memory.
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +54,7 @@ pub fn reconcile(
         }
     }
     retire_jobs(state, limits.finished_jobs, &mut commands);
+    expire_blobs(state, now, &mut commands);
     let plan = planner.plan(state, &view(state, leases, now), limits.placements);
     commands.extend(plan.recalls.into_iter().map(|attempt| Command::RecallAttempt { attempt }));
     let preempted = plan.preemptions.into_iter();
@@ -99,6 +103,17 @@ pub fn vacate_command(state: &State, worker: WorkerId, leaving: bool) -> Option<
 pub fn settle_command(state: &State, worker: WorkerId, settled: bool) -> Option<Command> {
     let row = state.workers.get(&worker).filter(|row| row.estranged && settled)?;
     Some(Command::SettleWorker { worker, epoch: row.epoch })
+}
+
+/// Returns the command that records a worker's capabilities, if it registered before the cluster was upgraded to store them.
+pub(crate) fn capabilities_command(
+    state: &State,
+    worker: WorkerId,
+    capabilities: Capabilities,
+) -> Option<Command> {
+    let row = state.workers.get(&worker).filter(|row| row.capabilities != capabilities)?;
+    let command = Command::SetCapabilities { worker, epoch: row.epoch, capabilities };
+    (state.counters.feature_level >= command.level()).then_some(command)
 }
 
 fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Option<Command> {
@@ -213,6 +228,18 @@ fn retire_jobs(state: &State, keep: usize, commands: &mut Vec<Command>) {
     if excess > 0 {
         let jobs = state.finished().take(excess).map(|(_, job)| job).collect();
         commands.push(Command::RetireJobs { jobs });
+    }
+}
+
+/// Proposes to delete the stored data of jobs that are past their retention period, a limited amount per round.
+fn expire_blobs(state: &State, now: Timestamp, commands: &mut Vec<Command>) {
+    let mut budget = EXPIRED_PER_ROUND;
+    for job in state.expired_jobs(now) {
+        commands.push(Command::ChangeBlobs(BlobChange::Expire { job }));
+        budget -= state.blobs_of(job, None).take(budget).count();
+        if budget == 0 {
+            return;
+        }
     }
 }
 

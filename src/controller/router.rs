@@ -16,6 +16,7 @@ use crate::api::{
     EventPage, Handler, MAX_PAGE_SIZE, Reply, Routing, UsageFilter, UsageReport, new_key,
 };
 use crate::controller::{events, local::LocalApi, replica::unavailable, spans, usage};
+use crate::api::services::ServiceList;
 use crate::raft::{Leadership, NodeId, Raft};
 use crate::rpc::{
     client::{Client, ClientConfig},
@@ -67,6 +68,9 @@ impl Handler for Router {
             }
             Call::GetEvents { filter, consistency: Consistency::Linearizable } => {
                 Box::pin(async move { this.gather_events(filter).await.map(Reply::GetEvents) })
+            }
+            Call::ListServices { consistency: Consistency::Linearizable } => {
+                Box::pin(async move { this.gather_services().await.map(Reply::ListServices) })
             }
             call => self.0.handle(call),
         }
@@ -122,6 +126,21 @@ impl Router {
             }
         }
         Ok(report)
+    }
+
+    /// Lists the services, with the gateways of all controllers that respond.
+    async fn gather_services(&self) -> Result<ServiceList, ApiError> {
+        let services = self.0.services(Consistency::Linearizable).await?.services;
+        let call = Call::ListServices { consistency: Consistency::Stale };
+        let mut gateways = Vec::new();
+        // No controller has the id 0, so all are asked.
+        for (_, reply) in self.0.broadcast(&call, 0).await {
+            if let Some(Reply::ListServices(list)) = reply {
+                gateways.extend(list.gateways);
+            }
+        }
+        gateways.dedup();
+        Ok(ServiceList { gateways, services })
     }
 
     /// Reads cluster events from the leader, or locally if there is no leader, and adds every controller's audit records.

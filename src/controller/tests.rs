@@ -22,9 +22,9 @@ use crate::controller::{
     term::Term, watchdog,
 };
 use crate::model::{
-    AttemptId, Backend, Bytes, EndReason, Ending, Epoch, IdempotencyKey, JobId, JobSpec, MilliCpus,
-    Millis, Placement, Queue, QueueName, Slice, Tail, TaskId, Timestamp, UserName, WorkerId,
-    WorkerName,
+    AttemptId, Backend, Bytes, Capabilities, EndReason, Ending, Epoch, IdempotencyKey, JobId,
+    JobSpec, MilliCpus, Millis, Placement, Queue, QueueName, Slice, Tail, TaskId, Timestamp,
+    UserName, WorkerId, WorkerName,
 };
 use crate::raft::{self, Fatal, Raft};
 use crate::state::{Command, FEATURE_LEVEL, RegisterWorker, SubmitJob, Target};
@@ -107,6 +107,7 @@ impl TestNode {
             lease: None,
             topology: None,
             leaves_at: None,
+            capabilities: Capabilities::NONE,
         };
         self.run(Command::RegisterWorker(registration)).await;
     }

@@ -224,6 +224,7 @@ pub fn worker(
         running,
         labels: row.labels.clone(),
         ephemeral: row.ephemeral,
+        capabilities: row.capabilities,
         registered_at: row.registered_at,
         heard_ms_ago: live
             .map(|live| u64::try_from(live.last_report.elapsed().as_millis()).unwrap_or(u64::MAX))

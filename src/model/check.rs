@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::model::{
     Backend, Bytes, Container, Files, GpuRequest, Grant, JobId, JobSpec, Launcher, Layout,
-    LostAfter, MilliCpus, Millis, Notice, Queue, RetryCause, RuleChange, TokenName,
+    LostAfter, MilliCpus, Millis, Notice, Queue, RetryCause, RuleChange, Setting, TokenName,
 };
 
 /// A validation error in one field.
@@ -17,7 +17,10 @@ pub struct SpecError {
     pub message: String,
 }
 
-type Check = Result<(), SpecError>;
+pub(super) type Check = Result<(), SpecError>;
+
+pub(super) const FILES_WITH_WORKING_DIR: &str =
+    "cannot be combined with `working_dir`; the job runs in a copy of the uploaded files";
 
 impl JobSpec {
     /// Maximum combined size of a spec's command, environment, labels and volumes, in bytes.
@@ -53,6 +56,7 @@ impl JobSpec {
             check_path("working_dir", dir)?;
         }
         self.check_files()?;
+        self.check_remote()?;
         self.check_container()?;
         self.check_distribution()?;
         self.check_times()?;
@@ -193,10 +197,7 @@ impl JobSpec {
         }
         match (&files.packed, &self.working_dir) {
             (None, _) => invalid("files", "the request does not include the file archive"),
-            (Some(_), Some(_)) => invalid(
-                "files",
-                "cannot be combined with `working_dir`; the job runs in a copy of the uploaded files",
-            ),
+            (Some(_), Some(_)) => invalid("files", FILES_WITH_WORKING_DIR),
             (Some(_), None) => Ok(()),
         }
     }
@@ -250,7 +251,10 @@ impl JobSpec {
             return invalid("checkpoint", "the checkpoint interval must be longer than 0");
         }
         if let Some(dir) = &checkpoint.dir {
-            check_path("checkpoint_dir", dir)?;
+            match self.remote().checkpoint_sync && !dir.starts_with('/') {
+                true => Self::check_relative_checkpoint_dir(dir)?,
+                false => check_path("checkpoint_dir", dir)?,
+            }
         }
         let Some(Notice { signal, before }) = checkpoint.notice else { return Ok(()) };
         let error = |message: String| invalid("checkpoint_signal", message);
@@ -461,6 +465,7 @@ impl RuleChange {
     pub fn check(&self) -> Check {
         match self {
             RuleChange::Policy(_) | RuleChange::Unbook { .. } => Ok(()),
+            RuleChange::Set(setting) => check_setting(setting),
             RuleChange::User { name, rule } => {
                 check_user(name.as_str())?;
                 check_weight(rule.weight)
@@ -470,6 +475,17 @@ impl RuleChange {
                 booking.users.iter().try_for_each(|user| check_user(user.as_str()))
             }
         }
+    }
+}
+
+fn check_setting(setting: &Setting) -> Check {
+    match setting {
+        Setting::StorageQuota { user, .. } => {
+            user.iter().try_for_each(|user| check_user(user.as_str()))
+        }
+        Setting::Retention(Millis(0)) => invalid("retention", "must be longer than 0"),
+        Setting::MaxFilesSize(Bytes(0)) => invalid("max_files_size", "must be greater than 0"),
+        Setting::Retention(_) | Setting::MaxFilesSize(_) | Setting::PrivateJobs(_) => Ok(()),
     }
 }
 
@@ -505,7 +521,7 @@ fn check_label(key: &str, value: &str) -> Check {
 }
 
 /// Describes the first control character in `text` other than a tab.
-fn find_control(text: &str) -> Option<&'static str> {
+pub(super) fn find_control(text: &str) -> Option<&'static str> {
     text.chars().find(|c| c.is_control() && *c != '\t').map(|c| match c {
         '\0' => "NUL byte",
         '\n' | '\r' => "line break",
@@ -520,7 +536,7 @@ fn at_most<T: PartialOrd + std::fmt::Display>(field: &'static str, value: T, max
     }
 }
 
-fn invalid(field: &'static str, message: impl Into<String>) -> Check {
+pub(super) fn invalid(field: &'static str, message: impl Into<String>) -> Check {
     Err(SpecError { field, message: message.into() })
 }
 

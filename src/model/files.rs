@@ -12,7 +12,7 @@ pub struct Files {
     /// The archive's BLAKE3 hash, in hexadecimal.
     pub hash: String,
     pub size: Bytes,
-    /// The zstd-compressed tar archive. `None` after the job has finished, and in responses that only describe the job.
+    /// The zstd-compressed tar archive. `None` once it was deleted after the job finished, and in responses that only describe the job.
     #[serde(skip)]
     pub packed: Option<bytes::Bytes>,
 }

@@ -6,7 +6,10 @@ mod encoding;
 mod allocation;
 mod assignment;
 mod attempt;
+mod blob;
+mod capabilities;
 mod check;
+mod check_remote;
 mod cluster_event;
 mod explanation;
 mod files;
@@ -19,7 +22,10 @@ mod key;
 pub mod lineage;
 mod policy;
 mod queue;
+mod remote;
 mod rules;
+mod secret;
+mod settings;
 mod spec;
 mod state_set;
 pub mod submit_context;
@@ -37,7 +43,12 @@ pub use self::assignment::{
 pub use self::attempt::{
     Attempt, EndReason, Ending, Part, PartStatus, StopReason, Tail, Task, TaskState, TaskStatus,
 };
+pub use self::blob::{
+    BlobChange, BlobCommit, BlobHash, BlobKey, BlobKind, BlobRef, Downloads, InputTree, TreeRef,
+};
+pub use self::capabilities::Capabilities;
 pub use self::check::{SpecError, check_queue, check_token, check_user};
+pub use self::check_remote::check_secret_name;
 pub use self::cluster_event::{ClusterEvent, EventKind, Note};
 pub(crate) use self::encoding::is_default;
 pub use self::explanation::{Explanation, WaitReason};
@@ -53,7 +64,10 @@ pub use self::job::{FirstFailure, GpuFaults, Hold, Job};
 pub use self::key::IdempotencyKey;
 pub use self::policy::{ParsePolicyError, PlacementRule, Policy, QueueOrder};
 pub use self::queue::Queue;
+pub use self::remote::{Input, Remote, Service};
 pub use self::rules::{Reservation, RuleChange, Rules, UserRule};
+pub use self::secret::{Secret, SecretChange, SecretId};
+pub use self::settings::{Setting, Settings};
 pub(crate) use self::spec::ShortSpec;
 pub use self::spec::{
     Array, Backend, Checkpoint, Container, Dependency, DependencyKind, Distribution, GpuRequest,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Policy, Timestamp, UserName, WorkerId};
+use crate::model::{Policy, Setting, Settings, Timestamp, UserName, WorkerId, is_default};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rules {
@@ -15,6 +15,8 @@ pub struct Rules {
     pub users: BTreeMap<UserName, UserRule>,
     #[serde(default)]
     pub bookings: BTreeMap<String, Reservation>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub settings: Settings,
 }
 
 /// One user's GPU quota and fair-share weight.
@@ -43,7 +45,7 @@ fn raw_millis<S: serde::Serializer>(time: &Timestamp, to: S) -> Result<S::Ok, S:
     to.serialize_u64(time.0)
 }
 
-/// A change to the policy, a user quota or a reservation.
+/// A change to the policy, a user quota, a reservation or a setting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RuleChange {
     Policy(Policy),
@@ -59,6 +61,8 @@ pub enum RuleChange {
     Unbook {
         name: String,
     },
+    /// Changes a storage or privacy setting.
+    Set(Setting),
 }
 
 impl Default for UserRule {

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Bytes, ComputeCapability, Files, Gpu, IndexSet, JobId, MilliCpus, Millis, QueueName, Timestamp,
-    is_default,
+    Bytes, Capabilities, ComputeCapability, Files, Gpu, IndexSet, JobId, MilliCpus, Millis,
+    QueueName, Remote, Timestamp, is_default, remote::EMPTY,
 };
 
 /// A complete job specification. Rarely used fields are boxed, because millions of specs can be in memory.
@@ -42,9 +42,12 @@ pub struct JobSpec {
     /// Whether the job can be preempted and requeued.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub preemptible: bool,
-    /// Uploaded files. The job runs in a copy of them.
+    /// A small upload that is sent inline with the job, instead of through the blob store. The job runs in a copy of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<Box<Files>>,
+    /// Data transfers, secrets, ports and the service. `None` if the job uses none of them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remote: Option<Box<Remote>>,
 }
 
 /// The compact stored form of a [`JobSpec`], which omits default values. It is used once the cluster's feature level (the version
@@ -97,6 +100,8 @@ pub(crate) struct ShortSpec {
     preemptible: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     files: Option<Box<Files>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    remote: Option<Box<Remote>>,
 }
 
 /// The resources that a job requests per node.
@@ -327,6 +332,35 @@ impl JobSpec {
         spec
     }
 
+    /// Returns the job's data transfers, secrets, ports and service, which are all empty for most jobs.
+    pub fn remote(&self) -> &Remote {
+        self.remote.as_deref().unwrap_or(&EMPTY)
+    }
+
+    pub fn remote_mut(&mut self) -> &mut Remote {
+        self.remote.get_or_insert_default()
+    }
+
+    /// Whether the job runs in a copy of uploaded files, sent either inline or through the blob store.
+    pub fn has_files(&self) -> bool {
+        self.files.is_some() || self.remote().files.is_some()
+    }
+
+    /// Returns the features that a worker must support to run the job.
+    pub fn required_capabilities(&self) -> Capabilities {
+        self.remote.as_deref().map_or(Capabilities::NONE, Remote::required_capabilities)
+    }
+
+    /// Adds an `afterok` dependency on each job whose artifacts are an input, unless there is already a dependency on that job.
+    pub(crate) fn depend_on_inputs(&mut self) {
+        let Some(remote) = &self.remote else { return };
+        let mut awaited: BTreeSet<JobId> = self.dependencies.iter().map(|it| it.job).collect();
+        let sources =
+            remote.inputs.iter().map(|input| input.job).filter(|job| awaited.insert(*job));
+        self.dependencies
+            .extend(sources.map(|job| Dependency { kind: DependencyKind::AfterOk, job }));
+    }
+
     /// Whether the job runs in containers. The native backend ignores the image.
     pub fn uses_container(&self) -> bool {
         match self.backend {
@@ -424,6 +458,7 @@ impl Default for JobSpec {
             labels: BTreeMap::new(),
             preemptible: false,
             files: None,
+            remote: None,
         }
     }
 }

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::model::{
-    Backend, Bytes, Epoch, Gpu, GpuUuid, LostAfter, MilliCpus, Millis, Timestamp, WorkerName,
-    is_default, topology::Topology,
+    Backend, Bytes, Capabilities, Epoch, Gpu, GpuUuid, LostAfter, MilliCpus, Millis, Timestamp,
+    WorkerName, is_default, topology::Topology,
 };
 
 /// A registered worker in the replicated state.
@@ -42,6 +42,9 @@ pub struct Worker {
     /// earlier leader's longer lease. Zero in clusters below feature level 3, which do not store it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lease: Millis,
+    /// The optional features that the worker's version supports. Empty in clusters below feature level 9.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub capabilities: Capabilities,
 }
 
 /// The resource isolation that a worker reports for its jobs.

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use crate::{
     model::{
-        AttemptId, Backend, EndReason, Ending, Epoch, Gpu, GpuGrant, GpuHealth, GpuUuid,
+        AttemptId, Backend,Capabilities, EndReason, Ending, Epoch, Gpu, GpuGrant, GpuHealth, GpuUuid,
         IdempotencyKey, JobId, Millis, Policy, Queue, QueueName, RuleChange, Slice, TaskId,
         Timestamp, WorkerName,
     },
@@ -356,6 +356,7 @@ fn registration((number, machine): (u128, &Machine)) -> RegisterWorker {
         lease: None,
         topology: None,
         leaves_at: None,
+        capabilities: Capabilities::NONE,
     }
 }
 

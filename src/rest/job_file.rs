@@ -74,9 +74,11 @@ fn with_key(object: ObjectBuilder, name: &str, kind: Kind, help: &str) -> Object
         Kind::Text => typed(Type::String),
         Kind::TextMap => map().additional_properties(Some(String::schema())),
         Kind::IntegerMap => map().additional_properties(Some(i64::schema())),
-        Kind::TextList => {
+        Kind::TextList | Kind::CountList => {
+            let item =
+                if matches!(kind, Kind::TextList) { String::schema() } else { u32::schema() };
             let list = ArrayBuilder::new().schema_type(nullable(Type::Array));
-            return object.property(name, list.items(String::schema()).description(Some(help)));
+            return object.property(name, list.items(item).description(Some(help)));
         }
         Kind::Named(schema) => {
             let mut target = Ref::from_schema_name(schema);

@@ -5,7 +5,7 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher},
 };
 
-use crate::model::{Backend, Bytes, Gpu, JobSpec, Layout, Request, Worker};
+use crate::model::{Backend, Bytes, Capabilities, Gpu, JobSpec, Layout, Request, Worker};
 
 /// Name of the label that dedicates a worker to certain jobs, like a Kubernetes taint. A worker labelled `taint=x` accepts only
 /// jobs labelled `taint=x`. Those jobs may also run on untainted workers.
@@ -26,6 +26,8 @@ pub(super) struct JobClass {
     /// Whether the job is a distributed job whose ranks run in containers.
     pub containerized: bool,
     pub labels: BTreeMap<String, String>,
+    /// The features that the worker's version must support.
+    pub capabilities: Capabilities,
 }
 
 /// Hash that identifies a job class. Never stored or sent to another process.
@@ -37,6 +39,10 @@ impl ClassId {
         let mut hasher = DefaultHasher::new();
         (&spec.request, spec.layout, spec.backend, containerized(spec), &spec.labels)
             .hash(&mut hasher);
+        let capabilities = spec.required_capabilities();
+        if capabilities != Capabilities::NONE {
+            capabilities.hash(&mut hasher);
+        }
         ClassId(hasher.finish())
     }
 
@@ -54,6 +60,7 @@ impl JobClass {
             backend: spec.backend,
             containerized: containerized(spec),
             labels: spec.labels.clone(),
+            capabilities: spec.required_capabilities(),
         }
     }
 
@@ -62,6 +69,7 @@ impl JobClass {
             && self.layout == spec.layout
             && (self.backend, self.containerized) == (spec.backend, containerized(spec))
             && self.labels == spec.labels
+            && self.capabilities == spec.required_capabilities()
     }
 
     /// Returns the minimum number of workers that one task runs on at once.
@@ -77,8 +85,13 @@ impl JobClass {
         u64::from(self.request.gpus.count) * self.nodes() as u64
     }
 
-    /// Whether the worker's backends, labels and taint allow jobs with these requirements, regardless of free resources.
+    /// Whether the worker's version, backends, labels and taint allow jobs of this class, regardless of free resources.
     pub fn admits(&self, worker: &Worker) -> bool {
+        worker.capabilities.contains(self.capabilities) && self.admits_if_upgraded(worker)
+    }
+
+    /// Whether the worker's backends, labels and taint allow jobs of this class, regardless of its version.
+    pub fn admits_if_upgraded(&self, worker: &Worker) -> bool {
         self.missing_backend(worker).is_none()
             && self.missing_label(worker).is_none()
             && self.taint(worker).is_none()

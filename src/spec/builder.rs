@@ -53,6 +53,7 @@ pub enum Kind {
     Number,
     Text,
     TextList,
+    CountList,
     TextMap,
     IntegerMap,
     /// A reference to the OpenAPI schema with this name.
@@ -135,6 +136,24 @@ impl<D: 'static, S: 'static> Builder<D, S> {
             parse(text).map(|item| member(draft).extend([item]))
         })
         .clap(|arg| arg.action(ArgAction::Append))
+    }
+
+    /// Declares a job file key that takes one value or a list of them. `parse` converts each value.
+    pub fn list_key<T: 'static>(
+        self,
+        path: &'static str,
+        kind: Kind,
+        parse: fn(&str) -> Parsed<T>,
+    ) -> Self
+    where
+        S: Extend<T>,
+    {
+        let member = self.member;
+        self.custom_key(path, kind, move |draft, node| {
+            node.items()
+                .iter()
+                .try_for_each(|item| item.parse(parse).map(|item| member(draft).extend([item])))
+        })
     }
 
     /// Changes the clap settings of the most recently added flag.

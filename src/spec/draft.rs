@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use crate::model::{
     Backend, Files, JobSpec, Launcher, Layout, Timestamp, submit_context::SUBMIT_DIR,
 };
-use crate::spec::{Draft, InputError, Span, builder::Merge, fields::FIELDS, files};
+use crate::spec::{Draft, InputError, Span, builder::Merge, fields::FIELDS, files, remote};
 
 /// The context for resolving relative times and paths in a submission.
 #[derive(Clone, Debug)]
@@ -43,6 +43,9 @@ impl Draft {
             if spec.container.is_some() && self.container.image.is_none() {
                 return Err(self.error(field.name, "requires a container image"));
             }
+            if spec.remote().service.is_some() && self.remote.service.is_none() {
+                return Err(self.error(field.name, "requires a service name (--service)"));
+            }
         }
         if self.retry_on.is_some() && self.retry_max.is_none() {
             let message = "requires a retry count; add `--retry 3`, or `max: 3` in a job file";
@@ -63,6 +66,9 @@ impl Draft {
             let variables = slurm.variables(&spec, spec.env.get(SUBMIT_DIR));
             spec.env = Merge::merge(spec.env, variables);
         }
+        spec.depend_on_inputs();
+        // `--export ALL` may have copied a variable that is also a secret. Its value must not be stored in the clear.
+        spec.env.retain(|name, _| !self.remote.secrets.contains(name));
         spec.check().map_err(|error| self.error(error.field, error.message))?;
         Ok(spec)
     }
@@ -131,7 +137,11 @@ impl Draft {
             spec.working_dir = Some(absolute(path, directory).map_err(at("working_dir"))?);
         }
         if let Some(path) = &self.checkpoint.dir {
-            let path = absolute(path, directory).map_err(at("checkpoint_dir"))?;
+            // The submitter's directory may not exist on the workers to which checkpoints are synced.
+            let is_relative = spec.remote().checkpoint_sync && !path.starts_with('/');
+            let path =
+                if is_relative { remote::relative_path(path) } else { absolute(path, directory) };
+            let path = path.map_err(at("checkpoint_dir"))?;
             spec.checkpoint.get_or_insert_default().dir = Some(path);
         }
         if let Some(directory) = directory {
@@ -171,7 +181,7 @@ fn default_name(command: &[String]) -> String {
     file.unwrap_or("job").chars().take(64).collect()
 }
 
-fn absolute(path: &str, directory: Option<&str>) -> Result<String, String> {
+pub(crate) fn absolute(path: &str, directory: Option<&str>) -> Result<String, String> {
     if directory.is_none() && !path.starts_with('/') {
         return Err(format!("`{path}` is not an absolute path"));
     }

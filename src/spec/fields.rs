@@ -17,8 +17,9 @@ use clap::ArgAction;
 use serde_json::json;
 
 use crate::model::{
-    Array, Backend, Bytes, ComputeCapability, Container, Dependency, JobSpec, Launcher, LostAfter,
-    MilliCpus, Millis, Notice, Pull, QueueName, RetryCause, submit_context::Export,
+    Array, Backend, Bytes, ComputeCapability, Container, Dependency, Input, JobSpec, Launcher,
+    LostAfter, MilliCpus, Millis, Notice, Pull, QueueName, RetryCause, TreeRef,
+    submit_context::Export,
 };
 use crate::spec::{
     InputError, Span,
@@ -26,6 +27,7 @@ use crate::spec::{
     entrypoint::Entrypoint,
     format,
     node::{Node, Value},
+    remote,
     slurm::Slurm,
     value::{self, Begin, Gpus, Nodes, Parsed},
 };
@@ -34,6 +36,8 @@ use crate::spec::{
 const JOB: &str = "Job";
 const RESOURCES: &str = "Resources";
 const EXECUTION: &str = "Execution";
+const DATA: &str = "Data and secrets";
+const NETWORK: &str = "Ports and services";
 const CONTAINER: &str = "Container";
 const LIMITS: &str = "Time limits and failure handling";
 
@@ -227,6 +231,7 @@ job_fields! {
         distribution: DistributionDraft;
         container: ContainerDraft;
         checkpoint: CheckpointDraft;
+        remote: RemoteDraft;
         /// Slurm settings, if the job is a script with `#SBATCH` lines.
         slurm: Option<Slurm>;
         /// Maps each job field's name to the flag or line that set it, so that a validation error can point there.
@@ -321,6 +326,62 @@ job_fields! {
             .key("checkpoint.signal", Kind::Text, value::checkpoint_signal)
             .write(|spec| json!(spec.checkpoint.as_ref().and_then(|it| it.notice).map(format::checkpoint_signal)))
             .apply(|spec, signal| spec.checkpoint.get_or_insert_default().notice = Some(signal));
+    }
+
+    struct RemoteDraft in |draft| &mut draft.remote => {
+        /// The handle of files that were already uploaded. The job runs in a copy of them.
+        files: Option<TreeRef> => named("files_handle")
+            .key("files_handle", Kind::Text, remote::files_handle)
+            .write_some(|spec| Some(json!(spec.remote().files?.to_string())))
+            .apply(|spec, tree| spec.remote_mut().files = Some(tree));
+        /// File or directory to store when the job ends, relative to its working directory (repeatable).
+        artifacts: Vec<String> => repeated_flag(DATA, "--artifacts PATH", remote::relative_path)
+            .list_key("artifacts", Kind::TextList, remote::relative_path)
+            .write_some(|spec| remote::text_list(&spec.remote().artifacts))
+            .apply(|spec, path| spec.remote_mut().artifacts.push(path));
+        /// Wait for one of your jobs and download its artifacts, by default into inputs/JOB (repeatable).
+        inputs: Vec<Input> => repeated_flag(DATA, "--input JOB[:PATH][=DIR]", remote::input)
+            .list_key("inputs", Kind::TextList, remote::input)
+            .write_some(|spec| remote::text_list(&spec.remote().inputs))
+            .apply(|spec, input| spec.remote_mut().inputs.push(input));
+        /// Upload complete checkpoints, and restore the newest on the next worker.
+        checkpoint_sync: Option<bool> => flag(DATA, "--checkpoint-sync", value::switch)
+            .node_key("checkpoint.sync", Kind::Bool, Node::boolean)
+            .write_some(|spec| spec.remote().checkpoint_sync.then(|| json!(true)))
+            .apply(set_checkpoint_sync);
+        /// Secret from `drigs secret set` to pass as an environment variable (repeatable).
+        secrets: Vec<String> => repeated_flag(DATA, "--secret NAME", value::text)
+            .list_key("secrets", Kind::TextList, value::text)
+            .write_some(|spec| remote::text_list(&spec.remote().secrets))
+            .apply(|spec, name| spec.remote_mut().secrets.push(name));
+        /// TCP port on which the job listens (repeatable). A service uses the first.
+        ports: Vec<u16> => repeated_flag(NETWORK, "--port N", value::port)
+            .list_key("ports", Kind::CountList, value::port)
+            .write_some(|spec| (!spec.remote().ports.is_empty()).then(|| json!(spec.remote().ports)))
+            .apply(|spec, port| spec.remote_mut().ports.push(port));
+        /// Give the job's HTTP server a stable URL. The server must listen on DRIGS_SERVICE_PORT.
+        service: Option<String> => flag(NETWORK, "--service NAME", value::text)
+            .key("service", Kind::Text, value::text)
+            .key("service.name", Kind::Text, value::text)
+            .write_some(|spec| Some(json!(spec.remote().service.as_ref()?.name)))
+            .apply(|spec, name| spec.remote_mut().service.get_or_insert_default().name = name);
+        /// HTTP path of the service's readiness check, such as /health. Defaults to a TCP check.
+        ready_path: Option<String> => flag(NETWORK, "--ready-path PATH", value::text)
+            .key("service.ready_path", Kind::Text, value::text)
+            .write_some(|spec| Some(json!(spec.remote().service.as_ref()?.ready_path)))
+            .apply(|spec, path| spec.remote_mut().service.get_or_insert_default().ready_path = Some(path));
+        /// Let all users of the cluster call the service, instead of only its owner and admins.
+        service_shared: Option<bool> => flag(NETWORK, "--service-shared", value::switch)
+            .node_key("service.shared", Kind::Bool, Node::boolean)
+            .write_some(|spec| Some(json!(spec.remote().service.as_ref()?.shared)))
+            .apply(|spec, shared| spec.remote_mut().service.get_or_insert_default().shared = shared);
+    }
+}
+
+fn set_checkpoint_sync(spec: &mut JobSpec, enabled: bool) {
+    if enabled {
+        spec.remote_mut().checkpoint_sync = true;
+        spec.checkpoint.get_or_insert_default();
     }
 }
 

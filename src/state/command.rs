@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::model::{
-    AttemptId, Backend, Bytes, Ending, Epoch, Gpu, IdempotencyKey, JobId, JobSpec, Launcher,
-    MilliCpus, Millis, Placement, Queue, QueueName, RetryCause, RuleChange, StateSet, TaskId,
-    Timestamp, TokenChange, UserName, WorkerId, WorkerName, topology::Topology,
+    AttemptId, Backend, BlobChange, Bytes, Capabilities, Ending, Epoch, Gpu, IdempotencyKey, JobId,
+    JobSpec, Launcher, MilliCpus, Millis, Placement, Queue, QueueName, RetryCause, RuleChange,
+    SecretChange, StateSet, TaskId, Timestamp, TokenChange, UserName, WorkerId, WorkerName,
+    topology::Topology,
 };
 
 /// One Raft log entry: commands that were proposed together. The proposer's leadership is checked once for all of them.
@@ -23,6 +24,12 @@ pub struct Batch {
 pub enum Command {
     // Requests from users.
     SubmitJob(Box<SubmitJob>),
+    /// Submits a job whose files are in the blob store. `gc_epoch` is the garbage collection epoch from before the leader verified
+    /// the files. The submission is rejected if a collection has started since.
+    SubmitJobWithFiles {
+        submission: Box<SubmitJob>,
+        gc_epoch: u64,
+    },
     CancelTasks {
         target: Target,
         by: UserName,
@@ -57,6 +64,12 @@ pub enum Command {
 
     // Reports from workers.
     RegisterWorker(RegisterWorker),
+    /// Records the capabilities of a worker that registered before the cluster's feature level allowed storing them.
+    SetCapabilities {
+        worker: WorkerId,
+        epoch: Epoch,
+        capabilities: Capabilities,
+    },
     StartPart {
         attempt: AttemptId,
         worker: WorkerId,
@@ -125,6 +138,8 @@ pub enum Command {
     },
     ChangeRules(RuleChange),
     ChangeTokens(TokenChange),
+    ChangeBlobs(BlobChange),
+    ChangeSecrets(SecretChange),
     /// Marks the point at which the cluster was recovered or restored from a backup. Log entries may have been lost, so existing
     /// jobs are not placed until all workers have confirmed what they run.
     BeginGeneration {
@@ -177,12 +192,18 @@ pub struct RegisterWorker {
     /// The links between the worker's GPUs. Cleared in clusters below feature level 3, which do not support this field.
     pub topology: Option<Topology>,
     pub leaves_at: Option<Timestamp>,
+    /// The optional features that the worker's version supports.
+    #[serde(default)]
+    pub capabilities: Capabilities,
 }
 
 impl RegisterWorker {
     /// Returns the worker's registration without the fields that a cluster at feature level `level` cannot store yet: the GPU
-    /// topology and the announced shutdown time.
-    pub fn for_level(self, level: u32) -> Self {
+    /// topology, the announced shutdown time and the capabilities.
+    pub fn for_level(mut self, level: u32) -> Self {
+        if level < REMOTE_LEVEL {
+            self.capabilities = Capabilities::NONE;
+        }
         match level >= RULES {
             true => self,
             false => RegisterWorker { topology: None, leaves_at: None, ..self },
@@ -196,6 +217,12 @@ impl Command {
         match self {
             Command::Once { command, .. } => command.level(),
             Command::SubmitJob(submission) => spec_level(&submission.spec),
+            Command::SubmitJobWithFiles { .. }
+            | Command::SetCapabilities { .. }
+            | Command::ChangeBlobs(_)
+            | Command::ChangeSecrets(_)
+            | Command::ChangeRules(RuleChange::Set(_)) => REMOTE_LEVEL,
+            Command::RegisterWorker(it) if it.capabilities != Capabilities::NONE => REMOTE_LEVEL,
             Command::CancelInStates { .. } => CANCEL_BY_STATE,
             Command::VacateWorker { .. } => CHECKPOINT_SIGNALS,
             Command::ChangeTokens(_) => TOKENS,
@@ -222,6 +249,7 @@ fn spec_level(spec: &JobSpec) -> u32 {
         (OOM_CAUSES, spec.retry.vram_percent.is_some()),
         (OOM_CAUSES, oom_causes.iter().any(|cause| spec.retry.on.contains(cause))),
         (CONTAINER_OPTIONS, spec.container.as_ref().is_some_and(|it| it.is_tuned())),
+        (REMOTE_LEVEL, spec.remote.is_some()),
     ];
     features.into_iter().filter_map(|(level, is_used)| is_used.then_some(level)).max().unwrap_or(1)
 }
@@ -242,7 +270,9 @@ fn spec_level(spec: &JobSpec) -> u32 {
 ///   number their attempts from 1 after a restore or recovery. A long run resets a task's count of cluster-caused failures.
 /// - 8: a requeued job waits for its dependencies again, workers measure run times, and tasks can be cancelled by state. A job
 ///   fails at its second GPU fault. A multi-node job reports a failed machine in preference to errors on its other nodes.
-pub const FEATURE_LEVEL: u32 = 8;
+/// - 9: the blob store, artifacts, inputs, synced checkpoints, secrets, services, worker capabilities, and storage and privacy
+///   settings. A finished job with uploaded files can be requeued. A failed deletion of a reservation changes nothing.
+pub const FEATURE_LEVEL: u32 = 9;
 
 /// First feature level with scheduling policies, quotas, reservations and preemption.
 pub(super) const RULES: u32 = 3;
@@ -280,6 +310,12 @@ pub(super) const GPU_FAULT_LIMIT: u32 = 8;
 /// First feature level at which a multi-node job's failure is blamed on a broken machine (a lost node, GPU fault or dead
 /// supervisor process), instead of on the resulting errors on its other nodes.
 pub(super) const MACHINE_FAULT_FIRST: u32 = 8;
+/// First feature level with the blob store, secrets, services and worker capabilities.
+pub const REMOTE_LEVEL: u32 = 9;
+/// First feature level at which a job's inline files are kept after it finishes, so that it can be requeued.
+pub(super) const REQUEUE_FILES: u32 = 9;
+/// First feature level at which a rejected deletion of a reservation does not drop the expired reservations.
+pub(super) const ATOMIC_UNBOOK: u32 = 9;
 
 impl Target {
     pub fn job(self) -> JobId {

@@ -135,4 +135,54 @@ pub enum Rejection {
         "feature level {0} is not above the current level of the cluster, which can only be raised"
     )]
     StaleFeatureLevel(u32),
+    #[error("garbage collection started while the upload was being verified; retry")]
+    StaleGcEpoch,
+    #[error("a worker cannot replace the files that were submitted with a job")]
+    FilesFromWorker,
+    #[error(
+        "--files is {size}; the limit is {limit}. Leave out data files, or ask an admin to raise the limit"
+    )]
+    FilesTooLarge { size: Bytes, limit: Bytes },
+    #[error(
+        "storage quota exceeded: {user} uses {used} of {quota}, and this upload is {size}; free space with `drigs storage delete JOB`, or ask an admin for a larger quota"
+    )]
+    OverQuota { user: UserName, size: Bytes, used: Bytes, quota: Bytes },
+    #[error(
+        "storage is full: the cluster keeps at most {0} uploads; free some with `drigs storage delete JOB`"
+    )]
+    TooManyBlobs(usize),
+    #[error("job {0} has not finished; wait for it or cancel it before deleting its data")]
+    JobUnfinished(JobId),
+    #[error("the artifacts of job {job} are an input of job {by}; wait for job {by} or cancel it")]
+    ArtifactsInUse { job: JobId, by: JobId },
+    #[error("the uploaded files of job {0} have expired or were deleted; submit the job again")]
+    FilesExpired(JobId),
+    #[error(
+        "--input: job {0} has no stored artifacts; they have expired, were deleted or were never uploaded. Run that job again"
+    )]
+    ArtifactsGone(JobId),
+    #[error("--input: job {0} was submitted without --artifacts, so it stores no results")]
+    NoArtifacts(JobId),
+    #[error("--input: job {0} belongs to another user; only your own jobs can be inputs")]
+    InputOfOthers(JobId),
+    #[error(
+        "--input selects the artifacts of more than {0} tasks and nodes; use smaller arrays, or select tasks with JOB.TASK"
+    )]
+    TooManyInputs(usize),
+    #[error(
+        "the service name `{name}` is in use by job {job} of another user; choose another name"
+    )]
+    ServiceNameTaken { name: String, job: JobId },
+    #[error("{user} has no secret `{name}`; `drigs secret list` lists them")]
+    UnknownSecret { user: UserName, name: String },
+    #[error("{user} has no secret `{name}`; create it with `drigs secret set {name}`")]
+    SecretNotSet { user: UserName, name: String },
+    #[error("the encryption key for secrets has just changed; retry")]
+    StaleSecretKey,
+    #[error("a user can have at most {0} secrets; remove one with `drigs secret delete NAME`")]
+    TooManySecrets(usize),
+    #[error(
+        "the cluster stores at most {count} secrets, of {size} in total; remove some with `drigs secret delete NAME`"
+    )]
+    SecretsFull { count: usize, size: Bytes },
 }

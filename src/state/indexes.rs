@@ -61,6 +61,14 @@ pub(super) struct Indexes {
     pub preemptible: BTreeSet<JobId>,
     /// Total size of the uploaded files of unfinished jobs.
     pub files: Bytes,
+    /// Finished jobs whose inline files are still kept for a requeue, earliest finish first.
+    pub kept_files: BTreeSet<(Timestamp, JobId)>,
+    /// Total size of the inline files that are kept for finished jobs.
+    pub kept_files_size: Bytes,
+    /// For each job, the unfinished jobs that take its artifacts as input.
+    pub consumers: BTreeMap<JobId, BTreeSet<JobId>>,
+    /// Unfinished jobs by service name.
+    pub services: BTreeMap<String, BTreeSet<JobId>>,
     /// Finished jobs still in memory, oldest end first.
     pub finished: BTreeSet<(Timestamp, JobId)>,
     /// Idempotency keys, sorted by creation time and then by key.
@@ -152,6 +160,8 @@ impl Indexes {
     /// the task records too.
     pub fn add_job(&mut self, id: JobId, job: &Job) {
         self.files += upload_size(job);
+        self.update_kept_files(id, job, true);
+        self.update_remote(id, job, true);
         for on in job.waits_for.keys() {
             self.dependents.entry(*on).or_default().insert(id);
         }
@@ -159,6 +169,24 @@ impl Indexes {
             self.finished.insert((at, id));
         } else if job.spec.preemptible {
             self.preemptible.insert(id);
+        }
+    }
+
+    fn update_kept_files(&mut self, id: JobId, job: &Job, add: bool) {
+        let files = job.spec.files.as_ref().filter(|files| files.packed.is_some());
+        let Some((files, at)) = files.zip(job.finished_at) else { return };
+        toggle(&mut self.kept_files, (at, id), add);
+        let total = self.kept_files_size;
+        self.kept_files_size = if add { total + files.size } else { total - files.size };
+    }
+
+    fn update_remote(&mut self, id: JobId, job: &Job, add: bool) {
+        let Some(remote) = job.spec.remote.as_ref().filter(|_| !job.is_finished()) else { return };
+        for input in &remote.inputs {
+            toggle_in(&mut self.consumers, input.job, id, add);
+        }
+        if let Some(service) = &remote.service {
+            toggle_in(&mut self.services, service.name.clone(), id, add);
         }
     }
 
@@ -172,6 +200,8 @@ impl Indexes {
 
     pub fn remove_job(&mut self, id: JobId, job: &Job) {
         self.files = self.files - upload_size(job);
+        self.update_kept_files(id, job, false);
+        self.update_remote(id, job, false);
         self.pending.remove(&id);
         self.preemptible.remove(&id);
         for on in job.waits_for.keys() {
@@ -272,7 +302,7 @@ impl Free {
     }
 }
 
-fn toggle<T: Ord>(set: &mut BTreeSet<T>, item: T, add: bool) {
+pub(super) fn toggle<T: Ord>(set: &mut BTreeSet<T>, item: T, add: bool) {
     if add {
         set.insert(item);
     } else {
@@ -293,7 +323,7 @@ fn toggle_in<K: Ord + Clone, T: Ord>(
     }
 }
 
-fn count<K: Ord + Copy>(counts: &mut BTreeMap<K, u32>, key: K, add: bool) {
+pub(super) fn count<K: Ord + Copy>(counts: &mut BTreeMap<K, u32>, key: K, add: bool) {
     let counter = counts.entry(key).or_default();
     *counter = if add { *counter + 1 } else { *counter - 1 };
     if *counter == 0 {

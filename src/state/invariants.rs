@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::{Bytes, IndexSet, JobId, MilliCpus, TaskStatus, Worker, WorkerId};
-use crate::state::{MAX_PREFETCHED, State, indexes::Indexes, indexes::Used};
+use crate::model::{BlobKey, Bytes, IndexSet, JobId, MilliCpus, TaskStatus, Worker, WorkerId};
+use crate::state::{MAX_PREFETCHED, State, blob_index::BlobIndex, indexes::Indexes, indexes::Used};
 
 impl State {
     /// Checks the invariants that hold after every command. Used by tests and simulations.
@@ -15,6 +15,24 @@ impl State {
         self.check_allocations();
         self.check_prefetch_queues();
         self.check_gpus_have_one_claimant();
+        self.check_blobs();
+        for name in self.service_names() {
+            let owners: BTreeSet<_> = self.service_jobs(name).map(|(_, job)| &job.user).collect();
+            assert_eq!(owners.len(), 1, "service {name} has several owners");
+        }
+    }
+
+    fn check_blobs(&self) {
+        let rebuilt = BlobIndex::build(&self.blobs, &self.retained_jobs);
+        assert_eq!(self.blob_index, rebuilt, "the blob index does not match the rows");
+        let jobs = self.blobs.keys().map(|key| key.job);
+        let finished: BTreeSet<JobId> =
+            jobs.filter(|id| self.jobs.get(id).is_none_or(|job| job.is_finished())).collect();
+        assert!(self.retained_jobs.keys().eq(&finished), "the wrong jobs have a retention period");
+        for (id, job) in self.jobs.iter().filter(|(_, job)| !job.is_finished()) {
+            let stored = self.blobs.get(&BlobKey::files(*id)).map(|blob| blob.tree);
+            assert_eq!(stored, job.spec.remote().files, "job {id} has lost its files");
+        }
     }
 
     fn check_every_task_has_one_state(&self) {

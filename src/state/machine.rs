@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Account, ClusterEvent, IdempotencyKey, IndexSet, Job, JobId, Queue, QueueName, Rules, Task,
-    TaskId, Timestamp, Token, TokenName, Usage, Worker, WorkerId, is_default,
+    Account, BlobKey, BlobRef, ClusterEvent, IdempotencyKey, IndexSet, Job, JobId, Queue,
+    QueueName, Rules, Secret, SecretId, Task, TaskId, Timestamp, Token, TokenName, Usage, Worker,
+    WorkerId, is_default,
 };
-use crate::state::{Change, KeyUse, Table, feed::Feed, indexes::Indexes};
+use crate::state::{Change, KeyUse, Table, blob_index::BlobIndex, feed::Feed, indexes::Indexes};
 
 /// The replicated cluster state. Changed only by [`State::apply`].
 #[derive(Clone, Debug)]
@@ -21,8 +22,14 @@ pub struct State {
     pub keys: Table<IdempotencyKey, KeyUse, KeyUse>,
     /// Named access tokens of users and workers. The shared cluster secret is not among them.
     pub tokens: Table<TokenName, Token>,
+    /// The uploads in the blob store. They remain after their job's record has left memory.
+    pub blobs: Table<BlobKey, BlobRef>,
+    /// The finish time of each finished job that has uploads. Their retention period starts then.
+    pub retained_jobs: Table<JobId, Timestamp, Timestamp>,
+    pub secrets: Table<SecretId, Secret>,
     pub counters: Counters,
     pub(super) indexes: Indexes,
+    pub(super) blob_index: BlobIndex,
     /// A number per worker that increases whenever the attempts assigned to it change. The leader compares this number instead of
     /// the whole list of attempts. Local to this process and not replicated.
     pub(super) assignment_versions: BTreeMap<WorkerId, u64>,
@@ -67,6 +74,12 @@ pub struct Counters {
     pub skipped_jobs: IndexSet,
     #[serde(default, skip_serializing_if = "is_default")]
     pub rules: Rules,
+    /// Increases whenever a garbage collection of the blob store starts. An upload must be verified and committed in one epoch.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub gc_epoch: u64,
+    /// The id of the key that encrypts the secrets. `None` until the first secret is set.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub secret_key: Option<String>,
 }
 
 impl Counters {
@@ -85,6 +98,9 @@ pub struct Changes {
     pub queues: BTreeMap<QueueName, Change<Queue>>,
     pub keys: BTreeMap<IdempotencyKey, Change<KeyUse>>,
     pub tokens: BTreeMap<TokenName, Change<Token>>,
+    pub blobs: BTreeMap<BlobKey, Change<BlobRef>>,
+    pub retained_jobs: BTreeMap<JobId, Change<Timestamp>>,
+    pub secrets: BTreeMap<SecretId, Change<Secret>>,
     /// GPU and CPU time accrued since the last write to the store, to be added to the stored totals.
     pub usage: BTreeMap<Account, Usage>,
     /// New cluster events for `drigs events`.
@@ -104,6 +120,9 @@ impl State {
             queues: self.queues.take_changes(),
             keys: self.keys.take_changes(),
             tokens: self.tokens.take_changes(),
+            blobs: self.blobs.take_changes(),
+            retained_jobs: self.retained_jobs.take_changes(),
+            secrets: self.secrets.take_changes(),
             usage: std::mem::take(&mut self.new_usage),
             told: std::mem::take(&mut self.new_events),
         }
@@ -119,6 +138,7 @@ impl State {
     /// Rebuilds the indexes after the tables were loaded from the store.
     pub fn rebuild(&mut self) {
         self.indexes = Indexes::build(&self.workers, &self.jobs, &self.tasks, &self.keys);
+        self.blob_index = BlobIndex::build(&self.blobs, &self.retained_jobs);
         self.feed = Feed::default();
     }
 
@@ -131,8 +151,12 @@ impl State {
             queues: Table::default(),
             keys: Table::default(),
             tokens: Table::default(),
+            blobs: Table::default(),
+            retained_jobs: Table::default(),
+            secrets: Table::default(),
             counters: Counters { feature_level: FIRST_LEVEL, ..Counters::default() },
             indexes: Indexes::default(),
+            blob_index: BlobIndex::default(),
             assignment_versions: BTreeMap::new(),
             feed: Feed::default(),
             new_usage: BTreeMap::new(),
@@ -150,6 +174,9 @@ impl PartialEq for State {
             && self.queues == other.queues
             && self.keys == other.keys
             && self.tokens == other.tokens
+            && self.blobs == other.blobs
+            && self.retained_jobs == other.retained_jobs
+            && self.secrets == other.secrets
             && self.counters == other.counters
     }
 }

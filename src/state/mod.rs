@@ -1,6 +1,8 @@
 //! The state machine that Raft replicates to every controller.
 
 mod apply;
+mod blob_index;
+mod blob_query;
 mod command;
 mod digest;
 mod event;
@@ -14,7 +16,9 @@ mod table;
 mod usage;
 
 pub use self::apply::MAX_PREFETCHED;
-pub use self::command::{Batch, Command, FEATURE_LEVEL, RegisterWorker, SubmitJob, Target};
+pub use self::command::{
+    Batch, Command, FEATURE_LEVEL, REMOTE_LEVEL, RegisterWorker, SubmitJob, Target,
+};
 pub use self::digest::{Digest, KeyUse};
 pub use self::event::{Event, Outcome, Rejection};
 pub use self::feed::{Bookmark, Touched};

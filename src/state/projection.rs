@@ -120,6 +120,10 @@ impl State {
                 Note::new("UPGRADED", format!("feature level {level}"))
             }
             Command::SubmitJob(_)
+            | Command::SubmitJobWithFiles { .. }
+            | Command::SetCapabilities { .. }
+            | Command::ChangeBlobs(_)
+            | Command::ChangeSecrets(_)
             | Command::RegisterWorker(_)
             | Command::StartPart { .. }
             | Command::EndPart { .. }
@@ -242,6 +246,7 @@ fn rule(change: &RuleChange) -> String {
         RuleChange::User { name, .. } => format!("quota of {name}"),
         RuleChange::Book { name, .. } => format!("reservation {name}"),
         RuleChange::Unbook { name } => format!("reservation {name} deleted"),
+        RuleChange::Set(setting) => setting.to_string(),
     }
 }
 

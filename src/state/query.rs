@@ -6,7 +6,8 @@ use uuid::Uuid;
 
 use crate::model::{
     Attempt, AttemptId, Bytes, EndReason, GpuUuid, Job, JobId, Link, MilliCpus, PartStatus, Policy,
-    Rules, Task, TaskId, TaskState, TaskStatus, Timestamp, Worker, WorkerId, WorkerName,
+    Rules, Secret, SecretId, Settings, Task, TaskId, TaskState, TaskStatus, Timestamp, UserName,
+    Worker, WorkerId, WorkerName,
 };
 use crate::state::{
     Bookmark, State, Touched,
@@ -35,6 +36,39 @@ impl State {
     /// Returns the scheduling policy, user quotas and reservations.
     pub fn rules(&self) -> &Rules {
         &self.counters.rules
+    }
+
+    pub fn settings(&self) -> &Settings {
+        &self.counters.rules.settings
+    }
+
+    /// Returns a user's secrets, sorted by name.
+    pub fn secrets_of(
+        &self,
+        user: &UserName,
+    ) -> impl Iterator<Item = (&SecretId, &Secret)> + use<'_> {
+        let user = user.clone();
+        let first = SecretId { user: user.clone(), name: String::new() };
+        self.secrets.range(first..).take_while(move |(id, _)| id.user == user)
+    }
+
+    /// Returns the unfinished jobs that provide a service, oldest first. They all belong to one user.
+    pub fn service_jobs(&self, name: &str) -> impl Iterator<Item = (JobId, &Job)> + use<'_> {
+        let ids = self.indexes.services.get(name).into_iter().flatten();
+        ids.filter_map(|id| Some((*id, self.jobs.get(id)?)))
+    }
+
+    /// Returns the service names of all unfinished jobs, sorted.
+    pub fn service_names(&self) -> impl Iterator<Item = &str> {
+        self.indexes.services.keys().map(String::as_str)
+    }
+
+    /// Returns a worker's index among the nodes of an attempt, and the attempt's job. Returns `None` unless the attempt is assigned
+    /// to the worker and has not ended there.
+    pub fn assigned_node(&self, attempt: AttemptId, worker: WorkerId) -> Option<(u32, &Job)> {
+        let parts = &self.live_attempt(attempt)?.parts;
+        let node = parts.iter().position(|part| part.slice.worker == worker && part.is_live())?;
+        Some((node as u32, self.jobs.get(&attempt.task.job)?))
     }
 
     pub fn policy(&self) -> Policy {

@@ -9,8 +9,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::model::{
-    DependencyKind, FirstFailure, GpuFaults, Hold, IndexSet, Job, JobId, JobSpec, Millis, Queue,
-    Task, Timestamp, Token, UserName, Worker, is_default,
+    BlobRef, DependencyKind, FirstFailure, GpuFaults, Hold, IndexSet, Job, JobId, JobSpec, Millis,
+    Queue, Secret, Task, Timestamp, Token, UserName, Worker, is_default,
 };
 use crate::state::KeyUse;
 
@@ -68,6 +68,9 @@ impl Body for Task {}
 impl Body for Worker {}
 impl Body for Queue {}
 impl Body for Token {}
+impl Body for BlobRef {}
+impl Body for Secret {}
+impl Body for Timestamp {}
 
 impl Body for KeyUse {
     /// Decodes an idempotency key record, trying a specialized parser first. Startup loads one record for each submission of the

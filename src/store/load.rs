@@ -7,12 +7,15 @@ use std::{
     sync::Arc,
 };
 
-use rusqlite::{Connection, OptionalExtension as _, types::FromSql};
+use rusqlite::{
+    Connection, OptionalExtension as _,
+    types::{FromSql, FromSqlError},
+};
 use serde::de::DeserializeOwned;
 
 use crate::blocking::BlockingExecutor;
 use crate::model::{IdempotencyKey, Job, JobId, QueueName, TaskId, TokenName, WorkerId};
-use crate::state::{Counters, FEATURE_LEVEL, State, Table};
+use crate::state::{Counters, FEATURE_LEVEL, REMOTE_LEVEL, State, Table};
 use crate::store::{Error, Position, body::Body, sqlite};
 
 /// The last Raft log position applied to the state database, with the membership and state hash at that point. It is written in
@@ -95,8 +98,19 @@ pub(super) fn load(
             known: FEATURE_LEVEL,
         });
     }
+    if state.counters.feature_level >= REMOTE_LEVEL {
+        loader.read(&mut state.blobs, "SELECT body, key FROM blobs", json_key)?;
+        loader.read(&mut state.retained_jobs, "SELECT body, key FROM retained_jobs", json_key)?;
+        loader.read(&mut state.secrets, "SELECT body, key FROM secrets", json_key)?;
+    }
     state.rebuild();
     Ok(Loaded { state, applied })
+}
+
+/// Decodes a row's key from the JSON in its second column.
+fn json_key<K: DeserializeOwned>(row: &rusqlite::Row<'_>) -> Result<K, rusqlite::Error> {
+    let key = serde_json::from_str(row.get_ref(1)?.as_str()?);
+    key.map_err(|error| FromSqlError::Other(Box::new(error)).into())
 }
 
 /// Reads the last applied log position and its metadata.

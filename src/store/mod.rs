@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod chunk;
 
+pub(crate) mod backup_blobs;
 mod body;
 mod checkpoint;
 mod data_dir;

@@ -6,8 +6,8 @@ use rusqlite::{Connection, params};
 use serde::Serialize;
 
 use crate::model::{
-    Account, IdempotencyKey, Job, JobId, Link, Mode, Queue, QueueName, Task, TaskId, TaskState,
-    TaskStatus, Timestamp, Token, TokenName, Usage, Worker, WorkerId,
+    Account, BlobKey, IdempotencyKey, Job, JobId, Link, Mode, Queue, QueueName, SecretId, Task,
+    TaskId, TaskState, TaskStatus, Timestamp, Token, TokenName, Usage, Worker, WorkerId,
 };
 use crate::state::{Change, Changes, KeyUse, State, Table};
 use crate::store::{body::Body, usage};
@@ -21,6 +21,9 @@ pub struct Rows {
     queues: BTreeMap<QueueName, Row<Queue>>,
     keys: BTreeMap<IdempotencyKey, Row<KeyColumns>>,
     tokens: BTreeMap<TokenName, Row<()>>,
+    blobs: BTreeMap<BlobKey, Row<()>>,
+    retained_jobs: BTreeMap<JobId, Row<()>>,
+    secrets: BTreeMap<SecretId, Row<()>>,
     /// For each job, the archive of uploaded files to store, or `None` to delete it.
     ///
     /// The hash that detects diverged replicas skips archives. An archive changes only together with its job's row, which is
@@ -104,6 +107,9 @@ impl Rows {
             queues: rows(&state.queues, changes.queues, level, Queue::clone),
             keys: rows(&state.keys, changes.keys, level, key_columns),
             tokens: rows(&state.tokens, changes.tokens, level, |_: &Token| ()),
+            blobs: rows(&state.blobs, changes.blobs, level, |_| ()),
+            retained_jobs: rows(&state.retained_jobs, changes.retained_jobs, level, |_| ()),
+            secrets: rows(&state.secrets, changes.secrets, level, |_| ()),
             files,
             usage: changes.usage,
         }
@@ -117,6 +123,9 @@ impl Rows {
         self.queues.extend(later.queues);
         self.keys.extend(later.keys);
         self.tokens.extend(later.tokens);
+        self.blobs.extend(later.blobs);
+        self.retained_jobs.extend(later.retained_jobs);
+        self.secrets.extend(later.secrets);
         self.files.extend(later.files);
         for (account, usage) in later.usage {
             *self.usage.entry(account).or_default() += usage;
@@ -132,6 +141,9 @@ impl Rows {
         hash("queues", &self.queues, hasher);
         hash("keys", &self.keys, hasher);
         hash("tokens", &self.tokens, hasher);
+        hash("blobs", &self.blobs, hasher);
+        hash("retained_jobs", &self.retained_jobs, hasher);
+        hash("secrets", &self.secrets, hasher);
     }
 
     pub(super) fn write(&self, connection: &Connection) -> Result<(), rusqlite::Error> {
@@ -142,6 +154,9 @@ impl Rows {
         self.write_keys(connection)?;
         self.write_tokens(connection)?;
         self.write_files(connection)?;
+        write_json(connection, "blobs", &self.blobs)?;
+        write_json(connection, "retained_jobs", &self.retained_jobs)?;
+        write_json(connection, "secrets", &self.secrets)?;
         usage::add(connection, &self.usage)
     }
 
@@ -301,6 +316,28 @@ impl Rows {
         }
         Ok(())
     }
+}
+
+/// Writes the changed rows of a table that has only a JSON key and a JSON body.
+fn write_json<K: Serialize>(
+    connection: &Connection,
+    table: &str,
+    rows: &BTreeMap<K, Row<()>>,
+) -> Result<(), rusqlite::Error> {
+    if rows.is_empty() {
+        return Ok(());
+    }
+    let mut replace = connection
+        .prepare(&format!("INSERT OR REPLACE INTO {table} (key, body) VALUES (?1, ?2)"))?;
+    let mut delete = connection.prepare(&format!("DELETE FROM {table} WHERE key = ?1"))?;
+    for (key, row) in rows {
+        let key = serde_json::to_string(key).expect("keys serialize to JSON");
+        match row {
+            Row::Delete => delete.execute([&key])?,
+            Row::Write { body, .. } => replace.execute([&key, body])?,
+        };
+    }
+    Ok(())
 }
 
 fn rows<K, V, S, C>(

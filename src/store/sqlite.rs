@@ -30,7 +30,11 @@ pub(super) const LOG: Schema = Schema {
 pub(super) const STATE: Schema = Schema {
     application_id: 0x4452_5354,
     versioned: &[include_str!("migrations/state_1.sql")],
-    additive: &[include_str!("migrations/state_tokens_files.sql"), USAGE_TABLE],
+    additive: &[
+        include_str!("migrations/state_tokens_files.sql"),
+        include_str!("migrations/state_blobs_secrets.sql"),
+        USAGE_TABLE,
+    ],
 };
 pub(super) const LOCAL_USAGE: Schema =
     Schema { application_id: 0x4452_5355, versioned: &[USAGE_TABLE], additive: &[] };

@@ -16,7 +16,7 @@ use crate::spec::{changed_keys, shell_entrypoint};
 /// its value. Keep `execution.env` in this list, or the values of environment variables, which can be secret, would be printed.
 const SUMMARIZED: &str = "name queue nodes time_limit execution.entrypoint execution.env execution.working_dir \
     runtime.container_image resources.cpus resources.memory_bytes resources.gpus resources.gpu resources.gpu_memory_bytes \
-    resources.gpu_sharing resources.min_compute_capability";
+    resources.gpu_sharing resources.min_compute_capability files_handle";
 
 /// The output of a dry run: the controller's response and the job's final settings. Omits the values of environment variables.
 #[derive(Serialize)]
@@ -39,7 +39,7 @@ pub struct DryRun<'a> {
 impl<'a> DryRun<'a> {
     pub fn new(spec: &'a JobSpec, submitted: &'a Submitted) -> Self {
         let on_host = |name| spec.env.get(name).filter(|_| !spec.uses_container());
-        let submit_dir = on_host(SUBMIT_DIR).filter(|_| spec.files.is_none());
+        let submit_dir = on_host(SUBMIT_DIR).filter(|_| !spec.has_files());
         let mut options = changed_keys(spec);
         options.retain(|key, _| !SUMMARIZED.split(' ').any(|shown| shown == *key));
         DryRun {
@@ -63,7 +63,10 @@ impl<'a> DryRun<'a> {
         let directory = match (self.directory, &spec.files) {
             (Some(directory), _) => directory.clone(),
             (None, Some(files)) => format!("a copy of --files ({} compressed)", files.size),
-            (None, None) => String::from("the image's working directory"),
+            (None, None) => match spec.remote().files {
+                Some(tree) => format!("a copy of --files ({})", tree.size),
+                None => String::from("the image's working directory"),
+            },
         };
         let variables =
             if self.variables.is_empty() { String::from("none") } else { self.variables.join(" ") };

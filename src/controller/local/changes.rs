@@ -2,16 +2,16 @@
 
 use std::{sync::Arc, time::SystemTime};
 
-use crate::api::{
+use crate::api::{Position, 
     ActRequest, Acted, ApiError, ErrorKind, JobAction, MemberAction, SubmitRequest, Submitted,
     TargetRef, WorkerAction,
 };
-use crate::controller::{
+use crate::controller::{blobs::Storage, 
     hub::Sessions,
     replica::{Replica, invalid},
     spans,
 };
-use crate::model::{
+use crate::model::{TreeRef, 
     Millis, Queue, QueueName, Reservation, RuleChange, TaskId, TokenChange, UserName, Worker,
     WorkerId, check_queue, check_token, check_user, submit_context,
 };
@@ -22,12 +22,14 @@ use crate::state::{Command, Event, State, SubmitJob};
 pub struct Changes {
     pub replica: Replica,
     pub sessions: Arc<Sessions>,
+pub storage: Storage,
 }
 
 impl Changes {
     pub async fn submit(&self, request: SubmitRequest) -> Result<Submitted, ApiError> {
-        let SubmitRequest { spec, user, key, strict, dry_run, user_is_meant: _ } = request;
+        let SubmitRequest { mut spec, user, key, strict, dry_run, user_is_meant: _ } = request;
         check_user(user.as_str()).map_err(invalid)?;
+        spec.depend_on_inputs();
         spec.check().map_err(invalid)?;
         if strict || dry_run {
             self.replica.read_barrier().await?;
@@ -47,8 +49,11 @@ impl Changes {
             return Ok(Submitted { job_id: None, tasks, warnings, at: None });
         }
         let began = SystemTime::now();
-        let submission = SubmitJob { spec, user, key };
-        let (events, at) = self.replica.propose(Command::SubmitJob(Box::new(submission))).await?;
+        let submission = Box::new(SubmitJob { spec, user, key });
+let (events, at) = match submission.spec.remote().files {
+Some(files) => Box::pin(self.submit_with_files(submission, files)).await?,
+None => self.replica.propose(Command::SubmitJob(submission)).await?,
+};
         let job_id = events.iter().find_map(|event| match event {
             Event::JobSubmitted(job) => Some(*job),
             _ => None,
@@ -58,6 +63,13 @@ impl Changes {
         }
         Ok(Submitted { job_id, tasks, warnings, at: Some(at) })
     }
+
+/// Commits a submission after verifying that all its files are durable in the owner's part of the blob store.
+async fn submit_with_files(&self, submission: Box<SubmitJob>, files: TreeRef) -> Result<(Vec<Event>, Position), ApiError> {
+let verified = self.storage.verify(&submission.user, files).await?;
+let command = Command::SubmitJobWithFiles { submission, gc_epoch: verified.epoch };
+self.replica.propose(command).await
+}
 
     pub async fn act_on_job(&self, request: ActRequest) -> Result<Acted, ApiError> {
         let ActRequest { target, action, by, key } = request;
@@ -133,6 +145,7 @@ impl Changes {
 
     pub async fn act_on_members(&self, action: MemberAction) -> Result<(), ApiError> {
         let raft = &self.replica.raft;
+let _storage_guard = self.storage.prepare_member_change(&action).await?;
         let done = match action {
             MemberAction::Add { id, address } => raft.add_learner(id, address).await,
             MemberAction::Promote { id } => raft.promote(id).await,

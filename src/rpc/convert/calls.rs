@@ -9,17 +9,18 @@ use prost::Message;
 use super::checks::{Checked, is_set, valid_name, valid_weight, within};
 use super::wire::{Malformed, Wire, invalid};
 use crate::api::{
-    ActRequest, Acted, ApiError, Call, ClusterView, Consistency, EndingView, ErrorKind,
-    EventCursor, EventFilter, EventPage, EventView, GpuView, JobAction, JobDetail, JobFilter,
-    JobPage, JobView, LogChunk, LogRequest, MAX_LONG_POLL, MAX_PAGE_SIZE, MemberAction, MemberView,
-    Method, Position, Printed, QueueView, Reply, StatusView, SubmitRequest, Submitted, TargetRef,
-    TaskCountsView, TaskFilter, TaskPage, TaskView, TokenView, UsageFilter, UsageReport, UsageRow,
-    WaitAnswer, WorkerAction, WorkerView,
+    ActRequest, Acted, ApiError, BlobFilter, BlobPage, BlobView, Call, ClusterView, Consistency,
+    EndingView, ErrorKind, EventCursor, EventFilter, EventPage, EventView, GpuView, JobAction,
+    JobDetail, JobFilter, JobPage, JobView, LogChunk, LogRequest, MAX_LONG_POLL, MAX_PAGE_SIZE,
+    MemberAction, MemberView, Method, Position, Printed, QueueView, Reply, StatusView,
+    StorageUsage, SubmitRequest, Submitted, TargetRef, TaskCountsView, TaskFilter, TaskPage,
+    TaskView, TokenView, UsageFilter, UsageReport, UsageRow, WaitAnswer, WorkerAction, WorkerView,
 };
 use crate::model::{
-    Explanation, IdempotencyKey, Isolation, JobId, JobSpec, Queue, TaskId, Usage, UsageBy,
-    UserName, WaitReason,
+    BlobKind, Explanation, IdempotencyKey, Isolation, JobId, JobSpec, Queue, TaskId, Usage,
+    UsageBy, UserName, WaitReason,
 };
+use crate::api::services::{ServiceList, ServiceView};
 use crate::rpc::proto;
 use crate::state::Target;
 
@@ -96,12 +97,16 @@ bind! {
     ListWorkers(consistency): ListRequest -> one WorkerList;
     ActOnWorker(worker, action): ActOnWorkerRequest -> one Nothing;
     ListGpus(consistency): ListRequest -> one GpuList;
+    ListServices(consistency): ListRequest -> one ServiceList;
     ListQueues(consistency): ListRequest -> one QueueList;
     PutQueue(name, queue): PutQueueRequest -> one Nothing;
     GetRules(consistency): ListRequest -> one Rules;
     ChangeRules(change): RuleChange -> one Nothing;
     ListTokens(consistency): ListRequest -> one TokenList;
     ChangeTokens(change): TokenChange -> one Nothing;
+    ListBlobs(filter, consistency): ListBlobsRequest -> one BlobPage;
+    DeleteBlobs(job, kind): DeleteBlobsRequest -> one Nothing;
+    ListStorageUsage(consistency): ListRequest -> one StorageUsageList;
     GetUsage(filter, consistency): UsageRequest -> one UsageReport;
     GetEvents(filter, consistency): EventsRequest -> one EventPage;
     GetStatus(consistency): ListRequest -> one StatusView;
@@ -120,11 +125,27 @@ convert!(TargetRef, proto::Target, |target| Target::from(*target).to_proto(), |t
 });
 
 // Jobs and tasks.
-message!(SubmitRequest <=> SubmitRequest {
-    spec, strict, dry_run, user_is_meant,
-    user where valid_name,
-    key where valid_name,
-});
+convert!(
+    SubmitRequest,
+    proto::SubmitRequest,
+    |SubmitRequest { spec, user, key, strict, dry_run, user_is_meant }| proto::SubmitRequest {
+        spec: spec.remote.is_none().then(|| spec.to_proto()),
+        remote_spec: spec.remote.is_some().then(|| spec.to_proto()),
+        user: user.to_proto(),
+        key: key.to_proto(),
+        strict: *strict,
+        dry_run: *dry_run,
+        user_is_meant: *user_is_meant,
+    },
+    |request, _| Ok(SubmitRequest {
+        spec: Wire::from_proto(request.remote_spec.or(request.spec), "spec")?,
+        user: UserName::new(valid_name(request.user, "user")?),
+        key: IdempotencyKey::new(valid_name(request.key, "key")?),
+        strict: request.strict,
+        dry_run: request.dry_run,
+        user_is_meant: request.user_is_meant,
+    })
+);
 message!(Submitted <=> Submitted { job_id, tasks, warnings, at });
 message!(JobFilter + Consistency <=> ListJobsRequest {
     ids where job_ids,
@@ -230,7 +251,7 @@ message!(Printed <=> Printed { from, at: at_ms });
 wrapper!(Vec<WorkerView> => WorkerList.workers);
 message!(WorkerView <=> WorkerView {
     worker_id, name, address, status, reason, version, gpus, gpus_used, running, labels, ephemeral,
-    heard_ms_ago, confinement,
+    heard_ms_ago, confinement, capabilities,
     cpus: milli_cpus,
     cpus_used: milli_cpus_used,
     memory: memory_bytes,
@@ -241,6 +262,8 @@ message!(Isolation <=> Confinement { memory, cpus, how });
 message!((String, WorkerAction) <=> ActOnWorkerRequest { worker where is_set, action });
 oneof!(WorkerAction <=> act_on_worker_request::Action { Drain { reason }, Resume(), Forget() });
 wrapper!(Vec<GpuView> => GpuList.gpus);
+message!(ServiceList <=> ServiceList { gateways, services });
+message!(ServiceView <=> ServiceView { name, user, jobs, shared, ready, running, problem });
 message!(GpuView <=> GpuView {
     worker, device_id, uuid, model_name, compute_capability, state, reason, held_by, vram_guard,
     total_memory_bytes, available_memory_bytes, used_memory_bytes, foreign_memory_bytes,
@@ -255,6 +278,18 @@ message!(TokenView <=> TokenView in "token." {
     created_at: created_at_ms,
     expires_at: expires_at_ms,
 });
+
+// Stored job data.
+message!(BlobFilter + Consistency <=> ListBlobsRequest {
+    job where is_set,
+    kind, task, after,
+    limit where page_size,
+} + stale);
+message!(BlobPage <=> BlobPage { blobs, next });
+message!(BlobView <=> BlobView { key, blob });
+message!((JobId, Option<BlobKind>) <=> DeleteBlobsRequest { job where is_set, kind });
+wrapper!(Vec<StorageUsage> => StorageUsageList.users);
+message!(StorageUsage <=> StorageUsage { user, used: used_bytes, quota: quota_bytes });
 
 // Usage and events.
 enumeration!(UsageBy { User, Queue, Name });

@@ -48,7 +48,7 @@ pub(crate) fn to_status(error: &ApiError) -> Status {
 pub(crate) fn from_status(status: &Status) -> Failure {
     let error = |kind, message: &str| Failure::Answered(ApiError::new(kind, message));
     if let Some(kind) = marked_kind(status) {
-        let error = ApiError::new(kind, status.message());
+        let error = ApiError::new(kind, reword_missing_spec(status.message()));
         return Failure::Answered(ApiError { at: position(status), ..error });
     }
     match status.code() {
@@ -76,6 +76,14 @@ pub(crate) fn from_status(status: &Status) -> Failure {
         | Code::DataLoss => Failure::Broken(root_cause(status)),
     }
 }
+
+/// Explains the error with which an older controller rejects a job that uses newer features. This client always sends a spec,
+/// but for such a job in the field `remote_spec`, which that controller does not know.
+fn reword_missing_spec(message: &str) -> &str {
+match message.ends_with("field `spec` is missing") {
+true => "artifacts, inputs, checkpoint sync, secrets, ports and services need feature level 9: upgrade all controllers",
+false => message,
+}}
 
 fn code(kind: ErrorKind) -> Code {
     match kind {

@@ -74,10 +74,14 @@ oneof!(Command <=> command::Kind {
     BeginGeneration { adopted },
     SettleWorker { worker, epoch },
     RaiseFeatureLevel { level },
+    SubmitJobWithFiles { submission, gc_epoch },
+    SetCapabilities { worker, epoch, capabilities },
+    ChangeBlobs(change),
+    ChangeSecrets(change),
 });
 message!(SubmitJob <=> command::SubmitJob in "submit_job." { spec, user, key });
 message!(RegisterWorker <=> command::RegisterWorker in "register_worker." {
-    uuid, name, epoch, address, version, gpus, labels, backends, ephemeral, topology,
+    uuid, name, epoch, address, version, gpus, labels, backends, ephemeral, topology, capabilities,
     cpus: milli_cpus,
     memory: memory_bytes,
     lease: lease_ms,

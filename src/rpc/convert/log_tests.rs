@@ -6,12 +6,12 @@ use uuid::Uuid;
 
 use super::{decode_batch, encode_commands, join_commands};
 use crate::model::{
-    Array, AttemptId, Backend, Bytes, Checkpoint, ComputeCapability, Container, Dependency,
-    DependencyKind, Distribution, EndReason, Ending, Epoch, Files, Gpu, GpuGrant, GpuHealth,
-    GpuRequest, GpuUuid, Grant, IdempotencyKey, JobId, JobSpec, Launcher, Layout, LostAfter,
-    MilliCpus, Millis, Notice, Placement, Policy, Pull, Queue, QueueName, Request, Reservation,
-    Retry, RetryCause, Role, RuleChange, Slice, Stop, Tail, TaskId, Timestamp, TokenChange,
-    TokenHash, UserName, UserRule, WorkerId, WorkerName,
+    Array, AttemptId, Backend, Bytes, Capabilities, Checkpoint, ComputeCapability, Container,
+    Dependency, DependencyKind, Distribution, EndReason, Ending, Epoch, Files, Gpu, GpuGrant,
+    GpuHealth, GpuRequest, GpuUuid, Grant, IdempotencyKey, JobId, JobSpec, Launcher, Layout,
+    LostAfter, MilliCpus, Millis, Notice, Placement, Policy, Pull, Queue, QueueName, Request,
+    Reservation, Retry, RetryCause, Role, RuleChange, Slice, Stop, Tail, TaskId, Timestamp,
+    TokenChange, TokenHash, UserName, UserRule, WorkerId, WorkerName,
 };
 use crate::rpc::convert::Malformed;
 use crate::state::{Batch, Command, RegisterWorker, SubmitJob, Target};
@@ -414,6 +414,7 @@ fn registration() -> RegisterWorker {
         lease: None,
         topology: None,
         leaves_at: None,
+        capabilities: Capabilities::NONE,
     }
 }
 

@@ -5,11 +5,13 @@
 mod macros;
 
 mod assignments;
+mod blob_service;
 mod calls;
 mod checks;
 mod failure;
 mod log;
 mod model;
+mod remote;
 mod session;
 mod spec;
 mod wire;

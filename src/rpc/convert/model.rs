@@ -100,7 +100,7 @@ convert!(
 );
 
 message!(Queue <=> Queue { priority, weight, max_gpus, open, guaranteed_gpus, users });
-message!(Rules <=> Rules in "rules." { policy, users, bookings });
+message!(Rules <=> Rules in "rules." { policy, users, bookings, settings });
 message!(Policy <=> Policy in "policy." { order, placement, ageing: ageing_ms, preemptions });
 enumeration!(QueueOrder { Fifo, Priority, Drf, Srsf, Las });
 enumeration!(PlacementRule {
@@ -130,6 +130,7 @@ convert!(
         Self::User { name, rule } => Kind::User((rule, name).to_proto()),
         Self::Book { name, booking } => Kind::Book((booking, name).to_proto()),
         Self::Unbook { name } => Kind::Unbook(name),
+        Self::Set(setting) => Kind::Set(setting.to_proto()),
     },
     |kind, field| match kind {
         Kind::Policy(policy) => Wire::from_proto(policy, field).map(Self::Policy),
@@ -140,6 +141,7 @@ convert!(
             Wire::from_proto(book, field).map(|(booking, name)| Self::Book { name, booking })
         }
         Kind::Unbook(name) => Ok(Self::Unbook { name }),
+        Kind::Set(setting) => Wire::from_proto(setting, field).map(Self::Set),
     }
 );
 

@@ -15,13 +15,14 @@ use crate::api::{
     TokenView, UsageFilter, UsageReport, UsageRow, WaitAnswer, WorkerView,
 };
 use crate::model::{
-    Array, Assignment, AssignmentStamp, Assignments, AttemptId, Backend, Bytes, Checkpoint,
-    ComputeCapability, Container, Dependency, DependencyKind, Distribution, EndReason, Ending,
-    Epoch, Explanation, Files, Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUsage, GpuUuid, Grant,
-    IdempotencyKey, Isolation, JobId, JobSpec, Launcher, Layout, LostAfter, Master, MilliCpus,
-    Millis, Notice, Policy, Pull, Queue, QueueName, Request, Reservation, Retry, RetryCause, Role,
-    Rules, Slice, Stop, Tail, TaskId, TaskState, Timestamp, TokenChange, TokenHash, TokenName,
-    Usage, UsageBy, UserName, UserRule, VramGuard, WaitReason, WorkerId, WorkerName,
+    Array, Assignment, AssignmentStamp, Assignments, AttemptId, Backend, Bytes, Capabilities,
+    Checkpoint, ComputeCapability, Container, Dependency, DependencyKind, Distribution, EndReason,
+    Ending, Epoch, Explanation, Files, Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUsage, GpuUuid,
+    Grant, IdempotencyKey, Isolation, JobId, JobSpec, Launcher, Layout, LostAfter, Master,
+    MilliCpus, Millis, Notice, Policy, Pull, Queue, QueueName, Request, Reservation, Retry,
+    RetryCause, Role, Rules, Slice, Stop, Tail, TaskId, TaskState, Timestamp, TokenChange,
+    TokenHash, TokenName, Usage, UsageBy, UserName, UserRule, VramGuard, WaitReason, WorkerId,
+    WorkerName,
 };
 use crate::state::RegisterWorker;
 
@@ -529,7 +530,7 @@ pub fn registration() -> RegisterWorker {
         ephemeral: true,
         lease: None,
         topology: "NV2".parse().ok(),
-        leaves_at: Some(Timestamp(8)),
+        leaves_at: Some(Timestamp(8)),capabilities: Capabilities::ALL,
     }
 }
 

@@ -134,6 +134,10 @@ fn vram_shortage(workers: &[&Worker], request: &Request) -> Option<String> {
 }
 
 fn unmet_constraint(workers: &[&Worker], class: &JobClass) -> String {
+    if let Some(worker) = workers.iter().find(|it| class.admits_if_upgraded(it)) {
+        let missing = class.capabilities.without(worker.capabilities);
+        return format!("the matching workers need a DRIGS upgrade to support {missing}");
+    }
     if let Some(backend) = workers.iter().map(|it| class.missing_backend(it)).min().flatten() {
         return format!("no worker supports {backend:?} jobs").to_lowercase();
     }

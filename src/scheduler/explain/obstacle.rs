@@ -66,6 +66,10 @@ fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String> {
     if let Some(taint) = class.taint(worker) {
         return Some(format!("requires the job label taint={taint}"));
     }
+    if !worker.capabilities.contains(class.capabilities) {
+        let missing = class.capabilities.without(worker.capabilities);
+        return Some(format!("needs a DRIGS upgrade to support {missing}"));
+    }
     if *cpus > worker.cpus {
         return Some(format!("only {} installed, {cpus} requested", counted(worker.cpus, "CPU")));
     }

@@ -36,6 +36,7 @@ impl State {
         }
         self.check_not_in_doubt(id.job)?;
         let prefetched = self.check_slices(id, &slices, prefetch)?;
+        self.check_capabilities(job, &slices)?;
 
         let is_new =
             self.counters.feature_level >= ATTEMPTS_FROM_ONE && self.is_after_recovery(id.job);
@@ -113,6 +114,16 @@ impl State {
             true => Err(Rejection::TaskNotQueued(task)),
             false => Ok(waits),
         }
+    }
+
+    /// Rejects a placement on a worker that is too old for the job, because that worker would ignore the settings it does not know.
+    fn check_capabilities(&self, job: &Job, slices: &[Slice]) -> Result<(), Rejection> {
+        let needed = job.spec.required_capabilities();
+        let is_too_old = |id: &WorkerId| {
+            self.workers.get(id).is_some_and(|worker| !worker.capabilities.contains(needed))
+        };
+        let too_old = slices.iter().map(|slice| slice.worker).find(is_too_old);
+        too_old.map_or(Ok(()), |id| Err(Rejection::WorkerNotReady(id)))
     }
 
     /// Whether a task can be queued on a busy worker in advance. Tasks that need GPUs cannot.

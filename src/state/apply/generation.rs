@@ -8,11 +8,13 @@
 //! - New jobs and attempts get numbers that the lost log entries cannot have used.
 
 use crate::model::{Epoch, JobId, Link, Worker, WorkerId};
-use crate::state::{Event, Outcome, Rejection, State};
+use crate::state::{Event, Outcome, REMOTE_LEVEL, Rejection, State};
 
 /// After a recovery or restore, job ids jump ahead to a multiple of this number, so that the ids of lost jobs are not reused.
 const JOBS_SKIPPED: u64 = 1_000_000;
 const ATTEMPTS_SKIPPED: u32 = 1000;
+/// After a recovery or restore, the garbage collection epoch jumps past any value that lost log entries may have reached.
+const GC_EPOCHS_SKIPPED: u64 = 1 << 20;
 
 impl State {
     pub(super) fn begin_generation(&mut self, adopted: Option<String>) -> Outcome {
@@ -40,6 +42,9 @@ impl State {
             if let Ok(first) = u32::try_from(counters.jobs_submitted + 1) {
                 counters.skipped_jobs.insert_range(first, last);
             }
+        }
+        if counters.feature_level >= REMOTE_LEVEL {
+            counters.gc_epoch += GC_EPOCHS_SKIPPED;
         }
         counters.jobs_submitted = next;
         counters.adopted_cluster = adopted.or(counters.adopted_cluster.take());

@@ -6,24 +6,21 @@ use std::{
 };
 
 use crate::model::{
-    Attempt, AttemptId, Bytes, DependencyKind, EndReason, Ending, FirstFailure, GpuFaults, Hold,
+    Attempt, AttemptId, DependencyKind, EndReason, Ending, FirstFailure, GpuFaults, Hold,
     IdempotencyKey, IndexSet, Job, JobId, JobSpec, Millis, Queue, QueueName, StateSet, StopReason,
     Task, TaskId, TaskState, TaskStatus, UserName,
 };
 use crate::state::{
     Command, Digest, Event, KeyUse, Outcome, Rejection, State, SubmitJob, Target, Touched,
-    command::{PER_USER_KEYS, REQUEUE_DEPENDENCIES, RULES, WORKER_TIMES},
+    command::{PER_USER_KEYS, REQUEUE_DEPENDENCIES, REQUEUE_FILES, RULES, WORKER_TIMES},
 };
 
 /// First feature level (version of the state machine's rules) that refuses to requeue a task while it is being cancelled. Earlier
 /// levels silently ignore the request.
 const NO_REQUEUE_OF_CANCELLED: u32 = 3;
 
-/// Maximum total size of the uploaded files of all unfinished jobs.
-const MAX_UPLOAD_TOTAL: Bytes = Bytes::from_mib(256);
-
 impl State {
-    pub(super) fn submit_job(&mut self, submission: SubmitJob) -> Outcome {
+    pub(super) fn submit_job(&mut self, submission: SubmitJob, gc_epoch: Option<u64>) -> Outcome {
         let SubmitJob { spec, user, key } = submission;
         let whole = Digest::of(&(&spec, &user));
         let (own_key, digest) = match self.counters.feature_level >= PER_USER_KEYS {
@@ -38,14 +35,17 @@ impl State {
             };
         }
         self.check_job(&spec, &user)?;
-
         self.check_upload_limit(&spec)?;
+        if spec.remote().files.is_some() {
+            self.check_gc_epoch(gc_epoch)?;
+        }
 
         let now = self.now();
         self.counters.jobs_submitted += 1;
         let id = JobId(self.counters.jobs_submitted);
         self.put_key(own_key, KeyUse { job: id, at: now, digest });
         let job = Job::new(spec, user, now);
+        self.reference_files(id, &job);
         let awaited: Vec<JobId> = job.waits_for.keys().copied().collect();
         self.put_job(id, job);
         let mut events = vec![Event::JobSubmitted(id)];
@@ -176,8 +176,9 @@ impl State {
         {
             return Err(Rejection::BeingCancelled(*task));
         }
-        if job.is_finished() && job.spec.files.is_some() {
-            return Err(Rejection::FilesGone(id));
+        if job.is_finished() {
+            self.check_files_kept(id, &job.spec)?;
+            self.check_remote(job.spec.remote(), &job.user)?;
         }
         let restored = match self.counters.feature_level >= REQUEUE_DEPENDENCIES {
             true => Some(self.unfinished_dependencies(id, job)?),
@@ -266,6 +267,7 @@ impl State {
         // Attempt numbers are never reused, even for tasks whose rows were evicted from memory.
         job.attempt_base = job.highest_attempt;
         job.finished_at = None;
+        self.cancel_retention(id);
         if job.first_failure.as_ref().is_some_and(|failure| finished.contains(failure.index)) {
             job.first_failure = None;
         }
@@ -353,10 +355,12 @@ impl State {
         job.finished_at = Some(job.latest_end.take().unwrap_or(self.now()));
         job.waits_for.clear();
         job.hold = None;
-        if job.spec.files.is_some() {
+        if job.spec.files.is_some() && self.counters.feature_level < REQUEUE_FILES {
             job.spec = Arc::new(job.spec.without_file_contents());
         }
         self.put_job(id, job);
+        self.evict_inline_files();
+        self.start_retention(id);
         let counts = self.counts(id, self.jobs.get(&id).expect("put above"), self.now());
         events.push(Event::JobFinished(id, counts.summary()));
         true
@@ -395,13 +399,17 @@ impl State {
         }
     }
 
-    /// Checks a submission's queue and dependencies without submitting the job.
+    /// Checks a submission's queue, dependencies, files, inputs, secrets and service name without submitting the job.
     ///
     /// # Errors
     /// Returns the rejection that the submission would get.
     pub fn check_job(&self, spec: &JobSpec, user: &UserName) -> Result<(), Rejection> {
         self.check_queue(&spec.queue, user)?;
-        spec.dependencies.iter().try_for_each(|dependency| self.check_dependency(dependency.job))
+        spec.dependencies
+            .iter()
+            .try_for_each(|dependency| self.check_dependency(dependency.job))?;
+        self.check_stored_files(spec, user)?;
+        self.check_remote(spec.remote(), user)
     }
 
     fn check_queue(&self, name: &QueueName, user: &UserName) -> Result<(), Rejection> {
@@ -415,16 +423,7 @@ impl State {
         Ok(())
     }
 
-    /// Enforces the total upload limit. Every controller keeps uploaded files in memory until their job finishes.
-    fn check_upload_limit(&self, spec: &JobSpec) -> Result<(), Rejection> {
-        let kept = self.indexes.files;
-        match spec.files.as_ref().is_some_and(|files| kept + files.size > MAX_UPLOAD_TOTAL) {
-            true => Err(Rejection::NoRoomForFiles { kept }),
-            false => Ok(()),
-        }
-    }
-
-    fn check_dependency(&self, on: JobId) -> Result<(), Rejection> {
+    pub(super) fn check_dependency(&self, on: JobId) -> Result<(), Rejection> {
         let is_skipped =
             u32::try_from(on.0).is_ok_and(|number| self.counters.skipped_jobs.contains(number));
         match on.0 >= 1 && on.0 <= self.counters.jobs_submitted && !is_skipped {
@@ -452,8 +451,11 @@ impl State {
         let mut events = Vec::new();
         for id in jobs {
             let Some(job) = self.jobs.get(&id).filter(|job| job.is_finished()) else { continue };
-            let job = job.clone();
+            let mut job = job.clone();
             self.indexes.remove_job(id, &job);
+            if job.spec.files.is_some() {
+                job.spec = Arc::new(job.spec.without_file_contents());
+            }
             self.feed.push(Touched::Job(id));
             if let (Ok(number), Some(true)) = (u32::try_from(id.0), self.job_succeeded(id)) {
                 self.counters.retired_ok.insert(number);

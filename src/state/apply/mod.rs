@@ -1,10 +1,14 @@
 //! Applies commands to the state. Each file handles one family of commands.
 
 mod attempts;
+mod blobs;
+mod files;
 mod generation;
 mod gpu_faults;
 mod jobs;
+mod remote;
 mod rules;
+mod secrets;
 mod tokens;
 mod vram;
 mod workers;
@@ -48,7 +52,10 @@ impl State {
     /// The command is invalid in the current state. It changes nothing, and every replica rejects it in the same way.
     pub fn apply(&mut self, command: Command) -> Outcome {
         match command {
-            Command::SubmitJob(submission) => self.submit_job(*submission),
+            Command::SubmitJob(submission) => self.submit_job(*submission, None),
+            Command::SubmitJobWithFiles { submission, gc_epoch } => {
+                self.submit_job(*submission, Some(gc_epoch))
+            }
             Command::CancelTasks { target, by: _ } => self.cancel_tasks(target, StateSet::ALL),
             Command::CancelInStates { target, states, by: _ } => self.cancel_tasks(target, states),
             Command::HoldJob { job, by } => self.hold_job(job, by),
@@ -57,6 +64,9 @@ impl State {
             Command::SetPriority { job, priority } => self.set_priority(job, priority),
             Command::Once { key, job, command } => self.apply_once(key, job, *command),
             Command::RegisterWorker(registration) => self.register_worker(registration),
+            Command::SetCapabilities { worker, epoch, capabilities } => {
+                self.set_capabilities(worker, epoch, capabilities)
+            }
             Command::StartPart { attempt, worker, epoch } => {
                 self.start_part(attempt, worker, epoch)
             }
@@ -73,6 +83,8 @@ impl State {
             Command::VacateWorker { worker, epoch } => self.vacate_worker(worker, epoch),
             Command::ChangeRules(change) => self.change_rules(change),
             Command::ChangeTokens(change) => self.change_tokens(change),
+            Command::ChangeBlobs(change) => self.change_blobs(change),
+            Command::ChangeSecrets(change) => self.change_secrets(change),
             Command::RetireJobs { jobs } => Ok(self.retire_jobs(jobs)),
             Command::DrainWorker { worker, reason } => self.drain_worker(worker, reason),
             Command::ResumeWorker { worker } => self.resume_worker(worker),

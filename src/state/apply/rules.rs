@@ -1,7 +1,7 @@
 //! Commands that change the policy, user quotas and reservations.
 
 use crate::model::RuleChange;
-use crate::state::{Event, Outcome, Rejection, State};
+use crate::state::{Event, Outcome, Rejection, State, command::ATOMIC_UNBOOK};
 
 impl State {
     pub(super) fn change_rules(&mut self, change: RuleChange) -> Outcome {
@@ -14,6 +14,12 @@ impl State {
                 return Err(Rejection::UnknownWorker(*unknown));
             }
         }
+        if let RuleChange::Unbook { name } = &change
+            && self.counters.feature_level >= ATOMIC_UNBOOK
+            && self.rules().bookings.get(name).is_none_or(|booking| booking.until <= now)
+        {
+            return Err(Rejection::UnknownBooking(name.clone()));
+        }
         let rules = &mut self.counters.rules;
         // Drop expired reservations.
         rules.bookings.retain(|_, booking| booking.until > now);
@@ -25,6 +31,7 @@ impl State {
                 return Err(Rejection::UnknownBooking(name));
             }
             RuleChange::Unbook { .. } => {}
+            RuleChange::Set(setting) => rules.settings.set(setting),
         }
         Ok(vec![Event::RulesChanged])
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::{Epoch, Gpu, Link, Millis, Mode, Worker, WorkerId};
+use crate::model::{Capabilities, Epoch, Gpu, Link, Millis, Mode, Worker, WorkerId};
 use crate::state::{Event, Outcome, RegisterWorker, Rejection, State};
 
 impl State {
@@ -63,6 +63,7 @@ impl State {
             leaves_at: registration.leaves_at,
             estranged,
             lease: if is_idle { lease } else { lease.max(old_lease) },
+            capabilities: registration.capabilities,
         };
         self.put_worker(id, worker);
         self.unblock_if_reconciled();
@@ -97,6 +98,17 @@ impl State {
         self.check_gpus(Some(id), &gpus)?;
         self.put_worker(id, Worker { gpus, ..worker });
         Ok(vec![Event::GpusUpdated(id)])
+    }
+
+    pub(super) fn set_capabilities(
+        &mut self,
+        id: WorkerId,
+        epoch: Epoch,
+        capabilities: Capabilities,
+    ) -> Outcome {
+        let worker = self.worker_at_epoch(id, epoch)?;
+        self.put_worker(id, Worker { capabilities, ..worker });
+        Ok(Vec::new())
     }
 
     pub(super) fn mark_unreachable(&mut self, id: WorkerId, epoch: Epoch) -> Outcome {

@@ -7,6 +7,7 @@ use std::{
 
 use uuid::Uuid;
 
+use crate::model::Capabilities;
 use crate::{
     model::{
         Array, AttemptId, Backend, Bytes, Dependency, DependencyKind, Distribution, EndReason,
@@ -218,6 +219,7 @@ fn worker(words: &mut Words, state: &State) -> Command {
         lease: None,
         topology: None,
         leaves_at: None,
+        capabilities: Capabilities::NONE,
     };
     while words.rest.peek().is_some() {
         match words.next() {

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 use uuid::Uuid;
 
+use crate::model::Capabilities;
 use crate::{
     model::{
         Array, AttemptId, Backend, Bytes, Dependency, DependencyKind, EndReason, Ending, Epoch,
@@ -112,6 +113,7 @@ fn registration() -> impl Strategy<Value = Command> {
                 lease: None,
                 topology: None,
                 leaves_at: None,
+                capabilities: Capabilities::NONE,
             })
         },
     )

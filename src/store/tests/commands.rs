@@ -4,9 +4,9 @@ use proptest::prelude::*;
 use uuid::Uuid;
 
 use crate::model::{
-    Array, AttemptId, Backend, Bytes, EndReason, Ending, Epoch, Grant, IdempotencyKey, IndexSet,
-    JobId, JobSpec, MilliCpus, Placement, Queue, QueueName, Slice, TaskId, Timestamp, TokenChange,
-    TokenHash, TokenName, UserName, WorkerId, WorkerName,
+    Array, AttemptId, Backend, Bytes, Capabilities, EndReason, Ending, Epoch, Grant,
+    IdempotencyKey, IndexSet, JobId, JobSpec, MilliCpus, Placement, Queue, QueueName, Slice,
+    TaskId, Timestamp, TokenChange, TokenHash, TokenName, UserName, WorkerId, WorkerName,
 };
 use crate::state::{Batch, Command, FEATURE_LEVEL, RegisterWorker, SubmitJob, Target};
 
@@ -100,6 +100,7 @@ fn register(number: u64) -> Command {
         lease: None,
         topology: None,
         leaves_at: None,
+        capabilities: Capabilities::NONE,
     })
 }
 

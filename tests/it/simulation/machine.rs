@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use drigs::model::{
-    AssignmentStamp, AttemptId, AttemptReport, Backend, Bytes, EndReason, Ending, Epoch, Gpu,
-    GpuHealth, LostAfter, MilliCpus, Millis, Phase, Slice, Timestamp,
+    AssignmentStamp, AttemptId, AttemptReport, Backend, Bytes, Capabilities, EndReason, Ending,
+    Epoch, Gpu, GpuHealth, LostAfter, MilliCpus, Millis, Phase, Slice, Timestamp,
 };
 use drigs::state::RegisterWorker;
 use uuid::Uuid;
@@ -141,6 +141,7 @@ impl Machine {
             lease: None,
             topology: None,
             leaves_at: None,
+            capabilities: Capabilities::NONE,
         }
     }
 

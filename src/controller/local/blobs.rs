@@ -1,0 +1,52 @@
+//! API calls that list and delete the records of stored job data.
+
+use std::{collections::BTreeSet, ops::Bound};
+
+use crate::api::{ApiError, BlobFilter, BlobPage, BlobView, MAX_PAGE_SIZE, StorageUsage};
+use crate::controller::replica::Replica;
+use crate::model::{BlobChange, BlobKey, BlobKind, JobId, UserName};
+use crate::state::{Command, Rejection, State};
+
+pub fn list(state: &State, filter: &BlobFilter) -> Result<BlobPage, ApiError> {
+    let BlobFilter { job, kind, task, after, limit } = *filter;
+    if job.0 > state.counters.jobs_submitted {
+        return Err(Rejection::UnknownJob(job).into());
+    }
+    let of_kind = |kind: BlobKind| {
+        let first = BlobKey { job, kind, task: task.unwrap_or(0), attempt: 0, node: 0 };
+        let start =
+            after.filter(|after| *after >= first).map_or(Bound::Included(first), Bound::Excluded);
+        state.blobs.range((start, Bound::Unbounded)).take_while(move |(key, _)| {
+            (key.job, key.kind) == (job, kind) && task.is_none_or(|task| task == key.task)
+        })
+    };
+    let kinds = BlobKind::ALL.into_iter().filter(|it| kind.is_none_or(|kind| kind == *it));
+    let mut found =
+        kinds.flat_map(of_kind).map(|(key, blob)| BlobView { key: *key, blob: blob.clone() });
+    let blobs: Vec<BlobView> =
+        found.by_ref().take(limit.clamp(1, MAX_PAGE_SIZE) as usize).collect();
+    let next = found.next().and(blobs.last()).map(|last| last.key);
+    Ok(BlobPage { blobs, next })
+}
+
+/// Deletes a job's uploads. A large array takes several commands, because each deletes a limited number.
+pub async fn delete(replica: &Replica, job: JobId, kind: Option<BlobKind>) -> Result<(), ApiError> {
+    loop {
+        replica.propose(Command::ChangeBlobs(BlobChange::Delete { job, kind })).await?;
+        if replica.raft.read(|state| state.blobs_of(job, kind).next().is_none()) {
+            return Ok(());
+        }
+    }
+}
+
+pub fn usage(state: &State) -> Vec<StorageUsage> {
+    let settings = state.settings();
+    let owners = state.storage_totals().map(|(user, _)| user);
+    let users: BTreeSet<&UserName> = owners.chain(settings.user_storage_quotas.keys()).collect();
+    let usage = |user: &UserName| StorageUsage {
+        user: user.clone(),
+        used: state.stored_by(user),
+        quota: settings.quota_of(user),
+    };
+    users.into_iter().map(usage).collect()
+}

@@ -1,0 +1,187 @@
+//! References to job data in the blob store. The replicated state holds only these references, never the data.
+
+use std::{array::TryFromSliceError, fmt, str::FromStr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{
+    AttemptId, Bytes, Epoch, JobId, ParseIdError, TaskId, Timestamp, UserName, WorkerId, is_default,
+};
+
+/// The BLAKE3 hash that names a chunk in the blob store.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct BlobHash(pub [u8; 32]);
+
+/// Identifies a tree: a snapshot of a directory in the blob store. Its text form is `HASH:SIZE`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct TreeRef {
+    pub root: BlobHash,
+    /// Total size of the files in the snapshot.
+    pub size: Bytes,
+}
+
+named_enum! {
+    /// The kinds of data that are stored for a job.
+    pub enum BlobKind {
+        /// The upload from `drigs submit --files`.
+        Files = "files",
+        Artifacts = "artifacts",
+        Checkpoint = "checkpoint",
+        Log = "log",
+    }
+}
+
+/// Identifies one upload of a job. Task, attempt and node are zero for the files that were submitted with the job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct BlobKey {
+    pub job: JobId,
+    pub kind: BlobKind,
+    pub task: u32,
+    pub attempt: u32,
+    pub node: u32,
+}
+
+/// The record of one upload. Garbage collection keeps the upload's chunks while this record exists.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlobRef {
+    pub owner: UserName,
+    pub tree: TreeRef,
+    /// Time at which the upload was committed.
+    pub at: Timestamp,
+    /// The upload's version, chosen by the worker. A delayed commit cannot replace a higher version.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub sequence: u64,
+    /// For a log, whether it includes the end of the attempt's output.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub complete: bool,
+    /// Whether the job is an array. Stored here because the job's own record may have left memory.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub array: bool,
+}
+
+/// A request to record an attempt's upload, whose chunks the leader has verified as durable.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlobCommit {
+    pub attempt: AttemptId,
+    pub worker: WorkerId,
+    pub epoch: Epoch,
+    pub kind: BlobKind,
+    pub tree: TreeRef,
+    /// The upload's version. The commit has no effect if a higher version is already stored.
+    pub sequence: u64,
+    /// For a log, whether it includes the end of the attempt's output.
+    pub complete: bool,
+    /// The garbage collection epoch from before the chunks were verified. If a collection has started since, it may have deleted
+    /// them, so the commit is rejected.
+    pub gc_epoch: u64,
+}
+
+/// A change to the records of stored job data.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BlobChange {
+    Commit(BlobCommit),
+    /// Deletes a finished job's uploads of one kind, or of all kinds. One command deletes at most 10,000.
+    Delete {
+        job: JobId,
+        kind: Option<BlobKind>,
+    },
+    /// Deletes up to 10,000 uploads of a job if its retention period has passed, and otherwise does nothing.
+    Expire {
+        job: JobId,
+    },
+    /// Starts a garbage collection by incrementing the epoch. Rejected unless `from` is the current epoch.
+    AdvanceGcEpoch {
+        from: u64,
+    },
+}
+
+/// The stored data that a worker downloads before it starts an attempt, in addition to the job's own files.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Downloads {
+    pub inputs: Vec<InputTree>,
+    /// The task's newest checkpoint from the same node, or from node 0 if that node has uploaded none.
+    pub checkpoint: Option<TreeRef>,
+}
+
+/// Artifacts from one task and node of another job, to be downloaded as an input.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InputTree {
+    pub job: JobId,
+    pub tree: TreeRef,
+    /// The file or directory to download. `None` selects all artifacts.
+    pub path: Option<String>,
+    /// The destination, relative to the working directory.
+    pub directory: String,
+}
+
+impl BlobHash {
+    pub fn of(bytes: &[u8]) -> BlobHash {
+        BlobHash(blake3::hash(bytes).into())
+    }
+}
+
+impl TryFrom<&[u8]> for BlobHash {
+    type Error = TryFromSliceError;
+
+    fn try_from(bytes: &[u8]) -> Result<Self, Self::Error> {
+        bytes.try_into().map(BlobHash)
+    }
+}
+
+impl fmt::Display for BlobHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&blake3::Hash::from(self.0).to_hex())
+    }
+}
+
+impl fmt::Debug for BlobHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "BlobHash({self})")
+    }
+}
+
+impl FromStr for BlobHash {
+    type Err = ParseIdError;
+
+    fn from_str(text: &str) -> Result<Self, ParseIdError> {
+        let expected = "a hash (64 hexadecimal digits)";
+        let hash = blake3::Hash::from_hex(text).map(|hash| BlobHash(hash.into()));
+        hash.map_err(|_| ParseIdError { text: text.to_owned(), expected })
+    }
+}
+
+string_conversions!(BlobHash);
+
+impl fmt::Display for TreeRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.root, self.size.0)
+    }
+}
+
+impl FromStr for TreeRef {
+    type Err = ParseIdError;
+
+    fn from_str(text: &str) -> Result<Self, ParseIdError> {
+        let tree = text.split_once(':').and_then(|(root, size)| {
+            Some(TreeRef { root: root.parse().ok()?, size: Bytes(size.parse().ok()?) })
+        });
+        let expected = "the handle of an upload (HASH:SIZE)";
+        tree.ok_or_else(|| ParseIdError { text: text.to_owned(), expected })
+    }
+}
+
+impl BlobKey {
+    pub fn new(kind: BlobKind, AttemptId { task, number }: AttemptId, node: u32) -> BlobKey {
+        BlobKey { job: task.job, kind, task: task.index, attempt: number, node }
+    }
+
+    /// Returns the key of the files that were submitted with `job`.
+    pub fn files(job: JobId) -> BlobKey {
+        BlobKey { job, kind: BlobKind::Files, task: 0, attempt: 0, node: 0 }
+    }
+
+    pub fn attempt_id(&self) -> AttemptId {
+        AttemptId { task: TaskId { job: self.job, index: self.task }, number: self.attempt }
+    }
+}

@@ -1,0 +1,49 @@
+//! Features that only newer versions of the worker support.
+
+use std::{fmt, ops::BitOr};
+
+use serde::{Deserialize, Serialize};
+
+/// A bit set of the features that a worker supports or a job needs. Unknown bits from newer workers are kept, so that all
+/// controller versions store the same value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Capabilities(pub u32);
+
+impl Capabilities {
+    pub const NONE: Self = Self(0);
+    /// `drigs exec`, port forwarding and services.
+    pub const STREAMS: Self = Self(1);
+    /// Transfers of files, artifacts, checkpoints and logs through the blob store.
+    pub const BLOBS: Self = Self(2);
+    pub const SECRETS: Self = Self(4);
+    pub const ALL: Self = Self(Self::STREAMS.0 | Self::BLOBS.0 | Self::SECRETS.0);
+
+    pub fn contains(self, other: Self) -> bool {
+        other.without(self) == Self::NONE
+    }
+
+    pub fn without(self, other: Self) -> Self {
+        Self(self.0 & !other.0)
+    }
+}
+
+impl BitOr for Capabilities {
+    type Output = Self;
+
+    fn bitor(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+}
+
+impl fmt::Display for Capabilities {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names = [
+            (Self::STREAMS, "exec and ports"),
+            (Self::BLOBS, "file transfers"),
+            (Self::SECRETS, "secrets"),
+        ];
+        let names = names.into_iter().filter_map(|(bit, name)| self.contains(bit).then_some(name));
+        f.pad(&names.collect::<Vec<_>>().join(", "))
+    }
+}

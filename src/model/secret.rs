@@ -1,0 +1,45 @@
+//! Users' secrets, in the encrypted form that the controllers replicate.
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{Timestamp, UserName};
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SecretId {
+    pub user: UserName,
+    /// The secret's name, which is also the environment variable in which jobs receive it.
+    pub name: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Secret {
+    /// Identifies the encryption key. The key itself is never in the log, the state or a backup.
+    pub key_id: String,
+    /// The nonce and the encrypted value, in Base64.
+    pub ciphertext: String,
+    pub updated_at: Timestamp,
+}
+
+impl Secret {
+    /// Maximum size of a secret's value, in bytes.
+    pub const MAX_VALUE_LEN: usize = 64 << 10;
+    pub const MAX_PER_USER: usize = 100;
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SecretChange {
+    /// Selects a new encryption key, and deletes all secrets. Rejected unless `replaces` is the current key.
+    SetKey {
+        id: String,
+        replaces: Option<String>,
+    },
+    /// Creates or replaces a secret. Rejected unless `key_id` is the current key.
+    Put {
+        id: SecretId,
+        key_id: String,
+        ciphertext: String,
+    },
+    Delete {
+        id: SecretId,
+    },
+}

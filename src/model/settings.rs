@@ -1,0 +1,83 @@
+//! Cluster-wide storage and privacy settings.
+
+use std::{collections::BTreeMap, fmt};
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{Bytes, Millis, UserName};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    /// Maximum size of the stored job data of each user who has no individual quota. `None` means unlimited.
+    pub storage_quota: Option<Bytes>,
+    pub user_storage_quotas: BTreeMap<UserName, Bytes>,
+    /// How long a job's files, artifacts, checkpoints and logs are kept after it finishes.
+    pub retention: Millis,
+    /// Maximum uncompressed size of one job's `--files`.
+    pub max_files_size: Bytes,
+    /// Whether only a job's owner and admins can see its environment and output.
+    pub private_jobs: bool,
+}
+
+/// A new value for one cluster setting.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Setting {
+    /// Sets or removes a user's storage quota or, without a user, the default quota.
+    StorageQuota {
+        user: Option<UserName>,
+        quota: Option<Bytes>,
+    },
+    Retention(Millis),
+    MaxFilesSize(Bytes),
+    PrivateJobs(bool),
+}
+
+/// Default settings are not stored, so changing them would make controllers of different versions diverge.
+impl Default for Settings {
+    fn default() -> Self {
+        Settings {
+            storage_quota: None,
+            user_storage_quotas: BTreeMap::new(),
+            retention: Millis::from_hours(30 * 24),
+            max_files_size: Bytes::from_gib(2),
+            private_jobs: false,
+        }
+    }
+}
+
+impl Settings {
+    /// Returns the storage quota that applies to `user`, or `None` for unlimited.
+    pub fn quota_of(&self, user: &UserName) -> Option<Bytes> {
+        self.user_storage_quotas.get(user).copied().or(self.storage_quota)
+    }
+
+    pub(crate) fn set(&mut self, setting: Setting) {
+        match setting {
+            Setting::StorageQuota { user: None, quota } => self.storage_quota = quota,
+            Setting::StorageQuota { user: Some(user), quota: Some(quota) } => {
+                self.user_storage_quotas.insert(user, quota);
+            }
+            Setting::StorageQuota { user: Some(user), quota: None } => {
+                self.user_storage_quotas.remove(&user);
+            }
+            Setting::Retention(period) => self.retention = period,
+            Setting::MaxFilesSize(size) => self.max_files_size = size,
+            Setting::PrivateJobs(enabled) => self.private_jobs = enabled,
+        }
+    }
+}
+
+impl fmt::Display for Setting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Setting::StorageQuota { user, quota } => {
+                let user = user.as_ref().map_or("each user", UserName::as_str);
+                let quota = quota.map_or(String::from("unset"), |quota| quota.to_string());
+                write!(f, "storage quota of {user}: {quota}")
+            }
+            Setting::Retention(period) => write!(f, "storage retention: {period}"),
+            Setting::MaxFilesSize(size) => write!(f, "--files limit: {size}"),
+            Setting::PrivateJobs(enabled) => write!(f, "private jobs: {enabled}"),
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Checks that a job's inputs, secrets and service name are available when it is submitted or requeued.
+
+use crate::model::{Input, Remote, SecretId, UserName};
+use crate::state::{Rejection, State};
+
+impl State {
+    pub(super) fn check_remote(&self, remote: &Remote, user: &UserName) -> Result<(), Rejection> {
+        let mut trees = 0;
+        for input in &remote.inputs {
+            trees += self.check_input(input, user)?;
+            if trees > Input::MAX_TREES as u64 {
+                return Err(Rejection::TooManyInputs(Input::MAX_TREES));
+            }
+        }
+        for name in &remote.secrets {
+            let id = SecretId { user: user.clone(), name: name.clone() };
+            if !self.secrets.contains(&id) {
+                return Err(Rejection::SecretNotSet { user: id.user, name: id.name });
+            }
+        }
+        if let Some(service) = &remote.service
+            && let Some((job, other)) = self.service_jobs(&service.name).next()
+            && other.user != *user
+        {
+            return Err(Rejection::ServiceNameTaken { name: service.name.clone(), job });
+        }
+        Ok(())
+    }
+
+    /// Checks that an input's source job belongs to `user`, and has or will have artifacts. Returns the expected number of
+    /// uploads: one per selected task and node.
+    fn check_input(&self, input: &Input, user: &UserName) -> Result<u64, Rejection> {
+        let source = self.jobs.get(&input.job);
+        let stored_owner = || self.blobs_of(input.job, None).next().map(|(_, blob)| &blob.owner);
+        if source.map(|job| &job.user).or_else(stored_owner).is_some_and(|owner| owner != user) {
+            return Err(Rejection::InputOfOthers(input.job));
+        }
+        if let Some(source) = source {
+            let spec = &source.spec;
+            if spec.remote().artifacts.is_empty() {
+                return Err(Rejection::NoArtifacts(input.job));
+            }
+            if let Some(task) = input.task.filter(|task| !spec.indices().contains(*task)) {
+                return Err(Rejection::UnknownTask(input.job, task));
+            }
+            if !source.is_finished() {
+                return Ok(input.task.map_or(spec.tasks(), |_| 1) * u64::from(spec.nodes()));
+            }
+        }
+        Ok(self.input_blobs(input)?.len() as u64)
+    }
+}

@@ -1,0 +1,70 @@
+//! In-memory indexes over the uploads in the blob store.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::model::{BlobKey, BlobKind, BlobRef, Bytes, JobId, Timestamp, TreeRef, UserName};
+use crate::state::{
+    Table,
+    indexes::{count, toggle},
+};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct BlobIndex {
+    pub users: BTreeMap<UserName, UserTrees>,
+    /// Stored logs, least recently updated first.
+    pub logs: BTreeSet<(Timestamp, BlobKey)>,
+    /// Finished jobs that have uploads, earliest finish first.
+    pub retained: BTreeSet<(Timestamp, JobId)>,
+}
+
+/// The distinct directory snapshots that one user has stored.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct UserTrees {
+    pub reference_counts: BTreeMap<TreeRef, u32>,
+    /// Total size in bytes. It is 128 bits wide, so that the sum of any sizes is exact.
+    total: u128,
+}
+
+impl BlobIndex {
+    pub fn build(
+        blobs: &Table<BlobKey, BlobRef>,
+        retained: &Table<JobId, Timestamp, Timestamp>,
+    ) -> BlobIndex {
+        let retained = retained.iter().map(|(job, at)| (*at, *job)).collect();
+        let mut index = BlobIndex { retained, ..BlobIndex::default() };
+        blobs.iter().for_each(|(key, blob)| index.update(*key, blob, true));
+        index
+    }
+
+    /// Adds an upload to the indexes, or removes it from them.
+    pub fn update(&mut self, key: BlobKey, blob: &BlobRef, add: bool) {
+        if key.kind == BlobKind::Log {
+            toggle(&mut self.logs, (blob.at, key), add);
+        }
+        let user = self.users.entry(blob.owner.clone()).or_default();
+        count(&mut user.reference_counts, blob.tree, add);
+        match user.reference_counts.get(&blob.tree) {
+            Some(1) if add => user.total += u128::from(blob.tree.size.0),
+            Some(_) => {}
+            None => user.total -= u128::from(blob.tree.size.0),
+        }
+        if user.reference_counts.is_empty() {
+            self.users.remove(&blob.owner);
+        }
+    }
+
+    /// Returns the number of uploads by `owner` that have exactly this content.
+    pub fn references(&self, owner: &UserName, tree: TreeRef) -> u32 {
+        self.users
+            .get(owner)
+            .and_then(|user| user.reference_counts.get(&tree))
+            .copied()
+            .unwrap_or(0)
+    }
+}
+
+impl UserTrees {
+    pub fn total(&self) -> Bytes {
+        Bytes(u64::try_from(self.total).unwrap_or(u64::MAX))
+    }
+}

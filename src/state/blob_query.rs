@@ -1,0 +1,127 @@
+//! Read-only queries about the uploads in the blob store.
+
+use std::ops::RangeInclusive;
+
+use crate::model::{
+    AttemptId, BlobKey, BlobKind, BlobRef, Bytes, Downloads, Input, InputTree, JobId, TaskId,
+    Timestamp, TreeRef, UserName, WorkerId,
+};
+use crate::state::{Rejection, State};
+
+impl State {
+    /// Returns a job's uploads of one kind, or of all kinds.
+    pub fn blobs_of(
+        &self,
+        job: JobId,
+        kind: Option<BlobKind>,
+    ) -> impl DoubleEndedIterator<Item = (&BlobKey, &BlobRef)> {
+        self.blobs.range(key_range(job, kind, None))
+    }
+
+    /// Returns a task's uploads of one kind, sorted by attempt and then by node.
+    pub fn task_blobs(
+        &self,
+        task: TaskId,
+        kind: BlobKind,
+    ) -> impl DoubleEndedIterator<Item = (&BlobKey, &BlobRef)> {
+        self.blobs.range(key_range(task.job, Some(kind), Some(task.index)))
+    }
+
+    /// Returns the uploads of the newest attempt that has any, for one task or for each task of a job.
+    pub fn latest_blobs(
+        &self,
+        job: JobId,
+        task: Option<u32>,
+        kind: BlobKind,
+    ) -> Vec<(&BlobKey, &BlobRef)> {
+        let mut latest: Vec<(&BlobKey, &BlobRef)> = Vec::new();
+        for (key, blob) in self.blobs.range(key_range(job, Some(kind), task)).rev() {
+            if latest
+                .last()
+                .is_none_or(|(last, _)| last.task != key.task || last.attempt == key.attempt)
+            {
+                latest.push((key, blob));
+            }
+        }
+        latest.reverse();
+        latest
+    }
+
+    /// Returns every distinct directory snapshot that garbage collection must keep, with its owner.
+    pub fn blob_roots(&self) -> impl Iterator<Item = (&UserName, TreeRef)> {
+        let users = self.blob_index.users.iter();
+        users.flat_map(|(user, trees)| trees.reference_counts.keys().map(move |tree| (user, *tree)))
+    }
+
+    /// Returns the size that counts against a user's storage quota. Identical uploads count once.
+    pub fn stored_by(&self, user: &UserName) -> Bytes {
+        self.blob_index.users.get(user).map_or(Bytes(0), |trees| trees.total())
+    }
+
+    /// Returns each user who has uploads, with their total size.
+    pub fn storage_totals(&self) -> impl Iterator<Item = (&UserName, Bytes)> {
+        self.blob_index.users.iter().map(|(user, trees)| (user, trees.total()))
+    }
+
+    /// Returns the jobs whose uploads are past the retention period and are not an input of an unfinished job.
+    pub fn expired_jobs(&self, now: Timestamp) -> impl Iterator<Item = JobId> {
+        let retention = self.settings().retention;
+        let expired =
+            self.blob_index.retained.iter().take_while(move |(at, _)| now.since(*at) >= retention);
+        expired.map(|(_, job)| *job).filter(|job| self.consumer_of(*job).is_none())
+    }
+
+    /// Returns an unfinished job that takes the artifacts of `job` as input.
+    pub(super) fn consumer_of(&self, job: JobId) -> Option<JobId> {
+        self.indexes.consumers.get(&job)?.first().copied()
+    }
+
+    /// Returns the inputs and the checkpoint that `worker` must download before it starts `attempt`.
+    ///
+    /// # Errors
+    /// The attempt is not assigned to the worker, or its inputs are missing or too many.
+    pub fn downloads(&self, attempt: AttemptId, worker: WorkerId) -> Result<Downloads, Rejection> {
+        let (node, job) =
+            self.assigned_node(attempt, worker).ok_or(Rejection::StaleAttempt(attempt))?;
+        let mut inputs = Vec::new();
+        for input in &job.spec.remote().inputs {
+            let found = self.input_blobs(input)?;
+            if inputs.len() + found.len() > Input::MAX_TREES {
+                return Err(Rejection::TooManyInputs(Input::MAX_TREES));
+            }
+            inputs.extend(found.into_iter().map(|(key, blob)| InputTree {
+                job: input.job,
+                tree: blob.tree,
+                path: input.path.clone(),
+                directory: input.directory(key, blob),
+            }));
+        }
+        let newest = |node: u32| {
+            self.task_blobs(attempt.task, BlobKind::Checkpoint).rfind(|(key, _)| key.node == node)
+        };
+        let checkpoint = newest(node).or_else(|| newest(0)).map(|(_, blob)| blob.tree);
+        Ok(Downloads { inputs, checkpoint })
+    }
+
+    /// Returns the stored artifacts that an input selects. Fails if there are none.
+    pub(super) fn input_blobs(
+        &self,
+        input: &Input,
+    ) -> Result<Vec<(&BlobKey, &BlobRef)>, Rejection> {
+        let found = self.latest_blobs(input.job, input.task, BlobKind::Artifacts);
+        if found.is_empty() { Err(Rejection::ArtifactsGone(input.job)) } else { Ok(found) }
+    }
+}
+
+/// Returns the range of a job's keys. `task` can be given only together with `kind`.
+fn key_range(job: JobId, kind: Option<BlobKind>, task: Option<u32>) -> RangeInclusive<BlobKey> {
+    let [first, .., last] = BlobKind::ALL;
+    let key = |any_kind, any| BlobKey {
+        job,
+        kind: kind.unwrap_or(any_kind),
+        task: task.unwrap_or(any),
+        attempt: any,
+        node: any,
+    };
+    key(first, 0)..=key(last, u32::MAX)
+}
