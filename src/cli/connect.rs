@@ -1,6 +1,10 @@
 //! Connection and output settings. Precedence: flags, environment variables, config file, defaults.
 
-use std::{fs, path::PathBuf, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use clap::Args;
 use serde::Deserialize;
@@ -13,6 +17,7 @@ use crate::rpc::{
     account::current_user,
     client::{Client, ClientConfig},
     connector::Connector,
+    proxy::Proxy,
     secret::{self, Secret},
     tls::{self, Tls},
 };
@@ -28,7 +33,10 @@ pub struct GlobalArgs {
     secret: Secret<true>,
     /// CA certificate for verifying the controllers; enables TLS
     #[arg(long, global = true, env = "DRIGS_TLS_CA", value_name = "FILE")]
-    tls_ca: Option<PathBuf>,
+    pub(super) tls_ca: Option<PathBuf>,
+    /// HTTP proxy for connections to the controllers, such as `http://USER:PASSWORD@HOST:3128`
+    #[arg(long, global = true, env = "DRIGS_PROXY", hide_env_values = true, value_name = "URL")]
+    pub(super) proxy: Option<String>,
     /// Output format
     #[arg(short, long, global = true, value_enum, value_name = "FORMAT")]
     pub(super) output: Option<Format>,
@@ -44,15 +52,16 @@ pub struct GlobalArgs {
 }
 
 /// The client's config file: `$DRIGS_CONFIG`, or `drigs/config.yaml` in the XDG config directory.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Config {
+pub(super) struct Config {
     controllers: Option<Controllers>,
     token: Option<String>,
     token_file: Option<PathBuf>,
     tls_ca: Option<PathBuf>,
-    user: Option<String>,
-    output: Option<String>,
+    pub(super) proxy: Option<String>,
+    pub(super) user: Option<String>,
+    pub(super) output: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -80,6 +89,14 @@ impl Connection {
         Ok(Client::over(self.connector.clone(), self.client.clone())?)
     }
 
+    pub fn connector(&self) -> &Connector {
+        &self.connector
+    }
+
+    pub fn client_config(&self) -> &ClientConfig {
+        &self.client
+    }
+
     pub fn controllers(&self) -> String {
         self.client.controllers.join(", ")
     }
@@ -95,9 +112,15 @@ impl Connection {
 }
 
 impl GlobalArgs {
+    pub(super) fn deadline(&self) -> Duration {
+        self.deadline.map_or(ClientConfig::DEFAULT_DEADLINE, |it| {
+            it.to_duration().max(Duration::from_millis(1))
+        })
+    }
+
     /// Resolves the settings. Fails if the config file or the token file is unreadable or invalid.
     pub fn connect(self) -> Result<Connection, Failure> {
-        let config = Config::load()?;
+        let (config, deadline) = (Config::load()?, self.deadline());
         let format = match (self.output, &config.output) {
             (Some(format), _) => format,
             (None, Some(name)) => clap::ValueEnum::from_str(name, true).map_err(|_| {
@@ -112,12 +135,10 @@ impl GlobalArgs {
             (None, Some(Controllers::List(list))) => list,
             (None, None) => vec![DEFAULT_CONTROLLER.to_owned()],
         };
-        let given = self.secret.read().map_err(|error| Failure::usage(format!("{error:#}")))?;
+        let given = self.secret.read().map_err(usage_error)?;
         let token = match (given, config.token, config.token_file) {
             (Some(token), _, _) | (None, Some(token), _) => Some(token),
-            (None, None, Some(file)) => Some(
-                secret::read_file(&file).map_err(|error| Failure::usage(format!("{error:#}")))?,
-            ),
+            (None, None, Some(file)) => Some(secret::read_file(&file).map_err(usage_error)?),
             (None, None, None) => None,
         };
         let ca = self.tls_ca.or(config.tls_ca).filter(|file| !file.as_os_str().is_empty());
@@ -126,11 +147,9 @@ impl GlobalArgs {
         let controllers = controllers.iter().map(|name| tls::address(name, tls.is_some()));
         let controllers = controllers.collect::<anyhow::Result<_>>();
         let controllers = controllers.map_err(|error| Failure::usage(error.to_string()))?;
-        let deadline = self.deadline.map_or(ClientConfig::DEFAULT_DEADLINE, |it| {
-            it.to_duration().max(Duration::from_millis(1))
-        });
+        let proxy = self.proxy.or(config.proxy).unwrap_or_default();
         Ok(Connection {
-            connector: tls.into(),
+            connector: Connector::new(tls, Proxy::parse(&proxy).map_err(usage_error)?),
             client: ClientConfig {
                 controllers,
                 token: token.map(|token| token.trim().to_owned()).filter(|token| !token.is_empty()),
@@ -152,14 +171,14 @@ pub fn retry_notice(controllers: &str, left: Duration) -> String {
 
 impl Config {
     fn load() -> Result<Config, Failure> {
-        let (path, must_exist) = match std::env::var_os("DRIGS_CONFIG") {
-            Some(path) => (PathBuf::from(path), true),
-            None => match config_home() {
-                Some(home) => (home.join("drigs/config.yaml"), false),
-                None => return Ok(Config::default()),
-            },
-        };
-        let text = match fs::read(&path) {
+        match config_path() {
+            Some(path) => Config::read(&path, std::env::var_os("DRIGS_CONFIG").is_some()),
+            None => Ok(Config::default()),
+        }
+    }
+
+    pub(super) fn read(path: &Path, must_exist: bool) -> Result<Config, Failure> {
+        let text = match fs::read(path) {
             Ok(bytes) => decode(&bytes).map_err(|error| {
                 Failure::usage(format!("{}:{}: {error}", path.display(), error.line))
             })?,
@@ -177,6 +196,16 @@ impl Config {
         serde_saphyr::from_str(&normalize(&text))
             .map_err(|error| Failure::from(parse_error(&file, &error)))
     }
+}
+
+pub(super) fn usage_error(error: anyhow::Error) -> Failure {
+    Failure::usage(format!("{error:#}"))
+}
+
+/// Returns the path of the client's config file, or `None` if the user has no home directory.
+pub(super) fn config_path() -> Option<PathBuf> {
+    let given = std::env::var_os("DRIGS_CONFIG").map(PathBuf::from);
+    given.or_else(|| Some(config_home()?.join("drigs/config.yaml")))
 }
 
 fn config_home() -> Option<PathBuf> {

@@ -4,8 +4,12 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 
 use crate::api::TokenView;
-use crate::cli::{Failure, Screen, Session, Table};
+use crate::cli::{Failure, Screen, Session, Table, connect::usage_error};
 use crate::model::{Grant, Millis, Role, TokenChange, TokenHash, TokenName, UserName};
+use crate::rpc::{
+    join::{self, Audience, JoinString},
+    pinned_ca::fingerprint,
+};
 
 #[derive(Args, Clone, Debug)]
 pub struct TokenArgs {
@@ -44,6 +48,13 @@ struct CreateArgs {
     /// Token name [default: generated]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
+    /// Controller addresses to put in the join string, such as public ones, comma-separated [default: those that this client
+    /// and the controllers use]
+    #[arg(long = "address", value_name = "HOST:PORT", value_delimiter = ',', value_parser = join::parse_address)]
+    addresses: Vec<String>,
+    /// Public URLs of the HTTP API to put in a user's join string, comma-separated [default: ask the controllers at login]
+    #[arg(long = "url", value_name = "URL", value_delimiter = ',', value_parser = url)]
+    urls: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -70,6 +81,13 @@ fn lifetime(text: &str) -> Result<Millis, String> {
     }
 }
 
+fn url(text: &str) -> Result<String, &'static str> {
+    match text.parse::<hyper::Uri>() {
+        Ok(uri) if matches!(uri.scheme_str(), Some("http" | "https")) => Ok(text.to_owned()),
+        _ => Err("expected a URL such as https://HOST:8000"),
+    }
+}
+
 pub async fn run(args: TokenArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     match args.action {
         TokenAction::Create(args) => create(args, session).await,
@@ -93,7 +111,7 @@ pub async fn run(args: TokenArgs, session: &mut Session<'_>) -> Result<(), Failu
 async fn create(args: CreateArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let grant = grant(&args)?;
     let secret: [u8; 32] = rand::random();
-    let name = args.name.unwrap_or_else(|| {
+    let name = args.name.clone().unwrap_or_else(|| {
         let prefix = match &grant {
             Grant::Person { user, .. } => user.as_str(),
             Grant::Join { .. } | Grant::Worker { .. } => "join",
@@ -113,7 +131,46 @@ async fn create(args: CreateArgs, session: &mut Session<'_>) -> Result<(), Failu
     let until = lifetime.map_or(String::from("until revoked"), |it| format!("for {it}"));
     session.screen.note(format!("created {name}, valid {until}; it will not be shown again:"));
     let result = json!({ "name": name, "token": token });
-    session.screen.show(&result, |_| format!("{token}\n"))
+    session.screen.show(&result, |_| format!("{token}\n"))?;
+    print_join_line(args, token, session)
+}
+
+/// Prints the command with which the token's holder connects. It goes to stderr, because scripts read the token from stdout.
+fn print_join_line(
+    args: CreateArgs,
+    token: String,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    let Ok(connection) = session.connection() else { return Ok(()) };
+    let ca = connection.connector().tls().map(|tls| tls.ca_certificates());
+    let ca = ca.transpose().map_err(usage_error)?.iter().flatten().map(fingerprint).collect();
+    let mut controllers = args.addresses;
+    if controllers.is_empty() {
+        controllers = default_addresses(
+            &connection.client_config().controllers,
+            session.client()?.dialer().addresses(),
+        );
+    }
+    let audience = if args.role == TokenRole::Worker { Audience::Worker } else { Audience::User };
+    let join = JoinString { audience, controllers, urls: args.urls, ca, token };
+    if let Some(warning) = join.loopback_warning() {
+        session.screen.note(format!("note: {warning}"));
+    } else if join.ca.is_empty() {
+        session.screen.note(
+            "note: this cluster does not use TLS, so connect only over a network that you trust",
+        );
+    }
+    session.screen.note(format!("{} {}", audience.command(), join.encode()));
+    Ok(())
+}
+
+/// Returns the configured and the discovered controller addresses that other machines may be able to reach. If there are only
+/// loopback addresses, returns the configured ones.
+fn default_addresses(configured: &[String], discovered: Vec<String>) -> Vec<String> {
+    let others = discovered.into_iter().filter(|address| !configured.contains(address));
+    let all = configured.iter().cloned().chain(others);
+    let remote: Vec<String> = all.filter(|address| !join::is_local(address)).collect();
+    if remote.is_empty() { configured.to_vec() } else { remote }
 }
 
 fn grant(args: &CreateArgs) -> Result<Grant, Failure> {

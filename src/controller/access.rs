@@ -2,10 +2,11 @@
 
 use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
 
-use crate::api::{
-    Answer, Api, ApiError, Call, CallInfo, Consistency, ErrorKind, Handler, Reply, SubmitRequest,
+use crate::api::{Answer, Api, ApiError, Call, CallInfo, Consistency, ErrorKind, Handler, Reply};
+use crate::controller::{
+    audit::{AuditLog, AuditRecord, audit},
+    privacy,
 };
-use crate::controller::audit::{AuditLog, AuditRecord, audit};
 use crate::model::{Role, Timestamp, TokenName, UserName, submit_context};
 
 /// An authenticated client.
@@ -70,7 +71,14 @@ impl Access {
                 if let Call::Submit { request } = &call {
                     info.audit_target = (!request.dry_run).then(String::new);
                 }
-                self.api.dispatch(call).await
+                if let Call::SetSecret { .. } | Call::DeleteSecret { .. } = &call {
+                    // Authorization may have changed the secret's owner.
+                    info = call.info();
+                }
+                match self.caller.restricted_to() {
+                    Some(user) => privacy::dispatch(&*self.api, user, call).await,
+                    None => self.api.dispatch(call).await,
+                }
             }
             Err(error) => Err(error),
         };
@@ -96,25 +104,36 @@ impl Access {
             }
         }
         match (call, self.caller.user()) {
-            (Call::Submit { request }, _) => request.user = self.owner(request)?,
+            (Call::Submit { request }, _) => {
+                request.user = self.owner(&request.user, request.user_is_meant, info.action)?;
+            }
+            (
+                Call::ListSecrets { owner, .. }
+                | Call::SetSecret { owner, .. }
+                | Call::DeleteSecret { owner, .. },
+                _,
+            ) => {
+                owner.user = self.owner(&owner.user, owner.explicit, info.action)?;
+            }
             (Call::ActOnJob { request }, Some(user)) => request.by = user.clone(),
             _ => {}
         }
         Ok(())
     }
 
-    /// Returns the owner of a new job. An admin, such as a service, may submit for other users.
-    fn owner(&self, request: &SubmitRequest) -> Result<UserName, ApiError> {
-        let user = self.caller.restricted_to().unwrap_or(&request.user);
-        if !request.user_is_meant || request.user == *user {
+    /// Returns the user who owns a new job or a secret. An admin, such as a service, may act for the user `named` in the request.
+    /// Everyone else acts as themselves, and is denied if they explicitly name another user.
+    fn owner(&self, named: &UserName, explicit: bool, action: &str) -> Result<UserName, ApiError> {
+        let user = self.caller.restricted_to().unwrap_or(named);
+        if !explicit || named == user {
             return Ok(user.clone());
         }
         let identity = match &self.caller {
             Caller::Person { token, .. } => format!("token `{token}` belongs to {user}"),
             Caller::LocalUser { .. } | Caller::Cluster => format!("you are the local user {user}"),
         };
-        let (other, needed) = (&request.user, Role::Admin);
-        denied(format!("{identity}: the role {needed} is required to submit jobs for {other}"))
+        let needed = Role::Admin;
+        denied(format!("{identity}: the role {needed} is required to {action} for {named}"))
     }
 
     /// Removes the parts of `reply` that only admins or a job's owner may see.
@@ -153,7 +172,7 @@ impl Access {
 }
 
 /// Resolves with the error once the credential is revoked or expires.
-async fn until_invalid(check: CredentialCheck) -> ApiError {
+pub(super) async fn until_invalid(check: CredentialCheck) -> ApiError {
     loop {
         tokio::time::sleep(RECHECK_INTERVAL).await;
         if let Err(error) = check() {
@@ -167,7 +186,7 @@ fn denied<T>(message: String) -> Result<T, ApiError> {
 }
 
 impl Caller {
-    fn user(&self) -> Option<&UserName> {
+    pub(super) fn user(&self) -> Option<&UserName> {
         match self {
             Caller::Cluster => None,
             Caller::Person { user, .. } | Caller::LocalUser { user, .. } => Some(user),
@@ -176,7 +195,7 @@ impl Caller {
 
     /// Returns the caller's user name if the caller may change only their own jobs. Returns `None` for an admin, who may change
     /// any job.
-    fn restricted_to(&self) -> Option<&UserName> {
+    pub(super) fn restricted_to(&self) -> Option<&UserName> {
         match self {
             Caller::Cluster => None,
             Caller::Person { user, role, .. } | Caller::LocalUser { user, role, .. } => {
@@ -185,7 +204,7 @@ impl Caller {
         }
     }
 
-    fn require(&self, needed: Role, action: &str) -> Result<(), ApiError> {
+    pub(super) fn require(&self, needed: Role, action: &str) -> Result<(), ApiError> {
         match self {
             Caller::Person { token, role, .. } if *role < needed => denied(format!(
                 "the role {needed} is required to {action}, and token `{token}` has the role {role}"

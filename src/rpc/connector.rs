@@ -1,4 +1,4 @@
-//! Connects to other processes over plain TCP, TLS or a simulated network.
+//! Connects to other processes over plain TCP, TLS, an HTTP proxy or a simulated network.
 
 use std::{fmt, io, sync::Arc, time::Duration};
 
@@ -6,6 +6,7 @@ use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
 use tonic::{
     Status,
     body::Body,
@@ -14,7 +15,10 @@ use tonic::{
 };
 use tower::{Service, ServiceExt as _, service_fn, util::BoxCloneSyncService};
 
-use crate::rpc::{dns, tls::Tls};
+use crate::rpc::{dns, proxy::Proxy, tls::Tls};
+
+/// Minimum connect timeout through a proxy, which has to resolve the controller's name and open a second connection.
+const PROXY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Default)]
 pub enum Connector {
@@ -22,11 +26,15 @@ pub enum Connector {
     Tcp,
     Encrypted(Tls),
     Simulated(Arc<dyn Simulated>),
+    /// Connections through an HTTP proxy, with TLS inside the tunnel if it is configured. Controllers never use a proxy.
+    Proxied(Arc<Proxy>, Option<Tls>),
 }
 
 /// A gRPC channel that connects on its first call.
 pub type GrpcChannel =
     BoxCloneSyncService<http::Request<Body>, http::Response<Body>, TransportError>;
+
+type Socket = TokioIo<Either<TcpStream, Box<TlsStream<TcpStream>>>>;
 
 /// A transport failure of a gRPC call.
 #[derive(Debug, thiserror::Error)]
@@ -46,13 +54,35 @@ pub trait Simulated: Send + Sync {
 }
 
 impl Connector {
+    pub fn new(tls: Option<Tls>, proxy: Option<Proxy>) -> Connector {
+        match proxy {
+            Some(proxy) => Connector::Proxied(Arc::new(proxy), tls),
+            None => tls.into(),
+        }
+    }
+
+    pub(crate) fn tls(&self) -> Option<&Tls> {
+        match self {
+            Connector::Encrypted(tls) => Some(tls),
+            Connector::Proxied(_, tls) => tls.as_ref(),
+            Connector::Tcp | Connector::Simulated(_) => None,
+        }
+    }
+
+    /// Returns the address that this machine connects to in order to reach `address`: the proxy's, or else `address` itself.
+    pub(crate) fn next_hop<'a>(&'a self, address: &'a str) -> &'a str {
+        if let Connector::Proxied(proxy, _) = self
+            && proxy.applies_to(address)
+        {
+            return proxy.address();
+        }
+        address
+    }
+
     pub fn open(&self, endpoint: &Endpoint) -> GrpcChannel {
         match self {
-            Connector::Tcp => {
-                boxed(endpoint.connect_with_connector_lazy(service_fn(connect_plain)))
-            }
-            Connector::Encrypted(tls) => {
-                boxed(endpoint.connect_with_connector_lazy(tls_dialer(tls)))
+            Connector::Tcp | Connector::Encrypted(_) | Connector::Proxied(..) => {
+                boxed(self.adjust(endpoint).connect_with_connector_lazy(self.service()))
             }
             Connector::Simulated(network) => {
                 let address = endpoint.uri().authority().map_or("", |authority| authority.as_str());
@@ -67,20 +97,17 @@ impl Connector {
     /// The connection fails, or the server has no controller certificate.
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<GrpcChannel, transport::Error> {
         match self {
-            Connector::Tcp => {
-                endpoint.connect_with_connector(service_fn(connect_plain)).await.map(boxed)
-            }
-            Connector::Encrypted(tls) => {
-                endpoint.connect_with_connector(tls_dialer(tls)).await.map(boxed)
+            Connector::Tcp | Connector::Encrypted(_) | Connector::Proxied(..) => {
+                self.adjust(endpoint).connect_with_connector(self.service()).await.map(boxed)
             }
             Connector::Simulated(_) => Ok(self.open(endpoint)),
         }
     }
 
-    /// Returns the connect timeout, given the timeout for plain TCP. TLS gets longer for its handshake.
+    /// Returns the connect timeout, given the timeout for plain TCP. TLS and proxies get longer for their handshakes.
     pub fn connect_timeout(&self, plain: Duration) -> Duration {
         match self {
-            Connector::Encrypted(_) => 5 * plain,
+            Connector::Encrypted(_) | Connector::Proxied(..) => 5 * plain,
             Connector::Tcp | Connector::Simulated(_) => plain,
         }
     }
@@ -95,7 +122,38 @@ impl Connector {
             Connector::Simulated(network) => {
                 timeout(limit, network.is_refused(address)).await.unwrap_or(false)
             }
+            // A proxy does not say why it cannot connect.
+            Connector::Proxied(..) => false,
         }
+    }
+
+    /// Extends the endpoint's connect timeout if a proxy is used.
+    fn adjust(&self, endpoint: &Endpoint) -> Endpoint {
+        match endpoint.get_connect_timeout().filter(|_| matches!(self, Connector::Proxied(..))) {
+            Some(limit) => endpoint.clone().connect_timeout(limit.max(PROXY_TIMEOUT)),
+            None => endpoint.clone(),
+        }
+    }
+
+    fn service(
+        &self,
+    ) -> impl Service<http::Uri, Response = Socket, Error = io::Error, Future: Send> + Send + use<>
+    {
+        let this = self.clone();
+        service_fn(move |uri| this.clone().dial(uri))
+    }
+
+    async fn dial(self, uri: http::Uri) -> io::Result<Socket> {
+        let address = uri.authority().map_or("", |authority| authority.as_str());
+        let stream = if let Connector::Proxied(proxy, _) = &self {
+            proxy.connect(address).await?
+        } else {
+            dns::connect(address).await?
+        };
+        Ok(TokioIo::new(match self.tls() {
+            Some(tls) => Either::Right(Box::new(tls.handshake(stream).await?)),
+            None => Either::Left(stream),
+        }))
     }
 }
 
@@ -109,32 +167,13 @@ fn boxed(channel: Channel) -> GrpcChannel {
     BoxCloneSyncService::new(channel.map_err(TransportError::from))
 }
 
-async fn connect_plain(uri: http::Uri) -> io::Result<TokioIo<TcpStream>> {
-    let address = uri.authority().map_or("", |authority| authority.as_str());
-    dns::connect(address).await.map(TokioIo::new)
-}
-
-fn tls_dialer(
-    tls: &Tls,
-) -> impl Service<http::Uri, Response = TokioIo<TlsStream<TcpStream>>, Error = io::Error, Future: Send>
-+ Send
-+ use<> {
-    let tls = tls.clone();
-    service_fn(move |uri: http::Uri| {
-        let tls = tls.clone();
-        async move {
-            let address = uri.authority().map_or("", |authority| authority.as_str());
-            tls.connect(address).await.map(TokioIo::new)
-        }
-    })
-}
-
 impl fmt::Debug for Connector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Connector::Tcp => "Tcp",
             Connector::Encrypted(_) => "Encrypted",
             Connector::Simulated(_) => "Simulated",
+            Connector::Proxied(..) => "Proxied",
         })
     }
 }

@@ -25,6 +25,8 @@ use tokio::{net::TcpStream, time::sleep};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream};
 use tracing::{info, warn};
 
+use crate::rpc::pinned_ca::PinnedCa;
+
 /// The fixed DNS name in every controller certificate. Clients verify this name instead of the address that they dialled, so any
 /// address, tunnel or port works. That is safe because only the cluster's CA issues the name.
 pub const CONTROLLER: &str = "controller.drigs.internal";
@@ -55,7 +57,14 @@ pub struct TlsArgs {
 
 /// The TLS configuration of a client or controller. Changed files are reloaded, so renewing a certificate needs no restart.
 #[derive(Clone)]
-pub struct Tls(Arc<Files>);
+pub struct Tls(Source);
+
+#[derive(Clone)]
+enum Source {
+    Files(Arc<Files>),
+    /// The configuration of a client that knows only the fingerprint of the CA.
+    Pinned(Arc<PinnedCa>, Configs),
+}
 
 struct Files {
     ca: PathBuf,
@@ -125,13 +134,45 @@ impl Tls {
     fn open(ca: PathBuf, identity: Option<(PathBuf, PathBuf)>) -> anyhow::Result<Tls> {
         let versions = file_versions(&ca, identity.as_ref());
         let configs = Configs::read(&ca, identity.as_ref())?;
-        Ok(Tls(Arc::new(Files { ca, identity, loaded: Mutex::new((versions, configs)) })))
+        let files = Files { ca, identity, loaded: Mutex::new((versions, configs)) };
+        Ok(Tls(Source::Files(Arc::new(files))))
+    }
+
+    /// Returns the configuration for a client that trusts only the CAs with the given fingerprints.
+    pub(crate) fn pinned(fingerprints: Vec<String>) -> anyhow::Result<Tls> {
+        let verifier = Arc::new(PinnedCa::new(fingerprints, PROVIDER.clone()));
+        let client = ClientConfig::builder_with_provider(PROVIDER.clone())
+            .with_safe_default_protocol_versions()?
+            .dangerous()
+            .with_custom_certificate_verifier(verifier.clone())
+            .with_no_client_auth();
+        let client = Arc::new(client_with_alpn(client, b"h2"));
+        Ok(Tls(Source::Pinned(verifier, Configs { client, server: None })))
+    }
+
+    /// Takes a pinned CA from a file, for older controllers that do not send it. Ignores certificates with other fingerprints.
+    pub(crate) fn preload_pinned(&self, file: &Path) -> anyhow::Result<()> {
+        if let Source::Pinned(verifier, _) = &self.0 {
+            verifier.learn(&certificates(file)?);
+        }
+        Ok(())
+    }
+
+    /// Returns the trusted CA certificates. A pinned CA is known only after the first connection.
+    pub(crate) fn ca_certificates(&self) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+        match &self.0 {
+            Source::Files(files) => certificates(&files.ca),
+            Source::Pinned(verifier, _) => Ok(verifier.learn(&[])),
+        }
     }
 
     /// Returns the TLS configuration, reloading the certificate files if they changed. Invalid files may be half written, so the
     /// previous configuration stays in use until they are valid.
     fn configs(&self) -> Configs {
-        let Files { ca, identity, loaded: read } = &*self.0;
+        let Files { ca, identity, loaded: read } = match &self.0 {
+            Source::Files(files) => &**files,
+            Source::Pinned(_, configs) => return configs.clone(),
+        };
         let now = file_versions(ca, identity.as_ref());
         let mut loaded = read.lock().unwrap_or_else(PoisonError::into_inner);
         if loaded.0 != now {
@@ -181,7 +222,8 @@ impl Tls {
     /// # Errors
     /// A certificate file is unreadable or invalid.
     pub(super) fn certificate_warning(&self, now: Duration) -> anyhow::Result<Option<String>> {
-        let Files { ca, identity, .. } = &*self.0;
+        let Source::Files(files) = &self.0 else { return Ok(None) };
+        let Files { ca, identity, .. } = &**files;
         let Some((file, _)) = identity else { return Ok(None) };
         let roots = Arc::new(authorities(ca)?);
         let verifier =
@@ -202,14 +244,16 @@ impl Tls {
         Ok(Some(format!("{warning}; renew the certificate with `drigs cluster init`")))
     }
 
-    /// Opens a TLS connection to the controller at `address`.
-    ///
-    /// # Errors
-    /// The connection fails, or the server is not a controller of this cluster.
-    pub(super) async fn connect(&self, address: &str) -> io::Result<TlsStream<TcpStream>> {
-        let stream = super::dns::connect(address).await?;
+    /// Starts TLS on an open connection, and verifies that the server is a controller of this cluster.
+    pub(super) async fn handshake(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         let connector = TlsConnector::from(self.configs().client);
-        connector.connect(CONTROLLER_NAME.clone(), stream).await
+        connector.connect(CONTROLLER_NAME.clone(), stream).await.map_err(|error| {
+            // Remove the prefix "other error" that rustls puts before a fingerprint mismatch.
+            match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+                Some(rustls::Error::Other(cause)) => io::Error::other(cause.to_string()),
+                _ => error,
+            }
+        })
     }
 }
 
@@ -270,7 +314,7 @@ impl Configs {
         };
         let grpc = server()?
             .with_client_cert_verifier(verifier)
-            .with_single_cert(chain.clone(), secret.clone_key())?;
+            .with_single_cert(chain_with_ca(&chain, ca)?, secret.clone_key())?;
         let http = server()?.with_no_client_auth().with_single_cert(chain, secret)?;
         let servers = (
             Arc::new(server_with_alpn(grpc, b"h2")),
@@ -278,6 +322,17 @@ impl Configs {
         );
         Ok(Configs { client: Arc::new(client), server: Some(servers) })
     }
+}
+
+/// Appends the CA certificates to a controller's chain, for clients that know only their fingerprints.
+fn chain_with_ca(
+    chain: &[CertificateDer<'static>],
+    ca: &Path,
+) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+    // A large CA bundle would exceed the size limit of a TLS handshake.
+    const MAX_CAS: usize = 4;
+    let added = certificates(ca)?.into_iter().filter(|ca| !chain.contains(ca)).take(MAX_CAS);
+    Ok(chain.iter().cloned().chain(added).collect())
 }
 
 fn client_with_alpn(mut config: ClientConfig, protocol: &[u8]) -> ClientConfig {
@@ -321,7 +376,11 @@ fn file_versions(ca: &Path, identity: Option<&(PathBuf, PathBuf)>) -> Vec<FileVe
 /// Debug output omits the private keys, to keep them out of logs.
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tls").field("ca", &self.0.ca).finish_non_exhaustive()
+        let mut tls = f.debug_struct("Tls");
+        if let Source::Files(files) = &self.0 {
+            tls.field("ca", &files.ca);
+        }
+        tls.finish_non_exhaustive()
     }
 }
 

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs,
+    io::{self, BufRead as _, IsTerminal as _, Read as _},
     net::IpAddr,
     path::{Path, PathBuf},
 };
@@ -13,6 +14,8 @@ use clap::{ArgAction, Args, Subcommand, builder::BoolishValueParser};
 use crate::model::{Bytes, MilliCpus, Millis, Timestamp, WorkerName, topology::Topology};
 use crate::rpc::{
     connector::Connector,
+    join::{self, Audience, JoinString},
+    proxy::Proxy,
     secret::Secret,
     tls::{self, Tls},
 };
@@ -37,8 +40,9 @@ const SPOT: &str = "Spot and ephemeral machines";
 pub struct WorkerArgs {
     #[command(subcommand)]
     pub action: Option<WorkerAction>,
-    /// Addresses of one or more controllers: host:7070,host:7070
-    #[arg(long, env = "DRIGS_JOIN", value_name = "LIST")]
+    /// Join string from `drigs token create --role worker`, or controller addresses: host:7070,host:7070. `-` reads the value from
+    /// standard input
+    #[arg(long, env = "DRIGS_JOIN", hide_env_values = true, value_name = "LIST")]
     pub join: Option<String>,
     /// Directory for the worker's identity, job state and job output. Each worker needs its own
     #[arg(long, env = "DRIGS_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
@@ -55,6 +59,9 @@ pub struct WorkerArgs {
     /// CA certificate that verifies the controllers; enables TLS
     #[arg(long, env = "DRIGS_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
+    /// HTTP proxy for connections to the controllers, such as `http://USER:PASSWORD@HOST:3128`
+    #[arg(long, env = "DRIGS_PROXY", hide_env_values = true, value_name = "URL")]
+    pub proxy: Option<String>,
     /// CPU cores available to jobs [default: all]
     #[arg(long, env = "DRIGS_CPUS", value_name = "N", help_heading = RESOURCES)]
     pub cpus: Option<u32>,
@@ -178,7 +185,9 @@ const MAX_NAME_BYTES: usize = 128;
 impl WorkerArgs {
     /// Validates the flags. An error names the flag and its accepted values.
     pub fn check(self) -> anyhow::Result<Config> {
-        let (token, encrypted) = (self.secret.read()?, self.tls_ca.is_some());
+        let (controllers, token, tls) = self.connection()?;
+        let encrypted = tls.is_some();
+        let proxy = Proxy::parse(self.proxy.as_deref().unwrap_or_default())?;
         let name = self.name.clone().unwrap_or_else(machine::host_name);
         check_name("--name", &name)?;
         let memory = match &self.memory {
@@ -202,7 +211,7 @@ impl WorkerArgs {
         ensure!((1..=100_000).contains(&cpus), "--cpus {cpus} is out of range: 1 to 100000");
         Ok(Config {
             token,
-            ways: self.tls_ca.map(Tls::for_client).transpose()?.into(),
+            ways: Connector::new(tls, proxy),
             name: WorkerName::new(name),
             address: self.address,
             cpus: MilliCpus::from_cores(cpus),
@@ -231,9 +240,38 @@ impl WorkerArgs {
                     .context("--hook-timeout")?,
             },
             data_dir: self.data_dir,
-            join: parse_join(self.join.as_deref(), encrypted)?,
+            join: parse_join(controllers.as_deref(), encrypted)?,
         })
     }
+
+    /// Returns the list of controllers, the token and the TLS configuration. A join string supplies all three. Its token overrides
+    /// `DRIGS_TOKEN`, which may be a user's, and `--tls-ca` overrides its fingerprint, so that the CA can be replaced.
+    fn connection(&self) -> anyhow::Result<(Option<String>, Option<String>, Option<Tls>)> {
+        let tls = self.tls_ca.clone().map(Tls::for_client).transpose()?;
+        let given = match self.join.as_deref() {
+            Some("-") => Some(read_stdin().context("--join: cannot read standard input")?),
+            _ => self.join.clone(),
+        };
+        let Some(text) = given.as_deref().filter(|text| JoinString::resembles(text)) else {
+            return Ok((given, self.secret.read()?, tls));
+        };
+        let join = JoinString::parse(text, Audience::Worker).context("--join")?;
+        if let Some(warning) = join.loopback_warning() {
+            tracing::warn!("{warning}");
+        }
+        let tls = tls.or(join.tls()?);
+        Ok((Some(join.controllers.join(",")), Some(join.token), tls))
+    }
+}
+
+/// Reads the value of `--join -`: one line from a terminal, or else all of standard input.
+fn read_stdin() -> anyhow::Result<String> {
+    let (mut input, mut bytes) = (io::stdin().lock().take(join::MAX_LEN), Vec::new());
+    match io::stdin().is_terminal() {
+        true => input.read_until(b'\n', &mut bytes)?,
+        false => input.read_to_end(&mut bytes)?,
+    };
+    crate::model::text::decode(&bytes).map_err(|error| anyhow!("it {error}"))
 }
 
 /// Returns the absolute path of a hook program, because hooks run in a different working directory.

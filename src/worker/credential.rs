@@ -13,6 +13,7 @@ use crate::api::{self, ApiError};
 use crate::model::TokenName;
 use crate::rpc::{
     connector::Connector,
+    dialer::Dialer,
     hub_client::{HubClient, Session},
 };
 
@@ -59,14 +60,27 @@ impl Credential {
         Ok(Credential { worker, configured, own, connector })
     }
 
+    /// Returns a dialer for the worker's other connections, such as streams and file transfers, to the given controllers.
+    pub fn dialer(&self, seeds: Vec<String>) -> Result<Dialer, ApiError> {
+        Dialer::new(self.connector.clone(), seeds, self.token())
+    }
+
+    /// Returns the token that authenticates this worker's calls.
+    pub fn token(&self) -> Option<&str> {
+        self.own.as_deref().or(self.configured.as_deref())
+    }
+
+    pub fn connector(&self) -> &Connector {
+        &self.connector
+    }
+
     /// Opens a session with the controller at `address`. A new worker's own token is rejected at first. The worker then registers
     /// it, authorized by the cluster's join token, and tries again.
     ///
     /// # Errors
     /// `Denied` if both tokens are rejected; `Unavailable` if the controller cannot be reached.
     pub async fn open(&self, address: &str) -> Result<(HubClient, Session), ApiError> {
-        let token = self.own.as_ref().or(self.configured.as_ref());
-        let hub = HubClient::dial_by(&self.connector, address, token.map(String::as_str)).await?;
+        let hub = HubClient::dial_by(&self.connector, address, self.token()).await?;
         let session = match (hub.session().await, &self.own, &self.configured) {
             (Err(denied), Some(own), Some(join_token)) if denied.kind == api::ErrorKind::Denied => {
                 hub.enrol(join_token, self.worker, own).await?;

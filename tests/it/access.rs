@@ -254,6 +254,7 @@ pub fn hello(worker: Uuid, name: &str) -> WorkerMessage {
             lease: None,
             topology: None,
             leaves_at: None,
+            capabilities: drigs::model::Capabilities::NONE,
         },
         incarnation: Uuid::new_v4(),
         cluster_id: None,

@@ -1,0 +1,132 @@
+//! Users' secrets. The leader encrypts a value before it proposes it, so the log, the state and backups hold only ciphertext.
+
+mod key;
+mod keyring;
+mod service;
+
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+use self::{key::Key, keyring::Keyring, service::SecretService};
+use crate::api::{ApiError, MemberAction, SecretValue, SecretView, secret::check_name};
+use crate::controller::{
+    admission::Admission,
+    replica::{Replica, invalid},
+};
+use crate::model::{SecretChange, SecretId, UserName, check_user};
+use crate::rpc::{connector::Connector, secret_service, server::Services};
+use crate::state::{Command, REMOTE_LEVEL};
+
+/// Handles the client calls that manage secrets.
+#[derive(Clone, Debug)]
+pub struct Secrets {
+    replica: Replica,
+    keyring: Keyring,
+    /// A generated key that is not committed yet. Retries reuse it, so that they leave no unused key files behind.
+    candidate: Arc<Mutex<Option<Key>>>,
+}
+
+impl Secrets {
+    /// Creates the handler. `token` and `connector` are for calls to other controllers.
+    pub fn new(replica: Replica, token: Option<String>, connector: Connector) -> Secrets {
+        let keyring = Keyring { raft: replica.raft.clone(), token, connector };
+        Secrets { replica, keyring, candidate: Arc::default() }
+    }
+
+    /// Adds the gRPC services for workers and controllers, and keeps this controller's copy of the key intact until `stopping`.
+    pub fn start(
+        &self,
+        services: Services,
+        admission: Admission,
+        stopping: &CancellationToken,
+    ) -> Services {
+        let keyring = self.keyring.clone();
+        tokio::spawn(stopping.clone().run_until_cancelled_owned(keyring.clone().repair()));
+        secret_service::mount(services, Arc::new(SecretService { keyring, admission }))
+    }
+
+    pub fn list(&self, user: &UserName) -> Vec<SecretView> {
+        self.replica.raft.read(|state| {
+            let views = state.secrets_of(user).map(|(id, secret)| SecretView {
+                name: id.name.clone(),
+                user: id.user.clone(),
+                updated_at: secret.updated_at,
+            });
+            views.collect()
+        })
+    }
+
+    pub async fn set(
+        &self,
+        user: UserName,
+        name: String,
+        value: SecretValue,
+    ) -> Result<(), ApiError> {
+        let id = checked_id(user, name)?;
+        value.check()?;
+        let key = self.current_key().await?;
+        // Controllers may have lost their disks since the key was created.
+        self.keyring.replicate(&key).await?;
+        let ciphertext = key.encrypt(&id, &value);
+        self.propose(SecretChange::Put { id, key_id: key.id(), ciphertext }).await
+    }
+
+    pub async fn delete(&self, user: UserName, name: String) -> Result<(), ApiError> {
+        self.propose(SecretChange::Delete { id: checked_id(user, name)? }).await
+    }
+
+    /// Replaces the encryption key, which deletes all secrets.
+    pub async fn reset_key(&self) -> Result<(), ApiError> {
+        let mut candidate = self.candidate.lock().await;
+        // An earlier candidate may have been committed after its call timed out.
+        *candidate = None;
+        self.install_key(&mut candidate, self.keyring.current_id()).await.map(drop)
+    }
+
+    /// Makes sure that removing a controller does not remove the only copy of the key.
+    pub async fn prepare_member_change(&self, action: &MemberAction) -> Result<(), ApiError> {
+        if let MemberAction::Remove { id } | MemberAction::Replace { old: id, .. } = action {
+            self.keyring.hand_over(*id).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the cluster's key, and creates it on first use.
+    async fn current_key(&self) -> Result<Key, ApiError> {
+        let mut candidate = self.candidate.lock().await;
+        let Some(id) = self.keyring.current_id() else {
+            return self.install_key(&mut candidate, None).await;
+        };
+        drop(candidate);
+        self.keyring.get(&id).await
+    }
+
+    /// Stores a new key on a majority, then commits its id. The commit is a compare-and-set, so two leaders cannot both succeed.
+    async fn install_key(
+        &self,
+        candidate: &mut Option<Key>,
+        replaces: Option<String>,
+    ) -> Result<Key, ApiError> {
+        self.replica.require_level(REMOTE_LEVEL).await?;
+        let key = candidate.get_or_insert_with(Key::generate).clone();
+        self.keyring.replicate(&key).await?;
+        self.propose(SecretChange::SetKey { id: key.id(), replaces }).await?;
+        *candidate = None;
+        let directory = self.keyring.directory();
+        info!(directory = %directory.display(), "created the secrets key; save a copy, because backups do not contain it");
+        Ok(key)
+    }
+
+    async fn propose(&self, change: SecretChange) -> Result<(), ApiError> {
+        self.replica.propose(Command::ChangeSecrets(change)).await.map(drop)
+    }
+}
+
+fn checked_id(user: UserName, name: String) -> Result<SecretId, ApiError> {
+    check_user(user.as_str()).map_err(|error| invalid(error.message))?;
+    check_name(&name)?;
+    Ok(SecretId { user, name })
+}

@@ -1,0 +1,172 @@
+//! The join string: one word with everything that a new worker or user needs to connect.
+//!
+//! It is `drigs1_` followed by URL-safe base64 of a JSON object and the first four bytes of that object's BLAKE3 hash. The hash
+//! detects copying mistakes. The string is not encrypted, and is as secret as the token in it.
+
+use std::{fmt, net::IpAddr};
+
+use anyhow::{Context as _, ensure};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use serde::{Deserialize, Serialize};
+
+use crate::api::ApiError;
+use crate::rpc::{tls::Tls, transport};
+
+const PREFIX: &str = "drigs1_";
+const CHECKSUM_LEN: usize = 4;
+/// Maximum length of a join string that is read from standard input.
+pub const MAX_LEN: u64 = 16 << 10;
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinString {
+    #[serde(rename = "for")]
+    pub audience: Audience,
+    /// The controllers' gRPC addresses.
+    #[serde(rename = "at")]
+    pub controllers: Vec<String>,
+    /// The controllers' HTTP addresses, if they cannot be derived from the gRPC addresses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub urls: Vec<String>,
+    /// The fingerprints of the cluster's CA certificates. Empty if the cluster does not use TLS.
+    pub ca: Vec<String>,
+    pub token: String,
+}
+
+/// Who a join string is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Audience {
+    Worker,
+    User,
+}
+
+impl Audience {
+    /// Returns the command that takes this audience's join string.
+    pub fn command(self) -> &'static str {
+        match self {
+            Audience::Worker => "drigs-worker --join",
+            Audience::User => "drigs login",
+        }
+    }
+}
+
+impl JoinString {
+    /// Whether `text` looks like a join string or part of one, rather than a list of `host:port` addresses.
+    pub fn resembles(text: &str) -> bool {
+        const MAX_DNS_LABEL_LEN: usize = 63;
+        !text.contains(':') && (text.contains(PREFIX) || text.len() > MAX_DNS_LABEL_LEN)
+    }
+
+    pub fn encode(&self) -> String {
+        let mut bytes = serde_json::to_vec(self).expect("strings always serialize");
+        let hash = blake3::hash(&bytes);
+        bytes.extend(&hash.as_bytes()[..CHECKSUM_LEN]);
+        format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))
+    }
+
+    /// Parses a join string. Ignores the command before it, and the line breaks that mail and chat programs insert.
+    ///
+    /// # Errors
+    /// The string is damaged, or is for the other audience. The error never quotes the string.
+    pub fn parse(text: &str, audience: Audience) -> anyhow::Result<JoinString> {
+        let text: String = text.split_whitespace().collect();
+        let (_, encoded) = text.split_once(PREFIX).with_context(|| {
+            format!("a join string starts with `{PREFIX}`: copy the whole line that `drigs token create` prints on stderr")
+        })?;
+        let join = decode(encoded).context(
+            "the join string is truncated or damaged: copy the whole line that `drigs token create` printed",
+        )?;
+        let command = join.audience.command();
+        ensure!(join.audience == audience, "this join string is for `{command}`");
+        Ok(join)
+    }
+
+    /// Returns the TLS configuration that trusts only the cluster's CA, or `None` if the cluster does not use TLS.
+    pub fn tls(&self) -> anyhow::Result<Option<Tls>> {
+        (!self.ca.is_empty()).then(|| Tls::pinned(self.ca.clone())).transpose()
+    }
+
+    /// Returns a warning if the string has only loopback addresses.
+    pub fn loopback_warning(&self) -> Option<String> {
+        self.controllers.iter().all(|address| is_local(address)).then(|| {
+            format!(
+                "the join string has only loopback addresses ({}), so it works only on the machine where it was created; for other machines, pass --address HOST:PORT to `drigs token create`",
+                self.controllers.join(", ")
+            )
+        })
+    }
+}
+
+fn decode(encoded: &str) -> Option<JoinString> {
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(encoded).ok()?;
+    let (json, checksum) = bytes.split_last_chunk::<CHECKSUM_LEN>()?;
+    let join: JoinString = serde_json::from_slice(json).ok()?;
+    let is_valid = blake3::hash(json).as_bytes().starts_with(checksum)
+        && !join.controllers.is_empty()
+        && join.controllers.iter().all(|address| parse_address(address).is_ok());
+    is_valid.then_some(join)
+}
+
+/// Validates a controller's `host:port`.
+pub fn parse_address(address: &str) -> Result<String, ApiError> {
+    transport::endpoint(address).map(|_| address.to_owned())
+}
+
+/// Whether `host:port` always means the machine that connects to it.
+pub fn is_local(address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(ip) => ip.to_canonical().is_loopback() || ip.is_unspecified(),
+        Err(_) => host.eq_ignore_ascii_case("localhost"),
+    }
+}
+
+impl fmt::Debug for JoinString {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("JoinString").field("controllers", &self.controllers).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::*;
+
+    fn sample() -> JoinString {
+        JoinString {
+            audience: Audience::User,
+            controllers: vec!["a:7070".into()],
+            urls: vec!["https://a".into()],
+            ca: vec!["f".into()],
+            token: "t".into(),
+        }
+    }
+
+    #[test]
+    fn the_format_is_stable_and_survives_pasting() {
+        let text = sample().encode();
+        expect![""].assert_eq(&text);
+        let pasted = format!("\u{feff}drigs login {}\r\n  {}\n", &text[..30], &text[30..]);
+        assert_eq!(JoinString::parse(&pasted, Audience::User).unwrap(), sample());
+    }
+
+    #[test]
+    fn every_truncation_and_typo_is_detected() {
+        let text = sample().encode();
+        for at in 1..text.len() {
+            let other = if &text[at..=at] == "A" { "B" } else { "A" };
+            let typo = [&text[..at], other, &text[at + 1..]].concat();
+            for damaged in [&text[..at], &text[at..], &typo] {
+                assert!(JoinString::parse(damaged, Audience::User).is_err(), "{damaged}");
+            }
+        }
+    }
+
+    #[test]
+    fn classifies_addresses() {
+        assert!(!JoinString::resembles("drigs1_controller:7070"));
+        let addresses = ["[::1]:1", "0.0.0.0:1", "localhost:1", "10.0.0.1:1", "a:1"];
+        assert_eq!(addresses.map(is_local), [true, true, true, false, false]);
+    }
+}
