@@ -120,6 +120,7 @@ impl ServerArgs {
         };
         let worker = WorkerArgs {
             action: None,
+            proxy: None,
             join: Some(join_address),
             data_dir: self.data_dir.join("worker"),
             name: None,
