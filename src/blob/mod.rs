@@ -8,6 +8,7 @@
 //! connected to the store by bounded channels.
 
 mod archive;
+mod copy;
 mod download;
 mod entry;
 mod error;
@@ -15,6 +16,7 @@ mod extract;
 mod format;
 mod live;
 mod pack;
+mod stored;
 mod thread;
 mod tree;
 mod upload;
@@ -23,6 +25,8 @@ mod walk;
 pub(crate) use cap_std::fs::Dir;
 
 pub(crate) use self::archive::{TarWriter, read_tar};
+pub(crate) use self::copy::{Placement, Source, Sources};
+pub(crate) use self::stored::{Artifact, StoredFiles, StoredFilter};
 pub(crate) use self::download::Download;
 pub(crate) use self::entry::{Entry, Kind, Limits, Sink, Validator, copy_contents, relative_path};
 pub(crate) use self::error::{Error, Result};

@@ -41,7 +41,7 @@ pub fn blocking_reader(
 }
 
 /// Runs `work` to its end, and `feed` for as long as `work` runs.
-pub async fn run_with<T>(feed: BoxFuture<'static, ()>, work: impl Future<Output = T>) -> T {
+pub async fn run_with<T>(feed: BoxFuture<'_, ()>, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     tokio::select! {
         biased;

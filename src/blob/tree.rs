@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream, stream::BoxStream};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::download::Download;
@@ -114,8 +114,7 @@ impl Tree {
         path: &Path,
         receive: impl FnOnce(Download) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let Selection { path, range, .. } = self.select(path).await?;
-        let (download, feed) = Download::new(path, self.entries(), range.start, self.read(range));
+        let (download, feed) = self.start_download(self.select(path).await?);
         run_with(feed, on_thread(move || receive(download))).await
     }
 
@@ -137,6 +136,12 @@ impl Tree {
             }
         });
         stream::iter([Ok(root)]).chain(batches).boxed()
+    }
+
+    /// Returns the blocking end of a download, and the future that feeds it.
+    pub(super) fn start_download(&self, selection: Selection) -> (Download, BoxFuture<'static, ()>) {
+        let Selection { path, range, .. } = selection;
+        Download::new(path, self.entries(), range.start, self.read(range))
     }
 
     /// Returns the contents in a form that can be appended to.

@@ -242,7 +242,8 @@ fn resolve(dir: &Dir, requested: &Path) -> Result<(PathBuf, PathBuf)> {
     })
 }
 
-fn note(messages: &mut Vec<String>, message: String) {
+/// Adds a message to a list of bounded length.
+pub(super) fn note(messages: &mut Vec<String>, message: String) {
     if messages.len() < MAX_MESSAGES {
         messages.push(message);
     }

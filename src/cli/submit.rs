@@ -2,6 +2,7 @@
 
 mod context;
 mod dry_run;
+mod files;
 mod script_args;
 
 use std::{fs, io::Read as _};
@@ -9,11 +10,12 @@ use std::{fs, io::Read as _};
 use clap::Args;
 use uuid::Uuid;
 
-use crate::api::{ApiError, ErrorKind, SubmitRequest};
-use crate::cli::{Failure, Screen, Session, wait};
+use crate::api::{ApiError, ErrorKind, SubmitRequest, Submitted, blob::is_incomplete};
+use crate::cli::{Failure, Screen, Session, services, wait};
 use crate::model::{IdempotencyKey, JobSpec, UserName, check_user, submit_context, text};
 use crate::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext};
 
+use self::files::Upload;
 pub use self::script_args::separate_script_args;
 use self::script_args::{has_extension, is_spec_file};
 
@@ -59,6 +61,7 @@ Examples:
   drigs submit -G A100:80GB:2 -c 8 --mem 64G -- torchrun --nproc-per-node 2 train.py
   drigs submit -a 0-99%4 -- sh -c 'python sweep.py --seed $DRIGS_TASK_ID'
   drigs submit -d afterok:12 --retry 3 --retry-on oom,exit:75 job.sh data/
+  drigs submit --files . --artifacts out -- python train.py
   drigs submit job.yaml --wait
 
 A script can set flags in `#DRIGS` lines (`#DRIGS -G 2 -t 1h`) or `#SBATCH` lines.
@@ -77,33 +80,100 @@ fn user(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-pub async fn run(args: SubmitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+/// A validated job whose `--files` are not uploaded yet.
+#[derive(Debug)]
+pub struct Prepared {
+    pub spec: JobSpec,
+    upload: Option<Upload>,
+}
+
+impl Prepared {
+    fn new(draft: Draft, env: &SubmitContext) -> Result<Prepared, InputError> {
+        let mut draft = context::capture(draft);
+        let upload = Upload::select(&mut draft, env.directory.as_deref().unwrap_or("/"))?;
+        Ok(Prepared { spec: draft.finish(env)?, upload })
+    }
+
+    pub fn has_files(&self) -> bool {
+        self.upload.is_some()
+    }
+
+    /// Uploads the files, and submits the request that `build` makes of the job's spec.
+    ///
+    /// # Errors
+    /// The upload fails, or the job is rejected.
+    pub async fn submit(
+        &self,
+        session: &mut Session<'_>,
+        build: impl FnOnce(JobSpec) -> SubmitRequest,
+    ) -> Result<Submitted, Failure> {
+        Ok(self.send(&mut build(self.spec.clone()), session).await??)
+    }
+
+    /// Uploads the files and submits the job. The outer error is the upload's, after which no job can exist.
+    async fn send(
+        &self,
+        request: &mut SubmitRequest,
+        session: &mut Session<'_>,
+    ) -> Result<Result<Submitted, ApiError>, Failure> {
+        let mut may_repeat = self.has_files();
+        loop {
+            if let Some(upload) = &self.upload {
+                Box::pin(upload.attach(request, session)).await?;
+            }
+            match session.api.submit(request.clone()).await {
+                // The store lost or collected a chunk since it was uploaded.
+                Err(error) if may_repeat && is_incomplete(&error) => may_repeat = false,
+                answer => return Ok(answer),
+            }
+        }
+    }
+}
+
+/// Submits the job and prints any warnings, but not the job's ID. Returns `None` after printing a dry run.
+///
+/// # Errors
+/// The job is invalid or rejected, or its files cannot be uploaded.
+pub async fn submit(
+    args: &SubmitArgs,
+    session: &mut Session<'_>,
+) -> Result<Option<Submitted>, Failure> {
     let env = submit_env(&session.screen);
     let environment = |name: &str| std::env::var(name).ok();
-    let (spec, warnings) = read(&args, &env, &environment)?;
+    let (prepared, warnings) = read(args, &env, &environment)?;
     for warning in warnings {
         session.screen.note(format!("drigs: warning: {warning}"));
     }
     let key = args.key.clone().unwrap_or_else(|| Uuid::new_v4().to_string());
-    let request = SubmitRequest {
-        spec: spec.clone(),
+    let mut request = SubmitRequest {
+        spec: prepared.spec.clone(),
         user: args.user.as_deref().map_or_else(|| session.user.clone(), UserName::from),
         key: IdempotencyKey::new(key.as_str()),
         strict: args.strict,
         dry_run: args.dry_run,
         user_is_meant: args.user.is_some(),
     };
-    let submitted =
-        session.api.submit(request).await.map_err(|error| with_retry_hint(error, &key))?;
+    let answer = prepared.send(&mut request, session).await?;
+    let submitted = answer.map_err(|error| with_retry_hint(error, &key))?;
     for warning in &submitted.warnings {
         session.screen.note(format!("drigs: warning: {warning}"));
     }
+    let Some(id) = submitted.job_id else {
+        let dry_run = dry_run::DryRun::new(&request.spec, &submitted);
+        return session.screen.show(&dry_run, |_| dry_run.text()).map(|()| None);
+    };
+    if request.spec.remote().service.is_some() {
+        services::print_urls(session.api, id).await;
+    }
+    Ok(Some(submitted))
+}
+
+pub async fn run(args: SubmitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let Some(submitted @ Submitted { job_id: Some(id), .. }) = submit(&args, session).await? else {
+        return Ok(());
+    };
     let suffix =
         if submitted.tasks > 1 { format!(", {} tasks", submitted.tasks) } else { String::new() };
-    let Some(id) = submitted.job_id else {
-        let dry_run = dry_run::DryRun::new(&spec, &submitted);
-        return session.screen.show(&dry_run, |_| dry_run.text());
-    };
     match args.parsable {
         true => session.screen.print(&format!("{id}\n"))?,
         false => session.screen.show(&submitted, |_| format!("submitted job {id}{suffix}\n"))?,
@@ -137,13 +207,13 @@ pub fn read_command(
     words: Vec<String>,
     flags: SpecFlags,
     screen: &Screen<'_>,
-) -> Result<JobSpec, Failure> {
+) -> Result<Prepared, Failure> {
     let env = submit_env(screen);
     let environment = |name: &str| std::env::var(name).ok();
     let mut flags = flags.into_draft(&environment, Span::new)?;
     flags.command = Some(words);
     flags.places.insert("command", Span::new("submit"));
-    Ok(context::capture(flags).finish(&env)?)
+    Ok(Prepared::new(flags, &env)?)
 }
 
 fn submit_env(screen: &Screen<'_>) -> SubmitContext {
@@ -159,7 +229,7 @@ fn read(
     args: &SubmitArgs,
     env: &SubmitContext,
     environment: &dyn Fn(&str) -> Option<String>,
-) -> Result<(JobSpec, Vec<String>), InputError> {
+) -> Result<(Prepared, Vec<String>), InputError> {
     let mut flags = args.spec.clone().into_draft(environment, Span::new)?;
     let (base, warnings) = match &args.file {
         None => {
@@ -171,7 +241,7 @@ fn read(
         }
         Some(file) => read_source(file, &args.words, environment)?,
     };
-    Ok((context::capture(flags.over(base)).finish(env)?, warnings))
+    Ok((Prepared::new(flags.over(base), env)?, warnings))
 }
 
 fn read_source(

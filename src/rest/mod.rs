@@ -1,11 +1,13 @@
 //! The HTTP API, served by every controller. It includes the routes of DRIGS 0.1. `/openapi.json` is generated from the handlers
 //! and their doc comments.
 
+mod artifacts;
 mod cluster;
 mod dashboard;
 mod etag;
 mod events;
 mod extract;
+mod files;
 mod fleet;
 mod job_file;
 mod jobs;
@@ -30,7 +32,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use tower_http::compression::CompressionLayer;
+use tower_http::compression::{CompressionLayer, DefaultPredicate, Predicate as _, predicate::NotForContentType};
 use utoipa::OpenApi;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
@@ -84,6 +86,10 @@ pub fn router(app: AppState) -> Router {
         let known = known.clone();
         async move { parameters::reject_unknown(&known, request, next).await }
     });
+    // Compressing large downloads would take the controller's CPU from Raft.
+    let compressible = DefaultPredicate::new()
+        .and(NotForContentType::const_new(artifacts::OCTET_STREAM))
+        .and(NotForContentType::const_new(artifacts::TAR));
     router
         .route_layer(known_only)
         .with_state(app.clone())
@@ -93,7 +99,7 @@ pub fn router(app: AppState) -> Router {
         .method_not_allowed_fallback(wrong_method)
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(middleware::from_fn_with_state(app, limit_and_secure))
-        .layer(CompressionLayer::new())
+        .layer(CompressionLayer::new().compress_when(compressible))
 }
 
 fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
@@ -109,6 +115,9 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(jobs::release))
         .routes(routes!(jobs::requeue))
         .routes(routes!(logs::read))
+        .routes(routes!(files::upload))
+        .routes(routes!(artifacts::list))
+        .routes(routes!(artifacts::download))
         .routes(routes!(fleet::workers))
         .routes(routes!(fleet::drain))
         .routes(routes!(fleet::resume))
@@ -143,8 +152,7 @@ async fn limit_and_secure(State(app): State<AppState>, request: Request, next: N
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(header::X_FRAME_OPTIONS, HeaderValue::from_static("DENY"));
     headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    headers.insert(
-        header::CONTENT_SECURITY_POLICY,
+    headers.entry(header::CONTENT_SECURITY_POLICY).or_insert(
         HeaderValue::from_static("default-src 'self'; frame-ancestors 'none'; base-uri 'none'"),
     );
     response

@@ -72,6 +72,12 @@ impl From<ApiError> for Problem {
     }
 }
 
+impl From<crate::blob::Error> for Problem {
+    fn from(error: crate::blob::Error) -> Problem {
+        ApiError::from(error).into()
+    }
+}
+
 impl From<QueryRejection> for Problem {
     fn from(rejection: QueryRejection) -> Problem {
         let text = rejection.body_text();

@@ -37,12 +37,15 @@ pub struct AppState {
     pub(super) legacy_agents: LegacyAgents,
     requests: Arc<Semaphore>,
     watchers: Arc<Semaphore>,
+    transfers: Arc<Semaphore>,
 }
 
 /// Maximum number of concurrent requests. Further requests wait briefly, then get status 429.
 const MAX_REQUESTS: usize = 512;
 /// Maximum number of long-lived requests: event streams, log streams and job waits.
 const MAX_WATCHERS: usize = 1024;
+/// Maximum number of file uploads and downloads. Each can take a thread and several MiB.
+const MAX_TRANSFERS: usize = 32;
 
 impl AppState {
     pub fn new(entrance: Arc<dyn Backend>) -> AppState {
@@ -51,6 +54,7 @@ impl AppState {
             legacy_agents: LegacyAgents::default(),
             requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
             watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
+transfers: Arc::new(Semaphore::new(MAX_TRANSFERS)),
         }
     }
 
@@ -58,6 +62,16 @@ impl AppState {
     /// they share the limit for streams.
     pub(super) fn semaphore(&self, path: &str) -> &Semaphore {
         if path.ends_with("/wait") { &self.watchers } else { &self.requests }
+    }
+
+    /// Acquires a permit for a file upload or download, or fails if the limit is reached.
+    pub(super) fn transfer_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
+        self.transfers.clone().try_acquire_owned().map_err(|_| {
+            let detail = format!(
+                "this controller is at its limit of {MAX_TRANSFERS} file transfers; retry later or use another controller"
+            );
+            Problem::new(ErrorKind::Overloaded, detail)
+        })
     }
 
     /// Acquires a permit for a streaming response, or fails if the limit is reached.

@@ -113,7 +113,7 @@ fn read(body: &[u8]) -> Result<JobSpec, Problem> {
     draft.finish(&env).map_err(|error| Problem::invalid(error.to_string()))
 }
 
-fn parse_user(user: &str) -> Result<UserName, Problem> {
+pub(super) fn parse_user(user: &str) -> Result<UserName, Problem> {
     match check_user(user) {
         Ok(()) => Ok(UserName::new(user)),
         Err(error) => Err(Problem::invalid(format!("user: {}", error.message))),

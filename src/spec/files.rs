@@ -1,4 +1,4 @@
-//! Packs the files that are uploaded with a job.
+//! Selects the files that are uploaded with a job, and packs small uploads into an archive for the job spec.
 
 use std::{
     ffi::OsStr,
@@ -10,42 +10,83 @@ use std::{
 
 use crate::model::{Bytes, Files};
 
-/// Maximum uncompressed size of an upload.
+/// Maximum uncompressed size of an archive.
 const MAX_INPUT_SIZE: Bytes = Bytes::from_mib(256);
 const ZSTD_LEVEL: i32 = 9;
+/// Listing stops at this many files, which is also the most that the blob store takes in one upload.
+const MAX_FILES: usize = 1_000_000;
 
-/// Packs files, given by absolute path, into a compressed tar archive. Files under `directory` are stored relative to it.
+/// A file or symbolic link to upload.
+#[derive(Debug)]
+pub struct Selected {
+    pub path: PathBuf,
+    pub size: Bytes,
+}
+
+/// Lists the files at and below absolute `paths`, each with its name in the job's directory. A path under `directory` is named
+/// relative to it, and any other by its last component.
 ///
 /// # Errors
-/// A file cannot be read, or the files are too large.
-pub fn pack(paths: &[PathBuf], directory: &Path) -> Result<Files, String> {
-    let archive_error = |error: io::Error| format!("cannot create the archive: {error}");
-    let packer = zstd::Encoder::new(Vec::new(), ZSTD_LEVEL).map_err(archive_error)?;
-    let mut archive = tar::Builder::new(packer);
-    // Identical files must give an identical hash.
-    archive.mode(tar::HeaderMode::Deterministic);
-    archive.follow_symlinks(false);
-    let mut read = Bytes(0);
+/// A path does not exist or cannot be listed.
+pub fn select(paths: &[PathBuf], directory: &Path) -> Result<Vec<(PathBuf, Selected)>, String> {
+    let mut selected = Vec::new();
     for path in paths {
-        let read_error = |error: io::Error| match error.kind() {
-            io::ErrorKind::NotFound => format!("`{}` does not exist", path.display()),
-            _ => format!("cannot read `{}`: {error}", path.display()),
-        };
         let base = match path.starts_with(directory) {
             true => directory,
             false => path.parent().unwrap_or(path),
         };
-        for (file, size) in list(path).map_err(read_error)? {
-            read += size;
-            if read > MAX_INPUT_SIZE {
-                return Err(format!("the upload exceeds {MAX_INPUT_SIZE}; leave out data files"));
-            }
-            let name = file.strip_prefix(base).expect("listed files are under the base");
-            archive.append_path_with_name(&file, name).map_err(read_error)?;
+        // The trailing slash follows a working directory that is itself a symbolic link.
+        let listed = if path == directory { list(&path.join("")) } else { list(path) };
+        for (path, size) in listed.map_err(|error| read_error(path, &error))? {
+            let name = path.strip_prefix(base).expect("listed files are under the base");
+            selected.push((name.components().collect(), Selected { path, size }));
         }
     }
-    let packed = archive.into_inner().and_then(zstd::Encoder::finish).map_err(archive_error)?;
-    Ok(Files::new(packed.into()))
+    Ok(selected)
+}
+
+/// Packs the files that [`select`] lists into a compressed tar archive.
+///
+/// # Errors
+/// A file cannot be read, or the files are too large.
+pub fn pack(paths: &[PathBuf], directory: &Path) -> Result<Files, String> {
+    pack_if_small(paths, directory)?.ok_or_else(|| {
+        format!(
+            "the upload exceeds {MAX_INPUT_SIZE}, or {} compressed; leave out data files",
+            Files::MAX_SIZE
+        )
+    })
+}
+
+/// Like [`pack`], but returns `None` if the files are too large for a job spec.
+///
+/// # Errors
+/// A file cannot be read.
+pub fn pack_if_small(paths: &[PathBuf], directory: &Path) -> Result<Option<Files>, String> {
+    let files = select(paths, directory)?;
+    if files.iter().fold(0, |sum, (_, file)| file.size.0.saturating_add(sum)) > MAX_INPUT_SIZE.0 {
+        return Ok(None);
+    }
+    let archive_error = |error: io::Error| format!("cannot create the archive: {error}");
+    // Writing past the end of the buffer fails, which stops a large upload early.
+    let buffer = io::Cursor::new(vec![0; Files::MAX_SIZE.0 as usize].into_boxed_slice());
+    let is_full = |error: &io::Error| error.kind() == io::ErrorKind::WriteZero;
+    let packer = zstd::Encoder::new(buffer, ZSTD_LEVEL).map_err(archive_error)?;
+    let mut archive = tar::Builder::new(packer);
+    // Identical files must give an identical hash.
+    archive.mode(tar::HeaderMode::Deterministic);
+    archive.follow_symlinks(false);
+    for (name, Selected { path, .. }) in files {
+        match archive.append_path_with_name(&path, name) {
+            Err(error) if is_full(&error) => return Ok(None),
+            appended => appended.map_err(|error| read_error(&path, &error))?,
+        }
+    }
+    let buffer = match archive.into_inner().and_then(zstd::Encoder::finish) {
+        Err(error) if is_full(&error) => return Ok(None),
+        finished => finished.map_err(archive_error)?,
+    };
+    Ok(Some(Files::new(buffer.get_ref()[..buffer.position() as usize].to_vec().into())))
 }
 
 /// Archives in-memory files, given as pairs of name and contents.
@@ -66,6 +107,13 @@ pub fn pack_texts(texts: &[(&str, &str)]) -> Result<Files, String> {
     Ok(Files::new(packed.map_err(archive_error)?.into()))
 }
 
+fn read_error(path: &Path, error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::NotFound => format!("`{}` does not exist", path.display()),
+        _ => format!("cannot read `{}`: {error}", path.display()),
+    }
+}
+
 /// Returns the sorted files and symlinks under `path` with their sizes, except those that Git ignores.
 fn list(path: &Path) -> io::Result<Vec<(PathBuf, Bytes)>> {
     let mut pending = match fs::metadata(path)?.is_dir() {
@@ -74,6 +122,9 @@ fn list(path: &Path) -> io::Result<Vec<(PathBuf, Bytes)>> {
     };
     let mut found = Vec::new();
     while let Some(path) = pending.pop() {
+        if found.len() + pending.len() >= MAX_FILES {
+            return Err(io::Error::other(format!("it has more than the limit of {MAX_FILES} files")));
+        }
         let metadata = match fs::symlink_metadata(&path) {
             // Git also lists deleted files.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,

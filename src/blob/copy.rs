@@ -1,0 +1,184 @@
+//! Copies one path from several tasks or nodes of a job into a single sink.
+
+use std::{
+    collections::HashSet,
+    hash::BuildHasher as _,
+    io::{self, Read},
+    path::{Path, PathBuf},
+};
+
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::BoxStream};
+use tokio::sync::mpsc;
+
+use super::entry::{Entry, Kind, Sink, Validator};
+use super::error::{Error, Result};
+use super::live::receive_files;
+use super::thread::blocking_reader;
+use super::tree::{Selection, Tree};
+use super::walk::{Walked, note};
+
+/// One node's version of the copied path.
+pub struct Source {
+    reader: Reader,
+    feed: BoxFuture<'static, ()>,
+}
+
+/// The blocking end of a sequence of sources.
+pub struct Sources(mpsc::Receiver<Option<Result<Reader>>>);
+
+/// Where the copied path goes, relative to the sink's directory.
+#[derive(Clone, Debug, Default)]
+pub struct Placement {
+    /// The directory that holds everything. With several tasks, each has a numbered directory in it.
+    pub parent: PathBuf,
+    /// The new name if the path is a directory. If empty, only the directory's contents are copied.
+    pub directory: PathBuf,
+    /// The new name if the path is a file.
+    pub file: PathBuf,
+}
+
+type ReadEntries = Box<dyn FnOnce(&mut dyn Sink) -> Result<Walked> + Send>;
+
+struct Reader {
+    /// The name of the copied path in the source.
+    path: PathBuf,
+    /// The task's index, if several tasks are copied.
+    task: Option<u32>,
+    read: ReadEntries,
+}
+
+/// A sink that renames the entries of one source after another.
+struct Merger<'a> {
+    sink: &'a mut dyn Sink,
+    placement: &'a Placement,
+    source_path: PathBuf,
+    task: Option<u32>,
+    validator: Validator,
+    /// Hashes of the current task's paths so far.
+    seen: HashSet<u64>,
+    is_file: bool,
+    report: Walked,
+}
+
+impl Source {
+    pub(super) fn stored(tree: &Tree, selection: Selection, task: Option<u32>) -> Source {
+        let path = selection.path.clone();
+        let (download, feed) = tree.start_download(selection);
+        let read: ReadEntries =
+            Box::new(move |sink| download.copy_to(sink).map(|()| Walked::default()));
+        Source { reader: Reader { path, task, read }, feed }
+    }
+
+    /// Reads `path` from the bytes of a stream to a running job.
+    pub fn live(path: PathBuf, bytes: BoxStream<'static, Result<Bytes>>) -> Source {
+        let (mut input, feed) = blocking_reader(bytes);
+        let read: ReadEntries = Box::new(move |sink| receive_files(&mut input, sink));
+        Source { reader: Reader { path, task: None, read }, feed }
+    }
+}
+
+impl Sources {
+    /// Returns the blocking end of `sources`, which must be ordered by task and node, and the future that feeds it.
+    pub fn new(mut sources: BoxStream<'_, Result<Source>>) -> (Sources, BoxFuture<'_, ()>) {
+        let (sender, receiver) = mpsc::channel(1);
+        let feed = async move {
+            while let Ok(permit) = sender.reserve().await {
+                match sources.next().await {
+                    Some(Ok(Source { reader, feed })) => {
+                        permit.send(Some(Ok(reader)));
+                        feed.await;
+                    }
+                    Some(Err(error)) => permit.send(Some(Err(error))),
+                    None => return permit.send(None),
+                }
+            }
+        };
+        (Sources(receiver), feed.boxed())
+    }
+
+    /// Copies the sources that have the path. The nodes of a task are merged, and the first with a name wins.
+    ///
+    /// # Errors
+    /// No source has the path, a source cannot be read, or the sink fails.
+    pub fn copy_to(mut self, placement: &Placement, sink: &mut dyn Sink) -> Result<Walked> {
+        let mut merger = Merger {
+            sink,
+            placement,
+            source_path: PathBuf::new(),
+            task: None,
+            validator: Validator::default(),
+            seen: HashSet::new(),
+            is_file: false,
+            report: Walked::default(),
+        };
+        let (mut is_found, mut absent) = (false, Vec::new());
+        while let Some(reader) = self.0.blocking_recv().ok_or(Error::Cancelled)? {
+            match reader.and_then(|reader| merger.copy(reader)) {
+                Ok(()) if merger.is_file && merger.task.is_none() => return Ok(merger.report),
+                Ok(()) => is_found = true,
+                Err(Error::NotFound(message)) => note(&mut absent, message),
+                Err(error) => return Err(error),
+            }
+        }
+        if !is_found {
+            return Err(Error::NotFound(absent.into_iter().next().unwrap_or_default()));
+        }
+        // It is normal for only one node to write a result, but not for only some tasks of an array.
+        if merger.task.is_some() {
+            merger.report.skipped.extend(absent);
+        }
+        Ok(merger.report)
+    }
+}
+
+impl Merger<'_> {
+    fn copy(&mut self, reader: Reader) -> Result<()> {
+        if reader.task != self.task {
+            self.seen.clear();
+        }
+        (self.source_path, self.task) = (reader.path, reader.task);
+        if self.source_path.as_os_str().is_empty() {
+            self.add(&Entry { path: PathBuf::new(), kind: Kind::Directory }, &mut io::empty())?;
+        }
+        let walked = (reader.read)(self)?;
+        self.report.refused.extend(walked.refused);
+        self.report.skipped.extend(walked.skipped);
+        self.report.changed.extend(walked.changed);
+        Ok(())
+    }
+}
+
+impl Sink for Merger<'_> {
+    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> Result<()> {
+        let below = entry.path.strip_prefix(&self.source_path).map_err(|_| {
+            Error::Refused(format!("received `{}`, which was not requested", entry.path.display()))
+        })?;
+        let mut renamed = Entry { path: below.to_owned(), kind: entry.kind.clone() };
+        if let Err(error) = renamed.link_destination() {
+            note(&mut self.report.refused, error.to_string());
+            return Ok(());
+        }
+        self.is_file = below.as_os_str().is_empty() && entry.kind != Kind::Directory;
+        let Placement { parent, directory, file } = self.placement;
+        let task = self.task.map(|task| task.to_string()).unwrap_or_default();
+        let name = if self.is_file { file } else { directory };
+        let parts = [parent.as_path(), Path::new(&task), name.as_path(), below];
+        renamed.path = parts.into_iter().flatten().collect();
+        if renamed.path.as_os_str().is_empty() {
+            return Ok(());
+        }
+        if !self.seen.insert(self.seen.hasher().hash_one(below)) {
+            if entry.kind != Kind::Directory {
+                let message = format!(
+                    "several nodes have `{}`; copied the first node's. Select another with --node",
+                    entry.path.display()
+                );
+                note(&mut self.report.skipped, message);
+            }
+            return Ok(());
+        }
+        self.validator.check(&renamed)?;
+        self.sink.add(&renamed, contents)
+    }
+}

@@ -1,0 +1,190 @@
+//! Finds and lists the artifacts or synced checkpoints of a job.
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
+
+use futures::{StreamExt as _, TryStreamExt as _, future, stream, stream::BoxStream};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::copy::Source;
+use super::entry::{Entry, Kind};
+use super::error::{Error, Result};
+use super::tree::{Selection, Store, Tree};
+use crate::api::{Api, BlobFilter, Consistency, blob::Scope};
+use crate::model::{BlobHash, BlobKey, BlobKind, JobId};
+
+const CONCURRENT_TREES: usize = 8;
+
+/// Selects trees of a job. `None` means all tasks, all nodes and the latest attempt that stored something.
+#[derive(Clone, Copy, Debug)]
+pub struct StoredFilter {
+    pub job: JobId,
+    pub kind: BlobKind,
+    pub task: Option<u32>,
+    pub attempt: Option<u32>,
+    pub node: Option<u32>,
+}
+
+/// The trees that match a filter, ordered by task and node.
+pub struct StoredFiles {
+    store: Store,
+    filter: StoredFilter,
+    trees: Vec<(BlobKey, BlobHash)>,
+    /// Whether all tasks of an array job are selected.
+    pub is_array: bool,
+}
+
+/// A file, directory or symbolic link that a job has stored.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct Artifact {
+    pub task: u32,
+    pub attempt: u32,
+    pub node: u32,
+    /// Relative to the job's working or checkpoint directory. Bytes that are not UTF-8 appear as U+FFFD.
+    pub path: String,
+    /// `file`, `directory` or `symlink`.
+    #[serde(rename = "type")]
+    pub kind: &'static str,
+    pub size_bytes: u64,
+    pub link_target: Option<String>,
+}
+
+impl StoredFiles {
+    /// Looks up the job's trees. There may be none.
+    ///
+    /// # Errors
+    /// The job is unknown or belongs to another user, or the cluster is unreachable.
+    pub async fn find(
+        api: &dyn Api,
+        filter: StoredFilter,
+        consistency: Consistency,
+    ) -> Result<StoredFiles> {
+        let StoredFilter { job, kind, task, attempt, node } = filter;
+        let (mut latest, mut latest_attempts) = (BTreeMap::new(), BTreeMap::new());
+        let (mut after, mut is_array) = (None, false);
+        loop {
+            let request = BlobFilter { task, after, ..BlobFilter::new(job, Some(kind)) };
+            let page = api.list_blobs(request, consistency).await?;
+            for view in page.blobs {
+                let key = view.key;
+                is_array |= view.blob.array && task.is_none();
+                if attempt.is_none_or(|attempt| attempt == key.attempt) {
+                    latest_attempts.insert(key.task, key.attempt);
+                    latest.insert((key.task, key.node), (key, view.blob.tree.root));
+                }
+            }
+            after = page.next;
+            if after.is_none() {
+                break;
+            }
+        }
+        let mut trees: Vec<(BlobKey, BlobHash)> = latest.into_values().collect();
+        // Each node keeps its checkpoint until it syncs a newer one, but artifacts of different attempts must not mix.
+        trees.retain(|(key, _)| {
+            let is_current = kind == BlobKind::Checkpoint || latest_attempts[&key.task] == key.attempt;
+            is_current && node.is_none_or(|node| node == key.node)
+        });
+        Ok(StoredFiles { store: api.blobs().chunks(Scope::Job(job)), filter, trees, is_array })
+    }
+
+    /// Checks that the job has stored something.
+    ///
+    /// # Errors
+    /// It has not. The message gives the possible reasons.
+    pub fn require_any(&self) -> Result<()> {
+        if !self.trees.is_empty() {
+            return Ok(());
+        }
+        let StoredFilter { job, kind, task, attempt, node } = self.filter;
+        let part = |prefix, number: Option<u32>| number.map(|number| format!("{prefix}{number}"));
+        let task = part(".", task).unwrap_or_default();
+        let origin: String =
+            [part(" from attempt ", attempt), part(" on node ", node)].into_iter().flatten().collect();
+        let (what, when) = match kind == BlobKind::Checkpoint {
+            true => ("synced checkpoint", "with --checkpoint-sync uploads each complete checkpoint"),
+            false => ("artifacts", "with --artifacts PATH uploads them when it ends"),
+        };
+        Err(Error::NotFound(format!(
+            "job {job}{task} has no {what}{origin}; a job submitted {when}, and they expire after the retention period"
+        )))
+    }
+
+    /// Lists the entries at and below the normalized `path`.
+    pub fn list(&self, path: PathBuf) -> BoxStream<'static, Result<Artifact>> {
+        let lists = self.open().map_ok(move |(key, tree)| {
+            let path = path.clone();
+            let entries = tree.entries().try_filter_map(move |listed| {
+                let is_selected = listed.entry.path.starts_with(&path);
+                future::ok(is_selected.then(|| Artifact::new(key, &listed.entry)))
+            });
+            entries.boxed()
+        });
+        lists.try_flatten().boxed()
+    }
+
+    /// Returns the first tree that has `path`.
+    ///
+    /// # Errors
+    /// No tree has the path, or one cannot be read.
+    pub async fn select(&self, path: &Path) -> Result<(Tree, Selection)> {
+        self.require_any()?;
+        let mut trees = self.open();
+        while let Some((_, tree)) = trees.try_next().await? {
+            match tree.select(path).await {
+                Err(Error::NotFound(_)) => {}
+                selection => return Ok((tree, selection?)),
+            }
+        }
+        Err(not_stored(self.filter, path))
+    }
+
+    /// Returns each tree's version of `path`, or `NotFound` for a tree without it.
+    pub fn sources(&self, path: PathBuf) -> BoxStream<'static, Result<Source>> {
+        let (filter, is_array) = (self.filter, self.is_array);
+        let sources = self.open().and_then(move |(key, tree)| {
+            let (path, task) = (path.clone(), is_array.then_some(key.task));
+            let filter = StoredFilter { task: task.or(filter.task), ..filter };
+            async move {
+                match tree.select(&path).await {
+                    Err(Error::NotFound(_)) => Err(not_stored(filter, &path)),
+                    selection => Ok(Source::stored(&tree, selection?, task)),
+                }
+            }
+        });
+        sources.boxed()
+    }
+
+    fn open(&self) -> BoxStream<'static, Result<(BlobKey, Tree)>> {
+        let store = self.store.clone();
+        let opening = stream::iter(self.trees.clone()).map(move |(key, root)| {
+            let store = store.clone();
+            async move { Ok((key, Tree::open(&store, root).await?)) }
+        });
+        opening.buffered(CONCURRENT_TREES).boxed()
+    }
+}
+
+impl Artifact {
+    fn new(BlobKey { task, attempt, node, .. }: BlobKey, entry: &Entry) -> Artifact {
+        let (kind, link_target) = match &entry.kind {
+            Kind::Directory => ("directory", None),
+            Kind::File { .. } => ("file", None),
+            Kind::Symlink { target } => ("symlink", Some(target.display().to_string())),
+        };
+        let path = entry.path.display().to_string();
+        Artifact { task, attempt, node, path, kind, size_bytes: entry.size(), link_target }
+    }
+}
+
+fn not_stored(StoredFilter { job, task, kind, .. }: StoredFilter, path: &Path) -> Error {
+    let id = task.map_or_else(|| job.to_string(), |task| format!("{job}.{task}"));
+    let flag = if kind == BlobKind::Checkpoint { " --checkpoint" } else { "" };
+    Error::NotFound(format!(
+        "`{}` is not in the {} of job {id}; see `drigs artifacts {id}{flag}`",
+        path.display(),
+        kind.as_str()
+    ))
+}

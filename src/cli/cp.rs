@@ -1,0 +1,205 @@
+//! `drigs cp`: copies files from a running or finished job.
+
+mod destination;
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use clap::Args;
+use futures::{StreamExt as _, stream, stream::BoxStream};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::timeout,
+};
+
+use self::destination::Destination;
+use crate::api::stream::{Duplex, StreamRequest, StreamTarget};
+use crate::api::{Api, ApiError, ErrorKind, TargetRef};
+use crate::blob::{self, Source, Sources, Walked};
+use crate::cli::{Failure, Screen, Session, artifacts::StoredArgs, failure::code, progress};
+use crate::model::{AttemptId, TaskId, TaskState, counted};
+
+/// How long a worker may send nothing before the copy fails.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long an interrupted copy may take to remove its temporary files.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Args, Clone, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct CpArgs {
+    /// A file or directory, relative to the job's working directory. Of a finished job, only the artifacts remain
+    #[arg(value_name = "JOB[.TASK]:PATH", value_parser = parse_source)]
+    source: (TargetRef, String),
+    /// A new name, an existing directory, or `-` for standard output (a tar archive if PATH is a directory)
+    #[arg(value_name = "DEST")]
+    destination: PathBuf,
+    #[command(flatten)]
+    stored: StoredArgs,
+    /// Accepted as in cp; directories are always copied recursively
+    #[arg(short = 'r', long = "recursive", short_alias = 'R', hide = true)]
+    _recursive: bool,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  drigs cp 12:out/model.pt .
+  drigs cp 12: results                 everything
+  drigs cp 12:metrics.json - | jq .loss
+  drigs cp 13:out sweep                an array: sweep/0/out, sweep/1/out, …
+  drigs cp --checkpoint 12: latest";
+
+pub async fn run(args: CpArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let (target, text) = &args.source;
+    let path = blob::relative_path(Path::new(text))?;
+    let mut report = None;
+    if let Some((attempt, nodes)) = running_attempt(&args, session).await? {
+        let nodes = args.stored.node.map_or_else(|| (0..nodes).collect(), |node| vec![node]);
+        let sources = live_sources(session.api, attempt, nodes, path.clone());
+        let destination = Destination::new(&args.destination, text, false)?;
+        let can_repeat = !destination.is_stream();
+        match copy(sources, destination, &mut session.screen).await {
+            Ok(walked) => report = Some(walked),
+            Err(failure) => {
+                // A job that ended during the copy has artifacts instead.
+                let is_gone = matches!(failure.kind, Some(ErrorKind::Conflict | ErrorKind::Unavailable));
+                if !(is_gone && can_repeat && has_finished(attempt.task, session).await) {
+                    return Err(failure);
+                }
+            }
+        }
+    }
+    let report = match report {
+        Some(report) => report,
+        None => {
+            let stored = args.stored.find(*target, session).await?;
+            stored.require_any()?;
+            let destination = Destination::new(&args.destination, text, stored.is_array)?;
+            copy(stored.sources(path), destination, &mut session.screen).await?
+        }
+    };
+    for warning in report.skipped.iter().chain(&report.changed) {
+        session.screen.note(format!("drigs: warning: {warning}"));
+    }
+    report.check().map_err(|error| Failure::failed(format!("some files were not copied: {error}")))
+}
+
+fn parse_source(text: &str) -> Result<(TargetRef, String), String> {
+    let (target, path) = text.split_once(':').ok_or(
+        "expected JOB:PATH, such as 12:out/model.pt; to send files to a job, use `drigs submit --files`",
+    )?;
+    Ok((target.parse::<TargetRef>().map_err(|error| error.to_string())?, path.to_owned()))
+}
+
+/// Returns the attempt to read from and its number of nodes, or `None` if the copy should read stored files.
+async fn running_attempt(
+    args: &CpArgs,
+    session: &mut Session<'_>,
+) -> Result<Option<(AttemptId, u32)>, Failure> {
+    if args.stored.checkpoint || args.stored.attempt.is_some() {
+        return Ok(None);
+    }
+    let (job, index) = (args.source.0.job(), args.source.0.index());
+    let view = match session.api.job(job, session.consistency).await {
+        // Artifacts can outlive the job's record.
+        Err(error) if error.kind == ErrorKind::NotFound => return Ok(None),
+        detail => detail?.job,
+    };
+    if view.status.is_final() {
+        return Ok(None);
+    }
+    if view.is_array && index.is_none() {
+        let finished = view.tasks.completed + view.tasks.failed + view.tasks.cancelled;
+        session.screen.note(format!(
+            "drigs: warning: job {job} has finished only {}; use {job}.TASK:PATH to read a running one",
+            counted(finished, "task")
+        ));
+        return Ok(None);
+    }
+    let id = TaskId { job, index: index.unwrap_or(0) };
+    let Some(task) = session.task(id).await? else {
+        return Err(Failure::not_found(format!("job {job} has no task {}", id.index)));
+    };
+    if task.status == TaskState::Running {
+        let attempt = AttemptId { task: id, number: task.attempt };
+        return Ok(Some((attempt, task.worker_names.len() as u32)));
+    }
+    if task.status.is_final() {
+        return Ok(None);
+    }
+    Err(Failure::failed(format!(
+        "job {} is {}; wait until it runs, or read stored files with --attempt N or --checkpoint",
+        args.source.0, task.status
+    )))
+}
+
+async fn has_finished(task: TaskId, session: &Session<'_>) -> bool {
+    matches!(session.task(task).await, Ok(Some(task)) if task.status.is_final())
+}
+
+fn live_sources(
+    api: &dyn Api,
+    attempt: AttemptId,
+    nodes: Vec<u32>,
+    path: PathBuf,
+) -> BoxStream<'_, blob::Result<Source>> {
+    let sources = stream::iter(nodes).then(move |node| {
+        let path = path.clone();
+        let text = path.to_str().filter(|text| !text.is_empty()).unwrap_or(".");
+        let target = StreamTarget::Files(text.to_owned());
+        let opening = api.open_stream(StreamRequest { attempt, node, target });
+        async move { Ok(Source::live(path, stream::try_unfold(opening.await?, receive).boxed())) }
+    });
+    sources.boxed()
+}
+
+async fn receive(stream: Duplex) -> blob::Result<Option<(bytes::Bytes, Duplex)>> {
+    let received = timeout(IDLE_TIMEOUT, stream.recv()).await.map_err(|_| {
+        let message = format!("the worker sent nothing for {} s; retry", IDLE_TIMEOUT.as_secs());
+        ApiError::new(ErrorKind::Unavailable, message)
+    })?;
+    Ok(received?.map(|bytes| (bytes, stream)))
+}
+
+async fn copy(
+    sources: BoxStream<'_, blob::Result<Source>>,
+    destination: Destination,
+    screen: &mut Screen<'_>,
+) -> Result<Walked, Failure> {
+    let (mut interrupt, mut terminate) =
+        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let (sources, feed) = Sources::new(sources);
+    let copied = Arc::new(AtomicU64::new(0));
+    let (counter, is_stream) = (copied.clone(), destination.is_stream());
+    let mut writing = Box::pin(blob::on_thread(move || destination.write(sources, &counter)));
+    let transfer = async {
+        let transfer = blob::run_with(feed, &mut writing);
+        match is_stream {
+            true => transfer.await,
+            false => progress::show(screen, "copying", None, &|| copied.load(Relaxed), transfer).await,
+        }
+    };
+    let result = tokio::select! {
+        result = transfer => Some(result),
+        _ = interrupt.recv() => None,
+        _ = terminate.recv() => None,
+    };
+    match result {
+        Some(Err(blob::Error::Io { source, .. })) if source.kind() == io::ErrorKind::BrokenPipe => {
+            Err(source.into())
+        }
+        Some(result) => Ok(result?),
+        None => {
+            if !is_stream {
+                let _ = timeout(CLEANUP_TIMEOUT, writing).await;
+            }
+            Err(Failure::quiet(code::INTERRUPTED))
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! Progress reports for uploads and downloads, on stderr.
+
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use tokio::time::{Instant, timeout};
+
+use crate::cli::Screen;
+use crate::model::Bytes;
+
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
+/// Time between progress lines when stderr is not a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Runs a transfer of `total` bytes, and shows how many are `done`. A short transfer prints nothing.
+pub async fn show<T>(
+    screen: &mut Screen<'_>,
+    action: &'static str,
+    total: Option<u64>,
+    done: &dyn Fn() -> u64,
+    transfer: impl Future<Output = T>,
+) -> T {
+    let mut transfer = std::pin::pin!(transfer);
+    let bar = new_bar(action, total);
+    let mut last_line = Instant::now();
+    loop {
+        if let Ok(result) = timeout(REDRAW_INTERVAL, &mut transfer).await {
+            return result;
+        }
+        let done = done().min(total.unwrap_or(u64::MAX));
+        bar.set_position(done);
+        if bar.is_hidden() && last_line.elapsed() >= LINE_INTERVAL {
+            last_line = Instant::now();
+            let total = total.map(|total| format!(" of {}", Bytes(total))).unwrap_or_default();
+            screen.note(format!("{action}: {}{total}", Bytes(done)));
+        }
+    }
+}
+
+fn new_bar(action: &'static str, total: Option<u64>) -> ProgressBar {
+    let (bar, template) = match total {
+        Some(total) => {
+            (ProgressBar::new(total), "{msg} {wide_bar} {bytes}/{total_bytes}, {eta} left")
+        }
+        None => (ProgressBar::no_length(), "{msg} {bytes}, {bytes_per_sec}"),
+    };
+    let style = ProgressStyle::with_template(template).expect("the templates are valid");
+    bar.with_style(style).with_message(action).with_finish(ProgressFinish::AndClear)
+}

@@ -1,0 +1,200 @@
+//! Uploads the `--files` of a submission.
+//!
+//! The files normally go to the blob store. If that is not possible, a small upload is sent *inline* instead: as an archive inside
+//! the job spec, which every version of the controller and worker accepts.
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use crate::api::{SubmitRequest, blob::{Scope, is_full}};
+use crate::blob::{self, Entry, Kind, Limits, Progress, Sink, Validator, WalkOptions, Walked, Walker};
+use crate::cli::{Failure, Session, progress};
+use crate::model::{BlobHash, Bytes, Capabilities, Files, JobSpec, Remote, TreeRef};
+use crate::spec::{self, Draft, InputError, Span, files::Selected};
+
+/// Stands for the files in a job spec that is validated before they are uploaded.
+const PLACEHOLDER: TreeRef = TreeRef { root: BlobHash([0; 32]), size: Bytes(0) };
+/// The feature level that introduced the blob store.
+const BLOB_STORE_LEVEL: u32 = 9;
+
+/// The files that `--files` selects.
+#[derive(Debug)]
+pub struct Upload {
+    paths: Vec<PathBuf>,
+    directory: PathBuf,
+    /// The files by their names in the job's directory.
+    files: Arc<BTreeMap<PathBuf, Selected>>,
+    size: Bytes,
+    /// The flag or job file line that errors refer to.
+    span: Span,
+}
+
+impl Upload {
+    /// Takes the paths out of a draft and lists their files. Returns `None` for a job without `--files`.
+    ///
+    /// # Errors
+    /// A path does not exist or cannot be listed.
+    pub fn select(draft: &mut Draft, directory: &str) -> Result<Option<Upload>, InputError> {
+        if draft.files.is_empty() {
+            return Ok(None);
+        }
+        let span = draft.places.get("files").cloned().unwrap_or_else(|| Span::new("files"));
+        if draft.remote.files.replace(PLACEHOLDER).is_some() {
+            return Err(span.error("cannot be combined with `files_handle`"));
+        }
+        let paths = draft.files.drain(..).map(|path| spec::absolute(&path, Some(directory)));
+        let paths: Result<Vec<PathBuf>, String> = paths.map(|path| Ok(path?.into())).collect();
+        let (paths, directory) = (paths.map_err(|it| span.error(it))?, PathBuf::from(directory));
+        let files = spec::files::select(&paths, &directory).map_err(|it| span.error(it))?;
+        let files: BTreeMap<_, _> = files.into_iter().collect();
+        let size = Bytes(files.values().fold(0, |sum, file| file.size.0.saturating_add(sum)));
+        Ok(Some(Upload { paths, directory, files: Arc::new(files), size, span }))
+    }
+
+    /// Uploads the files, unless this is a dry run, and makes the request refer to them.
+    ///
+    /// # Errors
+    /// The files are too large or unreadable, the job would be rejected, or the upload fails.
+    pub async fn attach(
+        &self,
+        request: &mut SubmitRequest,
+        session: &mut Session<'_>,
+    ) -> Result<(), Failure> {
+        let (api, consistency) = (session.api, session.consistency);
+        let (cluster, rules, workers) =
+            futures::try_join!(api.cluster(), api.rules(consistency), api.workers(consistency))?;
+        let limit = rules.settings.max_files_size;
+        if self.size > limit {
+            return Err(self.too_large(&format!("the limit is {limit}")));
+        }
+        let is_old_cluster = cluster.feature_level < BLOB_STORE_LEVEL;
+        let has_old_worker = workers.iter().any(|it| !it.capabilities.contains(Capabilities::BLOBS));
+        if (is_old_cluster || has_old_worker) && self.inline(&mut request.spec)? {
+            return Ok(());
+        }
+        if is_old_cluster {
+            return Err(self.too_large(&format!(
+                "the limit is {} compressed until all controllers are upgraded to feature level {BLOB_STORE_LEVEL}",
+                Files::MAX_SIZE
+            )));
+        }
+        if let Err(error) = self.validate() {
+            return self.fall_back(self.span.error(error.to_string()).into(), request, session);
+        }
+        request.spec.remote_mut().files = Some(TreeRef { size: self.size, ..PLACEHOLDER });
+        if request.dry_run {
+            return Ok(());
+        }
+        if self.size > Files::MAX_SIZE {
+            // Report a mistyped queue or a missing secret before a long upload.
+            api.submit(SubmitRequest { dry_run: true, ..request.clone() }).await?;
+        }
+        match self.upload(request, limit, session).await {
+            Ok(tree) => request.spec.remote_mut().files = Some(tree),
+            Err(blob::Error::Store(error)) if is_full(&error) => {
+                return self.fall_back(error.into(), request, session);
+            }
+            Err(error) => {
+                let hint = if error.is_transient() { "; submit again to resume the upload" } else { "" };
+                let failure = Failure::from(error);
+                let message = self.span.error(format!("{}{hint}", failure.message)).to_string();
+                return Err(Failure { message, ..failure });
+            }
+        }
+        Ok(())
+    }
+
+    async fn upload(
+        &self,
+        request: &SubmitRequest,
+        limit: Bytes,
+        session: &mut Session<'_>,
+    ) -> blob::Result<TreeRef> {
+        let store = session.api.blobs().chunks(Scope::User(Some(request.user.clone())));
+        let (files, counts) = (self.files.clone(), Progress::default());
+        let uploading = blob::upload(&store, &counts, move |sink| read(&files, limit, sink));
+        let screen = &mut session.screen;
+        let (summary, walked) =
+            progress::show(screen, "uploading", Some(self.size.0), &|| counts.done(), uploading).await?;
+        for warning in walked.changed.iter().chain(&walked.skipped) {
+            screen.note(format!("drigs: warning: {warning}"));
+        }
+        if self.size > Files::MAX_SIZE {
+            screen.note(format!("uploaded {} of files; sent {}", self.size, Bytes(counts.sent())));
+        }
+        Ok(TreeRef { root: summary.root, size: Bytes(summary.size) })
+    }
+
+    /// Checks the names and symbolic links, without reading any file.
+    fn validate(&self) -> blob::Result<()> {
+        let mut validator = Validator::default();
+        self.files.iter().try_for_each(|(name, file)| {
+            let kind = match fs::read_link(&file.path) {
+                Ok(target) => Kind::Symlink { target },
+                Err(_) => Kind::File { size: file.size.0, executable: false },
+            };
+            validator.check(&Entry { path: name.clone(), kind })
+        })
+    }
+
+    /// Sends the files inline and prints `problem` as a warning, or fails with it if they do not fit.
+    fn fall_back(
+        &self,
+        problem: Failure,
+        request: &mut SubmitRequest,
+        session: &mut Session<'_>,
+    ) -> Result<(), Failure> {
+        if !self.inline(&mut request.spec)? {
+            return Err(problem);
+        }
+        session.screen.note(format!(
+            "drigs: warning: {}. The upload is accepted only because it is under {} compressed",
+            problem.message,
+            Files::MAX_SIZE
+        ));
+        Ok(())
+    }
+
+    /// Puts the files into the spec as an archive if they fit, and returns whether they did.
+    fn inline(&self, spec: &mut JobSpec) -> Result<bool, InputError> {
+        let packed = spec::files::pack_if_small(&self.paths, &self.directory);
+        let Some(files) = packed.map_err(|error| self.span.error(error))? else { return Ok(false) };
+        spec.files = Some(Box::new(files));
+        spec.remote_mut().files = None;
+        spec.remote.take_if(|remote| **remote == Remote::default());
+        Ok(true)
+    }
+
+    fn too_large(&self, limit: &str) -> Failure {
+        let mut files: Vec<_> = self.files.iter().collect();
+        files.sort_by_key(|(_, file)| Reverse(file.size));
+        let largest = files.iter().take(5).map(|(name, it)| format!("{} ({})", name.display(), it.size));
+        let message = format!(
+            "the upload is {}; {limit}. Leave out data files, for example with .gitignore. Largest files: {}",
+            self.size,
+            largest.collect::<Vec<_>>().join(", ")
+        );
+        self.span.error(message).into()
+    }
+}
+
+fn read(
+    files: &BTreeMap<PathBuf, Selected>,
+    limit: Bytes,
+    sink: &mut dyn Sink,
+) -> blob::Result<Walked> {
+    let options = WalkOptions { limits: Limits::with_size(limit.0), require_unchanged: false };
+    let mut walker = Walker::new(options, sink);
+    for (name, Selected { path, .. }) in files {
+        let parent = blob::open_dir(path.parent().unwrap_or(path))?;
+        walker.visit(&parent, Path::new(path.file_name().unwrap_or_default()), name)?;
+    }
+    let walked = walker.finish();
+    walked.check()?;
+    Ok(walked)
+}
