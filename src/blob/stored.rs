@@ -84,7 +84,8 @@ impl StoredFiles {
         let mut trees: Vec<(BlobKey, BlobHash)> = latest.into_values().collect();
         // Each node keeps its checkpoint until it syncs a newer one, but artifacts of different attempts must not mix.
         trees.retain(|(key, _)| {
-            let is_current = kind == BlobKind::Checkpoint || latest_attempts[&key.task] == key.attempt;
+            let is_current =
+                kind == BlobKind::Checkpoint || latest_attempts[&key.task] == key.attempt;
             is_current && node.is_none_or(|node| node == key.node)
         });
         Ok(StoredFiles { store: api.blobs().chunks(Scope::Job(job)), filter, trees, is_array })
@@ -101,10 +102,14 @@ impl StoredFiles {
         let StoredFilter { job, kind, task, attempt, node } = self.filter;
         let part = |prefix, number: Option<u32>| number.map(|number| format!("{prefix}{number}"));
         let task = part(".", task).unwrap_or_default();
-        let origin: String =
-            [part(" from attempt ", attempt), part(" on node ", node)].into_iter().flatten().collect();
+        let origin: String = [part(" from attempt ", attempt), part(" on node ", node)]
+            .into_iter()
+            .flatten()
+            .collect();
         let (what, when) = match kind == BlobKind::Checkpoint {
-            true => ("synced checkpoint", "with --checkpoint-sync uploads each complete checkpoint"),
+            true => {
+                ("synced checkpoint", "with --checkpoint-sync uploads each complete checkpoint")
+            }
             false => ("artifacts", "with --artifacts PATH uploads them when it ends"),
         };
         Err(Error::NotFound(format!(

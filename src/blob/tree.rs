@@ -139,7 +139,10 @@ impl Tree {
     }
 
     /// Returns the blocking end of a download, and the future that feeds it.
-    pub(super) fn start_download(&self, selection: Selection) -> (Download, BoxFuture<'static, ()>) {
+    pub(super) fn start_download(
+        &self,
+        selection: Selection,
+    ) -> (Download, BoxFuture<'static, ()>) {
         let Selection { path, range, .. } = selection;
         Download::new(path, self.entries(), range.start, self.read(range))
     }

@@ -68,7 +68,8 @@ pub async fn run(args: CpArgs, session: &mut Session<'_>) -> Result<(), Failure>
             Ok(walked) => report = Some(walked),
             Err(failure) => {
                 // A job that ended during the copy has artifacts instead.
-                let is_gone = matches!(failure.kind, Some(ErrorKind::Conflict | ErrorKind::Unavailable));
+                let is_gone =
+                    matches!(failure.kind, Some(ErrorKind::Conflict | ErrorKind::Unavailable));
                 if !(is_gone && can_repeat && has_finished(attempt.task, session).await) {
                     return Err(failure);
                 }
@@ -182,7 +183,9 @@ async fn copy(
         let transfer = blob::run_with(feed, &mut writing);
         match is_stream {
             true => transfer.await,
-            false => progress::show(screen, "copying", None, &|| copied.load(Relaxed), transfer).await,
+            false => {
+                progress::show(screen, "copying", None, &|| copied.load(Relaxed), transfer).await
+            }
         }
     };
     let result = tokio::select! {

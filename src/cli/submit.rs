@@ -163,7 +163,7 @@ pub async fn submit(
         return session.screen.show(&dry_run, |_| dry_run.text()).map(|()| None);
     };
     if request.spec.remote().service.is_some() {
-        services::print_urls(session.api, id).await;
+        services::print_urls(session, id).await;
     }
     Ok(Some(submitted))
 }

@@ -55,7 +55,7 @@ enum Kind {
 #[into_params(parameter_in = Query)]
 pub(super) struct PageQuery {
     /// Maximum number of entries. Default: 100.
-    #[param(minimum = 1, maximum = 1000)]
+    #[param(minimum = 1, maximum = 10_000)]
     limit: Option<u32>,
     /// The previous page's `next_offset`.
     offset: Option<u32>,
@@ -83,8 +83,8 @@ pub(super) struct ArtifactPage {
 }
 
 /// List the files that a job has stored.
-#[utoipa::path(get, path = "/v1/jobs/{job_id}/artifacts", tag = "jobs", operation_id = "list_artifacts",
-    params(("job_id" = String, Path, description = "A job or task ID"), SelectQuery, PageQuery),
+#[utoipa::path(get, path = "/v1/jobs/{id}/artifacts", tag = "jobs", operation_id = "list_artifacts",
+    params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3"), SelectQuery, PageQuery),
     responses((status = 200, body = ArtifactPage), Problem))]
 pub(super) async fn list(
     Caller(api): Caller,
@@ -112,8 +112,8 @@ pub(super) async fn list(
 ///
 /// A whole array is an archive with a numbered directory for each task. The nodes of a multi-node job are merged. An archive omits
 /// symbolic links that point outside `path`.
-#[utoipa::path(get, path = "/v1/jobs/{job_id}/artifacts/download", tag = "jobs", operation_id = "download_artifacts",
-    params(("job_id" = String, Path, description = "A job or task ID"), SelectQuery, FormatQuery),
+#[utoipa::path(get, path = "/v1/jobs/{id}/artifacts/download", tag = "jobs", operation_id = "download_artifacts",
+    params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3"), SelectQuery, FormatQuery),
     responses((status = 200, description = "The file or archive, as an attachment",
         content((Binary = "application/octet-stream"), (Binary = "application/x-tar"))), Problem))]
 pub(super) async fn download(
@@ -126,7 +126,8 @@ pub(super) async fn download(
     let (stored, path) = query.find(&*api, target).await?;
     let permit = app.transfer_permit()?;
     let (tree, selection) = stored.select(&path).await?;
-    let mut name = path.file_name().map_or_else(|| format!("job-{target}").into(), ToOwned::to_owned);
+    let mut name =
+        path.file_name().map_or_else(|| format!("job-{target}").into(), ToOwned::to_owned);
     let is_file = selection.is_file && !stored.is_array && format.is_none();
     let length = selection.range.end - selection.range.start;
     let mut bytes = if is_file {
@@ -153,17 +154,24 @@ pub(super) async fn download(
 }
 
 impl SelectQuery {
-    async fn find(self, api: &dyn Api, target: TargetRef) -> Result<(StoredFiles, PathBuf), Problem> {
+    async fn find(
+        self,
+        api: &dyn Api,
+        target: TargetRef,
+    ) -> Result<(StoredFiles, PathBuf), Problem> {
         let SelectQuery { path, kind, task, attempt, node } = self;
         if task.zip(target.index()).is_some_and(|(query, path)| query != path) {
-            return Err(Problem::invalid(format!("`task` contradicts the task ID {target}; omit it")));
+            return Err(Problem::invalid(format!(
+                "`task` contradicts the task ID {target}; omit it"
+            )));
         }
         let path = blob::relative_path(Path::new(&path.unwrap_or_default()))?;
         let kind = match kind {
             None | Some(Kind::Artifacts) => BlobKind::Artifacts,
             Some(Kind::Checkpoint) => BlobKind::Checkpoint,
         };
-        let filter = StoredFilter { job: target.job(), kind, task: task.or(target.index()), attempt, node };
+        let filter =
+            StoredFilter { job: target.job(), kind, task: task.or(target.index()), attempt, node };
         Ok((StoredFiles::find(api, filter, Consistency::default()).await?, path))
     }
 }

@@ -47,7 +47,7 @@ impl FromRequestParts<AppState> for Caller {
     }
 }
 
-fn peer(parts: &Parts) -> Peer {
+pub(crate) fn peer(parts: &Parts) -> Peer {
     let connection = match parts.extensions.get::<ConnectInfo<Peer>>() {
         Some(ConnectInfo(peer)) => *peer,
         None => Peer::from(parts.extensions.get().map(|ConnectInfo(Origin(address))| *address)),
@@ -56,7 +56,7 @@ fn peer(parts: &Parts) -> Peer {
         .without_proxy_uid(|name| parts.headers.contains_key(name))
 }
 
-fn credential(headers: &HeaderMap) -> Option<&str> {
+pub(crate) fn credential(headers: &HeaderMap) -> Option<&str> {
     let get = |name: &str| headers.get(name)?.to_str().ok();
     let bearer = get(header::AUTHORIZATION.as_str()).map(|value| {
         let scheme = value.split_at_checked(7);

@@ -60,7 +60,8 @@ pub(super) async fn upload(
     // Refuse a caller who may not upload before reading the body.
     store.missing(Vec::new()).await?;
     let _permit = app.transfer_permit()?;
-    let limits = Limits::with_size(api.rules(Consistency::default()).await?.settings.max_files_size.0);
+    let limits =
+        Limits::with_size(api.rules(Consistency::default()).await?.settings.max_files_size.0);
     let body = body.into_data_stream().map_err(|error| {
         blob::Error::Refused(format!("the upload was interrupted: {error}; send it again"))
     });

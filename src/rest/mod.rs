@@ -17,6 +17,8 @@ mod number;
 mod parameters;
 mod problem;
 mod responses;
+mod secrets;
+mod services;
 mod state;
 mod submission;
 mod usage;
@@ -32,12 +34,16 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use tower_http::compression::{CompressionLayer, DefaultPredicate, Predicate as _, predicate::NotForContentType};
+use tower_http::compression::{
+    CompressionLayer, DefaultPredicate, Predicate as _, predicate::NotForContentType,
+};
 use utoipa::OpenApi;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
+pub(crate) use self::extract::{credential, peer};
 use self::parameters::Parameters;
 pub use self::problem::Problem;
+pub(crate) use self::services::{GatewaySignIn, ServiceSession};
 pub use self::state::{AppState, Backend, Origin, RaftStatus};
 use crate::api::ErrorKind;
 use crate::model::JobSpec;
@@ -118,6 +124,9 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(files::upload))
         .routes(routes!(artifacts::list))
         .routes(routes!(artifacts::download))
+        .merge(secrets::routes())
+        .routes(routes!(services::list))
+        .routes(routes!(services::create_session))
         .routes(routes!(fleet::workers))
         .routes(routes!(fleet::drain))
         .routes(routes!(fleet::resume))
@@ -152,9 +161,9 @@ async fn limit_and_secure(State(app): State<AppState>, request: Request, next: N
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(header::X_FRAME_OPTIONS, HeaderValue::from_static("DENY"));
     headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    headers.entry(header::CONTENT_SECURITY_POLICY).or_insert(
-        HeaderValue::from_static("default-src 'self'; frame-ancestors 'none'; base-uri 'none'"),
-    );
+    headers.entry(header::CONTENT_SECURITY_POLICY).or_insert(HeaderValue::from_static(
+        "default-src 'self'; frame-ancestors 'none'; base-uri 'none'",
+    ));
     response
 }
 

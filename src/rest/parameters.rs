@@ -28,7 +28,7 @@ impl Parameters {
                 (Method::POST, &item.post),
                 (Method::PUT, &item.put),
                 (Method::PATCH, &item.patch),
-(Method::DELETE, &item.delete),
+                (Method::DELETE, &item.delete),
             ];
             for (method, operation) in operations {
                 if let Some(operation) = operation {

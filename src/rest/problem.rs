@@ -44,11 +44,11 @@ impl Problem {
         Problem::with(StatusCode::METHOD_NOT_ALLOWED, detail)
     }
 
-    pub(super) fn unauthorized(detail: impl Into<String>) -> Problem {
+    pub(crate) fn unauthorized(detail: impl Into<String>) -> Problem {
         Problem::with(StatusCode::UNAUTHORIZED, detail)
     }
 
-    fn with(status: StatusCode, detail: impl Into<String>) -> Problem {
+    pub(crate) fn with(status: StatusCode, detail: impl Into<String>) -> Problem {
         let title = status.canonical_reason().unwrap_or_default();
         Problem { kind: "about:blank", title, status: status.as_u16(), detail: detail.into() }
     }

@@ -54,7 +54,7 @@ impl AppState {
             legacy_agents: LegacyAgents::default(),
             requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
             watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
-transfers: Arc::new(Semaphore::new(MAX_TRANSFERS)),
+            transfers: Arc::new(Semaphore::new(MAX_TRANSFERS)),
         }
     }
 

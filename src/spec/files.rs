@@ -123,7 +123,9 @@ fn list(path: &Path) -> io::Result<Vec<(PathBuf, Bytes)>> {
     let mut found = Vec::new();
     while let Some(path) = pending.pop() {
         if found.len() + pending.len() >= MAX_FILES {
-            return Err(io::Error::other(format!("it has more than the limit of {MAX_FILES} files")));
+            return Err(io::Error::other(format!(
+                "it has more than the limit of {MAX_FILES} files"
+            )));
         }
         let metadata = match fs::symlink_metadata(&path) {
             // Git also lists deleted files.

@@ -11,8 +11,13 @@ use std::{
     sync::Arc,
 };
 
-use crate::api::{SubmitRequest, blob::{Scope, is_full}};
-use crate::blob::{self, Entry, Kind, Limits, Progress, Sink, Validator, WalkOptions, Walked, Walker};
+use crate::api::{
+    SubmitRequest,
+    blob::{Scope, is_full},
+};
+use crate::blob::{
+    self, Entry, Kind, Limits, Progress, Sink, Validator, WalkOptions, Walked, Walker,
+};
 use crate::cli::{Failure, Session, progress};
 use crate::model::{BlobHash, Bytes, Capabilities, Files, JobSpec, Remote, TreeRef};
 use crate::spec::{self, Draft, InputError, Span, files::Selected};
@@ -73,7 +78,8 @@ impl Upload {
             return Err(self.too_large(&format!("the limit is {limit}")));
         }
         let is_old_cluster = cluster.feature_level < BLOB_STORE_LEVEL;
-        let has_old_worker = workers.iter().any(|it| !it.capabilities.contains(Capabilities::BLOBS));
+        let has_old_worker =
+            workers.iter().any(|it| !it.capabilities.contains(Capabilities::BLOBS));
         if (is_old_cluster || has_old_worker) && self.inline(&mut request.spec)? {
             return Ok(());
         }
@@ -100,7 +106,8 @@ impl Upload {
                 return self.fall_back(error.into(), request, session);
             }
             Err(error) => {
-                let hint = if error.is_transient() { "; submit again to resume the upload" } else { "" };
+                let hint =
+                    if error.is_transient() { "; submit again to resume the upload" } else { "" };
                 let failure = Failure::from(error);
                 let message = self.span.error(format!("{}{hint}", failure.message)).to_string();
                 return Err(Failure { message, ..failure });
@@ -120,7 +127,8 @@ impl Upload {
         let uploading = blob::upload(&store, &counts, move |sink| read(&files, limit, sink));
         let screen = &mut session.screen;
         let (summary, walked) =
-            progress::show(screen, "uploading", Some(self.size.0), &|| counts.done(), uploading).await?;
+            progress::show(screen, "uploading", Some(self.size.0), &|| counts.done(), uploading)
+                .await?;
         for warning in walked.changed.iter().chain(&walked.skipped) {
             screen.note(format!("drigs: warning: {warning}"));
         }
@@ -173,7 +181,8 @@ impl Upload {
     fn too_large(&self, limit: &str) -> Failure {
         let mut files: Vec<_> = self.files.iter().collect();
         files.sort_by_key(|(_, file)| Reverse(file.size));
-        let largest = files.iter().take(5).map(|(name, it)| format!("{} ({})", name.display(), it.size));
+        let largest =
+            files.iter().take(5).map(|(name, it)| format!("{} ({})", name.display(), it.size));
         let message = format!(
             "the upload is {}; {limit}. Leave out data files, for example with .gitignore. Largest files: {}",
             self.size,

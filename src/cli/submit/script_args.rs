@@ -18,7 +18,8 @@ pub fn has_extension(name: &str, known: &[&str]) -> bool {
 pub fn separate_script_args(mut args: Vec<OsString>, mut root: Command) -> Vec<OsString> {
     root.build();
     let Some(verb) = first_positional(&args, 1, &root) else { return args };
-    let submit = root.find_subcommand(&args[verb]).filter(|it| matches!(it.get_name(), "submit" | "run"));
+    let submit =
+        root.find_subcommand(&args[verb]).filter(|it| matches!(it.get_name(), "submit" | "run"));
     let file = submit.and_then(|submit| first_positional(&args, verb + 1, submit));
     let Some(file) = file else { return args };
     let takes_flags = args[file].to_str().is_none_or(is_spec_file) || args[file] == "-";
